@@ -15,7 +15,7 @@ use felix_bench::gate::Gate;
 use felix_bench::requests::queues::CompareQueues;
 use felix_bench::requests::restart::Restart;
 use felix_bench::requests::{FormArg, KEYS, RequestKind, usual_shape};
-use felix_bench::shape::{Shape, ShapeArgs, ShapeError};
+use felix_bench::shape::{Client, Shape, ShapeArgs, ShapeError};
 use felix_bench::sink::{Framing, SinkOptions};
 use felix_bench::target::{Target, TargetError, read, read_roots};
 use felix_bench::values;
@@ -110,15 +110,6 @@ pub enum Command {
     Manual(felix_wire::input::manual::Manual),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum ClientArg {
-    /// The load generator, which sends prebuilt frames.
-    #[default]
-    Generator,
-    /// The Rust SDK, on one thread.
-    Sdk,
-}
-
 /// What a load is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub enum To {
@@ -199,9 +190,9 @@ pub struct LoadArgs {
     /// Where to send the load.
     #[arg(long, value_enum, default_value_t = To::Broker)]
     pub to: To,
-    /// What publishes and subscribes.
-    #[arg(long, value_enum, default_value_t)]
-    pub client: ClientArg,
+    /// What publishes and subscribes [default: the shape's, or generator].
+    #[arg(long, value_enum)]
+    client: Option<Client>,
     /// Ready file of a running `felix dev` or sink.
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub dev: Option<PathBuf>,
@@ -245,7 +236,8 @@ pub struct LoadArgs {
 impl LoadArgs {
     /// Requests have their own default shape, which the same flags change.
     pub fn shape(&self) -> Result<Shape, ShapeError> {
-        self.workload.shape_or(self.requests.kind().map(|_| usual_shape()))
+        let shape = self.workload.shape_or(self.requests.kind().map(|_| usual_shape()))?;
+        Ok(Shape { client: self.client.unwrap_or(shape.client), ..shape })
     }
 
     /// The target of --addr, if it was given.

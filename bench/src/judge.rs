@@ -152,7 +152,7 @@ fn comparable(a: &CellResult, b: &CellResult) -> Result<(), &'static str> {
         let mut shape = cell.cell.shape.clone();
         // The duration of a measurement does not affect its figures.
         (shape.warmup_s, shape.duration_s) = (0.0, 1.0);
-        (cell.cell.system, cell.cell.kind, cell.cell.topology, shape)
+        (cell.cell.system, cell.cell.kind, cell.cell.topology, cell.cell.broker_cores, shape)
     };
     if load(a) != load(b) {
         return Err("the loads differ");

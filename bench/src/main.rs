@@ -18,11 +18,11 @@ use felix_bench::machine::{pin_thread, raise_priority};
 use felix_bench::measure::LoadReport;
 use felix_bench::peers::echo;
 use felix_bench::requests::{self, RequestKind, RequestPlan};
-use felix_bench::shape::Shape;
+use felix_bench::shape::{Client, Shape};
 use felix_bench::sink::{Sink, SinkError, SinkOptions};
 use felix_bench::target::{Ready, Target};
 
-use args::{Args, ClientArg, Command, DriverArg, LoadArgs, ServerArgs, SinkArgs, To};
+use args::{Args, Command, DriverArg, LoadArgs, ServerArgs, SinkArgs, To};
 
 const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
 
@@ -110,7 +110,7 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<ExitCode> {
 fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
     let shape = args.shape()?;
     shape.check()?;
-    let sdk = args.client == ClientArg::Sdk;
+    let sdk = shape.client == Client::Sdk;
     if sdk && (args.to == To::Sink || args.requests.kind().is_some()) {
         anyhow::bail!(
             "--client sdk only publishes to a broker and subscribes; it takes neither a sink nor requests"

@@ -8,6 +8,7 @@ use std::time::Duration;
 use felix_bench::agent::{Agent, read_token};
 use felix_bench::application::read_payloads;
 use felix_bench::campaign::cell::parse_cores;
+use felix_bench::campaign::site::Seat;
 use felix_bench::campaign::{self, Campaign, CampaignError, Cell, RunFolder, RunResult, Site, System};
 use felix_bench::judge::judge;
 use felix_bench::machine::raise_priority;
@@ -34,8 +35,7 @@ pub fn one(args: &RunArgs) -> Result<ExitCode> {
 pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
     let mut campaign =
         Campaign::read(&args.file, args.site.as_deref(), !args.shared.hosts.broker_hosts.is_empty())?;
-    args.shared.settings.iter().for_each(|(key, value)| campaign.set(key, value));
-    campaign.check()?;
+    configure(&mut campaign, &args.shared)?;
     campaign.select(&args.cells)?;
     if args.quick {
         campaign.shorten();
@@ -101,9 +101,9 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
     let (mut campaign, shared) = (single(&args.shape, &args.place)?, &args.place.shared);
     campaign.name.insert_str(0, "sweep-");
     let mut site = connect(&campaign, shared, None)?;
-    let cpus = site.seats(&campaign.cells[0]).remove(0).cpus;
+    let Seat { cpus, cores, .. } = site.seats(&campaign.cells[0]).remove(0);
     if args.knob == Knob::Cores {
-        require(cpus.len() > 1, "sweeping cores needs at least two CPUs in --server-cores")?;
+        require(cores > 1, "sweeping cores needs at least two CPUs in --server-cores, or --broker-cores")?;
         let shares = site.is_local && site.loads[0].facts.cpus.iter().any(|cpu| cpus.contains(cpu));
         require(!shares, "the load would share a CPU with the server; change --cpu")?;
     }
@@ -173,9 +173,17 @@ fn single(shape: &str, place: &PlaceArgs) -> Result<Campaign> {
         cells: vec![Cell { server_cores: place.server_cores.clone(), ..Cell::new(shape) }],
         ..Campaign::default()
     };
-    place.shared.settings.iter().for_each(|(key, value)| campaign.set(key, value));
-    campaign.check()?;
+    configure(&mut campaign, &place.shared)?;
     Ok(campaign)
+}
+
+/// Applies the flags that concern every broker.
+fn configure(campaign: &mut Campaign, shared: &SharedArgs) -> Result<()> {
+    shared.settings.iter().for_each(|(key, value)| campaign.set(key, value));
+    if let Some(cores) = shared.broker_cores {
+        campaign.set_broker_cores(cores);
+    }
+    Ok(campaign.check()?)
 }
 
 fn connect(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> Result<Site> {

@@ -24,6 +24,8 @@ const INFLIGHT_MAX: u32 = 4_096;
 const HOT_LANES_MIN: u32 = 10;
 /// Names and key of a publish frame fit this.
 const HEAD_ROOM_BYTES: u64 = 1_024;
+const SDK_CONNECTS: &str =
+    "the SDK manages its own connections, so it cannot leave them idle or use the wrong core";
 
 /// The shapes that come with the program, by name.
 const BUILT_IN: &[(&str, &str)] = &[
@@ -32,6 +34,8 @@ const BUILT_IN: &[(&str, &str)] = &[
     ("small", include_str!("../shapes/small.toml")),
     ("fanout", include_str!("../shapes/fanout.toml")),
     ("connections", include_str!("../shapes/connections.toml")),
+    ("clients", include_str!("../shapes/clients.toml")),
+    ("subscribers", include_str!("../shapes/subscribers.toml")),
 ];
 
 /// Whether publishes are answered.
@@ -85,13 +89,33 @@ impl Storage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Keys {
-    /// Evenly over all of them, by keys that route there.
+    /// Each stream writes to one shard, and the streams are spread evenly.
     #[default]
     Spread,
+    /// Each stream sends its batches to all shards in turn.
+    Rotate,
     /// Without keys: everything goes where the broker puts it.
     Plain,
     /// Nine of ten streams write to shard 0, the others are spread over all.
     Hot,
+}
+
+/// What publishes and subscribes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "snake_case")]
+pub enum Client {
+    /// The load generator, which sends prebuilt frames.
+    #[default]
+    Generator,
+    /// The Rust SDK, on one thread.
+    Sdk,
+}
+
+impl Client {
+    #[must_use]
+    pub fn is_generator(&self) -> bool {
+        *self == Client::Generator
+    }
 }
 
 /// The core of the server that a publishing connection lands on.
@@ -120,6 +144,9 @@ pub struct Shape {
     /// Records of one publish.
     pub batch_records: u32,
     pub acks: Acks,
+    /// With the SDK, each connection and each subscriber is a client of its own.
+    #[serde(default, skip_serializing_if = "Client::is_generator")]
+    pub client: Client,
     /// Every record has a deduplication id. This needs the SDK as the client.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ids: bool,
@@ -128,9 +155,9 @@ pub struct Shape {
     pub connections: u32,
     /// Publishing streams of each connection.
     pub streams: u32,
-    /// The number of shards written to, from 0, using keys that route to them. Connection `i` writes to shard `i`
-    /// modulo this; with fewer connections than shards, the `i`th stream overall does. Batches to a single-shard stream
-    /// have no key.
+    /// The number of shards written to, from 0, using keys that route to them. Unless the keys rotate, connection `i`
+    /// writes to shard `i` modulo this; with fewer connections than shards, the `i`th stream overall does. Batches to a
+    /// single-shard stream have no key.
     pub shards: u32,
     #[serde(default)]
     pub keys: Keys,
@@ -246,6 +273,9 @@ impl Shape {
         if u64::from(self.subscribers) * u64::from(self.subscriptions) > u64::from(COUNT_MAX) {
             return broken(format!("more than {COUNT_MAX} subscriptions in all"));
         }
+        if self.client == Client::Sdk && (self.idle > 0 || self.landing == Landing::Wrong) {
+            return broken(SDK_CONNECTS.to_owned());
+        }
         if self.landing == Landing::Wrong && self.shards < 2 {
             return broken("landing on the wrong core needs 2 shards on different cores".to_owned());
         }
@@ -314,6 +344,7 @@ mod tests {
         let many = Shape { subscribers: 100, subscriptions: 100, ..canonical() };
         assert!(rule(many).contains("subscriptions in all"));
         assert!(rule(Shape { landing: Landing::Wrong, ..canonical() }).contains("wrong core"));
+        assert!(rule(Shape { client: Client::Sdk, idle: 1, ..canonical() }).contains("its own connections"));
         assert!(rule(Shape { rate: Some(0.0), ..canonical() }).contains("rate"));
         assert!(rule(Shape { duration_s: f64::NAN, ..canonical() }).contains("seconds"));
     }

@@ -11,6 +11,7 @@ use crate::campaign::{Cell, CellResult};
 use crate::measure::Spread;
 use crate::report::charts::{Bar, bars, figure};
 use crate::report::summary::doubts;
+use crate::shape::Keys;
 
 /// Values whose medians differ by less are equal, percent.
 const EQUAL_PERCENT: f64 = 3.0;
@@ -109,19 +110,28 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
         cell.shape.name.clone_from(&cell.name);
         Try { cell, knob, value }
     };
-    // Every value gets the same load, with a connection for each shard, which lands on that shard's core.
+    // Every value gets the same load. Unless its keys reach all shards, it needs a connection for each.
+    let rotates = first.shape.keys == Keys::Rotate;
     let spread = |cell: &mut Cell, shards: u32, connections: u32| {
-        (cell.shape.shards, cell.shape.streams) = (shards, 1);
-        cell.shape.connections = first.shape.lanes().max(connections);
+        cell.shape.shards = shards;
+        if !rotates {
+            (cell.shape.streams, cell.shape.connections) = (1, first.shape.lanes().max(connections));
+        }
+    };
+    let most = first.broker_cores.map_or(cpus.len(), |cores| cores as usize);
+    let is_step = |count: &usize| count.is_power_of_two() || [cpus.len(), most].contains(count);
+    let use_cores = |cell: &mut Cell, count: usize| {
+        cell.server_cores = list(cpus.iter().take(count));
+        cell.broker_cores = (count > cpus.len()).then_some(count as u32);
     };
     let all: Vec<Try> = match knob {
-        Knob::Layout => (1..=cpus.len())
-            .filter(|count| count.is_power_of_two() || *count == cpus.len())
+        Knob::Layout => (1..=most)
+            .filter(is_step)
             .flat_map(|count| SHARDS_PER_CORE.map(|each| (count, each * count as u32)))
             .map(|(count, shards)| {
                 with(format!("cores{count}-shards{shards}"), shards.to_string(), &|cell| {
-                    cell.server_cores = list(&cpus[..count]);
-                    spread(cell, shards, SHARDS_PER_CORE[2] * cpus.len().max(4) as u32);
+                    use_cores(cell, count);
+                    spread(cell, shards, SHARDS_PER_CORE[2] * most.max(4) as u32);
                 })
             })
             .collect(),
@@ -130,11 +140,13 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
                 with(format!("shards{shards}"), shards.to_string(), &|cell| spread(cell, shards, SHARDS[5]))
             })
             .to_vec(),
-        Knob::Cores => (1..=cpus.len())
+        Knob::Cores => (1..=most)
+            .filter(|count| *count <= cpus.len() || is_step(count))
             .map(|count| {
-                with(format!("cores{count}"), list(&cpus[..count]), &|cell| {
-                    cell.server_cores = list(&cpus[..count]);
-                    let shards = cell.shape.shards.max(2 * cpus.len() as u32);
+                let value = cpus.get(..count).map_or_else(|| format!("0-{}", count - 1), list);
+                with(format!("cores{count}"), value, &|cell| {
+                    use_cores(cell, count);
+                    let shards = cell.shape.shards.max(if rotates { 1 } else { 2 * most as u32 });
                     spread(cell, shards, shards);
                 })
             })
@@ -183,7 +195,8 @@ pub fn plot(tries: &[Try], cells: &[CellResult]) -> Option<String> {
         let (spread, is_best) = (throughput(cell), Some(index) == best);
         let doubt = if doubts(cell).is_empty() { "" } else { ", not trustworthy" };
         let note = |spread: Spread| figure(spread.median) + if is_best { ", recommended" } else { doubt };
-        let cores = (knob == Knob::Layout).then(|| format!("cores {}, ", each.cell.cores().len()));
+        let cores = each.cell.broker_cores.map_or(each.cell.cores().len(), |cores| cores as usize);
+        let cores = (knob == Knob::Layout).then(|| format!("cores {cores}, "));
         Bar {
             label: format!("{}{} {}", cores.unwrap_or_default(), knob.name(), each.value),
             value: spread.map_or(0.0, |spread| spread.median),
@@ -230,6 +243,20 @@ mod tests {
             cores[0].cell.shape,
             Shape { name: "canonical-cores1".into(), ..cores[1].cell.shape.clone() }
         );
+    }
+
+    #[test]
+    fn a_sweep_keeps_a_shapes_clients_and_may_try_more_cores_than_cpus() {
+        for (name, load) in [("clients", (64, 0, 48)), ("subscribers", (1, 100, 1))] {
+            let first = Cell { broker_cores: Some(8), ..Cell::new(Shape::named(name).unwrap()) };
+            let cells =
+                Vec::from_iter(tries(Knob::Cores, &first, &[2, 3]).unwrap().into_iter().map(|own| own.cell));
+            let cores = Vec::from_iter(cells.iter().map(|cell| (&*cell.server_cores, cell.broker_cores)));
+            assert_eq!(cores, [("2", None), ("2,3", None), ("2,3", Some(4)), ("2,3", Some(8))]);
+            for Cell { shape, .. } in &cells {
+                assert_eq!((shape.connections, shape.subscribers, shape.shards), load);
+            }
+        }
     }
 
     #[test]

@@ -43,7 +43,7 @@ fn canonical(key: &str, text: &str) -> Result<Value, String> {
         "warmup_s" | "duration_s" | "lead_s" => input::duration(text)?.as_secs_f64().into(),
         "agents" => input::socket_addr(text)?.to_string().into(),
         "with_sink" | "with_nats" | "ordered" | "unbatched" | "ids" => input::boolean(text)?.into(),
-        "acks" | "storage" | "keys" | "landing" | "route" | "kind" | "system" => {
+        "acks" | "client" | "storage" | "keys" | "landing" | "route" | "kind" | "system" => {
             text.trim().to_lowercase().replace('-', "_").into()
         }
         _ => text.into(),

@@ -19,6 +19,7 @@ use crate::scrape::Page;
 
 /// Publishes appended: the counter that throughput is taken from.
 pub const APPENDED: &str = "publish_written_total";
+const DELIVERED: &str = "delivered_bytes_total";
 /// The limit on samples, which covers hours at one per second.
 const SAMPLES_MAX: usize = 100_000;
 
@@ -45,7 +46,7 @@ pub struct Sample {
 }
 
 /// What changed between two samples.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Interval {
     /// When it ended, seconds since 1970.
     pub ended_unix_s: f64,
@@ -54,6 +55,9 @@ pub struct Interval {
     pub counters: BTreeMap<String, f64>,
     /// Publishes appended by each core.
     pub appended_by_core: BTreeMap<u32, f64>,
+    /// Bytes of events that each core sent.
+    #[serde(default)]
+    pub delivered_by_core: BTreeMap<u32, f64>,
     /// Memory of the process at the end.
     #[serde(default)]
     pub resident_bytes: Option<u64>,
@@ -173,26 +177,28 @@ impl Seen {
 fn between(first: &Sample, last: &Sample) -> Interval {
     let length = last.at.saturating_sub(first.at);
     let mut counters = BTreeMap::new();
-    let mut appended_by_core = BTreeMap::new();
-    if let (Some(before), Some(after)) = (&first.page, &last.page) {
+    let pages = first.page.as_ref().zip(last.page.as_ref());
+    if let Some((before, after)) = pages {
         for (name, value) in &after.totals {
             let value = if name.ends_with("_total") { value - before.total(name) } else { *value };
             if value != 0.0 {
                 counters.insert(name.clone(), value);
             }
         }
-        let none = BTreeMap::new();
-        let earlier = before.by_core.get(APPENDED).unwrap_or(&none);
-        for (core, value) in after.by_core.get(APPENDED).unwrap_or(&none) {
-            appended_by_core.insert(*core, value - earlier.get(core).copied().unwrap_or(0.0));
-        }
     }
+    let by_core = |name: &str| -> Option<BTreeMap<u32, f64>> {
+        let (before, after) = pages?;
+        let earlier = |core: &u32| before.by_core.get(name)?.get(core).copied();
+        let grown = |(core, value): (&u32, &f64)| (*core, value - earlier(core).unwrap_or(0.0));
+        Some(after.by_core.get(name)?.iter().map(grown).collect())
+    };
     let cpu = last.cpu.as_ref().zip(first.cpu.as_ref());
     Interval {
         ended_unix_s: last.unix_s,
         seconds: length.as_secs_f64(),
         counters,
-        appended_by_core,
+        appended_by_core: by_core(APPENDED).unwrap_or_default(),
+        delivered_by_core: by_core(DELIVERED).unwrap_or_default(),
         resident_bytes: last.resident_bytes,
         cpu: cpu.map(|(last, first)| last.since(first, length)),
     }

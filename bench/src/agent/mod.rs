@@ -258,12 +258,13 @@ fn run(job: Job, cpu: usize) -> Result<Load, String> {
         if let Some(workload) = job.workload {
             return crate::application::run(job.system, job.kind, &plan, workload, start);
         }
-        let report = match (job.system, job.kind) {
-            (System::Nats, _) => pipeline::jetstream::run_at(&plan, start)?,
-            (_, Kind::Publish) => load::run_at(&plan, start)?,
+        let (report, error) = match (job.system, job.kind) {
+            (System::Nats, _) => (pipeline::jetstream::run_at(&plan, start)?, None),
+            (_, Kind::Publish) if plan.shape.client.is_generator() => (load::run_at(&plan, start)?, None),
+            (_, Kind::Publish) => load::run_sdk_at(&plan, start)?,
             (_, kind) => return workers::run(kind, &plan, start),
         };
-        Ok(Load { outcome: Outcome::of("here", &report), histograms: report.histograms })
+        Ok(Load { outcome: Outcome { error, ..Outcome::of("here", &report) }, histograms: report.histograms })
     });
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(|error| error.to_string())
 }

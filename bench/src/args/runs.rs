@@ -49,6 +49,9 @@ pub struct SharedArgs {
     /// Broker setting as key=value; may be repeated.
     #[arg(long = "set", value_name = "KEY=VALUE", value_parser = setting)]
     pub settings: Vec<(String, String)>,
+    /// Cores of each broker, instead of one for each of its CPUs. If they outnumber the CPUs, they share them.
+    #[arg(long, value_name = "COUNT")]
+    pub broker_cores: Option<u32>,
     #[command(flatten)]
     pub hosts: Hosts,
 }
@@ -60,7 +63,7 @@ fn setting(text: &str) -> Result<(String, String), String> {
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct RunArgs {
-    /// Built-in shape (canonical, unacked, small, fanout, connections) or path to a shape file.
+    /// Built-in shape (canonical, unacked, small, fanout, connections, clients, subscribers) or path to a shape file.
     pub shape: String,
     #[command(flatten)]
     pub place: PlaceArgs,
@@ -118,7 +121,7 @@ pub struct SweepArgs {
     /// Parameter to vary. `cores` tries the first one, two and so on of --server-cores.
     #[arg(value_enum, default_value = "layout")]
     pub knob: Knob,
-    /// Built-in shape or path to a shape file.
+    /// Built-in shape or path to a shape file. `clients` and `subscribers` have many SDK clients.
     #[arg(long, default_value = "canonical")]
     pub shape: String,
     #[command(flatten)]

@@ -8,7 +8,7 @@
 //! - `FELIX_ACK_ON_COMMIT=1` and `FELIX_STORAGE_IO_URING=1` are always on, and `FELIX_PUB_INGRESS_WAIT=1` is
 //!   `shed = false`.
 //! - `cores` replaces `FELIX_QUIC_LISTENERS` and `FELIX_IO_RUNTIME_THREADS`.
-//! - `FELIX_PUB_SHARD_STREAMS` has no equivalent; each publisher in these files has one QUIC stream.
+//! - `FELIX_PUB_SHARD_STREAMS` has no equivalent; the SDK chooses its own QUIC streams.
 
 use toml::{Table, Value};
 
@@ -61,4 +61,39 @@ fn all() -> Option<String> {
     let mut all: Table = REFERENCE[0].1.parse().ok()?;
     (all["name"], all["cells"], all["reference"]["cells"]) = ("all".into(), cells.into(), figures.into());
     Some(all.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::campaign::{Campaign, Kind, System};
+    use crate::shape::{Client, Keys};
+    use crate::target::Route;
+
+    #[test]
+    fn a_cell_with_a_published_figure_spreads_each_publishers_keys_and_is_no_best_case() {
+        for name in REFERENCE.map(|(name, _)| name).into_iter().chain(["all"]) {
+            let campaign = Campaign::parse(Path::new(name), &text(name).unwrap()).unwrap();
+            let published = campaign.reference.unwrap().cells;
+            for cell in campaign.cells {
+                let (name, shape) = (&cell.name, &cell.shape);
+                assert_eq!(cell.is_best_case(), name.contains("best-case"), "{name}");
+                assert_eq!(published.contains_key(name), !cell.is_best_case(), "{name}");
+                if (cell.system, cell.kind) != (System::Broker, Kind::Publish) || cell.is_best_case() {
+                    continue;
+                }
+                let expected = match cell.topology.route {
+                    Route::Leader => (Client::Sdk, Keys::Rotate),
+                    Route::Any => (Client::Generator, Keys::Rotate),
+                    // Only a publisher of one shard can avoid the leader every time.
+                    Route::Forwarded => (Client::Generator, Keys::Spread),
+                };
+                assert_eq!((shape.client, shape.keys), expected, "{name}");
+                let shards = shape.shards * cell.generators.unwrap() as u32;
+                assert_eq!(shards, if cell.topology.nodes == 1 { 48 } else { 12 }, "{name}");
+            }
+        }
+    }
 }

@@ -9,11 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::application::Application;
 use crate::machine::CPUS_MAX;
-use crate::shape::{Acks, Keys, Landing, Shape, ShapeError};
+use crate::shape::{Acks, Client, Keys, Landing, Shape, ShapeError};
 use crate::target::Route;
 
 /// Longest name of a campaign or a cell.
 const NAME_MAX: usize = 96;
+/// The most cores that a broker runs.
+pub const BROKER_CORES_MAX: u32 = 256;
 
 /// What a cell's load is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -92,6 +94,9 @@ pub struct Cell {
     pub shape: Shape,
     /// CPUs of a server that is started for the cell, or `auto` for all that generate no load.
     pub server_cores: String,
+    /// The cores of each new broker, instead of one for each of its CPUs. If they outnumber the CPUs, they share them.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub broker_cores: Option<u32>,
     /// Settings that a new broker is given, and that a running broker must already have.
     pub broker: BTreeMap<String, String>,
     #[serde(default)]
@@ -165,6 +170,7 @@ impl Cell {
             kind: Kind::Publish,
             shape,
             server_cores: "0".to_owned(),
+            broker_cores: None,
             broker: BTreeMap::new(),
             topology: Topology::default(),
             generators: None,
@@ -213,6 +219,7 @@ impl Cell {
             && (shape.streams, shape.idle) == (1, 0)
             && (shape.subscribers == 0 || matches!(self.kind, Kind::Live | Kind::Replay))
             && (shape.rate.is_none() || self.kind == Kind::Live);
+        let generated = !application && shape.client.is_generator();
         let one_shard_each =
             shape.streams == 1 || (shape.connections >= shape.shards && shape.keys != Keys::Hot);
         let lone = (shape.lanes(), shape.inflight, shape.batch_records, shape.acks) == (1, 1, 1, Acks::Batch);
@@ -252,15 +259,49 @@ impl Cell {
                 "this kind does not support acks, keys, landing, route, streams, subscribers, idle or rate",
             ),
             (
-                !application && nodes > 1 && shape.subscribers > 0 && shape.shards > 1,
-                "subscribers in a cluster need shards = 1",
+                generated && nodes > 1 && shape.subscribers > 0 && shape.shards > 1,
+                "subscribers in a cluster need shards = 1, or client = sdk",
             ),
             (
-                nodes > 1 && !one_shard_each,
+                generated && nodes > 1 && !one_shard_each,
                 "in a cluster each connection writes to one shard; set streams = 1",
             ),
         ];
-        rules.into_iter().chain(self.application_rules()).find_map(|(broken, rule)| broken.then_some(rule))
+        let mut rules = rules.into_iter().chain(self.client_rules()).chain(self.application_rules());
+        rules.find_map(|(broken, rule)| broken.then_some(rule))
+    }
+
+    /// Each rule about clients, keys and cores, after whether the cell breaks it.
+    fn client_rules(&self) -> [(bool, &'static str); 6] {
+        let (sdk, rotates) = (self.shape.client == Client::Sdk, self.shape.keys == Keys::Rotate);
+        let Topology { nodes, route, .. } = self.topology;
+        [
+            (
+                sdk && self.kind != Kind::Publish,
+                "client needs the kind publish; the others always use the SDK",
+            ),
+            (sdk && self.system != System::Broker, "client = sdk needs a broker"),
+            (sdk && route != Route::Leader, "the SDK always publishes to the leader; set client = generator"),
+            (rotates && self.system == System::Nats, "a NATS client publishes to one stream; remove keys"),
+            (
+                rotates && !sdk && nodes > 1 && route != Route::Any,
+                "the generator sends all its keys to one broker; set route = any, or client = sdk",
+            ),
+            (
+                self.broker_cores.is_some_and(|cores| !(1..=BROKER_CORES_MAX).contains(&cores)),
+                "broker_cores must be 1 to 256",
+            ),
+        ]
+    }
+
+    /// Whether each connection sends prebuilt frames to the core of one shard, which no application's load beats.
+    #[must_use]
+    pub fn is_best_case(&self) -> bool {
+        let Shape { client, keys, landing, .. } = self.shape;
+        (self.system, self.kind, self.topology.route) == (System::Broker, Kind::Publish, Route::Leader)
+            && (client, landing) == (Client::Generator, Landing::Right)
+            && keys != Keys::Rotate
+            && (self.shape.streams == 1 || self.shape.connections >= self.shape.shards)
     }
 
     /// Each rule about application cells, after whether the cell breaks it.

@@ -151,7 +151,7 @@ impl Site {
         }
         let (drives, mb_per_s) = (rates.len().max(1) as f64, rates.values().sum::<f64>());
         let needs = |cell: &Cell| {
-            let cores: usize = self.seats_on(host, cell).iter().map(|seat| seat.cpus.len()).sum();
+            let cores: usize = self.seats_on(host, cell).iter().map(|seat| seat.cores).sum();
             let written = if cores == 0 { 0.0 } else { self.written_bytes(cell, mb_per_s) };
             RESERVE_BYTES + CORE_BYTES * cores as f64 + written / drives
         };

@@ -17,7 +17,7 @@ use super::cell::{Cell, CellError, Kind, System, Topology, check_name};
 use super::reference::Reference;
 use crate::application::Application;
 use crate::peers::pipeline::jetstream;
-use crate::shape::{Acks, Keys, Landing, Shape, Storage};
+use crate::shape::{Acks, Client, Keys, Landing, Shape, Storage};
 use crate::target::Route;
 
 /// Cells of one campaign.
@@ -131,6 +131,9 @@ struct RawCampaign {
     name: String,
     trials: Option<u32>,
     server_cores: Option<String>,
+    broker_cores: Option<u32>,
+    /// For the cells that publish to a broker.
+    client: Option<Client>,
     client_cpu: Option<usize>,
     data_dir: Option<PathBuf>,
     warmup_s: Option<f64>,
@@ -154,6 +157,7 @@ struct RawCells {
     #[serde(default)]
     kind: Kind,
     system: Option<Many<System>>,
+    client: Option<Many<Client>>,
     storage: Option<Many<Storage>>,
     acks: Option<Many<Acks>>,
     record_bytes: Option<Many<u32>>,
@@ -171,6 +175,7 @@ struct RawCells {
     rate: Option<Many<f64>>,
     mtu: Option<Many<u16>>,
     server_cores: Option<Many<String>>,
+    broker_cores: Option<Many<u32>>,
     nodes: Option<u32>,
     replicas: Option<u32>,
     route: Option<Many<Route>>,
@@ -224,6 +229,13 @@ impl Campaign {
             cell.broker.insert(key.replace('-', "_"), value.to_owned());
         }
         self.overrides.push(format!("{key}={value}"));
+    }
+
+    /// Gives every broker this many cores.
+    pub fn set_broker_cores(&mut self, cores: u32) {
+        for cell in self.cells.iter_mut().filter(|cell| cell.system == System::Broker) {
+            cell.broker_cores = Some(cores);
+        }
     }
 
     /// Has the application cells send these records.
@@ -426,6 +438,7 @@ impl Product {
         let count = |prefix: &'static str| move |value: &u32| format!("{prefix}{value}");
         let cores = |list: &String| format!("cores{}", list.replace(',', "_"));
         self.vary(&matrix.system, tag, |c, v| c.system = v)?;
+        self.vary(&matrix.client, tag, |c, v| c.shape.client = v)?;
         self.vary(&matrix.storage, tag, |c, v| c.shape.storage = v)?;
         self.vary(&matrix.acks, acks_tag, |c, v| c.shape.acks = v)?;
         self.vary(&matrix.record_bytes, count("r"), |c, v| c.shape.record_bytes = v)?;
@@ -443,6 +456,7 @@ impl Product {
         self.vary(&matrix.rate, |rate| format!("rate{rate}"), |c, v| c.shape.rate = (v != 0.0).then_some(v))?;
         self.vary(&matrix.mtu, |mtu| format!("mtu{mtu}"), |c, v| c.shape.mtu = v)?;
         self.vary(&matrix.server_cores, cores, |c, v| c.server_cores = v)?;
+        self.vary(&matrix.broker_cores, count("threads"), |c, v| c.broker_cores = Some(v))?;
         let either = |on: &'static str, off: &'static str| {
             move |is_on: &bool| if *is_on { on } else { off }.to_owned()
         };
@@ -491,6 +505,7 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
             ..usual
         },
         server_cores: raw.server_cores.clone().unwrap_or_else(|| "0".to_owned()),
+        broker_cores: raw.broker_cores,
         broker,
         topology: Topology {
             nodes: matrix.nodes.unwrap_or(1),
@@ -503,19 +518,22 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
         sets_cores: matrix.server_cores.is_some(),
     };
     let expanded = Product { cells: vec![first], earlier: cells.len() }.expand(matrix)?;
-    for cell in expanded {
+    for mut cell in expanded {
+        choose_client(raw, matrix, &mut cell);
         let nats = matrix.with_nats.then(|| {
             let inflight = if cell.kind.is_application() {
                 cell.shape.inflight
             } else {
                 jetstream::inflight(&cell.shape)
             };
-            let shape = Shape { inflight, ..cell.shape.clone() };
+            let keys = if cell.shape.keys == Keys::Rotate { Keys::Spread } else { cell.shape.keys };
+            let shape = Shape { inflight, keys, client: Client::Generator, ..cell.shape.clone() };
             Cell { name: format!("{}-nats", cell.name), system: System::Nats, shape, ..cell.clone() }
         });
         for mut cell in [cell].into_iter().chain(nats) {
             if cell.system != System::Broker {
                 cell.broker.clear();
+                cell.broker_cores = None;
             }
             cell.shape.name.clone_from(&cell.name);
             cells.push(cell);
@@ -524,13 +542,28 @@ fn multiply(raw: &RawCampaign, matrix: &RawCells, cells: &mut Vec<Cell>) -> Resu
     Ok(())
 }
 
+/// Applies the campaign's `client`. Where the SDK is chosen, keys rotate unless the matrix sets them.
+fn choose_client(raw: &RawCampaign, matrix: &RawCells, cell: &mut Cell) {
+    let publishes = (cell.system, cell.kind) == (System::Broker, Kind::Publish);
+    let inherits_sdk = publishes && matrix.client.is_none() && raw.client == Some(Client::Sdk);
+    // The SDK always finds the leader, so the generator stands in for it on the other routes.
+    if inherits_sdk && cell.topology.route == Route::Leader {
+        cell.shape.client = Client::Sdk;
+    }
+    let rotates = cell.shape.client == Client::Sdk || (inherits_sdk && cell.topology.route == Route::Any);
+    if publishes && rotates && matrix.keys.is_none() {
+        cell.shape.keys = Keys::Rotate;
+    }
+}
+
 /// Inserts a sink cell before each broker cell that is comparable with one, unless a sink cell with that load exists.
 fn add_sinks(cells: &mut Vec<Cell>) {
     let mut with = Vec::new();
     for cell in cells.drain(..) {
         let shape = &cell.shape;
-        let quiet = shape.subscribers == 0 && shape.idle == 0;
-        let alone = cell.cores().len() == 1 && cell.topology.nodes == 1 && quiet && shape.shards == 1;
+        let quiet = shape.subscribers == 0 && shape.idle == 0 && shape.client.is_generator();
+        let one_core = cell.cores().len() == 1 && cell.broker_cores.unwrap_or(1) == 1;
+        let alone = one_core && cell.topology.nodes == 1 && quiet && shape.shards == 1;
         if cell.system == System::Broker && alone && !cell.shape.storage.is_durable() {
             let name = format!("{}-sink", cell.name);
             let shape = Shape { name: name.clone(), ..cell.shape.clone() };
@@ -677,6 +710,12 @@ mod tests {
             ("replicas = 3", "between 1 and nodes"),
             ("kind = 'live'\ncompression = 'zstd'\nwith_nats = true", "do not compress"),
             ("route = 'Any'", "more than one node"),
+            ("client = 'SDK'\nkind = 'live'", "always use the SDK"),
+            ("client = 'sdk'\nsystem = 'sink'", "needs a broker"),
+            ("client = 'sdk'\nnodes = 3\nroute = 'any'", "always publishes to the leader"),
+            ("keys = 'rotate'\nnodes = 3", "set route = any"),
+            ("keys = 'rotate'\nsystem = 'nats'", "one stream"),
+            ("broker_cores = 0", "broker_cores must be"),
             ("nodes = 3\nreplicas = 3", "durable storage"),
             ("nodes = 3\nkind = 'failover'", "at least 3 replicas"),
             (&format!("{three}\nkind = 'cache-get'\nbatch_records = 2"), "no batches"),

@@ -135,6 +135,9 @@ pub struct Trial {
     pub server_s_per_gb: Option<f64>,
     pub server_s_per_million: Option<f64>,
     pub client_s_per_gb: Option<f64>,
+    /// Records that all subscribers together received in the window, and the server's whole CPU time divided by them.
+    pub deliveries_per_s: Option<f64>,
+    pub server_us_per_delivery: Option<f64>,
     /// Publishes appended, by core of the broker.
     pub appended_by_core: BTreeMap<u32, f64>,
     pub ack: LatencySummary,
@@ -167,9 +170,26 @@ pub struct Counts {
     pub read_amplification: Option<f64>,
     /// The most resident memory of all servers together.
     pub peak_bytes: Option<u64>,
-    /// What one replica's log holds, and what all brokers sent each other, for each record of an application cell.
+    /// What one replica's log holds for each record of an application cell.
     pub stored_bytes_per_record: Option<f64>,
+    /// What all brokers sent each other, and their durable writes and syncs, over the whole trial.
     pub peer_bytes_per_record: Option<f64>,
+    pub syncs_per_1000_records: Option<f64>,
+    /// Connections to all brokers at the end of the window.
+    pub client_connections: Option<f64>,
+    /// Frames from clients.
+    pub frames_per_record: Option<f64>,
+    pub datagrams_in_per_record: Option<f64>,
+    pub datagrams_in_per_delivery: Option<f64>,
+    /// The bytes of events that the busiest core of a single broker sent, divided by the mean of its cores.
+    pub delivery_skew: Option<f64>,
+}
+
+/// A broker that ran more cores than it had CPUs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SharedCpus {
+    pub cores: usize,
+    pub cpus: usize,
 }
 
 /// How much of each resource a trial used, where that is known.
@@ -177,7 +197,8 @@ pub struct Counts {
 pub struct Usage {
     /// The CPUs that the servers were given.
     pub cores: Option<f64>,
-    /// The busiest core.
+    pub shared_cpus: Option<SharedCpus>,
+    /// The busiest core, or all CPUs together if the server's threads move between them.
     pub core_percent: Option<f64>,
     /// Payload, as a share of the rate that was measured before the campaign.
     pub disk_percent: Option<f64>,
@@ -343,6 +364,12 @@ impl CellResult {
     #[must_use]
     pub fn throughput(&self) -> Option<Spread> {
         self.spread(|trial| Some(trial.mb_per_s))
+    }
+
+    /// Set if its brokers ran more cores than they had CPUs.
+    #[must_use]
+    pub fn shared_cpus(&self) -> Option<SharedCpus> {
+        self.trials.first()?.usage.shared_cpus
     }
 
     #[must_use]

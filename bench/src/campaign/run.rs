@@ -179,6 +179,9 @@ fn order(trials: u32, cells: usize) -> Vec<(u32, usize)> {
 fn line(trial: &Trial) -> String {
     let cost = trial.server_s_per_gb.map_or(String::new(), |cost| format!(", {cost:.3} s/GB"));
     let busy = trial.usage.core_percent.map_or(String::new(), |busy| format!(", core {busy:.0} % busy"));
+    let delivered = trial.deliveries_per_s.zip(trial.server_us_per_delivery);
+    let delivered = delivered
+        .map_or(String::new(), |(rate, cost)| format!(", {rate:.0} deliveries/s at {cost:.2} CPU us"));
     let ack = if trial.ack.count > 0 {
         format!(", ack p50 {:.0} us p99 {:.0} us", trial.ack.p50_us, trial.ack.p99_us)
     } else {
@@ -192,7 +195,7 @@ fn line(trial: &Trial) -> String {
     let unclean = format!(", NOT CLEAN ({}){}", faults(trial.ledger), error.unwrap_or_default());
     let clean = if trial.ledger.is_clean() { "" } else { &unclean };
     format!(
-        "{:.1} MB/s, {:.0} messages/s{cost}{busy}{ack}{paced}{clean}",
+        "{:.1} MB/s, {:.0} messages/s{cost}{delivered}{busy}{ack}{paced}{clean}",
         trial.mb_per_s, trial.messages_per_s
     )
 }

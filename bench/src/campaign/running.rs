@@ -131,6 +131,11 @@ impl<'c> Running<'c> {
         if cell.kind == Kind::Failover && (kill_command.is_none() || restart_command.is_none()) {
             return Err("[distributed] needs kill_command and restart_command".to_owned());
         }
+        if cell.broker_cores.is_some() {
+            return Err(
+                "broker_cores needs brokers that the campaign starts; choose other cells with --cell".into(),
+            );
+        }
         let (needed, listed) = (cell.topology.nodes as usize, self.ready.nodes.len().max(1));
         if needed != listed {
             return Err(format!("it has nodes = {needed}, but the ready file lists {listed}"));

@@ -115,18 +115,24 @@ impl<'s> Server<'s> {
 
     /// Returns the broker's process id.
     fn start_broker(&self, node: usize) -> Result<Option<u32>, RemoteError> {
-        let Seat { host, name, cpus, address } = &self.seats[node];
-        let (peers, cpus) = (SocketAddr::new(address.ip(), address.port() + 1), list(cpus));
+        let Seat { host, name, cpus, cores, address } = &self.seats[node];
+        let (peers, shares_cpus) = (SocketAddr::new(address.ip(), address.port() + 1), *cores > cpus.len());
+        let cores = if shares_cpus { list(0..*cores) } else { list(cpus) };
         let mut command = words(&format!(
-            "felix-broker --join-token-file={name}.token --data-dir={name} --ready-file={name}.json --cores={cpus} \
+            "felix-broker --join-token-file={name}.token --data-dir={name} --ready-file={name}.json --cores={cores} \
              --quic-bind={address} --peer-bind={peers} --metrics-bind=127.0.0.1:0"
         ));
         let volumes =
             self.dirs[node % self.dirs.len()].iter().map(|dir| format!("{}/{name}-log", dir.display()));
         command.push(format!("--storage-dir={}", list(volumes)));
         command.extend(self.cell.flags());
-        if let Some(baseline) = self.site.program(BASELINE_BROKER, host).filter(|_| self.cell.is_baseline) {
-            command[0] = baseline;
+        let binary = if self.cell.is_baseline { BASELINE_BROKER } else { "felix-broker" };
+        if let Some(program) = self.site.program(binary, host) {
+            command[0] = program;
+        }
+        if shares_cpus {
+            command.retain(|word| !word.starts_with("--pin="));
+            command = [words(&format!("taskset -c {}", list(cpus))), command, words("--pin=false")].concat();
         }
         let ready: Value = host.remote.call(Request::Start {
             name: name.clone(),

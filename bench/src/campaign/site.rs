@@ -62,6 +62,8 @@ pub struct Seat<'s> {
     pub host: &'s Host,
     pub name: String,
     pub cpus: Vec<usize>,
+    /// The broker's cores, which share `cpus` if they outnumber them.
+    pub cores: usize,
     /// For clients. Other brokers use the next port.
     pub address: SocketAddr,
 }
@@ -156,10 +158,14 @@ impl Site {
             let (host, turn) = (&self.brokers[node % hosts], node / hosts);
             let each = (host.facts.cpus.len() / (nodes - node % hosts).div_ceil(hosts)).max(1);
             let share = host.facts.cpus.iter().copied().cycle().skip(turn * each).take(each);
+            let mut cpus: Vec<usize> = if cell.takes_all_cores() { share.collect() } else { cell.cores() };
+            let cores = cell.broker_cores.map_or(cpus.len(), |cores| cores as usize);
+            cpus.truncate(cores);
             Seat {
                 host,
                 name: format!("broker-{}", node + 1),
-                cpus: if cell.takes_all_cores() { share.collect() } else { cell.cores() },
+                cpus,
+                cores,
                 address: SocketAddr::new(host.ip, self.port + FIRST_UDP_PORT + 2 * turn as u16),
             }
         };
@@ -182,7 +188,7 @@ impl Site {
         let cpus = std::collections::BTreeSet::from_iter(cpus);
         let divisible = !self.is_manual
             && !cell.kind.is_application()
-            && shape.keys == Keys::Spread
+            && matches!(shape.keys, Keys::Spread | Keys::Rotate)
             && (shape.streams, shape.subscribers, shape.idle) == (1, 0, 0);
         let connections = generators * shape.connections;
         let parts = if divisible { connections.min(cpus.len() as u32) } else { generators };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::result::{CountedAt, Counts, Law, Ledger, Outcome, Trial, Usage};
+use super::result::{CountedAt, Counts, Law, Ledger, Outcome, SharedCpus, Trial, Usage};
 use super::server::Server;
 use super::{Campaign, CampaignError, Cell, Kind, Site, System};
 use crate::agent::host::Request;
@@ -18,6 +18,7 @@ use crate::load::LoadError;
 use crate::machine::load_average;
 use crate::measure::{GB, Histograms, MB, unix_s};
 use crate::scrape::Page;
+use crate::shape::{Acks, Client};
 use crate::watch::{APPENDED, Interval, Steady, Watch};
 
 /// How long to wait for the broker's tenant totals, which lag by about a second.
@@ -29,6 +30,8 @@ const LEAD_S_MAX: f64 = 30.0;
 const LOOKS_MIN: u32 = 5;
 const LOOK_MAX: Duration = Duration::from_secs(1);
 const PEER_BYTES: &str = "peer_sent_bytes_total";
+const RECEIVED: &str = "publish_records_total";
+const SYNCS: &str = "log_sync_seconds_count";
 
 /// A trial, and the raw data that is saved with it.
 pub struct Measured {
@@ -83,14 +86,16 @@ fn measure(
     let window =
         common_window(&generators).ok_or("the generators did not overlap; raise duration_s".to_owned())?;
     let ledger = ledger(cell, &generators, before.as_ref(), counters);
-    let counted = count(cell, &generators, &seen.within(window), &histograms);
+    let counted = count(cell, &generators, &ledger, &seen.within(window), &histograms);
     let mut trial = Trial { number, started_unix_s, disk, load_average, ledger, generators, ..counted };
     trial.law.allowed *= f64::from(site.generators(cell));
     trial.compression = server.compression;
     trial.counts.stored_bytes_per_record = server.stored_bytes_per_record(&stream)?;
-    if let Some(before) = before.filter(|_| cell.kind.is_application() && cell.topology.replicas > 1) {
-        let sent = counters().map(|after| after.total(PEER_BYTES) - before.total(PEER_BYTES));
-        trial.counts.peer_bytes_per_record = sent.map(|bytes| bytes / ledger.sent.max(1) as f64);
+    if let Some((before, after)) = before.zip(counters()) {
+        let per_record = |name| (after.total(name) - before.total(name)) / ledger.sent.max(1) as f64;
+        trial.counts.peer_bytes_per_record = (cell.topology.replicas > 1).then(|| per_record(PEER_BYTES));
+        trial.counts.syncs_per_1000_records =
+            cell.shape.storage.is_durable().then(|| 1e3 * per_record(SYNCS));
     }
     trial.usage = usage(site, cell, &server, &trial);
     Ok(Measured { trial, histograms, intervals: seen.intervals(), broker_settings })
@@ -137,12 +142,15 @@ fn usage(site: &Site, cell: &Cell, server: &Server<'_>, trial: &Trial) -> Usage 
     let received = if machines == 1 { 100.0 * trial.mb_per_s } else { stored };
     let disk = hosts.iter().filter_map(|host| host.facts.disk_mb_per_s).reduce(f64::min);
     let busy = |load: &Outcome| 100.0 * load.client_seconds / load.seconds;
+    let seats = server.seats.iter().map(|seat| SharedCpus { cores: seat.cores, cpus: seat.cpus.len() });
+    let shared_cpus = seats.filter(|seat| seat.cores > seat.cpus).min_by_key(|seat| seat.cpus);
     Usage {
         cores,
-        core_percent: match cell.system {
-            // Its threads move between the CPUs.
-            System::Nats => trial.server_cpus().zip(cores).map(|(used, cores)| 100.0 * used / cores),
-            _ => trial.server.as_ref().map(|server| server.core_busy_percent),
+        shared_cpus,
+        core_percent: if cell.system == System::Nats || shared_cpus.is_some() {
+            trial.server_cpus().zip(cores).map(|(used, cores)| 100.0 * used / cores)
+        } else {
+            trial.server.as_ref().map(|server| server.core_busy_percent)
         },
         disk_percent: disk
             .filter(|_| {
@@ -187,12 +195,18 @@ fn ledger(
     let grown = |page: &Page, name: &str| (page.total(name) - before.total(name)).max(0.0) as u64;
     let begun = Instant::now();
     loop {
+        let is_overdue = begun.elapsed() > REST_DEADLINE;
         if let Some(page) = read() {
+            let accepted = grown(&page, "tenant_published_messages_total");
             ledger.shed = records * grown(&page, "publish_shed_total");
-            ledger.accepted = Some(grown(&page, "tenant_published_messages_total"));
+            // The SDK may have joined several batches in a publish that was shed.
+            if is_overdue && ledger.shed > 0 && !cell.shape.client.is_generator() {
+                ledger.shed = grown(&page, RECEIVED).saturating_sub(accepted).max(ledger.shed);
+            }
+            ledger.accepted = Some(accepted);
             ledger.broker_delivered = Some(grown(&page, "tenant_delivered_messages_total"));
         }
-        if ledger.is_balanced() || begun.elapsed() > REST_DEADLINE {
+        if ledger.is_balanced() || is_overdue {
             return ledger;
         }
         std::thread::sleep(REST_PAUSE);
@@ -200,18 +214,31 @@ fn ledger(
 }
 
 /// The rates, costs and latencies of the steady window.
-fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histograms) -> Trial {
+fn count(
+    cell: &Cell,
+    outcomes: &[Outcome],
+    ledger: &Ledger,
+    steady: &Steady,
+    histograms: &Histograms,
+) -> Trial {
     let (shape, sum) = (&cell.shape, |of: fn(&Outcome) -> f64| outcomes.iter().map(of).sum::<f64>());
     let answered_per_s = sum(|outcome| outcome.batches as f64 / outcome.seconds);
-    let rate = steady.rate(APPENDED).filter(|_| cell.kind == Kind::Publish);
-    // The server's CPU time, and the number of batches that it covers.
-    let (server, batches) = match &steady.whole {
+    let counter = batch_counter(cell, ledger);
+    let rate = counter.and_then(|(name, batches)| Some(steady.rate(name)? * batches));
+    let deliveries_per_s = outcomes.iter().map(deliveries_per_s).sum::<Option<f64>>();
+    // The server's CPU time, and the batches and seconds that it covers.
+    let (server, batches, seconds) = match &steady.whole {
         Some(whole) => {
-            let appended = rate.and(whole.counters.get(APPENDED).copied());
-            (whole.cpu.clone(), appended.unwrap_or(answered_per_s * whole.seconds))
+            let appended = counter.and_then(|(name, batches)| Some(whole.counters.get(name)? * batches));
+            (whole.cpu.clone(), appended.unwrap_or(answered_per_s * whole.seconds), whole.seconds)
         }
-        None => (outcomes.first().and_then(|own| own.server.clone()), sum(|own| own.batches as f64)),
+        None => {
+            let (server, seconds) =
+                outcomes.first().map_or((None, 0.0), |own| (own.server.clone(), own.seconds));
+            (server, sum(|own| own.batches as f64), seconds)
+        }
     };
+    let deliveries = deliveries_per_s.unwrap_or(0.0) * seconds;
     let batch_bytes = match cell.kind.is_application() {
         true => sum(|outcome| outcome.payload_bytes as f64) / sum(|outcome| outcome.batches as f64).max(1.0),
         false => shape.batch_bytes() as f64,
@@ -230,13 +257,15 @@ fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histog
         server_s_per_gb: cost(batch_bytes / GB),
         server_s_per_million: cost(records / 1e6),
         client_s_per_gb: per(sum(|own| own.client_seconds), sum(|own| own.payload_bytes as f64 / GB)),
+        deliveries_per_s,
+        server_us_per_delivery: server.as_ref().and_then(|server| per(1e6 * server.seconds, deliveries)),
         server,
         appended_by_core: steady
             .whole
             .as_ref()
             .map(|whole| whole.appended_by_core.clone())
             .unwrap_or_default(),
-        counts: counts(steady, batches * records),
+        counts: counts(steady, batches * records, deliveries),
         ack,
         service,
         queueing: histograms.queueing.summary(),
@@ -250,8 +279,30 @@ fn count(cell: &Cell, outcomes: &[Outcome], steady: &Steady, histograms: &Histog
     }
 }
 
-fn counts(steady: &Steady, records: f64) -> Counts {
+/// The brokers' counter that gives the cell's throughput, and the stored batches that each of its counts stands for.
+fn batch_counter(Cell { kind, shape, .. }: &Cell, ledger: &Ledger) -> Option<(&'static str, f64)> {
+    match (kind, shape.client, shape.acks) {
+        (Kind::Publish, Client::Generator, _) => Some((APPENDED, 1.0)),
+        // The SDK joins batches into fewer publishes, and without acks it cannot tell which have arrived or were shed.
+        (Kind::Publish, Client::Sdk, Acks::None) => {
+            let kept = 1.0 - ledger.shed as f64 / ledger.sent.max(1) as f64;
+            Some((RECEIVED, kept / f64::from(shape.batch_records)))
+        }
+        _ => None,
+    }
+}
+
+/// A subscriber records a latency for each record that it receives in the window.
+fn deliveries_per_s(outcome: &Outcome) -> Option<f64> {
+    Some(outcome.read.as_ref()?.delivery_latency.count as f64 / outcome.seconds)
+}
+
+fn counts(steady: &Steady, records: f64, deliveries: f64) -> Counts {
     let grown = |name: &str| steady.whole.as_ref()?.counters.get(name).copied();
+    let per = |name: &str, amount: f64| grown(name).filter(|_| amount > 0.0).map(|count| count / amount);
+    let by_core = steady.whole.iter().flat_map(|whole| whole.delivered_by_core.values().copied());
+    let (cores, all, most) =
+        (by_core.clone().count(), by_core.clone().sum::<f64>(), by_core.fold(0.0, f64::max));
     let requests = grown("publish_requests_total").or(grown("requests_total"));
     // Older brokers count neither chunks nor reads.
     let delivered = grown("delivered_chunks_total").zip(grown("delivered_bytes_total"));
@@ -260,6 +311,11 @@ fn counts(steady: &Steady, records: f64) -> Counts {
         chunks_per_mb: delivered.map(|(chunks, bytes)| chunks * MB / bytes),
         read_amplification: delivered.map(|(_, bytes)| grown("log_read_bytes_total").unwrap_or(0.0) / bytes),
         peak_bytes: steady.intervals.iter().filter_map(|interval| interval.resident_bytes).max(),
+        client_connections: grown("connections"),
+        frames_per_record: per("broker_frames_total", records),
+        datagrams_in_per_record: per("udp_datagrams_total", records),
+        datagrams_in_per_delivery: per("udp_datagrams_total", deliveries),
+        delivery_skew: (all > 0.0).then(|| most * cores as f64 / all),
         ..Counts::default()
     }
 }
@@ -267,6 +323,8 @@ fn counts(steady: &Steady, records: f64) -> Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::measure::{CpuUse, LatencySummary, ReadReport};
+    use crate::shape::Shape;
 
     fn outcome(window_unix_s: (f64, f64)) -> Outcome {
         Outcome {
@@ -287,10 +345,43 @@ mod tests {
     }
 
     #[test]
+    fn an_sdk_cell_counts_records_and_deliveries_rather_than_the_brokers_publishes() {
+        let cell = Cell::new(Shape { client: Client::Sdk, batch_records: 2, ..Shape::canonical() });
+        let delivery_latency = LatencySummary { count: 8_000, ..LatencySummary::default() };
+        let read = Some(ReadReport { delivery_latency, ..ReadReport::default() });
+        let outcomes = [Outcome { read, ..outcome((0.0, 2.0)) }];
+        let counters =
+            [(APPENDED, 5.0), (RECEIVED, 80.0), ("broker_frames_total", 5.0), ("udp_datagrams_total", 400.0)];
+        let whole = Interval {
+            seconds: 1.0,
+            counters: counters.map(|(name, count)| (name.to_owned(), count)).into(),
+            delivered_by_core: [(0, 6.0), (1, 2.0), (2, 0.0), (3, 0.0)].into(),
+            cpu: Some(CpuUse { seconds: 0.5, ..CpuUse::default() }),
+            ..Interval::default()
+        };
+        let steady = Steady { intervals: vec![whole.clone()], whole: Some(whole) };
+        let with = |cell: &Cell, ledger| count(cell, &outcomes, &ledger, &steady, &Histograms::default());
+        let Trial { messages_per_s, deliveries_per_s, server_us_per_delivery, counts, .. } =
+            with(&cell, Ledger::default());
+        assert_eq!(
+            (messages_per_s, deliveries_per_s, server_us_per_delivery),
+            (100.0, Some(4_000.0), Some(125.0))
+        );
+        assert_eq!((counts.frames_per_record, counts.delivery_skew), (Some(0.05), Some(3.0)));
+        assert_eq!(
+            (counts.datagrams_in_per_record, counts.datagrams_in_per_delivery),
+            (Some(4.0), Some(0.1))
+        );
+        let unacked = Cell::new(Shape { acks: Acks::None, ..cell.shape.clone() });
+        let trial = with(&unacked, Ledger { sent: 400, shed: 100, ..Ledger::default() });
+        assert_eq!((trial.counted_at, trial.messages_per_s), (CountedAt::Broker, 60.0));
+    }
+
+    #[test]
     fn without_counters_the_generators_count() {
-        let cell = Cell::new(crate::shape::Shape::canonical());
+        let cell = Cell::new(Shape::canonical());
         let outcomes = [outcome((0.0, 2.0)), outcome((0.0, 2.0))];
-        let trial = count(&cell, &outcomes, &Steady::default(), &Histograms::default());
+        let trial = count(&cell, &outcomes, &Ledger::default(), &Steady::default(), &Histograms::default());
         assert_eq!((trial.counted_at, trial.batches_per_s), (CountedAt::Generator, 100.0));
         assert!((trial.mb_per_s - 26.214_4).abs() < 1e-9 && trial.messages_per_s == 6_400.0);
         assert_eq!((trial.server_s_per_gb, trial.law.allowed), (None, 8.0));

@@ -160,12 +160,10 @@ mod tests {
     #[test]
     fn windows_are_the_first_intervals_and_each_must_be_whole() {
         let interval = |appended: f64, resident_bytes| Interval {
-            ended_unix_s: 0.0,
             seconds: 2.0,
             counters: [(APPENDED.to_owned(), appended)].into(),
-            appended_by_core: std::collections::BTreeMap::new(),
             resident_bytes,
-            cpu: None,
+            ..Interval::default()
         };
         let whole = interval(100.0, Some(7));
         let found = windows(&[whole.clone(), whole.clone(), interval(3.0, None)], 2).unwrap();

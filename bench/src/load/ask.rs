@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use felix_wire::client::{Message, ShardKind, ShardOwners, StreamShards};
 use felix_wire::features::Features;
 use felix_wire::id::RequestId;
@@ -14,6 +15,7 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use super::dialog::Dialog;
 use super::{LoadError, auth_frame};
 use crate::endpoint::Endpoint;
+use crate::shape::Keys;
 use crate::target::{Route, Routing, Target};
 
 /// For each response.
@@ -81,16 +83,23 @@ impl Layout {
         Some(routing.brokers[(leader + step) % count].1)
     }
 
-    /// A key that routes to `shard`, which must be below the shard count. `None` for a single shard, which needs no
-    /// key.
+    /// A key that routes to each shard. `None` for a single shard, which needs no key, and for a shape without keys.
     #[must_use]
-    pub fn key_for(&self, shard: u32) -> Option<Vec<u8>> {
-        if self.width <= 1 {
-            return None;
+    pub fn keys(&self, keys: Keys) -> Vec<Option<Bytes>> {
+        let mut found = vec![None; self.width as usize];
+        let mut missing = if self.width <= 1 || keys == Keys::Plain { 0 } else { self.width };
+        for number in 0..KEY_TRIES * u64::from(self.width) {
+            if missing == 0 {
+                break;
+            }
+            let key = Bytes::from(format!("k{number}"));
+            let shard = shard_for(Some(&key), self.width, self.mapping).get();
+            if let slot @ None = &mut found[shard as usize] {
+                *slot = Some(key);
+                missing -= 1;
+            }
         }
-        (0..KEY_TRIES * u64::from(self.width))
-            .map(|number| format!("k{number}").into_bytes())
-            .find(|key| shard_for(Some(key), self.width, self.mapping).get() == shard)
+        found
     }
 }
 
@@ -194,12 +203,13 @@ mod tests {
     #[test]
     fn a_key_routes_to_the_requested_shard() {
         for mapping in [KeyMapping::Modulo, KeyMapping::JumpHash] {
-            let layout = Layout::new(48, mapping);
+            let keys = Layout::new(48, mapping).keys(Keys::Spread);
             for shard in 0..48 {
-                let key = layout.key_for(shard).unwrap();
+                let key = keys[shard as usize].clone().unwrap();
                 assert_eq!(shard_for(Some(&key), 48, mapping).get(), shard);
             }
         }
-        assert_eq!(Layout::new(1, KeyMapping::Modulo).key_for(0), None);
+        assert_eq!(Layout::new(1, KeyMapping::Modulo).keys(Keys::Spread), [None]);
+        assert_eq!(Layout::new(2, KeyMapping::Modulo).keys(Keys::Plain), [None, None]);
     }
 }

@@ -23,7 +23,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 pub struct Stamp {
     /// Number of the publishing stream.
     pub lane: u32,
-    /// Number of the record on that stream, from 0.
+    /// Number of the record among those of that stream and key, from 0.
     pub number: u64,
     /// When its batch was due; by the clock of the generator's process.
     pub due: Tick,
@@ -56,9 +56,8 @@ impl Stamp {
 /// The frames of one stream.
 #[derive(Debug)]
 pub struct Frames {
-    head: Bytes,
-    /// The header with room for a request id.
-    acked_head: Bytes,
+    /// For each key, the header without and with room for a request id.
+    heads: Vec<[Bytes; 2]>,
     run: Bytes,
     stride: usize,
     batch_records: u32,
@@ -67,13 +66,14 @@ pub struct Frames {
 }
 
 impl Frames {
-    /// The batches of publishing stream number `lane`. Records are stamped if the shape has readers.
+    /// The batches of publishing stream number `lane`, which take `keys` in turn. Records are stamped if the shape has
+    /// readers.
     ///
     /// # Errors
     /// A name or key that no frame can carry.
     pub fn new(
         [tenant, namespace, stream]: [&str; 3],
-        key: Option<&[u8]>,
+        keys: &[Option<Bytes>],
         shape: &Shape,
         lane: u32,
     ) -> Result<Frames, EncodeError> {
@@ -85,16 +85,16 @@ impl Frames {
             run.put_u32(shape.record_bytes);
             run.put_slice(&payloads[record * len..][..len]);
         }
-        let head = |acked| {
-            let head = PublishHead { tenant, namespace, stream, key, acked, producer: None };
+        let head = |key: &Option<Bytes>, acked| {
+            let head = PublishHead { tenant, namespace, stream, key: key.as_deref(), acked, producer: None };
             let mut out = BytesMut::new();
             encode_publish_head(&head, shape.batch_records, run.len(), &mut out)?;
             // The encoder makes room for the run as well.
-            Ok(Bytes::copy_from_slice(&out))
+            Ok::<_, EncodeError>(Bytes::copy_from_slice(&out))
         };
+        let both = |key| Ok([head(key, None)?, head(key, Some((RequestId(0), AckMode::PerBatch)))?]);
         Ok(Frames {
-            head: head(None)?,
-            acked_head: head(Some((RequestId(0), AckMode::PerBatch)))?,
+            heads: keys.iter().map(both).collect::<Result<_, EncodeError>>()?,
             run: run.freeze(),
             stride,
             batch_records: shape.batch_records,
@@ -103,10 +103,11 @@ impl Frames {
         })
     }
 
-    /// One batch, as a frame in one or two chunks. `request` is its id if it needs an ack, and `first` is the number of
-    /// its first record.
-    pub fn batch(&mut self, request: Option<RequestId>, first: u64, due: Tick) -> [Bytes; 2] {
-        let template = if request.is_some() { &self.acked_head } else { &self.head };
+    /// One batch, as a frame in one or two chunks. `request` is its id if it needs an ack, and `number` counts the
+    /// stream's batches.
+    pub fn batch(&mut self, request: Option<RequestId>, number: u64, due: Tick) -> [Bytes; 2] {
+        let (key, first) = turn(number, self.heads.len(), self.batch_records);
+        let template = &self.heads[key][usize::from(request.is_some())];
         let joined = self.stamp_lane.is_some() || self.run.len() <= JOIN_BYTES;
         let len = template.len() + if joined { self.run.len() } else { 0 };
         if self.block.capacity() < len {
@@ -131,6 +132,11 @@ impl Frames {
         }
         [self.block.split().freeze(), Bytes::new()]
     }
+}
+
+/// Which of `keys` batch number `batch` takes, and the number of its first record among those of that key.
+pub fn turn(batch: u64, keys: usize, batch_records: u32) -> (usize, u64) {
+    ((batch % keys as u64) as usize, batch / keys as u64 * u64::from(batch_records))
 }
 
 /// Incompressible bytes, the same on every call.
@@ -166,9 +172,10 @@ mod tests {
     fn a_batch_is_the_frame_the_protocol_describes() {
         for (record_bytes, subscribers) in [(100, 0), (4_096, 0), (100, 1), (4_096, 1)] {
             let shape = Shape { record_bytes, batch_records: 3, subscribers, ..Shape::canonical() };
-            let mut frames = Frames::new(["t", "n", "s"], Some(b"k1"), &shape, 3).unwrap();
+            let keys = [Some("k0".into()), Some("k1".into())];
+            let mut frames = Frames::new(["t", "n", "s"], &keys, &shape, 3).unwrap();
             for request in [None, Some(RequestId(77)), None] {
-                let (flags, payload) = decode(frames.batch(request, 30, Tick(9)));
+                let (flags, payload) = decode(frames.batch(request, 21, Tick(9)));
                 let publish = BinaryPublish::decode(flags, &payload).unwrap();
                 assert_eq!((publish.tenant, publish.namespace, publish.stream), ("t", "n", "s"));
                 assert_eq!((publish.key, publish.acked.map(|(id, _)| id)), (Some(&b"k1"[..]), request));

@@ -186,12 +186,11 @@ impl<'s> Lane<'s> {
     }
 
     fn begin_batch(&mut self, due: Tick, answered: bool, now: Tick) {
-        let first = self.counts.sent * u64::from(self.shape.batch_records);
         let request = answered.then(|| {
             self.requests += 1;
             RequestId(self.requests)
         });
-        self.writing = self.frames.batch(request, first, due);
+        self.writing = self.frames.batch(request, self.counts.sent, due);
         self.counts.sent += 1;
         if let Some(request) = request {
             self.unanswered.push_back(Unanswered { request, due, begun: now });

@@ -33,7 +33,7 @@ use crate::target::Target;
 pub use frames::STAMP_BYTES;
 pub(crate) use frames::noise;
 pub use history::{HistoryReport, read_history};
-pub use sdk::run_sdk;
+pub use sdk::{run_sdk, run_sdk_at};
 
 /// Flag bits the generator reads.
 const CLIENT_FLAGS: Flags = Flags(0x1fff);

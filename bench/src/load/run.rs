@@ -96,6 +96,9 @@ impl<'p> Run<'p> {
         if shape.ids {
             return Err(shape.breaks("ids need --client sdk").into());
         }
+        if !shape.client.is_generator() {
+            return Err(shape.breaks("this command has only the load generator; remove `client`").into());
+        }
         let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
         let layout = ask::layout(&mut endpoint, target)?;
         layout.require(&target.stream, shape.shards)?;
@@ -169,6 +172,7 @@ impl<'p> Run<'p> {
     fn connect(&mut self, layout: &Layout) -> Result<(), LoadError> {
         let target = &self.plan.target;
         let shape = &self.plan.shape;
+        let keys = layout.keys(shape.keys);
         let start = |endpoint: &mut Endpoint, core, route, shard, turn| {
             let address = if target.routing.brokers.is_empty() {
                 target.address
@@ -193,11 +197,8 @@ impl<'p> Run<'p> {
             let key = start(&mut self.endpoint, core, target.routing.route, shard, turn)?;
             for stream in 0..shape.streams {
                 let number = self.lanes.len() as u32;
-                let keyed = shape.keys != Keys::Plain;
-                let routing_key =
-                    keyed.then(|| layout.key_for(shard_of(shape, connection, stream))).flatten();
                 let names = [&*target.tenant, &target.namespace, &target.stream];
-                let frames = Frames::new(names, routing_key.as_deref(), shape, number);
+                let frames = Frames::new(names, &keys_of(shape, &keys, connection, stream), shape, number);
                 self.lanes.push(Lane::new(shape, frames.map_err(LoadError::protocol)?));
             }
             let unopened = (first..self.lanes.len()).collect();
@@ -418,7 +419,7 @@ fn enqueue(ready: &mut VecDeque<usize>, queued: &mut [bool], lane: usize) {
 
 /// With enough connections, all streams of a connection write to one shard, so that the connection can land on that
 /// shard's core.
-pub fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
+fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
     let lane = connection * shape.streams + stream;
     if shape.keys == Keys::Hot && !lane.is_multiple_of(10) {
         return 0;
@@ -426,9 +427,16 @@ pub fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
     let number = match shape.keys {
         Keys::Hot => lane / 10,
         Keys::Spread | Keys::Plain if shape.connections >= shape.shards => connection,
-        Keys::Spread | Keys::Plain => lane,
+        Keys::Spread | Keys::Plain | Keys::Rotate => lane,
     };
     number % shape.shards
+}
+
+/// The keys that a stream's batches take in turn, from `keys`, which has one for each shard.
+pub fn keys_of(shape: &Shape, keys: &[Option<Bytes>], connection: u32, stream: u32) -> Vec<Option<Bytes>> {
+    let count = if shape.keys == Keys::Rotate { shape.shards } else { 1 };
+    let first = shard_of(shape, connection, stream);
+    (first..first + count).map(|shard| keys[(shard % shape.shards) as usize].clone()).collect()
 }
 
 /// The core that a publishing connection should land on, if the server reports cores.
@@ -459,6 +467,15 @@ mod tests {
         for cores in [[Some(4), Some(4)], [None, Some(4)]] {
             assert!(matches!(landing(&wrong, &layout(&cores), 0), Err(LoadError::OneCore)));
         }
+    }
+
+    #[test]
+    fn rotating_keys_take_each_stream_to_every_shard_from_a_start_of_its_own() {
+        let [a, b, c] = ["a", "b", "c"].map(|key| Some(Bytes::from(key)));
+        let all = [a.clone(), b.clone(), c.clone()];
+        let shape = |keys| Shape { keys, connections: 4, shards: 3, ..Shape::canonical() };
+        assert_eq!(keys_of(&shape(Keys::Spread), &all, 1, 0), all[1..2]);
+        assert_eq!(keys_of(&shape(Keys::Rotate), &all, 1, 0), [b, c, a]);
     }
 
     #[test]

@@ -3,26 +3,27 @@
 //! The run is counted and checked like one of the load generator, so the two reports can be compared.
 
 use std::cell::RefCell;
-use std::collections::VecDeque;
 use std::hash::{BuildHasher, RandomState};
 use std::rc::Rc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use felix_runtime::{Clock, Tick};
 use felix_sdk::{AckMode, Bytes, Client, ClientBuilder, Publisher, Receipt, Record, Subscription, limits};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::ask::Layout;
-use super::frames::Stamp;
+use super::frames::{Stamp, turn};
 use super::pace::Schedule;
 use super::reader::ReaderCounts;
-use super::run::{READ_PATIENCE, SETTLE_DEADLINE, shard_of};
+use super::run::{READ_PATIENCE, SETTLE_DEADLINE, keys_of};
 use super::window::{Sent, Window};
-use super::{LoadError, LoadPlan, STAMP_BYTES};
+use super::{DRAIN_DEADLINE, LoadError, LoadPlan, STAMP_BYTES};
 use crate::measure::LoadReport;
-use crate::shape::{Acks, Keys, Landing, Shape};
+use crate::shape::{self, Acks, Keys, Shape};
 use crate::target::{Ready, Target};
 
 /// What the tasks of a run share.
@@ -36,40 +37,65 @@ struct Tally {
     window: Window,
     sent: Sent,
     read: ReaderCounts,
+    /// The first error that the SDK returned.
+    error: Option<String>,
 }
 
 /// One publishing stream of the shape.
 struct Lane {
     number: u32,
     publisher: Publisher,
-    key: Option<Bytes>,
+    /// Its batches take these in turn.
+    keys: Vec<Option<Bytes>>,
+    inflight: usize,
     record: Bytes,
     /// Keeps its ids apart from those of other lanes and runs.
     id_prefix: u64,
 }
 
-/// Like [`super::run`], with the SDK as the client.
+/// Like [`super::run`], with the SDK as the client. Its publishers get enough memory for the shape's batches in flight.
 ///
 /// # Errors
 /// The shape needs something that the SDK decides for itself, or the run cannot start.
 pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
     let shape = &plan.shape;
+    // Without acks, only the budget limits what is in flight.
+    let wanted =
+        if shape.acks == Acks::None { 0 } else { 2 * shape.batch_bytes() * u64::from(shape.inflight) };
+    let budget = u32::try_from(wanted).unwrap_or(u32::MAX).max(limits::PUBLISH_BUDGET_BYTES);
+    run(plan, budget, None).map(|(report, _)| report)
+}
+
+/// Like [`super::run_at`], with the SDK and all its defaults. Also returns the first error of a publish or subscription.
+///
+/// # Errors
+/// As [`run_sdk`]; `Late` when the clients were not ready by `start`.
+pub fn run_sdk_at(plan: &LoadPlan, start: SystemTime) -> Result<(LoadReport, Option<String>), LoadError> {
+    run(plan, limits::PUBLISH_BUDGET_BYTES, Some(start))
+}
+
+fn run(
+    plan: &LoadPlan,
+    budget: u32,
+    start: Option<SystemTime>,
+) -> Result<(LoadReport, Option<String>), LoadError> {
+    let shape = &Shape { client: shape::Client::Sdk, ..plan.shape.clone() };
     shape.check()?;
-    if shape.idle > 0 || shape.landing == Landing::Wrong {
-        let rule = "the SDK manages its own connections, so it cannot leave them idle or use the wrong core";
-        return Err(shape.breaks(rule).into());
-    }
     block_on(async {
         let mut clients = Vec::new();
         for _ in 0..shape.connections + shape.subscribers {
             clients.push(connect(&plan.target).await?);
         }
         let (writers, readers) = clients.split_at(shape.connections as usize);
-        let (lanes, mut subscriptions) = (open_lanes(plan, writers).await?, Vec::new());
+        let (lanes, mut subscriptions) = (open_lanes(plan, writers, budget).await?, Vec::new());
         for client in (0..shape.subscriptions).flat_map(|_| readers) {
             subscriptions.push(client.subscribe(plan.target.stream.as_str()).open().await.map_err(refused)?);
         }
-        let report = measure(plan, lanes, subscriptions).await;
+        if let Some(start) = start {
+            sleep(crate::agent::until(start)?).await;
+        }
+        let patience = start.map_or(SETTLE_DEADLINE, |_| DRAIN_DEADLINE);
+        let report = measure(plan, lanes, subscriptions, patience).await;
         for client in clients {
             client.close().await;
         }
@@ -116,27 +142,25 @@ pub async fn connect(target: &Target) -> Result<Client, LoadError> {
         .map_err(LoadError::connect)
 }
 
-async fn open_lanes(plan: &LoadPlan, clients: &[Client]) -> Result<Vec<Lane>, LoadError> {
+async fn open_lanes(plan: &LoadPlan, clients: &[Client], budget: u32) -> Result<Vec<Lane>, LoadError> {
     let (shape, stream) = (&plan.shape, plan.target.stream.as_str());
     let found = clients[0].stream_shards(stream).await.map_err(refused)?;
     let layout = Layout::new(found.shards, found.mapping);
     layout.require(stream, shape.shards)?;
-    // Without acks, only the budget limits what is in flight. With them it must not limit the shape.
-    let wanted =
-        if shape.acks == Acks::None { 0 } else { 2 * shape.batch_bytes() * u64::from(shape.inflight) };
-    let budget = u32::try_from(wanted).unwrap_or(u32::MAX).max(limits::PUBLISH_BUDGET_BYTES);
+    let (keys, first_connection) = (layout.keys(shape.keys), plan.target.routing.first_connection);
+    // A lane that waited for its budget would see its acks late.
+    let inflight = (u64::from(budget) / shape.batch_bytes().max(1)).clamp(1, shape.inflight.into()) as usize;
     let ack = if shape.acks == Acks::None { AckMode::None } else { AckMode::PerBatch };
     let record: Bytes = (0..shape.record_bytes).map(|index| index as u8).collect();
     let mut lanes = Vec::new();
     for number in 0..shape.lanes() {
         let connection = number / shape.streams;
         let builder = clients[connection as usize].publisher(stream).ack(ack).budget_bytes(budget);
-        let shard = shard_of(shape, connection, number % shape.streams);
-        let key = layout.key_for(shard).filter(|_| shape.keys != Keys::Plain).map(Bytes::from);
         lanes.push(Lane {
             number,
             publisher: builder.open().await.map_err(refused)?,
-            key,
+            keys: keys_of(shape, &keys, first_connection + connection, number % shape.streams),
+            inflight,
             record: record.clone(),
             id_prefix: RandomState::new().hash_one(number),
         });
@@ -148,7 +172,8 @@ async fn measure(
     plan: &LoadPlan,
     lanes: Vec<Lane>,
     subscriptions: Vec<Subscription>,
-) -> Result<LoadReport, LoadError> {
+    patience: Duration,
+) -> Result<(LoadReport, Option<String>), LoadError> {
     let run = Run::start(plan);
     let (shape, clock) = (&run.shape, &run.clock);
     let (mut publishing, mut reading) = (JoinSet::new(), JoinSet::new());
@@ -158,7 +183,7 @@ async fn measure(
     for subscription in subscriptions {
         reading.spawn_local(Rc::clone(&run).read(subscription));
     }
-    let report = run.finish(&plan.name, publishing, SETTLE_DEADLINE).await?;
+    let report = run.finish(&plan.name, publishing, patience).await?;
     let records = report.sent_batches * u64::from(shape.batch_records);
     let expected_records = records * reading.len() as u64;
     let (mut seen, mut since) = (0, clock.now());
@@ -169,9 +194,9 @@ async fn measure(
             (seen, since) = (accounted, clock.now());
         }
     }
-    let Tally { window, read, .. } = &*run.tally.borrow();
+    let Tally { window, read, error, .. } = &*run.tally.borrow();
     let read = (shape.subscribers > 0).then(|| read.report(expected_records, window));
-    Ok(LoadReport { read, histograms: window.latencies.clone(), ..report })
+    Ok((LoadReport { read, histograms: window.latencies.clone(), ..report }, error.clone()))
 }
 
 impl Run {
@@ -179,8 +204,8 @@ impl Run {
     pub fn start(LoadPlan { shape, target, .. }: &LoadPlan) -> Rc<Run> {
         let clock = Clock::start();
         let window = Window::new(clock.now(), shape.warmup(), shape.duration(), target.server_pid);
-        let tally = RefCell::new(Tally { window, sent: Sent::default(), read: ReaderCounts::default() });
-        Rc::new(Run { shape: shape.clone(), clock, tally })
+        let tally = Tally { window, sent: Sent::default(), read: ReaderCounts::default(), error: None };
+        Rc::new(Run { shape: shape.clone(), clock, tally: RefCell::new(tally) })
     }
 
     /// Waits for the window, then for `tasks`. Operations still in flight after `patience` count as unanswered.
@@ -221,37 +246,44 @@ impl Run {
         let shape = &self.shape;
         let mut schedule =
             shape.rate.map(|rate| Schedule::new(self.clock.now(), rate / f64::from(shape.lanes())));
-        let (mut in_flight, mut batches): (VecDeque<(Receipt, Tick)>, u64) = (VecDeque::new(), 0);
+        // Shards acknowledge independently, so any ack makes room for the next batch.
+        let (mut in_flight, mut batches) = (FuturesUnordered::new(), 0);
         loop {
             let over = self.is_over();
-            let has_room = !over && in_flight.len() < shape.inflight as usize;
+            let has_room = !over && in_flight.len() < lane.inflight;
             let now = self.clock.now();
             let due = schedule.as_ref().map_or(now, Schedule::next_due);
             if has_room && due <= now {
                 schedule.as_mut().map(|schedule| schedule.take(now));
                 self.begin();
-                let Ok(receipt) = lane.send(shape, batches, due).await else {
+                let Some(receipt) = self.checked(lane.send(shape, batches, due).await) else {
                     self.settle(None);
                     return;
                 };
                 batches += 1;
-                in_flight.push_back((receipt, due));
+                in_flight.push(receipt.map(move |ack| ack.map(|_| due)));
                 continue;
             }
-            let answer = async { Some(in_flight.front_mut().map(|(receipt, _)| receipt)?.await) };
             tokio::select! {
                 biased;
-                Some(answer) = answer => {
-                    self.settle(in_flight.pop_front().map(|(_, due)| due).filter(|_| answer.is_ok()));
+                Some(ack) = in_flight.next() => {
+                    self.settle(self.checked(ack));
                 }
                 () = async { sleep_until(self.clock.instant(due).into()).await }, if has_room => {}
                 else => break,
             }
         }
         // Reports what was lost without acks.
-        if lane.publisher.close().await.is_err() {
+        if self.checked(lane.publisher.close().await).is_none() {
             self.tally.borrow_mut().sent.refused += 1;
         }
+    }
+
+    /// Keeps the first error for the report.
+    fn checked<T>(&self, result: Result<T, impl ToString>) -> Option<T> {
+        result
+            .map_err(|error| _ = self.tally.borrow_mut().error.get_or_insert_with(|| error.to_string()))
+            .ok()
     }
 
     /// Counts an operation that was due at `acked`, or a refusal for `None`. Returns whether the window is open.
@@ -273,8 +305,9 @@ impl Run {
     }
 
     async fn read(self: Rc<Self>, mut subscription: Subscription) {
-        let mut next = vec![0; self.shape.lanes() as usize];
-        while let Some(Ok(event)) = subscription.next().await {
+        let keys = if self.shape.keys == Keys::Rotate { self.shape.shards } else { 1 };
+        let mut next = vec![0; (self.shape.lanes() * keys) as usize];
+        while let Some(event) = subscription.next().await.and_then(|event| self.checked(event)) {
             let Tally { window, read, .. } = &mut *self.tally.borrow_mut();
             if read.count(&event.payload, &mut next, self.clock.now(), window).is_err() {
                 break;
@@ -288,15 +321,19 @@ impl Lane {
     /// Sends batch number `batch`, with stamps if the shape has readers.
     async fn send(&self, shape: &Shape, batch: u64, due: Tick) -> Result<Receipt, felix_sdk::PublishError> {
         let (count, len) = (shape.batch_records as usize, self.record.len());
+        let (turn, first) = turn(batch, self.keys.len(), shape.batch_records);
+        let key = self.keys[turn].clone();
         if shape.subscribers == 0 && count == 1 && !shape.ids {
-            return self.publisher.send(self.record.clone(), self.key.clone()).await;
+            return self.publisher.send(self.record.clone(), key).await;
         }
         let records = if shape.subscribers == 0 {
             vec![self.record.clone(); count]
         } else {
             let mut all = self.record.repeat(count);
-            for (record, number) in all.chunks_mut(len).zip(batch * count as u64..) {
-                record[..STAMP_BYTES].copy_from_slice(&Stamp { lane: self.number, number, due }.bytes());
+            // A subscription merges the shards, so only the records of one key have an order.
+            let lane = self.number * self.keys.len() as u32 + turn as u32;
+            for (record, number) in all.chunks_mut(len).zip(first..) {
+                record[..STAMP_BYTES].copy_from_slice(&Stamp { lane, number, due }.bytes());
             }
             let mut all = Bytes::from(all);
             (0..count).map(|_| all.split_to(len)).collect()
@@ -306,10 +343,10 @@ impl Lane {
                 .take(count)
                 .flat_map(|number| [self.id_prefix, number].map(u64::to_le_bytes));
             let (mut ids, key) =
-                (Bytes::from(ids.collect::<Vec<_>>().into_flattened()), self.key.clone().unwrap_or_default());
+                (Bytes::from(ids.collect::<Vec<_>>().into_flattened()), key.unwrap_or_default());
             let with_id = |value| Record::new(value).key(key.clone()).id(ids.split_to(16));
             return self.publisher.send_records(&records.into_iter().map(with_id).collect::<Vec<_>>()).await;
         }
-        self.publisher.send_batch(records, self.key.clone()).await
+        self.publisher.send_batch(records, key).await
     }
 }

@@ -1,4 +1,4 @@
-//! The tables of application cells, and of cells that have a baseline. Scope: functions.
+//! The tables of application cells, of deliveries and counts, and of cells that have a baseline. Scope: functions.
 
 use super::{figure, heading, table};
 use crate::campaign::{CellResult, RunResult, Trial};
@@ -9,6 +9,11 @@ const COSTS: &str = "Medians of the trials. CPU time and memory are those of all
     syncs each record, and Felix shares syncs. Only cells that name a codec in brackets are compressed.";
 const LATENCY: &str = "From publishing a record to its delivery. A pause is a time in which the load could not run, as \
     when the host stops the VM. It adds to the latency, whatever the server does.";
+const DELIVERIES: &str = "A delivery is one record that reached one subscriber in the window. CPU time is all that \
+    the servers used, including for the publishes. Skew is the busiest core's share of the delivered bytes, times \
+    the number of cores.";
+const COUNTS: &str = "From the brokers' metrics, added up over all brokers. Syncs include writes that are durable by \
+    themselves.";
 const BASELINE: &str = "This build divided by the baseline. Only the brokers differ; both loads use this build's SDK. A \
     baseline that cannot store compressed batches runs uncompressed, as its row then says.";
 
@@ -23,7 +28,21 @@ const CLIENT_CPU: Column = Column("client CPU us per record", |trial| {
 });
 const STORED: Column = Column("stored B per record", |trial| trial.counts.stored_bytes_per_record);
 const PEER: Column = Column("peer B per record", |trial| trial.counts.peer_bytes_per_record);
+const DELIVERY_CPU: Column = Column("CPU us per delivery", |trial| trial.server_us_per_delivery);
 const MEMORY: Column = Column("peak MiB", |trial| Some(trial.counts.peak_bytes? as f64 / f64::from(1 << 20)));
+const DELIVERY_COLUMNS: [Column; 4] = [
+    Column("deliveries/s", |trial| trial.deliveries_per_s),
+    DELIVERY_CPU,
+    Column("datagrams in per delivery", |trial| trial.counts.datagrams_in_per_delivery),
+    Column("skew", |trial| trial.counts.delivery_skew),
+];
+const COUNT_COLUMNS: [Column; 5] = [
+    Column("client connections", |trial| trial.counts.client_connections),
+    Column("frames per record", |trial| trial.counts.frames_per_record),
+    Column("datagrams in per record", |trial| trial.counts.datagrams_in_per_record),
+    Column("syncs per 1,000 records", |trial| trial.counts.syncs_per_1000_records),
+    PEER,
+];
 
 pub fn tables(page: &mut String, result: &RunResult) {
     let mut section =
@@ -67,9 +86,13 @@ pub fn tables(page: &mut String, result: &RunResult) {
         Column("p99, us", |trial| Some(trial.delivery.p99_us)),
     ];
     section("Latency at a fixed rate", LATENCY, &latency, &median);
+    let any = |cell: &CellResult, column: &Column| cell.median(column.1);
+    section("Deliveries", DELIVERIES, &DELIVERY_COLUMNS, &any);
+    section("Counts", COUNTS, &COUNT_COLUMNS, &any);
     let ratios = [
         Column("rate", RATE.1),
         Column("CPU per record", CPU.1),
+        Column("CPU per delivery", DELIVERY_CPU.1),
         Column("client CPU per record", CLIENT_CPU.1),
         Column("peak memory", MEMORY.1),
         Column("stored bytes", STORED.1),

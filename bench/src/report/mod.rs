@@ -93,8 +93,10 @@ pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
 
 const SUMMARY: &str = "A cell is limited by a core or a load generator that was at least 90 % busy, or by the disk or the \
  network if its payload reached 85 % of the rate that was measured before the campaign.";
+const SHARED_CPUS: &str = "These cells ran more broker cores than they had CPUs. Their counts and CPU time show what \
+    the cores cost, but their rates and latencies are not those of a larger machine";
 const THROUGHPUT: &str = "Payload that the broker appended per second: the median of the steady window, then of the trials. Whiskers \
- show the range of the trials. Cells marked * were counted by the load generator.";
+ show the range of the trials. Cells marked * were counted by the clients.";
 const CPU: &str =
     "User and system time of the whole server process, per gigabyte of payload and per million records.";
 const LATENCY: &str = "Time from when a batch was sent (closed loop) or due (open loop) to its ack, over all trials. A closed loop \
@@ -164,6 +166,11 @@ fn head(page: &mut String, result: &RunResult) {
             "<p class=\"bad\">Not clean, so the results are invalid: {}. See the table of records.</p>",
             unclean.join(", ")
         );
+    }
+    let shared = result.cells.iter().filter(|cell| cell.shared_cpus().is_some());
+    let shared = Vec::from_iter(shared.map(|cell| escape(&cell.cell.name)));
+    if !shared.is_empty() {
+        let _ = writeln!(page, "<p class=\"warn\">{SHARED_CPUS}: {}.</p>", shared.join(", "));
     }
     let (done, planned) = (result.trials_done(), result.trials_planned());
     if done < planned {

@@ -13,14 +13,18 @@ use crate::peers::pipeline::jetstream::Mode;
 use crate::shape::Storage;
 
 /// What differs wherever the campaign runs.
-const METHOD: &str = "In every run, the control plane shares the first broker's machine, each publisher has one QUIC stream and one \
- shard, latency cells last a fixed time instead of 20,000 publishes, a publish may wait 60 s for room instead of 2 s, \
- and the drives are not trimmed between trials. The \
- published cluster spanned three zones, and its quorum acks also waited for the control plane. Its failover percentages are of \
- bytes appended on all brokers, and 1.8 % of its records failed.";
-const PAIRS: &str = "Both sides use TLS, the same CPUs and the same number of clients, and their trials alternate. NATS has one \
- stream for each Felix shard and uses the first storage directory. felix-bench loads it and counts its acks; the published \
- runs used nats bench. A ratio above 1 favours Felix.";
+const METHOD: &str = "As in the published runs, each publisher sends to all shards in turn. It uses the SDK with its \
+    defaults, which joins small batches and keeps at most 4 MiB in flight. It sends datagrams of up to 6,500 bytes \
+    if the network carries them, as loopback does. It always finds the leader, so forwarded cells send prebuilt \
+    frames instead. Cells named best-case tie each connection to one shard, and have no published figure. In every \
+    run, the control plane shares the first broker's machine, latency cells last a fixed time instead of 20,000 \
+    publishes, a publish may wait 60 s for room instead of 2 s, and the drives are not trimmed between trials. The \
+    published cluster spanned three zones, and its quorum acks also waited for the control plane. Its failover \
+    percentages are of bytes appended on all brokers, and 1.8 % of its records failed.";
+const PAIRS: &str = "Both sides use TLS, the same CPUs and the same number of clients, and their trials alternate. \
+    NATS has one stream for each Felix shard and uses the first storage directory. Each of its clients publishes to \
+    one stream. felix-bench loads it and counts its acks; the published runs used nats bench. A ratio above 1 \
+    favours Felix.";
 
 /// The distinct values, in one line.
 fn each(values: impl Iterator<Item = impl ToString>) -> String {
@@ -39,7 +43,7 @@ fn conditions(result: &RunResult, cluster: bool) -> Vec<[String; 3]> {
     let shared = loads.iter().any(|load| brokers.iter().any(|own| own.name == load.name));
     let mtu = cells().map(|own| own.cell.shape.mtu).max();
     let path = result.agents.iter().filter_map(|agent| agent.largest_datagram()).chain(mtu).min();
-    let loaded = || cells().filter(|own| own.cell.generators != Some(1));
+    let loaded = || cells().filter(|own| own.cell.generators != Some(1) && !own.cell.is_best_case());
     let window =
         |kind| each(loaded().filter(|own| own.cell.kind == kind).map(|own| own.cell.shape.duration_s));
     let buffer = each(cells().filter_map(|own| own.broker_settings.get("udp_recv_buffer")));

@@ -4,9 +4,9 @@ use felix_wire::input::show_size;
 
 use super::charts::figure;
 use super::{counted, median};
-use crate::campaign::result::Usage;
+use crate::campaign::result::{SharedCpus, Usage};
 use crate::campaign::{Cell, CellResult, Kind, System};
-use crate::shape::Acks;
+use crate::shape::{Acks, Keys};
 use crate::target::Route;
 
 pub const COLUMNS: [&str; 5] = ["cell", "workload", "result", "limited by", "trustworthy"];
@@ -16,6 +16,9 @@ const SPREAD_PERCENT_MAX: f64 = 5.0;
 const BUSY_PERCENT: f64 = 90.0;
 /// Lower for the disk and the network, because they also carry framing.
 const FULL_PERCENT: f64 = 85.0;
+/// With more subscribers, a publisher's lead over them takes several seconds to settle.
+const FEW_SUBSCRIBERS: u32 = 10;
+const FAN_OUT_WARMUP_S: f64 = 6.0;
 /// Shown for every cell, in addition to the settings that the cell names.
 const MAIN_SETTINGS: [&str; 5] = ["cores", "fsync", "mtu_upper_bound", "shed", "spin_us"];
 
@@ -27,7 +30,10 @@ pub fn row(cell: &CellResult) -> [String; 5] {
         .trials
         .first()
         .map(|trial| trial.law.allowed as usize / (shape.inflight * shape.lanes()) as usize);
-    let workload = workload(&cell.cell, applied.or(cell.cell.generators).unwrap_or(1));
+    let mut workload = workload(&cell.cell, applied.or(cell.cell.generators).unwrap_or(1));
+    if let Some(SharedCpus { cores, cpus }) = cell.shared_cpus() {
+        workload += &format!(", {cores} cores on {}", counted(cpus, "CPU"));
+    }
     [cell.cell.name.clone(), workload, headline(cell), limit(cell), trust]
 }
 
@@ -51,7 +57,8 @@ pub fn server_settings(CellResult { cell, broker_settings, .. }: &CellResult) ->
     shown.map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ")
 }
 
-fn workload(Cell { kind, shape, topology, .. }: &Cell, generators: usize) -> String {
+fn workload(cell: &Cell, generators: usize) -> String {
+    let Cell { kind, shape, topology, .. } = cell;
     let size = show_size(shape.record_bytes.into());
     let size = if size.ends_with('B') { size } else { format!("{size}B") };
     let mut parts = vec![match kind {
@@ -68,7 +75,8 @@ fn workload(Cell { kind, shape, topology, .. }: &Cell, generators: usize) -> Str
         }
     }];
     parts.push(shape.storage.fsync().map_or("in memory".to_owned(), |mode| format!("fsync {mode}")));
-    parts.push(counted(generators * shape.lanes() as usize, "client"));
+    let client = if shape.client.is_generator() { "client" } else { "SDK client" };
+    parts.push(counted(generators * shape.lanes() as usize, client));
     parts.push(match (shape.rate, shape.acks) {
         (Some(rate), _) if kind.is_application() => format!("{} records/s", figure(rate * generators as f64)),
         (None, _) if kind.is_application() => counted(shape.shards as usize, "shard"),
@@ -76,6 +84,12 @@ fn workload(Cell { kind, shape, topology, .. }: &Cell, generators: usize) -> Str
         (None, Acks::Batch) => format!("{} in flight each", shape.inflight),
         (None, Acks::None) => "no acks".to_owned(),
     });
+    if shape.keys == Keys::Rotate && shape.shards > 1 {
+        parts.push("keys over all shards".to_owned());
+    }
+    if *kind == Kind::Publish && shape.subscribers > 0 {
+        parts.push(counted(shape.subscribers as usize, "subscriber"));
+    }
     if topology.nodes > 1 {
         parts.push(format!("{} brokers, {}", topology.nodes, counted(topology.replicas as usize, "replica")));
     }
@@ -83,6 +97,9 @@ fn workload(Cell { kind, shape, topology, .. }: &Cell, generators: usize) -> Str
         Route::Leader => {}
         Route::Forwarded => parts.push("forwarded".to_owned()),
         Route::Any => parts.push("through any broker".to_owned()),
+    }
+    if cell.is_best_case() {
+        parts.push("best case: prebuilt frames, one shard per connection".to_owned());
     }
     parts.join(", ")
 }
@@ -97,6 +114,9 @@ fn headline(cell: &CellResult) -> String {
         cell.median(|trial| Some(trial.mb_per_s / trial.usage.cores.filter(|cores| *cores > 1.0)?))
     {
         text += &format!(", {} MB/s per core", figure(each));
+    }
+    if let Some(deliveries) = cell.median(|trial| trial.deliveries_per_s) {
+        text += &format!(", {} deliveries/s", figure(deliveries));
     }
     if let Some(p50) = cell.spread(|trial| (trial.ack.count > 0).then_some(trial.ack.p50_us)) {
         text += &format!(", ack p50 {} us", figure(p50.median));
@@ -168,12 +188,16 @@ pub fn doubts(cell: &CellResult) -> Vec<&'static str> {
     let (generator, others): (Vec<_>, Vec<_>) =
         resources(cell).into_iter().partition(|own| own.name == GENERATOR);
     let has_headroom = others.iter().any(|own| own.name == "core") && !others.iter().any(|own| own.saturated);
+    let Cell { kind, shape, .. } = &cell.cell;
+    let fans_out = *kind == Kind::Live && shape.rate.is_none() && shape.subscribers > FEW_SUBSCRIBERS;
     [
         (!cell.is_clean() && !cell.trials.is_empty(), "not clean"),
         (cell.trials.len() < TRIALS_MIN, "fewer than 3 trials"),
         (cell.throughput().is_some_and(|spread| spread.percent() > SPREAD_PERCENT_MAX), "spread over 5 %"),
         (generator.iter().any(|own| own.saturated), "a load generator was saturated"),
         (seeks_maximum(&cell.cell) && has_headroom, "the server was not saturated"),
+        (fans_out && shape.warmup_s < FAN_OUT_WARMUP_S, "fan-out needs 6 s of warm-up"),
+        (cell.shared_cpus().is_some(), "more cores than CPUs"),
     ]
     .into_iter()
     .filter_map(|(applies, doubt)| applies.then_some(doubt))

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::*;
-use crate::campaign::result::{Law, Ledger, RESULT_VERSION, Usage};
-use crate::campaign::{Cell, System, Trial};
+use crate::campaign::result::{Law, Ledger, RESULT_VERSION, SharedCpus, Usage};
+use crate::campaign::{Cell, Kind, System, Trial};
 use crate::measure::{CpuUse, Latency, LatencySummary, ThreadUse};
 use crate::preflight::{Preflight, PreflightPlan};
 use crate::shape::{Shape, Storage};
@@ -163,6 +163,30 @@ fn a_page_is_well_formed_and_needs_nothing_else() {
 }
 
 #[test]
+fn a_report_names_the_sdk_deliveries_shared_cpus_and_a_short_warm_up() {
+    let (mut result, curves) = result(vec![
+        cell("sdk", |cell| cell.shape = Shape::named("clients").unwrap()),
+        cell("fan-out", |cell| (cell.kind, cell.shape.subscribers) = (Kind::Live, 100)),
+    ]);
+    result.cells[0].trials.iter_mut().for_each(|trial| trial.law.allowed = 64.0 * 64.0);
+    assert!(!draw(&result, &curves).contains("than they had CPUs"));
+    for trial in &mut result.cells[1].trials {
+        (trial.deliveries_per_s, trial.server_us_per_delivery) = (Some(50_000.0), Some(1.5));
+        trial.usage.shared_cpus = Some(SharedCpus { cores: 8, cpus: 1 });
+    }
+    let page = draw(&result, &curves);
+    for part in [
+        "64 SDK clients, 64 in flight each, keys over all shards</td>",
+        "those of a larger machine: fan-out.",
+        "8 cores on 1 CPU",
+        "fan-out needs 6 s of warm-up, more cores than CPUs",
+        "<td>fan-out</td><td>50,000</td><td>1.50</td>",
+    ] {
+        assert!(page.contains(part), "no {part}");
+    }
+}
+
+#[test]
 fn a_clean_run_says_nothing_else() {
     let (result, curves) = result(vec![cell("plain", |_| {})]);
     let page = draw(&result, &curves);
@@ -175,7 +199,10 @@ fn a_clean_run_says_nothing_else() {
 fn a_report_opens_with_the_workload_the_result_and_its_doubts() {
     let (mut result, curves) = result(vec![cell("plain", |_| {})]);
     let [_, workload, headline, _, trust] = summary::row(&result.cells[0]);
-    assert_eq!(workload, "publish 64 × 4KiB, in memory, 1 client, 8 in flight each");
+    assert_eq!(
+        workload,
+        "publish 64 × 4KiB, in memory, 1 client, 8 in flight each, best case: prebuilt frames, one shard per connection"
+    );
     assert_eq!(
         (&*headline, &*trust),
         ("1,000 MB/s, 256,000 messages/s, ack p50 280 us", "no: spread over 5 %")

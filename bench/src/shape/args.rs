@@ -8,7 +8,7 @@ const CANONICAL: &str = "canonical";
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct ShapeArgs {
-    /// Built-in shape (canonical, unacked, small, fanout, connections) or path to a shape file.
+    /// Built-in shape (canonical, unacked, small, fanout, connections, clients, subscribers) or path to a shape file.
     #[arg(long, default_value = CANONICAL)]
     shape: String,
     /// Record size.

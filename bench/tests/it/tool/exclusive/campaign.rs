@@ -294,6 +294,8 @@ mod long {
             "name = 'publish'\nroute = ['leader', 'forwarded']\nconnections = 3\nrate = 50",
             "name = 'cache'\nkind = 'cache_get'",
             "name = 'failover'\nkind = 'failover'\nduration_s = 3",
+            "name = 'sdk'\nclient = 'sdk'\nsubscribers = 1\nrate = 50",
+            "name = 'any'\nroute = 'any'\nkeys = 'rotate'\nrate = 50",
         ];
         let shared = "nodes = 3\nreplicas = 3\nshards = 3\nstorage = 'fsync_on_commit'\nrecord_bytes = 256";
         let cells = cells.map(|keys| format!("[[cells]]\n{keys}\n{shared}\n")).concat();
@@ -307,9 +309,10 @@ mod long {
         };
         assert_eq!(counter("publish-leader", "broker_forwards_total"), 0.0);
         assert!(counter("publish-forwarded", "broker_forwards_total") > 0.0);
+        assert!(counter("any", "broker_forwards_total") > 0.0);
         let trials: Vec<_> = result.cells.iter().map(|cell| &cell.trials[0]).collect();
         assert!(trials.iter().all(|trial| trial.ledger.is_clean() && trial.ledger.sent > 0), "{trials:?}");
-        for trial in &trials[..2] {
+        for trial in trials[..2].iter().chain(&trials[4..]) {
             assert_eq!(
                 trial.ledger.accepted,
                 Some(trial.ledger.sent),
@@ -372,6 +375,7 @@ mod long {
                 "server_cores = ['0', '0-1']",
                 "needs cores=0-1, but the broker runs with cores=0",
             ),
+            ("rate = 100", "broker_cores = 2", "needs brokers that the campaign starts"),
             ("rate = 100", "nodes = 3", "the ready file lists 1"),
             ("rate = 100", "generators = 2", "needs 2 agents"),
         ] {
