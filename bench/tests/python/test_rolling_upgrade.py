@@ -3,6 +3,8 @@
 It needs that release's binaries in FELIX_RELEASED_BIN_DIR; `make test-upgrade` builds them.
 """
 
+import collections
+import functools
 import itertools
 import json
 import pathlib
@@ -13,7 +15,7 @@ import pytest
 
 import deployment
 from instances import STREAMS, WAIT_S
-from processes import ROOT, program, start
+from processes import ROOT, end, program, start
 from production import Production
 from releases import RELEASED, by_key
 from waiting import Job, until
@@ -59,6 +61,107 @@ class Load:
         self.stopping.set()
         for job in self.jobs:
             job.result(2 * WAIT_S)
+
+
+class Crowd:
+    """SDK clients of both builds, each in its own process. Every subscriber checks every publisher's records."""
+
+    PUBLISHERS, SUBSCRIBERS, KEYS = 24, 6, 256
+
+    def __init__(self, cluster, stream):
+        self.cluster, self.stopping = cluster, threading.Event()
+        publish = ["pub", stream, "--key-column=1", "--retry-for=60s", "--output=json"]
+        self.publishers = [self.spawn(number, *publish) for number in range(self.PUBLISHERS)]
+        self.subscribers = [self.spawn(number, "sub", stream, "--from=earliest") for number in range(self.SUBSCRIBERS)]
+        # Records by publisher, and by key.
+        self.sent, self.received = [0] * self.PUBLISHERS, [collections.Counter() for _ in self.subscribers]
+        self.feeder = Job(self.feed)
+        self.readers = [Job(functools.partial(self.read, number)) for number in range(self.SUBSCRIBERS)]
+
+    def spawn(self, number, command, *arguments):
+        felix = pathlib.Path(RELEASED) / "felix" if number % 2 else program("felix")
+        log = self.cluster.directory / f"{command}-{number}.log"
+        pipes = dict.fromkeys(["stdin", "stdout"], subprocess.PIPE)
+        return start([felix, command, *arguments], log, env=self.cluster.client_env(), text=True, **pipes)
+
+    def logs(self):
+        return {log.name: log.read_text()[-500:] for log in self.cluster.directory.glob("[ps]ub-*.log")}
+
+    def feed(self):
+        """One publisher of each build sends bursts, and the others send single records."""
+        while not self.stopping.wait(0.05):
+            for number, publisher in enumerate(self.publishers):
+                first, count = self.sent[number], 32 if number < 2 else 1
+                records = (divmod(record, self.KEYS) for record in range(first, first + count))
+                publisher.stdin.write("".join(f"{number}/{key}\t{turn}\t{'x' * 200}\n" for turn, key in records))
+                publisher.stdin.flush()
+                self.sent[number] += count
+
+    def read(self, number):
+        for line in self.subscribers[number].stdout:
+            self.check(line, self.received[number])
+
+    @staticmethod
+    def check(line, received):
+        key, turn, _ = line.split("\t")
+        assert int(turn) == received[key], f"record {turn} of key {key} came after {received[key]} of its records"
+        received[key] += 1
+
+    def expected(self):
+        return collections.Counter(
+            f"{number}/{record % self.KEYS}" for number, count in enumerate(self.sent) for record in range(count)
+        )
+
+    def until_delivered(self):
+        """Waits until every subscriber has all that has been sent so far."""
+        expected = self.expected()
+
+        def has_arrived():
+            assert not any(job.done and job.result() is None for job in self.readers), self.logs()
+            return all(own[key] >= count for own in self.received for key, count in expected.items())
+
+        until("every subscriber has every record", has_arrived, WAIT_S)
+
+    def until_progress(self):
+        def has_sent():
+            assert all(own.poll() is None for own in self.publishers), self.logs()
+            return all(map(int.__gt__, self.sent, before))
+
+        before = list(self.sent)
+        until("every publisher has a new record", has_sent, WAIT_S)
+        self.until_delivered()
+
+    def finish(self):
+        """Checks that every record was acknowledged, and delivered exactly once."""
+        self.stopping.set()
+        self.feeder.result(WAIT_S)
+        for publisher, sent in zip(self.publishers, self.sent, strict=True):
+            printed = publisher.communicate(timeout=WAIT_S)[0]
+            assert publisher.returncode == 0, self.logs()
+            assert json.loads(printed).items() >= {"acknowledged": sent, "idempotent": True}.items()
+        self.until_delivered()
+        for subscriber, reader in zip(self.subscribers, self.readers, strict=True):
+            end(subscriber)
+            reader.result(WAIT_S)
+        assert self.received == [self.expected()] * self.SUBSCRIBERS
+
+    def kill(self):
+        self.stopping.set()
+        for process in self.publishers + self.subscribers:
+            process.kill()
+            process.wait()
+
+
+def upgrade_each(cluster, first):
+    """Restarts each server with the current build, and yields after each."""
+    groups = [cluster.instances, list(cluster.nodes.values())]
+    for number, server in enumerate(itertools.chain(*(groups if first == "control plane" else groups[::-1]))):
+        until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S)
+        assert server.stop() == 0
+        server.arguments[0] = program(pathlib.Path(server.arguments[0]).name)
+        server.start()
+        cluster.settle()
+        yield number
 
 
 def features(cluster, *states):
@@ -112,13 +215,7 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
         try:
             load.until_progress()
             cluster.run("stream", "backup", "orders")
-            groups = [cluster.instances, list(cluster.nodes.values())]
-            for number, server in enumerate(itertools.chain(*(groups if first == "control plane" else groups[::-1]))):
-                until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S)
-                assert server.stop() == 0
-                server.arguments[0] = program(pathlib.Path(server.arguments[0]).name)
-                server.start()
-                cluster.settle()
+            for number in upgrade_each(cluster, first):
                 # Old and new instances take turns at changing settings that old and new brokers have stored.
                 cluster.retry("PATCH", f"{STREAMS}/orders", {"retention": {"max_size_bytes": (1 << 20) + number}})
                 load.until_progress()
@@ -148,6 +245,42 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
         cluster.run("stream", "backup", "orders")
         cluster.run("stream", "restore", "orders", "--name=latest", "--as=copy")
         assert by_key(cluster.replay("copy").splitlines()) == by_key(load.sent)
+
+
+@pytest.mark.parametrize("first", ["control plane", "brokers"])
+def test_many_clients_of_both_builds_keep_every_key_in_order_through_an_upgrade(first, tmp_path, monkeypatch):
+    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
+    with Production(tmp_path, cores="0-1") as cluster:
+        cluster.start(1)
+        cluster.start_nodes()
+        replicated = ["--durable", "--replication-factor=3", "--consistency=quorum"]
+        cluster.run("stream", "create", "orders", "--shards=48", *replicated)
+        cluster.healthy(48)
+        crowd = Crowd(cluster, "orders")
+        try:
+            crowd.until_progress()
+            for _ in upgrade_each(cluster, first):
+                crowd.until_progress()
+            cluster.run("cluster", "upgrade", "finish")
+            until("every new feature is on", lambda: features(cluster) == features(cluster, "enabled", "optional"))
+            crowd.until_progress()
+            # This failover uses whatever those features allow.
+            cluster.healthy(48)
+            cluster.nodes["broker-1"].kill()
+            crowd.until_progress()
+            cluster.nodes["broker-1"].start()
+            crowd.until_progress()
+            crowd.finish()
+        finally:
+            crowd.kill()
+
+        monkeypatch.undo()
+        cluster.until_findings()
+        stored = collections.Counter()
+        for line in cluster.replay("orders").splitlines():
+            Crowd.check(line, stored)
+        assert stored == crowd.expected()
+        assert all(shard["records"] for shard in cluster.json("stream", "stats", "orders")["shards"])
 
 
 def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
