@@ -16,6 +16,7 @@ use crate::promotion::Promotion;
 use crate::storage::{Storage, Ticket};
 use crate::{
     Ack, Assignment, Batch, Body, FollowerReport, Halt, LOGS, Output, Phase, Position, Read, Session, Status,
+    Voter,
 };
 
 /// How long a write or read may go without progress before the leader stops serving.
@@ -479,16 +480,36 @@ impl Leader {
         }
     }
 
-    /// The greatest value that a majority of each voter set has reached.
-    fn quorum<T: Ord + Default>(&self, own: &Ack, value: impl Fn(&Ack) -> T) -> T {
-        let reached = self.assignment.sets().map(|(index, set)| {
-            let voters = || self.peers.iter().filter(|peer| peer.vote_in(index).is_some());
-            let acks = || voters().map(|peer| &peer.ack).chain([own]);
-            let values = || acks().filter(|ack| ack.intact && own.intact).map(&value);
-            let agreed = |candidate: &T| values().filter(|other| other >= candidate).count() > set.len() / 2;
-            values().filter(agreed).max().unwrap_or_default()
-        });
-        let reached = reached.min().unwrap_or_default();
-        if Defect::LeaderNotInMajority.planted() { reached } else { reached.min(value(own)) }
+    /// The greatest value that a majority of each voter set has reached, including the leader.
+    fn quorum<T: Ord + Default + Copy>(&self, own: &Ack, value: impl Fn(&Ack) -> T) -> T {
+        let mut highest = value(own);
+        if Defect::LeaderNotInMajority.planted() {
+            highest = self.peers.iter().map(|peer| value(&peer.ack)).fold(highest, T::max);
+        }
+        // Every poll calls this five times, and one pass is enough unless the followers are behind.
+        let reached_in = |(index, set): (usize, &[Voter])| {
+            let mut candidate = highest;
+            while candidate > T::default() {
+                let (mut count, mut next) = (0, T::default());
+                let mut note =
+                    |value: T| if value >= candidate { count += 1 } else { next = next.max(value) };
+                note(value(own));
+                for peer in &self.peers {
+                    if peer.ack.intact && peer.vote_in(index).is_some() {
+                        note(value(&peer.ack));
+                    }
+                }
+                if count > set.len() / 2 {
+                    break;
+                }
+                candidate = next;
+            }
+            candidate
+        };
+        if own.intact {
+            self.assignment.sets().map(reached_in).min().unwrap_or_default()
+        } else {
+            T::default()
+        }
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use felix_logstore::engine::Event;
 use felix_logstore::id::ShardKey;
-use felix_replica::{Batch, Read, Replica};
+use felix_replica::{Batch, Output, Read, Replica};
 use felix_runtime::clock::Tick;
 use felix_wire::id::NodeId;
 use slab::Slab;
@@ -70,6 +70,8 @@ pub(super) struct Replicas {
     pub by_key: Map<ShardKey, usize>,
     pub by_log: Map<LogAt, ReplicaLog>,
     pub outbox: VecDeque<Envelope>,
+    /// A spare buffer for the outputs of a protocol.
+    pub outputs: Vec<Output>,
     pub congested: BTreeSet<PeerCore>,
     pub reports: Vec<ReplicaReport>,
     /// The broker is shutting down, and declines every term.

@@ -13,7 +13,7 @@ use super::repair::Exchange;
 use super::replica::{Files, LocalReplica, Trim};
 use super::replicas::ReplicaLog;
 use super::{Host, Hosts};
-use crate::cluster::{Envelope, LinkEvent};
+use crate::cluster::{Envelope, LinkEvent, PeerCore};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::LogRole;
@@ -277,7 +277,8 @@ impl Hosts {
         for (log, trim) in trims.iter_mut().enumerate() {
             trim.take_if(|trim| protocol.committed(log) >= trim.after && protocol.trim(log, trim.start));
         }
-        let outputs: Vec<_> = protocol.poll(env.now).collect();
+        let mut outputs = std::mem::take(&mut self.replicas.outputs);
+        outputs.extend(protocol.poll(env.now));
         #[cfg(any(test, feature = "sim"))]
         self.record_step(slot, outputs.iter().cloned());
         if self.step_down(slot, env) {
@@ -286,7 +287,10 @@ impl Hosts {
         }
         let again = self.replicas.all[slot].serving
             && outputs.iter().any(|output| !matches!(output, Output::Send { .. }));
-        outputs.into_iter().for_each(|output| self.carry_out(slot, output, env));
+        for output in outputs.drain(..) {
+            self.carry_out(slot, output, env);
+        }
+        self.replicas.outputs = outputs;
         self.follow_handover(slot, env) || again
     }
 
@@ -327,14 +331,18 @@ impl Hosts {
     fn carry_out(&mut self, slot: usize, output: Output, env: &Env) {
         let replica = &mut *self.replicas.all[slot];
         let (Some(files), Some(protocol)) = (&replica.files, &replica.protocol) else { return };
-        let peer = |node| env.routes.cluster.peer(node, &replica.route);
         match output {
             Output::Send { to, message } => {
-                let address = peer(&to).zip(replica.route.key_at(&to));
-                self.replicas.outbox.extend(address.map(|(peer, shard)| Envelope { peer, shard, message }));
+                // All cores share a node id's reference count, so it is moved instead of cloned.
+                if let Some(broker) = env.routes.cluster.brokers.get(&to)
+                    && let Some(shard) = replica.route.key_at(&to)
+                {
+                    let peer = PeerCore { node: to, core: replica.route.core(broker.cores) };
+                    self.replicas.outbox.push_back(Envelope { peer, shard, message });
+                }
             }
             Output::Read(read) => {
-                if let Some(peer) = peer(&read.peer) {
+                if let Some(peer) = env.routes.cluster.peer(&read.peer, &replica.route) {
                     self.replicas.read(slot, peer, read);
                 }
             }

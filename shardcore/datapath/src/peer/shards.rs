@@ -3,11 +3,12 @@
 //! most one frame and one quantum of each other shard.
 //! Not here: how much the transport takes (`connection`).
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 use felix_logstore::id::ShardKey;
 
 use super::frame::Replicate;
+use crate::projection::hash::Map;
 
 /// Bytes that a shard may send per round.
 const QUANTUM_BYTES: usize = 16 << 10;
@@ -16,7 +17,7 @@ const QUANTUM_BYTES: usize = 16 << 10;
 #[derive(Debug, Default)]
 pub(super) struct ShardQueues {
     /// No queue is empty.
-    queues: BTreeMap<ShardKey, Queue>,
+    queues: Map<ShardKey, Queue>,
     round: VecDeque<ShardKey>,
     bytes: usize,
 }
