@@ -74,6 +74,8 @@ pub enum Defect {
     UnassignedDeleted,
     /// A forward that waited for its owner is overtaken by later ones.
     ForwardReordered,
+    /// The receiver of a link keeps a slot's offsets when the slot gets another session.
+    LinkSlotNotReset,
     /// An in-memory shard that moves drops the records that it held for a lagging subscription.
     HeldRecordsDropped,
     /// A poll claims records before a majority has confirmed the leader, so they use up attempts undelivered.
@@ -128,13 +130,14 @@ impl Defect {
     ];
 
     /// The defects that show only in a cluster.
-    pub const CLUSTER: [Defect; 6] = [
+    pub const CLUSTER: [Defect; 7] = [
         Defect::UnassignedDeleted,
         Defect::LeaderCommitsAlone,
         Defect::ReadNotConfirmed,
         Defect::PowerLossIgnored,
         Defect::OpenBatchShipped,
         Defect::ForwardReordered,
+        Defect::LinkSlotNotReset,
     ];
 
     /// Bugs that once lost or reordered records, and that few random plans reach.

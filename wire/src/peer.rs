@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 
 use bytes::{Buf, Bytes, BytesMut};
 
-pub use field::Field;
+pub use field::{Field, Varint};
 
 /// The largest frame. It holds a page of batches that ends with the largest batch.
 pub const FRAME_BYTES_MAX: usize = 48 << 20;
@@ -53,18 +53,34 @@ pub struct Writer {
     /// Each with its position in `buffer`.
     shared: Vec<(usize, Bytes)>,
     bytes: usize,
+    open: Option<OpenFrame>,
+}
+
+/// The last frame, while its length is not written yet.
+#[derive(Clone, Copy, Debug)]
+struct OpenFrame {
+    /// The position of its length in the buffer.
+    at: usize,
+    /// The backlog before its first field.
+    before: usize,
 }
 
 impl Writer {
     /// Appends a frame.
     pub fn frame(&mut self, message: &impl Field) {
-        let at = self.buffer.len();
-        self.raw(&[0; LENGTH_BYTES]);
-        let before = self.bytes;
+        self.close_frame();
+        self.open_frame();
         message.put(self);
-        let length = u32::try_from(self.bytes - before).unwrap_or(u32::MAX);
-        if let Some(prefix) = self.buffer.get_mut(at..at + LENGTH_BYTES) {
-            prefix.copy_from_slice(&length.to_le_bytes());
+        self.close_frame();
+    }
+
+    /// Lets the next fields join the open frame, or a new one if none is open or it has `bytes_max` already. The frame
+    /// stays open until [`Writer::frame`] or [`Writer::flush`].
+    #[inline]
+    pub fn continue_frame(&mut self, bytes_max: usize) {
+        if self.open.is_none_or(|open| self.bytes - open.before >= bytes_max) {
+            self.close_frame();
+            self.open_frame();
         }
     }
 
@@ -75,6 +91,7 @@ impl Writer {
 
     /// Offers everything to `write`, which removes what it takes from the chunks and returns the byte count.
     pub fn flush(&mut self, write: impl FnOnce(&mut [Bytes]) -> usize) -> usize {
+        self.close_frame();
         let mut start = 0;
         for (at, bytes) in self.shared.drain(..) {
             self.chunks.extend([self.buffer.split_to(at - start).freeze(), bytes]);
@@ -91,10 +108,25 @@ impl Writer {
         written
     }
 
+    /// Copies `bytes` into the current frame, without a length.
     #[inline]
-    fn raw(&mut self, bytes: &[u8]) {
+    pub fn raw(&mut self, bytes: &[u8]) {
         self.bytes += bytes.len();
         self.buffer.extend_from_slice(bytes);
+    }
+
+    fn open_frame(&mut self) {
+        let at = self.buffer.len();
+        self.raw(&[0; LENGTH_BYTES]);
+        self.open = Some(OpenFrame { at, before: self.bytes });
+    }
+
+    fn close_frame(&mut self) {
+        if let Some(OpenFrame { at, before }) = self.open.take()
+            && let Some(prefix) = self.buffer.get_mut(at..at + LENGTH_BYTES)
+        {
+            prefix.copy_from_slice(&u32::try_from(self.bytes - before).unwrap_or(u32::MAX).to_le_bytes());
+        }
     }
 
     fn share(&mut self, bytes: &Bytes) {

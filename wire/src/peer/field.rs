@@ -159,6 +159,39 @@ impl Field for usize {
     }
 }
 
+/// A number in 1 to 10 bytes: seven bits in each, the lowest first, with the top bit set in all but the last byte.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Varint(pub u64);
+
+impl Field for Varint {
+    #[inline]
+    fn put(&self, out: &mut Writer) {
+        let mut rest = self.0;
+        while rest >= 0x80 {
+            out.raw(&[rest as u8 | 0x80]);
+            rest >>= 7;
+        }
+        out.raw(&[rest as u8]);
+    }
+
+    #[inline]
+    fn get(from: &mut Bytes) -> Result<Self, Malformed> {
+        let mut value = 0;
+        for (index, &byte) in from.iter().enumerate() {
+            // The tenth byte holds only bit 63.
+            if index == 9 && byte > 1 {
+                return Err(Malformed::Value("varint"));
+            }
+            value |= u64::from(byte & 0x7f) << (7 * index);
+            if byte < 0x80 {
+                from.advance(index + 1);
+                return Ok(Varint(value));
+            }
+        }
+        Err(Malformed::Truncated)
+    }
+}
+
 impl Field for NonZeroU64 {
     fn put(&self, out: &mut Writer) {
         self.get().put(out);

@@ -32,6 +32,8 @@ impl Hosts {
         self.replicas.steps.replace(Vec::new()).unwrap_or_default()
     }
 
+    /// Instruction counts exclude this function by name.
+    #[inline(never)]
     pub(super) fn record_step(&mut self, slot: usize, outputs: impl Iterator<Item = Output>) -> Option<()> {
         let (steps, replica) = (self.replicas.steps.as_mut()?, &self.replicas.all[slot]);
         let (protocol, store) = (replica.protocol.as_ref()?, self.shared.store.as_ref()?);

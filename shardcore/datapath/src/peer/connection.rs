@@ -4,10 +4,11 @@
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, Dir, Port, Quic, ReadOutcome, Side, StreamId, WriteOutcome, WriteState};
-use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer, decode};
+use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer};
 
 use super::burst::Burst;
-use super::frame::{APPENDED_BATCH_AT, HELLO_BYTES_MAX, Hello, Replicate};
+use super::codec::Codec;
+use super::frame::{HELLO_BYTES_MAX, Hello, Replicate};
 use super::lifecycle::{Cause, Failure};
 use super::link::{LinkId, Purpose, SILENT_PINGS};
 use super::shards::ShardQueues;
@@ -20,7 +21,7 @@ use crate::env::Env;
 pub(super) const CONGESTED_BYTES: usize = 32 << 20;
 /// The backlog at which a link is reset.
 pub(super) const BACKLOG_BYTES_MAX: usize = 256 << 20;
-/// Frames are encoded together up to this size, since every chunk has a cost in the transport. That fixes their order.
+/// Messages are encoded together up to this size, since every chunk has a cost in the transport. That fixes their order.
 const ENCODED_BYTES: usize = 32 << 10;
 /// Intervals without a frame after which a link is pinged only every other interval, to save wakeups.
 const IDLE_PINGS: u32 = 10;
@@ -54,7 +55,8 @@ pub(super) struct Connection {
     pub dialled_from: Option<Port>,
     pub stage: Stage,
     pub writer: Writer,
-    /// Replication frames that follow those in `writer`.
+    pub codec: Codec,
+    /// Replication messages that follow those in `writer`.
     queues: ShardQueues,
     pub congested: bool,
     reader: Reader,
@@ -82,7 +84,7 @@ impl Connection {
 
     pub fn replicate(&mut self, frame: Replicate) {
         if self.queues.is_empty() && self.writer.backlog() < ENCODED_BYTES {
-            self.writer.frame(&frame);
+            self.codec.put(frame, &mut self.writer);
         } else {
             self.queues.push(frame);
         }
@@ -109,7 +111,7 @@ impl Connection {
             while self.writer.backlog() < ENCODED_BYTES
                 && let Some(frame) = self.queues.pop()
             {
-                self.writer.frame(&frame);
+                self.codec.put(frame, &mut self.writer);
             }
         }
     }
@@ -205,7 +207,7 @@ impl Peers {
             let link = conn.link.as_ref().filter(|_| conn.stage == Stage::Up);
             let max = if link.is_some() { FRAME_BYTES_MAX } else { HELLO_BYTES_MAX };
             if link.is_some_and(|link| link.purpose == Purpose::Replication) {
-                conn.reader.align(APPENDED_BATCH_AT);
+                conn.reader.align(conn.codec.large_batch_at());
             }
             let Some(mut frame) = conn.reader.next(chunk, max)? else { break };
             conn.quiet = 0;
@@ -215,11 +217,13 @@ impl Peers {
                     self.take_hello(key, Hello::get(&mut frame)?, env)?;
                 }
                 Some(LinkId { peer, purpose: Purpose::Replication }) => {
-                    let frame: Replicate = decode(frame)?;
-                    let batch_bytes = frame.batch_bytes();
-                    let envelope =
-                        Envelope { peer: peer.clone(), shard: frame.shard(), message: frame.message };
-                    conn.burst.push(envelope, batch_bytes);
+                    conn.codec.read(frame, |frame| {
+                        let (shard, batch_bytes) = (frame.shard(), frame.batch_bytes());
+                        conn.burst.push(
+                            Envelope { peer: peer.clone(), shard, message: frame.message },
+                            batch_bytes,
+                        );
+                    })?;
                 }
                 Some(_) => self.forward_events.push_back(ForwardEvent::Frame { conn: key, frame }),
             }

@@ -8,8 +8,9 @@ use std::time::Duration;
 use felix_runtime::quic::{CloseReason, ConnKey, VarInt};
 use felix_wire::peer::Malformed;
 
+use super::codec::Codec;
 use super::connection::{Connection, Stage};
-use super::frame::{Hello, VERSIONS, Versions};
+use super::frame::{Hello, Versions};
 use super::link::{Link, LinkId, Purpose};
 use super::{ForwardEvent, Peers, tls};
 use crate::cluster::{LinkEvent, PeerCore, PeerHealth};
@@ -86,7 +87,7 @@ impl Peers {
     }
 
     pub(super) fn take_hello(&mut self, key: ConnKey, hello: Hello, env: &Env) -> Result<(), Failure> {
-        let fresh = self.check_hello(key, &hello, env)?;
+        let (fresh, version) = self.check_hello(key, &hello, env)?;
         let peer = PeerCore { node: hello.node, core: hello.core };
         let id = LinkId { peer, purpose: hello.purpose.opposite() };
         let dialled = self.conns.get(&key).and_then(|conn| conn.link.clone());
@@ -96,7 +97,7 @@ impl Peers {
             _ => return Err(Failure::new(Cause::Rejected, "the hello is for another link")),
         }
         self.links.entry(id.clone()).or_insert(fresh).establish(key, dialled.is_some());
-        log!(INFO, node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, "peer link is up");
+        log!(INFO, node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, version, "peer link is up");
         match id.purpose {
             Purpose::Replication => self.reset(&id.peer),
             purpose => self.forward_events.push_back(ForwardEvent::Up {
@@ -105,7 +106,9 @@ impl Peers {
                 purpose,
             }),
         }
-        self.conns.entry(key).and_modify(|conn| (conn.link, conn.stage) = (Some(id), Stage::Up));
+        if let Some(conn) = self.conns.get_mut(&key) {
+            (conn.link, conn.stage, conn.codec) = (Some(id), Stage::Up, Codec::new(version));
+        }
         if dialled.is_none() {
             self.send_hello(key, env);
         }
@@ -161,7 +164,7 @@ impl Peers {
         {
             let (purpose, to_process) = (id.purpose, link.process);
             writer.frame(&Hello {
-                versions: VERSIONS,
+                versions: self.versions,
                 purpose,
                 node,
                 core: env.core,
@@ -171,19 +174,19 @@ impl Peers {
         }
     }
 
-    /// Returns a new link to the sender.
-    fn check_hello(&self, key: ConnKey, hello: &Hello, env: &Env) -> Result<Link, Failure> {
+    /// Returns a new link to the sender, and the version to use.
+    fn check_hello(&self, key: ConnKey, hello: &Hello, env: &Env) -> Result<(Link, u16), Failure> {
         let Hello { node, versions: Versions { oldest, newest }, .. } = hello;
         let cluster = &env.routes.cluster;
         let reject = |why: String| Failure::new(Cause::Rejected, why);
         tls::check_name(&self.quic.peer_certificates(key).unwrap_or_default(), node)
             .map_err(|error| reject(error.to_string()))?;
-        if VERSIONS.oldest.max(*oldest) > VERSIONS.newest.min(*newest) {
+        let Some(version) = self.versions.common(hello.versions) else {
             return Err(reject(format!(
                 "{node} speaks peer protocol {oldest} to {newest}, not {} to {}; upgrade the older broker",
-                VERSIONS.oldest, VERSIONS.newest
+                self.versions.oldest, self.versions.newest
             )));
-        }
+        };
         if hello.to_process != env.boot {
             return Err(Failure::new(Cause::Gone, "the broker has restarted"));
         }
@@ -191,7 +194,9 @@ impl Peers {
             Some(broker) if hello.core.0 >= broker.cores => {
                 Err(reject(format!("{node} has no core {}", hello.core)))
             }
-            Some(broker) if cluster.node.as_ref().is_some_and(|ours| ours != node) => Ok(Link::new(broker)),
+            Some(broker) if cluster.node.as_ref().is_some_and(|ours| ours != node) => {
+                Ok((Link::new(broker), version))
+            }
             _ => {
                 Err(Failure::new(Cause::Routine, format!("this process of {node} is not a registered peer")))
             }

@@ -1,5 +1,6 @@
 //! Two brokers' links over a simulated network.
 
+mod codec;
 pub mod decoders;
 mod sharing;
 
@@ -10,7 +11,7 @@ use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 
 use super::connection::{BACKLOG_BYTES_MAX, frame_stream};
-use super::frame::{Hello, VERSIONS, Versions};
+use super::frame::Hello;
 use super::*;
 use crate::cluster::PeerHealth::{Dead, Silent, Up};
 use crate::cluster::ReplicaRoute;
@@ -72,7 +73,13 @@ impl Pair {
     }
 
     fn connected() -> Pair {
+        Pair::speaking([VERSIONS.newest; 2])
+    }
+
+    /// A connected pair, given the newest version of each end.
+    fn speaking(versions: [u16; 2]) -> Pair {
         let mut pair = Pair::new();
+        pair.ends.iter_mut().zip(versions).for_each(|(end, newest)| end.peers.versions.newest = newest);
         (0..2).for_each(|index| pair.route(index, true));
         pair.run(250);
         for end in &mut pair.ends {
@@ -115,7 +122,7 @@ impl Pair {
             content: Content::Records(bytes.clone()),
         };
         let message = Message {
-            session: Session { ballot: Ballot::default(), number },
+            session: Session { ballot: Ballot { term: batch.term, process: 0 }, number },
             body: Body::Append { log: 0, batch },
         };
         let peer = PeerCore { node: node(1 - from), core: CoreId(0) };
@@ -182,7 +189,10 @@ fn crossing_dials_leave_one_ordered_link_on_a_rough_network() {
 
 #[test]
 fn large_batches_arrive_ready_for_direct_io_and_are_gathered_before_the_turn() {
-    let mut pair = Pair::connected();
+    [[4, 4], [3, 4], [4, 3]].map(Pair::speaking).into_iter().for_each(check_large_batches);
+}
+
+fn check_large_batches(mut pair: Pair) {
     // Opens the congestion window.
     pair.send(0, 0, &vec![0; 4 << 20].into());
     pair.run(200);

@@ -7,6 +7,7 @@ use felix_runtime::clock::Tick;
 use felix_runtime::planted::Defect;
 use felix_runtime::sim::Faults;
 
+use felix_datapath::count::counters::Counter;
 use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
 use felix_simulator::cluster_plan::ClusterFault;
 use felix_simulator::plan::{ClientPlan, PublisherPlan, ScheduledEvent, SubscriberPlan};
@@ -136,6 +137,16 @@ fn isolated_broker(seed: u64) -> Plan {
         (8_000, ClusterFault::Reconnect),
     ];
     plan.happenings = faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
+    plan
+}
+
+/// The lead moves among three brokers whose links stay up. Random plans rarely return it to a broker before a link fails.
+fn changing_leaders(seed: u64) -> Plan {
+    let (mut plan, at) = (Plan::of(2 * seed, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
+    (plan.brokers, plan.old_brokers, plan.heal_at) = (3, 0, at(7_000));
+    plan.storage.as_mut().unwrap().happenings.clear();
+    let appoint = |step: u8| ScheduledEvent::Cluster { broker: step % 3, fault: ClusterFault::Appoint };
+    plan.happenings = (0..12).map(|step| (at(1_500 + 400 * u32::from(step)), appoint(step))).collect();
     plan
 }
 
@@ -271,12 +282,10 @@ mod long {
     #[test]
     fn every_planted_cluster_defect_is_found() {
         for defect in Defect::CLUSTER.into_iter().chain([Defect::ProducersForgotten, Defect::NamesakeLog]) {
-            let plan = |seed| {
-                if defect == Defect::ReadNotConfirmed {
-                    isolated_broker(seed)
-                } else {
-                    Plan::of(seed, Kind::Cluster)
-                }
+            let plan = |seed| match defect {
+                Defect::ReadNotConfirmed => isolated_broker(seed),
+                Defect::LinkSlotNotReset => changing_leaders(seed),
+                _ => Plan::of(seed, Kind::Cluster),
             };
             find(defect, (0..300).map(plan), "");
         }
@@ -311,6 +320,24 @@ mod slow {
         assert!(Defect::ALL.iter().all(|defect| FOUND_BY.iter().any(|(planted, ..)| planted == defect)));
         for (defect, kind, seeds) in FOUND_BY {
             find_in_seeds(defect, kind, seeds);
+        }
+    }
+
+    #[test]
+    fn a_link_that_decodes_a_new_session_with_old_offsets_is_found() {
+        find(Defect::LinkSlotNotReset, (0..20).map(changing_leaders), "");
+    }
+
+    /// No other check would notice, because the link recovers on a new connection.
+    #[test]
+    fn no_link_rejects_a_frame_while_leaders_change() {
+        for plan in (0..5).map(changing_leaders) {
+            let (end, mut world) = (plan.heal_at, World::new(plan));
+            world.until(end).unwrap();
+            for broker in &world.scenarios[0].brokers {
+                assert!(broker.count(Counter::PeerReceivedBytes) > 0);
+                assert_eq!(broker.count(Counter::PeerRejections), 0);
+            }
         }
     }
 

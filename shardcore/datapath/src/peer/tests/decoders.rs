@@ -9,8 +9,13 @@ use felix_wire::peer::{FRAME_BYTES_MAX, Reader, Writer, decode};
 use super::*;
 
 pub fn chunks<T: Field>(frames: &[T]) -> Vec<Bytes> {
-    let (mut writer, mut taken) = (Writer::default(), Vec::new());
+    let mut writer = Writer::default();
     frames.iter().for_each(|frame| writer.frame(frame));
+    flushed(&mut writer)
+}
+
+pub(super) fn flushed(writer: &mut Writer) -> Vec<Bytes> {
+    let mut taken = Vec::new();
     writer.flush(|chunks| {
         taken.extend(chunks.iter_mut().map(std::mem::take));
         taken.iter().map(Bytes::len).sum()
@@ -51,17 +56,22 @@ pub fn fuzz<T: Field + PartialEq + Debug>(samples: &[T]) {
     }
 }
 
-fn batch(content: Content) -> Batch {
+pub(super) fn batch(content: Content) -> Batch {
     Batch { term: Generation(3), offsets: Offset(4)..Offset(5), content }
 }
 
-fn replicate(body: Body) -> Replicate {
+pub(super) fn replicate(body: Body) -> Replicate {
     let session = Session { ballot: Ballot { term: Generation(3), process: 2 }, number: 1 };
     Replicate { name: SHARD.name, incarnation: SHARD.incarnation, message: Message { session, body } }
 }
 
 #[test]
 fn replication_frames_survive_fuzzing() {
+    fuzz(&samples());
+}
+
+/// One message of almost every type.
+pub(super) fn samples() -> Vec<Replicate> {
     let (log, end) = (1, Offset(6));
     let start = Position { term: Generation(2), end };
     let batches = [Content::Start, Content::Records("abc".into()), Content::Skip].map(batch).to_vec();
@@ -97,7 +107,7 @@ fn replication_frames_survive_fuzzing() {
         Body::Page { log, batches, last: true },
         Body::Lagging { log },
     ];
-    fuzz(&bodies.map(replicate));
+    bodies.map(replicate).into()
 }
 
 #[test]

@@ -89,7 +89,11 @@ pub(crate) fn count<const FIGURES: usize>(name: &str, case: usize) -> Counted<FI
 }
 
 /// Like `count`, with the count toggled at the start and the end of these functions.
-fn count_in<const FIGURES: usize>(functions: &[&str], name: &str, case: usize) -> Counted<FIGURES> {
+pub(super) fn count_in<const FIGURES: usize>(
+    functions: &[&str],
+    name: &str,
+    case: usize,
+) -> Counted<FIGURES> {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("callgrind.out");
     let ran = Command::new("valgrind")

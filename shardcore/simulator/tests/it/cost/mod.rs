@@ -6,6 +6,7 @@
 //! Not here: instructions (`instructions`), time (the bench).
 
 pub(crate) mod instructions;
+mod replication;
 
 use std::alloc::System;
 use std::process::Command;
