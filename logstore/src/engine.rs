@@ -14,6 +14,7 @@ mod event;
 mod flush;
 mod indexes;
 mod latency;
+mod logs;
 mod page;
 mod parts;
 mod pool;
@@ -36,7 +37,7 @@ mod verify;
 mod waits;
 mod write;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::num::NonZeroU32;
 
 use felix_runtime::clock::Tick;
@@ -139,7 +140,7 @@ pub struct Engine {
     config: EngineConfig,
     disk_queue: DiskQueue,
     scripts: Scripts<Ended>,
-    logs: BTreeMap<LogId, Shard>,
+    logs: logs::Logs,
     by_key: HashMap<ShardKey, LogId, FixedState>,
     next_log: u64,
     next_epoch: u64,
@@ -202,7 +203,7 @@ impl Engine {
         let mut engine = Engine {
             scripts: Scripts::new(disk_queue.clone()),
             disk_queue,
-            logs: BTreeMap::new(),
+            logs: logs::Logs::default(),
             by_key: HashMap::default(),
             next_log: 1,
             next_epoch: config.entropy,

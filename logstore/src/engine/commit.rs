@@ -379,7 +379,7 @@ impl Engine {
 
     fn piece_head(&self, log: LogId, piece: &Piece) -> PieceHead {
         PieceHead {
-            key: self.logs[&log].log.key(),
+            key: self.log(log).expect("a piece has a log").key(),
             lineage: piece.lineage,
             place: piece.place,
             epoch: piece.epoch,

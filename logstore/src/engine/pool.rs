@@ -458,7 +458,7 @@ impl Engine {
         }
         let filling = self.pool.fill.as_ref().is_some_and(|fill| !fill.busy);
         let mut paths: Vec<DiskPath> = self.pool.files.drain(..).map(|(_, path)| path).collect();
-        paths.extend(self.logs.values_mut().filter_map(|shard| shard.kept.take()).map(|(_, path)| path));
+        paths.extend(self.logs.iter_mut().filter_map(|(_, shard)| shard.kept.take()).map(|(_, path)| path));
         if paths.is_empty() && !filling {
             // Files with operations in flight are removed after the next space check.
             let keeping = self.logs.values().any(|shard| matches!(shard.kept, Kept::Coming));

@@ -105,7 +105,9 @@ impl Engine {
     /// If an earlier step, of any log, has not ended.
     pub fn rewrite(&mut self, log: LogId, step: RewriteStep) {
         let rewrite = Rewrite { log, stage: Stage::Requested(step), originals: None, deferred: Vec::new() };
-        self.logs.entry(log).and_modify(|shard| shard.is_rewriting = true);
+        if let Some(shard) = self.logs.get_mut(&log) {
+            shard.is_rewriting = true;
+        }
         assert!(self.rewrite.replace(Box::new(rewrite)).is_none(), "one step runs at a time");
     }
 

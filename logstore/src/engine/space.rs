@@ -203,7 +203,7 @@ impl Engine {
             self.set_space(true);
         }
         self.slots_retry();
-        for (log, shard) in &mut self.logs {
+        for (log, shard) in self.logs.iter_mut() {
             if (self.space_ok || shard.copy_waits.is_some()) && std::mem::take(&mut shard.starved) {
                 self.due.insert(*log);
             }
@@ -227,7 +227,9 @@ impl Engine {
 
     /// Applies from the log's next claim.
     pub fn set_limit(&mut self, log: LogId, limit: SpaceLimit) {
-        self.logs.entry(log).and_modify(|shard| shard.limit = limit);
+        if let Some(shard) = self.logs.get_mut(&log) {
+            shard.limit = limit;
+        }
     }
 
     /// Whether the log's limit refuses every claim.
@@ -280,11 +282,11 @@ impl Engine {
             .or(exempt.then_some(least))
             .map_or(SegmentSpace::Nothing, |size| self.space_for_segment(size, need, max, reserve));
         let (now, is_short) = (self.now, size.is_none() || !self.space_ok);
-        self.logs.entry(log).and_modify(|shard| {
+        if let Some(shard) = self.logs.get_mut(&log) {
             shard.held_back = size.is_none().then_some(least);
             let waits = space == SegmentSpace::Nothing && reserve == Some(Reserve::Copy);
             shard.short_since = shard.short_since.or(waits.then_some(now)).filter(|_| is_short && !lags);
-        });
+        }
         space
     }
 

@@ -3,6 +3,7 @@
 //! so that the next start neither skips offsets nor mistakes damage for a torn tail.
 //! Not here: what stops claims earlier (`shardcore`).
 
+use super::logs::Logs;
 use super::scripts::Ended;
 use super::slots::{SlotState, Ways};
 use super::{Engine, Event, LogId};
@@ -133,7 +134,7 @@ impl Engine {
 
     pub(super) fn all_closed(&mut self) {
         self.closing = Closing::Done;
-        self.logs.clear();
+        self.logs = Logs::default();
         // Failed logs may still have held data.
         self.memory_bytes = 0;
         self.by_key.clear();

@@ -25,7 +25,7 @@ impl Engine {
     /// Panics if the engine's indexes or totals disagree with its logs. It visits every log.
     fn check_invariants(&self) {
         assert_eq!(self.by_key.len(), self.logs.len(), "each log has one key");
-        for (id, shard) in &self.logs {
+        for (id, shard) in self.logs.iter() {
             assert_eq!(self.by_key.get(&shard.log.key()), Some(id), "a log is found by its key");
             shard.log.check_invariants();
             shard.log.check_layout();

@@ -71,7 +71,9 @@ impl Engine {
     }
 
     pub fn set_scrub_mark(&mut self, log: LogId, mark: ScrubMark) {
-        self.logs.entry(log).and_modify(|shard| shard.log.scrub_mark = Some(mark));
+        if let Some(shard) = self.logs.get_mut(&log) {
+            shard.log.scrub_mark = Some(mark);
+        }
     }
 
     /// Checks about `bytes_max` of the batches between `from` and `until`, within one segment.
