@@ -23,6 +23,7 @@ mod ready;
 mod replicated;
 mod reserve;
 mod rewrite;
+mod room;
 mod scripts;
 mod seek;
 mod sidecars;
@@ -178,8 +179,7 @@ pub struct Engine {
     flushes: flush::Flushes,
     /// Logs with `Fsync::Periodic` that may have settled records which are not yet durable.
     behind: BTreeSet<LogId>,
-    /// Logs for which a caller is waiting for room.
-    room_waits: BTreeSet<LogId>,
+    room_waits: room::RoomWaits,
     /// Replicated logs with claims since `poll_appended` last returned them.
     unshipped: BTreeSet<LogId>,
     last_settle: Tick,
@@ -233,7 +233,7 @@ impl Engine {
             next_flush: now + config.flush_every,
             flushes: flush::Flushes::default(),
             behind: BTreeSet::new(),
-            room_waits: BTreeSet::new(),
+            room_waits: room::RoomWaits::default(),
             unshipped: BTreeSet::new(),
             last_settle: now,
             now,
@@ -419,7 +419,7 @@ impl Engine {
                 // The log's segment is created while it waits for a slot.
                 shard.need_bytes = need;
             }
-            self.room_waits.insert(log);
+            self.room_waits.check(log);
             // Without further writes, data in the open slot would stay in memory forever.
             self.memory_wanted |= !stalled;
             self.due.insert(log);
@@ -429,7 +429,7 @@ impl Engine {
         if matches!(claim, Err(ClaimError::NoRoom)) {
             shard.wants_room = true;
             shard.need_bytes = need;
-            self.room_waits.insert(log);
+            self.room_waits.check(log);
         } else if shard.log.is_replicated() && shard.copy_waits.is_none() {
             self.unshipped.insert(log);
         }
@@ -719,35 +719,6 @@ impl Engine {
                     Ended::Tidied
                 });
                 self.demote(log, ReplicaState::not_intact);
-            }
-        }
-    }
-
-    /// Sends `Event::Room` for each waiting log whose claim would now either succeed or be refused for lack of space.
-    fn notify_room(&mut self) {
-        let max = self.config.memory_bytes_max;
-        let refused = !self.has_space();
-        let coming = self.slots.ways() == Ways::Coming;
-        if self.memory_bytes * 8 > max * 7 && !refused {
-            return;
-        }
-        let waiting: Vec<LogId> = self.room_waits.iter().copied().collect();
-        for log in waiting {
-            let stalled = coming || self.is_stalled(log);
-            let Some(shard) = self.logs.get_mut(&log) else {
-                self.room_waits.remove(&log);
-                continue;
-            };
-            let under = |held: usize, max: usize| held == 0 || held.saturating_add(shard.memory_need) <= max;
-            let fits =
-                under(self.memory_bytes, max) && under(shard.log.memory_bytes(), max / LOG_MEMORY_SHARE);
-            let room = fits && shard.log.has_room(shard.need_bytes) && !stalled;
-            if room || ((refused || shard.starved) && shard.copy_waits.is_none()) {
-                shard.wants_room = false;
-                shard.need_bytes = 0;
-                shard.memory_need = 0;
-                self.room_waits.remove(&log);
-                self.events.push_back(Event::Room { log });
             }
         }
     }

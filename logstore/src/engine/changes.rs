@@ -379,6 +379,7 @@ impl Engine {
         self.due.remove(&log);
         self.unshipped.remove(&log);
         self.ready.remove(log);
+        self.room_waits.remove(log);
         self.prior.retain(|prior| *prior != log);
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::VecDeque;
 
+use super::slots::SlotState;
 use super::{Engine, LogId};
 
 /// What a log with batches waits for.
@@ -12,7 +13,7 @@ use super::{Engine, LogId};
 pub(super) enum Wait {
     /// The next turn.
     Turn,
-    /// The end of the round in flight.
+    /// The next round, which needs the end of the round in flight, and a slot.
     Round,
     /// A place among the direct writes in flight.
     Direct,
@@ -61,8 +62,10 @@ impl Engine {
     /// Removes and returns, in order, the logs that have batches to submit and are worth a look in this turn.
     pub(super) fn take_ready(&mut self) -> Vec<LogId> {
         let mut logs = Vec::new();
+        let has_slot = || self.slots.open().or_else(|| self.slots.find(SlotState::Standing)).is_some();
+        let can_write = self.round.is_none() && has_slot();
         // A lone log may not need a round.
-        if self.round.is_none() || self.ready.of(Wait::Round).len() == 1 {
+        if can_write || self.ready.of(Wait::Round).len() == 1 {
             logs.extend(self.ready.of(Wait::Round).drain(..));
             for log in &logs {
                 if let Some(shard) = self.logs.get_mut(log) {

@@ -65,12 +65,21 @@ pub(super) struct Jobs {
     pub due: BTreeSet<LogId>,
     pub running: BTreeSet<LogId>,
     snapshots: BTreeMap<(LogId, Kind), Snapshot>,
+    /// Logs that changed since their waiting snapshots were last checked.
+    unchecked: BTreeSet<LogId>,
     pub parts: PartWriters,
     /// Loads that wait for a job, which may replace their file.
     loads: Vec<(ReadId, LogId)>,
 }
 
 impl Jobs {
+    /// Notes that the waiting snapshots of a log may have become ready.
+    pub fn check_snapshots(&mut self, log: LogId) {
+        if !self.snapshots.is_empty() {
+            self.unchecked.insert(log);
+        }
+    }
+
     /// Drops the waiting snapshots of a log.
     pub fn cancel(&mut self, log: LogId) {
         self.snapshots.retain(|(of, _), _| *of != log);
@@ -99,6 +108,7 @@ impl Engine {
             self.logs.get(&log).is_some_and(|shard| shard.change.is_none() && shard.log.stopped().is_none());
         if stays && snapshot.body.len() <= SNAPSHOT_BYTES_MAX {
             self.jobs.snapshots.insert((log, kind), snapshot);
+            self.jobs.check_snapshots(log);
         }
     }
 
@@ -181,11 +191,17 @@ impl Engine {
     }
 
     fn take_ready_snapshot(&mut self) -> Option<((LogId, Kind), Snapshot)> {
-        let (&key, _) = self.jobs.snapshots.iter().find(|((log, _), snapshot)| {
-            !self.jobs.running.contains(log)
-                && self.log(*log).is_none_or(|log| stored_end(log) >= snapshot.end)
-        })?;
-        self.jobs.snapshots.remove_entry(&key)
+        while let Some(&log) = self.jobs.unchecked.first() {
+            let stored = self.log(log).map(stored_end);
+            let from = self.jobs.snapshots.range((log, Kind::Index)..);
+            let mut own = from.take_while(|((of, _), _)| *of == log);
+            let ready = own.find(|(_, snapshot)| stored.is_none_or(|stored| stored >= snapshot.end));
+            if let Some((&key, _)) = ready.filter(|_| !self.jobs.running.contains(&log)) {
+                return self.jobs.snapshots.remove_entry(&key);
+            }
+            self.jobs.unchecked.pop_first();
+        }
+        None
     }
 
     fn write_snapshot(&mut self, log: LogId, kind: Kind, Snapshot { end, body, trailer, .. }: Snapshot) {

@@ -26,6 +26,10 @@ impl Engine {
             shard.log.roll();
         }
         shard.log.stamp(now);
+        if shard.wants_room {
+            self.room_waits.check(log);
+        }
+        self.jobs.check_snapshots(log);
         let mut has_sealed = false;
         while shard.log.seal_front() {
             self.jobs.due.insert(log);
@@ -170,6 +174,7 @@ impl Engine {
             Err(error) => {
                 if let Some(shard) = self.logs.remove(&log) {
                     self.by_key.remove(&shard.log.key());
+                    self.room_waits.remove(log);
                 }
                 self.space.create_failed = Some(self.now);
                 self.events.push_back(Event::CreateFailed { log, error });
