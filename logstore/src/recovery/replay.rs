@@ -35,23 +35,48 @@ impl Move {
 pub(super) async fn write_pieces(
     disk_queue: &DiskQueue,
     to: FileId,
-    moves: &[Move],
+    mut moves: &[Move],
 ) -> Result<(), DiskError> {
-    let mut at = 0;
-    while let Some(first) = moves.get(at) {
-        let mut extent = read_piece(disk_queue, first).await?;
-        at += 1;
-        while let Some(next) = moves.get(at) {
-            let end = first.byte() + extent.len() as u64;
-            if next.byte() != end || extent.len() as u64 + u64::from(next.piece.len) > EXTENT_BYTES_MAX {
+    while let Some(first) = moves.first() {
+        let (mut count, mut len) = (0, 0);
+        for next in moves {
+            let longer = len + u64::from(next.piece.len);
+            if count > 0 && (next.byte() != first.byte() + len || longer > EXTENT_BYTES_MAX) {
                 break;
             }
-            extent.extend_from_slice(&read_piece(disk_queue, next).await?);
-            at += 1;
+            (count, len) = (count + 1, longer);
         }
+        let (adjacent, rest) = moves.split_at(count);
+        let extent = read_extent(disk_queue, to, first.byte()..first.byte() + len, adjacent).await?;
         write_extent(disk_queue, to, first.byte(), &extent).await?;
+        moves = rest;
     }
     Ok(())
+}
+
+/// Reads the adjacent pieces that fill `range` of a segment. Most pieces were spilled and only lack a sync, so one read of
+/// the segment saves a read of the slot for each piece that is intact there.
+async fn read_extent(
+    disk_queue: &DiskQueue,
+    segment: FileId,
+    range: Range<u64>,
+    moves: &[Move],
+) -> Result<Vec<u8>, DiskError> {
+    let from = range.start - range.start % BLOCK;
+    let mut stored = Vec::new();
+    if moves.len() > 1 {
+        let len = (range.end - from).next_multiple_of(BLOCK) as usize;
+        stored = disk_queue.read_all(segment, from, len).await.unwrap_or_default();
+    }
+    let mut extent = Vec::with_capacity((range.end - range.start) as usize);
+    for next in moves {
+        let at = (next.byte() - from) as usize;
+        match stored.get(at..at + next.piece.len as usize).filter(|bytes| is_whole(&next.piece, bytes)) {
+            Some(bytes) => extent.extend_from_slice(bytes),
+            None => extent.extend_from_slice(&read_piece(disk_queue, next).await?),
+        }
+    }
+    Ok(extent)
 }
 
 /// Returns the bytes of a segment in `range` as they will be after `moves`. `stored` is what its file has there.
