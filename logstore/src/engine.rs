@@ -494,7 +494,6 @@ impl Engine {
             }
             self.tend_sidecars();
             self.submit(now);
-            self.free_memory();
             self.spill();
             self.take_ended(now);
             if self.due.is_empty() {
@@ -506,23 +505,6 @@ impl Engine {
         self.tend_waits(now);
         self.tend_closing();
         self.notify_room();
-    }
-
-    /// Closes the open slot if a claim is waiting for memory, so that the slot's data spills to segments and leaves
-    /// memory. Without further writes, the slot would never fill up.
-    fn free_memory(&mut self) {
-        if !self.memory_wanted || self.round.is_some() {
-            return;
-        }
-        let holds = self.slots.open().is_some_and(|open| !self.slots.all[open].logs.is_empty());
-        if holds && self.slots.find(slots::SlotState::Standing).is_none() {
-            return;
-        }
-        self.memory_wanted = false;
-        if holds {
-            self.close_slot();
-            self.open_standing();
-        }
     }
 
     /// The next disk operation to execute.
@@ -553,12 +535,12 @@ impl Engine {
         let can_write = self.round.is_none() && self.slots.open().is_some();
         let idle =
             (can_write && !self.unmarked.is_empty()).then(|| self.last_settle + self.config.idle_after);
-        let extra = self.extra_slot_due().filter(|due| *due > self.now);
+        let stall = self.stall_due().filter(|due| *due > self.now);
         let flush = (self.flushes.is_free() && !self.behind.is_empty()).then_some(self.next_flush);
         // No space check is scheduled while another is in flight.
         let space = (!self.space.is_checking()).then_some(self.next_space);
         let of_parts = [self.pool.next_timeout(), self.directs.next_timeout(), self.waits.next_timeout()];
-        [space, idle, flush, extra].into_iter().chain(of_parts).flatten().min()
+        [space, idle, flush, stall].into_iter().chain(of_parts).flatten().min()
     }
 
     /// Bytes of all logs that are held in memory until they reach their segments.
@@ -659,9 +641,7 @@ impl Engine {
             Ended::RunSpilled { slot, log, segment, run, result } => {
                 self.run_spilled(slot, log, segment, run, result)
             }
-            Ended::SegmentSynced { slot, log, segment, result } => {
-                self.segment_synced(slot, log, segment, result)
-            }
+            Ended::SegmentSynced { log, segment, result } => self.segment_synced(log, segment, result),
             Ended::SlotsSynced { logs, results, started } => {
                 self.latencies.synced(now.saturating_since(started));
                 self.slots_synced(logs, results);

@@ -30,6 +30,13 @@ pub const SLOTS_MIN: usize = 4;
 /// The smallest slot.
 pub const SLOT_BYTES_MIN: u64 = 1 << 20;
 
+/// Bytes of slots per log that are worth a sync of each log's segment. Until slots hold this much, their syncs wait for
+/// as long as the commit file has room. A higher value saves syncs, and makes recovery replay more.
+pub const SYNC_BYTES_PER_LOG: u64 = 256 << 10;
+
+/// The pieces at which a slot closes, once it holds its share of memory. Recovery keeps every piece's header in memory.
+pub const SLOT_PIECES_MAX: usize = 65_536;
+
 /// The marks of all shards in a slot's first round may take this fraction (1/n) of the slot.
 pub const MARKS_SHARE: u64 = 4;
 

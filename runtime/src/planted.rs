@@ -10,6 +10,10 @@ pub enum Defect {
     AckBeforeSync,
     /// A segment counts as durable after a spill without a sync.
     SpillNotSynced,
+    /// A slot is reused without a sync of the segments that it spilled to while it was open.
+    EarlySpillNotSynced,
+    /// A slot whose syncs were postponed is reused without them.
+    PostponedSyncSkipped,
     /// A failed write, of a round or directly to a segment, counts as successful.
     FailedWriteIgnored,
     /// Recovery does not look at the last round.

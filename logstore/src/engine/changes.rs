@@ -187,14 +187,16 @@ impl Engine {
         }
     }
 
-    /// Closes the open slot early if it holds bytes of `log`.
+    /// Starts to make the data of `log` durable in its segments. Closes the open slot early if it holds any.
     pub(super) fn spill_log(&mut self, log: LogId) {
-        let in_open = self.slots.open().is_some_and(|open| self.slots.all[open].logs.contains(&log));
+        let in_open = self.slots.open().is_some_and(|open| self.slots.all[open].holds(log));
         if in_open && self.round.is_none() {
             self.close_slot();
             self.open_standing();
         } else if in_open {
             self.due_after_round.insert(log);
+        } else if self.slots.all.iter().any(|slot| slot.holds(log)) {
+            self.slots.hurry();
         }
     }
 

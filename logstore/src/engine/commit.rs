@@ -9,7 +9,7 @@ use felix_runtime::planted::{self, Defect};
 
 use super::ready::Wait;
 use super::scripts::{Ended, Written};
-use super::slots::SlotState;
+use super::slots::{SlotState, Syncs};
 use super::{Engine, Event, LogId, Note, NoteThen};
 use crate::commit::mark::MARK_BYTES;
 use crate::commit::replica_state::REPLICA_STATE_BYTES;
@@ -213,13 +213,14 @@ impl Engine {
         if !wanted || (self.slots.open().is_none() && !self.open_standing()) {
             return logs;
         }
-        if self.is_slot_full(&logs) {
-            self.close_slot();
+        if let Some(syncs) = self.slot_end(&logs) {
+            self.close_slot_with(syncs);
             if !self.open_standing() {
                 return logs;
             }
         }
         let Some(index) = self.slots.open() else { return logs };
+        self.limit_slot_memory(index);
         let left = self.config.slot_bytes - self.slots.all[index].at;
         let marks = self.due_marks(idle);
         let note_bytes_max = (self.config.slot_bytes / MARKS_SHARE).min(ROUND_BYTES_MAX / 2) as usize;
@@ -237,7 +238,7 @@ impl Engine {
         };
         if total as u64 > left {
             // Only notes and marks can be that large; they wait for the next slot.
-            self.close_slot();
+            self.close_slot_with(self.slots.all[index].syncs_when_full());
             self.open_standing();
             return taken.into_iter().map(|(log, _)| log).chain(rest).collect();
         }
@@ -246,16 +247,17 @@ impl Engine {
         rest
     }
 
-    /// Whether the open slot should be closed before the next round: the piece of the first log does not fit, or the slot
-    /// holds its share of memory.
-    fn is_slot_full(&self, logs: &[LogId]) -> bool {
-        let Some(index) = self.slots.open() else { return false };
-        let slot = &self.slots.all[index];
+    /// If the open slot must be closed before the next round, when to sync its segments. It must be closed if it is
+    /// unusable or full, or if the piece of the first log does not fit.
+    fn slot_end(&self, logs: &[LogId]) -> Option<Syncs> {
+        let slot = &self.slots.all[self.slots.open()?];
+        if slot.failed || slot.contents != self.slots.contents {
+            return Some(Syncs::Due);
+        }
         let first = logs.first().and_then(|log| self.log(*log)).map_or(0, |log| log.submittable() as u64);
         let need = first + (1 + logs.len().min(16) as u64) * BLOCK;
-        let share = (self.config.memory_bytes_max / 4) as u64;
-        let unusable = slot.failed || slot.contents != self.slots.contents;
-        unusable || slot.at + need > self.config.slot_bytes || slot.at > share.max(2 * BLOCK)
+        let is_full = slot.at + need > self.config.slot_bytes || slot.at > slot.capacity(&self.config);
+        is_full.then(|| slot.syncs_when_full())
     }
 
     /// Splits `logs` into those whose pieces fit in `room` bytes, with the piece sizes, and the rest.
@@ -334,6 +336,7 @@ impl Engine {
         let at = slot.at;
         slot.at += round.total_len() as u64;
         assert!(slot.at <= self.config.slot_bytes, "a round fits its slot");
+        slot.pieces += pieces.len();
         slot.logs.extend(pieces.iter().map(|(log, _)| *log));
         let Some(files) = slot.files else { return };
         self.next_round += 1;

@@ -97,6 +97,11 @@ impl EngineConfig {
         usize::try_from(self.slot_bytes / MARKS_SHARE).unwrap_or(usize::MAX) / MARK_BYTES
     }
 
+    /// The bytes of a slot with few logs, whose data stays in memory until the slot is closed.
+    pub(super) fn slot_memory_bytes(&self) -> u64 {
+        (self.memory_bytes_max / 4) as u64
+    }
+
     /// Validates the limits.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 
 use super::slots::SlotState;
 use super::{Engine, LogId};
+use crate::limits::DIRECT_BYTES_BEHIND;
 
 /// What a log with batches waits for.
 #[derive(Debug, Clone, Copy)]
@@ -47,6 +48,15 @@ impl Engine {
     pub(super) fn queue(&mut self, log: LogId, wait: Wait) {
         if self.logs.get_mut(&log).is_some_and(|shard| !std::mem::replace(shard.queued.of(wait), true)) {
             self.ready.of(wait).push_back(log);
+        }
+    }
+
+    /// Queues a log for this turn if it has batches, unless they are still small enough to keep waiting for a round.
+    pub(super) fn queue_changed(&mut self, log: LogId) {
+        let Some(shard) = self.logs.get_mut(&log) else { return };
+        let least = if *shard.queued.of(Wait::Round) { DIRECT_BYTES_BEHIND } else { 1 };
+        if shard.log.submittable() >= least {
+            self.queue(log, Wait::Turn);
         }
     }
 

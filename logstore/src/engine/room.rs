@@ -52,8 +52,8 @@ impl Engine {
             let stalled = coming || self.is_stalled(log);
             let Some(shard) = self.logs.get_mut(&log) else { continue };
             let under = |held: usize, max: usize| held == 0 || held.saturating_add(shard.memory_need) <= max;
-            let in_log =
-                under(shard.log.memory_bytes(), max / LOG_MEMORY_SHARE) && shard.log.has_room(shard.need_bytes);
+            let in_log = under(shard.log.memory_bytes(), max / LOG_MEMORY_SHARE)
+                && shard.log.has_room(shard.need_bytes);
             let in_engine = under(self.memory_bytes, max) && !stalled;
             if (in_log && in_engine) || ((refused || shard.starved) && shard.copy_waits.is_none()) {
                 shard.wants_room = false;

@@ -74,7 +74,6 @@ pub(super) enum Ended {
         result: Result<(), DiskError>,
     },
     SegmentSynced {
-        slot: usize,
         log: LogId,
         segment: SegmentSeq,
         result: Result<(), DiskError>,

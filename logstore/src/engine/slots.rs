@@ -1,7 +1,8 @@
 //! The lifecycle of commit file slots: creating, opening, closing, freeing, setting aside. Scope: part of [`Engine`].
 //! Invariants: a slot is reused only when every piece in it is durable in its segment, by a sync that no failure of
 //! that segment preceded, and a later slot has a durable round, which repeats the mark of every log; a failed slot is
-//! never written again; claims are refused while no slot can take rounds.
+//! never written again; slots are reused in order unless a file stalls, because recovery takes a gap in the rounds for
+//! damage; claims are refused while no slot can take rounds.
 //! Not here: rounds (`commit`), moving pieces to segments (`spill`).
 
 use std::collections::{BTreeSet, VecDeque};
@@ -9,11 +10,12 @@ use std::collections::{BTreeSet, VecDeque};
 use felix_runtime::file::{DiskError, FileId};
 
 use super::scripts::{self, Ended};
-use super::{Engine, Gauges, LogId};
+use super::{Engine, EngineConfig, Gauges, LogId};
 use crate::checksum::Epoch;
 use crate::commit::SlotHead;
 use crate::commit::slot::ROUNDS_AT;
 use crate::id::{RoundNumber, SegmentSeq};
+use crate::limits::{SLOT_PIECES_MAX, SYNC_BYTES_PER_LOG};
 use crate::names;
 use crate::script::Handles;
 
@@ -33,12 +35,23 @@ pub(super) enum SlotState {
     Standing,
     /// It takes rounds.
     Open,
-    /// Full; its pieces are being copied to segments.
+    /// Full; its pieces are being copied to segments, or those segments are not synced yet.
     Closed,
-    /// All pieces are in segments; it waits for a durable round in a later slot.
+    /// All pieces are durable in segments; it waits for a durable round in a later slot.
     Spilled,
     /// Never to be used again.
     Aside,
+}
+
+/// When the segments of a closed slot are synced.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Syncs {
+    /// Together with those of a later slot, so that one sync of a segment covers both.
+    Postponed,
+    /// As soon as its runs are written.
+    Due,
+    /// The syncs are waiting for their turn, or in flight.
+    Queued,
 }
 
 #[derive(Debug)]
@@ -56,10 +69,15 @@ pub(super) struct Slot {
     pub logs: BTreeSet<LogId>,
     /// Rounds were written without a sync.
     pub dirty: bool,
-    /// Runs that remain to be spilled, and segments that remain to be synced.
+    /// The number of pieces in its rounds.
+    pub pieces: usize,
+    /// The runs of the rounds before this byte are written, or queued to be.
+    pub spilled_to: u64,
+    /// Runs that are queued or being written.
     pub runs_left: usize,
-    pub syncs: BTreeSet<(LogId, SegmentSeq)>,
-    pub syncs_left: usize,
+    /// Segments that have not been synced since the write of one of its runs began.
+    pub unsynced: BTreeSet<(LogId, SegmentSeq)>,
+    pub syncs: Syncs,
     /// One of its pieces could not be copied to its segment, or that segment failed before the copy was known to be
     /// durable.
     pub pinned: bool,
@@ -106,9 +124,28 @@ impl Slot {
         )
     }
 
-    /// Whether a segment of `log` still has to be synced before the slot is free.
+    /// Whether it may have data of `log` that is not durable in its segment.
     pub fn holds(&self, log: LogId) -> bool {
-        self.syncs.iter().any(|(of, _)| *of == log)
+        matches!(self.state, SlotState::Open | SlotState::Closed) && self.logs.contains(&log)
+    }
+
+    pub fn is_postponed(&self) -> bool {
+        self.state == SlotState::Closed && self.syncs == Syncs::Postponed
+    }
+
+    /// The bytes of rounds that are worth a sync of each of its logs.
+    pub fn sync_bytes(&self) -> u64 {
+        self.logs.len() as u64 * SYNC_BYTES_PER_LOG
+    }
+
+    pub fn syncs_when_full(&self) -> Syncs {
+        if self.at < self.sync_bytes() { Syncs::Postponed } else { Syncs::Due }
+    }
+
+    /// The position beyond which it takes no more rounds.
+    pub fn capacity(&self, config: &EngineConfig) -> u64 {
+        let wanted = if self.pieces < SLOT_PIECES_MAX { self.sync_bytes() } else { 0 };
+        wanted.max(config.slot_memory_bytes()).min(config.slot_bytes)
     }
 }
 
@@ -177,15 +214,23 @@ impl Slots {
     /// Pins every slot with data of `log` that is not known to be durable in its segment. Called when a segment fails:
     /// its unsynced writes may be lost, and a later successful sync would not reveal that.
     pub fn pin(&mut self, log: LogId) {
-        let unsynced = |slot: &&mut Slot| matches!(slot.state, SlotState::Open | SlotState::Closed);
-        for slot in self.all.iter_mut().filter(unsynced).filter(|slot| slot.logs.contains(&log)) {
+        for slot in self.all.iter_mut().filter(|slot| slot.holds(log)) {
             slot.pinned = true;
         }
     }
 
-    /// Whether more slots are waiting to be freed than are ready for use.
+    /// Makes the postponed syncs due.
+    pub fn hurry(&mut self) {
+        for slot in self.all.iter_mut().filter(|slot| slot.is_postponed()) {
+            slot.syncs = Syncs::Due;
+        }
+    }
+
+    /// Whether more slots are being freed than are ready for use.
     pub fn behind(&self) -> bool {
-        let waiting = |slot: &&Slot| matches!(slot.state, SlotState::Closed | SlotState::Spilled);
+        let waiting = |slot: &&Slot| {
+            matches!(slot.state, SlotState::Closed | SlotState::Spilled) && !slot.is_postponed()
+        };
         let ready =
             |slot: &&Slot| matches!(slot.state, SlotState::Free | SlotState::Standing | SlotState::Opening);
         self.all.iter().filter(waiting).count() > self.all.iter().filter(ready).count()
@@ -231,9 +276,11 @@ impl Engine {
             first_round: 0,
             logs: BTreeSet::new(),
             dirty: false,
+            pieces: 0,
+            spilled_to: 0,
             runs_left: 0,
-            syncs: BTreeSet::new(),
-            syncs_left: 0,
+            unsynced: BTreeSet::new(),
+            syncs: Syncs::Due,
             pinned: false,
             failed: false,
             marked: false,
@@ -363,7 +410,8 @@ impl Engine {
         slot.at = ROUNDS_AT;
         slot.first_round = self.next_round;
         slot.logs.clear();
-        slot.syncs.clear();
+        slot.pieces = 0;
+        slot.spilled_to = ROUNDS_AT;
         slot.dirty = false;
         self.slots.owes_marks = true;
         self.drop_tombstones();
@@ -371,18 +419,22 @@ impl Engine {
         true
     }
 
-    /// Closes the open slot and queues its pieces for copying to segments. Later pieces begin on new blocks.
+    /// Closes the open slot, and starts to make every closed slot reusable.
     pub(super) fn close_slot(&mut self) {
-        let Some(index) = self.slots.open() else { return };
-        assert!(self.round.is_none(), "a slot is closed between rounds");
-        let number = self.slots.all[index].number;
-        self.slots.all[index].state = SlotState::Closed;
-        let logs: Vec<LogId> = self.slots.all[index].logs.iter().copied().collect();
-        for log in logs {
-            self.with(log, |log| log.close_runs(number));
+        self.close_slot_with(Syncs::Due);
+    }
+
+    /// Closes the open slot and queues its pieces for copying to segments. Later pieces begin on new blocks.
+    pub(super) fn close_slot_with(&mut self, syncs: Syncs) {
+        if syncs == Syncs::Due {
+            self.slots.hurry();
         }
+        let Some(index) = self.slots.open() else { return };
+        self.queue_runs(index);
+        let slot = &mut self.slots.all[index];
+        (slot.state, slot.syncs) = (SlotState::Closed, syncs);
         self.slots.closed.push_back(index);
-        self.queue_spills(index);
+        self.advance_closed();
     }
 
     /// Sets aside a slot that failed or holds data that cannot be spilled. Its file is kept under another name, and a
@@ -411,13 +463,17 @@ impl Engine {
         }
     }
 
-    /// Frees slots whose data is all in segments, once a later slot has marked every log.
+    /// Frees slots whose data is all durable in segments, once a later slot has marked every log.
     pub(super) fn free_slots(&mut self) {
         for index in 0..self.slots.all.len() {
             let slot = &self.slots.all[index];
-            if slot.state == SlotState::Spilled && self.slots.is_followed(slot.number) {
+            let is_earlier = |other: &Slot| other.state == SlotState::Closed && other.number < slot.number;
+            if slot.state == SlotState::Spilled
+                && self.slots.is_followed(slot.number)
+                && (!self.slots.all.iter().any(is_earlier) || self.is_held_up())
+            {
                 assert_eq!(
-                    slot.runs_left + slot.syncs_left,
+                    slot.runs_left + slot.unsynced.len(),
                     0,
                     "a slot is freed once its segments are synced"
                 );

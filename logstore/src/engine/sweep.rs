@@ -81,7 +81,7 @@ impl Engine {
         let oversized = shard.log.sealed().find_map(|sealed| {
             let len = trimmed_len(sealed.end.byte, sealed.size_bytes)?;
             // After a cut, a spill may still be writing past the new end.
-            (!self.spill_uses(log, sealed.seq)).then_some((sealed.seq, len))
+            (!self.spills.is_busy(log) || !self.spill_uses(log, sealed.seq)).then_some((sealed.seq, len))
         });
         let Some(((seq, len), shard)) = oversized.zip(self.logs.get_mut(&log)) else { return false };
         shard.trimming = true;

@@ -7,7 +7,6 @@ use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 
 use super::changes::Change;
-use super::ready::Wait;
 use super::scripts::{self, Ended, NewSegment};
 use super::space::{Reserve, SegmentSpace};
 use super::stop::Closing;
@@ -51,10 +50,9 @@ impl Engine {
         self.with(log, crate::log::Log::append_skip);
         self.request_ceiling(log);
         self.tend_change(log);
+        self.sync_sealed(log);
         self.close_idle_files(log);
-        if self.log(log).is_some_and(|log| log.submittable() > 0) {
-            self.queue(log, Wait::Turn);
-        }
+        self.queue_changed(log);
     }
 
     fn write_head(&mut self, log: LogId) {

@@ -112,6 +112,8 @@ pub struct RunBytes {
     pub slot: Option<u64>,
     /// More pieces may follow without padding.
     pub open: bool,
+    /// [`Log::take_runs`] has returned it.
+    taken: bool,
     pub len: u64,
     pub base: Offset,
     pub end: Offset,
@@ -296,6 +298,7 @@ impl Log {
             byte: place.byte,
             slot,
             open: slot.is_some(),
+            taken: false,
             len,
             base,
             end: self.submitted,
@@ -351,11 +354,12 @@ impl Log {
         self.stop(reason);
     }
 
-    /// Closes the runs in `slot`, so that the next piece begins on a new block.
-    pub fn close_runs(&mut self, slot: u64) {
-        for run in self.runs.iter_mut().filter(|run| run.slot == Some(slot)) {
-            run.open = false;
-        }
+    /// Returns each run in `slot` once, to be written to its segment. The next piece begins on a new block.
+    pub fn take_runs(&mut self, slot: u64) -> impl Iterator<Item = RunId> {
+        self.runs.iter_mut().filter(move |run| run.slot == Some(slot) && !run.taken).map(|run| {
+            (run.open, run.taken) = (false, true);
+            run.id
+        })
     }
 
     pub(super) fn close_runs_of(&mut self, segment: SegmentSeq) {

@@ -11,6 +11,7 @@ mod full;
 mod headers;
 mod inspect;
 mod machine;
+mod many;
 mod misread;
 mod nospace;
 mod offsets;
