@@ -296,17 +296,25 @@ mod slow {
     }
 }
 
-/// Opens subscribers to `s` on new clients, which all aim at its shard's core, and then publishes to them.
+/// Replays a stream on new clients, which all aim at its shard's core, and then publishes to them.
 async fn publish_to_subscribers(dev: &Dev, count: usize) {
     let connect = async || {
         let ready = dev.broker.ready();
         until("a core with room", async || client_of(ready, ready.broker_addr).await.ok()).await
     };
+    const HISTORY: usize = 2_000;
+    dev.broker.create_durable_stream("log", 1).unwrap();
+    let publisher = connect().await.publisher("log").open().await.unwrap();
+    for _ in 0..HISTORY {
+        drop(publisher.send("old", None::<Bytes>).await.unwrap());
+    }
+    publisher.flush().await.unwrap();
     let mut subscribers = Vec::new();
     for _ in 0..count {
-        subscribers.push(connect().await.subscribe("s").open().await.unwrap());
+        let mut events = connect().await.subscribe("log").from(Start::Earliest).open().await.unwrap();
+        Read::default().until(&mut events, |read| read.count == HISTORY).await;
+        subscribers.push(events);
     }
-    let publisher = connect().await.publisher("s").open().await.unwrap();
     publisher.send("x", None::<Bytes>).await.unwrap().await.unwrap();
     for subscriber in &mut subscribers {
         assert_eq!(subscriber.next().await.unwrap().unwrap().payload, "x");

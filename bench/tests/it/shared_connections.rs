@@ -22,6 +22,8 @@ impl Users {
         let world = World::start(&[&["--cores=0"], args].concat());
         let builder =
             Client::builder().broker(world.broker.addr.to_string()).ca_pem(world.broker.certificate());
+        // No more than the home connection has, so that a busy reader stays there with the others.
+        let builder = builder.stream_window(256 << 10);
         Users { client: builder.tenant(TENANT).namespace(NAMESPACE).share_connections(), world }
     }
 

@@ -54,32 +54,28 @@ def test_a_moving_stream_loses_and_reorders_nothing(three, kind):
     assert until("health", lambda: three.works("cluster", "health"))
 
 
-def test_clients_follow_a_move_when_their_first_broker_has_no_replica(three):
+def test_a_publisher_follows_a_move_when_its_first_broker_has_no_replica(three):
     three.run("stream", "create", "followed", "--shards=1")
     three.run("pub", "followed", stdin="first\n")
     shard = three.shard("followed")
     at = int(shard["node_id"].removeprefix("broker-")) - 1
     leader, entry = three.brokers[at], f"--brokers={three.brokers[at - 1].ready['broker_addr']}"
     old_core = f'felix_udp_datagrams_total{{core="{shard["core"]}"'
-    subscriber = three.spawn("sub", "followed", "--from=earliest", entry)
     publisher = three.spawn("pub", "followed", "--linger=0", entry)
 
     def datagrams_per_record():
         before = three.metric(old_core, [leader])
         for _ in range(500):
             print("record", file=publisher.stdin, flush=True)
-            assert subscriber.stdout.readline() == "record\n"
             threading.Event().wait(0.004)
         return (three.metric(old_core, [leader]) - before) / 500
 
     try:
-        assert subscriber.stdout.readline() == "first\n"
-        until("the clients use the shard's core", lambda: datagrams_per_record() > 0.5)
+        until("the publisher uses the shard's core", lambda: datagrams_per_record() > 0.5)
         three.move("followed", 1 - shard["core"])
-        until("both have left that core", lambda: datagrams_per_record() < 0.15, 60)
+        until("it has left that core", lambda: datagrams_per_record() < 0.15, 60)
     finally:
         end(publisher)
-        end(subscriber)
 
 
 @pytest.mark.parametrize("replicas", [1, 3])

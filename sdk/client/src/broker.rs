@@ -1,15 +1,17 @@
-//! The connections to one broker: a general one, plus one for each core in use. More are opened when a connection
-//! reaches its stream limit, or for event streams with a narrow window. Scope: per broker address.
+//! The connections to one broker: the home connection, and others for traffic that needs a shard's core or another
+//! receive window. More are opened when a connection reaches its stream limit. Scope: per broker address.
 //! Owns: live links, and when a lost link may be redialled.
 //! Invariants: each slot has at most one attempt at a time, with backoff after a failure; once a connection lands on
-//! the wrong core, cores are no longer targeted, because the network path does not preserve the choice.
-//! Not here: choosing a broker (`client`).
+//! the wrong core, cores are no longer targeted, because the network path does not preserve the choice; only
+//! the home connection stays open unused.
+//! Not here: choosing a broker (`client`) or a path (`path`).
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use felix_wire::error_code::ErrorCode;
 use felix_wire::id::CoreId;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -18,7 +20,8 @@ use crate::address::HostPort;
 use crate::backoff::{Backoff, jitter_seed};
 use crate::connection::{Hub, Identity, Link, Seat, Target, Use};
 use crate::error::Error;
-use crate::limits::{CONNECTIONS_PER_CORE, EVENT_STREAMS_PER_CONNECTION};
+use crate::limits::{CONNECTIONS_PER_CORE, EVENT_STREAMS_PER_CONNECTION, HOME_WINDOW_BYTES, PATH_QUIET};
+use crate::path::Path;
 
 /// One broker.
 pub(crate) struct Broker {
@@ -27,14 +30,23 @@ pub(crate) struct Broker {
     identity: Arc<Identity>,
     /// Where an identity of a `SharedClient` gets its connections.
     hub: Option<Arc<Hub>>,
-    any_core: LinkSlot,
-    cores: Mutex<HashMap<u8, Arc<LinkSlot>>>,
+    home: LinkSlot,
+    others: Mutex<HashMap<SlotKey, Arc<LinkSlot>>>,
     /// Cleared when a connection lands on a core other than its target.
     aimable: Arc<AtomicBool>,
     /// Set while a task dials on behalf of requests that stopped waiting.
     pub(crate) dialling: AtomicBool,
     /// The last attempt to connect failed for a reason other than the network, so a request waits for the real error.
     pub(crate) refuses: AtomicBool,
+}
+
+/// What the connections of a slot have in common.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+struct SlotKey {
+    /// `None` is the core of the home connection.
+    core: Option<u8>,
+    /// The receive window of each stream.
+    window: u32,
 }
 
 impl Broker {
@@ -48,8 +60,8 @@ impl Broker {
             address,
             server_name,
             identity,
-            any_core: LinkSlot::default(),
-            cores: Mutex::default(),
+            home: LinkSlot::default(),
+            others: Mutex::default(),
             aimable: hub.as_ref().map_or_else(|| Arc::new(true.into()), |hub| hub.aimable.clone()),
             hub,
             dialling: AtomicBool::new(false),
@@ -63,89 +75,180 @@ impl Broker {
 
     /// The broker's socket address, if a connection is live.
     pub(crate) fn remote(&self) -> Option<SocketAddr> {
-        self.any_core.live().first().map(|link| link.remote())
+        self.home.live().first().map(|link| link.remote())
     }
 
     /// A connection for requests, if there is one already.
     pub(crate) fn connected(&self) -> Option<Arc<Link>> {
-        self.any_core.seat(Use::Requests).map(|(link, _)| link)
+        self.home.seat(Use::Requests).map(|(link, _)| link)
     }
 
-    /// A live connection for requests, whichever core it is on; dials when there is none.
+    /// The home connection, whichever core it is on; dials when there is none.
     ///
     /// # Errors The error of the connection attempt. May first wait out the backoff.
     pub(crate) async fn link(&self) -> Result<Arc<Link>, Error> {
-        self.on_any_core(Use::Requests).await.map(|(link, _)| link)
+        self.at_home(Use::Requests).await.map(|(link, _)| link)
     }
 
-    /// A live connection with room for one more stream of this kind. It is on `core` if the broker reported its cores
-    /// and that core accepts it, and on any core otherwise.
+    /// A live connection with room for one more stream of this kind. With [`Path::Core`] it is on `core`, if the broker
+    /// reported its cores and that core accepts it. Otherwise it is on the home core.
     ///
     /// # Errors
     /// As [`Broker::link`], and [`Error::NoStream`].
-    pub(crate) async fn link_on(&self, core: Option<CoreId>, what: Use) -> Result<(Arc<Link>, Seat), Error> {
-        let any = self.link().await?;
-        let (Some(core), Some(cores), Some(here)) = (core, any.granted().cores, any.granted().core) else {
-            return self.on_any_core(what).await;
+    pub(crate) async fn link_on(
+        &self,
+        core: Option<CoreId>,
+        what: Use,
+        path: Path,
+    ) -> Result<(Arc<Link>, Seat), Error> {
+        let home = self.link().await?;
+        let allowed = what.narrow_window().unwrap_or(self.identity.transport.stream_window);
+        let window = if path == Path::Home { allowed.min(HOME_WINDOW_BYTES) } else { allowed };
+        if path == Path::Core
+            && let Some(seated) = self.on_core(&home, core, window, what).await?
+        {
+            return Ok(seated);
+        }
+        match self.on_home_core(&home, window, what).await {
+            Err(full @ Error::NoStream { .. }) if path != Path::Core => {
+                Box::pin(self.on_core(&home, core, window, what)).await?.ok_or(full)
+            }
+            outcome => outcome,
+        }
+    }
+
+    /// `None` if `core` is the home core, or cannot be reached.
+    async fn on_core(
+        &self,
+        home: &Link,
+        core: Option<CoreId>,
+        window: u32,
+        what: Use,
+    ) -> Result<Option<(Arc<Link>, Seat)>, Error> {
+        let is_other = |core: &CoreId| {
+            home.granted().core.is_some_and(|here| here != *core)
+                && home.granted().cores > Some(core.get().into())
         };
-        let Ok(aim) = u8::try_from(core.get()) else { return self.on_any_core(what).await };
-        if core == here || u32::from(core.get()) >= cores || !self.aimable.load(Ordering::Relaxed) {
-            return self.on_any_core(what).await;
+        let Some(aim) = self.aim(core.filter(is_other)) else { return Ok(None) };
+        let seated = self.if_accepted(home, SlotKey { core: Some(aim), window }, what).await?;
+        if seated.as_ref().is_some_and(|(link, _)| link.granted().core != core) {
+            self.aimable.store(false, Ordering::Relaxed);
+            lock(&self.others).retain(|key, _| key.core.is_none());
+            return Ok(None);
         }
-        let slot = self.lock_cores().entry(aim).or_default().clone();
-        let (link, seat) =
-            match slot.get(what, &self.identity.cluster_changed, || self.connect(Some(aim), what)).await {
-                // That core may be at a connection limit, and any other one reaches its shards too.
-                Err(Error::Unreachable { .. } | Error::Auth(_)) if any.is_live() => {
-                    return self.on_any_core(what).await;
-                }
-                aimed => aimed?,
-            };
-        if link.granted().core == Some(core) {
-            return Ok((link, seat));
-        }
-        self.aimable.store(false, Ordering::Relaxed);
-        self.lock_cores().clear();
-        self.on_any_core(what).await
+        Ok(seated)
     }
 
-    async fn on_any_core(&self, what: Use) -> Result<(Arc<Link>, Seat), Error> {
-        // Additional connections target the core of the first.
-        let aim = self.any_core.live().first().and_then(|link| link.granted().core);
-        let aim = aim.filter(|_| self.aimable.load(Ordering::Relaxed));
-        let aim = aim.and_then(|core| u8::try_from(core.get()).ok());
-        self.any_core.get(what, &self.identity.cluster_changed, || self.connect(aim, what)).await
+    async fn on_home_core(&self, home: &Link, window: u32, what: Use) -> Result<(Arc<Link>, Seat), Error> {
+        let (key, home_window) = (SlotKey { core: None, window }, self.home_key().window);
+        if window < home_window {
+            return self.in_slot(&self.slot(key), key, what).await;
+        }
+        // Publishers receive only acks.
+        if window > home_window
+            && what != Use::Lane
+            && let Some(seated) = self.if_accepted(home, key, what).await?
+        {
+            return Ok(seated);
+        }
+        self.at_home(what).await
     }
 
-    /// Every live connection.
+    /// A connection that only makes its traffic faster. `None` if the broker refuses it, as it does at a connection limit.
+    async fn if_accepted(
+        &self,
+        home: &Link,
+        key: SlotKey,
+        what: Use,
+    ) -> Result<Option<(Arc<Link>, Seat)>, Error> {
+        let slot = self.slot(key);
+        // A publisher keeps its stream, so it waits for the next attempt.
+        if what != Use::Lane && slot.is_backing_off() {
+            return Ok(slot.seat(what));
+        }
+        match self.in_slot(&slot, key, what).await {
+            Err(Error::Unreachable { .. } | Error::Auth(_)) if home.is_live() => Ok(None),
+            Err(error) if error.is_code(&ErrorCode::LimitExceeded) => Ok(None),
+            outcome => outcome.map(Some),
+        }
+    }
+
+    async fn at_home(&self, what: Use) -> Result<(Arc<Link>, Seat), Error> {
+        self.in_slot(&self.home, self.home_key(), what).await
+    }
+
+    async fn in_slot(&self, slot: &LinkSlot, key: SlotKey, what: Use) -> Result<(Arc<Link>, Seat), Error> {
+        slot.get(what, &self.identity.cluster_changed, || Box::pin(self.connect(key, what))).await
+    }
+
+    fn home_key(&self) -> SlotKey {
+        SlotKey { core: None, window: self.identity.transport.stream_window.min(HOME_WINDOW_BYTES) }
+    }
+
+    /// The byte that selects `core`, unless the network path does not preserve it.
+    fn aim(&self, core: Option<CoreId>) -> Option<u8> {
+        u8::try_from(core?.get()).ok().filter(|_| self.aimable.load(Ordering::Relaxed))
+    }
+
+    /// A slot other than the home connection's, which the caller is about to use.
+    fn slot(&self, key: SlotKey) -> Arc<LinkSlot> {
+        let create = || {
+            let slot = Arc::<LinkSlot>::default();
+            tokio::spawn(close_unused(Arc::downgrade(&slot)));
+            slot
+        };
+        let slot = lock(&self.others).entry(key).or_insert_with(create).clone();
+        slot.was_used.store(true, Ordering::Relaxed);
+        slot
+    }
+
+    /// Every live connection, starting with the home connection.
     pub(crate) fn live_links(&self) -> Vec<Arc<Link>> {
-        let cores: Vec<_> = self.lock_cores().values().cloned().collect();
-        let mut links = self.any_core.live();
-        links.extend(cores.iter().flat_map(|slot| slot.live()));
+        let others: Vec<_> = lock(&self.others).values().cloned().collect();
+        let mut links = self.home.live();
+        links.extend(others.iter().flat_map(|slot| slot.live()));
         links
     }
 
-    /// Boxed, so that the tasks that may have to reconnect stay small.
-    async fn connect(&self, core: Option<u8>, what: Use) -> Result<(Link, Seat), Error> {
-        let (server_name, narrow_window) = (self.server_name.as_deref(), what.narrow_window());
-        let target = Target { broker: &self.address, server_name, core, narrow_window };
+    /// Callers box this, so that the tasks that may have to reconnect stay small.
+    async fn connect(&self, SlotKey { core, window }: SlotKey, what: Use) -> Result<(Link, Seat), Error> {
+        let core = core.or_else(|| self.aim(self.home.live().first()?.granted().core));
+        let narrow_window = (window < self.identity.transport.stream_window).then_some(window);
+        let target =
+            Target { broker: &self.address, server_name: self.server_name.as_deref(), core, narrow_window };
         match &self.hub {
-            Some(hub) => Box::pin(hub.connect(&self.identity, target, what)).await,
-            None => Box::pin(Link::connect(&self.identity, target, what)).await,
+            Some(hub) => hub.connect(&self.identity, target, what).await,
+            None => Link::connect(&self.identity, target, what).await,
         }
-    }
-
-    fn lock_cores(&self) -> std::sync::MutexGuard<'_, HashMap<u8, Arc<LinkSlot>>> {
-        self.cores.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// The links to one core. A second is opened only when the first runs out of streams, or has another window.
+/// Closes a slot's connections once nothing uses them. One that has carried polls stays, because the broker knows a
+/// consumer's claims by their connection.
+async fn close_unused(slot: Weak<LinkSlot>) {
+    loop {
+        tokio::time::sleep(PATH_QUIET).await;
+        let Some(slot) = slot.upgrade() else { return };
+        if !slot.was_used.swap(false, Ordering::Relaxed) {
+            let is_needed = |link: &Arc<Link>| {
+                Arc::strong_count(link) > 1 || link.seat_count() > 0 || link.pools().has_polled()
+            };
+            lock(&slot.links).retain(is_needed);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The links to one core that have one window. A second is opened only when the first runs out of streams.
 #[derive(Default)]
 struct LinkSlot {
     /// Held for a whole attempt, so that attempts never overlap.
     attempts: tokio::sync::Mutex<Attempts>,
     links: Mutex<Vec<Arc<Link>>>,
+    was_used: AtomicBool,
 }
 
 #[derive(Default)]
@@ -164,7 +267,7 @@ struct FailedAttempt {
 impl LinkSlot {
     /// The live links, oldest first.
     fn live(&self) -> Vec<Arc<Link>> {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = lock(&self.links);
         links.retain(|link| link.is_live());
         links.clone()
     }
@@ -176,12 +279,18 @@ impl LinkSlot {
 
     /// The number of links, if no other may be added. Other identities may have filled a shared connection, so there only
     /// this identity's streams count.
-    fn exhausted(&self, what: Use) -> Option<usize> {
-        let (mut links, whole) = (self.live(), EVENT_STREAMS_PER_CONNECTION as usize);
-        links.retain(|link| link.suits(what));
+    fn exhausted(&self) -> Option<usize> {
+        let (links, whole) = (self.live(), EVENT_STREAMS_PER_CONNECTION as usize);
         let used: usize =
             links.iter().map(|link| if link.is_shared() { link.seat_count() } else { whole }).sum();
         (used >= CONNECTIONS_PER_CORE * whole).then_some(links.len())
+    }
+
+    /// Whether the last attempt failed, and the next would have to wait.
+    fn is_backing_off(&self) -> bool {
+        self.attempts
+            .try_lock()
+            .is_ok_and(|attempts| attempts.not_before.is_some_and(|at| Instant::now() < at))
     }
 
     async fn get<F>(
@@ -201,7 +310,7 @@ impl LinkSlot {
         if let Some(seated) = self.seat(what) {
             return Ok(seated);
         }
-        if let Some(links) = self.exhausted(what) {
+        if let Some(links) = self.exhausted() {
             let message =
                 format!("all {links} connections have reached their limit of publish or event streams");
             return Err(Error::NoStream { message });
@@ -217,7 +326,7 @@ impl LinkSlot {
             Ok((link, seat)) => {
                 *attempts = Attempts::default();
                 let link = Arc::new(link);
-                self.links.lock().unwrap_or_else(PoisonError::into_inner).push(link.clone());
+                lock(&self.links).push(link.clone());
                 Ok((link, seat))
             }
             Err(error) => {

@@ -26,6 +26,7 @@ use crate::connection::{Identity, Link, Seat, Use};
 use crate::error::Error;
 use crate::limits::{DIAL_STAGGER, LEADER_DIAL_WAIT, OWNER_PAUSE};
 use crate::name::StreamName;
+use crate::path::Path;
 use crate::publish::PublisherBuilder;
 use crate::subscribe::SubscribeBuilder;
 use crate::topology::{ShardOwner, unreachable_leader};
@@ -290,8 +291,9 @@ impl Shared {
         }
     }
 
-    /// A live connection to a shard's owner, on its core if known, with room for one more stream of this kind. Falls
-    /// back to the entry broker if the owner is unknown, is being avoided, or does not respond.
+    /// A live connection to a shard's owner, with room for one more stream of this kind. It is on the shard's core if
+    /// `owner` names that, and on the home core otherwise. Falls back to the entry broker if the owner is unknown, is being
+    /// avoided, or does not respond.
     ///
     /// # Errors
     /// As [`Shared::entry`], and [`Error::NoStream`]. With [`Via::Leader`], a refusal while the owner is being dialled.
@@ -301,13 +303,24 @@ impl Shared {
         what: Use,
         via: Via,
     ) -> Result<(Arc<Link>, Seat), Error> {
+        self.link_by(owner, what, via, Path::Core).await
+    }
+
+    /// Like [`Shared::link_to`], by any path.
+    pub(crate) async fn link_by(
+        self: &Arc<Self>,
+        owner: Option<&ShardOwner>,
+        what: Use,
+        via: Via,
+        path: Path,
+    ) -> Result<(Arc<Link>, Seat), Error> {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
         }
         let core = owner.and_then(|owner| owner.core);
         let Some(address) = owner.and_then(ShardOwner::dialable) else {
             let (broker, _) = self.entry_broker().await?;
-            return broker.link_on(core, what).await;
+            return broker.link_on(core, what, path).await;
         };
         if let Some(broker) = self.broker_at(&address).await {
             let wait = match via {
@@ -316,7 +329,7 @@ impl Shared {
                 Via::AnyBroker if broker.dialling.load(Ordering::Acquire) => Duration::ZERO,
                 _ => LEADER_DIAL_WAIT,
             };
-            let connected = tokio::time::timeout(wait, broker.link_on(core, what)).await;
+            let connected = tokio::time::timeout(wait, broker.link_on(core, what, path)).await;
             if let Ok(outcome) = &connected {
                 broker.refuses.store(outcome.as_ref().is_err_and(is_refusal), Ordering::Release);
             }
@@ -325,7 +338,7 @@ impl Shared {
                 Ok(Err(error)) if is_refusal(&error) => return Err(error),
                 Ok(Err(_)) => self.avoid(&broker),
                 Err(_) => {
-                    self.keep_dialling(broker, core, what);
+                    self.keep_dialling(broker, core, what, path);
                     if via == Via::Leader {
                         return Err(Error::Refused(unreachable_leader(&address)));
                     }
@@ -333,7 +346,7 @@ impl Shared {
             }
         }
         let (broker, _) = self.entry_broker().await?;
-        broker.link_on(None, what).await
+        broker.link_on(None, what, path).await
     }
 
     /// The error for a request that stopped waiting for [`Shared::link_to`].
@@ -344,13 +357,13 @@ impl Shared {
     }
 
     /// Gives a slow broker the whole connect deadline, while requests keep their own deadlines.
-    fn keep_dialling(self: &Arc<Self>, broker: Arc<Broker>, core: Option<CoreId>, what: Use) {
+    fn keep_dialling(self: &Arc<Self>, broker: Arc<Broker>, core: Option<CoreId>, what: Use, path: Path) {
         if broker.dialling.swap(true, Ordering::AcqRel) {
             return;
         }
         let client = Arc::downgrade(self);
         tokio::spawn(async move {
-            let connected = broker.link_on(core, what).await;
+            let connected = broker.link_on(core, what, path).await;
             broker.refuses.store(connected.as_ref().is_err_and(is_refusal), Ordering::Release);
             broker.dialling.store(false, Ordering::Release);
             let Some(shared) = client.upgrade() else { return };

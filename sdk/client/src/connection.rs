@@ -184,7 +184,7 @@ pub(crate) struct Target<'a> {
     /// The name that the certificate must be for, by default the broker's host.
     pub(crate) server_name: Option<&'a str>,
     pub(crate) core: Option<u8>,
-    /// Set for a connection that carries only event streams with this window.
+    /// Set for a connection whose streams get less than the full receive window.
     pub(crate) narrow_window: Option<u32>,
 }
 
@@ -271,11 +271,6 @@ impl Link {
     /// Whether other identities may use the connection too.
     pub(crate) fn is_shared(&self) -> bool {
         self.member.is_some()
-    }
-
-    /// Whether the connection has the window for this kind of stream.
-    pub(crate) fn suits(&self, what: Use) -> bool {
-        self.conn.suits(what)
     }
 
     pub fn granted(&self) -> &Granted {

@@ -317,7 +317,8 @@ impl Group {
             Some(_) => Call::new("group_poll", needs, shard, Repeat::Twice),
             None => self.call("group_poll", needs, shard, Repeat::Twice).await?,
         };
-        call.waits = Some(poll.wait);
+        // On another connection, a member would reclaim its own records.
+        (call.waits, call.stays_home) = (Some(poll.wait), poll.reclaim);
         self.pin(shard).await?;
         let stream = self.claimed_stream();
         // A worker's claims are fenced by its holder id.

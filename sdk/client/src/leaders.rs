@@ -22,6 +22,7 @@ use crate::limits::{
     ROUTE_REFRESH, UNREPEATABLE_GRACE,
 };
 use crate::name::StreamName;
+use crate::path::Path;
 use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route, unreachable_leader};
 
 /// Tracks and looks up the leader of each shard of a stream or cache.
@@ -167,8 +168,19 @@ impl Leaders {
         what: Use,
         via: Via,
     ) -> Result<(Arc<Link>, Seat), Error> {
+        self.link_by(owner, what, via, Path::Core).await
+    }
+
+    /// A connection to the owner, as [`Shared::link_by`].
+    pub(crate) async fn link_by(
+        &self,
+        owner: Option<&ShardOwner>,
+        what: Use,
+        via: Via,
+        path: Path,
+    ) -> Result<(Arc<Link>, Seat), Error> {
         let Some(owner) = owner.filter(|_| self.is_followed()) else {
-            return self.shared.link_to(owner, what, via).await;
+            return self.shared.link_by(owner, what, via, path).await;
         };
         // Only a broker can explain a storage failure.
         if let Some(reason) = owner.unavailable.clone().filter(|reason| reason != "storage") {
@@ -176,8 +188,8 @@ impl Leaders {
             let unavailable = refusal(code, RetryClass::Retry, "the shard is not available", None);
             return Err(Error::Refused(Refusal { reason: Some(reason), ..unavailable }));
         }
-        let (link, seat) = self.shared.link_to(Some(owner), what, via).await?;
-        if owner.core.is_some() || link.granted().cores <= Some(1) {
+        let (link, seat) = self.shared.link_by(Some(owner), what, via, path).await?;
+        if path != Path::Core || owner.core.is_some() || link.granted().cores <= Some(1) {
             return Ok((link, seat));
         }
         drop(seat);

@@ -87,6 +87,21 @@ pub const MTU_INITIAL: u16 = 1_200;
 
 /// Unread bytes that one stream of an ordinary connection may hold.
 pub const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// The same on the home connection. A subscription to 128 shards can afford this much for each by default.
+pub(crate) const HOME_WINDOW_BYTES: u32 = 256 << 10;
+/// The period over which traffic is measured to choose its connection.
+pub(crate) const TRAFFIC_PERIOD: Duration = Duration::from_secs(1);
+/// A shard's events or a handle's requests are busy above this much in a period. The home window passes that even with a
+/// round trip of 400 ms.
+pub(crate) const BUSY_BYTES: u64 = 512 << 10;
+/// What a request counts as besides its bytes, so that about a thousand in a period are busy.
+pub(crate) const MESSAGE_BYTES: u64 = 512;
+/// A subscription is bulk above this much in a period, which takes a few percent of a broker's core.
+pub(crate) const BULK_BYTES: u64 = 32 << 20;
+/// A subscription that starts this many records before the end of a durable shard is a replay.
+pub(crate) const REPLAY_RECORDS: u64 = 1_024;
+/// Traffic returns to the home connection once it has been light for this long. Another connection then closes.
+pub(crate) const PATH_QUIET: Duration = Duration::from_secs(10);
 /// The windows for subscriptions that cannot afford that much for each shard. quinn gives all streams of a connection the
 /// same window, so each size takes its own connections.
 pub(crate) const NARROW_WINDOWS: [u32; 4] = [1 << 20, 256 << 10, 64 << 10, 16 << 10];

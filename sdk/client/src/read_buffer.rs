@@ -3,7 +3,7 @@
 //! application.
 //! Invariants: a frame gets room before the rest of it is read, and again before it is decompressed; a frame that is
 //! larger than a stage has that stage to itself; room is taken in the order of the stages, so readers cannot deadlock.
-//! Not here: finding a connection with the window (`connection::conn`).
+//! Not here: finding a connection with the window (`broker`).
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -13,7 +13,10 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::client::Shared;
 use crate::connection::Use;
-use crate::limits::{ARRIVING_BYTES_MAX, DEFAULT_WINDOWS_BYTES, NARROW_WINDOWS, SUBSCRIPTION_BUFFER_BYTES};
+use crate::limits::{
+    ARRIVING_BYTES_MAX, DEFAULT_WINDOWS_BYTES, HOME_WINDOW_BYTES, NARROW_WINDOWS, SUBSCRIPTION_BUFFER_BYTES,
+};
+use crate::path::{Path, Traffic};
 
 /// Whether a frame is still being received, or is queued for the application.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,9 +49,12 @@ pub(crate) struct BufferOptions {
 pub(crate) struct ReadBuffer {
     /// What the windows of all shards may add up to.
     windows_bytes: u32,
-    /// The window of the client's ordinary connections.
+    /// The client's full window.
     window_max: u32,
     shards: AtomicU32,
+    /// The application has chosen the size.
+    is_explicit: bool,
+    pub(crate) traffic: Traffic,
     arriving: Budget,
     queued: Budget,
     shared: Option<Arc<dyn SharedMemory>>,
@@ -83,7 +89,17 @@ impl ReadBuffer {
             [arriving, rest - arriving]
         });
         let (arriving, queued) = (Budget::new(arriving), Budget::new(queued));
-        Self { windows_bytes, window_max, shards: shards.into(), arriving, queued, shared }
+        let (is_explicit, traffic) = (bytes.is_some(), Traffic::default());
+        Self {
+            windows_bytes,
+            window_max,
+            shards: shards.into(),
+            is_explicit,
+            traffic,
+            arriving,
+            queued,
+            shared,
+        }
     }
 
     /// Notes that the stream has gained shards. Event streams that are open keep their windows.
@@ -95,6 +111,17 @@ impl ReadBuffer {
     pub(crate) fn connection(&self) -> Use {
         let window = window(self.windows_bytes, self.shards.load(Ordering::Relaxed), self.window_max);
         Use::Events { narrow_window: (window < self.window_max).then_some(window) }
+    }
+
+    /// The path of a reader with little traffic. An explicit buffer always gets the window that it has room for.
+    pub(crate) fn quiet_path(&self) -> Path {
+        if self.is_explicit { Path::Wide } else { Path::Home }
+    }
+
+    /// The part of a shard's window that QUIC does not provide on `path`.
+    pub(crate) fn read_ahead_bytes(&self, path: Path) -> usize {
+        let window = self.connection().narrow_window().unwrap_or(self.window_max);
+        if path == Path::Home { window.saturating_sub(HOME_WINDOW_BYTES) as usize } else { 0 }
     }
 
     /// The size of the largest frame that could start to arrive without waiting.

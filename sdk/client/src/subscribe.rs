@@ -9,6 +9,8 @@ mod growth;
 mod positions;
 mod progress;
 mod reader;
+mod source;
+mod switch;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -36,7 +38,8 @@ use crate::request::{Place, RequestError};
 use cursor::Cursor;
 use growth::{Follower, Order};
 pub use progress::{Item, Notice, ShardProgress};
-use reader::{Outlet, Reader, Source};
+use reader::{Outlet, Reader};
+use source::Source;
 
 /// Where a subscription starts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -245,7 +248,10 @@ impl SubscribeBuilder {
         let first = route.growth.first().map_or(width, |growth| growth.from);
         let order = Order::new(if self.shards == Shards::All { first } else { width });
         let mut opening = JoinSet::new();
-        let gate = Arc::new(Semaphore::new(OPENING_MAX));
+        // One shard opens first if this may be a replay, so that the others know whether to go to their cores.
+        let may_replay =
+            route.durable == Some(true) && (self.start != Start::Latest || self.lookup.is_some());
+        let gate = Arc::new(Semaphore::new(if may_replay { 1 } else { OPENING_MAX }));
         for shard in wanted {
             let leaders = leaders.clone();
             let outlet =
@@ -268,7 +274,8 @@ impl SubscribeBuilder {
                 }
             });
         }
-        let mut subscription = Subscription::start(rx, opening).await?;
+        let open_gate = || gate.add_permits(if may_replay { OPENING_MAX - 1 } else { 0 });
+        let mut subscription = Subscription::start(rx, opening, open_gate).await?;
         if self.shards == Shards::All {
             let (queue, incarnation) = (queue.downgrade(), subscription.incarnation);
             let follower = Follower { leaders, log, order, queue, buffer, incarnation };
@@ -359,21 +366,25 @@ impl std::panic::RefUnwindSafe for Subscription {}
 debug_fields!(Subscription { progress });
 
 impl Subscription {
-    /// Waits for every shard to accept, then starts their readers.
+    /// Waits for every shard to accept, then starts their readers. Calls `after_first` once one has accepted.
     async fn start(
         rx: mpsc::Receiver<Parcel>,
         mut opening: JoinSet<Result<(Reader, Source), SubscribeError>>,
+        after_first: impl Fn(),
     ) -> Result<Self, SubscribeError> {
         let mut progress = BTreeMap::new();
         let mut opened = Vec::new();
         while let Some(joined) = opening.join_next().await {
             let (reader, source) = joined.map_err(Error::lost)??;
-            let (start, live) = source.offsets();
+            if opened.is_empty() {
+                after_first();
+            }
+            let Source { start, live, .. } = source;
             progress
                 .insert(reader.shard(), ShardProgress::new(reader.shard(), start, live, reader.position()));
             opened.push((reader, source));
         }
-        let incarnation = opened.iter().find_map(|(_, source)| source.incarnation());
+        let incarnation = opened.iter().find_map(|(_, source)| source.incarnation);
         let mut readers = JoinSet::new();
         for (reader, source) in opened {
             readers.spawn(reader.run(Some(source)));

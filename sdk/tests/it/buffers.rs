@@ -58,6 +58,22 @@ async fn a_watch_holds_its_buffer_however_many_shards_it_has() {
         .await;
 }
 
+#[tokio::test]
+async fn a_stalled_subscription_on_the_home_connection_takes_its_full_window() {
+    let broker = FakeBroker::start(1).await;
+    let client = broker.connect().await;
+    let mut events = client.subscribe("s").open().await.unwrap();
+    // Its queue of frames is full before it counts as busy.
+    let records = vec![Bytes::from(vec![b'x'; 400]); 6_000];
+    broker.state.change(|s| (s.event_frame_records, s.records) = (1, vec![records]));
+    broker.state.when("every record", |s| (s.event_bytes_written >= 6_000 * 400).then_some(())).await;
+    assert_eq!(client.connection_count(), 1);
+    for offset in 0..6_000 {
+        let event = tokio::time::timeout(DEADLINE, events.next()).await.expect("a record in time");
+        assert_eq!(event.unwrap().unwrap().offset, Some(Offset(offset)));
+    }
+}
+
 mod slow {
     use super::*;
 
@@ -66,9 +82,11 @@ mod slow {
     async fn many_stalled_subscriptions_block_no_other_on_their_connection() {
         const STALLED: usize = 6 * 8;
         let broker = FakeBroker::start(8).await;
-        broker.state.change(|s| (s.event_frame_records, s.records) = (1, vec![records(160); 8]));
+        broker.state.change(|s| (s.event_frame_records, s.records) = (1, vec![records(256); 8]));
         let client = broker.connect().await;
-        let open = async || client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+        // An explicit buffer gets its full windows at once, so all of these share one connection.
+        let subscribe = || client.subscribe("s").from(Start::Earliest).buffer_bytes(96 << 20);
+        let open = async || subscribe().open().await.unwrap();
         let mut stalled = Vec::new();
         for _ in 0..STALLED / 8 {
             stalled.push(open().await);
@@ -76,11 +94,10 @@ mod slow {
             broker.state.when("full windows", |s| (s.event_bytes_written >= full).then_some(())).await;
         }
         broker.state.change(|s| s.records[0] = records(1_000));
-        let builder = client.subscribe("s").shards(felix_sdk::Shards::One(0));
-        let mut events = builder.from(Start::Earliest).open().await.unwrap();
+        let mut events = subscribe().shards(felix_sdk::Shards::One(0)).open().await.unwrap();
         for _ in 0..1_000 {
             tokio::time::timeout(DEADLINE, events.next()).await.expect("a record in time").unwrap().unwrap();
         }
-        assert_eq!(client.connection_count(), 1);
+        assert_eq!(client.connection_count(), 2, "besides the home connection");
     }
 }

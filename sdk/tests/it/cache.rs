@@ -272,7 +272,7 @@ async fn requests_go_to_the_owner_of_their_shard_and_follow_the_one_that_leads()
 }
 
 #[tokio::test]
-async fn requests_go_over_a_connection_to_the_core_of_their_shard() {
+async fn only_busy_requests_go_over_connections_to_the_cores_of_their_shards() {
     let broker = FakeBroker::start(2).await;
     broker.state.change(|s| s.cores = Some(2));
     let client = broker.connect().await;
@@ -280,8 +280,13 @@ async fn requests_go_over_a_connection_to_the_core_of_their_shard() {
     for number in 0..20 {
         cache.put(&format!("k{number}"), "v", None).await.unwrap();
     }
-    assert_eq!(client.connection_count(), 2);
-    let cores: std::collections::BTreeSet<u8> = broker.state.lock().aims.iter().map(|aim| aim % 2).collect();
+    assert_eq!(client.connection_count(), 1);
+    for number in 0..20 {
+        cache.put(&format!("k{number}"), vec![b'v'; 600 << 10], None).await.unwrap();
+    }
+    assert_eq!(client.connection_count(), 3);
+    let cores: std::collections::BTreeSet<u8> =
+        broker.state.lock().aims[1..].iter().map(|aim| aim % 2).collect();
     assert_eq!(cores.len(), 2);
 }
 

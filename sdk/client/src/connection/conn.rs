@@ -125,14 +125,13 @@ impl Conn {
         self.last_number.fetch_add(1, Relaxed) + 1
     }
 
-    pub(super) fn suits(&self, what: Use) -> bool {
-        self.narrow_window == what.narrow_window()
+    pub(super) fn suits(&self, target: Target<'_>) -> bool {
+        self.narrow_window == target.narrow_window
     }
 
-    /// Reserves room for one more stream of this kind; `None` if the connection is at its limit or has another window.
+    /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
     pub(super) fn seat(self: &Arc<Self>, what: Use, is_shared: bool) -> Option<Seat> {
         let most = match what {
-            _ if !self.suits(what) => return None,
             Use::Events { .. } => EVENT_STREAMS_PER_CONNECTION,
             Use::Lane => self.lanes_max.load(Relaxed),
             // A lone identity's pool of such streams is bounded, but the pools of many together are not.

@@ -153,7 +153,7 @@ impl Hub {
         let fits = |listed: &&Listed| target.core.is_none_or(|core| listed.core == Some(CoreId(core.into())));
         conns.iter().filter(fits).find_map(|listed| {
             let conn =
-                listed.conn.upgrade().filter(|conn| conn.suits(what) && conn.is_live() && conn.enter())?;
+                listed.conn.upgrade().filter(|conn| conn.suits(target) && conn.is_live() && conn.enter())?;
             let mut link = Link::new(conn, identity.clone());
             link.share();
             link.seat(what).map(|seat| (link, seat))

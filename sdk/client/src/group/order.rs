@@ -111,7 +111,7 @@ async fn follows_keys(group: &Group, shards: Range<u32>) -> bool {
 
 /// A shard that has lost records may end below its boundary, so it also counts if nothing is left.
 async fn has_passed(group: &Group, shard: u32, boundary: Offset, ordered: bool) -> bool {
-    if !ordered && group.details(shard).await.is_ok_and(|details| details.first_pending >= Some(boundary)) {
+    if !ordered && group.first_pending(shard).await.is_ok_and(|first| first >= Some(boundary)) {
         return true;
     }
     let committed = match group.describe(shard).await {

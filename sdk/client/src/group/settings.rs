@@ -8,6 +8,7 @@ use felix_wire::client::group::details::{self, BlockingKey, Details, DetailsRequ
 use felix_wire::client::group::progress::{Progress, ProgressRequest};
 use felix_wire::client::group::status::{Body, read_response};
 use felix_wire::features::Features;
+use felix_wire::id::Offset;
 
 use super::{Group, millis, time};
 use crate::error::Error;
@@ -194,13 +195,34 @@ impl Group {
         DetailsRequest { target: self.target(shard), set: None, inherit: false, progress: None, jobs: None }
     }
 
+    /// The first record of a shard that this consumer still has to handle. A broker counts only the claims of the connection
+    /// that asks, and a busy consumer may still have some from its home connection.
+    pub(super) async fn first_pending(&self, shard: u32) -> Result<Option<Offset>, RequestError> {
+        let first = self.details(shard).await?.first_pending;
+        if first.is_none() || self.place.is_at_home() {
+            return Ok(first);
+        }
+        let at_home = self.call_details(&self.details_request(shard), Repeat::Read, true).await?;
+        Ok(first.min(at_home.first_pending))
+    }
+
     pub(super) async fn send_details(
         &self,
         request: &DetailsRequest,
         repeat: Repeat,
     ) -> Result<Details, RequestError> {
+        self.call_details(request, repeat, false).await
+    }
+
+    async fn call_details(
+        &self,
+        request: &DetailsRequest,
+        repeat: Repeat,
+        stays_home: bool,
+    ) -> Result<Details, RequestError> {
         let body = Body::new(request);
         let call = Call::new("group settings", Features::QUEUES, request.target.shard.0, repeat);
+        let call = Call { stays_home, ..call };
         let read = |answer: &Message<'_>| read_response(details::NAME, answer);
         self.place.answer(call, |id| body.named(details::NAME, id), read).await
     }

@@ -64,7 +64,8 @@ impl Failed {
     }
 }
 
-/// Sends a request on one of the connection's request streams, and gives up when `deposed` completes.
+/// Sends a request on one of the connection's request streams, and gives up when `deposed` completes. Also returns the
+/// bytes of the request and its response.
 ///
 /// # Errors No response arrived. The error states whether anything was sent.
 pub(crate) async fn exchange<'m, T: Send + 'static>(
@@ -74,7 +75,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     message: &(impl Fn(RequestId) -> Message<'m> + Sync),
     read: Read<T>,
     deposed: impl Future<Output = Error>,
-) -> Result<Said<T>, Failed> {
+) -> Result<(Said<T>, usize), Failed> {
     let Terms { what, shard, pace, due, tag } = terms;
     let began = Instant::now();
     let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(began) });
@@ -93,8 +94,9 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     }
     let (reply, response) = oneshot::channel();
     let reply = Box::new(move |answer: Result<&Frame, NoAnswer>| {
+        let bytes = bytes + answer.as_ref().map_or(0, |frame| frame.payload.len());
         let (said, outcome) = match answer.map(|frame| understand(frame, (what, shard), id, read)) {
-            Ok(Ok((said, keep))) => (Ok(said), Ok(keep)),
+            Ok(Ok((said, keep))) => (Ok((said, bytes)), Ok(keep)),
             Ok(Err(error)) => (Err(NoAnswer { error: error.clone(), sent: true }), Err(error)),
             Err(none) => (Err(none), Ok(Keep::Yes)),
         };

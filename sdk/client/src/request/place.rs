@@ -1,9 +1,9 @@
 //! Routes the requests for one stream or cache to its shards' owners. Scope: per application handle.
 //! Invariants: a request goes to the known owner, or else to the broker in use; either way, the broker decides which
 //! shard a key belongs to.
-//! Not here: the route (`leaders`), whether to retry (`plan`), one attempt (`exchange`).
+//! Not here: the route (`leaders`), the connection (`path`), whether to retry (`plan`), one attempt (`exchange`).
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use felix_wire::client::{Message, ShardKind};
@@ -16,11 +16,12 @@ use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
 use crate::client::{Shared, Via};
-use crate::connection::Use;
+use crate::connection::{Link, Seat, Use};
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::name::StreamName;
+use crate::path::{Path, RequestPath};
 use crate::request::error::RequestError;
 use crate::request::exchange::{Failed, Read, Said, Terms, exchange};
 use crate::request::plan::{Next, Plan, Repeat};
@@ -42,11 +43,22 @@ pub(crate) struct Call {
     pub(crate) declares_shards: bool,
     /// `not_found` is retried for a while, because a new stream may not have reached the broker yet.
     pub(crate) awaits_creation: bool,
+    /// The response depends on the connection, so it uses the home connection even if the handle is busy.
+    pub(crate) stays_home: bool,
 }
 
 impl Call {
     pub(crate) fn new(what: &'static str, needs: Features, shard: u32, repeat: Repeat) -> Self {
-        Self { what, needs, shard, repeat, waits: None, declares_shards: false, awaits_creation: true }
+        Self {
+            what,
+            needs,
+            shard,
+            repeat,
+            waits: None,
+            declares_shards: false,
+            awaits_creation: true,
+            stays_home: false,
+        }
     }
 }
 
@@ -62,6 +74,7 @@ pub(crate) struct Place {
     shared: Arc<Shared>,
     name: StreamName,
     pub(crate) leaders: Arc<Leaders>,
+    path: Mutex<RequestPath>,
 }
 
 debug_fields!(Place { name });
@@ -72,7 +85,7 @@ impl Place {
     pub(crate) fn new(shared: Arc<Shared>, name: StreamName, kind: ShardKind) -> Result<Arc<Self>, Error> {
         let name = shared.resolve(name)?;
         let leaders = Leaders::new(shared.clone(), name.clone(), kind);
-        Ok(Arc::new(Self { shared, name, leaders }))
+        Ok(Arc::new(Self { shared, name, leaders, path: Mutex::default() }))
     }
 
     pub(crate) fn shared(&self) -> &Arc<Shared> {
@@ -215,14 +228,10 @@ impl Place {
         read: Read<T>,
     ) -> Result<Said<T>, Failed> {
         let (leaders, owner) = (&self.leaders, owner.as_ref());
-        let via = if leaders.kind == ShardKind::Cache { Via::AnyBroker } else { Via::Leader };
-        let what = if call.waits.is_some() { Use::Waiting } else { Use::Requests };
-        let connected =
-            timeout(connect_wait, leaders.unless_deposed(owner, leaders.link_to(owner, what, via))).await;
+        let connected = timeout(connect_wait, leaders.unless_deposed(owner, self.link(owner, call))).await;
         let (link, seat) = connected
             .unwrap_or_else(|_| Err(self.shared.connect_timed_out(owner)))
             .map_err(Failed::unsent)?;
-        leaders.check_cores(owner, &link);
         link.granted().require(call.needs, call.what).map_err(Failed::unsent)?;
         let pace = if call.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + call.waits.unwrap_or_default();
@@ -230,12 +239,41 @@ impl Place {
         let terms = Terms { tag, what: call.what, shard: call.shard, pace, due: Instant::now() + patience };
         let unrepeatable = matches!(call.repeat, Repeat::Twice).then_some(&*link);
         let said = exchange(&link, seat, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
+        let said = said.map(|(said, bytes)| {
+            self.path().count(Instant::now(), bytes, call.waits.is_some());
+            said
+        });
         match &said {
             Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
             Err(Failed::NoAnswer(none)) => self.shared.note(&none.error, &link),
             _ => {}
         }
         said
+    }
+
+    /// The connection for one attempt.
+    async fn link(&self, owner: Option<&ShardOwner>, call: Call) -> Result<(Arc<Link>, Seat), Error> {
+        let via = if self.leaders.kind == ShardKind::Cache { Via::AnyBroker } else { Via::Leader };
+        let what = if call.waits.is_some() { Use::Waiting } else { Use::Requests };
+        if call.stays_home || self.is_at_home() {
+            let (link, seat) = self.leaders.link_by(owner, what, via, Path::Home).await?;
+            if what != Use::Waiting || !link.pools().is_crowded() {
+                return Ok((link, seat));
+            }
+            self.path().leave_home();
+        }
+        let (link, seat) = self.leaders.link_to(owner, what, via).await?;
+        self.leaders.check_cores(owner, &link);
+        Ok((link, seat))
+    }
+
+    /// Whether requests use the home connection now.
+    pub(crate) fn is_at_home(&self) -> bool {
+        self.path().get(Instant::now()) == Path::Home
+    }
+
+    fn path(&self) -> MutexGuard<'_, RequestPath> {
+        self.path.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// The features of the broker in use.

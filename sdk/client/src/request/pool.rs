@@ -104,6 +104,16 @@ impl Pools {
         Self { prompt, waiting: Pool::new(WAITING_STREAMS_PER_CONNECTION, 1) }
     }
 
+    /// Whether the connection has carried a poll.
+    pub(crate) fn has_polled(&self) -> bool {
+        !self.waiting.lock().is_empty()
+    }
+
+    /// Whether further polls may soon have to wait for a stream.
+    pub(crate) fn is_crowded(&self) -> bool {
+        self.waiting.gate.available_permits() < WAITING_STREAMS_PER_CONNECTION / 4
+    }
+
     pub(crate) fn of(&self, pace: Pace) -> &Pool {
         match pace {
             Pace::Prompt => &self.prompt,

@@ -2,34 +2,35 @@
 //! Owns: the event stream and the search for the broker that serves the shard.
 //! Invariants: it reads only as much as the application's queue has room for; however the stream ends, the cursor
 //! decides where to resume; only permanent errors end the shard.
-//! Not here: offsets (`cursor`), merging (`subscribe`).
+//! Not here: offsets (`cursor`), one attempt to subscribe (`source`), changing connections (`switch`), merging
+//! (`subscribe`).
 
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use felix_wire::client::{
-    CursorErrorReason, EventBatch, Message, NotLeader, Records, StartPosition, Subscribe,
-    SubscribeCursorError, Subscribed, annotated, compressed,
+    CursorErrorReason, EventBatch, Message, NotLeader, Records, SubscribeCursorError, annotated, compressed,
 };
 use felix_wire::error_code::ErrorCode;
-use felix_wire::flags::Flags;
 use felix_wire::frame::Frame;
-use felix_wire::id::{Offset, ShardIndex, SubscriptionId};
+use felix_wire::id::{Offset, SubscriptionId};
 use tokio::sync::mpsc;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use crate::backoff::{Backoff, jitter_seed};
-use crate::client::{Shared, Via};
-use crate::connection::{FrameRecv, Link, Seat, decode, refusal_of, unexpected};
+use crate::client::Shared;
+use crate::connection::{decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
 use crate::leaders::Leaders;
-use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::limits::KNOWN_BEFORE_FACTOR;
+use crate::path::ReaderPath;
 use crate::read_buffer::{ReadBuffer, Room, Stage};
 use crate::request::owner_of;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::growth::Order;
+use crate::subscribe::source::{Opener, Reply, Source};
+use crate::subscribe::switch::Switch;
 use crate::subscribe::{Batch, Content, Gap, Notice, Parcel, Position};
 use crate::topology::ShardOwner;
 
@@ -45,37 +46,6 @@ pub(crate) struct Outlet {
 
 /// The application has dropped the subscription.
 struct Gone;
-
-/// A registered subscription and its event stream.
-pub(crate) struct Source {
-    id: SubscriptionId,
-    recv: FrameRecv,
-    incarnation: Option<u64>,
-    start: Option<Offset>,
-    live: Option<Offset>,
-    leader: Option<ShardOwner>,
-    /// Keeps the connection open while the stream is read.
-    link: Arc<Link>,
-    _seat: Seat,
-}
-
-impl Source {
-    pub(crate) fn incarnation(&self) -> Option<u64> {
-        self.incarnation
-    }
-
-    /// The start and live offsets from the broker's response.
-    pub(crate) fn offsets(&self) -> (Option<Offset>, Option<Offset>) {
-        (self.start, self.live)
-    }
-}
-
-/// A broker's reply to `subscribe`.
-enum Reply {
-    Subscribed(Subscribed, Box<Source>),
-    Cursor(SubscribeCursorError),
-    Elsewhere(ShardOwner),
-}
 
 /// The events of one frame.
 struct Received {
@@ -110,6 +80,7 @@ pub(crate) struct Reader {
     shard: u32,
     cursor: Cursor,
     outlet: Outlet,
+    path: ReaderPath,
     backoff: Backoff,
     /// Since when the broker accepts the subscription but cannot read its records.
     unreadable_since: Option<Instant>,
@@ -118,7 +89,8 @@ pub(crate) struct Reader {
 impl Reader {
     pub(crate) fn new(leaders: Arc<Leaders>, shard: u32, cursor: Cursor, outlet: Outlet) -> Self {
         let (shared, backoff) = (leaders.shared.clone(), Backoff::default());
-        Self { shared, leaders, shard, cursor, outlet, backoff, unreadable_since: None }
+        let path = ReaderPath::new(outlet.buffer.quiet_path(), &outlet.buffer.traffic, Instant::now());
+        Self { shared, leaders, shard, cursor, outlet, path, backoff, unreadable_since: None }
     }
 
     pub(crate) fn shard(&self) -> u32 {
@@ -227,12 +199,15 @@ impl Reader {
         let started = Instant::now();
         loop {
             let requested_start = self.cursor.request();
-            let error = match self.try_brokers(owner.take(), requested_start).await {
+            let path = self.path.get(Instant::now());
+            let error = match self.opener().try_brokers(owner.take(), requested_start, path).await {
                 Ok(Reply::Subscribed(_, source)) if !self.cursor.enter(source.incarnation) => {
                     return Err(SubscribeError::StreamDeleted { shard: self.shard });
                 }
                 Ok(Reply::Subscribed(answer, source)) => match self.cursor.subscribed(&answer) {
                     Joined::Read { gap } => {
+                        let backlog = self.backlog(source.live);
+                        self.path.subscribed(Instant::now(), backlog, &self.outlet.buffer.traffic);
                         self.report_gap(gap).await;
                         return Ok(*source);
                     }
@@ -264,28 +239,14 @@ impl Reader {
         }
     }
 
-    /// One attempt: tries the known owner, then follows `not_leader` redirects.
-    async fn try_brokers(&self, mut owner: Option<ShardOwner>, start: StartPosition) -> Result<Reply, Error> {
-        let mut seen: Vec<String> = Vec::new();
-        for _hop in 0..=REDIRECT_HOPS_MAX {
-            let leader = self.leaders.owner(self.shard, owner);
-            let attempt = async {
-                let what = self.outlet.buffer.connection();
-                let (link, seat) = self.leaders.link_to(leader.as_ref(), what, Via::Leader).await?;
-                self.subscribe((&link, seat), leader.as_ref().map(|leader| leader.reached_by(&link)), start)
-                    .await
-                    .inspect_err(|e| self.shared.note(e, &link))
-            };
-            let reply = self.leaders.unless_deposed(leader.as_ref(), Box::pin(attempt)).await?;
-            let Reply::Elsewhere(next) = reply else { return Ok(reply) };
-            let node = next.node_id.clone().unwrap_or_default();
-            if next.dialable().is_none() || seen.contains(&node) {
-                return Ok(Reply::Elsewhere(next));
-            }
-            seen.push(node);
-            owner = Some(next);
-        }
-        Err(Error::lost("too many redirects"))
+    fn opener(&self) -> Opener {
+        Opener { leaders: self.leaders.clone(), shard: self.shard, buffer: self.outlet.buffer.clone() }
+    }
+
+    /// The records before `live` that the broker still has to read from a log.
+    fn backlog(&self, live: Option<Offset>) -> u64 {
+        let logged = self.cursor.position().filter(|position| position.boot.is_none());
+        logged.zip(live).map_or(0, |(position, live)| live.get().saturating_sub(position.next.get()))
     }
 
     /// If the lookup fails, the next attempt goes to the last known owner.
@@ -293,119 +254,60 @@ impl Reader {
         drop(self.leaders.refresh(since).await);
     }
 
-    async fn subscribe(
-        &self,
-        (link, seat): (&Arc<Link>, Seat),
-        leader: Option<ShardOwner>,
-        start: StartPosition,
-    ) -> Result<Reply, Error> {
-        if start != StartPosition::Latest && !link.granted().flags.contains(Flags::EVENT_OFFSETS) {
-            return Err(Error::NotServed { what: "subscribing from an offset" });
-        }
-        let mut stream = link.open().await?;
-        let request = Subscribe {
-            tenant_id: Cow::Borrowed(&self.shared.identity.tenant),
-            namespace: Cow::Borrowed(self.leaders.name.namespace()),
-            stream: Cow::Borrowed(self.leaders.name.stream()),
-            subscription_id: None,
-            start: (start != StartPosition::Latest).then_some(start),
-            shard: (self.shard != 0).then_some(ShardIndex(self.shard)),
-            queue_capacity: None,
-        };
-        let waited = self.shared.identity.deadlines.request;
-        let exchange = async {
-            stream.write(&Message::Subscribe(request)).await?;
-            // The subscription lives as long as its event stream.
-            drop(stream.send.finish());
-            stream.recv.next().await
-        };
-        let answer = timeout(waited, exchange).await;
-        let answer = answer.map_err(|_| Error::TimedOut { what: "subscribe", waited })??;
-        let Some(frame) = answer else { return Err(Error::lost("the broker ended the stream")) };
-        match decode(&frame)? {
-            Message::Subscribed(answer) => {
-                let id = answer.subscription_id;
-                let recv = link.events(id, &self.outlet.buffer).await?;
-                let (start, live) = (answer.start_offset, answer.live_offset);
-                let incarnation = Message::incarnation(&frame.payload);
-                let source =
-                    Source { id, recv, incarnation, start, live, leader, link: link.clone(), _seat: seat };
-                Ok(Reply::Subscribed(answer, Box::new(source)))
-            }
-            Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
-            Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
-            Message::Error(error) => Err(Error::Refused(refusal_of(&error))),
-            other => Err(unexpected("subscribe", &other)),
-        }
-    }
-
-    /// Reads `source`. When the shard moves to another core, it subscribes there too, and switches once `source` has caught
-    /// up with that subscription. Subscribing again instead could lose the records of an in-memory stream.
+    /// Reads `source`, and replaces it when the traffic or a move of the shard calls for another connection.
     async fn read(&mut self, source: &mut Source) -> End {
-        let (leaders, leader) = (self.leaders.clone(), source.leader.clone());
+        let (leaders, leader, live) = (self.leaders.clone(), source.leader.clone(), source.live);
         let mut deposed = std::pin::pin!(leaders.deposed(leader.as_ref()));
-        let watch_core = |owner: Option<ShardOwner>| {
-            let leaders = leaders.clone();
-            Box::pin(async move { leaders.changed_core(owner.as_ref()).await })
-        };
-        let (mut moved, mut successor) = (watch_core(leader.clone()), None::<Box<Source>>);
+        let mut switch = Switch::new(self.opener(), source);
+        let mut now = Instant::now();
         loop {
-            let position = self.cursor.position().map(|position| position.next);
-            self.outlet.order.reach(self.shard, position.map_or(0, Offset::get));
-            if let Some(next) = successor.take_if(|next| next.start <= position) {
-                *source = *next;
-            }
-            leaders.check_cores(source.leader.as_ref(), &source.link);
+            self.outlet
+                .order
+                .reach(self.shard, self.cursor.position().map_or(0, |position| position.next.get()));
+            switch.advance(source, &self.cursor, self.path.get(now));
             let next = tokio::select! {
                 biased;
-                () = &mut moved => {
-                    moved = watch_core(leaders.owner(self.shard, None));
-                    successor = Box::pin(self.subscribe_again()).await;
-                    continue;
-                }
-                next = source.recv.next() => next,
+                () = switch.wait(&self.cursor) => None,
+                next = source.recv.next() => Some(next),
                 _ = &mut deposed => {
                     self.notify(Notice::Moved { shard: self.shard }).await;
                     return End::Again(None);
                 }
             };
+            now = Instant::now();
             let frame = match next {
-                Ok(Some(frame)) => frame,
+                None => continue,
+                Some(Ok(Some(frame))) => frame,
                 // The stream ended without a reason, or the connection was lost: look for the shard again.
-                Ok(None) => return End::Lost(Error::lost("the broker ended the subscription")),
-                Err(error) => return End::Lost(error),
+                Some(Ok(None)) => return End::Lost(Error::lost("the broker ended the subscription")),
+                Some(Err(error)) => return End::Lost(error),
             };
-            let Received { batch, room } = match self.events(&frame, source.id).await {
-                Ok(received) => received,
-                Err(end) => return end,
-            };
-            if let Some(since) = self.unreadable_since.take() {
-                self.resumed(since, source.live).await;
+            if let Err(end) = source.recv.during(self.take(&frame, source.id, source.live)).await {
+                return end;
             }
-            let before = self.cursor.position();
-            match self.cursor.batch(batch.base_offset, batch.skipped_before, batch.count()) {
-                Take::ReadAgain => return End::Again(None),
-                Take::Deliver { duplicates, gap } => {
-                    self.backoff.reset();
-                    self.report_gap(gap).await;
-                    // An empty batch may still advance the position past unused offsets.
-                    let news = duplicates < batch.count() || self.cursor.position() != before;
-                    if news && self.deliver(batch, duplicates, room).await.is_err() {
-                        return End::Gone;
-                    }
-                }
-            }
+            self.path.count(now, frame.payload.len(), self.backlog(live), &self.outlet.buffer.traffic);
         }
     }
 
-    /// A second subscription, from the shard's end. Without one, the first goes on serving from its core.
-    async fn subscribe_again(&self) -> Option<Box<Source>> {
-        match self.try_brokers(None, StartPosition::Latest).await.ok()? {
-            Reply::Subscribed(answer, source) => {
-                (source.start.is_some() && self.cursor.matches(&answer, source.incarnation)).then_some(source)
-            }
-            _ => None,
+    /// Delivers the new events of a frame.
+    async fn take(&mut self, frame: &Frame, id: SubscriptionId, live: Option<Offset>) -> Result<(), End> {
+        let Received { batch, room } = self.events(frame, id).await?;
+        if let Some(since) = self.unreadable_since.take() {
+            self.resumed(since, live).await;
         }
+        let before = self.cursor.position();
+        let Take::Deliver { duplicates, gap } =
+            self.cursor.batch(batch.base_offset, batch.skipped_before, batch.count())
+        else {
+            return Err(End::Again(None));
+        };
+        self.backoff.reset();
+        self.report_gap(gap).await;
+        // An empty batch may still advance the position past unused offsets.
+        if duplicates < batch.count() || self.cursor.position() != before {
+            self.deliver(batch, duplicates, room).await.map_err(|Gone| End::Gone)?;
+        }
+        Ok(())
     }
 
     /// The events of a frame, once there is room for them. Any other frame ends the source.

@@ -22,9 +22,11 @@ use super::cursor::{Cursor, Missed, Take, Wanted};
 use super::{Change, Parcel, WatchError, WatchItem, WatchNotice, Watched};
 use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Via;
-use crate::connection::{FrameRecv, Link, Seat, decode, refusal, refusal_of, unexpected};
+use crate::connection::{Link, Seat, decode, refusal, refusal_of, unexpected};
 use crate::error::{CursorReason, Error};
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::path::Path;
+use crate::read_ahead::ReadAhead;
 use crate::read_buffer::{ReadBuffer, Stage};
 use crate::request::{Place, owner_of};
 use crate::topology::ShardOwner;
@@ -42,7 +44,7 @@ struct Gone;
 
 /// A registered watch and its event stream.
 pub(crate) struct Source {
-    recv: FrameRecv,
+    recv: ReadAhead,
     incarnation: Option<u64>,
     leader: Option<ShardOwner>,
     /// Keeps the connection open while the stream is read.
@@ -84,6 +86,8 @@ pub(crate) struct Reader {
     shard: u32,
     cursor: Cursor,
     outlet: Outlet,
+    /// A watch cannot be registered twice at one position, so its path changes only when it has lagged.
+    path: Path,
     backoff: Backoff,
 }
 
@@ -95,7 +99,8 @@ impl Reader {
         cursor: Cursor,
         outlet: Outlet,
     ) -> Self {
-        Self { place, watched, shard, cursor, outlet, backoff: Backoff::default() }
+        let path = outlet.buffer.quiet_path();
+        Self { place, watched, shard, cursor, outlet, path, backoff: Backoff::default() }
     }
 
     /// Registers for the first time.
@@ -216,7 +221,8 @@ impl Reader {
             let leader = self.place.leaders.owner(self.shard, owner);
             let attempt = async {
                 let what = self.outlet.buffer.connection();
-                let (link, seat) = self.place.leaders.link_to(leader.as_ref(), what, Via::Leader).await?;
+                let (link, seat) =
+                    self.place.leaders.link_by(leader.as_ref(), what, Via::Leader, self.path).await?;
                 self.register((&link, seat), leader.clone(), wanted)
                     .await
                     .inspect_err(|e| shared.note(e, &link))
@@ -260,6 +266,7 @@ impl Reader {
                     return Err(Error::protocol("the watch response lacks the count of current values"));
                 }
                 let recv = link.events(answer.subscription_id, &self.outlet.buffer).await?;
+                let recv = ReadAhead::new(recv, self.outlet.buffer.read_ahead_bytes(self.path));
                 let incarnation = Message::incarnation(&frame.payload);
                 Ok(Reply::Started(
                     answer,
@@ -314,7 +321,7 @@ impl Reader {
                 Ok(None) => return End::Lost(Error::lost("the broker ended the watch")),
                 Err(error) => return End::Lost(error),
             };
-            if let Err(end) = self.event(&frame).await {
+            if let Err(end) = source.recv.during(self.event(&frame)).await {
                 return end;
             }
         }
@@ -335,6 +342,7 @@ impl Reader {
             }
             Message::CacheWatchLagged(lagged) => {
                 self.cursor.resume_from(lagged.resume_from);
+                self.path = Path::Core;
                 self.notify(WatchNotice::Lagged { shard: self.shard, from: lagged.resume_from }).await;
                 Err(End::Again(None))
             }

@@ -1,0 +1,154 @@
+//! Registers a subscription to one shard with its broker. Scope: per subscribed shard.
+//! Invariants: a subscription lives as long as its [`Source`].
+//! Not here: retrying and reading (`reader`).
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use felix_wire::client::{Message, StartPosition, Subscribe, SubscribeCursorError, Subscribed};
+use felix_wire::flags::Flags;
+use felix_wire::id::{Offset, ShardIndex, SubscriptionId};
+use tokio::time::timeout;
+
+use crate::client::Via;
+use crate::connection::{Link, Seat, decode, refusal_of, unexpected};
+use crate::error::Error;
+use crate::leaders::Leaders;
+use crate::limits::REDIRECT_HOPS_MAX;
+use crate::path::Path;
+use crate::read_ahead::ReadAhead;
+use crate::read_buffer::ReadBuffer;
+use crate::request::owner_of;
+use crate::topology::ShardOwner;
+
+/// A registered subscription and its event stream.
+pub(crate) struct Source {
+    pub(super) id: SubscriptionId,
+    pub(super) recv: ReadAhead,
+    pub(super) incarnation: Option<u64>,
+    /// The start and live offsets from the broker's response.
+    pub(super) start: Option<Offset>,
+    pub(super) live: Option<Offset>,
+    pub(super) leader: Option<ShardOwner>,
+    pub(super) path: Path,
+    /// Keeps the connection open while the stream is read.
+    pub(super) link: Arc<Link>,
+    _seat: Seat,
+}
+
+/// A broker's reply to `subscribe`.
+pub(super) enum Reply {
+    Subscribed(Subscribed, Box<Source>),
+    Cursor(SubscribeCursorError),
+    Elsewhere(ShardOwner),
+}
+
+/// Subscribes to one shard.
+#[derive(Clone)]
+pub(super) struct Opener {
+    pub(super) leaders: Arc<Leaders>,
+    pub(super) shard: u32,
+    pub(super) buffer: Arc<ReadBuffer>,
+}
+
+impl Opener {
+    /// One attempt: tries the known owner, then follows `not_leader` redirects.
+    pub(super) async fn try_brokers(
+        &self,
+        mut owner: Option<ShardOwner>,
+        start: StartPosition,
+        path: Path,
+    ) -> Result<Reply, Error> {
+        let mut seen: Vec<String> = Vec::new();
+        for _hop in 0..=REDIRECT_HOPS_MAX {
+            let leader = self.leaders.owner(self.shard, owner);
+            let attempt = async {
+                let (link, seat) = self.link(leader.as_ref(), path).await?;
+                self.subscribe((&link, seat), leader.as_ref(), start, path)
+                    .await
+                    .inspect_err(|e| self.leaders.shared.note(e, &link))
+            };
+            let reply = self.leaders.unless_deposed(leader.as_ref(), Box::pin(attempt)).await?;
+            let Reply::Elsewhere(next) = reply else { return Ok(reply) };
+            let node = next.node_id.clone().unwrap_or_default();
+            if next.dialable().is_none() || seen.contains(&node) {
+                return Ok(Reply::Elsewhere(next));
+            }
+            seen.push(node);
+            owner = Some(next);
+        }
+        Err(Error::lost("too many redirects"))
+    }
+
+    /// Subscribes at the known owner, unless `path` leads to the connection `current`.
+    pub(super) async fn apart_from(
+        &self,
+        current: &Arc<Link>,
+        start: StartPosition,
+        path: Path,
+    ) -> Option<Reply> {
+        let leader = self.leaders.owner(self.shard, None);
+        let (link, seat) = self.link(leader.as_ref(), path).await.ok()?;
+        if Arc::ptr_eq(&link, current) {
+            return None;
+        }
+        self.subscribe((&link, seat), leader.as_ref(), start, path).await.ok()
+    }
+
+    async fn link(&self, leader: Option<&ShardOwner>, path: Path) -> Result<(Arc<Link>, Seat), Error> {
+        self.leaders.link_by(leader, self.buffer.connection(), Via::Leader, path).await
+    }
+
+    async fn subscribe(
+        &self,
+        (link, seat): (&Arc<Link>, Seat),
+        leader: Option<&ShardOwner>,
+        start: StartPosition,
+        path: Path,
+    ) -> Result<Reply, Error> {
+        if start != StartPosition::Latest && !link.granted().flags.contains(Flags::EVENT_OFFSETS) {
+            return Err(Error::NotServed { what: "subscribing from an offset" });
+        }
+        let (mut stream, identity) = (link.open().await?, &self.leaders.shared.identity);
+        let request = Subscribe {
+            tenant_id: Cow::Borrowed(&identity.tenant),
+            namespace: Cow::Borrowed(self.leaders.name.namespace()),
+            stream: Cow::Borrowed(self.leaders.name.stream()),
+            subscription_id: None,
+            start: (start != StartPosition::Latest).then_some(start),
+            shard: (self.shard != 0).then_some(ShardIndex(self.shard)),
+            queue_capacity: None,
+        };
+        let waited = identity.deadlines.request;
+        let exchange = async {
+            stream.write(&Message::Subscribe(request)).await?;
+            // The subscription lives as long as its event stream.
+            drop(stream.send.finish());
+            stream.recv.next().await
+        };
+        let answer = timeout(waited, exchange).await;
+        let answer = answer.map_err(|_| Error::TimedOut { what: "subscribe", waited })??;
+        let Some(frame) = answer else { return Err(Error::lost("the broker ended the stream")) };
+        match decode(&frame)? {
+            Message::Subscribed(answer) => {
+                let recv = link.events(answer.subscription_id, &self.buffer).await?;
+                let source = Source {
+                    id: answer.subscription_id,
+                    recv: ReadAhead::new(recv, self.buffer.read_ahead_bytes(path)),
+                    incarnation: Message::incarnation(&frame.payload),
+                    start: answer.start_offset,
+                    live: answer.live_offset,
+                    leader: leader.map(|leader| leader.reached_by(link)),
+                    path,
+                    link: link.clone(),
+                    _seat: seat,
+                };
+                Ok(Reply::Subscribed(answer, Box::new(source)))
+            }
+            Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
+            Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
+            Message::Error(error) => Err(Error::Refused(refusal_of(&error))),
+            other => Err(unexpected("subscribe", &other)),
+        }
+    }
+}

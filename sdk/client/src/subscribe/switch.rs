@@ -1,0 +1,87 @@
+//! Moves a running subscription to another connection. Scope: per subscribed shard, while one broker serves it.
+//! Owns: the second subscription, until it replaces the first.
+//! Invariants: the first subscription is read until it has reached the start of the second, so nothing is lost, even of an
+//! in-memory stream; the cursor drops what both deliver; if the second cannot be opened, the first goes on.
+//! Not here: choosing the path (`path`).
+
+use std::future::pending;
+use std::pin::Pin;
+
+use felix_wire::client::StartPosition;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, Sleep, sleep};
+
+use crate::limits::PATH_QUIET;
+use crate::path::Path;
+use crate::subscribe::cursor::Cursor;
+use crate::subscribe::source::{Opener, Reply, Source};
+use crate::topology::ShardOwner;
+
+pub(super) struct Switch {
+    opener: Opener,
+    /// The path and the core that were tried last.
+    path: Path,
+    owner: Option<ShardOwner>,
+    /// A task, so that it proceeds while the reader waits for the application.
+    opening: Option<JoinSet<Option<Reply>>>,
+    successor: Option<Box<Source>>,
+    /// Wakes a reader that is away from home and gets no more events.
+    review: Option<Pin<Box<Sleep>>>,
+}
+
+impl Switch {
+    pub(super) fn new(opener: Opener, source: &Source) -> Self {
+        let (path, owner) = (source.path, source.leader.clone());
+        Self { opener, path, owner, opening: None, successor: None, review: None }
+    }
+
+    /// Takes the next step towards reading by `path`. Call it before each frame.
+    pub(super) fn advance(&mut self, source: &mut Source, cursor: &Cursor, path: Path) {
+        let position = cursor.position().map(|position| position.next);
+        if let Some(next) = self.successor.take_if(|next| next.start <= position) {
+            *source = *next;
+            self.owner.clone_from(&source.leader);
+        }
+        if self.path == self.opener.buffer.quiet_path() && path == self.path {
+            self.review = None;
+            return;
+        }
+        self.review.get_or_insert_with(|| Box::pin(sleep(PATH_QUIET)));
+        if self.opening.is_some() || self.successor.is_some() || path == self.path && !self.has_moved(source)
+        {
+            return;
+        }
+        // A log can be read again from any offset. A ring may have dropped it by then.
+        let start =
+            position.filter(|_| cursor.boot().is_none()).map_or(StartPosition::Latest, StartPosition::Offset);
+        (self.path, self.owner) = (path, self.opener.leaders.owner(self.opener.shard, None));
+        let (opener, link) = (self.opener.clone(), source.link.clone());
+        self.opening.insert(JoinSet::new()).spawn(async move { opener.apart_from(&link, start, path).await });
+    }
+
+    /// Completes when `advance` may have something to do without a new frame. Cancel-safe.
+    pub(super) async fn wait(&mut self, cursor: &Cursor) {
+        if let Some(opening) = &mut self.opening {
+            if let Some(Ok(Some(Reply::Subscribed(answer, source)))) = opening.join_next().await
+                && source.start.is_some()
+                && cursor.matches(&answer, source.incarnation)
+            {
+                self.successor = Some(source);
+            }
+            self.opening = None;
+        } else if let Some(review) = &mut self.review {
+            review.as_mut().await;
+            review.as_mut().reset(Instant::now() + PATH_QUIET);
+        } else {
+            pending().await
+        }
+    }
+
+    /// Whether the reader follows its shard's core, and the shard is on another one now.
+    fn has_moved(&self, source: &Source) -> bool {
+        let leaders = &self.opener.leaders;
+        let Some(owner) = self.owner.as_ref().filter(|_| self.path == Path::Core) else { return false };
+        leaders.check_cores(Some(owner), &source.link);
+        leaders.has_left_core(owner)
+    }
+}
