@@ -17,8 +17,8 @@ use felix_wire::quic::{Backlog, CloseAware};
 use foldhash::fast::RandomState;
 use quinn_proto::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig};
 use quinn_proto::{
-    ClientConfig, ConnectionId, Endpoint, EndpointConfig, Incoming, NoneTokenStore, ServerConfig, Side,
-    TimeSource, VarInt,
+    ClientConfig, ConnectionId, Endpoint, EndpointConfig, EndpointEvent, Incoming, NoneTokenStore,
+    ServerConfig, Side, TimeSource, VarInt,
 };
 #[cfg(feature = "ring")]
 use ring::{hkdf, hmac};
@@ -92,6 +92,8 @@ impl TimeSource for Wall {
 #[derive(Default)]
 pub(super) struct Admission {
     refusing: bool,
+    /// The TLS settings of `Quic::server`.
+    crypto: Option<Arc<OptionalAlpn>>,
     held: usize,
     handshaking: usize,
     open: usize,
@@ -202,6 +204,7 @@ impl Quic {
     pub fn set_server_tls(&mut self, tls: &Arc<rustls::ServerConfig>) -> Result<(), QuicError> {
         let crypto = Arc::new(OptionalAlpn::new(tls)?);
         let token_key = hkdf::Salt::new(hkdf::HKDF_SHA256, &[]).extract(&self.settings.token_key);
+        self.admission.crypto = Some(Arc::clone(&crypto));
         let mut server = ServerConfig::new(crypto, Arc::new(token_key));
         server.transport_config(Arc::clone(&self.transport));
         server.time_source(self.wall.clone());
@@ -249,20 +252,18 @@ impl Quic {
         let of_ip = counts.per_ip.get(&ip).copied().unwrap_or(0);
         let over_ip = self.settings.max_connections_per_ip.is_some_and(|max| of_ip >= max);
         let refused = &mut self.admission.refused;
-        let reason = if self.admission.refusing {
-            Some(&mut refused.closing)
+        let refusal = if self.admission.refusing {
+            Some((&mut refused.closing, None))
         } else if self.admission.held >= self.settings.max_connections {
-            Some(&mut refused.full)
+            Some((&mut refused.full, Some(self.settings.full_reason)))
         } else if over_ip {
-            Some(&mut refused.per_ip)
+            Some((&mut refused.per_ip, Some(self.settings.per_ip_reason)))
         } else {
             None
         };
-        if let Some(count) = reason {
+        if let Some((count, reason)) = refusal {
             *count += 1;
-            let meta = self.endpoint.refuse(incoming, &mut self.scratch);
-            self.queue_answer(meta);
-            return;
+            return self.refuse_incoming(at, incoming, reason);
         }
         // A first packet's address may be forged, so the upper half of each limit is reserved for proven addresses.
         let crowded = self.admission.handshaking >= self.settings.retry_above_handshakes
@@ -302,6 +303,22 @@ impl Quic {
         match self.cid_target.with(core, || self.endpoint.retry(incoming, &mut self.scratch)) {
             Ok(meta) => self.queue_answer(meta),
             Err(error) => self.endpoint.ignore(error.into_incoming()),
+        }
+    }
+
+    /// Responds with `CONNECTION_REFUSED`, and keeps no state.
+    fn refuse_incoming(&mut self, at: Instant, incoming: Incoming, reason: Option<&'static str>) {
+        let (Some(reason), Some(crypto), Some(mut config)) =
+            (reason, &self.admission.crypto, self.server.clone())
+        else {
+            let meta = self.endpoint.refuse(incoming, &mut self.scratch);
+            return self.queue_answer(meta);
+        };
+        config.crypto = Arc::new(crypto.refusing(reason));
+        match self.endpoint.accept(incoming, at, &mut self.scratch, Some(Arc::new(config))) {
+            Err(error) => error.response.into_iter().for_each(|meta| self.queue_answer(meta)),
+            // The packet is not the start of the hello. That one gets the refusal.
+            Ok((handle, _)) => drop(self.endpoint.handle_event(handle, EndpointEvent::drained())),
         }
     }
 

@@ -26,6 +26,8 @@ pub(super) struct OptionalAlpn {
     offered: Arc<QuicServerConfig>,
     /// The same config with an empty protocol list.
     silent: Arc<QuicServerConfig>,
+    /// Refuses every hello with this reason. quinn's own refusal cannot carry one.
+    refusal: Option<&'static str>,
 }
 
 impl OptionalAlpn {
@@ -38,7 +40,17 @@ impl OptionalAlpn {
         Ok(OptionalAlpn {
             offered: Arc::new(QuicServerConfig::try_from(Arc::clone(tls))?),
             silent: Arc::new(QuicServerConfig::try_from(silent)?),
+            refusal: None,
         })
+    }
+
+    /// A config whose sessions fail with `CONNECTION_REFUSED` at the first handshake byte, before any TLS work.
+    pub(super) fn refusing(&self, reason: &'static str) -> OptionalAlpn {
+        OptionalAlpn {
+            offered: Arc::clone(&self.offered),
+            silent: Arc::clone(&self.silent),
+            refusal: Some(reason),
+        }
     }
 }
 
@@ -75,6 +87,10 @@ struct LazySession {
 
 impl LazySession {
     fn read_hello(&mut self, mut waiting: Box<Waiting>, bytes: &[u8]) -> Result<bool, TransportError> {
+        if let Some(reason) = waiting.config.refusal {
+            let code = TransportErrorCode::CONNECTION_REFUSED;
+            return Err(TransportError { code, frame: None, reason: reason.to_owned() });
+        }
         waiting.hello.extend_from_slice(bytes);
         let config = match hello::inspect(&waiting.hello) {
             Hello::NeedMore => {

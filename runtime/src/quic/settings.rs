@@ -71,6 +71,9 @@ pub struct QuicSettings {
     pub max_connections: usize,
     /// The limit on connections from one IP address.
     pub max_connections_per_ip: Option<usize>,
+    /// The reasons that a peer is given when those two limits refuse it.
+    pub full_reason: &'static str,
+    pub per_ip_reason: &'static str,
     /// With this many handshakes unfinished, newcomers must first prove their address (a Retry). They also must
     /// once half of either connection limit is used.
     pub retry_above_handshakes: usize,
@@ -109,6 +112,8 @@ impl QuicSettings {
             keep_alive: None,
             max_connections: 16_384,
             max_connections_per_ip: None,
+            full_reason: "too many connections",
+            per_ip_reason: "too many connections from this address",
             retry_above_handshakes: 1_024,
             reset_key,
             token_key,

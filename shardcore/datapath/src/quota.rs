@@ -16,7 +16,8 @@ const REPORT_EVERY: Duration = Duration::from_secs(1);
 const DEBT_MAX_S: f64 = 5.0;
 
 const OVER_QUOTA: &str = "the tenant has reached its connection quota";
-const OVER_SHARE: &str = "the broker's remaining connections are kept for other tenants";
+const OVER_SHARE: &str = "the broker's remaining connections are kept for other tenants; close some, or raise \
+                          max_client_connections (kafka_max_connections for Kafka clients)";
 
 /// The tenants' connections, and the meters of those that have a quota.
 #[derive(Debug, Default)]

@@ -89,6 +89,8 @@ impl TransportKeys {
             keep_alive: (!keep_alive.is_zero()).then_some(keep_alive),
             max_connections: limits.connections_max as usize,
             max_connections_per_ip: Some(limits.connections_per_ip_max as usize),
+            full_reason: "the broker has reached max_client_connections; close some clients, or raise it",
+            per_ip_reason: "this address has reached the broker's max_connections_per_ip; close some clients, or raise it",
             unix_micros_at_zero: clock.unix_micros().saturating_sub(clock.now().as_micros()),
             ..QuicSettings::new(self.reset, self.validation)
         }

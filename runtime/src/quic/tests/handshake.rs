@@ -132,14 +132,16 @@ fn connections_over_the_limits_are_refused_and_counted_by_reason() {
         pair.connected();
     }
     pair.connect(&[]);
-    pair.wait(SECOND, |pair| pair.client.closed());
+    let refusal = |reason: &'static str| CloseReason::PeerTransport { code: 2, reason: reason.into() };
+    assert_eq!(pair.wait(SECOND, |pair| pair.client.closed()).1, refusal("too many connections"));
     assert_eq!(pair.server.quic.refused().full, 1);
 
     let server = QuicSettings { max_connections_per_ip: Some(1), ..settings() };
     let mut pair = Pair::with(settings(), server, 1, Faults::none(MS));
     let (first, _) = pair.connected();
     pair.connect(&[]);
-    pair.wait(SECOND, |pair| pair.client.closed());
+    let (_, reason) = pair.wait(SECOND, |pair| pair.client.closed());
+    assert_eq!(reason, refusal("too many connections from this address"));
     assert_eq!(pair.server.quic.refused().per_ip, 1);
     // The slot of a closed connection is free again once it drained.
     let now = pair.now();

@@ -75,6 +75,8 @@ pub fn quic_settings(clients: QuicSettings) -> QuicSettings {
         keep_alive: None,
         max_connections: 4_096,
         max_connections_per_ip: Some(1_024),
+        full_reason: "too many peer connections",
+        per_ip_reason: "too many peer connections from this address",
         retry_above_handshakes: 64,
         // With the same key, the client port would reveal the reset token of any peer connection.
         reset_key: clients.reset_key.map(|byte| !byte),

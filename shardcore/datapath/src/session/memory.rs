@@ -35,6 +35,8 @@ const PROGRESS_PART: usize = 8;
 pub(crate) const STALL_MAX: Duration = Duration::from_secs(10);
 /// How long memory stays reserved for a read. Reads of a hanging disk or store must not hold up the others.
 const RESERVED_FOR: Duration = Duration::from_millis(200);
+/// A session's table of streams shrinks if it has more slots than this, and most are free.
+const STREAM_SLOTS_KEPT: usize = 16;
 
 /// Who has a share of a pool and a place in its queue: a connection, one of its identities, and what it uses the memory for.
 type ClientKey = (ConnKey, usize, Usage);
@@ -245,6 +247,10 @@ impl Session {
     pub(crate) fn review_memory(&mut self, cx: &mut Cx<'_>) {
         self.charge_frames(0, cx);
         self.review_turn(cx);
+        // Subscribing takes a stream for each shard, but only for a moment.
+        if self.streams.capacity() > STREAM_SLOTS_KEPT.max(8 * self.streams.len()) {
+            self.streams.shrink_to_fit();
+        }
         if self.unread_bytes >= LARGE_BYTES && cx.memory.is_short_for_reads(cx.env) {
             self.reset_stalled(cx);
         }

@@ -51,6 +51,13 @@ const RESET_LAGGED: u32 = 3;
 const KEY_BITS: u32 = 20;
 const WATCH_BIT: u64 = 1 << 63;
 
+const OVER_TOTAL: &str = "too many subscriptions and watches: the broker has reached max_subscriptions_total, \
+                          in which each shard counts";
+const OVER_SHARE: &str = "too many subscriptions and watches: the rest of the broker's \
+                          max_subscriptions_total is kept for other tenants";
+const OVER_CONNECTION: &str = "too many subscriptions and watches: the connection has reached \
+                               max_subscriptions_per_conn, in which each shard counts";
+
 /// All subscriptions and watches of a core's connections.
 #[derive(Default)]
 pub struct Readers {
@@ -209,14 +216,19 @@ impl Readers {
 
     /// How many subscriptions and watches this core may hold, given those of the others.
     pub fn limit(&self, env: &Env) -> usize {
-        env.claim(Budget::Readers, self.subscription_count() + self.watch_count())
+        env.claim(Budget::Readers, self.subscription_count() + self.watch_count()).min(1 << KEY_BITS)
     }
 
-    fn is_full(&self, reading: Reading, tenant: &str, env: &Env) -> bool {
+    /// Names the limit that leaves no room for another reader, if there is one.
+    fn limit_reached(&self, reading: Reading, tenant: &str, env: &Env) -> Option<&'static str> {
         let max = self.limit(env);
-        self.subscription_count() + self.watch_count() >= max
-            || !self.counts.admits(tenant, env.capacity(max))
-            || reading.count >= env.limits.subscriptions_per_connection
+        if self.subscription_count() + self.watch_count() >= max {
+            Some(OVER_TOTAL)
+        } else if !self.counts.admits(tenant, env.capacity(max)) {
+            Some(OVER_SHARE)
+        } else {
+            (reading.count >= env.limits.subscriptions_per_connection).then_some(OVER_CONNECTION)
+        }
     }
 
     fn next_token(&mut self, key: usize) -> SubToken {

@@ -6,9 +6,16 @@
 use super::{Config, Origin, POOL_EXTRA_BYTES, SETTINGS, Settings, Size};
 
 const MIB: u64 = 1 << 20;
-/// For code, stacks, connections, mailboxes, indexes and the allocator: this much, and a part (1/n) of the limit.
-const PROCESS_BYTES: u64 = 32 * MIB;
-const PROCESS_PART: u64 = 16;
+/// The part (1/n) of the limit for code, stacks, mailboxes, indexes and the allocator.
+const PROCESS_PART: u64 = 20;
+/// For the state of connections and subscriptions: this much, and a part (1/n) of the limit.
+const SESSION_BYTES: u64 = 8 * MIB;
+const SESSION_PART: u64 = 16;
+/// The part (1/n) of that for subscriptions.
+const SUBSCRIPTIONS_PART: u64 = 5;
+/// What a connection takes, and one shard of a subscription or watch. Their data in flight is client memory.
+const CONNECTION_BYTES: u64 = 64 << 10;
+const SUBSCRIPTION_BYTES: u64 = 2 << 10;
 /// The part (1/n) of the limit for the cache of remote objects, and again for uploads.
 const OFFLOAD_PART: u64 = 32;
 /// `log_memory` is halved if the log buffers would otherwise take more than this part (1/n) of the limit.
@@ -44,14 +51,16 @@ impl Config {
         let defaults: Vec<_> = defaults.map(|(setting, _)| setting.key).collect();
         let (cores, mut settings) = (u64::from(cores), self.settings.clone());
         settings.fit(cores, memory_bytes, |key| defaults.contains(&key));
+        let Settings { max_client_connections, max_subscriptions_total, .. } = settings;
+        tracing::info!(max_client_connections, max_subscriptions_total, "client limits");
         let needed_bytes = settings.bytes_max(cores, memory_bytes);
         // Shares are whole percentages, which can cost a little of the process's reserve.
         if needed_bytes > memory_bytes + memory_bytes / 100 {
             tracing::warn!(
                 needed_bytes,
                 memory_bytes,
-                "the memory budgets together exceed the host's or cgroup's memory; use fewer cores, or lower `memory` or \
-                 `client_memory`"
+                "the memory budgets together exceed the host's or cgroup's memory; use fewer cores, or lower `memory`, \
+                 `client_memory`, `max_client_connections` or `max_subscriptions_total`"
             );
         }
         settings
@@ -97,6 +106,13 @@ impl Settings {
 
     fn fit(&mut self, cores: u64, memory_bytes: u64, is_default: impl Fn(&str) -> bool) {
         self.fit_fixed(cores, memory_bytes, &is_default);
+        let subscriptions = session_bytes(memory_bytes) / SUBSCRIPTIONS_PART;
+        if is_default("max_client_connections") {
+            self.max_client_connections = (session_bytes(memory_bytes) - subscriptions) / CONNECTION_BYTES;
+        }
+        if is_default("max_subscriptions_total") {
+            self.max_subscriptions_total = subscriptions / SUBSCRIPTION_BYTES;
+        }
         let spare = self.spare_bytes(cores, memory_bytes);
         let clients = match self.client_memory.0 {
             0 => (spare / 3).max(cores * CLIENT_BYTES),
@@ -175,8 +191,11 @@ impl Settings {
             0 => self.percent(self.ring_memory_percent, memory_bytes),
             bytes => bytes.saturating_mul(cores),
         };
+        let sessions = self.max_client_connections * CONNECTION_BYTES
+            + self.max_subscriptions_total * SUBSCRIPTION_BYTES;
         let shares = [
-            self.fixed_bytes(cores, memory_bytes),
+            self.fixed_bytes(cores, memory_bytes) - session_bytes(memory_bytes),
+            sessions,
             self.state_bytes(cores, memory_bytes),
             self.percent(self.cache_memory_percent, memory_bytes),
             self.client_memory.0,
@@ -187,7 +206,7 @@ impl Settings {
     fn fixed_bytes(&self, cores: u64, memory_bytes: u64) -> u64 {
         let offload =
             if self.storage_dirs().is_empty() { 0 } else { self.offload_cache.0 + self.offload_memory.0 };
-        PROCESS_BYTES + memory_bytes / PROCESS_PART + self.log_bytes(cores) + offload
+        memory_bytes / PROCESS_PART + session_bytes(memory_bytes) + self.log_bytes(cores) + offload
     }
 
     /// The batches in flight, and the pool that holds their aligned copies.
@@ -209,6 +228,10 @@ impl Settings {
     fn percent(&self, percent: u64, memory_bytes: u64) -> u64 {
         (self.memory_budget(memory_bytes) / 100).saturating_mul(percent)
     }
+}
+
+fn session_bytes(memory_bytes: u64) -> u64 {
+    SESSION_BYTES + memory_bytes / SESSION_PART
 }
 
 #[cfg(test)]
@@ -254,7 +277,26 @@ mod tests {
     #[test]
     fn a_machine_with_four_gibibytes_for_each_core_keeps_the_other_defaults() {
         let settings = fitted(durable(1), 8, 32 << 30);
-        assert_eq!(Settings { client_memory: Size(0), ..settings }, durable(1));
+        let Settings { client_memory, max_client_connections, max_subscriptions_total, .. } = settings;
+        assert_eq!(
+            settings,
+            Settings { client_memory, max_client_connections, max_subscriptions_total, ..durable(1) }
+        );
+    }
+
+    #[test]
+    fn the_limits_on_connections_and_subscriptions_follow_from_memory() {
+        let limits = |cores, memory_bytes| {
+            let settings = fitted(durable(1), cores, memory_bytes);
+            (settings.max_client_connections, settings.max_subscriptions_total)
+        };
+        assert_eq!([limits(1, 512 * MIB), limits(8, 32 << 30)], [(512, 4_096), (26_316, 210_534)]);
+        assert_eq!(limits(48, 32 << 30), limits(8, 32 << 30));
+    }
+
+    #[test]
+    fn small_machines_get_the_documented_cores() {
+        assert_eq!([512, 1_024, 4_096].map(|mib| durable(1).cores_that_fit(mib * MIB)), [1, 2, 8]);
     }
 
     #[test]

@@ -233,7 +233,7 @@ settings! {
     max_streams_per_conn: u64 = 1_024, "FELIX_MAX_STREAMS_PER_CONN";
     /// How long a new connection has to authenticate.
     auth_timeout_ms: u64 = 10_000, "FELIX_AUTH_TIMEOUT_MS";
-    /// Maximum client connections to the broker.
+    /// Maximum client connections to the broker. Unless it is set, the broker derives it from its memory at startup.
     max_client_connections: u64 = 8_192, "FELIX_MAX_CLIENT_CONNECTIONS";
     /// Maximum connections per client address on each core.
     max_connections_per_ip: u64 = 512, "FELIX_MAX_CONNECTIONS_PER_IP";
@@ -267,7 +267,7 @@ settings! {
     sub_queue_policy: QueuePolicy = QueuePolicy::DropNew, "FELIX_SUB_QUEUE_POLICY";
     /// Maximum subscriptions and watches per connection.
     max_subscriptions_per_conn: u64 = 4_096, "FELIX_MAX_SUBSCRIPTIONS_PER_CONN";
-    /// Maximum subscriptions and watches on the broker.
+    /// Maximum subscriptions and watches on the broker, one for each shard. Unless it is set, it follows from memory too.
     max_subscriptions_total: u64 = 16_384, "FELIX_MAX_SUBSCRIPTIONS_TOTAL";
     /// Bytes an in-memory shard keeps for replay.
     replay_ring_max_bytes: Size = Size(64 * MIB), "FELIX_REPLAY_RING_MAX_BYTES";

@@ -99,10 +99,8 @@ impl Readers {
             (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
-        if self.is_full(*session.reading(identity), &tenant, &cx.env) {
-            cx.session(conn, |s, cx| {
-                s.answer_refusal(reply_to, &Refusal::limit("too many subscriptions"), cx)
-            });
+        if let Some(limit) = self.limit_reached(*session.reading(identity), &tenant, &cx.env) {
+            cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
         }
         session.reading(identity).count += 1;

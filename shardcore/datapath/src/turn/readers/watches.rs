@@ -28,6 +28,7 @@ use crate::turn::context::Context;
 /// Bytes of watched keys and prefixes, per connection and per core.
 const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;
 pub(super) const WATCHED_BYTES_MAX: usize = 64 << 20;
+const OVER_BYTES: &str = "too many watches: their keys may take 4 MiB on a connection and 64 MiB on a core";
 /// The minimum bytes that a watch may request at once.
 const PULL_BYTES_MIN: usize = 4 << 10;
 
@@ -51,12 +52,13 @@ impl Readers {
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
         let reading = session.reading(identity);
-        if self.is_full(*reading, &tenant, &cx.env)
-            || reading.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
+        let lacks_memory = reading.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
             || self.watched_bytes.total() as usize + watched_bytes > WATCHED_BYTES_MAX
-            || !self.watched_bytes.admits(&tenant, cx.env.capacity(WATCHED_BYTES_MAX))
+            || !self.watched_bytes.admits(&tenant, cx.env.capacity(WATCHED_BYTES_MAX));
+        if let Some(limit) =
+            self.limit_reached(*reading, &tenant, &cx.env).or(lacks_memory.then_some(OVER_BYTES))
         {
-            cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit("too many watches"), cx));
+            cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
         }
         reading.count += 1;
