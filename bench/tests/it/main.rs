@@ -21,6 +21,7 @@ mod limits;
 mod listings;
 mod log_durable;
 mod long;
+mod many_clients;
 mod odd_process;
 mod odd_readers;
 mod odd_shapes;

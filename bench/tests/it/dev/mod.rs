@@ -24,10 +24,15 @@ pub struct Dev {
 impl Dev {
     /// Starts it with four unpinned cores and creates a stream `s` of `shards` shards.
     pub fn start(shards: u32, extra_args: &[&str]) -> Dev {
+        Dev::with_cores(4, shards, extra_args)
+    }
+
+    /// The same with any number of cores.
+    pub fn with_cores(cores: u16, shards: u32, extra_args: &[&str]) -> Dev {
         let folder = tempfile::tempdir().unwrap();
         let args = [&FOUR_CORES[..], extra_args].concat();
-        let broker =
-            DevBroker::start(folder.path(), "0,1,2,3", &args).unwrap_or_else(|error| panic!("{error}"));
+        let broker = DevBroker::start(folder.path(), &format!("0-{}", cores - 1), &args)
+            .unwrap_or_else(|error| panic!("{error}"));
         broker.create_stream("s", shards).unwrap_or_else(|error| panic!("{error}"));
         Dev { broker, _folder: folder }
     }
