@@ -96,6 +96,8 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private: serves publish bundles (`client::bundle`) and adds `bundle_window` to `auth_ok`. Needs `BINARY_MESSAGES`.
+        PUBLISH_BUNDLES = (0, 0x0000_0200);
         /// Private: `identity` in `auth` keeps the callers of a connection apart. A broker sends it only in response to
         /// that member.
         SHARED_CONNECTIONS = (0, 0x0000_0400);

@@ -8,6 +8,7 @@
 pub mod annotated;
 pub mod auth;
 pub mod binary;
+pub mod bundle;
 pub mod cache;
 pub mod commit;
 pub mod compressed;
