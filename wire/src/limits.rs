@@ -26,6 +26,9 @@ pub const KEY_LEN_MAX: usize = u16::MAX as usize;
 /// a frame of nothing but empty records would otherwise hold four million. More is `limit_exceeded`.
 pub const BATCH_RECORDS_MAX: u32 = 65_536;
 
+/// Batches of one publish bundle. A broker takes them all at once, so this bounds how far a client can exceed its window.
+pub const BUNDLE_BATCHES_MAX: usize = 4_096;
+
 /// Bytes before the record run that an event frame may need: subscription id, base offset, skipped, publisher
 /// with its length byte, count.
 pub const EVENT_HEAD_MAX: usize = 8 + 8 + 8 + 256 + 4;

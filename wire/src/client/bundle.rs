@@ -26,8 +26,9 @@
 //! | | The run, or the compressed run |
 //!
 //! A routed batch gets `stale_width` if the stream's shard count or mapping is not the bundle's, like a keyed publish after
-//! `publish_width`. A batch with invalid records gets `invalid_request`. A bundle whose framing is invalid ends the stream,
-//! and none of its batches is stored.
+//! `publish_width`. A batch with invalid records gets `invalid_request`, and one that takes the bundle's uncompressed runs
+//! over the frame limit gets `limit_exceeded`. A bundle with invalid framing or more than `BUNDLE_BATCHES_MAX` batches ends
+//! the stream, and none of its batches is stored.
 //!
 //! | Size | Bundle ack field |
 //! |---|---|
@@ -39,7 +40,11 @@
 //!
 //! `auth_ok` has `"bundle_window":{"batches":N,"bytes":N}` if the client offered the feature. The broker keeps reading a
 //! stream that has no more unanswered batches and uncompressed run bytes than that, subject to quotas and free memory.
+//! Publishers that the broker adds to records count as bytes too.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
+
+#[cfg(test)]
+mod tests;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use serde::{Deserialize, Serialize};
@@ -52,6 +57,7 @@ use crate::cursor::Cursor;
 use crate::flags::Flags;
 use crate::frame::{DecodeError, Frame, HEADER_LEN};
 use crate::id::{Offset, ProducerId, RequestId, Sequence, ShardIndex};
+use crate::limits::BUNDLE_BATCHES_MAX;
 use crate::routing::KeyMapping;
 
 const MARK: [u8; 4] = [0xfc; 4];
@@ -249,20 +255,6 @@ pub struct Batches<'a> {
     cursor: Cursor<'a>,
 }
 
-impl<'a> Batches<'a> {
-    /// Continues with the last [`remaining`](Self::remaining) bytes of a bundle that [`open`] accepted.
-    #[must_use]
-    pub fn resume(rest: &'a [u8]) -> Self {
-        Self { cursor: Cursor::new(rest) }
-    }
-
-    /// The encoded length of the remaining batches.
-    #[must_use]
-    pub fn remaining(&self) -> usize {
-        self.cursor.remaining()
-    }
-}
-
 impl<'a> Iterator for Batches<'a> {
     type Item = Batch<'a>;
 
@@ -339,10 +331,13 @@ fn read_bundle(fields: &[u8]) -> Result<(BundleHead<'_>, Batches<'_>), DecodeErr
         _ => return Err(DecodeError::Malformed("unknown key mapping")),
     };
     let batches = Batches { cursor };
-    while cursor.remaining() > 0 {
+    for _ in 0..=BUNDLE_BATCHES_MAX {
+        if cursor.remaining() == 0 {
+            return Ok((BundleHead { tenant, namespace, stream, shards, mapping }, batches));
+        }
         read_batch(&mut cursor)?;
     }
-    Ok((BundleHead { tenant, namespace, stream, shards, mapping }, batches))
+    Err(DecodeError::Malformed("too many batches in a bundle"))
 }
 
 #[inline]
