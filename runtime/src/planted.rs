@@ -106,6 +106,10 @@ pub enum Defect {
     RepairDropsRecords,
     /// A replica reports its logs as verified without reading them.
     VerifiedUnread,
+    /// A bundle ack lists only the last success of its turn.
+    BundleAckLost,
+    /// A bundled batch is stored although it was routed by an outdated shard count.
+    BundleWidthIgnored,
 }
 
 impl Defect {
@@ -155,6 +159,9 @@ impl Defect {
     /// The defects that show only while a stream gains shards.
     pub const GROWTH: [Defect; 3] =
         [Defect::NewShardOpensEarly, Defect::BoundaryBeforeCommit, Defect::RetryRefusedUnchecked];
+
+    /// The defects that show only when clients send bundles.
+    pub const BUNDLES: [Defect; 2] = [Defect::BundleAckLost, Defect::BundleWidthIgnored];
 
     /// The defects that only a work queue reveals.
     pub const QUEUES: [Defect; 5] = [

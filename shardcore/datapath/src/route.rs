@@ -73,10 +73,32 @@ pub fn place_or_forward<'r>(
     locate(route, by, Some(cluster))
 }
 
+/// Like [`place_or_forward`], for a shard that the client computed from a key with this shard count and mapping.
+pub fn place_routed<'r>(
+    route: &'r StreamRoute,
+    shard: ShardIndex,
+    (count, mapping): (u32, KeyMapping),
+    cluster: &Cluster,
+) -> Result<Place, RouteError<'r>> {
+    if !has_width(route, count, mapping) {
+        return Err(RouteError::StaleWidth);
+    } else if shard.0 >= count {
+        return Err(RouteError::NoSuchShard { shards: count });
+    }
+    Ok(Place { routed_by: count, ..locate(route, Placing::Shard(shard), Some(cluster))? })
+}
+
 /// Whether this broker and `owner` both have a peer listener.
 pub fn can_forward(cluster: &Cluster, owner: &NodeId) -> bool {
     let listens = |node| cluster.brokers.get(node).is_some_and(|broker| broker.peer_addr.is_some());
     cluster.node.as_ref().is_some_and(|ours| ours != owner && listens(ours) && listens(owner))
+}
+
+/// An earlier shard count passes, because only the old shard knows whether it stored a retry before the stream grew.
+#[inline]
+fn has_width(route: &StreamRoute, count: u32, mapping: KeyMapping) -> bool {
+    let known = count == route.shards() || route.growth.as_ref().is_some_and(|growth| growth.had(count));
+    known && mapping == route.mapping
 }
 
 fn locate<'r>(
@@ -91,9 +113,7 @@ fn locate<'r>(
         Placing::Key { key: None, .. } => (ShardIndex(0), ANY_COUNT),
         Placing::Key { key, declared } => {
             let (count, mapping) = declared.unwrap_or((route.routed_shards(), route.mapping));
-            // Only the old shard knows whether a retry was stored there before the stream grew.
-            let known = count == shards || route.growth.as_ref().is_some_and(|growth| growth.had(count));
-            if !known || mapping != route.mapping {
+            if !has_width(route, count, mapping) {
                 return Err(RouteError::StaleWidth);
             }
             (shard_for(key, count, mapping), count)

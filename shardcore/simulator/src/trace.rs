@@ -87,6 +87,7 @@ pub fn kind_of(mail: &Mail) -> u64 {
         Mail::List(_) => 4_000,
         Mail::Unreachable(_) => 5_000,
         Mail::Kafka(_) => 5_500,
+        Mail::Batch(batch) => batch.iter().map(kind_of).sum(),
         Mail::Move(id, _) => 6_000 + id.serial,
     }
 }

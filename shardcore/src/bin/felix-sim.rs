@@ -140,6 +140,7 @@ fn range(text: &str) -> Result<Range<u64>, String> {
 fn defect(text: &str) -> Result<Defect, String> {
     let all = [
         &Defect::ALL[..],
+        &Defect::BUNDLES,
         &Defect::CLUSTER,
         &Defect::COMPACTION,
         &Defect::GROWTH,

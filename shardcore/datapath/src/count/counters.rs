@@ -48,6 +48,8 @@ counters! {
     QuorumLostPower Counter "quorum_lost_power" "Promotions after a majority of a shard's replicas lost power.";
     FramesIn Counter "broker_frames" "Frames read on authenticated streams.";
     PublishRequests Counter "publish_requests" "Publishes received.";
+    PublishBundles Counter "publish_bundles" "Bundle frames received, each of which carries several publishes.";
+    PublishesBundled Counter "publish_bundled" "Publishes received in bundle frames.";
     PublishRecords Counter "publish_records" "Records in the publishes received.";
     PublishBytes Counter "publish_bytes" "Payload bytes in the publishes received.";
     JsonPublishes Counter "broker_json_publishes" "Publishes received as JSON.";

@@ -21,7 +21,12 @@ use super::refusal::Refusal;
 
 /// Identifies an unanswered publish on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AckSlot(u64);
+pub enum AckSlot {
+    /// Its position in the [`AckRing`].
+    Ring(u64),
+    /// A bundled batch, whose response is unordered and so needs no position.
+    Bundled(RequestId),
+}
 
 /// How a publish is to be answered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,6 +81,13 @@ pub struct AckDialect {
     pub positions: bool,
 }
 
+impl AckDialect {
+    /// The offset that the client is sent for a write at `base`.
+    pub(super) fn offset(self, base: Offset, logged: bool) -> Option<Offset> {
+        ((logged || self.positions) && self.flags.contains(Flags::ACK_OFFSET)).then_some(base)
+    }
+}
+
 #[derive(Debug)]
 struct Unanswered {
     request_id: RequestId,
@@ -94,7 +106,7 @@ pub struct AckRing {
 impl AckRing {
     /// Reserves a slot for a publish that was just read.
     pub fn open(&mut self, request_id: RequestId, form: AckForm) -> AckSlot {
-        let slot = AckSlot(self.first + self.slots.len() as u64);
+        let slot = AckSlot::Ring(self.first + self.slots.len() as u64);
         self.slots.push_back(Unanswered { request_id, form, outcome: None, answered: false });
         slot
     }
@@ -106,7 +118,8 @@ impl AckRing {
 
     /// Records the outcome of a publish. The next `flush` writes its ack.
     pub fn settle(&mut self, slot: AckSlot, outcome: Outcome) {
-        let at = usize::try_from(slot.0.wrapping_sub(self.first)).unwrap_or(usize::MAX);
+        let AckSlot::Ring(position) = slot else { unreachable!("a bundled batch is not in the ring") };
+        let at = usize::try_from(position.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         if let Some(entry) = self.slots.get_mut(at) {
             debug_assert!(entry.outcome.is_none() && !entry.answered, "a publish is settled once");
             entry.outcome = Some(outcome);
@@ -118,14 +131,14 @@ impl AckRing {
         if !dialect.ordered {
             for entry in &mut self.slots {
                 if let Some(outcome) = entry.outcome.take() {
-                    write_answer(entry, &outcome, dialect, out);
+                    write_answer(entry.request_id, entry.form, &outcome, dialect, out);
                     entry.answered = true;
                 }
             }
         }
         while let Some(front) = self.slots.front_mut() {
             match front.outcome.take() {
-                Some(outcome) => write_answer(front, &outcome, dialect, out),
+                Some(outcome) => write_answer(front.request_id, front.form, &outcome, dialect, out),
                 None if front.answered => {}
                 None => break,
             }
@@ -135,19 +148,24 @@ impl AckRing {
     }
 }
 
-fn write_answer(entry: &Unanswered, outcome: &Outcome, dialect: AckDialect, out: &mut BytesMut) {
+pub(super) fn write_answer(
+    request_id: RequestId,
+    form: AckForm,
+    outcome: &Outcome,
+    dialect: AckDialect,
+    out: &mut BytesMut,
+) {
     if let Outcome::Refused(refusal) = outcome
         && let Some(reason) = refusal.told_number(dialect.reads_reused)
     {
-        let (request_id, message) = (entry.request_id, refusal.message.as_ref().into());
+        let message = refusal.message.as_ref().into();
         let refused = PublishRefused { request_id, reason: reason.clone(), message };
         Message::PublishRefused(refused).encode_frame(out);
         return;
     }
-    match (outcome, entry.form) {
+    match (outcome, form) {
         (Outcome::Written { base, logged, .. } | Outcome::Forwarded { base, logged, .. }, form) => {
-            let sends_offset = (*logged || dialect.positions) && dialect.flags.contains(Flags::ACK_OFFSET);
-            let offset = sends_offset.then_some(*base);
+            let offset = dialect.offset(*base, *logged);
             match (form, outcome) {
                 (AckForm::Binary, Outcome::Forwarded { owner, .. })
                     if dialect.flags.contains(Flags::ACK_OWNER) =>
@@ -155,26 +173,25 @@ fn write_answer(entry: &Unanswered, outcome: &Outcome, dialect: AckDialect, out:
                     let (node_id, addr) =
                         (owner.node_id.as_ref().into(), owner.addr.as_deref().map(Into::into));
                     let owner = Some(AckOwner { node_id, addr, generation: owner.generation });
-                    PublishAck { request_id: entry.request_id, outcome: AckOutcome::Ok { offset }, owner }
-                        .encode_frame(out);
+                    PublishAck { request_id, outcome: AckOutcome::Ok { offset }, owner }.encode_frame(out);
                 }
-                (AckForm::Binary, _) => encode_ok(entry.request_id, offset, out),
+                (AckForm::Binary, _) => encode_ok(request_id, offset, out),
                 (AckForm::Json, _) => {
-                    Message::PublishOk(PublishOk { request_id: entry.request_id, offset }).encode_frame(out);
+                    Message::PublishOk(PublishOk { request_id, offset }).encode_frame(out);
                 }
             }
         }
         (Outcome::Deduplicated(duplicates), _) => {
-            let ack = PublishDuplicates { request_id: entry.request_id, duplicates: (**duplicates).clone() };
+            let ack = PublishDuplicates { request_id, duplicates: (**duplicates).clone() };
             Message::PublishDuplicates(ack).encode_frame(out);
         }
         (Outcome::Refused(refusal), AckForm::Binary) => {
-            binary_refusal(entry.request_id, refusal, dialect).encode_frame(out);
+            binary_refusal(request_id, refusal, dialect).encode_frame(out);
         }
         (Outcome::Refused(refusal), AckForm::Json) => {
             let codes = dialect.codes;
             Message::PublishError(PublishError {
-                request_id: entry.request_id,
+                request_id,
                 message: refusal.message.as_ref().into(),
                 code: codes.then(|| refusal.code.clone()),
                 retry: codes.then_some(refusal.retry),

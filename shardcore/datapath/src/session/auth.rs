@@ -16,7 +16,7 @@ use felix_wire::limits::SHARED_STREAMS_MIN;
 use super::acks::AckDialect;
 use super::refusal::Refusal;
 use super::stream::{ClientWords, Phase};
-use super::{Cx, KEYS_WAIT, STREAMS_FIRST, Session, write_error};
+use super::{Cx, KEYS_WAIT, STREAMS_FIRST, Session, bundle, write_error};
 use crate::access::certificate::names_presenter;
 use crate::access::{Principal, TokenClock, Verdict};
 use crate::count::counters::Counter;
@@ -66,6 +66,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::QUEUES)
     .union(Features::EXCLUSIVE_WRITER)
     .union(Features::SHARD_GROWTH)
+    .union(Features::PUBLISH_BUNDLES)
     .union(Codec::available());
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
@@ -90,6 +91,7 @@ const LOGGED: Features = Features::CONSUMER_GROUP
 
 /// Bits only our own clients know; not announced to others.
 const PRIVATE: Features = Features::CORE_HINTS
+    .union(Features::PUBLISH_BUNDLES)
     .union(Features::POSITIONS)
     .union(Features::ORDERED_ANSWERS)
     .union(Features::NUMBERED_WRITES)
@@ -312,6 +314,9 @@ impl Session {
             cores: hints.then_some(u32::from(cx.cores)),
             core: hints.then_some(cx.core),
         };
+        if words.features.contains(Features::PUBLISH_BUNDLES | Features::BINARY_MESSAGES) {
+            return bundle::window(cx.limits).announce(answer, stream.answers());
+        }
         Message::AuthOk(answer).encode_frame(stream.answers());
     }
 

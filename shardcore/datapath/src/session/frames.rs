@@ -3,9 +3,12 @@
 //! broken envelope ends the stream; only repeated violations close the connection.
 
 use bytes::Bytes;
-use felix_runtime::quic::StreamId;
-use felix_wire::client::{BinaryPublish, Form, Message, PublishDecodeError, WriteTag, annotated, compressed};
+use felix_runtime::quic::{Dir, StreamId};
+use felix_wire::client::{
+    BinaryPublish, Form, Message, PublishDecodeError, WriteTag, annotated, bundle, compressed,
+};
 use felix_wire::error_code::ErrorCode;
+use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{DecodeError, Frame};
 
@@ -133,6 +136,13 @@ impl Session {
                 cx,
             );
         }
+        if stream.features.contains(Features::PUBLISH_BUNDLES)
+            && id.dir() == Dir::Bi
+            && let Some(opened) = bundle::open(&frame)
+        {
+            stream.asked.form = Form::Json;
+            return self.take_bundle(id, identity, &frame.payload, opened, cx);
+        }
         if let Some(inner) =
             annotated::inner(&frame).filter(|inner| Flags(inner.flags).contains(Flags::PUBLISH_BATCH))
         {
@@ -204,7 +214,7 @@ fn with_buffer(
     decoded.map(|publish| BinaryPublish { records: publish.records.with_buffer(&buffer), ..publish })
 }
 
-fn refusal_of(error: DecodeError) -> Refusal {
+pub(super) fn refusal_of(error: DecodeError) -> Refusal {
     match error {
         DecodeError::TooLarge { .. } => Refusal::new(ErrorCode::LimitExceeded, "the frame is too large"),
         DecodeError::InvalidMagic => Refusal::invalid("not a frame"),

@@ -6,12 +6,16 @@
 //!
 //! A busy publisher is always in the middle of several frames, and its unread streams would block the others, so its turn
 //! cannot simply be cut off. Instead its acks are delayed, until it has sent all that it allows itself to have in flight.
+//!
+//! A light stream, which sends small bundles, carries many shards. Its frames need no turn, its acks are never delayed, and
+//! it may use a quarter of the write budget that other streams leave free.
 
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, StreamId, VarInt};
 
+use super::bundle::LIGHT_BUNDLE_BYTES;
 use super::identities::Identity;
 use super::stream::{Phase, Stream};
 use super::{CLOSE_PROTOCOL, Cx, Session};
@@ -132,7 +136,9 @@ impl ClientMemory {
     /// Whether a stream must first wait for its own publishes. Those to a stalled shard thus leave room for other shards.
     #[inline]
     pub fn holds_back(&self, stream: &Stream, env: &Env) -> bool {
-        stream.unsettled_bytes >= LARGE_BYTES && self.unsettled_bytes >= env.limits.write_bytes_max / 2
+        let max = env.limits.write_bytes_max;
+        stream.unsettled_bytes >= LARGE_BYTES
+            && self.unsettled_bytes >= if stream.is_light { max / 4 * 3 } else { max / 2 }
     }
 }
 
@@ -169,6 +175,12 @@ impl Intake {
 }
 
 impl Stream {
+    /// Whether the rest of its frame may be read only during a turn.
+    #[inline]
+    fn awaits_large_frame(&self) -> bool {
+        self.reader.missing_bytes() > if self.is_light { LIGHT_BUNDLE_BYTES } else { LARGE_BYTES }
+    }
+
     /// Charges the unsent responses, if they are large. `flush` passes the charge on to the transport.
     #[inline]
     pub(super) fn charge_responses(
@@ -196,7 +208,7 @@ impl Session {
         if self.partial_bytes == 0 || matches!(self.intake, Intake::Turn(_)) {
             return true;
         }
-        let is_large = |stream: &&Stream| stream.reader.missing_bytes() > LARGE_BYTES;
+        let is_large = |stream: &&Stream| stream.awaits_large_frame();
         let Some(&Stream { phase: Phase::Open { identity }, .. }) = self.streams.get(&id).filter(is_large)
         else {
             return true;
@@ -233,9 +245,8 @@ impl Session {
     pub(super) fn charge_frames(&mut self, read_bytes: usize, cx: &mut Cx<'_>) {
         let Intake::Turn(turn) = &mut self.intake else { return };
         turn.read_bytes += read_bytes;
-        let is_arriving = |stream: &Stream| stream.reader.missing_bytes() > LARGE_BYTES;
         if self.partial_bytes >= LARGE_BYTES
-            || self.partial_bytes > 0 && self.streams.values().any(is_arriving)
+            || self.partial_bytes > 0 && self.streams.values().any(Stream::awaits_large_frame)
         {
             return turn.charge.resize(self.partial_bytes.max(turn.estimate_bytes));
         }

@@ -6,6 +6,7 @@
 pub mod acks;
 pub mod answers;
 mod auth;
+mod bundle;
 pub mod cache;
 mod deadlines;
 mod events;
@@ -419,8 +420,7 @@ impl Session {
         stream.unsettled_bytes -= bytes;
         let mut flush = stream.held || (stream.read_done && stream.unsettled == 0);
         for (slot, outcome) in acks {
-            stream.acks.settle(slot, outcome);
-            flush = true;
+            flush |= stream.settle(slot, outcome);
         }
         flush
     }
@@ -640,9 +640,11 @@ fn window_with_credit(base: usize, streams: usize, others: usize, limits: &CoreL
 
 /// Whether reading must pause because the stream's unsettled publishes or unread responses are at their limit.
 fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
-    (stream.unsettled > 0 && stream.unsettled_bytes >= limits.parked_bytes_per_stream)
-        || stream.unsettled >= limits.publish_window as usize
-        || stream.acks.unanswered() >= limits.publish_window as usize
+    (stream.publishes
+        && ((stream.unsettled > 0 && stream.unsettled_bytes >= limits.parked_bytes_per_stream)
+            || stream.unsettled - stream.bundled.unsettled() >= limits.publish_window as usize
+            || stream.bundled.is_over_window()
+            || stream.acks.unanswered() >= limits.publish_window as usize))
         || stream.asked.len() >= limits.asks_per_stream as usize
         || stream.out_bytes() >= OUT_BYTES_MAX
         || stream.paused

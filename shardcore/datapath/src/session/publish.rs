@@ -57,7 +57,7 @@ impl Session {
         cx: &mut Cx<'_>,
     ) {
         if let Some(stream) = self.streams.get_mut(&id) {
-            stream.publishes = true;
+            (stream.publishes, stream.is_light) = (true, false);
         }
         let decoded = match decoded {
             Ok(decoded) => decoded,
@@ -186,14 +186,15 @@ impl Session {
             stream.features,
             cx,
         )?;
-        let refuse = |error: RouteError<'_>| match incoming.producer {
-            Some(_) => Refusal::of_numbered(&error),
-            None => Refusal::from_route(&error),
-        };
         place_publish(stream, memo, incoming.shard, incoming.key.as_deref(), cx)
             .map(|place| (place, ids))
-            .map_err(refuse)
+            .map_err(|error| route_refusal(&error, incoming.producer.is_some()))
     }
+}
+
+/// Refuses a publish that cannot be routed. An idempotent producer gets the owner's address.
+pub(super) fn route_refusal(error: &RouteError<'_>, is_idempotent: bool) -> Refusal {
+    if is_idempotent { Refusal::of_numbered(error) } else { Refusal::from_route(error) }
 }
 
 /// Refuses a publish whose token has expired.
@@ -216,7 +217,7 @@ fn expired(
     Refusal { retry: RetryClass::Retry, ..Refusal::unauthenticated() }
 }
 
-fn check_count(records: u32) -> Result<(), Refusal> {
+pub(super) fn check_count(records: u32) -> Result<(), Refusal> {
     match records {
         0 => Err(Refusal::invalid("the batch is empty")),
         1..=BATCH_RECORDS_MAX => Ok(()),

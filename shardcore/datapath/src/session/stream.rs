@@ -14,10 +14,12 @@ use felix_wire::client::{KeyHeads, KeyRequest, Message, WriteTag};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::FrameReader;
+use felix_wire::id::RequestId;
 use felix_wire::routing::KeyMapping;
 
-use super::acks::{AckDialect, AckRing};
+use super::acks::{AckDialect, AckForm, AckRing, AckSlot, Outcome, write_answer};
 use super::answers::{AnswerRing, AnswerSlot};
+use super::bundle::BundleAcks;
 use super::memory::LARGE_BYTES;
 use super::refusal::Refusal;
 use crate::access::{Granted, Principal};
@@ -29,7 +31,7 @@ use crate::snapshot::StreamRoute;
 pub const OUT_BYTES_MAX: usize = 256 << 10;
 
 /// The buffer capacity that an idle stream keeps. Acks fit in it; the buffer of a large response is released.
-const KEPT_BYTES: usize = 4 << 10;
+pub(super) const KEPT_BYTES: usize = 4 << 10;
 
 /// Responses are collected in pieces of about this size, since a longer buffer would be copied each time it grows.
 const PIECE_BYTES: usize = 64 << 10;
@@ -137,6 +139,9 @@ pub struct Stream {
     pub dialect: AckDialect,
     pub features: Features,
     pub acks: AckRing,
+    pub(super) bundled: BundleAcks,
+    /// Its last publish was a small bundle. It then carries many shards, which must not wait for bulk or stalled ones.
+    pub(super) is_light: bool,
     pub declared: Option<Declared>,
     pub memo: Option<Memo>,
     pub cache_memo: Option<CacheMemo>,
@@ -197,6 +202,8 @@ impl Stream {
             dialect: AckDialect { flags: Flags::UNANNOUNCED, ..AckDialect::default() },
             features: Features::NONE,
             acks: AckRing::default(),
+            bundled: BundleAcks::default(),
+            is_light: false,
             declared: None,
             memo: None,
             cache_memo: None,
@@ -235,6 +242,34 @@ impl Stream {
     pub fn begin_publish(&mut self, bytes: usize) {
         self.unsettled += 1;
         self.unsettled_bytes += bytes;
+    }
+
+    /// Records the outcome of an acked publish. Returns whether that calls for a flush.
+    #[inline]
+    pub(super) fn settle(&mut self, slot: AckSlot, outcome: Outcome) -> bool {
+        if let AckSlot::Bundled(request_id) = slot {
+            self.bundled.settle();
+            return self.answer_bundled(request_id, &outcome);
+        }
+        self.acks.settle(slot, outcome);
+        true
+    }
+
+    /// Queues the response to a bundled batch. Returns false if it has joined a bundle ack that already awaits a flush.
+    #[inline]
+    pub(super) fn answer_bundled(&mut self, request_id: RequestId, outcome: &Outcome) -> bool {
+        if let Outcome::Written { base, logged, .. } = *outcome {
+            return self.bundled.push(request_id, self.dialect.offset(base, logged));
+        }
+        write_answer(request_id, AckForm::Binary, outcome, self.dialect, &mut self.out);
+        true
+    }
+
+    /// Queues the bundle ack, unless acks are delayed. A light stream is not what holds its connection's turn.
+    pub(super) fn write_bundle_acks(&mut self) {
+        if !self.delays_acks || self.is_light {
+            self.bundled.flush(&mut self.out);
+        }
     }
 
     /// Starts the timer of an incomplete frame, unless it is already running.
@@ -330,6 +365,9 @@ impl Stream {
         if !self.delays_acks || matches!(self.phase, Phase::Over) {
             self.acks.flush(self.dialect, &mut self.out);
         }
+        if matches!(self.phase, Phase::Over) {
+            self.bundled.flush(&mut self.out);
+        }
         if self.sending == Sending::Closed {
             return self.drop_answers();
         }
@@ -390,6 +428,7 @@ impl Stream {
     /// Whether the client is owed no response.
     pub fn is_settled(&self) -> bool {
         self.acks.unanswered() == 0
+            && self.bundled.is_empty()
             && self.awaiting == 0
             && self.asked.is_empty()
             && !matches!(self.phase, Phase::WaitingKeys { .. })

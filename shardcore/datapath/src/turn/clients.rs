@@ -156,10 +156,13 @@ impl Clients {
         self.ready = Ready::default();
     }
 
-    /// Writes the replies of all touched streams.
+    /// Writes the replies of all touched streams. Only this writes bundle acks, so a stream gets one in a turn.
     pub fn flush(&mut self, hosts: &mut Hosts, env: &Env) {
         let mut touched = std::mem::take(&mut self.touched);
         for (conn, stream) in touched.drain(..) {
+            if let Some(session) = self.sessions.get_mut(&conn) {
+                session.write_bundle_acks(stream);
+            }
             self.flush_stream(conn, stream, hosts, env);
         }
         debug_assert!(self.touched.is_empty(), "a flush touches no stream");

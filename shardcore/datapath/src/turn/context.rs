@@ -47,6 +47,15 @@ pub enum Mail {
     Unreachable(SocketAddr),
     Move(MoveId, MoveMail),
     Kafka(Box<GroupMail>),
+    /// The messages of one turn, in order. They share a mailbox slot.
+    Batch(Vec<Mail>),
+}
+
+impl Mail {
+    /// The number of messages that it holds.
+    pub fn count(&self) -> usize {
+        if let Mail::Batch(batch) = self { batch.len() } else { 1 }
+    }
 }
 
 /// The steps of a shard's move between cores.

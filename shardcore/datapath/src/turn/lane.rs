@@ -2,7 +2,7 @@
 //! Scope: one per sending core and shard. Owns: the unsent publishes and those that bounced.
 //! Invariants: publishes are sent in submit order; after a bounce, nothing is sent until every publish of that epoch
 //! has come back, and the returned publishes then go first, so the shard sees them in submit order.
-//! Not here: credit between cores, deadlines (`turn::core`).
+//! Not here: taking credit, enforcing deadlines (`turn::publishes`).
 
 #[cfg(test)]
 mod tests;
@@ -11,6 +11,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
+use felix_runtime::mailbox::Credit;
 use felix_wire::id::{CoreId, Generation};
 
 use crate::id::JobToken;
@@ -51,6 +52,10 @@ pub struct Lane {
     pub listed: bool,
     /// The lane is in the core's queue for credit at the owner.
     pub queued_for_credit: bool,
+    /// Credit at the owner that no other shard can use up.
+    pub own_credit: Option<Credit>,
+    /// About the deadline of its oldest publish: that of the last one answered, or of the first since it was idle.
+    pub deadline_min: Tick,
 }
 
 impl Lane {
@@ -67,6 +72,8 @@ impl Lane {
             outstanding: 0,
             listed: false,
             queued_for_credit: false,
+            own_credit: None,
+            deadline_min: Tick::ZERO,
         }
     }
 

@@ -47,7 +47,24 @@ impl Outbox {
         queue.pop_front()
     }
 
-    /// Undoes `pop`.
+    /// Like `pop`, but joins consecutive messages to and from shards. Datagrams stay apart, because only the number of
+    /// mailbox slots bounds them.
+    pub fn pop_batch(&mut self, to: CoreId) -> Option<Mail> {
+        let queue = self.queues.get_mut(usize::from(to.0))?;
+        let len =
+            queue.iter().take_while(|mail| matches!(mail, Mail::ToShard(_) | Mail::FromShard(_))).count();
+        if len < 2 {
+            return self.pop(to);
+        }
+        if len < queue.len() {
+            return Some(Mail::Batch(queue.drain(..len).collect()));
+        }
+        self.waiting.remove(to.0);
+        // The buffer itself travels, and the next turn probably needs as much.
+        Some(Mail::Batch(std::mem::replace(queue, VecDeque::with_capacity(len)).into()))
+    }
+
+    /// Undoes `pop` or `pop_batch`.
     pub fn put_back(&mut self, to: CoreId, mail: Mail) {
         self.queues[usize::from(to.0)].push_front(mail);
         self.waiting.insert(to.0);
@@ -58,8 +75,8 @@ impl Outbox {
         self.waiting.clone()
     }
 
-    /// The number of messages.
+    /// The number of messages, counting each of a batch.
     pub fn depth(&self) -> usize {
-        self.waiting().map(|to| self.queues[usize::from(to)].len()).sum()
+        self.waiting().map(|to| self.queues[usize::from(to)].iter().map(Mail::count).sum::<usize>()).sum()
     }
 }

@@ -2,11 +2,15 @@
 //! Invariants: a lane keeps submit order; a publish to another core holds credit until it is answered; every publish is
 //! completed once, even after its connection closes; unacked publishes wait without a deadline, unless `shed` is on or
 //! their owner is unreachable; the Kafka listener decides how long its batches wait.
+//!
+//! A shard that waits for its disk or its replicas keeps the credit of its publishes. Each lane therefore has credit of its
+//! own, and shares the credit of the pair of cores only beyond that.
 
 mod forwarding;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
+use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::mailbox::{CoreSet, Credit};
@@ -37,6 +41,11 @@ use crate::shard::mail::{FromShard, Ids, Job, Served, ShardInput, ShardOutput, T
 use crate::snapshot::Owner;
 pub use forwarding::Forwarded;
 
+/// Each lane's own credit is this fraction (1/n) of a pair's.
+const OWN_CREDIT_PART: u32 = 8;
+/// Behind a publish that has waited this long, bundled batches are copied, so that they keep no whole frames alive.
+const SLOW_AFTER: Duration = Duration::from_millis(50);
+
 /// The publishes that a core has accepted and not yet completed.
 pub struct Publishes {
     in_flight: Slab<InFlight>,
@@ -50,6 +59,8 @@ pub struct Publishes {
     credit_queues: Vec<VecDeque<ShardId>>,
     /// The cores whose queue may not be empty.
     queued_for: CoreSet,
+    /// What a new lane gets, unless a pair has too little to divide.
+    own_credit: Option<Credit>,
 }
 
 /// Where some publishes came from, and their size. A forward is counted by the broker that received it from the client.
@@ -71,8 +82,14 @@ struct InFlight {
     credential: Option<Arc<Principal>>,
     /// When it stops waiting in its lane, if it is acked or its connection has closed.
     deadline: Tick,
-    /// The core whose credit it holds.
-    credit_of: Option<CoreId>,
+    credit: Option<CreditSource>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum CreditSource {
+    Lane,
+    /// Shared by all lanes to this core.
+    Pair(CoreId),
 }
 
 #[derive(Debug)]
@@ -123,7 +140,10 @@ impl Receipt {
 impl Publishes {
     pub fn new(env: &Env) -> Publishes {
         let credit = |_| Credit::new(env.limits.pair_credit_items, env.limits.pair_credit_bytes as u64);
+        let own_items = env.limits.pair_credit_items / OWN_CREDIT_PART;
+        let own_bytes = env.limits.pair_credit_bytes as u64 / u64::from(OWN_CREDIT_PART);
         Publishes {
+            own_credit: (own_items > 0).then(|| Credit::new(own_items, own_bytes)),
             in_flight: Slab::new(),
             lanes: Map::default(),
             moved_at: Map::default(),
@@ -198,8 +218,7 @@ impl Publishes {
     /// Takes a shard's reply to a publish, or its notice of room, and resumes the lane.
     pub fn handle(&mut self, reply: FromShard, cx: &mut Context) {
         let shard = reply.shard;
-        self.take_reply(reply, cx);
-        if self.lanes.get(&shard).is_some_and(|lane| lane.queued() > 0) {
+        if self.take_reply(reply, cx) {
             self.run_lane(shard, cx);
         }
     }
@@ -261,7 +280,11 @@ impl Publishes {
     }
 
     fn lane(&mut self, place: &Place) -> &mut Lane {
-        let lane = self.lanes.entry(place.shard).or_insert_with(|| Lane::new(place.core, place.generation));
+        let lane = self.lanes.entry(place.shard).or_insert_with(|| {
+            let mut lane = Lane::new(place.core, place.generation);
+            lane.own_credit.clone_from(&self.own_credit);
+            lane
+        });
         lane.reroute(place.core, place.generation);
         lane
     }
@@ -318,13 +341,11 @@ impl Publishes {
             cx.clients.memory.unsettled_bytes += receipt.bytes;
         }
         let credential = if may_forward { cx.credential(receipt.origin) } else { None };
-        JobToken(
-            self.in_flight.insert(InFlight { receipt, acks, credential, deadline, credit_of: None }) as u64
-        )
+        JobToken(self.in_flight.insert(InFlight { receipt, acks, credential, deadline, credit: None }) as u64)
     }
 
     #[inline]
-    fn enqueue(&mut self, place: &Place, job: Job, cx: &mut Context) {
+    fn enqueue(&mut self, place: &Place, mut job: Job, cx: &mut Context) {
         if cx.env.limits.shed
             && let InFlight { receipt, acks: Acks::None, .. } = self.in_flight[job.token.0 as usize]
             && !self.lane(place).is_open()
@@ -334,13 +355,21 @@ impl Publishes {
             cx.clients.tenants().add(receipt.tenant, TenantCount::Shed, receipt.publishes as u64);
             return self.complete(job.token, Outcome::Refused(Box::new(Refusal::overloaded(0))), cx);
         }
-        self.lane(place).submit(job);
+        let InFlight { acks, deadline, .. } = &self.in_flight[job.token.0 as usize];
+        let (is_bundled, deadline) = (matches!(acks, Acks::One(AckSlot::Bundled(_))), *deadline);
+        let lane = self.lane(place);
+        if lane.is_idle() {
+            lane.deadline_min = deadline;
+        } else if is_bundled && deadline > lane.deadline_min + SLOW_AFTER {
+            job.records = job.records.into_detached();
+        }
+        lane.submit(job);
         self.run_lane(place.shard, cx);
     }
 
     /// Sends what the lane and the credit allow.
     fn run_lane(&mut self, shard: ShardId, cx: &mut Context) {
-        if self.lanes.get(&shard).is_some_and(|lane| !lane.queued_for_credit) {
+        if self.lanes.get(&shard).is_some_and(|lane| !lane.queued_for_credit || lane.own_credit.is_some()) {
             while self.send_one(shard, cx) == Sent::One {}
         }
         if let Some(lane) = self.lanes.get_mut(&shard)
@@ -367,20 +396,25 @@ impl Publishes {
             self.refuse(job.token, Refusal::unavailable("not_ready"), cx);
             return Sent::One;
         }
-        let remote = lane.owner != cx.env.core;
-        if remote && !self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
+        let credit = if lane.owner == cx.env.core {
+            None
+        } else if lane.own_credit.as_mut().is_some_and(|own| own.take(bytes as u64)) {
+            Some(CreditSource::Lane)
+        } else if !lane.queued_for_credit && self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
+            Some(CreditSource::Pair(lane.owner))
+        } else {
             self.wait_for_credit(shard);
             return Sent::NoCredit;
-        }
+        };
         let Some((at, job)) = lane.send() else { return Sent::Nothing };
         let Job { token, publishes, .. } = job;
         if cx.hosts.timings().is_due(Stage::Queue) {
             time(Stage::Queue, self.in_flight[token.0 as usize].deadline, cx);
         }
         let to = ToShard { shard, generation: lane.generation, what: ShardInput::Publish { at, job } };
-        if remote {
+        if credit.is_some() {
             cx.env.counters.add(Counter::CrossCorePublishes, publishes.into());
-            self.in_flight[token.0 as usize].credit_of = Some(lane.owner);
+            self.in_flight[token.0 as usize].credit = credit;
             cx.post(lane.owner, Mail::ToShard(to));
         } else if let Served::Now(reply) = cx.hosts.publish(to, &cx.env) {
             // A bounce must close the lane before the rest of its queue is sent.
@@ -401,32 +435,60 @@ impl Publishes {
         }
     }
 
-    fn take_reply(&mut self, reply: FromShard, cx: &mut Context) {
+    /// Returns whether the lane holds publishes back.
+    fn take_reply(&mut self, reply: FromShard, cx: &mut Context) -> bool {
+        let mut lane = self.lanes.get_mut(&reply.shard);
+        let token = match reply.what {
+            ShardOutput::Published { token, .. }
+            | ShardOutput::Deduplicated { token, .. }
+            | ShardOutput::Refused { token, .. }
+            | ShardOutput::Unknown { token, .. }
+            | ShardOutput::Bounced { job: Job { token, .. }, .. } => token,
+            ShardOutput::Room => {
+                return lane.is_some_and(|lane| {
+                    lane.room();
+                    lane.queued() > 0
+                });
+            }
+            _ => unreachable!("not a reply to a publish"),
+        };
+        let Some(publish) = self.in_flight.get_mut(token.0 as usize) else { return false };
+        let credit = match publish.credit.take() {
+            Some(CreditSource::Lane) => lane.as_mut().and_then(|lane| lane.own_credit.as_mut()),
+            Some(CreditSource::Pair(core)) => Some(&mut self.credits[usize::from(core.0)]),
+            None => None,
+        };
+        if let Some(credit) = credit {
+            credit.give(publish.receipt.bytes as u64);
+        }
+        if let ShardOutput::Bounced { job, why } = reply.what {
+            cx.env.counters.add(Counter::PublishesBounced, job.publishes.into());
+            let Some(lane) = lane else {
+                self.refuse(token, Refusal::unavailable("moving"), cx);
+                return false;
+            };
+            lane.bounced(job, why, cx.env.now);
+            return true;
+        }
+        let holds_back = lane.is_some_and(|lane| {
+            lane.deadline_min = publish.deadline;
+            lane.published(cx.env.now);
+            lane.queued() > 0
+        });
         match reply.what {
-            ShardOutput::Published { token, base, logged, appended_ms } => {
+            ShardOutput::Published { base, logged, appended_ms, .. } => {
                 self.complete(token, Outcome::Written { base, logged, appended_ms }, cx)
             }
-            ShardOutput::Deduplicated { token, duplicates } => {
+            ShardOutput::Deduplicated { duplicates, .. } => {
                 self.complete(token, Outcome::Deduplicated(duplicates), cx)
             }
-            ShardOutput::Refused { token, why } => {
+            ShardOutput::Refused { why, .. } => {
                 self.refuse(token, Refusal::not_written_here(why, &cx.env), cx)
             }
-            ShardOutput::Unknown { token, why } => self.doubt(token, Refusal::outcome_unknown(why), cx),
-            ShardOutput::Bounced { job, why } => {
-                cx.env.counters.add(Counter::PublishesBounced, job.publishes.into());
-                self.return_credit(job.token);
-                return match self.lanes.get_mut(&reply.shard) {
-                    Some(lane) => lane.bounced(job, why, cx.env.now),
-                    None => self.refuse(job.token, Refusal::unavailable("moving"), cx),
-                };
-            }
-            ShardOutput::Room => return self.lanes.get_mut(&reply.shard).map_or((), Lane::room),
-            _ => unreachable!("not a reply to a publish"),
+            ShardOutput::Unknown { why, .. } => self.doubt(token, Refusal::outcome_unknown(why), cx),
+            _ => unreachable!("handled above"),
         }
-        if let Some(lane) = self.lanes.get_mut(&reply.shard) {
-            lane.published(cx.env.now);
-        }
+        holds_back
     }
 
     /// Resumes a lane at the shard's current owner, or refuses what it holds. Publishes in flight bounce and are refused then.
@@ -504,7 +566,6 @@ impl Publishes {
     }
 
     fn complete(&mut self, token: JobToken, outcome: Outcome, cx: &mut Context) {
-        self.return_credit(token);
         let Some(InFlight { receipt, acks, deadline, .. }) = self.in_flight.try_remove(token.0 as usize)
         else {
             return;
@@ -528,13 +589,6 @@ impl Publishes {
                 cx.kafka(|listener| listener.published(call, outcome, now));
             }
             Acks::None | Acks::Remote => receipt.complete(std::iter::empty(), cx),
-        }
-    }
-
-    fn return_credit(&mut self, token: JobToken) {
-        let Some(publish) = self.in_flight.get_mut(token.0 as usize) else { return };
-        if let Some(core) = publish.credit_of.take() {
-            self.credits[usize::from(core.0)].give(publish.receipt.bytes as u64);
         }
     }
 }

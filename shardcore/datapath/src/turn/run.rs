@@ -139,6 +139,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     };
     let links = Links {
         mailboxes: args.mailboxes,
+        has_unread_mail: false,
         from_admin: args.from_admin,
         to_admin: args.to_admin,
         unsent: VecDeque::new(),
@@ -183,6 +184,8 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
 /// The core's ends of everything that is not a socket.
 struct Links {
     mailboxes: Mailboxes<Mail>,
+    /// The last `receive` stopped at `MAIL_BATCH`. Nobody wakes the core again for the rest.
+    has_unread_mail: bool,
     from_admin: CoreReceiver<ToCore>,
     to_admin: LaneSender<FromCore>,
     unsent: VecDeque<FromCore>,
@@ -240,17 +243,21 @@ impl Links {
         while let Some(message) = self.tier.from.try_recv() {
             core.handle_tier(now, message);
         }
-        for _ in 0..MAIL_BATCH {
-            let Some((from, mail)) = self.mailboxes.recv() else { break };
+        let mut taken = 0;
+        while taken < MAIL_BATCH
+            && let Some((from, mail)) = self.mailboxes.recv()
+        {
+            taken += mail.count();
             core.handle_mail(now, CoreId(from), mail);
         }
+        self.has_unread_mail = taken >= MAIL_BATCH;
         true
     }
 
     /// Sends what the core has for other threads.
     fn send(&mut self, core: &mut Core) {
         for to in core.mail_destinations() {
-            while let Some(mail) = core.poll_mail(to) {
+            while let Some(mail) = core.poll_mail_batch(to) {
                 if let Err(Full(mail)) = self.mailboxes.try_send(to.0, mail) {
                     core.give_back(to, mail);
                     break;
@@ -311,7 +318,7 @@ fn run(mut core: Core, mut io: CoreIo, mut links: Links, mut disks: Option<Disks
             io.set_tcp(None);
             return close(core, io, disks);
         }
-        if more || !drained || sent == Sent::Limit {
+        if more || links.has_unread_mail || !drained || sent == Sent::Limit {
             io.exchange();
             continue;
         }

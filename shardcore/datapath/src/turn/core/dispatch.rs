@@ -49,6 +49,7 @@ impl Core {
             }
             Mail::Move(id, mail) => self.handle_move_mail(id, mail),
             Mail::Kafka(mail) => self.cx.kafka(|kafka| kafka.handle_mail(mail)),
+            Mail::Batch(batch) => batch.into_iter().for_each(|mail| self.handle_mail(now, from, mail)),
             Mail::List(mail) => self.listings.handle(from, mail, &self.readers, &mut self.cx),
         }
         self.deliver();
@@ -138,6 +139,11 @@ impl Core {
     /// The next message for another core.
     pub fn poll_mail(&mut self, to: CoreId) -> Option<Mail> {
         self.cx.outbox.pop(to)
+    }
+
+    /// Like `poll_mail`, but a turn's messages to and from shards come as one.
+    pub fn poll_mail_batch(&mut self, to: CoreId) -> Option<Mail> {
+        self.cx.outbox.pop_batch(to)
     }
 
     /// Puts back a message that found its mailbox full.

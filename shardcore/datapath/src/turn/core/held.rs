@@ -55,7 +55,7 @@ impl Core {
         self.publishes.lanes().len()
     }
 
-    /// Publishes in flight to `core`.
+    /// Publishes in flight to `core` on the credit that its shards share.
     pub fn credit_used(&self, core: CoreId) -> u32 {
         self.publishes.credits()[usize::from(core.0)].outstanding()
     }
@@ -84,13 +84,18 @@ impl Core {
     pub fn held(&self, connections: bool) -> Vec<(&'static str, u64)> {
         let rings: usize = self.cx.hosts.streams().map(|s| s.ring_bytes()).sum();
         let sessions = || self.cx.clients.sessions();
+        let lanes = || self.publishes.lanes().values();
         let mut held = vec![
             ("jobs", self.publishes.len()),
             ("groups at work", self.cx.hosts.groups().filter(|groups| !groups.is_idle()).count()),
             ("caches at work", self.cx.hosts.caches().filter(|cache| !cache.is_idle()).count()),
-            ("parked", self.publishes.lanes().values().map(Lane::queued).sum()),
+            ("parked", lanes().map(Lane::queued).sum()),
             ("credit", self.publishes.credits().iter().map(|c| c.outstanding() as usize).sum()),
             ("credit bytes", self.publishes.credits().iter().map(|c| c.outstanding_bytes() as usize).sum()),
+            (
+                "lane credit",
+                lanes().filter_map(|l| l.own_credit.as_ref()).map(|c| c.outstanding() as usize).sum(),
+            ),
             ("starved", self.cx.hosts.streams().filter(|s| s.starved_bytes().is_some()).count()),
             ("forwards", usize::from(!self.cx.inbound.is_idle())),
             ("moves", self.cx.holds.len() + usize::from(!self.moves.is_idle())),
