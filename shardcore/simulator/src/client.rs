@@ -18,6 +18,7 @@ use felix_runtime::quic::{
     VarInt, WriteState,
 };
 use felix_runtime::sim::{Delivery, SimNet, SimRng};
+use felix_wire::client::bundle::BundleWindow;
 use felix_wire::client::{Auth, AuthOk, Message};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -25,6 +26,7 @@ use felix_wire::frame::{Frame, FrameReader};
 
 pub use self::state::State;
 use crate::broker::{Machine, UNIX_S};
+use crate::bundles::{self, Joiner};
 use crate::catalog::Catalog;
 use crate::check::Model;
 use crate::compression;
@@ -308,6 +310,8 @@ impl Client {
         let hi = if repeats { hi | Features::BINARY_MESSAGES.hi | Features::QUEUES.hi } else { hi };
         let compresses = around.compresses && matches!(role, Role::Publish(_) | Role::Ask(_));
         let hi = if compresses { hi | compression::FEATURES[stream.index() as usize % 2].hi } else { hi };
+        let bundles = matches!(role, Role::Publish(at) if self.publishers[at].plan.bundles);
+        let hi = if bundles { hi | bundles::FEATURES.hi } else { hi };
         let auth = Auth {
             tenant_id: TENANT.into(),
             token: (&*token).into(),
@@ -571,7 +575,9 @@ impl Client {
                 }
                 match wire.role {
                     Role::Publish(p) => {
-                        let window = publish_window.ok_or("no publish window")?;
+                        let bundled = || BundleWindow::announced(&frame.payload).map(|window| window.batches);
+                        let window = if self.publishers[p].plan.bundles { bundled() } else { publish_window };
+                        let window = window.ok_or("no publish window")?;
                         self.publishers[p].ready(window as usize, around.model);
                     }
                     Role::Ask(s) => {
@@ -690,12 +696,13 @@ impl Client {
             {
                 wire.fin |= !wire.done;
             }
+            let mut joiner = Joiner::default();
             while let Some(key) = self.publishers[at].wants_publish(around).filter(|key| self.has_room(*key))
             {
                 let shards = around.catalog.streams[self.publishers[at].plan.stream].shards.len() as u32;
                 let frame = self.publishers[at].frames(shards, around);
                 if let Some(out) = self.out(key) {
-                    out.extend_from_slice(&frame);
+                    joiner.push(frame, out);
                 }
             }
         }

@@ -19,6 +19,7 @@
 #![cfg(feature = "sim")]
 
 mod broker;
+mod bundles;
 mod catalog;
 mod check;
 mod client;

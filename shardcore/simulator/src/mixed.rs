@@ -11,7 +11,7 @@ use crate::cluster_plan::{self, ClusterFault, Extras};
 use crate::plan::{Plan, ScheduledEvent, before, chance, on};
 use crate::request_plan::{self, WorkloadPlan};
 use crate::storage_plan::End;
-use crate::{damage, growth, pins, queues, repeats, rough, table, volumes};
+use crate::{bundles, damage, growth, pins, queues, repeats, rough, table, volumes};
 
 const SHARDS_MAX: u32 = 2;
 const CLIENTS_MAX: usize = 2;
@@ -56,10 +56,12 @@ pub enum Feature {
     FactorChanges,
     /// Readers and writers wait their turn for memory, and stalled subscribers are parked.
     LittleMemory,
+    /// Publishers send bundles, and cores batch their mail.
+    Bundles,
 }
 
 /// The share of seeds that have each feature. Add new features at the end, so that seeds keep their others.
-pub const PERCENTAGES: [(Feature, u32); 26] = [
+pub const PERCENTAGES: [(Feature, u32); 27] = [
     (Feature::Requests, 50),
     (Feature::Deduplication, 40),
     (Feature::Queue, 35),
@@ -86,6 +88,7 @@ pub const PERCENTAGES: [(Feature, u32); 26] = [
     (Feature::Compression, 40),
     (Feature::FactorChanges, 80),
     (Feature::LittleMemory, 25),
+    (Feature::Bundles, 50),
 ];
 
 /// The features of a seed.
@@ -126,6 +129,7 @@ pub fn plan(seed: u64, features: &[Feature]) -> Plan {
         plan.limits.read_bytes_max = 4_000 << rng.below(7);
         plan.limits.write_bytes_max = 64_000 << rng.below(4);
     });
+    mixer.add(Feature::Bundles, bundles::add);
     mixer.finish()
 }
 

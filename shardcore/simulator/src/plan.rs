@@ -122,6 +122,8 @@ pub struct PublisherPlan {
     /// It is idempotent, and resends unanswered batches.
     pub numbered: bool,
     pub rerouting: Rerouting,
+    /// It sends its acked binary publishes in bundles.
+    pub bundles: bool,
 }
 
 /// When a publisher learns that its stream has gained shards.
@@ -151,6 +153,7 @@ impl PublisherPlan {
             reads_from: Tick::ZERO,
             numbered: false,
             rerouting: Rerouting::Never,
+            bundles: false,
         }
     }
 }
@@ -230,6 +233,8 @@ pub struct Plan {
     pub double_faults: bool,
     /// Clients compress most binary publishes, and read compressed events.
     pub compresses: bool,
+    /// A turn's mail travels together, as in a real broker. Otherwise each message has its own delay.
+    pub batches_mail: bool,
 }
 
 impl Plan {
@@ -261,6 +266,7 @@ impl Plan {
             damage: None,
             double_faults: false,
             compresses: false,
+            batches_mail: false,
         }
     }
 
@@ -524,6 +530,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
             reads_from: if deaf && on(rng) { plan.heal_at } else { Tick::ZERO },
             numbered: false,
             rerouting: Rerouting::Never,
+            bundles: false,
         })
         .collect();
     let subscribers = (0..1 + rng.below(4))

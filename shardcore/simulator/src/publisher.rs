@@ -1,7 +1,8 @@
 //! One publishing stream of a simulated client. Scope: one per stream of the plan, over its reconnections.
-//! Invariants: every publish is recorded in the model before it is sent; replies must arrive in publish order.
+//! Invariants: every publish is recorded in the model before it is sent; replies must arrive in publish order, except
+//! those to bundled batches, which it puts back in order within each shard.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -10,7 +11,7 @@ use felix_runtime::quic::{ConnKey, StreamId};
 use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::client::{
     AckCode, AckMode, AckOutcome, AckRequest, Message, ProducerInit, PublishAck, PublishBatch, PublishHead,
-    PublishIdempotent, PublishWidth, Records, RefusalReason,
+    PublishIdempotent, PublishWidth, Records, RefusalReason, bundle,
 };
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::flags::Flags;
@@ -21,9 +22,9 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use crate::catalog::stream_name;
 use crate::check::{Fate, Model, RecordId, ShardKey};
 use crate::client::Surroundings;
-use crate::compression;
 use crate::idempotent::{Batch, IdempotentProducer};
 use crate::plan::{PublisherPlan, Rerouting};
+use crate::{bundles, compression};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The delay before retrying after a retryable refusal.
@@ -52,6 +53,8 @@ pub struct Publisher {
     window: usize,
     next_request: u64,
     unanswered: VecDeque<Unanswered>,
+    /// By request id: the replies that wait for an earlier publish to their shard.
+    early: BTreeMap<u64, Outcome>,
     next_at: Tick,
     retry_at: Tick,
     /// Its token has expired and will not be renewed.
@@ -89,6 +92,7 @@ impl Publisher {
             window: 0,
             next_request: 0,
             unanswered: VecDeque::new(),
+            early: BTreeMap::new(),
             next_at: Tick::ZERO,
             retry_at: Tick::ZERO,
             over: false,
@@ -260,7 +264,7 @@ impl Publisher {
         let payloads = batch.lens.iter().enumerate().map(|(at, len)| record(id(at), shard, *len));
         let payloads: Vec<_> = payloads.collect();
         let number = Some((producer, batch.sequence));
-        encode(shard, shards, &payloads, (Some(RequestId(request_id)), number), json, around)
+        encode(shard, shards, &payloads, (Some(RequestId(request_id)), number), self.form(json), around)
     }
 
     fn publish(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
@@ -297,7 +301,17 @@ impl Publisher {
             self.unanswered.push_back(Unanswered { request_id, shard, first, count, json, sequence: None });
         }
         let request = acked.then_some(RequestId(request_id));
-        encode(shard, shards, &payloads, (request, None), json, around)
+        encode(shard, shards, &payloads, (request, None), self.form(json), around)
+    }
+
+    /// How the newest publish is encoded. Where the shard count is fixed, half of the bundled batches only name their shard.
+    fn form(&self, json: bool) -> Form {
+        let routed = self.plan.rerouting != Rerouting::Never || self.next_request.is_multiple_of(2);
+        match (json, self.plan.bundles) {
+            (true, _) => Form::Json,
+            (false, true) => Form::Bundled { routed },
+            (false, false) => Form::Binary,
+        }
     }
 
     /// Handles a reply.
@@ -308,16 +322,51 @@ impl Publisher {
         if let Some(requested) = self.init {
             return self.take_producer(requested, frame);
         }
-        let (request_id, outcome, json) = read_answer(frame)?;
-        let Some(due) = self.unanswered.pop_front() else {
+        if let Some(acks) = bundle::acks(frame).filter(|_| self.plan.bundles) {
+            for (request_id, offset) in acks.map_err(|error| error.to_string())? {
+                self.receive((request_id.0, Outcome::Ok(offset.map(|offset| offset.0)), false))?;
+            }
+        } else {
+            self.receive(read_answer(frame)?)?;
+        }
+        let mut waiting = Vec::new();
+        while let Some(&due) = self.unanswered.get(waiting.len()).filter(|_| !self.early.is_empty()) {
+            if !waiting.contains(&due.shard)
+                && let Some(outcome) = self.early.remove(&due.request_id)
+            {
+                self.unanswered.remove(waiting.len());
+                self.settle(due, outcome, around)?;
+            } else {
+                waiting.push(due.shard);
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps a reply, if it is the first for its publish and in order.
+    fn receive(&mut self, (request_id, outcome, json): (u64, Outcome, bool)) -> Result<(), String> {
+        let is_ordered = |due: &Unanswered| due.json || !self.plan.bundles;
+        let mut open = self.unanswered.iter().filter(|due| !self.early.contains_key(&due.request_id));
+        let own = open.clone().find(|due| due.request_id == request_id && !is_ordered(due));
+        let Some(due) = own.or_else(|| open.find(|due| is_ordered(due))) else {
             return Err(format!("lane {} got answer {request_id} to nothing", self.lane));
         };
         let refused_number = matches!(outcome, Outcome::Number(_) | Outcome::Redirected);
         if due.request_id != request_id || (due.json != json && !refused_number) {
             return Err(format!("lane {} got answer {request_id} where {due:?} is due", self.lane));
         }
+        self.early.insert(request_id, outcome);
+        Ok(())
+    }
+
+    fn settle(
+        &mut self,
+        due: Unanswered,
+        outcome: Outcome,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
         let ok = matches!(outcome, Outcome::Ok(_));
-        around.trace.note(around.now, "answer", [u64::from(self.lane), request_id, u64::from(ok)]);
+        around.trace.note(around.now, "answer", [u64::from(self.lane), due.request_id, u64::from(ok)]);
         let is_closed = self.numbered.as_ref().is_some_and(|own| own.is_closed(due.shard, due.sequence));
         let outcome = if is_closed && !ok { Outcome::ShardsAdded } else { outcome };
         let is_final = matches!(outcome, Outcome::ShardsAdded);
@@ -509,6 +558,7 @@ impl Publisher {
         self.init = None;
         self.stuck = false;
         self.unanswered.clear();
+        self.early.clear();
     }
 
     /// Handles a refused `auth`. The refusal is final if no better token will come.
@@ -588,10 +638,10 @@ fn encode(
     shards: u32,
     payloads: &[Vec<u8>],
     (id, number): (Option<RequestId>, Option<(ProducerId, Sequence)>),
-    json: bool,
+    form: Form,
     around: &mut Surroundings<'_>,
 ) -> BytesMut {
-    let mut out = BytesMut::new();
+    let (mut out, json) = (BytesMut::new(), matches!(form, Form::Json));
     let stream = stream_name(shard.0);
     let key = key_of(shard.1, shards);
     if let (true, Some(request_id), Some((producer_id, sequence))) = (json, id, number) {
@@ -634,10 +684,23 @@ fn encode(
         producer: number,
     };
     let codec = compression::draw(around.compresses, around.rng);
-    compression::encode_publish(&head, &Records::from_payloads(payloads), codec)
+    let records = Records::from_payloads(payloads);
+    match (form, id) {
+        (Form::Bundled { routed }, Some(id)) => bundles::encode(&head, id, (shards, routed), &records, codec),
+        _ => compression::encode_publish(&head, &records, codec),
+    }
+}
+
+/// The encoding of a publish. One without an ack is never bundled.
+#[derive(Clone, Copy)]
+enum Form {
+    Json,
+    Binary,
+    Bundled { routed: bool },
 }
 
 /// The contents of a reply.
+#[derive(Debug)]
 enum Outcome {
     Redirected,
     Ok(Option<u64>),

@@ -528,6 +528,12 @@ impl Scenario {
                 .double_faults
                 .then(|| (if self.needs_operator() { "majority lost" } else { "double faults survived" }, 1)),
         );
+        report.met.extend(self.plan.batches_mail.then(|| {
+            (
+                "publishes sharing a bundle",
+                counted(Counter::PublishesBundled) - counted(Counter::PublishBundles),
+            )
+        }));
         if let Some(met) = self.met_cluster() {
             return report.met.extend(met);
         }

@@ -308,8 +308,9 @@ impl Broker {
     }
 
     fn post(&mut self, now: Tick, id: usize) {
+        let poll = if self.plan.batches_mail { Core::poll_mail_batch } else { Core::poll_mail };
         for to in self.threads[id].core.mail_destinations().map(|to| usize::from(to.0)) {
-            while let Some(mail) = self.threads[id].core.poll_mail(CoreId(to as u16)) {
+            while let Some(mail) = poll(&mut self.threads[id].core, CoreId(to as u16)) {
                 if self.threads[to].mail[id].len() >= self.plan.mail_slots {
                     self.threads[id].core.give_back(CoreId(to as u16), mail);
                     break;

@@ -31,9 +31,17 @@ mod slow {
             "damage on every replica",
             "damage while stopped",
             "compressed events",
+            "publishes sharing a bundle",
         ];
         // `make long-mixed-seeds` runs more.
         run_seeds((0..).take(SEEDS), Kind::Mixed, SEEDS, &events);
+    }
+
+    #[test]
+    fn defects_of_bundles_are_found() {
+        let plans = || (0..).take(SEEDS).map(|seed| mixed::plan(seed, &[Feature::Bundles, Feature::Growth]));
+        find(Defect::BundleAckLost, plans(), "not done");
+        find(Defect::BundleWidthIgnored, plans(), "beyond");
     }
 
     #[test]

@@ -11,7 +11,7 @@ use super::caches::without_log;
 use super::*;
 
 /// `auth` of a client that offers these private bits.
-fn auth_with(token: &str, private: Features) -> Message<'_> {
+pub fn auth_with(token: &str, private: Features) -> Message<'_> {
     let features = Features::KNOWN.union(private);
     let (lo, hi) = features.words(true);
     Message::Auth(Auth {

@@ -1,6 +1,7 @@
 //! Tests a core's sessions with a client that writes raw frames, in virtual time.
 
 mod again;
+mod bundles;
 mod caches;
 mod cost;
 mod distant;
