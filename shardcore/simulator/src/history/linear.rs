@@ -61,17 +61,9 @@ impl Placed {
 }
 
 /// Searches for a valid order, starting from the state `start`. `steps` returns the states that an operation can lead
-/// to from a given state, or none if its response is impossible in that state.
+/// to from a given state, or none if its response is impossible in that state. States that `is_dead_end` rejects,
+/// given which operations are placed, are skipped.
 pub fn search<S: Clone + Eq + Hash>(
-    spans: &[Span],
-    start: S,
-    steps: impl FnMut(&S, usize) -> Vec<S>,
-) -> Verdict {
-    search_pruned(spans, start, |_, _| false, steps)
-}
-
-/// Like [`search`], but skips the states that `is_dead_end` rejects, given which operations are placed.
-pub fn search_pruned<S: Clone + Eq + Hash>(
     spans: &[Span],
     start: S,
     is_dead_end: impl Fn(&S, &dyn Fn(usize) -> bool) -> bool,
@@ -153,11 +145,16 @@ mod tests {
             read_only: ret.is_some() && matches!(op, Op::Read(_)),
         };
         let spans: Vec<Span> = ops.iter().map(span).collect();
-        search(&spans, 0, |state, at| match ops[at].2 {
-            Op::Write(value) => vec![value],
-            Op::Read(value) if value == *state => vec![value],
-            Op::Read(_) => Vec::new(),
-        })
+        search(
+            &spans,
+            0,
+            |_, _| false,
+            |state, at| match ops[at].2 {
+                Op::Write(value) => vec![value],
+                Op::Read(value) if value == *state => vec![value],
+                Op::Read(_) => Vec::new(),
+            },
+        )
     }
 
     #[test]

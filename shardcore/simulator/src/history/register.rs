@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 use felix_runtime::clock::Tick;
 
-use super::linear::{Span, Verdict, search, search_pruned};
+use super::linear::{Span, Verdict, search};
 
 /// Clocks of cores are whole milliseconds.
 const CLOCK_MS: u64 = 1;
@@ -199,11 +199,33 @@ fn verdict_of<W: std::fmt::Debug, T: std::fmt::Debug>(
 /// No valid order exists, or none was found in time.
 pub fn check_sums(history: &[Entry<SumOp, SumOpReply>]) -> Result<(), String> {
     let (kept, spans) = placed(history, |entry| entry.what == SumOp::Get);
-    let verdict = search(&spans, Incarnations::default(), |sums, at| {
+    let is_wiped = history.iter().any(|entry| entry.what == SumOp::Wipe);
+    let is_dead_end = |sums: &Incarnations<Option<i64>>, placed: &dyn Fn(usize) -> bool| {
+        let left = (0..kept.len()).filter(|at| !placed(*at)).map(|at| &history[kept[at]]);
+        !is_wiped && misses_next_sum(sums.current.unwrap_or(0), left)
+    };
+    let verdict = search(&spans, Incarnations::default(), is_dead_end, |sums, at| {
         let entry = &history[kept[at]];
         sums.after(spans[at], entry.what == SumOp::Wipe, |sum| step_sum(entry, sum))
     });
     verdict_of(verdict, &kept, history)
+}
+
+/// Whether the operations that are `left` cannot take a counter from `sum` to the next sum that one of them returned.
+fn misses_next_sum<'h>(sum: i64, left: impl Iterator<Item = &'h Entry<SumOp, SumOpReply>> + Clone) -> bool {
+    let next = left.clone().find_map(|entry| match entry.outcome {
+        Outcome::Told(ret, SumOpReply::Sum(Some(sum))) => Some((ret, i128::from(sum))),
+        _ => None,
+    });
+    let Some((ret, target)) = next else { return false };
+    let deltas = left.filter_map(|entry| match entry.what {
+        SumOp::Add(delta) if entry.call <= ret => Some(i128::from(delta)),
+        _ => None,
+    });
+    let highest = i128::from(sum) + deltas.clone().filter(|delta| *delta > 0).sum::<i128>();
+    // An add that would overflow even the highest sum never applies.
+    let applies = |delta: &i128| *delta < 0 && highest + delta >= i128::from(i64::MIN);
+    !(i128::from(sum) + deltas.filter(applies).sum::<i128>()..=highest).contains(&target)
 }
 
 /// The result of applying an operation to a counter. Empty if its response is impossible in that state.
@@ -336,6 +358,28 @@ fn step(
     }
 }
 
+/// Pairs of equal writes with an unknown outcome, whose values nobody saw. Swapping them keeps an order valid, so the search
+/// takes the earlier one first instead of trying every subset. TTLs and a cache's deletion would tell them apart.
+fn twins(
+    history: &[Entry<KeyOp, KeyOpReply>],
+    kept: &[usize],
+    observations: &[(usize, usize)],
+) -> Vec<(usize, usize)> {
+    if history.iter().any(|entry| entry.what == KeyOp::Wipe) {
+        return Vec::new();
+    }
+    let entry = |at: usize| &history[kept[at]];
+    let is_unseen = |at: &usize| observations.iter().all(|(_, put)| put != at);
+    let open = (0..kept.len()).filter(|at| entry(*at).outcome == Outcome::Open && !entry(*at).what.ends());
+    let unseen: Vec<usize> = open.filter(is_unseen).collect();
+    let pair = |(index, &later): (usize, &usize)| {
+        let is_twin =
+            |at: &&usize| entry(**at).what == entry(later).what && entry(**at).call <= entry(later).call;
+        Some((*unseen[..index].iter().rfind(is_twin)?, later))
+    };
+    unseen.iter().enumerate().filter_map(pair).collect()
+}
+
 /// Checks that the operations on a key are linearizable.
 ///
 /// # Errors
@@ -354,12 +398,14 @@ pub fn check_key(history: &[Entry<KeyOp, KeyOpReply>]) -> Result<(), String> {
         _ => None,
     };
     let observations: Vec<(usize, usize)> = kept.iter().enumerate().filter_map(observed).collect();
+    let twins = twins(history, &kept, &observations);
     // A value never returns once it is replaced, so whatever saw it must be placed by then.
     let is_dead_end = |values: &Incarnations<Option<usize>>, placed: &dyn Fn(usize) -> bool| {
         let replaced = |put: usize| values.states().all(|held| held != Some(kept[put]));
         observations.iter().any(|&(reader, put)| placed(put) && !placed(reader) && replaced(put))
+            || twins.iter().any(|&(earlier, later)| placed(later) && !placed(earlier))
     };
-    let verdict = search_pruned(&spans, Incarnations::default(), is_dead_end, |values, at| {
+    let verdict = search(&spans, Incarnations::default(), is_dead_end, |values, at| {
         let entry = &history[kept[at]];
         values.after(spans[at], entry.what == KeyOp::Wipe, |held| {
             let found = states(history, held, entry).into_iter();
