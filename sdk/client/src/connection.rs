@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::BytesMut;
+use felix_wire::client::bundle::BundleWindow;
 use felix_wire::client::{Auth, Error as WireError, Form, Message};
 use felix_wire::compression::Codec;
 use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
@@ -69,6 +70,7 @@ fn client_features() -> Features {
         .union(Features::QUEUES)
         .union(Features::EXCLUSIVE_WRITER)
         .union(Features::RECORD_METADATA)
+        .union(Features::PUBLISH_BUNDLES)
         .union(Codec::available())
 }
 
@@ -126,6 +128,8 @@ pub struct Granted {
     pub features: Features,
     /// Publishes allowed in flight per stream, if the broker responds in order.
     pub(crate) publish_window: Option<u32>,
+    /// Set if the broker reads publish bundles.
+    pub(crate) bundle_window: Option<BundleWindow>,
     /// The broker's core count, if reported.
     pub(crate) cores: Option<u32>,
     /// The core that this connection is on, if reported.
@@ -138,6 +142,7 @@ impl Granted {
         flags: Flags::UNANNOUNCED,
         features: Features::NONE,
         publish_window: None,
+        bundle_window: None,
         cores: None,
         core: None,
     };
@@ -420,6 +425,7 @@ impl Link {
                 flags: ok.server_flags,
                 features: ok.features(),
                 publish_window: ok.publish_window,
+                bundle_window: BundleWindow::announced(&frame.payload),
                 cores: ok.cores,
                 core: ok.core,
             },

@@ -14,7 +14,9 @@ mod lane;
 mod numbers;
 mod spread;
 mod table;
+mod traffic;
 mod unreported;
+mod window;
 
 use std::borrow::Cow;
 use std::future::Future;
@@ -63,7 +65,7 @@ pub struct BatchLimits {
     /// gets its own frame.
     pub max_bytes: usize,
     /// How long a partial frame waits for more records. A frame does not wait if it is full or the byte budget
-    /// is used up. Even with zero, a busy shard gathers records for up to 20 ms while its broker has a backlog of them.
+    /// is used up. Even with zero, a publisher with many records in flight gathers the next ones for up to 20 ms.
     pub linger: Duration,
 }
 

@@ -24,7 +24,7 @@ pub(crate) struct Answered {
 }
 
 impl Answered {
-    fn new(request: RequestId, answer: Answer) -> Self {
+    pub(crate) fn new(request: RequestId, answer: Answer) -> Self {
         Self { request, answer, forwarded: false, leader: None }
     }
 }

@@ -1,25 +1,27 @@
 //! The task that moves one lane's frames over a stream. Scope: per publisher and shard, while it has work.
-//! Owns: the lane's stream and the bytes encoded for it.
+//! Owns: the lane's own stream and the bytes encoded for it. A lane without its own stream is lent to a `bundler`.
 //! Invariants: the lane makes the decisions and this task only does I/O: it writes the lane's frames in order, and
 //! passes responses and stream failures back. The inbox can interrupt every wait.
 //! Not here: which lane a record goes to (`table`), what an answer means (`lane`).
 
+mod bundler;
+mod path;
+
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::client::AckMode as WireAck;
+use felix_wire::client::bundle::BundleWindow;
+use felix_wire::compression::Codec;
 use felix_wire::control::Compression;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
-use felix_wire::frame::Frame;
 use felix_wire::id::ProducerId;
 use felix_wire::routing::key_for;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
-use crate::client::Via;
-use crate::connection::{AuthedStream, Granted, Link, Use};
+use crate::connection::{AuthedStream, Granted};
 use crate::error::Error;
 use crate::limits::{
     ATTEMPT_MIN, FLUSH_TIMEOUT, GATHER_BYTES, KNOWN_BEFORE_FACTOR, OWNER_PAUSE, ROUTE_REFRESH,
@@ -30,8 +32,12 @@ use crate::publish::encode::Encoder;
 use crate::publish::inbox::{Inbox, Look, Retirement};
 use crate::publish::lane::{Answer, Lane, LaneRules, StreamGrant};
 use crate::publish::table::Core;
-use crate::publish::{AckMode, Idempotence, Options, Unkeyed};
+use crate::publish::traffic::Traffic;
+use crate::publish::{Idempotence, Options, Unkeyed};
 use crate::topology::{ShardOwner, StreamShards};
+pub(crate) use bundler::Call;
+pub(crate) use path::Paths;
+use path::{Carrier, Change, LanePath};
 
 /// Does the I/O for one lane.
 pub(crate) struct Driver {
@@ -53,9 +59,17 @@ pub(crate) struct Driver {
     producer: Option<ProducerId>,
     /// The shard's leader according to the last redirect.
     leader: Option<ShardOwner>,
+    paths: Arc<Paths>,
+    /// The publisher's traffic to the shard's core, if it decides the lane's path.
+    traffic: Option<Arc<Traffic>>,
+    /// When the lane last had too much for a shared stream.
+    bulk_at: Option<Instant>,
+    /// The lane sends nothing more on its present path.
+    is_switching: bool,
 }
 
 /// Why the driver stops using a stream.
+#[derive(Clone)]
 enum Leave {
     /// Everything is settled and no more sends will come.
     Done,
@@ -63,6 +77,8 @@ enum Leave {
     Confirm,
     /// The route or the token must be refreshed.
     Relook,
+    /// The lane takes another path to the same broker.
+    Switch,
     /// The items go to another table.
     Retire,
     /// The stream failed.
@@ -76,6 +92,7 @@ impl Driver {
         inbox: Arc<Inbox>,
         table_version: u64,
         shards: StreamShards,
+        paths: Arc<Paths>,
     ) -> Self {
         let options = core.options();
         let rules = LaneRules {
@@ -108,26 +125,38 @@ impl Driver {
             has_compressed: false,
             producer: None,
             leader: None,
+            paths,
+            traffic: None,
+            bulk_at: None,
+            is_switching: false,
         }
     }
 
     /// Runs until the publisher is closed or the lane's items go to another table.
-    pub(crate) async fn run(mut self) {
+    pub(crate) async fn run(mut self: Box<Self>) {
         let leaders = self.core.leaders.clone();
         while self.wait_for_work().await {
             let mut owner = leaders.owner(self.shard, self.leader.take());
             let opening = Box::pin(self.open_in_time(owner.as_ref()));
             let outcome = match leaders.unless_deposed(owner.as_ref(), opening).await {
-                Ok((stream, link)) => {
-                    owner = owner.map(|owner| owner.reached_by(&link));
-                    self.use_stream(stream, &link, owner.as_ref()).await
+                Ok((path, Carrier::Own(stream))) => {
+                    owner.clone_from(&path.owner);
+                    Box::pin(self.use_stream(stream, &path)).await
+                }
+                Ok((path, Carrier::Shared(calls, granted))) => {
+                    owner.clone_from(&path.owner);
+                    let Some((driver, leave)) = self.use_bundler(calls, &granted, &path).await else {
+                        return;
+                    };
+                    self = driver;
+                    leave
                 }
                 Err(error) => Leave::Lost(error),
             };
             let owner = owner.as_ref();
             let lost = matches!(outcome, Leave::Lost(_));
             match outcome {
-                Leave::Done | Leave::Confirm | Leave::Retire => continue,
+                Leave::Done | Leave::Confirm | Leave::Switch | Leave::Retire => continue,
                 Leave::Relook => {}
                 Leave::Lost(error) => self.stream_lost(error),
             }
@@ -189,7 +218,7 @@ impl Driver {
     }
 
     /// Like [`Driver::open_stream`], but bounded by the retry deadline of the waiting items.
-    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<(AuthedStream, Arc<Link>), Error> {
+    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<(LanePath, Carrier), Error> {
         let Some(until) = self.lane.try_until() else { return self.open_stream(owner).await };
         let started = Instant::now();
         let until = until.max(started + ATTEMPT_MIN);
@@ -197,33 +226,40 @@ impl Driver {
         timeout(until - started, self.open_stream(owner)).await.map_err(|_| late)?
     }
 
-    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(AuthedStream, Arc<Link>), Error> {
-        let via = if self.lane.is_idempotent() { Via::Leader } else { Via::AnyBroker };
-        let (link, seat) = self.core.leaders.link_to(owner, Use::Lane, via).await?;
+    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(LanePath, Carrier), Error> {
+        let (path, seat) = self.choose_path(owner).await?;
         let opened = async {
-            let stream = link.open_on(seat).await?;
-            let granted = &stream.granted;
-            if self.core.options().acked() && !granted.flags.contains(Flags::PUBLISH_ACKED) {
-                return Err(Error::NotServed { what: "acknowledged binary publishes" });
-            }
-            let idempotent = idempotent(self.core.options(), granted, self.core.durable())?;
-            self.lane.set_idempotent(idempotent);
-            if self.lane.wants_producer() {
-                match self.core.producer(self.producer).await {
-                    Ok(producer) => {
-                        self.producer = Some(producer);
-                        self.lane.start_producer(producer);
-                    }
-                    Err(Error::NotServed { .. }) if self.core.options().idempotence == Idempotence::Auto => {
-                        self.lane.set_idempotent(false);
-                    }
-                    Err(error) => return Err(error),
-                }
-            }
-            Ok(stream)
+            let carrier = match seat {
+                Some(seat) => Carrier::Own(Box::new(path.link.open_on(seat).await?)),
+                None => self.find_bundler(&path.link).await?,
+            };
+            self.prepare(carrier.granted()).await.map(|()| carrier)
         };
-        let stream = opened.await.inspect_err(|error| self.core.shared().note(error, &link))?;
-        Ok((stream, link))
+        let carrier = opened.await.inspect_err(|error| self.core.shared().note(error, &path.link))?;
+        self.is_switching = false;
+        Ok((path, carrier))
+    }
+
+    /// Checks what the broker has granted, and gets a producer if the lane needs one.
+    async fn prepare(&mut self, granted: &Granted) -> Result<(), Error> {
+        if self.core.options().acked() && !granted.flags.contains(Flags::PUBLISH_ACKED) {
+            return Err(Error::NotServed { what: "acknowledged binary publishes" });
+        }
+        let idempotent = idempotent(self.core.options(), granted, self.core.durable())?;
+        self.lane.set_idempotent(idempotent);
+        if self.lane.wants_producer() {
+            match self.core.producer(self.producer).await {
+                Ok(producer) => {
+                    self.producer = Some(producer);
+                    self.lane.start_producer(producer);
+                }
+                Err(Error::NotServed { .. }) if self.core.options().idempotence == Idempotence::Auto => {
+                    self.lane.set_idempotent(false);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     fn stream_lost(&mut self, error: Error) {
@@ -305,30 +341,18 @@ impl Driver {
         }
     }
 
-    async fn use_stream(
-        &mut self,
-        mut stream: AuthedStream,
-        link: &Arc<Link>,
-        owner: Option<&ShardOwner>,
-    ) -> Leave {
-        let granted = stream.granted;
+    async fn use_stream(&mut self, mut stream: Box<AuthedStream>, path: &LanePath) -> Leave {
+        let (granted, link, owner) = (stream.granted, &path.link, path.owner.as_ref());
         self.lane.stream_opened(grant(&granted, self.core.options()));
         self.lane.set_backlog(self.core.backlog(link));
         let mut encoder = self.encoder(&granted);
         self.has_compressed = false;
-        let leaders = self.core.leaders.clone();
+        let (leaders, traffic) = (self.core.leaders.clone(), self.traffic.clone());
         let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(&**link));
-        let (shards, is_retiring) = (self.shards.shards, self.retiring.is_some());
-        let superseded = async {
-            tokio::select! {
-                _ = leaders.grown_from(shards), if !is_retiring => {}
-                () = leaders.succeeded(owner) => {}
-                () = leaders.changed_core(owner) => {}
-            }
-        };
+        let shards = self.retiring.is_none().then_some(self.shards.shards);
+        let outdated = path.outdated(&leaders, shards, traffic.as_deref());
         let served = async {
-            match self.serve(&mut stream, &mut encoder, superseded, || leaders.check_cores(owner, link)).await
-            {
+            match self.serve(&mut stream, &mut encoder, outdated, || leaders.check_cores(owner, link)).await {
                 Leave::Lost(error) => Err(error),
                 leave => self.confirm(&mut stream).await.map(|()| leave),
             }
@@ -369,22 +393,23 @@ impl Driver {
         &mut self,
         stream: &mut AuthedStream,
         encoder: &mut Encoder,
-        succeeded: impl Future<Output = ()>,
+        outdated: impl Future<Output = Change>,
         check_cores: impl Fn(),
     ) -> Leave {
         let timer = tokio::time::sleep(Duration::MAX);
-        tokio::pin!(timer, succeeded);
-        let mut leads = true;
+        tokio::pin!(timer, outdated);
+        let mut is_current = true;
+        let window = stream.granted.bundle_window.filter(|_| self.core.options().acked());
         loop {
             self.take_mail();
-            if let Err(error) = self.fill(encoder) {
+            if let Err(error) = self.fill(encoder, window) {
                 return Leave::Lost(error);
             }
-            if let Some(leave) = self.reason_to_leave(encoder) {
+            if let Some(leave) = encoder.is_empty().then(|| self.reason_to_leave()).flatten() {
                 return leave;
             }
             // The timer only moves earlier here. Firing too early just causes another check.
-            if let Some(due) = self.lane.next_timeout().filter(|due| *due < timer.deadline()) {
+            if let Some(due) = self.next_timeout().filter(|due| *due < timer.deadline()) {
                 timer.as_mut().reset(due);
             }
             let gathering = self.lane.gathering();
@@ -395,9 +420,12 @@ impl Driver {
                     let mut next = frame;
                     loop {
                         match next {
-                            Ok(Some(frame)) => if let Err(error) = self.answer(&frame) {
-                                return Leave::Lost(error);
-                            },
+                            Ok(Some(frame)) => {
+                                let answered = read_answer(&frame, self.shard);
+                                if let Err(error) = answered.and_then(|next| self.answer(next, Instant::now())) {
+                                    return Leave::Lost(error);
+                                }
+                            }
                             Ok(None) => return Leave::Lost(Error::lost("the broker ended the stream")),
                             Err(error) => return Leave::Lost(error),
                         }
@@ -417,16 +445,16 @@ impl Driver {
                 },
                 () = self.inbox.bell.notified() => {}
                 Some(()) = async { gathering?.changed().await.ok() } => {}
-                () = &mut succeeded, if leads => {
-                    leads = false;
-                    self.lane.request_relook();
+                change = &mut outdated, if is_current => {
+                    is_current = false;
+                    self.apply(change);
                 }
                 () = timer.as_mut() => {
                     if self.lane.is_overdue(Instant::now()) {
                         let waited = self.lane.ack_timeout();
                         return Leave::Lost(Error::TimedOut { what: "publish", waited });
                     }
-                    let due = self.lane.next_timeout().unwrap_or_else(far_future);
+                    let due = self.next_timeout().unwrap_or_else(far_future);
                     timer.as_mut().reset(due);
                 }
             }
@@ -441,20 +469,21 @@ impl Driver {
     }
 
     /// Encodes what the lane may send, up to the write-ahead bound or the first large frame that is compressed.
-    fn fill(&mut self, encoder: &mut Encoder) -> Result<(), Error> {
-        if self.must_retire() {
+    /// With a `window` for bundles, a lane that no longer carries bulk stops sending, in order to return to them.
+    fn fill(&mut self, encoder: &mut Encoder, window: Option<BundleWindow>) -> Result<(), Error> {
+        let now = Instant::now();
+        self.is_switching |= window.is_some_and(|window| !self.is_bulk(window, now));
+        if !self.may_send() {
             return Ok(());
         }
-        let now = Instant::now();
         let mut sent = false;
         while encoder.pending_bytes() < WRITE_AHEAD_BYTES && !self.has_compressed {
+            let codec = self.codec();
             let Some(frame) = self.lane.start_frame(now) else { break };
-            let chosen = self.core.options().compression;
-            let codec = chosen.map_or_else(|| self.core.leaders.compression(), Compression::codec);
-            self.has_compressed =
-                codec.is_some() && frame.items.iter().map(|item| item.run_len).sum::<usize>() >= GATHER_BYTES;
+            self.has_compressed = codec.is_some() && frame.size().1 >= GATHER_BYTES;
             let bytes = encoder.frame(frame, codec)?;
             self.lane.frame_encoded(bytes);
+            self.traffic.iter().for_each(|traffic| traffic.add(bytes, now));
             sent = true;
         }
         // Fire-and-forget batches are never refused for a stale shard count, so refresh it periodically.
@@ -465,8 +494,28 @@ impl Driver {
         Ok(())
     }
 
-    fn reason_to_leave(&mut self, encoder: &Encoder) -> Option<Leave> {
-        if !encoder.is_empty() || self.lane.has_flights() {
+    fn may_send(&self) -> bool {
+        !self.must_retire() && !self.is_switching
+    }
+
+    /// When something is next due. A lane that sends nothing waits only for acks.
+    fn next_timeout(&self) -> Option<Instant> {
+        if self.may_send() { self.lane.next_timeout() } else { self.lane.answer_due() }
+    }
+
+    fn codec(&self) -> Option<Codec> {
+        self.core.options().compression.map_or_else(|| self.core.leaders.compression(), Compression::codec)
+    }
+
+    fn apply(&mut self, change: Change) {
+        match change {
+            Change::Relook => self.lane.request_relook(),
+            Change::Switch => self.is_switching = true,
+        }
+    }
+
+    fn reason_to_leave(&mut self) -> Option<Leave> {
+        if self.lane.has_flights() {
             return None;
         }
         if self.must_retire() {
@@ -474,6 +523,9 @@ impl Driver {
         }
         if self.lane.needs_relook() {
             return Some(Leave::Relook);
+        }
+        if self.is_switching {
+            return Some(Leave::Switch);
         }
         if self.lane.has_waiting() {
             return None;
@@ -488,9 +540,8 @@ impl Driver {
         None
     }
 
-    fn answer(&mut self, frame: &Frame) -> Result<(), Error> {
-        let Answered { request, answer, forwarded, leader } = read_answer(frame, self.shard)?;
-        let now = Instant::now();
+    fn answer(&mut self, answered: Answered, now: Instant) -> Result<(), Error> {
+        let Answered { request, answer, forwarded, leader } = answered;
         let unreachable = leader.as_ref().and_then(|leader| self.core.leaders.unreachable(leader));
         let answer = unreachable.map_or(answer, Answer::Refused);
         self.leader = leader.or(self.leader.take());
@@ -508,17 +559,10 @@ impl Driver {
     }
 
     fn encoder(&self, granted: &Granted) -> Encoder {
-        let declare = granted.features.contains(Features::PUBLISH_WIDTH).then_some(self.shards);
         let StreamShards { shards, mapping } = self.shards;
         let is_needed = self.shard > 0 && self.core.options().unkeyed != Unkeyed::Shard(0);
         let stand_in = is_needed.then(|| key_for(self.shard, shards, mapping)).flatten();
-        let ack = match self.core.options().ack {
-            AckMode::None => None,
-            AckMode::PerMessage => Some(WireAck::PerMessage),
-            AckMode::PerBatch => Some(WireAck::PerBatch),
-        };
-        let (tenant, name) = (Arc::from(self.core.tenant()), self.core.name().clone());
-        Encoder::new(tenant, name, ack, declare, stand_in, granted.features)
+        self.core.encoder(self.shards, stand_in, granted)
     }
 }
 

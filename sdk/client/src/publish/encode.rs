@@ -1,4 +1,4 @@
-//! Encodes publish frames for the transport. Scope: one per stream.
+//! Encodes publish frames or bundles for the transport. Scope: one per stream.
 //! Owns: encoded bytes that the transport has not taken, and the shard count declared on the stream.
 //! Invariants: bytes leave in the order they were encoded; the shard count is declared before the first keyed frame;
 //! large records are shared, and small ones are copied into one buffer, since the transport is slow with many small
@@ -9,18 +9,19 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::{BufMut, Bytes, BytesMut};
+use felix_wire::client::bundle::{self, BatchHead, BundleHead};
 use felix_wire::client::{
     AckMode, Message, PublishHead, PublishWidth, annotated, compressed, encode_publish_head,
 };
 use felix_wire::compression::{Codec, Compressed, Format, RUN_BYTES_MIN};
 use felix_wire::features::Features;
 use felix_wire::frame::HEADER_LEN;
+use felix_wire::id::{RequestId, ShardIndex};
 use quinn::Written;
 
 use crate::error::Error;
 use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
-use crate::publish::item::Item;
 use crate::publish::lane::NewFrame;
 use crate::topology::StreamShards;
 
@@ -34,8 +35,9 @@ pub(crate) struct Encoder {
     tenant: Arc<str>,
     name: StreamName,
     ack: Option<AckMode>,
-    /// The shard count to declare before the next keyed frame.
-    declare: Option<StreamShards>,
+    shards: StreamShards,
+    /// The shard count must be declared before the next keyed frame.
+    must_declare: bool,
     /// The routing key of unkeyed frames, which would otherwise go to shard 0.
     stand_in: Option<[u8; 4]>,
     /// What the broker accepts.
@@ -43,6 +45,8 @@ pub(crate) struct Encoder {
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
     open: BytesMut,
+    /// Where the unfinished bundle starts in `open`.
+    bundle: Option<usize>,
 }
 
 impl Encoder {
@@ -50,7 +54,7 @@ impl Encoder {
         tenant: Arc<str>,
         name: StreamName,
         ack: Option<AckMode>,
-        declare: Option<StreamShards>,
+        shards: StreamShards,
         stand_in: Option<[u8; 4]>,
         features: Features,
     ) -> Self {
@@ -58,12 +62,14 @@ impl Encoder {
             tenant,
             name,
             ack,
-            declare,
+            shards,
+            must_declare: features.contains(Features::PUBLISH_WIDTH),
             stand_in,
             features,
             ready: VecDeque::new(),
             ready_bytes: 0,
             open: BytesMut::new(),
+            bundle: None,
         }
     }
 
@@ -71,31 +77,19 @@ impl Encoder {
     /// broker accepts that and the records shrink.
     ///
     /// # Errors [`Error::Protocol`] if the frame is invalid. Items are checked earlier, so that would be a bug.
-    pub(crate) fn frame(&mut self, frame: NewFrame<'_>, codec: Option<Codec>) -> Result<usize, Error> {
+    pub(crate) fn frame(&mut self, mut frame: NewFrame<'_>, codec: Option<Codec>) -> Result<usize, Error> {
         let before = self.pending_bytes();
         let items = frame.items;
         let stand_in = self.stand_in;
         let key =
             items.first().and_then(|item| item.key.as_deref()).or(stand_in.as_ref().map(|key| &key[..]));
-        if key.is_some()
-            && let Some(shards) = self.declare.take()
-        {
-            self.declare_width(shards);
+        if key.is_some() && std::mem::take(&mut self.must_declare) {
+            self.declare_width();
         }
-        let run_len: usize = items.iter().map(|item| item.run_len).sum();
+        let (_, run_len) = frame.size();
         let records = items.iter().flat_map(|item| item.payloads.as_slice());
-        if let Some(codec) =
-            codec.filter(|codec| run_len >= RUN_BYTES_MIN && self.features.contains(codec.feature()))
-        {
-            let mut run = Vec::new();
-            if frame.compressed.as_ref().is_none_or(|earlier| earlier.format != Format::Run(codec)) {
-                run.reserve_exact(run_len);
-                for record in records {
-                    run.put_u32(record.len() as u32);
-                    run.extend_from_slice(record);
-                }
-                *frame.compressed = Compressed::new(codec, &run);
-            }
+        if let Some(codec) = self.usable(codec, run_len) {
+            let run = compress(&mut frame, codec);
             let body = frame.compressed.as_ref();
             self.head(&frame, key, run_len, body)?;
             self.push(&body.map_or_else(|| run.into(), |body| body.bytes.clone()));
@@ -114,6 +108,59 @@ impl Encoder {
             self.push(record);
         }
         Ok(self.pending_bytes() - before)
+    }
+
+    /// Adds a batch for `shard` to the open bundle. It starts another bundle rather than exceed `bundle_bytes`.
+    ///
+    /// # Errors As [`Encoder::frame`].
+    pub(crate) fn bundle(
+        &mut self,
+        mut frame: NewFrame<'_>,
+        (shard, request_id): (u32, RequestId),
+        codec: Option<Codec>,
+        bundle_bytes: usize,
+    ) -> Result<(), Error> {
+        let (count, run_len) = frame.size();
+        let codec = self.usable(codec, run_len);
+        codec.inspect(|codec| drop(compress(&mut frame, *codec)));
+        let body = codec.zip(frame.compressed.as_ref());
+        let first = frame.items.first();
+        let head = BatchHead {
+            request_id,
+            shard: ShardIndex(shard),
+            routed: shard > 0 || first.is_some_and(|item| item.key.is_some()),
+            producer: frame.producer,
+            annotated: first.is_some_and(|item| item.payloads.is_annotated()),
+            count,
+            // A bundled batch is within its shard's share of the window, whose size has 32 bits.
+            run_len: run_len as u32,
+            compressed: body.map(|(codec, body)| (codec, body.bytes.len() as u32)),
+        };
+        if self.bundle.is_some_and(|start| self.open.len() - start + head.encoded_len() > bundle_bytes) {
+            self.end_bundle();
+            self.close_open();
+        }
+        if self.bundle.is_none() {
+            let StreamShards { shards, mapping } = self.shards;
+            let (namespace, stream) = (self.name.namespace(), self.name.stream());
+            let names = BundleHead { tenant: &self.tenant, namespace, stream, shards, mapping };
+            self.open.reserve(HEAD_ROOM + head.encoded_len());
+            self.bundle =
+                Some(bundle::begin(&mut self.open, &names).map_err(|e| Error::protocol(e.to_string()))?);
+        }
+        bundle::put_batch(&mut self.open, &head);
+        match body {
+            Some((_, body)) => self.open.extend_from_slice(&body.bytes),
+            None => put_run(&mut self.open, &frame),
+        }
+        Ok(())
+    }
+
+    /// Completes the open bundle. It must be called before [`Encoder::chunks`].
+    pub(crate) fn end_bundle(&mut self) {
+        if let Some(start) = self.bundle.take() {
+            bundle::finish(&mut self.open, start);
+        }
     }
 
     /// Encoded bytes the transport has not taken.
@@ -136,6 +183,11 @@ impl Encoder {
         self.ready.drain(..written.chunks);
         self.ready_bytes -= written.bytes;
         written.bytes
+    }
+
+    /// `codec`, if the broker accepts it and the run is long enough.
+    fn usable(&self, codec: Option<Codec>, run_len: usize) -> Option<Codec> {
+        codec.filter(|codec| run_len >= RUN_BYTES_MIN && self.features.contains(codec.feature()))
     }
 
     fn push(&mut self, bytes: &Bytes) {
@@ -168,8 +220,7 @@ impl Encoder {
             },
             producer: frame.producer,
         };
-        let count: usize = frame.items.iter().map(Item::records).sum();
-        let count = u32::try_from(count).map_err(|_| too_large())?;
+        let (count, _) = frame.size();
         let write = |out: &mut BytesMut| {
             let start = out.len();
             encode_publish_head(&head, count, 0, out).map_err(|e| Error::protocol(e.to_string()))?;
@@ -186,13 +237,13 @@ impl Encoder {
         }
     }
 
-    fn declare_width(&mut self, shards: StreamShards) {
+    fn declare_width(&mut self) {
         let width = PublishWidth {
             tenant_id: Cow::Borrowed(&self.tenant),
             namespace: Cow::Borrowed(self.name.namespace()),
             stream: Cow::Borrowed(self.name.stream()),
-            shards: shards.shards,
-            routing: shards.mapping,
+            shards: self.shards.shards,
+            routing: self.shards.mapping,
         };
         Message::PublishWidth(width).encode_frame(&mut self.open);
     }
@@ -202,5 +253,23 @@ impl Encoder {
             self.ready_bytes += self.open.len();
             self.ready.push_back(self.open.split().freeze());
         }
+    }
+}
+
+/// Sets the frame's compressed form if its records shrink. Returns its run, unless an earlier attempt compressed it.
+fn compress(frame: &mut NewFrame<'_>, codec: Codec) -> Vec<u8> {
+    let mut run = Vec::new();
+    if frame.compressed.as_ref().is_none_or(|earlier| earlier.format != Format::Run(codec)) {
+        run.reserve_exact(frame.size().1);
+        put_run(&mut run, frame);
+        *frame.compressed = Compressed::new(codec, &run);
+    }
+    run
+}
+
+fn put_run(out: &mut impl BufMut, frame: &NewFrame<'_>) {
+    for record in frame.items.iter().flat_map(|item| item.payloads.as_slice()) {
+        out.put_u32(record.len() as u32);
+        out.put_slice(record);
     }
 }

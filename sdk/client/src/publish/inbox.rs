@@ -4,11 +4,12 @@
 //! Not here: the task itself (`driver`).
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 
 use crate::error::{Error, PublishError};
+use crate::publish::driver::Call;
 use crate::publish::item::Item;
 
 /// The result of a route lookup, for the lanes that waited for it.
@@ -64,6 +65,8 @@ struct InboxState {
     flushes: Vec<oneshot::Sender<()>>,
     retiring: Option<Retirement>,
     look: Option<Look>,
+    /// The bundler that takes the mail instead of the lane's task, and the lane's shard.
+    bundler: Option<(mpsc::UnboundedSender<Call>, u32)>,
 }
 
 /// What a lane's task takes from its inbox in one go.
@@ -85,6 +88,7 @@ impl Inbox {
             flushes: Vec::new(),
             retiring: None,
             look: None,
+            bundler: None,
         };
         Self { state: Mutex::new(state), bell: Notify::new() }
     }
@@ -118,11 +122,9 @@ impl Inbox {
             Mode::Open => {}
         }
         state.items.push_back(item);
-        let ring = state.items.len() == 1;
         let start = !std::mem::replace(&mut state.started, true);
-        drop(state);
-        if ring {
-            self.bell.notify_one();
+        if state.items.len() == 1 {
+            self.notify(state, Call::Items);
         }
         Pushed::Taken { start }
     }
@@ -135,8 +137,7 @@ impl Inbox {
         }
         let (done, wait) = oneshot::channel();
         state.flushes.push(done);
-        drop(state);
-        self.bell.notify_one();
+        self.notify(state, Call::Mail);
         Some(wait)
     }
 
@@ -150,8 +151,7 @@ impl Inbox {
         } else {
             drop(done.send(std::mem::take(&mut state.items)));
         }
-        drop(state);
-        self.bell.notify_one();
+        self.notify(state, Call::Mail);
         wait
     }
 
@@ -177,15 +177,38 @@ impl Inbox {
 
     pub(crate) fn close(&self) {
         self.lock().closed = true;
-        self.bell.notify_one();
+        self.ring();
     }
 
     pub(crate) fn set_look(&self, look: Look) {
-        self.lock().look = Some(look);
+        let mut state = self.lock();
+        state.look = Some(look);
+        self.notify(state, Call::Items);
+    }
+
+    /// Makes the lane take its mail.
+    pub(crate) fn ring(&self) {
+        self.notify(self.lock(), Call::Mail);
+    }
+
+    /// Announces new mail to a bundler from now on, or to the lane's task again.
+    pub(crate) fn redirect(&self, bundler: Option<(mpsc::UnboundedSender<Call>, u32)>) {
+        let is_back = bundler.is_none();
+        self.lock().bundler = bundler;
+        if is_back {
+            self.bell.notify_one();
+        }
+    }
+
+    fn notify(&self, state: MutexGuard<'_, InboxState>, call: fn(u32) -> Call) {
+        if let Some((bundler, shard)) = &state.bundler {
+            return drop(bundler.send(call(*shard)));
+        }
+        drop(state);
         self.bell.notify_one();
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, InboxState> {
+    fn lock(&self) -> MutexGuard<'_, InboxState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -198,6 +198,10 @@ impl Items {
         self.as_slice().iter().map(|item| item.records() as u64).sum()
     }
 
+    pub(crate) fn run_len(&self) -> usize {
+        self.as_slice().iter().map(|item| item.run_len).sum()
+    }
+
     pub(crate) fn into_vec(self) -> Vec<Item> {
         match self {
             Self::One(item) => vec![item],

@@ -94,6 +94,29 @@ pub(crate) struct NewFrame<'a> {
     pub(crate) compressed: &'a mut Option<Compressed>,
 }
 
+impl NewFrame<'_> {
+    /// Its number of records, and the length of their run.
+    pub(crate) fn size(&self) -> (u32, usize) {
+        // The batch limits keep the count within 32 bits.
+        self.items
+            .iter()
+            .fold((0, 0), |(records, bytes), item| (records + item.records() as u32, bytes + item.run_len))
+    }
+}
+
+/// A number of batches, and the length of their runs.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Load {
+    pub(crate) batches: usize,
+    pub(crate) bytes: usize,
+}
+
+impl Load {
+    pub(crate) fn exceeds(self, limit: Load) -> bool {
+        self.batches > limit.batches || self.bytes > limit.bytes
+    }
+}
+
 #[derive(Debug)]
 struct Flight {
     request: RequestId,
@@ -115,6 +138,8 @@ pub(crate) struct Lane {
     waiting_records: usize,
     flights: VecDeque<Flight>,
     unanswered: usize,
+    /// The length of the runs in flight, if they are acked.
+    unanswered_bytes: usize,
     /// Frames to retry once every flight has ended.
     returned: Vec<(RequestId, Batch)>,
     numbers: Numbers,
@@ -167,6 +192,7 @@ impl Lane {
             waiting_records: 0,
             flights: VecDeque::new(),
             unanswered: 0,
+            unanswered_bytes: 0,
             returned: Vec::new(),
             numbers: Numbers::Plain,
             numbers_after: None,
@@ -247,6 +273,7 @@ impl Lane {
         self.encoded = 0;
         self.written = 0;
         self.relook = false;
+        (self.backlog, self.gathering) = (None, None);
     }
 
     /// Counts the following frames in the backlog of their core.
@@ -288,6 +315,7 @@ impl Lane {
         self.next_request += 1;
         if self.rules.acked {
             self.unanswered += 1;
+            self.unanswered_bytes += batch.items.run_len();
         }
         let mut answer_due = now + self.rules.ack_timeout;
         if batch.number.is_some() {
@@ -401,6 +429,7 @@ impl Lane {
         let position = self.flights.binary_search_by_key(&request, |flight| flight.request).ok()?;
         let batch = self.flights.get_mut(position)?.batch.take()?;
         self.unanswered -= 1;
+        self.unanswered_bytes -= batch.items.run_len();
         while self.flights.front().is_some_and(|flight| flight.batch.is_none()) {
             self.flights.pop_front();
         }
@@ -432,7 +461,7 @@ impl Lane {
                 self.returned.push((flight.request, batch));
             }
         }
-        self.unanswered = 0;
+        (self.unanswered, self.unanswered_bytes) = (0, 0);
         self.requeue_if_landed();
     }
 
@@ -497,6 +526,17 @@ impl Lane {
         !self.waiting.is_empty() || self.numbers.has_again()
     }
 
+    /// What is unanswered or still to send. Waiting items count only as the full batches that they make.
+    pub(crate) fn load(&self) -> Load {
+        let again = self.numbers.numbering().into_iter().flat_map(Numbering::again);
+        Load {
+            batches: self.unanswered + self.waiting_records / self.rules.batch.max_records.max(1),
+            bytes: self.unanswered_bytes
+                + self.waiting_bytes
+                + again.map(|batch| batch.items.run_len()).sum::<usize>(),
+        }
+    }
+
     pub(crate) fn has_flights(&self) -> bool {
         !self.flights.is_empty()
     }
@@ -522,13 +562,19 @@ impl Lane {
 
     /// The earliest time at which something is due without any input.
     pub(crate) fn next_timeout(&self) -> Option<Instant> {
-        let answer =
-            if self.rules.acked { self.flights.front().map(|flight| flight.answer_due) } else { None };
+        if self.is_blocked() {
+            return self.answer_due();
+        }
         let send = self.waiting.front().filter(|_| self.is_lingering()).map(|item| self.linger_end(item));
-        [answer, self.paused_until().or(self.gathering.as_ref().and(self.gathers_until)).or(send)]
+        [self.answer_due(), self.paused_until().or(self.gathering.as_ref().and(self.gathers_until)).or(send)]
             .into_iter()
             .flatten()
             .min()
+    }
+
+    /// When the oldest ack becomes overdue.
+    pub(crate) fn answer_due(&self) -> Option<Instant> {
+        self.flights.front().filter(|_| self.rules.acked).map(|flight| flight.answer_due)
     }
 
     /// The timeout that `is_overdue` applies: a short retry time also shortens the wait for an ack.
@@ -541,14 +587,11 @@ impl Lane {
 
     /// Whether the oldest ack is overdue, so that the stream must be abandoned.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
-        self.rules.acked && self.flights.front().is_some_and(|flight| flight.answer_due <= now)
+        self.answer_due().is_some_and(|due| due <= now)
     }
 
     fn may_send(&mut self, now: Instant) -> bool {
-        if self.relook || !self.returned.is_empty() || self.numbers_after.is_some() || self.ended.is_some() {
-            return false;
-        }
-        if self.resume_at.is_some_and(|at| at > now) || !self.has_number() {
+        if self.is_blocked() || self.resume_at.is_some_and(|at| at > now) {
             return false;
         }
         if !self.numbers.has_again() {
@@ -558,7 +601,17 @@ impl Lane {
             }
         }
         self.resume_at = None;
-        !self.rules.acked || self.unanswered < self.grant.window
+        true
+    }
+
+    /// Whether the lane can send nothing until an input arrives, however much time passes.
+    fn is_blocked(&self) -> bool {
+        self.relook
+            || !self.returned.is_empty()
+            || self.numbers_after.is_some()
+            || self.ended.is_some()
+            || !self.has_number()
+            || self.rules.acked && self.unanswered >= self.grant.window
     }
 
     /// Whether the next frame can get a sequence number, or needs none.

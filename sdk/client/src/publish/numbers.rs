@@ -105,6 +105,11 @@ impl Numbering {
         self.producer
     }
 
+    /// The frames to resend.
+    pub(crate) fn again(&self) -> impl Iterator<Item = &Batch> {
+        self.again.iter()
+    }
+
     /// Allocates the sequence number of a new frame.
     pub(crate) fn take_number(&mut self) -> Sequence {
         let number = self.next;

@@ -8,25 +8,26 @@ use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
 
-use felix_wire::client::ShardKind;
+use felix_wire::client::{AckMode as WireAck, ShardKind};
 use felix_wire::id::ProducerId;
 use felix_wire::routing::shard_for;
 use tokio::time::Instant;
 
 use crate::backoff::jitter_seed;
 use crate::client::Shared;
-use crate::connection::Link;
+use crate::connection::{Granted, Link};
 use crate::debug::debug_fields;
 use crate::error::{Error, PublishError};
 use crate::leaders::Leaders;
 use crate::name::StreamName;
 use crate::publish::backlog::Backlog;
-use crate::publish::driver::Driver;
+use crate::publish::driver::{Driver, Paths};
+use crate::publish::encode::Encoder;
 use crate::publish::inbox::{Inbox, Look, Mode, Pushed};
 use crate::publish::item::Item;
 use crate::publish::spread::Spreader;
 use crate::publish::unreported::Unreported;
-use crate::publish::{Options, Unkeyed};
+use crate::publish::{AckMode, Options, Unkeyed};
 use crate::topology::{Route, StreamShards, fetch_producer, unknown_name};
 
 /// What a publisher's handles and lanes share.
@@ -75,6 +76,7 @@ struct Table {
     shards: StreamShards,
     durable: Mutex<Option<bool>>,
     lanes: Vec<Arc<Inbox>>,
+    paths: Arc<Paths>,
 }
 
 impl Core {
@@ -136,6 +138,28 @@ impl Core {
 
     pub(crate) fn shard_count(&self) -> u32 {
         self.table().shards.shards
+    }
+
+    /// An encoder for a stream that was `granted` this. Frames without a key get `stand_in`.
+    pub(crate) fn encoder(
+        &self,
+        shards: StreamShards,
+        stand_in: Option<[u8; 4]>,
+        granted: &Granted,
+    ) -> Encoder {
+        let ack = match self.options.ack {
+            AckMode::None => None,
+            AckMode::PerMessage => Some(WireAck::PerMessage),
+            AckMode::PerBatch => Some(WireAck::PerBatch),
+        };
+        Encoder::new(
+            self.shared.identity.tenant.clone(),
+            self.name.clone(),
+            ack,
+            shards,
+            stand_in,
+            granted.features,
+        )
     }
 
     /// The backlog of the core that `link` leads to.
@@ -236,7 +260,7 @@ impl Core {
     }
 
     fn ring_all(&self) {
-        self.table().lanes.iter().for_each(|inbox| inbox.bell.notify_one());
+        self.table().lanes.iter().for_each(|inbox| inbox.ring());
     }
 
     /// Whether the stream is durable, if a broker reported it.
@@ -327,8 +351,9 @@ impl Core {
     }
 
     fn start_lane(self: &Arc<Self>, shard: u32, inbox: Arc<Inbox>, table: &Table) {
-        let driver = Driver::new(self.clone(), shard, inbox, table.version, table.shards);
-        tokio::spawn(driver.run());
+        let driver =
+            Driver::new(self.clone(), shard, inbox, table.version, table.shards, table.paths.clone());
+        tokio::spawn(Box::new(driver).run());
     }
 
     fn table(&self) -> Arc<Table> {
@@ -347,7 +372,13 @@ impl Drop for Core {
 impl Table {
     fn new(version: u64, route: &Route, mode: Mode) -> Self {
         let lanes = (0..route.shards.shards).map(|_| Arc::new(Inbox::new(mode))).collect();
-        Self { version, shards: route.shards, durable: Mutex::new(route.durable), lanes }
+        Self {
+            version,
+            shards: route.shards,
+            durable: Mutex::new(route.durable),
+            lanes,
+            paths: Arc::default(),
+        }
     }
 
     fn durable(&self) -> std::sync::MutexGuard<'_, Option<bool>> {
