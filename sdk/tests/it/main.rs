@@ -41,6 +41,7 @@ mod forms;
 mod group;
 mod lifecycle;
 mod publish;
+mod publish_bundles;
 mod publish_idempotent;
 #[cfg(feature = "cli")]
 mod rig;

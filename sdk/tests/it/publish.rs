@@ -10,11 +10,11 @@ use felix_sdk::{
 };
 use felix_wire::features::Features;
 
-fn key(text: &str) -> Option<Bytes> {
+pub fn key(text: &str) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(text.as_bytes()))
 }
 
-async fn all_ok(receipts: Vec<Receipt>) -> Vec<felix_sdk::Published> {
+pub async fn all_ok(receipts: Vec<Receipt>) -> Vec<felix_sdk::Published> {
     let mut published = Vec::new();
     for receipt in receipts {
         published.push(tokio::time::timeout(DEADLINE, receipt).await.expect("answered").expect("stored"));
@@ -23,7 +23,7 @@ async fn all_ok(receipts: Vec<Receipt>) -> Vec<felix_sdk::Published> {
 }
 
 /// For every key, the numbers its records carry, in the order of the log.
-fn by_key(broker: &FakeBroker) -> HashMap<String, Vec<u32>> {
+pub fn by_key(broker: &FakeBroker) -> HashMap<String, Vec<u32>> {
     let state = broker.state.lock();
     let mut found: HashMap<String, Vec<u32>> = HashMap::new();
     for record in state.records.iter().flatten() {
@@ -35,7 +35,7 @@ fn by_key(broker: &FakeBroker) -> HashMap<String, Vec<u32>> {
 }
 
 #[tokio::test]
-async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
+pub async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
     let broker = FakeBroker::start(4).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -57,7 +57,7 @@ async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
 }
 
 #[tokio::test]
-async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
+pub async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("ns/s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
@@ -70,7 +70,7 @@ async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
 }
 
 #[tokio::test]
-async fn answers_out_of_order_reach_their_receipts_when_no_pipeline_was_granted() {
+pub async fn answers_out_of_order_reach_their_receipts_when_no_pipeline_was_granted() {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| {
         s.features = s.features.without(Features::PUBLISH_PIPELINE);
@@ -118,7 +118,7 @@ async fn no_more_than_the_granted_window_is_unanswered() {
 }
 
 #[tokio::test]
-async fn a_full_budget_is_an_answer_to_try_and_a_wait_to_send() {
+pub async fn a_full_budget_is_an_answer_to_try_and_a_wait_to_send() {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| s.answers = Answers::Held);
     let client = broker.connect().await;
@@ -157,7 +157,7 @@ async fn what_can_never_be_sent_is_refused_here() {
 }
 
 #[tokio::test]
-async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
+pub async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
     let broker = FakeBroker::start(2).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -189,7 +189,7 @@ async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
 }
 
 #[tokio::test]
-async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
+pub async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
     let broker = FakeBroker::start(2).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -200,7 +200,7 @@ async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
 }
 
 #[tokio::test]
-async fn transient_refusals_are_retried_and_final_ones_are_reported() {
+pub async fn transient_refusals_are_retried_and_final_ones_are_reported() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -219,7 +219,7 @@ async fn transient_refusals_are_retried_and_final_ones_are_reported() {
 }
 
 #[tokio::test]
-async fn without_retries_an_overloaded_broker_is_reported_at_once() {
+pub async fn without_retries_an_overloaded_broker_is_reported_at_once() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").retry_refused(Duration::ZERO).open().await.unwrap();
@@ -229,7 +229,7 @@ async fn without_retries_an_overloaded_broker_is_reported_at_once() {
 }
 
 #[tokio::test]
-async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on() {
+pub async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on() {
     let mut broker = FakeBroker::start(1).await;
     broker.state.change(|s| s.answers = Answers::Held);
     let client = broker.connect().await;
@@ -264,7 +264,7 @@ async fn an_unreachable_broker_is_reported_with_nothing_written() {
 }
 
 #[tokio::test]
-async fn a_partial_batch_lingers_and_a_full_one_does_not() {
+pub async fn a_partial_batch_lingers_and_a_full_one_does_not() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let hour = BatchLimits { max_records: 10, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
@@ -281,7 +281,7 @@ async fn a_partial_batch_lingers_and_a_full_one_does_not() {
 }
 
 #[tokio::test]
-async fn a_frame_that_cannot_become_full_does_not_linger() {
+pub async fn a_frame_that_cannot_become_full_does_not_linger() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let limits = BatchLimits { max_records: 1_000, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
@@ -330,7 +330,7 @@ async fn limits_above_those_of_the_protocol_are_taken_as_these() {
 }
 
 /// A record for every shard.
-async fn one_for_each_shard(publisher: &felix_sdk::Publisher, shards: u32) -> Vec<Receipt> {
+pub async fn one_for_each_shard(publisher: &felix_sdk::Publisher, shards: u32) -> Vec<Receipt> {
     let mut left: Vec<u32> = (0..shards).collect();
     let mut receipts = Vec::new();
     for number in 0_u64.. {
@@ -408,7 +408,7 @@ async fn unacknowledged_records_have_all_arrived_when_a_flush_returns() {
 }
 
 #[tokio::test]
-async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
+pub async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -438,7 +438,7 @@ async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
 }
 
 #[tokio::test]
-async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
+pub async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
     let mut broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -470,7 +470,7 @@ async fn flush_reports_unacknowledged_records_on_a_lost_connection() {
 }
 
 #[tokio::test]
-async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it() {
+pub async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let linger = BatchLimits { linger: Duration::from_secs(3_600), ..BatchLimits::default() };
@@ -544,7 +544,7 @@ async fn a_way_that_does_not_keep_the_choice_of_core_is_not_aimed_at_again() {
 }
 
 #[tokio::test]
-async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_is_away() {
+pub async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_is_away() {
     let entry = FakeBroker::start(1).await;
     let mut owner = entry.sibling(1);
     let address = owner.addr.to_string();

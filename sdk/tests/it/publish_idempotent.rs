@@ -47,7 +47,7 @@ fn assert_log(broker: &FakeBroker, numbers: std::ops::Range<u32>) {
 }
 
 #[tokio::test]
-async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() {
+pub async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() {
     type Change = fn(&mut fake::State);
     let cases: [(&str, Change, bool); 5] = [
         ("durable", |_| {}, true),
@@ -73,7 +73,7 @@ async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() {
 }
 
 #[tokio::test]
-async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_nought() {
+pub async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_nought() {
     let broker = durable(4).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -97,7 +97,7 @@ async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_nought()
 }
 
 #[tokio::test]
-async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
+pub async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
     let broker = durable(1).await;
     let client = broker.connect().await;
     let off = one_by_one(&client).idempotent(Idempotence::Off).open().await.unwrap();
@@ -121,7 +121,7 @@ async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
 }
 
 #[tokio::test]
-async fn a_stream_that_keeps_no_producers_is_published_to_without_numbers() {
+pub async fn a_stream_that_keeps_no_producers_is_published_to_without_numbers() {
     let broker = durable(1).await;
     broker.state.change(|s| {
         s.durable = None;
@@ -136,7 +136,7 @@ async fn a_stream_that_keeps_no_producers_is_published_to_without_numbers() {
 }
 
 #[tokio::test]
-async fn answers_lost_with_the_connection_cost_nothing_twice_and_no_order() {
+pub async fn answers_lost_with_the_connection_cost_nothing_twice_and_no_order() {
     for trick in [Trick::StoreAndCut, Trick::Cut] {
         let broker = durable(1).await;
         broker.state.change(|s| s.tricks = std::iter::repeat_n(trick.clone(), 5).collect());
@@ -151,7 +151,7 @@ async fn answers_lost_with_the_connection_cost_nothing_twice_and_no_order() {
 }
 
 #[tokio::test]
-async fn publishes_go_on_through_restarts_of_the_broker() {
+pub async fn publishes_go_on_through_restarts_of_the_broker() {
     let mut broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -180,7 +180,7 @@ async fn publishes_go_on_through_restarts_of_the_broker() {
 }
 
 #[tokio::test]
-async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
+pub async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
     for trick in [Trick::AnswerTwice, Trick::AnswerUnknown, Trick::AnswerAt(0)] {
         let broker = durable(1).await;
         let client = broker.connect().await;
@@ -195,7 +195,7 @@ async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
 }
 
 #[tokio::test]
-async fn a_publish_that_is_never_acked_is_resent() {
+pub async fn a_publish_that_is_never_acked_is_resent() {
     let broker = durable(1).await;
     broker.state.change(|s| s.tricks.push_back(Trick::Swallow));
     let deadlines = Deadlines { ack: Duration::from_millis(200), ..Deadlines::default() };
@@ -207,7 +207,7 @@ async fn a_publish_that_is_never_acked_is_resent() {
 }
 
 #[tokio::test]
-async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
+pub async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
     let broker = durable(1).await;
     let codes = [
         ErrorCode::Overloaded,
@@ -231,7 +231,7 @@ async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
 }
 
 #[tokio::test]
-async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
+pub async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
     let broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -248,7 +248,7 @@ async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
 }
 
 #[tokio::test]
-async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
+pub async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
     let cases = [
         (RefusalReason::SequenceGap { expected: Sequence(0) }, ProducerEnd::SequenceGap { expected: 0 }),
         (RefusalReason::SequenceExpired, ProducerEnd::SequenceExpired),
@@ -271,7 +271,7 @@ async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
 }
 
 #[tokio::test]
-async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept() {
+pub async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept() {
     let broker = durable(1).await;
     let publisher = one_by_one(&broker.connect().await).open().await.unwrap();
     for first in [0, 100, 200] {
@@ -284,7 +284,7 @@ async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kep
 }
 
 #[tokio::test]
-async fn a_producer_forgotten_while_an_answer_was_lost_leaves_that_record_unknown() {
+pub async fn a_producer_forgotten_while_an_answer_was_lost_leaves_that_record_unknown() {
     let mut broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -305,7 +305,7 @@ async fn a_producer_forgotten_while_an_answer_was_lost_leaves_that_record_unknow
 }
 
 #[tokio::test]
-async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
+pub async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
     let broker = durable(1).await;
     broker.state.change(|s| s.refuse_producer = Some(ErrorCode::Forbidden));
     let client = broker.connect().await;
@@ -348,7 +348,7 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
 }
 
 #[tokio::test]
-async fn a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers() {
+pub async fn a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers() {
     let old = durable(1).await;
     let new = old.sibling(1);
     new.state.change(fake::State::serve_durable);
@@ -369,7 +369,7 @@ async fn a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers() {
 }
 
 #[tokio::test]
-async fn ids_and_delays_are_never_sent_to_a_broker_that_would_ignore_them() {
+pub async fn ids_and_delays_are_never_sent_to_a_broker_that_would_ignore_them() {
     let broker = durable(1).await;
     broker.state.change(|state| {
         state.features = state.features | Features::RECORD_METADATA | Features::ATOMIC_COMMIT

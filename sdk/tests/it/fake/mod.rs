@@ -10,6 +10,7 @@ mod producers;
 pub mod requests;
 mod session;
 
+use std::cell::Cell;
 use std::collections::{HashSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use felix_sdk::{Bytes, Client, ClientBuilder, Deadlines, ErrorCode, KeyMapping};
 use felix_wire::client::RefusalReason;
+use felix_wire::client::bundle::BundleWindow;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use quinn::crypto::rustls::QuicServerConfig;
@@ -36,6 +38,11 @@ pub const TOKEN: &str = "good-token";
 pub const DEADLINE: Duration = Duration::from_secs(20);
 /// For a timeout that a test waits out, but that healthy requests must meet on a busy machine.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+thread_local! {
+    /// The window of the brokers that this thread starts. Without one they read no bundles, like older brokers.
+    pub static BUNDLE_WINDOW: Cell<Option<BundleWindow>> = const { Cell::new(None) };
+}
 
 /// When publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,6 +104,12 @@ pub struct State {
     pub flags: Flags,
     pub features: Features,
     pub window: u32,
+    pub bundle_window: Option<BundleWindow>,
+    /// The connection and stream of each bundle, and of each other publish frame.
+    pub bundles: Vec<(usize, quinn::StreamId)>,
+    pub plain_frames: Vec<(usize, quinn::StreamId)>,
+    /// Publishes to these shards are stored, but not answered until the shard is removed from here.
+    pub stalled: HashSet<u32>,
     /// The announced core count. Each connection reports the core that its first connection id requested.
     pub cores: Option<u32>,
     /// Every connection reports core 0, whatever it requested.
@@ -165,6 +178,10 @@ impl State {
             flags: Flags(0x1fff),
             features,
             window: 32,
+            bundle_window: BUNDLE_WINDOW.get(),
+            bundles: Vec::new(),
+            plain_frames: Vec::new(),
+            stalled: HashSet::new(),
             cores: None,
             ignore_aim: false,
             aims: Vec::new(),

@@ -6,6 +6,7 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use felix_sdk::{Bytes, CoreId, ErrorCode, Offset, shard_for};
+use felix_wire::client::bundle;
 use felix_wire::client::{
     AckCode, AckOutcome, AuthOk, BinaryPublish, CacheShardsView, CursorErrorReason, Error, EventBatch,
     EventStreamHello, Form, Message, NotLeader, ProducerInitOk, PublishAck, PublishRefused, Records,
@@ -16,7 +17,7 @@ use felix_wire::error_code::ErrorDetail;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
-use felix_wire::id::{Generation, ProducerId, RequestId, ShardIndex, SubscriptionId};
+use felix_wire::id::{Generation, ProducerId, RequestId, Sequence, ShardIndex, SubscriptionId};
 use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt};
 
 use super::requests::is_data;
@@ -84,6 +85,58 @@ pub async fn refuse(send: &mut SendStream, code: ErrorCode) -> Outcome<()> {
     write(send, &Message::Error(Error::coded(code, message))).await
 }
 
+/// A publish frame, or one batch of a bundle.
+struct Publish {
+    request: Option<RequestId>,
+    /// The shard that a bundle names. Otherwise the key decides.
+    shard: Option<u32>,
+    key: Option<Bytes>,
+    /// The shard count and mapping that the client declared, and whether it routed by them.
+    width: Option<(u32, felix_sdk::KeyMapping)>,
+    routed: bool,
+    number: Option<(u64, u64)>,
+    records: Records,
+}
+
+/// An ack that has not been sent.
+#[derive(Clone, Copy)]
+struct Owed {
+    request: RequestId,
+    offset: Option<Offset>,
+    shard: u32,
+    bundled: bool,
+}
+
+impl Publish {
+    /// The publishes in a frame.
+    fn read(frame: &Frame, width: Option<(u32, felix_sdk::KeyMapping)>) -> Outcome<Vec<Publish>> {
+        let number = |(producer, sequence): (ProducerId, Sequence)| (producer.get(), sequence.get());
+        let Some((head, batches)) = bundle::open(frame).transpose()? else {
+            let BinaryPublish { key, acked, producer, records, .. } =
+                BinaryPublish::decode(frame.flags, &frame.payload)?;
+            let (request, key) = (acked.map(|(request, _)| request), key.map(Bytes::copy_from_slice));
+            let (routed, number) = (key.is_some(), producer.map(number));
+            return Ok(vec![Publish { request, shard: None, key, width, routed, number, records }]);
+        };
+        let read = |batch: bundle::Batch<'_>| {
+            Ok(Publish {
+                request: Some(batch.head.request_id),
+                shard: Some(batch.head.shard.get()),
+                key: None,
+                width: Some((head.shards, head.mapping)),
+                routed: batch.head.routed,
+                number: batch.head.producer.map(number),
+                records: batch.records(&frame.payload, 16 << 20)?,
+            })
+        };
+        batches.map(read).collect()
+    }
+
+    fn shard(&self, s: &State) -> u32 {
+        self.shard.unwrap_or_else(|| shard_for(self.key.as_deref(), s.shards, s.mapping).get())
+    }
+}
+
 pub struct Session {
     pub connection: Connection,
     pub state: Shared,
@@ -102,7 +155,7 @@ impl Session {
             frames.reader.take_binary_messages();
         }
         let mut width = None;
-        let mut owed: Vec<(RequestId, Option<Offset>)> = Vec::new();
+        let mut owed: Vec<Owed> = Vec::new();
         let mut held: VecDeque<Frame> = VecDeque::new();
         loop {
             let frame = tokio::select! {
@@ -111,7 +164,7 @@ impl Session {
                     None => break,
                 },
                 // Held acks are sent when the test releases them.
-                () = self.released(), if !owed.is_empty() => {
+                () = self.released(&owed), if !owed.is_empty() => {
                     self.answer_all(&mut send, &mut owed).await?;
                     continue;
                 }
@@ -122,8 +175,15 @@ impl Session {
             };
             let form = if frame.flags == Flags::BINARY_MESSAGE.bits() { Form::Binary } else { Form::Json };
             FORM.with(|last| last.set(form));
-            if form == Form::Json && frame.flags != 0 {
-                self.publish(&frame, width, &mut send, &mut owed).await?;
+            let is_bundle = bundle::is_bundle(frame.flags, &frame.payload);
+            if is_bundle || form == Form::Json && frame.flags != 0 {
+                let path = (self.connection.stable_id(), send.id());
+                self.state
+                    .change(|s| if is_bundle { s.bundles.push(path) } else { s.plain_frames.push(path) });
+                FORM.with(|last| last.set(Form::Json));
+                for publish in Publish::read(&frame, width)? {
+                    self.publish(&publish, &mut send, &mut owed).await?;
+                }
                 continue;
             }
             if form == Form::Binary {
@@ -180,7 +240,12 @@ impl Session {
                 core,
             }
         };
-        write(send, &Message::AuthOk(ok)).await?;
+        let mut out = BytesMut::new();
+        match self.state.lock().bundle_window {
+            Some(window) => window.announce(ok, &mut out),
+            None => _ = Message::AuthOk(ok).encode_frame(&mut out),
+        }
+        send.write_all(&out).await?;
         Ok(true)
     }
 
@@ -239,15 +304,10 @@ impl Session {
         }
     }
 
-    async fn publish(
-        &self,
-        frame: &Frame,
-        width: Option<(u32, felix_sdk::KeyMapping)>,
-        send: &mut SendStream,
-        owed: &mut Vec<(RequestId, Option<Offset>)>,
-    ) -> Outcome<()> {
-        let publish = BinaryPublish::decode(frame.flags, &frame.payload)?;
-        let request = publish.acked.map(|(request, _)| request);
+    async fn publish(&self, publish: &Publish, send: &mut SendStream, owed: &mut Vec<Owed>) -> Outcome<()> {
+        if self.connection.close_reason().is_some() {
+            return Err("the connection was cut".into());
+        }
         let trick = self.state.change(|s| s.tricks.pop_front());
         if trick == Some(Trick::Cut) {
             return self.cut();
@@ -255,29 +315,35 @@ impl Session {
         let stored = match &trick {
             Some(Trick::Refuse(code)) => Err(No::Code(code.clone(), None)),
             Some(Trick::RefuseNumber(reason)) => Err(No::Number(reason.clone())),
-            _ => self.state.change(|s| store(s, &publish, width)),
+            _ => self.state.change(|s| store(s, publish)),
         };
-        let Some(request) = request else { return Ok(()) };
+        let Some(request) = publish.request else { return Ok(()) };
         let base = match stored {
             Err(no) => return no.say(request, send).await,
             Ok(base) => base,
         };
         let offset = self.state.lock().reports_offsets.then_some(base);
+        let ack = Owed {
+            request,
+            offset,
+            shard: publish.shard(&self.state.lock()),
+            bundled: publish.shard.is_some(),
+        };
         match trick {
             Some(Trick::StoreAndCut) => return self.cut(),
             Some(Trick::Swallow) => return Ok(()),
-            Some(Trick::AnswerTwice) => owed.push((request, offset)),
+            Some(Trick::AnswerTwice) => owed.push(ack),
             Some(Trick::AnswerUnknown) => {
-                owed.push((RequestId(request.get() + 1_000_000), offset));
+                owed.push(Owed { request: RequestId(request.get() + 1_000_000), ..ack });
                 return self.answer_all(send, owed).await;
             }
             Some(Trick::AnswerAt(offset)) => {
-                owed.push((request, Some(Offset(offset))));
+                owed.push(Owed { offset: Some(Offset(offset)), ..ack });
                 return self.answer_all(send, owed).await;
             }
             _ => {}
         }
-        owed.push((request, offset));
+        owed.push(ack);
         let answers = self.state.lock().answers;
         match answers {
             Answers::Prompt => self.answer_all(send, owed).await,
@@ -294,25 +360,30 @@ impl Session {
         Ok(())
     }
 
-    async fn answer_all(
-        &self,
-        send: &mut SendStream,
-        owed: &mut Vec<(RequestId, Option<Offset>)>,
-    ) -> Outcome<()> {
+    async fn answer_all(&self, send: &mut SendStream, owed: &mut Vec<Owed>) -> Outcome<()> {
         let mut out = BytesMut::new();
-        self.state.change(|s| s.unanswered = s.unanswered.saturating_sub(owed.len()));
-        for (request, offset) in owed.drain(..) {
-            encode_ok(request, offset, &mut out);
+        let stalled = self.state.lock().stalled.clone();
+        let acks: Vec<_> = owed.extract_if(.., |ack| !stalled.contains(&ack.shard)).collect();
+        self.state.change(|s| s.unanswered = s.unanswered.saturating_sub(acks.len()));
+        if acks.iter().any(|ack| ack.bundled) {
+            let start = bundle::begin_acks(&mut out);
+            acks.iter().for_each(|ack| bundle::put_ack(&mut out, ack.request, ack.offset));
+            bundle::finish(&mut out, start);
+        } else {
+            acks.iter().for_each(|ack| encode_ok(ack.request, ack.offset, &mut out));
         }
         Ok(send.write_all(&out).await?)
     }
 
     /// Until answers are not held any more.
-    async fn released(&self) {
+    async fn released(&self, owed: &[Owed]) {
         let mut changes = self.state.changed.subscribe();
+        let is_due = |s: &State| {
+            s.answers == Answers::Prompt && owed.iter().any(|ack| !s.stalled.contains(&ack.shard))
+        };
         loop {
             changes.borrow_and_update();
-            if self.state.lock().answers == Answers::Prompt {
+            if is_due(&self.state.lock()) {
                 return;
             }
             if changes.changed().await.is_err() {
@@ -395,34 +466,30 @@ impl No {
 }
 
 /// Appends a publish, unless its producer has sent it before.
-fn store(
-    s: &mut State,
-    publish: &BinaryPublish<'_>,
-    width: Option<(u32, felix_sdk::KeyMapping)>,
-) -> Result<Offset, No> {
+fn store(s: &mut State, publish: &Publish) -> Result<Offset, No> {
+    let Publish { width, number, .. } = *publish;
     if let Some(code) = s.refuse_next.pop_front() {
         return Err(No::Code(code, None));
     }
     if !s.stream_known {
         return Err(No::Code(ErrorCode::NotFound, None));
     }
-    if publish.key.is_some() && width.is_some_and(|w| w != (s.shards, s.mapping)) {
+    if publish.routed && width.is_some_and(|w| w != (s.shards, s.mapping)) {
         return Err(No::Code(ErrorCode::StaleWidth, None));
     }
-    let shard = shard_for(publish.key, s.shards, s.mapping).get();
+    let shard = publish.shard(s);
     let records: Vec<_> = publish.records.iter().map(Bytes::copy_from_slice).collect();
-    let number = publish.producer.map(|(producer, sequence)| (producer.get(), sequence.get()));
     s.publishes.push(SeenPublish {
         shard,
         records: records.len(),
-        acked: publish.acked.is_some(),
+        acked: publish.request.is_some(),
         declared_width: width.map(|(shards, _)| shards),
         number,
     });
     if number.is_some() && !s.keeps_producers {
         return Err(No::Code(ErrorCode::InvalidRequest, Some("not_durable")));
     }
-    if publish.acked.is_some() {
+    if publish.request.is_some() {
         s.unanswered += 1;
         s.unanswered_most = s.unanswered_most.max(s.unanswered);
     }
