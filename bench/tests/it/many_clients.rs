@@ -1,6 +1,6 @@
 //! Many SDK clients on many cores: which connections they open, which cores serve them, and what limits them.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::process::Command;
 use std::time::Duration;
 
@@ -65,6 +65,11 @@ async fn a_light_client_has_one_connection() {
     read_all(&mut live, 100).await;
     read_all(&mut history, 100).await;
 
+    let publisher = client.publisher("s").open().await.unwrap();
+    for key in (0..200).map(|number: u32| Bytes::from(number.to_string())) {
+        publisher.send("light", key).await.unwrap().await.unwrap();
+    }
+
     let (cache, counters) = (client.cache("c").unwrap(), client.counters("c").unwrap());
     let mut changes = cache.watch_prefix("").open().await.unwrap();
     for key in (0..30).map(|number| number.to_string()) {
@@ -78,6 +83,35 @@ async fn a_light_client_has_one_connection() {
         within("a job", jobs.next()).await.unwrap().unwrap().ack(&group).await.unwrap();
     }
     assert_eq!(client.connection_count(), 1);
+}
+
+/// One task takes the clients in turn, so each gets its records one at a time.
+#[tokio::test]
+async fn publishers_under_load_send_at_most_one_frame_for_twenty_records() {
+    const CLIENTS: usize = 32;
+    const IN_FLIGHT: usize = 384 * CLIENTS;
+    let dev = Dev::start(1, &[]);
+    dev.broker.create_durable_stream("log", SHARDS).unwrap();
+    let open = async |_| dev.client().await.publisher("log").open().await.unwrap();
+    let (publishers, mut receipts) = (join_all((0..CLIENTS).map(open)).await, VecDeque::new());
+    let count = || {
+        ["broker_frames", "publish_records"]
+            .map(|name| by_core(&dev, &format!("felix_{name}_total")).iter().sum())
+    };
+    let mut before: [usize; 2] = [0; 2];
+    for number in 0..8 * IN_FLIGHT {
+        if number == 3 * IN_FLIGHT {
+            before = count();
+        }
+        let key = Bytes::from(number.to_string());
+        receipts.push_back(publishers[number % CLIENTS].send(vec![0; 64], key).await.unwrap());
+        if receipts.len() == IN_FLIGHT {
+            within("an ack", receipts.pop_front().unwrap()).await.unwrap();
+        }
+    }
+    let [frames, records] = count();
+    let (frames, records) = (frames - before[0], records - before[1]);
+    assert!(records >= 4 * IN_FLIGHT && 20 * frames <= records, "{frames} frames for {records} records");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -159,10 +193,8 @@ async fn a_refusal_names_its_limit() {
 
 /// A load for one broker of 48 cores with default settings.
 struct Crowd {
-    /// Half of them subscribe to a stream of 48 shards.
+    /// Half of them subscribe to a stream of 48 shards, and the others publish to it.
     clients: usize,
-    /// How many of the others publish to it.
-    publishers: usize,
     /// Each publisher sends `ROUNDS` records with each of its keys.
     keys: usize,
 }
@@ -182,13 +214,13 @@ impl Crowd {
         }
         let connected_kib = memory_kib(&dev);
         let (subscribers, others) = clients.split_at(self.clients / 2);
-        let (records, mut readers) = (self.publishers * self.keys * ROUNDS, JoinSet::new());
+        let (records, mut readers) = (others.len() * self.keys * ROUNDS, JoinSet::new());
         for wave in subscribers.chunks(WAVE) {
             for events in join_all(wave.iter().map(|client| client.subscribe("s").open())).await {
                 readers.spawn(read_in_key_order(events.unwrap(), records));
             }
         }
-        for (wave, clients) in others[..self.publishers].chunks(WAVE).enumerate() {
+        for (wave, clients) in others.chunks(WAVE).enumerate() {
             let publish = |(index, client)| self.publish(client, wave * WAVE + index);
             join_all(clients.iter().enumerate().map(publish)).await;
         }
@@ -208,7 +240,7 @@ impl Crowd {
             subscriptions.len() * SHARDS as usize
         );
         assert_eq!(by_core(&dev, "felix_quic_connections_refused_total"), [0; 48]);
-        assert!(subscribers.iter().all(|client| client.connection_count() == 1));
+        assert!(clients.iter().all(|client| client.connection_count() == 1));
     }
 
     async fn publish(&self, client: &Client, number: usize) {
@@ -296,7 +328,7 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_broker_of_48_cores_serves_300_clients_that_connect_at_once() {
-        Crowd { clients: BURST, publishers: 4, keys: 20 }.run().await;
+        Crowd { clients: BURST, keys: 2 }.run().await;
     }
 }
 
@@ -305,6 +337,6 @@ mod long {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_broker_of_48_cores_serves_2000_clients() {
-        Crowd { clients: 2_000, publishers: 20, keys: 4 }.run().await;
+        Crowd { clients: 2_000, keys: 1 }.run().await;
     }
 }

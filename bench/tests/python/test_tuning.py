@@ -54,7 +54,7 @@ def test_a_moving_stream_loses_and_reorders_nothing(three, kind):
     assert until("health", lambda: three.works("cluster", "health"))
 
 
-def test_a_publisher_follows_a_move_when_its_first_broker_has_no_replica(three):
+def test_a_bulk_publisher_follows_a_move_when_its_first_broker_has_no_replica(three):
     three.run("stream", "create", "followed", "--shards=1")
     three.run("pub", "followed", stdin="first\n")
     shard = three.shard("followed")
@@ -66,8 +66,7 @@ def test_a_publisher_follows_a_move_when_its_first_broker_has_no_replica(three):
     def datagrams_per_record():
         before = three.metric(old_core, [leader])
         for _ in range(500):
-            print("record", file=publisher.stdin, flush=True)
-            threading.Event().wait(0.004)
+            print("record" * 4000, file=publisher.stdin, flush=True)
         return (three.metric(old_core, [leader]) - before) / 500
 
     try:
