@@ -6,6 +6,7 @@
 
 mod answer;
 mod backlog;
+mod burst;
 mod driver;
 mod encode;
 mod inbox;

@@ -40,6 +40,8 @@ pub(crate) struct Core {
     looking: tokio::sync::Mutex<()>,
     closed: AtomicBool,
     lost_frames: AtomicU64,
+    /// Counts the records of all sends.
+    accepted: AtomicU64,
     pub(crate) unreported: Arc<Unreported>,
     /// The producer that new lanes begin with.
     producer: tokio::sync::Mutex<Option<ProducerId>>,
@@ -104,6 +106,7 @@ impl Core {
             looking: tokio::sync::Mutex::default(),
             closed: AtomicBool::new(false),
             lost_frames: AtomicU64::new(0),
+            accepted: AtomicU64::new(0),
             unreported,
             producer: tokio::sync::Mutex::default(),
             idempotent: AtomicBool::new(false),
@@ -175,9 +178,15 @@ impl Core {
         backlog
     }
 
+    /// How many records have been sent through this publisher.
+    pub(crate) fn accepted(&self) -> u64 {
+        self.accepted.load(Ordering::Relaxed)
+    }
+
     /// Hands an item to the lane of its key, starting the lane if it is its first.
     pub(crate) fn push(self: &Arc<Self>, item: Item) -> Result<(), PublishError> {
         let mut item = item;
+        self.accepted.fetch_add(item.records() as u64, Ordering::Relaxed);
         let rejected = loop {
             if self.closed.load(Ordering::Acquire) {
                 break item;

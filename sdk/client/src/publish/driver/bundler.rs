@@ -20,6 +20,7 @@ use crate::connection::{AuthedStream, Granted, Link, Use};
 use crate::error::Error;
 use crate::limits::{ATTEMPT_MIN, GATHER_TIME, WRITE_AHEAD_BYTES};
 use crate::publish::answer::{Answered, read_answer};
+use crate::publish::burst::Burst;
 use crate::publish::encode::Encoder;
 use crate::publish::lane::{Answer, Load};
 use crate::publish::table::Core;
@@ -72,6 +73,9 @@ struct Bundler {
     /// The shards that may have something to send, and when the first of them must.
     ready: VecDeque<u32>,
     due: Option<Instant>,
+    /// The ready lanes send as soon as there is room, even during a burst.
+    is_urgent: bool,
+    burst: Burst,
     timers: BinaryHeap<Reverse<(Instant, u32)>>,
     window: Window,
     share: Load,
@@ -120,6 +124,8 @@ pub(super) async fn run(
         members: (0..shards.shards).map(|_| None).collect(),
         ready: VecDeque::new(),
         due: None,
+        is_urgent: false,
+        burst: Burst::default(),
         timers: BinaryHeap::new(),
         window: Window::new(window, shards.shards, now),
         share: share(window),
@@ -188,6 +194,7 @@ impl Bundler {
                         next = recv.buffered()?;
                     }
                 }
+                () = tokio::task::yield_now(), if self.burst.is_holding() => self.burst.turn_ended(),
                 () = timer.as_mut() => timer.as_mut().reset(far_future()),
             }
         }
@@ -224,6 +231,7 @@ impl Bundler {
         change(&mut member.driver);
         member.driver.take_mail();
         if member.driver.may_send() {
+            self.is_urgent = true;
             self.schedule(shard, now);
         }
         self.review(shard);
@@ -306,6 +314,11 @@ impl Bundler {
         if self.due.is_none_or(|due| now < due) {
             return Ok(self.due);
         }
+        let accepted = self.core.accepted();
+        if !self.is_urgent && self.burst.holds(accepted, !self.window.is_empty(), now) {
+            return Ok(None);
+        }
+        self.burst.release(accepted);
         let mut last = None;
         while self.encoder.pending_bytes() < WRITE_AHEAD_BYTES
             && self.window.has_room(self.share.bytes)
@@ -319,6 +332,7 @@ impl Bundler {
         if let Some(member) = last.and_then(|shard| self.members[shard as usize].as_ref()) {
             self.core.leaders.check_cores(member.owner.as_ref(), &self.link);
         }
+        self.is_urgent = !self.ready.is_empty();
         self.due.take_if(|_| self.ready.is_empty());
         if self.ready.is_empty() || self.is_sealed || self.window.has_room(self.share.bytes) {
             return Ok(None);
