@@ -644,3 +644,28 @@ async fn a_busy_watcher_stops_the_broker_and_loses_nothing() {
         assert_eq!((change.key, change.offset), (format!("k{number:03}"), Offset(number)));
     }
 }
+
+#[tokio::test]
+async fn a_request_on_the_home_connection_does_not_queue_behind_another_shards() {
+    let broker = FakeBroker::start(2).await;
+    broker.state.change(|s| {
+        s.features = s.features.union(Features::ORDERED_ANSWERS);
+        s.cores = Some(2);
+    });
+    let client = broker.connect().await;
+    let (cache, mapping) = (cache(&client), felix_sdk::KeyMapping::Modulo);
+    let shard_of = |key: &String| felix_sdk::shard_for(Some(key.as_bytes()), 2, mapping).get();
+    let keys = [0, 1]
+        .map(|shard| (0..).map(|number: u32| number.to_string()).find(|key| shard_of(key) == shard).unwrap());
+    cache.get(&keys[0]).await.unwrap();
+    broker.state.change(|s| s.requests.held = true);
+    let mut gets = JoinSet::new();
+    for key in [&keys[0], &keys[1], &keys[0], &keys[1]] {
+        let (cache, key) = (cache.clone(), key.clone());
+        gets.spawn(async move { cache.get(&key).await.unwrap() });
+    }
+    broker.state.when("four requests", |s| (s.requests.waiting == 4).then_some(())).await;
+    assert_eq!((broker.state.lock().requests.waiting_most_on_one, client.connection_count()), (2, 1));
+    broker.state.change(|s| s.requests.held = false);
+    gets.join_all().await;
+}

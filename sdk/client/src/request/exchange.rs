@@ -44,6 +44,8 @@ pub(crate) struct Terms {
     pub(crate) what: &'static str,
     pub(crate) shard: u32,
     pub(crate) pace: Pace,
+    /// The request should not queue behind those for other shards.
+    pub(crate) keeps_apart: bool,
     pub(crate) due: Instant,
     pub(crate) tag: Option<WriteTag>,
 }
@@ -76,13 +78,13 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     read: Read<T>,
     deposed: impl Future<Output = Error>,
 ) -> Result<(Said<T>, usize), Failed> {
-    let Terms { what, shard, pace, due, tag } = terms;
+    let Terms { what, shard, pace, keeps_apart, due, tag } = terms;
     let began = Instant::now();
     let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(began) });
     tokio::pin!(deposed);
     let room = tokio::select! {
         biased;
-        room = timeout_at(due, link.pools().of(pace).room(link, seat)) => room,
+        room = timeout_at(due, link.pools().of(pace).room(link, seat, keeps_apart.then_some(shard))) => room,
         error = &mut deposed => return Err(Failed::unsent(error)),
     };
     let (lane, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;

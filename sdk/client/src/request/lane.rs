@@ -71,6 +71,15 @@ impl Lane {
         !self.queue.is_closed()
     }
 
+    /// Whether no request is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.held.load(Ordering::Acquire) == 0
+    }
+
+    pub(crate) fn has_room(&self) -> bool {
+        self.held.load(Ordering::Acquire) < self.window
+    }
+
     /// Takes a slot, or returns the permit if none is free.
     pub(crate) fn room(&self, permit: OwnedSemaphorePermit) -> Result<Room, OwnedSemaphorePermit> {
         let taken = self.held.fetch_update(Ordering::AcqRel, Ordering::Acquire, |held| {

@@ -236,7 +236,16 @@ impl Place {
         let pace = if call.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + call.waits.unwrap_or_default();
         let tag = if let Repeat::Tagged(tag) = call.repeat { Some(tag) } else { None };
-        let terms = Terms { tag, what: call.what, shard: call.shard, pace, due: Instant::now() + patience };
+        // The home connection carries the requests for every core's shards.
+        let keeps_apart = link.granted().cores > Some(1) && self.is_at_home();
+        let terms = Terms {
+            tag,
+            what: call.what,
+            shard: call.shard,
+            pace,
+            keeps_apart,
+            due: Instant::now() + patience,
+        };
         let unrepeatable = matches!(call.repeat, Repeat::Twice).then_some(&*link);
         let said = exchange(&link, seat, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
         let said = said.map(|(said, bytes)| {

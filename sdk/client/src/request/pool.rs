@@ -1,13 +1,14 @@
 //! The request streams of one connection. Scope: per connection and kind of request.
 //! Owns: the streams, and their limits on requests in flight.
 //! Invariants: a stream has one request in flight, or a window of them if the broker responds in order; requests beyond
-//! the pool's capacity wait in their callers' tasks, so nothing queues here.
+//! the pool's capacity wait in their callers' tasks, so nothing queues here; a request that names its shard shares a
+//! stream with another shard's only if no stream is left.
 //! Not here: what a stream's task does (`lane`).
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use felix_wire::features::Features;
-use tokio::sync::Semaphore;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::connection::{Granted, Link, Seat};
 use crate::error::Error;
@@ -28,12 +29,20 @@ pub(crate) enum Pace {
 
 /// A set of request streams that are opened on demand.
 pub(crate) struct Pool {
-    lanes: Mutex<Vec<Arc<Lane>>>,
+    /// The stream that was last taken while idle comes last. Those with a stalled request therefore drift to the front.
+    lanes: Mutex<Vec<Entry>>,
     /// One permit per slot, over all streams.
     gate: Arc<Semaphore>,
     /// Limits concurrent opens. If a stream has room for many requests, the others wait for it instead of opening more.
     opening: Semaphore,
+    streams: usize,
     window: usize,
+}
+
+struct Entry {
+    lane: Arc<Lane>,
+    /// The shard of the request that took it while it was idle.
+    shard: Option<u32>,
 }
 
 impl Pool {
@@ -42,6 +51,7 @@ impl Pool {
             lanes: Mutex::default(),
             gate: Arc::new(Semaphore::new(streams * window)),
             opening: Semaphore::new(if window == 1 { streams } else { 1 }),
+            streams,
             window,
         }
     }
@@ -49,40 +59,50 @@ impl Pool {
     /// A stream with room for one more request. Waits if the pool is full. A new stream keeps `seat`.
     ///
     /// # Errors The error from opening a stream.
-    pub(crate) async fn room(&self, link: &Link, seat: Seat) -> Result<(Arc<Lane>, Room), Error> {
+    pub(crate) async fn room(
+        &self,
+        link: &Link,
+        seat: Seat,
+        shard: Option<u32>,
+    ) -> Result<(Arc<Lane>, Room), Error> {
         let mut permit = self.gate.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
-        match self.find(permit) {
+        match self.find(permit, shard) {
             Ok(found) => return Ok(found),
             Err(back) => permit = back,
         }
         let _turn = self.opening.acquire().await.map_err(|_| Error::Closed)?;
-        match self.find(permit) {
+        match self.find(permit, shard) {
             Ok(found) => return Ok(found),
             Err(back) => permit = back,
         }
         let lane = Arc::new(Lane::start(link.open_on(seat).await?, self.window));
         let no_room = |_| Error::NoStream { message: "a new stream has no room".to_owned() };
         let room = lane.room(permit).map_err(no_room)?;
-        self.lock().push(lane.clone());
+        self.lock().push(Entry { lane: lane.clone(), shard });
         Ok((lane, room))
     }
 
     fn find(
         &self,
-        mut permit: tokio::sync::OwnedSemaphorePermit,
-    ) -> Result<(Arc<Lane>, Room), tokio::sync::OwnedSemaphorePermit> {
+        permit: OwnedSemaphorePermit,
+        shard: Option<u32>,
+    ) -> Result<(Arc<Lane>, Room), OwnedSemaphorePermit> {
         let mut lanes = self.lock();
-        lanes.retain(|lane| lane.is_open());
-        for lane in lanes.iter() {
-            match lane.room(permit) {
-                Ok(room) => return Ok((lane.clone(), room)),
-                Err(back) => permit = back,
-            }
+        lanes.retain(|entry| entry.lane.is_open());
+        let may_share = shard.is_none() || lanes.len() >= self.streams;
+        let own = lanes.iter().rposition(|entry| entry.shard == shard && entry.lane.has_room());
+        let found = own.or_else(|| lanes.iter().rposition(|entry| entry.lane.is_idle()));
+        let found = found.or_else(|| lanes.iter().rposition(|entry| may_share && entry.lane.has_room()));
+        let Some(at) = found else { return Err(permit) };
+        let lane = lanes[at].lane.clone();
+        if lane.is_idle() {
+            lanes[at].shard = shard;
+            lanes[at..].rotate_left(1);
         }
-        Err(permit)
+        lane.room(permit).map(|room| (lane, room))
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Arc<Lane>>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Entry>> {
         self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
