@@ -173,7 +173,7 @@ impl Engine {
                 && match writer.stage {
                     Stage::Part(_) => true,
                     Stage::Head(reach) => {
-                        self.logs.get(*log).is_none_or(|shard| stored_end(&shard.log) >= reach)
+                        self.logs.get(log).is_none_or(|shard| stored_end(&shard.log) >= reach)
                     }
                     _ => false,
                 }

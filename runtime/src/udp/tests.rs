@@ -141,7 +141,7 @@ fn a_batch_keeps_the_addresses_and_metadata_of_each_message() {
         let (mut from, mut to) = (single(family), [single(family), single(family)]);
         let contents = patterned(2_500);
         let message = |number: usize| {
-            let (remote, size) = (to[number % 2].local_addr(), (number % 3 == 0).then_some(1_000));
+            let (remote, size) = (to[number % 2].local_addr(), number.is_multiple_of(3).then_some(1_000));
             Transmit { ecn: Some(1 + number as u8 % 3), ..transmit(remote, &contents[number..], size) }
         };
         let messages = Vec::from_iter((0..100).map(message));

@@ -165,15 +165,15 @@ async fn keys_keep_their_order_while_heavy_traffic_moves_to_its_own_streams_and_
         let mut send = async |padding: &str| {
             let name = format!("k{}", sent % 7);
             sent += 1;
-            publisher.send(format!("{name}:{padding}{sent}"), key(&name)).await.unwrap()
+            publisher.send(format!("{name}:{padding}{sent}"), key(&name)).await
         };
         for _ in 0..20 {
-            send("").await.await.unwrap();
+            send("").await.unwrap().await.unwrap();
         }
         assert_eq!(client.connection_count(), 1);
         let bulk = async {
             while broker.state.lock().plain_frames.windows(2).all(|pair| pair[0].0 == pair[1].0) {
-                drop(send(&padding).await);
+                drop(send(&padding).await.unwrap());
             }
         };
         tokio::time::timeout(DEADLINE, bulk).await.expect("a second connection carries publishes");

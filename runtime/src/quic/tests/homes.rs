@@ -44,7 +44,7 @@ impl Site {
             for node in self.cores.iter_mut().chain([&mut self.client]) {
                 node.pass(self.now, &mut self.net, |_, _| {});
             }
-            self.now = self.now + MS;
+            self.now += MS;
             while let Some(delivery) = self.net.poll(self.now) {
                 let core = Quic::core_of_datagram(&delivery.bytes, self.cores.len() as u16).unwrap();
                 let is_client = delivery.to == self.client.addr;
