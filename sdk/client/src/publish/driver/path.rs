@@ -104,7 +104,7 @@ impl LanePath {
             traffic?.until_heavy(!self.is_direct).await;
             if !self.is_direct {
                 // The lane keeps sending during the handshake.
-                drop(Box::pin(leaders.link_to(target, Use::Requests, Via::Leader)).await);
+                drop(Box::pin(leaders.link_to(target, Use::Lane, Via::Leader)).await);
             }
             Some(())
         };
@@ -131,11 +131,10 @@ impl Driver {
         let is_direct = is_heavy || window.is_none();
         let shares =
             window.is_some_and(|window| self.core.options().acked() && !self.is_bulk(window, Instant::now()));
-        let what = if shares { Use::Requests } else { Use::Lane };
         let (link, seat) = match is_direct {
-            true => leaders.link_to(owner, what, via).await?,
+            true => leaders.link_to(owner, Use::Lane, via).await?,
             false if shares => (home, Seat::default()),
-            false => leaders.link_by(owner, what, via, Path::Home).await?,
+            false => leaders.link_by(owner, Use::Lane, via, Path::Home).await?,
         };
         // Connecting may have revealed the shard's core.
         let known = leaders
