@@ -1,7 +1,9 @@
-//! Reports failed attempts that the client retries by itself.
+//! Reports failed attempts that the client retries by itself, and decides how long a reader retries.
 
 use std::sync::Arc;
 use std::time::Duration;
+
+use felix_wire::error_code::ErrorCode;
 
 use crate::error::Error;
 use crate::trace::event;
@@ -28,3 +30,25 @@ impl Retry {
 }
 
 pub(crate) type OnRetry = Arc<dyn Fn(&Retry) + Send + Sync>;
+
+/// How long a subscription or watch retries each kind of failure.
+#[derive(Clone, Copy)]
+pub(crate) struct Patience {
+    /// For any transient failure; `None` retries forever.
+    pub(crate) any: Option<Duration>,
+    pub(crate) identity: Duration,
+    pub(crate) not_found: Duration,
+}
+
+impl Patience {
+    pub(crate) fn covers(&self, error: &Error, elapsed: Duration) -> bool {
+        match error {
+            Error::Auth(_) | Error::Token { .. } => elapsed < self.identity,
+            error if error.is_code(&ErrorCode::NotFound) => elapsed < self.not_found,
+            // Opening fails at once. A reader that is open waits, since a failover can fill a broker for a while.
+            error if error.is_code(&ErrorCode::LimitExceeded) => self.any.is_none(),
+            error if error.is_worth_another_read() => self.any.is_none_or(|any| elapsed < any),
+            _ => false,
+        }
+    }
+}

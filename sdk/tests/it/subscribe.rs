@@ -153,6 +153,24 @@ async fn every_way_a_broker_ends_a_live_shard_is_followed_from_the_next_record()
 }
 
 #[tokio::test]
+async fn a_full_broker_fails_a_new_subscription_but_only_delays_an_open_one() {
+    let broker = FakeBroker::start(1).await;
+    let client = broker.connect().await;
+    let fill =
+        |times| broker.state.change(|s| s.refuse_subscribes = vec![ErrorCode::LimitExceeded; times].into());
+    fill(1);
+    client.subscribe("s").open().await.unwrap_err();
+    let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
+    put(&broker.state, 0, 0..1);
+    assert_eq!(take(&mut events, 1).await, [0]);
+    fill(2);
+    end(&broker.state, Ending::Moved);
+    broker.state.when("both refusals", |s| s.refuse_subscribes.is_empty().then_some(())).await;
+    put(&broker.state, 0, 1..3);
+    assert_eq!(take(&mut events, 2).await, [1, 2]);
+}
+
+#[tokio::test]
 async fn a_moved_shard_is_followed_to_the_broker_that_is_named() {
     let old = FakeBroker::start(1).await;
     let new = old.sibling(1);

@@ -27,6 +27,7 @@ use crate::limits::KNOWN_BEFORE_FACTOR;
 use crate::path::ReaderPath;
 use crate::read_buffer::{ReadBuffer, Room, Stage};
 use crate::request::owner_of;
+use crate::retry::Patience;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::growth::Order;
 use crate::subscribe::source::{Opener, Reply, Source};
@@ -62,15 +63,6 @@ enum End {
     Lost(Error),
     /// The shard ends.
     Over(SubscribeError),
-}
-
-/// How long each kind of failure is retried.
-#[derive(Clone, Copy)]
-struct Patience {
-    /// For any transient failure; `None` retries forever.
-    any: Option<Duration>,
-    identity: Duration,
-    not_found: Duration,
 }
 
 /// Reads one shard's events, and subscribes again after an interruption.
@@ -418,17 +410,6 @@ impl Reader {
 
 fn unreadable(what: impl ToString) -> End {
     End::Lost(Error::protocol(what.to_string()))
-}
-
-impl Patience {
-    fn covers(&self, error: &Error, elapsed: Duration) -> bool {
-        match error {
-            Error::Auth(_) | Error::Token { .. } => elapsed < self.identity,
-            error if error.is_code(&ErrorCode::NotFound) => elapsed < self.not_found,
-            error if error.is_worth_another_read() => self.any.is_none_or(|any| elapsed < any),
-            _ => false,
-        }
-    }
 }
 
 fn json_batch(payloads: &[Bytes], base: Option<Offset>) -> EventBatch {

@@ -147,6 +147,8 @@ pub struct State {
     pub unanswered: usize,
     pub unanswered_most: usize,
     pub subscribes: Vec<(u32, Option<u64>)>,
+    /// For the subscribe requests that come next.
+    pub refuse_subscribes: VecDeque<ErrorCode>,
     pub hello_after_answer: bool,
     pub event_frame_records: usize,
     pub ending: Option<(u64, Ending)>,
@@ -207,6 +209,7 @@ impl State {
             unanswered: 0,
             unanswered_most: 0,
             subscribes: Vec::new(),
+            refuse_subscribes: VecDeque::new(),
             hello_after_answer: false,
             event_frame_records: 16,
             ending: None,

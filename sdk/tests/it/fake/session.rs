@@ -403,6 +403,9 @@ impl Session {
         if !self.state.lock().stream_known {
             return refuse(send, ErrorCode::NotFound).await;
         }
+        if let Some(code) = self.state.change(|s| s.refuse_subscribes.pop_front()) {
+            return refuse(send, code).await;
+        }
         let (id, start) = match self.state.change(|s| place(s, shard, request.start)) {
             Ok(placed) => placed,
             Err(error) => return write(send, &Message::SubscribeCursorError(error)).await,

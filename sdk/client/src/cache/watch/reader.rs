@@ -29,6 +29,7 @@ use crate::path::Path;
 use crate::read_ahead::ReadAhead;
 use crate::read_buffer::{ReadBuffer, Stage};
 use crate::request::{Place, owner_of};
+use crate::retry::Patience;
 use crate::topology::ShardOwner;
 
 /// What the readers of one watch share.
@@ -68,15 +69,6 @@ enum End {
     Lost(Error),
     /// The shard ends.
     Over(WatchError),
-}
-
-/// How long each kind of failure is retried.
-#[derive(Clone, Copy)]
-struct Patience {
-    /// For any transient failure; `None` retries forever.
-    any: Option<Duration>,
-    identity: Duration,
-    not_found: Duration,
 }
 
 /// Reads one shard's changes, and registers again after an interruption.
@@ -419,15 +411,4 @@ fn change(shard: u32, event: &CacheEvent<'_>, current: bool) -> Change {
     let expires_at = (expires > 0).then(|| UNIX_EPOCH.checked_add(Duration::from_millis(expires))).flatten();
     let (key, value, offset) = (event.key.to_string(), event.value.clone(), event.offset);
     Change { shard, key, value, offset, expires_at, current }
-}
-
-impl Patience {
-    fn covers(&self, error: &Error, elapsed: Duration) -> bool {
-        match error {
-            Error::Auth(_) | Error::Token { .. } => elapsed < self.identity,
-            error if error.is_code(&ErrorCode::NotFound) => elapsed < self.not_found,
-            error if error.is_worth_another_read() => self.any.is_none_or(|any| elapsed < any),
-            _ => false,
-        }
-    }
 }
