@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::process::Command;
 use std::time::Duration;
 
-use felix_sdk::{Bytes, Client, ErrorCode, Poll, Start, SubscribeError, Subscription};
+use felix_sdk::{Bytes, Client, Deadlines, ErrorCode, Poll, Start, SubscribeError, Subscription};
 use futures::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -189,6 +189,28 @@ async fn a_refusal_names_its_limit() {
         let SubscribeError::Failed { error, .. } = error else { panic!("{error}") };
         assert!(error.is_code(&ErrorCode::LimitExceeded) && error.to_string().contains(limit), "{error}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_full_leader_names_its_limit_to_a_client_of_another_broker() {
+    let dev = Dev::with_cores(1, 1, &["--nodes", "3", "--set=max_client_connections=8"]);
+    let (ready, mut clients) = (dev.broker.ready(), Vec::new());
+    let leader = dev.client().await.shard_owners("s").await.unwrap()[0].node_id.clone().unwrap();
+    let address =
+        |leads| ready.nodes.iter().find(|node| (node.node_id == leader) == leads).unwrap().broker_addr;
+    until("the leader is full", async || {
+        clients.extend(client_of(ready, address(true)).await);
+        clients.len() == 8
+    })
+    .await;
+    let deadlines = Deadlines { request: Duration::from_secs(3), ..Deadlines::default() };
+    let client = Client::builder()
+        .broker(address(false).to_string())
+        .ca_file(&ready.ca_file)
+        .token_file(&ready.token_file);
+    let client = client.tenant(ready.tenant.clone()).namespace(ready.namespace.clone()).deadlines(deadlines);
+    let error = client.connect().await.unwrap().subscribe("s").open().await.unwrap_err().to_string();
+    assert!(error.contains("max_client_connections"), "{error}");
 }
 
 /// A load for one broker of 48 cores with default settings.

@@ -336,6 +336,8 @@ impl Shared {
             match connected {
                 Ok(Ok(seated)) => return Ok(seated),
                 Ok(Err(error)) if is_refusal(&error) => return Err(error),
+                // Another broker would only redirect to this one, and the limit would look like a network fault.
+                Ok(Err(error)) if via == Via::Leader && error.is_connection_limit() => return Err(error),
                 Ok(Err(_)) => self.avoid(&broker),
                 Err(_) => {
                     self.keep_dialling(broker, core, what, path);

@@ -185,6 +185,13 @@ impl Error {
         }
     }
 
+    /// Whether a broker refused the connection and named the limit that it has reached.
+    #[doc(hidden)]
+    pub fn is_connection_limit(&self) -> bool {
+        // The variant has no field for this, and quinn adds the colon only before a reason.
+        matches!(self, Self::Unreachable { message, .. } if message.contains("refused to accept a new connection: "))
+    }
+
     #[doc(hidden)]
     pub fn is_code(&self, code: &ErrorCode) -> bool {
         self.code() == Some(code)

@@ -181,8 +181,7 @@ impl From<Error> for Failure {
         let said = error.to_string();
         let message = match &error {
             Error::Unreachable { message, .. } if message.contains("--server-name") => said,
-            // A broker has responded, and its message names the limit.
-            Error::Unreachable { message, .. } if message.contains("refused to accept") => said,
+            _ if error.is_connection_limit() => said,
             Error::Unreachable { message, .. } if message.contains("certificate") => {
                 format!("{said}; pass the cluster's CA certificate with --ca-file")
             }
