@@ -227,11 +227,11 @@ impl Driver {
     }
 
     async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(LanePath, Carrier), Error> {
-        let (path, seat) = self.choose_path(owner).await?;
+        let (path, seat, shares) = self.choose_path(owner).await?;
         let opened = async {
-            let carrier = match seat {
-                Some(seat) => Carrier::Own(Box::new(path.link.open_on(seat).await?)),
-                None => self.find_bundler(&path.link).await?,
+            let carrier = match shares {
+                true => self.find_bundler(&path.link, seat).await?,
+                false => Carrier::Own(Box::new(path.link.open_on(seat).await?)),
             };
             self.prepare(carrier.granted()).await.map(|()| carrier)
         };

@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::{Change, Driver, Leave, far_future};
-use crate::connection::{AuthedStream, Granted, Link, Use};
+use crate::connection::{AuthedStream, Granted, Link, Seat};
 use crate::error::Error;
 use crate::limits::{ATTEMPT_MIN, GATHER_TIME, WRITE_AHEAD_BYTES};
 use crate::publish::answer::{Answered, read_answer};
@@ -105,11 +105,12 @@ impl Member {
 pub(super) async fn run(
     core: Arc<Core>,
     link: Arc<Link>,
+    seat: Seat,
     shards: StreamShards,
     state: watch::Sender<State>,
     mut calls: mpsc::UnboundedReceiver<Call>,
 ) {
-    let (mut stream, window) = match Box::pin(open(&link)).await {
+    let (mut stream, window) = match Box::pin(open(&link, seat)).await {
         Ok(opened) => opened,
         Err(error) => return drop(state.send_replace(State::Failed(error))),
     };
@@ -150,8 +151,8 @@ pub(super) async fn run(
     }
 }
 
-async fn open(link: &Link) -> Result<(AuthedStream, BundleWindow), Error> {
-    let stream = link.open_on(link.seat(Use::Lane).unwrap_or_default()).await?;
+async fn open(link: &Link, seat: Seat) -> Result<(AuthedStream, BundleWindow), Error> {
+    let stream = link.open_on(seat).await?;
     let window = stream.granted.bundle_window.ok_or(Error::NotServed { what: "publish bundles" })?;
     Ok((stream, window))
 }

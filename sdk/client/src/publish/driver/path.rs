@@ -118,11 +118,11 @@ impl LanePath {
 }
 
 impl Driver {
-    /// Connects to `owner`, and returns the path with a seat if the lane needs its own stream.
+    /// Connects to `owner`, and returns the path, a seat for a stream on it, and whether the lane shares that stream.
     pub(super) async fn choose_path(
         &mut self,
         owner: Option<&ShardOwner>,
-    ) -> Result<(LanePath, Option<Seat>), Error> {
+    ) -> Result<(LanePath, Seat, bool), Error> {
         let leaders = self.core.leaders.clone();
         let via = if self.lane.is_idempotent() { Via::Leader } else { Via::AnyBroker };
         let (home, _) = leaders.link_by(owner, Use::Requests, via, Path::Home).await?;
@@ -133,7 +133,6 @@ impl Driver {
             window.is_some_and(|window| self.core.options().acked() && !self.is_bulk(window, Instant::now()));
         let (link, seat) = match is_direct {
             true => leaders.link_to(owner, Use::Lane, via).await?,
-            false if shares => (home, Seat::default()),
             false => leaders.link_by(owner, Use::Lane, via, Path::Home).await?,
         };
         // Connecting may have revealed the shard's core.
@@ -147,8 +146,8 @@ impl Driver {
             false => ShardOwner { core: None, ..owner.clone() },
         });
         // After a fallback, the link may lead to an older broker.
-        let seat = (!shares || link.granted().bundle_window.is_none()).then_some(seat);
-        Ok((LanePath { link, owner, target, is_direct }, seat))
+        let shares = shares && link.granted().bundle_window.is_some();
+        Ok((LanePath { link, owner, target, is_direct }, seat, shares))
     }
 
     /// Whether the lane has recently needed a good part of its share of `window`.
@@ -164,20 +163,27 @@ impl Driver {
         self.bulk_at.is_some()
     }
 
-    /// Waits until the publisher has a stream of bundles on `link`.
-    pub(super) async fn find_bundler(&self, link: &Arc<Link>) -> Result<Carrier, Error> {
+    /// Waits until the publisher has a stream of bundles on `link`. A new one takes `seat`.
+    pub(super) async fn find_bundler(&self, link: &Arc<Link>, mut seat: Seat) -> Result<Carrier, Error> {
         loop {
-            let (calls, mut state) = self.running_bundler(link);
+            let (calls, mut state) = self.running_bundler(link, seat);
             match state.wait_for(|state| !matches!(state, State::Opening)).await.as_deref() {
                 Ok(State::Open(granted)) => return Ok(Carrier::Shared(calls, *granted)),
                 Ok(State::Failed(error)) => return Err(error.clone()),
                 Ok(State::Opening | State::Sealed) if link.is_live() => {}
                 _ => return Err(Error::lost("the connection was closed")),
             }
+            let full =
+                || Error::NoStream { message: "the connection has no room for another stream".to_owned() };
+            seat = link.seat(Use::Lane).ok_or_else(full)?;
         }
     }
 
-    fn running_bundler(&self, link: &Arc<Link>) -> (mpsc::UnboundedSender<Call>, watch::Receiver<State>) {
+    fn running_bundler(
+        &self,
+        link: &Arc<Link>,
+        seat: Seat,
+    ) -> (mpsc::UnboundedSender<Call>, watch::Receiver<State>) {
         let mut bundlers = self.paths.bundlers.lock().unwrap_or_else(PoisonError::into_inner);
         bundlers.retain(|running| matches!(*running.state.borrow(), State::Opening | State::Open(_)));
         let on_link = bundlers.iter().filter(|running| running.link.as_ptr() == Arc::as_ptr(link));
@@ -188,7 +194,7 @@ impl Driver {
         let ((calls, received), (sender, state)) =
             (mpsc::unbounded_channel(), watch::channel(State::Opening));
         bundlers.push(Running { link: Arc::downgrade(link), calls: calls.downgrade(), state: state.clone() });
-        tokio::spawn(bundler::run(self.core.clone(), link.clone(), self.shards, sender, received));
+        tokio::spawn(bundler::run(self.core.clone(), link.clone(), seat, self.shards, sender, received));
         (calls, state)
     }
 
