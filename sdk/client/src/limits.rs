@@ -100,6 +100,8 @@ pub(crate) const MESSAGE_BYTES: u64 = 512;
 pub(crate) const BULK_BYTES: u64 = 32 << 20;
 /// A subscription that starts this many records before the end of a durable shard is a replay.
 pub(crate) const REPLAY_RECORDS: u64 = 1_024;
+/// So is one with this much left to read. The broker reads ahead, so a move costs it about 1 MiB of repeated reads.
+pub(crate) const REPLAY_BYTES: u64 = 16 << 20;
 /// Traffic returns to the home connection once it has been light for this long. Another connection then closes.
 pub(crate) const PATH_QUIET: Duration = Duration::from_secs(10);
 /// The windows for subscriptions that cannot afford that much for each shard. quinn gives all streams of a connection the

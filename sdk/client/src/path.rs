@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use tokio::time::Instant;
 
-use crate::limits::{BULK_BYTES, BUSY_BYTES, MESSAGE_BYTES, PATH_QUIET, REPLAY_RECORDS, TRAFFIC_PERIOD};
+use crate::limits::{
+    BULK_BYTES, BUSY_BYTES, MESSAGE_BYTES, PATH_QUIET, REPLAY_BYTES, REPLAY_RECORDS, TRAFFIC_PERIOD,
+};
 
 /// The way to a shard's broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,6 +54,8 @@ pub(crate) struct ReaderPath {
     meter: Meter,
     /// The subscription's bytes when the period began.
     total_before: u64,
+    /// The average size of the last frame's records.
+    record_bytes: u64,
     wide_until: Option<Instant>,
     core_until: Option<Instant>,
 }
@@ -93,7 +97,14 @@ impl ReaderPath {
     /// A reader that takes the path `quiet` while it has little traffic. In a replay, it starts on the shard's core.
     pub(crate) fn new(quiet: Path, traffic: &Traffic, now: Instant) -> Self {
         let core_until = traffic.is_replay.load(Relaxed).then(|| now + PATH_QUIET);
-        Self { quiet, meter: Meter::default(), total_before: 0, wide_until: None, core_until }
+        Self {
+            quiet,
+            meter: Meter::default(),
+            total_before: 0,
+            record_bytes: 0,
+            wide_until: None,
+            core_until,
+        }
     }
 
     pub(crate) fn get(&self, now: Instant) -> Path {
@@ -112,16 +123,33 @@ impl ReaderPath {
         }
     }
 
-    /// Counts a frame, after which `backlog` records of history remain.
-    pub(crate) fn count(&mut self, now: Instant, bytes: usize, backlog: u64, traffic: &Traffic) {
+    /// Whether this many records are worth reading on another connection, although some are then read twice.
+    pub(crate) fn is_far(&self, records: u64) -> bool {
+        records.saturating_mul(self.record_bytes) >= REPLAY_BYTES
+    }
+
+    /// Counts a frame of `records` records, after which `backlog` records of history remain.
+    pub(crate) fn count(
+        &mut self,
+        now: Instant,
+        bytes: usize,
+        records: u32,
+        backlog: u64,
+        traffic: &Traffic,
+    ) {
         let bytes = bytes as u64;
+        self.record_bytes = bytes / u64::from(records.max(1));
+        let is_replay = backlog >= REPLAY_RECORDS || self.is_far(backlog);
+        if backlog > 0 && !is_replay {
+            // A short history is finished where it began.
+            return;
+        }
         let before = traffic.bytes.fetch_add(bytes, Relaxed);
         if self.meter.add(now, bytes) {
             self.total_before = before;
         }
         let (own, total) = (self.meter.bytes, before + bytes - self.total_before);
         let is_busy = own > BUSY_BYTES;
-        let is_replay = backlog >= REPLAY_RECORDS || backlog > 0 && is_busy;
         // Bulk from several shards can use several cores. That of one shard would only crowd its core with subscribers.
         let is_spread_bulk = total > BULK_BYTES && own < total / 4 * 3;
         if is_busy {
@@ -150,7 +178,7 @@ mod tests {
         let (start, traffic) = (Instant::now(), Traffic::default());
         let mut readers = frame_bytes.map(|bytes| (ReaderPath::new(Path::Home, &traffic, start), bytes));
         for now in (0..2_000).map(|ms| start + MS * ms) {
-            readers.iter_mut().for_each(|(path, bytes)| path.count(now, *bytes, backlog, &traffic));
+            readers.iter_mut().for_each(|(path, bytes)| path.count(now, *bytes, 1, backlog, &traffic));
         }
         let end = start + MS * 2_000;
         assert!(readers.iter().all(|(path, _)| path.get(end + PATH_QUIET) == Path::Home));
@@ -162,7 +190,8 @@ mod tests {
         assert_eq!(reader_paths([300; 48], 0), [Path::Home; 48]);
         assert_eq!(reader_paths([300], 10), [Path::Home]);
         assert_eq!(reader_paths([300], REPLAY_RECORDS), [Path::Core]);
-        assert_eq!(reader_paths([2_000], 10), [Path::Core]);
+        assert_eq!(reader_paths([1 << 20], 10), [Path::Home]);
+        assert_eq!(reader_paths([1 << 20], 16), [Path::Core]);
         assert_eq!(reader_paths([2_000, 300], 0), [Path::Wide, Path::Home]);
         assert_eq!(reader_paths([1 << 20], 0), [Path::Wide]);
         assert_eq!(reader_paths([1 << 20; 4], 0), [Path::Core; 4]);

@@ -256,7 +256,7 @@ impl Reader {
             self.outlet
                 .order
                 .reach(self.shard, self.cursor.position().map_or(0, |position| position.next.get()));
-            switch.advance(source, &self.cursor, self.path.get(now));
+            switch.advance(source, &self.cursor, &self.path, now);
             let next = tokio::select! {
                 biased;
                 () = switch.wait(&self.cursor) => None,
@@ -274,20 +274,27 @@ impl Reader {
                 Some(Ok(None)) => return End::Lost(Error::lost("the broker ended the subscription")),
                 Some(Err(error)) => return End::Lost(error),
             };
-            if let Err(end) = source.recv.during(self.take(&frame, source.id, source.live)).await {
-                return end;
-            }
-            self.path.count(now, frame.payload.len(), self.backlog(live), &self.outlet.buffer.traffic);
+            let records = match source.recv.during(self.take(&frame, source.id, source.live)).await {
+                Ok(records) => records,
+                Err(end) => return end,
+            };
+            self.path.count(
+                now,
+                frame.payload.len(),
+                records,
+                self.backlog(live),
+                &self.outlet.buffer.traffic,
+            );
         }
     }
 
-    /// Delivers the new events of a frame.
-    async fn take(&mut self, frame: &Frame, id: SubscriptionId, live: Option<Offset>) -> Result<(), End> {
+    /// Delivers the new events of a frame, and returns how many events it has.
+    async fn take(&mut self, frame: &Frame, id: SubscriptionId, live: Option<Offset>) -> Result<u32, End> {
         let Received { batch, room } = self.events(frame, id).await?;
         if let Some(since) = self.unreadable_since.take() {
             self.resumed(since, live).await;
         }
-        let before = self.cursor.position();
+        let (before, records) = (self.cursor.position(), batch.count());
         let Take::Deliver { duplicates, gap } =
             self.cursor.batch(batch.base_offset, batch.skipped_before, batch.count())
         else {
@@ -299,7 +306,7 @@ impl Reader {
         if duplicates < batch.count() || self.cursor.position() != before {
             self.deliver(batch, duplicates, room).await.map_err(|Gone| End::Gone)?;
         }
-        Ok(())
+        Ok(records)
     }
 
     /// The events of a frame, once there is room for them. Any other frame ends the source.

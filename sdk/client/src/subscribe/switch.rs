@@ -8,11 +8,12 @@ use std::future::pending;
 use std::pin::Pin;
 
 use felix_wire::client::StartPosition;
+use felix_wire::id::Offset;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, Sleep, sleep};
 
 use crate::limits::PATH_QUIET;
-use crate::path::Path;
+use crate::path::{Path, ReaderPath};
 use crate::subscribe::cursor::Cursor;
 use crate::subscribe::source::{Opener, Reply, Source};
 use crate::topology::ShardOwner;
@@ -35,12 +36,28 @@ impl Switch {
         Self { opener, path, owner, opening: None, successor: None, review: None }
     }
 
-    /// Takes the next step towards reading by `path`. Call it before each frame.
-    pub(super) fn advance(&mut self, source: &mut Source, cursor: &Cursor, path: Path) {
-        let position = cursor.position().map(|position| position.next);
+    /// Takes the next step towards the path that `wanted` has chosen. Call it before each frame.
+    pub(super) fn advance(
+        &mut self,
+        source: &mut Source,
+        cursor: &Cursor,
+        wanted: &ReaderPath,
+        now: Instant,
+    ) {
+        let (path, position) = (wanted.get(now), cursor.position().map(|position| position.next));
+        // A log can be read again from any offset. A ring may have dropped it by then.
+        let logged = position.filter(|_| cursor.boot().is_none());
         if let Some(next) = self.successor.take_if(|next| next.start <= position) {
             *source = *next;
             self.owner.clone_from(&source.leader);
+        }
+        let is_far = |next: &mut Box<Source>| {
+            next.start
+                .zip(logged)
+                .is_some_and(|(start, at)| wanted.is_far(start.get().saturating_sub(at.get())))
+        };
+        if self.successor.take_if(is_far).is_some() {
+            return self.open(source, logged, self.path);
         }
         if self.path == self.opener.buffer.quiet_path() && path == self.path {
             self.review = None;
@@ -51,9 +68,13 @@ impl Switch {
         {
             return;
         }
-        // A log can be read again from any offset. A ring may have dropped it by then.
-        let start =
-            position.filter(|_| cursor.boot().is_none()).map_or(StartPosition::Latest, StartPosition::Offset);
+        // A live reader moves at the shard's end, because the broker would read the records before it from the log again.
+        self.open(source, logged.filter(|at| Some(*at) < source.live), path);
+    }
+
+    /// Starts to open the second subscription, at `from` or else at the shard's end.
+    fn open(&mut self, source: &Source, from: Option<Offset>, path: Path) {
+        let start = from.map_or(StartPosition::Latest, StartPosition::Offset);
         (self.path, self.owner) = (path, self.opener.leaders.owner(self.opener.shard, None));
         let (opener, link) = (self.opener.clone(), source.link.clone());
         self.opening.insert(JoinSet::new()).spawn(async move { opener.apart_from(&link, start, path).await });
