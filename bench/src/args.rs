@@ -190,7 +190,7 @@ pub struct LoadArgs {
     /// Where to send the load.
     #[arg(long, value_enum, default_value_t = To::Broker)]
     pub to: To,
-    /// What publishes and subscribes [default: the shape's, or generator].
+    /// What publishes and subscribes; overrides the shape [default: generator].
     #[arg(long, value_enum)]
     client: Option<Client>,
     /// Ready file of a running `felix dev` or sink.
