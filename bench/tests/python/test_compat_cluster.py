@@ -111,12 +111,24 @@ def consume(cluster, group, topic, count):
     return [repr([each.key(), each.value(), each.headers()]) for each in found]
 
 
+def is_settled(cluster):
+    health = cluster.get("/v1/cluster/health")
+    return health["healthy"] and health["max_lag"] == 0
+
+
 def move_leader(cluster, stream):
     def leader():
         return cluster.json("shard", "ls", "--name", stream)[0]["leader"]
 
     target = min(set(cluster.nodes) - {leader()})
-    cluster.run("shard", "move", stream, "0", f"--to={target}")
+
+    def is_accepted():
+        # A quorum does not need the target, so its last report may be behind the latest write.
+        done = cluster.run("shard", "move", stream, "0", f"--to={target}", check=False)
+        assert done.returncode == 0 or "not in sync yet" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    until("the move is accepted", is_accepted, WAIT_S)
     return until("the shard has moved", lambda: leader() == target, WAIT_S)
 
 
@@ -160,7 +172,7 @@ class Script:
         cluster = self.cluster
         match line.split():
             case ["HEALTHY"]:
-                return until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S)
+                return until("it is healthy and no replica lags", lambda: is_settled(cluster), WAIT_S)
             case ["COMPACTED", stream, count]:
                 return until(line, lambda: len(cluster.replay(stream).splitlines()) == int(count), WAIT_S)
             case ["KAFKA", *arguments]:
