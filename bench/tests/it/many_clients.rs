@@ -337,7 +337,9 @@ mod slow {
         let first = usize::from(client.shard_owners("log").await.unwrap()[0].core.unwrap().get());
         for core in [first, (first + 1) % 4] {
             let pin = ["pin", "log", "0", "--core", &core.to_string()];
-            felix_bench::cluster::noun_command("shard", dev.broker.ready_file(), &pin).unwrap();
+            // The broker must first report the new shard.
+            let run = || felix_bench::cluster::noun_command("shard", dev.broker.ready_file(), &pin);
+            until("the shard is pinned", async || run().is_ok()).await;
             let expected = Vec::from_iter((0..4).map(|own| usize::from(own == core)));
             until("the replay is on the shard's core", async || {
                 read_next().await.expect("the replay is not over");
