@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::dev::{DEADLINE, Dev, Read, client_of};
+use crate::support::raw::Raw;
 use crate::support::{until, within};
 
 const SHARDS: u32 = 48;
@@ -193,13 +194,19 @@ async fn a_refusal_names_its_limit() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_leader_names_its_limit_to_a_client_of_another_broker() {
-    let dev = Dev::with_cores(1, 1, &["--nodes", "3", "--set=max_client_connections=8"]);
+    let dev = Dev::with_cores(
+        1,
+        1,
+        &["--nodes", "3", "--set=max_client_connections=8", "--set=auth_timeout_ms=600000"],
+    );
     let (ready, mut clients) = (dev.broker.ready(), Vec::new());
     let leader = dev.client().await.shard_owners("s").await.unwrap()[0].node_id.clone().unwrap();
     let address =
         |leads| ready.nodes.iter().find(|node| (node.node_id == leader) == leads).unwrap().broker_addr;
+    // An SDK client would connect to every broker.
+    let certificate = std::fs::read_to_string(&ready.ca_file).unwrap();
     until("the leader is full", async || {
-        clients.extend(client_of(ready, address(true)).await);
+        clients.extend(Raw::connect(address(true), &certificate).await);
         clients.len() == 8
     })
     .await;
