@@ -38,6 +38,8 @@ pub(crate) struct Broker {
     pub(crate) dialling: AtomicBool,
     /// The last attempt to connect failed for a reason other than the network, so a request waits for the real error.
     pub(crate) refuses: AtomicBool,
+    /// The error of the last attempt to connect, if the broker was at a connection limit.
+    limit: Mutex<Option<Error>>,
 }
 
 /// What the connections of a slot have in common.
@@ -66,6 +68,7 @@ impl Broker {
             hub,
             dialling: AtomicBool::new(false),
             refuses: AtomicBool::new(false),
+            limit: Mutex::default(),
         }
     }
 
@@ -76,6 +79,11 @@ impl Broker {
     /// The broker's socket address, if a connection is live.
     pub(crate) fn remote(&self) -> Option<SocketAddr> {
         self.home.live().first().map(|link| link.remote())
+    }
+
+    /// Why the last attempt to connect was refused, if the broker was at a connection limit.
+    pub(crate) fn limit(&self) -> Option<Error> {
+        lock(&self.limit).clone()
     }
 
     /// A connection for requests, if there is one already.
@@ -216,10 +224,12 @@ impl Broker {
         let narrow_window = (window < self.identity.transport.stream_window).then_some(window);
         let target =
             Target { broker: &self.address, server_name: self.server_name.as_deref(), core, narrow_window };
-        match &self.hub {
+        let connected = match &self.hub {
             Some(hub) => hub.connect(&self.identity, target, what).await,
             None => Link::connect(&self.identity, target, what).await,
-        }
+        };
+        *lock(&self.limit) = connected.as_ref().err().filter(|error| error.is_connection_limit()).cloned();
+        connected
     }
 }
 

@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use crate::address::HostPort;
 use crate::broker::Broker;
 use crate::connection::{Identity, Link, Seat, Use};
-use crate::error::Error;
+use crate::error::{Error, Refusal};
 use crate::limits::{DIAL_STAGGER, LEADER_DIAL_WAIT, OWNER_PAUSE};
 use crate::name::StreamName;
 use crate::path::Path;
@@ -336,19 +336,32 @@ impl Shared {
             match connected {
                 Ok(Ok(seated)) => return Ok(seated),
                 Ok(Err(error)) if is_refusal(&error) => return Err(error),
-                // Another broker would only redirect to this one, and the limit would look like a network fault.
-                Ok(Err(error)) if via == Via::Leader && error.is_connection_limit() => return Err(error),
                 Ok(Err(_)) => self.avoid(&broker),
                 Err(_) => {
                     self.keep_dialling(broker, core, what, path);
                     if via == Via::Leader {
-                        return Err(Error::Refused(unreachable_leader(&address)));
+                        return Err(Error::Refused(self.unreachable_leader(&address)));
                     }
                 }
             }
         }
         let (broker, _) = self.entry_broker().await?;
         broker.link_on(None, what, path).await
+    }
+
+    /// The error for a shard's leader that this client has no connection to. It names the limit, if the leader is full.
+    pub(crate) fn unreachable_leader(&self, address: &HostPort) -> Refusal {
+        let limit = self
+            .lock()
+            .known
+            .iter()
+            .find(|known| known.broker.address() == address)
+            .and_then(|known| known.broker.limit());
+        let unreachable = unreachable_leader(address);
+        match limit {
+            Some(limit) => Refusal { message: format!("the shard's leader is full: {limit}"), ..unreachable },
+            None => unreachable,
+        }
     }
 
     /// The error for a request that stopped waiting for [`Shared::link_to`].

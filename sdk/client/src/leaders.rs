@@ -23,7 +23,7 @@ use crate::limits::{
 };
 use crate::name::StreamName;
 use crate::path::Path;
-use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route, unreachable_leader};
+use crate::topology::{Route, ShardOwner, fetch_owners, fetch_route, known_route};
 
 /// Tracks and looks up the leader of each shard of a stream or cache.
 pub(crate) struct Leaders {
@@ -203,7 +203,7 @@ impl Leaders {
         let known = self
             .owner(redirect.shard, None)
             .filter(|known| self.is_followed() && known.addr == redirect.addr)?;
-        Some(unreachable_leader(&known.dialable()?))
+        Some(self.shared.unreachable_leader(&known.dialable()?))
     }
 
     /// The error for redirects that went in a circle and ended at `redirect`.
