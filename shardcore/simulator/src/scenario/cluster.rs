@@ -66,8 +66,9 @@ impl Scenario {
         });
         match healing.committed.first_key_value() {
             Some((shard, target)) if self.now > healing.since + AGREE_WITHIN => Err(format!(
-                "replicas have not reached {target:?} {AGREE_WITHIN:?} after healing: {:?}",
-                Vec::from_iter(reports(*shard))
+                "replicas have not reached {target:?} {AGREE_WITHIN:?} after healing: {:?}, under {:?}",
+                Vec::from_iter(reports(*shard)),
+                self.control.as_ref().and_then(|control| control.view.assignments.get(shard))
             )),
             _ => Ok(()),
         }
