@@ -230,6 +230,7 @@ fn nack(m: &GroupNack<'_>) -> Nack {
         delay: Duration::from_millis(m.delay_ms),
         backoff: backoff.filter(|_| m.delay_ms == 0 && !m.unread),
         unread: m.unread,
+        claimed_by: None,
         reason: reason(m.reason.as_deref()),
     }
 }
@@ -383,7 +384,7 @@ fn answering(
         | GroupWhat::List(_) => Answering::Group { request_id },
         GroupWhat::Ack { .. }
         | GroupWhat::Nack(_)
-        | GroupWhat::Release(_)
+        | GroupWhat::Release(..)
         | GroupWhat::DeadLetter { .. }
         | GroupWhat::Discard { .. }
         | GroupWhat::Redrive { .. } => Answering::Ok { request_id },

@@ -242,7 +242,7 @@ impl GroupShard {
             GroupWhat::Poll { .. } => return self.poll(requester, group, (lease, fence.token), what, cx),
             GroupWhat::Ack { offset, count } => done(self.groups.ack(&group, (offset, count), now, out)),
             GroupWhat::Nack(nack) => done(self.groups.nack(&group, &nack, now, out)),
-            GroupWhat::Release(records) => Ok(self.release(&group, &records, now)),
+            GroupWhat::Release(records, connection) => Ok(self.release(&group, &records, connection, now)),
             GroupWhat::Extend { offset, attempts, by } => {
                 self.groups.extend(&group, (offset, attempts), by, now, out).map(Reply::Extended)
             }

@@ -319,8 +319,8 @@ pub enum GroupWhat {
         count: u32,
     },
     Nack(Nack),
-    /// Returns records that never reached the client.
-    Release(Vec<Handed>),
+    /// Returns records that never reached the client on this connection.
+    Release(Vec<Handed>, ConnectionId),
     Extend {
         offset: Offset,
         attempts: u32,

@@ -18,6 +18,7 @@ use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::growth::ANY_COUNT;
 use crate::id::{RequestToken, Resource, ShardId};
+use crate::projection::group::ConnectionId;
 use crate::route::{ELSEWHERE, Place};
 use crate::session::RequestAction;
 use crate::session::answers::AnswerSlot;
@@ -46,8 +47,8 @@ struct InFlight {
     answering: Option<(AnswerSlot, Answering)>,
     /// Set if it may be forwarded.
     credential: Option<Arc<Principal>>,
-    /// The group, for a poll.
-    polled: Option<Box<str>>,
+    /// The group and the consumer's connection, for a poll.
+    polled: Option<(Box<str>, ConnectionId)>,
     large: Option<Box<LargeRead>>,
     shard: ShardId,
     bytes: usize,
@@ -122,7 +123,10 @@ impl PendingRequests {
         let RequestAction { stream, place, slot, ask: request, answering } = action;
         cx.env.counters.add(Counter::Asks, 1);
         let polled = match &request {
-            Request::Group(request) if answering.is_poll() => Some(request.group.clone()),
+            Request::Group(request) if answering.is_poll() => match request.what {
+                GroupWhat::Poll { connection, .. } => Some((request.group.clone(), connection)),
+                _ => None,
+            },
             _ => None,
         };
         let (origin, answering) = (Origin::Client { conn, stream }, Some((slot, answering)));
@@ -170,10 +174,10 @@ impl PendingRequests {
             true => entry.respond(Ok(reply), cx),
             false => entry.respond(Err(&Refusal::no_read_memory()), cx),
         }
-        if let (Some(group), Reply::Polled(records)) = (undelivered, reply)
+        if let (Some((group, connection)), Reply::Polled(records)) = (undelivered, reply)
             && !records.is_empty()
         {
-            let what = GroupWhat::Release(records.iter().map(|record| record.handed).collect());
+            let what = GroupWhat::Release(records.iter().map(|record| record.handed).collect(), connection);
             let token =
                 RequestToken(self.in_flight.insert(InFlight { answering: None, bytes: 0, ..entry }) as u64);
             let request = GroupRequest { group, lease: None, fence: Default::default(), what };

@@ -81,6 +81,8 @@ pub struct Nack {
     pub backoff: Option<Backoff>,
     /// The consumer never looked at the record, so the attempt is not counted.
     pub unread: bool,
+    /// Only a claim of this connection matches. An attempt that is not counted gives the next claim the same number.
+    pub claimed_by: Option<ConnectionId>,
     /// It is stored if the record becomes a dead letter.
     pub reason: Box<str>,
 }
@@ -390,6 +392,11 @@ impl Group {
         self.used = now;
         let at = nack.offset.0;
         let slot = self.held(at, nack.attempts, extent)?;
+        if let (State::Claimed { connection, .. }, Some(claimed_by)) = (slot.state, nack.claimed_by)
+            && ![claimed_by, handover::EARLIER_LEADER].contains(&connection)
+        {
+            return Err(GroupRefused::StaleClaim);
+        }
         let backoff = nack.backoff.map(|default| self.durable.options().backoff(default));
         let delay = backoff.map_or(nack.delay, |backoff| backoff.delay(slot.attempts));
         let then = State::Ready { reclaimed: false };

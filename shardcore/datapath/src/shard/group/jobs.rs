@@ -9,7 +9,7 @@ use felix_wire::client::group::jobs::{JobsRequest, JobsResponse};
 use felix_wire::control::GroupSample;
 
 use super::GroupShard;
-use crate::projection::group::{GroupRefused, Handed, Nack};
+use crate::projection::group::{ConnectionId, GroupRefused, Handed, Nack};
 use crate::shard::ShardCx;
 use crate::shard::request::{GroupRequest, GroupWhat, Reply};
 
@@ -73,12 +73,18 @@ impl GroupShard {
     }
 
     /// Returns records that never reached their consumer.
-    pub(super) fn release(&mut self, group: &str, records: &[Handed], now: Tick) -> Reply {
+    pub(super) fn release(
+        &mut self,
+        group: &str,
+        records: &[Handed],
+        connection: ConnectionId,
+        now: Tick,
+    ) -> Reply {
         for record in records {
             // A claim that has already ended needs no release.
             let _ = self.groups.nack(
                 group,
-                &Nack::release(record.offset, record.attempts),
+                &Nack { claimed_by: Some(connection), ..Nack::release(record.offset, record.attempts) },
                 now,
                 &mut self.outputs,
             );

@@ -62,7 +62,7 @@ impl GroupShard {
             | GroupWhat::Settled(_)
             | GroupWhat::Export { .. }
             | GroupWhat::Report(_)
-            | GroupWhat::Release(_)
+            | GroupWhat::Release(..)
             | GroupWhat::List(_) => false,
             // An unread nack does not change the log.
             GroupWhat::Nack(nack) => !nack.unread,

@@ -276,6 +276,7 @@ impl Group {
                     delay: Duration::from_millis(delay_ms.unwrap_or(0)),
                     backoff: delay_ms.is_none().then_some(Backoff::WORKER),
                     unread: false,
+                    claimed_by: None,
                     reason: reason.into(),
                 };
                 self.nack(&nack, now, extent, settings)
