@@ -235,8 +235,8 @@ def follow_the_tuning_guide(terminal, flags):
 
 
 def test_the_tuning_guide_evens_out_the_cores(terminal):
-    # Saturating both CPUs would starve the other tests.
-    follow_the_tuning_guide(terminal, "--rate 500")
+    # Saturating both CPUs would starve the other tests, but the balancer ignores a core that is nearly idle.
+    follow_the_tuning_guide(terminal, "--rate 2000")
 
 
 @pytest.mark.long
