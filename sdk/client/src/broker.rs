@@ -91,7 +91,7 @@ impl Broker {
         self.home.seat(Use::Requests).map(|(link, _)| link)
     }
 
-    /// The home connection, whichever core it is on; dials when there is none.
+    /// Returns the home connection, and dials it first if it is not live.
     ///
     /// # Errors The error of the connection attempt. May first wait out the backoff.
     pub(crate) async fn link(&self) -> Result<Arc<Link>, Error> {

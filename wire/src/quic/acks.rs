@@ -145,6 +145,7 @@ impl AckFrequency {
 }
 
 /// An ACK_FREQUENCY frame that waits for a packet. It must change only between calls of `poll_transmit`.
+/// Only the connection's core uses it, but quinn calls a packet key through `&self` and requires `Sync`.
 #[derive(Debug, Default)]
 pub(super) struct AckRequest {
     is_pending: AtomicBool,
