@@ -59,10 +59,10 @@ use axum::{Json, Router};
 
 use self::openapi::Routes;
 use crate::limits::BODY_BYTES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 /// The public listener: everything under `/v1`, and the web console.
-pub fn public(plane: Arc<Plane>) -> Router {
+pub fn public(plane: Arc<ControlPlane>) -> Router {
     let router = routes().router.merge(console::router(plane.settings.gateway_url.as_ref()));
     finished(router.route("/internal/bootstrap/{*path}", any(bootstrap::not_here)), plane)
 }
@@ -143,17 +143,17 @@ fn catalog_routes(routes: &mut Routes) {
         "Get the settings of a stream that you may read",
         streams::settings,
     );
-    routes.add(&format!("PATCH {namespace}/streams/{{stream}}"), "Change a stream", streams::patch);
+    routes.add(&format!("PATCH {namespace}/streams/{{stream}}?wait_ms"), "Change a stream", streams::patch);
     routes.add(&format!("DELETE {namespace}/streams/{{stream}}"), "Delete a stream", streams::delete);
     routes.add(&format!("GET {namespace}/caches?limit&cursor"), "List caches", caches::list);
     routes.add(&format!("POST {namespace}/caches?wait_ms"), "Create a cache", caches::create);
     routes.add(&format!("GET {namespace}/caches/{{cache}}?wait_ms"), "Get a cache", caches::get);
-    routes.add(&format!("PATCH {namespace}/caches/{{cache}}"), "Change a cache", caches::patch);
+    routes.add(&format!("PATCH {namespace}/caches/{{cache}}?wait_ms"), "Change a cache", caches::patch);
     routes.add(&format!("DELETE {namespace}/caches/{{cache}}"), "Delete a cache", caches::delete);
 }
 
-/// The bootstrap listener. Answers `not_enabled` to everything when bootstrap is off.
-pub fn bootstrap(plane: Arc<Plane>) -> Router {
+/// The bootstrap listener. Returns `not_enabled` for every request when bootstrap is off.
+pub fn bootstrap(plane: Arc<ControlPlane>) -> Router {
     let tenant = "/internal/bootstrap/tenants/{tenant_id}";
     let router = Router::new()
         .route(&format!("{tenant}/initialize"), post(bootstrap::initialize))
@@ -162,7 +162,7 @@ pub fn bootstrap(plane: Arc<Plane>) -> Router {
 }
 
 /// The operations listener: metrics and probes, no credentials.
-pub fn operations(plane: Arc<Plane>) -> Router {
+pub fn operations(plane: Arc<ControlPlane>) -> Router {
     let router = Router::new()
         .route("/metrics", get(system::metrics))
         .route("/live", get(system::live))
@@ -175,7 +175,7 @@ pub(crate) fn status_ok() -> Response {
     system::ok().into_response()
 }
 
-fn finished(router: Router<Arc<Plane>>, plane: Arc<Plane>) -> Router {
+fn finished(router: Router<Arc<ControlPlane>>, plane: Arc<ControlPlane>) -> Router {
     router
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .layer(from_fn_with_state(Arc::clone(&plane), request::finish))

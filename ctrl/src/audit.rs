@@ -24,7 +24,7 @@ pub struct TenantDeletion {
 impl TenantDeletion {
     /// When a tenant of this name was last deleted.
     pub fn last_of(tx: &mut Tx<'_>, tenant: &str) -> Result<Option<u64>, StoreError> {
-        Ok(tx.get::<TenantDeletion>(&row::tenant_deletion(tenant))?.map(|own| own.at_millis))
+        Ok(tx.get::<TenantDeletion>(&row::tenant_deletion(tenant))?.map(|deletion| deletion.at_millis))
     }
 
     /// Whether a backup or offloaded history is certainly not from the deleted tenant, or an earlier one.

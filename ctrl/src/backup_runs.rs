@@ -1,8 +1,14 @@
 //! Which run may change the cluster's backups in a store, and when the next is due. Sans-io; times are seconds since 1970.
 //! Invariants: once another run has begun, the earlier one may change nothing, since each deletes what it finds unused.
 
+use std::collections::BTreeMap;
+
 use felix_wire::control::{BackupRunRequest, BackupRunStatus, BackupRunStep, RandomId};
 use serde::{Deserialize, Serialize};
+
+use crate::ledger::Tx;
+use crate::row;
+use crate::store::StoreError;
 
 /// A run that stays silent for this long may be replaced.
 const LEASE_S: u64 = 15;
@@ -47,9 +53,25 @@ impl BackupRuns {
         self.run == Some(run)
     }
 
+    /// The row of each store, by the store's name.
+    pub fn all(tx: &mut Tx<'_>) -> Result<BTreeMap<String, BackupRuns>, StoreError> {
+        let rows = tx.list(&row::all_backup_runs())?.into_iter();
+        Ok(rows.map(|(key, runs)| (row::last_part(&key), runs)).collect())
+    }
+
+    /// The interval of the schedule, if there is one.
+    pub fn every_seconds(&self) -> Option<u64> {
+        self.every_seconds
+    }
+
+    /// The time since the last complete backup or the start of the schedule. Without either, the time since 1970.
+    pub fn age(&self, now: u64) -> u64 {
+        now.saturating_sub(self.complete_at)
+    }
+
     /// The age of the last complete backup, if the schedule should have replaced it.
     pub fn overdue(&self, now: u64) -> Option<u64> {
-        let age = now.saturating_sub(self.complete_at);
+        let age = self.age(now);
         (age > self.every_seconds?.saturating_mul(2).saturating_add(GRACE_S)).then_some(age)
     }
 

@@ -10,7 +10,7 @@ use crate::features::Feature;
 use crate::ledger::{Counter, Tx, WriteError};
 use crate::load::auto::{Balancer, Round};
 use crate::load::balance::{Destination, Move};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::store::StoreError;
 use crate::supervisor::Decision;
 use crate::{clock, events, failover, row};
@@ -25,7 +25,7 @@ pub fn is_enabled(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
 }
 
 /// Balances until the process drains or another one takes over.
-pub async fn run(plane: &Arc<Plane>, token: PlacementToken) {
+pub async fn run(plane: &Arc<ControlPlane>, token: PlacementToken) {
     let (mut drain, mut balancer, mut pause) = (plane.drain_signal(), Balancer::default(), PAUSE_MIN);
     while tokio::time::timeout(pause, drain.wait_for(|draining| *draining)).await.is_err() {
         let began = clock::since_boot();
@@ -38,17 +38,21 @@ pub async fn run(plane: &Arc<Plane>, token: PlacementToken) {
     }
 }
 
-async fn pass(plane: &Arc<Plane>, token: PlacementToken, balancer: &mut Balancer) -> Result<(), ApplyError> {
+async fn pass(
+    plane: &Arc<ControlPlane>,
+    token: PlacementToken,
+    balancer: &mut Balancer,
+) -> Result<(), ApplyError> {
     let places_cores = plane.ledger.view(|tx| Feature::ShardScaling.state(tx))?.is_usable();
-    let (enabled, mut own) = (plane.ledger.view(is_enabled)?, std::mem::take(balancer));
+    let (enabled, mut taken) = (plane.ledger.view(is_enabled)?, std::mem::take(balancer));
     let decided = plane.with_loads(move |loads, supervisor, now| {
-        let mut round = own.round(loads, supervisor, enabled, now);
+        let mut round = taken.round(loads, supervisor, enabled, now);
         round.moves.retain(|_| places_cores);
         let is_news = !round.moves.is_empty() || round.balanced_by_load != supervisor.policy.balanced_by_load;
-        (own, is_news.then_some(round))
+        (taken, is_news.then_some(round))
     });
-    let (own, round) = decided.await?;
-    *balancer = own;
+    let (taken, round) = decided.await?;
+    *balancer = taken;
     let Some(round) = round else { return Ok(()) };
     let began = clock::since_boot();
     let written = plane.ledger.write(move |tx| token.check(tx).and_then(|()| Ok(write(tx, &round)?))).await?;

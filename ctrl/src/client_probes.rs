@@ -10,7 +10,7 @@ use futures::StreamExt;
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::{sleep, timeout};
 
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::row;
 use crate::store::StoreError;
 use crate::supervisor::ClientProbe;
@@ -23,8 +23,8 @@ const CONCURRENT_PROBES: usize = 32;
 /// How many of a name's addresses are tried.
 const TARGETS_MAX: usize = 4;
 
-/// Runs until the plane drains.
-pub async fn run(plane: Arc<Plane>) {
+/// Runs until the control plane drains.
+pub async fn run(plane: Arc<ControlPlane>) {
     let rounds = async {
         loop {
             sleep(ROUND_GAP).await;
@@ -40,7 +40,7 @@ pub async fn run(plane: Arc<Plane>) {
     }
 }
 
-async fn run_round(plane: &Arc<Plane>) -> Result<(), StoreError> {
+async fn run_round(plane: &Arc<ControlPlane>) -> Result<(), StoreError> {
     let mut probes = Vec::new();
     for probe in plane.with_loads(|_, supervisor, now| supervisor.client_probes(now)).await? {
         if plane.ledger.view(|tx| tx.exists(&row::enrolled(&probe.node_id)))? {

@@ -40,7 +40,7 @@ pub struct Resolved {
     pub idp: IdpSettings,
 }
 
-/// What an instance tells the active one about its configuration.
+/// What an instance reports to the active one about its configuration.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct InstanceSettings {
     /// The settings that must not change when another instance takes over. Secrets and files are fingerprints.
@@ -84,9 +84,14 @@ impl Values {
         }
         new.check(settings)?;
         if new.definitions() != self.definitions() {
-            new.stores_revision = now_millis.max(self.stores_revision + 1);
+            new.renew_stores(now_millis);
         }
         Ok(new)
+    }
+
+    /// Makes the brokers apply the stores' definitions again, and check those that fail.
+    pub fn renew_stores(&mut self, now_millis: u64) {
+        self.stores_revision = now_millis.max(self.stores_revision + 1);
     }
 
     fn check(&self, settings: &Settings) -> Result<(), String> {
@@ -103,7 +108,7 @@ impl Values {
         }
         let proxy = self.get("oidc_proxy").map(reqwest::Url::parse).transpose();
         let proxy = proxy.map_err(|error| format!("oidc_proxy: {error}"))?;
-        let has_secret = stores.values().any(|store| store.secret_access_key.is_some())
+        let has_secret = stores.values().any(StoreDefinition::has_secret)
             || proxy.is_some_and(|url| url.password().is_some());
         match has_secret && settings.vault.export().is_none() {
             true => Err("without store_key_file, the catalog would hold this secret in plain text; give felix-ctrl a \

@@ -75,6 +75,7 @@ pub struct Config {
     pub reconcile_interval_ms: u64,
     pub shard_restore_after_ms: u64,
     pub shard_restore_stall_ms: u64,
+    pub balance_delay_ms: u64,
     /// `source>destination` pairs, separated by commas.
     pub region_bridges: Option<String>,
     pub changes_limit: u64,
@@ -143,6 +144,7 @@ const SETTINGS: &[(&str, &str, Kind)] = &[
     ("reconcile_interval_ms", "FELIX_SHARD_RECONCILE_INTERVAL_MS", Kind::Number),
     ("shard_restore_after_ms", "FELIX_SHARD_RESTORE_AFTER_MS", Kind::Number),
     ("shard_restore_stall_ms", "FELIX_SHARD_RESTORE_STALL_MS", Kind::Number),
+    ("balance_delay_ms", "FELIX_BALANCE_DELAY_MS", Kind::Number),
     ("region_bridges", "FELIX_REGION_BRIDGES", Kind::List),
     ("changes_limit", "FELIX_CONTROLPLANE_CHANGES_LIMIT", Kind::Number),
     ("change_retention_rows", "FELIX_CONTROLPLANE_CHANGE_RETENTION_MAX_ROWS", Kind::Number),
@@ -202,6 +204,7 @@ impl Default for Config {
             reconcile_interval_ms: 5_000,
             shard_restore_after_ms: 300_000,
             shard_restore_stall_ms: 120_000,
+            balance_delay_ms: 5_000,
             region_bridges: None,
             changes_limit: 1_000,
             change_retention_rows: 10_000,

@@ -74,9 +74,11 @@ impl Credential {
         now: u64,
     ) -> Result<(Credential, String), StoreError> {
         let mut chains = of_principal(tx, tenant, principal)?;
-        chains.retain(|(_, own)| matches!(own.source, Source::Exchange(_)));
-        if let Some((oldest, _)) =
-            chains.iter().min_by_key(|(_, own)| own.created_at).filter(|_| chains.len() >= CHAINS_MAX)
+        chains.retain(|(_, credential)| matches!(credential.source, Source::Exchange(_)));
+        if let Some((oldest, _)) = chains
+            .iter()
+            .min_by_key(|(_, credential)| credential.created_at)
+            .filter(|_| chains.len() >= CHAINS_MAX)
         {
             tx.delete(oldest.clone());
         }
@@ -103,7 +105,7 @@ impl Credential {
         now: u64,
     ) -> Result<Option<Credential>, StoreError> {
         let found = tx.get::<Credential>(&row::credential(tenant, split(token).0))?;
-        Ok(found.filter(|own| !own.is_expired(now)))
+        Ok(found.filter(|credential| !credential.is_expired(now)))
     }
 
     pub fn id(&self) -> &str {
@@ -149,8 +151,10 @@ impl Credential {
             Source::Key { permissions } => {
                 Ok(permissions.iter().filter_map(|text| Permission::parse(text).ok()).collect())
             }
-            Source::Exchange(own) if !tx.exists(&row::issuer(tenant, &own.issuer))? => Ok(Vec::new()),
-            Source::Exchange(own) => Ok(own.filter.apply(&rbac::permissions_of(tx, tenant, &own.subjects)?)),
+            Source::Exchange(chain) if !tx.exists(&row::issuer(tenant, &chain.issuer))? => Ok(Vec::new()),
+            Source::Exchange(chain) => {
+                Ok(chain.filter.apply(&rbac::permissions_of(tx, tenant, &chain.subjects)?))
+            }
         }
     }
 
@@ -202,8 +206,8 @@ pub fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Resul
     let all = of_principal(tx, tenant, principal)?;
     let mut at = issue_time(tx, tenant, principal, now)?;
     // A revoked source moves the `iat` of its next tokens ahead too.
-    for (_, own) in &all {
-        let revoked = tx.get::<u64>(&row::source_revocation(tenant, &own.source_name()))?;
+    for (_, credential) in &all {
+        let revoked = tx.get::<u64>(&row::source_revocation(tenant, &credential.source_name()))?;
         at = revoked.map_or(at, |revoked| at.max(revoked + 1));
     }
     tx.put(row::revocation(tenant, principal), &at);
@@ -213,9 +217,9 @@ pub fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Resul
 
 /// Deletes the refresh tokens that came from an identity provider, and voids their tokens.
 pub fn revoke_issuer(tx: &mut Tx<'_>, tenant: &str, issuer: &str, now: u64) -> Result<(), StoreError> {
-    for (_, own) in tx.list::<Credential>(&row::credentials(tenant))? {
-        if matches!(&own.source, Source::Exchange(chain) if chain.issuer == issuer) {
-            own.delete(tx, tenant, now)?;
+    for (_, credential) in tx.list::<Credential>(&row::credentials(tenant))? {
+        if matches!(&credential.source, Source::Exchange(chain) if chain.issuer == issuer) {
+            credential.delete(tx, tenant, now)?;
         }
     }
     Ok(())
@@ -230,12 +234,12 @@ pub fn revoke_permissions(
     now: u64,
 ) -> Result<(), StoreError> {
     let lost = expand_implied(lost);
-    for (_, own) in tx.list::<Credential>(&row::credentials(tenant))? {
-        if let Source::Exchange(chain) = &own.source
+    for (_, credential) in tx.list::<Credential>(&row::credentials(tenant))? {
+        if let Source::Exchange(chain) = &credential.source
             && chain.subjects.iter().any(|subject| holders.contains(subject))
             && !chain.filter.apply(&lost).is_empty()
         {
-            own.void_tokens(tx, tenant, now)?;
+            credential.void_tokens(tx, tenant, now)?;
         }
     }
     Ok(())
@@ -287,8 +291,10 @@ pub fn is_revoked(
 
 /// Deletes expired credentials, and revocations that no valid token predates. A refresh issues tokens for `token_ttl_s`.
 pub fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreError> {
-    for (key, _) in
-        tx.list::<Credential>(&row::all_credentials())?.into_iter().filter(|(_, own)| own.is_expired(now))
+    for (key, _) in tx
+        .list::<Credential>(&row::all_credentials())?
+        .into_iter()
+        .filter(|(_, credential)| credential.is_expired(now))
     {
         tx.delete(key);
     }
@@ -312,7 +318,7 @@ pub fn of_principal(
 ) -> Result<Vec<(Key, Credential)>, StoreError> {
     let mut all =
         tx.range::<Credential>(Want::under(&row::credential(tenant, &id_prefix(principal)), usize::MAX))?;
-    all.retain(|(_, own)| own.principal == principal);
+    all.retain(|(_, credential)| credential.principal == principal);
     Ok(all)
 }
 

@@ -13,7 +13,7 @@ use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
 use crate::metrics::ReasonLabel;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
@@ -138,7 +138,7 @@ impl Tracker {
 }
 
 /// Appoints leaders and runs moves until the process drains or another one takes over.
-pub(crate) async fn run(plane: &Arc<Plane>, token: PlacementToken) {
+pub(crate) async fn run(plane: &Arc<ControlPlane>, token: PlacementToken) {
     let (mut drain, mut nodes) = (plane.drain_signal(), plane.ledger.watch_nodes());
     let mut next_plan = Duration::ZERO;
     loop {
@@ -163,7 +163,11 @@ struct Transfer {
     to: String,
 }
 
-async fn pass(plane: &Arc<Plane>, token: PlacementToken, next_plan: &mut Duration) -> Result<(), ApplyError> {
+async fn pass(
+    plane: &Arc<ControlPlane>,
+    token: PlacementToken,
+    next_plan: &mut Duration,
+) -> Result<(), ApplyError> {
     let decisions = decide(plane, Supervisor::decide).await?;
     let began = clock::since_boot();
     if write(plane, token, decisions).await? > 0 {
@@ -179,7 +183,7 @@ async fn pass(plane: &Arc<Plane>, token: PlacementToken, next_plan: &mut Duratio
 
 /// Deciding visits every shard, so it must not run on the thread that serves requests.
 async fn decide(
-    plane: &Arc<Plane>,
+    plane: &Arc<ControlPlane>,
     how: fn(&mut Supervisor, Duration) -> Vec<Decision>,
 ) -> Result<Vec<Decision>, StoreError> {
     let plane = Arc::clone(plane);
@@ -188,7 +192,11 @@ async fn decide(
 }
 
 /// Writes the decisions whose rows have not changed, and returns how many.
-async fn write(plane: &Plane, token: PlacementToken, decisions: Vec<Decision>) -> Result<usize, ApplyError> {
+async fn write(
+    plane: &ControlPlane,
+    token: PlacementToken,
+    decisions: Vec<Decision>,
+) -> Result<usize, ApplyError> {
     let (began, mut count) = (clock::since_boot(), 0);
     for decisions in decisions.chunks(PLACEMENTS_PER_WRITE_MAX) {
         let decisions = decisions.to_vec();
@@ -200,7 +208,11 @@ async fn write(plane: &Plane, token: PlacementToken, decisions: Vec<Decision>) -
 }
 
 /// Logs and counts written decisions. `began` is when they were made.
-pub(crate) fn announce(plane: &Plane, written: &[Decision], began: Duration) -> Result<(), StoreError> {
+pub(crate) fn announce(
+    plane: &ControlPlane,
+    written: &[Decision],
+    began: Duration,
+) -> Result<(), StoreError> {
     let took_ms = clock::since_boot().saturating_sub(began).as_millis();
     for (Transfer { cause, from, to }, shards) in group(written) {
         let reason = cause.as_str();
@@ -250,8 +262,9 @@ pub(crate) fn apply(
     }
     for (Transfer { cause, from, to }, shards) in group(&written) {
         if let Some((kind, mut message)) = cause.event(&to, shards) {
-            let matches =
-                |own: &&Decision| shards == 1 && (own.cause, &own.from, &own.to) == (cause, &from, &to);
+            let matches = |decision: &&Decision| {
+                shards == 1 && (decision.cause, &decision.from, &decision.to) == (cause, &from, &to)
+            };
             message.extend(written.iter().find(matches).map(|only| format!(" ({})", only.row.key)));
             events::record(tx, now_ms, kind, if from.is_empty() { &to } else { &from }, message)?;
         }

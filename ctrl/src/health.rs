@@ -217,7 +217,8 @@ pub fn check_cores(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec
 fn check_moves(supervisor: &Supervisor, now: Duration) -> Vec<Finding> {
     let mut findings =
         Vec::from_iter(supervisor.policy.paused.then(|| PLACEMENT_PAUSED.finding("cluster", "", "")));
-    for Growing { stream, .. } in supervisor.growing.values().filter(|own| now >= own.since + GROWTH_PATIENCE)
+    for Growing { stream, .. } in
+        supervisor.growing.values().filter(|growth| now >= growth.since + GROWTH_PATIENCE)
     {
         let effect = match stream.routed_shards() < stream.shards {
             true => "clients still use only the old ones",

@@ -327,7 +327,7 @@ mod tests {
                 .unwrap();
             claims["sub"] = "me".into();
             identity(&idp, &claims)
-                .map(|own| (own.groups.len(), own.missing_groups.unwrap_or_default()))
+                .map(|identity| (identity.groups.len(), identity.missing_groups.unwrap_or_default()))
                 .unwrap()
         };
         for name in ["realm_access.roles", "a.example/roles", "a.example.roles"] {
@@ -350,8 +350,14 @@ mod tests {
             let claims = json!({"sub": "me", "email": "boss@example.com", "email_verified": verified});
             identity(&serde_json::from_value(idp).unwrap(), &claims).is_ok()
         };
-        assert_eq!([json!(false), json!("false"), json!(0)].map(|own| accepts("email", own)), [false; 3]);
-        assert_eq!([json!(true), json!("true"), Value::Null].map(|own| accepts("email", own)), [true; 3]);
+        assert_eq!(
+            [json!(false), json!("false"), json!(0)].map(|verified| accepts("email", verified)),
+            [false; 3]
+        );
+        assert_eq!(
+            [json!(true), json!("true"), Value::Null].map(|verified| accepts("email", verified)),
+            [true; 3]
+        );
         assert!(accepts("sub", json!(false)));
     }
 

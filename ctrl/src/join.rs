@@ -14,7 +14,7 @@ use crate::{events, recovery, row};
 
 /// Long enough to finish setting up a machine.
 const START_WITHIN_S: u64 = 24 * 3_600;
-/// An expired invitation of a machine is kept for this long, so that it can be told from a wrong one.
+/// An expired invitation of a machine is kept for this long, so that it is not mistaken for a wrong one.
 const EXPIRED_KEPT_S: u64 = 7 * 86_400;
 
 /// What a join token admits.
@@ -71,10 +71,10 @@ pub fn redeem(
     now: u64,
 ) -> Result<bool, StoreError> {
     let key = row::invitation(&fingerprint(secret));
-    let usable = |own: &Invitation| {
-        own.node_id.as_deref() == node_id
-            && now < own.expires_at
-            && own.used_by.as_ref().is_none_or(|by| by == user)
+    let usable = |invitation: &Invitation| {
+        invitation.node_id.as_deref() == node_id
+            && now < invitation.expires_at
+            && invitation.used_by.as_ref().is_none_or(|by| by == user)
     };
     let Some(invitation) = tx.get::<Invitation>(&key)?.filter(usable) else { return Ok(false) };
     tx.put(key, &Invitation { used_by: Some(user.to_owned()), ..invitation });
@@ -84,8 +84,8 @@ pub fn redeem(
 /// The places that are reserved for instances which have not started yet, with their rows.
 pub fn reserved_seats(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
     let all = tx.list::<Invitation>(&row::invitations())?.into_iter();
-    let open = all.filter(|(_, own)| own.used_by.is_none() && now < own.expires_at);
-    Ok(open.filter_map(|(key, own)| Some((key, own.seat_for?))).collect())
+    let open = all.filter(|(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at);
+    Ok(open.filter_map(|(key, invitation)| Some((key, invitation.seat_for?))).collect())
 }
 
 /// Where clients reach the cluster. Live brokers come first.
@@ -131,9 +131,12 @@ pub fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(),
 
 /// Deletes expired join tokens and evictions.
 pub fn expire(tx: &mut Tx<'_>, now: u64) -> Result<(), StoreError> {
-    let end = |own: Invitation| own.expires_at + own.tenant.map_or(0, |_| EXPIRED_KEPT_S);
-    let invitations =
-        tx.list::<Invitation>(&row::invitations())?.into_iter().map(|(key, own)| (key, end(own)));
+    let end =
+        |invitation: Invitation| invitation.expires_at + invitation.tenant.map_or(0, |_| EXPIRED_KEPT_S);
+    let invitations = tx
+        .list::<Invitation>(&row::invitations())?
+        .into_iter()
+        .map(|(key, invitation)| (key, end(invitation)));
     for (key, _) in invitations.chain(tx.list::<u64>(&row::evictions())?).filter(|(_, end)| *end <= now) {
         tx.delete(key);
     }

@@ -87,7 +87,7 @@ impl Kubernetes {
             self.call(Method::POST, "/apis/authentication.k8s.io/v1/tokenreviews", Some(request)).await;
         let mut status = review.map_err(unreachable)?["status"].take();
         let mut granted = status["audiences"].as_array().into_iter().flatten();
-        let is_for_us = granted.any(|own| audiences.iter().any(|wanted| own == wanted));
+        let is_for_us = granted.any(|audience| audiences.iter().any(|wanted| audience == wanted));
         let is_account = status["user"]["username"]
             .as_str()
             .is_some_and(|name| name.starts_with("system:serviceaccount:"));

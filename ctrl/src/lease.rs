@@ -170,7 +170,8 @@ impl Leases {
 
     /// Counts brokers as witnessed while enough of them went silent together to be a majority behind a partition.
     pub fn suppose_majorities(&mut self, nodes: &[Node], now: Duration) {
-        let peers = nodes.iter().filter(|node| node.status.process.is_some_and(|own| own.peer_listener));
+        let peers =
+            nodes.iter().filter(|node| node.status.process.is_some_and(|process| process.peer_listener));
         let (heard, silent): (Vec<&Node>, Vec<&Node>) = peers
             .filter(|node| node.status.lifecycle != Lifecycle::Left)
             .partition(|node| node.is_serving() && !self.is_late(node, now));
@@ -186,7 +187,7 @@ impl Leases {
     /// Whether a broker that is down may still be leading its in-memory shards.
     pub fn may_still_lead(&self, node: &Node, now: Duration) -> bool {
         // Before this process listened, any broker with peers may have been witnessed.
-        let has_peers = node.status.process.is_some_and(|own| own.peer_listener);
+        let has_peers = node.status.process.is_some_and(|process| process.peer_listener);
         let last = self.witnessed.get(&node.node_id).copied().or(has_peers.then_some(self.since));
         node.status.lifecycle == Lifecycle::Down && last.is_some_and(|at| now < at + self.rules.window())
     }

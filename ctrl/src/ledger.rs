@@ -13,11 +13,12 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Mutex, watch};
 
 use crate::feed::{self, Feed};
+pub use crate::released::ledger::*;
 use crate::row;
 use crate::store::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want};
 
 /// The longest wait for the write lock. After that the write fails with nothing written.
-pub const TURN_WAIT_MAX: Duration = Duration::from_secs(2);
+pub const WRITE_LOCK_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Attempts at a decision that conflicts with another writer of the same store.
 const ATTEMPTS_MAX: u32 = 5;
 
@@ -57,7 +58,7 @@ pub enum WriteError {
 pub struct Ledger {
     cluster_id: String,
     store: Arc<dyn Store>,
-    turn: Arc<Mutex<()>>,
+    write_lock: Arc<Mutex<()>>,
     /// Next sequence of each feed, in the order of [`Feed::ALL`].
     next_seqs: [watch::Sender<u64>; Feed::ALL.len()],
     /// Changes with every write of a node, a fleet feature or the cluster's settings.
@@ -114,7 +115,7 @@ impl Ledger {
         Ok(Ledger {
             cluster_id,
             store,
-            turn: Arc::new(Mutex::new(())),
+            write_lock: Arc::new(Mutex::new(())),
             next_seqs,
             nodes_version,
             auth_version: watch::Sender::new(birth),
@@ -153,11 +154,11 @@ impl Ledger {
         T: Send + 'static,
         E: From<WriteError> + Send + 'static,
     {
-        let turn = tokio::time::timeout(TURN_WAIT_MAX, Arc::clone(&self.turn).lock_owned());
-        let Ok(turn) = turn.await else { return Err(WriteError::Busy.into()) };
+        let locking = tokio::time::timeout(WRITE_LOCK_WAIT_MAX, Arc::clone(&self.write_lock).lock_owned());
+        let Ok(guard) = locking.await else { return Err(WriteError::Busy.into()) };
         let ledger = Arc::clone(self);
         let written = tokio::task::spawn_blocking(move || {
-            let _turn = turn;
+            let _guard = guard;
             ledger.write_now(decide)
         });
         match written.await {

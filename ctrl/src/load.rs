@@ -1,5 +1,6 @@
 //! The latest load reports of the brokers. Sans-io. Scope: one per active instance; nothing is stored.
-//! Invariants: a broker that stops reporting has no figures, rather than old ones; memory is bounded by the assignments.
+//! Invariants: a broker that stops reporting has no metrics, rather than old ones; memory is bounded by the
+//! assignments.
 //! Not here: what operators read (`view`), choosing moves (`balance`, `auto`), adding shards (`growth`), past
 //! load (`history`), the pace of copies (`copies`).
 
@@ -78,8 +79,9 @@ impl Loads {
         (known.seq, known.at, known.cores, known.volumes) = (report.seq, now, report.cores, report.volumes);
         known.moves = report.moves;
         known.served.add(&known.cores, now);
-        let boundaries = report.boundaries.into_iter().filter(|own| supervisor.row(own.shard).is_some());
-        known.boundaries = boundaries.map(|own| (own.shard, own)).collect();
+        let boundaries =
+            report.boundaries.into_iter().filter(|boundary| supervisor.row(boundary.shard).is_some());
+        known.boundaries = boundaries.map(|boundary| (boundary.shard, boundary)).collect();
         report.removed.iter().for_each(|shard| _ = known.shards.remove(shard));
         for sample in report.shards.into_iter().filter(|sample| supervisor.row(sample.shard).is_some()) {
             let average_percent = known.shards.get(&sample.shard).map_or(0.0, |old| old.average_percent);
@@ -95,18 +97,20 @@ impl Loads {
     /// What a broker has last reported about its volumes and logs.
     pub fn storage(&self, node_id: &str) -> Option<Storage> {
         let Reported { process, at, cores, volumes, shards, moves, .. } = self.brokers.get(node_id)?;
-        let faults = shards.iter().filter_map(|(shard, own)| Some((*shard, own.sample.fault?))).collect();
-        let logs = |own: &ShardSample| {
+        let faults =
+            shards.iter().filter_map(|(shard, measured)| Some((*shard, measured.sample.fault?))).collect();
+        let logs = |sample: &ShardSample| {
             Some(Logs {
-                volume: own.volume?,
-                size_bytes: own.size_bytes,
-                start: own.start,
-                blocked: own.blocked,
-                condition: own.condition,
+                volume: sample.volume?,
+                size_bytes: sample.size_bytes,
+                start: sample.start,
+                blocked: sample.blocked,
+                condition: sample.condition,
             })
         };
-        let logs = shards.iter().filter_map(|(shard, own)| Some((*shard, logs(&own.sample)?))).collect();
-        let moves = moves.iter().map(|own| (own.shard, own.clone())).collect();
+        let logs =
+            shards.iter().filter_map(|(shard, measured)| Some((*shard, logs(&measured.sample)?))).collect();
+        let moves = moves.iter().map(|progress| (progress.shard, progress.clone())).collect();
         // A leader that cannot open its log counts nothing.
         let counted = shards.values().map(|measured| &measured.sample).filter(|sample| {
             sample.leader && !sample.opening && (sample.items > 0 || sample.fault.is_none())

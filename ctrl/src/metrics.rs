@@ -1,6 +1,7 @@
 //! What the control plane counts. Scope: one per process; handles are fields, so nothing is looked up by name.
 //! Invariants: every label has a bounded number of values.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::AtomicI64;
 
 use felix_wire::control::{ClusterHealth, ClusterLoad, GroupLoad};
@@ -10,6 +11,8 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+
+use crate::backup_runs::BackupRuns;
 
 /// The content type of [`Metrics::render`].
 pub const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -43,6 +46,11 @@ struct GroupLabels {
     group: String,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StoreLabel {
+    store: String,
+}
+
 /// The groups with metrics of their own. They are those that lag most.
 pub const GROUP_SERIES_MAX: usize = 1_000;
 
@@ -72,11 +80,13 @@ pub struct Metrics {
     groups: [Family<GroupLabels, Gauge>; GROUP_GAUGES.len()],
     groups_unlisted: Gauge,
     brokers_unreachable: Gauge,
+    backup_age: Family<StoreLabel, Gauge>,
+    backup_overdue: Family<StoreLabel, Gauge>,
+    store_unusable: Family<StoreLabel, Gauge>,
 }
 
 impl Metrics {
     pub fn new() -> Metrics {
-        let mut registry = Registry::with_prefix("felix");
         let m = Metrics {
             requests: Family::default(),
             inflight_requests: Gauge::<i64, AtomicI64>::default(),
@@ -100,49 +110,66 @@ impl Metrics {
             groups: Default::default(),
             groups_unlisted: Gauge::default(),
             brokers_unreachable: Gauge::default(),
+            backup_age: Family::default(),
+            backup_overdue: Family::default(),
+            store_unusable: Family::default(),
             registry: Registry::default(),
         };
-        registry.register("controlplane_requests", "Requests by status", m.requests.clone());
-        registry.register("inflight_requests", "Requests in flight", m.inflight_requests.clone());
+        let mut registry = Registry::with_prefix("felix");
+        m.register_activity(&mut registry);
+        m.register_process(&mut registry);
+        m.register_load(&mut registry);
+        m.register_stores(&mut registry);
+        Metrics { registry, ..m }
+    }
+
+    fn register_activity(&self, registry: &mut Registry) {
+        registry.register("controlplane_requests", "Requests by status", self.requests.clone());
+        registry.register("inflight_requests", "Requests in flight", self.inflight_requests.clone());
         let help = "Requests without a valid token, by reason";
-        registry.register("controlplane_auth_rejected", help, m.auth_rejected.clone());
+        registry.register("controlplane_auth_rejected", help, self.auth_rejected.clone());
         registry.register(
             "bootstrap_attempts",
             "Bootstrap requests by outcome",
-            m.bootstrap_attempts.clone(),
+            self.bootstrap_attempts.clone(),
         );
-        registry.register("node_count", "Brokers by lifecycle", m.node_count.clone());
-        registry.register("node_registrations", "Broker registrations", m.node_registrations.clone());
-        registry.register("node_transitions", "Broker lifecycle changes", m.node_transitions.clone());
+        registry.register("node_count", "Brokers by lifecycle", self.node_count.clone());
+        registry.register("node_registrations", "Broker registrations", self.node_registrations.clone());
+        registry.register("node_transitions", "Broker lifecycle changes", self.node_transitions.clone());
         registry.register(
             "node_expiry",
             "Brokers marked down after missed heartbeats",
-            m.node_expiry.clone(),
+            self.node_expiry.clone(),
         );
         let help = "Shards with no eligible leader";
-        registry.register("shards_unplaceable", help, m.shards_unplaceable.clone());
+        registry.register("shards_unplaceable", help, self.shards_unplaceable.clone());
         let help = "Shards with fewer in-sync replicas than requested";
-        registry.register("shards_under_replicated", help, m.shards_under_replicated.clone());
-        registry.register("shards_replicated", "Shards with several replicas", m.shards_replicated.clone());
+        registry.register("shards_under_replicated", help, self.shards_under_replicated.clone());
+        registry.register(
+            "shards_replicated",
+            "Shards with several replicas",
+            self.shards_replicated.clone(),
+        );
         registry.register(
             "shards_unavailable",
             "Shards with no serving leader",
-            m.shards_unavailable.clone(),
+            self.shards_unavailable.clone(),
         );
-        registry.register("replica_lag_max", "Largest follower lag, in offsets", m.replica_lag_max.clone());
-        registry.register("shard_terms", "Leaders appointed, by reason", m.shard_terms.clone());
+        registry.register(
+            "replica_lag_max",
+            "Largest follower lag, in offsets",
+            self.replica_lag_max.clone(),
+        );
+        registry.register("shard_terms", "Leaders appointed, by reason", self.shard_terms.clone());
         registry.register(
             "shard_moves",
             "Moves and repairs started or ended, by reason",
-            m.shard_moves.clone(),
+            self.shard_moves.clone(),
         );
         let help = "Whether this instance places shards";
-        registry.register("placement_lease_held", help, m.placement_lease_held.clone());
+        registry.register("placement_lease_held", help, self.placement_lease_held.clone());
         let help = "Placement writes refused because another instance took over";
-        registry.register("placement_writes_fenced", help, m.placement_writes_fenced.clone());
-        m.register_process(&mut registry);
-        m.register_load(&mut registry);
-        Metrics { registry, ..m }
+        registry.register("placement_writes_fenced", help, self.placement_writes_fenced.clone());
     }
 
     /// The gauges that a standby sets too.
@@ -162,6 +189,33 @@ impl Metrics {
         registry.register("brokers_unreachable", help, self.brokers_unreachable.clone());
     }
 
+    fn register_stores(&self, registry: &mut Registry) {
+        let help = "Time since the last complete cluster backup, or since its schedule began; without either, since 1970";
+        registry.register("backup_age_seconds", help, self.backup_age.clone());
+        let help = "1 after two intervals of a schedule without a complete cluster backup";
+        registry.register("backup_overdue", help, self.backup_overdue.clone());
+        let help = "Running brokers that cannot use a store";
+        registry.register("store_unusable_brokers", help, self.store_unusable.clone());
+    }
+
+    /// Sets the gauges that describe stores and their backups. Both maps are by the name of the store.
+    pub(crate) fn set_stores(
+        &self,
+        backups: BTreeMap<String, BackupRuns>,
+        failing: BTreeMap<String, usize>,
+        now: u64,
+    ) {
+        [&self.backup_age, &self.backup_overdue, &self.store_unusable].into_iter().for_each(Family::clear);
+        for (store, runs) in backups {
+            let label = StoreLabel { store };
+            self.backup_age.get_or_create(&label).set(runs.age(now).cast_signed());
+            self.backup_overdue.get_or_create(&label).set(runs.overdue(now).is_some().into());
+        }
+        for (store, brokers) in failing {
+            self.store_unusable.get_or_create(&StoreLabel { store }).set(brokers as i64);
+        }
+    }
+
     /// Sets the gauges that describe brokers and groups.
     pub fn set_load(&self, load: ClusterLoad) {
         let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
@@ -169,7 +223,7 @@ impl Metrics {
             .set(load.brokers.iter().flatten().filter(|broker| !broker.reachable).count() as i64);
         self.groups.iter().for_each(Family::clear);
         let listed: Vec<_> =
-            load.groups.into_iter().filter(|own| own.lag.is_some()).take(GROUP_SERIES_MAX).collect();
+            load.groups.into_iter().filter(|group| group.lag.is_some()).take(GROUP_SERIES_MAX).collect();
         self.groups_unlisted.set((load.group_count - listed.len()) as i64);
         for group in listed {
             let values = GROUP_GAUGES.map(|gauge| (gauge.value)(&group));
@@ -210,7 +264,7 @@ impl Default for Metrics {
     }
 }
 
-/// A figure of each consumer group. A group has no series while the figure is unknown.
+/// A metric of each consumer group. A group has no series while the metric is unknown.
 struct GroupGauge {
     name: &'static str,
     help: &'static str,

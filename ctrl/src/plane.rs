@@ -24,6 +24,7 @@ use crate::ledger::{Ledger, WriteError};
 use crate::load::Loads;
 use crate::metrics::Metrics;
 use crate::quota::Meters;
+pub use crate::released::plane::*;
 use crate::store::{Group, Store, StoreError};
 use crate::supervisor::{Observations, Policy, Supervisor};
 use crate::tiers::Tiers;
@@ -49,7 +50,7 @@ pub struct Settings {
     pub change_retention_rows: u64,
     /// The default token lifetime.
     pub token_ttl: Duration,
-    /// Its bridges, like `idp`, are the instance's own. [`Plane::cluster_settings`] has those that apply.
+    /// Its bridges, like `idp`, are the instance's own. [`ControlPlane::cluster_settings`] has those that apply.
     pub moves: Policy,
     pub bootstrap: Option<BootstrapSettings>,
     pub vault: Vault,
@@ -69,6 +70,8 @@ pub struct Settings {
     pub takes_members: bool,
     /// What a new instance must be configured with.
     pub shared: BTreeMap<String, serde_json::Value>,
+    /// Where this instance serves metrics, unless that is loopback. A machine that joins follows it.
+    pub metrics_ip: Option<std::net::IpAddr>,
     pub instance: InstanceSettings,
     pub kubernetes: Option<Kubernetes>,
 }
@@ -117,6 +120,7 @@ impl Default for Settings {
             dev: false,
             takes_members: false,
             shared: BTreeMap::new(),
+            metrics_ip: None,
             instance: InstanceSettings::default(),
             kubernetes: None,
         }
@@ -124,7 +128,7 @@ impl Default for Settings {
 }
 
 /// What routes and loops share.
-pub struct Plane {
+pub struct ControlPlane {
     pub ledger: Arc<Ledger>,
     pub settings: Settings,
     pub metrics: Metrics,
@@ -159,9 +163,9 @@ pub struct Plane {
     store_failed: AtomicBool,
 }
 
-impl Plane {
-    /// Opens a plane on a store.
-    pub fn open(store: Arc<dyn Store>, settings: Settings) -> Result<Arc<Plane>, StoreError> {
+impl ControlPlane {
+    /// Opens a control plane on a store.
+    pub fn open(store: Arc<dyn Store>, settings: Settings) -> Result<Arc<ControlPlane>, StoreError> {
         let ledger = Arc::new(Ledger::open(store, settings.change_retention_rows, clock::wall_micros())?);
         ledger.write_now(|tx| setup::update(tx, &settings)).map_err(|error| match error {
             WriteError::Store(error) => error,
@@ -172,7 +176,7 @@ impl Plane {
         let observed: Observations = ledger.get(row::observations())?.unwrap_or_default();
         let observed = if settings.skip_client_probes { observed.without_probes() } else { observed };
         let tracker = Mutex::new(Tracker::new(settings.moves.clone(), observed, clock::since_boot()));
-        Ok(Arc::new(Plane {
+        Ok(Arc::new(ControlPlane {
             ledger,
             leases: Mutex::new(Leases::new(settings.lease, clock::since_boot())),
             settings,
@@ -233,9 +237,10 @@ impl Plane {
         Ok(act(supervisor, now))
     }
 
-    /// Like [`Plane::supervise`], with the brokers' load. `act` may visit every shard, so it runs on another thread.
+    /// Like [`ControlPlane::supervise`], with the brokers' load. `act` may visit every shard, so it runs on another
+    /// thread.
     pub async fn with_loads<T: Send + 'static>(
-        self: &Arc<Plane>,
+        self: &Arc<ControlPlane>,
         act: impl FnOnce(&mut Loads, &mut Supervisor, Duration) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
         let plane = Arc::clone(self);
@@ -249,7 +254,7 @@ impl Plane {
 
     /// Waits briefly for the brokers' reports if this instance has just become active. Without them, every shard would
     /// look unavailable.
-    pub async fn wait_for_first_reports(self: &Arc<Plane>) -> Result<(), StoreError> {
+    pub async fn wait_for_first_reports(self: &Arc<ControlPlane>) -> Result<(), StoreError> {
         let is_early = |_: &mut Loads, supervisor: &mut Supervisor, now| {
             supervisor.awaits_first_reports(now, clock::wall_millis())
         };

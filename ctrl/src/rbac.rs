@@ -20,8 +20,8 @@ pub fn permission_of(rule: &PolicyRule) -> Result<Permission, PermissionError> {
 /// The permissions that policies give to a role or principal directly.
 pub fn policies_of(tx: &Tx<'_>, tenant: &str, subject: &str) -> Result<Vec<Permission>, StoreError> {
     let rules = tx.list::<PolicyRule>(&row::policies_of(tenant, subject))?;
-    let own = rules.iter().map(|(_, rule)| rule).filter(|rule| rule.subject == subject);
-    Ok(own.filter_map(|rule| permission_of(rule).ok()).collect())
+    let matching = rules.iter().map(|(_, rule)| rule).filter(|rule| rule.subject == subject);
+    Ok(matching.filter_map(|rule| permission_of(rule).ok()).collect())
 }
 
 /// Everything that a principal and its groups may do, implied permissions included. Roles do not nest.

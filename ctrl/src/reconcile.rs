@@ -17,7 +17,7 @@ use crate::placement::cores::{self, ShardCores};
 use crate::placement::{
     self, NodeFacts, Placement, Plan, PlannedPlacement, ShardFacts, Standing, Unplaceable,
 };
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::redundancy::Redundancy;
 use crate::registry::{self, RegistryError};
 use crate::row;
@@ -33,7 +33,7 @@ const STARTUP_WAIT_MS: u64 = 3_000;
 const STARTUP_POLL: Duration = Duration::from_millis(100);
 
 /// Places shards and appoints their leaders until the process drains.
-pub async fn place_shards(plane: Arc<Plane>) {
+pub async fn place_shards(plane: Arc<ControlPlane>) {
     let token = loop {
         match plane.ledger.write(assignment::take_over).await {
             Ok(token) => break token,
@@ -47,7 +47,7 @@ pub async fn place_shards(plane: Arc<Plane>) {
 }
 
 /// Runs a pass at once when woken, and on a timer.
-async fn run_passes(plane: &Arc<Plane>, token: PlacementToken) {
+async fn run_passes(plane: &Arc<ControlPlane>, token: PlacementToken) {
     let mut timer = interval(plane.settings.reconcile_interval);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut drain = plane.drain_signal();
@@ -78,7 +78,7 @@ async fn run_passes(plane: &Arc<Plane>, token: PlacementToken) {
 }
 
 /// One pass: reads the facts, plans, writes.
-pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Applied, ApplyError> {
+pub async fn run_pass(plane: &Arc<ControlPlane>, token: PlacementToken) -> Result<Applied, ApplyError> {
     let plan = plan(plane).await?;
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     plane.metrics.shards_unplaceable.set(count(plan.unplaceable.len()));
@@ -100,13 +100,13 @@ pub async fn run_pass(plane: &Arc<Plane>, token: PlacementToken) -> Result<Appli
 }
 
 /// Plans the shards that need a broker, without writing.
-pub(crate) async fn plan(plane: &Arc<Plane>) -> Result<Plan, StoreError> {
+pub(crate) async fn plan(plane: &Arc<ControlPlane>) -> Result<Plan, StoreError> {
     let reading = Arc::clone(plane);
     let planned = tokio::task::spawn_blocking(move || plan_pass(&reading)).await;
     planned.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
-fn plan_pass(plane: &Plane) -> Result<Plan, StoreError> {
+fn plan_pass(plane: &ControlPlane) -> Result<Plan, StoreError> {
     let everything = |prefix: Vec<u8>| Want::under(&prefix, usize::MAX);
     let wants = [row::nodes(), row::streams(), row::caches(), row::assignments()].map(everything);
     let [nodes, streams, caches, assignments] = <[_; 4]>::try_from(plane.ledger.read(&wants)?)
@@ -239,7 +239,7 @@ fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
     (0..cache.shards).map(fact).collect::<Vec<_>>().into_iter()
 }
 
-fn count_nodes(plane: &Plane, nodes: &[Node]) {
+fn count_nodes(plane: &ControlPlane, nodes: &[Node]) {
     for lifecycle in [Lifecycle::Live, Lifecycle::Draining, Lifecycle::Down, Lifecycle::Left] {
         let count = nodes.iter().filter(|node| node.status.lifecycle == lifecycle).count();
         let labels = NodeLabels { lifecycle: lifecycle.as_str().to_owned() };
@@ -248,7 +248,7 @@ fn count_nodes(plane: &Plane, nodes: &[Node]) {
 }
 
 /// Marks silent brokers down, and stores what the next instance must know, until the process drains.
-pub async fn sweep_leases(plane: Arc<Plane>) {
+pub async fn sweep_leases(plane: Arc<ControlPlane>) {
     let mut timer = interval(plane.settings.sweep_interval);
     timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut drain = plane.drain_signal();
@@ -267,7 +267,7 @@ pub async fn sweep_leases(plane: Arc<Plane>) {
     }
 }
 
-async fn store_observations(plane: &Arc<Plane>) -> Result<(), WriteError> {
+async fn store_observations(plane: &Arc<ControlPlane>) -> Result<(), WriteError> {
     let observed = plane.with_loads(|_, supervisor, _| supervisor.observations()).await?;
     if observed == plane.ledger.get(row::observations())?.unwrap_or_default() {
         return Ok(());
@@ -280,7 +280,7 @@ async fn store_observations(plane: &Arc<Plane>) -> Result<(), WriteError> {
 }
 
 /// Marks down every broker that is silent past lease and margin at `now` (since boot), and returns how many.
-pub async fn sweep(plane: &Arc<Plane>, now: Duration) -> Result<usize, RegistryError> {
+pub async fn sweep(plane: &Arc<ControlPlane>, now: Duration) -> Result<usize, RegistryError> {
     let nodes: Vec<Node> = list_nodes(&plane.ledger)?;
     plane.leases().suppose_majorities(&nodes, now);
     let before = now.saturating_sub(plane.settings.sweep_interval);

@@ -26,7 +26,7 @@ use self::front::{Active, Door, Front, LARGE_BODIES_MAX, Serving};
 use self::listener::Listening;
 use self::tls::Certificates;
 use crate::config::Config;
-use crate::plane::{Plane, Settings};
+use crate::plane::{ControlPlane, Settings};
 use crate::store::StoreError;
 
 /// Why the process ended, or did not start.
@@ -146,7 +146,7 @@ impl Drop for PeerRuntime {
 }
 
 /// Binds every listener of a standalone instance, then starts serving and the loops.
-pub async fn start(config: &Config, plane: Arc<Plane>) -> Result<Running, ServiceError> {
+pub async fn start(config: &Config, plane: Arc<ControlPlane>) -> Result<Running, ServiceError> {
     let settings = plane.settings.clone();
     launch(config, Backend::Standalone(plane, None), settings).await
 }
@@ -237,7 +237,7 @@ async fn first_failure(duties: &mut JoinSet<ServiceError>) -> ServiceError {
 }
 
 /// Shuts down what [`start`] started.
-pub async fn end(config: &Config, plane: Arc<Plane>, running: Running) {
+pub async fn end(config: &Config, plane: Arc<ControlPlane>, running: Running) {
     plane.begin_drain();
     shut_down(config, running).await;
 }

@@ -99,9 +99,10 @@ pub fn initialize(
 /// Everything in the tenant, and the cluster.
 pub fn admin_permissions(tenant: &str) -> Vec<String> {
     let both = ["tenant.manage", "rbac.view", "rbac.policy.manage", "rbac.assignment.manage"];
-    let own = both.iter().chain(&["token.delegate"]).map(|action| format!("{action}:tenant:{tenant}"));
+    let of_tenant = both.iter().chain(&["token.delegate"]).map(|action| format!("{action}:tenant:{tenant}"));
     let cluster =
         both.iter().chain(&["node.view", "node.manage"]).map(|action| format!("{action}:cluster:*"));
-    let all: Vec<Permission> = own.chain(cluster).filter_map(|text| Permission::parse(&text).ok()).collect();
+    let all: Vec<Permission> =
+        of_tenant.chain(cluster).filter_map(|text| Permission::parse(&text).ok()).collect();
     expand_implied(&all).iter().map(ToString::to_string).collect()
 }

@@ -92,6 +92,8 @@ pub struct Policy {
     pub restore_after: Duration,
     /// How long a copy may go without progress.
     pub stall_after: Duration,
+    /// Balancing gives a broker nothing for this long after it has started.
+    pub balance_delay: Duration,
     /// No drain or balancing starts.
     pub paused: bool,
     /// Unreplicated shards may become replicated.
@@ -110,6 +112,7 @@ impl Default for Policy {
             bridges: RegionBridges::default(),
             restore_after: Duration::from_secs(300),
             stall_after: Duration::from_secs(120),
+            balance_delay: Duration::from_secs(5),
             paused: false,
             replication: false,
             unconfirmed: false,
@@ -348,7 +351,7 @@ impl Supervisor {
             broker
                 .and_then(|broker| broker.contact.as_mut())
                 .into_iter()
-                .for_each(|own| own.silent_at = Some(now));
+                .for_each(|contact| contact.silent_at = Some(now));
         }
         true
     }

@@ -1,6 +1,6 @@
 //! What brokers report about their object stores. Scope: one per active instance; nothing is stored.
 //! Invariants: there is at most one report for each registered broker; a broker that stops reporting has no stores,
-//! figures or problems, rather than old ones.
+//! metrics or problems, rather than old ones.
 //! Not here: the catalog's rules (`catalog`), backup steps (`relay`).
 
 pub mod relay;
@@ -90,7 +90,7 @@ impl Tiers {
 
     /// The brokers whose latest report, however old, has the store.
     pub fn holders(&self, store: &str) -> BTreeSet<&String> {
-        let has = |reported: &Reported| reported.report.stores.iter().any(|own| own.name == store);
+        let has = |reported: &Reported| reported.report.stores.iter().any(|info| info.name == store);
         self.brokers.iter().filter(|(_, reported)| has(reported)).map(|(node_id, _)| node_id).collect()
     }
 
@@ -169,11 +169,20 @@ impl Tiers {
         problems
     }
 
+    /// For every store of a running broker, how many of those brokers cannot use it.
+    pub fn failing_brokers(&self, now: Duration) -> BTreeMap<String, usize> {
+        let mut counts = BTreeMap::new();
+        for (name, check) in self.current(now).flat_map(|(_, reported)| &reported.report.checks) {
+            *counts.entry(name.clone()).or_default() += usize::from(check.problem.is_some());
+        }
+        counts
+    }
+
     /// The running brokers that have stores, but are of an older release.
     pub fn outdated(&self, now: Duration) -> Vec<&str> {
         let is_old = |report: &TierReport| !report.stores.is_empty() && report.revision < TIER_REVISION;
         self.current(now)
-            .filter(|(_, own)| is_old(&own.report))
+            .filter(|(_, reported)| is_old(&reported.report))
             .map(|(node_id, _)| node_id.as_str())
             .collect()
     }
@@ -200,14 +209,17 @@ impl Tiers {
         let incarnation = view.stream.incarnation;
         let reports = || self.current(now).map(|(_, reported)| &reported.report);
         let copied = || {
-            let own =
-                reports().flat_map(|report| &report.restores).filter(|own| own.incarnation == incarnation);
-            own.map(|progress| progress.copied_bytes).max().unwrap_or(0)
+            let restores = reports()
+                .flat_map(|report| &report.restores)
+                .filter(|restore| restore.incarnation == incarnation);
+            restores.map(|progress| progress.copied_bytes).max().unwrap_or(0)
         };
         view.restored_bytes = view.stream.is_restoring().then(copied);
         view.moved_bytes = view.stream.tier.as_ref().is_some_and(|tier| tier.moving.is_some()).then(copied);
-        let own = reports().flat_map(|report| &report.problems).filter(|own| own.incarnation == incarnation);
-        let worst = own.map(|problem| &problem.error).min_by_key(|error| error.is_retryable());
+        let problems = reports()
+            .flat_map(|report| &report.problems)
+            .filter(|problem| problem.incarnation == incarnation);
+        let worst = problems.map(|problem| &problem.error).min_by_key(|error| error.is_retryable());
         view.tier_problem = worst
             .map(|error| StoreFailure { kind: error.kind, message: self.without_locations(&error.message) });
     }
@@ -215,7 +227,8 @@ impl Tiers {
     /// A broker's message for a caller who may not know where the stores are. The store's own error goes too, since it may
     /// name a host or a path.
     pub fn without_locations(&self, message: &str) -> String {
-        let mut stores: Vec<&StoreInfo> = self.brokers.values().flat_map(|own| &own.report.stores).collect();
+        let mut stores: Vec<&StoreInfo> =
+            self.brokers.values().flat_map(|reported| &reported.report.stores).collect();
         // One location may begin with another.
         stores.sort_by_key(|store| Reverse(store.location.len()));
         stores.iter().fold(message.to_owned(), |message, StoreInfo { name, location, .. }| {
@@ -245,7 +258,7 @@ pub fn region_refusal(
     bridges: &RegionBridges,
 ) -> Option<String> {
     let home = stream.region.as_deref()?;
-    let regions = || stores.iter().filter(|own| own.name == store).map(|own| own.region.as_str());
+    let regions = || stores.iter().filter(|info| info.name == store).map(|info| info.region.as_str());
     // A restore only reads its source, so a bridge from there is enough.
     let is_source = stream.is_restoring() && stream.stores().next() != Some(store);
     let foreign = regions().find(|region| {

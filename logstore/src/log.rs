@@ -228,7 +228,7 @@ impl Log {
         assert_eq!(point.end, state.end, "the last segment ends where the log does");
         let compacted = state.segments.iter().filter_map(|segment| segment.compacted);
         Log {
-            cleaned: compacted.map(|own| own.cleaned).max_by_key(Cleaned::end).map(Box::new),
+            cleaned: compacted.map(|compacted| compacted.cleaned).max_by_key(Cleaned::end).map(Box::new),
             key: state.key,
             config,
             lineage: state.lineage,

@@ -52,7 +52,7 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 use crate::checksum::Epoch;
 use crate::field::Fields;
 use crate::id::Lineage;
-use crate::limits::BATCH_ALIGN;
+use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 
 pub use decode::{BatchFault, Found, RecordRefs, Records, decode};
 pub use encode::Encoder;
@@ -193,7 +193,7 @@ pub struct Batch {
     head: BatchHead,
     bytes: Bytes,
     checksum: u32,
-    /// The records of a compressed batch, once this value was asked for them. Earlier clones do not get them, so a reader
+    /// The records of a compressed batch, once they were read from this value. Earlier clones do not get them, so a reader
     /// adds nothing to the memory of a log.
     decompressed: OnceLock<Bytes>,
 }
@@ -332,7 +332,8 @@ impl Batch {
         let head = BatchHead { base: from, count, producer: None, ..self.head };
         let rest = self.record_refs().filter(|record| offsets.contains(&record.offset));
         let Some(trace) = self.trace() else {
-            let mut encoder = Encoder::new(head, Epoch(0), rest.clone().map(|own| own.payload.len()).sum());
+            let mut encoder =
+                Encoder::new(head, Epoch(0), rest.clone().map(|record| record.payload.len()).sum());
             encoder.push_all(rest.map(|record| (record.timestamp_ms, record.payload)));
             return encoder.finish();
         };
@@ -405,6 +406,12 @@ pub(crate) struct Encoded {
 #[must_use]
 pub fn encoded_len(records: usize, payload_bytes: usize) -> usize {
     (BATCH_HEAD_BYTES + records * RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)
+}
+
+/// Whether one batch can hold `records` records whose payloads total `payload_bytes`.
+#[must_use]
+pub fn fits_batch(records: u32, payload_bytes: usize) -> bool {
+    records <= BATCH_RECORDS_MAX && encoded_len(records as usize, payload_bytes) <= BATCH_BYTES_MAX as usize
 }
 
 /// What the checksum of a record covers: its length, its time delta and its payload.

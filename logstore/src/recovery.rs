@@ -125,8 +125,8 @@ impl Recovery {
     pub fn new(config: RecoveryConfig, pool: BufPool) -> Recovery {
         let disk_queue = DiskQueue::new(config.first_token, pool, Reservations::default());
         let mut scripts = Scripts::new(disk_queue.clone());
-        let own = disk_queue.clone();
-        scripts.start(async move { finish::recover(&own, config).await });
+        let for_script = disk_queue.clone();
+        scripts.start(async move { finish::recover(&for_script, config).await });
         Recovery { disk_queue, scripts }
     }
 
@@ -138,7 +138,7 @@ impl Recovery {
 
     /// Handles a completed operation. Returns false if the token belongs to another component.
     pub fn complete(&mut self, done: Done) -> bool {
-        self.scripts.answer(done)
+        self.scripts.complete(done)
     }
 
     /// Returns the result, exactly once, when the recovery has finished.

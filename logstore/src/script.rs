@@ -3,7 +3,7 @@
 //! Owns: the operations that scripts requested, and which script waits for which completion.
 //! Invariants: a script only requests operations, receives their results and computes; it reads no clock and does no
 //! I/O itself, so it is a compiler-generated state machine. Scripts run only inside [`Scripts::start`],
-//! [`Scripts::answer`] and `retry_starved`, in a deterministic order.
+//! [`Scripts::complete`] and `retry_starved`, in a deterministic order.
 //! Not here: executing operations. The queue and the scripts share state through `Rc`, because a script outlives the
 //! call that started it.
 
@@ -51,7 +51,7 @@ struct Inner {
     next_token: u64,
     /// The script that is running.
     current: u64,
-    handed_in: VecDeque<(Token, Op)>,
+    requested: VecDeque<(Token, Op)>,
     pending: BTreeMap<u64, PendingOp>,
     /// Scripts that wait for memory.
     starved: Vec<(u64, Waker)>,
@@ -59,7 +59,7 @@ struct Inner {
 
 struct PendingOp {
     script: u64,
-    answer: Option<Result<Outcome, DiskError>>,
+    result: Option<Result<Outcome, DiskError>>,
     waker: Option<Waker>,
 }
 
@@ -88,20 +88,20 @@ impl Future for OpFuture {
                 let script = inner.current;
                 inner
                     .pending
-                    .insert(token, PendingOp { script, answer: None, waker: Some(cx.waker().clone()) });
-                inner.handed_in.push_back((Token(token), op));
+                    .insert(token, PendingOp { script, result: None, waker: Some(cx.waker().clone()) });
+                inner.requested.push_back((Token(token), op));
                 self.state = OpState::Waiting(token);
                 Poll::Pending
             }
             OpState::Waiting(token) => {
                 let Some(pending) = inner.pending.get_mut(&token) else { return Poll::Pending };
-                let Some(answer) = pending.answer.take() else {
+                let Some(result) = pending.result.take() else {
                     pending.waker = Some(cx.waker().clone());
                     self.state = OpState::Waiting(token);
                     return Poll::Pending;
                 };
                 inner.pending.remove(&token);
-                Poll::Ready(answer)
+                Poll::Ready(result)
             }
             OpState::Over => Poll::Pending,
         }
@@ -128,7 +128,7 @@ impl DiskQueue {
         let inner = Inner {
             next_token: first_token,
             current: 0,
-            handed_in: VecDeque::new(),
+            requested: VecDeque::new(),
             pending: BTreeMap::new(),
             starved: Vec::new(),
         };
@@ -137,7 +137,7 @@ impl DiskQueue {
 
     /// The next disk operation to execute.
     pub fn poll_op(&self) -> Option<(Token, Op)> {
-        self.inner.borrow_mut().handed_in.pop_front()
+        self.inner.borrow_mut().requested.pop_front()
     }
 
     /// The memory that scripts and rounds share.
@@ -147,7 +147,7 @@ impl DiskQueue {
     }
 
     /// Submits `op` and resolves with its result.
-    pub async fn ask(&self, op: Op) -> Result<Outcome, DiskError> {
+    pub async fn request(&self, op: Op) -> Result<Outcome, DiskError> {
         OpFuture { inner: self.inner.clone(), state: OpState::New(op) }.await
     }
 
@@ -175,7 +175,7 @@ impl DiskQueue {
 
     /// Opens `path`, and returns the file and its length in bytes.
     pub async fn open(&self, path: DiskPath, flags: OpenFlags) -> Result<(FileId, u64), DiskError> {
-        match self.ask(Op::Open { path, flags }).await? {
+        match self.request(Op::Open { path, flags }).await? {
             Outcome::Opened { file, len } => Ok((file, len)),
             _ => Err(mismatch()),
         }
@@ -205,7 +205,7 @@ impl DiskQueue {
 
     /// Closes a file. Errors are ignored, because they cannot affect synced data.
     pub async fn close(&self, file: FileId) {
-        let _ = self.ask(Op::Close { file }).await;
+        let _ = self.request(Op::Close { file }).await;
     }
 
     pub async fn close_both(&self, handles: Handles) {
@@ -227,12 +227,12 @@ impl DiskQueue {
     }
 
     pub async fn lock(&self, file: FileId, kind: LockKind, wait: Duration) -> Result<(), DiskError> {
-        self.ask(Op::Lock { file, kind, wait }).await.and_then(done)
+        self.request(Op::Lock { file, kind, wait }).await.and_then(done)
     }
 
     /// Writes whole blocks.
     pub async fn write(&self, file: FileId, at: u64, data: SharedBuf) -> Result<(), DiskError> {
-        self.ask(Op::Write { file, at, data }).await.and_then(done)
+        self.request(Op::Write { file, at, data }).await.and_then(done)
     }
 
     /// Writes `bytes`, padded to whole blocks with zeros.
@@ -245,7 +245,7 @@ impl DiskQueue {
     /// Reads up to `bytes` from `at`; fewer only at the end of the file or on a short read.
     pub async fn read(&self, file: FileId, at: u64, bytes: usize) -> Result<ReadBuf, DiskError> {
         let room = self.read_room(bytes).await;
-        match self.ask(Op::Read { file, at, room }).await? {
+        match self.request(Op::Read { file, at, room }).await? {
             Outcome::Read(read) => Ok(read),
             _ => Err(mismatch()),
         }
@@ -301,7 +301,7 @@ impl DiskQueue {
         len: usize,
         inspect: impl FnOnce(Bytes) -> T + Send + 'static,
     ) -> Result<T, DiskError> {
-        match self.ask(Op::Scan { file, at, len, job, inspector: Inspector::new(inspect) }).await? {
+        match self.request(Op::Scan { file, at, len, job, inspector: Inspector::new(inspect) }).await? {
             Outcome::Scanned(result) => result.downcast_ref().cloned().ok_or_else(mismatch),
             _ => Err(mismatch()),
         }
@@ -309,35 +309,35 @@ impl DiskQueue {
 
     /// Writes whole blocks of a copy, away from the core.
     pub async fn bulk_write(&self, file: FileId, at: u64, data: Bytes) -> Result<(), DiskError> {
-        self.ask(Op::BulkWrite { file, at, data }).await.and_then(done)
+        self.request(Op::BulkWrite { file, at, data }).await.and_then(done)
     }
 
     /// Whether the file ends at or before byte `at`.
     async fn ends_at(&self, file: FileId, at: u64) -> Result<bool, DiskError> {
-        match self.ask(Op::Len { file }).await? {
+        match self.request(Op::Len { file }).await? {
             Outcome::Len(len) => Ok(len <= at),
             _ => Err(mismatch()),
         }
     }
 
     pub async fn sync(&self, file: FileId) -> Result<(), DiskError> {
-        self.ask(Op::Sync { file }).await.and_then(done)
+        self.request(Op::Sync { file }).await.and_then(done)
     }
 
     pub async fn presize(&self, file: FileId, len: u64) -> Result<(), DiskError> {
-        self.ask(Op::Presize { file, len }).await.and_then(done)
+        self.request(Op::Presize { file, len }).await.and_then(done)
     }
 
     /// Cuts the file at `path` to `len` bytes, without a sync: a power loss may undo it.
     pub async fn truncate(&self, path: DiskPath, len: u64) -> Result<(), DiskError> {
         let (file, _) = self.open(path, OpenFlags::plain(OpenMode::Write)).await?;
-        let result = self.ask(Op::SetLen { file, len }).await.and_then(done);
+        let result = self.request(Op::SetLen { file, len }).await.and_then(done);
         self.close(file).await;
         result
     }
 
     pub async fn sync_dir(&self, dir: DiskPath) -> Result<(), DiskError> {
-        let result = self.ask(Op::SyncDir { dir }).await.and_then(done);
+        let result = self.request(Op::SyncDir { dir }).await.and_then(done);
         // A directory that was removed with its log has nothing to sync.
         if !matches!(result, Ok(()) | Err(DiskError::Missing)) {
             self.volume.dir_failed();
@@ -363,7 +363,7 @@ impl DiskQueue {
 
     /// Creates a directory unless it already exists.
     pub async fn make_dir(&self, path: DiskPath) -> Result<(), DiskError> {
-        match self.ask(Op::MakeDir { path }).await {
+        match self.request(Op::MakeDir { path }).await {
             Ok(outcome) => done(outcome),
             Err(DiskError::Exists) => Ok(()),
             Err(error) => Err(error),
@@ -373,7 +373,7 @@ impl DiskQueue {
     /// Creates a directory, or recreates it if it exists and is empty. The sync that should have stored its name may
     /// have failed, and no later sync would store it.
     pub async fn make_dir_again(&self, path: DiskPath) -> Result<(), DiskError> {
-        match self.ask(Op::MakeDir { path: path.clone() }).await {
+        match self.request(Op::MakeDir { path: path.clone() }).await {
             Err(DiskError::Exists) => {}
             other => return other.and_then(done),
         }
@@ -385,16 +385,16 @@ impl DiskQueue {
     }
 
     pub async fn remove_dir(&self, path: DiskPath) -> Result<(), DiskError> {
-        self.ask(Op::RemoveDir { path }).await.and_then(done)
+        self.request(Op::RemoveDir { path }).await.and_then(done)
     }
 
     pub async fn rename(&self, from: DiskPath, to: DiskPath) -> Result<(), DiskError> {
-        self.ask(Op::Rename { from, to }).await.and_then(done)
+        self.request(Op::Rename { from, to }).await.and_then(done)
     }
 
     /// Removes a file. A missing file is not an error.
     pub async fn unlink(&self, path: DiskPath) -> Result<(), DiskError> {
-        match self.ask(Op::Unlink { path }).await {
+        match self.request(Op::Unlink { path }).await {
             Ok(outcome) => done(outcome),
             Err(DiskError::Missing) => Ok(()),
             Err(error) => Err(error),
@@ -410,7 +410,7 @@ impl DiskQueue {
 
     /// Lists a directory, sorted by name. A missing directory is empty.
     pub async fn list(&self, dir: DiskPath) -> Result<Vec<Entry>, DiskError> {
-        match self.ask(Op::List { dir }).await {
+        match self.request(Op::List { dir }).await {
             Ok(Outcome::Listed(entries)) => Ok(entries),
             Ok(_) => Err(mismatch()),
             Err(DiskError::Missing) => Ok(Vec::new()),
@@ -451,11 +451,11 @@ impl<T> Scripts<T> {
     }
 
     /// Delivers a completion to the script that waits for it. Returns false if the token is not from this queue.
-    pub fn answer(&mut self, answer: Done) -> bool {
+    pub fn complete(&mut self, done: Done) -> bool {
         let script = {
             let mut inner = self.disk_queue.inner.borrow_mut();
-            let Some(pending) = inner.pending.get_mut(&answer.token.0) else { return false };
-            pending.answer = Some(answer.result);
+            let Some(pending) = inner.pending.get_mut(&done.token.0) else { return false };
+            pending.result = Some(done.result);
             if let Some(waker) = pending.waker.take() {
                 waker.wake();
             }

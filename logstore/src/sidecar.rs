@@ -2,7 +2,7 @@
 //! Owns: their names and their common header.
 //! Invariants: a sidecar is a hint, and the log is complete without it. Its header names a segment's epoch and an offset.
 //! A segment is never rewritten under the same epoch, so the two identify the exact history that the file describes.
-//! Not here: index entries (`segment::index`), the contents of snapshots, when files are written (`engine::sidecars`).
+//! Not here: index entries (`segment::index`), the contents of snapshots, when files are written (`engine::jobs`).
 //!
 //! The header is `FLXINDEX`, `FLXPRODS` or `FLXSTATE` (8), version 1 (4) and a checksum of header and body (4). Six
 //! 8-byte fields follow: the segment's epoch, the end offset covered, the offset and position of a batch boundary near

@@ -233,12 +233,16 @@ impl Leader {
                 node: peer.member.node.clone(),
                 replica: peer.vote.map(|vote| vote.replica),
                 in_sync: peer.is_in_sync(),
-                lag: peer
-                    .status
-                    .map(|_| logs.map(|(own, ack)| own.committed.0.saturating_sub(ack.stored.0)).sum()),
+                lag: peer.status.map(|_| {
+                    logs.map(|(own_ack, ack)| own_ack.committed.0.saturating_sub(ack.stored.0)).sum()
+                }),
             }
         };
         self.peers.iter().map(report).collect()
+    }
+
+    pub fn follower_ends(&self, log: usize) -> impl Iterator<Item = Offset> {
+        self.peers.iter().map(move |peer| peer.ack.logs[log].stored)
     }
 
     pub fn trim(&mut self, log: usize, start: Offset, storage: &Storage) -> bool {
@@ -326,17 +330,18 @@ impl Leader {
         if !leased {
             self.status.round = self.status.round.max(self.wanted);
         }
-        let own = Ack {
+        let own_ack = Ack {
             intact: storage.durable.intact,
             round: self.status.round,
             logs: std::array::from_fn(|log| storage.ack(log)),
         };
-        self.peers.iter_mut().for_each(|peer| peer.check_progress(&own, now));
+        self.peers.iter_mut().for_each(|peer| peer.check_progress(&own_ack, now));
         for (log, inherited) in inherited.into_iter().enumerate() {
-            self.advance_log(log, inherited, &own, storage);
+            self.advance_log(log, inherited, &own_ack, storage);
         }
-        let mut round =
-            self.quorum(&own, |ack| ack.round + u64::from(Defect::StaleConfirm.planted())).min(own.round);
+        let mut round = self
+            .quorum(&own_ack, |ack| ack.round + u64::from(Defect::StaleConfirm.planted()))
+            .min(own_ack.round);
         if leased {
             // With two voters, no other leader can win without this one's vote.
             let exclusive = self.assignment.sets().all(|(_, set)| set.len() <= 2);
@@ -344,7 +349,7 @@ impl Leader {
             let valid = exclusive || self.lease.is_valid(now);
             round = if valid { round.max(self.wanted) } else { round };
             if valid || Defect::LeaseOnlyAtAdmission.planted() {
-                self.release(inherited, &own, storage);
+                self.release(inherited, &own_ack, storage);
             }
             if busy && !exclusive && self.lease.needs_renewal(now) {
                 self.status.round = storage.next_round();
@@ -356,7 +361,7 @@ impl Leader {
             storage.out.push(Output::Confirmed { round });
         }
         self.update_serving(now, storage);
-        self.check_barrier(&own, storage);
+        self.check_barrier(&own_ack, storage);
         self.send_status(now, storage);
         if storage.cleaned > Offset(0) {
             self.share_cleaned(storage);
@@ -375,12 +380,12 @@ impl Leader {
 
     /// Acknowledges what the leader has stored. A majority must know the term and have a higher ceiling, so that no
     /// successor reuses these offsets.
-    fn release(&mut self, inherited: [Offset; LOGS], own: &Ack, storage: &mut Storage) {
+    fn release(&mut self, inherited: [Offset; LOGS], own_ack: &Ack, storage: &mut Storage) {
         for (log, inherited) in inherited.into_iter().enumerate() {
-            let end = own.logs[log].stored;
+            let end = own_ack.logs[log].stored;
             if end > self.visible(log, storage)
                 && storage.state.committed[log] > inherited
-                && end <= self.quorum(own, |ack| ack.logs[log].ceiling)
+                && end <= self.quorum(own_ack, |ack| ack.logs[log].ceiling)
             {
                 (self.released[log], self.deadlines[log]) = (end, None);
                 storage.out.push(Output::Released { log, end });
@@ -388,14 +393,14 @@ impl Leader {
         }
     }
 
-    fn check_barrier(&mut self, own: &Ack, storage: &mut Storage) {
+    fn check_barrier(&mut self, own_ack: &Ack, storage: &mut Storage) {
         let Some(barrier) = self.barrier.filter(|_| self.serving) else { return };
         (0..LOGS).for_each(|log| storage.sync_to(log, barrier.ends[log]));
         let passed = |log: usize| {
-            let synced = self.quorum(own, |ack| ack.logs[log].synced);
+            let synced = self.quorum(own_ack, |ack| ack.logs[log].synced);
             synced.min(storage.state.committed[log]) >= barrier.ends[log]
         };
-        if self.quorum(own, |ack| ack.round) >= barrier.round && (0..LOGS).all(passed)
+        if self.quorum(own_ack, |ack| ack.round) >= barrier.round && (0..LOGS).all(passed)
             || Defect::ChangeWithoutBarrier.planted()
         {
             (self.barrier, self.reconfigured) = (None, Some(self.assignment.voters_generation));
@@ -431,8 +436,8 @@ impl Leader {
         }
     }
 
-    fn advance_log(&mut self, log: usize, inherited: Offset, own: &Ack, storage: &mut Storage) {
-        let stored = self.quorum(own, |ack| ack.logs[log].stored);
+    fn advance_log(&mut self, log: usize, inherited: Offset, own_ack: &Ack, storage: &mut Storage) {
+        let stored = self.quorum(own_ack, |ack| ack.logs[log].stored);
         // An inherited batch on a majority can still be replaced by a log with a later term.
         if stored > storage.state.committed[log]
             && (stored > inherited || Defect::InheritedCommittedByCount.planted())
@@ -445,13 +450,14 @@ impl Leader {
         {
             let barrier = self.status.logs[log].barrier;
             storage.sync_to(log, barrier);
-            if self.quorum(own, |ack| ack.logs[log].synced) >= barrier || Defect::TrimWithoutBarrier.planted()
+            if self.quorum(own_ack, |ack| ack.logs[log].synced) >= barrier
+                || Defect::TrimWithoutBarrier.planted()
             {
                 storage.trim(log, start);
                 self.trims[log] = None;
             }
         }
-        self.stored_starts[log] = self.quorum(own, |ack| ack.logs[log].start);
+        self.stored_starts[log] = self.quorum(own_ack, |ack| ack.logs[log].start);
         self.status.logs[log].committed = storage.state.committed[log];
         self.status.logs[log].start = storage.logs[log].history.first().end;
     }
@@ -481,8 +487,8 @@ impl Leader {
     }
 
     /// The greatest value that a majority of each voter set has reached, including the leader.
-    fn quorum<T: Ord + Default + Copy>(&self, own: &Ack, value: impl Fn(&Ack) -> T) -> T {
-        let mut highest = value(own);
+    fn quorum<T: Ord + Default + Copy>(&self, own_ack: &Ack, value: impl Fn(&Ack) -> T) -> T {
+        let mut highest = value(own_ack);
         if Defect::LeaderNotInMajority.planted() {
             highest = self.peers.iter().map(|peer| value(&peer.ack)).fold(highest, T::max);
         }
@@ -493,7 +499,7 @@ impl Leader {
                 let (mut count, mut next) = (0, T::default());
                 let mut note =
                     |value: T| if value >= candidate { count += 1 } else { next = next.max(value) };
-                note(value(own));
+                note(value(own_ack));
                 for peer in &self.peers {
                     if peer.ack.intact && peer.vote_in(index).is_some() {
                         note(value(&peer.ack));
@@ -506,7 +512,7 @@ impl Leader {
             }
             candidate
         };
-        if own.intact {
+        if own_ack.intact {
             self.assignment.sets().map(reached_in).min().unwrap_or_default()
         } else {
             T::default()

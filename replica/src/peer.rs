@@ -111,11 +111,11 @@ impl Peer {
         self.ack = ack;
     }
 
-    /// Compares what it has stored with the leader's `own` logs.
-    pub fn check_progress(&mut self, own: &Ack, now: Tick) {
+    /// Compares what it has stored with the leader's logs in `own_ack`.
+    pub fn check_progress(&mut self, own_ack: &Ack, now: Tick) {
         for (log, progress) in self.progress.iter_mut().enumerate() {
             *progress = match *progress {
-                _ if self.ack.logs[log].stored >= own.logs[log].stored => Progress::Current,
+                _ if self.ack.logs[log].stored >= own_ack.logs[log].stored => Progress::Current,
                 Progress::Current => Progress::Behind(now + STALL_TIMEOUT),
                 Progress::Behind(until) if until <= now => Progress::Stalled,
                 same => same,

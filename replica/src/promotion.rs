@@ -37,10 +37,10 @@ struct Source {
 
 impl Promotion {
     /// Chooses the best logs, once enough voters have replied.
-    pub fn decide(assignment: &Assignment, own: Vote, peers: &[Peer]) -> Option<Promotion> {
+    pub fn decide(assignment: &Assignment, own_vote: Vote, peers: &[Peer]) -> Option<Promotion> {
         let mut power_lost = false;
         for (index, set) in assignment.sets() {
-            let votes = || peers.iter().filter_map(|peer| peer.vote_in(index)).chain([&own]);
+            let votes = || peers.iter().filter_map(|peer| peer.vote_in(index)).chain([&own_vote]);
             let majority = set.len() / 2 + 1;
             if votes().filter(|vote| vote.intact || Defect::DamagedVoterCounted.planted()).count() < majority
             {
@@ -53,7 +53,7 @@ impl Promotion {
                 power_lost = true;
             }
         }
-        let votes = || peers.iter().filter_map(Peer::counted_vote).chain([&own]);
+        let votes = || peers.iter().filter_map(Peer::counted_vote).chain([&own_vote]);
         let sources = std::array::from_fn(|log| {
             let rank = |vote: &Vote| {
                 (Defect::LongestLogIsBest.planted().then_some(vote.ends[log].end), vote.ends[log])
@@ -63,10 +63,10 @@ impl Promotion {
                 .zip(0..)
                 .filter_map(|(peer, index)| Some((rank(peer.counted_vote()?), index)))
                 .max()?;
-            (best > rank(&own)).then(|| Source { peer, copy: LogCopy::default() })
+            (best > rank(&own_vote)).then(|| Source { peer, copy: LogCopy::default() })
         });
         let vote_of = |node: &NodeId| match *node == assignment.leader {
-            true => Some(&own),
+            true => Some(&own_vote),
             false => peers.iter().find(|peer| peer.member.node == *node)?.counted_vote(),
         };
         // A leader that has voted has stopped serving. If it is also intact, the best log has all that it acknowledged.

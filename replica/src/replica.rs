@@ -72,8 +72,8 @@ impl Replica {
         if known >= Some(order(&assignment)) {
             return;
         }
-        let own = Voter { node: self.node.clone(), replica: self.storage.state.replica };
-        let votes = assignment.sets().all(|(_, set)| set.contains(&own));
+        let own_voter = Voter { node: self.node.clone(), replica: self.storage.state.replica };
+        let votes = assignment.sets().all(|(_, set)| set.contains(&own_voter));
         if known.is_some_and(|(term, _)| term == ballot.term) {
             match &mut self.role {
                 Role::Leader(leader) if votes => leader.reassign(&assignment, &mut self.storage),
@@ -243,6 +243,11 @@ impl Replica {
     /// The progress of its followers, if it leads.
     pub fn followers(&self) -> Vec<FollowerReport> {
         self.leader().map(Leader::followers).unwrap_or_default()
+    }
+
+    /// How much of a log each of its [`followers`](Self::followers) has acknowledged.
+    pub fn follower_ends(&self, log: usize) -> impl Iterator<Item = Offset> {
+        self.leader().into_iter().flat_map(move |leader| leader.follower_ends(log))
     }
 
     /// Gives up its term, if it leads.

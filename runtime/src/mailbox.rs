@@ -1,14 +1,14 @@
 //! Bounded rings between the cores of a process, and between a core and an ordinary thread.
-//! Scope: one [`Mailboxes`] per core; one end of a lane on each side.
+//! Scope: one [`Mailboxes`] per core; one end of a channel on each side.
 //! Owns: one ring per ordered pair of cores (also from a core to itself).
 //! Invariants: nothing waits and nothing is lost: a full ring hands the message back; messages of one pair arrive in
 //! order; receiving takes one message from each sender in turn; a batch costs the receiver one wake-up; a silent
 //! core costs the others nothing.
 //! Not here: what a message means; flow control (the sender counts credits with [`Credit`]).
 
+mod channel;
 mod core_set;
 mod credit;
-mod lane;
 #[cfg(test)]
 mod tests;
 
@@ -18,10 +18,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam::queue::ArrayQueue;
 use crossbeam::utils::CachePadded;
 
+pub use crate::released::mailbox::*;
 use crate::waker::CoreWaker;
+pub use channel::{
+    AsyncReceiver, ChannelError, ChannelSender, CoreReceiver, channel_from_core, channel_to_core,
+};
 pub use core_set::{CORES_MAX, CoreSet};
 pub use credit::Credit;
-pub use lane::{AsyncReceiver, CoreReceiver, LaneError, LaneSender, lane_from_core, lane_to_core};
 
 /// The limit on one core's outstanding requests to another core.
 pub const CREDITS_PER_PAIR: u32 = 1_024;

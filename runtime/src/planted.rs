@@ -110,6 +110,8 @@ pub enum Defect {
     BundleAckLost,
     /// A bundled batch is stored although it was routed by an outdated shard count.
     BundleWidthIgnored,
+    /// A filter whose frame is complete passes over the rest of the batch that it was scanning.
+    MatchPassedOver,
 }
 
 impl Defect {

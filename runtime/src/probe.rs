@@ -116,8 +116,8 @@ pub fn evaluate(facts: &Facts, needs: &Needs) -> Vec<Finding> {
     findings
 }
 
-fn finding(severity: Severity, what: String, mend: impl Into<String>) -> Option<Finding> {
-    Some(Finding { severity, what, mend: mend.into(), fix: None })
+fn finding(severity: Severity, what: String, remedy: impl Into<String>) -> Option<Finding> {
+    Some(Finding { severity, what, mend: remedy.into(), fix: None })
 }
 
 /// Only a warning, because distributions backport io_uring.
@@ -142,7 +142,7 @@ fn io_uring(facts: &Facts, needs: &Needs) -> Option<Finding> {
 /// What a lack of io_uring means for durable storage, if this host lacks it.
 pub fn missing_io_uring(facts: &Facts, is_required: bool) -> Option<Finding> {
     let errno = facts.io_uring.err()?;
-    let mend = match errno {
+    let remedy = match errno {
         // A service's own filter allows io_uring, so the sysctl comes first.
         libc::EPERM | libc::EACCES if facts.io_uring_disabled => "set `sysctl kernel.io_uring_disabled=0`",
         // Podman's default profile returns ENOSYS, Docker's EPERM.
@@ -162,7 +162,7 @@ pub fn missing_io_uring(facts: &Facts, is_required: bool) -> Option<Finding> {
         true => (Severity::Fatal, "but require_io_uring is set"),
         false => (Severity::Warning, "so durable storage uses slower helper threads"),
     };
-    finding(severity, format!("io_uring is not available, {consequence}: {error}"), mend).map(|found| {
+    finding(severity, format!("io_uring is not available, {consequence}: {error}"), remedy).map(|found| {
         Finding {
             fix: facts.io_uring_disabled.then_some(Fix::Sysctl("kernel.io_uring_disabled", 0)),
             ..found
@@ -213,13 +213,13 @@ fn open_files(facts: &Facts, needs: &Needs) -> Option<Finding> {
     }
     let severity =
         if soft < u64::from(needs.cores) * FILES_PER_EXECUTOR { Severity::Fatal } else { Severity::Warning };
-    let mend = match hard {
+    let remedy = match hard {
         Some(hard) if hard < wanted => {
             format!("raise the hard limit too: LimitNOFILE={wanted} in the unit (hard is {hard})")
         }
         Some(_) | None => format!("set `ulimit -n {wanted}`, or LimitNOFILE={wanted} in the unit"),
     };
-    finding(severity, format!("the open files limit is {soft}, {wanted} may be needed"), mend)
+    finding(severity, format!("the open files limit is {soft}, {wanted} may be needed"), remedy)
         .map(|found| Finding { fix: Some(Fix::Limit("nofile", wanted)), ..found })
 }
 

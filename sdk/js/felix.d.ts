@@ -11,7 +11,10 @@ export interface Options {
   namespace?: string;
   /** Needed only for a service key of a tenant other than the gateway's default. */
   tenant?: string;
-  /** How long a write is retried; 60,000 by default. Keep it below the deduplication window. */
+  /**
+   * How long a write is retried; 60,000 by default. Keep it below the deduplication window. Workers and watches wait as
+   * long for a deleted stream or cache to be recreated.
+   */
   retryMs?: number;
   /** Receives the errors after which a reader or a worker continues; `console.warn` by default. It must not throw. */
   onError?: (error: unknown) => void;
@@ -47,18 +50,39 @@ export interface Published {
   duplicate: boolean;
 }
 
-export interface Received {
+/** A record's payload or a cache's value, in other forms. A null value is empty. */
+export interface Views {
+  text(): string;
+  bytes(): Uint8Array;
+  /** Parses the text. Nothing checks that the result is a `T`. */
+  json<T = unknown>(): T;
+}
+
+export interface Received extends Views {
   shard: number;
   offset: number | null;
   key: Data | undefined;
   payload: Data | null;
   headers: Header[];
   eventTime: Date | undefined;
+  /** When the broker appended the record, by its clock. Undefined if the broker or the gateway does not report it. */
+  appendedAt: Date | undefined;
   /** The subject of the publisher's token, if the cluster records it. */
   publisher: string | undefined;
-  /** The payload as text. A null value is empty. */
-  text(): string;
-  json(): unknown;
+  /** The key as text. It is empty if the record has no key. */
+  keyText(): string;
+  /** The value of the last header with this name, as text. Undefined if there is none, or its value is null. */
+  header(name: string): string | undefined;
+}
+
+/** A record must meet every condition. A list gives alternatives. An empty list or `undefined` is an error. */
+export interface Filter {
+  key?: Data | Data[];
+  keyPrefix?: Data | Data[];
+  /** The record has each of these headers, with exactly this value. */
+  headers?: Record<string, Data | Data[]>;
+  /** Looks for `key` in every shard, in case publishers chose the shards themselves. */
+  allShards?: boolean;
 }
 
 export interface FollowOptions extends Abortable {
@@ -70,12 +94,14 @@ export interface FollowOptions extends Abortable {
   cursor?: string;
   /** Reads only this shard. */
   shard?: number;
+  /** Returns only the records that match. `last` counts the other records too. */
+  filter?: Filter;
   /** Called whenever a connection has been established. */
   onConnect?: () => void;
 }
 
 export interface Follower extends AsyncIterable<Received> {
-  /** Where to continue after the records that have been returned. Undefined before the first connection. */
+  /** Where to continue after the records that were returned or filtered out. Undefined before the first connection. */
   readonly cursor: string | undefined;
 }
 
@@ -84,9 +110,9 @@ export interface Job extends Received {
   id: string;
   /** Counted from 1. */
   attempt: number;
-  /** Aborts when the claim is lost, after which another worker may run the job. */
+  /** Aborts when the claim is lost or `stopPatienceMs` has passed, after which another worker may run the job. */
   signal: AbortSignal;
-  /** The deduplication id of one of the job's writes. Give each write its own name, of at most 64 bytes. */
+  /** The deduplication id of one of the job's writes. Give each write its own name. */
   idFor(effect: string): string;
   /** A copy to publish to a durable stream. It has the id {@link Job.idFor} `effect`, and no delay. */
   forward(effect: string): NewRecord;
@@ -97,6 +123,70 @@ export interface WorkOptions extends Abortable {
   concurrency?: number;
   /** How long a claim outlasts a worker that has died; 30,000 by default. */
   visibilityMs?: number;
+  /** How long stopping waits for handlers; no limit by default. Then their signals abort, and their jobs are released. */
+  stopPatienceMs?: number;
+}
+
+/** A cache's value. */
+export type NewValue = Data | { json: unknown };
+
+export interface PutOptions extends Abortable {
+  /** How long the value lasts; forever by default. */
+  ttlMs?: number;
+}
+
+export interface Entry extends Views {
+  value: Data;
+  /** Identifies this version of the value in a conditional write. */
+  etag: string;
+}
+
+/** Give at most one of `key` and `prefix`. By default, the whole cache is watched. */
+export interface WatchOptions extends Abortable {
+  key?: string;
+  prefix?: string;
+}
+
+export type WatchEvent =
+  /** The watch has connected or reconnected. Start an empty copy, because all current values follow. */
+  | { type: "reset" }
+  /** Every value that existed at the last `reset` has been returned. */
+  | { type: "ready" }
+  /** `current` marks a value that existed at the last `reset`. Expiry causes no event. */
+  | ({ type: "put"; key: string; current: boolean; expiresAt: Date | undefined } & Entry)
+  | { type: "delete"; key: string };
+
+/** Totals since the client was created, except for `running`. */
+export interface Stats {
+  /** HTTP requests, including repeated ones. */
+  requests: number;
+  /** Requests that were repeated after an error. */
+  retries: number;
+  /** Errors after which a follower, a watch or a worker tried again. */
+  reconnects: number;
+  /** Records of successful publishes. */
+  published: number;
+  /** Those of them that were already stored. */
+  duplicates: number;
+  /** Records that followers have returned. */
+  received: number;
+  /** Gaps that followers have reported. */
+  gaps: number;
+  /** Puts and deletes that watches have returned. */
+  changes: number;
+  /** Jobs that are running now, or waiting for their turn to run alone. */
+  running: number;
+  acked: number;
+  /** Jobs that failed and will be retried. */
+  nacked: number;
+  /** Jobs that a handler gave up on, or that failed on their last attempt. */
+  deadLettered: number;
+  /** Jobs that a stopping worker returned without using an attempt. */
+  released: number;
+  /** Jobs whose claim ended before they were settled. */
+  lost: number;
+  /** Jobs whose settlement failed for another reason. */
+  unsettled: number;
 }
 
 export class Felix {
@@ -112,6 +202,32 @@ export class Felix {
   /** Adds to a counter once, and returns the sum. */
   add(cache: string, key: string, delta: number | bigint, options?: Abortable & { id?: string }): Promise<bigint>;
 
+  /** Returns a counter's sum, which is 0 if it was never written. */
+  counter(cache: string, key: string, options?: Abortable): Promise<bigint>;
+
+  /** Returns undefined if the key has no value. */
+  get(cache: string, key: string, options?: Abortable): Promise<Entry | undefined>;
+
+  /** Sets a value. Like the other writes of values, it is retried only if it certainly changed nothing. */
+  put(cache: string, key: string, value: NewValue, options?: PutOptions): Promise<void>;
+
+  /** Sets a value if the key still has the etag `expected`. With `"absent"`, the key must have no value. */
+  putIf(
+    cache: string,
+    key: string,
+    value: NewValue,
+    expected: string,
+    options?: PutOptions,
+  ): Promise<{ applied: true; etag: string } | { applied: false; etag: undefined }>;
+
+  delete(cache: string, key: string, options?: Abortable): Promise<void>;
+
+  /** Deletes a value if it still has this etag. */
+  deleteIf(cache: string, key: string, etag: string, options?: Abortable): Promise<{ applied: boolean }>;
+
+  /** Returns the current values and then their changes, until `signal` aborts. It reconnects as a follower does. */
+  watch(cache: string, options?: WatchOptions): AsyncIterable<WatchEvent>;
+
   /**
    * Returns each record once, across lost connections and token renewals, until `signal` aborts. Records that the stream
    * has dropped in between are reported to `onError` with the code `gap`, or thrown as `position_gone`.
@@ -120,19 +236,23 @@ export class Felix {
 
   /**
    * Runs `handler` for each job, and extends its claim meanwhile. The job is acknowledged if the handler returns, and
-   * nacked if it throws. Once `signal` aborts, the promise waits for the running handlers.
+   * nacked if it throws. Once `signal` aborts, the promise waits for the running handlers, and up to 10 s for their
+   * jobs to be settled.
    */
   work(stream: string, group: string, handler: (job: Job) => unknown, options?: WorkOptions): Promise<void>;
 
   /**
    * Calls any route with JSON bodies, such as `request("GET", "streams/jobs/groups/mailers")`. The path must be
-   * percent-encoded. Other methods than GET are retried only if they certainly changed nothing.
+   * percent-encoded. Other methods than GET are retried only if they certainly changed nothing. A cache's
+   * value that is not JSON is returned as {@link Data}.
    */
-  request(method: string, path: string, body?: unknown, options?: Abortable): Promise<unknown>;
+  request<T = unknown>(method: string, path: string, body?: unknown, options?: Abortable): Promise<T>;
+
+  stats(): Stats;
 }
 
 export interface Problem {
-  /** One of the gateway's codes, or `gap`, `network`, `no_token` or `untrusted`. */
+  /** One of the gateway's codes, or `gap`, `network`, `no_token`, `stopped` or `untrusted`. */
   code: string;
   /** What the failed call has changed. */
   outcome: "not_written" | "partial" | "unknown";
@@ -145,11 +265,16 @@ export interface Problem {
 export interface FelixError extends Problem {}
 export class FelixError extends Error {
   private constructor();
+  /** How long the gateway asked the client to wait before it retries, or 0. */
+  retryAfterMs: number;
 }
 
-/** Throw this from a handler to choose the delay before the next attempt, or to give up on the job. */
+/**
+ * Throw this from a handler to choose the delay before the next attempt, or to give up on the job. A dead
+ * letter keeps the reason, followed by the messages of the causes.
+ */
 export class JobError extends Error {
-  constructor(reason: string, options?: { delayMs?: number; deadLetter?: boolean });
+  constructor(reason: string, options?: { delayMs?: number; deadLetter?: boolean; cause?: unknown });
   delayMs: number | undefined;
   deadLetter: boolean;
 }

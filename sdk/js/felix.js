@@ -2,8 +2,12 @@
 // Invariants: a request that may have been applied is repeated only if that is harmless; every wait can be aborted.
 
 /** @import * as Api from "./felix.js" */
-/** @typedef {Api.Abortable & { method: string, path: string, body?: string, headers?: object }} Call */
-/** @typedef {{ path: string, visibilityMs: number }} Queue */
+/** With `raw`, the body and the response are bytes instead of JSON.
+ * @typedef {Api.Abortable & { method: string, path: string, body?: any, headers?: object, raw?: boolean }} Call */
+/** @typedef {{ event?: string, id?: string, data: any }} Event */
+/** `overdue` aborts when a worker that is `stopping` gives up on its handlers.
+ * @typedef {{ path: string, visibilityMs: number, stopping: AbortSignal, overdue: AbortSignal }} Queue */
+/** @typedef {{ verb: string, fields?: object, counter: keyof Api.Stats }} Settlement */
 
 /** The gateway responds within 30 s, and writes to an idle event stream every 15 s. */
 const SILENCE_MS = 35_000;
@@ -12,10 +16,16 @@ const POLL_RECORDS_MAX = 1_000;
 const VISIBILITY_MAX_MS = 12 * 3_600_000;
 /** A longer reason could make a nack too large. */
 const REASON_MAX = 2_000;
+const CAUSES_MAX = 16;
+/** How long a worker that is stopping tries to settle a job. */
+const SETTLE_AT_STOP_MS = 10_000;
+/** A longer timer would fire at once. */
+const TIMER_MAX_MS = 2 ** 31 - 1;
 const BACKOFF_MIN_MS = 100;
 const BACKOFF_MAX_MS = 5_000;
-/** The Rust SDK hashes longer names, so their ids would differ between workers. */
+/** Longer names are hashed, as in the Rust SDK. */
 const EFFECT_BYTES_MAX = 64;
+const BINARY = "application/octet-stream";
 
 export class FelixError extends Error {
   name = "FelixError";
@@ -34,9 +44,9 @@ export class FelixError extends Error {
 export class JobError extends Error {
   name = "JobError";
 
-  /** @param {string} reason @param {{ delayMs?: number, deadLetter?: boolean }} [options] */
-  constructor(reason, { delayMs, deadLetter = false } = {}) {
-    super(reason);
+  /** @param {string} reason @param {{ delayMs?: number, deadLetter?: boolean, cause?: unknown }} [options] */
+  constructor(reason, { delayMs, deadLetter = false, cause } = {}) {
+    super(reason, cause ? { cause } : {});
     this.delayMs = millis("delayMs", delayMs);
     this.deadLetter = deadLetter;
   }
@@ -50,6 +60,11 @@ export class Felix {
   #token;
   /** The streams that refuse deduplication ids. @type {Set<string>} */
   #withoutIds = new Set();
+  /** @type {Api.Stats} */
+  #stats = {
+    ...{ requests: 0, retries: 0, reconnects: 0, published: 0, duplicates: 0, received: 0, gaps: 0, changes: 0 },
+    ...{ running: 0, acked: 0, nacked: 0, deadLettered: 0, released: 0, lost: 0, unsettled: 0 },
+  };
 
   /** @param {Api.Options} options */
   constructor({ url, token, namespace = "default", tenant, retryMs = 60_000, onError = console.warn }) {
@@ -76,14 +91,98 @@ export class Felix {
       this.#withoutIds.add(stream);
       return response;
     });
+    this.#stats.published += results.length;
+    for (const { duplicate } of results) if (duplicate) this.#stats.duplicates++;
     return Array.isArray(input) ? results : results[0];
   }
 
   /** @type {Api.Felix["add"]} */
-  async add(cache, key, delta, { id = randomId(), signal } = {}) {
-    const [path, body] = [pathOf("caches", cache, "counters", key), `{"delta":"${BigInt(delta)}"}`];
-    const headers = { "idempotency-key": id };
-    return BigInt((await this.#send({ method: "POST", path, body, headers, signal }, true)).value);
+  async add(cache, key, delta, { id: given, signal } = {}) {
+    const id = wellFormed(`${given ?? randomId()}`);
+    // An older gateway takes the id only as a header.
+    const [inHeaders, inBody] = /^[!-~]{1,120}$/.test(id) ? [{ "idempotency-key": id }, {}] : [{}, { id }];
+    const path = pathOf("caches", cache, "counters", key);
+    const body = JSON.stringify({ delta: `${BigInt(delta)}`, ...inBody });
+    return BigInt((await this.#send({ method: "POST", path, body, headers: inHeaders, signal }, true)).value);
+  }
+
+  /** @type {Api.Felix["counter"]} */
+  async counter(cache, key, { signal } = {}) {
+    const path = pathOf("caches", cache, "counters", key);
+    return BigInt((await this.#send({ method: "GET", path, signal }, true)).value);
+  }
+
+  /** @type {Api.Felix["get"]} */
+  async get(cache, key, { signal } = {}) {
+    try {
+      const path = pathOf("caches", cache, "keys", key);
+      const { bytes, etag } = await this.#send({ method: "GET", path, signal, raw: true }, true);
+      const value = textOrBytes(bytes);
+      return { value, etag, ...views(value) };
+    } catch (error) {
+      if (error instanceof FelixError && error.code === "no_such_key") return undefined;
+      throw error;
+    }
+  }
+
+  /** @type {Api.Felix["put"]} */
+  async put(cache, key, value, options) {
+    await this.#send(putCall(cache, key, value, options), false);
+  }
+
+  /** @type {Api.Felix["putIf"]} */
+  async putIf(cache, key, value, expected, options) {
+    const headers = expected === "absent" ? { "if-none-match": "*" } : ifMatch(expected);
+    const response = await this.#sendIf({ ...putCall(cache, key, value, options), headers });
+    return response ? { applied: true, etag: response.etag } : { applied: false, etag: undefined };
+  }
+
+  /** @type {Api.Felix["delete"]} */
+  async delete(cache, key, { signal, ...others } = {}) {
+    rejectOptions("delete", others);
+    await this.#send({ method: "DELETE", path: pathOf("caches", cache, "keys", key), signal }, false);
+  }
+
+  /** @type {Api.Felix["deleteIf"]} */
+  async deleteIf(cache, key, etag, { signal } = {}) {
+    const path = pathOf("caches", cache, "keys", key);
+    return { applied: Boolean(await this.#sendIf({ method: "DELETE", path, headers: ifMatch(etag), signal })) };
+  }
+
+  /** Returns undefined if the condition does not hold. @param {Call} call */
+  async #sendIf(call) {
+    return this.#send({ ...call, raw: true }, false).catch((error) =>
+      error?.code === "condition_failed" ? undefined : Promise.reject(error),
+    );
+  }
+
+  /** @param {string} cache @param {Api.WatchOptions} [options] @returns {AsyncGenerator<Api.WatchEvent>} */
+  async *watch(cache, options = {}) {
+    if (typeof options !== "object") throw new TypeError("a watch's options are an object, such as { prefix }");
+    const { key, prefix, signal, ...others } = options;
+    rejectOptions("watch", others);
+    // A value that is undefined by mistake must not select every key.
+    if (("key" in options || "prefix" in options) && (key ?? prefix) == null) {
+      throw new TypeError("a watch's `key` or `prefix` is undefined");
+    }
+    if (key !== undefined && prefix !== undefined) throw new TypeError("give only one of `key` and `prefix`");
+    const query = prefix === undefined ? "" : `?prefix=${encodeURIComponent(prefix)}`;
+    const path = pathOf("caches", cache, "keys", ...(key === undefined ? [] : [key])) + query;
+    const open = () => this.#events({ method: "GET", path, headers: { accept: "text/event-stream" }, signal });
+    let missing = 0;
+    for await (const { event, data } of this.#reconnect(open, this.#options.retryMs, signal)) {
+      if (event === "start") {
+        missing = data.current_values;
+        const message = "this gateway does not report when a watch has all current values; upgrade the gateway";
+        if (missing === undefined) throw new FelixError({ message, code: "not_supported", outcome: "not_written" });
+        yield { type: "reset" };
+        if (missing === 0) yield { type: "ready" };
+      } else if (!event) {
+        this.#stats.changes++;
+        yield decodeChange(data);
+        if (data.current && --missing === 0) yield { type: "ready" };
+      }
+    }
   }
 
   /** @type {Api.Felix["request"]} */
@@ -91,68 +190,121 @@ export class Felix {
     return this.#send({ method, path, body: JSON.stringify(body), signal }, method === "GET");
   }
 
+  stats() {
+    return { ...this.#stats };
+  }
+
   /** @type {Api.Felix["follow"]} */
-  follow(stream, { from, last, shard, cursor: saved, ...options } = {}) {
-    const cursor = new Cursor(saved);
+  follow(stream, { from, last, shard, cursor: saved, filter: conditions, ...options } = {}) {
+    // Ignoring a condition would return every record.
+    const misplaced = Object.keys(options).find((name) => /^(keys?|key_?prefix|prefix|headers?|allShards|filters)$/i.test(name));
+    if (misplaced) throw new TypeError(`\`${misplaced}\` is not an option; use filter: { key, keyPrefix, headers }`);
+    const [cursor, filter] = [new Cursor(saved), new Filter(conditions)];
     const query = Object.entries({ from: from instanceof Date ? from.toISOString() : from, last, shard });
     const search = new URLSearchParams();
     for (const [name, value] of query) if (value !== undefined) search.set(name, `${value}`);
     return {
-      [Symbol.asyncIterator]: () => this.#records(`${pathOf("streams", stream, "records")}?${search}`, cursor, options),
+      [Symbol.asyncIterator]: () =>
+        this.#records(`${pathOf("streams", stream, "records")}?${search}`, cursor, filter, options),
       get cursor() {
         return cursor.text();
       },
     };
   }
 
-  /** @param {string} path @param {Cursor} cursor @param {Api.FollowOptions} options */
-  async *#records(path, cursor, { signal, onConnect }) {
-    for (let failures = 0; !signal?.aborted; failures++) {
-      const began = Date.now();
+  /** @param {string} path @param {Cursor} cursor @param {Filter} filter @param {Api.FollowOptions} options */
+  async *#records(path, cursor, filter, { signal, onConnect }) {
+    const open = () => {
       const headers = { accept: "text/event-stream; ids=shard", "last-event-id": cursor.text() ?? "" };
+      return this.#filtered({ method: "GET", path, headers, signal }, filter.query());
+    };
+    for await (const { event, id, data } of this.#reconnect(open, undefined, signal)) {
+      if (id) cursor.advance(id);
+      const record = event ? undefined : decodeRecord(data);
+      // The gateway may have applied only some of the conditions, or none.
+      if (record && filter.matches(record)) {
+        this.#stats.received++;
+        yield record;
+      }
+      if (event === "start") onConnect?.();
+      if (event === "gap") {
+        this.#stats.gaps++;
+        this.#options.onError(gapError(data));
+      }
+      // The next connection gets a status that shows whether any other failure is permanent.
+      if (event === "failure" && data.code === "position_gone") throw new FelixError({ ...data, status: 410 });
+    }
+  }
+
+  /** Returns all records if the gateway is too old to filter them. @param {Call} call @param {string} query */
+  async *#filtered(call, query) {
+    try {
+      yield* this.#events({ ...call, path: call.path + query });
+    } catch (error) {
+      if (!(error instanceof FelixError && error.status === 400 && /unknown field/.test(error.message))) throw error;
+      yield* this.#events(call);
+    }
+  }
+
+  /** The events of one response. @param {Call} call */
+  #events(call) {
+    return parseEvents(this.#open(call));
+  }
+
+  /** The events of one connection after another.
+   * @param {() => AsyncIterable<Event>} open @param {number | undefined} absenceMs @param {AbortSignal} [signal] */
+  async *#reconnect(open, absenceMs, signal) {
+    for (const outage = new Outage(absenceMs); !signal?.aborted; ) {
+      const began = Date.now();
       try {
-        for await (const { event, id, data } of parseEvents(this.#open({ method: "GET", path, headers, signal }))) {
+        for await (const event of open()) {
           if (signal?.aborted) return;
-          if (id) cursor.advance(id);
-          if (!event) yield decodeRecord(data);
-          if (event === "start") onConnect?.();
-          if (event === "gap") this.#options.onError(gapError(data));
-          // The next connection gets a status that shows whether any other failure is permanent.
-          if (event === "failure" && data.code === "position_gone") data.status = 410;
-          if (event === "failure") throw new FelixError(data);
+          outage.found();
+          yield event;
+          if (event.event === "failure") throw new FelixError(event.data);
         }
         throw new FelixError({ message: "the event stream has ended", code: "network", outcome: "not_written" });
       } catch (error) {
-        if (Date.now() - began > BACKOFF_MAX_MS) failures = 0;
-        await this.#recover(error, failures, signal);
+        if (Date.now() - began > BACKOFF_MAX_MS) outage.failures = 0;
+        await this.#recover(error, outage, signal);
       }
     }
   }
 
   /** @type {Api.Felix["work"]} */
-  async work(stream, group, handler, { concurrency = 16, visibilityMs = 30_000, signal } = {}) {
+  async work(stream, group, handler, { concurrency = 16, visibilityMs = 30_000, stopPatienceMs, signal } = {}) {
     if (typeof handler !== "function") throw new TypeError("the handler must be a function");
-    if (!Number.isInteger(concurrency) || concurrency < 1) throw new RangeError("concurrency must be 1 or more");
+    if (!Number.isInteger(concurrency) || concurrency < 1) throw new RangeError("concurrency must be a whole number, 1 or more");
+    millis("visibilityMs", visibilityMs);
     if (visibilityMs > VISIBILITY_MAX_MS) throw new RangeError("visibilityMs may be at most 12 hours");
-    const queue = { path: pathOf("streams", stream, "groups", group), visibilityMs };
+    const patienceMs = stopPatienceMs === Infinity ? undefined : millis("stopPatienceMs", stopPatienceMs);
+    const [path, stop] = [pathOf("streams", stream, "groups", group), new AbortController()];
+    const overdue = deadlineAfter(stop.signal, patienceMs, "the worker stopped before the handler finished");
+    const queue = { path, visibilityMs, stopping: stop.signal, overdue: overdue.signal };
+    const detach = onAbort(signal, () => stop.abort());
     /** @type {Set<Promise<unknown>>} */
     const running = new Set();
     let onFinish = () => {};
     try {
-      for (let failures = 0; !signal?.aborted; ) {
+      for (const outage = new Outage(this.#options.retryMs); !signal?.aborted; ) {
         const max = Math.min(concurrency - running.size, POLL_RECORDS_MAX);
         if (max === 0) {
           await new Promise((resolve) => (onFinish = () => resolve(undefined)));
           continue;
         }
-        // If a response is lost, its jobs are delivered again when their claims expire.
-        const path = `${queue.path}/poll?max=${max}&wait_ms=${POLL_WAIT_MS}&visibility_ms=${visibilityMs}`;
+        // The first poll does not wait, because only a stream that has been found is waited for.
+        const query = `max=${max}&wait_ms=${outage.wasFound ? POLL_WAIT_MS : 0}&visibility_ms=${visibilityMs}`;
         try {
-          // A job's last retry runs alone, so that a crash is blamed on the right job.
+          // If a response is lost, its jobs are delivered again when their claims expire.
+          const { records } = await this.#fetch({ method: "POST", path: `${path}/poll?${query}`, signal });
+          outage.found();
+          outage.failures = 0;
+          // A job that may have crashed a worker runs alone, so that the next crash is blamed on the right job.
           /** @type {Promise<unknown>} */
           let alone = Promise.resolve();
-          for (const polled of (await this.#fetch({ method: "POST", path, signal })).records) {
-            const isSuspect = polled.last_attempt && polled.attempt > 1;
+          for (const polled of records) {
+            // An older gateway cannot tell a crash from a nack.
+            const isSuspect = polled.run_alone ?? (polled.last_attempt && polled.attempt > 1);
             const turn = isSuspect ? Promise.all(running) : alone;
             const run = this.#run(queue, polled, handler, turn).catch(this.#options.onError);
             running.add(run);
@@ -160,46 +312,64 @@ export class Felix {
             if (isSuspect) alone = run;
           }
           await alone;
-          failures = 0;
         } catch (error) {
-          await this.#recover(error, failures++, signal);
+          await this.#recover(error, outage, signal);
         }
       }
     } finally {
+      stop.abort();
       await Promise.all(running);
+      overdue.cancel();
+      detach();
     }
   }
 
   /** Runs one job after `turn`, and settles it unless its claim is lost.
-   * @param {Queue} queue @param {any} polled @param {(job: Api.Job) => unknown} handler @param {unknown} turn */
-  async #run({ path, visibilityMs }, polled, handler, turn) {
+   * @param {Queue} queue @param {any} polled
+   * @param {(job: Api.Job) => unknown} handler @param {Promise<unknown>} turn */
+  async #run({ path, visibilityMs, stopping, overdue }, polled, handler, turn) {
     const [lost, finished] = [new AbortController(), new AbortController()];
-    /** @param {string} verb @param {object} [fields] @param {AbortSignal} [signal] */
+    /** @param {string} verb @param {object} fields @param {AbortSignal} signal */
     const send = (verb, fields, signal) => {
       const body = JSON.stringify({ claims: [polled.claim], ...fields });
       return this.#send({ method: "POST", path: `${path}/${verb}`, body, signal }, true);
     };
     const extend = () => send("extend", { visibility_ms: visibilityMs }, finished.signal);
     this.#keep(extend, visibilityMs, lost, finished.signal);
+    /** @type {Settlement} */
+    let settlement = { verb: "release", counter: "released" };
+    this.#stats.running++;
     try {
-      await turn;
-      lost.signal.throwIfAborted();
-      await handler(decodeJob(polled, lost.signal));
+      await abortable(turn, stopping).catch(() => {});
+      if (!stopping.aborted && !lost.signal.aborted) {
+        await abortable((async () => handler(decodeJob(polled, lost.signal)))(), overdue);
+        settlement = { verb: "ack", counter: "acked" };
+      }
     } catch (error) {
+      if (!lost.signal.aborted) this.#options.onError(error);
+      if (!overdue.aborted) settlement = settlementOf(error, polled);
+    } finally {
+      this.#stats.running--;
       finished.abort();
-      lost.signal.throwIfAborted();
-      this.#options.onError(error);
-      const reason = wellFormed(String(error instanceof Error ? error.message : error).slice(0, REASON_MAX));
-      const { deadLetter, delayMs } = error instanceof JobError ? error : new JobError(reason);
-      if (deadLetter) return await send("dead-letter", { reason });
-      return await send("nack", { delay_ms: delayMs, reason }).catch((refusal) => {
-        // An older gateway takes no reason.
-        return refusal.status === 400 ? send("nack", { delay_ms: delayMs }) : Promise.reject(refusal);
-      });
     }
-    finished.abort();
+    if (lost.signal.aborted) this.#stats.lost++;
     lost.signal.throwIfAborted();
-    await send("ack");
+    if (overdue.aborted) lost.abort(overdue.reason);
+    const { verb, fields = {}, counter } = settlement;
+    const late = deadlineAfter(stopping, SETTLE_AT_STOP_MS, `the worker stopped before a job's ${verb} was confirmed`);
+    try {
+      await send(verb, fields, late.signal).catch((refusal) => {
+        if (verb !== "nack" || refusal.status !== 400) throw refusal;
+        // An older gateway takes no reason.
+        return send(verb, { ...fields, reason: undefined }, late.signal);
+      });
+      this.#stats[counter]++;
+    } catch (error) {
+      this.#stats[error instanceof FelixError && error.status === 409 ? "lost" : "unsettled"]++;
+      throw error;
+    } finally {
+      late.cancel();
+    }
   }
 
   /** Extends a claim until `finished`. Aborts `lost` if the broker has ended the claim, or it may have expired.
@@ -224,12 +394,14 @@ export class Felix {
   }
 
   /** Reports the failure of a reader or a poll and waits, or throws it if it is permanent.
-   * @param {unknown} error @param {number} failures @param {AbortSignal} [signal] */
-  async #recover(error, failures, signal) {
+   * @param {unknown} error @param {Outage} outage @param {AbortSignal} [signal] */
+  async #recover(error, outage, signal) {
     if (signal?.aborted) return;
-    if (!(error instanceof FelixError && (isTransient(error) || this.#canRenew(error)))) throw error;
+    if (!(error instanceof FelixError)) throw error;
+    if (!outage.awaitsReturn(error) && !isTransient(error) && !this.#canRenew(error)) throw error;
+    this.#stats.reconnects++;
     this.#options.onError(error);
-    await sleep(backoff(failures, error), signal);
+    await sleep(backoff(outage.failures++, error), signal);
   }
 
   /** @param {FelixError} error */
@@ -245,7 +417,8 @@ export class Felix {
       try {
         return await this.#fetch(call);
       } catch (error) {
-        if (!(error instanceof FelixError)) throw error;
+        // The reason of a job's signal is a FelixError too.
+        if (!(error instanceof FelixError) || error === call.signal?.reason) throw error;
         const isUnchanged = error.outcome === "not_written";
         if (mayBeApplied) Object.assign(error, { outcome: "unknown", results: undefined });
         mayBeApplied ||= !isUnchanged;
@@ -255,20 +428,31 @@ export class Felix {
         const retries = renews || (isTransient(error) && Date.now() + pause < deadline);
         if (!retries || !(isRepeatable || isUnchanged)) throw error;
         hasRenewed = renews;
+        this.#stats.retries++;
         if (!renews) await sleep(pause, call.signal);
       }
     }
   }
 
-  /** One attempt, and its JSON response. @param {Call} call */
+  /** One attempt, and its JSON response. @param {Call} call @returns {Promise<any>} */
   async #fetch(call) {
-    let text = "";
-    for await (const chunk of this.#open(call)) text += chunk;
-    return text ? JSON.parse(text) : undefined;
+    let headers = new Headers();
+    const chunks = [];
+    for await (const chunk of this.#open(call, (response) => (headers = response.headers))) chunks.push(chunk);
+    const bytes = concat(chunks);
+    if (call.raw) return { bytes, etag: headers.get("etag") ?? undefined };
+    try {
+      return bytes.length > 0 ? JSON.parse(new TextDecoder().decode(bytes)) : undefined;
+    } catch (error) {
+      // A cache's value need not be JSON.
+      if (headers.get("content-type") === BINARY) return textOrBytes(bytes);
+      throw error;
+    }
   }
 
-  /** One attempt, and the text of its response as it arrives. @param {Call} call */
-  async *#open({ method, path, body, headers: extra, signal }) {
+  /** One attempt, and the bytes of its response as they arrive.
+   * @param {Call} call @param {(response: Response) => void} [onResponse] */
+  async *#open({ method, path, body, headers: extra, signal, raw }, onResponse) {
     signal?.throwIfAborted();
     const attempt = new AbortController();
     const abort = () => attempt.abort(new Error(`no response within ${SILENCE_MS / 1_000} s`));
@@ -287,7 +471,7 @@ export class Felix {
         clearTimeout(timer);
       }
     };
-    signal?.addEventListener("abort", abort);
+    const detach = onAbort(signal, abort);
     try {
       const secret = await wait(token, (cause) => {
         forgetToken();
@@ -296,14 +480,16 @@ export class Felix {
       });
       const headers = { authorization: `Bearer ${secret}`, ...(tenant && { "felix-tenant": tenant }), ...extra };
       const request = new Request(this.#base + path, { method, body, headers });
-      if (body) request.headers.set("content-type", "application/json");
+      if (body) request.headers.set("content-type", raw ? BINARY : "application/json");
+      this.#stats.requests++;
       const response = await wait(fetch(request, { signal: attempt.signal }));
       if (response.status === 401) forgetToken();
       if (!response.ok) throw responseError(response, await wait(response.text()));
-      const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+      onResponse?.(response);
+      const reader = response.body?.getReader();
       for (let chunk; reader && !(chunk = await wait(reader.read())).done; ) yield chunk.value;
     } finally {
-      signal?.removeEventListener("abort", abort);
+      detach();
       attempt.abort();
     }
   }
@@ -334,13 +520,88 @@ class Cursor {
   }
 }
 
-/** Parses server-sent events as the gateway writes them. @param {AsyncIterable<string>} chunks */
+/** A run of failures of one reader or worker. */
+class Outage {
+  failures = 0;
+  wasFound = false;
+  #absenceMs;
+  /** @type {number | undefined} */
+  #absentSince;
+
+  /** @param {number} [absenceMs] How long to wait for a stream or cache that has disappeared. */
+  constructor(absenceMs = 0) {
+    this.#absenceMs = absenceMs;
+  }
+
+  found() {
+    [this.wasFound, this.#absentSince] = [true, undefined];
+  }
+
+  /** Whether the error is about a name that has existed, and may still be recreated. @param {FelixError} error */
+  awaitsReturn({ code, status }) {
+    if (code !== "not_found" || status !== 404 || !this.wasFound) return false;
+    return Date.now() - (this.#absentSince ??= Date.now()) < this.#absenceMs;
+  }
+}
+
+/** Conditions on records, which must all hold. Each has a list of alternatives, which are compared as bytes. */
+class Filter {
+  /** @param {Api.Filter} [conditions] */
+  constructor(conditions = {}) {
+    if (typeof conditions !== "object" || !conditions) throw new TypeError("a filter is an object, such as { key }");
+    const { key, keyPrefix, headers = {}, allShards = false, ...others } = conditions;
+    rejectOptions("a filter", others);
+    // A value that is undefined or an empty list by mistake must not select every record.
+    /** @param {string} name @param {unknown} values */
+    const list = (name, values) => {
+      if (Array.isArray(values) && values.length === 0) throw new TypeError(`a filter's ${name} has no values`);
+      return [values].flat().map((value) => toBytes(value, `filter's ${name}`));
+    };
+    if (typeof headers !== "object" || !headers || Symbol.iterator in headers) {
+      throw new TypeError("a filter's headers are an object of names and values");
+    }
+    this.allShards = allShards;
+    this.keys = "key" in conditions ? list("key", key) : undefined;
+    this.prefixes = "keyPrefix" in conditions ? list("keyPrefix", keyPrefix) : undefined;
+    this.headers = Object.entries(headers).map(([name, values]) => ({ name, values: list("header", values) }));
+  }
+
+  /** The gateway's parameters. They cannot express a header whose name has an equals sign. */
+  query() {
+    const escape = (/** @type {Api.Data} */ data) =>
+      Array.from(toBytes(data), (byte) => `%${byte.toString(16).padStart(2, "0")}`).join("");
+    const headers = this.headers.filter(({ name }) => !name.includes("="));
+    return [
+      ...(this.keys ?? []).map((key) => `&key=${escape(key)}`),
+      ...(this.prefixes ?? []).map((prefix) => `&key_prefix=${escape(prefix)}`),
+      ...headers.flatMap(({ name, values }) => values.map((value) => `&header=${escape(name)}=${escape(value)}`)),
+      this.allShards ? "&all_shards=true" : "",
+    ].join("");
+  }
+
+  /** @param {Api.Received} record */
+  matches({ key, headers }) {
+    const startsKey = (/** @type {Uint8Array} */ prefix) =>
+      key !== undefined && equals(toBytes(key).subarray(0, prefix.length), prefix);
+    return (
+      (this.keys?.some((wanted) => equals(key, wanted)) ?? true) &&
+      (this.prefixes?.some(startsKey) ?? true) &&
+      this.headers.every(({ name, values }) =>
+        headers.some(([own, value]) => own === name && values.some((wanted) => equals(value, wanted))),
+      )
+    );
+  }
+}
+
+/** Parses server-sent events as the gateway writes them.
+ * @param {AsyncIterable<Uint8Array>} chunks @returns {AsyncGenerator<Event>} */
 async function* parseEvents(chunks) {
+  const decoder = new TextDecoder();
   let rest = "";
   /** @type {Record<string, string>} */
   let fields = {};
   for await (const chunk of chunks) {
-    const lines = chunk.split("\n");
+    const lines = decoder.decode(chunk, { stream: true }).split("\n");
     lines[0] = rest + lines[0];
     rest = lines.pop() ?? "";
     for (const line of lines) {
@@ -391,15 +652,65 @@ function decodeData(fields, field) {
   return encoded === undefined ? fields[field] : Uint8Array.from(atob(encoded), (char) => char.charCodeAt(0));
 }
 
+/** @param {unknown} data @param {string} [what] */
+function toBytes(data, what = "value") {
+  if (typeof data === "string") return new TextEncoder().encode(data);
+  if (data instanceof Uint8Array) return data;
+  throw new TypeError(`a ${what} must be a string or a Uint8Array`);
+}
+
+/** @param {Api.Data | null | undefined} data */
+function toText(data) {
+  return data instanceof Uint8Array ? new TextDecoder().decode(data) : (data ?? "");
+}
+
+/** @param {Uint8Array} bytes @returns {Api.Data} */
+function textOrBytes(bytes) {
+  try {
+    return new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(bytes);
+  } catch {
+    return bytes;
+  }
+}
+
+/** @param {Api.Data | null | undefined} data @param {Uint8Array} wanted */
+function equals(data, wanted) {
+  const bytes = data === null || data === undefined ? undefined : toBytes(data);
+  return bytes?.length === wanted.length && bytes.every((byte, at) => byte === wanted[at]);
+}
+
+/** @param {Uint8Array[]} chunks */
+function concat(chunks) {
+  const whole = new Uint8Array(chunks.reduce((sum, chunk) => sum + chunk.length, 0));
+  chunks.reduce((at, chunk) => (whole.set(chunk, at), at + chunk.length), 0);
+  return whole;
+}
+
+/** @param {Api.Data | null} data @returns {Api.Views} */
+function views(data) {
+  // Editors on Windows start a file with a byte order mark, which JSON.parse rejects.
+  const json = () => JSON.parse(toText(data).replace(/^\ufeff/, ""));
+  return { text: () => toText(data), bytes: () => toBytes(data ?? ""), json };
+}
+
+/** @param {number} [ms] */
+const dateOf = (ms) => (ms === undefined ? undefined : new Date(ms));
+
 /** @param {any} fields @returns {Api.Received} */
 function decodeRecord(fields) {
-  const { shard, offset, publisher, event_time_ms: eventMs, headers = [] } = fields;
-  const payload = fields.null ? null : decodeData(fields, "payload");
-  const text = () => (payload instanceof Uint8Array ? new TextDecoder().decode(payload) : (payload ?? ""));
+  const { shard, offset, publisher } = fields;
+  const [payload, key] = [fields.null ? null : decodeData(fields, "payload"), decodeData(fields, "key")];
+  /** @type {Api.Header[]} */
+  const headers = Array.from(fields.headers ?? [], (own) => [decodeData(own, "name"), decodeData(own, "value")]);
+  /** @param {string} name */
+  const header = (name) => {
+    const value = headers.filter(([own]) => own === name).at(-1)?.[1] ?? undefined;
+    return value === undefined ? undefined : toText(value);
+  };
   return {
-    ...{ shard, offset, publisher, payload, text, json: () => JSON.parse(text()), key: decodeData(fields, "key") },
-    headers: headers.map((/** @type {unknown} */ header) => [decodeData(header, "name"), decodeData(header, "value")]),
-    eventTime: eventMs === undefined ? undefined : new Date(eventMs),
+    ...{ shard, offset, publisher, payload, key, headers, header, keyText: () => toText(key), ...views(payload) },
+    eventTime: dateOf(fields.event_time_ms),
+    appendedAt: dateOf(fields.appended_at_ms),
   };
 }
 
@@ -408,14 +719,83 @@ function decodeJob(polled, signal) {
   const record = decodeRecord(polled);
   /** @param {string} effect */
   const idFor = (effect) => {
-    if (new TextEncoder().encode(effect).length <= EFFECT_BYTES_MAX) return `${polled.id}:${effect}`;
-    throw new RangeError(`the name of an effect may have at most ${EFFECT_BYTES_MAX} bytes`);
+    const name = new TextEncoder().encode(effect);
+    return name.length <= EFFECT_BYTES_MAX ? wellFormed(`${polled.id}:${effect}`) : `${polled.id}#${hash(name)}`;
   };
   const { payload, key, eventTime } = record;
   const headers = record.headers.filter(([name]) => !String(name).startsWith("felix-"));
   /** @param {string} effect */
   const forward = (effect) => ({ payload, key, eventTime, headers, id: idFor(effect) });
   return { ...record, id: polled.id, attempt: polled.attempt, signal, idFor, forward };
+}
+
+/** Felix's hash of keys, in hexadecimal. @param {Uint8Array} bytes */
+function hash(bytes) {
+  const times = (/** @type {bigint} */ a, /** @type {bigint} */ b) => BigInt.asUintN(64, a * b);
+  let sum = bytes.reduce((sum, byte) => times(sum ^ BigInt(byte), 0x100000001b3n), 0xcbf29ce484222325n);
+  sum = times(sum ^ (sum >> 30n), 0xbf58476d1ce4e5b9n);
+  sum = times(sum ^ (sum >> 27n), 0x94d049bb133111ebn);
+  return (sum ^ (sum >> 31n)).toString(16).padStart(16, "0");
+}
+
+/** @param {unknown} error What a handler has thrown. @param {any} polled @returns {Settlement} */
+function settlementOf(error, polled) {
+  const reason = wellFormed(reasonOf(error).slice(0, REASON_MAX));
+  const { deadLetter, delayMs } = error instanceof JobError ? error : new JobError(reason);
+  if (deadLetter) return { verb: "dead-letter", fields: { reason }, counter: "deadLettered" };
+  const counter = polled.last_attempt ? "deadLettered" : "nacked";
+  return { verb: "nack", fields: { delay_ms: delayMs, reason }, counter };
+}
+
+/** An error's message, followed by those of its causes. @param {any} error */
+function reasonOf(error) {
+  let reason = "";
+  for (let depth = 0; depth < CAUSES_MAX && (depth === 0 || error); depth++, error = error?.cause) {
+    const message = messageOf(error);
+    if (!reason.includes(message)) reason += `${reason && ": "}${message}`;
+  }
+  return reason;
+}
+
+/** @param {any} error Anything can be thrown. @returns {string} */
+function messageOf(error) {
+  try {
+    if (typeof error?.message === "string") return error.message || String(error.code ?? error.name);
+    return String(typeof error === "object" ? JSON.stringify(error) : error);
+  } catch {
+    return "the handler threw an object without a message";
+  }
+}
+
+/** @param {any} fields @returns {Api.WatchEvent} */
+function decodeChange(fields) {
+  const { key, etag, current, deleted, expires_at_ms: expiresMs } = fields;
+  if (deleted) return { type: "delete", key };
+  const value = decodeData(fields, "value");
+  return { type: "put", key, value, etag, current, expiresAt: dateOf(expiresMs), ...views(value) };
+}
+
+/** @param {string} cache @param {string} key @param {Api.NewValue} value
+ * @param {Api.PutOptions} [options] @returns {Call} */
+function putCall(cache, key, value, options = {}) {
+  if (typeof options !== "object") throw new TypeError("a put's options are an object, such as { ttlMs }");
+  const { ttlMs, signal, ...others } = options;
+  rejectOptions("a put", others);
+  const isJson = typeof value === "object" && value && "json" in value;
+  const body = toBytes(isJson ? JSON.stringify(value.json) : value, "value that is not { json }");
+  const query = ttlMs === undefined ? "" : `?ttl_ms=${millis("ttlMs", ttlMs)}`;
+  return { method: "PUT", path: pathOf("caches", cache, "keys", key) + query, body, signal, raw: true };
+}
+
+/** A missing ETag must not make a write unconditional. @param {unknown} etag */
+function ifMatch(etag) {
+  if (typeof etag === "string" && /^(W\/)?"[!-~]+"$/.test(etag)) return { "if-match": etag };
+  throw new TypeError(`the condition must be an etag, or "absent" for a put, but is ${etag}`);
+}
+
+/** For the options that would do harm if a misspelt one were ignored. @param {string} owner @param {object} unknown */
+function rejectOptions(owner, unknown) {
+  for (const name of Object.keys(unknown)) throw new TypeError(`${owner} has no option \`${name}\``);
 }
 
 /** JSON would turn NaN into null, and so into no delay. @param {string} name @param {Date | number} [time] */
@@ -453,7 +833,9 @@ function responseError({ status, statusText, headers }, text) {
     // Handled below.
   }
   if (!problem?.outcome) {
-    const message = `a proxy responded with ${status} ${statusText}`;
+    const isTooLong = status === 414 || status === 431;
+    const cause = isTooLong ? "a name, key or header is too long:" : "a proxy responded with";
+    const message = `${cause} ${status} ${statusText}`;
     problem = { message, code: "network", outcome: status < 500 ? "not_written" : "unknown" };
   }
   return new FelixError({ ...problem, status, retryAfterMs: Number(headers.get("retry-after")) * 1_000 || 0 });
@@ -485,25 +867,53 @@ function backoff(failures, { retryAfterMs }) {
   return Math.max(retryAfterMs, Math.min(BACKOFF_MIN_MS * 2 ** failures, BACKOFF_MAX_MS) * (0.5 + Math.random() / 2));
 }
 
+/** @type {WeakMap<AbortSignal, Set<() => void>>} */
+const abortCallbacks = new WeakMap();
+
+/** @param {{ target: any }} event */
+function dispatchAbort({ target }) {
+  for (const callback of [...(abortCallbacks.get(target) ?? [])]) callback();
+}
+
+/** Calls back once the signal has aborted, and returns a function that cancels this. A signal gets one listener for all
+ * its callbacks, because Node warns about more than ten.
+ * @param {AbortSignal | undefined} signal @param {() => void} callback */
+function onAbort(signal, callback) {
+  if (signal?.aborted) callback();
+  if (!signal || signal.aborted) return () => {};
+  const callbacks = abortCallbacks.get(signal) ?? new Set();
+  abortCallbacks.set(signal, callbacks.add(callback));
+  signal.addEventListener("abort", dispatchAbort);
+  return () => {
+    if (callbacks.delete(callback) && callbacks.size === 0) signal.removeEventListener("abort", dispatchAbort);
+  };
+}
+
+/** A signal that aborts `ms` after a worker starts to stop, or never.
+ * @param {AbortSignal} stopping @param {number | undefined} ms @param {string} message */
+function deadlineAfter(stopping, ms, message) {
+  const deadline = new AbortController();
+  const expire = () => deadline.abort(new FelixError({ message, code: "stopped", outcome: "unknown" }));
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  let timer;
+  const detach = onAbort(stopping, () => {
+    if (ms !== undefined) timer = setTimeout(expire, Math.min(ms, TIMER_MAX_MS));
+  });
+  return { signal: deadline.signal, cancel: () => (detach(), clearTimeout(timer)) };
+}
+
 /** @template T @param {Promise<T>} promise @param {AbortSignal} [signal] @returns {Promise<T>} */
 function abortable(promise, signal) {
   return new Promise((resolve, reject) => {
-    const abort = () => reject(signal?.reason);
-    if (signal?.aborted) abort();
-    signal?.addEventListener("abort", abort);
-    promise.then(resolve, reject).finally(() => signal?.removeEventListener("abort", abort));
+    const detach = onAbort(signal, () => reject(signal?.reason));
+    promise.then(resolve, reject).finally(detach);
   });
 }
 
 /** Returns false if it was aborted. @param {number} ms @param {AbortSignal} [signal] @returns {Promise<boolean>} */
 function sleep(ms, signal) {
   return new Promise((resolve) => {
-    const end = () => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", end);
-      resolve(!signal?.aborted);
-    };
-    const timer = setTimeout(end, signal?.aborted ? 0 : ms);
-    signal?.addEventListener("abort", end);
+    const timer = setTimeout(() => (detach(), resolve(true)), ms);
+    const detach = onAbort(signal, () => (clearTimeout(timer), resolve(false)));
   });
 }

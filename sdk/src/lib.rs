@@ -42,7 +42,7 @@
 //!
 //! [`ClientBuilder::retry_connect`] waits for a broker at startup, [`Client::connection_state`] serves a readiness
 //! probe, and [`Client::drain`] finishes writes at shutdown. Every operation's error has `is_not_found()`.
-//! A [`SharedClient`] acts for many users over a few connections.
+//! [`Client::stats`] has counters for your metrics. A [`SharedClient`] acts for many users over a few connections.
 //!
 //! # Cancellation
 //!
@@ -54,9 +54,10 @@
 //! | Feature | Adds |
 //! |---|---|
 //! | `aws-lc-rs` (default), `ring` | The crypto provider; enable only the one that your other rustls users enable |
-//! | `lz4` (default), `zstd` | The codecs of [`Compression`]; without a stream's codec, its records travel uncompressed |
-//! | `serde` | `Serialize` and `Deserialize` for [`Positions`] |
+//! | `lz4`, `zstd` (both default) | The codecs of [`Compression`]; without a stream's codec, its records travel uncompressed |
+//! | `serde` | JSON values (`Record::from_json`, `json`), and serde's traits for [`Positions`] and [`ClientStats`] |
 //! | `tracing` | Logs of connections and retries, under the target `felix_sdk` |
+//! | `otel` | OpenTelemetry spans for sends and handlers, and the trace context in records' headers |
 //! | `refresh` | Token renewal with a service key or refresh token |
 //! | `admin` | Creating, listing, changing and deleting streams and caches |
 

@@ -100,7 +100,10 @@ impl Codec {
                     .then_some(plain)
             }
             #[cfg(feature = "zstd")]
-            Codec::Zstd => zstd::bulk::decompress(compressed, len).ok(),
+            Codec::Zstd => {
+                let mut plain = Vec::with_capacity(len);
+                zstd_safe::decompress(&mut plain, compressed).is_ok().then_some(plain)
+            }
             #[cfg(not(all(feature = "lz4", feature = "zstd")))]
             _ => None,
         };
@@ -115,7 +118,10 @@ impl Codec {
             #[cfg(feature = "lz4")]
             Codec::Lz4 => Some(lz4_flex::block::compress(plain)),
             #[cfg(feature = "zstd")]
-            Codec::Zstd => zstd::bulk::compress(plain, 1).ok(),
+            Codec::Zstd => {
+                let mut compressed = Vec::with_capacity(zstd_safe::compress_bound(plain.len()));
+                zstd_safe::compress(&mut compressed, plain, 1).is_ok().then_some(compressed)
+            }
             #[cfg(not(all(feature = "lz4", feature = "zstd")))]
             _ => None,
         }

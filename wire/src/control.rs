@@ -87,7 +87,9 @@ pub use machine::{
     ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,
     MachineCheck, MachineLayout, MachineRequest, VERSION_PROBE_BYTES, version_probe,
 };
-pub use moves::{DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem};
+pub use moves::{
+    DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem, SyncStatus, asks_in_sync,
+};
 pub use name::{
     NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, STREAM_NAME_BYTES_MAX, check_name, check_node_id,
     is_short_name,
@@ -115,7 +117,7 @@ pub use replication::{
 };
 pub use retention::StreamView;
 pub use settings::{
-    BACKUP_STORE, CLUSTER_STORES_FEATURE, ClusterSetting, ClusterSettings, ClusterStores, STORES_MAX,
+    BACKUP_STORE, CLUSTER_STORES_FEATURE, Cloud, ClusterSetting, ClusterSettings, ClusterStores, STORES_MAX,
     SettingsChange, StoreCredentials, StoreDefinition,
 };
 pub use snapshot::{
@@ -124,11 +126,11 @@ pub use snapshot::{
 };
 pub use tier::{
     BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
-    CopyProgress, DEFAULT_STORE, HISTORY_COMPACTION_FEATURE, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX,
-    RestoreGap, RestoreHistory, RestoreProgress, RestoreSource, StoreAction, StoreCheck, StoreFailure,
-    StoreFailureKind, StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX,
-    TIER_REVISION, TIERING_FEATURE, Tier, TierMove, TierOrders, TierProblem, TierRef, TierReport, TierTotals,
-    VerifyProgress,
+    CopyProgress, DEFAULT_STORE, DELETION_UNFINISHED, HISTORY_COMPACTION_FEATURE, OFFLOAD_BACKUP_PREFIX,
+    RESTORE_GAPS_MAX, RestoreGap, RestoreHistory, RestoreProgress, RestoreSource, StoreAction, StoreCheck,
+    StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, StoreView,
+    TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierMove, TierOrders, TierProblem, TierRef,
+    TierReport, TierTotals, VerifyProgress,
 };
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,

@@ -8,6 +8,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+/// The reason of an `unauthenticated` error for a token that is valid except for a revocation.
+pub const TOKEN_REVOKED: &str = "token_revoked";
+
 /// What a client may do after a refusal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetryClass {

@@ -96,6 +96,11 @@ impl Features {
         PUBLISH_WIDTH = (0, 0x0000_0004);
         /// Serves `shard` on publish, commit and state requests.
         EXPLICIT_SHARD = (0, 0x0000_0008);
+        /// Private, brokers only: the cluster accepts Kafka clients, which map keys to other shards.
+        KAFKA_ENABLED = (0, 0x0000_0080);
+        /// Private: reads timed event frames (`client::timed`), and serves `filter` on `subscribe`. Needs `POSITIONS`,
+        /// `RECORD_METADATA` and the flag `EVENT_SKIPPED`.
+        TIMED_EVENTS = (0, 0x0000_0100);
         /// Private: serves publish bundles (`client::bundle`) and adds `bundle_window` to `auth_ok`. Needs `BINARY_MESSAGES`.
         PUBLISH_BUNDLES = (0, 0x0000_0200);
         /// Private: `identity` in `auth` keeps the callers of a connection apart. A broker sends it only in response to

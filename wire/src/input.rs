@@ -1,6 +1,6 @@
 //! Values and files as people type and save them, parsed the same way by every Felix binary.
 //!
-//! The file readers, escaping and addresses need only the standard library, so the SDK uses them too. The rest is
+//! The file readers, escaping, addresses and the journal need only the standard library, so the SDK uses them too. The rest is
 //! behind the `input` feature. Parse errors are complete messages that quote a bounded excerpt of the value.
 //!
 //! This module exists for Felix's own crates and is not a stable API.
@@ -11,6 +11,7 @@ pub mod cluster;
 #[cfg(feature = "input")]
 pub mod command;
 mod file;
+pub mod journal;
 #[cfg(feature = "input")]
 pub mod manual;
 #[cfg(feature = "input")]

@@ -4,10 +4,12 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 mod batch;
+mod compress;
 mod decompress;
 mod large;
 mod layout;
 mod legacy;
+mod lz4;
 mod reader;
 mod writer;
 
@@ -20,7 +22,7 @@ use messages::api_versions_response::ApiVersion;
 use messages::*;
 pub use uuid::Uuid;
 
-pub use batch::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, Producer};
+pub use batch::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, Codec, Producer};
 pub use large::{FIELDS_BYTES_MAX, LargeProduce, Piece};
 pub use layout::ELEMENTS_MAX;
 pub use reader::{BatchReader, stored_records};

@@ -31,7 +31,10 @@ impl Exporter {
             Err(why) => Err(format!("cannot export traces to {variable}: {why}")),
         };
         #[cfg(not(feature = "otel"))]
-        Err(format!("{variable} is {endpoint:?}, but this {service} was built without `--features otel`"))
+        Err(format!(
+            "{variable} is {endpoint:?}, but this {service} traces no control-plane requests, because it was built \
+             without `--features otel`"
+        ))
     }
 }
 

@@ -21,7 +21,7 @@ use super::openapi::{Encoded, Routes};
 use super::page::Params;
 use crate::features::Feature;
 use crate::feed::Feed;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::registry::RegistryError;
 use crate::row;
 
@@ -36,7 +36,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<ShardView>>, ApiError> {
@@ -53,7 +53,7 @@ async fn list(
 }
 
 async fn snapshot(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     headers: HeaderMap,
 ) -> Result<Encoded<Snapshot<Assignment>>, ApiError> {
@@ -70,7 +70,7 @@ async fn snapshot(
 }
 
 async fn changes(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     headers: HeaderMap,
     params: Params,
@@ -87,7 +87,7 @@ async fn changes(
 }
 
 /// An older broker reads the feed even if it cannot register. It would ignore the voters and acknowledge writes alone.
-fn reject_old_broker(plane: &Plane, headers: &HeaderMap) -> Result<(), ApiError> {
+fn reject_old_broker(plane: &ControlPlane, headers: &HeaderMap) -> Result<(), ApiError> {
     let agent = headers.get(USER_AGENT).and_then(|value| value.to_str().ok()).unwrap_or_default();
     if agent.starts_with("felix-broker/")
         && !agent.contains(REPLICATION_FEATURE)

@@ -18,7 +18,7 @@ use crate::audit::TenantDeletion;
 use crate::credentials::{Credential, Presented, Source};
 use crate::join::{self, Enrolled};
 use crate::metrics::ReasonLabel;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::tokens::{self, SigningKeys, TokenError};
 use crate::{clock, row};
 
@@ -77,7 +77,7 @@ impl Caller {
     }
 
     /// The deletion that hides the earlier tenants of this name from the caller. Operators see them.
-    pub fn horizon(&self, plane: &Plane, tenant: &str) -> Result<Option<TenantDeletion>, ApiError> {
+    pub fn horizon(&self, plane: &ControlPlane, tenant: &str) -> Result<Option<TenantDeletion>, ApiError> {
         Ok(plane.ledger.get(row::tenant_deletion(tenant))?.filter(|_| !self.is_operator()))
     }
 
@@ -88,7 +88,7 @@ impl Caller {
     }
 
     /// Refuses unless the caller manages this tenant or all of them, and the tenant exists.
-    pub fn require_tenant(&self, plane: &Plane, tenant: &str) -> Result<(), ApiError> {
+    pub fn require_tenant(&self, plane: &ControlPlane, tenant: &str) -> Result<(), ApiError> {
         if !self.is_operator() {
             self.require(Action::TenantManage, Object::Tenant { tenant })?;
         }
@@ -97,21 +97,23 @@ impl Caller {
     }
 
     /// The same for changing who can sign in. In a tenant with cluster-wide permissions, only an operator may do that.
-    pub fn require_trust(&self, plane: &Plane, tenant: &str) -> Result<(), ApiError> {
+    pub fn require_trust(&self, plane: &ControlPlane, tenant: &str) -> Result<(), ApiError> {
         self.require_tenant(plane, tenant)?;
         if self.is_operator() {
             return Ok(());
         }
         let policies = plane.ledger.list::<PolicyRule>(&row::policies(tenant))?.into_iter();
         let keys =
-            plane.ledger.list::<Credential>(&row::credentials(tenant))?.into_iter().flat_map(|own| match own
-                .source
-            {
-                Source::Key { permissions } => permissions,
-                Source::Exchange(_) => Vec::new(),
+            plane.ledger.list::<Credential>(&row::credentials(tenant))?.into_iter().flat_map(|credential| {
+                match credential.source {
+                    Source::Key { permissions } => permissions,
+                    Source::Exchange(_) => Vec::new(),
+                }
             });
         let mut all = policies.map(|rule| format!("{}:{}", rule.action, rule.object)).chain(keys);
-        match all.any(|text| Permission::parse(&text).is_ok_and(|own| own.object.tenant().is_none())) {
+        match all
+            .any(|text| Permission::parse(&text).is_ok_and(|permission| permission.object.tenant().is_none()))
+        {
             true => self.require(Action::TenantManage, Object::Cluster),
             false => Ok(()),
         }
@@ -139,16 +141,16 @@ impl Caller {
     }
 }
 
-impl FromRequestParts<Arc<Plane>> for Caller {
+impl FromRequestParts<Arc<ControlPlane>> for Caller {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<Caller, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, plane: &Arc<ControlPlane>) -> Result<Caller, ApiError> {
         let Some(Origin { peer: Peer::Broker { node_id, key, expires_at }, .. }) = parts.extensions.get()
         else {
             return authenticate(plane, parts, None);
         };
         let enrolled: Option<Enrolled> = plane.ledger.get(row::enrolled(node_id))?;
-        if enrolled.is_none_or(|own| own.key != *key) || *expires_at < clock::wall().as_secs() {
+        if enrolled.is_none_or(|enrolled| enrolled.key != *key) || *expires_at < clock::wall().as_secs() {
             plane.ledger.view(|tx| join::check_not_evicted(tx, node_id, clock::wall().as_secs()))?;
             let message = "the broker's certificate has expired, or the broker was replaced".to_owned();
             return Err(ApiError { message, ..refuse(plane, "certificate") });
@@ -158,10 +160,13 @@ impl FromRequestParts<Arc<Plane>> for Caller {
     }
 }
 
-impl FromRequestParts<Arc<Plane>> for TenantCaller {
+impl FromRequestParts<Arc<ControlPlane>> for TenantCaller {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<TenantCaller, ApiError> {
+    async fn from_request_parts(
+        parts: &mut Parts,
+        plane: &Arc<ControlPlane>,
+    ) -> Result<TenantCaller, ApiError> {
         let params = RawPathParams::from_request_parts(parts, plane).await;
         let params = params.map_err(|_| ApiError::unauthorized())?;
         let tenant = params.iter().find(|(name, _)| *name == "tenant_id").map(|(_, value)| value.to_owned());
@@ -170,10 +175,10 @@ impl FromRequestParts<Arc<Plane>> for TenantCaller {
     }
 }
 
-impl FromRequestParts<Arc<Plane>> for Anonymous {
+impl FromRequestParts<Arc<ControlPlane>> for Anonymous {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<Anonymous, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, plane: &Arc<ControlPlane>) -> Result<Anonymous, ApiError> {
         // One IPv6 host can use a whole /64.
         let host = |address: IpAddr| match address.to_canonical() {
             IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() >> 64 << 64).into(),
@@ -188,7 +193,7 @@ impl FromRequestParts<Arc<Plane>> for Anonymous {
     }
 }
 
-fn authenticate(plane: &Plane, parts: &Parts, tenant: Option<String>) -> Result<Caller, ApiError> {
+fn authenticate(plane: &ControlPlane, parts: &Parts, tenant: Option<String>) -> Result<Caller, ApiError> {
     let token = bearer(&parts.headers).ok_or_else(|| refuse(plane, "missing"))?;
     let tenant =
         tenant.map_or_else(|| tokens::unverified_tenant(token), Ok).map_err(|e| refuse(plane, e.as_str()))?;
@@ -198,16 +203,26 @@ fn authenticate(plane: &Plane, parts: &Parts, tenant: Option<String>) -> Result<
 }
 
 /// Refuses the response to a request whose token was revoked while it waited.
-pub fn check_again(plane: &Plane, token: &str) -> Result<(), ApiError> {
+pub fn check_again(plane: &ControlPlane, token: &str) -> Result<(), ApiError> {
     Presented::read(token).map_or(Ok(()), |token| check_not_void(plane, &token))
 }
 
 /// Checks a Felix token, and that it has not been revoked.
-pub fn verify(plane: &Plane, token: &str, tenant: &str, audience: Audience) -> Result<Claims, ApiError> {
+pub fn verify(
+    plane: &ControlPlane,
+    token: &str,
+    tenant: &str,
+    audience: Audience,
+) -> Result<Claims, ApiError> {
     present(plane, token, tenant, audience).map(|token| token.claims)
 }
 
-fn present(plane: &Plane, token: &str, tenant: &str, audience: Audience) -> Result<Presented, ApiError> {
+fn present(
+    plane: &ControlPlane,
+    token: &str,
+    tenant: &str,
+    audience: Audience,
+) -> Result<Presented, ApiError> {
     let keys: Option<SigningKeys> = plane.ledger.get(row::signing_keys(tenant))?;
     let verified = keys
         .ok_or(TokenError::UnknownKey)
@@ -217,14 +232,14 @@ fn present(plane: &Plane, token: &str, tenant: &str, audience: Audience) -> Resu
     check_not_void(plane, &token).map(|()| token)
 }
 
-fn check_not_void(plane: &Plane, token: &Presented) -> Result<(), ApiError> {
+fn check_not_void(plane: &ControlPlane, token: &Presented) -> Result<(), ApiError> {
     match plane.ledger.view(|tx| token.is_void(tx))? {
         true => Err(refuse(plane, TokenError::Revoked.as_str())),
         false => Ok(()),
     }
 }
 
-fn refuse(plane: &Plane, reason: &'static str) -> ApiError {
+fn refuse(plane: &ControlPlane, reason: &'static str) -> ApiError {
     plane.metrics.auth_rejected.get_or_create(&ReasonLabel { reason }).inc();
     ApiError::unauthorized()
 }

@@ -13,7 +13,7 @@ use super::error::ApiError;
 use super::request::RequestId;
 use crate::credentials::Presented;
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::store::{Key, StoreError};
 use crate::{audit, clock, quota, row};
 
@@ -111,7 +111,7 @@ impl Author {
     /// [`Ledger::write`](crate::ledger::Ledger::write), with the audit entry in the same batch.
     pub async fn write<T: Send + 'static, E: Into<ApiError>>(
         &self,
-        plane: &Plane,
+        plane: &ControlPlane,
         decide: impl Fn(&mut Tx<'_>) -> Result<T, E> + Send + 'static,
     ) -> Result<T, ApiError> {
         let author = self.with(AuditEntry { at_millis: clock::wall_millis(), ..self.entry.clone() });
@@ -136,14 +136,14 @@ impl Author {
     }
 
     /// Records something that changes no row.
-    pub async fn record(&self, plane: &Plane) -> Result<(), ApiError> {
+    pub async fn record(&self, plane: &ControlPlane) -> Result<(), ApiError> {
         self.write(plane, |_| Ok::<_, ApiError>(())).await
     }
 
     /// Deletes one row, and revokes what it granted. `what` names it in the error if it does not exist.
     pub async fn delete<T: DeserializeOwned>(
         &self,
-        plane: &Plane,
+        plane: &ControlPlane,
         key: Key,
         what: &'static str,
         revoke: impl Fn(&mut Tx<'_>, T, u64) -> Result<(), StoreError> + Send + 'static,

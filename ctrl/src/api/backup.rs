@@ -10,9 +10,12 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Encoded;
 use crate::backup;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
-pub async fn export(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Encoded<Value>, ApiError> {
+pub async fn export(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Encoded<Value>, ApiError> {
     caller.require_root()?;
     // Encoding a large catalog must not delay heartbeats.
     let export = tokio::task::spawn_blocking(move || backup::export(&plane.ledger));

@@ -22,7 +22,7 @@ use crate::catalog::{self, CatalogError};
 use crate::ledger::Tx;
 use crate::limits::{BOOTSTRAP_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::metrics::OutcomeLabels;
-use crate::plane::{BootstrapSettings, Plane};
+use crate::plane::{BootstrapSettings, ControlPlane};
 use crate::tokens::SigningKeys;
 use crate::{rbac, row};
 
@@ -39,10 +39,10 @@ pub struct Operator {
 /// A caller that may be given development tokens.
 pub struct Developer;
 
-impl FromRequestParts<Arc<Plane>> for Developer {
+impl FromRequestParts<Arc<ControlPlane>> for Developer {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<Developer, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, plane: &Arc<ControlPlane>) -> Result<Developer, ApiError> {
         match Operator::from_request_parts(parts, plane).await?.settings.dev_tokens {
             true => Ok(Developer),
             false => Err(ApiError::not_enabled("development tokens are not enabled")),
@@ -50,10 +50,10 @@ impl FromRequestParts<Arc<Plane>> for Developer {
     }
 }
 
-impl FromRequestParts<Arc<Plane>> for Operator {
+impl FromRequestParts<Arc<ControlPlane>> for Operator {
     type Rejection = ApiError;
 
-    async fn from_request_parts(parts: &mut Parts, plane: &Arc<Plane>) -> Result<Operator, ApiError> {
+    async fn from_request_parts(parts: &mut Parts, plane: &Arc<ControlPlane>) -> Result<Operator, ApiError> {
         let Some(settings) = plane.settings.bootstrap.clone() else {
             return Err(ApiError::not_enabled("bootstrap is not enabled"));
         };
@@ -76,7 +76,7 @@ pub async fn not_here() -> ApiError {
 }
 
 pub async fn initialize(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     operator: Operator,
     Path(tenant): Path<String>,
     Document(body): Document<BootstrapRequest>,
@@ -100,7 +100,7 @@ pub async fn initialize(
 }
 
 pub async fn dev_token(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     _developer: Developer,
     Path(tenant): Path<String>,
     Document(body): Document<DevTokenRequest>,
@@ -134,7 +134,7 @@ fn seed(
         }
     };
     let mut seeded = body.clone();
-    let own = format!("tenant:{tenant}");
+    let tenant_object = format!("tenant:{tenant}");
     let rule = |action: Action, object: &str| PolicyRule {
         subject: ADMIN_ROLE.to_owned(),
         object: object.to_owned(),
@@ -143,7 +143,7 @@ fn seed(
     for action in
         [Action::TenantManage, Action::RbacView, Action::RbacPolicyManage, Action::RbacAssignmentManage]
     {
-        seeded.policies.push(rule(action, &own));
+        seeded.policies.push(rule(action, &tenant_object));
     }
     seeded.policies.push(rule(Action::NsManage, &format!("namespace:{tenant}/*")));
     for principal in &body.initial_admin_principals {
@@ -193,6 +193,6 @@ fn same_secret(given: &[u8], expected: &[u8]) -> bool {
     aws_lc_rs::constant_time::verify_slices_are_equal(given.as_ref(), expected.as_ref()).is_ok()
 }
 
-fn count(plane: &Plane, outcome: &'static str, reason: &'static str) {
+fn count(plane: &ControlPlane, outcome: &'static str, reason: &'static str) {
     plane.metrics.bootstrap_attempts.get_or_create(&OutcomeLabels { outcome, reason }).inc();
 }

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use felix_wire::control::{
     Action, Cache, CacheCreate, CachePatch, CacheView, KAFKA_NAMESPACE, Namespace, Object, ObjectKind, Page,
+    ResourceKind,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -16,14 +17,14 @@ use super::request::Document;
 use super::served::Wait;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::redundancy::Redundancy;
 use crate::row;
 
 type CachePath = Path<(String, String, String)>;
 
 pub async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     params: Params,
@@ -39,7 +40,7 @@ pub async fn list(
 }
 
 pub async fn create(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
@@ -62,7 +63,7 @@ pub async fn create(
 }
 
 pub async fn get(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
     params: Params,
@@ -73,19 +74,25 @@ pub async fn get(
     view_when_served(&plane, cache, Wait::of(&params)?).await
 }
 
-async fn view_when_served(plane: &Plane, cache: Cache, wait: Wait) -> Result<Json<CacheView>, ApiError> {
+async fn view_when_served(
+    plane: &ControlPlane,
+    cache: Cache,
+    wait: Wait,
+) -> Result<Json<CacheView>, ApiError> {
     let served = wait.until_served(plane, cache.incarnation, cache.shards).await;
     Ok(Json(CacheView { served, ..view(plane, cache)? }))
 }
 
 pub async fn patch(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
     Extension(warnings): Extension<Warnings>,
+    params: Params,
     Document(body): Document<CachePatch>,
 ) -> Result<Json<CacheView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
+    let wait = Wait::of(&params)?;
     let warns = body.replication_factor.is_some() || body.consistency.is_some();
     let patched = caller
         .author
@@ -94,11 +101,12 @@ pub async fn patch(
     if warns {
         warnings.check_replicas(&plane, &patched)?;
     }
-    Ok(Json(view(&plane, patched)?))
+    let view = view(&plane, patched)?;
+    Ok(Json(CacheView { served: wait.until_applied(&plane, ResourceKind::Cache).await, ..view }))
 }
 
 pub async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
 ) -> Result<StatusCode, ApiError> {
@@ -113,7 +121,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn view(plane: &Plane, cache: Cache) -> Result<CacheView, ApiError> {
+fn view(plane: &ControlPlane, cache: Cache) -> Result<CacheView, ApiError> {
     Ok(CacheView { copies: Redundancy::from(&cache).copies(&plane.ledger)?, cache, served: None })
 }
 

@@ -16,7 +16,7 @@ use super::page::Params;
 use super::request::Deferred;
 use crate::ledger::WriteError;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::{clock, health, row};
 
 pub fn routes(routes: &mut Routes) {
@@ -27,7 +27,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn report(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<BrokerReport>,
@@ -80,14 +80,17 @@ fn is_malformed(stored: &Quorum) -> bool {
     let sets = [&stored.voters, &stored.next_voters];
     let salted = || stored.salted();
     let mut names =
-        sets.into_iter().flatten().map(|voter| &voter.node_id).chain(salted().map(|own| &own.node_id));
+        sets.into_iter().flatten().map(|voter| &voter.node_id).chain(salted().map(|member| &member.node_id));
     sets.iter().any(|set| set.len() > MEMBERS_MAX || !set.is_sorted_by(|a, b| a.node_id < b.node_id))
         || salted().count() > REPORT_REPLICAS_MAX
         || stored.voters_generation >= 1 << 52
         || names.any(|name| check_node_id(name).is_err())
 }
 
-async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<ClusterHealth>, ApiError> {
+async fn health(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<ClusterHealth>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     plane.wait_for_first_reports().await?;
     let mut facts = plane.ledger.view(health::Facts::read)?;
@@ -130,7 +133,7 @@ async fn health(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<
 }
 
 async fn events(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<ClusterEvent>>, ApiError> {
@@ -140,7 +143,7 @@ async fn events(
 
 /// An operator sees every entry, and a tenant's administrator sees those since the tenant was created.
 async fn audit(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<AuditEntry>>, ApiError> {

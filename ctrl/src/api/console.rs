@@ -10,7 +10,7 @@ use axum::http::header::{
 use axum::routing::get;
 use reqwest::Url;
 
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 /// Allows only this server's files and API. Trusted Types makes the browser refuse to parse any string as markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \
@@ -34,7 +34,7 @@ const FILES: [(&str, &str, &str); 11] = [
 ];
 
 /// The page may also call `gateway`, for records.
-pub fn router(gateway: Option<&Url>) -> Router<Arc<Plane>> {
+pub fn router(gateway: Option<&Url>) -> Router<Arc<ControlPlane>> {
     let policy =
         format!("{POLICY} {}", gateway.map(|url| url.origin().ascii_serialization()).unwrap_or_default());
     let settings = serde_json::json!({"gateway_url": gateway.map(|url| url.as_str().trim_end_matches('/'))});

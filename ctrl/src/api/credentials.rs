@@ -22,7 +22,7 @@ use crate::ca::{Leaf, Purpose};
 use crate::credentials::{self, Credential, KEY_SOURCE, Source};
 use crate::ledger::Tx;
 use crate::limits::RULES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::rbac::scope;
 use crate::tokens::SigningError;
 use crate::{clock, row};
@@ -48,7 +48,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn create_token(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<DevTokenRequest>,
@@ -60,7 +60,7 @@ async fn create_token(
 }
 
 async fn create_key(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<KeyRequest>,
@@ -91,14 +91,14 @@ async fn create_key(
 }
 
 async fn list_keys(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     params: Params,
 ) -> Result<Json<Page<ServiceKey>>, ApiError> {
     caller.require_tenant(&plane, &tenant)?;
-    let is_key = |own: &Credential| {
-        matches!(own.source, Source::Key { .. }) && !own.is_expired(clock::wall().as_secs())
+    let is_key = |credential: &Credential| {
+        matches!(credential.source, Source::Key { .. }) && !credential.is_expired(clock::wall().as_secs())
     };
     let Page { items, next_cursor } =
         params.page()?.read(&plane.ledger, &row::credentials(&tenant), is_key)?;
@@ -106,19 +106,19 @@ async fn list_keys(
 }
 
 async fn delete_key(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((tenant, id)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
     caller.require_trust(&plane, &tenant)?;
     let author = caller.author.about(format!("-service key {id:.64}"));
     let key = row::credential(&tenant, &id);
-    let revoke = move |tx: &mut Tx<'_>, own: Credential, now| own.delete(tx, &tenant, now);
+    let revoke = move |tx: &mut Tx<'_>, credential: Credential, now| credential.delete(tx, &tenant, now);
     author.delete(&plane, key, "a service key with this id", revoke).await
 }
 
 async fn revoke(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(RevokeRequest { principal_id }): Document<RevokeRequest>,
@@ -140,7 +140,7 @@ async fn revoke(
 }
 
 async fn create_certificate(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<ClientCertificateRequest>,
@@ -164,7 +164,7 @@ async fn create_certificate(
 
 /// The requested permissions and what they imply, if the caller may hand them out.
 fn grantable(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     tenant: &str,
     principal: &str,
@@ -173,10 +173,11 @@ fn grantable(
     caller.require_tenant(plane, tenant)?;
     mint::check_name("principal", principal)?;
     let wanted = mint::permissions(tenant, texts)?;
-    let may = |own: &&Permission| {
-        caller.is_operator() && own.object.tenant().is_some() || scope::covers(&caller.permissions, own)
+    let may = |permission: &&Permission| {
+        caller.is_operator() && permission.object.tenant().is_some()
+            || scope::covers(&caller.permissions, permission)
     };
-    match wanted.iter().find(|own| !may(own)) {
+    match wanted.iter().find(|permission| !may(permission)) {
         Some(lacking) => Err(caller.deny(format_args!("{} on {}", lacking.action, lacking.object))),
         None => Ok(wanted),
     }

@@ -22,7 +22,7 @@ use crate::catalog::{self, CatalogError};
 use crate::credentials::{Credential, Source};
 use crate::ledger::{Counter, Tx};
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::store::{Key, StoreError};
 use crate::tokens::SigningKeys;
 use crate::{clock, row};
@@ -39,7 +39,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn export(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Definitions>, ApiError> {
@@ -80,7 +80,7 @@ async fn export(
 fn export_tenant(tx: &mut Tx<'_>, tenant: Tenant) -> Result<TenantDefinition, StoreError> {
     let id = &tenant.tenant_id;
     let credentials = values::<Credential>(tx, &row::credentials(id))?.into_iter();
-    let keys = credentials.filter(|own| matches!(own.source, Source::Key { .. }));
+    let keys = credentials.filter(|credential| matches!(credential.source, Source::Key { .. }));
     let revocations = tx.list(&row::revocations(id))?.into_iter().map(|(key, at)| (row::last_part(&key), at));
     Ok(TenantDefinition {
         since_millis: TenantDeletion::last_of(tx, id)?,
@@ -100,20 +100,21 @@ fn values<T: DeserializeOwned>(tx: &Tx<'_>, prefix: &[u8]) -> Result<Vec<T>, Sto
 }
 
 async fn import(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<TenantDefinition>,
 ) -> Result<StatusCode, ApiError> {
     caller.require_root()?;
-    let own = body.read(REPLICA_REPORT_BYTES_MAX).await?;
-    let service_keys: Vec<Credential> = serde_json::from_value(own.service_keys.clone().into())
+    let definition = body.read(REPLICA_REPORT_BYTES_MAX).await?;
+    let service_keys: Vec<Credential> = serde_json::from_value(definition.service_keys.clone().into())
         .map_err(|error| ApiError::invalid(format!("service_keys: {error}")))?;
     let signing_keys = SigningKeys::sealed(&plane.settings.vault)?;
-    let author = caller.author.about(format!("+definitions of the tenant {:.128}", own.tenant.tenant_id));
+    let author =
+        caller.author.about(format!("+definitions of the tenant {:.128}", definition.tenant.tenant_id));
     let written = author.write(&plane, move |tx| {
-        let id = &own.tenant.tenant_id;
-        unless_it_exists(catalog::create_tenant(tx, &own.tenant, &signing_keys))?;
-        for namespace in &own.namespaces {
+        let id = &definition.tenant.tenant_id;
+        unless_it_exists(catalog::create_tenant(tx, &definition.tenant, &signing_keys))?;
+        for namespace in &definition.namespaces {
             let (namespace, display_name) = (namespace.namespace.clone(), namespace.display_name.clone());
             unless_it_exists(catalog::create_namespace(
                 tx,
@@ -121,12 +122,12 @@ async fn import(
                 &NamespaceCreate { namespace, display_name },
             ))?;
         }
-        add(tx, own.quota.iter().map(|quota| (row::quota(id), quota)))?;
-        add(tx, own.policies.iter().map(|rule| (row::policy(id, rule), rule)))?;
-        add(tx, own.groupings.iter().map(|rule| (row::grouping(id, rule), rule)))?;
-        add(tx, own.issuers.iter().map(|idp| (row::issuer(id, &idp.issuer), idp)))?;
+        add(tx, definition.quota.iter().map(|quota| (row::quota(id), quota)))?;
+        add(tx, definition.policies.iter().map(|rule| (row::policy(id, rule), rule)))?;
+        add(tx, definition.groupings.iter().map(|rule| (row::grouping(id, rule), rule)))?;
+        add(tx, definition.issuers.iter().map(|idp| (row::issuer(id, &idp.issuer), idp)))?;
         add(tx, service_keys.iter().map(|key| (row::credential(id, key.id()), key)))?;
-        add(tx, own.revocations.iter().map(|(principal, at)| (row::revocation(id, principal), at)))?;
+        add(tx, definition.revocations.iter().map(|(principal, at)| (row::revocation(id, principal), at)))?;
         Ok::<_, ApiError>(StatusCode::NO_CONTENT)
     });
     written.await
@@ -148,13 +149,16 @@ fn add(tx: &mut Tx<'_>, rows: impl Iterator<Item = (Key, impl Serialize)>) -> Re
     Ok(())
 }
 
-async fn progress(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<ClusterRestore>, ApiError> {
+async fn progress(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<ClusterRestore>, ApiError> {
     caller.require_root()?;
     Ok(Json(plane.ledger.get(row::cluster_restore())?.unwrap_or_default()))
 }
 
 async fn record(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<ClusterRestore>,
 ) -> Result<StatusCode, ApiError> {

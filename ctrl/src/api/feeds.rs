@@ -20,7 +20,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use crate::feed::{self, Feed};
 use crate::ledger::Ledger;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery;
 use crate::store::StoreError;
 
@@ -43,11 +43,11 @@ where
     T: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
     C: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
 {
-    let snapshot = move |State(plane): State<Arc<Plane>>, caller: Caller| async move {
+    let snapshot = move |State(plane): State<Arc<ControlPlane>>, caller: Caller| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
         snapshot_of(plane, read).await.map(Json)
     };
-    let changes = move |State(plane): State<Arc<Plane>>, caller: Caller, params: Params| async move {
+    let changes = move |State(plane): State<Arc<ControlPlane>>, caller: Caller, params: Params| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
         changes_of::<C>(plane, feed, &params).await.map(Json)
     };
@@ -62,7 +62,7 @@ where
 
 /// Reads the whole feed on a blocking thread: it may be long.
 pub async fn snapshot_of<T: Send + 'static>(
-    plane: Arc<Plane>,
+    plane: Arc<ControlPlane>,
     read: Read<T>,
 ) -> Result<Snapshot<T>, ApiError> {
     let read = tokio::task::spawn_blocking(move || read(&plane.ledger)).await;
@@ -74,7 +74,7 @@ pub async fn snapshot_of<T: Send + 'static>(
 
 /// Returns the changes from `since`. With `wait_ms`, waits for the next change if there is none yet.
 pub async fn changes_of<C: DeserializeOwned>(
-    plane: Arc<Plane>,
+    plane: Arc<ControlPlane>,
     feed: Feed,
     params: &Params,
 ) -> Result<Changes<C>, ApiError> {

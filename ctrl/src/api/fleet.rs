@@ -12,7 +12,7 @@ use super::error::ApiError;
 use super::page::Params;
 use crate::features::{self, Feature};
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 #[derive(Serialize, schemars::JsonSchema)]
 pub struct Finalized {
@@ -24,13 +24,16 @@ pub struct Finalized {
     serving_nodes: usize,
 }
 
-pub async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<FleetFeatures>, ApiError> {
+pub async fn list(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<FleetFeatures>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(plane.ledger.view(features::describe)?))
 }
 
 pub async fn finalize(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(feature): Path<String>,
     params: Params,

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::error::ApiError;
 use crate::ledger::WriteError;
 use crate::load::growth::GrowthStep;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::{catalog, row};
 
 /// How long a request waits for every shard to be reported as serving, and how often it checks.
@@ -19,7 +19,7 @@ const REPORT_POLL: Duration = Duration::from_millis(50);
 
 /// Refuses to add shards while one is unavailable, because every key that moves would wait for it. Also waits until the
 /// catalog knows of any commit that preceded the request.
-pub async fn check(plane: &Arc<Plane>, stream: Stream, patch: &StreamPatch) -> Result<(), ApiError> {
+pub async fn check(plane: &Arc<ControlPlane>, stream: Stream, patch: &StreamPatch) -> Result<(), ApiError> {
     if !plane.ledger.view(|tx| catalog::check_growth(tx, &stream, patch))? {
         return Ok(());
     }
@@ -28,12 +28,12 @@ pub async fn check(plane: &Arc<Plane>, stream: Stream, patch: &StreamPatch) -> R
     let (stream, deadline) = (Arc::new(stream), Instant::now() + REPORT_WAIT);
     let mut first = BTreeMap::new();
     loop {
-        let own = Arc::clone(&stream);
+        let shared = Arc::clone(&stream);
         let seen = plane.with_loads(move |loads, supervisor, now| {
-            let shards = (0..own.shards).map(|index| ShardRef { incarnation: own.incarnation, index });
+            let shards = (0..shared.shards).map(|index| ShardRef { incarnation: shared.incarnation, index });
             let leaders = shards.filter_map(|shard| Some(&supervisor.row(shard)?.leader));
             let counts = BTreeMap::from_iter(leaders.map(|node| (node.clone(), loads.report_count(node))));
-            (loads.unready_shard(supervisor, &own, now), counts)
+            (loads.unready_shard(supervisor, &shared, now), counts)
         });
         let (unready, counts) = seen.await?;
         let late = counts
@@ -55,9 +55,10 @@ pub async fn check(plane: &Arc<Plane>, stream: Stream, patch: &StreamPatch) -> R
 }
 
 /// Records the streams in which a report shows commits for the first time.
-pub async fn note_commits(plane: &Plane, report: &LoadReport) -> Result<(), ApiError> {
-    let found =
-        BTreeSet::from_iter(report.shards.iter().filter(|own| own.commits).map(|own| own.shard.incarnation));
+pub async fn note_commits(plane: &ControlPlane, report: &LoadReport) -> Result<(), ApiError> {
+    let found = BTreeSet::from_iter(
+        report.shards.iter().filter(|sample| sample.commits).map(|sample| sample.shard.incarnation),
+    );
     for incarnation in found {
         if plane.ledger.get::<bool>(row::has_commits(incarnation))?.is_none()
             && plane.supervise(|supervisor, _| supervisor.specs.contains_key(&incarnation))?
@@ -73,7 +74,7 @@ pub async fn note_commits(plane: &Plane, report: &LoadReport) -> Result<(), ApiE
 }
 
 /// Writes the steps that a report has made due. A later report repeats any that fail.
-pub async fn advance(plane: &Plane, steps: Vec<GrowthStep>) -> Result<(), ApiError> {
+pub async fn advance(plane: &ControlPlane, steps: Vec<GrowthStep>) -> Result<(), ApiError> {
     for GrowthStep { stream, next } in steps {
         plane.ledger.write(move |tx| catalog::advance_growth(tx, &stream, &next)).await?;
     }

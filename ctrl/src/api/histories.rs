@@ -18,7 +18,7 @@ use crate::catalog::{self, NextHistory};
 use crate::clock;
 use crate::features::Feature;
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 pub fn routes(routes: &mut Routes) {
     routes.add(
@@ -34,7 +34,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn abandon(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream)): Path<(String, String, String)>,
     params: Params,
@@ -61,7 +61,7 @@ async fn abandon(
 }
 
 async fn relocate(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream)): Path<(String, String, String)>,
     params: Params,

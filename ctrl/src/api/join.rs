@@ -22,7 +22,7 @@ use crate::ca::{Authority, Leaf, Purpose};
 use crate::join::{self, Enrolled, Invitation};
 use crate::ledger::Tx;
 use crate::limits::{RULES_MAX, TOKEN_TTL_MAX};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::registry::RegistryError;
 use crate::tokens::SigningError;
 use crate::vault::fingerprint;
@@ -47,7 +47,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn invite(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Document(body): Document<InviteRequest>,
 ) -> Result<Json<Invite>, ApiError> {
@@ -103,7 +103,7 @@ pub fn check_room(tx: &mut Tx<'_>) -> Result<(), ApiError> {
 }
 
 async fn enroll(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     Anonymous(author): Anonymous,
     Document(body): Document<JoinRequest>,
 ) -> Result<Json<Enrollment>, ApiError> {
@@ -171,7 +171,7 @@ fn admit_key(tx: &mut Tx<'_>, node_id: &str, secret: &str, now: u64) -> Result<(
 }
 
 async fn evict(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
@@ -184,7 +184,7 @@ async fn evict(
 }
 
 async fn snapshot(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<AuthSnapshot>, ApiError> {
@@ -208,12 +208,15 @@ async fn snapshot(
     Ok(Json(snapshot))
 }
 
-async fn authorities(State(plane): State<Arc<Plane>>, _: Caller) -> Result<Json<Authorities>, ApiError> {
+async fn authorities(
+    State(plane): State<Arc<ControlPlane>>,
+    _: Caller,
+) -> Result<Json<Authorities>, ApiError> {
     Ok(Json(plane.ledger.view(authority)?.public()))
 }
 
 async fn rotate(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Authorities>, ApiError> {
@@ -223,11 +226,11 @@ async fn rotate(
     let lost: Vec<String> = lost.map(|member| member.instance.url).collect();
     let written = caller.author.write(&plane, move |tx| {
         let (mut authority, now, mut behind) = (authority(tx)?, clock::wall().as_secs(), lost.clone());
-        for (_, own) in tx.list::<Enrolled>(&row::all_enrolled())? {
+        for (_, enrolled) in tx.list::<Enrolled>(&row::all_enrolled())? {
             let has_left = tx
-                .get::<Node>(&row::node(&own.node_id))?
+                .get::<Node>(&row::node(&enrolled.node_id))?
                 .is_some_and(|node| node.status.lifecycle == Lifecycle::Left);
-            behind.extend((own.ca_version < authority.version && !has_left).then_some(own.node_id));
+            behind.extend((enrolled.ca_version < authority.version && !has_left).then_some(enrolled.node_id));
         }
         if !behind.is_empty() && !force {
             let names = behind.join(", ");

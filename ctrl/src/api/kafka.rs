@@ -24,7 +24,7 @@ use crate::catalog::{self, CatalogError, Creation, topic};
 use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::limits::KAFKA_REPLICAS;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::{quota, row};
 
 pub fn routes(routes: &mut Routes) {
@@ -43,7 +43,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn own_groups(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
 ) -> Result<Json<Cache>, ApiError> {
@@ -55,7 +55,7 @@ async fn own_groups(
 }
 
 async fn groups(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<KafkaGroupsRequest>,
@@ -69,7 +69,7 @@ async fn groups(
 
 /// Unlike `token/refresh`, it is not limited by address, which all clients of a broker would share.
 async fn logins(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<KeyLogin>,
@@ -82,7 +82,7 @@ async fn logins(
 }
 
 async fn topics(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<TopicRequest>,
@@ -119,7 +119,7 @@ async fn topics(
 }
 
 /// Checks the client's token, and returns the author of its change.
-fn authorize(plane: &Plane, broker: &Author, body: &TopicRequest) -> Result<Author, ApiError> {
+fn authorize(plane: &ControlPlane, broker: &Author, body: &TopicRequest) -> Result<Author, ApiError> {
     let TopicRequest { tenant_id: tenant, namespace, stream, token, .. } = body;
     // A 401 would mean that the broker's own credential is bad.
     let claims = auth::verify(plane, token, tenant, Audience::Broker).map_err(|error| match error.code {
@@ -143,7 +143,7 @@ struct Tiering {
 }
 
 impl Tiering {
-    async fn read(plane: &Plane, body: &TopicRequest) -> Result<Tiering, ApiError> {
+    async fn read(plane: &ControlPlane, body: &TopicRequest) -> Result<Tiering, ApiError> {
         let stream = plane.ledger.get(row::stream(&body.tenant_id, &body.namespace, &body.stream))?;
         let wanted = topic::enables_remote_storage(body).then(|| topic::store_of(stream.as_ref()));
         let stores = Stores::read(plane, wanted.as_slice()).await?;
@@ -179,7 +179,7 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest, tiering: &Tiering) -> Result<Stre
     let existing = tx.get::<Stream>(&row::stream(tenant, namespace, name))?;
     match (
         &body.change,
-        existing.filter(|own| body.incarnation.is_none_or(|wanted| wanted == own.incarnation)),
+        existing.filter(|stream| body.incarnation.is_none_or(|wanted| wanted == stream.incarnation)),
     ) {
         (TopicChange::Create { .. }, Some(stream)) => Err(ApiError::conflict(match stream.durable {
             true => "the topic already exists",

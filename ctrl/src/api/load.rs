@@ -23,7 +23,7 @@ use crate::load::auto::Round;
 use crate::load::balance::{Destination, Move, Rules};
 use crate::load::history::{LoadHistory, Subject};
 use crate::load::view::Selection;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::{assignment, balancer, clock, events, failover, row};
 
 const TOP_DEFAULT: u64 = 100;
@@ -57,7 +57,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn report(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<LoadReport>,
@@ -69,7 +69,8 @@ async fn report(
     if items.max(cores).max(report.moves.len()) > LOAD_REPORT_ITEMS_MAX {
         return Err(ApiError::invalid("too many cores, shards or groups"));
     }
-    if report.volumes.len() > VOLUMES_MAX || report.volumes.iter().any(|own| own.path.len() > PATH_BYTES_MAX)
+    if report.volumes.len() > VOLUMES_MAX
+        || report.volumes.iter().any(|volume| volume.path.len() > PATH_BYTES_MAX)
     {
         return Err(ApiError::invalid("too many volumes, or a path that is too long"));
     }
@@ -96,7 +97,7 @@ async fn report(
 
 /// A caller who may view the cluster sees everything. Others see the streams and caches that they manage.
 async fn view(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<ClusterLoad>, ApiError> {
@@ -131,7 +132,7 @@ fn manages(caller: &Caller, key: &AssignmentKey) -> bool {
 }
 
 async fn history(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<LoadHistory>, ApiError> {
@@ -157,7 +158,7 @@ async fn history(
 }
 
 async fn plan(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<CorePlan>, ApiError> {
@@ -172,7 +173,7 @@ async fn plan(
 }
 
 async fn balance(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<BalanceRequest>,
 ) -> Result<Json<BalancePlan>, ApiError> {
@@ -207,7 +208,7 @@ async fn balance(
 }
 
 async fn auto_balance(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
 ) -> Result<Json<AutoBalance>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
@@ -215,7 +216,7 @@ async fn auto_balance(
 }
 
 async fn set_auto_balance(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<AutoBalance>,
 ) -> Result<Json<AutoBalance>, ApiError> {
@@ -237,7 +238,7 @@ async fn set_auto_balance(
 }
 
 async fn pin(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<PinRequest>,
 ) -> Result<Json<CoreMove>, ApiError> {

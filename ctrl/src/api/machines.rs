@@ -19,11 +19,12 @@ use super::auth::Anonymous;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
+use crate::backup_runs::BackupRuns;
 use crate::credentials::{self, Credential, Source};
 use crate::join::{self, Invitation};
 use crate::kubernetes::Role;
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::{clock, registry, row, setup};
 
 /// Machines get an instance until the group has this many.
@@ -53,12 +54,13 @@ struct Applicant {
 }
 
 impl Applicant {
-    async fn identify(plane: &Plane, request: &MachineRequest) -> Result<Applicant, ApiError> {
+    async fn identify(plane: &ControlPlane, request: &MachineRequest) -> Result<Applicant, ApiError> {
         super::mint::check_name("url", &request.instance.url)?;
         super::mint::check_name("peer_url", &request.instance.peer_url)?;
         let is_replaced =
-            |own: &MemberView| !own.reachable && own.instance.peer_url == request.instance.peer_url;
-        let other_members = super::members::all(plane).await?.iter().filter(|own| !is_replaced(own)).count();
+            |member: &MemberView| !member.reachable && member.instance.peer_url == request.instance.peer_url;
+        let other_members =
+            super::members::all(plane).await?.iter().filter(|member| !is_replaced(member)).count();
         let (tenant, may_have_seat) = (FIRST_TENANT.to_owned(), plane.settings.takes_members);
         let base =
             Applicant { name: String::new(), tenant, zone: None, pod: None, may_have_seat, other_members };
@@ -100,7 +102,7 @@ impl Applicant {
     }
 
     /// Reserves a place in the group, and replaces what an earlier machine of this name was given.
-    fn seat(&self, plane: &Plane, tx: &mut Tx<'_>, now: u64) -> Result<InstanceAdmission, ApiError> {
+    fn seat(&self, plane: &ControlPlane, tx: &mut Tx<'_>, now: u64) -> Result<InstanceAdmission, ApiError> {
         let (tenant, principal) = (&self.tenant, format!("admin@{}", self.name));
         super::credentials::check_room(tx, tenant, &row::credentials(tenant), "credentials")?;
         for (key, _) in join::reserved_seats(tx, now)?.into_iter().filter(|(_, name)| *name == self.name) {
@@ -140,19 +142,20 @@ fn layout(tx: &mut Tx<'_>, name: &str) -> Result<Option<MachineLayout>, ApiError
 fn usable_invitation(tx: &mut Tx<'_>, request: &MachineRequest) -> Result<Invitation, ApiError> {
     let refuse =
         |why: &str| ApiError::denied(format!("the token {why}; create another with `felix invite NAME`"));
-    let found = Invitation::find(tx, &request.secret)?.filter(|own| own.node_id.is_some());
-    let (own, now) = (found.ok_or_else(|| refuse("is not known to this cluster"))?, clock::wall().as_secs());
-    match &own.used_by {
+    let found = Invitation::find(tx, &request.secret)?.filter(|invitation| invitation.node_id.is_some());
+    let (invitation, now) =
+        (found.ok_or_else(|| refuse("is not known to this cluster"))?, clock::wall().as_secs());
+    match &invitation.used_by {
         Some(user) if *user != String::from(request.attempt) => Err(refuse("has already been used")),
-        _ if own.expires_at <= now => {
-            Err(refuse(&format!("expired {} ago", show_seconds(now - own.expires_at))))
+        _ if invitation.expires_at <= now => {
+            Err(refuse(&format!("expired {} ago", show_seconds(now - invitation.expires_at))))
         }
-        _ => Ok(own),
+        _ => Ok(invitation),
     }
 }
 
 async fn check(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     _: Anonymous,
     Document(request): Document<MachineRequest>,
 ) -> Result<Json<MachineCheck>, ApiError> {
@@ -164,7 +167,7 @@ async fn check(
         let connect = TcpStream::connect(request.instance.peer_url.trim_start_matches("https://"));
         let connected = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
         instance_unreachable =
-            connected.map_or(Some("timed out".to_owned()), |own| Some(own.err()?.to_string()));
+            connected.map_or(Some("timed out".to_owned()), |result| Some(result.err()?.to_string()));
     }
     let to = request.broker_peer_addr;
     if runs_broker
@@ -181,7 +184,10 @@ async fn check(
     let (is_machine, cluster) = (applicant.pod.is_none(), plane.cluster_settings()?);
     let directories = cluster.stores.iter().filter(|(_, store)| is_machine && store.directory.is_some());
     let running = plane.tiers().stores(clock::since_boot()).into_iter().map(|store| store.name);
+    let backups = plane.ledger.view(BackupRuns::all)?.into_iter().filter(|_| is_machine);
     Ok(Json(MachineCheck {
+        metrics_ip: plane.settings.metrics_ip.filter(|_| is_machine),
+        backup_schedules: backups.filter_map(|(store, runs)| Some((store, runs.every_seconds()?))).collect(),
         unshared_stores: running.filter(|name| is_machine && !cluster.stores.contains_key(name)).collect(),
         layout: plane.ledger.view(|tx| layout(tx, &applicant.name))?.filter(|_| is_machine),
         store_dirs: directories.map(|(name, store)| (name.clone(), store.location())).collect(),
@@ -195,7 +201,7 @@ async fn check(
 }
 
 async fn admit(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     Anonymous(author): Anonymous,
     Document(request): Document<MachineRequest>,
 ) -> Result<Json<MachineAdmission>, ApiError> {

@@ -13,7 +13,7 @@ use super::openapi::Routes;
 use super::request::{Deferred, Document};
 use crate::ca::Authority;
 use crate::join::Invitation;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::store::{Group, MemberError, NewMember};
 use crate::{clock, join};
 
@@ -24,7 +24,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 /// Every instance. A standalone control plane is its only member.
-pub async fn all(plane: &Plane) -> Result<Vec<MemberView>, ApiError> {
+pub async fn all(plane: &ControlPlane) -> Result<Vec<MemberView>, ApiError> {
     let Some(group) = plane.group.get() else {
         let instance = plane.address.get().cloned().unwrap_or_default();
         return Ok(vec![MemberView {
@@ -53,13 +53,16 @@ pub fn findings(members: &[MemberView]) -> Vec<Finding> {
     members.iter().filter(|member| !member.reachable).cloned().map(finding).collect()
 }
 
-async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<MemberView>>, ApiError> {
+async fn list(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<Page<MemberView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(Page { items: all(&plane).await?, next_cursor: None }))
 }
 
 async fn add(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     Anonymous(author): Anonymous,
     Document(NewMember { secret, id, instance }): Document<NewMember>,
 ) -> Result<Json<Authority>, ApiError> {
@@ -67,8 +70,8 @@ async fn add(
         ApiError::denied("the join token is unknown, expired or used; create one with `felix cluster invite`")
     };
     let invitation = plane.ledger.view(|tx| Invitation::find(tx, &secret))?;
-    let invitation =
-        invitation.filter(|own| own.node_id.is_none() && clock::wall().as_secs() < own.expires_at);
+    let invitation = invitation
+        .filter(|invitation| invitation.node_id.is_none() && clock::wall().as_secs() < invitation.expires_at);
     let takes_over =
         invitation.filter(|_| plane.settings.takes_members).ok_or_else(refused)?.seat_for.is_some();
     let Some(group @ Group::Raft(raft)) = plane.group.get() else {
@@ -88,8 +91,8 @@ async fn add(
     });
     let authority = redeemed.await?;
     // A machine that has lost its disk comes back at the same address.
-    let is_lost = |own: &MemberView| {
-        takes_over && own.instance.peer_url == instance.peer_url && own.id != String::from(id)
+    let is_lost = |member: &MemberView| {
+        takes_over && member.instance.peer_url == instance.peer_url && member.id != String::from(id)
     };
     for lost in group.members().await?.into_iter().filter(is_lost) {
         if lost.reachable {
@@ -102,7 +105,7 @@ async fn add(
 }
 
 async fn remove(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(id): Path<String>,
     body: Deferred<MemberRemoval>,

@@ -8,7 +8,7 @@ use felix_wire::control::{
 use super::error::ApiError;
 use crate::ledger::Tx;
 use crate::limits::{TEXT_BYTES_MAX, TOKEN_BYTES_MAX, TOKEN_PERMISSIONS_MAX, TOKEN_TTL_MAX};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::tokens::SigningKeys;
 use crate::{clock, credentials, row};
 
@@ -27,7 +27,7 @@ pub struct Mint<'a> {
 }
 
 impl Mint<'_> {
-    pub fn sign(&self, plane: &Plane, tx: &mut Tx<'_>, tenant: &str) -> Result<String, ApiError> {
+    pub fn sign(&self, plane: &ControlPlane, tx: &mut Tx<'_>, tenant: &str) -> Result<String, ApiError> {
         let keys: Option<SigningKeys> = tx.get(&row::signing_keys(tenant))?;
         let keys = keys.ok_or_else(|| ApiError::not_found("the tenant does not exist"))?;
         let now = clock::wall().as_secs();
@@ -60,7 +60,7 @@ impl Mint<'_> {
 
 /// Signs a token with exactly the requested permissions and what they imply.
 pub fn requested(
-    plane: &Plane,
+    plane: &ControlPlane,
     tx: &mut Tx<'_>,
     tenant: &str,
     body: &DevTokenRequest,
@@ -93,7 +93,7 @@ pub fn requested(
 pub fn permissions(tenant: &str, texts: &[String]) -> Result<Vec<Permission>, ApiError> {
     let parse = |text: &str| {
         let permission = Permission::parse(text)?;
-        let is_ours = permission.object.tenant().is_none_or(|own| own == tenant);
+        let is_ours = permission.object.tenant().is_none_or(|owner| owner == tenant);
         is_ours.then_some(permission).ok_or(PermissionError::OtherTenant)
     };
     let all = expand_implied(&parse_all("permissions", texts, parse)?);

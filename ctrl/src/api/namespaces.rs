@@ -12,11 +12,11 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use crate::catalog;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::row;
 
 pub async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     params: Params,
@@ -30,7 +30,7 @@ pub async fn list(
 }
 
 pub async fn create(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(body): Document<NamespaceCreate>,
@@ -42,7 +42,7 @@ pub async fn create(
 }
 
 pub async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {

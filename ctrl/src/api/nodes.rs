@@ -8,7 +8,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use felix_wire::control::{
     Action, DrainStatus, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement,
-    NodeSpec, NodeView, Object, RegisterAnswer, RegisterNode, Registration,
+    NodeSpec, NodeView, Object, RegisterAnswer, RegisterNode, Registration, SyncStatus,
 };
 
 use super::auth::Caller;
@@ -18,7 +18,7 @@ use super::page::Params;
 use super::request::{Deferred, Document};
 use crate::clock;
 use crate::lease::{Heard, Leases};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::registry::{self, NodePatch, RegistryError};
 use crate::{features, feed, recovery, row};
 
@@ -29,13 +29,18 @@ pub fn routes(routes: &mut Routes) {
     routes.add("PATCH /v1/nodes/{node_id}", "Change a broker", patch);
     routes.add("DELETE /v1/nodes/{node_id}", "Delete a broker that has left", delete);
     routes.add("POST /v1/nodes/{node_id}/heartbeat", "Renew a broker's lease", heartbeat);
+    routes.add(
+        "GET /v1/nodes/{node_id}/sync",
+        "Check whether a broker has caught up, and may stop",
+        sync_status,
+    );
     routes.add("GET /v1/nodes/{node_id}/drain", "Get the progress of a drain", drain_status);
     routes.add("POST /v1/nodes/{node_id}/drain?strict&force", "Move a broker's shards away", drain);
     routes.add("POST /v1/nodes/{node_id}/deregister", "Mark a broker as left", deregister);
 }
 
 async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<NodePage>, ApiError> {
@@ -74,7 +79,7 @@ async fn list(
 }
 
 async fn get(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<Json<NodeView>, ApiError> {
@@ -83,7 +88,7 @@ async fn get(
 }
 
 async fn register(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     document: Deferred<Registration>,
 ) -> Result<Json<RegisterAnswer>, ApiError> {
@@ -123,7 +128,7 @@ async fn register(
 }
 
 async fn heartbeat(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<Heartbeat>,
@@ -164,8 +169,19 @@ async fn heartbeat(
     }))
 }
 
+async fn sync_status(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+    Path(node_id): Path<String>,
+) -> Result<Json<SyncStatus>, ApiError> {
+    caller.require(Action::NodeView, Object::Cluster)?;
+    find(&plane, &node_id)?;
+    plane.wait_for_first_reports().await?;
+    Ok(Json(plane.with_loads(move |_, supervisor, now| supervisor.sync_status(&node_id, now)).await?))
+}
+
 async fn drain_status(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<Json<DrainStatus>, ApiError> {
@@ -176,7 +192,7 @@ async fn drain_status(
 
 /// Refuses a drain that would strand a replicated shard or, with `strict`, any shard. Otherwise such shards stay.
 async fn drain(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     params: Params,
@@ -191,7 +207,7 @@ async fn drain(
 }
 
 async fn deregister(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<Json<Node>, ApiError> {
@@ -206,7 +222,7 @@ async fn deregister(
 }
 
 async fn patch(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<NodePatch>,
@@ -217,7 +233,7 @@ async fn patch(
 }
 
 async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
@@ -230,12 +246,12 @@ async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn find(plane: &Plane, node_id: &str) -> Result<Node, ApiError> {
+fn find(plane: &ControlPlane, node_id: &str) -> Result<Node, ApiError> {
     let found = plane.ledger.get(row::node(node_id))?;
     found.ok_or_else(|| ApiError::not_found("the node does not exist"))
 }
 
-fn changed(plane: &Plane, node: Node) -> Json<Node> {
+fn changed(plane: &ControlPlane, node: Node) -> Json<Node> {
     plane.metrics.node_transitions.inc();
     plane.wake_placement();
     Json(heard(node, &plane.leases()))
@@ -248,7 +264,7 @@ fn heard(mut node: Node, leases: &Leases) -> Node {
     node
 }
 
-fn views(plane: &Plane, nodes: Vec<Node>) -> Result<Vec<NodeView>, ApiError> {
+fn views(plane: &ControlPlane, nodes: Vec<Node>) -> Result<Vec<NodeView>, ApiError> {
     Ok(plane.supervise(|supervisor, _| {
         let (loads, leases) = (supervisor.loads(), plane.leases());
         let load = |node: &Node| loads.get(node.node_id.as_str()).copied().unwrap_or_default();

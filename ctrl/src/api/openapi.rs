@@ -20,12 +20,12 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::{Deferred, Document};
 use crate::limits::PAGE_ITEMS_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 /// Routes and their descriptions.
 #[derive(Default)]
 pub struct Routes {
-    pub router: Router<Arc<Plane>>,
+    pub router: Router<Arc<ControlPlane>>,
     entries: Vec<Entry>,
 }
 
@@ -41,7 +41,7 @@ impl Routes {
     /// `route` is a method, a path and the names of its query parameters: `GET /v1/tenants?limit&cursor`.
     pub fn add<H, T, A>(&mut self, route: &str, summary: &str, handler: H)
     where
-        H: Handler<T, Arc<Plane>> + Signature<A>,
+        H: Handler<T, Arc<ControlPlane>> + Signature<A>,
         T: 'static,
     {
         let (method, target) = route.split_once(' ').expect("a route starts with its method");
@@ -55,8 +55,8 @@ impl Routes {
 
     /// The OpenAPI 3.1 document.
     pub fn document(&self) -> Value {
-        let settings =
-            SchemaSettings::draft2020_12().with(|own| own.definitions_path = "/components/schemas".into());
+        let settings = SchemaSettings::draft2020_12()
+            .with(|settings| settings.definitions_path = "/components/schemas".into());
         let (mut schemas, mut paths) = (settings.into_generator(), json!({}));
         for Entry { method, path, query, summary, describe } in &self.entries {
             let in_path = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));

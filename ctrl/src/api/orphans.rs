@@ -15,7 +15,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
 use crate::limits::ORPHAN_REPORT_BYTES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::tokens::SigningKeys;
 use crate::{catalog, row, tombstones};
 
@@ -31,7 +31,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn report(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<OrphanReport>,
@@ -61,13 +61,16 @@ async fn report(
     Ok(Json(orders))
 }
 
-async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<OrphanView>>, ApiError> {
+async fn list(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<Page<OrphanView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(Page { items: unresolved(&plane, |_| true)?, next_cursor: None }))
 }
 
 async fn adopt(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Document(body): Document<OrphanRequest>,
 ) -> Result<Json<Page<OrphanView>>, ApiError> {
@@ -84,7 +87,7 @@ async fn adopt(
 }
 
 async fn discard(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Document(body): Document<OrphanRequest>,
 ) -> Result<Json<Page<OrphanView>>, ApiError> {
@@ -100,7 +103,7 @@ async fn discard(
 }
 
 /// The reports of one orphan, if the caller may adopt or discard it; never empty.
-fn holders(plane: &Plane, caller: &Caller, id: &str) -> Result<Vec<OrphanView>, ApiError> {
+fn holders(plane: &ControlPlane, caller: &Caller, id: &str) -> Result<Vec<OrphanView>, ApiError> {
     caller.require(Action::TenantManage, Object::Cluster)?;
     let holders = unresolved(plane, |view| view.id == id)?;
     if holders.is_empty() {
@@ -110,7 +113,10 @@ fn holders(plane: &Plane, caller: &Caller, id: &str) -> Result<Vec<OrphanView>, 
 }
 
 /// The orphans of running brokers that still need a decision, sorted by id.
-pub fn unresolved(plane: &Plane, wanted: impl Fn(&OrphanView) -> bool) -> Result<Vec<OrphanView>, ApiError> {
+pub fn unresolved(
+    plane: &ControlPlane,
+    wanted: impl Fn(&OrphanView) -> bool,
+) -> Result<Vec<OrphanView>, ApiError> {
     let mut found = Vec::new();
     for (node_id, views) in plane.orphan_reports().iter() {
         let node: Option<Node> = plane.ledger.get(row::node(node_id))?;
@@ -128,7 +134,7 @@ pub fn unresolved(plane: &Plane, wanted: impl Fn(&OrphanView) -> bool) -> Result
 }
 
 /// Waits until the holders have seen the adoption, so that the caller's next command finds the stream.
-async fn wait_for_brokers(plane: &Plane, holders: &[OrphanView]) {
+async fn wait_for_brokers(plane: &ControlPlane, holders: &[OrphanView]) {
     let reported = |holder: &OrphanView| {
         plane.orphan_reports().get(&holder.node_id).is_some_and(|views| views.contains(holder))
     };

@@ -18,7 +18,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
 use crate::ledger::WriteError;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::supervisor::{Order, Refusal, Supervisor};
 use crate::{assignment, clock, events, failover, reconcile, row};
 
@@ -54,7 +54,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
 ) -> Result<Json<PlacementList<MoveView>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
@@ -66,7 +66,7 @@ async fn list(
 }
 
 async fn plan(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
 ) -> Result<Json<PlacementList<PlanItem>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
@@ -78,15 +78,15 @@ async fn plan(
     Ok(Json(PlacementList { paused, items }))
 }
 
-async fn pause(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
+async fn pause(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
     set_paused(plane, caller, true).await
 }
 
-async fn resume(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
+async fn resume(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
     set_paused(plane, caller, false).await
 }
 
-async fn set_paused(plane: Arc<Plane>, caller: Caller, paused: bool) -> Result<Json<Value>, ApiError> {
+async fn set_paused(plane: Arc<ControlPlane>, caller: Caller, paused: bool) -> Result<Json<Value>, ApiError> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let written = caller.author.write(&plane, move |tx| {
         if tx.get(&row::placement_paused())?.unwrap_or(false) != paused {
@@ -107,13 +107,16 @@ async fn set_paused(plane: Arc<Plane>, caller: Caller, paused: bool) -> Result<J
     Ok(Json(json!({"paused": paused})))
 }
 
-async fn limits(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<CopyLimits>, ApiError> {
+async fn limits(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<CopyLimits>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(plane.ledger.get(row::copy_limits())?.unwrap_or_default()))
 }
 
 async fn set_limits(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<CopyLimits>,
 ) -> Result<Json<CopyLimits>, ApiError> {
@@ -130,7 +133,7 @@ async fn set_limits(
         if tx.get::<CopyLimits>(&row::copy_limits())?.unwrap_or_default() != limits {
             tx.put(row::copy_limits(), &limits);
             let [rate, copies] =
-                [limits.bytes_per_sec.map(show_size), limits.copies.map(|own| own.to_string())]
+                [limits.bytes_per_sec.map(show_size), limits.copies.map(|copies| copies.to_string())]
                     .map(|limit| limit.unwrap_or_else(|| "auto".to_owned()));
             let message = format!("bytes_per_sec is now {rate}, and copies is {copies}");
             events::record(tx, clock::wall_millis(), "copy_limits_set", "cluster", message)?;
@@ -143,7 +146,7 @@ async fn set_limits(
 }
 
 async fn start(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<MoveRequest>,
 ) -> Result<Json<MoveAnswer>, ApiError> {
@@ -159,7 +162,7 @@ async fn start(
 }
 
 async fn cancel(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     path: ShardPath,
     params: Params,
@@ -173,7 +176,7 @@ async fn cancel(
 }
 
 async fn abandon(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     path: ShardPath,
     params: Params,
@@ -185,7 +188,7 @@ async fn abandon(
 }
 
 async fn promote(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     path: ShardPath,
     params: Params,
@@ -204,7 +207,7 @@ async fn promote(
 }
 
 async fn discard(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     path: ShardPath,
     params: Params,
@@ -214,7 +217,7 @@ async fn discard(
 }
 
 /// Health may already recommend an order that the supervisor refuses in its first seconds.
-async fn wait_for_reports(plane: &Plane, key: &AssignmentKey) -> Result<(), ApiError> {
+async fn wait_for_reports(plane: &ControlPlane, key: &AssignmentKey) -> Result<(), ApiError> {
     find(plane, key)?;
     tokio::time::sleep(plane.supervise(|supervisor, now| supervisor.startup_wait(now))?).await;
     Ok(())
@@ -232,7 +235,7 @@ fn key_of(
     Ok(AssignmentKey { tenant_id, namespace, kind, stream, shard })
 }
 
-pub(super) fn find(plane: &Plane, key: &AssignmentKey) -> Result<Assignment, ApiError> {
+pub(super) fn find(plane: &ControlPlane, key: &AssignmentKey) -> Result<Assignment, ApiError> {
     plane.ledger.get(row::assignment(key))?.ok_or_else(|| {
         let message = format!(
             "{:.300} does not exist or is not assigned yet; see `felix shard ls`. --cache selects caches instead of streams",
@@ -243,7 +246,7 @@ pub(super) fn find(plane: &Plane, key: &AssignmentKey) -> Result<Assignment, Api
 }
 
 async fn carry_out(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     key: &AssignmentKey,
     dry_run: bool,

@@ -11,7 +11,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::quota::Counts;
 use crate::{clock, row};
 
@@ -26,7 +26,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn get(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
 ) -> Result<Json<QuotaView>, ApiError> {
@@ -35,7 +35,7 @@ async fn get(
 }
 
 async fn put(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(quota): Document<Quota>,
@@ -53,7 +53,7 @@ async fn put(
     view(&plane, &tenant)
 }
 
-fn view(plane: &Plane, tenant: &str) -> Result<Json<QuotaView>, ApiError> {
+fn view(plane: &ControlPlane, tenant: &str) -> Result<Json<QuotaView>, ApiError> {
     let limits: Quota = plane.ledger.get(row::quota(tenant))?.unwrap_or_default();
     let counts = plane.ledger.view(|tx| Counts::read(tx, tenant))?;
     let measured = plane.meters().total(tenant, clock::since_boot());
@@ -69,7 +69,7 @@ fn view(plane: &Plane, tenant: &str) -> Result<Json<QuotaView>, ApiError> {
 }
 
 async fn report(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<PerCore<Usage>>,

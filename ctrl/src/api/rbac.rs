@@ -22,7 +22,7 @@ use super::page::Params;
 use super::request::Document;
 use crate::credentials::revoke_permissions;
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::rbac::{self, scope};
 use crate::row;
 
@@ -46,32 +46,35 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn list_policies(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     params: Params,
 ) -> Result<Json<Listing<PolicyRule>>, ApiError> {
     let visible = |rule: &PolicyRule| {
-        rbac::permission_of(rule).is_ok_and(|own| in_scope(&caller, Action::RbacView, &own.object))
+        rbac::permission_of(rule)
+            .is_ok_and(|permission| in_scope(&caller, Action::RbacView, &permission.object))
     };
     list(&plane, &caller, &params, &row::policies(&tenant), visible)
 }
 
 async fn list_groupings(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     params: Params,
 ) -> Result<Json<Listing<GroupingRule>>, ApiError> {
     let visible = |rule: &GroupingRule| {
         let policies = plane.ledger.view(|tx| rbac::policies_of(tx, &tenant, &rule.role));
-        policies.is_ok_and(|all| all.iter().all(|own| in_scope(&caller, Action::RbacView, &own.object)))
+        policies.is_ok_and(|all| {
+            all.iter().all(|permission| in_scope(&caller, Action::RbacView, &permission.object))
+        })
     };
     list(&plane, &caller, &params, &row::groupings(&tenant), visible)
 }
 
 fn list<T: DeserializeOwned>(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     params: &Params,
     prefix: &[u8],
@@ -85,7 +88,7 @@ fn list<T: DeserializeOwned>(
 }
 
 async fn add_policy(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<PolicyRule>,
@@ -99,7 +102,7 @@ async fn add_policy(
 }
 
 async fn remove_policy(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<PolicyRule>,
@@ -107,8 +110,9 @@ async fn remove_policy(
     check_policy(&caller, &tenant, &rule)?;
     let key = row::policy(&tenant, &rule);
     let revoke = move |tx: &mut Tx<'_>, rule: PolicyRule, now| {
-        let assigned = tx.list::<GroupingRule>(&row::groupings(&tenant))?.into_iter().map(|(_, own)| own);
-        let users = assigned.filter(|own| own.role == rule.subject).map(|own| own.user);
+        let assigned =
+            tx.list::<GroupingRule>(&row::groupings(&tenant))?.into_iter().map(|(_, grouping)| grouping);
+        let users = assigned.filter(|grouping| grouping.role == rule.subject).map(|grouping| grouping.user);
         let holders = users.chain([rule.subject.clone()]).collect();
         revoke_permissions(tx, &tenant, &holders, rbac::permission_of(&rule).ok().as_slice(), now)
     };
@@ -132,7 +136,7 @@ fn check_policy(caller: &Caller, tenant: &str, rule: &PolicyRule) -> Result<(), 
 }
 
 async fn add_grouping(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<GroupingRule>,
@@ -149,7 +153,7 @@ async fn add_grouping(
 }
 
 async fn remove_grouping(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<GroupingRule>,
@@ -164,7 +168,12 @@ async fn remove_grouping(
 }
 
 /// A role without policies could get any later, so assigning it needs the whole tenant.
-fn check_grouping(plane: &Plane, caller: &Caller, tenant: &str, rule: &GroupingRule) -> Result<(), ApiError> {
+fn check_grouping(
+    plane: &ControlPlane,
+    caller: &Caller,
+    tenant: &str,
+    rule: &GroupingRule,
+) -> Result<(), ApiError> {
     require_somewhere(caller, Action::RbacAssignmentManage)?;
     mint::check_name("user", &rule.user)?;
     mint::check_name("role", &rule.role)?;
@@ -172,11 +181,16 @@ fn check_grouping(plane: &Plane, caller: &Caller, tenant: &str, rule: &GroupingR
     if policies.is_empty() {
         return caller.require(Action::RbacAssignmentManage, felix_wire::control::Object::Tenant { tenant });
     }
-    policies.iter().try_for_each(|own| require_scope(caller, Action::RbacAssignmentManage, &own.object))
+    policies
+        .iter()
+        .try_for_each(|permission| require_scope(caller, Action::RbacAssignmentManage, &permission.object))
 }
 
 fn in_scope(caller: &Caller, action: Action, object: &ObjectPattern) -> bool {
-    caller.permissions.iter().any(|own| own.action == action && scope::contains(&own.object, object))
+    caller
+        .permissions
+        .iter()
+        .any(|permission| permission.action == action && scope::contains(&permission.object, object))
 }
 
 fn require_scope(caller: &Caller, action: Action, object: &ObjectPattern) -> Result<(), ApiError> {
@@ -186,6 +200,6 @@ fn require_scope(caller: &Caller, action: Action, object: &ObjectPattern) -> Res
 }
 
 fn require_somewhere(caller: &Caller, action: Action) -> Result<(), ApiError> {
-    let held = caller.permissions.iter().any(|own| own.action == action);
+    let held = caller.permissions.iter().any(|permission| permission.action == action);
     held.then_some(()).ok_or_else(|| caller.deny(format_args!("{action} on anything")))
 }

@@ -17,7 +17,7 @@ use super::request::Document;
 use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::{self, Hold, newer};
 use crate::store::StoreError;
 use crate::{catalog, clock, row};
@@ -27,13 +27,13 @@ pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/cluster/recovery/confirm", "Let a restored catalog delete data again", confirm);
 }
 
-async fn get(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<RecoveryView>, ApiError> {
+async fn get(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<Json<RecoveryView>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(view(&plane)?))
 }
 
 /// The open recovery, if there is one.
-pub fn view(plane: &Plane) -> Result<RecoveryView, StoreError> {
+pub fn view(plane: &ControlPlane) -> Result<RecoveryView, StoreError> {
     plane.ledger.view(|tx| {
         let Some(hold) = Hold::read(tx)? else { return Ok(RecoveryView::default()) };
         if hold.is_drill() {
@@ -52,19 +52,19 @@ pub fn view(plane: &Plane) -> Result<RecoveryView, StoreError> {
             pending_deletions: orders.filter(|order| hold.withholds(order)).map(name).collect(),
             differences: newer::find(tx, &reported(plane))?
                 .iter()
-                .flat_map(|own| own.differences())
+                .flat_map(|resource| resource.differences())
                 .collect(),
             recovery: Some(hold.recovery),
         })
     })
 }
 
-fn reported(plane: &Plane) -> Vec<Definition> {
+fn reported(plane: &ControlPlane) -> Vec<Definition> {
     plane.newer_settings().values().flatten().cloned().collect()
 }
 
 async fn confirm(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Document(body): Document<RecoveryConfirmation>,
 ) -> Result<Json<RecoveryView>, ApiError> {
@@ -93,14 +93,14 @@ fn confirm_in(tx: &mut Tx<'_>, reports: &Reports, source: Option<SettingsSource>
         ));
     }
     let newer = newer::find(tx, &reports.newer)?;
-    if source.is_none() && newer.iter().any(|own| !own.differences().is_empty()) {
+    if source.is_none() && newer.iter().any(|resource| !resource.differences().is_empty()) {
         return Err(ApiError::conflict(
             "brokers have newer settings than the catalog; choose whose apply with `--settings brokers` or \
              `--settings catalog`",
         ));
     }
     let revised: Vec<_> =
-        newer.iter().map(|own| own.resolve(source.unwrap_or(SettingsSource::Brokers))).collect();
+        newer.iter().map(|resource| resource.resolve(source.unwrap_or(SettingsSource::Brokers))).collect();
     for definition in &revised {
         catalog::check_definition(definition)?;
         if let Definition::Stream(stream) = definition {
@@ -120,12 +120,13 @@ fn confirm_in(tx: &mut Tx<'_>, reports: &Reports, source: Option<SettingsSource>
 
 /// Opens a recovery if a broker has `newer` settings than the catalog, or has read a feed past its end.
 pub async fn check_evidence(
-    plane: &Plane,
+    plane: &ControlPlane,
     node_id: &str,
     newer: Vec<Definition>,
     read_to: BTreeMap<String, u64>,
 ) -> Result<(), ApiError> {
-    let mut numbers = newer.iter().map(|own| own.revision().number).chain(read_to.values().copied());
+    let mut numbers =
+        newer.iter().map(|definition| definition.revision().number).chain(read_to.values().copied());
     if numbers.any(|number| number >= Retention::UNLIMITED) {
         return Err(ApiError::invalid("a revision or sequence is out of range"));
     }

@@ -23,7 +23,7 @@ use super::error::ApiError;
 use super::warnings::{self, Warnings};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::metrics::StatusLabel;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// After a read that took longer, such as a long poll, the token is checked again.
@@ -37,8 +37,8 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 #[derive(Clone)]
 pub struct RequestId(pub String);
 
-/// Runs the handler and finishes its answer.
-pub async fn finish(State(plane): State<Arc<Plane>>, mut request: Request, next: Next) -> Response {
+/// Runs the handler and finishes its response.
+pub async fn finish(State(plane): State<Arc<ControlPlane>>, mut request: Request, next: Next) -> Response {
     let id = request_id(request.headers());
     request.extensions_mut().insert(RequestId(id.clone()));
     let span = Span::start(trace::Request {
@@ -120,10 +120,10 @@ pub fn request_id(headers: &HeaderMap) -> String {
 }
 
 /// Counts a request while it runs, and stops counting even if it is cancelled.
-struct Inflight<'a>(&'a Plane);
+struct Inflight<'a>(&'a ControlPlane);
 
 impl<'a> Inflight<'a> {
-    fn begin(plane: &'a Plane) -> Inflight<'a> {
+    fn begin(plane: &'a ControlPlane) -> Inflight<'a> {
         plane.metrics.inflight_requests.inc();
         Inflight(plane)
     }

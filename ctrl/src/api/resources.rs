@@ -18,7 +18,7 @@ use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
 use crate::limits::BATCH_ITEMS_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 
 #[derive(Deserialize, schemars::JsonSchema)]
 pub struct Resources {
@@ -42,7 +42,7 @@ struct Outcome<T> {
 }
 
 pub async fn create(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,

@@ -4,20 +4,20 @@ use std::collections::BTreeMap;
 
 use felix_wire::control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
 
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
 use crate::{clock, row};
 
 pub struct BrokerDefaults<'a> {
-    plane: &'a Plane,
+    plane: &'a ControlPlane,
     by_node: BTreeMap<String, Option<Retention>>,
     hold: Option<Hold>,
 }
 
 impl BrokerDefaults<'_> {
-    pub fn read(plane: &Plane) -> Result<BrokerDefaults<'_>, StoreError> {
+    pub fn read(plane: &ControlPlane) -> Result<BrokerDefaults<'_>, StoreError> {
         let mut by_node = BTreeMap::new();
         for node in plane.ledger.list::<Node>(&row::nodes())? {
             let defaults = plane.ledger.get(row::node_retention(&node.node_id))?;

@@ -1,4 +1,4 @@
-//! `wait_ms` on a stream or cache: delays the response until clients can use it.
+//! `wait_ms` on a stream or cache: delays the response until clients can use it, or until a change has taken effect.
 //! Invariants: the wait is bounded and never fails a request, because the resource exists either way.
 
 use std::sync::Arc;
@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{RoutesReport, ShardRef};
+use felix_wire::control::{ResourceKind, RoutesReport, ShardRef};
 use tokio::time::Instant;
 
 use super::auth::Caller;
@@ -14,7 +14,7 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use crate::feed::{Feed, WAIT_MAX};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::supervisor::Supervisor;
 
 /// The pause between checks grows with the wait, so that long waits cost little.
@@ -29,18 +29,36 @@ impl Wait {
     }
 
     /// Whether every shard was served and routed in time. `None` if the request did not ask.
-    pub async fn until_served(self, plane: &Plane, incarnation: u64, shards: u32) -> Option<bool> {
-        let (limit, began) = (self.0?, Instant::now());
+    pub async fn until_served(self, plane: &ControlPlane, incarnation: u64, shards: u32) -> Option<bool> {
         // Each check resumes at the first shard that was not served, to hold the supervisor only briefly.
         let (mut serving, mut awaited_seq) = (0, None);
-        let mut is_served = |supervisor: &mut Supervisor, now| {
+        self.until(plane, |supervisor, now| {
             let is_pending =
                 |index: &u32| !supervisor.is_serving(ShardRef { incarnation, index: *index }, now);
             serving = (serving..shards).find(is_pending).unwrap_or(shards);
             let next_seq = || *plane.ledger.watch(Feed::Assignments).borrow();
             serving == shards && supervisor.is_routed(*awaited_seq.get_or_insert_with(next_seq), now)
+        })
+        .await
+    }
+
+    /// Whether every broker applied the changes so far in time. `None` if the request did not ask.
+    pub async fn until_applied(self, plane: &ControlPlane, kind: ResourceKind) -> Option<bool> {
+        let feed = match kind {
+            ResourceKind::Stream => Feed::Streams,
+            ResourceKind::Cache => Feed::Caches,
         };
-        while !plane.supervise(&mut is_served).unwrap_or(false) {
+        let next_seq = *plane.ledger.watch(feed).borrow();
+        self.until(plane, |supervisor, now| supervisor.is_applied(kind, next_seq, now)).await
+    }
+
+    async fn until(
+        self,
+        plane: &ControlPlane,
+        mut is_done: impl FnMut(&mut Supervisor, Duration) -> bool,
+    ) -> Option<bool> {
+        let (limit, began) = (self.0?, Instant::now());
+        while !plane.supervise(&mut is_done).unwrap_or(false) {
             let waited = began.elapsed();
             if waited >= limit || plane.is_draining() {
                 return Some(false);
@@ -52,7 +70,7 @@ impl Wait {
 }
 
 pub async fn report(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(report): Document<RoutesReport>,

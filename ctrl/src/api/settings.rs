@@ -19,7 +19,7 @@ use super::request::Deferred;
 use super::warnings::Warnings;
 use crate::cluster_settings::guard::Change;
 use crate::cluster_settings::{InstanceSettings, Resolved, Values};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::{clock, row};
 
 /// Where an instance's peer listener gives other instances its [`InstanceSettings`].
@@ -38,7 +38,7 @@ pub fn routes(routes: &mut Routes) {
 
 /// The configurations of the instances that respond, by URL. An instance of an older release has none.
 pub async fn of_instances(
-    plane: &Plane,
+    plane: &ControlPlane,
     members: &[MemberView],
 ) -> BTreeMap<String, Option<InstanceSettings>> {
     let mut requests = Vec::new();
@@ -48,7 +48,10 @@ pub async fn of_instances(
     futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
-async fn of_instance(plane: &Plane, member: &MemberView) -> Option<(String, Option<InstanceSettings>)> {
+async fn of_instance(
+    plane: &ControlPlane,
+    member: &MemberView,
+) -> Option<(String, Option<InstanceSettings>)> {
     let url = member.instance.url.clone();
     if member.role == "active" {
         return Some((url, Some(plane.settings.instance.clone())));
@@ -63,14 +66,17 @@ async fn of_instance(plane: &Plane, member: &MemberView) -> Option<(String, Opti
     }
 }
 
-async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<ClusterSettings>, ApiError> {
+async fn list(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<ClusterSettings>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let instances = of_instances(&plane, &super::members::all(&plane).await?).await;
     Ok(Json(view(&plane, &*plane.cluster_settings()?, &instances)))
 }
 
 async fn change(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Extension(warnings): Extension<Warnings>,
     body: Deferred<SettingsChange>,
@@ -91,10 +97,14 @@ async fn change(
         settings.iter().map(|(key, value)| format!("{}{key}", if value.is_null() { '-' } else { '+' }));
     let author = caller.author.about(Vec::from_iter(signed).join(", "));
     let (holders, shared) = (plane.tiers().running_holders(clock::since_boot()), Arc::clone(&plane));
+    let must_recheck = names_stores && !plane.tiers().cluster_store_problems(clock::since_boot()).is_empty();
     let written = author.write(&plane, move |tx| {
         let old = Values::read(tx, &shared.settings)?;
-        let new =
+        let mut new =
             old.changed(&settings, &shared.settings, clock::wall_millis()).map_err(ApiError::invalid)?;
+        if must_recheck {
+            new.renew_stores(clock::wall_millis());
+        }
         let change =
             Change { old: &old, new: &new, holders: &holders, force, now_s: clock::wall().as_secs() };
         let warnings = change.prepare(tx)?.map_err(ApiError::conflict)?;
@@ -116,7 +126,7 @@ async fn change(
 
 /// A server of an older release would ignore the settings.
 fn require_upgraded(
-    plane: &Plane,
+    plane: &ControlPlane,
     instances: &BTreeMap<String, Option<InstanceSettings>>,
     with_brokers: bool,
 ) -> Result<(), ApiError> {
@@ -136,7 +146,7 @@ fn require_upgraded(
 }
 
 /// Waits until the running brokers have checked this revision of the stores. Returns those that have no result.
-async fn wait_for_checks(plane: &Plane, revision: u64) -> Result<Vec<String>, ApiError> {
+async fn wait_for_checks(plane: &ControlPlane, revision: u64) -> Result<Vec<String>, ApiError> {
     let began = Instant::now();
     loop {
         let running: Vec<String> = plane.supervise(|supervisor, now| {
@@ -157,7 +167,7 @@ async fn wait_for_checks(plane: &Plane, revision: u64) -> Result<Vec<String>, Ap
 }
 
 fn view(
-    plane: &Plane,
+    plane: &ControlPlane,
     cluster: &Resolved,
     instances: &BTreeMap<String, Option<InstanceSettings>>,
 ) -> ClusterSettings {

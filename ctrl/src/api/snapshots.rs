@@ -20,7 +20,7 @@ use super::request::{Deferred, Document};
 use super::tiers::{Stores, require_current_brokers};
 use crate::backup_runs::BackupRuns;
 use crate::catalog::CatalogError;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::{clock, row};
 
@@ -42,7 +42,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn step(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(store): Path<String>,
     Document(request): Document<BackupRunRequest>,
@@ -75,7 +75,7 @@ async fn step(
 }
 
 async fn histories(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(store): Path<String>,
 ) -> Result<Json<Vec<String>>, ApiError> {
@@ -83,7 +83,7 @@ async fn histories(
 }
 
 async fn clusters(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(store): Path<String>,
 ) -> Result<Json<Vec<String>>, ApiError> {
@@ -91,7 +91,7 @@ async fn clusters(
 }
 
 async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((store, cluster, dir)): Path<(String, String, String)>,
     params: Params,
@@ -102,7 +102,7 @@ async fn list(
 }
 
 async fn get(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((store, cluster, dir, name)): ObjectPath,
 ) -> Result<Json<StoredObject>, ApiError> {
@@ -113,7 +113,7 @@ async fn get(
 }
 
 async fn put(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((store, cluster, dir, name)): ObjectPath,
     params: Params,
@@ -126,7 +126,7 @@ async fn put(
 }
 
 async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((store, cluster, dir, name)): ObjectPath,
     params: Params,
@@ -136,7 +136,12 @@ async fn delete(
     run(&plane, &caller, &store, SnapshotAction::Delete { path }).await.map(|_| StatusCode::NO_CONTENT)
 }
 
-fn writable(plane: &Plane, store: &str, path: [String; 3], params: &Params) -> Result<[String; 3], ApiError> {
+fn writable(
+    plane: &ControlPlane,
+    store: &str,
+    path: [String; 3],
+    params: &Params,
+) -> Result<[String; 3], ApiError> {
     if path[1] == HOLDS && path[2] == plane.ledger.cluster_id() {
         return require_confirmed(plane).and_then(|()| checked(path));
     }
@@ -154,17 +159,17 @@ fn checked<const N: usize>(names: [String; N]) -> Result<[String; N], ApiError> 
     Ok(names)
 }
 
-fn require_confirmed(plane: &Plane) -> Result<(), ApiError> {
+fn require_confirmed(plane: &ControlPlane) -> Result<(), ApiError> {
     plane.ledger.view(Hold::read)?.map_or(Ok(()), |hold| Err(ApiError::conflict(hold.refusal())))
 }
 
-async fn require_store(plane: &Plane, store: &str) -> Result<(), ApiError> {
+async fn require_store(plane: &ControlPlane, store: &str) -> Result<(), ApiError> {
     Stores::read(plane, &[store]).await?.require(store)?;
     require_current_brokers(plane)
 }
 
 async fn run(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     store: &str,
     action: SnapshotAction,

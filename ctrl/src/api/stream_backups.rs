@@ -23,7 +23,7 @@ use super::tiers::{Stores, require_current_brokers};
 use crate::audit::TenantDeletion;
 use crate::catalog::CatalogError;
 use crate::limits::BACKUP_BYTES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::{clock, row};
 
@@ -60,16 +60,19 @@ struct Target {
 impl Target {
     /// Without `store`, it is the cluster's backup store, the stream's tier or else the default store.
     async fn read(
-        plane: &Plane,
+        plane: &ControlPlane,
         caller: &Caller,
         key: StreamKey,
         store: Option<&str>,
     ) -> Result<Target, ApiError> {
         let stream: Option<Stream> =
             plane.ledger.get(row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
-        let own = stream.as_ref().and_then(|stream| stream.stores().next());
-        let store =
-            store.or(plane.cluster_settings()?.backup_store()).or(own).unwrap_or(DEFAULT_STORE).to_owned();
+        let tier_store = stream.as_ref().and_then(|stream| stream.stores().next());
+        let store = store
+            .or(plane.cluster_settings()?.backup_store())
+            .or(tier_store)
+            .unwrap_or(DEFAULT_STORE)
+            .to_owned();
         let stores = Stores::read(plane, &[&store]).await?;
         stores.require(&store)?;
         require_confirmed(plane, caller)?;
@@ -79,7 +82,7 @@ impl Target {
     }
 
     /// The backups and offloaded histories that the caller may see.
-    async fn list(&self, plane: &Plane) -> Result<Vec<Backup>, ApiError> {
+    async fn list(&self, plane: &ControlPlane) -> Result<Vec<Backup>, ApiError> {
         let StoreOutcome::Listed(mut all) = self.run(plane, None, StoreAction::List).await? else {
             return Err(wrong_result());
         };
@@ -88,7 +91,7 @@ impl Target {
     }
 
     /// Refuses a backup that an earlier tenant of the same name may have made.
-    async fn require_own(&self, plane: &Plane, name: &str) -> Result<(), ApiError> {
+    async fn require_own(&self, plane: &ControlPlane, name: &str) -> Result<(), ApiError> {
         match self.horizon.is_none() || self.list(plane).await?.iter().any(|backup| backup.name == name) {
             true => Ok(()),
             false => Err(ApiError::not_found(format!(
@@ -111,7 +114,7 @@ impl Target {
     }
 
     /// The broker that leads a shard of [`Target::source`].
-    fn leader(&self, plane: &Plane, shard: u32) -> Result<String, ApiError> {
+    fn leader(&self, plane: &ControlPlane, shard: u32) -> Result<String, ApiError> {
         let shards = self.source()?.shards;
         if shard >= shards {
             return Err(ApiError::not_found(format!("the stream has shards 0 to {}", shards - 1)));
@@ -123,7 +126,7 @@ impl Target {
     }
 
     /// Checks that no stream still needs the backup.
-    fn require_no_restore(&self, plane: &Plane, backup: &str) -> Result<(), ApiError> {
+    fn require_no_restore(&self, plane: &ControlPlane, backup: &str) -> Result<(), ApiError> {
         let StreamKey { tenant_id, namespace, stream } = &self.key;
         let reads = |other: &Stream| {
             let source = other.tier.as_ref().and_then(|tier| tier.restore.as_ref());
@@ -146,7 +149,7 @@ impl Target {
 
     async fn run(
         &self,
-        plane: &Plane,
+        plane: &ControlPlane,
         node_id: Option<String>,
         action: StoreAction,
     ) -> Result<StoreOutcome, ApiError> {
@@ -163,10 +166,14 @@ impl Target {
         let messages: Vec<&mut String> = match &mut outcome {
             _ if self.sees_locations => Vec::new(),
             Err(failure) => vec![&mut failure.message],
-            Ok(StoreOutcome::Listed(all)) => {
-                all.iter_mut().flat_map(|own| &mut own.problem).map(|own| &mut own.message).collect()
+            Ok(StoreOutcome::Listed(all)) => all
+                .iter_mut()
+                .flat_map(|backup| &mut backup.problem)
+                .map(|problem| &mut problem.message)
+                .collect(),
+            Ok(StoreOutcome::Verified(step)) => {
+                step.damage.iter_mut().map(|damage| &mut damage.problem).collect()
             }
-            Ok(StoreOutcome::Verified(step)) => step.damage.iter_mut().map(|own| &mut own.problem).collect(),
             Ok(_) => Vec::new(),
         };
         for message in messages {
@@ -178,7 +185,7 @@ impl Target {
     /// Runs a step that changes the store, and adds it to the audit log.
     async fn change(
         &self,
-        plane: &Plane,
+        plane: &ControlPlane,
         caller: &Caller,
         action: StoreAction,
         what: String,
@@ -194,7 +201,7 @@ impl Target {
 }
 
 async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream)): Path<(String, String, String)>,
     params: Params,
@@ -205,7 +212,7 @@ async fn list(
 }
 
 /// An outdated catalog may have a tenant that was deleted since, and the store its successor's backups.
-fn require_confirmed(plane: &Plane, caller: &Caller) -> Result<(), ApiError> {
+fn require_confirmed(plane: &ControlPlane, caller: &Caller) -> Result<(), ApiError> {
     match !caller.is_operator() && plane.ledger.view(Hold::read)?.is_some() {
         true => Err(ApiError::conflict(
             "the catalog was restored and is not confirmed, so only operators can use backups",
@@ -216,7 +223,7 @@ fn require_confirmed(plane: &Plane, caller: &Caller) -> Result<(), ApiError> {
 
 /// Refuses to restore a backup that an earlier tenant of the same name may have made.
 pub async fn require_own(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     tenant: &str,
     source: &RestoreSource,
@@ -237,7 +244,7 @@ pub async fn require_own(
 }
 
 async fn copy(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
     params: Params,
@@ -253,14 +260,14 @@ async fn copy(
 }
 
 async fn finish(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, name)): Path<(String, String, String, String)>,
     params: Params,
     body: Deferred<BackupRequest>,
 ) -> Result<Json<Backup>, ApiError> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&name))?;
-    let BackupRequest { shards, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
+    let BackupRequest { shards, versions, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     let stream = target.source()?.clone();
     if stream.growth.iter().any(|growth| growth.from as usize == shards.len()) {
@@ -270,6 +277,9 @@ async fn finish(
     }
     if shards.len() != stream.shards as usize || shards.iter().any(|shard| shard.start > shard.end) {
         return Err(ApiError::invalid("shards must have the copied range of each shard"));
+    }
+    if versions.len() > shards.len() {
+        return Err(ApiError::invalid("versions must not be longer than shards"));
     }
     if groups.iter().any(|group| group.shard >= stream.shards) {
         return Err(ApiError::invalid("groups names a shard that the stream does not have"));
@@ -287,12 +297,13 @@ async fn finish(
         foreign: false,
         problem: None,
     };
-    target.change(&plane, &caller, StoreAction::Finish { backup: Box::new(backup.clone()) }, what).await?;
+    let action = StoreAction::Finish { backup: Box::new(backup.clone()), versions };
+    target.change(&plane, &caller, action, what).await?;
     Ok(Json(backup))
 }
 
 async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup)): Path<(String, String, String, String)>,
     params: Params,
@@ -308,7 +319,7 @@ async fn delete(
 }
 
 async fn verify(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
     params: Params,
@@ -326,7 +337,7 @@ async fn verify(
 }
 
 async fn repair(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
     params: Params,

@@ -6,8 +6,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
 use felix_wire::control::{
-    Action, Namespace, Object, ObjectKind, Page, Retention, Stream, StreamCreate, StreamPatch, StreamView,
-    Tier,
+    Action, Namespace, Object, ObjectKind, Page, ResourceKind, Retention, Stream, StreamCreate, StreamPatch,
+    StreamView, Tier,
 };
 
 use super::auth::{Caller, TenantCaller};
@@ -20,7 +20,7 @@ use super::tiers::Stores;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::tiers::takes_default_tier;
 use crate::{clock, row};
@@ -28,7 +28,7 @@ use crate::{clock, row};
 type StreamPath = Path<(String, String, String)>;
 
 pub async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     params: Params,
@@ -45,7 +45,7 @@ pub async fn list(
 }
 
 pub async fn create(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
@@ -86,7 +86,7 @@ pub fn create_in(
 }
 
 pub async fn get(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
     params: Params,
@@ -97,7 +97,11 @@ pub async fn get(
     view_when_served(&plane, stream, Wait::of(&params)?).await
 }
 
-async fn view_when_served(plane: &Plane, stream: Stream, wait: Wait) -> Result<Json<StreamView>, ApiError> {
+async fn view_when_served(
+    plane: &ControlPlane,
+    stream: Stream,
+    wait: Wait,
+) -> Result<Json<StreamView>, ApiError> {
     let served = wait.until_served(plane, stream.incarnation, stream.routed_shards()).await;
     let mut view = view(plane, stream)?;
     view.served = served;
@@ -107,7 +111,7 @@ async fn view_when_served(plane: &Plane, stream: Stream, wait: Wait) -> Result<J
 /// The stream without its tier. A bridge must know its shards and region, but should not be able to delete it.
 /// Its retention is that of the whole log, so that a copy without a tier keeps the same records.
 pub async fn layout(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<Json<Stream>, ApiError> {
@@ -155,7 +159,7 @@ impl schemars::JsonSchema for StreamSettings {
 
 /// What a bridge gives its copy. Of a tier, it reveals only the store's name and the limits.
 pub async fn settings(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<Json<StreamSettings>, ApiError> {
@@ -178,7 +182,7 @@ pub async fn settings(
 
 /// Finds a stream that the caller may manage or subscribe to.
 fn readable(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     tenant: &str,
     namespace: &str,
@@ -192,7 +196,7 @@ fn readable(
 }
 
 /// Adds the tier that the stream is about to get, without which its retention would seem to apply to the whole log.
-fn with_default_tier(plane: &Plane, mut stream: Stream) -> Result<Stream, ApiError> {
+fn with_default_tier(plane: &ControlPlane, mut stream: Stream) -> Result<Stream, ApiError> {
     if takes_default_tier(&stream) && super::tiers::has_default_store(plane)? {
         stream.take_default_tier();
     }
@@ -200,13 +204,15 @@ fn with_default_tier(plane: &Plane, mut stream: Stream) -> Result<Stream, ApiErr
 }
 
 pub async fn patch(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
     Extension(warnings): Extension<Warnings>,
+    params: Params,
     Document(body): Document<StreamPatch>,
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
+    let wait = Wait::of(&params)?;
     if let Some(stream) = plane.ledger.get(row::stream(&tenant, &namespace, &name))? {
         super::growth::check(&plane, stream, &body).await?;
     }
@@ -227,11 +233,13 @@ pub async fn patch(
     if warns {
         warnings.check_replicas(&plane, &patched)?;
     }
-    view(&plane, patched)
+    let mut view = view(&plane, patched)?;
+    view.served = wait.until_applied(&plane, ResourceKind::Stream).await;
+    Ok(view)
 }
 
 pub async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<StatusCode, ApiError> {
@@ -241,7 +249,7 @@ pub async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn view(plane: &Plane, stream: Stream) -> Result<Json<StreamView>, ApiError> {
+fn view(plane: &ControlPlane, stream: Stream) -> Result<Json<StreamView>, ApiError> {
     Ok(Json(BrokerDefaults::read(plane)?.view(stream)?))
 }
 

@@ -7,15 +7,17 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
-use felix_wire::control::{SystemFeatures, SystemHealth, SystemInfo};
+use felix_wire::control::{DEFAULT_STORE, SystemFeatures, SystemHealth, SystemInfo};
 
 use super::error::ApiError;
-use crate::health;
+use crate::backup_runs::BackupRuns;
 use crate::load::view::Selection;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
+use crate::store::StoreError;
 use crate::supervisor::Supervisor;
+use crate::{clock, health, row};
 
-pub async fn info(State(plane): State<Arc<Plane>>) -> Result<Json<SystemInfo>, ApiError> {
+pub async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemInfo>, ApiError> {
     // Brokers that are down count, so that an outage never weakens the default.
     let replicates = |supervisor: &mut Supervisor, _| {
         supervisor.policy.replication && supervisor.nodes().filter(|node| node.replicates()).count() >= 3
@@ -40,7 +42,7 @@ pub async fn info(State(plane): State<Arc<Plane>>) -> Result<Json<SystemInfo>, A
     }))
 }
 
-pub async fn health(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>, ApiError> {
+pub async fn health(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
     match plane.store_works() {
         true => Ok(ok()),
         false => Err(ApiError::internal()),
@@ -52,7 +54,7 @@ pub async fn live() -> Json<SystemHealth> {
     ok()
 }
 
-pub async fn ready(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>, ApiError> {
+pub async fn ready(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
     let ready = plane.is_ready();
     plane.metrics.ready_state.set(i64::from(ready));
     match ready {
@@ -62,11 +64,14 @@ pub async fn ready(State(plane): State<Arc<Plane>>) -> Result<Json<SystemHealth>
     }
 }
 
-pub async fn metrics(State(plane): State<Arc<Plane>>) -> impl IntoResponse {
+pub async fn metrics(State(plane): State<Arc<ControlPlane>>) -> impl IntoResponse {
     let facts = plane.wait_for_first_reports().await.and_then(|()| plane.ledger.view(health::Facts::read));
     match facts.and_then(|facts| plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))) {
         Ok(health) => plane.metrics.set_health(&health),
         Err(error) => plane.note_store_failure(&error),
+    }
+    if let Err(error) = measure_stores(&plane) {
+        plane.note_store_failure(&error);
     }
     let load = plane.with_loads(|loads, supervisor, now| {
         loads.view(
@@ -78,6 +83,19 @@ pub async fn metrics(State(plane): State<Arc<Plane>>) -> impl IntoResponse {
     load.await.into_iter().for_each(|load| plane.metrics.set_load(load));
     plane.metrics.ready_state.set(i64::from(plane.is_ready()));
     ([(CONTENT_TYPE, crate::metrics::MEDIA_TYPE)], plane.metrics.render())
+}
+
+/// A cluster that has a store for backups, or was restored from a backup, is expected to take backups.
+fn measure_stores(plane: &ControlPlane) -> Result<(), StoreError> {
+    let mut backups = plane.ledger.view(BackupRuns::all)?;
+    let was_restored = plane.ledger.view(|tx| tx.exists(&row::cluster_restore()))?;
+    let expected = plane.cluster_settings()?.backup_store().or(was_restored.then_some(DEFAULT_STORE));
+    if let Some(store) = expected.filter(|_| backups.is_empty()) {
+        backups.insert(store.to_owned(), BackupRuns::default());
+    }
+    let failing = plane.tiers().failing_brokers(clock::since_boot());
+    plane.metrics.set_stores(backups, failing, clock::wall().as_secs());
+    Ok(())
 }
 
 pub fn ok() -> Json<SystemHealth> {

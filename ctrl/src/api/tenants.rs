@@ -12,12 +12,12 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use crate::catalog;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::row;
 use crate::tokens::SigningKeys;
 
 pub async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<Tenant>>, ApiError> {
@@ -26,7 +26,7 @@ pub async fn list(
 }
 
 pub async fn create(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Document(body): Document<TenantCreate>,
 ) -> Result<(StatusCode, Json<Tenant>), ApiError> {
@@ -37,7 +37,7 @@ pub async fn create(
 }
 
 pub async fn delete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
 ) -> Result<StatusCode, ApiError> {

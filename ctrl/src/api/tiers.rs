@@ -23,7 +23,7 @@ use crate::cluster_settings::Values;
 use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::store::{StoreError, Want};
 use crate::tiers::{self, Reported};
@@ -53,7 +53,7 @@ pub struct Stores {
 
 impl Stores {
     /// Waits briefly for brokers that have just started, if no other has the `wanted` stores.
-    pub async fn read(plane: &Plane, wanted: &[&str]) -> Result<Stores, ApiError> {
+    pub async fn read(plane: &ControlPlane, wanted: &[&str]) -> Result<Stores, ApiError> {
         loop {
             let known = plane.tiers().stores(clock::since_boot());
             let mut missing = wanted.to_vec();
@@ -76,7 +76,7 @@ impl Stores {
 
     /// [`Stores::read`] for the tiers of new streams, after checking that the caller may read their backups.
     pub async fn for_tiers(
-        plane: &Plane,
+        plane: &ControlPlane,
         caller: &Caller,
         [tenant, namespace]: [&str; 2],
         streams: &[StreamCreate],
@@ -123,7 +123,7 @@ impl Stores {
     /// Checks that every broker with the store `old` also has `new`.
     pub fn require_beside(&self, new: &str, old: &str) -> Result<(), ApiError> {
         let brokers =
-            |name| self.known.iter().filter(move |own| own.name == name).flat_map(|own| &own.brokers);
+            |name| self.known.iter().filter(move |store| store.name == name).flat_map(|store| &store.brokers);
         if brokers(old).all(|broker| brokers(new).any(|other| other == broker)) {
             return Ok(());
         }
@@ -149,13 +149,13 @@ impl Stores {
 }
 
 /// Whether the cluster or a running broker defines the store that tiers every durable stream.
-pub fn has_default_store(plane: &Plane) -> Result<bool, ApiError> {
+pub fn has_default_store(plane: &ControlPlane) -> Result<bool, ApiError> {
     Ok(plane.cluster_settings()?.stores.contains_key(DEFAULT_STORE)
         || plane.tiers().stores(clock::since_boot()).iter().any(|store| store.name == DEFAULT_STORE))
 }
 
 /// For requests that brokers of an older release would ignore.
-pub fn require_current_brokers(plane: &Plane) -> Result<(), ApiError> {
+pub fn require_current_brokers(plane: &ControlPlane) -> Result<(), ApiError> {
     match plane.tiers().outdated(clock::since_boot()).join(", ") {
         old if old.is_empty() => Ok(()),
         old => Err(ApiError::conflict(format!("upgrade these brokers first: {old}"))),
@@ -163,20 +163,23 @@ pub fn require_current_brokers(plane: &Plane) -> Result<(), ApiError> {
 }
 
 /// Waits briefly for the brokers that have just started, or for all if this instance has.
-pub async fn wait_for_reports(plane: &Plane) -> Result<(), StoreError> {
+pub async fn wait_for_reports(plane: &ControlPlane) -> Result<(), StoreError> {
     while awaits_reports(plane)? {
         tokio::time::sleep(REPORT_POLL).await;
     }
     Ok(())
 }
 
-fn awaits_reports(plane: &Plane) -> Result<bool, StoreError> {
+fn awaits_reports(plane: &ControlPlane) -> Result<bool, StoreError> {
     let nodes = plane.ledger.list::<Node>(&row::nodes())?;
     Ok(nodes.iter().any(|node| plane.tiers().awaits(node, clock::wall_millis())))
 }
 
 /// A caller with `stream.manage` sees names and regions. Locations and brokers need `node.view`.
-async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Page<StoreView>>, ApiError> {
+async fn list(
+    State(plane): State<Arc<ControlPlane>>,
+    caller: Caller,
+) -> Result<Json<Page<StoreView>>, ApiError> {
     let sees_brokers = caller.allows(Action::NodeView, Object::Cluster);
     if !sees_brokers {
         caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
@@ -191,7 +194,7 @@ async fn list(State(plane): State<Arc<Plane>>, caller: Caller) -> Result<Json<Pa
 }
 
 async fn report(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<TierReport>,
@@ -232,7 +235,7 @@ async fn report(
 }
 
 /// Returns whether this report was the first to have the id of a store.
-async fn record_store_ids(plane: &Plane, report: &TierReport) -> Result<bool, CatalogError> {
+async fn record_store_ids(plane: &ControlPlane, report: &TierReport) -> Result<bool, CatalogError> {
     let mut recorded = false;
     for name in report.stores.iter().map(|store| &store.name) {
         if let Some(id) = report.store_ids.get(name).cloned()
@@ -262,7 +265,7 @@ fn check(report: &TierReport) -> Result<(), ApiError> {
     if counts.iter().any(|count| *count > TIER_ITEMS_MAX) {
         return Err(ApiError::invalid(format!("a list has more than {TIER_ITEMS_MAX} items")));
     }
-    if !prepared.iter().all(|own| catalog::is_directory_id(&own.id, own.incarnation)) {
+    if !prepared.iter().all(|directory| catalog::is_directory_id(&directory.id, directory.incarnation)) {
         return Err(ApiError::invalid("a prepared id must be <cluster id>-<incarnation>"));
     }
     Ok(stores
@@ -272,7 +275,10 @@ fn check(report: &TierReport) -> Result<(), ApiError> {
 }
 
 /// Writes the prepared ids and completed deletions. Returns whether an id was new, and the streams that were refused.
-async fn apply(plane: &Plane, report: &TierReport) -> Result<(bool, Vec<(StreamKey, String)>), CatalogError> {
+async fn apply(
+    plane: &ControlPlane,
+    report: &TierReport,
+) -> Result<(bool, Vec<(StreamKey, String)>), CatalogError> {
     let TierReport { stores, prepared, deleted, .. } = report.clone();
     if prepared.is_empty() && deleted.is_empty() {
         return Ok((false, Vec::new()));
@@ -302,7 +308,7 @@ async fn apply(plane: &Plane, report: &TierReport) -> Result<(bool, Vec<(StreamK
 }
 
 /// The first broker that has a store deletes in it.
-fn deletions(plane: &Plane, node_id: &str) -> Result<Vec<TierRef>, StoreError> {
+fn deletions(plane: &ControlPlane, node_id: &str) -> Result<Vec<TierRef>, StoreError> {
     let stores = plane.tiers().stores(clock::since_boot());
     let mut orders = Vec::new();
     for definitions in stores.chunk_by(|a, b| a.name == b.name) {
@@ -322,7 +328,7 @@ fn deletions(plane: &Plane, node_id: &str) -> Result<Vec<TierRef>, StoreError> {
 }
 
 async fn complete(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<StoreTaskResult>,

@@ -19,7 +19,7 @@ use super::request::{Deferred, Document};
 use crate::credentials::{self, Credential, Exchange, Source};
 use crate::idp::Identity;
 use crate::ledger::Tx;
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::rbac::scope::Filter;
 use crate::{clock, row, tokens};
 
@@ -37,7 +37,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn exchange(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     Anonymous(author): Anonymous,
     Path(tenant): Path<String>,
     headers: HeaderMap,
@@ -82,7 +82,7 @@ async fn exchange(
 }
 
 /// The name under which the tenant trusts the token's issuer, and who the token belongs to.
-async fn identify(plane: &Plane, tenant: &str, token: &str) -> Result<(String, Identity), ApiError> {
+async fn identify(plane: &ControlPlane, tenant: &str, token: &str) -> Result<(String, Identity), ApiError> {
     let issuer = tokens::unverified_claim(token, "iss").map_err(|_| ApiError::unauthorized())?;
     let trusted = |issuer: &str| plane.ledger.get::<IdpIssuer>(row::issuer(tenant, issuer));
     if let Some(idp) = trusted(&issuer)?.filter(|_| issuer != KUBERNETES_ISSUER) {
@@ -106,7 +106,7 @@ fn filter(body: ExchangeRequest) -> Result<Filter, ApiError> {
 }
 
 async fn refresh(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     Anonymous(author): Anonymous,
     Path(tenant): Path<String>,
     params: Params,
@@ -144,13 +144,14 @@ async fn refresh(
 
 /// Returns a token, if `key` is a valid service key of the tenant.
 pub fn trade_key(
-    plane: &Plane,
+    plane: &ControlPlane,
     tenant: &str,
     key: &str,
     audience: Audience,
 ) -> Result<Option<IssuedToken>, ApiError> {
     let find = || plane.ledger.view(|tx| Credential::find(tx, tenant, key, clock::wall().as_secs()));
-    let Some(found) = find()?.filter(|own| matches!(own.source, Source::Key { .. }) && own.matches(key))
+    let Some(found) = find()?
+        .filter(|credential| matches!(credential.source, Source::Key { .. }) && credential.matches(key))
     else {
         return Ok(None);
     };
@@ -160,7 +161,7 @@ pub fn trade_key(
 }
 
 fn issue(
-    plane: &Plane,
+    plane: &ControlPlane,
     tx: &mut Tx<'_>,
     tenant: &str,
     credential: &Credential,
@@ -200,7 +201,7 @@ fn issue(
 }
 
 async fn delegate(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(body): Document<DelegateRequest>,

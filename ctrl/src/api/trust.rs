@@ -14,7 +14,7 @@ use super::openapi::Routes;
 use super::request::Document;
 use crate::ledger::Tx;
 use crate::limits::{ISSUERS_MAX, SIGNING_KEYS_MAX};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::tokens::{SigningKeys, StagedKey};
 use crate::{auth_feed, clock, credentials, idp, row};
 
@@ -38,7 +38,7 @@ pub fn routes(routes: &mut Routes) {
 }
 
 async fn list_issuers(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
 ) -> Result<Json<Page<IdpIssuer>>, ApiError> {
@@ -47,7 +47,7 @@ async fn list_issuers(
 }
 
 async fn put_issuer(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<IdpIssuer>,
@@ -72,7 +72,7 @@ async fn put_issuer(
     written.await
 }
 
-fn check_issuer(plane: &Plane, idp: &IdpIssuer) -> Result<(), ApiError> {
+fn check_issuer(plane: &ControlPlane, idp: &IdpIssuer) -> Result<(), ApiError> {
     check_name("issuer", &idp.issuer)?;
     // These separate the issuer from a group and from a subject, so they would let it name another issuer's users.
     if idp.issuer.contains(['#', '|']) {
@@ -107,7 +107,7 @@ fn check_issuer(plane: &Plane, idp: &IdpIssuer) -> Result<(), ApiError> {
 }
 
 async fn delete_issuer(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((tenant, issuer)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
@@ -119,14 +119,14 @@ async fn delete_issuer(
 }
 
 async fn key_set(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     Path(tenant): Path<String>,
 ) -> Result<Json<Jwks>, ApiError> {
     Ok(Json(plane.ledger.view(|tx| keys_of(tx, &tenant))?.jwks()))
 }
 
 async fn list_keys(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
 ) -> Result<Json<SigningKeyIds>, ApiError> {
@@ -135,7 +135,7 @@ async fn list_keys(
 }
 
 async fn stage(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,
 ) -> Result<Json<SigningKeyIds>, ApiError> {
@@ -157,14 +157,15 @@ async fn stage(
 }
 
 async fn activate(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((tenant, kid)): Path<(String, String)>,
 ) -> Result<Json<SigningKeyIds>, ApiError> {
     caller.require_trust(&plane, &tenant)?;
     let keys = plane.ledger.view(|tx| keys_of(tx, &tenant))?;
-    let is_recent =
-        |own: &StagedKey| own.key.kid == kid && clock::wall().as_secs() < own.staged_at + KEY_CACHE_S;
+    let is_recent = |staged: &StagedKey| {
+        staged.key.kid == kid && clock::wall().as_secs() < staged.staged_at + KEY_CACHE_S
+    };
     if keys.staged.iter().any(is_recent)
         && let lagging @ [_, ..] = &auth_feed::lagging(&plane.ledger, &plane.auth_confirmed).await?[..]
     {
@@ -181,7 +182,7 @@ async fn activate(
 }
 
 async fn retire(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path((tenant, kid)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
@@ -200,7 +201,7 @@ async fn retire(
 }
 
 async fn change_keys(
-    plane: &Plane,
+    plane: &ControlPlane,
     caller: &Caller,
     tenant: String,
     change: impl Fn(&mut SigningKeys) -> Result<(), ApiError> + Send + 'static,

@@ -18,7 +18,7 @@ use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
 use crate::features::Feature;
 use crate::ledger::{Tx, WriteError};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::registry::registered_volumes;
 use crate::store::StoreError;
 use crate::supervisor::{Supervisor, VolumeQueue, find_volume};
@@ -41,7 +41,7 @@ struct Update {
 }
 
 async fn list(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<VolumeView>>, ApiError> {
@@ -79,7 +79,7 @@ fn unreported(node_id: &str, volume: NodeVolume) -> VolumeView {
 }
 
 async fn moves(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
 ) -> Result<Json<Page<VolumeMoveView>>, ApiError> {
@@ -96,7 +96,7 @@ async fn moves(
 }
 
 async fn order(
-    State(plane): State<Arc<Plane>>,
+    State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     body: Deferred<VolumeRequest>,
 ) -> Result<Json<Page<VolumeMoveView>>, ApiError> {
@@ -113,8 +113,9 @@ async fn order(
         await_log(&plane, node_id, shard).await?;
     }
     for _ in 0..ATTEMPTS_MAX {
-        let (shared, own) = (Arc::clone(&plane), request.clone());
-        let planned = plane.with_loads(move |_, supervisor, now| plan(&shared, supervisor, &own, shard, now));
+        let (shared, shared_request) = (Arc::clone(&plane), request.clone());
+        let planned = plane
+            .with_loads(move |_, supervisor, now| plan(&shared, supervisor, &shared_request, shard, now));
         let (updates, items) = planned.await??;
         if request.dry_run {
             return Ok(page(items));
@@ -123,7 +124,8 @@ async fn order(
         let message = format!("an operator's order: {:?}{volume}", request.action).to_lowercase();
         let written = caller.author.write(&plane, move |tx| {
             let written = store(tx, &updates)?;
-            for Update { node_id, .. } in updates.iter().filter(|own| written && own.old != own.new) {
+            for Update { node_id, .. } in updates.iter().filter(|update| written && update.old != update.new)
+            {
                 events::record(tx, clock::wall_millis(), "volume_order", node_id, message.clone())?;
             }
             Ok::<_, WriteError>(written)
@@ -136,9 +138,11 @@ async fn order(
 }
 
 /// A broker reports its logs once a second, so an order for a new replica waits for the next few reports.
-async fn await_log(plane: &Plane, node_id: &str, shard: ShardRef) -> Result<(), ApiError> {
+async fn await_log(plane: &ControlPlane, node_id: &str, shard: ShardRef) -> Result<(), ApiError> {
     let began = Instant::now();
-    while began.elapsed() < REPORT_WAIT && plane.supervise(|own, now| own.awaits_log(node_id, shard, now))? {
+    while began.elapsed() < REPORT_WAIT
+        && plane.supervise(|supervisor, now| supervisor.awaits_log(node_id, shard, now))?
+    {
         tokio::time::sleep(REPORT_WAIT / 100).await;
     }
     Ok(())
@@ -146,7 +150,7 @@ async fn await_log(plane: &Plane, node_id: &str, shard: ShardRef) -> Result<(), 
 
 /// Applies a request to the stored orders, and lists the moves that follow.
 fn plan(
-    plane: &Plane,
+    plane: &ControlPlane,
     supervisor: &Supervisor,
     request: &VolumeRequest,
     shard: Option<ShardRef>,
@@ -178,8 +182,8 @@ fn plan(
             }
             VolumeAction::Cancel => {
                 new.balancing = false;
-                new.moves.retain(|own| {
-                    !matches!(own.reason, VolumeMoveReason::Operator | VolumeMoveReason::Balance)
+                new.moves.retain(|queued| {
+                    !matches!(queued.reason, VolumeMoveReason::Operator | VolumeMoveReason::Balance)
                 });
             }
         }
@@ -190,7 +194,10 @@ fn plan(
 }
 
 /// Advances a broker's orders after its report, and returns them if the cluster allows moves.
-pub(super) async fn advance(plane: &Arc<Plane>, node_id: String) -> Result<Option<VolumeOrders>, ApiError> {
+pub(super) async fn advance(
+    plane: &Arc<ControlPlane>,
+    node_id: String,
+) -> Result<Option<VolumeOrders>, ApiError> {
     let (mut queue, own_id) = (plane.ledger.view(|tx| read(tx, &node_id))?, node_id.clone());
     let old = queue.clone();
     let update = plane.with_loads(move |_, supervisor, _| Update {
@@ -202,8 +209,9 @@ pub(super) async fn advance(plane: &Arc<Plane>, node_id: String) -> Result<Optio
     if update.new != queue && plane.ledger.view(|tx| Feature::StorageMoves.state(tx))?.is_usable() {
         let new = update.new.clone();
         let written = plane.ledger.write(move |tx| {
-            let for_space =
-                |queue: &VolumeQueue| queue.moves.iter().any(|own| own.reason == VolumeMoveReason::Space);
+            let for_space = |queue: &VolumeQueue| {
+                queue.moves.iter().any(|queued| queued.reason == VolumeMoveReason::Space)
+            };
             let written = store(tx, std::slice::from_ref(&update))?;
             if written && for_space(&update.new) && !for_space(&update.old) {
                 let message = "moving shards off a volume that is running out of space".to_owned();
@@ -232,7 +240,7 @@ fn store(tx: &mut Tx<'_>, updates: &[Update]) -> Result<bool, StoreError> {
             return Ok(false);
         }
     }
-    for Update { node_id, new, .. } in updates.iter().filter(|own| own.old != own.new) {
+    for Update { node_id, new, .. } in updates.iter().filter(|update| update.old != update.new) {
         if !Feature::StorageMoves.enable(tx)? {
             return Ok(false);
         }
@@ -243,7 +251,8 @@ fn store(tx: &mut Tx<'_>, updates: &[Update]) -> Result<bool, StoreError> {
 
 /// The ids of all brokers, or of the one that is wanted.
 fn select(supervisor: &Supervisor, wanted: Option<&str>) -> Result<Vec<String>, ApiError> {
-    let ids = supervisor.nodes().map(|node| &node.node_id).filter(|id| wanted.is_none_or(|own| own == *id));
+    let ids =
+        supervisor.nodes().map(|node| &node.node_id).filter(|id| wanted.is_none_or(|wanted| wanted == *id));
     let ids: Vec<String> = ids.cloned().collect();
     match wanted.filter(|_| ids.is_empty()) {
         Some(id) => Err(ApiError::not_found(format!("there is no node `{id:.64}`; see `felix node ls`"))),

@@ -9,7 +9,7 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::HeaderValue;
 
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::redundancy::Redundancy;
 use crate::store::StoreError;
 use axum::http::header::{CONTENT_LENGTH, WARNING};
@@ -30,7 +30,7 @@ impl Warnings {
     /// Warns if a stream or cache gets fewer replicas than it asks for.
     pub fn check_replicas<'a>(
         &self,
-        plane: &Plane,
+        plane: &ControlPlane,
         resource: impl Into<Redundancy<'a>>,
     ) -> Result<(), StoreError> {
         let cluster = plane.cluster_settings()?;

@@ -10,7 +10,7 @@ use crate::store::MemoryStore;
 use crate::supervisor::{Cause, Decision};
 use crate::tokens::SigningKeys;
 
-async fn world() -> Arc<Ledger> {
+async fn test_ledger() -> Arc<Ledger> {
     let ledger = Arc::new(Ledger::open(Arc::new(MemoryStore::default()), 1_000, 1).unwrap());
     ledger
         .write(|tx| {
@@ -86,7 +86,7 @@ const STALE: Applied = Applied { written: 0, stale: 1 };
 
 #[tokio::test]
 async fn a_seat_is_written_only_on_the_generation_it_was_planned_on() {
-    let ledger = world().await;
+    let ledger = test_ledger().await;
     let incarnation = create(&ledger).await;
     let token = ledger.write(take_over).await.unwrap();
     assert_eq!(apply_one(&ledger, token, seat("a", incarnation, None)).await.unwrap(), WRITTEN);
@@ -101,7 +101,7 @@ async fn a_seat_is_written_only_on_the_generation_it_was_planned_on() {
 
 #[tokio::test]
 async fn a_stale_decision_writes_nothing() {
-    let ledger = world().await;
+    let ledger = test_ledger().await;
     let incarnation = create(&ledger).await;
     let earlier = ledger.write(take_over).await.unwrap();
     let token = ledger.write(take_over).await.unwrap();
@@ -129,7 +129,7 @@ async fn a_stale_decision_writes_nothing() {
 
 #[tokio::test]
 async fn a_plan_of_an_earlier_placer_is_refused() {
-    let ledger = world().await;
+    let ledger = test_ledger().await;
     let incarnation = create(&ledger).await;
     let earlier = ledger.write(take_over).await.unwrap();
     let later = ledger.write(take_over).await.unwrap();
@@ -141,7 +141,7 @@ async fn a_plan_of_an_earlier_placer_is_refused() {
 
 #[tokio::test]
 async fn a_placement_for_an_earlier_incarnation_is_not_written() {
-    let ledger = world().await;
+    let ledger = test_ledger().await;
     let token = ledger.write(take_over).await.unwrap();
     let first = create(&ledger).await;
     ledger.write(|tx| delete_stream(tx, "t", "n", "s")).await.unwrap();
@@ -153,7 +153,7 @@ async fn a_placement_for_an_earlier_incarnation_is_not_written() {
 
 #[tokio::test]
 async fn generations_of_one_shard_only_rise_also_over_a_deletion() {
-    let ledger = world().await;
+    let ledger = test_ledger().await;
     let token = ledger.write(take_over).await.unwrap();
     let first = create(&ledger).await;
     apply_one(&ledger, token, seat("a", first, None)).await.unwrap();

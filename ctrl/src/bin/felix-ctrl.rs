@@ -8,6 +8,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use felix_ctrl::config::{self, Config, Flags, LogFormat, StorageBackend};
 use felix_ctrl::{offline, service};
 use felix_wire::input::command;
+use felix_wire::input::journal::{self, Priority};
 use felix_wire::input::manual::Manual;
 use felix_wire::trace::Exporter;
 use tracing_subscriber::EnvFilter;
@@ -92,7 +93,7 @@ fn main() -> ExitCode {
         Err(Failure::Service(error)) => (error, 1),
     };
     // Some parsers return multi-line errors.
-    eprintln!("felix-ctrl: {}", format!("{error:#}").replace('\n', " "));
+    journal::print(Priority::Error, &format!("felix-ctrl: {error:#}").replace('\n', " "));
     ExitCode::from(status)
 }
 
@@ -154,7 +155,7 @@ fn start_logs(config: &Config) -> anyhow::Result<tracing_appender::non_blocking:
     // openraft logs every heartbeat that fails. Its fatal errors end the process with their own message.
     let filter = EnvFilter::try_new(format!("openraft=off,{}", config.log_level))
         .context("log_level is not a valid filter")?;
-    let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
+    let (writer, guard) = tracing_appender::non_blocking(journal::Log);
     let logs = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer);
     match config.log_format {
         LogFormat::Text => logs.with_ansi(false).init(),

@@ -105,8 +105,9 @@ pub(super) fn restored(body: &StreamCreate) -> Vec<Growth> {
     let source = body.tier.as_ref().and_then(|tier| tier.restore.as_ref());
     let cut = |growth: &Growth| {
         let ends = source.iter().flat_map(|source| &source.ends).take(growth.from as usize);
-        let boundaries =
-            ends.zip(0..).map(|(end, at)| *growth.boundaries.get(at).map_or(end, |own| own.min(end)));
+        let boundaries = ends
+            .zip(0..)
+            .map(|(end, at)| *growth.boundaries.get(at).map_or(end, |boundary| boundary.min(end)));
         Growth { from: growth.from, state: GrowthState::Done, boundaries: boundaries.collect() }
     };
     body.growth.iter().map(cut).collect()

@@ -54,7 +54,7 @@ pub fn adopt_orphan(
 ) -> Result<(), CatalogError> {
     // A broker may have missed a change. Older releases stored no revision, so their tiers decide.
     let best = holders.iter().min_by_key(|OrphanView { orphan, .. }| {
-        let revision = orphan.definition.as_ref().map(|own| own.revision().number);
+        let revision = orphan.definition.as_ref().map(|definition| definition.revision().number);
         (Reverse((revision, tier_of(orphan).map(|tier| tier.id.is_some()))), orphan.default_settings)
     });
     let OrphanView { id, orphan, node_id } = best.ok_or(CatalogError::NotFound("the orphan"))?;
@@ -116,10 +116,10 @@ pub fn adopt_shards(
         let shard = ShardRef { incarnation: stream.incarnation, index };
         let found = holders
             .iter()
-            .filter_map(|(node, held)| Some((node, held.iter().find(|own| own.shard == shard)?)));
-        match found.max_by_key(|(_, own)| own.replicated) {
-            Some((node, own)) => {
-                let frozen = own.replicated && Feature::Replication.enable(tx)?;
+            .filter_map(|(node, held)| Some((node, held.iter().find(|log| log.shard == shard)?)));
+        match found.max_by_key(|(_, log)| log.replicated) {
+            Some((node, log)) => {
+                let frozen = log.replicated && Feature::Replication.enable(tx)?;
                 assign(tx, &definition, index, node, frozen)?;
             }
             None if all_reported => {}

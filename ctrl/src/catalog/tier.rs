@@ -292,8 +292,8 @@ pub(super) fn order_deletion(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), Sto
     let (key, incarnation) = (stream.key(), stream.incarnation);
     let cluster_id: String = tx.get(&row::cluster_id())?.unwrap_or_default();
     // An aborted restore has objects but no id yet.
-    let own = TierMove { store: tier.store.clone(), id: tier.directory_id(&cluster_id, incarnation) };
-    for TierMove { store, id } in std::iter::once(own).chain(tier.moving.clone()) {
+    let current = TierMove { store: tier.store.clone(), id: tier.directory_id(&cluster_id, incarnation) };
+    for TierMove { store, id } in std::iter::once(current).chain(tier.moving.clone()) {
         tx.put(row::tier_deletion(&store, &id), &TierRef { key: key.clone(), incarnation, store, id });
     }
     Ok(())

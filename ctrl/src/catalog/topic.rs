@@ -23,9 +23,9 @@ pub fn alteration(
     if !request.apply_configs(&mut stream.cleanup, &mut stream.kafka_configs) {
         return Err(CatalogError::Invalid("a config has an invalid value"));
     }
-    let turns = |name, to| stream.kafka_switch(name) == Some(to) && found.kafka_switch(name) != Some(to);
+    let switches = |name, to| stream.kafka_switch(name) == Some(to) && found.kafka_switch(name) != Some(to);
     let mut found = found.clone();
-    if found.active_tier().is_some() && turns(KAFKA_REMOTE_STORAGE, false) {
+    if found.active_tier().is_some() && switches(KAFKA_REMOTE_STORAGE, false) {
         if stream.kafka_switch(DELETE_ON_DISABLE) != Some(true) {
             return Err(CatalogError::Invalid(
                 "the topic has a tier, and remote.storage.enable=false deletes the records that only its store has; \
@@ -34,7 +34,7 @@ pub fn alteration(
         }
         found = tier::delete_history(tx, found)?;
         (stream.tier, stream.retention) = (found.tier.clone(), found.retention);
-    } else if found.active_tier().is_some() && turns(KAFKA_REMOTE_COPY_DISABLE, true) {
+    } else if found.active_tier().is_some() && switches(KAFKA_REMOTE_COPY_DISABLE, true) {
         return Err(CatalogError::Invalid("a topic with a tier supports only remote.log.copy.disable=false"));
     }
     set_limits(&mut stream, &found, request);
@@ -78,7 +78,7 @@ fn set_limits(stream: &mut Stream, found: &Stream, request: &TopicRequest) {
         _ => (Retention::default(), [false; 2]),
     };
     let [only_compacted, only_compacts] =
-        [found, stream].map(|own| own.cleanup.policy == CleanupPolicy::Compact);
+        [found, stream].map(|stream| stream.cleanup.policy == CleanupPolicy::Compact);
     for (limit, is_set) in TopicLimit::ALL.into_iter().zip(sets) {
         let (old_whole, old_local) = (limit.get(found.topic_retention()), limit.get(found.retention));
         let whole = if is_set { limit.get(new) } else { old_whole };

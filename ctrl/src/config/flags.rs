@@ -85,6 +85,9 @@ pub struct Flags {
     /// Give up on a copy that makes no progress for this long
     #[arg(long, global = true, value_name = "TIME")]
     pub shard_restore_stall_ms: Option<String>,
+    /// Move no leaders or replicas to a broker for this long after it starts, except to replace another
+    #[arg(long, global = true, value_name = "TIME")]
+    pub balance_delay_ms: Option<String>,
     /// Regions that may hold another region's data, such as `eu>uk,eu>ch`
     #[arg(long, global = true, value_name = "PAIRS")]
     pub region_bridges: Option<String>,

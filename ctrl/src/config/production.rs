@@ -125,11 +125,11 @@ impl Config {
     }
 
     pub(super) fn shared_settings(&self) -> BTreeMap<String, Value> {
-        let (own, defaults) = (json!(self), json!(Config::default()));
+        let (values, defaults) = (json!(self), json!(Config::default()));
         SHARED
             .iter()
-            .filter(|key| own[key] != defaults[key] || self.overrides.contains(**key))
-            .map(|key| ((*key).to_owned(), own[key].clone()))
+            .filter(|key| values[key] != defaults[key] || self.overrides.contains(**key))
+            .map(|key| ((*key).to_owned(), values[key].clone()))
             .collect()
     }
 

@@ -166,6 +166,7 @@ impl Config {
                     .unwrap_or_default(),
                 restore_after: Duration::from_millis(self.shard_restore_after_ms),
                 stall_after: Duration::from_millis(self.shard_restore_stall_ms),
+                balance_delay: Duration::from_millis(self.balance_delay_ms),
                 ..Policy::default()
             },
             bootstrap: bootstrap.map(|token| BootstrapSettings {
@@ -193,6 +194,7 @@ impl Config {
             dev: self.dev,
             takes_members: self.takes_members(),
             shared: self.shared_settings(),
+            metrics_ip: Some(self.metrics_bind.ip()).filter(|ip| !ip.is_loopback()),
             instance: self.instance_settings(),
             kubernetes: self.kubernetes_release.clone().map(|release| Kubernetes {
                 release,

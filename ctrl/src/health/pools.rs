@@ -29,7 +29,9 @@ fn describe(pool: Pool) -> (&'static str, bool, &'static str) {
         Pool::Readers => {
             ("subscriptions and watches", false, "close some, or raise max_subscriptions_total on {nodes}")
         }
-        Pool::WatchedKeys => ("memory for watched keys", true, "close some watches"),
+        Pool::WatchedKeys => {
+            ("memory for watched keys", true, "close some watches or filtered subscriptions")
+        }
         Pool::Connections => ("connections", false, "close some, or raise max_client_connections on {nodes}"),
         Pool::KafkaConnections => {
             ("Kafka connections", false, "close some, or raise kafka_max_connections on {nodes}")

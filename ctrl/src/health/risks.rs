@@ -6,7 +6,6 @@ use felix_wire::input::show_seconds;
 use super::{Facts, Kind, WARNING};
 use crate::backup_runs::BackupRuns;
 use crate::ledger::Tx;
-use crate::row;
 use crate::store::StoreError;
 
 /// From this many brokers on, the CLI replicates new durable streams.
@@ -30,7 +29,8 @@ const BACKUP_OVERDUE: Kind = Kind {
     severity: WARNING,
     code: "backup_overdue",
     problem: "",
-    action: "read the output of `felix cluster backup --store {nodes} --every`, or start it; --unschedule ends the schedule",
+    action: "read the output of `felix cluster backup --store {nodes} --every INTERVAL`, or start it; \
+             --unschedule ends the schedule",
 };
 const RESTORE_UNFINISHED: Kind = Kind {
     severity: WARNING,
@@ -43,11 +43,12 @@ const RESTORE_UNFINISHED: Kind = Kind {
 pub fn check_risks(facts: &Facts, health: &ClusterHealth, instances: usize) -> Vec<Finding> {
     let is_alone = instances == 1 && health.replicated_shards > 0;
     let mut findings = Vec::from_iter(is_alone.then(|| SINGLE_CONTROL_PLANE.finding("cluster", "", "")));
-    let is_single = |own: &&Definition| match own {
-        Definition::Stream(own) => own.durable && own.replication_factor == 1,
-        Definition::Cache(own) => own.namespace != KAFKA_NAMESPACE && own.replication_factor == 1,
+    let is_single = |resource: &&Definition| match resource {
+        Definition::Stream(stream) => stream.durable && stream.replication_factor == 1,
+        Definition::Cache(cache) => cache.namespace != KAFKA_NAMESPACE && cache.replication_factor == 1,
     };
-    let mut names = Vec::from_iter(facts.resources.iter().filter(is_single).map(|own| own.path().join("/")));
+    let mut names =
+        Vec::from_iter(facts.resources.iter().filter(is_single).map(|resource| resource.path().join("/")));
     if names.len() > LISTED_MAX {
         let more = names.split_off(LISTED_MAX).len();
         names.push(format!("and {more} more"));
@@ -60,8 +61,8 @@ pub fn check_risks(facts: &Facts, health: &ClusterHealth, instances: usize) -> V
 
 /// One finding for each store whose scheduled backups have stopped, or keep failing.
 pub fn check_backups(tx: &mut Tx<'_>, now: u64) -> Result<Vec<Finding>, StoreError> {
-    let overdue = tx.list::<BackupRuns>(&row::all_backup_runs())?.into_iter().filter_map(|(key, runs)| {
-        let (store, age) = (row::last_part(&key), show_seconds(runs.overdue(now)?));
+    let overdue = BackupRuns::all(tx)?.into_iter().filter_map(|(store, runs)| {
+        let age = show_seconds(runs.overdue(now)?);
         Some(BACKUP_OVERDUE.finding(
             &store,
             &format!("no complete cluster backup has been written for {age}"),
@@ -73,5 +74,5 @@ pub fn check_backups(tx: &mut Tx<'_>, now: u64) -> Result<Vec<Finding>, StoreErr
 
 /// A finding while `felix cluster restore` runs, or after it was interrupted.
 pub fn check_restore(restore: Option<ClusterRestore>) -> Option<Finding> {
-    restore.filter(|own| !own.is_finished()).map(|_| RESTORE_UNFINISHED.finding("cluster", "", ""))
+    restore.filter(|restore| !restore.is_finished()).map(|_| RESTORE_UNFINISHED.finding("cluster", "", ""))
 }

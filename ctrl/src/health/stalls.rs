@@ -67,7 +67,8 @@ fn findings<'a>(cores: impl Iterator<Item = (&'a str, &'a CoreLoad)>) -> Vec<Fin
     let mut found = BTreeMap::<(&str, Kind), (BTreeSet<String>, BTreeSet<&str>)>::new();
     for (node, core) in cores {
         let lost = core.lost_ids.iter().map(|shard| (shard, IDS_LOST, format!("shard {}", shard.index)));
-        let stalls = core.stalled_groups.iter().map(|own| (&own.shard, stalled(own.cause), describe(own)));
+        let stalls =
+            core.stalled_groups.iter().map(|group| (&group.shard, stalled(group.cause), describe(group)));
         for (shard, kind, place) in lost.chain(stalls) {
             let (places, nodes) = found.entry((&shard.stream, kind)).or_default();
             places.insert(place);

@@ -141,7 +141,7 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
             VolumeState::Faulty(fault) => Some(kind_of(fault)),
         };
         let moves = supervisor.volume_queue(node).map(|queue| supervisor.volume_moves(node, queue));
-        if !supervisor.policy.paused && moves.iter().flatten().any(|own| own.problem.is_some()) {
+        if !supervisor.policy.paused && moves.iter().flatten().any(|view| view.problem.is_some()) {
             findings.push(MOVE_BLOCKED.finding(node, "", node));
         }
         for found in [STALLED, FULL, UNWRITABLE, FAILED, ABSENT, OTHER, LOW, FILLING, SCRUB_OVERDUE] {
@@ -153,7 +153,7 @@ pub(super) fn check_volumes(supervisor: &Supervisor, now: Duration) -> Vec<Findi
             };
             let places: Vec<_> = supervisor
                 .volume_conditions(node)
-                .filter(|own| kind(own) == Some(found))
+                .filter(|condition| kind(condition) == Some(found))
                 .map(describe)
                 .collect();
             if !places.is_empty() {

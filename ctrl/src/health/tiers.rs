@@ -86,8 +86,8 @@ const STORE_UNUSABLE: Kind = Kind {
     severity: WARNING,
     code: "store_unusable",
     problem: "{nodes} cannot use the cluster's store: ",
-    action: "fix access to the store on {nodes}, or correct it with `felix cluster set`. Under systemd, a directory \
-             outside /mnt and /srv must be in ReadWritePaths",
+    action: "fix access to the store on {nodes}, or correct it with `felix cluster set`. If the store is a directory \
+             outside /mnt and /srv, systemd must have it in ReadWritePaths",
 };
 const OWN_STORE_UNUSABLE: Kind = Kind {
     problem: "{nodes} cannot use the store, although other brokers can: ",
@@ -148,7 +148,7 @@ pub fn check_tiers(
                 health.findings.push(finding);
             }
         }
-        if stores.iter().filter(|own| own.name == *store).count() > 1 {
+        if stores.iter().filter(|info| info.name == *store).count() > 1 {
             health.findings.push(STORE_DIFFERS.finding(&subject, "", ""));
         }
     }

@@ -96,9 +96,9 @@ async fn a_decision_on_rows_that_changed_is_retried() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_cannot_get_its_turn_gives_up() {
+async fn a_write_that_cannot_get_the_lock_gives_up() {
     let ledger = ledger(10);
-    let _turn = Arc::clone(&ledger.turn).lock_owned().await;
+    let _guard = Arc::clone(&ledger.write_lock).lock_owned().await;
     let written = ledger
         .write(|tx| {
             tx.put(b"k\0a".to_vec(), &1);

@@ -100,7 +100,7 @@ impl Balancer {
     fn moves_by_load(&mut self, loads: &Loads, supervisor: &Supervisor, now: Duration) -> Vec<Move> {
         let rules = if now < self.continues_until { CONTINUE } else { START };
         self.weigh(loads.helpful(supervisor, rules, now), now);
-        // After a copy or an outage, the figures are still catching up.
+        // After a copy or an outage, the metrics are still catching up.
         if !self.evidence.is_empty()
             && !supervisor.rows().all(|row| supervisor.is_steady(row.shard_ref(), now))
         {
@@ -147,7 +147,7 @@ impl Balancer {
         now: Duration,
     ) -> Duration {
         let leader = supervisor.row(shard).and_then(|row| loads.measured(&row.leader, shard, now));
-        let bytes = leader.filter(|_| copies).map_or(0, |own| own.sample.size_bytes);
+        let bytes = leader.filter(|_| copies).map_or(0, |measured| measured.sample.size_bytes);
         let moves = self.moved.get(&shard).map_or(0, |moved| moved.count);
         (EVIDENCE + Duration::from_secs(bytes / COPY_BYTES_PER_SEC))
             .saturating_mul(2_u32.saturating_pow(moves))

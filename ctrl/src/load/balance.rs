@@ -212,7 +212,7 @@ impl Loads {
     /// Whether a shard has enough load to be worth a move.
     pub(super) fn is_busy(&self, row: &Assignment, now: Duration) -> bool {
         self.measured(&row.leader, row.shard_ref(), now)
-            .is_some_and(|own| own.average_percent >= SHARD_PERCENT_MIN)
+            .is_some_and(|measured| measured.average_percent >= SHARD_PERCENT_MIN)
     }
 
     /// Plans greedily, each time taking the move that most reduces the sum of the squared loads. It copies a shard only if
@@ -229,8 +229,8 @@ impl Loads {
         let (mut moves, mut refused, mut moved) = (Vec::new(), Vec::new(), vec![false; left.len()]);
         while moves.len() < rules.moves_max && refused.len() < REFUSALS_MAX {
             let best = |copies: bool| {
-                let shards = left.iter().enumerate().filter(|(at, own)| {
-                    !moved[*at] && allowed(Choice { shard: own.row.shard_ref(), copies })
+                let shards = left.iter().enumerate().filter(|(at, candidate)| {
+                    !moved[*at] && allowed(Choice { shard: candidate.row.shard_ref(), copies })
                 });
                 let options = shards.flat_map(|(at, shard)| {
                     shard
@@ -253,7 +253,7 @@ impl Loads {
                 Target::Core(core) => Some(Destination::Core(core)),
                 Target::Leader(node_id) | Target::Broker(node_id) => supervisor
                     .move_for_load(row.shard_ref(), node_id, now)
-                    .map(|own| Destination::Broker(own.into())),
+                    .map(|decision| Destination::Broker(decision.into())),
             };
             let Some(to) = to else {
                 refused.push((at, target));
@@ -282,7 +282,7 @@ impl Loads {
             |row: &&Assignment| self.is_busy(row, now) && Choice::both(row).into_iter().any(allowed);
         let mut rows = Vec::from_iter(supervisor.rows().filter(is_movable));
         let percent = |row: &Assignment| {
-            self.measured(&row.leader, row.shard_ref(), now).map_or(0.0, |own| own.average_percent)
+            self.measured(&row.leader, row.shard_ref(), now).map_or(0.0, |measured| measured.average_percent)
         };
         rows.sort_by(|a, b| percent(b).total_cmp(&percent(a)));
         let found = rows.iter().filter_map(|row| self.candidate(supervisor, row.shard_ref(), now).ok());
@@ -364,8 +364,9 @@ impl<'a> Candidate<'a> {
                 .collect();
         }
         let is_free = rules.between_cores && !(rules.keeps_pins && row.pinned_core.is_some());
-        let own = (0..cores.0[leader].len() as u16).filter(|_| is_free).map(Target::Core);
-        own.chain(self.replicas[1..].iter().filter(|_| travels).map(|(node_id, _)| Target::Leader(node_id)))
+        let local = (0..cores.0[leader].len() as u16).filter(|_| is_free).map(Target::Core);
+        local
+            .chain(self.replicas[1..].iter().filter(|_| travels).map(|(node_id, _)| Target::Leader(node_id)))
             .collect()
     }
 
@@ -374,10 +375,10 @@ impl<'a> Candidate<'a> {
         target: Target<'a>,
         cores: &'s Cores<'a>,
     ) -> impl Iterator<Item = Shift<'a>> + 's {
-        let at = |node_id, own: &Measured| CoreRef { node_id, core: usize::from(own.sample.core) };
+        let at = |node_id, measured: &Measured| CoreRef { node_id, core: usize::from(measured.sample.core) };
         let (leader, led) = self.replicas[0];
-        let shifts = self.replicas.iter().filter_map(move |&(node_id, own)| {
-            let (from, percent) = (at(node_id, own), own.average_percent);
+        let shifts = self.replicas.iter().filter_map(move |&(node_id, measured)| {
+            let (from, percent) = (at(node_id, measured), measured.average_percent);
             Some(match target {
                 Target::Core(core) => Shift {
                     from,

@@ -56,15 +56,18 @@ impl Loads {
     /// Updates the window, and returns it in percent.
     pub(super) fn copy_window(&mut self, now: Duration) -> u8 {
         let all = Vec::from_iter(self.brokers.keys().filter_map(|id| Some(&self.fresh(id, now)?.served)));
-        let loss = all.iter().filter(|own| now < own.busy_until).map(|own| own.loss()).reduce(f64::max);
-        let has_clients = all.iter().any(|own| own.has_clients);
-        let is_copying = all.iter().any(|own| own.copies);
+        let loss =
+            all.iter().filter(|served| now < served.busy_until).map(|served| served.loss()).reduce(f64::max);
+        let has_clients = all.iter().any(|served| served.has_clients);
+        let is_copying = all.iter().any(|served| served.copies);
         match loss {
             Some(loss) if is_copying => self.window.adjust(loss, now),
             _ => {
                 // What was measured without a copy says nothing about the next one.
                 self.window = Window { percent: PERCENT_MIN, grows_at: now + 2 * STEP };
-                for Served { inside, outside, .. } in self.brokers.values_mut().map(|own| &mut own.served) {
+                for Served { inside, outside, .. } in
+                    self.brokers.values_mut().map(|broker| &mut broker.served)
+                {
                     (*inside, *outside) = Default::default();
                 }
             }

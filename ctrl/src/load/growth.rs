@@ -19,8 +19,11 @@ pub struct GrowthStep {
 impl Loads {
     /// The steps that are due. There are none in a restored catalog, because brokers may be further along.
     pub fn growth_steps(&self, supervisor: &Supervisor, now: Duration) -> Vec<GrowthStep> {
-        let streams =
-            supervisor.growing.values().filter(|_| !supervisor.policy.unconfirmed).map(|own| &own.stream);
+        let streams = supervisor
+            .growing
+            .values()
+            .filter(|_| !supervisor.policy.unconfirmed)
+            .map(|growth| &growth.stream);
         let step = |stream: &Stream| {
             let growth = stream.growing()?;
             let next = if growth.state == GrowthState::Placing {

@@ -1,5 +1,5 @@
 //! The last 15 minutes of load, for the console's charts. Sans-io. Scope: one per active instance; nothing is stored.
-//! Invariants: series and their points are bounded; a figure that is not known is absent, never zero.
+//! Invariants: series and their points are bounded; a metric that is not known is absent, never zero.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -84,9 +84,9 @@ impl History {
         cores.iter().for_each(|core| sums.traffic += core.per_second);
         let busy = |core: &CoreLoad| core.busy_percent.clamp(0.0, 100.0);
         sums.busy_percent += cores.iter().map(busy).sum::<f64>() / cores.len() as f64;
-        for (shard, own) in shards.iter().filter(|(_, own)| own.sample.leader) {
-            if own.sample.per_second != Traffic::default() {
-                *sums.shards.entry(*shard).or_default() += own.sample.per_second;
+        for (shard, measured) in shards.iter().filter(|(_, measured)| measured.sample.leader) {
+            if measured.sample.per_second != Traffic::default() {
+                *sums.shards.entry(*shard).or_default() += measured.sample.per_second;
             }
         }
     }
@@ -126,17 +126,19 @@ impl Loads {
         let (mut total, mut busy) = (Traffic::default(), Vec::new());
         for broker in load.brokers.into_iter().flatten() {
             let mut point = LoadPoint::default();
-            if let Some(own) = sums.get(&broker.node_id) {
-                let (traffic, percent) =
-                    (mean(own.traffic, own.reports), own.busy_percent / own.reports as f64);
+            if let Some(broker_sums) = sums.get(&broker.node_id) {
+                let (traffic, percent) = (
+                    mean(broker_sums.traffic, broker_sums.reports),
+                    broker_sums.busy_percent / broker_sums.reports as f64,
+                );
                 (point.per_second, point.busy_percent) = (Some(traffic), Some(rounded(percent)));
                 total += traffic;
                 busy.push(percent);
                 for (row, sum) in
-                    own.shards.iter().filter_map(|(shard, sum)| Some((supervisor.row(*shard)?, sum)))
+                    broker_sums.shards.iter().filter_map(|(shard, sum)| Some((supervisor.row(*shard)?, sum)))
                 {
                     *by_stream.entry(AssignmentKey { shard: 0, ..row.key.clone() }).or_default() +=
-                        mean(*sum, own.reports);
+                        mean(*sum, broker_sums.reports);
                 }
             }
             points.push((Subject::Broker(broker.node_id), point));
@@ -144,18 +146,21 @@ impl Loads {
         let busy_percent = (!busy.is_empty()).then(|| rounded(busy.iter().sum::<f64>() / busy.len() as f64));
         let per_second = busy_percent.map(|_| total);
         points.push((Subject::Cluster, LoadPoint { per_second, busy_percent, ..LoadPoint::default() }));
-        for own in load.streams {
-            let key = Subject::key(&own.tenant_id, &own.namespace, &own.stream, own.kind);
+        for stream in load.streams {
+            let key = Subject::key(&stream.tenant_id, &stream.namespace, &stream.stream, stream.kind);
             let per_second = Some(by_stream.get(&key).copied().unwrap_or_default());
-            let point = LoadPoint { per_second, size_bytes: own.size_bytes, ..LoadPoint::default() };
+            let point = LoadPoint { per_second, size_bytes: stream.size_bytes, ..LoadPoint::default() };
             points.push((
                 Subject::Stream(key),
-                if own.unreachable_shards == 0 { point } else { LoadPoint::default() },
+                if stream.unreachable_shards == 0 { point } else { LoadPoint::default() },
             ));
         }
-        for own in load.groups {
-            let key = Subject::key(&own.tenant_id, &own.namespace, &own.stream, ResourceKind::Stream);
-            points.push((Subject::Group(key, own.group), LoadPoint { lag: own.lag, ..LoadPoint::default() }));
+        for group in load.groups {
+            let key = Subject::key(&group.tenant_id, &group.namespace, &group.stream, ResourceKind::Stream);
+            points.push((
+                Subject::Group(key, group.group),
+                LoadPoint { lag: group.lag, ..LoadPoint::default() },
+            ));
         }
         points
     }
@@ -165,6 +170,6 @@ impl Loads {
 fn mean(sum: Traffic, reports: u64) -> Traffic {
     let Traffic { requests, records, bytes_in, bytes_out } = sum;
     let [requests, records, bytes_in, bytes_out] =
-        [requests, records, bytes_in, bytes_out].map(|own| own.div_ceil(reports));
+        [requests, records, bytes_in, bytes_out].map(|sum| sum.div_ceil(reports));
     Traffic { requests, records, bytes_in, bytes_out }
 }

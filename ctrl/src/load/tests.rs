@@ -24,7 +24,7 @@ fn cluster(shards: u32, shards_per_core: u32) -> Supervisor {
 
 /// Each shard has a core and a percentage of it.
 fn report(seq: u64, shards: &[(u16, u64)]) -> LoadReport {
-    let on = |core| shards.iter().filter(move |(own, _)| *own == core);
+    let on = |core| shards.iter().filter(move |(home, _)| *home == core);
     let core = |core| CoreLoad {
         core,
         busy_percent: on(core).map(|(_, percent)| *percent as f64).sum(),
@@ -69,7 +69,7 @@ fn balanced(shards: &[(u16, u64)], shards_per_core: u32) -> (Vec<u32>, Vec<f64>)
     (0..30).for_each(|seq| _ = loads.report(&supervisor, "b", report(seq, shards), NOW));
     let plan = loads.balance(&supervisor, None, NOW);
     (
-        plan.moves.iter().map(|own| own.key.shard).collect(),
+        plan.moves.iter().map(|planned| planned.key.shard).collect(),
         plan.cores.iter().map(|core| core.after_percent).collect(),
     )
 }

@@ -1,5 +1,5 @@
 //! Joins the load reports with the assignments, for operators. Pure.
-//! Invariants: a figure that depends on an unreachable broker is absent or marked, never zero.
+//! Invariants: a metric that depends on an unreachable broker is absent or marked, never zero.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -44,7 +44,8 @@ impl Loads {
                 lags.entry(follower.node_id).and_modify(|worst| *worst = lag.max(*worst)).or_insert(lag);
                 replica_lag = replica_lag.max(Some(lag));
             }
-            let measured = self.measured(&row.leader, row.shard_ref(), now).filter(|own| own.sample.leader);
+            let measured =
+                self.measured(&row.leader, row.shard_ref(), now).filter(|measured| measured.sample.leader);
             shards.push(Led { row, measured, replica_lag });
         }
         let (mut load, mut shown) = (ClusterLoad::default(), Vec::new());
@@ -55,13 +56,13 @@ impl Loads {
                 shown.extend(stream);
             }
         }
-        let busy = |shard: &Led<'_>| shard.measured.map_or(-1.0, |own| own.busy_percent);
+        let busy = |shard: &Led<'_>| shard.measured.map_or(-1.0, |measured| measured.busy_percent);
         shown.sort_by(|a, b| busy(b).total_cmp(&busy(a)));
-        load.streams.sort_by_key(|own| {
+        load.streams.sort_by_key(|stream| {
             Reverse((
-                own.unreachable_shards > 0,
-                own.per_second.map(|rate| cost(rate) as u64),
-                own.size_bytes,
+                stream.unreachable_shards > 0,
+                stream.per_second.map(|rate| cost(rate) as u64),
+                stream.size_bytes,
             ))
         });
         load.groups.sort_by_key(|group| group.lag.map(Reverse));
@@ -101,7 +102,7 @@ impl Loads {
     fn group_loads(&self, stream: &[Led<'_>]) -> impl Iterator<Item = GroupLoad> {
         let key = &stream[0].row.key;
         let complete = stream.iter().all(|shard| shard.measured.is_some());
-        // An old report still tells which groups there are.
+        // An old report still lists the groups.
         let last = |shard: &Led<'_>| {
             Some(&self.brokers.get(&shard.row.leader)?.shards.get(&shard.row.shard_ref())?.sample)
         };
@@ -132,7 +133,7 @@ impl Loads {
     }
 }
 
-/// A group's figures, summed over its shards.
+/// A group's metrics, summed over its shards.
 struct GroupTotals {
     lag: u64,
     in_flight: u64,
@@ -167,11 +168,11 @@ fn shard_load(&Led { row, measured, replica_lag }: &Led<'_>) -> ShardLoad {
     ShardLoad {
         key: row.key.clone(),
         node_id: row.leader.clone(),
-        core: measured.map(|own| own.sample.core),
+        core: measured.map(|measured| measured.sample.core),
         pinned_core: row.pinned_core,
-        busy_percent: measured.map(|own| rounded(own.busy_percent)),
-        per_second: measured.map(|own| own.sample.per_second),
-        size_bytes: measured.map(|own| own.sample.size_bytes),
+        busy_percent: measured.map(|measured| rounded(measured.busy_percent)),
+        per_second: measured.map(|measured| measured.sample.per_second),
+        size_bytes: measured.map(|measured| measured.sample.size_bytes),
         replica_lag: measured.and(replica_lag),
     }
 }
@@ -180,8 +181,8 @@ fn stream_load(stream: &[Led<'_>]) -> StreamLoad {
     let key = &stream[0].row.key;
     let samples = || stream.iter().filter_map(|shard| Some(&shard.measured?.sample));
     let reachable = samples().count();
-    let complete_sum = |figure: fn(&ShardSample) -> Option<u64>| {
-        samples().map(figure).reduce(|total, own| Some(total?.saturating_add(own?))).flatten()
+    let complete_sum = |metric: fn(&ShardSample) -> Option<u64>| {
+        samples().map(metric).reduce(|total, value| Some(total?.saturating_add(value?))).flatten()
     };
     StreamLoad {
         tenant_id: key.tenant_id.clone(),

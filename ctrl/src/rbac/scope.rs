@@ -15,20 +15,22 @@ pub struct Filter {
 impl Filter {
     /// Narrows permissions whose implied permissions are already listed.
     pub fn apply(&self, all: &[Permission]) -> Vec<Permission> {
-        let wanted = |own: &&Permission| {
-            self.actions.as_ref().is_none_or(|actions| actions.iter().any(|name| name == own.action.as_str()))
+        let wanted = |permission: &&Permission| {
+            self.actions
+                .as_ref()
+                .is_none_or(|actions| actions.iter().any(|name| name == permission.action.as_str()))
         };
         let mut kept: Vec<Permission> = all.iter().filter(wanted).cloned().collect();
         if let Some(resources) = &self.resources {
             let resources = resources.iter().filter_map(|text| ObjectPattern::parse(text).ok());
             kept = resources
-                .flat_map(|to| Vec::from_iter(kept.iter().filter_map(|own| narrow(own, &to))))
+                .flat_map(|to| Vec::from_iter(kept.iter().filter_map(|permission| narrow(permission, &to))))
                 .collect();
         }
         if let Some(pairs) = &self.permissions {
             let matching = |pair: Permission| {
-                let same = kept.iter().filter(|own| own.action == pair.action);
-                Vec::from_iter(same.filter_map(|own| narrow(own, &pair.object)))
+                let same = kept.iter().filter(|permission| permission.action == pair.action);
+                Vec::from_iter(same.filter_map(|permission| narrow(permission, &pair.object)))
             };
             kept = pairs.iter().filter_map(|text| Permission::parse(text).ok()).flat_map(matching).collect();
         }
@@ -43,9 +45,10 @@ impl Filter {
 /// A permission on groups also limits a permission on their stream to those groups, so it must stay with the latter.
 pub fn restrictions(all: &[Permission], kept: &[Permission]) -> Vec<Permission> {
     let mut found = Vec::new();
-    for group in all.iter().filter(|own| own.object.kind() == ObjectKind::Group) {
-        let limited = |own: &&Permission| {
-            own.object.kind() == ObjectKind::Stream && on_groups(own.action) == on_groups(group.action)
+    for group in all.iter().filter(|permission| permission.object.kind() == ObjectKind::Group) {
+        let limited = |permission: &&Permission| {
+            permission.object.kind() == ObjectKind::Stream
+                && on_groups(permission.action) == on_groups(group.action)
         };
         found.extend(kept.iter().filter(limited).filter_map(|stream| narrow(group, &stream.object)));
     }
@@ -54,17 +57,21 @@ pub fn restrictions(all: &[Permission], kept: &[Permission]) -> Vec<Permission> 
 
 /// Whether `held` allows everything that `wanted` allows.
 pub fn covers(held: &[Permission], wanted: &Permission) -> bool {
-    let action = |own: &Permission| own.action == wanted.action || on_groups(own.action) == wanted.action;
-    let kind = |own: &Permission| {
-        let (own, wanted_kind) = (own.object.kind(), wanted.object.kind());
-        own == wanted_kind
+    let action = |permission: &Permission| {
+        permission.action == wanted.action || on_groups(permission.action) == wanted.action
+    };
+    let kind = |permission: &Permission| {
+        let (held_kind, wanted_kind) = (permission.object.kind(), wanted.object.kind());
+        held_kind == wanted_kind
             || matches!(
-                (own, wanted_kind),
+                (held_kind, wanted_kind),
                 (ObjectKind::Stream, ObjectKind::Group) | (ObjectKind::Cluster, ObjectKind::Node)
             )
             || is_scoped(wanted.action)
     };
-    held.iter().any(|own| action(own) && kind(own) && contains(&own.object, &wanted.object))
+    held.iter().any(|permission| {
+        action(permission) && kind(permission) && contains(&permission.object, &wanted.object)
+    })
 }
 
 /// Whether `inner` is `outer` or lies inside it. No tenant contains the cluster, and the cluster contains no tenant.
@@ -80,17 +87,17 @@ pub fn contains(outer: &ObjectPattern, inner: &ObjectPattern) -> bool {
 }
 
 /// The part of a permission that `to` covers.
-fn narrow(own: &Permission, to: &ObjectPattern) -> Option<Permission> {
-    if own.object.kind() == to.kind() && contains(&own.object, to) {
-        return Permission::new(own.action, to.clone()).ok();
+fn narrow(permission: &Permission, to: &ObjectPattern) -> Option<Permission> {
+    if permission.object.kind() == to.kind() && contains(&permission.object, to) {
+        return Permission::new(permission.action, to.clone()).ok();
     }
-    let mut path = segments(&own.object);
+    let mut path = segments(&permission.object);
     for (ours, theirs) in path.iter_mut().zip(segments(to)).filter(|(ours, _)| *ours == "*") {
         *ours = theirs;
     }
-    let kind = own.object.to_string().split_once(':')?.0.to_owned();
+    let kind = permission.object.to_string().split_once(':')?.0.to_owned();
     let object = ObjectPattern::parse(&format!("{kind}:{}", path.join("/"))).ok()?;
-    contains(to, &object).then_some(Permission { action: own.action, object })
+    contains(to, &object).then_some(Permission { action: permission.action, object })
 }
 
 /// These actions apply to everything inside their object.

@@ -62,8 +62,8 @@ impl Newer {
             (Definition::Stream(catalog), Definition::Stream(brokers)) => {
                 let chosen = if source == SettingsSource::Brokers { brokers } else { catalog };
                 let retention = chosen.tier.as_ref().map(|tier| tier.retention).unwrap_or_default();
-                let in_use = [brokers, catalog].into_iter().find_map(|own| {
-                    own.tier.clone().filter(|tier| tier.id.is_some() || tier.next_id.is_some())
+                let in_use = [brokers, catalog].into_iter().find_map(|definition| {
+                    definition.tier.clone().filter(|tier| tier.id.is_some() || tier.next_id.is_some())
                 });
                 let tier = in_use.or_else(|| chosen.tier.clone());
                 // Shards cannot be taken away again, whichever side is chosen.

@@ -166,7 +166,7 @@ fn forget_drained(
     let mut identity = identity.clone();
     if let Some(mut queue) = tx.get::<VolumeQueue>(&row::node_volumes(node_id))? {
         let is_gone =
-            |id: &String, empty: &mut bool| *empty && identity.volumes.iter().all(|own| own.id != *id);
+            |id: &String, empty: &mut bool| *empty && identity.volumes.iter().all(|volume| volume.id != *id);
         let gone: Vec<String> = queue.draining.extract_if(.., is_gone).map(|(id, _)| id).collect();
         identity.lost_volumes.extend(gone);
         tx.put(row::node_volumes(node_id), &queue);
@@ -364,7 +364,7 @@ fn check_volumes(
     let accounted_for = |id: &String| {
         identity.volumes.iter().any(|volume| volume.id == *id) || identity.lost_volumes.contains(id)
     };
-    if known.volumes.iter().any(|own| identity.volumes.iter().all(|volume| volume.id != own.id)) {
+    if known.volumes.iter().any(|recorded| identity.volumes.iter().all(|volume| volume.id != recorded.id)) {
         check_not_swapped(tx, node_id, identity)?;
     }
     let missing: Vec<&NodeVolume> = known.volumes.iter().filter(|v| !accounted_for(&v.id)).collect();
@@ -402,8 +402,10 @@ fn check_not_swapped(tx: &mut Tx<'_>, node_id: &str, identity: &NodeIdentity) ->
     for (_, other) in tx.list::<Node>(&row::nodes())? {
         let owner = &other.node_id;
         let Some(known) = tx.get::<Known>(&row::node_identity(owner))? else { continue };
-        let taken =
-            identity.volumes.iter().find(|volume| known.volumes.iter().any(|own| own.id == volume.id));
+        let taken = identity
+            .volumes
+            .iter()
+            .find(|volume| known.volumes.iter().any(|recorded| recorded.id == volume.id));
         if let Some(NodeVolume { id, path, .. }) = taken
             && owner != node_id
             && other.status.lifecycle != Lifecycle::Left

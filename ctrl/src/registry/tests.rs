@@ -4,7 +4,7 @@ use super::*;
 use crate::ledger::Ledger;
 use crate::store::MemoryStore;
 
-fn world() -> Arc<Ledger> {
+fn test_ledger() -> Arc<Ledger> {
     Arc::new(Ledger::open(Arc::new(MemoryStore::default()), 10, 1).unwrap())
 }
 
@@ -38,7 +38,7 @@ async fn join(ledger: &Arc<Ledger>, node_id: &str, addr: &str) -> Result<Node, R
 
 #[tokio::test]
 async fn every_registration_is_live_with_the_next_incarnation() {
-    let ledger = world();
+    let ledger = test_ledger();
     assert_eq!(join(&ledger, "a", "127.0.0.1:1").await.unwrap().status.incarnation, 1);
     for end in [drain, deregister] {
         run(&ledger, move |tx| end(tx, "a")).await.unwrap();
@@ -52,7 +52,7 @@ async fn every_registration_is_live_with_the_next_incarnation() {
 
 #[tokio::test]
 async fn two_serving_nodes_never_share_an_address() {
-    let ledger = world();
+    let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     let taken = join(&ledger, "b", "127.0.0.1:1").await;
     assert!(matches!(taken, Err(RegistryError::Conflict(_))));
@@ -62,7 +62,7 @@ async fn two_serving_nodes_never_share_an_address() {
 
 #[tokio::test]
 async fn a_registration_that_makes_no_sense_is_refused() {
-    let ledger = world();
+    let ledger = test_ledger();
     let with = |change: fn(&mut RegisterNode)| {
         let mut body = request("a", "127.0.0.1:1");
         change(&mut body);
@@ -93,7 +93,7 @@ async fn a_registration_that_makes_no_sense_is_refused() {
 
 #[tokio::test]
 async fn drain_and_deregister_take_already_there_as_success() {
-    let ledger = world();
+    let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     for _ in 0..2 {
         let node = run(&ledger, |tx| drain(tx, "a")).await.unwrap();
@@ -109,7 +109,7 @@ async fn drain_and_deregister_take_already_there_as_success() {
 
 #[tokio::test]
 async fn only_the_silent_registration_itself_is_marked_down() {
-    let ledger = world();
+    let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     assert!(!run(&ledger, |tx| mark_down(tx, "a", 1)).await.unwrap());
@@ -120,7 +120,7 @@ async fn only_the_silent_registration_itself_is_marked_down() {
 
 #[tokio::test]
 async fn a_patch_moves_between_live_and_draining_only() {
-    let ledger = world();
+    let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     let set = |lifecycle| {
         let body = NodePatch { lifecycle: Some(lifecycle), ..NodePatch::default() };
@@ -137,7 +137,7 @@ async fn a_patch_moves_between_live_and_draining_only() {
 
 #[tokio::test]
 async fn a_node_is_deleted_only_when_nothing_needs_it() {
-    let ledger = world();
+    let ledger = test_ledger();
     join(&ledger, "a", "127.0.0.1:1").await.unwrap();
     assert!(matches!(run(&ledger, |tx| delete(tx, "a")).await, Err(RegistryError::Conflict(_))));
     run(&ledger, |tx| deregister(tx, "a")).await.unwrap();

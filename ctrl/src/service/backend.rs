@@ -10,7 +10,7 @@ use super::ServiceError;
 use super::tls::{self, Tls};
 use crate::ca::Authority;
 use crate::config::{Config, StorageBackend};
-use crate::plane::{Plane, Settings};
+use crate::plane::{ControlPlane, Settings};
 use crate::store::{
     Group, MemoryStore, NewMember, PostgresStore, RaftFiles, RaftStore, SledStore, StandaloneStore,
 };
@@ -22,7 +22,7 @@ const JOIN_RETRY: Duration = Duration::from_millis(250);
 /// A store that is open, or can be once the instance knows its address.
 pub enum Backend {
     /// With its embedded store, if it has one.
-    Standalone(Arc<Plane>, Option<Arc<StandaloneStore>>),
+    Standalone(Arc<ControlPlane>, Option<Arc<StandaloneStore>>),
     Raft(Box<SledStore>),
     Postgres,
 }
@@ -39,7 +39,7 @@ impl Backend {
         }
         let Some(directory) = config.store_folder() else {
             return Ok(Backend::Standalone(
-                Plane::open(Arc::new(MemoryStore::default()), settings.clone())?,
+                ControlPlane::open(Arc::new(MemoryStore::default()), settings.clone())?,
                 None,
             ));
         };
@@ -49,7 +49,10 @@ impl Backend {
         let sled = SledStore::open(&directory)?;
         if !RaftFiles::exist(&sled)? && config.backend() != StorageBackend::Raft {
             let store = Arc::new(StandaloneStore::new(sled));
-            return Ok(Backend::Standalone(Plane::open(store.clone(), settings.clone())?, Some(store)));
+            return Ok(Backend::Standalone(
+                ControlPlane::open(store.clone(), settings.clone())?,
+                Some(store),
+            ));
         }
         match config.peer_bind {
             Some(_) => Ok(Backend::Raft(Box::new(sled))),

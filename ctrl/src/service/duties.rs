@@ -15,7 +15,7 @@ use super::tls::Certificates;
 use crate::ca::Authority;
 use crate::config::Config;
 use crate::ledger::WriteError;
-use crate::plane::{Plane, Settings};
+use crate::plane::{ControlPlane, Settings};
 use crate::store::{Confirmer, Group, Role, StandaloneStore, StoreError};
 use crate::{clock, credentials, join, reconcile, row};
 
@@ -29,8 +29,8 @@ const HANDOVER_WAIT: Duration = Duration::from_secs(2);
 const HANDOVER_POLL: Duration = Duration::from_millis(5);
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 
-/// Starts the loops of an active instance. They end when its plane drains.
-pub fn start_loops(plane: &Arc<Plane>) -> Vec<JoinHandle<()>> {
+/// Starts the loops of an active instance. They end when its control plane drains.
+pub fn start_loops(plane: &Arc<ControlPlane>) -> Vec<JoinHandle<()>> {
     vec![
         tokio::spawn(reconcile::place_shards(Arc::clone(plane))),
         tokio::spawn(reconcile::sweep_leases(Arc::clone(plane))),
@@ -116,7 +116,7 @@ async fn activate(
 ) -> Result<Arc<Active>, StoreError> {
     let (store, settings) = (group.activate(epoch).await?, settings.clone());
     let opened = tokio::task::spawn_blocking(move || {
-        let plane = Plane::open(store, settings)?;
+        let plane = ControlPlane::open(store, settings)?;
         // Loads every assignment, which must not happen on the thread that serves requests.
         plane.supervise(|_, _| ()).map(|()| plane)
     });
@@ -146,7 +146,7 @@ async fn stay_active(front: &Front, group: &Group, active: Arc<Active>) {
     plane.begin_drain();
 }
 
-async fn tend_group(plane: Arc<Plane>, group: Group) {
+async fn tend_group(plane: Arc<ControlPlane>, group: Group) {
     loop {
         if let Ok(members) = group.members().await {
             announce_instances(&plane, members.into_iter().map(|member| member.instance).collect()).await;
@@ -161,7 +161,7 @@ async fn tend_group(plane: Arc<Plane>, group: Group) {
 }
 
 /// Stores the addresses that brokers follow.
-pub async fn announce_instances(plane: &Plane, mut instances: Vec<Instance>) {
+pub async fn announce_instances(plane: &ControlPlane, mut instances: Vec<Instance>) {
     instances.retain(|instance| !instance.peer_url.is_empty());
     instances.sort();
     instances.dedup();
@@ -174,7 +174,7 @@ pub async fn announce_instances(plane: &Plane, mut instances: Vec<Instance>) {
     note(plane, written.await);
 }
 
-async fn delete_expired(plane: Arc<Plane>) {
+async fn delete_expired(plane: Arc<ControlPlane>) {
     let (mut drain, token_ttl_s) = (plane.drain_signal(), plane.settings.token_ttl.as_secs());
     while tokio::time::timeout(EXPIRY_CHECK, drain.wait_for(|draining| *draining)).await.is_err() {
         plane.token_requests.retain_recent();
@@ -187,7 +187,7 @@ async fn delete_expired(plane: Arc<Plane>) {
 }
 
 /// Keeps the CA certificates in the ConfigMap that pods mount, even if a deployment tool empties it.
-async fn publish_authorities(plane: Arc<Plane>) {
+async fn publish_authorities(plane: Arc<ControlPlane>) {
     let Some(kubernetes) = &plane.settings.kubernetes else { return };
     let (mut drain, mut published, mut warned) = (plane.drain_signal(), 0, false);
     let mut published_at = Instant::now();
@@ -206,7 +206,7 @@ async fn publish_authorities(plane: Arc<Plane>) {
     }
 }
 
-fn note(plane: &Plane, outcome: Result<(), WriteError>) {
+fn note(plane: &ControlPlane, outcome: Result<(), WriteError>) {
     if let Err(WriteError::Store(error)) = outcome {
         plane.note_store_failure(&error);
     }

@@ -25,7 +25,7 @@ use crate::api::{self, request};
 use crate::cluster_settings::InstanceSettings;
 use crate::limits::{BODY_BYTES_MAX, REPLICA_REPORT_BYTES_MAX, REQUEST_TIMEOUT};
 use crate::metrics::{self, Metrics};
-use crate::plane::Plane;
+use crate::plane::ControlPlane;
 use crate::store::{Confirmer, Group};
 
 /// How long a request waits for an active instance: longer than an election or a lease.
@@ -59,7 +59,7 @@ pub enum Serving {
 
 /// The routes of the active instance.
 pub struct Active {
-    pub plane: Arc<Plane>,
+    pub plane: Arc<ControlPlane>,
     /// `None` for a standalone instance.
     pub confirmer: Option<Arc<Confirmer>>,
     public: Router,
@@ -68,7 +68,7 @@ pub struct Active {
 }
 
 impl Active {
-    pub fn new(plane: Arc<Plane>, confirmer: Option<Arc<Confirmer>>) -> Arc<Active> {
+    pub fn new(plane: Arc<ControlPlane>, confirmer: Option<Arc<Confirmer>>) -> Arc<Active> {
         let [public, bootstrap, operations] =
             [api::public, api::bootstrap, api::operations].map(|routes| routes(Arc::clone(&plane)));
         Arc::new(Active { plane, confirmer, public, bootstrap, operations })
@@ -134,6 +134,13 @@ impl Front {
                 if path == api::settings::INSTANCE_PATH && !parts.headers.contains_key(ORIGIN_HEADER) =>
             {
                 return Ok(axum::Json(&self.settings).into_response());
+            }
+            (_, Some(Group::Raft(raft)))
+                if is_probe
+                    && parts.uri.query().is_some_and(felix_wire::control::asks_in_sync)
+                    && !raft.is_voter() =>
+            {
+                return Err(ApiError::not_ready("this instance does not vote yet"));
             }
             _ if is_probe && !matches!(serving, Serving::Here(_)) => {
                 return self.standby_probe(path, &serving);

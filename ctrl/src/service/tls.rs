@@ -69,7 +69,7 @@ pub struct Certificates {
 
 impl Certificates {
     pub fn new(config: &Config) -> Result<(Certificates, Tls), String> {
-        let mut own = Certificates {
+        let mut certificates = Certificates {
             api: watch::Sender::default(),
             peers: watch::Sender::default(),
             http: watch::Sender::default(),
@@ -80,14 +80,14 @@ impl Certificates {
             ca_version: 0,
             renew_at: 0,
         };
-        own.reload_files()?;
+        certificates.reload_files()?;
         let tls = Tls {
-            api: config.serves_tls().then(|| own.api.subscribe()),
-            peers: own.peers.subscribe(),
-            http: own.http.subscribe(),
-            unusable: own.unusable.subscribe(),
+            api: config.serves_tls().then(|| certificates.api.subscribe()),
+            peers: certificates.peers.subscribe(),
+            http: certificates.http.subscribe(),
+            unusable: certificates.unusable.subscribe(),
         };
-        Ok((own, tls))
+        Ok((certificates, tls))
     }
 
     /// Uses `tls_cert` and `tls_key` if they have changed. An unusable pair is reported once.

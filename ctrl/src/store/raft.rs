@@ -178,6 +178,11 @@ impl RaftStore {
         }))
     }
 
+    /// Whether this member has a vote, as far as it knows.
+    pub fn is_voter(&self) -> bool {
+        self.raft.metrics().borrow().membership_config.voter_ids().any(|voter| voter == self.member)
+    }
+
     /// Goes silent, so that the others elect a leader.
     pub(super) fn resign(&self) -> bool {
         let members = self.members();

@@ -81,16 +81,20 @@ impl Shard {
         })
     }
 
-    fn bytes_left(&self, node_id: &str, own: Option<&ReplicaStatus>) -> Option<u64> {
-        let votes = self.may_vote(node_id) && !own.is_some_and(|own| self.is_lost(node_id, own));
+    fn bytes_left(&self, node_id: &str, status: Option<&ReplicaStatus>) -> Option<u64> {
+        let votes = self.may_vote(node_id) && !status.is_some_and(|status| self.is_lost(node_id, status));
         if votes || node_id == self.row.leader {
             return None;
         }
         let leader = self.leader_status()?;
-        let by_size = size(leader).saturating_sub(own.map_or(0, size));
+        let by_size = size(leader).saturating_sub(status.map_or(0, size));
         // A copy that still holds records that its leader has removed can be as large as the leader, yet far behind.
         let is_misleading = self.contents.start > 0 || by_size == 0;
-        Some(own.filter(|_| is_misleading).map_or(by_size, |own| by_size.max(self.bytes_behind(leader, own))))
+        Some(
+            status
+                .filter(|_| is_misleading)
+                .map_or(by_size, |status| by_size.max(self.bytes_behind(leader, status))),
+        )
     }
 
     /// The leader's bytes after the end of a copy, if all its records were of one size.

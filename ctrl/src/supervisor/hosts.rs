@@ -6,14 +6,13 @@ use std::time::Duration;
 
 use felix_wire::control::{COPIES_MAX, Lifecycle, MoveReason, Node};
 
-use super::{Contact, Shard, Spec, Supervisor};
+use super::{Contact, Policy, Shard, Spec, Supervisor};
 use crate::placement::share::Load;
 
 /// A copy keeps a core busy for about half of the time, because it waits for each page.
 const LARGE_COPIES_PER_CORE: u32 = 2;
 const LARGE_BYTES: u64 = 64 << 20;
-/// Balancing gives a broker nothing for this long after it has started, or after its peers could not reach it.
-const SETTLE_AFTER_START: Duration = Duration::from_secs(5);
+/// Balancing gives a broker nothing for this long after its peers could not reach it.
 const SETTLE_AFTER_SILENCE: Duration = Duration::from_secs(60);
 
 /// Why a broker cannot take a replica.
@@ -46,8 +45,8 @@ impl Obstacle {
 }
 
 impl Contact {
-    pub(super) fn has_settled(&self, now: Duration) -> bool {
-        now >= self.first_at + SETTLE_AFTER_START
+    pub(super) fn has_settled(&self, policy: &Policy, now: Duration) -> bool {
+        now >= self.first_at + policy.balance_delay
             && self.silent_at.is_none_or(|at| now >= at + SETTLE_AFTER_SILENCE)
     }
 }
@@ -93,7 +92,7 @@ impl<'a> Hosts<'a> {
             };
             let leaving = contact.is_some_and(|contact| contact.leaving);
             let live = supervisor.is_up(node_id, now) && !leaving && evicted != Some(MoveReason::Drain);
-            let settled = contact.is_some_and(|contact| contact.has_settled(now))
+            let settled = contact.is_some_and(|contact| contact.has_settled(&supervisor.policy, now))
                 && !supervisor.is_cut_off_from_clients(node_id);
             let load = Load::new(node.status.process.map_or(1, |process| process.cores));
             all.push(Host {

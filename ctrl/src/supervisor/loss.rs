@@ -1,6 +1,6 @@
 //! Counts the records that an operator's order gives up, from what brokers last reported. Scope: one per shard.
-//! Invariants: a figure outlasts the broker and the disk that it describes, but not this process; a missing figure is
-//! reported as unknown, never as zero; no decision depends on a figure.
+//! Invariants: a measurement outlasts the broker and the disk that it describes, but not this process; a missing
+//! measurement is reported as unknown, never as zero; no decision depends on a measurement.
 
 use std::collections::BTreeMap;
 

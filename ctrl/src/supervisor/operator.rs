@@ -93,7 +93,9 @@ impl Supervisor {
         let has_settled = |broker: &Broker| {
             broker.node.status.lifecycle == Lifecycle::Live
                 && self.is_up(&broker.node.node_id, now)
-                && (self.contact(&broker.node.node_id, now).is_some_and(|contact| contact.has_settled(now))
+                && (self
+                    .contact(&broker.node.node_id, now)
+                    .is_some_and(|contact| contact.has_settled(&self.policy, now))
                     || !broker.node.replicates())
         };
         self.brokers
@@ -202,11 +204,11 @@ impl Supervisor {
             return self.promote_frozen(shard, now);
         }
         // The leader notices a dead follower before that follower's last report has lapsed.
-        let replicas = self.condition(row.shard_ref(), now).map(|own| own.replicas).unwrap_or_default();
-        if replicas
-            .iter()
-            .any(|own| own.state == ReplicaState::Down && self.working(shard, own.node_id, now).is_some())
-        {
+        let replicas =
+            self.condition(row.shard_ref(), now).map(|condition| condition.replicas).unwrap_or_default();
+        if replicas.iter().any(|replica| {
+            replica.state == ReplicaState::Down && self.working(shard, replica.node_id, now).is_some()
+        }) {
             return refuse(
                 "not_stranded",
                 "a replica has only just become unreachable; retry in a few seconds",
@@ -225,16 +227,20 @@ impl Supervisor {
                  their logs, or run `felix placement abandon`",
             );
         };
-        let kept =
-            |id: &String| chosen.iter().any(|own| own.node_id == id) || self.usable(shard, id, now).is_some();
+        let kept = |id: &String| {
+            chosen.iter().any(|survivor| survivor.node_id == id) || self.usable(shard, id, now).is_some()
+        };
         let lost: Vec<&str> = row.members().filter(|id| !kept(id)).map(String::as_str).collect();
-        let loss = match chosen.iter().all(|own| own.status.end == 0) {
+        let loss = match chosen.iter().all(|survivor| survivor.status.end == 0) {
             true => format!("every record, because the replica on {} is empty", chosen[0].node_id),
             false => format!("any records that only {} stored", lost.join(" and ")),
         };
         let statuses: Vec<_> = chosen.iter().map(|survivor| survivor.status).collect();
         let loss = format!("{loss} ({})", shard.describe_shortfall(&statuses, &lost));
-        let voter = |own: &Survivor<'_>| Voter { node_id: own.node_id.clone(), replica: own.status.replica };
+        let voter = |survivor: &Survivor<'_>| Voter {
+            node_id: survivor.node_id.clone(),
+            replica: survivor.status.replica,
+        };
         let decision = self.force(Edit::new(row), chosen.iter().map(voter).collect(), row);
         Ok(self.order("promote", row, decision).losing(loss))
     }
@@ -339,10 +345,10 @@ impl Supervisor {
         let Some((known, condition)) = self.shards.get(&shard).zip(self.condition(shard, now)) else {
             return false;
         };
-        let steady = |own: &ReplicaCondition<'_>| {
-            own.state == ReplicaState::InSync
-                && !self.is_full(own.node_id, now)
-                && self.replica(known, own.node_id).is_none_or(|status| !status.loading)
+        let steady = |replica: &ReplicaCondition<'_>| {
+            replica.state == ReplicaState::InSync
+                && !self.is_full(replica.node_id, now)
+                && self.replica(known, replica.node_id).is_none_or(|status| !status.loading)
         };
         condition.state == ShardState::Serving
             && !is_moving(&known.row)
@@ -384,7 +390,7 @@ impl Supervisor {
             items.push(item);
         }
         let deleting = self.rows().filter(|row| {
-            row.quorum.iter().flat_map(|own| &own.deletions).any(|order| order.node_id == node_id)
+            row.quorum.iter().flat_map(|quorum| &quorum.deletions).any(|order| order.node_id == node_id)
         });
         let remaining = items.len() + if self.is_up(node_id, now) { deleting.count() } else { 0 };
         let copy = CopyEstimate::total(items.iter().filter_map(|item| item.copy));
@@ -449,24 +455,25 @@ impl Supervisor {
     fn best_survivors<'a>(&'a self, shard: &'a Shard, now: Duration) -> Option<Vec<Survivor<'a>>> {
         let survivor = |node_id| Some(Survivor { node_id, status: self.working(shard, node_id, now)? });
         let all: Vec<Survivor<'_>> = shard.row.members().filter_map(survivor).collect();
-        let comparable = all.iter().all(|own| own.status.tails.is_some());
-        let tails = |own: &Survivor<'_>| own.status.tails.filter(|_| comparable);
-        let rank = |own: &Survivor<'a>| {
+        let comparable = all.iter().all(|survivor| survivor.status.tails.is_some());
+        let tails = |survivor: &Survivor<'_>| survivor.status.tails.filter(|_| comparable);
+        let rank = |survivor: &Survivor<'a>| {
             // Damage costs a few batches, and a shorter log everything after its end.
             (
-                tails(own),
-                own.status.end,
-                !own.status.damaged,
-                self.usable(shard, own.node_id, now).is_some(),
-                own.node_id,
+                tails(survivor),
+                survivor.status.end,
+                !survivor.status.damaged,
+                self.usable(shard, survivor.node_id, now).is_some(),
+                survivor.node_id,
             )
         };
-        let candidates = all.iter().filter(|own| self.may_lead(shard, own.node_id));
-        let leader = *candidates.max_by_key(|own| rank(own))?;
+        let candidates = all.iter().filter(|survivor| self.may_lead(shard, survivor.node_id));
+        let leader = *candidates.max_by_key(|survivor| rank(survivor))?;
         let best_of = |log: usize| {
-            let tail = |own: &Survivor<'_>| tails(own).map(|tails| tails[log]);
-            let others = all.iter().filter(|own| own.node_id != leader.node_id && own.status.end > 0);
-            let best = others.max_by_key(|own| (tail(own), rank(own)))?;
+            let tail = |survivor: &Survivor<'_>| tails(survivor).map(|tails| tails[log]);
+            let others =
+                all.iter().filter(|survivor| survivor.node_id != leader.node_id && survivor.status.end > 0);
+            let best = others.max_by_key(|survivor| (tail(survivor), rank(survivor)))?;
             (!comparable || tail(best) > tail(&leader)).then_some(*best)
         };
         Some([leader].into_iter().chain(best_of(0).or_else(|| best_of(1))).collect())
@@ -508,8 +515,8 @@ impl Supervisor {
     /// The replicas of a frozen shard are closed, so only their stored memberships can be compared.
     fn promote_frozen(&self, shard: &Shard, now: Duration) -> Result<Order, Refusal> {
         let stored =
-            shard.stored.iter().filter(|(id, own)| own.replica_of(id).is_some() && self.is_up(id, now));
-        let Some((survivor, stored)) = stored.max_by_key(|(_, own)| own.voters_generation) else {
+            shard.stored.iter().filter(|(id, stored)| stored.replica_of(id).is_some() && self.is_up(id, now));
+        let Some((survivor, stored)) = stored.max_by_key(|(_, stored)| stored.voters_generation) else {
             return refuse(
                 "unplaceable",
                 "no voter of the shard is running; start one, or run `felix placement abandon`",
@@ -531,8 +538,8 @@ impl Supervisor {
         let (row, quorum) = (&shard.row, shard.row.quorum.as_ref()?);
         let destination = row.joining.as_ref().or(row.successor.as_ref());
         let serving = self.serving(shard, now);
-        let follower =
-            serving.and_then(|own| own.leader.followers.iter().find(|f| Some(&f.node_id) == destination));
+        let follower = serving
+            .and_then(|status| status.leader.followers.iter().find(|f| Some(&f.node_id) == destination));
         let step = match () {
             () if !quorum.next_voters.is_empty() => "replacing",
             () if quorum.verification != 0 => VERIFYING,

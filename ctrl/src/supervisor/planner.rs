@@ -72,7 +72,7 @@ impl Supervisor {
                 let wanted = |shard: &&&Shard| match balancing {
                     true => {
                         !shard.row.replicas.is_empty()
-                            && shard.row.quorum.as_ref().is_some_and(|own| !own.pinned)
+                            && shard.row.quorum.as_ref().is_some_and(|quorum| !quorum.pinned)
                             && !self.is_placed_by_load(shard.row.shard_ref())
                     }
                     false => self.needs_change(shard, spec, &hosts),

@@ -115,11 +115,13 @@ impl<'a> Serving<'a> {
             shard
                 .stored
                 .get(&voter.node_id)
-                .is_some_and(|own| own.voters_generation >= quorum.voters_generation)
+                .is_some_and(|stored| stored.voters_generation >= quorum.voters_generation)
         };
         let newcomers = || quorum.next_voters.iter().filter(|voter| !quorum.voters.contains(voter));
         let works = |voter: &Voter| {
-            supervisor.working(shard, &voter.node_id, now).is_some_and(|own| own.replica == voter.replica)
+            supervisor
+                .working(shard, &voter.node_id, now)
+                .is_some_and(|status| status.replica == voter.replica)
         };
         let viable = quorum.irreversible || is_majority(&quorum.next_voters, works) && newcomers().all(works);
         let sets = [&quorum.voters, &quorum.next_voters];

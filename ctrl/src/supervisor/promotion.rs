@@ -122,7 +122,7 @@ impl Supervisor {
         };
         let (survivor, lost) = [(first, second), (second, first)]
             .into_iter()
-            .find(|(own, other)| dispensable(&other.node_id) && sound(&own.node_id))?;
+            .find(|(kept, other)| dispensable(&other.node_id) && sound(&kept.node_id))?;
         // A leader with `leader` consistency acknowledges alone. Only an operator may give that up while it could return.
         let lossy =
             quorum.takeover != Takeover::Normal && (survivor.node_id != row.leader || shard.attempts > 0);
@@ -131,7 +131,9 @@ impl Supervisor {
         if quorum.irreversible
             || merging
             || lossy
-                && self.replica(shard, &lost.node_id).is_none_or(|own| !shard.is_lost(&lost.node_id, own))
+                && self
+                    .replica(shard, &lost.node_id)
+                    .is_none_or(|status| !shard.is_lost(&lost.node_id, status))
                 && lost.node_id == row.leader
         {
             return None;

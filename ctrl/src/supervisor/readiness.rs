@@ -2,10 +2,11 @@
 //! Invariants: what an older broker does not report counts as fine.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
-use felix_wire::control::{Readiness, ShardCondition, ShardRef};
+use felix_wire::control::{Readiness, ShardCondition, ShardRef, SyncStatus};
 
-use super::Supervisor;
+use super::{Condition, ReplicaCondition, ReplicaState, ShardState, Supervisor};
 
 /// Smaller logs load within a failover's usual time, so health does not flap whenever their leader changes.
 const SLOW_LOAD_BYTES: u64 = 16 << 20;
@@ -43,6 +44,38 @@ impl Supervisor {
         if readiness == Readiness::Loading && bytes < SLOW_LOAD_BYTES { Readiness::Loaded } else { readiness }
     }
 
+    /// What a rolling restart must wait for on this broker. It never waits for a copy that only moves a shard, or for a
+    /// shard that cannot survive any broker's stop.
+    pub fn sync_status(&self, node_id: &str, now: Duration) -> SyncStatus {
+        let mut status = SyncStatus::default();
+        let is_shared =
+            |shard: &&super::Shard| shard.row.has_member(node_id) && !shard.row.replicas.is_empty();
+        for shard in self.shards.values().filter(|shard| shard.row.quorum.is_some()).filter(is_shared) {
+            let Some(Condition { state, replicas }) = self.condition(shard.row.shard_ref(), now) else {
+                continue;
+            };
+            if matches!(state, ShardState::Creating | ShardState::Frozen) {
+                continue;
+            }
+            let is_leaving = |member| self.contact(member, now).is_some_and(|contact| contact.leaving);
+            let sound =
+                replicas.iter().filter(|replica| is_sound(replica, state) && !is_leaving(replica.node_id));
+            let sound = Vec::from_iter(sound.map(|replica| replica.node_id));
+            let wanted = self.spec(shard).map_or(usize::MAX, |spec| spec.replicas).min(replicas.len());
+            status.behind += usize::from(match sound.contains(&node_id) {
+                true => self.readiness(shard.row.shard_ref(), node_id) == Readiness::Loading,
+                false => sound.len() < wanted,
+            });
+            status.needed += usize::from(
+                matches!(state, ShardState::Serving | ShardState::Electing)
+                    && replicas.iter().any(|replica| replica.node_id == node_id && replica.state.can_vote())
+                    && shard.has_majority(|member| member != node_id)
+                    && !shard.has_majority(|member| member != node_id && sound.contains(&member)),
+            );
+        }
+        status
+    }
+
     /// The brokers that might have to lead more keys than they can hold. Any follower may win an election, so each needs room
     /// for all the shards that it follows from one broker.
     pub fn key_shortages(&self) -> Vec<Shortage<'_>> {
@@ -69,5 +102,17 @@ impl Supervisor {
             })
         });
         shortages.collect()
+    }
+}
+
+/// Whether a replica votes and is as current as it can be. None can catch up while its shard takes no writes, and
+/// waiting for that would hold up the restarts that end the outage.
+fn is_sound(replica: &ReplicaCondition<'_>, shard: ShardState) -> bool {
+    match replica.state {
+        ReplicaState::InSync | ReplicaState::Repairing | ReplicaState::Degraded => true,
+        ReplicaState::CatchingUp | ReplicaState::NotIntact | ReplicaState::Impaired(_) => {
+            shard != ShardState::Serving
+        }
+        _ => false,
     }
 }

@@ -150,11 +150,13 @@ impl Supervisor {
             .filter(|_| !quorum.frozen && self.leader_fault(shard, quorum, now).is_none());
         let mut replicas: Vec<_> =
             shard.row.members().map(|member| self.replica_condition(shard, member, leader, now)).collect();
-        let voter =
-            |node_id: &str| replicas.iter().find(|own| own.node_id == node_id && own.state.can_vote());
+        let voter = |node_id: &str| {
+            replicas.iter().find(|replica| replica.node_id == node_id && replica.state.can_vote())
+        };
         let intact = |node_id: &str| self.replica(shard, node_id).is_none_or(|status| status.intact);
-        let writes =
-            |node_id: &str| voter(node_id).is_some_and(|own| !own.fault.is_some_and(Fault::blocks_writes));
+        let writes = |node_id: &str| {
+            voter(node_id).is_some_and(|replica| !replica.fault.is_some_and(Fault::blocks_writes))
+        };
         let has_majority = shard.has_majority(|member| voter(member).is_some());
         let is_short = has_majority
             && leader.is_none()
@@ -172,9 +174,11 @@ impl Supervisor {
             }
             _ => ShardState::Electing,
         };
-        for own in replicas.iter_mut().filter(|own| is_short && own.state.can_vote() && !intact(own.node_id))
+        for replica in replicas
+            .iter_mut()
+            .filter(|replica| is_short && replica.state.can_vote() && !intact(replica.node_id))
         {
-            own.state = ReplicaState::NotIntact;
+            replica.state = ReplicaState::NotIntact;
         }
         Some(Condition { state, replicas })
     }

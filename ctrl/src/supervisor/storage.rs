@@ -72,14 +72,14 @@ impl Supervisor {
     /// Takes a report, if it is from the node's registered process.
     pub fn report_storage(&mut self, node_id: &str, storage: Storage) {
         if let Some(broker) =
-            self.brokers.get_mut(node_id).filter(|own| own.process() == Some(storage.process))
+            self.brokers.get_mut(node_id).filter(|broker| broker.process() == Some(storage.process))
         {
             broker.trends.resize_with(storage.volumes.len(), Trend::default);
             broker
                 .trends
                 .iter_mut()
                 .zip(&storage.volumes)
-                .for_each(|(trend, own)| trend.add(own, storage.at));
+                .for_each(|(trend, sample)| trend.add(sample, storage.at));
             for (shard, items) in &storage.items {
                 self.shards.entry(*shard).and_modify(|shard| shard.note_items(node_id, *items));
             }
@@ -132,8 +132,8 @@ impl Supervisor {
                 continue;
             };
             let is_full = |node_id: &str| self.write_fault(shard, node_id) == Some(StorageFault::Full);
-            let can_write = |own: &Voter| {
-                self.is_up(&own.node_id, now) && self.write_fault(shard, &own.node_id).is_none()
+            let can_write = |voter: &Voter| {
+                self.is_up(&voter.node_id, now) && self.write_fault(shard, &voter.node_id).is_none()
             };
             let commits = super::is_majority(&quorum.voters, can_write);
             if row.leader == node_id {
@@ -149,8 +149,8 @@ impl Supervisor {
     pub(super) fn is_stuck_behind_trim(&self, row: &Assignment, node_id: &str) -> bool {
         let logs = |node_id: &str| self.storage(node_id)?.logs.get(&row.shard_ref());
         // Sizes alone prove nothing, because each replica preallocates its own files.
-        logs(&row.leader).zip(logs(node_id)).is_some_and(|(leader, own)| {
-            own.blocked && own.start < leader.start && leader.size_bytes < own.size_bytes / 2
+        logs(&row.leader).zip(logs(node_id)).is_some_and(|(leader, follower)| {
+            follower.blocked && follower.start < leader.start && leader.size_bytes < follower.size_bytes / 2
         })
     }
 
@@ -159,13 +159,13 @@ impl Supervisor {
     pub(super) fn is_on_lost_volume(&self, shard: ShardRef, node_id: &str, stopped: bool) -> bool {
         let Some(storage) = self.storage(node_id) else { return false };
         let Some(logs) = storage.logs.get(&shard) else { return false };
-        let is_lost = |own: &VolumeSample| {
-            own.waiting_ms >= GIVEN_UP_AFTER_MS
-                || own.failed && stopped
-                || (own.failed || own.draining) && own.fault == Some(StorageFault::Unwritable)
+        let is_lost = |volume: &VolumeSample| {
+            volume.waiting_ms >= GIVEN_UP_AFTER_MS
+                || volume.failed && stopped
+                || (volume.failed || volume.draining) && volume.fault == Some(StorageFault::Unwritable)
         };
         storage.volumes.get(usize::from(logs.volume)).is_some_and(is_lost)
-            && storage.volumes.iter().any(|own| own.room_bytes() > Some(logs.size_bytes))
+            && storage.volumes.iter().any(|volume| volume.room_bytes() > Some(logs.size_bytes))
     }
 
     /// The largest new replica that a broker can take, if that is known. An older broker reports only its fullest

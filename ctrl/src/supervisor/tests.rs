@@ -88,7 +88,7 @@ impl Model {
 
 const SPEC: Spec = Spec { replicas: 3, region: None, leased: false, durable: true, has_log: true };
 
-struct World {
+struct TestCluster {
     supervisor: Supervisor,
     brokers: Vec<Model>,
     now: Duration,
@@ -96,9 +96,9 @@ struct World {
     plans: bool,
 }
 
-impl World {
+impl TestCluster {
     /// New shards with a replica on every broker. Broker 0 is to lead them all.
-    fn new(brokers: u64, shards: u32) -> World {
+    fn new(brokers: u64, shards: u32) -> TestCluster {
         let mut supervisor = Supervisor::default();
         let replicas: Vec<_> = (1..brokers).map(|n| n.to_string()).collect();
         for shard in 0..shards {
@@ -108,7 +108,7 @@ impl World {
             supervisor.set_row(from_value(row).unwrap(), Duration::ZERO);
         }
         supervisor.specs.insert(0, Spec { replicas: brokers as usize, ..SPEC });
-        World {
+        TestCluster {
             supervisor,
             brokers: (1..=brokers).map(Model::new).collect(),
             now: Duration::ZERO,
@@ -116,10 +116,10 @@ impl World {
         }
     }
 
-    fn serving(brokers: u64, shards: u32) -> World {
-        let mut world = World::new(brokers, shards);
-        assert_eq!(world.run(3), vec![Cause::Created; shards as usize]);
-        world
+    fn serving(brokers: u64, shards: u32) -> TestCluster {
+        let mut cluster = TestCluster::new(brokers, shards);
+        assert_eq!(cluster.run(3), vec![Cause::Created; shards as usize]);
+        cluster
     }
 
     fn status(&self, index: usize, row: &Assignment) -> ReplicaStatus {
@@ -295,11 +295,11 @@ impl World {
 #[test]
 fn every_kind_of_leader_failure_spreads_all_its_shards_over_the_survivors_at_once() {
     let check = |cause, fail: fn(&mut Model)| {
-        let mut world = World::serving(3, 100);
-        fail(&mut world.brokers[0]);
-        assert_eq!(world.step(), [cause; 100]);
-        let new_terms = world.run(2).into_iter().filter(|cause| cause.starts_term()).count();
-        assert_eq!((new_terms, world.leaders()), (0, vec![0, 50, 50]), "{cause:?}");
+        let mut cluster = TestCluster::serving(3, 100);
+        fail(&mut cluster.brokers[0]);
+        assert_eq!(cluster.step(), [cause; 100]);
+        let new_terms = cluster.run(2).into_iter().filter(|cause| cause.starts_term()).count();
+        assert_eq!((new_terms, cluster.leaders()), (0, vec![0, 50, 50]), "{cause:?}");
     };
     check(Cause::Unreachable, |leader| leader.running = false);
     check(Cause::Expired, |leader| leader.lifecycle = Lifecycle::Down);
@@ -313,49 +313,49 @@ fn every_kind_of_leader_failure_spreads_all_its_shards_over_the_survivors_at_onc
 
 #[test]
 fn a_working_leader_is_left_alone() {
-    let disturbances: [fn(&mut World); 5] = [
-        |world| world.brokers[1].cut_from = vec![0, 2],
-        |world| world.brokers[0].lifecycle = Lifecycle::Draining,
-        |world| world.brokers[0].as_leader = ReplicaPhase::Recovering,
-        |world| world.brokers[0].reaches_ctrl = false,
-        World::restart_ctrl,
+    let disturbances: [fn(&mut TestCluster); 5] = [
+        |cluster| cluster.brokers[1].cut_from = vec![0, 2],
+        |cluster| cluster.brokers[0].lifecycle = Lifecycle::Draining,
+        |cluster| cluster.brokers[0].as_leader = ReplicaPhase::Recovering,
+        |cluster| cluster.brokers[0].reaches_ctrl = false,
+        TestCluster::restart_ctrl,
     ];
-    let mut world = World::serving(3, 1);
+    let mut cluster = TestCluster::serving(3, 1);
     for disturb in disturbances {
-        disturb(&mut world);
-        assert_eq!(world.run(10), []);
+        disturb(&mut cluster);
+        assert_eq!(cluster.run(10), []);
     }
 }
 
 #[test]
 fn a_wiped_or_halted_replica_does_not_complete_a_majority() {
     for damage in [(|broker| broker.replica = 1) as fn(&mut Model), |broker| broker.halted = true] {
-        let mut world = World::serving(3, 1);
-        damage(&mut world.brokers[1]);
-        world.brokers[0].running = false;
-        assert_eq!((world.run(60), world.state()), (vec![], ShardState::Unavailable));
+        let mut cluster = TestCluster::serving(3, 1);
+        damage(&mut cluster.brokers[1]);
+        cluster.brokers[0].running = false;
+        assert_eq!((cluster.run(60), cluster.state()), (vec![], ShardState::Unavailable));
     }
 }
 
 #[test]
 fn an_in_sync_follower_is_preferred() {
-    let mut world = World::serving(3, 4);
-    world.brokers[1].in_sync = false;
-    world.step();
-    world.brokers[0].running = false;
-    world.step();
-    assert_eq!(world.leaders(), [0, 0, 4]);
+    let mut cluster = TestCluster::serving(3, 4);
+    cluster.brokers[1].in_sync = false;
+    cluster.step();
+    cluster.brokers[0].running = false;
+    cluster.step();
+    assert_eq!(cluster.leaders(), [0, 0, 4]);
 }
 
 #[test]
 fn stalled_promotions_rotate_through_the_voters_with_backoff() {
-    let mut world = World::new(3, 1);
-    world.brokers.iter_mut().for_each(|broker| broker.as_leader = ReplicaPhase::Fencing);
+    let mut cluster = TestCluster::new(3, 1);
+    cluster.brokers.iter_mut().for_each(|broker| broker.as_leader = ReplicaPhase::Fencing);
     let (mut times, mut leaders) = (Vec::new(), String::new());
     for _ in 0..400 {
-        if !world.step().is_empty() {
-            times.push(world.now.as_secs());
-            leaders += &world.supervisor.rows().next().unwrap().leader;
+        if !cluster.step().is_empty() {
+            times.push(cluster.now.as_secs());
+            leaders += &cluster.supervisor.rows().next().unwrap().leader;
         }
     }
     assert_eq!((times, &*leaders), (vec![0, 5, 10, 15, 23, 39, 69, 99], "01201201"));
@@ -363,55 +363,55 @@ fn stalled_promotions_rotate_through_the_voters_with_backoff() {
 
 #[test]
 fn a_stalled_leader_with_a_broken_link_is_replaced_sooner() {
-    let mut world = World::new(3, 1);
-    (world.brokers[0].as_leader, world.brokers[0].cut_from) = (ReplicaPhase::Fencing, vec![1]);
-    assert_eq!(world.run(2), [Cause::Created, Cause::Stalled]);
+    let mut cluster = TestCluster::new(3, 1);
+    (cluster.brokers[0].as_leader, cluster.brokers[0].cut_from) = (ReplicaPhase::Fencing, vec![1]);
+    assert_eq!(cluster.run(2), [Cause::Created, Cause::Stalled]);
 }
 
 #[test]
 fn a_member_that_is_down_at_creation_gets_its_vote_later() {
-    let mut world = World::new(3, 1);
-    world.brokers[0].running = false;
-    assert_eq!((world.run(3), world.state()), (vec![Cause::Created], ShardState::Serving));
-    let leaders = world.leaders();
-    world.brokers[0].running = true;
-    assert_eq!((world.run(3), world.leaders()), (vec![Cause::Progress, Cause::VotersChanged], leaders));
+    let mut cluster = TestCluster::new(3, 1);
+    cluster.brokers[0].running = false;
+    assert_eq!((cluster.run(3), cluster.state()), (vec![Cause::Created], ShardState::Serving));
+    let leaders = cluster.leaders();
+    cluster.brokers[0].running = true;
+    assert_eq!((cluster.run(3), cluster.leaders()), (vec![Cause::Progress, Cause::VotersChanged], leaders));
 }
 
 #[test]
 fn a_shard_with_records_never_gets_new_voters() {
-    let mut world = World::new(3, 1);
-    world.brokers[2].end = 5;
-    assert_eq!((world.run(9), world.state()), (vec![Cause::Frozen], ShardState::Frozen));
+    let mut cluster = TestCluster::new(3, 1);
+    cluster.brokers[2].end = 5;
+    assert_eq!((cluster.run(9), cluster.state()), (vec![Cause::Frozen], ShardState::Frozen));
 }
 
 #[test]
 fn after_a_restart_of_everything_only_a_slightly_late_leader_keeps_its_shards() {
     for (late_seconds, leaders) in [(1, [2, 0, 0]), (3, [0, 1, 1])] {
-        let mut world = World::serving(3, 2);
-        world.restart_ctrl();
-        world.brokers.iter_mut().for_each(|broker| broker.process += 1);
-        world.brokers[0].running = false;
-        world.run(late_seconds);
-        world.brokers[0].running = true;
-        world.run(1);
-        assert_eq!((world.leaders(), world.state()), (leaders.into(), ShardState::Serving));
+        let mut cluster = TestCluster::serving(3, 2);
+        cluster.restart_ctrl();
+        cluster.brokers.iter_mut().for_each(|broker| broker.process += 1);
+        cluster.brokers[0].running = false;
+        cluster.run(late_seconds);
+        cluster.brokers[0].running = true;
+        cluster.run(1);
+        assert_eq!((cluster.leaders(), cluster.state()), (leaders.into(), ShardState::Serving));
     }
 }
 
 #[test]
 fn outdated_reports_and_suspicions_are_ignored() {
-    let mut world = World::serving(3, 1);
-    world.brokers[0].running = false;
-    let [old_leader, first, second] = [0, 1, 2].map(|n| world.report(n));
-    (world.brokers[0].running, world.brokers[0].process) = (true, 1);
-    assert_eq!(world.run(1), [Cause::Restarted]);
-    let delayed = BrokerReport { seq: 1, stopping: true, ..world.report(0) };
-    assert!(!world.supervisor.report("0", old_leader, world.now));
-    world.supervisor.report("0", delayed, world.now);
-    world.supervisor.report("1", BrokerReport { seq: u64::MAX, ..first }, world.now);
-    world.supervisor.report("2", BrokerReport { seq: u64::MAX, ..second }, world.now);
-    assert_eq!(world.supervisor.decide(world.now), []);
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.brokers[0].running = false;
+    let [old_leader, first, second] = [0, 1, 2].map(|n| cluster.report(n));
+    (cluster.brokers[0].running, cluster.brokers[0].process) = (true, 1);
+    assert_eq!(cluster.run(1), [Cause::Restarted]);
+    let delayed = BrokerReport { seq: 1, stopping: true, ..cluster.report(0) };
+    assert!(!cluster.supervisor.report("0", old_leader, cluster.now));
+    cluster.supervisor.report("0", delayed, cluster.now);
+    cluster.supervisor.report("1", BrokerReport { seq: u64::MAX, ..first }, cluster.now);
+    cluster.supervisor.report("2", BrokerReport { seq: u64::MAX, ..second }, cluster.now);
+    assert_eq!(cluster.supervisor.decide(cluster.now), []);
 }
 
 proptest! {
@@ -422,10 +422,10 @@ proptest! {
         count in 2..=5_usize,
         faults in prop::collection::vec((0..10, 0..5_usize, 0..6), 0..40),
     ) {
-        let mut world = World::new(count as u64, 2);
-        let healthy = world.brokers.clone();
+        let mut cluster = TestCluster::new(count as u64, 2);
+        let healthy = cluster.brokers.clone();
         for (fault, n, steps) in faults {
-            let broker = &mut world.brokers[n % count];
+            let broker = &mut cluster.brokers[n % count];
             match fault {
                 0 => broker.running = false,
                 1 => broker.reaches_ctrl = false,
@@ -433,19 +433,19 @@ proptest! {
                 3 => broker.lifecycle = Lifecycle::Down,
                 4 => broker.as_leader = [ReplicaPhase::Fencing, ReplicaPhase::Resigned][n % 2],
                 5 => broker.cut_from.push((n + 1) % count),
-                6 => world.restart_ctrl(),
+                6 => cluster.restart_ctrl(),
                 // Only a minority is ever wiped.
                 7 if n < (count - 1) / 2 => {
                     (broker.replica, broker.process) = (broker.replica + 1, broker.process + 1);
                 }
                 _ => *broker = Model { process: broker.process + 1, replica: broker.replica, ..healthy[n % count].clone() },
             }
-            (0..steps).for_each(|_| drop(world.step()));
+            (0..steps).for_each(|_| drop(cluster.step()));
         }
-        for (broker, healthy) in world.brokers.iter_mut().zip(healthy) {
+        for (broker, healthy) in cluster.brokers.iter_mut().zip(healthy) {
             *broker = Model { process: broker.process, replica: broker.replica, ..healthy };
         }
-        world.run(3);
-        prop_assert_eq!((world.run(3), world.state()), (vec![], ShardState::Serving));
+        cluster.run(3);
+        prop_assert_eq!((cluster.run(3), cluster.state()), (vec![], ShardState::Serving));
     }
 }

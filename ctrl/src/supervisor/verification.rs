@@ -76,7 +76,7 @@ impl Supervisor {
 
     fn can_verify(&self, node_id: &str) -> bool {
         self.node(node_id)
-            .is_some_and(|node| node.status.features.iter().any(|own| own == VERIFICATION_FEATURE))
+            .is_some_and(|node| node.status.features.iter().any(|feature| feature == VERIFICATION_FEATURE))
     }
 
     fn is_verifiable(&self, shard: &Shard, node_id: &str, now: Duration) -> bool {

@@ -89,11 +89,11 @@ impl Supervisor {
         let failing = storage.moves.values().filter(|progress| progress.error.is_some()).count();
         let planner =
             self.plan_volumes(node_id, storage, queue, (BATCH + failing).min(QUEUED_MAX), self.policy.paused);
-        let order = |own: &Planned| {
+        let order = |planned: &Planned| {
             Some(VolumeMove {
-                shard: own.shard,
-                to: storage.volumes[own.to.ok()?].id.clone(),
-                reason: own.reason,
+                shard: planned.shard,
+                to: storage.volumes[planned.to.ok()?].id.clone(),
+                reason: planned.reason,
             })
         };
         let mut next =
@@ -110,27 +110,27 @@ impl Supervisor {
     /// The moves that `queue` leads to, in order.
     pub fn volume_moves(&self, node_id: &str, queue: &VolumeQueue) -> Vec<VolumeMoveView> {
         let Some(storage) = self.storage(node_id) else { return Vec::new() };
-        let view = |own: &Planned| {
-            let progress = storage.moves.get(&own.shard);
-            let waits = self.policy.paused && !queue.moves.iter().any(|queued| queued.shard == own.shard);
+        let view = |planned: &Planned| {
+            let progress = storage.moves.get(&planned.shard);
+            let waits = self.policy.paused && !queue.moves.iter().any(|queued| queued.shard == planned.shard);
             let paused = waits.then_some("placement is paused; run `felix placement resume`");
             Some(VolumeMoveView {
-                key: self.row(own.shard)?.key.clone(),
+                key: self.row(planned.shard)?.key.clone(),
                 node_id: node_id.to_owned(),
-                from: storage.volumes[own.from].path.clone(),
-                to: own.to.ok().map(|to| storage.volumes[to].path.clone()),
-                reason: own.reason,
+                from: storage.volumes[planned.from].path.clone(),
+                to: planned.to.ok().map(|to| storage.volumes[to].path.clone()),
+                reason: planned.reason,
                 size_bytes: progress
-                    .map(|own| own.total_bytes)
+                    .map(|progress| progress.total_bytes)
                     .filter(|bytes| *bytes > 0)
-                    .unwrap_or(own.size_bytes),
+                    .unwrap_or(planned.size_bytes),
                 copied_bytes: progress.map_or(0, |progress| progress.copied_bytes),
-                problem: own
+                problem: planned
                     .to
                     .err()
                     .or(paused)
                     .map(str::to_owned)
-                    .or(progress.and_then(|own| own.error.clone())),
+                    .or(progress.and_then(|progress| progress.error.clone())),
             })
         };
         self.plan_volumes(node_id, storage, queue, LISTED_MAX, false)
@@ -148,7 +148,11 @@ impl Supervisor {
         queue: &mut VolumeQueue,
     ) -> Result<(), Refusal> {
         queue.draining.entry(volume.id.clone()).or_insert(false);
-        if self.volumes(node_id).iter().any(|own| !own.failed && !queue.draining.contains_key(&own.id)) {
+        if self
+            .volumes(node_id)
+            .iter()
+            .any(|volume| !volume.failed && !queue.draining.contains_key(&volume.id))
+        {
             return Ok(());
         }
         refuse(format!(
@@ -201,7 +205,8 @@ impl Supervisor {
         limit: usize,
         paused: bool,
     ) -> Planner<'a> {
-        let volumes = self.volume_conditions(node_id).map(|own| Volume::new(own, queue)).collect();
+        let volumes =
+            self.volume_conditions(node_id).map(|condition| Volume::new(condition, queue)).collect();
         let mut planner = Planner { volumes, planned: Vec::new() };
         let is_held = |shard: ShardRef| self.row(shard).is_some_and(|row| row.has_member(node_id));
         for (&shard, logs) in storage.logs.iter().filter(|(shard, _)| is_held(**shard)) {
@@ -229,13 +234,13 @@ pub fn find_volume<'a>(
     node_id: &str,
     path: &str,
 ) -> Result<&'a VolumeSample, Refusal> {
-    let mut found = volumes.iter().filter(|own| std::path::Path::new(&own.path).ends_with(path));
+    let mut found = volumes.iter().filter(|volume| std::path::Path::new(&volume.path).ends_with(path));
     match (found.next(), found.next()) {
         (Some(volume), None) if !volume.id.is_empty() => Ok(volume),
         (Some(_), None) => refuse(format!("{node_id} does not use that volume, or must be upgraded first")),
         _ if volumes.is_empty() => refuse(format!("{node_id} has not reported any volume; is it running?")),
         _ => {
-            let paths: Vec<&str> = volumes.iter().map(|own| &*own.path).collect();
+            let paths: Vec<&str> = volumes.iter().map(|volume| &*volume.path).collect();
             let message = format!(
                 "`{}` must match exactly one of the volumes of {node_id}; give one of these paths: {}",
                 felix_wire::input::excerpt(path),
@@ -292,10 +297,11 @@ impl<'a> Volume<'a> {
 impl Planner<'_> {
     /// Keeps a queued move, unless it has finished or has become pointless or impossible.
     fn keep(&mut self, &VolumeMove { shard, ref to, reason }: &VolumeMove, storage: &Storage) {
-        let to = self.volumes.iter().position(|own| own.sample.id == *to && own.room_bytes > 0);
+        let to = self.volumes.iter().position(|volume| volume.sample.id == *to && volume.room_bytes > 0);
         let Some((logs, to)) = storage.logs.get(&shard).zip(to) else { return };
         let from = usize::from(logs.volume);
-        let applies = |own: &Volume<'_>| is_readable(own.sample) && (own.draining || reason != Reason::Drain);
+        let applies =
+            |volume: &Volume<'_>| is_readable(volume.sample) && (volume.draining || reason != Reason::Drain);
         if from != to && self.volumes.get(from).is_some_and(applies) {
             let copied_bytes = storage.moves.get(&shard).map_or(0, |progress| progress.copied_bytes);
             // The reported free space already lacks what was copied.
@@ -313,7 +319,7 @@ impl Planner<'_> {
                 && self.volumes[from].draining
                 && let Some(&(size_bytes, shard)) = self.volumes[from].shards.last()
             {
-                let to = match self.emptiest(size_bytes, |own| own.room_bytes) {
+                let to = match self.emptiest(size_bytes, |volume| volume.room_bytes) {
                     _ if !is_readable(self.volumes[from].sample) => Err(UNREADABLE),
                     to => to.ok_or("no other volume of its broker has room for it"),
                 };
@@ -326,25 +332,28 @@ impl Planner<'_> {
     /// Moves a shard off a volume that is running out of space, unless one is already leaving it. Its next report shows
     /// whether that was enough.
     fn relieve(&mut self) -> bool {
-        let is_leaving = |from: usize| self.planned.iter().any(|own| own.from == from);
+        let is_leaving = |from: usize| self.planned.iter().any(|planned| planned.from == from);
         let sources = (0..self.volumes.len()).filter(|from| self.volumes[*from].short && !is_leaving(*from));
-        let planned =
-            sources.filter_map(|from| self.best_move(from, Reason::Space, |own| own.spare_bytes)).next();
+        let planned = sources
+            .filter_map(|from| self.best_move(from, Reason::Space, |volume| volume.spare_bytes))
+            .next();
         planned.map(|planned| self.add(planned)).is_some()
     }
 
     fn balance(&mut self) -> bool {
         let mut sources: Vec<usize> = (0..self.volumes.len()).collect();
         sources.sort_by(|a, b| self.volumes[*b].usage(0).total_cmp(&self.volumes[*a].usage(0)));
-        let planned =
-            sources.into_iter().find_map(|from| self.best_move(from, Reason::Balance, |own| own.spare_bytes));
+        let planned = sources
+            .into_iter()
+            .find_map(|from| self.best_move(from, Reason::Balance, |volume| volume.spare_bytes));
         planned.map(|planned| self.add(planned)).is_some()
     }
 
     /// The largest shard whose move leaves its destination no fuller than its source is then. Failing that, the
     /// smallest, if its move is still a clear improvement.
     fn best_move(&self, from: usize, reason: Reason, room: fn(&Volume<'_>) -> u64) -> Option<Planned> {
-        let source = Some(&self.volumes[from]).filter(|own| is_readable(own.sample) && !own.draining)?;
+        let source =
+            Some(&self.volumes[from]).filter(|volume| is_readable(volume.sample) && !volume.draining)?;
         let plan = |&(size_bytes, shard): &(u64, ShardRef), keeps_order: bool| {
             let weight = size_bytes + SHARD_WEIGHT_BYTES;
             let to = self.emptiest(size_bytes, room).filter(|to| *to != from)?;

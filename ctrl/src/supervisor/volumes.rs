@@ -74,8 +74,10 @@ impl Supervisor {
         let queue = self.volume_queue(node_id);
         let faults = self.storage(node_id).into_iter().flat_map(|storage| storage.faults.values());
         // A tenant's share ends before the volume does.
-        let full: Vec<u16> =
-            faults.filter(|own| own.kind == StorageFault::Full).filter_map(|own| own.volume).collect();
+        let full: Vec<u16> = faults
+            .filter(|fault| fault.kind == StorageFault::Full)
+            .filter_map(|fault| fault.volume)
+            .collect();
         self.volumes(node_id).iter().zip(trends).zip(0..).map(move |((sample, trend), at)| {
             let full_in = trend.full_in(sample);
             let drain = queue.and_then(|queue| queue.draining.get(&sample.id));
@@ -110,8 +112,9 @@ impl Supervisor {
 
     /// The largest shard that a broker can take without getting short of space, if that is known.
     pub(super) fn spare_bytes(&self, node_id: &str) -> Option<u64> {
-        let spare =
-            |own: VolumeCondition<'_>| if own.state == VolumeState::Ok { spare_bytes(own.sample) } else { 0 };
+        let spare = |volume: VolumeCondition<'_>| {
+            if volume.state == VolumeState::Ok { spare_bytes(volume.sample) } else { 0 }
+        };
         self.volume_conditions(node_id).map(spare).max()
     }
 

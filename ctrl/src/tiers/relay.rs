@@ -53,7 +53,7 @@ impl Change {
         let (backup, doing) = match action {
             StoreAction::List | StoreAction::Verify { .. } | StoreAction::Snapshot(_) => return None,
             StoreAction::Copy { backup, .. } => (backup, "writing"),
-            StoreAction::Finish { backup } => (&backup.name, "writing"),
+            StoreAction::Finish { backup, .. } => (&backup.name, "writing"),
             StoreAction::Repair { backup, .. } => (backup, "repairing"),
             StoreAction::Delete { backup, .. } => (backup, "deleting"),
         };
@@ -141,7 +141,7 @@ impl Relay {
             let mut taken = Vec::new();
             for pending in self.tasks().values_mut() {
                 let is_ours = pending.node_id.as_ref().is_none_or(|wanted| wanted == node_id);
-                let has_store = |task: &mut StoreTask| stores.iter().any(|own| own.name == task.store);
+                let has_store = |task: &mut StoreTask| stores.iter().any(|store| store.name == task.store);
                 if let Some(task) = pending.unsent.take_if(|task| is_ours && has_store(task)) {
                     (pending.node_id, pending.taken_at) = (Some(node_id.to_owned()), Some(Instant::now()));
                     taken.push(task);
@@ -175,7 +175,7 @@ impl Relay {
         }
         let mut changes = tasks.values().filter_map(|other| other.change.as_ref());
         if let Some(other) =
-            pending.change.as_ref().and_then(|own| changes.find(|other| other.conflicts_with(own)))
+            pending.change.as_ref().and_then(|change| changes.find(|other| other.conflicts_with(change)))
         {
             return Err(format!("a broker is still {} this backup; retry later", other.doing));
         }

@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
-use crate::harness::{World, stream};
+use crate::harness::{TestApi, stream};
 use crate::program::{BINARY, Program, Start, wait_for};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
@@ -80,10 +80,10 @@ fn generations_rise_across_a_replaced_store() {
 
 #[tokio::test]
 async fn a_backup_needs_both_cluster_permissions() {
-    let world = World::new().await;
-    assert_eq!(world.send("GET", "/v1/cluster/backup", None, None).await.status, 401);
+    let api = TestApi::new().await;
+    assert_eq!(api.send("GET", "/v1/cluster/backup", None, None).await.status, 401);
     for permission in ["tenant.manage:cluster:*", "node.manage:cluster:*", "tenant.manage:tenant:t"] {
-        let token = world.token("t", &[permission]).await;
-        assert_eq!(world.send("GET", "/v1/cluster/backup", Some(&token), None).await.status, 403);
+        let token = api.token("t", &[permission]).await;
+        assert_eq!(api.send("GET", "/v1/cluster/backup", Some(&token), None).await.status, 403);
     }
 }

@@ -5,54 +5,54 @@ use std::time::Duration;
 use felix_ctrl::{clock, reconcile};
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, World, stream};
+use crate::harness::{Reply, TestApi, stream};
 
 const ADOPT: &str = "/v1/cluster/orphans/adopt";
 const DISCARD: &str = "/v1/cluster/orphans/discard";
 
 /// Registers node `b`; every process has its own port.
-async fn join(world: &World, process: u16, volumes: &[&str], mut identity: Value) -> Answer {
+async fn join(api: &TestApi, process: u16, volumes: &[&str], mut identity: Value) -> Reply {
     identity["process"] = json!(process);
     identity["volumes"] = volumes.iter().map(|id| json!({"id": id, "path": "/data"})).collect();
     let body =
         json!({"node_id": "b", "advertise_addr": format!("127.0.0.1:{process}"), "identity": identity});
-    world.post("/v1/nodes", body).await
+    api.post("/v1/nodes", body).await
 }
 
 /// The lifecycle that a registration results in, or its error code.
-async fn outcome(world: &World, process: u16, volumes: &[&str]) -> Value {
-    let body = join(world, process, volumes, json!({})).await.json();
+async fn outcome(api: &TestApi, process: u16, volumes: &[&str]) -> Value {
+    let body = join(api, process, volumes, json!({})).await.json();
     body.get("code").unwrap_or(&body["node"]["status"]["lifecycle"]).clone()
 }
 
-async fn expire(world: &World) {
+async fn expire(api: &TestApi) {
     let later = clock::since_boot() + Duration::from_secs(60);
-    assert_eq!(reconcile::sweep(&world.plane, later).await.unwrap(), 1);
+    assert_eq!(reconcile::sweep(&api.plane, later).await.unwrap(), 1);
 }
 
 /// Reports logs of a stream or cache; returns the number of deletion orders.
-async fn report(world: &World, node: &str, entry: &Value, shards: &[u32]) -> usize {
+async fn report(api: &TestApi, node: &str, entry: &Value, shards: &[u32]) -> usize {
     let kind = if entry["cache"].is_string() { "cache" } else { "stream" };
     let item = json!({"incarnation": entry["incarnation"], "definition": {kind: entry}, "shards": shards});
-    let orders = world.post(&format!("/v1/nodes/{node}/orphans"), json!({"items": [item]})).await;
+    let orders = api.post(&format!("/v1/nodes/{node}/orphans"), json!({"items": [item]})).await;
     orders.json()["delete"].as_array().unwrap().len()
 }
 
 #[tokio::test]
 async fn a_node_id_belongs_to_one_process_at_a_time() {
-    let world = World::new().await;
-    assert_eq!(outcome(&world, 1, &["v"]).await, "live");
-    assert_eq!(outcome(&world, 2, &["w"]).await, "node_in_use");
-    assert_eq!(outcome(&world, 3, &["v"]).await, "live", "a restart does not wait for the lease");
-    assert_eq!(outcome(&world, 1, &["v"]).await, "superseded");
-    expire(&world).await;
-    assert_eq!(outcome(&world, 2, &["w"]).await, "live", "the old volume held no shard");
+    let api = TestApi::new().await;
+    assert_eq!(outcome(&api, 1, &["v"]).await, "live");
+    assert_eq!(outcome(&api, 2, &["w"]).await, "node_in_use");
+    assert_eq!(outcome(&api, 3, &["v"]).await, "live", "a restart does not wait for the lease");
+    assert_eq!(outcome(&api, 1, &["v"]).await, "superseded");
+    expire(&api).await;
+    assert_eq!(outcome(&api, 2, &["w"]).await, "live", "the old volume held no shard");
 }
 
 #[tokio::test]
 async fn a_live_process_is_replaced_only_with_proof_that_it_has_ended() {
-    let world = World::new().await;
-    let claim = async |process, identity| join(&world, process, &["v"], identity).await;
+    let api = TestApi::new().await;
+    let claim = async |process, identity| join(&api, process, &["v"], identity).await;
     assert_eq!(claim(1, json!({"locks": ["a"]})).await.status, 200);
     assert_eq!(claim(2, json!({"locks": ["a", "b"]})).await.status, 200, "after a kill");
     assert_eq!(claim(3, json!({"locks": ["c"], "stopped_process": 2})).await.status, 200, "after a move");
@@ -60,131 +60,130 @@ async fn a_live_process_is_replaced_only_with_proof_that_it_has_ended() {
     assert_eq!(claim(4, image.clone()).await.outcome().1, "node_in_use");
     assert_eq!(claim(4, json!({"locks": ["d"], "waited_ms": u64::MAX})).await.outcome().1, "superseded");
     let heartbeat = json!({"incarnation": 3, "volume_counter": 9});
-    assert_eq!(world.post("/v1/nodes/b/heartbeat", heartbeat).await.status, 200);
-    assert_eq!(outcome(&world, 5, &["v"]).await, "node_in_use", "an image of an older release");
-    expire(&world).await;
+    assert_eq!(api.post("/v1/nodes/b/heartbeat", heartbeat).await.status, 200);
+    assert_eq!(outcome(&api, 5, &["v"]).await, "node_in_use", "an image of an older release");
+    expire(&api).await;
     assert_eq!(claim(6, image).await.status, 200, "a restore");
 }
 
 #[tokio::test]
 async fn a_drain_and_a_deregistration_last_as_long_as_the_process() {
-    let world = World::new().await;
-    outcome(&world, 1, &[]).await;
-    world.post("/v1/nodes/b/drain", json!({})).await;
-    expire(&world).await;
-    assert_eq!(outcome(&world, 1, &[]).await, "draining");
-    assert_eq!(outcome(&world, 2, &[]).await, "live");
-    world.post("/v1/nodes/b/deregister", json!({})).await;
-    assert_eq!(outcome(&world, 2, &[]).await, "deregistered");
-    assert_eq!(world.delete("/v1/nodes/b").await.status, 204);
-    assert_eq!(outcome(&world, 2, &[]).await, "deregistered");
-    assert_eq!(outcome(&world, 3, &[]).await, "live");
-    assert_eq!(world.post("/v1/nodes/b/heartbeat", json!({"incarnation": 1})).await.status, 409);
+    let api = TestApi::new().await;
+    outcome(&api, 1, &[]).await;
+    api.post("/v1/nodes/b/drain", json!({})).await;
+    expire(&api).await;
+    assert_eq!(outcome(&api, 1, &[]).await, "draining");
+    assert_eq!(outcome(&api, 2, &[]).await, "live");
+    api.post("/v1/nodes/b/deregister", json!({})).await;
+    assert_eq!(outcome(&api, 2, &[]).await, "deregistered");
+    assert_eq!(api.delete("/v1/nodes/b").await.status, 204);
+    assert_eq!(outcome(&api, 2, &[]).await, "deregistered");
+    assert_eq!(outcome(&api, 3, &[]).await, "live");
+    assert_eq!(api.post("/v1/nodes/b/heartbeat", json!({"incarnation": 1})).await.status, 409);
 }
 
 #[tokio::test]
 async fn a_volume_with_shards_is_required_until_its_loss_is_accepted() {
-    let world = World::new().await;
-    world.start_loops();
-    world.register("b", 9).await;
-    world.create_stream(stream("s")).await;
-    world.assignments(1).await;
-    assert_eq!(outcome(&world, 1, &["v", "w"]).await, "volume_missing", "an upgrade onto empty volumes");
-    assert_eq!(join(&world, 1, &["v", "w"], json!({"lost_volumes": ["unknown"]})).await.status, 200);
-    assert_eq!(outcome(&world, 2, &["v", "x"]).await, "volume_missing");
+    let api = TestApi::new().await;
+    api.start_loops();
+    api.register("b", 9).await;
+    api.create_stream(stream("s")).await;
+    api.assignments(1).await;
+    assert_eq!(outcome(&api, 1, &["v", "w"]).await, "volume_missing", "an upgrade onto empty volumes");
+    assert_eq!(join(&api, 1, &["v", "w"], json!({"lost_volumes": ["unknown"]})).await.status, 200);
+    assert_eq!(outcome(&api, 2, &["v", "x"]).await, "volume_missing");
     // Neither an older broker nor one without storage erases the record.
-    assert_eq!(world.register("b", 3).await.status, 200);
-    assert_eq!(outcome(&world, 3, &[]).await, "live");
-    assert_eq!(outcome(&world, 4, &["v", "x"]).await, "volume_missing");
-    assert_eq!(join(&world, 4, &["v", "x"], json!({"lost_volumes": ["w"]})).await.status, 200);
-    assert_eq!(outcome(&world, 5, &["v", "x", "added"]).await, "live");
-    world.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await;
-    world.assignments(2).await;
-    assert_eq!(outcome(&world, 6, &[]).await, "volume_missing", "the cache would be served empty");
+    assert_eq!(api.register("b", 3).await.status, 200);
+    assert_eq!(outcome(&api, 3, &[]).await, "live");
+    assert_eq!(outcome(&api, 4, &["v", "x"]).await, "volume_missing");
+    assert_eq!(join(&api, 4, &["v", "x"], json!({"lost_volumes": ["w"]})).await.status, 200);
+    assert_eq!(outcome(&api, 5, &["v", "x", "added"]).await, "live");
+    api.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await;
+    api.assignments(2).await;
+    assert_eq!(outcome(&api, 6, &[]).await, "volume_missing", "the cache would be served empty");
 }
 
 #[tokio::test]
 async fn another_brokers_volume_cannot_stand_in_for_a_lost_one() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let identity = json!({"process": 9, "volumes": [{"id": "w", "path": "/data"}]});
-    world
-        .post("/v1/nodes", json!({"node_id": "c", "advertise_addr": "127.0.0.1:9", "identity": identity}))
+    api.post("/v1/nodes", json!({"node_id": "c", "advertise_addr": "127.0.0.1:9", "identity": identity}))
         .await;
-    assert_eq!(outcome(&world, 1, &["v"]).await, "live");
-    let swapped = async || join(&world, 1, &["w"], json!({"lost_volumes": ["v"]})).await;
+    assert_eq!(outcome(&api, 1, &["v"]).await, "live");
+    let swapped = async || join(&api, 1, &["w"], json!({"lost_volumes": ["v"]})).await;
     assert!(swapped().await.json()["message"].as_str().unwrap().contains("belongs to node c, not b"));
-    world.post("/v1/nodes/c/deregister", json!({})).await;
+    api.post("/v1/nodes/c/deregister", json!({})).await;
     assert_eq!(swapped().await.status, 200);
 }
 
 #[tokio::test]
 async fn logs_without_a_cluster_id_are_recognized_by_their_incarnation() {
-    let (own, other) = (World::new().await, World::new().await);
-    let entry = own.create_stream(stream("s")).await.json();
+    let (home, other) = (TestApi::new().await, TestApi::new().await);
+    let entry = home.create_stream(stream("s")).await.json();
     other.create_stream(stream("s")).await;
     let logs = json!({"incarnations": [entry["incarnation"]]});
     assert_eq!(join(&other, 1, &["v"], logs.clone()).await.outcome().1, "cluster_mismatch");
     assert_eq!(other.get("/v1/nodes/b").await.status, 404);
-    assert_eq!(join(&own, 1, &["v"], logs.clone()).await.status, 200);
+    assert_eq!(join(&home, 1, &["v"], logs.clone()).await.status, 200);
     // A deletion as an older release stored it.
-    own.delete("/v1/tenants/t/namespaces/n/streams/s").await;
+    home.delete("/v1/tenants/t/namespaces/n/streams/s").await;
     let key = felix_ctrl::row::tombstone(entry["incarnation"].as_u64().unwrap());
-    let erase = own.plane.ledger.write(move |tx| {
+    let erase = home.plane.ledger.write(move |tx| {
         tx.delete(key.clone());
         Ok::<_, felix_ctrl::ledger::WriteError>(())
     });
     erase.await.unwrap();
-    assert_eq!(join(&own, 2, &["v"], logs).await.status, 200);
-    assert_eq!(report(&own, "b", &entry, &[0]).await, 1);
+    assert_eq!(join(&home, 2, &["v"], logs).await.status, 200);
+    assert_eq!(report(&home, "b", &entry, &[0]).await, 1);
 }
 
 #[tokio::test]
 async fn deleting_a_namespace_or_tenant_leaves_exact_tombstones() {
     for path in ["/v1/tenants/t/namespaces/n", "/v1/tenants/t"] {
-        let mut world = World::new().await;
-        world.register("b", 1).await;
-        let cache = world.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await.json();
-        let entries = [cache, world.create_stream(stream("s")).await.json()];
-        assert_eq!(report(&world, "b", &entries[1], &[0]).await, 0);
-        assert_eq!(world.get("/v1/cluster/orphans").await.json()["items"], json!([]));
-        assert_eq!(world.delete(path).await.status, 204);
-        world.bootstrap_tenant("u").await;
-        world.admin = world.token("u", &["node.manage:node:b"]).await;
+        let mut api = TestApi::new().await;
+        api.register("b", 1).await;
+        let cache = api.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await.json();
+        let entries = [cache, api.create_stream(stream("s")).await.json()];
+        assert_eq!(report(&api, "b", &entries[1], &[0]).await, 0);
+        assert_eq!(api.get("/v1/cluster/orphans").await.json()["items"], json!([]));
+        assert_eq!(api.delete(path).await.status, 204);
+        api.bootstrap_tenant("u").await;
+        api.admin = api.token("u", &["node.manage:node:b"]).await;
         for mut entry in entries {
-            assert_eq!(report(&world, "b", &entry, &[0]).await, 1);
+            assert_eq!(report(&api, "b", &entry, &[0]).await, 1);
             entry["namespace"] = json!("other");
-            assert_eq!(report(&world, "b", &entry, &[0]).await, 0);
+            assert_eq!(report(&api, "b", &entry, &[0]).await, 0);
         }
     }
 }
 
 #[tokio::test]
 async fn adoption_assigns_each_shard_to_the_broker_that_holds_it() {
-    let world = World::new().await;
-    world.register("a", 1).await;
-    world.register("b", 3).await;
+    let api = TestApi::new().await;
+    api.register("a", 1).await;
+    api.register("b", 3).await;
     let entry = json!({"tenant_id": "lost", "namespace": "n", "cache": "c", "shards": 4, "incarnation": 7});
     let id = "cache:lost/n/c@7";
-    report(&world, "a", &entry, &[1]).await;
+    report(&api, "a", &entry, &[1]).await;
     for (shards, remedy) in [(&[0, 1, 2, 3][..], "felix node deregister"), (&[0, 2], "--accept-loss")] {
-        report(&world, "b", &entry, shards).await;
-        let refusal = world.post(ADOPT, json!({"id": id})).await.json();
+        report(&api, "b", &entry, shards).await;
+        let refusal = api.post(ADOPT, json!({"id": id})).await.json();
         assert!(refusal["message"].as_str().unwrap().contains(remedy), "{refusal}");
     }
-    let broker = world.token("t", &["node.manage:node:b", "node.view:cluster:*"]).await;
+    let broker = api.token("t", &["node.manage:node:b", "node.view:cluster:*"]).await;
     for path in [ADOPT, DISCARD, "/v1/nodes/a/orphans"] {
-        assert_eq!(world.send("POST", path, Some(&broker), Some(json!({"id": id}))).await.status, 403);
+        assert_eq!(api.send("POST", path, Some(&broker), Some(json!({"id": id}))).await.status, 403);
     }
     let brokers = async {
-        let leaders: Vec<Value> = world.assignments(3).await.iter().map(|a| a["leader"].clone()).collect();
+        let leaders: Vec<Value> = api.assignments(3).await.iter().map(|a| a["leader"].clone()).collect();
         assert_eq!(leaders, ["b", "a", "b"]);
-        assert_eq!(world.post(DISCARD, json!({"id": id})).await.status, 404, "it is no longer an orphan");
+        assert_eq!(api.post(DISCARD, json!({"id": id})).await.status, 404, "it is no longer an orphan");
         for node in ["a", "b"] {
-            world.post(&format!("/v1/nodes/{node}/orphans"), json!({"items": []})).await;
+            api.post(&format!("/v1/nodes/{node}/orphans"), json!({"items": []})).await;
         }
     };
-    let (adopted, ()) = tokio::join!(world.post(ADOPT, json!({"id": id, "accept_loss": true})), brokers);
+    let (adopted, ()) = tokio::join!(api.post(ADOPT, json!({"id": id, "accept_loss": true})), brokers);
     assert_eq!(adopted.status, 200);
-    world.start_loops();
-    assert!(world.assignments(4).await.iter().all(|assignment| assignment["incarnation"] == 7));
+    api.start_loops();
+    assert!(api.assignments(4).await.iter().all(|assignment| assignment["incarnation"] == 7));
 }

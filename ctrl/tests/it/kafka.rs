@@ -8,18 +8,18 @@ use felix_ctrl::row;
 use felix_ctrl::store::MemoryStore;
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, World, stream};
+use crate::harness::{Reply, TestApi, stream};
 
 const GROUPS: &str = "/v1/tenants/t/namespaces/__kafka/caches/groups";
 const TOPIC: &str = "/v1/tenants/t/namespaces/n/streams/s";
 
-impl World {
-    async fn with_kafka_admin() -> World {
-        World::over(Arc::new(MemoryStore::default()), Settings { kafka_admin: true, ..Settings::default() })
+impl TestApi {
+    async fn with_kafka_admin() -> TestApi {
+        TestApi::over(Arc::new(MemoryStore::default()), Settings { kafka_admin: true, ..Settings::default() })
             .await
     }
 
-    async fn register_kafka(&self, node: &str, port: u16) -> Answer {
+    async fn register_kafka(&self, node: &str, port: u16) -> Reply {
         let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
             "kafka_addr": "localhost:9092", "features": ["replication", "record_metadata", "publisher_principal"]});
         self.post("/v1/nodes", body).await
@@ -39,7 +39,7 @@ impl World {
     }
 
     /// Creates the topic `n.s`, unless `fields` says otherwise.
-    async fn change_topic(&self, fields: Value) -> Answer {
+    async fn change_topic(&self, fields: Value) -> Reply {
         let token = self.client_token("t", "stream.manage:stream:t/*/*").await;
         let mut body = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "token": token,
             "change": {"create": {"shards": 2, "retention": {"max_size_bytes": 1000}}}});
@@ -56,112 +56,109 @@ impl World {
 
 #[tokio::test]
 async fn a_new_cluster_enables_record_metadata_with_its_first_broker() {
-    let world = World::new().await;
-    assert_eq!(world.register_kafka("a", 7_000).await.json()["fleet_features"][3], "record_metadata");
-    assert_eq!(world.polled_features().await, ["record_metadata"]);
-    assert_eq!(world.register("released", 9_000).await.status, 200);
+    let api = TestApi::new().await;
+    assert_eq!(api.register_kafka("a", 7_000).await.json()["fleet_features"][3], "record_metadata");
+    assert_eq!(api.polled_features().await, ["record_metadata"]);
+    assert_eq!(api.register("released", 9_000).await.status, 200);
     let replica = json!({"node_id": "old", "advertise_addr": "127.0.0.1:9001", "features": ["replication"]});
-    let old = world.post("/v1/nodes", replica).await;
+    let old = api.post("/v1/nodes", replica).await;
     assert!(old.status == 409 && old.json()["message"].as_str().unwrap().contains("record_metadata"));
 }
 
 #[tokio::test]
 async fn an_upgraded_cluster_enables_each_feature_on_request_and_in_order() {
-    let world = World::new().await;
-    let make_old = world.plane.ledger.write(|tx| {
+    let api = TestApi::new().await;
+    let make_old = api.plane.ledger.write(|tx| {
         tx.delete(row::automatic_features());
         Ok::<_, WriteError>(())
     });
     make_old.await.unwrap();
-    world.register_kafka("a", 7_000).await;
-    assert!(world.polled_features().await.is_empty());
-    assert_eq!(world.finalize("publisher_principal").await, 409);
-    assert_eq!(world.register("old", 9_000).await.status, 200);
-    assert_eq!(world.finalize("record_metadata").await, 409);
-    world.post("/v1/nodes/old/deregister", json!({})).await;
-    assert_eq!(world.get("/v1/cluster/backup").await.json()["format"], 1);
+    api.register_kafka("a", 7_000).await;
+    assert!(api.polled_features().await.is_empty());
+    assert_eq!(api.finalize("publisher_principal").await, 409);
+    assert_eq!(api.register("old", 9_000).await.status, 200);
+    assert_eq!(api.finalize("record_metadata").await, 409);
+    api.post("/v1/nodes/old/deregister", json!({})).await;
+    assert_eq!(api.get("/v1/cluster/backup").await.json()["format"], 1);
 
-    let version = world.get("/v1/nodes?since=0").await.json()["version"].take();
-    assert_eq!(world.finalize("record_metadata").await, 200);
-    assert_ne!(world.get("/v1/nodes?since=0").await.json()["version"], version, "waiting brokers wake up");
-    assert_eq!(world.get("/v1/cluster/backup").await.json()["format"], 2);
-    assert_eq!(world.finalize("publisher_principal").await, 200);
-    assert_eq!(world.polled_features().await, ["record_metadata", "publisher_principal"]);
+    let version = api.get("/v1/nodes?since=0").await.json()["version"].take();
+    assert_eq!(api.finalize("record_metadata").await, 200);
+    assert_ne!(api.get("/v1/nodes?since=0").await.json()["version"], version, "waiting brokers wake up");
+    assert_eq!(api.get("/v1/cluster/backup").await.json()["format"], 2);
+    assert_eq!(api.finalize("publisher_principal").await, 200);
+    assert_eq!(api.polled_features().await, ["record_metadata", "publisher_principal"]);
 }
 
 #[tokio::test]
 async fn two_kafka_brokers_cannot_share_a_broker_id() {
-    let world = World::new().await;
-    assert_eq!(world.register_kafka("broker-698098", 7_000).await.status, 200);
-    assert_eq!(world.register_kafka("broker-698098", 7_000).await.status, 200);
-    let second = world.register_kafka("broker-870216", 7_001).await;
+    let api = TestApi::new().await;
+    assert_eq!(api.register_kafka("broker-698098", 7_000).await.status, 200);
+    assert_eq!(api.register_kafka("broker-698098", 7_000).await.status, 200);
+    let second = api.register_kafka("broker-870216", 7_001).await;
     assert!(second.status == 409 && second.json()["message"].as_str().unwrap().contains("broker-698098"));
 }
 
 #[tokio::test]
 async fn the_groups_cache_is_created_once_outside_the_quota_and_goes_with_its_tenant() {
-    let world = World::new().await;
-    world.register_kafka("b", 7_000).await;
-    world.start_loops();
-    world.limit_streams(0).await;
-    let create = async |tenant| world.post("/v1/nodes/b/kafka/groups", json!({"tenant_id": tenant})).await;
+    let api = TestApi::new().await;
+    api.register_kafka("b", 7_000).await;
+    api.start_loops();
+    api.limit_streams(0).await;
+    let create = async |tenant| api.post("/v1/nodes/b/kafka/groups", json!({"tenant_id": tenant})).await;
     let cache = create("t").await.json();
     assert_eq!((&cache["shards"], &cache["consistency"]), (&json!(8), &json!("Quorum")));
     assert_eq!(create("t").await.json(), cache);
     assert_eq!(create("missing").await.status, 404);
-    world.assignments(8).await;
-    assert_eq!(world.get("/v1/cluster/health").await.json()["under_replicated_shards"], 0);
+    api.assignments(8).await;
+    assert_eq!(api.get("/v1/cluster/health").await.json()["under_replicated_shards"], 0);
 
-    let owner = world.token("t", &["tenant.manage:tenant:t"]).await;
-    assert_eq!(world.send("DELETE", GROUPS, Some(&owner), None).await.status, 403);
-    assert_eq!(world.delete("/v1/tenants/t/namespaces/__kafka").await.status, 404);
-    assert_eq!(
-        world.post("/v1/tenants/t/namespaces/__kafka/caches", json!({"cache": "c"})).await.status,
-        404
-    );
-    assert_eq!(world.delete("/v1/tenants/t").await.status, 204);
+    let owner = api.token("t", &["tenant.manage:tenant:t"]).await;
+    assert_eq!(api.send("DELETE", GROUPS, Some(&owner), None).await.status, 403);
+    assert_eq!(api.delete("/v1/tenants/t/namespaces/__kafka").await.status, 404);
+    assert_eq!(api.post("/v1/tenants/t/namespaces/__kafka/caches", json!({"cache": "c"})).await.status, 404);
+    assert_eq!(api.delete("/v1/tenants/t").await.status, 204);
     for prefix in [row::caches(), row::assignments()] {
-        assert!(world.plane.ledger.list::<Value>(&prefix).unwrap().is_empty());
+        assert!(api.plane.ledger.list::<Value>(&prefix).unwrap().is_empty());
     }
 }
 
 #[tokio::test]
 async fn a_topic_is_created_altered_and_deleted_in_the_clients_name() {
-    let world = World::with_kafka_admin().await;
-    assert_eq!(world.change_topic(json!({"validate_only": true})).await.status, 200);
-    assert_eq!(world.get(TOPIC).await.status, 404);
-    assert_eq!(world.change_topic(json!({})).await.json()["replication_factor"], 1);
-    assert_eq!(world.change_topic(json!({})).await.status, 409);
-    let audit = world.get("/v1/audit").await.json();
+    let api = TestApi::with_kafka_admin().await;
+    assert_eq!(api.change_topic(json!({"validate_only": true})).await.status, 200);
+    assert_eq!(api.get(TOPIC).await.status, 404);
+    assert_eq!(api.change_topic(json!({})).await.json()["replication_factor"], 1);
+    assert_eq!(api.change_topic(json!({})).await.status, 409);
+    let audit = api.get("/v1/audit").await.json();
     let entry =
         audit["items"].as_array().unwrap().iter().find(|entry| entry["object"] == "+stream t/n/s").unwrap();
     assert_eq!((&entry["actor"], &entry["tenant_id"]), (&json!("t/tester"), &json!("t")));
 
     let alter =
         json!({"alter": {"retention": {"max_age_seconds": 60}, "sets_age": true, "sets_size": false}});
-    assert_eq!(world.change_topic(json!({"change": alter})).await.status, 200);
-    let topic = world.get(TOPIC).await.json();
+    assert_eq!(api.change_topic(json!({"change": alter})).await.status, 200);
+    let topic = api.get(TOPIC).await.json();
     assert_eq!(topic["retention"], json!({"max_age_seconds": 60, "max_size_bytes": 1000}));
     assert_eq!((&topic["durable"], &topic["consistency"]), (&json!(true), &json!("Quorum")));
-    assert_eq!(world.change_topic(json!({"change": "delete"})).await.status, 200);
-    assert_eq!(world.get(TOPIC).await.status, 404);
+    assert_eq!(api.change_topic(json!({"change": "delete"})).await.status, 200);
+    assert_eq!(api.get(TOPIC).await.status, 404);
 }
 
 #[tokio::test]
 async fn each_refusal_of_a_topic_change_has_its_own_status() {
-    assert_eq!(World::new().await.change_topic(json!({})).await.outcome(), (412, "not_enabled".into()));
-    let world = World::with_kafka_admin().await;
+    assert_eq!(TestApi::new().await.change_topic(json!({})).await.outcome(), (412, "not_enabled".into()));
+    let api = TestApi::with_kafka_admin().await;
     let mut in_memory = stream("memory");
     in_memory["durable"] = json!(false);
-    world.create_stream(in_memory).await;
-    world.limit_streams(1).await;
-    world.bootstrap_tenant("u").await;
+    api.create_stream(in_memory).await;
+    api.limit_streams(1).await;
+    api.bootstrap_tenant("u").await;
     for (fields, status) in [
         (json!({"token": "garbage"}), 403),
-        (json!({"token": world.admin}), 403),
-        (json!({"token": world.client_token("t", "stream.publish:stream:t/n/s").await}), 403),
-        (json!({"token": world.client_token("t", "stream.manage:stream:t/n/other").await}), 403),
-        (json!({"token": world.client_token("u", "stream.manage:stream:u/*/*").await}), 403),
+        (json!({"token": api.admin}), 403),
+        (json!({"token": api.client_token("t", "stream.publish:stream:t/n/s").await}), 403),
+        (json!({"token": api.client_token("t", "stream.manage:stream:t/n/other").await}), 403),
+        (json!({"token": api.client_token("u", "stream.manage:stream:u/*/*").await}), 403),
         (json!({"namespace": "missing"}), 404),
         (json!({"stream": "memory", "change": "delete"}), 404),
         (json!({"stream": "memory"}), 409),
@@ -169,6 +166,6 @@ async fn each_refusal_of_a_topic_change_has_its_own_status() {
         (json!({}), 412),
         (json!({"validate_only": true}), 412),
     ] {
-        assert_eq!(world.change_topic(fields.clone()).await.outcome().0, status, "{fields}");
+        assert_eq!(api.change_topic(fields.clone()).await.outcome().0, status, "{fields}");
     }
 }

@@ -63,17 +63,17 @@ fn write(
                 let body = json!({"stream": name, "kind": "Stream", "shards": shards, "retention": {},
                     "consistency": "Leader", "delivery": "AtLeastOnce", "durable": true});
                 model.doubt = Some((name.clone(), UnknownOutcome::Create { shards }));
-                let Ok((status, answer)) = program.post(STREAMS, token, body) else { return model };
-                assert_eq!(status, 201, "{answer}");
-                let incarnation = answer["incarnation"].as_u64().unwrap();
+                let Ok((status, reply)) = program.post(STREAMS, token, body) else { return model };
+                assert_eq!(status, 201, "{reply}");
+                let incarnation = reply["incarnation"].as_u64().unwrap();
                 assert!(incarnation > model.incarnation, "an incarnation was given twice");
                 model.incarnation = incarnation;
                 model.streams.insert(name, State::Present { incarnation, shards });
             }
             State::Present { .. } => {
                 model.doubt = Some((name.clone(), UnknownOutcome::Delete));
-                let Ok((status, answer)) = program.delete(&path, token) else { return model };
-                assert_eq!(status, 204, "{answer}");
+                let Ok((status, reply)) = program.delete(&path, token) else { return model };
+                assert_eq!(status, 204, "{reply}");
                 model.streams.insert(name, State::Absent);
             }
         }
@@ -84,7 +84,7 @@ fn write(
 }
 
 /// Compares the restarted process's state with a writer's model, and resolves the unknown outcome from that state.
-fn check(model: &mut Model, found: &BTreeMap<String, State>, life: u32) {
+fn check(model: &mut Model, found: &BTreeMap<String, State>, run: u32) {
     let doubt = model.doubt.take();
     if let Some((name, doubt)) = &doubt {
         let before = model.streams.get(name).cloned().unwrap_or(State::Absent);
@@ -92,17 +92,17 @@ fn check(model: &mut Model, found: &BTreeMap<String, State>, life: u32) {
         match (doubt, &now) {
             (UnknownOutcome::Create { .. }, State::Absent) | (UnknownOutcome::Delete, State::Absent) => {}
             (UnknownOutcome::Create { shards: wanted }, State::Present { incarnation, shards }) => {
-                assert_eq!(shards, wanted, "life {life}: {name} is there by half");
-                assert!(*incarnation > model.incarnation, "life {life}: {name} has an old incarnation");
+                assert_eq!(shards, wanted, "life {run}: {name} is there by half");
+                assert!(*incarnation > model.incarnation, "life {run}: {name} has an old incarnation");
                 model.incarnation = *incarnation;
             }
-            (UnknownOutcome::Delete, State::Present { .. }) => assert_eq!(now, before, "life {life}: {name}"),
+            (UnknownOutcome::Delete, State::Present { .. }) => assert_eq!(now, before, "life {run}: {name}"),
         }
         model.streams.insert(name.clone(), now);
     }
     for (name, state) in &model.streams {
         let now = found.get(name).cloned().unwrap_or(State::Absent);
-        assert_eq!(&now, state, "life {life}: {name} is not what was acknowledged (doubt {doubt:?})");
+        assert_eq!(&now, state, "life {run}: {name} is not what was acknowledged (doubt {doubt:?})");
     }
 }
 
@@ -113,7 +113,7 @@ fn items(program: &Program, path: &str, token: &str) -> (Vec<Value>, u64) {
 }
 
 /// Streams by name, after checking that rows, changes and assignments agree with each other.
-fn consistent_streams(program: &Program, token: &str, life: u32) -> BTreeMap<String, State> {
+fn consistent_streams(program: &Program, token: &str, run: u32) -> BTreeMap<String, State> {
     let (rows, next_seq) = items(program, "/v1/streams/snapshot", token);
     let mut found = BTreeMap::new();
     for row in &rows {
@@ -126,7 +126,7 @@ fn consistent_streams(program: &Program, token: &str, life: u32) -> BTreeMap<Str
     assert_eq!(reported_next, next_seq);
     let mut newest = BTreeMap::new();
     for (n, change) in changes.iter().rev().enumerate() {
-        assert_eq!(change["seq"].as_u64(), Some(next_seq - 1 - n as u64), "life {life}: a hole in the feed");
+        assert_eq!(change["seq"].as_u64(), Some(next_seq - 1 - n as u64), "life {run}: a hole in the feed");
         newest.entry(change["key"]["stream"].as_str().unwrap().to_owned()).or_insert(change.clone());
     }
     for (name, change) in newest {
@@ -137,7 +137,7 @@ fn consistent_streams(program: &Program, token: &str, life: u32) -> BTreeMap<Str
             }
             None => None,
         };
-        assert_eq!(from_feed.as_ref(), found.get(&name), "life {life}: row and feed of {name} differ");
+        assert_eq!(from_feed.as_ref(), found.get(&name), "life {run}: row and feed of {name} differ");
     }
     found
 }
@@ -172,10 +172,9 @@ fn kills_during_writes_lose_nothing_acknowledged() {
     let mut generations = BTreeMap::new();
     let in_doubt = AtomicU64::new(0);
     let kills: u32 = if std::env::var_os("FELIX_TEST_LONG").is_some() { 200 } else { 40 };
-    // A busy machine writes less in each life, and so gets more of them.
-    for life in 0..kills * 10 {
-        if life >= kills && models.iter().map(|model| model.acknowledged).sum::<u64>() > u64::from(kills) * 5
-        {
+    // A busy machine writes less in each run, and so gets more of them.
+    for run in 0..kills * 10 {
+        if run >= kills && models.iter().map(|model| model.acknowledged).sum::<u64>() > u64::from(kills) * 5 {
             break;
         }
         let running = Arc::new(program);
@@ -198,10 +197,10 @@ fn kills_during_writes_lose_nothing_acknowledged() {
         drop(program);
 
         program = Program::start(folder.path(), Start::default());
-        let found = consistent_streams(&program, &token, life);
+        let found = consistent_streams(&program, &token, run);
         for model in &mut models {
             in_doubt.fetch_add(u64::from(model.doubt.is_some()), Ordering::Relaxed);
-            check(model, &found, life);
+            check(model, &found, run);
         }
         check_assignments(&program, &token, &mut generations);
     }

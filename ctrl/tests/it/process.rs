@@ -64,7 +64,7 @@ fn a_signal_answers_waiting_polls_and_ends_within_the_budget() {
     let token = program.bootstrap_and_token("t");
     let snapshot = program.get("controlplane_url", "/v1/shard-assignments/snapshot", &token).unwrap().1;
     let since = snapshot["next_seq"].as_u64().unwrap();
-    // Sent whole before the signal; the answer must still come.
+    // Sent whole before the signal; the reply must still come.
     let mut polling = TcpStream::connect(program.address("controlplane_url")).unwrap();
     polling.set_read_timeout(Some(DEADLINE)).unwrap();
     let path = format!("/v1/shard-assignments/changes?since={since}&wait_ms=25000");
@@ -79,10 +79,10 @@ fn a_signal_answers_waiting_polls_and_ends_within_the_budget() {
     });
     // The deadline is shorter than the poll and the drain timeout, which are both 25 s.
     assert!(program.terminate(DEADLINE).success());
-    let mut answer = String::new();
-    polling.read_to_string(&mut answer).unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-    assert!(answer.ends_with(&json!({"items": [], "next_seq": since}).to_string()), "{answer}");
+    let mut reply = String::new();
+    polling.read_to_string(&mut reply).unwrap();
+    assert!(reply.starts_with("HTTP/1.1 200"), "{reply}");
+    assert!(reply.ends_with(&json!({"items": [], "next_seq": since}).to_string()), "{reply}");
 }
 
 #[test]
@@ -108,10 +108,10 @@ fn hostile_bytes_close_their_own_connection_only() {
         stream.set_read_timeout(Some(DEADLINE)).unwrap();
         // The other side may close while this is still writing.
         let _ = stream.write_all(bytes);
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer);
-        let head = String::from_utf8_lossy(&answer[..answer.len().min(12)]).into_owned();
-        assert!(answer.is_empty() || head.starts_with("HTTP/1.1 4"), "{head}");
+        let mut reply = Vec::new();
+        let _ = stream.read_to_end(&mut reply);
+        let head = String::from_utf8_lossy(&reply[..reply.len().min(12)]).into_owned();
+        assert!(reply.is_empty() || head.starts_with("HTTP/1.1 4"), "{head}");
         assert_eq!(program.get("controlplane_url", "/v1/system/live", "").unwrap().0, 200);
     }
 }
@@ -177,9 +177,9 @@ fn a_failure_is_one_line_with_status_2_for_configuration_and_1_otherwise_also_wi
         }
         let output = command.output().unwrap();
         let errors = String::from_utf8(output.stderr).unwrap();
-        let own: Vec<&str> = errors.lines().filter(|line| line.starts_with("felix-ctrl: ")).collect();
-        assert_eq!((output.status.code(), own.len()), (Some(status), 1), "{arguments:?}: {errors}");
-        assert!(own[0].contains(words) && !errors.contains("backtrace"), "{errors}");
-        assert_eq!(errors.lines().last(), Some(own[0]), "{errors}");
+        let messages: Vec<&str> = errors.lines().filter(|line| line.starts_with("felix-ctrl: ")).collect();
+        assert_eq!((output.status.code(), messages.len()), (Some(status), 1), "{arguments:?}: {errors}");
+        assert!(messages[0].contains(words) && !errors.contains("backtrace"), "{errors}");
+        assert_eq!(errors.lines().last(), Some(messages[0]), "{errors}");
     }
 }

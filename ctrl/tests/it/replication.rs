@@ -10,7 +10,7 @@ use felix_ctrl::store::{MemoryStore, SledStore};
 use felix_ctrl::{backup, row};
 use serde_json::{Value, json};
 
-use crate::harness::{World, call, eventually, stream};
+use crate::harness::{TestApi, call, eventually, stream};
 
 /// The names are hex, so they double as process and replica ids.
 const ALL: [&str; 3] = ["a", "b", "c"];
@@ -23,14 +23,14 @@ fn quorum_stream(name: &str) -> Value {
     body
 }
 
-impl World {
-    async fn with_peers(self) -> World {
+impl TestApi {
+    async fn with_peers(self) -> TestApi {
         for (port, node) in (7_000..).zip(ALL) {
             let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
                 "features": ["replication"],
                 "process": {"id": node, "cores": 2, "peer_listener": true, "storage": true}});
-            let answer = self.post("/v1/nodes", body).await;
-            assert_eq!((answer.status.as_u16(), answer.headers.get("warning")), (200, None));
+            let reply = self.post("/v1/nodes", body).await;
+            assert_eq!((reply.status.as_u16(), reply.headers.get("warning")), (200, None));
         }
         self.start_loops();
         self
@@ -73,51 +73,51 @@ impl World {
 async fn a_dead_broker_loses_its_leaderships_and_health_shows_it() {
     // So short a feed makes the supervisor reload from snapshots too.
     let settings = Settings { change_retention_rows: 4, ..Settings::default() };
-    let world = World::over(Arc::new(MemoryStore::default()), settings).await.with_peers().await;
-    let created = world.create_stream(quorum_stream("q")).await.json();
+    let api = TestApi::over(Arc::new(MemoryStore::default()), settings).await.with_peers().await;
+    let created = api.create_stream(quorum_stream("q")).await.json();
     assert_eq!((&created["copies"], created.get("warnings")), (&json!(3), None));
-    assert_eq!(world.settle(&ALL, &[]).await["max_lag"], 7);
-    let rows = world.assignments(6).await;
+    assert_eq!(api.settle(&ALL, &[]).await["max_lag"], 7);
+    let rows = api.assignments(6).await;
     let dead = rows[0]["leader"].as_str().unwrap();
     let survivors: Vec<_> = ALL.into_iter().filter(|node| *node != dead).collect();
 
-    let health = world.settle(&survivors, &["node_down", "under_replicated"]).await;
+    let health = api.settle(&survivors, &["node_down", "under_replicated"]).await;
     assert_eq!(
         health["findings"][1]["action"],
         format!("start {dead}, or check its peer settings, network and log")
     );
-    let node = world.get(&format!("/v1/nodes/{dead}")).await.json();
+    let node = api.get(&format!("/v1/nodes/{dead}")).await.json();
     assert_eq!(node["load"], json!({"leaders": 0, "replicas": 6}));
-    assert_eq!(world.get("/v1/cluster/events").await.json()["items"][0]["subject"], dead);
+    assert_eq!(api.get("/v1/cluster/events").await.json()["items"][0]["subject"], dead);
 
-    world.settle(&survivors[..1], &["no_majority", "node_down", "node_down"]).await;
-    let metrics = call(&world.operations, Request::get("/metrics").body(Body::empty()).unwrap()).await;
+    api.settle(&survivors[..1], &["no_majority", "node_down", "node_down"]).await;
+    let metrics = call(&api.operations, Request::get("/metrics").body(Body::empty()).unwrap()).await;
     assert!(String::from_utf8_lossy(&metrics.bytes).contains("felix_shards_unavailable 6\n"));
-    world.delete(STREAM).await;
-    assert_eq!(world.get("/v1/nodes/a").await.json()["load"]["replicas"], 0);
+    api.delete(STREAM).await;
+    assert_eq!(api.get("/v1/nodes/a").await.json()["load"]["replicas"], 0);
 }
 
 #[tokio::test]
 async fn health_names_members_that_were_deregistered_or_lost_their_peer_settings() {
-    let world = World::new().await.with_peers().await;
-    world.create_stream(quorum_stream("q")).await;
-    world.settle(&ALL, &[]).await;
-    world.post("/v1/nodes/a/deregister", json!({})).await;
-    world.settle(&ALL[1..], &["node_deregistered", "under_replicated"]).await;
+    let api = TestApi::new().await.with_peers().await;
+    api.create_stream(quorum_stream("q")).await;
+    api.settle(&ALL, &[]).await;
+    api.post("/v1/nodes/a/deregister", json!({})).await;
+    api.settle(&ALL[1..], &["node_deregistered", "under_replicated"]).await;
     let process = json!({"id": "aa", "cores": 2, "peer_listener": false, "storage": true});
     let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["replication"], "process": process});
-    assert_eq!(world.post("/v1/nodes", body).await.status, 200);
-    world.settle(&ALL[1..], &["node_cannot_replicate", "under_replicated"]).await;
+    assert_eq!(api.post("/v1/nodes", body).await.status, 200);
+    api.settle(&ALL[1..], &["node_cannot_replicate", "under_replicated"]).await;
 }
 
 #[tokio::test]
 async fn only_the_registered_process_can_report() {
-    let world = World::new().await.with_peers().await;
-    let token = world.token("t", &["node.manage:node:a"]).await;
+    let api = TestApi::new().await.with_peers().await;
+    let token = api.token("t", &["node.manage:node:a"]).await;
     for (node, process, status) in [("a", "a", 200), ("b", "b", 403), ("a", "f", 409), ("a", "xyz", 400)] {
         let body = json!({"process": process, "seq": 1, "stopping": false, "suspects": [], "replicas": []});
         let path = format!("/v1/nodes/{node}/replicas");
-        assert_eq!(world.send("POST", &path, Some(&token), Some(body)).await.status, status);
+        assert_eq!(api.send("POST", &path, Some(&token), Some(body)).await.status, status);
     }
     for (method, path) in [
         ("GET", "/v1/cluster/health"),
@@ -125,23 +125,23 @@ async fn only_the_registered_process_can_report() {
         ("GET", "/v1/fleet/features"),
         ("POST", FINALIZE),
     ] {
-        assert_eq!(world.send(method, path, Some(&token), None).await.status, 403);
+        assert_eq!(api.send(method, path, Some(&token), None).await.status, 403);
     }
 }
 
 #[tokio::test]
 async fn a_registration_ends_a_wait_for_the_node_list() {
-    let world = World::new().await;
-    let version = world.get("/v1/nodes?since=0").await.json()["version"].take();
+    let api = TestApi::new().await;
+    let version = api.get("/v1/nodes?since=0").await.json()["version"].take();
     let path = format!("/v1/nodes?since={version}&wait_ms=25000");
-    let (list, _) = tokio::join!(world.get(&path), world.register("a", 7_000));
+    let (list, _) = tokio::join!(api.get(&path), api.register("a", 7_000));
     assert_eq!(list.json()["items"][0]["node"]["node_id"], "a");
     assert_ne!(list.json()["version"], version);
 }
 
 #[tokio::test]
 async fn fewer_replicas_than_requested_give_a_warning_and_a_replicated_stream_stays_durable() {
-    let world = World::new().await.with_peers().await;
+    let api = TestApi::new().await.with_peers().await;
     for (field, value, copies, why) in [
         ("durable", json!(false), 1, "in-memory"),
         ("consistency", json!("Leader"), 3, "can lose"),
@@ -149,32 +149,32 @@ async fn fewer_replicas_than_requested_give_a_warning_and_a_replicated_stream_st
     ] {
         let mut body = quorum_stream(field);
         body[field] = value;
-        let created = world.create_stream(body).await.json();
+        let created = api.create_stream(body).await.json();
         assert_eq!(created["copies"], copies);
         assert!(created["warnings"][0].as_str().unwrap().contains(why), "{created}");
     }
-    world.create_stream(quorum_stream("q")).await;
-    world.assignments(24).await;
+    api.create_stream(quorum_stream("q")).await;
+    api.assignments(24).await;
     for (patch, status) in [
         (json!({"durable": false}), 409),
         (json!({"replication_factor": 0}), 400),
         (json!({"consistency": "Leader", "replication_factor": 2}), 200),
         (json!({"retention": {"max_age_seconds": 9}}), 200),
     ] {
-        assert_eq!(world.patch(STREAM, patch).await.status, status);
+        assert_eq!(api.patch(STREAM, patch).await.status, status);
     }
 }
 
 #[tokio::test]
 async fn a_region_without_brokers_gives_a_warning_that_lists_the_regions() {
-    let world = World::new().await.with_peers().await;
-    let region = world.get("/v1/nodes").await.json()["items"][0]["node"]["spec"]["region"].take();
+    let api = TestApi::new().await.with_peers().await;
+    let region = api.get("/v1/nodes").await.json()["items"][0]["node"]["spec"]["region"].take();
     let region = region.as_str().unwrap();
     for factor in [1, 3] {
         let warning_in = async |region: &str| {
             let mut body = quorum_stream(&format!("{region}-{factor}"));
             (body["region"], body["replication_factor"]) = (json!(region), json!(factor));
-            world.create_stream(body).await.json()["warnings"][0].to_string()
+            api.create_stream(body).await.json()["warnings"][0].to_string()
         };
         let warning = warning_in("mistyped").await;
         assert!(warning.contains(&format!("region `mistyped`; the brokers are in `{region}`")), "{warning}");
@@ -184,60 +184,58 @@ async fn a_region_without_brokers_gives_a_warning_that_lists_the_regions() {
 
 #[tokio::test]
 async fn an_upgraded_cluster_keeps_the_old_format_until_it_is_finalized() {
-    let world = World::new().await.with_peers().await;
-    let make_old = world.plane.ledger.write(|tx| {
+    let api = TestApi::new().await.with_peers().await;
+    let make_old = api.plane.ledger.write(|tx| {
         tx.delete(row::automatic_features());
         Ok::<_, WriteError>(())
     });
     make_old.await.unwrap();
-    let early = world.create_stream(quorum_stream("early")).await.json();
+    let early = api.create_stream(quorum_stream("early")).await.json();
     assert!(early["warnings"][0].as_str().unwrap().contains("felix cluster upgrade"));
-    world.assignments(6).await;
+    api.assignments(6).await;
     let old_feed = async || {
         let request = Request::get("/v1/shard-assignments/snapshot")
             .header("user-agent", "felix-broker/0.1.0")
-            .header("authorization", format!("Bearer {}", world.admin));
-        call(&world.public, request.body(Body::empty()).unwrap()).await.status
+            .header("authorization", format!("Bearer {}", api.admin));
+        call(&api.public, request.body(Body::empty()).unwrap()).await.status
     };
-    assert_eq!(world.register("old", 9_000).await.status, 200);
-    assert_eq!(world.post(FINALIZE, json!({})).await.status, 409);
-    world.post("/v1/nodes/old/deregister", json!({})).await;
-    assert_eq!(world.post(&format!("{FINALIZE}?dry_run=true"), json!({})).await.json()["would_enable"], true);
-    assert_eq!(world.store_format().await, 1);
+    assert_eq!(api.register("old", 9_000).await.status, 200);
+    assert_eq!(api.post(FINALIZE, json!({})).await.status, 409);
+    api.post("/v1/nodes/old/deregister", json!({})).await;
+    assert_eq!(api.post(&format!("{FINALIZE}?dry_run=true"), json!({})).await.json()["would_enable"], true);
+    assert_eq!(api.store_format().await, 1);
     assert_eq!(old_feed().await, 200);
 
-    assert_eq!(world.post(FINALIZE, json!({})).await.json()["enabled"], true);
-    assert_eq!(world.store_format().await, 2);
-    assert_eq!(world.register("old", 9_000).await.status, 409);
+    assert_eq!(api.post(FINALIZE, json!({})).await.json()["enabled"], true);
+    assert_eq!(api.store_format().await, 2);
+    assert_eq!(api.register("old", 9_000).await.status, 409);
     assert_eq!(old_feed().await, 409);
-    world.create_stream(quorum_stream("q")).await;
-    assert!(
-        world.assignments(12).await.iter().all(|row| row["quorum"].is_object() == (row["stream"] == "q"))
-    );
+    api.create_stream(quorum_stream("q")).await;
+    assert!(api.assignments(12).await.iter().all(|row| row["quorum"].is_object() == (row["stream"] == "q")));
 }
 
 #[tokio::test]
 async fn a_new_cluster_replicates_nothing_while_an_old_broker_serves() {
-    let world = World::new().await.with_peers().await;
-    world.register("old", 9_000).await;
-    world.create_stream(quorum_stream("q")).await;
-    assert!(world.assignments(6).await.iter().all(|row| row["quorum"].is_null()));
-    assert_eq!(world.store_format().await, 1);
+    let api = TestApi::new().await.with_peers().await;
+    api.register("old", 9_000).await;
+    api.create_stream(quorum_stream("q")).await;
+    assert!(api.assignments(6).await.iter().all(|row| row["quorum"].is_null()));
+    assert_eq!(api.store_format().await, 1);
 }
 
 #[tokio::test]
 async fn restored_and_adopted_shards_stay_unavailable() {
-    let world = World::new().await.with_peers().await;
-    let definition = world.create_stream(quorum_stream("q")).await.json();
-    world.settle(&ALL, &[]).await;
+    let api = TestApi::new().await.with_peers().await;
+    let definition = api.create_stream(quorum_stream("q")).await.json();
+    api.settle(&ALL, &[]).await;
     let directory = tempfile::tempdir().unwrap();
     let [file, data] = ["backup", "data"].map(|name| directory.path().join(name));
-    std::fs::write(&file, world.get("/v1/cluster/backup").await.bytes).unwrap();
+    std::fs::write(&file, api.get("/v1/cluster/backup").await.bytes).unwrap();
     backup::restore(&file, &data).unwrap();
-    let restored = World::over(Arc::new(SledStore::open(&data).unwrap()), Settings::default()).await;
+    let restored = TestApi::over(Arc::new(SledStore::open(&data).unwrap()), Settings::default()).await;
     restored.with_peers().await.settle(&ALL, &["voters_unverified", "catalog_unconfirmed"]).await;
 
-    let adopter = World::new().await.with_peers().await;
+    let adopter = TestApi::new().await.with_peers().await;
     let orphan = json!({"incarnation": definition["incarnation"], "definition": {"stream": definition},
         "shards": [0], "replicated": true});
     adopter.post("/v1/nodes/a/orphans", json!({"items": [orphan]})).await;

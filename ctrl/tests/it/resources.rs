@@ -1,6 +1,6 @@
 //! Tenants, namespaces, streams and caches over HTTP: the behavior that a CLI relies on.
 
-use crate::harness::{World, call, stream};
+use crate::harness::{TestApi, call, stream};
 use serde_json::{Value, json};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
@@ -8,66 +8,66 @@ const CACHES: &str = "/v1/tenants/t/namespaces/n/caches";
 
 #[tokio::test]
 async fn compression_waits_for_every_broker_and_none_is_not_stored() {
-    let (world, path) = (World::new().await, format!("{STREAMS}/s"));
+    let (api, path) = (TestApi::new().await, format!("{STREAMS}/s"));
     let with = |compression: &str| json!({"compression": compression});
     let create = async |compression: &str| {
         let mut body = stream("s");
         body["compression"] = compression.into();
-        world.create_stream(body).await
+        api.create_stream(body).await
     };
-    world.register("a", 7000).await;
+    api.register("a", 7000).await;
     assert!(create("zstd").await.json()["message"].as_str().unwrap().contains("upgrade finish"));
     assert!(create("gzip").await.json()["message"].as_str().unwrap().contains("`none`, `lz4`, `zstd`"));
     let created = create("none").await;
     assert_eq!((created.status.as_u16(), created.json().get("compression")), (201, None));
-    assert_eq!(world.patch(&path, with("lz4")).await.status, 409);
+    assert_eq!(api.patch(&path, with("lz4")).await.status, 409);
 
     let upgraded =
         json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["packed_batches"]});
-    assert_eq!(world.post("/v1/nodes", upgraded).await.status, 200);
-    assert_eq!(world.patch(&path, with("lz4")).await.json()["compression"], "lz4");
-    assert_eq!(world.patch(&path, json!({"delivery": "AtMostOnce"})).await.json()["compression"], "lz4");
-    assert_eq!(world.patch(&path, with("none")).await.json().get("compression"), None);
+    assert_eq!(api.post("/v1/nodes", upgraded).await.status, 200);
+    assert_eq!(api.patch(&path, with("lz4")).await.json()["compression"], "lz4");
+    assert_eq!(api.patch(&path, json!({"delivery": "AtMostOnce"})).await.json()["compression"], "lz4");
+    assert_eq!(api.patch(&path, with("none")).await.json().get("compression"), None);
 }
 
 #[tokio::test]
 async fn a_repeated_create_is_200_and_a_differing_one_409() {
-    let world = World::new().await;
-    let first = world.create_stream(stream("s")).await;
+    let api = TestApi::new().await;
+    let first = api.create_stream(stream("s")).await;
     assert_eq!(first.outcome(), (201, String::new()));
-    let second = world.create_stream(stream("s")).await;
+    let second = api.create_stream(stream("s")).await;
     assert_eq!(second.outcome(), (200, String::new()));
     assert_eq!(first.json(), second.json());
     let mut differing = stream("s");
     differing["shards"] = json!(2);
-    assert_eq!(world.create_stream(differing).await.outcome(), (409, "conflict".into()));
+    assert_eq!(api.create_stream(differing).await.outcome(), (409, "conflict".into()));
 
     let cache = json!({"cache": "c", "display_name": "C"});
-    let first = world.post(CACHES, cache.clone()).await;
+    let first = api.post(CACHES, cache.clone()).await;
     assert_eq!(first.outcome().0, 201);
     let defaults = first.json();
     assert_eq!((&defaults["shards"], &defaults["replication_factor"]), (&json!(1), &json!(1)));
     assert_eq!(defaults["consistency"], "Leader");
-    assert_eq!(world.post(CACHES, cache).await.outcome().0, 200);
+    assert_eq!(api.post(CACHES, cache).await.outcome().0, 200);
     let differing = json!({"cache": "c", "display_name": "D"});
-    assert_eq!(world.post(CACHES, differing).await.outcome(), (409, "conflict".into()));
+    assert_eq!(api.post(CACHES, differing).await.outcome(), (409, "conflict".into()));
 }
 
 #[tokio::test]
 async fn a_tenant_or_namespace_that_exists_is_409() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let tenant = json!({"tenant_id": "u", "display_name": "U"});
-    let creation = world.post("/v1/tenants", tenant.clone()).await;
+    let creation = api.post("/v1/tenants", tenant.clone()).await;
     assert_eq!((creation.outcome().0, creation.json()), (201, tenant.clone()));
-    assert_eq!(world.post("/v1/tenants", tenant).await.outcome(), (409, "conflict".into()));
+    assert_eq!(api.post("/v1/tenants", tenant).await.outcome(), (409, "conflict".into()));
     let namespace = json!({"namespace": "m"});
-    assert_eq!(world.post("/v1/tenants/t/namespaces", namespace.clone()).await.outcome().0, 201);
-    assert_eq!(world.post("/v1/tenants/t/namespaces", namespace).await.outcome(), (409, "conflict".into()));
+    assert_eq!(api.post("/v1/tenants/t/namespaces", namespace.clone()).await.outcome().0, 201);
+    assert_eq!(api.post("/v1/tenants/t/namespaces", namespace).await.outcome(), (409, "conflict".into()));
 }
 
 #[tokio::test]
 async fn what_is_missing_is_404_and_what_is_wrong_400() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let missing = [
         ("GET", format!("{STREAMS}/none")),
         ("DELETE", format!("{STREAMS}/none")),
@@ -81,10 +81,10 @@ async fn what_is_missing_is_404_and_what_is_wrong_400() {
         ("GET", "/v1/nothing/like/this".into()),
     ];
     for (method, path) in missing {
-        let answer = world.send(method, &path, Some(&world.admin), None).await;
-        assert_eq!(answer.outcome(), (404, "not_found".into()), "{method} {path}");
+        let reply = api.send(method, &path, Some(&api.admin), None).await;
+        assert_eq!(reply.outcome(), (404, "not_found".into()), "{method} {path}");
     }
-    let patched = world.patch(&format!("{STREAMS}/none"), json!({"durable": false})).await;
+    let patched = api.patch(&format!("{STREAMS}/none"), json!({"durable": false})).await;
     assert_eq!(patched.outcome(), (404, "not_found".into()));
     let mut bad: Vec<Value> = ["a/b", "", "..", &"x".repeat(250)].map(stream).into();
     for (member, value) in [
@@ -104,22 +104,22 @@ async fn what_is_missing_is_404_and_what_is_wrong_400() {
     bad.push(json!([]));
     for body in bad {
         assert_eq!(
-            world.create_stream(body.clone()).await.outcome(),
+            api.create_stream(body.clone()).await.outcome(),
             (400, "validation_error".into()),
             "{body}"
         );
     }
-    let none: Vec<Value> = world.get(STREAMS).await.json()["items"].as_array().unwrap().clone();
+    let none: Vec<Value> = api.get(STREAMS).await.json()["items"].as_array().unwrap().clone();
     assert_eq!(none, Vec::<Value>::new());
 }
 
 #[tokio::test]
 async fn unknown_fields_are_ignored_and_defaults_are_returned() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let mut body = stream("s");
     body["a_later_member"] = json!({"deep": [1, 2]});
     body["retention"] = json!({"max_age_seconds": 60, "unit": "s"});
-    let creation = world.create_stream(body).await;
+    let creation = api.create_stream(body).await;
     assert_eq!(creation.outcome().0, 201);
     let creation = creation.json();
     assert_eq!((&creation["replication_factor"], &creation["routing"]), (&json!(1), &json!("jump_hash")));
@@ -127,66 +127,66 @@ async fn unknown_fields_are_ignored_and_defaults_are_returned() {
     assert!(creation.get("region").is_none(), "unset members are left out");
     let mut modulo = stream("m");
     modulo["routing"] = json!("modulo");
-    assert!(world.create_stream(modulo).await.json().get("routing").is_none());
+    assert!(api.create_stream(modulo).await.json().get("routing").is_none());
 }
 
 #[tokio::test]
-async fn a_patch_answers_the_whole_resource() {
-    let world = World::new().await;
-    world.create_stream(stream("s")).await;
+async fn a_patch_returns_the_whole_resource() {
+    let api = TestApi::new().await;
+    api.create_stream(stream("s")).await;
     let body = json!({"retention": {"max_size_bytes": 5}, "consistency": "Quorum", "durable": false});
-    let patched = world.patch(&format!("{STREAMS}/s"), body).await;
+    let patched = api.patch(&format!("{STREAMS}/s"), body).await;
     assert_eq!(patched.status, 200);
     let patched = patched.json();
-    assert_eq!(patched, world.get(&format!("{STREAMS}/s")).await.json());
+    assert_eq!(patched, api.get(&format!("{STREAMS}/s")).await.json());
     assert_eq!((&patched["consistency"], &patched["durable"]), (&json!("Quorum"), &json!(false)));
     assert_eq!((&patched["delivery"], &patched["shards"]), (&json!("AtLeastOnce"), &json!(1)));
-    let refused = world.patch(&format!("{STREAMS}/s"), json!({"retention": {"max_age_seconds": 0}})).await;
+    let refused = api.patch(&format!("{STREAMS}/s"), json!({"retention": {"max_age_seconds": 0}})).await;
     assert_eq!(refused.outcome(), (400, "validation_error".into()));
-    world.post(CACHES, json!({"cache": "c"})).await;
-    let patched = world.patch(&format!("{CACHES}/c"), json!({"display_name": "new"})).await;
+    api.post(CACHES, json!({"cache": "c"})).await;
+    let patched = api.patch(&format!("{CACHES}/c"), json!({"display_name": "new"})).await;
     assert_eq!((patched.outcome().0, &patched.json()["display_name"]), (200, &json!("new")));
 }
 
 #[tokio::test]
-async fn a_delete_takes_a_json_body_and_answers_an_empty_one() {
-    let world = World::new().await;
-    world.create_stream(stream("s")).await;
+async fn a_delete_takes_a_json_body_and_returns_an_empty_one() {
+    let api = TestApi::new().await;
+    api.create_stream(stream("s")).await;
     let path = format!("{STREAMS}/s");
-    let deleted = world.send("DELETE", &path, Some(&world.admin), Some(json!({"why": "test"}))).await;
+    let deleted = api.send("DELETE", &path, Some(&api.admin), Some(json!({"why": "test"}))).await;
     assert_eq!((deleted.status.as_u16(), deleted.bytes.len()), (204, 0));
-    assert_eq!(world.delete(&path).await.outcome(), (404, "not_found".into()));
+    assert_eq!(api.delete(&path).await.outcome(), (404, "not_found".into()));
 }
 
 #[tokio::test]
 async fn a_reused_name_is_recreated_with_a_greater_incarnation() {
-    let world = World::new().await;
-    let first = world.create_stream(stream("s")).await.json()["incarnation"].as_u64().unwrap();
-    world.delete(&format!("{STREAMS}/s")).await;
-    let again = world.create_stream(stream("s")).await;
+    let api = TestApi::new().await;
+    let first = api.create_stream(stream("s")).await.json()["incarnation"].as_u64().unwrap();
+    api.delete(&format!("{STREAMS}/s")).await;
+    let again = api.create_stream(stream("s")).await;
     assert_eq!(again.outcome().0, 201);
     assert!(again.json()["incarnation"].as_u64().unwrap() > first);
 }
 
 #[tokio::test]
 async fn pages_are_full_until_the_last_and_hold_every_entry_once() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let mut names: Vec<String> = (0..25).map(|n| format!("s{n}")).collect();
     for name in &names {
-        world.create_stream(stream(name)).await;
+        api.create_stream(stream(name)).await;
     }
     names.sort();
     let mut seen = Vec::new();
     let mut sizes = Vec::new();
     let mut cursor = String::new();
     loop {
-        let page = world.get(&format!("{STREAMS}?limit=10&cursor={cursor}")).await.json();
+        let page = api.get(&format!("{STREAMS}?limit=10&cursor={cursor}")).await.json();
         let items = page["items"].as_array().unwrap();
         seen.extend(items.iter().map(|item| item["stream"].as_str().unwrap().to_owned()));
         sizes.push(items.len());
         // An insert and a deletion before the cursor do not affect the remaining pages.
-        world.create_stream(stream("a0")).await;
-        world.delete(&format!("{STREAMS}/a0")).await;
+        api.create_stream(stream("a0")).await;
+        api.delete(&format!("{STREAMS}/a0")).await;
         match page.get("next_cursor") {
             Some(next) => cursor = next.as_str().unwrap().to_owned(),
             None => break,
@@ -194,23 +194,23 @@ async fn pages_are_full_until_the_last_and_hold_every_entry_once() {
     }
     assert_eq!(seen, names);
     assert_eq!(sizes, [10, 10, 5]);
-    let exact = world.get(&format!("{STREAMS}?limit=25")).await.json();
+    let exact = api.get(&format!("{STREAMS}?limit=25")).await.json();
     assert!(exact.get("next_cursor").is_none(), "a full last page is the last");
-    let all = world.get(&format!("{STREAMS}?limit=1000")).await.json();
+    let all = api.get(&format!("{STREAMS}?limit=1000")).await.json();
     assert_eq!(all["items"].as_array().unwrap().len(), 25);
     for bad in ["limit=0", "limit=10001", "limit=x", "limit=-1", "cursor=%25%25"] {
-        let refused = world.get(&format!("{STREAMS}?{bad}")).await;
+        let refused = api.get(&format!("{STREAMS}?{bad}")).await;
         assert_eq!(refused.outcome(), (400, "validation_error".into()), "{bad}");
     }
 }
 
 #[tokio::test]
 async fn every_listing_takes_the_limit_a_command_line_sends() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for path in
         ["/v1/tenants", "/v1/tenants/t/namespaces", STREAMS, CACHES, "/v1/nodes", "/v1/shard-assignments"]
     {
-        let page = world.get(&format!("{path}?limit=1000")).await;
+        let page = api.get(&format!("{path}?limit=1000")).await;
         assert_eq!(page.status, 200, "{path}");
         let page = page.json();
         assert!(page["items"].is_array() && page.get("next_cursor").is_none(), "{path}");
@@ -219,26 +219,26 @@ async fn every_listing_takes_the_limit_a_command_line_sends() {
 
 #[tokio::test]
 async fn a_listing_shows_what_the_caller_could_manage_and_fills_its_pages() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for n in 0..6 {
-        world.create_stream(stream(&format!("s{n}"))).await;
+        api.create_stream(stream(&format!("s{n}"))).await;
     }
-    let token = world.token("t", &["stream.manage:stream:t/n/s1", "stream.manage:stream:t/n/s4"]).await;
-    let page = world.send("GET", &format!("{STREAMS}?limit=1"), Some(&token), None).await.json();
+    let token = api.token("t", &["stream.manage:stream:t/n/s1", "stream.manage:stream:t/n/s4"]).await;
+    let page = api.send("GET", &format!("{STREAMS}?limit=1"), Some(&token), None).await.json();
     assert_eq!(page["items"][0]["stream"], "s1");
     let cursor = page["next_cursor"].as_str().unwrap();
     let page =
-        world.send("GET", &format!("{STREAMS}?limit=1&cursor={cursor}"), Some(&token), None).await.json();
+        api.send("GET", &format!("{STREAMS}?limit=1&cursor={cursor}"), Some(&token), None).await.json();
     assert_eq!(page["items"][0]["stream"], "s4");
     assert!(page.get("next_cursor").is_none());
 }
 
 #[tokio::test]
 async fn a_batch_is_created_whole_or_not_at_all() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let path = "/v1/tenants/t/namespaces/n/resources";
     let both = json!({"streams": [stream("a"), stream("b")], "caches": [{"cache": "a"}]});
-    let creation = world.post(path, both.clone()).await;
+    let creation = api.post(path, both.clone()).await;
     assert_eq!(creation.outcome().0, 201);
     let body = creation.json();
     assert_eq!(
@@ -246,34 +246,34 @@ async fn a_batch_is_created_whole_or_not_at_all() {
         (&json!("created"), &json!("b"))
     );
     assert_eq!(body["caches"][0]["status"], "created");
-    let again = world.post(path, both).await;
+    let again = api.post(path, both).await;
     assert_eq!((again.outcome().0, &again.json()["streams"][0]["status"]), (200, &json!("unchanged")));
 
     let mut differing = stream("a");
     differing["shards"] = json!(7);
-    let refused = world.post(path, json!({"streams": [stream("new"), differing]})).await;
+    let refused = api.post(path, json!({"streams": [stream("new"), differing]})).await;
     assert_eq!(refused.outcome(), (409, "conflict".into()));
-    assert_eq!(world.get(&format!("{STREAMS}/new")).await.status, 404, "nothing of it was written");
+    assert_eq!(api.get(&format!("{STREAMS}/new")).await.status, 404, "nothing of it was written");
     let many: Vec<Value> = (0..257).map(|n| stream(&format!("m{n}"))).collect();
     for bad in [json!({}), json!({"streams": many}), json!({"streams": [stream("x"), stream("x")]})] {
-        assert_eq!(world.post(path, bad).await.outcome(), (400, "validation_error".into()));
+        assert_eq!(api.post(path, bad).await.outcome(), (400, "validation_error".into()));
     }
-    let token = world.token("t", &["stream.manage:stream:t/n/x"]).await;
+    let token = api.token("t", &["stream.manage:stream:t/n/x"]).await;
     let partly = json!({"streams": [stream("x"), stream("y")]});
-    let refused = world.send("POST", path, Some(&token), Some(partly)).await;
+    let refused = api.send("POST", path, Some(&token), Some(partly)).await;
     assert_eq!(refused.outcome(), (403, "forbidden".into()));
 }
 
 #[tokio::test]
 async fn a_deleted_tenant_takes_its_tokens_along() {
-    let world = World::new().await;
-    world.bootstrap_tenant("u").await;
-    let token = world.token("u", &["ns.manage:namespace:u/*"]).await;
-    let list = || world.send("GET", "/v1/tenants/u/namespaces", Some(&token), None);
+    let api = TestApi::new().await;
+    api.bootstrap_tenant("u").await;
+    let token = api.token("u", &["ns.manage:namespace:u/*"]).await;
+    let list = || api.send("GET", "/v1/tenants/u/namespaces", Some(&token), None);
     assert_eq!(list().await.status, 200);
-    assert_eq!(world.delete("/v1/tenants/u").await.status, 204);
+    assert_eq!(api.delete("/v1/tenants/u").await.status, 204);
     assert_eq!(list().await.outcome(), (401, "unauthorized".into()));
-    assert_eq!(world.bootstrap_tenant("u").await.outcome().0, 200, "the id can be bootstrapped anew");
+    assert_eq!(api.bootstrap_tenant("u").await.outcome().0, 200, "the id can be bootstrapped anew");
     assert_eq!(list().await.outcome().0, 401, "and an old token stays refused");
 }
 
@@ -281,24 +281,24 @@ async fn a_deleted_tenant_takes_its_tokens_along() {
 async fn bodies_and_methods_outside_the_rules_get_the_same_form_of_refusal() {
     use axum::body::Body;
     use axum::http::Request;
-    let world = World::new().await;
-    let bearer = format!("Bearer {}", world.admin);
+    let api = TestApi::new().await;
+    let bearer = format!("Bearer {}", api.admin);
     let post = |bytes: Vec<u8>| {
         Request::post(STREAMS).header("authorization", &bearer).body(Body::from(bytes)).unwrap()
     };
-    let large = call(&world.public, post(vec![b' '; (1 << 20) + 1])).await;
+    let large = call(&api.public, post(vec![b' '; (1 << 20) + 1])).await;
     assert_eq!(large.outcome(), (413, "validation_error".into()));
     for garbage in [&b"\xff\xfe"[..], b"{", b"nonsense", b""] {
-        assert_eq!(call(&world.public, post(garbage.to_vec())).await.outcome().0, 400);
+        assert_eq!(call(&api.public, post(garbage.to_vec())).await.outcome().0, 400);
     }
     let deep = format!("{}{}", "[".repeat(10_000), "]".repeat(10_000));
     let mut nested = stream("s").to_string();
     nested.truncate(nested.len() - 1);
     nested.push_str(&format!(",\"x\":{deep}}}"));
-    assert_eq!(call(&world.public, post(nested.into_bytes())).await.outcome().0, 400);
-    let method = world.send("PUT", STREAMS, Some(&world.admin), None).await;
+    assert_eq!(call(&api.public, post(nested.into_bytes())).await.outcome().0, 400);
+    let method = api.send("PUT", STREAMS, Some(&api.admin), None).await;
     assert_eq!(method.outcome(), (405, "validation_error".into()));
-    let bad_path = world.get("/v1/tenants/t/namespaces/n/streams/%ff").await;
+    let bad_path = api.get("/v1/tenants/t/namespaces/n/streams/%ff").await;
     assert_eq!(bad_path.outcome().0, 401, "a path that is no text names no tenant of the token");
 }
 
@@ -306,41 +306,41 @@ async fn bodies_and_methods_outside_the_rules_get_the_same_form_of_refusal() {
 async fn a_request_id_is_taken_over_and_comes_back() {
     use axum::body::Body;
     use axum::http::Request;
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let request = Request::get("/v1/tenants").header("x-request-id", "my-id-7").body(Body::empty()).unwrap();
-    let answer = call(&world.public, request).await;
-    assert_eq!(answer.headers["x-request-id"], "my-id-7");
-    assert_eq!(answer.json()["request_id"], "my-id-7");
+    let reply = call(&api.public, request).await;
+    assert_eq!(reply.headers["x-request-id"], "my-id-7");
+    assert_eq!(reply.json()["request_id"], "my-id-7");
 }
 
 #[tokio::test]
 async fn unknown_fields_are_accepted_with_a_warning() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let mut body = stream("s");
     body["retention"] = json!({"max_age": 60});
-    let created = world.create_stream(body).await;
+    let created = api.create_stream(body).await;
     let path = format!("{STREAMS}/s");
-    let patched = world.patch(&path, json!({"retention": {"max_age": 60}})).await;
+    let patched = api.patch(&path, json!({"retention": {"max_age": 60}})).await;
     let warning = "unknown field `retention.max_age` was ignored";
     for (response, status) in [(created, 201), (patched, 200)] {
         assert_eq!(response.status, status);
         assert_eq!(response.headers["warning"], format!("299 - \"{warning}\""));
         assert_eq!(response.json()["warnings"], json!([warning]));
     }
-    let clean = world.create_stream(stream("s")).await;
+    let clean = api.create_stream(stream("s")).await;
     assert!(!clean.headers.contains_key("warning") && clean.json().get("warnings").is_none());
     let many: Value = (0..100).map(|n| (format!("{n}\r\n\"é{}", "x".repeat(500)), 1)).collect();
-    let bounded = world.patch(&path, many).await;
+    let bounded = api.patch(&path, many).await;
     assert_eq!(bounded.headers.get_all("warning").iter().count(), 16);
     assert!(bounded.bytes.len() < 4_096);
 }
 
 #[tokio::test]
 async fn a_registration_warns_about_exactly_its_unknown_fields() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7", "features": [], "zone": null, "zoen": "a",
         "capacity": {"shards": 1}, "identity": {"pid": 1}, "default_retention": {}});
-    let response = world.post("/v1/nodes", node).await.json();
+    let response = api.post("/v1/nodes", node).await.json();
     let warnings = response["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 3, "{warnings:?}");
     for field in ["zoen", "capacity.shards", "identity.pid"] {
@@ -350,17 +350,17 @@ async fn a_registration_warns_about_exactly_its_unknown_fields() {
 
 #[tokio::test]
 async fn effective_retention_follows_the_broker_that_serves_the_stream() {
-    let world = World::new().await;
-    world.start_loops();
+    let api = TestApi::new().await;
+    api.start_loops();
     let register = async |id: &str, port: u16, defaults: Value| {
         let body = json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"),
             "default_retention": defaults});
-        assert!(world.post("/v1/nodes", body).await.status.is_success());
+        assert!(api.post("/v1/nodes", body).await.status.is_success());
     };
-    let effective = async || world.get(STREAMS).await.json()["items"][0].get("effective_retention").cloned();
+    let effective = async || api.get(STREAMS).await.json()["items"][0].get("effective_retention").cloned();
     register("a", 1, Value::Null).await;
-    world.create_stream(stream("s")).await;
-    world.assignments(1).await;
+    api.create_stream(stream("s")).await;
+    api.assignments(1).await;
     assert_eq!(effective().await, None, "an older broker reports no defaults");
     register("a", 1, json!({"max_age_seconds": 60, "max_size_bytes": 0})).await;
     register("b", 2, json!({"max_age_seconds": 5, "max_size_bytes": 5})).await;

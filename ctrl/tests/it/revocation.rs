@@ -8,14 +8,14 @@ use std::time::Duration;
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::Request;
 use felix_ctrl::ledger::WriteError;
-use felix_ctrl::plane::{Plane, Settings};
+use felix_ctrl::plane::{ControlPlane, Settings};
 use felix_ctrl::row;
 use felix_ctrl::store::MemoryStore;
 use hyper::body::Frame;
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::harness::{ADMIN, World, call};
+use crate::harness::{ADMIN, TestApi, call};
 
 /// A request body that arrives when the test sends it.
 struct LateBody(Option<oneshot::Receiver<&'static str>>);
@@ -36,19 +36,18 @@ impl HttpBody for LateBody {
 }
 
 /// The id of a new service key, and a token for it.
-pub async fn key_token(world: &World) -> (String, String) {
-    let key =
-        world.post("/v1/tenants/t/service-keys", json!({"principal": "app", "permissions": ADMIN})).await;
+pub async fn key_token(api: &TestApi) -> (String, String) {
+    let key = api.post("/v1/tenants/t/service-keys", json!({"principal": "app", "permissions": ADMIN})).await;
     let body = json!({"refresh_token": key.json()["key"], "audience": "felix-controlplane"});
-    let issued = world.send("POST", "/v1/tenants/t/token/refresh", None, Some(body)).await.json();
+    let issued = api.send("POST", "/v1/tenants/t/token/refresh", None, Some(body)).await.json();
     (key.json()["id"].as_str().unwrap().to_owned(), issued["felix_token"].as_str().unwrap().to_owned())
 }
 
 #[tokio::test]
 async fn requests_in_flight_fail_once_their_key_is_deleted() {
-    let world = World::new().await;
-    let (id, token) = key_token(&world).await;
-    let seq = world.get("/v1/namespaces/snapshot").await.json()["next_seq"].clone();
+    let api = TestApi::new().await;
+    let (id, token) = key_token(&api).await;
+    let seq = api.get("/v1/namespaces/snapshot").await.json()["next_seq"].clone();
     let path = format!("/v1/namespaces/changes?since={seq}&wait_ms=20000");
     let (sender, body) = oneshot::channel();
     let request =
@@ -56,33 +55,33 @@ async fn requests_in_flight_fail_once_their_key_is_deleted() {
     let request = request.body(Body::new(LateBody(Some(body)))).unwrap();
     let revoke = async {
         tokio::time::sleep(Duration::from_millis(1_100)).await;
-        assert_eq!(world.delete(&format!("/v1/tenants/t/service-keys/{id}")).await.status, 204);
+        assert_eq!(api.delete(&format!("/v1/tenants/t/service-keys/{id}")).await.status, 204);
         sender.send(r#"{"namespace": "late"}"#).unwrap();
-        assert_eq!(world.post("/v1/tenants/t/namespaces", json!({"namespace": "secret"})).await.status, 201);
+        assert_eq!(api.post("/v1/tenants/t/namespaces", json!({"namespace": "secret"})).await.status, 201);
     };
     let (poll, write, ()) =
-        tokio::join!(world.send("GET", &path, Some(&token), None), call(&world.public, request), revoke);
+        tokio::join!(api.send("GET", &path, Some(&token), None), call(&api.public, request), revoke);
     assert_eq!([poll.outcome().0, write.outcome().0], [401, 401]);
 }
 
 #[tokio::test]
 async fn a_tenant_that_an_older_release_deleted_is_found_in_the_audit_log() {
     let store = Arc::new(MemoryStore::default());
-    let world = World::over(store.clone(), Settings::default()).await;
-    world.bootstrap_tenant("u").await;
-    assert_eq!(world.delete("/v1/tenants/%75").await.status, 204);
-    world.bootstrap_tenant("u").await;
-    let token = world.token("u", &["tenant.manage:tenant:u"]).await;
+    let api = TestApi::over(store.clone(), Settings::default()).await;
+    api.bootstrap_tenant("u").await;
+    assert_eq!(api.delete("/v1/tenants/%75").await.status, 204);
+    api.bootstrap_tenant("u").await;
+    let token = api.token("u", &["tenant.manage:tenant:u"]).await;
     let sees_deletion = async || {
-        let entries = world.send("GET", "/v1/audit", Some(&token), None).await.json()["items"].to_string();
+        let entries = api.send("GET", "/v1/audit", Some(&token), None).await.json()["items"].to_string();
         assert!(entries.contains("initialize"), "{entries}");
         entries.contains("DELETE")
     };
     assert!(!sees_deletion().await);
-    let ledger = &world.plane.ledger;
+    let ledger = &api.plane.ledger;
     let forget = ledger.write(|tx| tx.delete_under(&row::tenant_deletion("")).map_err(WriteError::from));
     forget.await.unwrap();
     assert!(sees_deletion().await);
-    Plane::open(store, Settings::default()).unwrap();
+    ControlPlane::open(store, Settings::default()).unwrap();
     assert!(!sees_deletion().await);
 }

@@ -1,6 +1,6 @@
 //! The authorization matrix: every route of the OpenAPI document with each kind of credential.
 
-use crate::harness::{ADMIN, World, stream};
+use crate::harness::{ADMIN, TestApi, stream};
 use crate::revocation::key_token;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -232,6 +232,7 @@ fn load_routes() -> Vec<Route> {
     let report = json!({"process": "1", "seq": 0, "cores": [], "shards": [], "removed": []});
     let pin = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "core": 0});
     vec![
+        route("GET", "/v1/nodes/b/sync", None, VIEW, NO_VIEW),
         route("POST", "/v1/nodes/b/load", Some(report), NODE, NO_NODE),
         route(
             "POST",
@@ -339,7 +340,7 @@ fn exchange_routes() -> Vec<Route> {
 
 #[tokio::test]
 async fn the_matrix_covers_every_route_of_the_published_document() {
-    let document = World::new().await.get("/v1/openapi.json").await.json();
+    let document = TestApi::new().await.get("/v1/openapi.json").await.json();
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/openapi.json");
     let published: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert!(document == published, "replace docs/openapi.json with the response of GET /v1/openapi.json");
@@ -364,65 +365,65 @@ async fn the_matrix_covers_every_route_of_the_published_document() {
 
 #[tokio::test]
 async fn a_token_does_not_replace_a_join_token_or_a_refresh_token() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for route in exchange_routes() {
-        for token in [None, Some("garbage"), Some(world.admin.as_str())] {
-            let (status, _) = call_route(&world, &route, token).await;
+        for token in [None, Some("garbage"), Some(api.admin.as_str())] {
+            let (status, _) = call_route(&api, &route, token).await;
             assert!(matches!(status, 401 | 403), "{} with {token:?}: {status}", route.path);
         }
     }
 }
 
-async fn call_route(world: &World, route: &Route, token: Option<&str>) -> (u16, String) {
-    world.send(route.method, route.path, token, route.body.clone()).await.outcome()
+async fn call_route(api: &TestApi, route: &Route, token: Option<&str>) -> (u16, String) {
+    api.send(route.method, route.path, token, route.body.clone()).await.outcome()
 }
 
 #[tokio::test]
 async fn each_right_of_the_table_opens_its_routes_and_no_other_does() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for route in tenant_routes().iter().chain(&cluster_routes()) {
         let name = format!("{} {}", route.method, route.path);
         for &other in route.others {
-            let token = world.token("t", &[other]).await;
+            let token = api.token("t", &[other]).await;
             assert_eq!(
-                call_route(&world, route, Some(&token)).await,
+                call_route(&api, route, Some(&token)).await,
                 (403, "forbidden".into()),
                 "{name} with {other}"
             );
         }
-        let nothing = world.token("t", &[]).await;
+        let nothing = api.token("t", &[]).await;
         assert_eq!(
-            call_route(&world, route, Some(&nothing)).await,
+            call_route(&api, route, Some(&nothing)).await,
             (403, "forbidden".into()),
             "{name} with nothing"
         );
         for &right in route.rights {
-            let token = world.token("t", &Vec::from_iter(right.split(' '))).await;
-            let (status, _) = call_route(&world, route, Some(&token)).await;
+            let token = api.token("t", &Vec::from_iter(right.split(' '))).await;
+            let (status, _) = call_route(&api, route, Some(&token)).await;
             assert!(!matches!(status, 401 | 403 | 400 | 405 | 500), "{name} with {right}: {status}");
         }
     }
 }
 
 /// Credentials that are never valid, each with the reason.
-async fn bad_tokens(world: &World) -> Vec<(&'static str, String)> {
-    let good = world.admin.clone();
+async fn bad_tokens(api: &TestApi) -> Vec<(&'static str, String)> {
+    let good = api.admin.clone();
     let parts: Vec<&str> = good.split('.').collect();
     let unsigned = URL_SAFE_NO_PAD.encode(json!({"alg": "none", "typ": "JWT"}).to_string());
     let body = json!({"audience": "felix-broker", "permissions": ADMIN});
-    let keys: SigningKeys = world.plane.ledger.get(row::signing_keys("t")).unwrap().unwrap();
+    let keys: SigningKeys = api.plane.ledger.get(row::signing_keys("t")).unwrap().unwrap();
     let claims: Claims = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(parts[1]).unwrap()).unwrap();
     let expired = keys.sign(&Claims { exp: clock::wall().as_secs() - 120, ..claims.clone() }).unwrap();
     let revoked = keys.sign(&Claims { sub: "gone".into(), ..claims }).unwrap();
-    assert_eq!(world.send("GET", "/v1/nodes", Some(&revoked), None).await.status, 200);
-    let revocation = world.post("/v1/tenants/t/refresh-tokens/revoke", json!({"principal_id": "gone"})).await;
+    assert_eq!(api.send("GET", "/v1/nodes", Some(&revoked), None).await.status, 200);
+    let revocation = api.post("/v1/tenants/t/refresh-tokens/revoke", json!({"principal_id": "gone"})).await;
     assert_eq!(revocation.status, 200);
-    let (key, of_key) = key_token(world).await;
-    assert_eq!(world.delete(&format!("/v1/tenants/t/service-keys/{key}")).await.status, 204);
-    world.bootstrap_tenant("old").await;
-    let of_tenant = world.token("old", &ADMIN[1..]).await;
-    assert_eq!(world.delete("/v1/tenants/old").await.status, 204);
-    world.bootstrap_tenant("old").await;
+    let (key, of_key) = key_token(api).await;
+    assert_eq!(api.delete(&format!("/v1/tenants/t/service-keys/{key}")).await.status, 204);
+    api.bootstrap_tenant("old").await;
+    let of_tenant = api.token("old", &ADMIN[1..]).await;
+    assert_eq!(api.delete("/v1/tenants/old").await.status, 204);
+    api.bootstrap_tenant("old").await;
     vec![
         ("deleted key", of_key),
         ("recreated tenant", of_tenant),
@@ -432,23 +433,23 @@ async fn bad_tokens(world: &World) -> Vec<(&'static str, String)> {
         ("empty signature", format!("{}.{}.", parts[0], parts[1])),
         ("alg none", format!("{unsigned}.{}.", parts[1])),
         ("changed payload", format!("{}.{}x.{}", parts[0], parts[1], parts[2])),
-        ("broker audience", world.dev_token("t", body).await),
+        ("broker audience", api.dev_token("t", body).await),
     ]
 }
 
 #[tokio::test]
-async fn without_a_valid_token_every_route_answers_alike() {
-    let world = World::new().await;
-    let bad = bad_tokens(&world).await;
+async fn without_a_valid_token_every_route_replies_alike() {
+    let api = TestApi::new().await;
+    let bad = bad_tokens(&api).await;
     let (method, path) = ANY_TOKEN.split_once(' ').unwrap();
     for route in tenant_routes().iter().chain(&cluster_routes()).chain([&route(method, path, None, &[], &[])])
     {
         let name = format!("{} {}", route.method, route.path);
-        let missing = world.send(route.method, route.path, None, route.body.clone()).await;
+        let missing = api.send(route.method, route.path, None, route.body.clone()).await;
         assert_eq!(missing.outcome(), (401, "unauthorized".into()), "{name}");
         assert_eq!(missing.headers["www-authenticate"], "Bearer");
         for (what, token) in &bad {
-            let refused = world.send(route.method, route.path, Some(token), route.body.clone()).await;
+            let refused = api.send(route.method, route.path, Some(token), route.body.clone()).await;
             assert_eq!(refused.outcome(), (401, "unauthorized".into()), "{name} with {what}");
             assert_eq!(refused.json()["message"], missing.json()["message"], "{name} with {what}");
         }
@@ -457,54 +458,54 @@ async fn without_a_valid_token_every_route_answers_alike() {
 
 #[tokio::test]
 async fn a_token_of_another_tenant_opens_cluster_routes_only() {
-    let world = World::new().await;
-    world.bootstrap_tenant("u").await;
+    let api = TestApi::new().await;
+    api.bootstrap_tenant("u").await;
     let all =
         ["tenant.manage:tenant:u", "tenant.manage:cluster:*", "node.view:cluster:*", "node.manage:cluster:*"];
-    let other = world.token("u", &all).await;
+    let other = api.token("u", &all).await;
     for route in tenant_routes() {
         assert_eq!(
-            call_route(&world, &route, Some(&other)).await,
+            call_route(&api, &route, Some(&other)).await,
             (401, "unauthorized".into()),
             "{}",
             route.path
         );
     }
-    let own = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
-    let own = world.token("u", &own).await;
+    let permissions = ["tenant.manage:tenant:u", "rbac.policy.manage:tenant:u", "token.delegate:tenant:u"];
+    let tenant_token = api.token("u", &permissions).await;
     // The load view, like the audit log, shows a tenant only its own part.
-    let load = world.send("GET", "/v1/cluster/load", Some(&own), None).await.json();
+    let load = api.send("GET", "/v1/cluster/load", Some(&tenant_token), None).await.json();
     assert!(load["brokers"].is_null() && load["streams"] == json!([]), "{load}");
     for route in cluster_routes() {
         if !["/v1/audit", "/v1/cluster/load", "/v1/stores"].contains(&route.path) {
             assert_eq!(
-                call_route(&world, &route, Some(&own)).await.0,
+                call_route(&api, &route, Some(&tenant_token)).await.0,
                 403,
                 "{} {}",
                 route.method,
                 route.path
             );
         }
-        let (status, _) = call_route(&world, &route, Some(&other)).await;
+        let (status, _) = call_route(&api, &route, Some(&other)).await;
         assert!(!matches!(status, 401 | 403), "{} {}: {status}", route.method, route.path);
     }
 }
 
 #[tokio::test]
-async fn a_tenant_that_does_not_exist_answers_like_a_bad_token() {
-    let world = World::new().await;
-    let absent = world.get("/v1/tenants/nobody/namespaces").await;
-    let present = world.send("GET", "/v1/tenants/t/namespaces", Some("garbage"), None).await;
+async fn an_unknown_tenant_gets_the_same_reply_as_a_bad_token() {
+    let api = TestApi::new().await;
+    let absent = api.get("/v1/tenants/nobody/namespaces").await;
+    let present = api.send("GET", "/v1/tenants/t/namespaces", Some("garbage"), None).await;
     assert_eq!(absent.outcome(), (401, "unauthorized".into()));
     assert_eq!(absent.json()["message"], present.json()["message"]);
 }
 
 #[tokio::test]
 async fn the_right_is_checked_before_existence() {
-    let world = World::new().await;
-    let token = world.token("t", &["stream.manage:stream:t/n/s"]).await;
+    let api = TestApi::new().await;
+    let token = api.token("t", &["stream.manage:stream:t/n/s"]).await;
     for path in ["/v1/tenants/t/namespaces/n/streams/secret", "/v1/tenants/t/namespaces/gone/streams/x"] {
-        let refused = world.send("GET", path, Some(&token), None).await;
+        let refused = api.send("GET", path, Some(&token), None).await;
         assert_eq!(refused.outcome(), (403, "forbidden".into()), "{path}");
         // The error names the missing permission's object as the request did.
         let object =
@@ -512,26 +513,26 @@ async fn the_right_is_checked_before_existence() {
         let lacks = format!("the token does not grant stream.manage on stream:{object}");
         assert_eq!(refused.json()["message"].as_str(), Some(lacks.as_str()));
     }
-    let unknown = world.token("t", &["node.manage:node:b"]).await;
-    let drained = world.send("POST", "/v1/nodes/zzz/drain", Some(&unknown), None).await;
+    let unknown = api.token("t", &["node.manage:node:b"]).await;
+    let drained = api.send("POST", "/v1/nodes/zzz/drain", Some(&unknown), None).await;
     assert_eq!(drained.outcome(), (403, "forbidden".into()));
 }
 
 #[tokio::test]
 async fn open_routes_need_no_token() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for path in OPEN.iter().map(|route| route.trim_start_matches("GET ")) {
-        assert_eq!(world.send("GET", path, None, None).await.status, 200, "{path}");
+        assert_eq!(api.send("GET", path, None, None).await.status, 200, "{path}");
     }
-    let none = world.send("GET", "/v1/tenants/nobody/.well-known/jwks.json", None, None).await;
+    let none = api.send("GET", "/v1/tenants/nobody/.well-known/jwks.json", None, None).await;
     assert_eq!(none.outcome(), (404, "not_found".into()));
 }
 
 #[tokio::test]
 async fn routes_that_are_not_built_are_not_found() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for (method, path) in [("POST", "/v1/nodes/b/replica-status"), ("GET", "/v1/regions")] {
-        let answer = world.send(method, path, Some(&world.admin), None).await;
-        assert_eq!(answer.outcome(), (404, "not_found".into()), "{method} {path}");
+        let reply = api.send(method, path, Some(&api.admin), None).await;
+        assert_eq!(reply.outcome(), (404, "not_found".into()), "{method} {path}");
     }
 }

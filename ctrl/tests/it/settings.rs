@@ -9,7 +9,7 @@ use felix_ctrl::store::MemoryStore;
 use felix_ctrl::vault::Vault;
 use serde_json::{Value, json};
 
-use crate::harness::{Answer, World, stream};
+use crate::harness::{Reply, TestApi, stream};
 
 const PATH: &str = "/v1/cluster/settings";
 const SECRET: &str = "hunter2";
@@ -20,24 +20,24 @@ fn bucket(endpoint: &str, secret: &str) -> Value {
     json!({"offload_stores": {"far": store}})
 }
 
-fn assert_refused(answer: &Answer, status: u16, cause: &str) {
-    let message = answer.json()["message"].to_string();
+fn assert_refused(reply: &Reply, status: u16, cause: &str) {
+    let message = reply.json()["message"].to_string();
     assert!(
-        answer.status == status && message.contains(cause) && !message.contains(SECRET),
+        reply.status == status && message.contains(cause) && !message.contains(SECRET),
         "{}",
-        answer.json()
+        reply.json()
     );
 }
 
-impl World {
-    async fn with_store_key() -> World {
+impl TestApi {
+    async fn with_store_key() -> TestApi {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, "k".repeat(32)).unwrap();
         let settings = Settings { vault: Vault::read(Some(file.path())).unwrap(), ..Settings::default() };
-        World::over(Arc::new(MemoryStore::default()), settings).await
+        TestApi::over(Arc::new(MemoryStore::default()), settings).await
     }
 
-    async fn set(&self, settings: Value) -> Answer {
+    async fn set(&self, settings: Value) -> Reply {
         self.patch(PATH, json!({"settings": settings})).await
     }
 
@@ -60,7 +60,7 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn a_mistyped_change_is_refused_whole_and_shows_no_secret() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     for (mut settings, cause) in [
         (json!({"region_bridge": "a>b"}), "did you mean `region_bridges`"),
         (json!({"fsync": null}), "these are: backup_dir"),
@@ -79,24 +79,24 @@ async fn a_mistyped_change_is_refused_whole_and_shows_no_secret() {
         (bucket("http://127.0.0.1:1", SECRET), "without store_key_file"),
     ] {
         settings["oidc_allow_private_addresses"] = json!(true);
-        assert_refused(&world.set(settings).await, 400, cause);
+        assert_refused(&api.set(settings).await, 400, cause);
     }
-    let items = world.get(PATH).await.json()["items"].clone();
+    let items = api.get(PATH).await.json()["items"].clone();
     assert!(items.as_array().unwrap().iter().all(|item| item["value"].is_null()), "{items}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_brokers_get_a_stores_secret() {
-    let world = World::with_store_key().await;
+    let api = TestApi::with_store_key().await;
     let mut settings = bucket("http://127.0.0.1:1", SECRET);
     settings["oidc_proxy"] = json!(format!("http://me:{SECRET}@127.0.0.1:1"));
-    assert_eq!(world.set(settings).await.status, 200);
-    assert_eq!(world.stores_for_broker().await["definitions"]["far"]["secret_access_key"], SECRET);
-    let viewer = world.token("t", &["node.view:cluster:*"]).await;
-    let mut shown = vec![world.plane.ledger.get::<Value>(row::settings()).unwrap().unwrap()];
-    shown.push(world.send("GET", "/v1/auth/snapshot?node_id=a", Some(&viewer), None).await.json());
+    assert_eq!(api.set(settings).await.status, 200);
+    assert_eq!(api.stores_for_broker().await["definitions"]["far"]["secret_access_key"], SECRET);
+    let viewer = api.token("t", &["node.view:cluster:*"]).await;
+    let mut shown = vec![api.plane.ledger.get::<Value>(row::settings()).unwrap().unwrap()];
+    shown.push(api.send("GET", "/v1/auth/snapshot?node_id=a", Some(&viewer), None).await.json());
     for path in [PATH, "/v1/audit", "/v1/cluster/definitions", "/v1/cluster/health"] {
-        shown.push(world.get(path).await.json());
+        shown.push(api.get(path).await.json());
     }
     assert_eq!(shown[2]["items"][2]["value"], "far=s3://b");
     assert!(!json!(shown).to_string().contains(SECRET), "{shown:?}");
@@ -112,13 +112,13 @@ async fn the_golden_row_opens_with_its_secrets() {
     settings["oidc_allow_private_addresses"] = json!(true);
     settings["oidc_allowed_algorithms"] = json!("ES256,RS256");
     settings["region_bridges"] = json!("eu>us");
-    let current = World::with_store_key().await;
+    let current = TestApi::with_store_key().await;
     assert_eq!(current.set(settings).await.status, 200);
 
     // Encryption takes a random nonce, so the test compares what the two rows mean rather than their bytes.
     let golden: Value = serde_json::from_str(include_str!("../golden/cluster-settings.json")).unwrap();
     let revision = golden["stores_revision"].clone();
-    let stored = World::with_store_key().await;
+    let stored = TestApi::with_store_key().await;
     let write = stored.plane.ledger.write(move |tx| {
         tx.put(b"cluster\0settings".to_vec(), &golden);
         Ok::<_, WriteError>(())
@@ -134,52 +134,49 @@ async fn the_golden_row_opens_with_its_secrets() {
 
 #[tokio::test(start_paused = true)]
 async fn a_store_with_a_history_changes_its_place_only_while_no_broker_uses_it() {
-    let world = World::with_store_key().await;
-    world.register_with(&["tiering"]).await;
+    let api = TestApi::with_store_key().await;
+    api.register_with(&["tiering"]).await;
     let (first, second, third) = ("http://127.0.0.1:1", "http://127.0.0.1:2", "http://127.0.0.1:3");
-    assert_refused(&world.set(bucket(first, SECRET)).await, 409, "upgrade these servers first: a");
-    world.register_with(&["tiering", "cluster_stores"]).await;
-    assert_eq!(world.set(bucket(first, SECRET)).await.status, 200);
-    let old = world.stores_for_broker().await["revision"].clone();
-    assert_eq!(world.report_id(&old, "one").await, "one");
+    assert_refused(&api.set(bucket(first, SECRET)).await, 409, "upgrade these servers first: a");
+    api.register_with(&["tiering", "cluster_stores"]).await;
+    assert_eq!(api.set(bucket(first, SECRET)).await.status, 200);
+    let old = api.stores_for_broker().await["revision"].clone();
+    assert_eq!(api.report_id(&old, "one").await, "one");
 
     // Without a history it starts over, and a late report of the old place does not count.
-    assert!(world.set(bucket(second, SECRET)).await.json()["warnings"].to_string().contains("stay there"));
-    assert_eq!(world.report_id(&old, "one").await, Value::Null);
-    let new = world.stores_for_broker().await["revision"].clone();
-    assert_eq!(world.report_id(&new, "two").await, "two");
+    assert!(api.set(bucket(second, SECRET)).await.json()["warnings"].to_string().contains("stay there"));
+    assert_eq!(api.report_id(&old, "one").await, Value::Null);
+    let new = api.stores_for_broker().await["revision"].clone();
+    assert_eq!(api.report_id(&new, "two").await, "two");
 
     let mut tiered = stream("s");
     tiered["tier"] = json!({"store": "far"});
-    assert_eq!(world.create_stream(tiered).await.status, 201);
-    assert_refused(&world.set(bucket(third, SECRET)).await, 409, "move-history");
-    assert_refused(&world.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
-    assert_eq!(world.set(bucket(second, "rotated")).await.status, 200);
+    assert_eq!(api.create_stream(tiered).await.status, 201);
+    assert_refused(&api.set(bucket(third, SECRET)).await, 409, "move-history");
+    assert_refused(&api.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
+    assert_eq!(api.set(bucket(second, "rotated")).await.status, 200);
 
     // No running broker has the store any more.
-    assert_eq!(world.post("/v1/nodes/a/tiers", json!({})).await.status, 200);
-    assert_refused(&world.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
-    assert_eq!(world.set(bucket(third, "rotated")).await.status, 200);
-    let moved = world.stores_for_broker().await["revision"].clone();
-    assert_eq!(world.report_id(&moved, "three").await, "two", "the new place must be a copy");
+    assert_eq!(api.post("/v1/nodes/a/tiers", json!({})).await.status, 200);
+    assert_refused(&api.set(json!({"offload_stores": null})).await, 409, "cannot be removed");
+    assert_eq!(api.set(bucket(third, "rotated")).await.status, 200);
+    let moved = api.stores_for_broker().await["revision"].clone();
+    assert_eq!(api.report_id(&moved, "three").await, "two", "the new place must be a copy");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_default_store_lifts_retention_only_by_force_and_a_new_stream_shows_its_tier() {
-    let world = World::new().await;
+    let api = TestApi::new().await;
     let limited = |name| {
         let mut body = stream(name);
         body["retention"] = json!({"max_age_seconds": 10});
         body
     };
-    assert_eq!(world.set(json!({"backup_dir": "/b"})).await.status, 200);
-    assert_eq!(world.create_stream(limited("pii")).await.json()["tier"], Value::Null);
-    assert_refused(&world.set(json!({"offload_dir": "/d"})).await, 409, "`t/n/pii`, would no longer expire");
-    assert_eq!(
-        world.patch(PATH, json!({"settings": {"offload_dir": "/d"}, "force": true})).await.status,
-        200
-    );
-    assert_eq!(world.create_stream(limited("later")).await.json()["tier"]["store"], "default");
+    assert_eq!(api.set(json!({"backup_dir": "/b"})).await.status, 200);
+    assert_eq!(api.create_stream(limited("pii")).await.json()["tier"], Value::Null);
+    assert_refused(&api.set(json!({"offload_dir": "/d"})).await, 409, "`t/n/pii`, would no longer expire");
+    assert_eq!(api.patch(PATH, json!({"settings": {"offload_dir": "/d"}, "force": true})).await.status, 200);
+    assert_eq!(api.create_stream(limited("later")).await.json()["tier"]["store"], "default");
 }
 
 #[tokio::test(start_paused = true)]
@@ -191,25 +188,20 @@ async fn bridges_and_provider_settings_apply_at_once_unless_the_instance_has_its
             .overrides
             .extend(["region_bridges", "oidc_allow_private_addresses"].map(str::to_owned));
         settings.instance.overrides.retain(|_| overrides);
-        let world = World::over(Arc::new(MemoryStore::default()), settings).await;
-        let version = world.get("/v1/nodes?since=0").await.json()["version"].clone();
-        let set = world
-            .set(json!({"region_bridges": "eu > us", "oidc_allow_private_addresses": true}))
-            .await
-            .json();
+        let api = TestApi::over(Arc::new(MemoryStore::default()), settings).await;
+        let version = api.get("/v1/nodes?since=0").await.json()["version"].clone();
+        let set =
+            api.set(json!({"region_bridges": "eu > us", "oidc_allow_private_addresses": true})).await.json();
         assert_eq!(set["items"][7]["value"], "eu>us");
         assert_eq!(set["items"][7]["overridden_by"].as_array().unwrap().len(), usize::from(overrides));
-        let nodes = world.get("/v1/nodes?since=0").await.json();
+        let nodes = api.get("/v1/nodes?since=0").await.json();
         assert_ne!(nodes["version"], version, "brokers are woken");
         assert_eq!(nodes["region_bridges"] == json!([["eu", "us"]]), !overrides);
         assert_eq!(
-            world
-                .plane
-                .supervise(|supervisor, _| supervisor.policy.bridges.allows(Some("eu"), "us"))
-                .unwrap(),
+            api.plane.supervise(|supervisor, _| supervisor.policy.bridges.allows(Some("eu"), "us")).unwrap(),
             !overrides
         );
         let issuer = json!({"issuer": "https://127.0.0.1:1", "audiences": ["felix"]});
-        assert_eq!(world.post("/v1/tenants/t/idp-issuers", issuer).await.status.is_success(), !overrides);
+        assert_eq!(api.post("/v1/tenants/t/idp-issuers", issuer).await.status.is_success(), !overrides);
     }
 }

@@ -10,7 +10,7 @@ use felix_ctrl::store::MemoryStore;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use crate::harness::{Answer, World, stream};
+use crate::harness::{Reply, TestApi, stream};
 
 const S: &str = "/v1/tenants/t/namespaces/n/streams/s";
 
@@ -23,15 +23,15 @@ fn tiered(name: &str, tier: &Value) -> Value {
     merged(stream(name), &json!({"tier": tier}))
 }
 
-fn message(answer: &Answer) -> String {
-    answer.json()["message"].as_str().unwrap().to_owned()
+fn message(reply: &Reply) -> String {
+    reply.json()["message"].as_str().unwrap().to_owned()
 }
 
-impl World {
-    async fn with_stores() -> World {
-        let world = World::new().await;
-        world.add_broker("a", 7000).await;
-        world
+impl TestApi {
+    async fn with_stores() -> TestApi {
+        let api = TestApi::new().await;
+        api.add_broker("a", 7000).await;
+        api
     }
 
     async fn add_broker(&self, node_id: &str, port: u16) {
@@ -45,13 +45,13 @@ impl World {
         let stores = json!([{"name": "default", "region": "eu", "location": "/d"},
             {"name": "far", "region": "us", "location": "s3://f"}]);
         let report = merged(json!({"stores": stores, "revision": 1}), &extra);
-        let answer = self.post(&format!("/v1/nodes/{node_id}/tiers"), report).await;
-        assert_eq!(answer.status, 200, "{}", answer.json());
-        answer.json()
+        let reply = self.post(&format!("/v1/nodes/{node_id}/tiers"), report).await;
+        assert_eq!(reply.status, 200, "{}", reply.json());
+        reply.json()
     }
 
     /// Sends a request, and completes its task as broker `a`.
-    async fn relay(&self, method: &str, path: &str, body: Option<Value>, outcome: Value) -> (Answer, Value) {
+    async fn relay(&self, method: &str, path: &str, body: Option<Value>, outcome: Value) -> (Reply, Value) {
         let path = format!("{S}/backups{path}");
         tokio::join!(self.send(method, &path, Some(&self.admin), body), async {
             let task = self.poll("a", json!({})).await["tasks"][0].clone();
@@ -80,210 +80,211 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn a_tier_needs_a_durable_stream_and_a_known_store_in_its_region() {
-    let world = World::with_stores().await;
-    let unknown = world.create_stream(tiered("s", &json!({"store": "x"}))).await;
+    let api = TestApi::with_stores().await;
+    let unknown = api.create_stream(tiered("s", &json!({"store": "x"}))).await;
     assert_eq!(unknown.outcome(), (412, "unknown_store".into()));
     assert!(message(&unknown).ends_with("default, far"));
     let far = tiered("s", &json!({"store": "far"}));
     let batch = json!({"streams": [merged(far.clone(), &json!({"region": "eu"}))]});
     assert_eq!(
-        world.post("/v1/tenants/t/namespaces/n/resources", batch).await.outcome(),
+        api.post("/v1/tenants/t/namespaces/n/resources", batch).await.outcome(),
         (412, "store_not_allowed".into())
     );
-    assert_eq!(world.create_stream(merged(far.clone(), &json!({"durable": false}))).await.status, 400);
-    assert_eq!(world.get(S).await.status, 404);
-    assert_eq!(world.create_stream(far).await.status, 201);
-    assert_eq!(world.patch(S, json!({"durable": false})).await.status, 400);
-    assert_eq!(world.patch(S, json!({"tier": {"store": "x"}})).await.status, 412);
-    assert_eq!(world.register("old", 7100).await.status, 409, "the first tier enables the feature");
+    assert_eq!(api.create_stream(merged(far.clone(), &json!({"durable": false}))).await.status, 400);
+    assert_eq!(api.get(S).await.status, 404);
+    assert_eq!(api.create_stream(far).await.status, 201);
+    assert_eq!(api.patch(S, json!({"durable": false})).await.status, 400);
+    assert_eq!(api.patch(S, json!({"tier": {"store": "x"}})).await.status, 412);
+    assert_eq!(api.register("old", 7100).await.status, 409, "the first tier enables the feature");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_prepared_directory_fixes_the_store_and_creation_stays_idempotent() {
-    let world = World::with_stores().await;
+    let api = TestApi::with_stores().await;
     let body = tiered("s", &json!({"store": "far", "id": "chosen-1"}));
-    let created = world.create_stream(body.clone()).await.json();
-    let plain = world.create_stream(stream("plain")).await.json();
+    let created = api.create_stream(body.clone()).await.json();
+    let plain = api.create_stream(stream("plain")).await.json();
     assert!(created["tier"]["id"].is_null());
-    let (own, default) = (world.directory(&created, "far"), world.directory(&plain, "default"));
-    let escaping = json!({"prepared": [merged(own.clone(), &json!({"id": "../x"}))]});
-    assert_eq!(world.post("/v1/nodes/a/tiers", escaping).await.status, 400);
-    let stale = merged(own.clone(), &json!({"incarnation": 1, "id": "c-1"}));
-    let report = json!({"prepared": [stale, world.directory(&created, "default"), own, default]});
+    let (far, default) = (api.directory(&created, "far"), api.directory(&plain, "default"));
+    let escaping = json!({"prepared": [merged(far.clone(), &json!({"id": "../x"}))]});
+    assert_eq!(api.post("/v1/nodes/a/tiers", escaping).await.status, 400);
+    let stale = merged(far.clone(), &json!({"incarnation": 1, "id": "c-1"}));
+    let report = json!({"prepared": [stale, api.directory(&created, "default"), far, default]});
     for wait in [0, 2] {
         let began = Instant::now();
-        world.poll("a", report.clone()).await;
+        api.poll("a", report.clone()).await;
         assert_eq!(began.elapsed().as_secs(), wait);
     }
-    let again = world.create_stream(body).await;
-    assert_eq!((again.status.as_u16(), &again.json()["tier"]["id"]), (200, &own["id"]));
-    assert_eq!(world.create_stream(stream("plain")).await.json()["tier"]["id"], default["id"]);
-    assert_eq!(world.create_stream(stream("s")).await.status, 409);
-    assert_eq!(world.patch(S, json!({"tier": {"store": "default"}})).await.status, 409);
-    let tier =
-        &world.patch(S, json!({"tier": {"store": "far", "retention": {"max_age_seconds": 9}}})).await.json()
-            ["tier"];
-    assert_eq!((&tier["id"], &tier["retention"]["max_age_seconds"]), (&own["id"], &json!(9)));
+    let again = api.create_stream(body).await;
+    assert_eq!((again.status.as_u16(), &again.json()["tier"]["id"]), (200, &far["id"]));
+    assert_eq!(api.create_stream(stream("plain")).await.json()["tier"]["id"], default["id"]);
+    assert_eq!(api.create_stream(stream("s")).await.status, 409);
+    assert_eq!(api.patch(S, json!({"tier": {"store": "default"}})).await.status, 409);
+    let tier = &api
+        .patch(S, json!({"tier": {"store": "far", "retention": {"max_age_seconds": 9}}}))
+        .await
+        .json()["tier"];
+    assert_eq!((&tier["id"], &tier["retention"]["max_age_seconds"]), (&far["id"], &json!(9)));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_upgraded_cluster_offloads_only_after_the_upgrade_is_finished() {
-    let world = World::with_stores().await;
-    let upgraded = world.plane.ledger.write(|tx| {
+    let api = TestApi::with_stores().await;
+    let upgraded = api.plane.ledger.write(|tx| {
         tx.delete(row::automatic_features());
         Ok::<_, WriteError>(())
     });
     upgraded.await.unwrap();
-    let refused = world.create_stream(tiered("s", &json!({"store": "far"}))).await;
+    let refused = api.create_stream(tiered("s", &json!({"store": "far"}))).await;
     assert!(message(&refused).contains("upgrade finish"));
     let report =
-        json!({"prepared": [world.directory(&world.create_stream(stream("s")).await.json(), "default")]});
-    world.poll("a", report.clone()).await;
-    assert_eq!(world.tier_findings().await, ["offload_refused"]);
-    assert_eq!(world.post("/v1/fleet/features/tiering/finalize", json!({})).await.status, 200);
-    world.poll("a", report).await;
-    assert_eq!(world.get(S).await.json()["tier"]["store"], "default");
-    assert!(world.tier_findings().await.is_empty());
+        json!({"prepared": [api.directory(&api.create_stream(stream("s")).await.json(), "default")]});
+    api.poll("a", report.clone()).await;
+    assert_eq!(api.tier_findings().await, ["offload_refused"]);
+    assert_eq!(api.post("/v1/fleet/features/tiering/finalize", json!({})).await.status, 200);
+    api.poll("a", report).await;
+    assert_eq!(api.get(S).await.json()["tier"]["store"], "default");
+    assert!(api.tier_findings().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
 async fn one_broker_gets_a_deletion_until_it_is_done_even_after_a_restart() {
     let store = Arc::new(MemoryStore::default());
-    let world = World::over(store.clone(), Settings::default()).await;
-    world.add_broker("a", 7000).await;
-    world.add_broker("b", 7010).await;
+    let api = TestApi::over(store.clone(), Settings::default()).await;
+    api.add_broker("a", 7000).await;
+    api.add_broker("b", 7010).await;
     let directory =
-        world.directory(&world.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");
-    assert_eq!(world.delete("/v1/tenants/t/namespaces/n").await.status, 204);
-    let world = World::over(store, Settings::default()).await;
-    let (created, orders) = tokio::join!(world.create_stream(tiered("s", &json!({"store": "far"}))), async {
+        api.directory(&api.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");
+    assert_eq!(api.delete("/v1/tenants/t/namespaces/n").await.status, 204);
+    let api = TestApi::over(store, Settings::default()).await;
+    let (created, orders) = tokio::join!(api.create_stream(tiered("s", &json!({"store": "far"}))), async {
         tokio::time::sleep(Duration::from_millis(100)).await;
-        world.poll("a", json!({})).await
+        api.poll("a", json!({})).await
     });
     assert_eq!(created.status, 201, "it waits for the first report");
     assert_eq!(orders["delete"], json!([directory]));
-    assert_eq!(world.poll("b", json!({})).await["delete"], json!([]));
-    assert_eq!(world.poll("a", json!({"deleted": [directory]})).await["delete"], json!([]));
+    assert_eq!(api.poll("b", json!({})).await["delete"], json!([]));
+    assert_eq!(api.poll("a", json!({"deleted": [directory]})).await["delete"], json!([]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restore_needs_permission_on_its_source_and_shows_its_progress() {
-    let world = World::with_stores().await;
+    let api = TestApi::with_stores().await;
     let source = json!({"store": "far", "namespace": "n", "stream": "old", "backup": "b", "ends": [7]});
     let body = |extra| tiered("s", &json!({"store": "default", "restore": merged(source.clone(), &extra)}));
-    let narrow = world.token("t", &["stream.manage:stream:t/n/s"]).await;
+    let narrow = api.token("t", &["stream.manage:stream:t/n/s"]).await;
     for (route, body) in [("streams", body(json!({}))), ("resources", json!({"streams": [body(json!({}))]}))]
     {
         let path = format!("/v1/tenants/t/namespaces/n/{route}");
-        assert_eq!(world.send("POST", &path, Some(&narrow), Some(body)).await.status, 403);
+        assert_eq!(api.send("POST", &path, Some(&narrow), Some(body)).await.status, 403);
     }
     for bad in [json!({"ends": []}), json!({"backup": "../b"})] {
-        assert_eq!(world.create_stream(body(bad)).await.status, 400);
+        assert_eq!(api.create_stream(body(bad)).await.status, 400);
     }
-    assert_eq!(world.create_stream(merged(body(json!({})), &json!({"region": "eu"}))).await.status, 412);
-    let directory = world.directory(&world.create_stream(body(json!({}))).await.json(), "default");
-    assert_eq!(world.patch(S, json!({"tier": body(json!({"stream": "other"}))["tier"]})).await.status, 400);
-    let deleted = world.delete("/v1/tenants/t/namespaces/n/streams/old/backups/b?store=far").await;
+    assert_eq!(api.create_stream(merged(body(json!({})), &json!({"region": "eu"}))).await.status, 412);
+    let directory = api.directory(&api.create_stream(body(json!({}))).await.json(), "default");
+    assert_eq!(api.patch(S, json!({"tier": body(json!({"stream": "other"}))["tier"]})).await.status, 400);
+    let deleted = api.delete("/v1/tenants/t/namespaces/n/streams/old/backups/b?store=far").await;
     assert!(deleted.status == 409 && message(&deleted).contains("`n/s` is being restored"));
     let error = json!({"kind": "damaged", "message": "an object is missing"});
     let report = json!({"restores": [merged(directory.clone(), &json!({"copied_bytes": 5}))],
         "problems": [merged(directory.clone(), &json!({"error": error}))], "totals": {"remote_bytes": 3, "lag_seconds": 400}});
-    world.poll("a", report).await;
-    let view = world.get(S).await.json();
+    api.poll("a", report).await;
+    let view = api.get(S).await.json();
     assert_eq!((&view["restored_bytes"], &view["tier_problem"]), (&json!(5), &error));
-    assert_eq!(world.tier_findings().await, ["tier_damaged", "upload_lagging"]);
-    assert_eq!(world.get("/v1/cluster/health").await.json()["tier"]["remote_bytes"], 3);
-    world.poll("a", json!({"prepared": [directory]})).await;
-    let view = world.get(S).await.json();
+    assert_eq!(api.tier_findings().await, ["tier_damaged", "upload_lagging"]);
+    assert_eq!(api.get("/v1/cluster/health").await.json()["tier"]["remote_bytes"], 3);
+    api.poll("a", json!({"prepared": [directory]})).await;
+    let view = api.get(S).await.json();
     assert_eq!((&view["restored_bytes"], &view["tier"]["restore"]), (&Value::Null, &source));
 }
 
 #[tokio::test(start_paused = true)]
 async fn health_compares_the_brokers_stores_and_tenants_see_no_locations() {
-    let world = World::with_stores().await;
-    world.add_broker("b", 7010).await;
-    world.create_stream(tiered("s", &json!({"store": "far"}))).await;
-    assert_eq!(world.get("/v1/stores").await.json()["items"][1]["brokers"], json!(["a", "b"]));
-    let narrow = world.token("t", &["stream.manage:stream:t/n/s"]).await;
-    let stores = world.send("GET", "/v1/stores", Some(&narrow), None).await.json();
+    let api = TestApi::with_stores().await;
+    api.add_broker("b", 7010).await;
+    api.create_stream(tiered("s", &json!({"store": "far"}))).await;
+    assert_eq!(api.get("/v1/stores").await.json()["items"][1]["brokers"], json!(["a", "b"]));
+    let narrow = api.token("t", &["stream.manage:stream:t/n/s"]).await;
+    let stores = api.send("GET", "/v1/stores", Some(&narrow), None).await.json();
     assert_eq!(stores["items"][1], json!({"name": "far", "region": "us", "brokers": []}));
-    world.poll("b", json!({"stores": []})).await;
-    assert_eq!(world.tier_findings().await, ["store_missing"]);
-    world.poll("b", json!({"stores": [{"name": "far", "region": "us", "location": "s3://g"}]})).await;
-    assert_eq!(world.tier_findings().await, ["store_mismatch"]);
-    world.poll("b", json!({"stores": [{"name": "far", "region": "eu", "location": "s3://f"}]})).await;
+    api.poll("b", json!({"stores": []})).await;
+    assert_eq!(api.tier_findings().await, ["store_missing"]);
+    api.poll("b", json!({"stores": [{"name": "far", "region": "us", "location": "s3://g"}]})).await;
+    assert_eq!(api.tier_findings().await, ["store_mismatch"]);
+    api.poll("b", json!({"stores": [{"name": "far", "region": "eu", "location": "s3://f"}]})).await;
     let refused =
-        world.create_stream(merged(tiered("eu", &json!({"store": "far"})), &json!({"region": "eu"}))).await;
+        api.create_stream(merged(tiered("eu", &json!({"store": "far"})), &json!({"region": "eu"}))).await;
     assert!(message(&refused).contains("set its `region`"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn backup_steps_are_relayed_to_a_broker_for_the_callers_tenant_only() {
-    let world = World::with_stores().await;
-    world.start_loops();
-    let (listed, task) = world.relay("GET", "?store=far", None, json!({"listed": []})).await;
+    let api = TestApi::with_stores().await;
+    api.start_loops();
+    let (listed, task) = api.relay("GET", "?store=far", None, json!({"listed": []})).await;
     assert_eq!((&listed.json()["items"], &task["store"]), (&json!([]), &json!("far")));
     assert_eq!(task["key"], json!({"tenant_id": "t", "namespace": "n", "stream": "s"}));
-    world.bootstrap_tenant("u").await;
-    let foreign = world.token("u", &["tenant.manage:tenant:u"]).await;
-    assert_eq!(world.send("GET", &format!("{S}/backups"), Some(&foreign), None).await.status, 401);
+    api.bootstrap_tenant("u").await;
+    let foreign = api.token("u", &["tenant.manage:tenant:u"]).await;
+    assert_eq!(api.send("GET", &format!("{S}/backups"), Some(&foreign), None).await.status, 401);
     for path in
         [format!("{S}/backups/offload-1"), format!("{S}/backups/a%2Fb"), format!("{S}%2F../backups/b")]
     {
-        assert!(matches!(world.delete(&path).await.status.as_u16(), 400 | 403), "{path}");
+        assert!(matches!(api.delete(&path).await.status.as_u16(), 400 | 403), "{path}");
     }
 
-    world.create_stream(stream("s")).await;
-    world.assignments(1).await;
-    let progress = json!({"held": {"start": 0, "end": 4, "bytes": 9}, "until": 4});
-    let (copied, task) = world.relay("POST", "/b/shards/0?until=4", None, json!({"copied": progress})).await;
+    api.create_stream(stream("s")).await;
+    api.assignments(1).await;
+    let progress = json!({"held": {"start": 0, "end": 4, "bytes": 9}, "until": 4, "version": 2});
+    let (copied, task) = api.relay("POST", "/b/shards/0?until=4", None, json!({"copied": progress})).await;
     assert_eq!((copied.json(), &task["action"]["copy"]["until"]), (progress.clone(), &json!(4)));
     let (done, task) =
-        world.relay("PUT", "/b", Some(json!({"shards": [progress["held"]]})), json!("done")).await;
+        api.relay("PUT", "/b", Some(json!({"shards": [progress["held"]]})), json!("done")).await;
     assert_eq!(done.json(), task["action"]["finish"]["backup"]);
     assert_eq!(done.json()["stream"]["stream"], "s");
     for (kind, status) in [("not_found", 404), ("damaged", 409), ("unavailable", 503)] {
         let (failed, _) =
-            world.relay("DELETE", "/b", None, json!({"failed": {"kind": kind, "message": "why"}})).await;
+            api.relay("DELETE", "/b", None, json!({"failed": {"kind": kind, "message": "why"}})).await;
         assert_eq!((failed.status.as_u16(), message(&failed)), (status, "why".into()));
     }
-    assert_eq!(world.delete(&format!("{S}/backups/b")).await.outcome(), (503, "store_unavailable".into()));
-    assert_eq!(world.poll("a", json!({})).await["tasks"], json!([]), "a task ends with its request");
+    assert_eq!(api.delete(&format!("{S}/backups/b")).await.outcome(), (503, "store_unavailable".into()));
+    assert_eq!(api.poll("a", json!({})).await["tasks"], json!([]), "a task ends with its request");
 
-    world.create_stream(merged(stream("eu"), &json!({"region": "eu"}))).await;
+    api.create_stream(merged(stream("eu"), &json!({"region": "eu"}))).await;
     let path = "/v1/tenants/t/namespaces/n/streams/eu/backups/b/shards/0?store=far";
-    assert_eq!(world.post(path, json!({})).await.outcome(), (412, "store_not_allowed".into()));
+    assert_eq!(api.post(path, json!({})).await.outcome(), (412, "store_not_allowed".into()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_adopted_stream_keeps_its_tier() {
-    let lost = World::with_stores().await;
+    let lost = TestApi::with_stores().await;
     let stale = lost.create_stream(stream("s")).await.json();
     lost.poll("a", json!({"prepared": [lost.directory(&stale, "default")]})).await;
     let current = lost.get(S).await.json();
-    let world = World::with_stores().await;
-    world.add_broker("b", 7010).await;
+    let api = TestApi::with_stores().await;
+    api.add_broker("b", 7010).await;
     for (node_id, stream, shards) in [("a", &stale, json!([])), ("b", &current, json!([0]))] {
         let orphan =
             json!({"incarnation": stream["incarnation"], "definition": {"stream": stream}, "shards": shards});
-        world.post(&format!("/v1/nodes/{node_id}/orphans"), json!({"items": [orphan]})).await;
+        api.post(&format!("/v1/nodes/{node_id}/orphans"), json!({"items": [orphan]})).await;
     }
     let id = format!("stream:t/n/s@{}", current["incarnation"]);
-    assert_eq!(world.post("/v1/cluster/orphans/adopt", json!({"id": id})).await.status, 200);
-    assert_eq!(world.get(S).await.json()["tier"], current["tier"]);
+    assert_eq!(api.post("/v1/cluster/orphans/adopt", json!({"id": id})).await.status, 200);
+    assert_eq!(api.get(S).await.json()["tier"], current["tier"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restore_under_another_name_needs_permission_to_read_its_source() {
-    let world = World::with_stores().await;
+    let api = TestApi::with_stores().await;
     let body = |name, namespace| {
         let source =
             json!({"store": "far", "namespace": namespace, "stream": "s", "backup": "b", "ends": [7]});
         tiered(name, &json!({"store": "far", "restore": source}))
     };
     let manage = "stream.manage:stream:t/*/*";
-    let manager = world.token("t", &[manage, "stream.subscribe:stream:t/n/copy"]).await;
-    let reader = world.token("t", &[manage, "stream.subscribe:stream:t/n/s"]).await;
+    let manager = api.token("t", &[manage, "stream.subscribe:stream:t/n/copy"]).await;
+    let reader = api.token("t", &[manage, "stream.subscribe:stream:t/n/s"]).await;
     for (token, route, body, status) in [
         (&manager, "streams", body("copy", "n"), 403),
         (&manager, "resources", json!({"streams": [body("copy", "n")]}), 403),
@@ -292,28 +293,28 @@ async fn a_restore_under_another_name_needs_permission_to_read_its_source() {
         (&reader, "streams", body("copy", "n"), 201),
     ] {
         let path = format!("/v1/tenants/t/namespaces/n/{route}");
-        assert_eq!(world.send("POST", &path, Some(token), Some(body.clone())).await.status, status, "{body}");
+        assert_eq!(api.send("POST", &path, Some(token), Some(body.clone())).await.status, status, "{body}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn problems_and_failed_backup_steps_hide_locations_from_tenants() {
-    let world = World::with_stores().await;
+    let api = TestApi::with_stores().await;
     let directory =
-        world.directory(&world.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");
-    let (tenant, path) = (world.token("t", &["tenant.manage:tenant:t"]).await, format!("{S}/backups"));
+        api.directory(&api.create_stream(tiered("s", &json!({"store": "far"}))).await.json(), "far");
+    let (tenant, path) = (api.token("t", &["tenant.manage:tenant:t"]).await, format!("{S}/backups"));
     for (reported, shown) in [
         ("shard 0: store `far` at s3://f: no route to s3.internal", "shard 0: store `far` is unavailable"),
         ("shard 0: s3://f/streams/x is missing", "shard 0: streams/x is missing"),
         ("s3://f/backups/x is corrupt", "backups/x is corrupt"),
     ] {
         let error = json!({"kind": "unavailable", "message": reported});
-        world.poll("a", json!({"problems": [merged(directory.clone(), &json!({"error": error}))]})).await;
-        assert!(world.get("/v1/cluster/health").await.json().to_string().contains(reported));
-        let view = world.send("GET", S, Some(&tenant), None).await.json();
-        let (listed, ()) = tokio::join!(world.send("GET", &path, Some(&tenant), None), async {
-            let id = world.poll("a", json!({})).await["tasks"][0]["id"].clone();
-            world.post("/v1/nodes/a/tiers/results", json!({"id": id, "outcome": {"failed": error}})).await;
+        api.poll("a", json!({"problems": [merged(directory.clone(), &json!({"error": error}))]})).await;
+        assert!(api.get("/v1/cluster/health").await.json().to_string().contains(reported));
+        let view = api.send("GET", S, Some(&tenant), None).await.json();
+        let (listed, ()) = tokio::join!(api.send("GET", &path, Some(&tenant), None), async {
+            let id = api.poll("a", json!({})).await["tasks"][0]["id"].clone();
+            api.post("/v1/nodes/a/tiers/results", json!({"id": id, "outcome": {"failed": error}})).await;
         });
         for text in [view["tier_problem"]["message"].as_str().unwrap(), &message(&listed)] {
             assert!(text.starts_with(shown) && !text.contains("s3"), "{text}");
@@ -323,35 +324,35 @@ async fn problems_and_failed_backup_steps_hide_locations_from_tenants() {
 
 #[tokio::test(start_paused = true)]
 async fn an_abandoned_history_is_replaced_once_and_never_deleted() {
-    let world = World::with_stores().await;
+    let api = TestApi::with_stores().await;
     let body = tiered("s", &json!({"store": "far", "read_only": true, "next_id": "c-1"}));
-    let created = world.create_stream(body).await.json();
+    let created = api.create_stream(body).await.json();
     assert!(created["tier"]["read_only"].is_null() && created["tier"]["next_id"].is_null());
-    world.poll("a", json!({"prepared": [world.directory(&created, "far")], "revision": 0})).await;
-    let abandon = async |store| world.post(&format!("{S}/history/abandon?store={store}"), json!({})).await;
+    api.poll("a", json!({"prepared": [api.directory(&created, "far")], "revision": 0})).await;
+    let abandon = async |store| api.post(&format!("{S}/history/abandon?store={store}"), json!({})).await;
     assert_eq!(message(&abandon("far").await), "upgrade these brokers first: a");
-    world.poll("a", json!({})).await;
+    api.poll("a", json!({})).await;
     assert_eq!(abandon("unknown").await.status, 412);
     let id = abandon("default").await.json()["tier"]["next_id"].clone();
     assert_eq!(abandon("default").await.json()["tier"]["next_id"], id);
 
-    let stale = world.directory(&created, "default");
+    let stale = api.directory(&created, "default");
     let new = merged(stale.clone(), &json!({"id": id}));
-    world.poll("a", json!({"prepared": [stale, new]})).await;
-    let tier = &world.get(S).await.json()["tier"];
+    api.poll("a", json!({"prepared": [stale, new]})).await;
+    let tier = &api.get(S).await.json()["tier"];
     assert_eq!((&tier["id"], &tier["next_id"]), (&id, &Value::Null));
-    assert_eq!(world.delete(S).await.status, 204);
-    assert_eq!(world.poll("a", json!({})).await["delete"], json!([new]));
+    assert_eq!(api.delete(S).await.status, 204);
+    assert_eq!(api.poll("a", json!({})).await["delete"], json!([new]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_history_changes_its_store_only_for_the_copy_of_the_current_move() {
-    let world = World::with_stores().await;
-    let created = world.create_stream(tiered("s", &json!({"store": "far"}))).await.json();
-    let to = async |store| world.post(&format!("{S}/history/move?store={store}"), json!({})).await;
-    let copy = |moving: &Value| merged(world.directory(&created, "default"), &moving["tier"]["moving"]);
+    let api = TestApi::with_stores().await;
+    let created = api.create_stream(tiered("s", &json!({"store": "far"}))).await.json();
+    let to = async |store| api.post(&format!("{S}/history/move?store={store}"), json!({})).await;
+    let copy = |moving: &Value| merged(api.directory(&created, "default"), &moving["tier"]["moving"]);
     assert!(message(&to("default").await).contains("has no history yet"));
-    world.poll("a", json!({"prepared": [world.directory(&created, "far")]})).await;
+    api.poll("a", json!({"prepared": [api.directory(&created, "far")]})).await;
     assert_eq!(to("unknown").await.status, 412);
 
     let cancelled = to("default").await.json();
@@ -359,26 +360,25 @@ async fn a_history_changes_its_store_only_for_the_copy_of_the_current_move() {
     assert!(to("far").await.json()["tier"]["moving"].is_null());
     let current = to("default").await.json();
     assert!(current["tier"]["move_number"].as_u64() > cancelled["tier"]["move_number"].as_u64());
-    world.poll("a", json!({"prepared": [copy(&cancelled)]})).await;
-    assert_eq!(world.get(S).await.json()["tier"], current["tier"]);
-    world.poll("a", json!({"prepared": [copy(&current)]})).await;
-    let tier = &world.get(S).await.json()["tier"];
+    api.poll("a", json!({"prepared": [copy(&cancelled)]})).await;
+    assert_eq!(api.get(S).await.json()["tier"], current["tier"]);
+    api.poll("a", json!({"prepared": [copy(&current)]})).await;
+    let tier = &api.get(S).await.json()["tier"];
     assert_eq!(json!({"store": tier["store"], "id": tier["id"]}), current["tier"]["moving"]);
 
-    let stopped = world.post(&format!("{S}/history/abandon?stop=true"), json!({})).await.json();
-    world
-        .poll("a", json!({"prepared": [merged(copy(&current), &json!({"id": stopped["tier"]["next_id"]}))]}))
+    let stopped = api.post(&format!("{S}/history/abandon?stop=true"), json!({})).await.json();
+    api.poll("a", json!({"prepared": [merged(copy(&current), &json!({"id": stopped["tier"]["next_id"]}))]}))
         .await;
-    assert!(world.get(S).await.json()["tier"]["id"].is_null());
-    assert_eq!(world.delete(S).await.status, 204);
-    assert_eq!(world.poll("a", json!({})).await["delete"], json!([]));
+    assert!(api.get(S).await.json()["tier"]["id"].is_null());
+    assert_eq!(api.delete(S).await.status, 204);
+    assert_eq!(api.poll("a", json!({})).await["delete"], json!([]));
 }
 
 #[tokio::test]
 async fn a_cluster_from_the_last_release_gets_its_new_features_only_on_request() {
     for is_new in [true, false] {
-        let world = World::new().await;
-        let born = world.plane.ledger.write(move |tx| {
+        let api = TestApi::new().await;
+        let born = api.plane.ledger.write(move |tx| {
             if !is_new {
                 tx.delete(row::automatic_storage_features());
             }
@@ -386,34 +386,33 @@ async fn a_cluster_from_the_last_release_gets_its_new_features_only_on_request()
         });
         born.await.unwrap();
         let features = ["storage_moves", "counter_delete"];
-        world
-            .post(
-                "/v1/nodes",
-                json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features}),
-            )
-            .await;
-        let enabled = world.get("/v1/fleet/features").await.json()["enabled"].to_string();
+        api.post(
+            "/v1/nodes",
+            json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features}),
+        )
+        .await;
+        let enabled = api.get("/v1/fleet/features").await.json()["enabled"].to_string();
         assert_eq!(enabled.contains("counter_delete"), is_new);
-        let balance = world.post("/v1/volume-moves", json!({"action": "balance"})).await;
+        let balance = api.post("/v1/volume-moves", json!({"action": "balance"})).await;
         assert_eq!(balance.status == 409, !is_new);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_broker_has_lost_a_store_only_if_it_keeps_failing_while_another_succeeds() {
-    let world = World::with_stores().await;
-    world.add_broker("b", 7001).await;
-    assert_eq!(world.create_stream(tiered("s", &json!({"store": "far"}))).await.status, 201);
+    let api = TestApi::with_stores().await;
+    api.add_broker("b", 7001).await;
+    assert_eq!(api.create_stream(tiered("s", &json!({"store": "far"}))).await.status, 201);
     let lacking = async |a: (bool, u64), b: (bool, u64)| {
         let report = |(works, seconds): (bool, u64)| {
             let problem = (!works).then_some("it is not responding");
             json!({"checks": {"far": {"passed": true, "problem": problem, "steady_seconds": seconds}}})
         };
         for node_id in ["a", "b"] {
-            world.post(&format!("/v1/nodes/{node_id}/heartbeat"), json!({"incarnation": 1})).await;
+            api.post(&format!("/v1/nodes/{node_id}/heartbeat"), json!({"incarnation": 1})).await;
         }
-        tokio::join!(world.poll("a", report(a)), world.poll("b", report(b)));
-        world.plane.supervise(|supervisor, _| Vec::from_iter(supervisor.storeless["far"].clone())).unwrap()
+        tokio::join!(api.poll("a", report(a)), api.poll("b", report(b)));
+        api.plane.supervise(|supervisor, _| Vec::from_iter(supervisor.storeless["far"].clone())).unwrap()
     };
     let none: [&str; 0] = [];
     // The brokers notice the start and the end of an outage at different times.
@@ -423,6 +422,6 @@ async fn a_broker_has_lost_a_store_only_if_it_keeps_failing_while_another_succee
 
     assert_eq!(lacking((false, 10), (true, 12)).await, ["a"]);
     assert_eq!(lacking((false, 12), (true, 0)).await, ["a"], "one late check does not bring leaders back");
-    assert!(world.tier_findings().await.contains(&"store_unusable".to_owned()));
+    assert!(api.tier_findings().await.contains(&"store_unusable".to_owned()));
     assert_eq!(lacking((true, 0), (true, 3)).await, none);
 }

@@ -225,9 +225,9 @@ pub fn decode_lists(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault
         return Err(RoundFault::Malformed);
     }
     let meta = bytes.get(..head.meta).ok_or(RoundFault::Short { need: head.meta })?;
-    let mut own = meta.to_vec();
-    patch_u32(&mut own, CHECKSUM_AT, 0);
-    if extend(epoch.seed(), &own) != head.checksum {
+    let mut unsigned = meta.to_vec();
+    patch_u32(&mut unsigned, CHECKSUM_AT, 0);
+    if extend(epoch.seed(), &unsigned) != head.checksum {
         return Err(RoundFault::Checksum);
     }
     let round = lists(meta, &head).ok_or(RoundFault::Malformed)?;

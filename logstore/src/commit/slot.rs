@@ -128,18 +128,18 @@ impl SlotHead {
     }
 
     fn copy(block: &[u8]) -> Result<SlotHead, SlotFault> {
-        let own = block.get(..SLOT_HEAD_BYTES).ok_or(SlotFault::NotASlot)?;
-        if own.iter().all(|byte| *byte == 0) {
+        let header = block.get(..SLOT_HEAD_BYTES).ok_or(SlotFault::NotASlot)?;
+        if header.iter().all(|byte| *byte == 0) {
             return Err(SlotFault::NotASlot);
         }
-        let mut fields = Fields::new(own);
+        let mut fields = Fields::new(header);
         if fields.bytes(8) != Some(&SLOT_MAGIC[..]) {
             return Err(SlotFault::Damaged);
         }
         let version = fields.u32();
         let checksum = fields.u32();
         let epoch = Epoch(fields.u64().ok_or(SlotFault::Damaged)?);
-        let mut unsigned = own.to_vec();
+        let mut unsigned = header.to_vec();
         patch_u32(&mut unsigned, CHECKSUM_AT, 0);
         if checksum != Some(extend(epoch.seed(), &unsigned)) {
             return Err(SlotFault::Damaged);

@@ -1,6 +1,6 @@
 //! Tracks the direct writes to segments that are in flight. Scope: one per engine.
 //! Invariants: a slow write stops counting towards the limit on writes in flight, so one slow file delays no other log.
-//! Not here: writing (`commit`).
+//! Not here: writing (`router`).
 //!
 //! With `on_commit` each write syncs itself, so kernel workers pay for the sync; plain writes with one shared `fdatasync`
 //! measured slower and cost more CPU. Fewer large writes in flight did not help either. Small writes are not split to
@@ -10,6 +10,8 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
+
+use super::io::earliest;
 
 /// Small writes wait while this many writes are in flight. More would not speed up the disk, and batches that arrive
 /// meanwhile are merged into fewer, larger writes.
@@ -78,7 +80,7 @@ impl Directs {
     pub fn next_timeout(&self) -> Option<Tick> {
         let nth = self.started.len().checked_sub(ENOUGH).filter(|_| self.waits);
         let slow = nth.and_then(|nth| self.started.get(nth)).map(|started| *started + SLOW_AFTER);
-        slow.into_iter().chain(self.gathered).min()
+        earliest(slow, self.gathered)
     }
 }
 

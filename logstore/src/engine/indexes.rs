@@ -1,8 +1,8 @@
-//! Maps the index files of sealed segments for reads, and rebuilds missing ones. Scope: part of [`Engine`].
+//! Maps the index files of sealed segments for reads, and rebuilds missing ones. Scope: one per engine.
 //! Owns: a bounded cache of indexes, the one rebuild in progress, and how far each search by event time has scanned.
 //! Invariants: a read never waits for a rebuild, and only a read that had to search starts one. Sequential reads map nothing,
 //! unless they search by event time.
-//! Not here: searching without an index (`seek`), writing the files (`sidecars`).
+//! Not here: searching without an index (`seek`), writing the files (`jobs`).
 //!
 //! Sealing a segment of at least 1 MiB writes its index. Random reads map and lock it, and use the heap if locking fails.
 
@@ -12,16 +12,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use bytes::Bytes;
-use felix_runtime::file::{DiskPath, Op, Outcome};
+use felix_runtime::file::{DiskPath, Op, Outcome, VolumeId};
 use felix_wire::id::Offset;
 
-use super::page::read_page;
-use super::sidecars::Finished;
-use super::stop::Closing;
-use super::{Engine, LogId, seek};
+use super::logs::Logs;
+use super::page::{Page, read_page};
+use super::reads::ReadRequest;
+use super::space::Space;
+use super::{LogId, seek};
 use crate::id::SegmentSeq;
 use crate::limits::{BLOCK, INDEX_SPACING, INDEXED_BYTES_MIN, SEGMENT_BYTES_MAX};
-use crate::log::{Extent, FilePlan};
+use crate::log::{Extent, FilePlan, Log};
 use crate::names;
 use crate::record::Batch;
 use crate::script::DiskQueue;
@@ -36,7 +37,7 @@ type Key = (LogId, SegmentSeq);
 
 #[derive(Debug)]
 pub(super) struct Indexes {
-    pub cache: Cache,
+    cache: Cache,
     scans: BTreeMap<LogId, Scan>,
     /// Segments whose index file failed to load.
     unusable: BTreeSet<Key>,
@@ -44,9 +45,15 @@ pub(super) struct Indexes {
     attempted: BTreeSet<Key>,
     /// Segments whose next read should load or rebuild the index, for a search by event time.
     wanted: BTreeSet<Key>,
-    /// The rebuild, between its steps.
-    rebuild: Option<Box<Rebuild>>,
-    scanning: bool,
+    rebuilding: Rebuilding,
+}
+
+/// The progress of the one rebuild.
+#[derive(Debug)]
+enum Rebuilding {
+    Idle,
+    BetweenSteps(Box<Rebuild>),
+    Scanning,
 }
 
 /// The part of a segment that a search has passed, while the segment's newest event time is unknown.
@@ -66,8 +73,7 @@ impl Indexes {
             unusable: BTreeSet::new(),
             attempted: BTreeSet::new(),
             wanted: BTreeSet::new(),
-            rebuild: None,
-            scanning: false,
+            rebuilding: Rebuilding::Idle,
         }
     }
 
@@ -79,7 +85,7 @@ impl Indexes {
         self.unusable.retain(keep);
         self.attempted.retain(keep);
         self.wanted.retain(keep);
-        self.rebuild.take_if(|rebuild| !keep(&(rebuild.log, rebuild.plan.segment)));
+        self.take_rebuild_if(|rebuild| !keep(&(rebuild.log, rebuild.plan.segment)));
     }
 
     /// The complete index of a segment, if it is in memory.
@@ -91,9 +97,199 @@ impl Indexes {
     }
 
     /// Stops using the index file of a segment.
-    pub fn reject(&mut self, key: Key) {
+    fn reject(&mut self, key: Key) {
         self.cache.remove(key);
         self.unusable.insert(key);
+    }
+
+    /// See `Engine::locate_time`.
+    pub fn locate_time(
+        &self,
+        log: LogId,
+        machine: &Log,
+        offset: Offset,
+        at_ms: u64,
+    ) -> Option<Range<Offset>> {
+        let extent = machine.extents().find(|extent| extent.end > offset)?;
+        Some(self.entries(log, &extent)?.locate_time(at_ms))
+    }
+
+    /// See `Engine::skip_event_times`.
+    pub fn skip_event_times(
+        &mut self,
+        log: LogId,
+        machine: &Log,
+        range: Range<Offset>,
+        at_ms: u64,
+        newest: bool,
+    ) -> Offset {
+        let mut from = range.start;
+        for extent in machine.extents().skip_while(|extent| extent.end <= range.start) {
+            if extent.index.is_all_before(at_ms) {
+                from = extent.end;
+                continue;
+            }
+            let mut passed_ms = (from == extent.base).then_some(0);
+            if let Some(entries) = self.entries(log, &extent) {
+                // If the newest time first occurs before `from`, perhaps in a trimmed record, this skips nothing.
+                let newest_ms = entries.newest_event_time(range.end.min(extent.end)).filter(|_| newest);
+                from = from.max(entries.skip_event_times(at_ms.max(newest_ms.unwrap_or(0))).min(extent.end));
+                passed_ms = entries.event_time_before(from);
+            } else {
+                self.wanted.insert((log, extent.seq));
+            }
+            if let Some(event_ms) = passed_ms.filter(|_| extent.index.event_ms_max().is_none()) {
+                self.scans.insert(log, Scan { segment: extent.seq, end: from, event_ms });
+            }
+            break;
+        }
+        from
+    }
+
+    /// Extends the scan of a segment with a page. At the segment's end its newest event time is known, so later searches
+    /// can skip it.
+    fn scan_event_times(
+        &mut self,
+        log: LogId,
+        machine: Option<&mut Log>,
+        segment: SegmentSeq,
+        batches: &[Batch],
+    ) {
+        let Some(scan) = self.scans.get_mut(&log).filter(|scan| scan.segment == segment) else {
+            return;
+        };
+        for batch in batches {
+            if batch.head().base == scan.end {
+                (scan.end, scan.event_ms) = (batch.head().end(), scan.event_ms.max(batch.newest().event_ms));
+            }
+        }
+        let sealed = machine.and_then(|machine| machine.sealed_mut(segment));
+        if let Some(sealed) = sealed.filter(|sealed| sealed.end.offset == scan.end) {
+            sealed.index.set_event_ms_max(scan.event_ms);
+            self.scans.remove(&log);
+        }
+    }
+
+    /// Remembers where a read found batches, unless the segment has a complete index in memory or in a usable file.
+    fn note_batches(
+        &mut self,
+        log: LogId,
+        machine: &mut Log,
+        segment: SegmentSeq,
+        batches: &[(Offset, u64)],
+    ) {
+        let has_file = machine.has_index_file(segment) && !self.unusable.contains(&(log, segment));
+        if !has_file && machine.index_mut(segment).is_some_and(|index| !index.is_complete()) {
+            self.cache.note((log, segment), batches);
+        }
+    }
+
+    /// Narrows `plan` with a cached index, or returns the file that the read should map first.
+    pub fn consult(
+        &mut self,
+        request: &ReadRequest,
+        machine: &mut Log,
+        plan: &mut FilePlan,
+        space: &Space,
+        volume: VolumeId,
+    ) -> Option<IndexFile> {
+        let (log, segment, page_bytes) = (request.log, plan.segment, request.bytes_max);
+        let by_time = self.wanted.remove(&(log, segment));
+        if let Some(entries) = self.cache.lookup((log, segment)) {
+            narrow(plan, entries);
+        }
+        if plan.hint.0 == plan.wanted && !by_time && !needs_page_end(plan, page_bytes) {
+            return None;
+        }
+        if let Some(entries) = self.cache.mapped((log, segment)) {
+            choose_page_end(plan, entries, page_bytes);
+            return None;
+        }
+        if let Some(index) = machine.index_mut(segment).filter(|index| index.is_complete()) {
+            choose_page_end(plan, index.entries(), page_bytes);
+        }
+        let sealed = machine.sealed_mut(segment).filter(|sealed| !sealed.index.is_complete())?;
+        let (base, end) = (sealed.base, sealed.end);
+        if machine.has_index_file(segment) && !self.unusable.contains(&(log, segment)) {
+            let path = names::sidecar(volume, machine.key(), Sidecar { kind: Kind::Index, segment });
+            return Some(IndexFile { path, end: end.offset });
+        }
+        // A rebuilt index stays in the heap until there is space for its file.
+        let free = space.is_roomy() && matches!(self.rebuilding, Rebuilding::Idle);
+        let searches = by_time || plan.hint.0 != plan.wanted && !seek::is_near(plan);
+        let wanted = end.byte >= INDEXED_BYTES_MIN && searches && !machine.has_runs_of(segment);
+        if free && wanted && self.attempted.insert((log, segment)) {
+            let plan = FilePlan { hint: (base, BLOCK), wanted: base, limit: end.offset, file: None, ..*plan };
+            let path = names::segment(volume, machine.key(), segment);
+            self.rebuilding = Rebuilding::BetweenSteps(Box::new(Rebuild {
+                log,
+                path,
+                plan,
+                index: Index::complete(),
+                newest_ms: 0,
+            }));
+        }
+        None
+    }
+
+    /// Learns from a page, and from the index file that was mapped for it.
+    pub fn page_read(&mut self, log: LogId, mut machine: Option<&mut Log>, page: &mut Page) {
+        let key = (log, page.segment);
+        if let Some(machine) = &mut machine {
+            if let Some(index) = machine.index_mut(page.segment) {
+                match page.mapped.take() {
+                    Some(Some(entries)) => self.cache.insert_mapped(key, entries),
+                    Some(None) => self.reject(key),
+                    None => {}
+                }
+                if page.bad_hint {
+                    index.clear();
+                    self.reject(key);
+                }
+            }
+            self.note_batches(log, machine, page.segment, &page.seen);
+        }
+        self.scan_event_times(log, machine, page.segment, &page.batches);
+    }
+
+    /// The rebuild, if its next step can run now. [`Indexes::rebuild_stepped`] must follow.
+    pub fn poll_rebuild(&mut self, has_job: impl Fn(LogId) -> bool, logs: &Logs) -> Option<Box<Rebuild>> {
+        let rebuild = self.take_rebuild_if(|rebuild| !has_job(rebuild.log))?;
+        let entry = logs.get(&rebuild.log).filter(|entry| entry.change.is_none())?;
+        if logs.is_closing() || !entry.log.has_segment(rebuild.plan.segment) {
+            return None;
+        }
+        self.rebuilding = Rebuilding::Scanning;
+        Some(rebuild)
+    }
+
+    pub fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>, logs: &mut Logs) {
+        assert!(matches!(self.rebuilding, Rebuilding::Scanning), "one index is rebuilt at a time");
+        self.rebuilding = rebuild.map_or(Rebuilding::Idle, Rebuilding::BetweenSteps);
+        if let Some(done) = self.take_rebuild_if(|rebuild| rebuild.plan.wanted >= rebuild.plan.end)
+            && let Some(index) =
+                logs.log_mut(done.log).and_then(|machine| machine.index_mut(done.plan.segment))
+        {
+            self.unusable.remove(&(done.log, done.plan.segment));
+            self.cache.remove((done.log, done.plan.segment));
+            *index = done.index;
+        }
+    }
+
+    /// Takes the rebuild if it is between steps and `is_wanted` accepts it.
+    fn take_rebuild_if(&mut self, is_wanted: impl FnOnce(&Rebuild) -> bool) -> Option<Box<Rebuild>> {
+        if matches!(&self.rebuilding, Rebuilding::BetweenSteps(rebuild) if is_wanted(rebuild))
+            && let Rebuilding::BetweenSteps(rebuild) =
+                std::mem::replace(&mut self.rebuilding, Rebuilding::Idle)
+        {
+            return Some(rebuild);
+        }
+        None
+    }
+
+    /// The memory of the cached indexes.
+    pub fn bytes(&self) -> u64 {
+        self.cache.bytes()
     }
 }
 
@@ -107,7 +303,8 @@ impl IndexFile {
     /// Maps the file and narrows `plan` with it. Returns its entries, or `None` if it is unusable.
     pub async fn map(self, disk_queue: &DiskQueue, plan: &mut FilePlan) -> Option<Bytes> {
         let bytes_max = file_bytes(entry_bytes_max(SEGMENT_BYTES_MAX)) as usize;
-        let Ok(Outcome::Mapped(file)) = disk_queue.ask(Op::Map { path: self.path, bytes_max }).await else {
+        let Ok(Outcome::Mapped(file)) = disk_queue.request(Op::Map { path: self.path, bytes_max }).await
+        else {
             return None;
         };
         let contents =
@@ -148,7 +345,7 @@ fn choose_page_end(plan: &mut FilePlan, entries: Entries<'_>, page_bytes: usize)
 /// A scan of a whole segment that recreates its index.
 #[derive(Debug)]
 pub(super) struct Rebuild {
-    log: LogId,
+    pub log: LogId,
     path: DiskPath,
     /// The next read.
     plan: FilePlan,
@@ -157,7 +354,8 @@ pub(super) struct Rebuild {
 }
 
 impl Rebuild {
-    async fn step(mut self: Box<Self>, disk_queue: &DiskQueue) -> Option<Box<Rebuild>> {
+    /// Returns `None` if the segment could not be read.
+    pub async fn step(mut self: Box<Self>, disk_queue: &DiskQueue) -> Option<Box<Rebuild>> {
         let page = read_page(disk_queue, self.plan, self.path.clone(), STEP_BYTES).await;
         if let Some(file) = page.opened {
             disk_queue.close(file).await;
@@ -171,142 +369,5 @@ impl Rebuild {
         self.plan.hint = page.next.filter(|_| !page.bad_hint)?;
         self.plan.wanted = self.plan.hint.0;
         Some(self)
-    }
-}
-
-impl Engine {
-    /// The offsets that contain the first record appended at or after `at_ms`, within the segment that holds `offset`.
-    /// Returns `None` unless that segment's index is in memory; a read from the middle of the segment loads it.
-    #[must_use]
-    pub fn locate_time(&self, log: LogId, offset: Offset, at_ms: u64) -> Option<Range<Offset>> {
-        let extent = self.log(log)?.extents().find(|extent| extent.end > offset)?;
-        Some(self.indexes.entries(log, &extent)?.locate_time(at_ms))
-    }
-
-    /// Where to continue a scan of `range` for the first event time at or after `at_ms`. With `newest`, the scan wants
-    /// only the largest such time. If an index is not in memory, the next read of its segment loads it.
-    pub fn skip_event_times(&mut self, log: LogId, range: Range<Offset>, at_ms: u64, newest: bool) -> Offset {
-        let Some(shard) = self.logs.get(&log) else { return range.start };
-        let mut from = range.start;
-        for extent in shard.log.extents().skip_while(|extent| extent.end <= range.start) {
-            if extent.index.is_all_before(at_ms) {
-                from = extent.end;
-                continue;
-            }
-            let mut passed_ms = (from == extent.base).then_some(0);
-            if let Some(entries) = self.indexes.entries(log, &extent) {
-                // If the newest time first occurs before `from`, perhaps in a trimmed record, this skips nothing.
-                let newest_ms = entries.newest_event_time(range.end.min(extent.end)).filter(|_| newest);
-                from = from.max(entries.skip_event_times(at_ms.max(newest_ms.unwrap_or(0))).min(extent.end));
-                passed_ms = entries.event_time_before(from);
-            } else {
-                self.indexes.wanted.insert((log, extent.seq));
-            }
-            if let Some(event_ms) = passed_ms.filter(|_| extent.index.event_ms_max().is_none()) {
-                self.indexes.scans.insert(log, Scan { segment: extent.seq, end: from, event_ms });
-            }
-            break;
-        }
-        from
-    }
-
-    /// Extends the scan of a segment with a page. At the segment's end its newest event time is known, so later searches
-    /// can skip it.
-    pub(super) fn scan_event_times(&mut self, log: LogId, segment: SegmentSeq, batches: &[Batch]) {
-        let Some(scan) = self.indexes.scans.get_mut(&log).filter(|scan| scan.segment == segment) else {
-            return;
-        };
-        for batch in batches {
-            if batch.head().base == scan.end {
-                (scan.end, scan.event_ms) = (batch.head().end(), scan.event_ms.max(batch.newest().event_ms));
-            }
-        }
-        let sealed = self.logs.get_mut(&log).and_then(|shard| shard.log.sealed_mut(segment));
-        if let Some(sealed) = sealed.filter(|sealed| sealed.end.offset == scan.end) {
-            sealed.index.set_event_ms_max(scan.event_ms);
-            self.indexes.scans.remove(&log);
-        }
-    }
-
-    /// Remembers where a read found batches, unless the segment has a complete index in memory or in a usable file.
-    pub(super) fn note_batches(&mut self, log: LogId, segment: SegmentSeq, batches: &[(Offset, u64)]) {
-        let Some(machine) = self.logs.get_mut(&log).map(|shard| &mut shard.log) else { return };
-        let has_file = machine.has_index_file(segment) && !self.indexes.unusable.contains(&(log, segment));
-        if !has_file && machine.index_mut(segment).is_some_and(|index| !index.is_complete()) {
-            self.indexes.cache.note((log, segment), batches);
-        }
-    }
-
-    /// Narrows `plan` with a cached index, or returns the file that the read should map first.
-    pub(super) fn consult_index(
-        &mut self,
-        log: LogId,
-        plan: &mut FilePlan,
-        page_bytes: usize,
-    ) -> Option<IndexFile> {
-        // A rebuilt index stays in the heap until there is space for its file.
-        let can_save = self.is_roomy();
-        let (indexes, segment) = (&mut self.indexes, plan.segment);
-        let by_time = indexes.wanted.remove(&(log, segment));
-        if let Some(entries) = indexes.cache.lookup((log, segment)) {
-            narrow(plan, entries);
-        }
-        if plan.hint.0 == plan.wanted && !by_time && !needs_page_end(plan, page_bytes) {
-            return None;
-        }
-        if let Some(entries) = indexes.cache.mapped((log, segment)) {
-            choose_page_end(plan, entries, page_bytes);
-            return None;
-        }
-        let machine = &mut self.logs.get_mut(&log)?.log;
-        if let Some(index) = machine.index_mut(segment).filter(|index| index.is_complete()) {
-            choose_page_end(plan, index.entries(), page_bytes);
-        }
-        let sealed = machine.sealed_mut(segment).filter(|sealed| !sealed.index.is_complete())?;
-        let (base, end) = (sealed.base, sealed.end);
-        if machine.has_index_file(segment) && !indexes.unusable.contains(&(log, segment)) {
-            let path =
-                names::sidecar(self.config.volume, machine.key(), Sidecar { kind: Kind::Index, segment });
-            return Some(IndexFile { path, end: end.offset });
-        }
-        let free = can_save && indexes.rebuild.is_none() && !indexes.scanning;
-        let searches = by_time || plan.hint.0 != plan.wanted && !seek::is_near(plan);
-        let wanted = end.byte >= INDEXED_BYTES_MIN && searches && !machine.has_runs_of(segment);
-        if free && wanted && indexes.attempted.insert((log, segment)) {
-            let plan = FilePlan { hint: (base, BLOCK), wanted: base, limit: end.offset, file: None, ..*plan };
-            let path = names::segment(self.config.volume, machine.key(), segment);
-            indexes.rebuild =
-                Some(Box::new(Rebuild { log, path, plan, index: Index::complete(), newest_ms: 0 }));
-        }
-        None
-    }
-
-    /// Starts the next step of the rebuild, if there is one.
-    pub(super) fn continue_rebuild(&mut self) {
-        let running = &self.jobs.running;
-        let Some(rebuild) = self.indexes.rebuild.take_if(|rebuild| !running.contains(&rebuild.log)) else {
-            return;
-        };
-        let shard = self.logs.get(&rebuild.log).filter(|shard| shard.change.is_none());
-        if self.closing == Closing::No
-            && shard.is_some_and(|shard| shard.log.has_segment(rebuild.plan.segment))
-        {
-            self.indexes.scanning = true;
-            let disk_queue = self.disk_queue.clone();
-            self.start_job(rebuild.log, async move { Finished::Scanned(rebuild.step(&disk_queue).await) });
-        }
-    }
-
-    pub(super) fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>) {
-        self.indexes.scanning = false;
-        self.indexes.rebuild = rebuild;
-        if let Some(done) = self.indexes.rebuild.take_if(|rebuild| rebuild.plan.wanted >= rebuild.plan.end)
-            && let Some(index) =
-                self.logs.get_mut(&done.log).and_then(|shard| shard.log.index_mut(done.plan.segment))
-        {
-            self.indexes.unusable.remove(&(done.log, done.plan.segment));
-            self.indexes.cache.remove((done.log, done.plan.segment));
-            *index = done.index;
-        }
     }
 }

@@ -1,31 +1,51 @@
-//! Reading pages. Scope: part of [`Engine`].
-//! Owns: the read handles of sealed segments, and the number of readers of each segment.
+//! Reading pages. Scope: one per engine.
+//! Owns: the read handles of sealed segments, the number of readers of each segment, the reads that wait for a
+//! segment's replacement, and the indexes.
 //! Invariants: a segment that is being read is neither closed nor reused; the numbers of reads and handles are bounded.
 //! Not here: locating an offset (`log`), the walk itself (`page`).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::RangeInclusive;
 
 use felix_runtime::file::FileId;
 use felix_wire::id::Offset;
 
-use super::page::{self, Page, PageError};
-use super::rewrite::DeferredRead;
-use super::scripts::Ended;
-use super::{Engine, Event, LogId, ReadError, ReadId};
+use super::indexes::Indexes;
+use super::io::{Completion, Io};
+use super::logs::Logs;
+use super::page::{Page, PageError, read_page};
+use super::space::Space;
+use super::{EngineConfig, Event, LogId, ReadError, ReadId};
 use crate::id::SegmentSeq;
-use crate::log::{FilePlan, ReadPlan};
+use crate::log::{FilePlan, Log, ReadPlan};
 use crate::names;
-use crate::record::Batch;
 
-#[derive(Debug, Default)]
+/// The arguments of `Engine::read`.
+#[derive(Debug)]
+pub(super) struct ReadRequest {
+    pub read: ReadId,
+    pub log: LogId,
+    pub from: Offset,
+    pub until: Offset,
+    pub bytes_max: usize,
+}
+
+#[derive(Debug)]
 pub(super) struct Reads {
+    pub indexes: Indexes,
+    reads_max: usize,
+    files_max: usize,
     users: BTreeMap<(LogId, SegmentSeq), u32>,
     /// Handle and when it was last used.
     files: BTreeMap<(LogId, SegmentSeq), (FileId, u64)>,
-    under_way: usize,
+    in_flight: usize,
     clock: u64,
     /// Where recent pages ended, so that a sequential reader resumes exactly there, however coarse the index is.
     ends: VecDeque<PageEnd>,
+    /// Segments that are about to be replaced.
+    replacing: Option<(LogId, RangeInclusive<SegmentSeq>)>,
+    /// Reads that wait for the end of a replacement.
+    deferred: Vec<ReadRequest>,
 }
 
 /// The offset and position just past the last batch of a page. Like an index entry, it is only a hint.
@@ -40,31 +60,180 @@ struct PageEnd {
 const PAGE_ENDS_MAX: usize = 1_024;
 
 impl Reads {
+    pub fn new(config: &EngineConfig) -> Reads {
+        Reads {
+            indexes: Indexes::new(config.index_bytes_max),
+            reads_max: config.reads_max,
+            files_max: config.read_files_max,
+            users: BTreeMap::new(),
+            files: BTreeMap::new(),
+            in_flight: 0,
+            clock: 0,
+            ends: VecDeque::new(),
+            replacing: None,
+            deferred: Vec::new(),
+        }
+    }
+
+    /// Replies from memory, or starts to read a segment.
+    pub fn start(&mut self, request: ReadRequest, space: &Space, logs: &mut Logs, io: &mut Io) {
+        let ReadRequest { read, log, from, until, bytes_max } = request;
+        let page = |batches| Event::Page { read, log, batches };
+        let failed = |error| Event::ReadFailed { read, log, error };
+        let Some(machine) = logs.log_mut(log) else { return io.emit(failed(ReadError::Unknown)) };
+        let event = match machine.plan_read(from, until, bytes_max) {
+            ReadPlan::Memory(batches) => page(batches),
+            ReadPlan::AtEnd => page(Vec::new()),
+            ReadPlan::TooOld { start } => failed(ReadError::TooOld { start }),
+            ReadPlan::InFuture { end } => failed(ReadError::InFuture { end }),
+            ReadPlan::File(_) if self.in_flight >= self.reads_max => failed(ReadError::Busy),
+            ReadPlan::File(plan) => return self.read_file(request, plan, machine, space, io),
+        };
+        io.emit(event);
+    }
+
+    fn read_file(
+        &mut self,
+        request: ReadRequest,
+        mut plan: FilePlan,
+        machine: &mut Log,
+        space: &Space,
+        io: &mut Io,
+    ) {
+        let ReadRequest { read, log, bytes_max, .. } = request;
+        if self
+            .replacing
+            .as_ref()
+            .is_some_and(|(of, segments)| *of == log && segments.contains(&plan.segment))
+        {
+            return self.deferred.push(request);
+        }
+        let key = (log, plan.segment);
+        self.go_on(log, &mut plan);
+        self.clock += 1;
+        if plan.file.is_none()
+            && let Some((file, used)) = self.files.get_mut(&key)
+        {
+            *used = self.clock;
+            plan.file = Some(*file);
+        }
+        self.in_flight += 1;
+        *self.users.entry(key).or_default() += 1;
+        let index = self.indexes.consult(&request, machine, &mut plan, space, io.volume);
+        let path = names::segment(io.volume, machine.key(), plan.segment);
+        io.start(async move |disk_queue| {
+            let mapped = match index {
+                Some(index) => Some(index.map(disk_queue, &mut plan).await),
+                None => None,
+            };
+            let page = Box::new(Page { mapped, ..read_page(disk_queue, plan, path, bytes_max).await });
+            Completion::Page { read, log, page }
+        });
+    }
+
+    pub fn complete(&mut self, read: ReadId, log: LogId, mut page: Page, logs: &mut Logs, io: &mut Io) {
+        let segment = page.segment;
+        io.counts.read_bytes += page.read_bytes;
+        self.release(log, segment);
+        logs.mark_due(log);
+        let is_live = logs.log(log).is_some_and(|log| log.has_segment(segment));
+        if let Some(file) = page.opened {
+            close(self.keep_file((log, segment), file, is_live), io);
+        }
+        // The handle of a segment that was retired during reads is closed after the last of them.
+        if !is_live && !self.is_read(log, segment) {
+            close(self.forget(log, segment), io);
+        }
+        if page.bad_hint {
+            self.ends.retain(|end| (end.log, end.segment) != (log, segment));
+        }
+        if let Some(at) = page.next {
+            self.note_end(PageEnd { log, segment, at });
+        }
+        self.indexes.page_read(log, logs.log_mut(log), &mut page);
+        let Page { batches, error, .. } = page;
+        logs.with(log, |log| {
+            log.note_holes(&batches);
+            log.sample(segment, &batches);
+        });
+        let event = match error {
+            Some(error) if batches.is_empty() => {
+                let error = match error {
+                    PageError::Damaged { from, next, byte, fault } => {
+                        ReadError::Damaged { from, next, segment, byte, fault }
+                    }
+                    PageError::Disk(error) => match logs.log(log) {
+                        // Retention removed the file before the read could open it.
+                        Some(log) if log.is_retired(segment) => ReadError::TooOld { start: log.start() },
+                        _ => ReadError::Disk { segment, error },
+                    },
+                };
+                Event::ReadFailed { read, log, error }
+            }
+            // The batches before an error are valid. The next read reports the error.
+            _ => Event::Page { read, log, batches },
+        };
+        io.emit(event);
+    }
+
+    /// Keeps a handle for the next read of a live segment. Returns a handle to close instead, or because there are too many.
+    fn keep_file(&mut self, key: (LogId, SegmentSeq), file: FileId, is_live: bool) -> Option<FileId> {
+        self.clock += 1;
+        if !is_live || self.files.contains_key(&key) {
+            return Some(file);
+        }
+        self.files.insert(key, (file, self.clock));
+        self.evict()
+    }
+
+    /// Sets the segments whose new reads wait for [`Reads::end_replacing`].
+    pub fn set_replacing(&mut self, segments: Option<(LogId, RangeInclusive<SegmentSeq>)>) {
+        self.replacing = segments;
+    }
+
+    /// Whether some segments of the log are about to be replaced.
+    pub fn is_replacing(&self, log: LogId) -> bool {
+        self.replacing.as_ref().is_some_and(|(of, _)| *of == log)
+    }
+
+    /// Starts the deferred reads, or fails them during a shutdown.
+    pub fn end_replacing(&mut self, space: &Space, logs: &mut Logs, io: &mut Io) {
+        self.replacing = None;
+        for request in std::mem::take(&mut self.deferred) {
+            if logs.is_closing() {
+                io.emit(Event::ReadFailed {
+                    read: request.read,
+                    log: request.log,
+                    error: ReadError::Unknown,
+                });
+            } else {
+                self.start(request, space, logs, io);
+            }
+        }
+    }
+
     pub fn is_read(&self, log: LogId, segment: SegmentSeq) -> bool {
         self.users.contains_key(&(log, segment))
     }
 
-    /// Moves the handle of a segment to `files`, for the caller to close.
-    pub fn forget(&mut self, log: LogId, segment: SegmentSeq, files: &mut Vec<FileId>) {
-        files.extend(self.files.remove(&(log, segment)).map(|(file, _)| file));
+    /// Returns the handle of a segment, for the caller to close.
+    pub fn forget(&mut self, log: LogId, segment: SegmentSeq) -> Option<FileId> {
+        self.files.remove(&(log, segment)).map(|(file, _)| file)
     }
 
     /// The same for a segment that was replaced, whose positions are outdated too.
-    pub fn forget_contents(&mut self, log: LogId, segment: SegmentSeq, files: &mut Vec<FileId>) {
-        self.forget(log, segment, files);
+    pub fn forget_contents(&mut self, log: LogId, segment: SegmentSeq) -> Option<FileId> {
         self.ends.retain(|end| (end.log, end.segment) != (log, segment));
+        self.forget(log, segment)
     }
 
-    /// Moves the handles of all segments of a log to `files`.
-    pub fn forget_log(&mut self, log: LogId, files: &mut Vec<FileId>) {
-        let of_log: Vec<_> = self.files.keys().filter(|key| key.0 == log).copied().collect();
-        for (log, segment) in of_log {
-            self.forget(log, segment, files);
-        }
+    /// The same for all segments of a log.
+    pub fn forget_log(&mut self, log: LogId) -> Vec<FileId> {
+        self.files.extract_if(.., |key, _| key.0 == log).map(|(_, (file, _))| file).collect()
     }
 
-    pub fn under_way(&self) -> usize {
-        self.under_way
+    pub fn in_flight(&self) -> usize {
+        self.in_flight
     }
 
     /// Starts `plan` where an earlier page ended, if one ended at the requested offset.
@@ -92,9 +261,9 @@ impl Reads {
         std::mem::take(&mut self.files).into_values().map(|(file, _)| file).collect()
     }
 
-    /// Evicts the least recently used idle handle, if there are more than `max` handles.
-    fn evict(&mut self, max: usize) -> Option<FileId> {
-        if self.files.len() <= max {
+    /// Evicts the least recently used idle handle, if there are too many handles.
+    fn evict(&mut self) -> Option<FileId> {
+        if self.files.len() <= self.files_max {
             return None;
         }
         let unused = self.files.iter().filter(|(key, _)| !self.users.contains_key(key));
@@ -103,7 +272,7 @@ impl Reads {
     }
 
     fn release(&mut self, log: LogId, segment: SegmentSeq) {
-        self.under_way -= 1;
+        self.in_flight -= 1;
         if let Some(users) = self.users.get_mut(&(log, segment)) {
             *users -= 1;
             if *users == 0 {
@@ -111,148 +280,15 @@ impl Reads {
             }
         }
     }
+
+    pub fn check_invariants(&self) {
+        let readers: u32 = self.users.values().sum();
+        assert_eq!(readers as usize, self.in_flight, "each read in flight pins one segment");
+    }
 }
 
-impl Engine {
-    /// Reads settled batches of `log` that begin below `until`, starting with the batch that holds `from`. Reads about
-    /// `bytes_max`, and at least one batch. `Page` or `ReadFailed` follows, immediately for data in memory.
-    pub fn read(&mut self, read: ReadId, log: LogId, from: Offset, until: Offset, bytes_max: usize) {
-        let Some(shard) = self.logs.get(&log) else {
-            self.events.push_back(Event::ReadFailed { read, log, error: ReadError::Unknown });
-            return;
-        };
-        let page = |batches| Event::Page { read, log, batches };
-        let failed = |error| Event::ReadFailed { read, log, error };
-        let event = match shard.log.plan_read(from, until, bytes_max) {
-            ReadPlan::Memory(batches) => page(batches),
-            ReadPlan::AtEnd => page(Vec::new()),
-            ReadPlan::TooOld { start } => failed(ReadError::TooOld { start }),
-            ReadPlan::InFuture { end } => failed(ReadError::InFuture { end }),
-            ReadPlan::File(_) if self.reads.under_way >= self.config.reads_max => failed(ReadError::Busy),
-            ReadPlan::File(mut plan) => {
-                let path = names::segment(self.config.volume, shard.log.key(), plan.segment);
-                if let Some(deferred) = self.deferred_reads(log, plan.segment) {
-                    return deferred.push(DeferredRead { read, from, until, bytes_max });
-                }
-                let key = (log, plan.segment);
-                self.reads.go_on(log, &mut plan);
-                self.reads.clock += 1;
-                if plan.file.is_none()
-                    && let Some((file, used)) = self.reads.files.get_mut(&key)
-                {
-                    *used = self.reads.clock;
-                    plan.file = Some(*file);
-                }
-                self.reads.under_way += 1;
-                *self.reads.users.entry(key).or_default() += 1;
-                let index = self.consult_index(log, &mut plan, bytes_max);
-                let disk_queue = self.disk_queue.clone();
-                self.scripts.start(async move {
-                    let mapped = match index {
-                        Some(index) => Some(index.map(&disk_queue, &mut plan).await),
-                        None => None,
-                    };
-                    let page = Box::new(Page {
-                        mapped,
-                        ..page::read_page(&disk_queue, plan, path, bytes_max).await
-                    });
-                    Ended::Page { read, log, page }
-                });
-                return;
-            }
-        };
-        self.events.push_back(event);
-    }
-
-    pub(super) fn page_read(&mut self, read: ReadId, log: LogId, page: Page) {
-        let Page { segment, batches, error, read_bytes, seen, next, bad_hint, opened, mapped } = page;
-        self.counts.read_bytes += read_bytes;
-        self.reads.release(log, segment);
-        self.due.insert(log);
-        if let Some(file) = opened {
-            self.keep_file(log, segment, file);
-        }
-        self.drop_retired(log, segment);
-        if bad_hint {
-            self.reads.ends.retain(|end| (end.log, end.segment) != (log, segment));
-        }
-        if let Some(at) = next {
-            self.reads.note_end(PageEnd { log, segment, at });
-        }
-        if let Some(index) = self.logs.get_mut(&log).and_then(|shard| shard.log.index_mut(segment)) {
-            match mapped {
-                Some(Some(entries)) => self.indexes.cache.insert_mapped((log, segment), entries),
-                Some(None) => self.indexes.reject((log, segment)),
-                None => {}
-            }
-            if bad_hint {
-                index.clear();
-                self.indexes.reject((log, segment));
-            }
-        }
-        self.note_batches(log, segment, &seen);
-        self.scan_event_times(log, segment, &batches);
-        self.note_holes(log, &batches);
-        self.with(log, |log| log.sample(segment, &batches));
-        let event = match error {
-            Some(error) if batches.is_empty() => {
-                let error = match error {
-                    PageError::Damaged { from, next, byte, fault } => {
-                        ReadError::Damaged { from, next, segment, byte, fault }
-                    }
-                    PageError::Disk(error) => match self.log(log) {
-                        // Retention removed the file before the read could open it.
-                        Some(log) if log.is_retired(segment) => ReadError::TooOld { start: log.start() },
-                        _ => ReadError::Disk { segment, error },
-                    },
-                };
-                Event::ReadFailed { read, log, error }
-            }
-            // The batches before an error are valid. The next read reports the error.
-            _ => Event::Page { read, log, batches },
-        };
-        self.events.push_back(event);
-    }
-
-    /// Learns which offsets have no record, from batches that were read here or stand in for damaged ones.
-    pub fn note_holes(&mut self, log: LogId, batches: &[Batch]) {
-        if let Some(shard) = self.logs.get_mut(&log) {
-            shard.log.note_holes(batches);
-        }
-    }
-
-    /// Keeps a handle for the next read of the segment, and closes others when there are too many.
-    fn keep_file(&mut self, log: LogId, segment: SegmentSeq, file: FileId) {
-        self.reads.clock += 1;
-        let there = self.logs.get(&log).is_some_and(|shard| shard.log.has_segment(segment));
-        let known = self.reads.files.contains_key(&(log, segment));
-        let mut close = Vec::new();
-        if there && !known {
-            self.reads.files.insert((log, segment), (file, self.reads.clock));
-            close.extend(self.reads.evict(self.config.read_files_max));
-        } else {
-            close.push(file);
-        }
-        self.close_read_files(close);
-    }
-
-    /// Closes the handle of a segment that was retired during reads, once the last read has finished.
-    fn drop_retired(&mut self, log: LogId, segment: SegmentSeq) {
-        let there = self.logs.get(&log).is_some_and(|shard| shard.log.has_segment(segment));
-        if !there && !self.reads.is_read(log, segment) {
-            let mut close = Vec::new();
-            self.reads.forget(log, segment, &mut close);
-            self.close_read_files(close);
-        }
-    }
-
-    fn close_read_files(&mut self, files: Vec<FileId>) {
-        for file in files {
-            let disk_queue = self.disk_queue.clone();
-            self.scripts.start(async move {
-                disk_queue.close(file).await;
-                Ended::Tidied
-            });
-        }
+fn close(file: Option<FileId>, io: &mut Io) {
+    if let Some(file) = file {
+        io.start(async move |disk_queue| disk_queue.close(file).await);
     }
 }

@@ -1,20 +1,18 @@
 //! Replaces sealed segments with a compacted one. Scope: part of [`Engine`].
-//! Owns: the one step in progress, and the reads that wait for it.
+//! Owns: the one step in progress, and which logs may have an unfinished file.
 //! Invariants: the new file is durable before it takes the name of the last original, and that name is durable before
 //! the other originals are removed. No original is read, truncated or retired around the rename.
 //! Not here: the new segment's contents (`segment::compacted`).
 
-use std::ops::RangeInclusive;
+use std::collections::BTreeSet;
 
 use felix_runtime::file::{DiskError, DiskPath, FileId, OpenFlags, OpenMode};
 use felix_runtime::planted::{self, Defect};
-use felix_wire::id::Offset;
 
-use super::scripts;
-use super::sidecars::Finished;
-use super::slots::SlotState;
-use super::stop::Closing;
-use super::{Engine, Event, LogId, ReadError, ReadId};
+use super::io::Completion;
+use super::jobs::JobCompletion;
+use super::space::Reserve;
+use super::{Engine, Event, LogId, disk_tasks};
 use crate::checksum::Epoch;
 use crate::id::SegmentSeq;
 use crate::limits::{BLOCK, SEGMENT_BYTES_MAX};
@@ -58,13 +56,23 @@ pub enum RewriteError {
     Disk(#[from] DiskError),
 }
 
-#[derive(Debug)]
-pub(super) struct Rewrite {
-    log: LogId,
-    stage: Stage,
-    /// Set from when the originals must be left alone.
-    originals: Option<RangeInclusive<SegmentSeq>>,
-    deferred: Vec<DeferredRead>,
+#[derive(Debug, Default)]
+pub(super) struct Rewrites {
+    /// The step in progress, and its log.
+    step: Option<(LogId, Stage)>,
+    /// Logs that may have an unfinished compacted segment.
+    unfinished: BTreeSet<LogId>,
+}
+
+impl Rewrites {
+    pub fn has_step(&self) -> bool {
+        self.step.is_some()
+    }
+
+    /// Forgets a log that leaves the engine. Returns true if it may have an unfinished segment.
+    pub fn forget_log(&mut self, log: LogId) -> bool {
+        self.unfinished.remove(&log)
+    }
 }
 
 #[derive(Debug)]
@@ -78,14 +86,6 @@ enum Stage {
     },
 }
 
-#[derive(Debug)]
-pub(super) struct DeferredRead {
-    pub read: ReadId,
-    pub from: Offset,
-    pub until: Offset,
-    pub bytes_max: usize,
-}
-
 /// The result of a step's disk operations.
 pub(super) enum Rewritten {
     Blocks { taken_bytes: u64, result: Result<(), RewriteError>, replacement: Option<Box<Replacement>> },
@@ -96,7 +96,7 @@ pub(super) enum Rewritten {
 impl Engine {
     /// The epoch for a compacted segment.
     pub fn new_epoch(&mut self) -> Epoch {
-        self.take_epoch()
+        self.io.take_epoch()
     }
 
     /// Starts a step. Exactly one `Event::Rewritten` follows, unless the engine closes first.
@@ -104,35 +104,27 @@ impl Engine {
     /// # Panics
     /// If an earlier step, of any log, has not ended.
     pub fn rewrite(&mut self, log: LogId, step: RewriteStep) {
-        let rewrite = Rewrite { log, stage: Stage::Requested(step), originals: None, deferred: Vec::new() };
-        if let Some(shard) = self.logs.get_mut(&log) {
-            shard.is_rewriting = true;
+        if self.logs.get(&log).is_some() {
+            self.rewrites.unfinished.insert(log);
         }
-        assert!(self.rewrite.replace(Box::new(rewrite)).is_none(), "one step runs at a time");
+        assert!(
+            self.rewrites.step.replace((log, Stage::Requested(step))).is_none(),
+            "one step runs at a time"
+        );
     }
 
     /// Whether a step of any log is in progress.
     #[must_use]
     pub fn is_rewriting(&self) -> bool {
-        self.rewrite.is_some()
-    }
-
-    /// Whether some segments of the log are about to be replaced.
-    pub(super) fn is_replacing(&self, log: LogId) -> bool {
-        self.rewrite.as_ref().is_some_and(|rewrite| rewrite.log == log && rewrite.originals.is_some())
-    }
-
-    /// The list that a read of this segment must join, if it has to wait.
-    pub(super) fn deferred_reads(&mut self, log: LogId, seq: SegmentSeq) -> Option<&mut Vec<DeferredRead>> {
-        let rewrite = self.rewrite.as_mut().filter(|rewrite| rewrite.log == log)?;
-        rewrite.originals.as_ref()?.contains(&seq).then_some(&mut rewrite.deferred)
+        self.rewrites.has_step()
     }
 
     pub(super) fn tend_rewrite(&mut self) {
-        let Some(rewrite) = self.rewrite.as_mut().filter(|own| !self.jobs.running.contains(&own.log)) else {
+        let Some((log, stage)) = self.rewrites.step.as_mut().filter(|(log, _)| !self.jobs.is_running(*log))
+        else {
             return;
         };
-        let (log, stage) = (rewrite.log, std::mem::replace(&mut rewrite.stage, Stage::Running));
+        let (log, stage) = (*log, std::mem::replace(stage, Stage::Running));
         let started = match stage {
             Stage::Requested(step) => self.start_step(log, step),
             Stage::Durable { replacement, has_spilled } => self.try_rename(log, replacement, has_spilled),
@@ -144,32 +136,33 @@ impl Engine {
     }
 
     fn start_step(&mut self, log: LogId, step: RewriteStep) -> Result<(), RewriteError> {
-        let shard = self.logs.get(&log).filter(|shard| !super::changes::is_leaving(shard));
-        let own = &shard.filter(|_| self.closing == Closing::No).ok_or(RewriteError::Outdated)?.log;
+        let entry = self.logs.get(&log).filter(|entry| !entry.is_leaving());
+        let machine = &entry.filter(|_| !self.logs.is_closing()).ok_or(RewriteError::Outdated)?.log;
         let spare_heads = match &step {
-            RewriteStep::Install(new) => [new.first, new.last].map(|original| own.segment_head(original)),
+            RewriteStep::Install(new) => [new.first, new.last].map(|original| machine.segment_head(original)),
             _ => [None; 2],
         };
-        let key = own.key();
-        let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
+        let key = machine.key();
+        let volume = self.io.volume;
         let path = names::compacting(volume, key);
         let taken_bytes = step.bytes();
-        if taken_bytes > 0 && !self.take_for_compaction(taken_bytes) {
+        if taken_bytes > 0 && !self.space.take_from_reserve(taken_bytes, Reserve::Compaction) {
             return Err(DiskError::NoSpace.into());
         }
-        self.start_job(log, async move {
+        self.jobs.begin(log);
+        self.io.start(async move |disk_queue| {
             let (result, replacement) = match step {
-                RewriteStep::Write(blocks) => (write(&disk_queue, path, blocks, None).await, None),
+                RewriteStep::Write(blocks) => (write(disk_queue, path, blocks, None).await, None),
                 RewriteStep::Install(mut replacement) => {
                     let path_of = |seq| names::segment(volume, key, seq);
                     (
-                        complete(&disk_queue, path, path_of, spare_heads, &mut replacement).await,
+                        complete(disk_queue, path, path_of, spare_heads, &mut replacement).await,
                         Some(replacement),
                     )
                 }
                 RewriteStep::Discard => (disk_queue.unlink(path).await.map_err(Into::into), None),
             };
-            Finished::Rewritten(Rewritten::Blocks { taken_bytes, result, replacement })
+            Completion::Rewritten(log, Rewritten::Blocks { taken_bytes, result, replacement })
         });
         Ok(())
     }
@@ -181,42 +174,37 @@ impl Engine {
         replacement: Box<Replacement>,
         mut has_spilled: bool,
     ) -> Result<(), RewriteError> {
-        let shard = self.logs.get(&log).filter(|shard| {
-            shard.change.is_none() && shard.log.stopped().is_none() && shard.log.can_replace(&replacement)
+        let entry = self.logs.get(&log).filter(|entry| {
+            entry.change.is_none() && entry.log.stopped().is_none() && entry.log.can_replace(&replacement)
         });
-        let shard = shard.filter(|_| self.closing == Closing::No).ok_or(RewriteError::Outdated)?;
-        let (key, range) = (shard.log.key(), replacement.first.seq..=replacement.last.seq);
-        let originals = || shard.log.sealed().filter(|sealed| range.contains(&sealed.seq));
+        let entry = entry.filter(|_| !self.logs.is_closing()).ok_or(RewriteError::Outdated)?;
+        let (key, range) = (entry.log.key(), replacement.first.seq..=replacement.last.seq);
+        let originals = || entry.log.sealed().filter(|sealed| range.contains(&sealed.seq));
         let is_written = |sealed: &Sealed| {
-            sealed.files.is_none() && !shard.log.has_runs_of(sealed.seq) && !self.spill_uses(log, sealed.seq)
+            sealed.files.is_none()
+                && !entry.log.has_runs_of(sealed.seq)
+                && !self.commit.spill_uses(log, sealed.seq)
         };
         let are_written = originals().all(is_written);
-        let is_busy = shard.trimming || originals().any(|sealed| self.reads.is_read(log, sealed.seq));
-        // Closing a slot without another at hand would stall every log.
-        if !are_written
-            && !has_spilled
-            && self.round.is_none()
-            && self.slots.find(SlotState::Standing).is_some()
-        {
+        let is_busy = entry.is_truncating || originals().any(|sealed| self.reads.is_read(log, sealed.seq));
+        if !are_written && !has_spilled && self.commit.can_switch_slot() {
             has_spilled = true;
-            self.spill_log(log);
+            self.commit.spill_log(log, &mut self.logs, &mut self.io);
         }
-        let Some(rewrite) = &mut self.rewrite else { return Ok(()) };
-        rewrite.originals = are_written.then_some(range);
+        self.reads.set_replacing(are_written.then_some((log, range)));
         if !are_written || is_busy {
-            rewrite.stage = Stage::Durable { replacement, has_spilled };
+            self.rewrites.step = Some((log, Stage::Durable { replacement, has_spilled }));
             return Ok(());
         }
-        let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
-        self.start_job(log, async move {
+        let volume = self.io.volume;
+        self.jobs.begin(log);
+        self.io.start(async move |disk_queue| {
             let (since, path) = (disk_queue.before_name(), names::segment(volume, key, replacement.last.seq));
             let renamed = disk_queue.rename(names::compacting(volume, key), path.clone()).await;
             // A rename that reports an error may still have happened.
             let new = Original { epoch: replacement.epoch, ..replacement.last };
-            Finished::Rewritten(match renamed {
-                Err(error) if read_head(&disk_queue, path, new).await.is_err() => {
-                    Rewritten::NotRenamed(error)
-                }
+            let rewritten = match renamed {
+                Err(error) if read_head(disk_queue, path, new).await.is_err() => Rewritten::NotRenamed(error),
                 _ if planted::is(Defect::CompactedNameNotSynced) => {
                     Rewritten::Renamed { replacement, synced: Ok(()) }
                 }
@@ -224,20 +212,22 @@ impl Engine {
                     let synced = disk_queue.sync_name(names::shard(volume, key), since).await;
                     Rewritten::Renamed { replacement, synced }
                 }
-            })
+            };
+            Completion::Rewritten(log, rewritten)
         });
         Ok(())
     }
 
     pub(super) fn rewritten(&mut self, log: LogId, rewritten: Rewritten) {
+        self.jobs.end(log, &mut self.logs);
         match rewritten {
             Rewritten::Blocks { taken_bytes, result, replacement } => {
                 self.space.settle(taken_bytes);
-                match (replacement.filter(|_| result.is_ok()), &mut self.rewrite) {
-                    (Some(replacement), Some(rewrite)) => {
-                        rewrite.stage = Stage::Durable { replacement, has_spilled: false };
+                match replacement.filter(|_| result.is_ok()) {
+                    Some(replacement) => {
+                        self.rewrites.step = Some((log, Stage::Durable { replacement, has_spilled: false }))
                     }
-                    _ => self.end_rewrite(result),
+                    None => self.end_rewrite(result),
                 }
             }
             Rewritten::NotRenamed(error) => self.end_rewrite(Err(error.into())),
@@ -245,31 +235,31 @@ impl Engine {
                 self.replace(log, *replacement, synced.is_ok());
                 if let Err(error) = synced {
                     // A power loss could bring the originals back, so nothing may build on their removal.
-                    self.trouble("a sync of a compacted segment's name", error);
-                    self.stop_log(log, StopReason::SegmentFailed);
+                    self.io.trouble("a sync of a compacted segment's name", error);
+                    self.commit.stop_log(log, StopReason::SegmentFailed, &mut self.logs, &mut self.io);
                 }
                 self.end_rewrite(synced.map_err(Into::into));
             }
         }
+        self.jobs.resume_loads(log, &self.logs, &mut self.io);
     }
 
     /// Switches the log to the new segment, and removes the files that it makes obsolete.
     fn replace(&mut self, log: LogId, replacement: Replacement, is_durable: bool) {
-        let Some(shard) = self.logs.get_mut(&log) else { return };
+        let Some(entry) = self.logs.get_mut(&log) else { return };
         let (volume, key, range) =
-            (self.config.volume, shard.log.key(), replacement.first.seq..=replacement.last.seq);
+            (self.io.volume, entry.log.key(), replacement.first.seq..=replacement.last.seq);
         let (mut files, mut paths) = (Vec::new(), Vec::new());
-        for original in shard.log.replace(replacement, is_durable) {
+        for original in entry.log.replace(replacement, is_durable) {
             debug_assert!(!self.reads.is_read(log, original.seq), "no original is read around the rename");
-            self.reads.forget_contents(log, original.seq, &mut files);
+            files.extend(self.reads.forget_contents(log, original.seq));
             let is_obsolete = is_durable && original.seq != *range.end();
             paths.extend(is_obsolete.then(|| names::segment(volume, key, original.seq)));
         }
-        let sidecars = shard.log.sidecars.extract_if(.., |sidecar, _| range.contains(&sidecar.segment));
+        let sidecars = entry.log.sidecars.extract_if(.., |sidecar, _| range.contains(&sidecar.segment));
         paths.extend(sidecars.map(|(sidecar, _)| names::sidecar(volume, key, sidecar)));
-        self.indexes.retain(log, |seq| !range.contains(&seq));
-        let disk_queue = self.disk_queue.clone();
-        self.start_job(log, async move {
+        self.reads.indexes.retain(log, |seq| !range.contains(&seq));
+        self.jobs.start(log, &mut self.io, async move |disk_queue| {
             for file in files {
                 disk_queue.close(file).await;
             }
@@ -277,20 +267,15 @@ impl Engine {
                 // Recovery finds a file that could not be removed.
                 let _ = disk_queue.unlink(path).await;
             }
-            Finished::Removed
+            JobCompletion::Removed
         });
     }
 
     fn end_rewrite(&mut self, result: Result<(), RewriteError>) {
-        let Some(Rewrite { log, deferred, .. }) = self.rewrite.take().map(|rewrite| *rewrite) else { return };
-        for DeferredRead { read, from, until, bytes_max } in deferred {
-            match self.closing {
-                Closing::No => self.read(read, log, from, until, bytes_max),
-                _ => self.events.push_back(Event::ReadFailed { read, log, error: ReadError::Unknown }),
-            }
-        }
-        self.due.insert(log);
-        self.events.push_back(Event::Rewritten { log, result });
+        let (log, _) = self.rewrites.step.take().expect("a step ends once");
+        self.reads.end_replacing(&self.space, &mut self.logs, &mut self.io);
+        self.logs.mark_due(log);
+        self.io.emit(Event::Rewritten { log, result });
     }
 }
 
@@ -307,7 +292,7 @@ async fn write(
     let mode = if at == BLOCK { OpenMode::CreateNew } else { OpenMode::Write };
     let (file, _) = disk_queue.open(path, OpenFlags::plain(mode)).await?;
     let written = async |file: FileId| {
-        scripts::spill(disk_queue, file, at, vec![bytes.into()]).await?;
+        disk_tasks::spill(disk_queue, file, at, vec![bytes.into()]).await?;
         let Some(head) = head else { return Ok(()) };
         disk_queue.write_bytes(file, 0, &head.encode()).await?;
         disk_queue.sync(file).await

@@ -1,14 +1,11 @@
-//! Carries out the steps of a log's transfer that touch this engine's volume. Scope: part of [`Engine`].
-//! Invariants: every step ends with one `Event::Transferred`; only the temporary directory is written or removed.
+//! Carries out the steps of a log's transfer that touch this engine's volume. Scope: functions.
+//! Invariants: only the temporary directory is written or removed.
 //! Not here: the order of the steps (`crate::transfer`).
 
 use bytes::Bytes;
 use felix_runtime::file::{BLOCK_BYTES, BulkJob, DiskError, DiskPath, FileId, OpenFlags, OpenMode, VolumeId};
 
-use super::scripts::{self, Ended};
-use super::stop::Closing;
-use super::{Engine, Event, Note, NoteThen};
-use crate::commit::Mark;
+use super::disk_tasks;
 use crate::id::ShardKey;
 use crate::names;
 use crate::script::DiskQueue;
@@ -17,47 +14,24 @@ use crate::transfer::{Step, StepResult, TransferError};
 /// How often two reads of the same bytes may differ before the copy fails.
 const READ_TRIES: usize = 4;
 
-impl Engine {
-    /// Starts a step of the transfer of `key`.
-    pub fn transfer(&mut self, key: ShardKey, step: Step) {
-        let refusal = match &step {
-            _ if self.closing != Closing::No => Some(TransferError::Closing),
-            Step::Write { .. } if !self.has_space() => Some(TransferError::Disk(DiskError::NoSpace)),
-            Step::Record(_) if !self.has_room_for(key) => Some(TransferError::TooManyLogs),
-            _ => None,
-        };
-        match (refusal, step) {
-            (Some(error), _) => self.events.push_back(Event::Transferred { key, result: Err(error) }),
-            (None, Step::Record(mark)) => self.record_move(*mark),
-            (None, step) => {
-                let (disk_queue, volume) = (self.disk_queue.clone(), self.config.volume);
-                self.scripts.start(async move {
-                    Ended::Transferred { key, result: run(&disk_queue, volume, key, step).await }
-                });
-            }
-        }
-    }
-
-    fn record_move(&mut self, mark: Mark) {
-        self.slots.contents.replicated |= mark.replica.is_some();
-        self.remember_departure(mark);
-        self.notes.push_back(Note { mark, then: NoteThen::Moving { key: mark.key } });
-    }
-}
-
-async fn run(disk_queue: &DiskQueue, volume: VolumeId, key: ShardKey, step: Step) -> StepResult {
-    let (own, temporary) = (names::shard(volume, key), names::moving_shard(volume, key));
+pub(super) async fn run_step(
+    disk_queue: &DiskQueue,
+    volume: VolumeId,
+    key: ShardKey,
+    step: Step,
+) -> StepResult {
+    let (log_dir, temporary) = (names::shard(volume, key), names::moving_shard(volume, key));
     let inside = |dir: &DiskPath, name: String| dir.join(&name).map_err(|_| DiskError::Missing);
     match step {
         Step::Prepare => {
-            if !disk_queue.list(own).await?.is_empty() {
+            if !disk_queue.list(log_dir).await?.is_empty() {
                 return Err(TransferError::Exists);
             }
             discard(disk_queue, temporary.clone()).await?;
             disk_queue.make_dir(temporary).await?;
         }
         Step::Read { file, at, len } => {
-            let path = inside(&own, file.name())?;
+            let path = inside(&log_dir, file.name())?;
             let read = async |file| read_twice(disk_queue, file, at, len).await;
             return with_file(disk_queue, path, OpenMode::Read, read).await;
         }
@@ -71,8 +45,8 @@ async fn run(disk_queue: &DiskQueue, volume: VolumeId, key: ShardKey, step: Step
         }
         Step::Remove(file) => disk_queue.unlink(inside(&temporary, file.name())?).await?,
         Step::SyncNames => disk_queue.sync_dir(temporary).await?,
-        Step::Install => rename(disk_queue, temporary, own).await?,
-        Step::Withdraw => rename(disk_queue, own, temporary).await?,
+        Step::Install => rename(disk_queue, temporary, log_dir).await?,
+        Step::Withdraw => rename(disk_queue, log_dir, temporary).await?,
         Step::Discard => discard(disk_queue, temporary).await?,
         Step::Record(_) => unreachable!("a round writes the mark"),
     }
@@ -140,7 +114,7 @@ async fn rename(disk_queue: &DiskQueue, from: DiskPath, to: DiskPath) -> Result<
 }
 
 async fn discard(disk_queue: &DiskQueue, dir: DiskPath) -> Result<(), DiskError> {
-    match scripts::remove_log(disk_queue, dir, Vec::new()).await {
+    match disk_tasks::remove_log(disk_queue, dir, Vec::new()).await {
         Err(DiskError::Missing) => Ok(()),
         result => result,
     }

@@ -1,4 +1,4 @@
-//! Checks the checksums of stored batches on the volume's executor. Scope: part of [`Engine`].
+//! Checks the checksums of stored batches on the volume's executor. Scope: functions.
 //! Invariants: every check ends with one `Event::Verified`; no batch reaches the core. A check does not pin its segment,
 //! so it can fail because the segment was removed or replaced. Only an ordinary read proves that batches are damaged.
 //! Not here: what to check and how fast (the scrub of `felix_datapath`).
@@ -7,8 +7,8 @@ use bytes::Bytes;
 use felix_runtime::file::{BulkJob, DiskError, DiskPath, FileId, OpenFlags, OpenMode};
 use felix_wire::id::Offset;
 
-use super::scripts::Ended;
-use super::{Engine, Event, LogId};
+use super::io::{Completion, Io};
+use super::{Event, LogId};
 use crate::id::SegmentSeq;
 use crate::limits::BLOCK;
 use crate::log::{FilePlan, Log, ReadPlan};
@@ -64,40 +64,30 @@ enum Stop {
     Fault,
 }
 
-impl Engine {
-    /// The open logs.
-    pub fn logs(&self) -> impl Iterator<Item = (LogId, &Log)> {
-        self.logs.iter().map(|(id, shard)| (*id, &shard.log))
-    }
-
-    pub fn set_scrub_mark(&mut self, log: LogId, mark: ScrubMark) {
-        if let Some(shard) = self.logs.get_mut(&log) {
-            shard.log.scrub_mark = Some(mark);
+/// Starts a check. See `Engine::verify`.
+pub(super) fn start(
+    log: LogId,
+    machine: Option<&Log>,
+    from: Checkpoint,
+    until: Offset,
+    bytes_max: usize,
+    io: &mut Io,
+) {
+    let next = match machine.map(|found| (found.key(), found.plan_read(from.next, until, bytes_max))) {
+        Some((key, ReadPlan::File(plan))) => {
+            let path = names::segment(io.volume, key, plan.segment);
+            return io.start(async move |disk_queue| {
+                let verified = check_file(disk_queue, path, plan, from, bytes_max).await;
+                Completion::Event(Event::Verified { log, verified: Box::new(verified) })
+            });
         }
-    }
-
-    /// Checks about `bytes_max` of the batches between `from` and `until`, within one segment.
-    pub fn verify(&mut self, log: LogId, from: Checkpoint, until: Offset, bytes_max: usize) {
-        let next = match self
-            .log(log)
-            .map(|found| (found.key(), found.plan_read(from.next, until, bytes_max)))
-        {
-            Some((key, ReadPlan::File(plan))) => {
-                let path = names::segment(self.config.volume, key, plan.segment);
-                let disk_queue = self.disk_queue.clone();
-                return self.scripts.start(async move {
-                    let verified = check_file(&disk_queue, path, plan, from, bytes_max).await;
-                    Ended::Verified { log, verified: Box::new(verified) }
-                });
-            }
-            // These batches have not reached their segment yet.
-            Some((_, ReadPlan::Memory(batches))) => batches.last().map_or(until, |last| last.head().end()),
-            Some((_, ReadPlan::TooOld { start })) => start,
-            Some((_, ReadPlan::AtEnd | ReadPlan::InFuture { .. })) | None => until,
-        };
-        let verified = Box::new(Verified { checkpoint: Checkpoint::at(next), ..Verified::default() });
-        self.events.push_back(Event::Verified { log, verified });
-    }
+        // These batches have not reached their segment yet.
+        Some((_, ReadPlan::Memory(batches))) => batches.last().map_or(until, |last| last.head().end()),
+        Some((_, ReadPlan::TooOld { start })) => start,
+        Some((_, ReadPlan::AtEnd | ReadPlan::InFuture { .. })) | None => until,
+    };
+    let verified = Box::new(Verified { checkpoint: Checkpoint::at(next), ..Verified::default() });
+    io.emit(Event::Verified { log, verified });
 }
 
 async fn check_file(

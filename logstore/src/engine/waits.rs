@@ -2,7 +2,7 @@
 //! Owns: the start time of each operation, and which overdue operations were reported.
 //! Invariants: each kind of operation is reported once when its oldest has waited 5 s, and again every 30 s while it
 //! waits, however many are overdue; the caller supplies the time.
-//! Not here: the code that waits for them (`commit`, `spill`), replying to publishers (`shardcore`).
+//! Not here: the code that waits for them (`commit`, `router`), replying to publishers (`shardcore`).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,10 +11,10 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{Op, Token};
 
-use super::{Engine, Event};
+use super::io::earliest;
 
 /// A working disk completes any operation sooner than this.
-pub const UNANSWERED_AFTER: Duration = Duration::from_secs(5);
+pub const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 /// The interval between reports about the same kind of operation.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
@@ -44,14 +44,14 @@ impl Waits {
     }
 
     /// Records the completion of an operation.
-    pub fn answered(&mut self, token: Token) {
+    pub fn completed(&mut self, token: Token) {
         self.started.remove(&token);
     }
 
     /// Operations that have waited too long.
     fn overdue(&self, now: Tick) -> impl Iterator<Item = (Token, Tick, &'static str)> {
         let all = self.started.iter().map(|(token, (since, kind))| (*token, *since, *kind));
-        all.take_while(move |(_, since, _)| *since + UNANSWERED_AFTER <= now)
+        all.take_while(move |(_, since, _)| *since + OVERDUE_AFTER <= now)
     }
 
     /// The number of overdue operations.
@@ -63,8 +63,8 @@ impl Waits {
     pub fn next_timeout(&self) -> Option<Tick> {
         let from = self.counted.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.started.range((from, Bound::Unbounded)).next();
-        let due = next.map(|(_, (since, _))| *since + UNANSWERED_AFTER);
-        due.into_iter().chain(self.next_report.values().copied()).min()
+        let due = next.map(|(_, (since, _))| *since + OVERDUE_AFTER);
+        self.next_report.values().fold(due, |due, report| earliest(due, Some(*report)))
     }
 
     /// The reports that are due now, and the number of newly overdue operations.
@@ -91,33 +91,13 @@ impl Waits {
         self.next_report.extend(due.iter().map(|overdue| (overdue.kind, now + REPORT_EVERY)));
         (due, more)
     }
-}
 
-impl Engine {
-    /// How long the oldest disk operation has been in flight at `now`.
-    #[must_use]
-    pub fn longest_wait(&self, now: Tick) -> Duration {
-        self.waits.started.values().next().map_or(Duration::ZERO, |(since, _)| now.saturating_since(*since))
+    pub fn in_flight(&self) -> usize {
+        self.started.len()
     }
 
-    /// The number of operations that have been in flight for at least 5 s.
-    #[must_use]
-    pub fn overdue_ops(&self) -> usize {
-        self.waits.count(self.now)
-    }
-
-    /// The number of operations that `poll_op` has returned and that have not completed.
-    #[must_use]
-    pub fn ops_in_flight(&self) -> usize {
-        self.waits.started.len()
-    }
-
-    /// Reports overdue operations.
-    pub(super) fn tend_waits(&mut self, now: Tick) {
-        let (due, more) = self.waits.look(now);
-        self.counts.unanswered += more;
-        for Overdue { kind, count, oldest } in due {
-            self.events.push_back(Event::Unanswered { kind, count, oldest });
-        }
+    /// How long the oldest operation has been in flight.
+    pub fn longest(&self, now: Tick) -> Duration {
+        self.started.values().next().map_or(Duration::ZERO, |(since, _)| now.saturating_since(*since))
     }
 }

@@ -238,7 +238,7 @@ impl Shard<'_> {
             let head = self.layout.heads.get(seq);
             let is_damaged = self.layout.damaged.iter().any(|(damaged, _)| damaged == seq);
             let retired = first.is_none_or(|first| *seq < first);
-            let (own, what) = match head {
+            let (found_role, what) = match head {
                 Some(_) if retired => (SegmentRole::Retired, What::Retired),
                 None if is_damaged => (SegmentRole::Headless, What::HeadDamaged),
                 Some(_) => (SegmentRole::LeftOver, What::LeftOver),
@@ -253,7 +253,7 @@ impl Shard<'_> {
             if role.is_none() {
                 sink.note(self.finding(*seq, 0, what));
             }
-            let mut row = self.blank(*seq, role.unwrap_or(own));
+            let mut row = self.blank(*seq, role.unwrap_or(found_role));
             if let Some(head) = head {
                 (row.base, row.end, row.lineage) = (head.base, head.base, head.lineage);
             }

@@ -1,7 +1,7 @@
 //! What a log keeps when it is one replica of several. Scope: part of [`Log`].
 //! Owns: the replica state, and the batches that the leader has not shipped yet.
 //! Invariants: a shipped batch never grows, so all replicas have the same boundaries; the log appends nothing by itself.
-//! Not here: making the state durable (`engine::replicated`).
+//! Not here: making the state durable (`engine::changes`).
 
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;

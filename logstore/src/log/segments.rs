@@ -156,7 +156,7 @@ impl Log {
         self.sealed.get_mut(at)
     }
 
-    /// Open segments. The first is active or about to be, and the others wait their turn.
+    /// Open segments. The first is active or about to be, and the others follow in order.
     pub fn open(&self) -> impl DoubleEndedIterator<Item = &OpenSegment> {
         self.open.iter()
     }

@@ -1,6 +1,6 @@
 //! Which sidecars a log should have. Scope: part of [`Log`].
 //! Invariants: a sidecar goes with its segment; a log keeps one snapshot of each kind, in proportion to its contents.
-//! Not here: writing and removing the files (`engine::sidecars`).
+//! Not here: writing and removing the files (`engine::jobs`).
 
 use felix_wire::id::Offset;
 

@@ -80,7 +80,7 @@ pub(super) async fn recover(
     remove_leftovers(disk_queue, &mut found).await;
     let mut merged = false;
     for log in found.iter_mut().filter(|log| !log.moving) {
-        merged |= merge::prepare(disk_queue, &config, log).await.is_some();
+        merged |= merge::prepare(disk_queue, &config, log).await.is_ok();
     }
     if merged {
         run.0 += 1;

@@ -90,7 +90,7 @@ fn newest_lost(layout: &SegmentLayout<'_>) -> Option<(SegmentSeq, Option<Segment
 impl Contents {
     /// Whether it has the very batch that `recorded` ends with. Checksums depend on the epoch.
     fn matches(&self, recorded: SegmentEnd) -> bool {
-        self.reached.is_some_and(|own| (own.offset, own.checksum) == (recorded.offset, recorded.checksum))
+        self.reached.is_some_and(|end| (end.offset, end.checksum) == (recorded.offset, recorded.checksum))
     }
 }
 
@@ -201,7 +201,11 @@ impl<R: AsyncFn(Window) -> Option<Vec<u8>>> Rebuilder<'_, R> {
                 None => {
                     let end = SegmentEnd { segment, offset: base, byte: 0, newest_ms: 0, checksum: 0 };
                     let found = self.find_contents(segment, end).await;
-                    if found.as_ref().and_then(|found| found.first).is_some_and(|(own, _)| own.base < base) {
+                    if found
+                        .as_ref()
+                        .and_then(|found| found.first)
+                        .is_some_and(|(first, _)| first.base < base)
+                    {
                         return found;
                     }
                 }

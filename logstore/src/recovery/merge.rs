@@ -31,25 +31,33 @@ const CONTENT_BYTES_MAX: u64 = 2 << 20;
 /// Leaves room for the slot of step 2, without which the start would fail.
 const FREE_BYTES_MIN: u64 = 32 << 20;
 
-/// Runs step 1 and updates `found` for the other steps. Returns `None` if the log needs no merge or cannot be copied;
-/// it then keeps its segments. A mark of `found.state` must already be durable.
+/// Why a log keeps its segments.
+pub(super) enum NotMerged {
+    NotNeeded,
+    NoSpace,
+    Unreadable,
+    NotStored,
+}
+
+/// Runs step 1 and updates `found` for the other steps. A mark of `found.state` must already be durable.
 pub(super) async fn prepare(
     disk_queue: &DiskQueue,
     config: &RecoveryConfig,
     found: &mut Found,
-) -> Option<()> {
+) -> Result<(), NotMerged> {
     let (volume, Found { state, leftovers, .. }) = (config.volume, found);
-    let first = first_to_merge(&state.segments)?;
-    match disk_queue.ask(Op::Space { volume }).await {
+    let tail = first_to_merge(&state.segments).and_then(|first| Some((first, state.segments.get(first..)?)));
+    let Some((first, originals @ [oldest, ..])) = tail else { return Err(NotMerged::NotNeeded) };
+    let oldest = oldest.end.segment;
+    match disk_queue.request(Op::Space { volume }).await {
         Ok(Outcome::Space(space)) if space.free_bytes >= FREE_BYTES_MIN => {}
-        _ => return None,
+        _ => return Err(NotMerged::NoSpace),
     }
-    let merged = copy(disk_queue, config, state, state.segments.get(first..)?).await?;
+    let merged = copy(disk_queue, config, state, originals).await.ok_or(NotMerged::Unreadable)?;
     // The number is used up even if storing fails, because the file may exist.
     state.next_seq.0 += 1;
-    store(disk_queue, volume, &merged).await.ok()?;
+    store(disk_queue, volume, &merged).await.map_err(|_| NotMerged::NotStored)?;
 
-    let oldest = state.segments.get(first)?.end.segment;
     let originals = state.segments.drain(first..);
     leftovers.extend(originals.map(|segment| names::segment(volume, state.key, segment.end.segment)));
     let sidecars = state.sidecars.extract_if(.., |sidecar, _| sidecar.segment >= oldest);
@@ -65,14 +73,16 @@ pub(super) async fn prepare(
         event_ms_max: None,
     });
     state.lineage.0 += 1;
-    Some(())
+    Ok(())
 }
 
 /// The start of the shortest tail that accounts for the log's excess. Retention removes whole segments, so merging an
 /// earlier copy again would keep postponing the removal of its records.
 fn first_to_merge(segments: &[SealedState]) -> Option<usize> {
     let (mut disk, mut contents, mut first, mut largest_excess) = (0, 0, None, EXCESS_BYTES);
-    for (index, segment) in segments.iter().enumerate().rev().take_while(|(_, own)| own.compacted.is_none()) {
+    for (index, segment) in
+        segments.iter().enumerate().rev().take_while(|(_, segment)| segment.compacted.is_none())
+    {
         disk += segment.end.byte.next_multiple_of(BLOCK);
         contents += segment.end.byte.saturating_sub(BLOCK);
         if disk > 2 * contents + largest_excess && contents <= CONTENT_BYTES_MAX {

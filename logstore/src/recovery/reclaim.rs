@@ -1,6 +1,6 @@
 //! Returns the disk space that earlier runs preallocated and did not use. Scope: functions of one recovery.
 //! Invariants: runs only after the new slot has made the end of every log durable; a refused log loses nothing.
-//! Not here: the same work while the broker runs (`engine::sweep`).
+//! Not here: the same work while the broker runs (`engine::upkeep`).
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,6 @@
 //! Finds the indexes and snapshots of a recovered log. Scope: functions of one recovery.
 //! Invariants: no sidecar is read, and none can cause a refusal.
-//! Not here: validating them (`engine::sidecars`).
+//! Not here: validating them (`engine::jobs`).
 
 use felix_runtime::file::{Entry, OpenFlags, OpenMode};
 

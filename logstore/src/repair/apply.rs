@@ -48,8 +48,8 @@ pub(super) struct Volume<'a> {
 impl<'a> Volume<'a> {
     pub fn new(reader: &'a Reader<'a>, entropy: u64) -> Volume<'a> {
         let parent = reader.tree.full(&names::top(VOLUME, names::SET_ASIDE));
-        let mut numbered = (1..u64::MAX).map(|number| parent.join(number.to_string()));
-        let aside = numbered.find(|path| !path.exists()).unwrap_or(parent);
+        let mut candidates = (1..u64::MAX).map(|number| parent.join(number.to_string()));
+        let aside = candidates.find(|path| !path.exists()).unwrap_or(parent);
         Volume { reader, tree: reader.tree, aside, epoch: entropy }
     }
 

@@ -176,9 +176,9 @@ fn find_parts(reader: &Reader<'_>, layout: &SegmentLayout<'_>) -> Result<Vec<Par
 
 /// Whether a later segment took over the offsets of segment `seq`, as after an interrupted merge.
 fn is_superseded(layout: &SegmentLayout<'_>, seq: SegmentSeq) -> bool {
-    let Some(own) = layout.heads.get(&seq) else { return false };
+    let Some(earlier) = layout.heads.get(&seq) else { return false };
     let mut later = layout.heads.range(seq..).skip(1).map(|(_, head)| head);
-    later.any(|head| head.base <= own.base && head.before.is_none_or(|before| before.segment < seq))
+    later.any(|head| head.base <= earlier.base && head.before.is_none_or(|before| before.segment < seq))
 }
 
 /// Reconstructs a lost header from the segment's batches or pieces. `due` is where the previous segment ends.

@@ -165,11 +165,11 @@ impl SegmentHead {
             SEGMENT_VERSION_COMPACTED => true,
             later => return Err(SegmentFault::Version(later)),
         };
-        let mut own = block.get(..SEGMENT_HEAD_BYTES).ok_or(SegmentFault::Malformed)?.to_vec();
-        patch_u32(&mut own, CHECKSUM_AT, 0);
+        let mut unsigned = block.get(..SEGMENT_HEAD_BYTES).ok_or(SegmentFault::Malformed)?.to_vec();
+        patch_u32(&mut unsigned, CHECKSUM_AT, 0);
         let checksum = fields.u32();
         let epoch = Epoch(fields.u64().ok_or(SegmentFault::Malformed)?);
-        if checksum != Some(extend(epoch.seed(), &own)) {
+        if checksum != Some(extend(epoch.seed(), &unsigned)) {
             return Err(SegmentFault::Checksum);
         }
         SegmentHead::fields(&mut fields, epoch, is_compacted).ok_or(SegmentFault::Malformed)
@@ -194,9 +194,9 @@ impl SegmentHead {
 
     /// Where the segment ends, given the end that a mark or the next segment recorded, perhaps before a compaction.
     pub(crate) fn end(&self, recorded: Option<SegmentEnd>) -> Option<SegmentEnd> {
-        let own = self.compacted.map(|compacted| compacted.end);
+        let in_header = self.compacted.map(|compacted| compacted.end);
         // The log may have been cut inside the segment since.
-        own.filter(|own| recorded.is_none_or(|recorded| recorded.offset >= own.offset)).or(recorded)
+        in_header.filter(|end| recorded.is_none_or(|recorded| recorded.offset >= end.offset)).or(recorded)
     }
 
     /// The newest event time of the segment's records, if this header or that of the `next` segment has it.

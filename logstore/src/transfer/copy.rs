@@ -158,7 +158,7 @@ impl Copier {
         for (file, bytes) in &self.copied {
             match *file {
                 LogFile::Segment(seq) => {
-                    log.sealed_mut(seq).into_iter().for_each(|own| own.size_bytes = *bytes)
+                    log.sealed_mut(seq).into_iter().for_each(|sealed| sealed.size_bytes = *bytes)
                 }
                 LogFile::Sidecar(sidecar) => _ = log.sidecars.insert(sidecar, *bytes),
             }
@@ -176,8 +176,10 @@ impl Copier {
     fn plan(&mut self, log: Option<&Log>) {
         let segments =
             log.into_iter().flat_map(Log::stable_lengths).map(|(seq, len)| (LogFile::Segment(seq), len));
-        let sidecars =
-            log.into_iter().flat_map(|log| &log.sidecars).map(|(own, len)| (LogFile::Sidecar(*own), *len));
+        let sidecars = log
+            .into_iter()
+            .flat_map(|log| &log.sidecars)
+            .map(|(sidecar, len)| (LogFile::Sidecar(*sidecar), *len));
         let wanted: BTreeMap<LogFile, u64> = segments.chain(sidecars).collect();
         self.sidecars.retain(|file, _| wanted.contains_key(file));
         let before = std::mem::replace(&mut self.epochs, log.into_iter().flat_map(epochs).collect());

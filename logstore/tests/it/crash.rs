@@ -124,7 +124,7 @@ impl Expected {
 
 /// A random workload that records what the engine acknowledges.
 struct Run {
-    world: World,
+    volume: TestVolume,
     rng: SimRng,
     promises: Promises,
     live: Vec<(ShardKey, LogId)>,
@@ -135,26 +135,26 @@ struct Run {
 impl Run {
     fn new(seed: u64, image: DiskImage, first_incarnation: u64) -> Run {
         let boot = 1;
-        let mut world = World::start_with(traced(seed, image), boot, |config| {
+        let mut volume = TestVolume::start_with(traced(seed, image), boot, |config| {
             config.pool_fill = usize::from(seed.is_multiple_of(3));
             config.pool_fill_bytes = 128 << 10;
             config.buffered = seed % 4 >= 2;
             // Frequent sweeps, so that power is also lost around truncations.
             config.space_every = Duration::from_millis(if seed.is_multiple_of(2) { 1_000 } else { 20 });
         });
-        assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
+        assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
         let live: Vec<(ShardKey, LogId)> = (0..8)
             .flat_map(|name| (1..200).map(move |incarnation| key(name, incarnation)))
-            .filter_map(|key| Some((key, world.engine.find(key)?)))
+            .filter_map(|key| Some((key, volume.engine.find(key)?)))
             .collect();
         // A key is never reused, even after its log is deleted.
         let incarnation = first_incarnation;
         let mut promises = Promises::default();
-        let position = world.disk.position();
+        let position = volume.disk.position();
         for (key, log) in live.clone() {
             // The recovered contents are this run's baseline.
-            let bytes = world.read_log(log).expect("what recovery accepts can be read");
-            let machine = world.engine.log(log).expect("there");
+            let bytes = volume.read_log(log).expect("what recovery accepts can be read");
+            let machine = volume.engine.log(log).expect("there");
             let (start, policy) = (machine.start().0, machine.config().policy);
             promises.policies.insert(key, policy);
             let mut note = |fact| promises.facts.push((position, key, fact));
@@ -170,7 +170,7 @@ impl Run {
             note(Fact::Settled { end });
         }
         let mut run = Run {
-            world,
+            volume,
             rng: SimRng::new(seed ^ 0xc0ffee),
             promises,
             live,
@@ -182,7 +182,7 @@ impl Run {
     }
 
     fn note(&mut self, key: ShardKey, fact: Fact) {
-        let position = self.world.disk.position();
+        let position = self.volume.disk.position();
         self.promises.facts.push((position, key, fact));
     }
 
@@ -191,7 +191,7 @@ impl Run {
     }
 
     fn note_events(&mut self) {
-        while let Some(event) = self.world.events.pop_front() {
+        while let Some(event) = self.volume.events.pop_front() {
             match event {
                 Event::Created { log } => self.note_of(log, Fact::Created),
                 Event::Settled { log, end } => self.note_of(log, Fact::Settled { end: end.0 }),
@@ -210,7 +210,7 @@ impl Run {
                 Event::Released { log, machine } => {
                     // As if it came back from another core.
                     self.busy.remove(&log);
-                    let new = self.world.engine.adopt(*machine).expect("its place is free");
+                    let new = self.volume.engine.adopt(*machine).expect("its place is free");
                     for (_, id) in self.live.iter_mut().filter(|(_, id)| *id == log) {
                         *id = new;
                     }
@@ -238,9 +238,9 @@ impl Run {
             [self.rng.below(5) as usize];
         self.promises.policies.insert(key, policy);
         self.note(key, Fact::CreateRequested);
-        let log = self.world.engine.create(key, log_config(policy)).expect("a new key");
+        let log = self.volume.engine.create(key, log_config(policy)).expect("a new key");
         self.live.push((key, log));
-        self.world.turn();
+        self.volume.turn();
     }
 
     fn publish(&mut self, key: ShardKey, log: LogId) {
@@ -259,8 +259,8 @@ impl Run {
         let bytes = payloads.iter().map(Bytes::len).sum();
         let count = std::num::NonZeroU32::new(payloads.len() as u32).expect("records");
         let kind = felix_logstore::record::BatchKind::Data;
-        let Ok(claim) = self.world.engine.claim(log, kind, count, bytes) else {
-            self.world.turn();
+        let Ok(claim) = self.volume.engine.claim(log, kind, count, bytes) else {
+            self.volume.turn();
             return;
         };
         let base = claim.base().0;
@@ -272,23 +272,23 @@ impl Run {
         };
         self.note(key, Fact::Appended { base, payloads: payloads.clone() });
         let records = payloads.iter().map(|payload| (base, payload.as_ref()));
-        self.world.engine.append(log, claim, meta, records).expect("the log is there");
+        self.volume.engine.append(log, claim, meta, records).expect("the log is there");
     }
 
     /// Writes one record, which may join the previous batch.
     fn write(&mut self, key: ShardKey, log: LogId) {
         let len = if self.rng.below(20) == 0 { self.rng.below(20_000) } else { self.rng.below(300) };
         let payload = Bytes::from(payload(&mut self.rng, len as usize));
-        let position = self.world.disk.position();
-        let next = self.world.engine.log(log).map_or(0, |log| log.claimed_end().0);
+        let position = self.volume.disk.position();
+        let next = self.volume.engine.log(log).map_or(0, |log| log.claimed_end().0);
         let meta = felix_logstore::log::AppendMeta {
             generation: felix_wire::id::Generation(1),
             timestamp_ms: next,
             producer: None,
             annotated: false,
         };
-        let Ok(base) = self.world.engine.write(log, meta, &payload) else {
-            self.world.turn();
+        let Ok(base) = self.volume.engine.write(log, meta, &payload) else {
+            self.volume.turn();
             return;
         };
         let base = base.0;
@@ -300,7 +300,7 @@ impl Run {
         let pick = self.rng.below(self.live.len().max(1) as u64) as usize;
         let Some((key, log)) = self.live.get(pick).copied() else { return self.create() };
         if self.busy.contains_key(&log) {
-            self.world.step();
+            self.volume.step();
             return;
         }
         match self.rng.below(200) {
@@ -308,31 +308,31 @@ impl Run {
             3 if self.live.len() > 3 => {
                 self.note(key, Fact::DeleteRequested);
                 self.busy.insert(log, true);
-                self.world.engine.delete(log);
+                self.volume.engine.delete(log);
             }
             4..=5 => {
-                let settled = self.world.engine.log(log).map_or(0, |log| log.settled_end().0);
+                let settled = self.volume.engine.log(log).map_or(0, |log| log.settled_end().0);
                 let start = settled.saturating_sub(self.rng.below(100));
                 self.note(key, Fact::StartRequested { start });
-                self.world.engine.move_start(log, Offset(start));
+                self.volume.engine.move_start(log, Offset(start));
             }
             6 => {
-                let ends = self.world.engine.log(log).map(|log| (log.start().0, log.settled_end().0));
+                let ends = self.volume.engine.log(log).map(|log| (log.start().0, log.settled_end().0));
                 let (start, end) = ends.unwrap_or((0, 0));
                 let at = end.saturating_sub(self.rng.below(20)).max(start);
                 self.note(key, Fact::CutRequested { at });
                 self.busy.insert(log, true);
-                self.world.engine.cut(log, Offset(at));
+                self.volume.engine.cut(log, Offset(at));
             }
-            7 => self.world.pass(Duration::from_millis(150)),
+            7 => self.volume.pass(Duration::from_millis(150)),
             8 => self.retain(key, log),
             9 => {
                 self.busy.insert(log, true);
-                self.world.engine.release(log);
+                self.volume.engine.release(log);
             }
             10..=12 => self.switch(key, log),
             13..=14 => self.look(key, log),
-            15..=60 => self.world.step(),
+            15..=60 => self.volume.step(),
             61..=100 => {
                 for _ in 0..=self.rng.below(40) {
                     self.write(key, log);
@@ -345,19 +345,19 @@ impl Run {
             }
         }
         if self.rng.below(3) == 0 {
-            self.world.step();
+            self.volume.step();
         }
     }
 
     /// Checks that settled records are always readable, whether they are in memory, in the segment, or spread over
     /// both.
     fn look(&mut self, key: ShardKey, log: LogId) {
-        let (world, rng) = (&mut self.world, &mut self.rng);
-        let Some(machine) = world.engine.log(log) else { return };
+        let (volume, rng) = (&mut self.volume, &mut self.rng);
+        let Some(machine) = volume.engine.log(log) else { return };
         let (start, end) = (machine.start().0, machine.settled_end().0);
         let from = Offset(start + rng.below((end - start).max(1)));
         let expected = self.promises.of_log(key);
-        match world.read(log, from, 1 + rng.below(200_000) as usize) {
+        match volume.read(log, from, 1 + rng.below(200_000) as usize) {
             Ok(batches) => {
                 // The first batch may begin below the start.
                 let records = batches.iter().flat_map(|batch| batch.records());
@@ -374,18 +374,18 @@ impl Run {
 
     /// Applies a random retention limit, which may remove at most all settled records.
     fn retain(&mut self, key: ShardKey, log: LogId) {
-        let settled = self.world.engine.log(log).map_or(0, |log| log.settled_end().0);
+        let settled = self.volume.engine.log(log).map_or(0, |log| log.settled_end().0);
         let policy = self.promises.policies[&key];
         let retention = Retention { bytes: Some(self.rng.below(400_000)), age_ms: None };
-        self.world.engine.configure(log, LogConfig { retention, ..log_config(policy) });
+        self.volume.engine.configure(log, LogConfig { retention, ..log_config(policy) });
         self.note(key, Fact::StartRequested { start: settled });
-        self.world.engine.retain(log, 0, Offset(u64::MAX));
+        self.volume.engine.retain(log, 0, Offset(u64::MAX));
     }
 
     /// Makes one log alternate between the commit file and direct writes, with or without another log writing.
     fn switch(&mut self, key: ShardKey, log: LogId) {
-        for turn in 0..8 {
-            let len = if turn % 2 == 0 { 30_000 + self.rng.below(60_000) } else { self.rng.below(900) };
+        for step in 0..8 {
+            let len = if step % 2 == 0 { 30_000 + self.rng.below(60_000) } else { self.rng.below(900) };
             self.publish_of(key, log, len);
             if self.rng.below(2) == 0
                 && let Some((beside, other)) = self.live.first().copied().filter(|(_, id)| *id != log)
@@ -394,7 +394,7 @@ impl Run {
                 self.publish_of(beside, other, 200);
             }
             for _ in 0..self.rng.below(12) {
-                self.world.step();
+                self.volume.step();
             }
             self.note_events();
             if self.live.iter().all(|(_, id)| *id != log) {
@@ -418,30 +418,30 @@ enum Loss {
     Process,
 }
 
-/// Checks what a recovered world holds against what was promised.
+/// Checks what a recovered volume holds against what was promised.
 fn check(
-    world: &mut World,
+    volume: &mut TestVolume,
     expected: &BTreeMap<ShardKey, Expected>,
     promises: &Promises,
     loss: Loss,
     what: &str,
 ) {
-    assert!(world.recovered.refused.is_empty(), "{what}: refused {:?}", world.recovered.refused);
+    assert!(volume.recovered.refused.is_empty(), "{what}: refused {:?}", volume.recovered.refused);
     for (key, promised) in expected {
-        let found = world.engine.find(*key);
+        let found = volume.engine.find(*key);
         assert!(!(promised.deleted && found.is_some()), "{what}: deleted {key} is back");
         let Some(log) = found else {
             let may_be_gone = !promised.created || promised.delete_requested;
             assert!(may_be_gone, "{what}: log {key} is gone: {promised:?}");
             continue;
         };
-        let machine = world.engine.log(log).expect("there");
+        let machine = volume.engine.log(log).expect("there");
         let (start, end) = (machine.start().0, machine.settled_end().0);
         let next = machine.skips_to().map_or(machine.claimed_end().0, |next| next.0);
         assert!(start >= promised.start, "{what}: {key} start {start} went back behind {}", promised.start);
         assert!(
             start <= promised.start_requested.max(promised.start),
-            "{what}: {key} start {start} was not asked for"
+            "{what}: {key} start {start} was not requested"
         );
         let policy = promises.policies[key];
         let floor = promised.cut_requested.map_or(promised.settled, |at| at.min(promised.settled));
@@ -450,7 +450,7 @@ fn check(
         }
         assert!(next >= floor, "{what}: {key} would use offset {next} again, settled to {floor}");
         let records =
-            world.read_log(log).unwrap_or_else(|error| panic!("{what}: {key} cannot be read: {error}"));
+            volume.read_log(log).unwrap_or_else(|error| panic!("{what}: {key} cannot be read: {error}"));
         for (offset, record) in records {
             let Some(record) = record else { continue };
             let known = promised.bytes.get(&offset);
@@ -463,11 +463,11 @@ fn check(
 }
 
 /// A summary of the logs, on which two recoveries must agree.
-fn layout(world: &World) -> Vec<String> {
+fn layout(volume: &TestVolume) -> Vec<String> {
     let mut logs: Vec<String> = (0..8)
         .flat_map(|name| (1..400).map(move |incarnation| key(name, incarnation)))
         .filter_map(|key| {
-            let machine = world.engine.log(world.engine.find(key)?)?;
+            let machine = volume.engine.log(volume.engine.find(key)?)?;
             let next = machine.skips_to().unwrap_or(machine.claimed_end());
             Some(format!("{key} {}..{next}", machine.start()))
         })
@@ -477,7 +477,7 @@ fn layout(world: &World) -> Vec<String> {
 }
 
 /// Opens an image as the next process would, possibly crashing again during recovery.
-fn open(image: DiskImage, rng: &mut SimRng, loss: Loss, what: &str) -> World {
+fn open(image: DiskImage, rng: &mut SimRng, loss: Loss, what: &str) -> TestVolume {
     let seed = rng.next_u64();
     let boot = if loss == Loss::Power { 2 } else { 1 };
     let mut disk = from_image(seed, image);
@@ -494,7 +494,7 @@ fn open(image: DiskImage, rng: &mut SimRng, loss: Loss, what: &str) -> World {
             }
         }
     }
-    World::start(disk, boot)
+    TestVolume::start(disk, boot)
 }
 
 fn images_of_one_run(seed: u64, images: u64) {
@@ -507,13 +507,13 @@ fn images_of_one_run(seed: u64, images: u64) {
     run.go(acts);
     if seed.is_multiple_of(2) {
         // A second run, on the crash image of the first.
-        let AnyDisk::Traced(disk) = &mut run.world.disk else { panic!("it is traced") };
+        let AnyDisk::Traced(disk) = &mut run.volume.disk else { panic!("it is traced") };
         let image = disk.inner().image_after_power_loss(&mut rng);
         run = Run::new(seed, image, 150);
         run.go(acts / 2);
     }
-    let Run { world, promises, .. } = run;
-    let AnyDisk::Traced(disk) = world.disk else { panic!("it is traced") };
+    let Run { volume, promises, .. } = run;
+    let AnyDisk::Traced(disk) = volume.disk else { panic!("it is traced") };
     let (_, trace) = disk.into_parts();
     let mut positions: Vec<usize> =
         (0..images).map(|_| rng.below(trace.events() as u64 + 1) as usize).collect();
@@ -528,33 +528,33 @@ fn images_of_one_run(seed: u64, images: u64) {
         };
         let what = format!("seed {seed} position {position} {loss:?}");
         let expected = promises.at(position);
-        let mut world = open(image, &mut rng, loss, &what);
-        check(&mut world, &expected, &promises, loss, &what);
-        check_twice(world, &mut rng, loss, &what);
+        let mut volume = open(image, &mut rng, loss, &what);
+        check(&mut volume, &expected, &promises, loss, &what);
+        check_twice(volume, &mut rng, loss, &what);
     }
 }
 
 /// Checks that a second recovery finds the same logs, and that they accept new records.
-fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
-    let before = layout(&world);
+fn check_twice(mut volume: TestVolume, rng: &mut SimRng, loss: Loss, what: &str) {
+    let before = layout(&volume);
     match loss {
-        Loss::Power => world.disk.sim().crash(rng),
+        Loss::Power => volume.disk.sim().crash(rng),
         Loss::Process => {
-            world.disk.sim().kill();
+            volume.disk.sim().kill();
         }
     }
-    let boot = world.boot;
+    let boot = volume.boot;
     // Keep the boot id, so that only the first recovery's decisions are tested.
-    let mut world = World::start(world.disk, boot);
-    assert_eq!(layout(&world), before, "{what}: recovery twice gives the same");
+    let mut volume = TestVolume::start(volume.disk, boot);
+    assert_eq!(layout(&volume), before, "{what}: recovery twice gives the same");
     let logs: Vec<LogId> = (0..8)
         .flat_map(|name| (1..400).map(move |incarnation| key(name, incarnation)))
-        .filter_map(|key| world.engine.find(key))
+        .filter_map(|key| volume.engine.find(key))
         .collect();
     for log in logs {
-        world.publish(log, &[vec![7; 100]]);
-        world.settle(log);
-        let records = world.read_log(log).expect("readable");
+        volume.publish(log, &[vec![7; 100]]);
+        volume.settle(log);
+        let records = volume.read_log(log).expect("readable");
         assert_eq!(
             records.last_key_value().and_then(|(_, record)| record.clone()),
             Some(vec![7; 100]),
@@ -567,12 +567,12 @@ fn check_twice(mut world: World, rng: &mut SimRng, loss: Loss, what: &str) {
 #[test]
 fn a_log_whose_creation_was_interrupted_is_never_refused() {
     for steps in 0..60 {
-        let mut world = World::empty(steps);
-        world.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
+        let mut volume = TestVolume::empty(steps);
+        volume.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
         for _ in 0..steps {
-            world.step();
+            volume.step();
         }
-        let mut disk = world.disk;
+        let mut disk = volume.disk;
         disk.sim().kill();
         recover(&mut disk, 1);
         disk.sim().crash(&mut SimRng::new(steps));

@@ -23,12 +23,12 @@ struct Held {
 }
 
 impl Held {
-    fn of(world: &mut World) -> Held {
+    fn of(volume: &mut TestVolume) -> Held {
         let mut held = Held { contents: Contents::new(), durable: BTreeMap::new() };
         for key in keys() {
-            let log = world.engine.find(key).expect("there");
-            held.contents.insert(key, world.read_log(log).expect("readable"));
-            held.durable.insert(key, world.engine.log(log).expect("there").durable_end().0);
+            let log = volume.engine.find(key).expect("there");
+            held.contents.insert(key, volume.read_log(log).expect("readable"));
+            held.durable.insert(key, volume.engine.log(log).expect("there").durable_end().0);
         }
         held
     }
@@ -49,29 +49,29 @@ fn keys() -> Vec<ShardKey> {
 
 /// A fully settled volume with rolled and recycled segments, every write path and policy, a moved start and a deleted
 /// log.
-fn written(seed: u64) -> World {
-    let mut world = World::empty(seed);
+fn written(seed: u64) -> TestVolume {
+    let mut volume = TestVolume::empty(seed);
     let mut rng = SimRng::new(seed);
     let policies = [Fsync::OnCommit, Fsync::OnCommit, Fsync::Periodic, Fsync::None];
-    let gone = world.create(key(9, 1), Fsync::OnCommit);
+    let gone = volume.create(key(9, 1), Fsync::OnCommit);
     for (key, policy) in keys().into_iter().zip(policies) {
-        let log = world.create(key, policy);
+        let log = volume.create(key, policy);
         for round in 0..40 {
             let len = [200, 2_500, 70_000][round % 3];
             let payload = payload(&mut rng, len);
-            world.publish(log, &[payload]);
+            volume.publish(log, &[payload]);
             if round == 20 {
-                world.settle(log);
-                let start = Offset(world.engine.log(log).expect("there").durable_end().0.min(12));
-                world.engine.move_start(log, start);
-                world.publish(gone, &[vec![1; 300]]);
+                volume.settle(log);
+                let start = Offset(volume.engine.log(log).expect("there").durable_end().0.min(12));
+                volume.engine.move_start(log, start);
+                volume.publish(gone, &[vec![1; 300]]);
             }
         }
-        world.settle(log);
+        volume.settle(log);
     }
-    world.engine.delete(gone);
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Deleted { .. })));
-    world
+    volume.engine.delete(gone);
+    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Deleted { .. })));
+    volume
 }
 
 /// Asserts that only the reported holes are missing below `end`, and that they are no larger than one fault can cause.
@@ -97,19 +97,19 @@ fn is_reported(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
         return true;
     }
     disk.sim().kill();
-    let mut world = World::start(disk, 1);
+    let mut volume = TestVolume::start(disk, 1);
     let mut reported = false;
-    assert!(world.engine.find(key(9, 1)).is_none(), "{what}: a deleted log is back");
+    assert!(volume.engine.find(key(9, 1)).is_none(), "{what}: a deleted log is back");
     for key in keys() {
-        if world.recovered.refused.iter().any(|refused| refused.key == key) {
+        if volume.recovered.refused.iter().any(|refused| refused.key == key) {
             reported = true;
             continue;
         }
-        let log = world.engine.find(key).unwrap_or_else(|| panic!("{what}: log {key} is gone"));
-        let (records, holes) = world.read_around(log);
+        let log = volume.engine.find(key).unwrap_or_else(|| panic!("{what}: log {key} is gone"));
+        let (records, holes) = volume.read_around(log);
         reported |= !holes.is_empty();
         let whole = &held.contents[&key];
-        let end = world.engine.log(log).expect("there").settled_end().0;
+        let end = volume.engine.log(log).expect("there").settled_end().0;
         assert!(end >= held.durable[&key], "{what}: log {key} ends at {end}");
         assert_only_holes_are_missing(whole, end, &records, &holes, &format!("{what}: log {key}"));
     }
@@ -133,7 +133,7 @@ fn damaged(stopped: &DiskImage, number: u64, rng: &mut SimRng) -> Option<(DiskIm
     let within = if number.is_multiple_of(2) { (*len).min(16_384) } else { *len };
     let bit = rng.below(within * 8);
     image.flip_bit(path, bit).expect("the file is there");
-    Some((image, format!("bit {bit} of {path} turned")))
+    Some((image, format!("bit {bit} of {path} flipped")))
 }
 
 /// Checks `count` damaged copies of `stopped`. Returns how many had their damage reported.
@@ -151,13 +151,13 @@ fn flips(stopped: &DiskImage, held: &Held, seed: u64, count: u64) -> u64 {
 
 fn flips_after_a_clean_stop(seed: u64) {
     let count = std::env::var("FELIX_FLIPS").ok().and_then(|count| count.parse().ok()).unwrap_or(500) / 2;
-    let mut world = written(seed);
-    let held = Held::of(&mut world).all_durable();
-    let mut disk = world.close();
+    let mut volume = written(seed);
+    let held = Held::of(&mut volume).all_durable();
+    let mut disk = volume.close();
     let stopped = disk.sim().image();
     let reported = flips(&stopped, &held, seed, count);
-    println!("seed {seed}: {reported} of {count} told, the others changed nothing");
-    assert!(reported > count / 20, "{reported} of {count} told: most of the bytes are records");
+    println!("seed {seed}: {reported} of {count} reported, the others changed nothing");
+    assert!(reported > count / 20, "{reported} of {count} reported: most of the bytes are records");
 }
 
 #[test]
@@ -172,19 +172,19 @@ fn damage_after_another_clean_stop_is_reported_or_harmless() {
 
 #[test]
 fn damage_after_an_idle_round_and_a_kill_is_reported_or_harmless() {
-    let mut world = written(12);
-    world.pass(std::time::Duration::from_millis(600));
-    let held = Held::of(&mut world);
-    world.disk.sim().kill();
-    let killed = world.disk.sim().image();
+    let mut volume = written(12);
+    volume.pass(std::time::Duration::from_millis(600));
+    let held = Held::of(&mut volume);
+    volume.disk.sim().kill();
+    let killed = volume.disk.sim().image();
     flips(&killed, &held, 31, 100);
 }
 
 #[test]
 fn damage_in_the_middle_of_a_log_leaves_the_rest_readable_and_writable() {
-    let mut world = written(13);
-    let held = Held::of(&mut world);
-    let mut disk = world.close();
+    let mut volume = written(13);
+    let held = Held::of(&mut volume);
+    let mut disk = volume.close();
     let mut image = disk.sim().image();
     let key = keys()[0];
     // A batch above the start of the log.
@@ -197,16 +197,16 @@ fn damage_in_the_middle_of_a_log_leaves_the_rest_readable_and_writable() {
             image.flip_bit(&path, 8 * (at as u64 + 120)).expect("there");
         }
     }
-    let mut world = World::start(from_image(1, image), 1);
-    let log = world.engine.find(key).expect("sealed segments are not scanned at open");
-    let (records, holes) = world.read_around(log);
+    let mut volume = TestVolume::start(from_image(1, image), 1);
+    let log = volume.engine.find(key).expect("sealed segments are not scanned at open");
+    let (records, holes) = volume.read_around(log);
     assert_eq!(holes, [(hit, hit + 1)]);
     assert_only_holes_are_missing(&held.contents[&key], u64::MAX, &records, &holes, "a bit of batch 20");
     let last = *held.contents[&key].keys().next_back().expect("records");
-    let tail = world.read(log, Offset(last), 1 << 20).expect("other offsets go on");
+    let tail = volume.read(log, Offset(last), 1 << 20).expect("other offsets go on");
     assert_eq!(tail[0].records().next().map(|record| record.payload.to_vec()), held.contents[&key][&last]);
-    world.publish(log, &[vec![1]]);
-    world.settle(log);
+    volume.publish(log, &[vec![1]]);
+    volume.settle(log);
 }
 
 /// The image after a kill, with each log's settled records and how many of them are provably durable.
@@ -220,27 +220,27 @@ struct Killed {
 /// Writes groups of batches, each after the previous has settled, then kills the process before it can write an idle
 /// round.
 fn killed(seed: u64) -> Killed {
-    let mut world = World::empty(seed);
+    let mut volume = TestVolume::empty(seed);
     let mut rng = SimRng::new(seed);
-    let logs: Vec<_> = keys().into_iter().map(|key| (key, world.create(key, Fsync::OnCommit))).collect();
+    let logs: Vec<_> = keys().into_iter().map(|key| (key, volume.create(key, Fsync::OnCommit))).collect();
     let mut proven = BTreeMap::new();
     for _ in 0..6 + rng.below(6) {
         for (key, log) in &logs {
             for _ in 0..rng.below(5) {
                 // The next batch records the current durable end.
-                proven.insert(*key, world.engine.log(*log).expect("there").durable_end().0);
+                proven.insert(*key, volume.engine.log(*log).expect("there").durable_end().0);
                 let len = [200, 3_000, 80_000][rng.below(3) as usize];
-                world.publish(*log, &[payload(&mut rng, len)]);
+                volume.publish(*log, &[payload(&mut rng, len)]);
             }
         }
         for (_, log) in &logs {
-            world.settle(*log);
+            volume.settle(*log);
         }
     }
     let settled: Contents =
-        logs.iter().map(|(key, log)| (*key, world.read_log(*log).expect("readable"))).collect();
-    world.disk.sim().kill();
-    Killed { image: world.disk.sim().image(), settled, proven }
+        logs.iter().map(|(key, log)| (*key, volume.read_log(*log).expect("readable"))).collect();
+    volume.disk.sim().kill();
+    Killed { image: volume.disk.sim().image(), settled, proven }
 }
 
 /// Without an idle round, nothing proves that the last batches settled. That window covers only what a log had in
@@ -254,19 +254,19 @@ fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
         for number in 0..25 {
             let Some((image, what)) = damaged(&killed.image, number, &mut rng) else { continue };
             let disk = from_image(seed, image);
-            let mut world = World::start(disk, 1);
+            let mut volume = TestVolume::start(disk, 1);
             for key in keys() {
-                let Some(log) = world.engine.find(key) else {
-                    let named = world.recovered.refused.iter().any(|refused| refused.key == key);
+                let Some(log) = volume.engine.find(key) else {
+                    let named = volume.recovered.refused.iter().any(|refused| refused.key == key);
                     assert!(named, "seed {seed}: {what}: log {key} is gone without a word");
                     reported += 1;
                     continue;
                 };
-                let (records, holes) = world.read_around(log);
+                let (records, holes) = volume.read_around(log);
                 reported += u64::from(!holes.is_empty());
                 let before = &killed.settled[&key];
                 let proven = killed.proven.get(&key).copied().unwrap_or(0);
-                let end = world.engine.log(log).expect("there").settled_end().0;
+                let end = volume.engine.log(log).expect("there").settled_end().0;
                 let what = format!("seed {seed}: {what}: log {key}");
                 assert!(end >= proven, "{what} ends at {end}, but {proven} was proven durable");
                 assert_only_holes_are_missing(before, end, &records, &holes, &what);
@@ -274,28 +274,28 @@ fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
             }
         }
     }
-    println!("{lost} logs lost a part of the window, {reported} told their damage");
-    assert!(reported > 0 && lost > 0, "both happen: {reported} told, {lost} within the window");
+    println!("{lost} logs lost a part of the window, {reported} reported their damage");
+    assert!(reported > 0 && lost > 0, "both happen: {reported} reported, {lost} within the window");
 }
 
 /// A segment of small batches, many per block, with their positions. One payload contains an exact copy of an earlier
 /// batch.
 fn small_batches() -> (DiskImage, Records, Vec<u64>) {
-    let mut world = World::empty(17);
-    let log = world.create(keys()[0], Fsync::OnCommit);
+    let mut volume = TestVolume::empty(17);
+    let log = volume.create(keys()[0], Fsync::OnCommit);
     for number in 0..120_u8 {
-        let quoted = world.read(log, Offset(u64::from(number) / 2), 1).unwrap_or_default();
+        let quoted = volume.read(log, Offset(u64::from(number) / 2), 1).unwrap_or_default();
         let quoted = quoted.first().map(|batch| batch.bytes().to_vec());
         // Pad the batch and record headers, so that the copy is aligned like a real batch.
         let payload = match quoted.filter(|_| number == 60) {
             Some(quoted) => [vec![0; 4], quoted].concat(),
             None => vec![number; 60 + usize::from(number) % 50],
         };
-        world.publish(log, &[payload]);
-        world.settle(log);
+        volume.publish(log, &[payload]);
+        volume.settle(log);
     }
-    let records = world.read_log(log).expect("readable");
-    let mut disk = world.close();
+    let records = volume.read_log(log).expect("readable");
+    let mut disk = volume.close();
     let image = disk.sim().image();
     let (path, bytes) = only_segment(&image);
     // Keep the first position of each offset, because the copy of batch 30 has the same base.
@@ -329,11 +329,11 @@ fn a_damaged_batch_takes_no_other_with_it_wherever_reading_begins() {
         for hit in [0_u64, 60, 61, 119] {
             let mut damaged = image.clone();
             damaged.flip_bit(&path, (starts[hit as usize] + field) * 8 + 1).expect("there");
-            let mut world = World::start(from_image(3, damaged), 1);
-            let log = world.engine.find(keys()[0]).expect("what was durable at a stop is not read");
+            let mut volume = TestVolume::start(from_image(3, damaged), 1);
+            let log = volume.engine.find(keys()[0]).expect("what was durable at a stop is not read");
             let what = format!("byte {field} of batch {hit}");
             for from in (0..120).rev().chain(0..120) {
-                match world.read(log, Offset(from), 1 + from as usize % 3 * 400) {
+                match volume.read(log, Offset(from), 1 + from as usize % 3 * 400) {
                     Ok(batches) => {
                         assert_ne!(from, hit, "{what}");
                         let base = batches[0].head().base.0;
@@ -357,10 +357,10 @@ fn a_wrong_bit_that_one_read_brings_is_no_damage() {
     let (image, records, _) = small_batches();
     let flipped = Rc::new(Cell::new(0));
     for seed in 0..300 {
-        let mut world = World::start(from_image(seed, image.clone()), 1);
-        let log = world.engine.find(keys()[0]).expect("what was durable at a stop is not read");
+        let mut volume = TestVolume::start(from_image(seed, image.clone()), 1);
+        let log = volume.engine.find(keys()[0]).expect("what was durable at a stop is not read");
         let counted = flipped.clone();
-        world.disk.sim().choose_faults(move |op| {
+        volume.disk.sim().choose_faults(move |op| {
             let hit = op.kind == OpKind::Read && counted.get() == seed;
             hit.then(|| {
                 counted.set(seed + 1);
@@ -368,7 +368,7 @@ fn a_wrong_bit_that_one_read_brings_is_no_damage() {
             })
         });
         let from = seed % 120;
-        let batches = world.read(log, Offset(from), 1_200).unwrap_or_else(|error| panic!("{seed}: {error}"));
+        let batches = volume.read(log, Offset(from), 1_200).unwrap_or_else(|error| panic!("{seed}: {error}"));
         assert_eq!(batches[0].head().base.0, from, "{seed}");
         for record in batches.iter().flat_map(|batch| batch.records()) {
             assert_eq!(Some(record.payload.to_vec()), records[&record.offset.0], "{seed}");
@@ -386,15 +386,15 @@ fn a_log_can_be_cut_behind_damaged_batches_but_not_between_them() {
         for damaged in [49, 50] {
             image.flip_bit(&path, (starts[damaged] + 100) * 8).expect("there");
         }
-        let mut world = World::start(from_image(4, image), 1);
-        let log = world.engine.find(keys()[0]).expect("served");
-        world.engine.cut(log, Offset(50));
-        world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::CutFailed { .. })));
-        world.engine.cut(log, Offset(end));
-        world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Cut { .. })));
-        world.publish(log, &[vec![9; 20]]);
-        world.settle(log);
-        let (found, holes) = world.read_around(log);
+        let mut volume = TestVolume::start(from_image(4, image), 1);
+        let log = volume.engine.find(keys()[0]).expect("served");
+        volume.engine.cut(log, Offset(50));
+        volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::CutFailed { .. })));
+        volume.engine.cut(log, Offset(end));
+        volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Cut { .. })));
+        volume.publish(log, &[vec![9; 20]]);
+        volume.settle(log);
+        let (found, holes) = volume.read_around(log);
         assert_eq!(holes, [(49, 51)]);
         assert_eq!(found[&end], Some(vec![9; 20]));
         assert!(found.range(..end).all(|(offset, record)| records[offset] == *record));
@@ -404,31 +404,31 @@ fn a_log_can_be_cut_behind_damaged_batches_but_not_between_them() {
 
 #[test]
 fn a_log_that_was_refused_after_a_power_loss_does_not_give_its_offsets_again_later() {
-    let mut world = World::empty(8);
+    let mut volume = TestVolume::empty(8);
     let mut rng = SimRng::new(8);
     let key = key(1, 1);
-    let log = world.create(key, Fsync::None);
+    let log = volume.create(key, Fsync::None);
     for _ in 0..20 {
-        world.publish(log, &[payload(&mut rng, 3_000)]);
+        volume.publish(log, &[payload(&mut rng, 3_000)]);
     }
-    world.settle(log);
-    let mut image = world.disk.sim().image_after_power_loss(&mut rng);
+    volume.settle(log);
+    let mut image = volume.disk.sim().image_after_power_loss(&mut rng);
     // The segment's header is unreadable at the next start, and readable again at the start after that.
     let names = image.files().into_iter().map(|(path, _)| path);
     let segment = names.filter(|path| path.as_str().ends_with(".seg")).min().expect("it has a segment");
     for position in [100, 200] {
         image.flip_bit(&segment, position).expect("it is there");
     }
-    let mut world = World::start(from_image(8, image), 2);
-    assert_eq!(world.recovered.refused.len(), 1, "{:?}", world.recovered.refused);
-    world.disk.sim().kill();
-    let mut image = world.disk.sim().image();
+    let mut volume = TestVolume::start(from_image(8, image), 2);
+    assert_eq!(volume.recovered.refused.len(), 1, "{:?}", volume.recovered.refused);
+    volume.disk.sim().kill();
+    let mut image = volume.disk.sim().image();
     for position in [100, 200] {
         image.flip_bit(&segment, position).expect("it is there");
     }
-    let mut world = World::start(from_image(9, image), 2);
-    assert!(world.recovered.refused.is_empty(), "{:?}", world.recovered.refused);
-    let log = world.engine.find(key).expect("it is there");
-    let next = world.publish(log, &[vec![1]]);
+    let mut volume = TestVolume::start(from_image(9, image), 2);
+    assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
+    let log = volume.engine.find(key).expect("it is there");
+    let next = volume.publish(log, &[vec![1]]);
     assert!(next >= Offset(20), "offset {next} was given before the power was lost");
 }

@@ -17,18 +17,18 @@ use felix_wire::id::Offset;
 const EIO: Fault = Fault::Error(DiskError::Io { errno: 5 });
 
 /// Fails operations of `kind` on paths that contain `part`, while the returned switch is on.
-fn fail_when(world: &mut World, kind: OpKind, part: &'static str) -> Rc<Cell<bool>> {
+fn fail_when(volume: &mut TestVolume, kind: OpKind, part: &'static str) -> Rc<Cell<bool>> {
     let on = Rc::new(Cell::new(false));
     let switch = on.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let hit = op.kind == kind && op.path.is_some_and(|path| path.as_str().contains(part));
         (hit && switch.get()).then_some(EIO)
     });
     on
 }
 
-fn stopped(world: &World) -> Vec<(felix_logstore::engine::LogId, StopReason)> {
-    let stops = world.events.iter().filter_map(|event| match event {
+fn stopped(volume: &TestVolume) -> Vec<(felix_logstore::engine::LogId, StopReason)> {
+    let stops = volume.events.iter().filter_map(|event| match event {
         Event::Stopped { log, reason, .. } => Some((*log, *reason)),
         _ => None,
     });
@@ -36,8 +36,8 @@ fn stopped(world: &World) -> Vec<(felix_logstore::engine::LogId, StopReason)> {
 }
 
 /// Publishes one batch if there is room now.
-fn try_publish(world: &mut World, log: felix_logstore::engine::LogId, bytes: &[u8]) -> bool {
-    let Ok(claim) = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
+fn try_publish(volume: &mut TestVolume, log: felix_logstore::engine::LogId, bytes: &[u8]) -> bool {
+    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
         return false;
     };
     let meta = felix_logstore::log::AppendMeta {
@@ -46,84 +46,84 @@ fn try_publish(world: &mut World, log: felix_logstore::engine::LogId, bytes: &[u
         producer: None,
         annotated: false,
     };
-    world.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
-    world.turn();
+    volume.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
+    volume.turn();
     true
 }
 
-fn restart(mut world: World) -> World {
-    world.disk.sim().choose_faults(|_| None);
-    world.disk.sim().crash(&mut SimRng::new(9));
-    World::start(world.disk, 1)
+fn restart(mut volume: TestVolume) -> TestVolume {
+    volume.disk.sim().choose_faults(|_| None);
+    volume.disk.sim().crash(&mut SimRng::new(9));
+    TestVolume::start(volume.disk, 1)
 }
 
 #[test]
 fn a_failed_write_to_a_segment_stops_its_log_and_no_other() {
-    let mut world = World::empty(1);
-    let (bad, good) = (world.create(key(1, 1), Fsync::OnCommit), world.create(key(2, 1), Fsync::OnCommit));
+    let mut volume = TestVolume::empty(1);
+    let (bad, good) = (volume.create(key(1, 1), Fsync::OnCommit), volume.create(key(2, 1), Fsync::OnCommit));
     for log in [bad, good] {
-        world.publish(log, &[vec![1; 100_000]]);
-        world.settle(log);
+        volume.publish(log, &[vec![1; 100_000]]);
+        volume.settle(log);
     }
-    let on = fail_when(&mut world, OpKind::Write, "0000000000000001-0000000000000001/");
+    let on = fail_when(&mut volume, OpKind::Write, "0000000000000001-0000000000000001/");
     on.set(true);
-    world.publish(bad, &[vec![2; 100_000]]);
-    world.publish(good, &[vec![2; 100_000]]);
-    world.settle(good);
-    world.run_until(|world| !stopped(world).is_empty());
-    assert_eq!(stopped(&world), [(bad, StopReason::SegmentFailed)]);
+    volume.publish(bad, &[vec![2; 100_000]]);
+    volume.publish(good, &[vec![2; 100_000]]);
+    volume.settle(good);
+    volume.run_until(|volume| !stopped(volume).is_empty());
+    assert_eq!(stopped(&volume), [(bad, StopReason::SegmentFailed)]);
     on.set(false);
-    let refused = world.engine.claim(bad, BatchKind::Data, NonZeroU32::MIN, 1);
+    let refused = volume.engine.claim(bad, BatchKind::Data, NonZeroU32::MIN, 1);
     assert_eq!(
         refused.err(),
         Some(ClaimError::Stopped(StopReason::SegmentFailed)),
         "also when the disk is well again"
     );
-    world.publish(good, &[vec![3; 10]]);
-    world.settle(good);
+    volume.publish(good, &[vec![3; 10]]);
+    volume.settle(good);
 
-    let mut world = restart(world);
-    let bad = world.engine.find(key(1, 1)).expect("there");
-    assert_eq!(world.read_log(bad).expect("readable").get(&0), Some(&Some(vec![1; 100_000])));
-    world.publish(bad, &[vec![4]]);
-    world.settle(bad);
+    let mut volume = restart(volume);
+    let bad = volume.engine.find(key(1, 1)).expect("there");
+    assert_eq!(volume.read_log(bad).expect("readable").get(&0), Some(&Some(vec![1; 100_000])));
+    volume.publish(bad, &[vec![4]]);
+    volume.settle(bad);
 }
 
 #[test]
 fn a_failed_round_stops_exactly_the_logs_in_it_and_the_core_goes_on_in_another_slot() {
-    let mut world = World::empty(2);
-    let logs: Vec<_> = (0..4).map(|name| world.create(key(name, 1), Fsync::OnCommit)).collect();
+    let mut volume = TestVolume::empty(2);
+    let logs: Vec<_> = (0..4).map(|name| volume.create(key(name, 1), Fsync::OnCommit)).collect();
     for log in &logs {
-        world.publish(*log, &[vec![1; 300]]);
+        volume.publish(*log, &[vec![1; 300]]);
     }
     for log in &logs {
-        world.settle(*log);
+        volume.settle(*log);
     }
-    world.pass(Duration::from_millis(300));
-    let on = fail_when(&mut world, OpKind::Write, "slots/");
+    volume.pass(Duration::from_millis(300));
+    let on = fail_when(&mut volume, OpKind::Write, "slots/");
     on.set(true);
-    world.publish(logs[0], &[vec![2; 300]]);
-    world.publish(logs[1], &[vec![2; 300]]);
-    world.run_until(|world| !stopped(world).is_empty());
+    volume.publish(logs[0], &[vec![2; 300]]);
+    volume.publish(logs[1], &[vec![2; 300]]);
+    volume.run_until(|volume| !stopped(volume).is_empty());
     on.set(false);
-    world.pass(Duration::from_millis(100));
-    let stops = stopped(&world);
+    volume.pass(Duration::from_millis(100));
+    let stops = stopped(&volume);
     assert!(
         stops.iter().all(|(log, reason)| *reason == StopReason::RoundFailed && logs[..2].contains(log)),
         "{stops:?}"
     );
     for log in &logs[2..] {
         for _ in 0..20 {
-            world.publish(*log, &[vec![3; 300]]);
+            volume.publish(*log, &[vec![3; 300]]);
         }
-        world.settle(*log);
-        assert_eq!(world.engine.log(*log).expect("there").settled_end(), Offset(21));
+        volume.settle(*log);
+        assert_eq!(volume.engine.log(*log).expect("there").settled_end(), Offset(21));
     }
-    let mut world = restart(world);
-    assert!(world.recovered.refused.is_empty(), "{:?}", world.recovered.refused);
+    let mut volume = restart(volume);
+    assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
     for (name, least) in [(0, 1), (1, 1), (2, 21), (3, 21)] {
-        let log = world.engine.find(key(name, 1)).expect("there");
-        let records = world.read_log(log).expect("readable");
+        let log = volume.engine.find(key(name, 1)).expect("there");
+        let records = volume.read_log(log).expect("readable");
         assert!(records.len() >= least, "log {name}: {}", records.len());
         assert_eq!(records.get(&0), Some(&Some(vec![1; 300])));
     }
@@ -131,36 +131,36 @@ fn a_failed_round_stops_exactly_the_logs_in_it_and_the_core_goes_on_in_another_s
 
 #[test]
 fn pieces_that_cannot_be_spilled_pin_their_slot_and_the_others_go_on() {
-    let mut world = World::empty(3);
-    let (bad, good) = (world.create(key(1, 1), Fsync::OnCommit), world.create(key(2, 1), Fsync::OnCommit));
-    let on = fail_when(&mut world, OpKind::Sync, "0000000000000001-0000000000000001/");
+    let mut volume = TestVolume::empty(3);
+    let (bad, good) = (volume.create(key(1, 1), Fsync::OnCommit), volume.create(key(2, 1), Fsync::OnCommit));
+    let on = fail_when(&mut volume, OpKind::Sync, "0000000000000001-0000000000000001/");
     on.set(true);
     let mut written = 0;
     let mut rng = SimRng::new(1);
-    while stopped(&world).is_empty() {
+    while stopped(&volume).is_empty() {
         // The log may stop while it waits for room.
-        while stopped(&world).is_empty() && !try_publish(&mut world, bad, &payload(&mut rng, 3_000)) {
-            world.step();
+        while stopped(&volume).is_empty() && !try_publish(&mut volume, bad, &payload(&mut rng, 3_000)) {
+            volume.step();
         }
-        world.publish(good, &[payload(&mut rng, 3_000)]);
+        volume.publish(good, &[payload(&mut rng, 3_000)]);
         written += 1;
         if written % 8 == 0 {
-            world.step();
+            volume.step();
         }
         assert!(written < 10_000, "a slot is closed some time");
     }
-    assert_eq!(stopped(&world), [(bad, StopReason::SegmentFailed)]);
-    let settled = world.engine.log(bad).expect("there").settled_end();
+    assert_eq!(stopped(&volume), [(bad, StopReason::SegmentFailed)]);
+    let settled = volume.engine.log(bad).expect("there").settled_end();
     for _ in 0..2_000 {
-        world.publish(good, &[payload(&mut rng, 3_000)]);
+        volume.publish(good, &[payload(&mut rng, 3_000)]);
     }
-    world.settle(good);
-    let end = world.engine.log(good).expect("there").settled_end();
-    let mut world = restart(world);
+    volume.settle(good);
+    let end = volume.engine.log(good).expect("there").settled_end();
+    let mut volume = restart(volume);
     for (name, end) in [(1, settled), (2, end)] {
-        let log = world.engine.find(key(name, 1)).expect("there");
-        assert!(world.engine.log(log).expect("there").settled_end() >= end);
-        world.read_log(log).expect("readable");
+        let log = volume.engine.find(key(name, 1)).expect("there");
+        assert!(volume.engine.log(log).expect("there").settled_end() >= end);
+        volume.read_log(log).expect("readable");
     }
 }
 
@@ -170,16 +170,16 @@ fn pieces_that_cannot_be_spilled_pin_their_slot_and_the_others_go_on() {
 #[test]
 fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
     let mut rng = SimRng::new(12);
-    let mut world = World::empty(12);
-    let [bad, slow, good] = [1, 2, 3].map(|name| world.create(key(name, 1), Fsync::OnCommit));
+    let mut volume = TestVolume::empty(12);
+    let [bad, slow, good] = [1, 2, 3].map(|name| volume.create(key(name, 1), Fsync::OnCommit));
     for log in [bad, slow, good] {
-        world.publish(log, &[vec![0; 100]]);
-        world.settle(log);
+        volume.publish(log, &[vec![0; 100]]);
+        volume.settle(log);
     }
     let fails = Rc::new(Cell::new(1));
     let (left, slows) = (fails.clone(), Rc::new(Cell::new(true)));
     let slow_now = slows.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let of = |part| op.path.is_some_and(|path| path.as_str().contains(part));
         if op.kind == OpKind::Write && of("0000000000000002-0000000000000001/") && slow_now.get() {
             return Some(Fault::Stall(Duration::from_secs(5)));
@@ -190,65 +190,68 @@ fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
     for slot in 0..2 {
         // Both logs in one round; the slow one only in the first slot.
         for _ in 0..10 {
-            world.publish(bad, &[payload(&mut rng, 300)]);
+            volume.publish(bad, &[payload(&mut rng, 300)]);
             if slot == 0 {
-                world.publish(slow, &[payload(&mut rng, 300)]);
+                volume.publish(slow, &[payload(&mut rng, 300)]);
             }
-            world.publish(good, &[payload(&mut rng, 300)]);
-            world.settle(bad);
+            volume.publish(good, &[payload(&mut rng, 300)]);
+            volume.settle(bad);
         }
         for _ in 0..400 {
-            world.publish(good, &[payload(&mut rng, 3_000)]);
-            world.settle(good);
+            volume.publish(good, &[payload(&mut rng, 3_000)]);
+            volume.settle(good);
         }
     }
-    world.run_until(|world| !stopped(world).is_empty());
-    assert_eq!((stopped(&world), fails.get()), (vec![(bad, StopReason::SegmentFailed)], 0));
-    let settled = world.engine.log(bad).expect("there").settled_end();
+    volume.run_until(|volume| !stopped(volume).is_empty());
+    assert_eq!((stopped(&volume), fails.get()), (vec![(bad, StopReason::SegmentFailed)], 0));
+    let settled = volume.engine.log(bad).expect("there").settled_end();
     assert_eq!(settled, Offset(21), "all of it was acknowledged");
     slows.set(false);
-    world.pass(Duration::from_secs(6));
+    volume.pass(Duration::from_secs(6));
     // This recycles every slot that can be reused.
     for _ in 0..4_000 {
-        world.publish(good, &[payload(&mut rng, 3_000)]);
-        world.settle(good);
+        volume.publish(good, &[payload(&mut rng, 3_000)]);
+        volume.settle(good);
     }
-    let mut world = restart(world);
-    assert!(world.recovered.refused.is_empty(), "{:?}", world.recovered.refused);
-    let bad = world.engine.find(key(1, 1)).expect("there");
-    assert!(world.engine.log(bad).expect("there").settled_end() >= settled);
-    assert_eq!(world.read_log(bad).expect("readable").len(), 21);
+    let mut volume = restart(volume);
+    assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
+    let bad = volume.engine.find(key(1, 1)).expect("there");
+    assert!(volume.engine.log(bad).expect("there").settled_end() >= settled);
+    assert_eq!(volume.read_log(bad).expect("readable").len(), 21);
 }
 
 #[test]
 fn a_nearly_full_volume_refuses_writes_and_takes_them_again_by_itself() {
-    let mut world = World::empty(4);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    world.publish(log, &[vec![1; 100]]);
-    world.settle(log);
-    world.disk.sim().set_volume_bytes(VOLUME, 4 << 20);
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Space { writes: false })));
-    let refused = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 1);
+    let mut volume = TestVolume::empty(4);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    volume.publish(log, &[vec![1; 100]]);
+    volume.settle(log);
+    volume.disk.sim().set_volume_bytes(VOLUME, 4 << 20);
+    volume.run_until(|volume| {
+        volume.events.iter().any(|event| matches!(event, Event::Space { writes: false }))
+    });
+    let refused = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 1);
     assert_eq!(refused.err(), Some(ClaimError::NoSpace));
-    assert_eq!(world.read_log(log).expect("reads go on").len(), 1);
-    world.engine.move_start(log, Offset(1));
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::StartMoved { .. })));
-    world.disk.sim().set_volume_bytes(VOLUME, VOLUME_BYTES);
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Space { writes: true })));
-    world.publish(log, &[vec![2; 100]]);
-    world.settle(log);
-    assert!(stopped(&world).is_empty());
+    assert_eq!(volume.read_log(log).expect("reads go on").len(), 1);
+    volume.engine.move_start(log, Offset(1));
+    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::StartMoved { .. })));
+    volume.disk.sim().set_volume_bytes(VOLUME, VOLUME_BYTES);
+    volume
+        .run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Space { writes: true })));
+    volume.publish(log, &[vec![2; 100]]);
+    volume.settle(log);
+    assert!(stopped(&volume).is_empty());
 }
 
 #[test]
 fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
-    let mut world = World::empty(5);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
+    let mut volume = TestVolume::empty(5);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
     let mut taken = 0;
     let mut rng = SimRng::new(5);
-    world.disk.sim().set_volume_bytes(VOLUME, 6 << 20);
+    volume.disk.sim().set_volume_bytes(VOLUME, 6 << 20);
     for _ in 0..20_000 {
-        match world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 5_000) {
+        match volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 5_000) {
             Ok(claim) => {
                 let bytes = payload(&mut rng, 5_000);
                 let meta = felix_logstore::log::AppendMeta {
@@ -257,37 +260,40 @@ fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
                     producer: None,
                     annotated: false,
                 };
-                world.engine.append(log, claim, meta, std::iter::once((1, bytes.as_slice()))).expect("there");
+                volume
+                    .engine
+                    .append(log, claim, meta, std::iter::once((1, bytes.as_slice())))
+                    .expect("there");
                 taken += 1;
-                world.turn();
+                volume.turn();
             }
-            Err(ClaimError::NoRoom) => world.step(),
+            Err(ClaimError::NoRoom) => volume.step(),
             Err(ClaimError::NoSpace) => break,
             Err(error) => panic!("{error}"),
         }
     }
     assert!(taken > 10, "{taken}");
-    world.settle(log);
-    assert!(stopped(&world).is_empty(), "disk full never meets acknowledged bytes");
-    assert_eq!(world.engine.log(log).expect("there").settled_end(), Offset(taken));
-    let mut world = restart(world);
-    let log = world.engine.find(key(1, 1)).expect("there");
-    assert_eq!(world.read_log(log).expect("readable").len() as u64, taken);
+    volume.settle(log);
+    assert!(stopped(&volume).is_empty(), "disk full never meets acknowledged bytes");
+    assert_eq!(volume.engine.log(log).expect("there").settled_end(), Offset(taken));
+    let mut volume = restart(volume);
+    let log = volume.engine.find(key(1, 1)).expect("there");
+    assert_eq!(volume.read_log(log).expect("readable").len() as u64, taken);
 }
 
 #[test]
 fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
-    let mut world = World::start_with(fresh_disk(6), 1, |config| config.memory_bytes_max = 32 << 20);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
+    let mut volume = TestVolume::start_with(fresh_disk(6), 1, |config| config.memory_bytes_max = 32 << 20);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
     let stall = Rc::new(Cell::new(true));
     let switch = stall.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let hit = op.kind == OpKind::Write && op.path.is_some_and(|path| path.as_str().contains("shards/"));
         (hit && switch.get()).then_some(Fault::Stall(Duration::from_secs(30)))
     });
     let mut refused = 0;
     for _ in 0..400 {
-        match world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 200_000) {
+        match volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 200_000) {
             Ok(claim) => {
                 let bytes = vec![1; 200_000];
                 let meta = felix_logstore::log::AppendMeta {
@@ -296,42 +302,45 @@ fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
                     producer: None,
                     annotated: false,
                 };
-                world.engine.append(log, claim, meta, std::iter::once((1, bytes.as_slice()))).expect("there");
-                world.turn();
+                volume
+                    .engine
+                    .append(log, claim, meta, std::iter::once((1, bytes.as_slice())))
+                    .expect("there");
+                volume.turn();
             }
             Err(error) => {
                 assert_eq!(error, ClaimError::NoRoom);
                 refused += 1;
-                world.turn();
+                volume.turn();
             }
         }
-        assert!(world.engine.memory_bytes() <= 32 << 20);
+        assert!(volume.engine.memory_bytes() <= 32 << 20);
     }
     assert!(refused > 0);
     stall.set(false);
-    world.events.clear();
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Room { .. })));
-    world.publish(log, &[vec![2; 200_000]]);
-    world.settle(log);
+    volume.events.clear();
+    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Room { .. })));
+    volume.publish(log, &[vec![2; 200_000]]);
+    volume.settle(log);
 }
 
 /// Settled records survive random errors of every kind on three logs, followed by a power loss.
 #[test]
 fn no_error_of_the_disk_loses_what_was_settled() {
     for seed in 0..40 {
-        let mut world = World::empty(seed);
+        let mut volume = TestVolume::empty(seed);
         let keys = [key(1, 1), key(2, 1), key(3, 1)];
-        let logs: Vec<_> = keys.iter().map(|key| world.create(*key, Fsync::OnCommit)).collect();
+        let logs: Vec<_> = keys.iter().map(|key| volume.create(*key, Fsync::OnCommit)).collect();
         let ppm = 3_000;
         let errors =
             DiskFaults { write_error_ppm: ppm, sync_error_ppm: ppm, other_error_ppm: ppm, ..faults() };
-        world.disk.sim().set_faults(errors);
+        volume.disk.sim().set_faults(errors);
         let mut rng = SimRng::new(seed);
         let mut bytes = vec![Vec::new(); 3];
         for _ in 0..600 {
             let pick = rng.below(3) as usize;
             let len = [50, 2_000, 90_000][rng.below(3) as usize];
-            if let Ok(claim) = world.engine.claim(logs[pick], BatchKind::Data, NonZeroU32::MIN, len) {
+            if let Ok(claim) = volume.engine.claim(logs[pick], BatchKind::Data, NonZeroU32::MIN, len) {
                 let payload = payload(&mut rng, len);
                 let meta = felix_logstore::log::AppendMeta {
                     generation: felix_wire::id::Generation(1),
@@ -340,19 +349,19 @@ fn no_error_of_the_disk_loses_what_was_settled() {
                     annotated: false,
                 };
                 let records = std::iter::once((1, payload.as_slice()));
-                world.engine.append(logs[pick], claim, meta, records).expect("there");
+                volume.engine.append(logs[pick], claim, meta, records).expect("there");
                 bytes[pick].push(payload.clone());
             }
-            world.step();
+            volume.step();
         }
         let settled: Vec<u64> =
-            logs.iter().map(|log| world.engine.log(*log).expect("there").settled_end().0).collect();
-        world.disk.sim().set_faults(faults());
-        let mut world = restart(world);
-        assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
+            logs.iter().map(|log| volume.engine.log(*log).expect("there").settled_end().0).collect();
+        volume.disk.sim().set_faults(faults());
+        let mut volume = restart(volume);
+        assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
         for (at, key) in keys.iter().enumerate() {
-            let log = world.engine.find(*key).expect("there");
-            let records = world.read_log(log).expect("readable");
+            let log = volume.engine.find(*key).expect("there");
+            let records = volume.read_log(log).expect("readable");
             assert!(records.len() as u64 >= settled[at], "seed {seed}: {} of {}", records.len(), settled[at]);
             for (offset, record) in records {
                 assert!(record.as_ref() == Some(&bytes[at][offset as usize]), "seed {seed} offset {offset}");
@@ -362,40 +371,40 @@ fn no_error_of_the_disk_loses_what_was_settled() {
 }
 
 /// Kills the process and starts another, which adopts the recovered logs. Then cuts the power and starts a third.
-fn restart_and_lose_power(mut world: World, seed: u64) -> World {
-    world.disk.sim().choose_faults(|_| None);
-    world.disk.sim().kill();
-    let mut world = World::start(world.disk, 1);
-    assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
-    world.pass(Duration::from_millis(10));
-    world.disk.sim().crash(&mut SimRng::new(seed));
-    World::start(world.disk, 2)
+fn restart_and_lose_power(mut volume: TestVolume, seed: u64) -> TestVolume {
+    volume.disk.sim().choose_faults(|_| None);
+    volume.disk.sim().kill();
+    let mut volume = TestVolume::start(volume.disk, 1);
+    assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
+    volume.pass(Duration::from_millis(10));
+    volume.disk.sim().crash(&mut SimRng::new(seed));
+    TestVolume::start(volume.disk, 2)
 }
 
 /// After a failed write, the header is readable for about half of the seeds, and durable for fewer.
 #[test]
 fn a_head_whose_write_failed_is_made_durable_before_it_is_relied_on() {
     for seed in 0..32 {
-        let mut world = World::empty(seed);
-        let log = world.create(key(1, 1), Fsync::OnCommit);
-        world.publish(log, &[vec![1; 100]]);
-        world.settle(log);
-        let on = fail_when(&mut world, OpKind::Write, "0000000000000002.seg");
+        let mut volume = TestVolume::empty(seed);
+        let log = volume.create(key(1, 1), Fsync::OnCommit);
+        volume.publish(log, &[vec![1; 100]]);
+        volume.settle(log);
+        let on = fail_when(&mut volume, OpKind::Write, "0000000000000002.seg");
         on.set(true);
         for _ in 0..3_000 {
-            if !stopped(&world).is_empty() {
+            if !stopped(&volume).is_empty() {
                 break;
             }
-            if !try_publish(&mut world, log, &[2; 3_000]) {
-                world.step();
+            if !try_publish(&mut volume, log, &[2; 3_000]) {
+                volume.step();
             }
         }
-        assert_eq!(stopped(&world), [(log, StopReason::SegmentFailed)], "seed {seed}");
-        let settled = world.engine.log(log).expect("there").settled_end();
-        let mut world = restart_and_lose_power(world, seed);
-        assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
-        let log = world.engine.find(key(1, 1)).expect("there");
-        assert!(world.read_log(log).expect("readable").len() as u64 >= settled.0, "seed {seed}");
+        assert_eq!(stopped(&volume), [(log, StopReason::SegmentFailed)], "seed {seed}");
+        let settled = volume.engine.log(log).expect("there").settled_end();
+        let mut volume = restart_and_lose_power(volume, seed);
+        assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
+        let log = volume.engine.find(key(1, 1)).expect("there");
+        assert!(volume.read_log(log).expect("readable").len() as u64 >= settled.0, "seed {seed}");
     }
 }
 
@@ -404,28 +413,28 @@ fn a_head_whose_write_failed_is_made_durable_before_it_is_relied_on() {
 fn bytes_whose_sync_failed_are_made_durable_before_they_are_relied_on() {
     let mut found_some = 0;
     for seed in 0..32 {
-        let mut world = World::empty(seed);
-        let log = world.create(key(1, 1), Fsync::Periodic);
-        world.publish(log, &[vec![1; 90_000]]);
-        world.settle(log);
-        world.pass(Duration::from_secs(2));
-        let on = fail_when(&mut world, OpKind::Sync, "0000000000000001-0000000000000001/");
+        let mut volume = TestVolume::empty(seed);
+        let log = volume.create(key(1, 1), Fsync::Periodic);
+        volume.publish(log, &[vec![1; 90_000]]);
+        volume.settle(log);
+        volume.pass(Duration::from_secs(2));
+        let on = fail_when(&mut volume, OpKind::Sync, "0000000000000001-0000000000000001/");
         on.set(true);
-        while stopped(&world).is_empty() {
-            try_publish(&mut world, log, &[2; 90_000]);
-            world.step();
+        while stopped(&volume).is_empty() {
+            try_publish(&mut volume, log, &[2; 90_000]);
+            volume.step();
         }
-        world.disk.sim().choose_faults(|_| None);
-        world.disk.sim().kill();
-        let world = World::start(world.disk, 1);
-        let log = world.engine.find(key(1, 1)).expect("there");
-        let end = world.engine.log(log).expect("there").settled_end();
+        volume.disk.sim().choose_faults(|_| None);
+        volume.disk.sim().kill();
+        let volume = TestVolume::start(volume.disk, 1);
+        let log = volume.engine.find(key(1, 1)).expect("there");
+        let end = volume.engine.log(log).expect("there").settled_end();
         found_some += u64::from(end > Offset(1));
-        let mut world = restart_and_lose_power(world, seed);
-        assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
-        let log = world.engine.find(key(1, 1)).expect("there");
+        let mut volume = restart_and_lose_power(volume, seed);
+        assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
+        let log = volume.engine.find(key(1, 1)).expect("there");
         // Skipped offsets follow the records, because the failed sync might have lost some.
-        let records = world.read_log(log).expect("readable");
+        let records = volume.read_log(log).expect("readable");
         let offsets = records.iter().filter(|(_, payload)| payload.is_some()).map(|(offset, _)| *offset);
         assert!(offsets.eq(0..end.0), "seed {seed}");
     }
@@ -437,50 +446,51 @@ fn bytes_whose_sync_failed_are_made_durable_before_they_are_relied_on() {
 fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_sync() {
     for seed in 0..32 {
         for killed in [false, true] {
-            let mut world = World::empty(seed);
+            let mut volume = TestVolume::empty(seed);
             let on = Rc::new(Cell::new(true));
             let switch = on.clone();
             let failed = Cell::new(false);
-            world.disk.sim().choose_faults(move |op| {
+            volume.disk.sim().choose_faults(move |op| {
                 let here = switch.get() && op.path.is_some_and(|path| path.as_str().starts_with("shards"));
                 failed.set(failed.get() || (here && op.kind == OpKind::SyncDir));
                 let fails = matches!(op.kind, OpKind::SyncDir | OpKind::RemoveDir);
                 (here && fails && failed.get()).then_some(EIO)
             });
-            let create_failed =
-                |world: &World| world.events.iter().any(|event| matches!(event, Event::CreateFailed { .. }));
-            world.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
-            world.run_until(create_failed);
+            let create_failed = |volume: &TestVolume| {
+                volume.events.iter().any(|event| matches!(event, Event::CreateFailed { .. }))
+            };
+            volume.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
+            volume.run_until(create_failed);
             on.set(false);
             // The same failed sync lost the names of slots, so wait until they are recreated.
-            world.pass(Duration::from_secs(3));
+            volume.pass(Duration::from_secs(3));
             if killed {
-                world.disk.sim().kill();
-                world = World::start(world.disk, 1);
+                volume.disk.sim().kill();
+                volume = TestVolume::start(volume.disk, 1);
             }
-            let log = match world.engine.find(key(1, 1)) {
+            let log = match volume.engine.find(key(1, 1)) {
                 Some(log) => log,
-                None => world.create(key(1, 1), Fsync::OnCommit),
+                None => volume.create(key(1, 1), Fsync::OnCommit),
             };
-            world.publish(log, &[vec![1; 100]]);
-            world.settle(log);
-            world.disk.sim().crash(&mut SimRng::new(seed));
-            let mut world = World::start(world.disk, 2);
-            assert!(world.recovered.refused.is_empty(), "seed {seed}: {:?}", world.recovered.refused);
-            let log = world.engine.find(key(1, 1)).expect("there");
-            assert_eq!(world.read_log(log).expect("readable").len(), 1, "seed {seed}");
+            volume.publish(log, &[vec![1; 100]]);
+            volume.settle(log);
+            volume.disk.sim().crash(&mut SimRng::new(seed));
+            let mut volume = TestVolume::start(volume.disk, 2);
+            assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
+            let log = volume.engine.find(key(1, 1)).expect("there");
+            assert_eq!(volume.read_log(log).expect("readable").len(), 1, "seed {seed}");
         }
     }
 }
 
 /// A log with one settled, unsynced record at offset 0, on a drive that fails every write and sync from now on.
-fn unsynced_on_a_failing_drive(record_bytes: usize) -> (World, felix_logstore::engine::LogId) {
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::None);
-    world.publish(log, &[vec![1; record_bytes]]);
-    world.settle(log);
-    world.disk.sim().choose_faults(|op| matches!(op.kind, OpKind::Write | OpKind::Sync).then_some(EIO));
-    (world, log)
+fn unsynced_on_a_failing_drive(record_bytes: usize) -> (TestVolume, felix_logstore::engine::LogId) {
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::None);
+    volume.publish(log, &[vec![1; record_bytes]]);
+    volume.settle(log);
+    volume.disk.sim().choose_faults(|op| matches!(op.kind, OpKind::Write | OpKind::Sync).then_some(EIO));
+    (volume, log)
 }
 
 /// Restarts without a reboot, twice. Only the first start may skip offsets.
@@ -488,56 +498,56 @@ fn assert_lost_offset_is_skipped(mut disk: AnyDisk) {
     disk.sim().kill();
     disk.sim().choose_faults(|_| None);
     disk.sim().drop_failed_writes();
-    let mut world = World::start(disk, 1);
-    let log = world.engine.find(key(1, 1)).expect("there");
-    let offset = world.publish(log, &[vec![2]]);
-    world.settle(log);
-    assert_eq!(world.read_log(log).expect("readable").get(&0), Some(&None), "offset 0 is a hole");
-    world.disk.sim().kill();
-    assert_eq!(recover(&mut world.disk, 1).logs[0].next, Offset(offset.0 + 1));
+    let mut volume = TestVolume::start(disk, 1);
+    let log = volume.engine.find(key(1, 1)).expect("there");
+    let offset = volume.publish(log, &[vec![2]]);
+    volume.settle(log);
+    assert_eq!(volume.read_log(log).expect("readable").get(&0), Some(&None), "offset 0 is a hole");
+    volume.disk.sim().kill();
+    assert_eq!(recover(&mut volume.disk, 1).logs[0].next, Offset(offset.0 + 1));
 }
 
 #[test]
 fn offsets_that_a_failed_sync_lost_are_not_reused() {
     for record_bytes in [10, 100_000] {
-        let (mut world, log) = unsynced_on_a_failing_drive(record_bytes);
-        world.engine.make_durable(log);
-        world.pass(Duration::from_secs(1));
-        assert_lost_offset_is_skipped(world.disk);
+        let (mut volume, log) = unsynced_on_a_failing_drive(record_bytes);
+        volume.engine.make_durable(log);
+        volume.pass(Duration::from_secs(1));
+        assert_lost_offset_is_skipped(volume.disk);
     }
 }
 
 #[test]
 fn a_failed_sync_is_remembered_although_its_recovery_fails() {
     for record_bytes in [10, 100_000] {
-        let (mut world, _) = unsynced_on_a_failing_drive(record_bytes);
-        world.disk.sim().kill();
-        assert!(recover_some(&mut world.disk, 1, None).expect("it ends").is_err());
-        assert_lost_offset_is_skipped(world.disk);
+        let (mut volume, _) = unsynced_on_a_failing_drive(record_bytes);
+        volume.disk.sim().kill();
+        assert!(recover_some(&mut volume.disk, 1, None).expect("it ends").is_err());
+        assert_lost_offset_is_skipped(volume.disk);
     }
 }
 
 #[test]
 fn a_slot_whose_sync_fails_after_it_was_freed_is_set_aside() {
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    let unsynced = world.create(key(2, 1), Fsync::None);
-    world.publish(unsynced, &[vec![1]]);
-    world.settle(unsynced);
-    let fill_slot = |world: &mut World| {
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let unsynced = volume.create(key(2, 1), Fsync::None);
+    volume.publish(unsynced, &[vec![1]]);
+    volume.settle(unsynced);
+    let fill_slot = |volume: &mut TestVolume| {
         for _ in 0..260 {
-            world.publish(log, &[vec![1]]);
-            world.settle(log);
+            volume.publish(log, &[vec![1]]);
+            volume.settle(log);
         }
-        world.pass(Duration::from_secs(1));
+        volume.pass(Duration::from_secs(1));
     };
-    fill_slot(&mut world);
-    let on = fail_when(&mut world, OpKind::Sync, ".slot");
+    fill_slot(&mut volume);
+    let on = fail_when(&mut volume, OpKind::Sync, ".slot");
     on.set(true);
-    world.engine.make_durable(unsynced);
-    world.turn();
+    volume.engine.make_durable(unsynced);
+    volume.turn();
     on.set(false);
-    world.pass(Duration::from_secs(1));
-    assert_eq!(world.engine.gauges().slots_aside, 1);
-    (0..4).for_each(|_| fill_slot(&mut world));
+    volume.pass(Duration::from_secs(1));
+    assert_eq!(volume.engine.gauges().slots_aside, 1);
+    (0..4).for_each(|_| fill_slot(&mut volume));
 }

@@ -300,37 +300,37 @@ fn this_version_writes_and_reads_the_golden_compacted_segment() {
 /// A volume of this version after a kill: two logs, one of them rolled, pieces only in the commit file, and a
 /// truncation.
 fn example_volume() -> felix_runtime::sim::DiskImage {
-    let mut world = World::empty(77);
-    let (one, two) = (world.create(key(1, 1), Fsync::OnCommit), world.create(key(2, 1), Fsync::OnCommit));
+    let mut volume = TestVolume::empty(77);
+    let (one, two) = (volume.create(key(1, 1), Fsync::OnCommit), volume.create(key(2, 1), Fsync::OnCommit));
     for number in 0..12u8 {
-        world.publish(one, &[vec![number; 9_000]]);
-        world.settle(one);
+        volume.publish(one, &[vec![number; 9_000]]);
+        volume.settle(one);
     }
     for number in 0..5u8 {
-        world.publish(two, &[vec![number; 20], vec![number; 30]]);
-        world.settle(two);
+        volume.publish(two, &[vec![number; 20], vec![number; 30]]);
+        volume.settle(two);
     }
-    world.engine.cut(two, Offset(8));
-    world.run_until(|world| {
-        world.events.iter().any(|event| matches!(event, felix_logstore::engine::Event::Cut { .. }))
+    volume.engine.cut(two, Offset(8));
+    volume.run_until(|volume| {
+        volume.events.iter().any(|event| matches!(event, felix_logstore::engine::Event::Cut { .. }))
     });
-    world.publish(two, &[vec![9; 40]]);
-    world.settle(two);
-    world.disk.sim().kill();
-    world.disk.sim().image()
+    volume.publish(two, &[vec![9; 40]]);
+    volume.settle(two);
+    volume.disk.sim().kill();
+    volume.disk.sim().image()
 }
 
 #[test]
 fn a_volume_of_version_1_opens_with_everything_in_it() {
     let disk = load_volume(&golden("v1-volume.txt"));
-    let mut world = World::start(disk, 1);
-    assert!(world.recovered.refused.is_empty(), "{:?}", world.recovered.refused);
-    let one = world.engine.find(key(1, 1)).expect("there");
-    let records = world.read_log(one).expect("readable");
+    let mut volume = TestVolume::start(disk, 1);
+    assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
+    let one = volume.engine.find(key(1, 1)).expect("there");
+    let records = volume.read_log(one).expect("readable");
     assert_eq!(records.len(), 12);
     assert!(records.iter().all(|(offset, record)| record.as_ref() == Some(&vec![*offset as u8; 9_000])));
-    let two = world.engine.find(key(2, 1)).expect("there");
-    let records = world.read_log(two).expect("readable");
+    let two = volume.engine.find(key(2, 1)).expect("there");
+    let records = volume.read_log(two).expect("readable");
     assert_eq!(records.len(), 9);
     assert_eq!(records.get(&8), Some(&Some(vec![9; 40])));
     assert_eq!(records.get(&7), Some(&Some(vec![3; 30])));

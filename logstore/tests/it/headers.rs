@@ -16,44 +16,44 @@ use crate::support::*;
 const LOG: ShardKey = ShardKey { name: 1, incarnation: Incarnation(1) };
 const SECTORS_PER_BLOCK: u64 = 8;
 
-fn log(world: &World) -> LogId {
-    world.engine.find(LOG).unwrap_or_else(|| panic!("{:?}", world.recovered.refused))
+fn log(volume: &TestVolume) -> LogId {
+    volume.engine.find(LOG).unwrap_or_else(|| panic!("{:?}", volume.recovered.refused))
 }
 
 /// Appends batches that take every write path.
-fn append(world: &mut World, count: usize, rng: &mut SimRng) {
+fn append(volume: &mut TestVolume, count: usize, rng: &mut SimRng) {
     for _ in 0..count {
         let len = [200, 2_500, 70_000][rng.below(3) as usize];
-        world.publish(log(world), &[payload(rng, len)]);
-        world.settle(log(world));
+        volume.publish(log(volume), &[payload(rng, len)]);
+        volume.settle(log(volume));
     }
 }
 
-fn replica(seed: u64, rng: &mut SimRng) -> World {
-    let mut world = World::empty(seed);
-    let log = world.create(LOG, Fsync::OnCommit);
-    assert!(world.engine.replicate(log));
-    append(&mut world, 30, rng);
-    world
+fn replica(seed: u64, rng: &mut SimRng) -> TestVolume {
+    let mut volume = TestVolume::empty(seed);
+    let log = volume.create(LOG, Fsync::OnCommit);
+    assert!(volume.engine.replicate(log));
+    append(&mut volume, 30, rng);
+    volume
 }
 
 /// Replaces a sealed segment with a copy, as a repair does.
-fn rewrite(world: &mut World, index: usize) {
-    let (id, epoch) = (log(world), world.engine.new_epoch());
-    let mut copy = SegmentCopy::new(world.engine.log(id).unwrap().sealed().nth(index).unwrap(), epoch);
+fn rewrite(volume: &mut TestVolume, index: usize) {
+    let (id, epoch) = (log(volume), volume.engine.new_epoch());
+    let mut copy = SegmentCopy::new(volume.engine.log(id).unwrap().sealed().nth(index).unwrap(), epoch);
     loop {
-        let step = match copy.step(world.engine.log(id).unwrap()) {
+        let step = match copy.step(volume.engine.log(id).unwrap()) {
             CopyStep::Read(offsets) => {
-                copy.take_page(&world.read(id, offsets.start, 64 << 10).unwrap());
+                copy.take_page(&volume.read(id, offsets.start, 64 << 10).unwrap());
                 continue;
             }
             CopyStep::Rewrite(step) => step,
         };
         let is_last = !matches!(step, RewriteStep::Write(_));
-        world.events.clear();
-        world.engine.rewrite(id, step);
-        world.run_until(|world| !world.engine.is_rewriting());
-        assert!(world.events.iter().any(|event| matches!(event, Event::Rewritten { result: Ok(()), .. })));
+        volume.events.clear();
+        volume.engine.rewrite(id, step);
+        volume.run_until(|volume| !volume.engine.is_rewriting());
+        assert!(volume.events.iter().any(|event| matches!(event, Event::Rewritten { result: Ok(()), .. })));
         if is_last {
             return;
         }
@@ -63,19 +63,19 @@ fn rewrite(world: &mut World, index: usize) {
 /// A replica with a cut, a repaired segment, recycled files and perhaps a restart behind it. Odd seeds end with a kill.
 fn history(seed: u64) -> (DiskImage, Records) {
     let rng = &mut SimRng::new(seed);
-    let mut world = replica(seed, rng);
-    world.engine.move_start(log(&world), Offset(seed % 3 * 8));
-    world.engine.cut(log(&world), Offset(22 + rng.below(6)));
-    world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Cut { .. })));
-    append(&mut world, 20, rng);
+    let mut volume = replica(seed, rng);
+    volume.engine.move_start(log(&volume), Offset(seed % 3 * 8));
+    volume.engine.cut(log(&volume), Offset(22 + rng.below(6)));
+    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Cut { .. })));
+    append(&mut volume, 20, rng);
     if seed % 4 > 1 {
-        world = World::start(world.close(), 1);
-        append(&mut world, rng.below(6) as usize, rng);
+        volume = TestVolume::start(volume.close(), 1);
+        append(&mut volume, rng.below(6) as usize, rng);
     }
-    rewrite(&mut world, 1);
-    world.pass(Duration::from_millis(300));
-    let records = world.read_log(log(&world)).unwrap();
-    let mut disk = if seed.is_multiple_of(2) { world.close() } else { world.disk };
+    rewrite(&mut volume, 1);
+    volume.pass(Duration::from_millis(300));
+    let records = volume.read_log(log(&volume)).unwrap();
+    let mut disk = if seed.is_multiple_of(2) { volume.close() } else { volume.disk };
     disk.sim().kill();
     (disk.sim().image(), records)
 }
@@ -105,14 +105,14 @@ fn any_header_and_all_of_them_are_rebuilt_at_startup() {
         let (image, records) = history(seed);
         let all = segments(&image);
         for paths in all.chunks(1).chain([&all[..]]) {
-            let mut world = World::start(from_image(seed, erased(&image, paths, SECTORS_PER_BLOCK)), 1);
-            assert_eq!(world.recovered.refused, [], "seed {seed}, {paths:?} of {all:?}");
-            assert!(world.read_log(log(&world)).unwrap() == records, "seed {seed}, {paths:?}");
-            let end = world.publish(log(&world), &[vec![1]]);
+            let mut volume = TestVolume::start(from_image(seed, erased(&image, paths, SECTORS_PER_BLOCK)), 1);
+            assert_eq!(volume.recovered.refused, [], "seed {seed}, {paths:?} of {all:?}");
+            assert!(volume.read_log(log(&volume)).unwrap() == records, "seed {seed}, {paths:?}");
+            let end = volume.publish(log(&volume), &[vec![1]]);
             assert_eq!(end.0, records.last_key_value().unwrap().0 + 1);
-            let mut world = World::start(world.close(), 1);
-            assert_eq!(world.recovered.corrected, [], "the new headers were stored");
-            assert_eq!(world.read_log(log(&world)).unwrap().len(), records.len() + 1);
+            let mut volume = TestVolume::start(volume.close(), 1);
+            assert_eq!(volume.recovered.corrected, [], "the new headers were stored");
+            assert_eq!(volume.read_log(log(&volume)).unwrap().len(), records.len() + 1);
         }
     }
 }
@@ -123,12 +123,13 @@ fn damage_beyond_the_header_is_left_to_other_replicas_and_never_returns_wrong_re
     for seed in 0..12 {
         let (image, records) = history(seed);
         for path in segments(&image).chunks(1) {
-            let mut world = World::start(from_image(seed, erased(&image, path, SECTORS_PER_BLOCK + 1)), 1);
-            if let [refused] = &world.recovered.refused[..] {
+            let mut volume =
+                TestVolume::start(from_image(seed, erased(&image, path, SECTORS_PER_BLOCK + 1)), 1);
+            if let [refused] = &volume.recovered.refused[..] {
                 assert!(matches!(refused.why, Refusal::HeadDamaged | Refusal::Damaged { .. }), "{refused}");
                 continue;
             }
-            let (found, holes) = world.read_around(log(&world));
+            let (found, holes) = volume.read_around(log(&volume));
             let is_readable = |offset: &u64| !holes.iter().any(|(from, next)| (from..next).contains(&offset));
             let expected = records.iter().filter(|(offset, _)| is_readable(offset));
             assert!(expected.eq(&found) && holes.len() <= 1, "seed {seed}, {path:?}: {holes:?}");
@@ -141,19 +142,19 @@ fn damage_beyond_the_header_is_left_to_other_replicas_and_never_returns_wrong_re
 #[test]
 fn a_running_log_replaces_a_segment_whose_header_is_destroyed() {
     for restarts in [false, true] {
-        let mut world = replica(1, &mut SimRng::new(1));
+        let mut volume = replica(1, &mut SimRng::new(1));
         if restarts {
-            world = World::start(world.close(), 1);
+            volume = TestVolume::start(volume.close(), 1);
         }
-        let records = world.read_log(log(&world)).unwrap();
-        let sealed = world.engine.log(log(&world)).unwrap().sealed().count();
-        for (index, path) in segments(&world.disk.sim().image()).iter().enumerate().take(sealed) {
-            world.disk.sim().damage(path, 0, &[0; 512]).unwrap();
-            rewrite(&mut world, index);
+        let records = volume.read_log(log(&volume)).unwrap();
+        let sealed = volume.engine.log(log(&volume)).unwrap().sealed().count();
+        for (index, path) in segments(&volume.disk.sim().image()).iter().enumerate().take(sealed) {
+            volume.disk.sim().damage(path, 0, &[0; 512]).unwrap();
+            rewrite(&mut volume, index);
         }
-        world.disk.sim().kill();
-        let mut world = World::start(world.disk, 1);
-        assert_eq!(world.recovered.corrected, []);
-        assert!(world.read_log(log(&world)).unwrap() == records);
+        volume.disk.sim().kill();
+        let mut volume = TestVolume::start(volume.disk, 1);
+        assert_eq!(volume.recovered.corrected, []);
+        assert!(volume.read_log(log(&volume)).unwrap() == records);
     }
 }

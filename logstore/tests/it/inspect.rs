@@ -282,20 +282,20 @@ type Contents = std::collections::BTreeMap<ShardKey, std::collections::BTreeMap<
 
 /// A small simulated volume with every policy and write path, after a kill or a graceful shutdown.
 fn simulated(seed: u64, clean: bool) -> (DiskImage, Contents) {
-    let mut world = World::empty(seed);
+    let mut volume = TestVolume::empty(seed);
     let mut rng = SimRng::new(seed);
     let keys = [(key(1, 1), Fsync::OnCommit), (key(2, 1), Fsync::Periodic), (key(3, 1), Fsync::None)];
     let mut contents = Contents::new();
     for (key, policy) in keys {
-        let log = world.create(key, policy);
+        let log = volume.create(key, policy);
         for round in 0..24 {
             let payload = payload(&mut rng, [200, 2_500, 70_000][round % 3]);
-            world.publish(log, &[payload]);
+            volume.publish(log, &[payload]);
         }
-        world.settle(log);
-        contents.insert(key, world.read_log(log).expect("readable"));
+        volume.settle(log);
+        contents.insert(key, volume.read_log(log).expect("readable"));
     }
-    let mut disk = if clean { world.close() } else { world.disk };
+    let mut disk = if clean { volume.close() } else { volume.disk };
     disk.sim().kill();
     (disk.sim().image(), contents)
 }
@@ -334,10 +334,10 @@ fn compare(image: &DiskImage, contents: Option<&Contents>, what: &str) -> Option
         assert!(!torn || may_be_torn, "{what}: {} is torn: {:?}", log.key, report.findings);
     }
     disk.sim().kill();
-    let mut world = World::start(disk, 1);
+    let mut volume = TestVolume::start(disk, 1);
     for row in &report.shards {
-        let Some(log) = world.engine.find(row.key) else { continue };
-        let read = world.read_log(log);
+        let Some(log) = volume.engine.find(row.key) else { continue };
+        let read = volume.read_log(log);
         let sound = matches!(row.state, ShardState::Sound | ShardState::Torn);
         assert!(read.is_ok() || !sound, "{what}: {} is {:?} and cannot be read", row.key, row.state);
         if let (Some(contents), Ok(read), ShardState::Sound) = (contents, read, row.state) {
@@ -371,7 +371,7 @@ fn damage_is_judged_as_recovery_judges_it() {
                 let bytes = if number % 2 == 0 { *len } else { (*len).min(16_384) };
                 let bit = rng.below(bytes * 8);
                 image.flip_bit(path, bit).expect("the file is there");
-                format!("clean {clean}, bit {bit} of {path} turned")
+                format!("clean {clean}, bit {bit} of {path} flipped")
             };
             // After a kill, the tail of a log may be lost silently, so compare contents only after a graceful shutdown.
             let contents = clean.then_some(&contents);
@@ -387,32 +387,32 @@ fn what_a_power_loss_leaves_is_no_damage() {
     let mut torn = 0;
     for seed in 0..6 {
         let start = DiskImage::empty(&[VOLUME_BYTES]);
-        let mut world = World::start(traced(seed, start), 1);
+        let mut volume = TestVolume::start(traced(seed, start), 1);
         let mut rng = SimRng::new(seed);
         let policies = [Fsync::OnCommit, Fsync::OnCommit, Fsync::Periodic, Fsync::None];
         let logs: Vec<_> = policies
             .iter()
             .enumerate()
-            .map(|(name, policy)| (key(name as u128, 1), world.create(key(name as u128, 1), *policy)))
+            .map(|(name, policy)| (key(name as u128, 1), volume.create(key(name as u128, 1), *policy)))
             .collect();
         for act in 0..240 {
             let (_, log) = logs[rng.below(4) as usize];
             let len = [100, 900, 5_000, 80_000][rng.below(4) as usize];
             let payload = payload(&mut rng, len);
-            world.publish(log, &[payload]);
+            volume.publish(log, &[payload]);
             match act % 40 {
-                13 => world.settle(log),
+                13 => volume.settle(log),
                 27 => {
-                    let settled = world.engine.log(log).expect("there").settled_end();
-                    world.engine.move_start(log, Offset(settled.0 / 2));
+                    let settled = volume.engine.log(log).expect("there").settled_end();
+                    volume.engine.move_start(log, Offset(settled.0 / 2));
                 }
-                39 => world.pass(std::time::Duration::from_millis(200)),
+                39 => volume.pass(std::time::Duration::from_millis(200)),
                 _ => {}
             }
         }
-        world.engine.delete(logs[3].1);
-        world.pass(std::time::Duration::from_millis(50));
-        let AnyDisk::Traced(disk) = world.disk else { panic!("it is traced") };
+        volume.engine.delete(logs[3].1);
+        volume.pass(std::time::Duration::from_millis(50));
+        let AnyDisk::Traced(disk) = volume.disk else { panic!("it is traced") };
         let (_, trace) = disk.into_parts();
         for number in 0..12 {
             let position = rng.below(trace.events() as u64) as usize;
@@ -450,16 +450,16 @@ fn mutate(rng: &mut SimRng, bytes: &mut Vec<u8>) {
 
 #[test]
 fn arbitrary_bytes_never_panic() {
-    let mut world = World::empty(31);
+    let mut volume = TestVolume::empty(31);
     let mut rng = SimRng::new(31);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
     for len in [10, 3_000, 70_000, 300, 60_000, 20] {
         let payload = payload(&mut rng, len);
-        world.publish(log, &[payload]);
-        world.settle(log);
+        volume.publish(log, &[payload]);
+        volume.settle(log);
     }
-    world.disk.sim().kill();
-    let dir = Dir::of(&world.disk.sim().image());
+    volume.disk.sim().kill();
+    let dir = Dir::of(&volume.disk.sim().image());
     let files: Vec<_> = dir.contents().into_iter().filter_map(|(path, bytes)| Some((path, bytes?))).collect();
     let files: Vec<_> = files.into_iter().filter(|(_, bytes)| !bytes.is_empty()).collect();
     let (mut sound, mut damaged, mut refused) = (0, 0, 0);

@@ -21,7 +21,7 @@ const MIB: u64 = 1 << 20;
 
 /// A writer that spreads batches of one record over many logs. Log `n` has the name `n`.
 struct Load {
-    world: World,
+    volume: TestVolume,
     logs: Vec<LogId>,
     record_bytes: usize,
     rng: SimRng,
@@ -39,13 +39,13 @@ fn is_of(path: Option<&DiskPath>, log: usize) -> bool {
 }
 
 impl Load {
-    /// Creates `count` logs with a record each. They take their policies from `policies` in turn.
-    fn new(mut world: World, count: usize, policies: &[Fsync], record_bytes: usize) -> Load {
+    /// Creates `count` logs with a record each. They take their policies from `policies` round-robin.
+    fn new(mut volume: TestVolume, count: usize, policies: &[Fsync], record_bytes: usize) -> Load {
         let create = |(name, &policy)| {
-            world.engine.create(key(name, 1), LogConfig { policy, ..LogConfig::default() }).unwrap()
+            volume.engine.create(key(name, 1), LogConfig { policy, ..LogConfig::default() }).unwrap()
         };
         let logs = (0..count as u128).zip(policies.iter().cycle()).map(create).collect();
-        let mut load = Load { world, logs, record_bytes, rng: SimRng::new(count as u64) };
+        let mut load = Load { volume, logs, record_bytes, rng: SimRng::new(count as u64) };
         (0..count).for_each(|log| load.append(log));
         load.settle(0..count);
         load
@@ -53,32 +53,32 @@ impl Load {
 
     /// Sixteen logs on slots of 1 MiB, after two slots have filled. Log 0 has data only in the first.
     fn postponed(record_bytes: usize) -> Load {
-        let world = World::start_with(fresh_disk(1), 1, |config| config.space_high_bytes = 512 * MIB);
-        let mut load = Load::new(world, 16, &[Fsync::OnCommit], record_bytes);
+        let volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.space_high_bytes = 512 * MIB);
+        let mut load = Load::new(volume, 16, &[Fsync::OnCommit], record_bytes);
         while load.closed_bytes() < MIB + MIB / 2 {
             load.write(1..16, 16);
         }
-        load.world.pass(Duration::from_secs(2));
+        load.volume.pass(Duration::from_secs(2));
         assert!(load.closed_bytes() > MIB + MIB / 2, "the two slots are still needed");
-        assert!(load.world.engine.memory_bytes() < 100_000, "their runs are written");
-        assert!(!load.world.disk.sim().is_durable(), "their runs are not synced");
+        assert!(load.volume.engine.memory_bytes() < 100_000, "their runs are written");
+        assert!(!load.volume.disk.sim().is_durable(), "their runs are not synced");
         load
     }
 
     /// The bytes of closed slots that are still needed.
     fn closed_bytes(&self) -> u64 {
-        let gauges = self.world.engine.gauges();
+        let gauges = self.volume.engine.gauges();
         gauges.commit_used_bytes - gauges.slot_used_bytes
     }
 
     fn append(&mut self, log: usize) {
         let (id, len) = (self.logs[log], self.record_bytes);
         let claim = loop {
-            match self.world.engine.claim(id, BatchKind::Data, NonZeroU32::MIN, len) {
+            match self.volume.engine.claim(id, BatchKind::Data, NonZeroU32::MIN, len) {
                 Err(ClaimError::NoRoom) => {
-                    self.world.events.clear();
-                    self.world.run_until(|world| {
-                        world.events.iter().any(|event| matches!(event, Event::Room { log } if *log == id))
+                    self.volume.events.clear();
+                    self.volume.run_until(|volume| {
+                        volume.events.iter().any(|event| matches!(event, Event::Room { log } if *log == id))
                     });
                 }
                 claim => break claim.expect("the log takes records"),
@@ -87,7 +87,7 @@ impl Load {
         let meta =
             AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
         let bytes = record(log, claim.base().0, len);
-        self.world.engine.append(id, claim, meta, std::iter::once((1, &bytes[..]))).expect("there");
+        self.volume.engine.append(id, claim, meta, std::iter::once((1, &bytes[..]))).expect("there");
     }
 
     /// Appends `count` records, each to a random one of `logs`.
@@ -99,8 +99,8 @@ impl Load {
     }
 
     fn settle(&mut self, logs: Range<usize>) {
-        self.logs[logs].iter().for_each(|log| self.world.settle(*log));
-        self.world.events.clear();
+        self.logs[logs].iter().for_each(|log| self.volume.settle(*log));
+        self.volume.events.clear();
     }
 
     fn write(&mut self, logs: Range<usize>, count: usize) {
@@ -110,14 +110,14 @@ impl Load {
 
     /// Recovers `image`, and checks that it has every durable record and no wrong one.
     fn check(&self, image: DiskImage) -> Result<(), String> {
-        let mut world = World::start(from_image(2, image), 2);
-        if let Some(refused) = world.recovered.refused.first() {
+        let mut volume = TestVolume::start(from_image(2, image), 2);
+        if let Some(refused) = volume.recovered.refused.first() {
             return Err(refused.to_string());
         }
         for (log, id) in self.logs.iter().enumerate() {
-            let durable = self.world.engine.log(*id).expect("there").durable_end().0;
-            let found = world.engine.find(key(log as u128, 1)).ok_or("a log is gone")?;
-            let records = world.read_log(found).map_err(|error| format!("log {log}: {error}"))?;
+            let durable = self.volume.engine.log(*id).expect("there").durable_end().0;
+            let found = volume.engine.find(key(log as u128, 1)).ok_or("a log is gone")?;
+            let records = volume.read_log(found).map_err(|error| format!("log {log}: {error}"))?;
             let stored = || records.iter().filter_map(|(offset, bytes)| Some((*offset, bytes.as_ref()?)));
             if stored().filter(|(offset, _)| *offset < durable).count() as u64 != durable {
                 return Err(format!("log {log} lacks records below {durable}"));
@@ -129,7 +129,7 @@ impl Load {
 
     /// Checks a power loss that keeps nothing but what was synced.
     fn check_synced(&mut self) -> Result<(), String> {
-        let image = self.world.disk.sim().synced_image();
+        let image = self.volume.disk.sim().synced_image();
         self.check(image)
     }
 
@@ -139,20 +139,20 @@ impl Load {
         for burst in 1..=bursts {
             self.scatter(logs.clone(), count);
             if images > 0 && burst % (bursts / images) == 0 {
-                (0..self.rng.below(12)).for_each(|_| self.world.step());
-                let image = self.world.disk.sim().image_after_power_loss(&mut self.rng);
+                (0..self.rng.below(12)).for_each(|_| self.volume.step());
+                let image = self.volume.disk.sim().image_after_power_loss(&mut self.rng);
                 assert_eq!(self.check(image), Ok(()), "burst {burst}");
             }
             self.settle(logs.clone());
         }
     }
 
-    /// Gives the first sync of log 0 a fault. The result tells whether that has happened.
+    /// Gives the first sync of log 0 a fault. The result shows whether that has happened.
     fn fail_first_sync(&mut self, fault: Fault) -> Rc<Cell<bool>> {
         let hit = Rc::new(Cell::new(false));
-        let own = hit.clone();
-        self.world.disk.sim().choose_faults(move |op| {
-            (op.kind == OpKind::Sync && is_of(op.path, 0) && !own.replace(true)).then_some(fault)
+        let shared = hit.clone();
+        self.volume.disk.sim().choose_faults(move |op| {
+            (op.kind == OpKind::Sync && is_of(op.path, 0) && !shared.replace(true)).then_some(fault)
         });
         hit
     }
@@ -170,7 +170,7 @@ fn finds(defect: Defect, run: impl FnOnce() -> Load) {
 fn a_slot_whose_syncs_were_postponed_is_reused_only_after_them() {
     let run = |images| {
         let mut load =
-            Load::new(World::empty(3), 16, &[Fsync::OnCommit, Fsync::Periodic, Fsync::None], 1_500);
+            Load::new(TestVolume::empty(3), 16, &[Fsync::OnCommit, Fsync::Periodic, Fsync::None], 1_500);
         load.write_and_crash(240, 24, images);
         load
     };
@@ -185,8 +185,8 @@ fn a_failed_sync_keeps_every_slot_that_it_was_to_cover() {
     load.write(0..1, 1);
     let hit = load.fail_first_sync(Fault::Error(DiskError::Io { errno: 5 }));
     load.write_and_crash(300, 16, 10);
-    assert!(hit.get() && load.world.engine.stopped_logs() == 1);
-    assert_eq!(load.world.engine.gauges().slots_aside, 2);
+    assert!(hit.get() && load.volume.engine.stopped_logs() == 1);
+    assert_eq!(load.volume.engine.gauges().slots_aside, 2);
     assert_eq!(load.check_synced(), Ok(()));
 }
 
@@ -197,10 +197,10 @@ fn a_stalled_sync_that_covers_three_slots_holds_up_no_other_log() {
     while !hit.get() {
         load.write(1..16, 16);
     }
-    let began = load.world.now();
+    let began = load.volume.now();
     // This is twice the commit file.
     load.write_and_crash(300, 16, 0);
-    assert!(load.world.now().saturating_since(began) < Duration::from_secs(2));
+    assert!(load.volume.now().saturating_since(began) < Duration::from_secs(2));
     assert_eq!(load.check_synced(), Ok(()));
 }
 
@@ -208,21 +208,21 @@ fn a_stalled_sync_that_covers_three_slots_holds_up_no_other_log() {
 #[test]
 fn a_slot_is_not_reused_before_an_earlier_one_whose_sync_is_a_little_slower() {
     let mut load = Load::postponed(1_500);
-    load.world.disk.sim().set_faults(DiskFaults::none(Duration::from_micros(100)));
+    load.volume.disk.sim().set_faults(DiskFaults::none(Duration::from_micros(100)));
     let hit = load.fail_first_sync(Fault::Stall(Duration::from_millis(50)));
     while !hit.get() {
         load.write(1..16, 16);
     }
-    load.world.run_until(|world| world.engine.ops_in_flight() == 1);
-    assert_eq!(load.world.engine.gauges().slots_ready, 0);
-    load.world.pass(Duration::from_millis(100));
+    load.volume.run_until(|volume| volume.engine.ops_in_flight() == 1);
+    assert_eq!(load.volume.engine.gauges().slots_ready, 0);
+    load.volume.pass(Duration::from_millis(100));
     assert_eq!(load.closed_bytes(), 0);
 }
 
 #[test]
 fn damage_to_one_copy_of_a_run_that_is_not_synced_loses_nothing() {
     let mut load = Load::postponed(1_500);
-    let image = load.world.disk.sim().image();
+    let image = load.volume.disk.sim().image();
     // The first slot, and the first segment of each log.
     let is_first = |path: &DiskPath| path.as_str().ends_with("01.seg") || path.as_str().ends_with("00.slot");
     let files: Vec<_> = image.files().into_iter().filter(|(path, _)| is_first(path)).collect();
@@ -238,9 +238,9 @@ fn damage_to_one_copy_of_a_run_that_is_not_synced_loses_nothing() {
 #[test]
 fn a_nearly_full_volume_postpones_no_syncs() {
     let mut load = Load::postponed(1_500);
-    load.world.disk.sim().set_volume_bytes(VOLUME, 256 * MIB);
+    load.volume.disk.sim().set_volume_bytes(VOLUME, 256 * MIB);
     for _ in 0..3 {
-        load.world.pass(Duration::from_secs(2));
+        load.volume.pass(Duration::from_secs(2));
         assert_eq!(load.closed_bytes(), 0);
         load.write_and_crash(50, 16, 1);
     }
@@ -250,27 +250,27 @@ fn a_nearly_full_volume_postpones_no_syncs() {
 fn postponed_syncs_delay_neither_retention_nor_a_move_nor_a_shutdown() {
     let mut load = Load::postponed(1_500);
     let log = load.logs[1];
-    let first_end = load.world.engine.log(log).unwrap().sealed().next().expect("it has rolled").end.offset;
-    load.world.engine.move_start(log, first_end);
-    load.world.pass(Duration::from_secs(1));
-    assert_eq!(load.world.engine.counts().retired, 1);
+    let first_end = load.volume.engine.log(log).unwrap().sealed().next().expect("it has rolled").end.offset;
+    load.volume.engine.move_start(log, first_end);
+    load.volume.pass(Duration::from_secs(1));
+    assert_eq!(load.volume.engine.counts().retired, 1);
 
-    load.world.engine.release(load.logs[0]);
-    load.world.pass(Duration::from_secs(1));
-    assert!(load.world.events.iter().any(|event| matches!(event, Event::Released { .. })));
+    load.volume.engine.release(load.logs[0]);
+    load.volume.pass(Duration::from_secs(1));
+    assert!(load.volume.events.iter().any(|event| matches!(event, Event::Released { .. })));
     assert_eq!(load.closed_bytes(), 0);
 
     let mut load = Load::postponed(1_500);
-    load.world.engine.close();
-    load.world.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Closed)));
+    load.volume.engine.close();
+    load.volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Closed)));
     assert_eq!(load.closed_bytes(), 0);
 }
 
 #[test]
 fn recovery_reads_a_spilled_run_at_once() {
     let load = Load::postponed(300);
-    let pieces = load.world.engine.counts().round_pieces;
-    let mut disk = load.world.disk;
+    let pieces = load.volume.engine.counts().round_pieces;
+    let mut disk = load.volume.disk;
     disk.sim().kill();
     let reads = Rc::new(Cell::new(0));
     let counted = reads.clone();
@@ -290,36 +290,36 @@ fn logs_that_wait_for_a_slot_cost_nothing_per_turn() {
         is_header.then_some(Fault::Stall(Duration::from_secs(30)))
     });
     disk.sim().set_faults(DiskFaults::none(Duration::from_micros(100)));
-    let mut load = Load::new(World::start(disk, 1), 200, &[Fsync::OnCommit], 100);
-    while load.world.engine.gauges().slot_used_bytes > 0 {
+    let mut load = Load::new(TestVolume::start(disk, 1), 200, &[Fsync::OnCommit], 100);
+    while load.volume.engine.gauges().slot_used_bytes > 0 {
         load.scatter(0..200, 20);
-        load.world.step();
+        load.volume.step();
     }
-    load.world.disk.sim().choose_faults(|_| None);
-    let before = load.world.engine.counts();
+    load.volume.disk.sim().choose_faults(|_| None);
+    let before = load.volume.engine.counts();
     for log in 0..200 {
         load.append(log);
-        load.world.turn();
+        load.volume.turn();
     }
-    load.world.pass(Duration::from_secs(5));
-    let after = load.world.engine.counts();
+    load.volume.pass(Duration::from_secs(5));
+    let after = load.volume.engine.counts();
     assert_eq!(after.rounds, before.rounds, "no slot is open");
     load.settle(0..200);
-    let routed = load.world.engine.counts().routed - before.routed;
+    let routed = load.volume.engine.counts().routed - before.routed;
     assert!(routed <= 3 * 200, "{routed} looks at 200 batches");
 }
 
 #[test]
 fn a_claim_that_waits_for_memory_spills_the_open_slot_and_leaves_it_open() {
-    let world = World::start_with(fresh_disk(1), 1, |config| config.memory_bytes_max = 32 << 20);
-    let mut load = Load::new(world, 2, &[Fsync::OnCommit], 3_000);
+    let volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.memory_bytes_max = 32 << 20);
+    let mut load = Load::new(volume, 2, &[Fsync::OnCommit], 3_000);
     load.write(0..2, 4);
-    let used = load.world.engine.gauges().slot_used_bytes;
+    let used = load.volume.engine.gauges().slot_used_bytes;
     // With its small batches, the log would exceed its half of the memory.
     let large = vec![vec![7; (16 << 20) - 2_000]];
-    assert!(load.world.publish(load.logs[0], &large) > Offset(0));
-    assert!(load.world.engine.counts().spilled_bytes > 0);
-    assert!(load.world.engine.gauges().slot_used_bytes >= used);
+    assert!(load.volume.publish(load.logs[0], &large) > Offset(0));
+    assert!(load.volume.engine.counts().spilled_bytes > 0);
+    assert!(load.volume.engine.gauges().slot_used_bytes >= used);
 }
 
 mod slow {
@@ -328,17 +328,17 @@ mod slow {
     #[test]
     fn runs_that_an_open_slot_spilled_are_synced_before_it_is_reused() {
         let run = |images| {
-            let world = World::start_with(fresh_disk(4), 1, |config| {
+            let volume = TestVolume::start_with(fresh_disk(4), 1, |config| {
                 (config.slot_bytes, config.memory_bytes_max) = (20 * MIB, 32 << 20);
             });
-            let mut load = Load::new(world, 100, &[Fsync::OnCommit, Fsync::Periodic], 3_000);
-            while load.world.engine.counts().spilled_bytes == 0 {
+            let mut load = Load::new(volume, 100, &[Fsync::OnCommit, Fsync::Periodic], 3_000);
+            while load.volume.engine.counts().spilled_bytes == 0 {
                 load.write(1..100, 100);
             }
             assert_eq!(load.closed_bytes(), 0, "the first slot is still open");
             load.write_and_crash(6, 100, images);
             load.write_and_crash(90, 100, images);
-            load.world.pass(Duration::from_secs(1));
+            load.volume.pass(Duration::from_secs(1));
             assert_eq!(load.closed_bytes(), 0, "two slots were freed");
             load
         };
@@ -352,19 +352,19 @@ mod slow {
         // A broker halves its default `log_memory` on a small host.
         for memory_bytes_max in [64 << 20, 32 << 20] {
             let disk = AnyDisk::Plain(SimDisk::new(1, &[1 << 40], faults()));
-            let world = World::start_with(disk, 1, |config| {
+            let volume = TestVolume::start_with(disk, 1, |config| {
                 let defaults = EngineConfig::new(VOLUME, config.core, config.run, config.boot, 1);
                 *config = EngineConfig { memory_bytes_max, ..defaults };
             });
-            let mut load = Load::new(world, 1_000, &[Fsync::OnCommit], 870);
+            let mut load = Load::new(volume, 1_000, &[Fsync::OnCommit], 870);
             let mut write = |thousands: u64| {
-                let before = load.world.engine.latencies().sync_us.count;
+                let before = load.volume.engine.latencies().sync_us.count;
                 for _ in 0..thousands / 2 {
                     load.write(0..1_000, 2_000);
-                    let gauges = load.world.engine.gauges();
+                    let gauges = load.volume.engine.gauges();
                     assert!(gauges.memory_bytes <= memory_bytes_max && gauges.slots == 4, "{gauges:?}");
                 }
-                load.world.engine.latencies().sync_us.count - before
+                load.volume.engine.latencies().sync_us.count - before
             };
             // A new log rolls its first two segments within 200 records.
             write(250);

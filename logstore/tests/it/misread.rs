@@ -12,32 +12,32 @@ use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
 const NAMES: u128 = 4;
 
 /// A volume after a power loss, with records in slots and in segments, and the acknowledged records of each log.
-fn volume(seed: u64) -> (DiskImage, Vec<Records>) {
+fn crashed_volume(seed: u64) -> (DiskImage, Vec<Records>) {
     let mut rng = SimRng::new(seed);
-    let mut world = World::empty(seed);
+    let mut volume = TestVolume::empty(seed);
     let policy = |name| if name == 0 { Fsync::Periodic } else { Fsync::OnCommit };
-    let logs: Vec<_> = (0..NAMES).map(|name| world.create(key(name, 1), policy(name))).collect();
+    let logs: Vec<_> = (0..NAMES).map(|name| volume.create(key(name, 1), policy(name))).collect();
     let mut expected = vec![Records::new(); logs.len()];
     for _ in 0..60 + rng.below(100) {
         let pick = rng.below(NAMES as u64) as usize;
         let len = [40, 600, 3_000, 40_000][rng.below(4) as usize];
         let bytes = payload(&mut rng, len);
-        let at = world.publish(logs[pick], std::slice::from_ref(&bytes));
+        let at = volume.publish(logs[pick], std::slice::from_ref(&bytes));
         expected[pick].insert(at.0, Some(bytes));
         if rng.below(2) == 0 {
-            world.settle(logs[pick]);
+            volume.settle(logs[pick]);
         }
     }
     for log in &logs {
-        world.settle(*log);
+        volume.settle(*log);
     }
     if seed.is_multiple_of(2) {
-        world.pass(Duration::from_secs(2));
+        volume.pass(Duration::from_secs(2));
     } else {
         // Unsynced data may or may not survive.
-        world.pass(Duration::from_millis(1));
+        volume.pass(Duration::from_millis(1));
     }
-    (world.disk.sim().image_after_power_loss(&mut rng), expected)
+    (volume.disk.sim().image_after_power_loss(&mut rng), expected)
 }
 
 /// Starts from a copy of `image`, injecting `fault` into the `nth` read. Returns the logs' records and the number of
@@ -53,20 +53,20 @@ fn start(image: &DiskImage, seed: u64, nth: u64, fault: Fault) -> (Vec<Records>,
         counted.set(counted.get() + 1);
         (counted.get() == nth).then_some(fault)
     });
-    let mut world = World::start(disk, 2);
+    let mut volume = TestVolume::start(disk, 2);
     let reads = reads.get();
-    world.disk.sim().choose_faults(|_| None);
-    assert!(world.recovered.refused.is_empty(), "read {nth}: {:?}", world.recovered.refused);
+    volume.disk.sim().choose_faults(|_| None);
+    assert!(volume.recovered.refused.is_empty(), "read {nth}: {:?}", volume.recovered.refused);
     let read = (0..NAMES).map(|name| {
-        let log = world.engine.find(key(name, 1)).expect("there");
-        world.read_log(log).expect("readable")
+        let log = volume.engine.find(key(name, 1)).expect("there");
+        volume.read_log(log).expect("readable")
     });
     (read.collect(), reads)
 }
 
 fn every_read_of_a_start(fault: Fault, starts: u64) {
     for seed in 0..starts {
-        let (image, acknowledged) = volume(seed);
+        let (image, acknowledged) = crashed_volume(seed);
         let (sound, reads) = start(&image, seed, 0, fault);
         for (log, expected) in acknowledged.iter().enumerate().skip(1) {
             assert_eq!(sound[log].len(), expected.len(), "seed {seed}");

@@ -43,11 +43,11 @@ fn record(name: u128, offset: u64) -> Vec<u8> {
     bytes
 }
 
-/// Publishes to `logs` in turn until a claim is refused for lack of space.
+/// Publishes to `logs` round-robin until a claim is refused for lack of space.
 async fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
-    for turn in 0.. {
-        assert!(turn < 20_000, "the volume is never full");
-        let (name, log) = logs[turn % logs.len()];
+    for step in 0.. {
+        assert!(step < 20_000, "the volume is never full");
+        let (name, log) = logs[step % logs.len()];
         match engine.claim(log, BatchKind::Data, NonZeroU32::MIN, RECORD_BYTES) {
             Ok(claim) => {
                 let bytes = record(name, claim.base().0);

@@ -15,17 +15,17 @@ fn a_skip_longer_than_one_batch_can_hold_is_kept() {
     for (policy, next) in
         [(Fsync::OnCommit, 1 << 32), (Fsync::Periodic, (3 << 32) + 7), (Fsync::None, 1 << 42)]
     {
-        let mut world = World::empty(1);
-        world.create(key(1, 1), policy);
-        let mut disk = world.close();
+        let mut volume = TestVolume::empty(1);
+        volume.create(key(1, 1), policy);
+        let mut disk = volume.close();
         let mut recovered = recover(&mut disk, 1);
         let mut state = recovered.logs.remove(0);
         state.next = Offset(next);
-        let mut world = World::over(disk, recovered, 1, |_| {});
-        let log = world.engine.adopt(Log::from_state(state, log_config(policy))).expect("room for the log");
-        assert_eq!(world.publish(log, &[b"after".to_vec()]), Offset(next));
-        let mut world = World::start(world.close(), 1);
-        let records = world.read_log(world.engine.find(key(1, 1)).expect("recovered")).expect("readable");
+        let mut volume = TestVolume::over(disk, recovered, 1, |_| {});
+        let log = volume.engine.adopt(Log::from_state(state, log_config(policy))).expect("room for the log");
+        assert_eq!(volume.publish(log, &[b"after".to_vec()]), Offset(next));
+        let mut volume = TestVolume::start(volume.close(), 1);
+        let records = volume.read_log(volume.engine.find(key(1, 1)).expect("recovered")).expect("readable");
         let records: Vec<_> = records.into_iter().filter(|(_, payload)| payload.is_some()).collect();
         assert_eq!(records, [(next, Some(b"after".to_vec()))]);
     }
@@ -35,55 +35,55 @@ fn a_skip_longer_than_one_batch_can_hold_is_kept() {
 fn skipped_offsets_are_known_after_a_restart_without_reading_the_log() {
     // The segment after the skip is small, or so large that its size does not give the skip away.
     for (next, payload_bytes) in [(1 << 32, 10), (100_000, 2 << 20)] {
-        let mut world = World::empty(1);
-        let log = world.create(key(1, 1), Fsync::Periodic);
-        world.publish(log, &[b"before".to_vec()]);
-        let mut disk = world.close();
+        let mut volume = TestVolume::empty(1);
+        let log = volume.create(key(1, 1), Fsync::Periodic);
+        volume.publish(log, &[b"before".to_vec()]);
+        let mut disk = volume.close();
         let mut recovered = recover(&mut disk, 1);
         let mut state = recovered.logs.remove(0);
         state.next = Offset(next);
-        let mut world = World::over(disk, recovered, 1, |_| {});
+        let mut volume = TestVolume::over(disk, recovered, 1, |_| {});
         let config = LogConfig {
             segment_bytes_first: 4 << 20,
             segment_bytes_max: 4 << 20,
             ..log_config(Fsync::Periodic)
         };
-        let log = world.engine.adopt(Log::from_state(state, config)).expect("room for the log");
-        world.publish(log, &[vec![1; payload_bytes]]);
+        let log = volume.engine.adopt(Log::from_state(state, config)).expect("room for the log");
+        volume.publish(log, &[vec![1; payload_bytes]]);
         let all = Offset(0)..Offset(next + 1);
-        assert_eq!(world.engine.log(log).expect("open").holes().count_records(all.clone()), 2);
-        let holes = recover(&mut world.close(), 1).logs.remove(0).holes;
+        assert_eq!(volume.engine.log(log).expect("open").holes().count_records(all.clone()), 2);
+        let holes = recover(&mut volume.close(), 1).logs.remove(0).holes;
         assert_eq!((holes.count_records(all), holes.records_end(Offset(next))), (2, Offset(1)));
     }
 }
 
 #[test]
 fn a_spare_that_a_large_batch_passes_over_does_not_break_recovery() {
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::None);
-    world.publish(log, &[vec![1; 40_000]]);
-    world.pass(Duration::from_millis(10));
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::None);
+    volume.publish(log, &[vec![1; 40_000]]);
+    volume.pass(Duration::from_millis(10));
     // The slow sync keeps the first segment open while the batch finds the spare too small.
     let stall = Fault::Stall(Duration::from_millis(200));
-    world.disk.sim().choose_faults(move |op| (op.kind == OpKind::Sync).then_some(stall));
-    world.engine.roll(log);
-    world.publish(log, &[vec![2; 300_000]]);
-    let mut disk = world.close();
+    volume.disk.sim().choose_faults(move |op| (op.kind == OpKind::Sync).then_some(stall));
+    volume.engine.roll(log);
+    volume.publish(log, &[vec![2; 300_000]]);
+    let mut disk = volume.close();
     disk.sim().crash(&mut SimRng::new(1));
-    let mut world = World::start(disk, 2);
-    assert_eq!(world.recovered.refused, []);
-    let log = world.engine.find(key(1, 1)).expect("recovered");
-    assert_eq!(world.read_log(log).expect("readable").len(), 2);
+    let mut volume = TestVolume::start(disk, 2);
+    assert_eq!(volume.recovered.refused, []);
+    let log = volume.engine.find(key(1, 1)).expect("recovered");
+    assert_eq!(volume.read_log(log).expect("readable").len(), 2);
 }
 
 #[test]
 fn offsets_are_skipped_if_the_page_cache_cannot_be_written_back_after_a_kill() {
     for fails in [false, true] {
-        let mut world = World::start_with(fresh_disk(1), 1, |config| config.buffered = true);
-        let log = world.create(key(1, 1), Fsync::Periodic);
-        world.publish(log, &[b"acked".to_vec()]);
-        world.settle(log);
-        let mut disk = world.disk;
+        let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.buffered = true);
+        let log = volume.create(key(1, 1), Fsync::Periodic);
+        volume.publish(log, &[b"acked".to_vec()]);
+        volume.settle(log);
+        let mut disk = volume.disk;
         disk.sim().kill();
         let mut failures = usize::from(fails);
         disk.sim().choose_faults(move |op| {

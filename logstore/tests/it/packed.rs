@@ -41,12 +41,12 @@ fn examples() -> [Records; 5] {
     ]
 }
 
-fn write(world: &mut World, log: LogId, records: &Records) -> Batch {
+fn write(volume: &mut TestVolume, log: LogId, records: &Records) -> Batch {
     let meta =
         AppendMeta { generation: Generation(3), timestamp_ms: TIME_MS, producer: None, annotated: false };
     loop {
-        match world.engine.write_packed(log, meta, &mut records.clone(), |_, _| 0xd16e57) {
-            Err(ClaimError::NoRoom) => world.step(),
+        match volume.engine.write_packed(log, meta, &mut records.clone(), |_, _| 0xd16e57) {
+            Err(ClaimError::NoRoom) => volume.step(),
             written => return written.unwrap(),
         }
     }
@@ -54,17 +54,17 @@ fn write(world: &mut World, log: LogId, records: &Records) -> Batch {
 
 /// The examples, and then every other record of the third as compaction keeps them.
 fn example_batches() -> Vec<Batch> {
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    let mut batches = Vec::from(examples().map(|records| write(&mut world, log, &records)));
-    world.settle(log);
-    world.engine.roll(log);
-    world.run_until(|world| world.engine.log(log).unwrap().sealed().count() == 1);
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let mut batches = Vec::from(examples().map(|records| write(&mut volume, log, &records)));
+    volume.settle(log);
+    volume.engine.roll(log);
+    volume.run_until(|volume| volume.engine.log(log).unwrap().sealed().count() == 1);
     let mut sparse = SparseBatch::timed(Offset(0), batches[2].head());
     for (offset, record) in (0..).zip(batches[2].record_refs()).step_by(2) {
         sparse.push(RecordRef { offset: Offset(offset), ..record });
     }
-    let mut rewriter = Rewriter::new(world.engine.log(log).unwrap().sealed().next().unwrap(), EPOCH);
+    let mut rewriter = Rewriter::new(volume.engine.log(log).unwrap().sealed().next().unwrap(), EPOCH);
     rewriter.compress_like(&batches[2]);
     (0..20).for_each(|_| rewriter.add(&rebased(&sparse, rewriter.end().offset)));
     batches.push(Batch::from_bytes(&rewriter.take_blocks(1).unwrap().bytes.into(), EPOCH).unwrap());
@@ -147,12 +147,12 @@ fn a_follower_stores_a_compressed_batch_without_decompressing_it() {
     let batch = golden_batches().remove(2);
     let batch =
         batch.encoded_again(BatchHead { base: Offset(0), durable_end: Offset(0), ..*batch.head() }, EPOCH);
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    assert!(world.engine.replicate(log));
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    assert!(volume.engine.replicate(log));
     let copy = loop {
-        match world.engine.append_copy(log, &batch) {
-            Err(ClaimError::NoRoom) => world.step(),
+        match volume.engine.append_copy(log, &batch) {
+            Err(ClaimError::NoRoom) => volume.step(),
             copy => break copy.unwrap(),
         }
     };
@@ -167,27 +167,27 @@ fn a_follower_stores_a_compressed_batch_without_decompressing_it() {
 
 #[test]
 fn packed_batches_survive_a_kill_in_a_slot_that_older_releases_refuse_and_report_their_size() {
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    let batches = examples().map(|records| write(&mut world, log, &records));
-    world.settle(log);
-    let saved_bytes = |world: &World, log| {
-        let log = world.engine.log(log).unwrap();
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let batches = examples().map(|records| write(&mut volume, log, &records));
+    volume.settle(log);
+    let saved_bytes = |volume: &TestVolume, log| {
+        let log = volume.engine.log(log).unwrap();
         Some(log.uncompressed_bytes()? as f64 - log.used_bytes() as f64)
     };
     let saved: f64 =
         batches.iter().map(|batch| batch.uncompressed_len() as f64 - batch.bytes().len() as f64).sum();
-    assert_eq!(saved_bytes(&world, log), Some(saved));
-    world.disk.sim().kill();
-    let image = world.disk.sim().image();
+    assert_eq!(saved_bytes(&volume, log), Some(saved));
+    volume.disk.sim().kill();
+    let image = volume.disk.sim().image();
     let mut heads =
         image.files().into_iter().filter_map(|(path, _)| SlotHead::decode(&image.read(&path).unwrap()).ok());
     assert_eq!(heads.find(|head| head.packed).unwrap().encode()[8..12], 3_u32.to_le_bytes());
 
-    let mut world = World::start(from_image(1, image.clone()), 1);
-    let log = world.engine.find(key(1, 1)).unwrap();
-    assert_eq!(saved_bytes(&world, log), None);
-    let payloads = world.read_log(log).unwrap().into_values().map(Option::unwrap);
+    let mut volume = TestVolume::start(from_image(1, image.clone()), 1);
+    let log = volume.engine.find(key(1, 1)).unwrap();
+    assert_eq!(saved_bytes(&volume, log), None);
+    let payloads = volume.read_log(log).unwrap().into_values().map(Option::unwrap);
     assert!(payloads.eq(examples().iter().flat_map(|records| records.iter().map(<[u8]>::to_vec))));
-    assert!((saved_bytes(&world, log).unwrap() / saved - 1.0).abs() < 0.05);
+    assert!((saved_bytes(&volume, log).unwrap() / saved - 1.0).abs() < 0.05);
 }

@@ -14,55 +14,55 @@ use felix_wire::id::Offset;
 
 const FILE_BYTES: u64 = 4 << 20;
 
-fn world() -> World {
-    World::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = FILE_BYTES)
+fn new_volume() -> TestVolume {
+    TestVolume::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = FILE_BYTES)
 }
 
 fn large() -> LogConfig {
     LogConfig { segment_bytes_max: FILE_BYTES, ..log_config(Fsync::OnCommit) }
 }
 
-fn create(world: &mut World, name: u128) -> LogId {
-    let log = world.create(key(name, 1), Fsync::OnCommit);
-    world.engine.configure(log, large());
+fn create(volume: &mut TestVolume, name: u128) -> LogId {
+    let log = volume.create(key(name, 1), Fsync::OnCommit);
+    volume.engine.configure(log, large());
     log
 }
 
 /// Gives the log full-size segments from its next one on. Files filled ahead have the same size.
-fn make_large(world: &mut World, log: LogId) {
-    world.engine.configure(log, LogConfig { segment_bytes_first: FILE_BYTES, ..large() });
-    grow(world, log, FILE_BYTES);
+fn make_large(volume: &mut TestVolume, log: LogId) {
+    volume.engine.configure(log, LogConfig { segment_bytes_first: FILE_BYTES, ..large() });
+    grow(volume, log, FILE_BYTES);
 }
 
 /// Writes until the log has a segment of at least `bytes`.
-fn grow(world: &mut World, log: LogId, bytes: u64) {
-    while world.engine.log(log).expect("there").open().all(|open| open.size_bytes < bytes) {
-        world.publish(log, &[vec![1; 60_000]]);
-        world.settle(log);
+fn grow(volume: &mut TestVolume, log: LogId, bytes: u64) {
+    while volume.engine.log(log).expect("there").open().all(|open| open.size_bytes < bytes) {
+        volume.publish(log, &[vec![1; 60_000]]);
+        volume.settle(log);
     }
 }
 
 #[test]
 fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
-    let mut world = world();
-    let log = create(&mut world, 1);
-    world.publish(log, &[vec![1; 60_000]]);
-    world.settle(log);
-    world.pass(Duration::from_secs(3));
-    assert_eq!(world.engine.gauges().pooled, 0, "a small log needs none");
-    make_large(&mut world, log);
-    world.pass(Duration::from_secs(3));
-    assert_eq!(world.engine.gauges().pooled, 2);
+    let mut volume = new_volume();
+    let log = create(&mut volume, 1);
+    volume.publish(log, &[vec![1; 60_000]]);
+    volume.settle(log);
+    volume.pass(Duration::from_secs(3));
+    assert_eq!(volume.engine.gauges().pooled, 0, "a small log needs none");
+    make_large(&mut volume, log);
+    volume.pass(Duration::from_secs(3));
+    assert_eq!(volume.engine.gauges().pooled, 2);
     // The next large segment is one of these fully written files, and another is filled to replace it.
     let taken = Rc::new(RefCell::new(Vec::new()));
     let seen = taken.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         if op.kind == OpKind::Rename {
             seen.borrow_mut().extend(op.path.cloned());
         }
         None
     });
-    let paths: Vec<_> = world
+    let paths: Vec<_> = volume
         .disk
         .sim()
         .image()
@@ -72,26 +72,26 @@ fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
         .collect();
     assert!(paths.len() == 2 && paths.iter().all(|(_, len)| *len == FILE_BYTES), "{paths:?}");
     for _ in 0..FILE_BYTES / 60_000 {
-        world.publish(log, &[vec![1; 60_000]]);
-        world.settle(log);
+        volume.publish(log, &[vec![1; 60_000]]);
+        volume.settle(log);
     }
     assert!(taken.borrow().iter().any(|path| path.as_str().starts_with("pool/")), "{:?}", taken.borrow());
-    world.pass(Duration::from_secs(3));
-    assert_eq!(world.engine.gauges().pooled, 2);
-    let disk = world.close();
-    let world = World::start(disk, 1);
-    assert!(world.recovered.refused.is_empty());
+    volume.pass(Duration::from_secs(3));
+    assert_eq!(volume.engine.gauges().pooled, 2);
+    let disk = volume.close();
+    let volume = TestVolume::start(disk, 1);
+    assert!(volume.recovered.refused.is_empty());
 }
 
 #[test]
 fn a_fill_leaves_the_disk_to_others_but_for_a_small_share() {
-    let mut world = world();
-    let log = create(&mut world, 1);
-    let other = create(&mut world, 2);
+    let mut volume = new_volume();
+    let log = create(&mut volume, 1);
+    let other = create(&mut volume, 2);
     let writes = Rc::new(Cell::new(0));
     let stall = Rc::new(Cell::new(false));
     let (counted, stalled) = (writes.clone(), stall.clone());
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let within = |part: &str| op.path.is_some_and(|path| path.as_str().starts_with(part));
         if op.kind != OpKind::Write {
             return None;
@@ -99,93 +99,93 @@ fn a_fill_leaves_the_disk_to_others_but_for_a_small_share() {
         counted.set(counted.get() + u32::from(within("pool/")));
         (stalled.get() && within("shards/")).then_some(Fault::Stall(Duration::from_millis(100)))
     });
-    make_large(&mut world, log);
-    make_large(&mut world, other);
-    world.pass(Duration::from_millis(1));
-    assert!(world.engine.gauges().pooled < 2, "it is still being filled");
+    make_large(&mut volume, log);
+    make_large(&mut volume, other);
+    volume.pass(Duration::from_millis(1));
+    assert!(volume.engine.gauges().pooled < 2, "it is still being filled");
     // While a direct write is in flight for 100 ms, the fill writes at most once per 10 ms.
     stall.set(true);
-    world.publish(other, &[vec![2; 70_000]]);
-    let (before, from) = (writes.get(), world.now());
-    world.settle(other);
-    let (busy, took) = (writes.get() - before, world.now().saturating_since(from));
+    volume.publish(other, &[vec![2; 70_000]]);
+    let (before, from) = (writes.get(), volume.now());
+    volume.settle(other);
+    let (busy, took) = (writes.get() - before, volume.now().saturating_since(from));
     assert!(took >= Duration::from_millis(100), "{took:?}");
     assert!(busy >= 1 && u128::from(busy) <= took.as_millis() / 10 + 2, "{busy} writes in {took:?}");
     // When the engine is idle, the fill runs as fast as the disk allows.
     stall.set(false);
     let before = writes.get();
-    world.pass(Duration::from_millis(100));
+    volume.pass(Duration::from_millis(100));
     let idle = writes.get() - before;
-    assert!(idle > 2 * busy || world.engine.gauges().pooled == 2, "{idle} and {busy}");
+    assert!(idle > 2 * busy || volume.engine.gauges().pooled == 2, "{idle} and {busy}");
 }
 
 #[test]
 fn nothing_is_filled_when_the_volume_has_little_space() {
-    let mut world = world();
-    world.disk.sim().set_volume_bytes(VOLUME, 4 * (1 << 20) + 2 * FILE_BYTES + (4 << 20));
-    world.pass(Duration::from_secs(2));
-    let log = create(&mut world, 1);
-    make_large(&mut world, log);
-    world.pass(Duration::from_secs(5));
-    assert_eq!(world.engine.gauges().pooled, 0);
-    world.disk.sim().set_volume_bytes(VOLUME, VOLUME_BYTES);
-    world.pass(Duration::from_secs(5));
-    assert_eq!(world.engine.gauges().pooled, 2, "and by itself when there is more");
+    let mut volume = new_volume();
+    volume.disk.sim().set_volume_bytes(VOLUME, 4 * (1 << 20) + 2 * FILE_BYTES + (4 << 20));
+    volume.pass(Duration::from_secs(2));
+    let log = create(&mut volume, 1);
+    make_large(&mut volume, log);
+    volume.pass(Duration::from_secs(5));
+    assert_eq!(volume.engine.gauges().pooled, 0);
+    volume.disk.sim().set_volume_bytes(VOLUME, VOLUME_BYTES);
+    volume.pass(Duration::from_secs(5));
+    assert_eq!(volume.engine.gauges().pooled, 2, "and by itself when there is more");
 }
 
 #[test]
 fn what_a_growing_log_leaves_behind_does_not_keep_its_large_files_out_of_the_pool() {
-    let mut world = World::start_with(fresh_disk(1), 1, |config| {
+    let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| {
         (config.pool_fill, config.pool_files_max) = (0, 3);
     });
-    let log = world.create(key(1, 1), Fsync::OnCommit);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
     let retention = Retention { bytes: Some(2 * FILE_BYTES), ..Retention::default() };
-    world.engine.configure(log, LogConfig { retention, ..large() });
+    volume.engine.configure(log, LogConfig { retention, ..large() });
     // The log outgrows more small segments than the pool can hold.
-    grow(&mut world, log, FILE_BYTES);
-    let publish = |world: &mut World, bytes: u64| {
+    grow(&mut volume, log, FILE_BYTES);
+    let publish = |volume: &mut TestVolume, bytes: u64| {
         for _ in 0..bytes / 60_000 {
-            world.publish(log, &[vec![1; 60_000]]);
-            world.settle(log);
-            world.engine.retain(log, 0, Offset(u64::MAX));
-            world.pass(Duration::from_millis(1));
+            volume.publish(log, &[vec![1; 60_000]]);
+            volume.settle(log);
+            volume.engine.retain(log, 0, Offset(u64::MAX));
+            volume.pass(Duration::from_millis(1));
         }
     };
-    publish(&mut world, 6 * FILE_BYTES);
+    publish(&mut volume, 6 * FILE_BYTES);
     let new = Rc::new(Cell::new(0));
     let counted = new.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let segment = op.path.is_some_and(|path| path.name().ends_with(".seg"));
         counted
             .set(counted.get() + u32::from(segment && matches!(op.kind, OpKind::Presize | OpKind::Unlink)));
         None
     });
-    let retired = world.engine.counts().retired;
-    publish(&mut world, 6 * FILE_BYTES);
-    assert!(world.engine.counts().retired >= retired + 4, "it rolls and retires");
+    let retired = volume.engine.counts().retired;
+    publish(&mut volume, 6 * FILE_BYTES);
+    assert!(volume.engine.counts().retired >= retired + 4, "it rolls and retires");
     assert_eq!(new.get(), 0, "every segment was one before");
 }
 
 #[test]
 fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
-    let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0);
+    let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0);
     let name = key(1, 1);
-    let log = world.create(name, Fsync::OnCommit);
+    let log = volume.create(name, Fsync::OnCommit);
     let retention = Retention { bytes: Some(2 * FILE_BYTES), ..Retention::default() };
-    world.engine.configure(log, LogConfig { retention, ..large() });
-    let publish = |world: &mut World, log: LogId| {
+    volume.engine.configure(log, LogConfig { retention, ..large() });
+    let publish = |volume: &mut TestVolume, log: LogId| {
         for _ in 0..6 * FILE_BYTES / 60_000 {
-            world.publish(log, &[vec![1; 60_000]]);
-            world.settle(log);
-            world.engine.retain(log, 0, Offset(u64::MAX));
-            world.pass(Duration::from_millis(1));
+            volume.publish(log, &[vec![1; 60_000]]);
+            volume.settle(log);
+            volume.engine.retain(log, 0, Offset(u64::MAX));
+            volume.pass(Duration::from_millis(1));
         }
     };
-    grow(&mut world, log, FILE_BYTES);
-    publish(&mut world, log);
+    grow(&mut volume, log, FILE_BYTES);
+    publish(&mut volume, log);
     let (names, syncs) = (Rc::new(RefCell::new(Vec::new())), Rc::new(Cell::new(0)));
     let (seen, counted) = (names.clone(), syncs.clone());
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         match op.kind {
             OpKind::Rename => seen
                 .borrow_mut()
@@ -195,52 +195,52 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
         }
         None
     });
-    let before = world.engine.counts().retired;
-    publish(&mut world, log);
-    let retired = (world.engine.counts().retired - before) as usize;
+    let before = volume.engine.counts().retired;
+    publish(&mut volume, log);
+    let retired = (volume.engine.counts().retired - before) as usize;
     let renamed = names.borrow().clone();
     assert!(retired >= 4 && renamed.len().abs_diff(retired) <= 1, "{retired} and {renamed:?}");
     assert!(renamed.iter().all(|path| path.contains("shards/")), "{renamed:?}");
     assert!(syncs.get() <= retired + 1, "{} syncs of directories for {retired} segments", syncs.get());
     // The kept file stays below the start after a restart, and is deleted with the log.
-    let start = world.engine.log(log).expect("there").start();
-    let records = world.read_log(log).expect("readable").len();
-    world.disk.sim().crash(&mut SimRng::new(4));
-    let mut world = World::start(world.disk, 1);
-    let log = world.engine.find(name).expect("there");
-    assert_eq!(world.engine.log(log).expect("there").start(), start);
-    assert_eq!(world.read_log(log).expect("readable").len(), records);
-    world.pass(Duration::from_secs(1));
-    world.engine.delete(log);
-    world.pass(Duration::from_secs(1));
-    let files = world.disk.sim().image().files();
+    let start = volume.engine.log(log).expect("there").start();
+    let records = volume.read_log(log).expect("readable").len();
+    volume.disk.sim().crash(&mut SimRng::new(4));
+    let mut volume = TestVolume::start(volume.disk, 1);
+    let log = volume.engine.find(name).expect("there");
+    assert_eq!(volume.engine.log(log).expect("there").start(), start);
+    assert_eq!(volume.read_log(log).expect("readable").len(), records);
+    volume.pass(Duration::from_secs(1));
+    volume.engine.delete(log);
+    volume.pass(Duration::from_secs(1));
+    let files = volume.disk.sim().image().files();
     assert!(files.iter().all(|(path, _)| !path.as_str().starts_with("shards/")), "{files:?}");
 }
 
 /// Publishes `total` bytes at 20 MB/s, and returns how many files were filled meanwhile.
 fn fills_for(batch_bytes: usize, total: u64) -> u64 {
-    let mut world = World::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = 1 << 20);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    world
+    let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = 1 << 20);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    volume
         .engine
         .configure(log, LogConfig { segment_bytes_first: 1 << 20, segment_bytes_max: 1 << 20, ..large() });
     let fills = Rc::new(Cell::new(0));
     let counted = fills.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let is_pooled = op.path.is_some_and(|path| path.as_str().starts_with("pool/"));
         counted.set(counted.get() + u64::from(is_pooled && op.kind == OpKind::Presize));
         None
     });
     for _ in 0..total / batch_bytes as u64 {
-        let next = world.now() + Duration::from_nanos(50 * batch_bytes as u64);
-        world.publish(log, &[vec![1; batch_bytes]]);
-        world.settle(log);
-        while let Some(due) = world.disk.sim().next_due().filter(|due| *due < next) {
-            world.disk.sim().advance_to(due);
-            world.turn();
+        let next = volume.now() + Duration::from_nanos(50 * batch_bytes as u64);
+        volume.publish(log, &[vec![1; batch_bytes]]);
+        volume.settle(log);
+        while let Some(due) = volume.disk.sim().next_due().filter(|due| *due < next) {
+            volume.disk.sim().advance_to(due);
+            volume.turn();
         }
-        let next = next.max(world.now());
-        world.disk.sim().advance_to(next);
+        let next = next.max(volume.now());
+        volume.disk.sim().advance_to(next);
     }
     fills.get()
 }

@@ -23,43 +23,44 @@ struct Others {
 }
 
 impl Others {
-    fn new(world: &mut World) -> Others {
-        let logs: Vec<_> = (10..13).map(|name| (name, world.create(key(name, 1), Fsync::OnCommit))).collect();
+    fn new(volume: &mut TestVolume) -> Others {
+        let logs: Vec<_> =
+            (10..13).map(|name| (name, volume.create(key(name, 1), Fsync::OnCommit))).collect();
         let count = logs.len();
         Others { logs, written: vec![Vec::new(); count], settled: vec![0; count] }
     }
 
     /// Publishes one batch to a random log, without waiting.
-    fn write(&mut self, world: &mut World, rng: &mut SimRng) {
+    fn write(&mut self, volume: &mut TestVolume, rng: &mut SimRng) {
         let pick = rng.below(self.logs.len() as u64) as usize;
         let len = [300, 4_000, 90_000][rng.below(3) as usize];
         let bytes = payload(rng, len);
-        if try_publish(world, self.logs[pick].1, std::slice::from_ref(&bytes)) {
+        if try_publish(volume, self.logs[pick].1, std::slice::from_ref(&bytes)) {
             self.written[pick].push(bytes);
         }
     }
 
     /// Retires old segments, so that their files are recycled, also by the next incarnation.
-    fn retire(&mut self, world: &mut World) {
+    fn retire(&mut self, volume: &mut TestVolume) {
         for (_, log) in &self.logs {
-            let end = world.engine.log(*log).expect("there").settled_end();
-            world.engine.move_start(*log, Offset(end.0.saturating_sub(10)));
+            let end = volume.engine.log(*log).expect("there").settled_end();
+            volume.engine.move_start(*log, Offset(end.0.saturating_sub(10)));
         }
     }
 
-    fn note(&mut self, world: &World) {
+    fn note(&mut self, volume: &TestVolume) {
         for (at, (_, log)) in self.logs.iter().enumerate() {
-            self.settled[at] = world.engine.log(*log).expect("there").settled_end().0;
+            self.settled[at] = volume.engine.log(*log).expect("there").settled_end().0;
         }
     }
 
     /// After a restart, looks up the logs' new ids and checks every settled record byte for byte.
-    fn check(&mut self, world: &mut World) {
+    fn check(&mut self, volume: &mut TestVolume) {
         for (at, (name, log)) in self.logs.iter_mut().enumerate() {
-            *log = world.engine.find(key(*name, 1)).expect("there");
-            let end = world.engine.log(*log).expect("there").settled_end().0;
+            *log = volume.engine.find(key(*name, 1)).expect("there");
+            let end = volume.engine.log(*log).expect("there").settled_end().0;
             assert!(end >= self.settled[at], "log {name} ends at {end}, {} were settled", self.settled[at]);
-            let records = world.read_log(*log).expect("readable");
+            let records = volume.read_log(*log).expect("readable");
             for (offset, record) in &records {
                 assert!(record.as_ref() == self.written[at].get(*offset as usize), "log {name} at {offset}");
             }
@@ -68,17 +69,17 @@ impl Others {
     }
 }
 
-fn try_publish(world: &mut World, log: LogId, payloads: &[Vec<u8>]) -> bool {
+fn try_publish(volume: &mut TestVolume, log: LogId, payloads: &[Vec<u8>]) -> bool {
     let count = NonZeroU32::new(payloads.len() as u32).expect("records");
     let bytes = payloads.iter().map(Vec::len).sum();
-    let Ok(claim) = world.engine.claim(log, BatchKind::Data, count, bytes) else {
-        world.step();
+    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, count, bytes) else {
+        volume.step();
         return false;
     };
     let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
     let records = payloads.iter().map(|payload| (1, payload.as_slice()));
-    world.engine.append(log, claim, meta, records).expect("the log is there");
-    world.turn();
+    volume.engine.append(log, claim, meta, records).expect("the log is there");
+    volume.turn();
     true
 }
 
@@ -91,17 +92,17 @@ fn record_of(incarnation: u64, number: u64, len: usize) -> Vec<u8> {
 }
 
 /// Asserts that every readable record belongs to incarnation `incarnation` and is at its own offset.
-fn assert_only_incarnation(world: &mut World, log: LogId, incarnation: u64) -> u64 {
-    let records = world.read_log(log).expect("readable");
+fn assert_only_incarnation(volume: &mut TestVolume, log: LogId, incarnation: u64) -> u64 {
+    let records = volume.read_log(log).expect("readable");
     for (offset, record) in &records {
         // Offsets that were skipped after a power loss have no record.
         let Some(record) = record else { continue };
         assert_eq!(
             record[..8],
             incarnation.to_le_bytes(),
-            "a record of another life at {offset} of life {incarnation}"
+            "a record of another incarnation at {offset} of incarnation {incarnation}"
         );
-        assert_eq!(record[8..16], offset.to_le_bytes(), "life {incarnation}");
+        assert_eq!(record[8..16], offset.to_le_bytes(), "incarnation {incarnation}");
     }
     records.len() as u64
 }
@@ -110,104 +111,113 @@ fn policy_of(incarnation: u64) -> Fsync {
     [Fsync::OnCommit, Fsync::OnCommit, Fsync::Periodic][(incarnation % 3) as usize]
 }
 
-fn is_deleted(world: &World, log: LogId) -> bool {
-    world.events.iter().any(|event| matches!(event, Event::Deleted { log: gone, .. } if *gone == log))
+fn is_deleted(volume: &TestVolume, log: LogId) -> bool {
+    volume.events.iter().any(|event| matches!(event, Event::Deleted { log: gone, .. } if *gone == log))
 }
 
 /// Creates and writes one incarnation, reading in between. Returns the log and its settled end.
-fn live(world: &mut World, others: &mut Others, rng: &mut SimRng, incarnation: u64) -> (LogId, u64) {
-    let log = world.create(key(1, incarnation), policy_of(incarnation));
+fn live(volume: &mut TestVolume, others: &mut Others, rng: &mut SimRng, incarnation: u64) -> (LogId, u64) {
+    let log = volume.create(key(1, incarnation), policy_of(incarnation));
     assert_eq!(
-        world.engine.log(log).expect("there").claimed_end(),
+        volume.engine.log(log).expect("there").claimed_end(),
         Offset(0),
         "incarnation {incarnation} starts empty"
     );
     let mut number = 0;
     for _ in 0..5 + rng.below(20) {
         let len = [20, 2_000, 70_000][rng.below(3) as usize];
-        if try_publish(world, log, &[record_of(incarnation, number, len)]) {
+        if try_publish(volume, log, &[record_of(incarnation, number, len)]) {
             number += 1;
         }
-        others.write(world, rng);
+        others.write(volume, rng);
         if rng.below(4) == 0 {
-            world.step();
+            volume.step();
         }
         if rng.below(10) == 0 {
-            assert_only_incarnation(world, log, incarnation);
+            assert_only_incarnation(volume, log, incarnation);
         }
     }
     if incarnation.is_multiple_of(2) {
-        world.settle(log);
-        assert_eq!(assert_only_incarnation(world, log, incarnation), number);
+        volume.settle(log);
+        assert_eq!(assert_only_incarnation(volume, log, incarnation), number);
     }
-    let settled = world.engine.log(log).expect("there").settled_end().0;
+    let settled = volume.engine.log(log).expect("there").settled_end().0;
     (log, settled)
 }
 
 /// Cuts the power somewhere between the last write and the end of the deletion.
-fn crash(mut world: World, others: &mut Others, rng: &mut SimRng, incarnation: u64, settled: u64) -> World {
-    let log = world.engine.find(key(1, incarnation));
+fn crash(
+    mut volume: TestVolume,
+    others: &mut Others,
+    rng: &mut SimRng,
+    incarnation: u64,
+    settled: u64,
+) -> TestVolume {
+    let log = volume.engine.find(key(1, incarnation));
     let delete_requested = rng.below(3) > 0;
     if let (true, Some(log)) = (delete_requested, log) {
-        world.engine.delete(log);
+        volume.engine.delete(log);
     }
     for _ in 0..rng.below(60) {
-        world.step();
+        volume.step();
     }
-    let deleted = log.is_some_and(|log| is_deleted(&world, log));
-    others.note(&world);
-    world.disk.sim().crash(rng);
-    let mut world = World::start(world.disk, incarnation as u8 + 1);
-    assert!(world.recovered.refused.is_empty(), "life {incarnation}: {:?}", world.recovered.refused);
+    let deleted = log.is_some_and(|log| is_deleted(&volume, log));
+    others.note(&volume);
+    volume.disk.sim().crash(rng);
+    let mut volume = TestVolume::start(volume.disk, incarnation as u8 + 1);
+    assert!(volume.recovered.refused.is_empty(), "incarnation {incarnation}: {:?}", volume.recovered.refused);
     for gone in 1..incarnation {
-        assert!(world.engine.find(key(1, gone)).is_none(), "life {gone} is back in life {incarnation}");
+        assert!(
+            volume.engine.find(key(1, gone)).is_none(),
+            "incarnation {gone} is back in incarnation {incarnation}"
+        );
     }
-    others.check(&mut world);
-    match world.engine.find(key(1, incarnation)) {
+    others.check(&mut volume);
+    match volume.engine.find(key(1, incarnation)) {
         Some(log) => {
-            assert!(!deleted, "life {incarnation} was deleted and is back");
-            let records = assert_only_incarnation(&mut world, log, incarnation);
+            assert!(!deleted, "incarnation {incarnation} was deleted and is back");
+            let records = assert_only_incarnation(&mut volume, log, incarnation);
             let kept = records >= settled || policy_of(incarnation) != Fsync::OnCommit;
-            assert!(kept, "life {incarnation}: {records} of {settled} settled");
-            world.engine.delete(log);
-            world.run_until(|world| is_deleted(world, log));
+            assert!(kept, "incarnation {incarnation}: {records} of {settled} settled");
+            volume.engine.delete(log);
+            volume.run_until(|volume| is_deleted(volume, log));
         }
-        None => assert!(delete_requested, "life {incarnation} is gone and nobody asked for that"),
+        None => assert!(delete_requested, "incarnation {incarnation} is gone and nobody deleted it"),
     }
-    world
+    volume
 }
 
 #[test]
 fn a_recreated_stream_never_shows_records_of_another_incarnation() {
     for seed in 0..3 {
-        let mut world = World::empty(seed);
+        let mut volume = TestVolume::empty(seed);
         let mut rng = SimRng::new(seed ^ 0x11fe);
-        let mut others = Others::new(&mut world);
+        let mut others = Others::new(&mut volume);
         let (mut crashes, mut recycled) = (0, 0);
         let mut leaving = None;
         for incarnation in 1..=INCARNATIONS {
-            let (log, settled) = live(&mut world, &mut others, &mut rng, incarnation);
+            let (log, settled) = live(&mut volume, &mut others, &mut rng, incarnation);
             if let Some(before) = leaving.take() {
-                world.run_until(|world| is_deleted(world, before));
+                volume.run_until(|volume| is_deleted(volume, before));
             }
-            recycled += world.engine.gauges().pooled;
+            recycled += volume.engine.gauges().pooled;
             if incarnation % 4 == 0 {
-                others.retire(&mut world);
+                others.retire(&mut volume);
             }
             if incarnation % CRASH_EVERY == 0 {
-                world = crash(world, &mut others, &mut rng, incarnation, settled);
+                volume = crash(volume, &mut others, &mut rng, incarnation, settled);
                 crashes += 1;
                 continue;
             }
-            world.events.clear();
-            world.engine.delete(log);
+            volume.events.clear();
+            volume.engine.delete(log);
             if incarnation % 5 == 0 {
                 // The next incarnation starts while this one is still being deleted.
                 leaving = Some(log);
                 continue;
             }
-            world.run_until(|world| is_deleted(world, log));
-            assert!(world.engine.find(key(1, incarnation)).is_none());
+            volume.run_until(|volume| is_deleted(volume, log));
+            assert!(volume.engine.find(key(1, incarnation)).is_none());
         }
         assert_eq!(crashes, INCARNATIONS / CRASH_EVERY);
         assert!(recycled > 0, "segments were used again");

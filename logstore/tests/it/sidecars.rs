@@ -18,64 +18,64 @@ use crate::support::*;
 const PAUSE: Duration = Duration::from_millis(500);
 const RECORD_BYTES: usize = 40_000;
 
-fn fill(world: &mut World, log: LogId, count: usize) {
+fn fill(volume: &mut TestVolume, log: LogId, count: usize) {
     for _ in 0..count {
-        world.publish(log, &[vec![7; RECORD_BYTES]]);
+        volume.publish(log, &[vec![7; RECORD_BYTES]]);
     }
-    world.settle(log);
+    volume.settle(log);
 }
 
 /// A log with `count` records, in segments of about 100.
-fn filled(policy: Fsync, count: usize) -> (World, LogId) {
-    let mut world = World::empty(1);
+fn filled(policy: Fsync, count: usize) -> (TestVolume, LogId) {
+    let mut volume = TestVolume::empty(1);
     let config = LogConfig { segment_bytes_first: 4 << 20, segment_bytes_max: 4 << 20, ..log_config(policy) };
-    let log = world.engine.create(key(1, 1), config).unwrap();
-    fill(&mut world, log, count);
-    (world, log)
+    let log = volume.engine.create(key(1, 1), config).unwrap();
+    fill(&mut volume, log, count);
+    (volume, log)
 }
 
-fn start(image: DiskImage) -> (World, LogId) {
-    let world = World::start(from_image(2, image), 1);
-    let log = world.engine.find(key(1, 1)).unwrap();
-    (world, log)
+fn start(image: DiskImage) -> (TestVolume, LogId) {
+    let volume = TestVolume::start(from_image(2, image), 1);
+    let log = volume.engine.find(key(1, 1)).unwrap();
+    (volume, log)
 }
 
-fn files(world: &mut World, suffix: &str) -> Vec<DiskPath> {
-    world.pass(PAUSE);
-    let all = world.disk.sim().image().files().into_iter().map(|(path, _)| path);
+fn files(volume: &mut TestVolume, suffix: &str) -> Vec<DiskPath> {
+    volume.pass(PAUSE);
+    let all = volume.disk.sim().image().files().into_iter().map(|(path, _)| path);
     all.filter(|path| path.name().ends_with(suffix)).collect()
 }
 
 /// Reads one record and lets background work finish. Returns the bytes read from the disk.
-fn read_cost(world: &mut World, log: LogId, offset: u64) -> u64 {
-    let before = world.disk.sim().counts().read_bytes;
-    assert_eq!(world.read(log, Offset(offset), 1).unwrap()[0].head().base, Offset(offset));
-    world.pass(PAUSE);
-    world.disk.sim().counts().read_bytes - before
+fn read_cost(volume: &mut TestVolume, log: LogId, offset: u64) -> u64 {
+    let before = volume.disk.sim().counts().read_bytes;
+    assert_eq!(volume.read(log, Offset(offset), 1).unwrap()[0].head().base, Offset(offset));
+    volume.pass(PAUSE);
+    volume.disk.sim().counts().read_bytes - before
 }
 
-fn save(world: &mut World, log: LogId) -> Snapshot {
-    let end = world.engine.log(log).unwrap().claimed_end();
+fn save(volume: &mut TestVolume, log: LogId) -> Snapshot {
+    let end = volume.engine.log(log).unwrap().claimed_end();
     let snapshot =
         Snapshot { trailer: "more".into(), ..Snapshot::new(end, format!("state at {end}").into()) };
-    world.engine.save_snapshot(log, Kind::Producers, snapshot.clone());
-    world.turn();
+    volume.engine.save_snapshot(log, Kind::Producers, snapshot.clone());
+    volume.turn();
     snapshot
 }
 
-fn load(world: &mut World, log: LogId) -> Option<Snapshot> {
-    world.pass(PAUSE);
-    world.engine.load_snapshot(ReadId(0), log, Kind::Producers);
-    loaded(world)
+fn load(volume: &mut TestVolume, log: LogId) -> Option<Snapshot> {
+    volume.pass(PAUSE);
+    volume.engine.load_snapshot(ReadId(0), log, Kind::Producers);
+    loaded(volume)
 }
 
-fn loaded(world: &mut World) -> Option<Snapshot> {
-    world.pass(PAUSE);
-    let loaded = world.events.drain(..).find_map(|event| match event {
+fn loaded(volume: &mut TestVolume) -> Option<Snapshot> {
+    volume.pass(PAUSE);
+    let loaded = volume.events.drain(..).find_map(|event| match event {
         Event::Snapshot { snapshot, .. } => Some(snapshot.map(|snapshot| *snapshot)),
         _ => None,
     });
-    loaded.expect("an answer")
+    loaded.expect("a snapshot event")
 }
 
 #[test]
@@ -125,50 +125,50 @@ fn an_index_entry_has_the_newest_append_time_and_event_time_before_it() {
 #[test]
 fn an_index_file_replaces_the_search_and_a_bad_or_missing_one_is_rebuilt() {
     let direct = 3 * RECORD_BYTES as u64;
-    let (mut world, _) = filled(Fsync::OnCommit, 180);
-    let indexes = files(&mut world, ".idx");
+    let (mut volume, _) = filled(Fsync::OnCommit, 180);
+    let indexes = files(&mut volume, ".idx");
     assert_eq!(indexes.len(), 1, "the active segment has none");
-    let mut image = world.close().sim().image();
-    let (mut world, log) = start(image.clone());
-    assert!(read_cost(&mut world, log, 71) < direct);
-    let times = world.engine.locate_time(log, Offset(0), 1_000);
+    let mut image = volume.close().sim().image();
+    let (mut volume, log) = start(image.clone());
+    assert!(read_cost(&mut volume, log, 71) < direct);
+    let times = volume.engine.locate_time(log, Offset(0), 1_000);
     assert_eq!(times, Some(Offset(0)..Offset(2)));
-    assert_eq!(files(&mut world, ".idx").len(), 1, "a start rebuilds nothing");
+    assert_eq!(files(&mut volume, ".idx").len(), 1, "a start rebuilds nothing");
 
     image.flip_bit(&indexes[0], 200 * 8).unwrap();
-    let (mut world, log) = start(image);
+    let (mut volume, log) = start(image);
     for offset in [71, 25, 160] {
-        assert!(read_cost(&mut world, log, offset) > direct, "{offset}");
+        assert!(read_cost(&mut volume, log, offset) > direct, "{offset}");
     }
-    let (mut world, log) = start(world.close().sim().image());
+    let (mut volume, log) = start(volume.close().sim().image());
     for offset in [71, 25, 160] {
-        assert!(read_cost(&mut world, log, offset) < direct, "{offset}");
+        assert!(read_cost(&mut volume, log, offset) < direct, "{offset}");
     }
-    assert_eq!(world.engine.locate_time(log, Offset(0), 1_000), times);
+    assert_eq!(volume.engine.locate_time(log, Offset(0), 1_000), times);
 }
 
 /// A restarted engine with a log of 40 segments, which are too small for index files.
-fn small_segments(change: impl FnOnce(&mut EngineConfig)) -> (World, LogId) {
-    let mut world = World::empty(1);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    while world.engine.log(log).unwrap().sealed().count() < 39 {
-        fill(&mut world, log, 1);
+fn small_segments(change: impl FnOnce(&mut EngineConfig)) -> (TestVolume, LogId) {
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    while volume.engine.log(log).unwrap().sealed().count() < 39 {
+        fill(&mut volume, log, 1);
     }
-    let world = World::start_with(world.close(), 1, change);
-    let log = world.engine.find(key(1, 1)).unwrap();
-    (world, log)
+    let volume = TestVolume::start_with(volume.close(), 1, change);
+    let log = volume.engine.find(key(1, 1)).unwrap();
+    (volume, log)
 }
 
 #[test]
 fn reading_everything_keeps_indexes_within_their_limit() {
     let peak = |limit: u64| {
-        let (mut world, log) = small_segments(|config| config.index_bytes_max = limit);
+        let (mut volume, log) = small_segments(|config| config.index_bytes_max = limit);
         let mut peak = 0;
-        for offset in 0..world.engine.log(log).unwrap().settled_end().0 {
-            assert_eq!(world.read(log, Offset(offset), 1).unwrap()[0].head().base, Offset(offset));
-            peak = peak.max(world.engine.gauges().index_bytes);
+        for offset in 0..volume.engine.log(log).unwrap().settled_end().0 {
+            assert_eq!(volume.read(log, Offset(offset), 1).unwrap()[0].head().base, Offset(offset));
+            peak = peak.max(volume.engine.gauges().index_bytes);
         }
-        assert!(world.engine.log(log).unwrap().sealed().all(|sealed| sealed.index.is_empty()));
+        assert!(volume.engine.log(log).unwrap().sealed().all(|sealed| sealed.index.is_empty()));
         peak
     };
     assert!(peak(4_096) <= 4_096 && peak(1 << 20) > 3 * 4_096);
@@ -176,86 +176,87 @@ fn reading_everything_keeps_indexes_within_their_limit() {
 
 #[test]
 fn after_a_restart_a_search_by_event_time_scans_only_the_last_segment_and_only_once() {
-    let (mut world, log) = small_segments(|_| {});
-    let machine = world.engine.log(log).unwrap();
+    let (mut volume, log) = small_segments(|_| {});
+    let machine = volume.engine.log(log).unwrap();
     let (last, end) = (machine.sealed().next_back().unwrap().base, machine.settled_end());
     // Every record has the time 1,000.
-    let skip = |world: &mut World, from, at_ms| world.engine.skip_event_times(log, from..end, at_ms, false);
-    let mut from = skip(&mut world, Offset(0), 1_001);
+    let skip =
+        |volume: &mut TestVolume, from, at_ms| volume.engine.skip_event_times(log, from..end, at_ms, false);
+    let mut from = skip(&mut volume, Offset(0), 1_001);
     assert_eq!(from, last);
     while from < end {
-        let read_to = world.read(log, from, 1).unwrap().last().unwrap().head().end();
-        from = skip(&mut world, read_to, 1_001);
+        let read_to = volume.read(log, from, 1).unwrap().last().unwrap().head().end();
+        from = skip(&mut volume, read_to, 1_001);
     }
-    assert_eq!(skip(&mut world, Offset(0), 1_001), end);
-    assert_eq!([Offset(0), last].map(|from| skip(&mut world, from, 1_000)), [Offset(0), last]);
+    assert_eq!(skip(&mut volume, Offset(0), 1_001), end);
+    assert_eq!([Offset(0), last].map(|from| skip(&mut volume, from, 1_000)), [Offset(0), last]);
 }
 
 #[test]
 fn sidecars_are_counted_and_go_with_their_segment_or_log() {
-    let (mut world, log) = filled(Fsync::OnCommit, 10);
-    save(&mut world, log);
-    fill(&mut world, log, 100);
-    let newest = save(&mut world, log);
-    fill(&mut world, log, 110);
-    assert_eq!((files(&mut world, ".idx").len(), files(&mut world, ".producers").len()), (2, 1));
-    let (mut world, log) = start(world.close().sim().image());
-    assert_eq!(load(&mut world, log), Some(newest));
+    let (mut volume, log) = filled(Fsync::OnCommit, 10);
+    save(&mut volume, log);
+    fill(&mut volume, log, 100);
+    let newest = save(&mut volume, log);
+    fill(&mut volume, log, 110);
+    assert_eq!((files(&mut volume, ".idx").len(), files(&mut volume, ".producers").len()), (2, 1));
+    let (mut volume, log) = start(volume.close().sim().image());
+    assert_eq!(load(&mut volume, log), Some(newest));
     let on_disk =
-        world.disk.sim().image().files().into_iter().filter(|(path, _)| path.as_str().starts_with("shards"));
-    assert_eq!(world.engine.disk_use().1, on_disk.map(|(_, len)| len).sum::<u64>());
+        volume.disk.sim().image().files().into_iter().filter(|(path, _)| path.as_str().starts_with("shards"));
+    assert_eq!(volume.engine.disk_use().1, on_disk.map(|(_, len)| len).sum::<u64>());
 
-    world.engine.move_start(log, Offset(120));
-    assert_eq!(load(&mut world, log), None, "the snapshot is older than the start");
-    world.engine.move_start(log, Offset(215));
-    assert_eq!((files(&mut world, ".idx"), files(&mut world, ".producers")), (vec![], vec![]));
-    save(&mut world, log);
-    world.engine.delete(log);
-    assert!(files(&mut world, "").iter().all(|path| !path.as_str().starts_with("shards")));
+    volume.engine.move_start(log, Offset(120));
+    assert_eq!(load(&mut volume, log), None, "the snapshot is older than the start");
+    volume.engine.move_start(log, Offset(215));
+    assert_eq!((files(&mut volume, ".idx"), files(&mut volume, ".producers")), (vec![], vec![]));
+    save(&mut volume, log);
+    volume.engine.delete(log);
+    assert!(files(&mut volume, "").iter().all(|path| !path.as_str().starts_with("shards")));
 }
 
 #[test]
 fn a_snapshot_of_removed_records_is_rejected_even_after_the_log_regrows() {
-    let (mut world, log) = filled(Fsync::OnCommit, 10);
-    let snapshot = save(&mut world, log);
-    assert_eq!(load(&mut world, log), Some(snapshot));
-    world.engine.cut(log, Offset(5));
-    assert_eq!(load(&mut world, log), None);
-    fill(&mut world, log, 10);
-    assert_eq!(load(&mut world, log), None);
+    let (mut volume, log) = filled(Fsync::OnCommit, 10);
+    let snapshot = save(&mut volume, log);
+    assert_eq!(load(&mut volume, log), Some(snapshot));
+    volume.engine.cut(log, Offset(5));
+    assert_eq!(load(&mut volume, log), None);
+    fill(&mut volume, log, 10);
+    assert_eq!(load(&mut volume, log), None);
 }
 
 #[test]
 fn a_power_loss_never_leaves_a_snapshot_ahead_of_its_log() {
     for seed in 0..12 {
-        let (mut world, log) = filled([Fsync::None, Fsync::Periodic][seed as usize % 2], 4);
-        let snapshot = save(&mut world, log);
-        world.pass(PAUSE);
-        world.disk.sim().crash(&mut SimRng::new(seed));
-        let (mut world, log) = start(world.disk.sim().image());
-        let end = world.engine.log(log).unwrap().found_end();
+        let (mut volume, log) = filled([Fsync::None, Fsync::Periodic][seed as usize % 2], 4);
+        let snapshot = save(&mut volume, log);
+        volume.pass(PAUSE);
+        volume.disk.sim().crash(&mut SimRng::new(seed));
+        let (mut volume, log) = start(volume.disk.sim().image());
+        let end = volume.engine.log(log).unwrap().found_end();
         assert!(
-            load(&mut world, log).is_none_or(|loaded| loaded == snapshot && loaded.end <= end),
+            load(&mut volume, log).is_none_or(|loaded| loaded == snapshot && loaded.end <= end),
             "seed {seed}"
         );
-        assert_eq!(files(&mut world, ".tmp"), []);
+        assert_eq!(files(&mut volume, ".tmp"), []);
     }
 }
 
 #[test]
 fn a_failed_snapshot_keeps_the_previous_one_and_the_log_writable() {
-    let (mut world, log) = filled(Fsync::OnCommit, 4);
-    let first = save(&mut world, log);
-    world.pass(PAUSE);
-    world.disk.sim().choose_faults(|op| {
+    let (mut volume, log) = filled(Fsync::OnCommit, 4);
+    let first = save(&mut volume, log);
+    volume.pass(PAUSE);
+    volume.disk.sim().choose_faults(|op| {
         let partial = op.path.is_some_and(|path| path.name().ends_with(".tmp"));
         (partial && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace))
     });
-    fill(&mut world, log, 1);
-    save(&mut world, log);
-    assert_eq!(load(&mut world, log), Some(first));
-    assert_eq!(files(&mut world, ".tmp"), []);
-    fill(&mut world, log, 1);
+    fill(&mut volume, log, 1);
+    save(&mut volume, log);
+    assert_eq!(load(&mut volume, log), Some(first));
+    assert_eq!(files(&mut volume, ".tmp"), []);
+    fill(&mut volume, log, 1);
 }
 
 #[test]
@@ -286,71 +287,76 @@ fn golden_parts_and_trailers_round_trip_and_older_decoders_pass_over_them() {
 }
 
 /// Saves three parts filled with `byte`, and calls `between` after each.
-fn save_parts(world: &mut World, log: LogId, byte: u8, mut between: impl FnMut(&mut World)) -> SaveProgress {
-    world.engine.begin_snapshot(log, Offset(4));
+fn save_parts(
+    volume: &mut TestVolume,
+    log: LogId,
+    byte: u8,
+    mut between: impl FnMut(&mut TestVolume),
+) -> SaveProgress {
+    volume.engine.begin_snapshot(log, Offset(4));
     for _ in 0..3 {
-        world.engine.save_part(log, vec![byte; 10_000].into());
-        world.pass(PAUSE);
-        between(world);
+        volume.engine.save_part(log, vec![byte; 10_000].into());
+        volume.pass(PAUSE);
+        between(volume);
     }
-    world.engine.finish_snapshot(log, Offset(8));
-    world.pass(PAUSE);
-    let progress = world.engine.save_progress(log);
-    world.engine.end_snapshot(log);
+    volume.engine.finish_snapshot(log, Offset(8));
+    volume.pass(PAUSE);
+    let progress = volume.engine.save_progress(log);
+    volume.engine.end_snapshot(log);
     progress
 }
 
 /// The first byte of each part that can be read.
-fn load_parts(world: &mut World, log: LogId) -> Vec<u8> {
+fn load_parts(volume: &mut TestVolume, log: LogId) -> Vec<u8> {
     let mut found = Vec::new();
-    world.engine.load_snapshot(ReadId(0), log, Kind::State);
-    while let Some(Snapshot { end, reach, body, next, .. }) = loaded(world) {
+    volume.engine.load_snapshot(ReadId(0), log, Kind::State);
+    while let Some(Snapshot { end, reach, body, next, .. }) = loaded(volume) {
         assert_eq!((end, reach, body.len()), (Offset(4), Offset(8), 10_000));
         found.push(body[0]);
         let Some(next) = next else { break };
-        world.engine.load_part(ReadId(0), log, next);
+        volume.engine.load_part(ReadId(0), log, next);
     }
     found
 }
 
 #[test]
 fn a_snapshot_in_parts_is_replaced_only_by_a_complete_one_and_is_void_after_a_cut() {
-    let (mut world, log) = filled(Fsync::OnCommit, 10);
-    assert_eq!(save_parts(&mut world, log, 1, |world| fill(world, log, 1)), SaveProgress::Saved);
-    let cut_above = |world: &mut World| {
-        world.engine.cut(log, Offset(9));
-        world.pass(PAUSE);
+    let (mut volume, log) = filled(Fsync::OnCommit, 10);
+    assert_eq!(save_parts(&mut volume, log, 1, |volume| fill(volume, log, 1)), SaveProgress::Saved);
+    let cut_above = |volume: &mut TestVolume| {
+        volume.engine.cut(log, Offset(9));
+        volume.pass(PAUSE);
     };
-    assert_eq!(save_parts(&mut world, log, 2, cut_above), SaveProgress::Failed);
-    let full_disk = |world: &mut World| {
-        world.disk.sim().choose_faults(|op| {
+    assert_eq!(save_parts(&mut volume, log, 2, cut_above), SaveProgress::Failed);
+    let full_disk = |volume: &mut TestVolume| {
+        volume.disk.sim().choose_faults(|op| {
             let partial = op.path.is_some_and(|path| path.name() == "0000000000000000.state");
             (partial && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace))
         });
     };
-    assert_eq!(save_parts(&mut world, log, 3, full_disk), SaveProgress::Failed);
-    fill(&mut world, log, 1);
-    let [path] = &files(&mut world, ".state")[..] else { panic!("an unfinished file was left") };
-    assert_eq!(load_parts(&mut world, log), [1; 3]);
+    assert_eq!(save_parts(&mut volume, log, 3, full_disk), SaveProgress::Failed);
+    fill(&mut volume, log, 1);
+    let [path] = &files(&mut volume, ".state")[..] else { panic!("an unfinished file was left") };
+    assert_eq!(load_parts(&mut volume, log), [1; 3]);
 
-    let mut image = world.close().sim().image();
-    let (mut world, log) = start(image.clone());
-    world.engine.cut(log, Offset(6));
-    world.pass(PAUSE);
-    fill(&mut world, log, 10);
-    assert!(load_parts(&mut world, log).is_empty(), "it reflects offsets 6 and 7");
+    let mut image = volume.close().sim().image();
+    let (mut volume, log) = start(image.clone());
+    volume.engine.cut(log, Offset(6));
+    volume.pass(PAUSE);
+    fill(&mut volume, log, 10);
+    assert!(load_parts(&mut volume, log).is_empty(), "it reflects offsets 6 and 7");
 
     image.flip_bit(path, 20_000 * 8).unwrap();
-    let (mut world, log) = start(image);
-    assert_eq!(load_parts(&mut world, log), [1]);
+    let (mut volume, log) = start(image);
+    assert_eq!(load_parts(&mut volume, log), [1]);
 }
 
 #[test]
 fn recovery_removes_an_unfinished_snapshot() {
-    let (mut world, log) = filled(Fsync::OnCommit, 10);
-    world.engine.begin_snapshot(log, Offset(4));
-    world.engine.save_part(log, "part".into());
-    assert_eq!(files(&mut world, ".state").len(), 1);
-    let (mut world, _) = start(world.close().sim().image());
-    assert_eq!(files(&mut world, ".state"), []);
+    let (mut volume, log) = filled(Fsync::OnCommit, 10);
+    volume.engine.begin_snapshot(log, Offset(4));
+    volume.engine.save_part(log, "part".into());
+    assert_eq!(files(&mut volume, ".state").len(), 1);
+    let (mut volume, _) = start(volume.close().sim().image());
+    assert_eq!(files(&mut volume, ".state"), []);
 }

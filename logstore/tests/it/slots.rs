@@ -30,7 +30,7 @@ struct Switches {
 impl Switches {
     fn of(disk: &mut AnyDisk) -> Switches {
         let switches = Switches::default();
-        let own = switches.clone();
+        let shared = switches.clone();
         let mut opened: Vec<DiskPath> = Vec::new();
         disk.sim().choose_faults(move |op| {
             let path = op.path?;
@@ -41,12 +41,13 @@ impl Switches {
                     opened.push(path.clone());
                     return None;
                 };
-                return (own.failing.get() == Some(at)).then_some(Fault::Error(DiskError::Io { errno: 5 }));
+                return (shared.failing.get() == Some(at))
+                    .then_some(Fault::Error(DiskError::Io { errno: 5 }));
             }
-            if own.full.get() && in_slots && op.kind == OpKind::Presize {
+            if shared.full.get() && in_slots && op.kind == OpKind::Presize {
                 return Some(Fault::Error(DiskError::NoSpace));
             }
-            let stalls = own.slow.get() && !in_slots && op.kind == OpKind::Sync;
+            let stalls = shared.slow.get() && !in_slots && op.kind == OpKind::Sync;
             stalls.then_some(Fault::Stall(Duration::from_secs(2)))
         });
         switches
@@ -54,155 +55,155 @@ impl Switches {
 }
 
 /// Eight logs with a record each, and the switches of their disk.
-fn world(seed: u64) -> (World, Vec<LogId>, Switches) {
+fn new_volume(seed: u64) -> (TestVolume, Vec<LogId>, Switches) {
     let mut disk = fresh_disk(seed);
     let switches = Switches::of(&mut disk);
-    let mut world = World::start(disk, 1);
-    let logs: Vec<LogId> = (1..=8).map(|name| world.create(key(name, 1), Fsync::OnCommit)).collect();
+    let mut volume = TestVolume::start(disk, 1);
+    let logs: Vec<LogId> = (1..=8).map(|name| volume.create(key(name, 1), Fsync::OnCommit)).collect();
     for log in &logs {
-        world.publish(*log, &[vec![1; 100]]);
-        world.settle(*log);
+        volume.publish(*log, &[vec![1; 100]]);
+        volume.settle(*log);
     }
-    (world, logs, switches)
+    (volume, logs, switches)
 }
 
-fn troubles(world: &World, of: &str) -> usize {
-    world
+fn troubles(volume: &TestVolume, of: &str) -> usize {
+    volume
         .events
         .iter()
         .filter(|event| matches!(event, Event::DiskTrouble { what, .. } if *what == of))
         .count()
 }
 
-fn rounds_failed(world: &World) -> usize {
-    troubles(world, "a commit round")
+fn rounds_failed(volume: &TestVolume) -> usize {
+    troubles(volume, "a commit round")
 }
 
-/// Publishes small batches to two logs in turn, so that they go through slots, until `until` returns true.
-fn fill(world: &mut World, logs: [LogId; 2], mut until: impl FnMut(&World) -> bool) {
+/// Publishes small batches to two logs alternately, so that they go through slots, until `until` returns true.
+fn fill(volume: &mut TestVolume, logs: [LogId; 2], mut until: impl FnMut(&TestVolume) -> bool) {
     let mut rng = SimRng::new(3);
-    for turn in 0..20_000 {
-        if until(world) {
+    for step in 0..20_000 {
+        if until(volume) {
             return;
         }
         let bytes = payload(&mut rng, 3_000);
         for log in logs {
-            try_publish(world, log, &bytes);
+            try_publish(volume, log, &bytes);
         }
-        if turn % 4 == 0 {
-            world.step();
+        if step % 4 == 0 {
+            volume.step();
         }
     }
     panic!("it never came to that");
 }
 
 /// Fails the open slot, whose index is `number`, in a round other than its first.
-fn fail_open(world: &mut World, switches: &Switches, number: usize, log: LogId) {
-    let before = rounds_failed(world);
-    world.pass(Duration::from_millis(500));
+fn fail_open(volume: &mut TestVolume, switches: &Switches, number: usize, log: LogId) {
+    let before = rounds_failed(volume);
+    volume.pass(Duration::from_millis(500));
     switches.failing.set(Some(number));
-    world.publish(log, &[vec![1; 100]]);
-    world.run_until(|world| rounds_failed(world) > before);
+    volume.publish(log, &[vec![1; 100]]);
+    volume.run_until(|volume| rounds_failed(volume) > before);
     switches.failing.set(None);
-    world.pass(Duration::from_millis(500));
+    volume.pass(Duration::from_millis(500));
 }
 
 /// Publishes 600 batches to each of `logs`, and asserts that they settle in time.
-fn write_on(world: &mut World, logs: &[LogId]) {
-    let until = world.now() + Duration::from_secs(60);
+fn write_on(volume: &mut TestVolume, logs: &[LogId]) {
+    let until = volume.now() + Duration::from_secs(60);
     let mut left: Vec<LogId> = logs.iter().copied().cycle().take(600 * logs.len()).collect();
-    while !left.is_empty() || logs.iter().any(|log| !world.engine.log(*log).expect("there").is_settled()) {
+    while !left.is_empty() || logs.iter().any(|log| !volume.engine.log(*log).expect("there").is_settled()) {
         let taken = left.pop().is_some_and(|log| {
-            let taken = try_publish(world, log, &[2; 3_000]);
+            let taken = try_publish(volume, log, &[2; 3_000]);
             left.extend((!taken).then_some(log));
             taken
         });
         if !taken {
-            world.step();
+            volume.step();
         }
-        world.events.retain(|event| matches!(event, Event::DiskTrouble { .. }));
-        assert!(world.now() < until, "it stands");
+        volume.events.retain(|event| matches!(event, Event::DiskTrouble { .. }));
+        assert!(volume.now() < until, "it stands");
     }
 }
 
-fn try_publish(world: &mut World, log: LogId, bytes: &[u8]) -> bool {
-    let Ok(claim) = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
+fn try_publish(volume: &mut TestVolume, log: LogId, bytes: &[u8]) -> bool {
+    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
         return false;
     };
     let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
-    world.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
-    world.turn();
+    volume.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
+    volume.turn();
     true
 }
 
-fn settled_end(world: &World, log: LogId) -> Offset {
-    world.engine.log(log).expect("there").settled_end()
+fn settled_end(volume: &TestVolume, log: LogId) -> Offset {
+    volume.engine.log(log).expect("there").settled_end()
 }
 
 /// Checks that everything below `end` survives a power loss.
-fn check_after_power_loss(mut world: World, name: u128, end: Offset) {
-    world.disk.sim().choose_faults(|_| None);
-    world.disk.sim().crash(&mut SimRng::new(5));
-    let mut world = World::start(world.disk, 2);
-    assert!(world.recovered.refused.is_empty(), "{:?}", world.recovered.refused);
-    let log = world.engine.find(key(name, 1)).expect("there");
-    assert!(settled_end(&world, log) >= end);
-    world.read_log(log).expect("readable");
-    world.publish(log, &[vec![1; 100]]);
-    world.settle(log);
+fn check_after_power_loss(mut volume: TestVolume, name: u128, end: Offset) {
+    volume.disk.sim().choose_faults(|_| None);
+    volume.disk.sim().crash(&mut SimRng::new(5));
+    let mut volume = TestVolume::start(volume.disk, 2);
+    assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
+    let log = volume.engine.find(key(name, 1)).expect("there");
+    assert!(settled_end(&volume, log) >= end);
+    volume.read_log(log).expect("readable");
+    volume.publish(log, &[vec![1; 100]]);
+    volume.settle(log);
 }
 
 #[test]
 fn claims_are_refused_until_a_slot_can_be_created() {
-    let (mut world, logs, switches) = world(1);
+    let (mut volume, logs, switches) = new_volume(1);
     switches.full.set(true);
-    fail_open(&mut world, &switches, 0, logs[0]);
-    fail_open(&mut world, &switches, 1, logs[1]);
-    assert_eq!(world.engine.gauges().slots_ready, 1, "one is left behind the open one");
+    fail_open(&mut volume, &switches, 0, logs[0]);
+    fail_open(&mut volume, &switches, 1, logs[1]);
+    assert_eq!(volume.engine.gauges().slots_ready, 1, "one is left behind the open one");
     // The last slot fails in its first round, so the slot before it remains the only one with the logs' marks.
     switches.failing.set(Some(3));
-    fill(&mut world, [logs[2], logs[3]], |world| rounds_failed(world) == 3);
+    fill(&mut volume, [logs[2], logs[3]], |volume| rounds_failed(volume) == 3);
     switches.failing.set(None);
-    world.pass(Duration::from_secs(3));
+    volume.pass(Duration::from_secs(3));
 
     let good = logs[7];
-    let before = settled_end(&world, good);
-    let refused = world.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
+    let before = settled_end(&volume, good);
+    let refused = volume.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
     assert_eq!(refused.err(), Some(ClaimError::NoSpace));
-    assert!(!world.engine.has_space());
+    assert!(!volume.engine.has_space());
     // Claims are also refused at every step of a retry.
     for _ in 0..2_000 {
-        world.step();
-        let refused = world.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
+        volume.step();
+        let refused = volume.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
         assert_eq!(refused.err(), Some(ClaimError::NoSpace));
     }
-    assert!(troubles(&world, "creating a commit slot") > 6, "it is tried again and again");
+    assert!(troubles(&volume, "creating a commit slot") > 6, "it is tried again and again");
 
     switches.full.set(false);
-    world.run_until(|world| world.engine.has_space());
-    write_on(&mut world, &logs[6..]);
-    let end = settled_end(&world, good);
+    volume.run_until(|volume| volume.engine.has_space());
+    write_on(&mut volume, &logs[6..]);
+    let end = settled_end(&volume, good);
     assert_eq!(end.0, before.0 + 600);
-    check_after_power_loss(world, 8, end);
+    check_after_power_loss(volume, 8, end);
 }
 
 #[test]
 fn a_slot_that_another_has_followed_is_used_again_also_when_the_open_one_fails_at_once() {
-    let (mut world, logs, switches) = world(2);
+    let (mut volume, logs, switches) = new_volume(2);
     switches.full.set(true);
-    fail_open(&mut world, &switches, 0, logs[0]);
+    fail_open(&mut volume, &switches, 0, logs[0]);
     // The next two are full and wait for their segments when the fourth fails in its first round.
     switches.slow.set(true);
     switches.failing.set(Some(3));
-    fill(&mut world, [logs[2], logs[3]], |world| rounds_failed(world) == 2);
+    fill(&mut volume, [logs[2], logs[3]], |volume| rounds_failed(volume) == 2);
     switches.failing.set(None);
     switches.slow.set(false);
     let good = logs[7];
-    assert!(world.engine.has_space(), "a slot comes back");
-    write_on(&mut world, &logs[6..]);
+    assert!(volume.engine.has_space(), "a slot comes back");
+    write_on(&mut volume, &logs[6..]);
     assert!(switches.full.get(), "no other slot was made");
-    let end = settled_end(&world, good);
-    check_after_power_loss(world, 8, end);
+    let end = settled_end(&volume, good);
+    check_after_power_loss(volume, 8, end);
 }
 
 #[test]
@@ -212,15 +213,15 @@ fn a_claim_before_the_first_slot_exists_gets_a_room_event() {
         let slow = op.kind == OpKind::Presize && op.path?.as_str().starts_with("slots/");
         slow.then_some(Fault::Stall(Duration::from_secs(1)))
     });
-    let mut world = World::start(disk, 1);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    let refused = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 100);
+    let mut volume = TestVolume::start(disk, 1);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let refused = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 100);
     assert_eq!(refused.err(), Some(ClaimError::NoRoom));
-    world.run_until(|world| {
-        world.events.iter().any(|event| matches!(event, Event::Room { log: notified } if *notified == log))
+    volume.run_until(|volume| {
+        volume.events.iter().any(|event| matches!(event, Event::Room { log: notified } if *notified == log))
     });
-    assert!(try_publish(&mut world, log, &[1; 100]));
-    world.settle(log);
+    assert!(try_publish(&mut volume, log, &[1; 100]));
+    volume.settle(log);
 }
 
 #[test]
@@ -231,27 +232,27 @@ fn writes_resume_although_failed_attempts_left_their_slot_files_behind() {
         let fails = matches!(op.kind, OpKind::Presize | OpKind::Unlink);
         fails.then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
-    let mut world = World::over(disk, recovered, 1, |_| {});
-    world.pass(Duration::from_secs(5));
-    assert!(!world.engine.has_space());
+    let mut volume = TestVolume::over(disk, recovered, 1, |_| {});
+    volume.pass(Duration::from_secs(5));
+    assert!(!volume.engine.has_space());
 
-    world.disk.sim().choose_faults(|_| None);
-    world.pass(Duration::from_secs(5));
-    assert!(world.engine.has_space());
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    write_on(&mut world, &[log]);
-    check_after_power_loss(world, 1, Offset(600));
+    volume.disk.sim().choose_faults(|_| None);
+    volume.pass(Duration::from_secs(5));
+    assert!(volume.engine.has_space());
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    write_on(&mut volume, &[log]);
+    check_after_power_loss(volume, 1, Offset(600));
 }
 
 #[test]
 fn an_annotated_batch_goes_to_a_slot_that_older_releases_refuse() {
     let mut entry = Vec::new();
     Entry { key: Some(b"key"), ..Entry::default() }.encode(&mut entry);
-    let (mut world, logs, _) = world(1);
+    let (mut volume, logs, _) = new_volume(1);
     for annotated in [false, true] {
-        world.publish_as(logs[0], &[entry.clone()], annotated);
-        world.settle(logs[0]);
-        let image = world.disk.sim().image();
+        volume.publish_as(logs[0], &[entry.clone()], annotated);
+        volume.settle(logs[0]);
+        let image = volume.disk.sim().image();
         let mut versions = Vec::new();
         for (path, _) in image.files() {
             versions.extend(SlotHead::decode(&image.read(&path).unwrap()).map(|head| head.replicated));

@@ -57,7 +57,7 @@ impl Cores {
         loop {
             while let Some(done) = self.disk.poll_done() {
                 let core = (done.token.0 >> 48) as usize;
-                assert!(self.engines[core].complete(now, done), "its own");
+                assert!(self.engines[core].complete(now, done), "the engine requested it");
             }
             let mut any = false;
             for (core, engine) in self.engines.iter_mut().enumerate() {

@@ -19,13 +19,13 @@ const STALL: Duration = Duration::from_secs(30);
 const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Publishes one batch if there is room now.
-fn try_publish(world: &mut World, log: LogId, bytes: &[u8]) -> bool {
-    let Ok(claim) = world.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
+fn try_publish(volume: &mut TestVolume, log: LogId, bytes: &[u8]) -> bool {
+    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
         return false;
     };
     let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
-    world.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
-    world.turn();
+    volume.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
+    volume.turn();
     true
 }
 
@@ -41,18 +41,18 @@ struct Slow {
 /// Publishes to the bad log whenever it accepts a batch, and to three others one batch at a time. Returns the longest
 /// time that the others took to settle a batch, and how long the run continued after the stall began.
 fn stand(slow: Slow) -> (Duration, Duration) {
-    let mut world = World::empty(7);
-    let bad = world.create(key(1, 1), slow.policy);
+    let mut volume = TestVolume::empty(7);
+    let bad = volume.create(key(1, 1), slow.policy);
     let policies = [Fsync::OnCommit, slow.policy, Fsync::OnCommit];
     let others: Vec<LogId> =
-        (2..5).zip(policies).map(|(name, policy)| world.create(key(name, 1), policy)).collect();
+        (2..5).zip(policies).map(|(name, policy)| volume.create(key(name, 1), policy)).collect();
     for log in std::iter::once(bad).chain(others.clone()) {
-        world.publish(log, &[vec![1; 100]]);
-        world.settle(log);
+        volume.publish(log, &[vec![1; 100]]);
+        volume.settle(log);
     }
     let hits = Rc::new(Cell::new(0));
     let counted = hits.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let of_bad = |path: &felix_runtime::file::DiskPath| path.as_str().contains("01-0000000000000001/");
         let hit = op.kind == slow.kind && op.path.is_some_and(of_bad) && counted.get() == 0;
         counted.set(counted.get() + u32::from(hit));
@@ -61,43 +61,43 @@ fn stand(slow: Slow) -> (Duration, Duration) {
     let mut rng = SimRng::new(3);
     let (mut longest, mut stood) = (Duration::ZERO, Duration::ZERO);
     let mut hit_at = None;
-    let mut turn = 0;
+    let mut step = 0;
     while stood < STALL + Duration::from_secs(2) {
         let bytes = payload(&mut rng, slow.len);
-        try_publish(&mut world, bad, &bytes);
+        try_publish(&mut volume, bad, &bytes);
         // The other logs use every write path: shared rounds, lone rounds and direct writes.
-        let len = [3_000, 3_000, 20_000, 90_000][turn % 4];
-        let bytes = vec![turn as u8; len];
-        let before = world.now();
+        let len = [3_000, 3_000, 20_000, 90_000][step % 4];
+        let bytes = vec![step as u8; len];
+        let before = volume.now();
         for log in &others {
-            while !try_publish(&mut world, *log, &bytes) {
-                world.step();
-                assert!(world.now().saturating_since(before) < PATIENCE, "{slow:?}: {log:?} finds no room");
+            while !try_publish(&mut volume, *log, &bytes) {
+                volume.step();
+                assert!(volume.now().saturating_since(before) < PATIENCE, "{slow:?}: {log:?} finds no room");
             }
         }
         for log in &others {
-            while !world.engine.log(*log).expect("there").is_settled() {
-                world.step();
-                assert!(world.now().saturating_since(before) < PATIENCE, "{slow:?}: {log:?} waits");
+            while !volume.engine.log(*log).expect("there").is_settled() {
+                volume.step();
+                assert!(volume.now().saturating_since(before) < PATIENCE, "{slow:?}: {log:?} waits");
             }
         }
-        longest = longest.max(world.now().saturating_since(before));
+        longest = longest.max(volume.now().saturating_since(before));
         if hits.get() > 0 {
-            let now = world.now();
+            let now = volume.now();
             stood = now.saturating_since(*hit_at.get_or_insert(now));
         }
-        turn += 1;
-        let next = world.now() + Duration::from_millis(12);
-        world.disk.sim().advance_to(next);
-        world.turn();
-        world.events.retain(|event| matches!(event, Event::Stopped { .. } | Event::DiskTrouble { .. }));
-        assert!(world.events.is_empty(), "{slow:?}: {:?}", world.events);
-        assert!(hits.get() > 0 || turn < 20_000, "{slow:?}: nothing of the kind was asked");
+        step += 1;
+        let next = volume.now() + Duration::from_millis(12);
+        volume.disk.sim().advance_to(next);
+        volume.turn();
+        volume.events.retain(|event| matches!(event, Event::Stopped { .. } | Event::DiskTrouble { .. }));
+        assert!(volume.events.is_empty(), "{slow:?}: {:?}", volume.events);
+        assert!(hits.get() > 0 || step < 20_000, "{slow:?}: no such operation was requested");
     }
     // The bad log resumes automatically.
-    world.publish(bad, &[vec![9; 100]]);
-    world.settle(bad);
-    world.read_log(bad).expect("readable");
+    volume.publish(bad, &[vec![9; 100]]);
+    volume.settle(bad);
+    volume.read_log(bad).expect("readable");
     (longest, stood)
 }
 
@@ -133,14 +133,14 @@ fn a_segment_that_takes_30_s_to_make_holds_up_only_its_log() {
 
 /// Runs with the `nth` operation of `kind` failing. Returns false if the run had no `nth` operation.
 fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
-    let mut world = World::empty(5);
+    let mut volume = TestVolume::empty(5);
     let policies = [Fsync::OnCommit, Fsync::Periodic, Fsync::OnCommit, Fsync::None];
     let logs: Vec<LogId> =
-        (1..).zip(policies).map(|(name, policy)| world.create(key(name, 1), policy)).collect();
+        (1..).zip(policies).map(|(name, policy)| volume.create(key(name, 1), policy)).collect();
     let count = Rc::new(Cell::new(0));
     let failed = Rc::new(Cell::new(None));
     let (counted, reported) = (count.clone(), failed.clone());
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         if op.kind != kind {
             return None;
         }
@@ -152,20 +152,20 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
     let mut rng = SimRng::new(nth);
-    for turn in 0..400 {
+    for step in 0..400 {
         for log in &logs {
-            let len = [300, 3_000, 70_000][(turn + log.0 as usize) % 3];
+            let len = [300, 3_000, 70_000][(step + log.0 as usize) % 3];
             let bytes = payload(&mut rng, len);
-            try_publish(&mut world, *log, &bytes);
+            try_publish(&mut volume, *log, &bytes);
         }
-        world.step();
-        if turn % 40 == 0 {
-            world.pass(Duration::from_millis(300));
+        volume.step();
+        if step % 40 == 0 {
+            volume.pass(Duration::from_millis(300));
         }
     }
-    world.pass(Duration::from_millis(600));
+    volume.pass(Duration::from_millis(600));
     let hit = failed.take();
-    let stopped: Vec<LogId> = world
+    let stopped: Vec<LogId> = volume
         .events
         .iter()
         .filter_map(|event| match event {
@@ -178,33 +178,33 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         return false;
     };
     // Failed file creations are retried at the next space check.
-    world.pass(Duration::from_secs(3));
+    volume.pass(Duration::from_secs(3));
     for (log, policy) in logs.iter().zip(policies) {
-        let own = path.as_str().contains(&key(u128::from(log.0), 1).to_string());
+        let in_log = path.as_str().contains(&key(u128::from(log.0), 1).to_string());
         let in_slot = path.as_str().starts_with("slots/") && policy != Fsync::OnCommit;
         let stops = stopped.contains(log);
-        assert!(!stops || own || in_slot, "sync {nth} of {path} stopped {log:?} with {policy:?}");
+        assert!(!stops || in_log || in_slot, "sync {nth} of {path} stopped {log:?} with {policy:?}");
         if !stops {
-            world.publish(*log, &[vec![7; 100]]);
-            world.settle(*log);
+            volume.publish(*log, &[vec![7; 100]]);
+            volume.settle(*log);
         }
     }
     let ends: Vec<u64> =
-        logs.iter().map(|log| world.engine.log(*log).expect("there").durable_end().0).collect();
-    world.disk.sim().choose_faults(|_| None);
-    world.disk.sim().crash(&mut SimRng::new(nth));
-    let mut world = World::start(world.disk, 2);
-    assert!(world.recovered.refused.is_empty(), "sync {nth} of {path}: {:?}", world.recovered.refused);
+        logs.iter().map(|log| volume.engine.log(*log).expect("there").durable_end().0).collect();
+    volume.disk.sim().choose_faults(|_| None);
+    volume.disk.sim().crash(&mut SimRng::new(nth));
+    let mut volume = TestVolume::start(volume.disk, 2);
+    assert!(volume.recovered.refused.is_empty(), "sync {nth} of {path}: {:?}", volume.recovered.refused);
     for (name, end) in (1..).zip(ends) {
-        let log = world.engine.find(key(name, 1)).expect("there");
-        let found = world.engine.log(log).expect("there").settled_end().0;
+        let log = volume.engine.find(key(name, 1)).expect("there");
+        let found = volume.engine.log(log).expect("there").settled_end().0;
         assert!(found >= end, "sync {nth} of {path}: log {name} ends at {found}, durable to {end}");
-        world.read_log(log).expect("readable");
+        volume.read_log(log).expect("readable");
     }
     true
 }
 
-/// Fails each operation of `kind` in turn, one per run. Returns one more than the number of operations.
+/// Fails each operation of `kind`, one per run. Returns one more than the number of operations.
 fn fail_each(kind: OpKind) -> u64 {
     let nth = (1..).find(|nth| !one_failed_sync(kind, *nth)).expect("a run ends");
     println!("{} of {kind:?} failed, one in each run", nth - 1);
@@ -226,13 +226,13 @@ fn a_directory_sync_that_fails_once_takes_no_name_that_is_relied_on() {
 /// A timeout in the past would make the core spin until the space check completes.
 #[test]
 fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
-    let mut world = World::empty(9);
-    world.disk.sim().choose_faults(|op| (op.kind == OpKind::Space).then_some(Fault::Stall(STALL)));
-    let until = world.now() + Duration::from_secs(5);
-    while world.now() < until {
-        world.step();
-        let now = world.now();
-        let due = world.engine.next_timeout();
+    let mut volume = TestVolume::empty(9);
+    volume.disk.sim().choose_faults(|op| (op.kind == OpKind::Space).then_some(Fault::Stall(STALL)));
+    let until = volume.now() + Duration::from_secs(5);
+    while volume.now() < until {
+        volume.step();
+        let now = volume.now();
+        let due = volume.engine.next_timeout();
         assert!(due.is_none_or(|due| due > now), "due at {due:?}, it is {now}");
     }
 }
@@ -240,59 +240,59 @@ fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
 /// An operation that never completes must not go unnoticed.
 #[test]
 fn overdue_operations_are_counted_and_reported_after_5_s_then_every_30_s() {
-    let mut world = World::empty(11);
-    let log = world.create(key(1, 1), Fsync::OnCommit);
-    world.publish(log, &[vec![1; 100]]);
-    world.settle(log);
-    world.pass(Duration::from_secs(2));
+    let mut volume = TestVolume::empty(11);
+    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    volume.publish(log, &[vec![1; 100]]);
+    volume.settle(log);
+    volume.pass(Duration::from_secs(2));
     let (stall, counted) = (Duration::from_secs(70), Rc::new(Cell::new(0)));
     let writes = counted.clone();
-    world.disk.sim().choose_faults(move |op| {
+    volume.disk.sim().choose_faults(move |op| {
         let hit = op.kind == OpKind::Write;
         writes.set(writes.get() + u64::from(hit));
         hit.then_some(Fault::Stall(stall))
     });
-    let began = world.now();
-    world.publish(log, &[vec![2; 100]]);
+    let began = volume.now();
+    volume.publish(log, &[vec![2; 100]]);
     let mut reported = Vec::new();
-    while world.now().saturating_since(began) < Duration::from_secs(69) {
-        world.step();
-        let after = world.now().saturating_since(began).as_secs();
-        for event in world.events.drain(..) {
+    while volume.now().saturating_since(began) < Duration::from_secs(69) {
+        volume.step();
+        let after = volume.now().saturating_since(began).as_secs();
+        for event in volume.events.drain(..) {
             if let Event::Unanswered { kind, count, oldest } = event {
                 assert_eq!((kind, count, oldest.as_secs()), ("write", 1, after));
                 reported.push(after);
             }
         }
-        assert_eq!(world.engine.gauges().unanswered, usize::from(after >= 5));
+        assert_eq!(volume.engine.gauges().unanswered, usize::from(after >= 5));
     }
     assert_eq!(reported, [5, 35, 65]);
-    assert_eq!((counted.get(), world.engine.counts().unanswered), (1, 1));
-    world.disk.sim().choose_faults(|_| None);
-    world.settle(log);
-    world.pass(Duration::from_secs(60));
-    assert_eq!(world.engine.gauges().unanswered, 0);
-    assert!(world.events.iter().all(|event| !matches!(event, Event::Unanswered { .. })));
+    assert_eq!((counted.get(), volume.engine.counts().unanswered), (1, 1));
+    volume.disk.sim().choose_faults(|_| None);
+    volume.settle(log);
+    volume.pass(Duration::from_secs(60));
+    assert_eq!(volume.engine.gauges().unanswered, 0);
+    assert!(volume.events.iter().all(|event| !matches!(event, Event::Unanswered { .. })));
 }
 
 #[test]
 fn logs_that_wait_for_a_slow_disk_cost_nothing_per_turn() {
     // Small batches wait for the round in flight, and larger ones for a place among the direct writes.
     for (len, count) in [(100, 200), (70_000, 40)] {
-        let mut world = World::empty(1);
-        let logs: Vec<LogId> = (1..=count).map(|name| world.create(key(name, 1), Fsync::OnCommit)).collect();
+        let mut volume = TestVolume::empty(1);
+        let logs: Vec<LogId> = (1..=count).map(|name| volume.create(key(name, 1), Fsync::OnCommit)).collect();
         for log in &logs {
-            world
+            volume
                 .engine
                 .configure(*log, LogConfig { segment_bytes_first: 256 << 10, ..log_config(Fsync::OnCommit) });
-            world.publish(*log, &[vec![1; 100]]);
-            world.settle(*log);
+            volume.publish(*log, &[vec![1; 100]]);
+            volume.settle(*log);
         }
         // No time passes, so nothing completes.
-        let before = world.engine.counts().routed;
-        logs.iter().for_each(|log| assert!(try_publish(&mut world, *log, &vec![2; len])));
-        let routed = world.engine.counts().routed - before;
+        let before = volume.engine.counts().routed;
+        logs.iter().for_each(|log| assert!(try_publish(&mut volume, *log, &vec![2; len])));
+        let routed = volume.engine.counts().routed - before;
         assert!(routed <= 3 * count as u64, "{routed} looks at {count} logs");
-        logs.iter().for_each(|log| world.settle(*log));
+        logs.iter().for_each(|log| volume.settle(*log));
     }
 }

@@ -3,11 +3,11 @@
 
 use felix_wire::id::Generation;
 
-use super::World;
+use super::TestCluster;
 use crate::planted::Defect;
 use crate::{Assignment, Ballot, Phase, Takeover, Voter};
 
-impl World {
+impl TestCluster {
     pub(super) fn current(&self) -> &Assignment {
         self.assignments.last().unwrap()
     }

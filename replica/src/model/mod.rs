@@ -55,7 +55,7 @@ struct Link {
     failed: bool,
 }
 
-struct World {
+struct TestCluster {
     rng: SimRng,
     now: Tick,
     /// Settled writes survive a power loss, as with `on_commit`.
@@ -86,8 +86,8 @@ struct World {
     trace: bool,
 }
 
-impl World {
-    fn new(rng: SimRng, count: usize, durable: bool) -> World {
+impl TestCluster {
+    fn new(rng: SimRng, count: usize, durable: bool) -> TestCluster {
         let voter =
             |index| Voter { node: NodeId::new(&format!("n{index}")).unwrap(), replica: ReplicaId(index) };
         let voters: Vec<Voter> = (0..count as u64).map(voter).collect();
@@ -96,7 +96,7 @@ impl World {
             let process = Process { id: voter.replica.0, ..Process::default() };
             Node { replica: recover(voter, process.id, &disk), disk, process }
         };
-        World {
+        TestCluster {
             rng,
             now: Tick::ZERO,
             durable,

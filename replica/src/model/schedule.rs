@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use felix_runtime::sim::SimRng;
 
-use super::World;
+use super::TestCluster;
 use super::disk::Disk;
 use super::oracle::{Verdict, require};
 use crate::leader::COMMIT_DELAY;
@@ -41,11 +41,11 @@ enum Fault {
 }
 
 /// Runs one seed.
-pub fn run(seed: u64) -> Result<World, &'static str> {
+pub fn run(seed: u64) -> Result<TestCluster, &'static str> {
     use Fault::*;
     let mut rng = SimRng::new(seed);
     let count = [1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5][rng.below(12) as usize];
-    let mut world = World::new(rng.fork(), count, rng.below(3) == 0);
+    let mut cluster = TestCluster::new(rng.fork(), count, rng.below(3) == 0);
     // Each seed leaves some faults out, so that the others combine more deeply.
     let mut faults = vec![
         Kill, PowerLoss, Blackout, Wipe, FailDisk, StallDisk, Pause, FailLink, BlockLink, FillQueue, Congest,
@@ -65,43 +65,43 @@ pub fn run(seed: u64) -> Result<World, &'static str> {
     faults.retain(|_| rng.below(5) < 2);
     faults.extend([Appoint, Failover, Failover, Heal]);
     let (calm, busy, trims) = (20 << rng.below(4), 2 << rng.below(4), rng.below(2) == 0);
-    world.appoint(0);
+    cluster.appoint(0);
     if operated && rng.below(2) == 0 {
-        world.switch_consistency();
+        cluster.switch_consistency();
     }
     for _ in 0..STEPS {
-        world.now += rng.duration(Duration::from_millis(40));
-        let (at, log) = (world.pick(), usize::from(rng.below(4) == 0));
+        cluster.now += rng.duration(Duration::from_millis(40));
+        let (at, log) = (cluster.pick(), usize::from(rng.below(4) == 0));
         if rng.below(calm) == 0 {
-            world.inject(faults[rng.below(faults.len() as u64) as usize], at);
-        } else if world.nodes[at].process.paused {
+            cluster.inject(faults[rng.below(faults.len() as u64) as usize], at);
+        } else if cluster.nodes[at].process.paused {
             continue;
-        } else if world.nodes[at].replica.is_serving() && rng.below(busy) == 0 {
+        } else if cluster.nodes[at].replica.is_serving() && rng.below(busy) == 0 {
             match rng.below(12) {
-                0 if trims => world.trim(at, log),
-                0..4 => world.read(at, log),
-                _ => world.write(at, log)?,
+                0 if trims => cluster.trim(at, log),
+                0..4 => cluster.read(at, log),
+                _ => cluster.write(at, log)?,
             }
             // A request from another core precedes the other inputs of its turn.
             if seed % 3 == 1 {
-                world.give_inputs(at);
+                cluster.give_inputs(at);
             }
         } else {
-            world.give_inputs(at);
+            cluster.give_inputs(at);
         }
-        world.poll(at)?;
+        cluster.poll(at)?;
         if operated && rng.below(2) == 0 {
-            world.take_report(at);
+            cluster.take_report(at);
         }
     }
-    let recovered = world.recover();
-    if !world.needs_rebuild {
+    let recovered = cluster.recover();
+    if !cluster.needs_rebuild {
         recovered?;
     }
-    Ok(world)
+    Ok(cluster)
 }
 
-impl World {
+impl TestCluster {
     pub(super) fn pick(&mut self) -> usize {
         self.rng.below(self.nodes.len() as u64) as usize
     }

@@ -3,7 +3,7 @@ use std::os::unix::net::UnixDatagram;
 use std::rc::Rc;
 
 use super::*;
-use crate::file::ring::Answering;
+use crate::file::ring::CompletionSource;
 use crate::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 
 pub(super) fn core(spin: Duration) -> (CoreSpec, PortSocket) {
@@ -32,8 +32,8 @@ impl Busy {
     }
 }
 
-impl Answering for Busy {
-    fn has_answers(&self) -> bool {
+impl CompletionSource for Busy {
+    fn has_completions(&self) -> bool {
         self.0.peek(&mut [0]).is_ok()
     }
 
@@ -57,7 +57,7 @@ fn room_after_a_blocked_send_ends_the_wait() {
 }
 
 #[test]
-fn an_answer_of_a_disk_ends_the_wait_before_and_while_the_core_sleeps() {
+fn a_completion_of_a_disk_ends_the_wait_before_and_while_the_core_sleeps() {
     let (spec, socket) = core(Duration::from_secs(60));
     let join = spawn_core(spec, socket, |mut io| async move {
         let disks = Rc::new(Busy::new());
@@ -86,7 +86,7 @@ fn an_answer_of_a_disk_ends_the_wait_before_and_while_the_core_sleeps() {
 fn a_wait_beside_disk_operations_hears_every_ring() {
     let (spec, socket) = core(Duration::ZERO);
     let bell = spec.waker.clone();
-    let (heard, mut hearing) = crate::mailbox::lane_from_core::<()>(1);
+    let (heard, mut hearing) = crate::mailbox::channel_from_core::<()>(1);
     let join = spawn_core(spec, socket, move |mut io| async move {
         io.hear(Rc::new(Busy::new()));
         let mut slowest = Duration::ZERO;

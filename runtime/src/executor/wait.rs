@@ -13,7 +13,7 @@ use super::CoreIo;
 use super::poller::{Interest, Poller, WatchKey};
 use super::sockets::Listening;
 use crate::clock::Tick;
-use crate::file::ring::Answering;
+use crate::file::ring::CompletionSource;
 use crate::quic::Port;
 use crate::tcp::Tcp;
 use crate::udp::UdpIo;
@@ -58,7 +58,7 @@ pub(super) struct PeerSocket {
 }
 
 struct Disks {
-    ring: Rc<dyn Answering>,
+    ring: Rc<dyn CompletionSource>,
     key: WatchKey,
 }
 
@@ -85,8 +85,8 @@ impl Wait {
         self.disks.as_ref().is_some_and(|disks| disks.ring.is_busy())
     }
 
-    fn disks_have_answers(&self) -> bool {
-        self.disks.as_ref().is_some_and(|disks| disks.ring.has_answers())
+    fn disks_have_completions(&self) -> bool {
+        self.disks.as_ref().is_some_and(|disks| disks.ring.has_completions())
     }
 }
 
@@ -144,7 +144,7 @@ impl CoreIo {
     }
 
     /// Makes completions from `disks` end a wait. Replaces the disks registered earlier.
-    pub(crate) fn hear(&mut self, disks: Rc<dyn Answering>) {
+    pub(crate) fn hear(&mut self, disks: Rc<dyn CompletionSource>) {
         let key = self.wait.poller.add(disks.fd().as_raw_fd(), Interest::Read);
         if let Some(old) = self.wait.disks.replace(Disks { ring: disks, key }) {
             self.wait.poller.remove(old.key);
@@ -153,7 +153,7 @@ impl CoreIo {
 
     /// Polls for the spin time.
     fn look_around(&mut self, until: Option<Tick>) -> Option<Wake> {
-        if self.wait.disks_have_answers() {
+        if self.wait.disks_have_completions() {
             return Some(Wake::Answer);
         }
         if !self.will_spin() {
@@ -172,7 +172,7 @@ impl CoreIo {
             if self.udp.is_readable() || self.wait.peers.iter().any(|peer| peer.udp.is_readable()) {
                 return Some(Wake::Datagram);
             }
-            if self.wait.disks_have_answers() {
+            if self.wait.disks_have_completions() {
                 return Some(Wake::Answer);
             }
             if self.ready().next().is_some() {
@@ -229,7 +229,7 @@ impl CoreIo {
             // The waker may have prevented the sleep, and with it the submission.
             self.wait.poller.submit();
             let wake = self.complete().then_some(Wake::Datagram).or(wake);
-            if let Some(wake) = wake.or_else(|| self.wait.disks_have_answers().then_some(Wake::Answer)) {
+            if let Some(wake) = wake.or_else(|| self.wait.disks_have_completions().then_some(Wake::Answer)) {
                 return wake;
             }
         }

@@ -19,7 +19,7 @@ const LOCK_EVERY: Duration = Duration::from_millis(2);
 
 /// The result of a job.
 #[derive(Debug)]
-pub(super) enum Answer {
+pub(super) enum JobOutput {
     Done,
     /// The file has no id yet.
     Opened {
@@ -34,20 +34,20 @@ pub(super) enum Answer {
 }
 
 /// Work for a helper thread.
-pub(super) type Job = Box<dyn FnOnce() -> Result<Answer, DiskError> + Send>;
+pub(super) type Job = Box<dyn FnOnce() -> Result<JobOutput, DiskError> + Send>;
 
 /// A job that returns no value.
 fn done(work: impl FnOnce() -> io::Result<()> + Send + 'static) -> Job {
-    Box::new(|| work().map(|()| Answer::Done).map_err(|error| DiskError::from_io(&error)))
+    Box::new(|| work().map(|()| JobOutput::Done).map_err(|error| DiskError::from_io(&error)))
 }
 
 /// Allocates space for the first `len` bytes.
-pub(super) fn presize(file: &File, len: u64) -> Result<Answer, DiskError> {
+pub(super) fn presize(file: &File, len: u64) -> Result<JobOutput, DiskError> {
     let len = libc::off_t::try_from(len).map_err(|_| DiskError::Io { errno: libc::EFBIG })?;
     loop {
         // SAFETY: no pointers are involved.
         if unsafe { libc::fallocate(file.as_raw_fd(), 0, 0, len) } == 0 {
-            return Ok(Answer::Done);
+            return Ok(JobOutput::Done);
         }
         let error = io::Error::last_os_error();
         if error.kind() != io::ErrorKind::Interrupted {
@@ -57,8 +57,8 @@ pub(super) fn presize(file: &File, len: u64) -> Result<Answer, DiskError> {
 }
 
 /// Truncates or extends the file.
-pub(super) fn set_len(file: &File, len: u64) -> Result<Answer, DiskError> {
-    file.set_len(len).map(|()| Answer::Done).map_err(|error| DiskError::from_io(&error))
+pub(super) fn set_len(file: &File, len: u64) -> Result<JobOutput, DiskError> {
+    file.set_len(len).map(|()| JobOutput::Done).map_err(|error| DiskError::from_io(&error))
 }
 
 /// The length of an open file. Does not wait.
@@ -78,14 +78,14 @@ pub(super) fn len_of(file: &File) -> Result<u64, DiskError> {
 ///
 /// # Errors
 /// `Locked` if another handle holds the lock. The call pauses briefly first, so the caller can retry at once.
-pub(super) fn lock(file: &File, kind: LockKind) -> Result<Answer, DiskError> {
+pub(super) fn lock(file: &File, kind: LockKind) -> Result<JobOutput, DiskError> {
     let kind = match kind {
         LockKind::Shared => libc::LOCK_SH,
         LockKind::Exclusive => libc::LOCK_EX,
     };
     // SAFETY: no pointers are involved.
     if unsafe { libc::flock(file.as_raw_fd(), kind | libc::LOCK_NB) } == 0 {
-        return Ok(Answer::Done);
+        return Ok(JobOutput::Done);
     }
     let error = io::Error::last_os_error();
     // Elsewhere this errno means a temporary shortage, such as of threads.
@@ -103,23 +103,23 @@ pub(super) fn by_name(root: &Path, op: Op) -> Option<Job> {
     Some(match op {
         Op::Open { path, flags } => {
             let path = below(&path);
-            Box::new(move || open(&path, flags).map(|(file, len)| Answer::Opened { file, flags, len }))
+            Box::new(move || open(&path, flags).map(|(file, len)| JobOutput::Opened { file, flags, len }))
         }
         Op::List { dir } => {
             let dir = below(&dir);
-            Box::new(move || list(&dir).map(Answer::Listed).map_err(|error| DiskError::from_io(&error)))
+            Box::new(move || list(&dir).map(JobOutput::Listed).map_err(|error| DiskError::from_io(&error)))
         }
         Op::Map { path, bytes_max } => {
             let path = below(&path);
             Box::new(move || {
                 super::map::map(&path, bytes_max)
-                    .map(Answer::Mapped)
+                    .map(JobOutput::Mapped)
                     .map_err(|error| DiskError::from_io(&error))
             })
         }
         Op::Space { .. } => {
             let root = root.to_owned();
-            Box::new(move || space(&root).map(Answer::Space).map_err(|error| DiskError::from_io(&error)))
+            Box::new(move || space(&root).map(JobOutput::Space).map_err(|error| DiskError::from_io(&error)))
         }
         Op::SyncDir { dir } => {
             let dir = below(&dir);

@@ -19,10 +19,10 @@ use std::sync::Arc;
 use foldhash::fast::FixedState;
 
 use super::blocking::{Blocking, Returned};
-use super::carry::{self, Answer};
+use super::carry::{self, JobOutput};
 use super::descriptors::{Descriptors, Origin};
 use super::queue::Requests;
-use super::ring::{Answering, Finished, Ring, Work};
+use super::ring::{CompletionSource, Finished, Ring, Work};
 use super::threads::Threads;
 use super::volume::{Volume, VolumeError};
 use super::{
@@ -94,13 +94,13 @@ struct Reply {
 }
 
 enum Says {
-    Answer(Result<Answer, DiskError>),
+    Finished(Result<JobOutput, DiskError>),
     /// Another handle holds the lock.
     Held(LockTry),
     Locked(LockKind),
     Opened(Opened),
     Returned(Returned),
-    Bulk(Result<Answer, DiskError>, Requests),
+    Bulk(Result<JobOutput, DiskError>, Requests),
 }
 
 struct LockTry {
@@ -222,7 +222,7 @@ impl Files {
     }
 
     /// Completes an operation immediately.
-    fn answer_now(&mut self, token: Token, result: Result<Outcome, DiskError>) {
+    fn complete_now(&mut self, token: Token, result: Result<Outcome, DiskError>) {
         if matches!(result, Err(DiskError::TooManyFiles)) {
             self.relieve_shortage();
         }
@@ -240,7 +240,7 @@ impl Files {
         let job = move || Reply { token, volume, file, says: job() };
         if let Err(error) = self.threads.start(volume, job) {
             self.finished_on(file);
-            self.answer_now(token, Err(DiskError::from_io(&error)));
+            self.complete_now(token, Err(DiskError::from_io(&error)));
         }
     }
 
@@ -312,18 +312,18 @@ impl Files {
                 handle.busy += 1;
                 self.start_bulk(note, file, op);
             }
-            Op::Len { .. } => self.answer_now(token, carry::len_of(&file).map(Outcome::Len)),
+            Op::Len { .. } => self.complete_now(token, carry::len_of(&file).map(Outcome::Len)),
             Op::Sync { .. } => {
                 handle.busy += 1;
                 self.enqueue(note, Work::Sync { file });
             }
             Op::Presize { len, .. } => {
                 handle.busy += 1;
-                self.help(token, volume, Some(id), move || Says::Answer(carry::presize(&file, len)));
+                self.help(token, volume, Some(id), move || Says::Finished(carry::presize(&file, len)));
             }
             Op::SetLen { len, .. } => {
                 handle.busy += 1;
-                self.help(token, volume, Some(id), move || Says::Answer(carry::set_len(&file, len)));
+                self.help(token, volume, Some(id), move || Says::Finished(carry::set_len(&file, len)));
             }
             Op::Lock { kind, wait, .. } => {
                 handle.busy += 1;
@@ -338,7 +338,7 @@ impl Files {
     fn lock(&mut self, token: Token, volume: VolumeId, id: FileId, lock: LockTry) {
         self.help(token, volume, Some(id), move || match carry::lock(&lock.file, lock.kind) {
             Err(DiskError::Locked) => Says::Held(lock),
-            Err(error) => Says::Answer(Err(error)),
+            Err(error) => Says::Finished(Err(error)),
             Ok(_) => Says::Locked(lock.kind),
         });
     }
@@ -353,7 +353,7 @@ impl Files {
             return Ok(());
         }
         let job = carry::by_name(root, op).ok_or(DiskError::WrongMode)?;
-        self.help(token, volume, None, move || Says::Answer(job()));
+        self.help(token, volume, None, move || Says::Finished(job()));
         Ok(())
     }
 
@@ -367,7 +367,7 @@ impl Files {
             // The last close of an unlinked file frees its space, which can be slow.
             self.help(token, volume, None, move || {
                 drop(file);
-                Says::Answer(Ok(Answer::Done))
+                Says::Finished(Ok(JobOutput::Done))
             });
         }
     }
@@ -409,12 +409,12 @@ impl Files {
             _ => Ok(Outcome::Done),
         };
         self.finished_on(Some(note.file));
-        self.answer_now(note.token, result);
+        self.complete_now(note.token, result);
     }
 
     fn take_reply(&mut self, reply: Reply) {
         let Reply { token, volume, file, says } = reply;
-        let answer = match (says, file) {
+        let finished = match (says, file) {
             (Says::Held(lock), Some(id)) if self.clock.now() < lock.until => {
                 return self.lock(token, volume, id, lock);
             }
@@ -423,7 +423,7 @@ impl Files {
                 if let Some(origin) = id.and_then(|id| self.handles.get_mut(&id)?.origin.as_mut()) {
                     origin.lock = Some(kind);
                 }
-                Ok(Answer::Done)
+                Ok(JobOutput::Done)
             }
             (Says::Opened(opened), _) => return self.take_opened(token, volume, opened),
             (Says::Returned(returned), _) => {
@@ -434,20 +434,20 @@ impl Files {
                 self.volumes[usize::from(volume.0)].queue.leave(requests);
                 result
             }
-            (Says::Answer(answer), _) => answer,
+            (Says::Finished(finished), _) => finished,
         };
         self.finished_on(file);
-        let result = answer.map(|answer| match answer {
-            Answer::Done => Outcome::Done,
-            Answer::Scanned(result) => Outcome::Scanned(result),
-            Answer::Mapped(bytes) => Outcome::Mapped(bytes),
-            Answer::Listed(entries) => Outcome::Listed(entries),
-            Answer::Space(space) => Outcome::Space(space),
-            Answer::Opened { file, flags, len } => {
+        let result = finished.map(|output| match output {
+            JobOutput::Done => Outcome::Done,
+            JobOutput::Scanned(result) => Outcome::Scanned(result),
+            JobOutput::Mapped(bytes) => Outcome::Mapped(bytes),
+            JobOutput::Listed(entries) => Outcome::Listed(entries),
+            JobOutput::Space(space) => Outcome::Space(space),
+            JobOutput::Opened { file, flags, len } => {
                 Outcome::Opened { file: self.add_handle(volume, file, flags, None), len }
             }
         });
-        self.answer_now(token, result);
+        self.complete_now(token, result);
     }
 
     fn add_handle(
@@ -513,7 +513,7 @@ impl Disk for Files {
             Op::Space { volume } => self.start_on_volume(token, *volume, op),
         };
         if let Err(error) = started {
-            self.answer_now(token, Err(error));
+            self.complete_now(token, Err(error));
         }
         self.serve_waiters();
         Ok(())

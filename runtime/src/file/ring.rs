@@ -40,9 +40,9 @@ pub(super) struct Finished<T> {
 }
 
 /// The view of a ring that the core's wait needs.
-pub(crate) trait Answering {
+pub(crate) trait CompletionSource {
     /// Whether a completion is available or an entry still needs submitting. Makes no system call.
-    fn has_answers(&self) -> bool;
+    fn has_completions(&self) -> bool;
     /// Readable when a completion is available.
     fn fd(&self) -> BorrowedFd<'_>;
     /// Whether the kernel has work.
@@ -149,8 +149,8 @@ impl<T> Ring<T> {
     }
 }
 
-impl<T> Answering for Ring<T> {
-    fn has_answers(&self) -> bool {
+impl<T> CompletionSource for Ring<T> {
+    fn has_completions(&self) -> bool {
         let mut ring = self.ring.borrow_mut();
         self.unseen.get() > 0 || !ring.completion().is_empty() || ring.submission().taskrun()
     }
@@ -225,15 +225,15 @@ mod tests {
     }
 
     /// Sleeps as a core does until every operation has completed. Returns the completions, sorted by note.
-    fn answers(ring: &Ring<usize>) -> Vec<Finished<usize>> {
+    fn completions(ring: &Ring<usize>) -> Vec<Finished<usize>> {
         let mut all = Vec::new();
         while ring.is_busy() {
             ring.hand_over();
-            if !ring.has_answers() {
+            if !ring.has_completions() {
                 let mut fd = libc::pollfd { fd: ring.fd().as_raw_fd(), events: libc::POLLIN, revents: 0 };
                 // SAFETY: the pointer is to one pollfd that lives through the call.
                 let ready = unsafe { libc::poll(&raw mut fd, 1, 10_000) };
-                assert!(ready == 1 && ring.has_answers(), "{ring:?}: nothing came");
+                assert!(ready == 1 && ring.has_completions(), "{ring:?}: nothing came");
             }
             all.extend(std::iter::from_fn(|| ring.next()));
         }
@@ -241,7 +241,7 @@ mod tests {
         all
     }
 
-    fn everything_is_answered_once(ring: &Ring<usize>) {
+    fn everything_completes_once(ring: &Ring<usize>) {
         let (file, pool) = (file(), BufPool::new(2 * ENTRIES * BLOCK_BYTES));
         let at = |note: usize| (note * BLOCK_BYTES) as u64;
         for round in 0..20 {
@@ -249,14 +249,14 @@ mod tests {
                 let data = pattern(&pool, (round + note) as u8);
                 ring.enqueue(note, Work::Write { file: file.clone(), at: at(note), data }, round % 2 == 0);
             }
-            assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 4096))));
+            assert!(completions(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 4096))));
             (0..ENTRIES).for_each(|note| ring.enqueue(note, Work::Sync { file: file.clone() }, false));
-            assert!(answers(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 0))));
+            assert!(completions(ring).iter().map(|a| (a.note, a.result)).eq((0..ENTRIES).map(|n| (n, 0))));
             for note in 0..ENTRIES {
                 let into = pool.read_room(BLOCK_BYTES).expect("room").into_memory();
                 ring.enqueue(note, Work::Read { file: file.clone(), at: at(note), into }, round % 2 == 0);
             }
-            for Finished { note, work, result } in answers(ring) {
+            for Finished { note, work, result } in completions(ring) {
                 let Work::Read { into, .. } = work else { panic!("{work:?}") };
                 assert_eq!(result, 4096);
                 // SAFETY: the kernel has written this many bytes.
@@ -264,18 +264,18 @@ mod tests {
                 assert_eq!(&read[..], [(round + note) as u8; BLOCK_BYTES]);
             }
         }
-        assert!(!ring.has_answers() && ring.next().is_none());
+        assert!(!ring.has_completions() && ring.next().is_none());
         assert_eq!(pool.used_bytes(), 0);
     }
 
     #[test]
-    fn a_ring_as_full_as_it_may_be_answers_everything_and_wakes_who_polls_it() {
-        everything_is_answered_once(&Ring::open(ENTRIES).expect("a ring"));
+    fn a_ring_as_full_as_it_may_be_completes_everything_and_wakes_who_polls_it() {
+        everything_completes_once(&Ring::open(ENTRIES).expect("a ring"));
     }
 
     #[test]
     fn so_does_one_of_a_kernel_that_cannot_leave_the_core_alone() {
-        everything_is_answered_once(&Ring::over(IoUring::new(ENTRIES as u32).expect("a ring"), ENTRIES));
+        everything_completes_once(&Ring::over(IoUring::new(ENTRIES as u32).expect("a ring"), ENTRIES));
     }
 
     #[test]

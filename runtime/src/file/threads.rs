@@ -8,9 +8,10 @@
 //! There are several threads because a directory sync waits for the file system, which commits all waiting syncs
 //! together.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::panic::{self, AssertUnwindSafe};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 
 use crossbeam::channel::{self, Receiver, Sender};
@@ -39,11 +40,51 @@ struct Answer<A> {
 
 /// The threads of one volume.
 struct Lane<A> {
-    jobs: Sender<Job<A>>,
-    waiting: Receiver<Job<A>>,
+    jobs: Arc<JobQueue<A>>,
     started: usize,
     /// Jobs whose result has not been polled.
     busy: usize,
+}
+
+/// The jobs that wait for a thread. A channel's receiver would spin and yield before it sleeps, and each yield interrupts
+/// the core whose CPU the thread is on.
+struct JobQueue<A> {
+    state: Mutex<Waiting<A>>,
+    changed: Condvar,
+}
+
+struct Waiting<A> {
+    jobs: VecDeque<Job<A>>,
+    is_closed: bool,
+}
+
+impl<A> JobQueue<A> {
+    fn new() -> Arc<JobQueue<A>> {
+        let state = Mutex::new(Waiting { jobs: VecDeque::new(), is_closed: false });
+        Arc::new(JobQueue { state, changed: Condvar::new() })
+    }
+
+    fn push(&self, job: Job<A>) {
+        self.lock().jobs.push_back(job);
+        self.changed.notify_one();
+    }
+
+    /// Waits for a job. Returns `None` once the queue is closed and empty.
+    fn pop(&self) -> Option<Job<A>> {
+        let state = self.changed.wait_while(self.lock(), |state| state.jobs.is_empty() && !state.is_closed);
+        state.unwrap_or_else(PoisonError::into_inner).jobs.pop_front()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Waiting<A>> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<A> Drop for Lane<A> {
+    fn drop(&mut self) {
+        self.jobs.lock().is_closed = true;
+        self.jobs.changed.notify_all();
+    }
 }
 
 impl<A: Send + 'static> Threads<A> {
@@ -59,19 +100,17 @@ impl<A: Send + 'static> Threads<A> {
     /// # Errors
     /// When there is no thread and none can be started.
     pub fn start(&mut self, volume: VolumeId, job: impl FnOnce() -> A + Send + 'static) -> io::Result<()> {
-        let lane = self.lanes.entry(volume).or_insert_with(|| {
-            let (jobs, waiting) = channel::unbounded();
-            Lane { jobs, waiting, started: 0, busy: 0 }
-        });
+        let lane =
+            self.lanes.entry(volume).or_insert_with(|| Lane { jobs: JobQueue::new(), started: 0, busy: 0 });
         if lane.busy >= lane.started && lane.started < self.per_volume {
-            match start_thread(volume, lane.waiting.clone(), self.answer.clone(), self.bell.clone()) {
+            match start_thread(volume, lane.jobs.clone(), self.answer.clone(), self.bell.clone()) {
                 Ok(()) => lane.started += 1,
                 Err(error) if lane.started == 0 => return Err(error),
                 Err(_) => {}
             }
         }
         lane.busy += 1;
-        lane.jobs.send(Box::new(job)).expect("this side keeps a receiver");
+        lane.jobs.push(Box::new(job));
         Ok(())
     }
 
@@ -106,13 +145,13 @@ impl<A: Send + 'static> Threads<A> {
 
 fn start_thread<A: Send + 'static>(
     volume: VolumeId,
-    waiting: Receiver<Job<A>>,
+    jobs: Arc<JobQueue<A>>,
     answer: Sender<Answer<A>>,
     bell: CoreWaker,
 ) -> io::Result<()> {
     thread::Builder::new().name("felix-files".to_owned()).spawn(move || {
         leave_the_cores_processor();
-        for job in waiting {
+        while let Some(job) = jobs.pop() {
             let result = panic::catch_unwind(AssertUnwindSafe(job));
             if answer.send(Answer { volume, result }).is_err() {
                 return;

@@ -58,9 +58,9 @@ fn receiving_takes_one_from_each_sender_in_turn() {
 #[test]
 fn every_one_of_256_cores_is_heard() {
     let mut boxes = mesh::<u16>(&bells(CORES_MAX), 1);
-    for (core, own) in (0..).zip(&mut boxes) {
-        own.try_send(200, core).expect("room");
-        own.flush();
+    for (core, mailboxes) in (0..).zip(&mut boxes) {
+        mailboxes.try_send(200, core).expect("room");
+        mailboxes.flush();
     }
     assert!(std::iter::from_fn(|| boxes[200].recv()).eq((0..256).map(|core| (core, core))));
 }
@@ -106,11 +106,11 @@ fn messages_of_one_pair_stay_in_order_across_threads() {
 }
 
 #[test]
-fn a_lane_to_a_core_rings_it_and_says_when_it_is_full() {
+fn a_channel_to_a_core_rings_it_and_says_when_it_is_full() {
     let bell = CoreWaker::new();
-    let (sender, mut receiver) = lane_to_core::<u32>(2, &bell);
+    let (sender, mut receiver) = channel_to_core::<u32>(2, &bell);
     assert_eq!((sender.try_send(1), sender.try_send(2)), (Ok(()), Ok(())));
-    assert_eq!(sender.clone().try_send(3), Err(LaneError::Full(3)));
+    assert_eq!(sender.clone().try_send(3), Err(ChannelError::Full(3)));
     assert!(bell.take());
     assert_eq!((receiver.try_recv(), receiver.try_recv(), receiver.try_recv()), (Some(1), Some(2), None));
     assert!(!receiver.is_closed());
@@ -119,26 +119,26 @@ fn a_lane_to_a_core_rings_it_and_says_when_it_is_full() {
 }
 
 #[test]
-fn a_lane_without_a_receiver_hands_messages_back() {
-    let (sender, receiver) = lane_from_core::<Arc<()>>(2);
+fn a_channel_without_a_receiver_hands_messages_back() {
+    let (sender, receiver) = channel_from_core::<Arc<()>>(2);
     let message = Arc::new(());
     assert_eq!(sender.try_send(message.clone()), Ok(()));
     drop(receiver);
     assert_eq!(Arc::strong_count(&message), 1, "what was queued is dropped with the receiver");
-    assert!(matches!(sender.try_send(message), Err(LaneError::Closed(_))));
+    assert!(matches!(sender.try_send(message), Err(ChannelError::Closed(_))));
 }
 
 #[test]
 fn a_waiting_task_gets_every_message_and_then_the_end() {
     const COUNT: u64 = 50_000;
-    let (sender, mut receiver) = lane_from_core::<u64>(32);
+    let (sender, mut receiver) = channel_from_core::<u64>(32);
     let senders: Vec<_> = (0..2)
         .map(|_| {
             let sender = sender.clone();
             thread::spawn(move || {
                 for i in 0..COUNT {
                     let mut message = i;
-                    while let Err(LaneError::Full(back)) = sender.try_send(message) {
+                    while let Err(ChannelError::Full(back)) = sender.try_send(message) {
                         message = back;
                         thread::yield_now();
                     }

@@ -292,7 +292,7 @@ impl Quic {
                 self.admission.refused.failed += 1;
                 self.admission.last_failure = Some(FailedHandshake { remote, reason: error.cause.into() });
                 if let Some(meta) = error.response {
-                    self.queue_answer(meta);
+                    self.queue_response(meta);
                 }
             }
         }
@@ -301,7 +301,7 @@ impl Quic {
     /// Makes the client start again, with proof of its address and with a connection id that leads to `core`.
     fn retry(&mut self, incoming: Incoming, core: u16) {
         match self.cid_target.with(core, || self.endpoint.retry(incoming, &mut self.scratch)) {
-            Ok(meta) => self.queue_answer(meta),
+            Ok(meta) => self.queue_response(meta),
             Err(error) => self.endpoint.ignore(error.into_incoming()),
         }
     }
@@ -312,11 +312,11 @@ impl Quic {
             (reason, &self.admission.crypto, self.server.clone())
         else {
             let meta = self.endpoint.refuse(incoming, &mut self.scratch);
-            return self.queue_answer(meta);
+            return self.queue_response(meta);
         };
         config.crypto = Arc::new(crypto.refusing(reason));
         match self.endpoint.accept(incoming, at, &mut self.scratch, Some(Arc::new(config))) {
-            Err(error) => error.response.into_iter().for_each(|meta| self.queue_answer(meta)),
+            Err(error) => error.response.into_iter().for_each(|meta| self.queue_response(meta)),
             // The packet is not the start of the hello. That one gets the refusal.
             Ok((handle, _)) => drop(self.endpoint.handle_event(handle, EndpointEvent::drained())),
         }

@@ -32,7 +32,7 @@ type Set<T> = std::collections::HashSet<T, RandomState>;
 
 /// The limit on responses that belong to no connection (refusals, retries, version negotiation, stateless resets) and
 /// wait for the next `poll_transmit`. The excess is dropped: they are best effort, and mostly caused by floods.
-const ANSWERS_MAX: usize = 256;
+const RESPONSES_MAX: usize = 256;
 
 /// One connection.
 pub(super) struct Conn {
@@ -110,7 +110,7 @@ pub struct Quic {
     dirty: VecDeque<u32>,
     /// Bytes that the first connection in `dirty` has sent since it became the first.
     burst_bytes: usize,
-    answers: VecDeque<(quinn_proto::Transmit, Vec<u8>)>,
+    responses: VecDeque<(quinn_proto::Transmit, Vec<u8>)>,
     /// The endpoint writes its responses here.
     pub(super) scratch: Vec<u8>,
 }
@@ -143,7 +143,7 @@ impl Quic {
             touched: VecDeque::new(),
             dirty: VecDeque::new(),
             burst_bytes: 0,
-            answers: VecDeque::new(),
+            responses: VecDeque::new(),
             scratch: Vec::new(),
         }
     }
@@ -190,7 +190,7 @@ impl Quic {
                 }
             }
             Some(DatagramEvent::NewConnection(incoming)) => self.admit(at, incoming),
-            Some(DatagramEvent::Response(meta)) => self.queue_answer(meta),
+            Some(DatagramEvent::Response(meta)) => self.queue_response(meta),
         }
     }
 
@@ -261,10 +261,10 @@ impl Quic {
     /// full are first next time.
     pub fn poll_transmit(&mut self, now: Tick, batch: &mut Transmits) -> usize {
         let before = batch.len();
-        while let Some((_, answer)) = self.answers.front_mut() {
+        while let Some((_, response)) = self.responses.front_mut() {
             let Some(buffer) = batch.buffer() else { return batch.len() - before };
-            std::mem::swap(buffer, answer);
-            if let Some((meta, _)) = self.answers.pop_front() {
+            std::mem::swap(buffer, response);
+            if let Some((meta, _)) = self.responses.pop_front() {
                 batch.commit(&meta, Port::Shared);
             }
         }
@@ -299,7 +299,7 @@ impl Quic {
         !(self.events.is_empty()
             && self.touched.is_empty()
             && self.dirty.is_empty()
-            && self.answers.is_empty())
+            && self.responses.is_empty())
     }
 
     /// Connections turned away since the start.
@@ -453,9 +453,9 @@ impl Quic {
         }
     }
 
-    pub(super) fn queue_answer(&mut self, meta: quinn_proto::Transmit) {
-        if self.answers.len() < ANSWERS_MAX {
-            self.answers.push_back((meta, std::mem::take(&mut self.scratch)));
+    pub(super) fn queue_response(&mut self, meta: quinn_proto::Transmit) {
+        if self.responses.len() < RESPONSES_MAX {
+            self.responses.push_back((meta, std::mem::take(&mut self.scratch)));
         }
     }
 

@@ -19,7 +19,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub use data::SECTOR_BYTES;
-pub use faults::{Asked, DiskFaults, Fault, OpKind};
+pub use faults::{DiskFaults, Fault, OpKind, OpRequest};
 pub use image::DiskImage;
 pub use trace::{Replay, Trace, TraceDisk};
 
@@ -34,7 +34,7 @@ use crate::sim::SimRng;
 /// The default limit on operations in flight.
 const OPS_MAX: usize = 256;
 
-type FaultChooser = Box<dyn FnMut(Asked<'_>) -> Option<Fault>>;
+type FaultChooser = Box<dyn FnMut(OpRequest<'_>) -> Option<Fault>>;
 
 /// An operation that is not due yet.
 struct Running {
@@ -114,7 +114,7 @@ impl SimDisk {
     }
 
     /// Calls `chooser` for each later operation. If it returns no fault, the random faults apply.
-    pub fn choose_faults(&mut self, chooser: impl FnMut(Asked<'_>) -> Option<Fault> + 'static) {
+    pub fn choose_faults(&mut self, chooser: impl FnMut(OpRequest<'_>) -> Option<Fault> + 'static) {
         self.chooser = Some(Box::new(chooser));
     }
 
@@ -223,7 +223,7 @@ impl SimDisk {
                 if result.is_ok() { self.machine.finish(ticket) } else { self.machine.fail(ticket) }
             }
             match (token, file) {
-                (Some(token), _) => self.answer(token, result),
+                (Some(token), _) => self.complete(token, result),
                 (None, Some(file)) => self.end_if_idle(file),
                 (None, None) => {}
             }
@@ -232,7 +232,7 @@ impl SimDisk {
         self.close_idle();
     }
 
-    fn answer(&mut self, token: Token, result: Result<Outcome, DiskError>) {
+    fn complete(&mut self, token: Token, result: Result<Outcome, DiskError>) {
         self.counts.answered += 1;
         self.counts.errors += u64::from(result.is_err());
         self.done.push_back(Done { token, result });
@@ -254,7 +254,7 @@ impl SimDisk {
         let idle: Vec<FileId> = self.closing.keys().copied().filter(|file| !self.is_busy(*file)).collect();
         for file in idle {
             if let Some(token) = self.closing.remove(&file) {
-                self.answer(token, Ok(Outcome::Done));
+                self.complete(token, Ok(Outcome::Done));
                 self.close_now(file);
             }
         }
@@ -271,9 +271,9 @@ impl SimDisk {
     fn retry_locks(&mut self) {
         for lock in std::mem::take(&mut self.waiting) {
             if self.try_lock(lock.file, lock.kind) {
-                self.answer(lock.token, Ok(Outcome::Done));
+                self.complete(lock.token, Ok(Outcome::Done));
             } else if lock.until <= self.now {
-                self.answer(lock.token, Err(DiskError::Locked));
+                self.complete(lock.token, Err(DiskError::Locked));
             } else {
                 self.waiting.push(lock);
             }
@@ -304,8 +304,8 @@ impl SimDisk {
             let file = file_of(op)?;
             self.machine.opened(file).map(|(_, path)| path)
         });
-        let asked = Asked { number: self.counts.asked, kind, path };
-        let chosen = self.chooser.as_mut().and_then(|chooser| chooser(asked));
+        let request = OpRequest { number: self.counts.asked, kind, path };
+        let chosen = self.chooser.as_mut().and_then(|chooser| chooser(request));
         let fault = chosen.or_else(|| self.faults.draw(kind, &mut self.rng));
         self.counts.faults += u64::from(fault.is_some());
         fault

@@ -11,9 +11,11 @@ mod disk;
 mod net;
 mod rng;
 
+pub use crate::released::sim::*;
 pub use clock::SimClock;
 pub use disk::{
-    Asked, DiskCounts, DiskFaults, DiskImage, Fault, OpKind, Replay, SECTOR_BYTES, SimDisk, Trace, TraceDisk,
+    DiskCounts, DiskFaults, DiskImage, Fault, OpKind, OpRequest, Replay, SECTOR_BYTES, SimDisk, Trace,
+    TraceDisk,
 };
 pub use net::{Delivery, Faults, NetCounts, SimNet};
 pub use rng::SimRng;

@@ -298,17 +298,17 @@ mod tests {
         Transmit { remote: SocketAddr::from(REMOTE), local_ip: None, ecn: None, segment_size, contents }
     }
 
-    /// Sends one transmit and records the trains; `answer` stands in for the kernel.
+    /// Sends one transmit and records the trains; `kernel` stands in for the system call.
     fn run(
         trains: &mut Trains,
         len: usize,
         size: usize,
-        mut answer: impl FnMut(usize) -> Sent,
+        mut kernel: impl FnMut(usize) -> Sent,
     ) -> (bool, SendOutcome, Vec<usize>) {
         let contents = vec![1; len];
         let (mut outcome, mut seen) = (SendOutcome::default(), Vec::new());
         let done = trains.send(&transmit(&contents, Some(size)), &mut outcome, |part, _| {
-            let sent = answer(part.len());
+            let sent = kernel(part.len());
             if matches!(sent, Sent::Yes) {
                 seen.push(part.len());
             }

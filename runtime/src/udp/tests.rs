@@ -248,7 +248,7 @@ fn without_steering_every_core_has_its_own_port() {
 }
 
 #[test]
-fn an_answer_leaves_from_the_address_that_was_called() {
+fn a_reply_leaves_from_the_address_that_was_called() {
     let called = IpAddr::from([127, 0, 0, 2]);
     let mut server = single(ANY);
     let mut client = single(V4);
@@ -256,8 +256,8 @@ fn an_answer_leaves_from_the_address_that_was_called() {
     client.send([transmit(to, b"hello", None)]);
     let got = receive(&mut server, 1).remove(0);
     assert_eq!((got.remote, got.local_ip), (client.local_addr(), Some(called)));
-    let answer = Transmit { local_ip: got.local_ip, ..transmit(got.remote, b"hello yourself", None) };
-    assert_eq!(server.send([answer]).datagrams, 1);
+    let reply = Transmit { local_ip: got.local_ip, ..transmit(got.remote, b"hello yourself", None) };
+    assert_eq!(server.send([reply]).datagrams, 1);
     assert_eq!(receive(&mut client, 1)[0].remote, to);
 }
 

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use felix_runtime::Clock;
 use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, Wake, spawn_core};
-use felix_runtime::mailbox::{Credit, Full, Mailboxes, lane_from_core, lane_to_core, mesh};
+use felix_runtime::mailbox::{Credit, Full, Mailboxes, channel_from_core, channel_to_core, mesh};
 use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, PortSocket, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
 
@@ -98,7 +98,7 @@ fn a_deadline_that_has_passed_ends_the_wait_at_once() {
 #[test]
 fn a_ring_from_another_thread_ends_the_wait() {
     for spin in SPINS {
-        let (heard, mut hearing) = lane_from_core::<()>(1);
+        let (heard, mut hearing) = channel_from_core::<()>(1);
         let (join, _, waker) = one_core(spin, move |mut io| async move {
             for _ in 0..1_000 {
                 assert_eq!(io.wait(Some(io.now() + LONG)), Wake::Rung);
@@ -127,14 +127,14 @@ fn a_ring_before_the_wait_is_not_lost() {
 #[test]
 fn an_ordinary_thread_and_a_core_talk_both_ways() {
     let bell = CoreWaker::new();
-    let (request_sender, mut requests) = lane_to_core::<u32>(8, &bell);
-    let (answer, mut answers) = lane_from_core::<u32>(8);
+    let (request_sender, mut requests) = channel_to_core::<u32>(8, &bell);
+    let (reply, mut replies) = channel_from_core::<u32>(8);
     let (mut sockets, _) = sockets(1);
     let join =
         spawn_core(spec(0, Clock::start(), &bell, Duration::ZERO), sockets.remove(0), |mut io| async move {
             while !requests.is_closed() {
                 while let Some(question) = requests.try_recv() {
-                    answer.try_send(question * 2).expect("the asker reads each answer");
+                    reply.try_send(question * 2).expect("the asker reads each answer");
                 }
                 assert_ne!(io.wait(Some(io.now() + LONG)), Wake::Deadline);
             }
@@ -142,11 +142,11 @@ fn an_ordinary_thread_and_a_core_talk_both_ways() {
         .expect("the core starts");
     for i in 0..1_000 {
         request_sender.try_send(i).expect("one question at a time");
-        assert_eq!(futures::executor::block_on(answers.recv()), Some(i * 2));
+        assert_eq!(futures::executor::block_on(replies.recv()), Some(i * 2));
     }
     drop(request_sender);
     join.join().expect("the core ends");
-    assert_eq!(futures::executor::block_on(answers.recv()), None);
+    assert_eq!(futures::executor::block_on(replies.recv()), None);
 }
 
 #[test]

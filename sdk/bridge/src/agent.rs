@@ -51,12 +51,12 @@ struct PairAgent<'a> {
 pub async fn run(bridge: Bridge, listen: Option<SocketAddr>) -> Outcome {
     bridge.source.check().and(bridge.destination.check())?;
     let mut interrupt = interrupt::first()?;
-    let lives = Vec::from_iter(bridge.pairs.iter().cloned().map(Live::new));
+    let live_pairs = Vec::from_iter(bridge.pairs.iter().cloned().map(Live::new));
     if let Some(address) = listen.or(bridge.listen) {
-        monitor::serve(address, lives.clone()).await?;
+        monitor::serve(address, live_pairs.clone()).await?;
     }
     let agent = &Agent { bridge, budget: Arc::default(), announced: OnceCell::new() };
-    let pairs = agent.bridge.pairs.iter().zip(&lives);
+    let pairs = agent.bridge.pairs.iter().zip(&live_pairs);
     let mut pairs = Vec::from_iter(pairs.map(|(pair, live)| PairAgent {
         agent,
         pair,
@@ -232,8 +232,8 @@ impl PairAgent<'_> {
             shard: 0,
         };
         if link.destination.stream.shards > shards {
-            self.live.log(
-                "warning: the destination got its added shards before the older records were copied, so a reader that \
+            self.live.warn(
+                "the destination got its added shards before the older records were copied, so a reader that \
                  replays it may see a moved key out of order",
             );
         }
@@ -316,11 +316,12 @@ impl PairAgent<'_> {
 
     /// Saves the state if this is the active agent. Unless it `stays`, it gives up the pair.
     async fn publish(&self, problem: Option<Problem>, stays: bool) -> Outcome<State> {
-        let (bridge, own) = (&self.agent.bridge, self.live.state());
+        let (bridge, current) = (&self.agent.bridge, self.live.state());
         let change = |state: &mut State| {
-            let is_active = state.agent.as_ref() == Some(&bridge.trail.agent) && state.agent == own.agent;
-            let (agent, anchor) = (own.agent.clone().filter(|_| stays), bridge.trail.latest());
-            *state = State { agent, anchor, problem: problem.clone(), version: state.version, ..own.clone() };
+            let is_active = state.agent.as_ref() == Some(&bridge.trail.agent) && state.agent == current.agent;
+            let (agent, anchor) = (current.agent.clone().filter(|_| stays), bridge.trail.latest());
+            *state =
+                State { agent, anchor, problem: problem.clone(), version: state.version, ..current.clone() };
             is_active
         };
         Store::open(bridge, self.pair).await?.update(change).await

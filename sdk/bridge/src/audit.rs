@@ -220,7 +220,7 @@ impl Writer {
         let mut batch = Vec::new();
         while queue.recv_many(&mut batch, ENTRIES_MAX).await > 0 {
             let (entries, senders): (Vec<_>, Vec<_>) =
-                batch.drain(..).map(|own| (own.entry, own.written)).unzip();
+                batch.drain(..).map(|queued| (queued.entry, queued.written)).unzip();
             let outcome = self.append(entries).await;
             let outcome = outcome.map_err(|failure| failure.while_doing("cannot write to the audit stream"));
             senders.into_iter().for_each(|written| drop(written.send(outcome.clone())));
@@ -232,7 +232,7 @@ impl Writer {
             Some(stream) => stream,
             None => self.open().await?,
         };
-        let mut own = self.latest.borrow().clone();
+        let mut anchor = self.latest.borrow().clone();
         loop {
             let mut previous = self.previous.clone();
             let payloads = Vec::from_iter(entries.iter_mut().map(|entry| {
@@ -253,10 +253,10 @@ impl Writer {
                 (self.previous, self.stream) = (previous, Some(stream));
                 return Ok(());
             };
-            if let Some(own) = own.take()
-                && !own.holds(&stream).await?
+            if let Some(anchor) = anchor.take()
+                && !anchor.holds(&stream).await?
             {
-                entries.insert(0, Entry::new(Event::Broken { offset: own.offset }, &self.agent));
+                entries.insert(0, Entry::new(Event::Broken { offset: anchor.offset }, &self.agent));
             }
             let last = stream.last(0, &stream.stats(0, 0).await?).await?;
             (self.next, self.previous) =

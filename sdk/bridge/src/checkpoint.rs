@@ -5,6 +5,7 @@
 use felix_sdk_client::Record;
 use serde::{Deserialize, Serialize};
 
+use super::due::with_due_time;
 use super::link::{End, Found, Link};
 use super::state::{Lag, State};
 use super::{Failure, Outcome, each, now_ms, stopped, unix_ms};
@@ -115,7 +116,11 @@ impl Checkpoint {
             record.headers.pop();
             let original =
                 source.first(shard, next - 1).await?.filter(|found| found.stored.offset.0 == next - 1);
-            has_diverged = original.is_some_and(|own| own.record.encode(true) != record.encode(true));
+            // Agents of earlier releases copied a delay unchanged.
+            let copied = record.encode(true);
+            has_diverged = original.is_some_and(|original| {
+                original.record.encode(true) != copied && with_due_time(original).encode(true) != copied
+            });
         }
         if has_diverged {
             return Err(stopped(format!(
@@ -190,7 +195,7 @@ impl State {
             for (shard, boundary) in (0..).zip(&growth.boundaries) {
                 let next = self.checkpoint(shard).source;
                 if next < *boundary
-                    && source.first(shard, next).await?.is_some_and(|own| own.stored.offset.0 < *boundary)
+                    && source.first(shard, next).await?.is_some_and(|first| first.stored.offset.0 < *boundary)
                 {
                     return Ok(growth.from);
                 }

@@ -9,8 +9,12 @@ use std::time::Duration;
 
 use felix_sdk_client::internal::{Backoff, jitter_seed};
 use felix_sdk_client::limits::STREAM_WINDOW_BYTES;
-use felix_sdk_client::{ConditionError, Item, Log, Notice, RequestError, Shards, Start, Subscription};
+use felix_sdk_client::{
+    ConditionError, Item, Log, Notice, RequestError, ShardStats, Shards, Start, Subscription,
+};
+use felix_wire::client::directive::DELIVER_AT_HEADER;
 use felix_wire::client::{Entry, Headers, Records, RecordsBuilder};
+use felix_wire::compression::{Codec, RUN_BYTES_MIN};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use futures::stream::FuturesOrdered;
@@ -21,6 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::audit::{Event, Intent, Receipt, Trail, sha256};
 use super::checkpoint::{Checkpoint, ORIGIN_HEADER, cycle, offset_in};
+use super::due::{AppendTimes, is_timing};
 use super::link::Link;
 use super::monitor::Live;
 use super::side::{DESTINATION, SOURCE};
@@ -40,14 +45,16 @@ const MEMORY_BYTES: usize = 48 << 20;
 /// The shards that may read a backlog at once. Each fills its subscription's receive window.
 const BACKLOG_READERS: usize = 8;
 /// How long a shard reads its backlog while others wait.
-const TURN: Duration = Duration::from_secs(2);
+const TIME_SLICE: Duration = Duration::from_secs(2);
 /// The least time between two audit results of a shard.
 const TICK: Duration = Duration::from_secs(1);
+/// How often a shard looks again whether its source is compressed.
+const CODEC_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The limits that all shards of an agent share.
 pub struct Budget {
     memory: Semaphore,
-    turns: Semaphore,
+    backlog_readers: Semaphore,
     lookups: Semaphore,
 }
 
@@ -65,6 +72,8 @@ pub struct Copier {
 
 struct Transfer<'a> {
     records: Records,
+    /// For a destination that names no codec.
+    codec: Option<Codec>,
     from: Checkpoint,
     end: Checkpoint,
     _memory: SemaphorePermit<'a>,
@@ -83,6 +92,7 @@ struct Reader {
     /// When a batch may leave without being full.
     due: Instant,
     capacity: usize,
+    append_times: AppendTimes,
 }
 
 struct Batch {
@@ -92,8 +102,9 @@ struct Batch {
 
 impl Default for Budget {
     fn default() -> Budget {
-        let [memory, turns, lookups] = [MEMORY_BYTES, BACKLOG_READERS, LOOKUPS_AT_ONCE].map(Semaphore::new);
-        Budget { memory, turns, lookups }
+        let [memory, backlog_readers, lookups] =
+            [MEMORY_BYTES, BACKLOG_READERS, LOOKUPS_AT_ONCE].map(Semaphore::new);
+        Budget { memory, backlog_readers, lookups }
     }
 }
 
@@ -152,20 +163,26 @@ impl Copier {
         queue: &mpsc::Sender<Announced<'a>>,
     ) -> Outcome {
         let (Copier { link, budget, .. }, shard) = (self, self.shard);
-        let backlog_end = link.source.stats(shard, from.source).await?.tail.0;
-        let mut turn = if from.source < backlog_end { budget.turns.acquire().await.ok() } else { None };
-        let (mut reader, mut turn_began) = (self.subscribe(from.source).await?, Instant::now());
+        let stats = link.source.stats(shard, from.source).await?;
+        let (backlog_end, mut codec) = (stats.tail.0, codec_like(&stats));
+        // A new shard does not show yet what its publishers do.
+        let mut codec_due =
+            Instant::now() + if stats.bytes < BATCH_BYTES as u64 { Duration::ZERO } else { CODEC_INTERVAL };
+        let mut permit =
+            if from.source < backlog_end { budget.backlog_readers.acquire().await.ok() } else { None };
+        let (mut reader, mut slice_began) = (self.subscribe(from.source).await?, Instant::now());
         let mut may_continue = |is_behind: bool| {
-            if !is_behind || turn.is_none() {
-                (turn, turn_began) =
-                    (is_behind.then(|| budget.turns.try_acquire().ok()).flatten(), Instant::now());
+            if !is_behind || permit.is_none() {
+                (permit, slice_began) =
+                    (is_behind.then(|| budget.backlog_readers.try_acquire().ok()).flatten(), Instant::now());
             }
             !is_behind
-                || turn.is_some() && (turn_began.elapsed() < TURN || budget.turns.available_permits() > 0)
+                || permit.is_some()
+                    && (slice_began.elapsed() < TIME_SLICE || budget.backlog_readers.available_permits() > 0)
         };
         loop {
             while reader.held.is_none() {
-                match timeout(TURN, reader.subscription.next_item()).await {
+                match timeout(TIME_SLICE, reader.subscription.next_item()).await {
                     Ok(item) => {
                         reader.held = Some(item.ok_or_else(|| Failure::other("the subscription has ended"))?)
                     }
@@ -174,6 +191,10 @@ impl Copier {
             }
             let Some(Batch { records, source_end }) = reader.batch(link, shard).await? else { continue };
             let bytes = records.encoded_len();
+            if bytes >= RUN_BYTES_MIN && Instant::now() >= codec_due {
+                codec = codec_like(&link.source.stats(shard, source_end).await?);
+                codec_due = Instant::now() + CODEC_INTERVAL;
+            }
             let mut room = std::pin::pin!(async {
                 (queue.reserve().await, budget.memory.acquire_many(bytes as u32).await)
             });
@@ -199,7 +220,10 @@ impl Copier {
                 principals,
             };
             let intent = self.trail.queue(link, Event::Intent(intent)).await;
-            place.send(Announced { transfer: Transfer { records, from, end, _memory: memory }, intent });
+            place.send(Announced {
+                transfer: Transfer { records, codec, from, end, _memory: memory },
+                intent,
+            });
             if !may_continue(reader.held.is_some() || source_end < backlog_end) {
                 return Ok(());
             }
@@ -211,32 +235,48 @@ impl Copier {
         let options = source.cluster.bulk.subscribe(&pair.source).shards(Shards::One(self.shard));
         let options = options.from(Start::Offset(Offset(from))).incarnation(Some(source.stream.incarnation));
         let subscription = step(SOURCE, options.buffer_bytes(READ_BUFFER_BYTES).open()).await?;
-        Ok(Reader { subscription, held: None, due: Instant::now(), capacity: 0 })
+        Ok(Reader {
+            subscription,
+            held: None,
+            due: Instant::now(),
+            capacity: 0,
+            append_times: AppendTimes::default(),
+        })
     }
 
     /// Sends each batch once its intent is stored, without waiting for the previous ack.
-    async fn write(
+    ///
+    /// Every write must go through `in_flight`. A write that is not polled can hold a lock of the client that others need.
+    async fn write<'a>(
         &self,
         writer: NonZeroU64,
         mut acked: Checkpoint,
-        mut announced: mpsc::Receiver<Announced<'_>>,
+        mut announced: mpsc::Receiver<Announced<'a>>,
     ) -> Outcome {
         let shard = self.shard;
         let cleared = futures::stream::poll_fn(|cx| announced.poll_recv(cx)).then(Announced::cleared);
         let (mut cleared, mut in_flight) = (std::pin::pin!(cleared.fuse()), FuturesOrdered::new());
         let (mut reported, mut tick, mut progressed, mut drains) =
             (acked, Instant::now() + TICK, Instant::now(), false);
+        let start = |transfer: Transfer<'a>, is_first: bool| {
+            let sent = self.send(writer, transfer.records.clone(), transfer.codec, transfer.from);
+            // A forced yield could reorder the requests.
+            unconstrained(sent).map(move |sent| (sent, transfer, is_first))
+        };
         while !cleared.is_done() || !in_flight.is_empty() {
             if in_flight.is_empty() {
                 (drains, progressed) = (false, Instant::now());
             }
             tokio::select! {
                 biased;
-                Some((mut sent, transfer)) = in_flight.next() => {
+                Some((sent, transfer, is_first)) = in_flight.next() => {
                     let Transfer { records, from, end, .. } = &transfer;
                     // It overtook the previous write on another QUIC stream, and so will have those after it.
-                    if matches!(sent, Err(ConditionError::OffsetMismatch { tail }) if tail.0 < from.destination) {
-                        (sent, drains) = (self.send(writer, records.clone(), *from).await, true);
+                    let overtook = matches!(sent, Err(ConditionError::OffsetMismatch { tail }) if tail.0 < from.destination);
+                    if overtook && is_first {
+                        drains = true;
+                        in_flight.push_front(start(transfer, false));
+                        continue;
                     }
                     sent.map_err(|error| self.explain(error, &transfer))?;
                     (acked, progressed) = (*end, Instant::now());
@@ -244,9 +284,7 @@ impl Copier {
                 }
                 next = cleared.next(), if !cleared.is_done() && !drains && in_flight.len() < IN_FLIGHT_MAX => {
                     let Some(transfer) = next.transpose()? else { continue };
-                    // A forced yield could reorder the requests.
-                    let sent = unconstrained(self.send(writer, transfer.records.clone(), transfer.from));
-                    in_flight.push_back(sent.map(|sent| (sent, transfer)));
+                    in_flight.push_back(start(transfer, true));
                 }
                 () = tokio::time::sleep_until(tick) => {
                     tick = Instant::now() + TICK;
@@ -267,9 +305,10 @@ impl Copier {
         &self,
         writer: NonZeroU64,
         records: Records,
+        codec: Option<Codec>,
         from: Checkpoint,
     ) -> Result<(), ConditionError> {
-        self.bulk.append(self.shard, writer, records, Offset(from.destination)).await
+        self.bulk.append_with(codec, self.shard, writer, records, Offset(from.destination)).await
     }
 
     fn explain(&self, error: ConditionError, transfer: &Transfer<'_>) -> Failure {
@@ -288,6 +327,11 @@ impl Copier {
     }
 }
 
+/// The codec that keeps a copy about as small as this source, if the source's publishers compress by themselves.
+fn codec_like(source: &ShardStats) -> Option<Codec> {
+    source.uncompressed_bytes.filter(|plain| source.bytes < plain - plain / 8).map(|_| Codec::Zstd)
+}
+
 impl<'a> Announced<'a> {
     async fn cleared(self) -> Outcome<Transfer<'a>> {
         self.intent.written().await.map(|()| self.transfer)
@@ -304,12 +348,24 @@ impl Reader {
                 Item::Event(event) => {
                     let (entry, offset) =
                         (self.subscription.entry_of(event), event.offset.unwrap_or_default().0);
+                    let appended_at = self.subscription.appended_at();
+                    let due_ms =
+                        self.append_times.due_ms(&entry, appended_at, &link.source, shard, offset).await?;
                     let mut has_returned = false;
                     headers.clear();
-                    for (name, value) in entry.headers.iter() {
+                    for (name, value) in
+                        entry.headers.iter().filter(|(name, _)| due_ms.is_none() || !is_timing(name))
+                    {
                         has_returned |= name == ORIGIN_HEADER
                             && offset_in(value.unwrap_or_default(), &link.destination.id).is_some();
                         Headers::push(&mut headers, name, value);
+                    }
+                    if let Some(due_ms) = due_ms {
+                        Headers::push(
+                            &mut headers,
+                            DELIVER_AT_HEADER.as_bytes(),
+                            Some(due_ms.to_string().as_bytes()),
+                        );
                     }
                     origin.truncate(link.source.id.len() + 1);
                     write!(origin, "{offset}").expect("a vector grows");

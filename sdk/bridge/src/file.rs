@@ -138,7 +138,7 @@ impl Name {
 impl Pair {
     /// Whether either stream has this name, with or without its namespace.
     pub fn has(&self, name: &str) -> bool {
-        [&self.source, &self.destination].iter().any(|own| own.0 == name || own.stream() == name)
+        [&self.source, &self.destination].iter().any(|side| side.0 == name || side.stream() == name)
     }
 }
 

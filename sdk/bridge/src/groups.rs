@@ -54,10 +54,7 @@ pub async fn follow(link: &Link, store: &Store, live: &Live) -> Infallible {
         let warnings =
             warnings.unwrap_or_else(|failure| vec![format!("group positions are not copied: {failure}")]);
         let known = std::mem::replace(&mut live.lock().state.warnings, warnings.clone());
-        warnings
-            .iter()
-            .filter(|own| !known.contains(own))
-            .for_each(|own| live.log(&format!("warning: {own}")));
+        warnings.iter().filter(|warning| !known.contains(warning)).for_each(|warning| live.warn(warning));
         tokio::time::sleep(began.elapsed().max(INTERVAL)).await;
     }
 }
@@ -68,29 +65,34 @@ pub async fn capture(source: &End, before: &Captured, room: Room) -> Outcome<Cap
     let mut now = positions::capture_with(&cluster.client, stream, "the copy", room)
         .await
         .map_err(|failure| failure.while_doing(SOURCE))?;
-    let open = |own: &BackupGroup| cluster.client.group((&stream.namespace, &stream.stream), &own.group);
+    let open = |group: &BackupGroup| cluster.client.group((&stream.namespace, &stream.stream), &group.group);
     let mut earlier =
-        BTreeMap::from_iter(before.groups.iter().map(|own| ((own.group.clone(), own.shard), own)));
-    for own in &mut now.groups {
-        let position = earlier.remove(&(own.group.clone(), own.shard)).map_or(0, |earlier| earlier.position);
-        if position < own.position {
-            let status = step(SOURCE, open(own)?.status(own.shard)).await?;
+        BTreeMap::from_iter(before.groups.iter().map(|group| ((group.group.clone(), group.shard), group)));
+    for group in &mut now.groups {
+        let position =
+            earlier.remove(&(group.group.clone(), group.shard)).map_or(0, |earlier| earlier.position);
+        if position < group.position {
+            let status = step(SOURCE, open(group)?.status(group.shard)).await?;
             // A trim has moved it past records that the destination may still have.
-            if status.lost_records > 0 && own.position <= status.start.0 {
-                own.position = position;
+            if status.lost_records > 0 && group.position <= status.start.0 {
+                group.position = position;
             }
         }
     }
     // A deleted group starts again at the oldest record. One that is only hidden from this token causes an error.
-    for own in earlier.into_values() {
-        let position = step(SOURCE, open(own)?.describe(own.shard)).await?.committed.map_or(0, Offset::get);
-        now.groups.push(BackupGroup { position, ..position_only(own) });
+    for group in earlier.into_values() {
+        let position =
+            step(SOURCE, open(group)?.describe(group.shard)).await?.committed.map_or(0, Offset::get);
+        now.groups.push(BackupGroup { position, ..position_only(group) });
     }
-    for mut own in before.kafka_groups.iter().cloned() {
-        if !now.kafka_groups.iter().any(|other| other.namespace == own.namespace && other.group == own.group)
+    for mut group in before.kafka_groups.iter().cloned() {
+        if !now
+            .kafka_groups
+            .iter()
+            .any(|other| other.namespace == group.namespace && other.group == group.group)
         {
-            own.offsets.offsets.retain(|_, _| !now.warnings.is_empty());
-            now.kafka_groups.push(own);
+            group.offsets.offsets.retain(|_, _| !now.warnings.is_empty());
+            now.kafka_groups.push(group);
         }
     }
     Ok(now)
@@ -100,7 +102,7 @@ pub async fn capture(source: &End, before: &Captured, room: Room) -> Outcome<Cap
 pub async fn hand_over(destination: &End, state: &State, captured: Captured) -> Outcome<usize> {
     let translated = translate(destination, state, captured, &mut Translations::new()).await?;
     apply(destination, state, &translated, &Captured::default()).await?;
-    Ok(BTreeSet::from_iter(translated.groups.iter().map(|own| &own.group)).len()
+    Ok(BTreeSet::from_iter(translated.groups.iter().map(|group| &group.group)).len()
         + translated.kafka_groups.len())
 }
 
@@ -132,8 +134,8 @@ impl Carried {
             self.translated = translated;
         }
         // Deleted groups are forgotten once the destination has reset them.
-        before.groups.retain(|own| own.position > 0);
-        before.kafka_groups.retain(|own| !own.offsets.offsets.is_empty());
+        before.groups.retain(|group| group.position > 0);
+        before.kafka_groups.retain(|group| !group.offsets.offsets.is_empty());
         Ok(self.captured.insert(before).warnings.clone())
     }
 }
@@ -214,7 +216,8 @@ fn map_group(group: &mut BackupGroup, mut map: impl FnMut(u64) -> Located) {
 /// Writes the groups that differ from `before`.
 async fn apply(destination: &End, state: &State, now: &Captured, before: &Captured) -> Outcome {
     let End { cluster, stream, .. } = destination;
-    let changed = now.groups.iter().enumerate().filter(|(index, own)| before.groups.get(*index) != Some(own));
+    let changed =
+        now.groups.iter().enumerate().filter(|(index, group)| before.groups.get(*index) != Some(group));
     each(changed, async |(_, saved): (usize, &BackupGroup)| {
         let (group, shard) =
             (cluster.client.group((&stream.namespace, &stream.stream), &saved.group)?, saved.shard);
@@ -236,14 +239,14 @@ async fn apply(destination: &End, state: &State, now: &Captured, before: &Captur
         cluster.call(&["kafka", "groups"], |api, path| api.post_empty::<Value>(path)).await?;
     }
     let cache = cluster.client.cache(name)?;
-    for saved in now.kafka_groups.iter().filter(|own| !before.kafka_groups.contains(own)) {
+    for saved in now.kafka_groups.iter().filter(|group| !before.kafka_groups.contains(group)) {
         // A group that logged in to the stream's namespace follows the stream.
         let login =
             if saved.namespace == state.source.namespace() { &stream.namespace } else { &saved.namespace };
         let key = KafkaOffsets::key(login, &saved.group);
-        let replace = positions::change_kafka(&cache, &key, stream, |own| {
-            own.clone_from(&saved.offsets);
-            own.offsets.len().max(1)
+        let replace = positions::change_kafka(&cache, &key, stream, |offsets| {
+            offsets.clone_from(&saved.offsets);
+            offsets.offsets.len().max(1)
         });
         step(DESTINATION, replace).await?;
     }

@@ -6,6 +6,7 @@ mod agent;
 mod audit;
 mod checkpoint;
 mod copy;
+mod due;
 mod file;
 mod groups;
 mod link;

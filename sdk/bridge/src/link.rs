@@ -217,7 +217,7 @@ impl Link {
             ));
         }
         if destination.shards != source.shards
-            && !source.growth.iter().any(|own| own.from == destination.shards)
+            && !source.growth.iter().any(|growth| growth.from == destination.shards)
         {
             return Err(stopped(format!(
                 "the source has {} shards and the destination has {}; they must match",
@@ -230,8 +230,8 @@ impl Link {
 
 /// A stream's own region, or else every region that was given to a server of its cluster.
 fn regions(info: &SystemInfo, stream: Option<&Stream>) -> Vec<String> {
-    if let Some(own) = stream.and_then(|stream| stream.region.clone()) {
-        return vec![own];
+    if let Some(region) = stream.and_then(|stream| stream.region.clone()) {
+        return vec![region];
     }
     let mut all = BTreeSet::from_iter(info.broker_regions.iter().chain([&info.region_id]).cloned());
     if all.len() > 1 {

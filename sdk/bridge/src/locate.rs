@@ -103,11 +103,11 @@ mod tests {
                 let origin = (!has_foreign || random.random_bool(0.8)).then_some(end.source - 1);
                 log.push(Probe { offset: end.destination - 1, origin });
             }
-            let first = async |at| Ok(log.iter().copied().find(|own| own.offset >= at));
+            let first = async |at| Ok(log.iter().copied().find(|entry| entry.offset >= at));
             for wanted in 0..end.source {
                 let found = search(wanted, 0, end, first).await.unwrap();
                 assert!(found <= end.destination);
-                for copy in log.iter().filter(|own| own.origin >= Some(wanted) || !has_foreign) {
+                for copy in log.iter().filter(|entry| entry.origin >= Some(wanted) || !has_foreign) {
                     assert_eq!(
                         copy.offset >= found,
                         copy.origin >= Some(wanted),

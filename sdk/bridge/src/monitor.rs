@@ -8,9 +8,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use axum::Router;
 use axum::http::StatusCode;
 use axum::routing::get;
-use felix_sdk_tools::output::remark;
+use felix_sdk_tools::output::remark_as;
 use felix_sdk_tools::{date, probes};
 use felix_wire::client::Records;
+use felix_wire::input::journal::Priority;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
@@ -64,16 +65,23 @@ const METRICS: [Metric; 8] = [
         name: "records",
         help: "Records copied.",
         kind: MetricType::Counter,
-        value: |own| own.records as f64,
+        value: |facts| facts.records as f64,
     },
-    Metric { name: "bytes", help: "Bytes copied.", kind: MetricType::Counter, value: |own| own.bytes as f64 },
-    gauge("lag_records", "Records that are not copied yet.", |own| own.state.lag.records as f64),
-    gauge("lag_seconds", "Age of the oldest record that is not copied yet.", |own| own.state.lag.seconds()),
-    gauge("source_seen_timestamp_seconds", "When the lag was last measured.", |own| {
-        own.state.lag.seen_ms as f64 / 1e3
+    Metric {
+        name: "bytes",
+        help: "Bytes copied.",
+        kind: MetricType::Counter,
+        value: |facts| facts.bytes as f64,
+    },
+    gauge("lag_records", "Records that are not copied yet.", |facts| facts.state.lag.records as f64),
+    gauge("lag_seconds", "Age of the oldest record that is not copied yet.", |facts| {
+        facts.state.lag.seconds()
     }),
-    gauge("group_warnings", "Reasons why group positions are not copied.", |own| {
-        own.state.warnings.len() as f64
+    gauge("source_seen_timestamp_seconds", "When the lag was last measured.", |facts| {
+        facts.state.lag.seen_ms as f64 / 1e3
+    }),
+    gauge("group_warnings", "Reasons why group positions are not copied.", |facts| {
+        facts.state.warnings.len() as f64
     }),
     gauge("settings_warnings", "1 if the source's settings are not copied.", |facts| {
         facts.state.settings_warning.is_some().into()
@@ -117,11 +125,11 @@ impl Live {
 
     /// Keeps the more recent lag of the two states, and returns the old state.
     pub fn replace_state(&self, mut state: State) -> State {
-        let own = &mut self.lock().state;
-        if own.source_id == state.source_id && own.lag.seen_ms > state.lag.seen_ms {
-            state.lag = own.lag.clone();
+        let current = &mut self.lock().state;
+        if current.source_id == state.source_id && current.lag.seen_ms > state.lag.seen_ms {
+            state.lag = current.lag.clone();
         }
-        std::mem::replace(own, state)
+        std::mem::replace(current, state)
     }
 
     pub fn checkpoint(&self, shard: u32) -> Checkpoint {
@@ -159,13 +167,26 @@ impl Live {
     pub fn enter(&self, phase: Phase, reason: Option<String>) {
         let mut facts = self.lock();
         if facts.phase != phase || facts.reason != reason {
-            self.log(&reason.as_ref().map_or(phase.name(), |reason| format!("{}: {reason}", phase.name())));
+            let priority = match phase {
+                Phase::Stopped => Priority::Error,
+                Phase::Retrying => Priority::Warning,
+                _ => Priority::Info,
+            };
+            let text = reason.as_ref().map_or(phase.name(), |reason| format!("{}: {reason}", phase.name()));
+            self.log(priority, &text);
             (facts.phase, facts.reason) = (phase, reason);
         }
     }
 
-    pub fn log(&self, message: &str) {
-        remark(&format!("{} {}: {message}", date::utc(date::now_s()).unwrap_or_default(), self.pair));
+    pub fn warn(&self, message: &str) {
+        self.log(Priority::Warning, &format!("warning: {message}"));
+    }
+
+    fn log(&self, priority: Priority, message: &str) {
+        remark_as(
+            priority,
+            &format!("{} {}: {message}", date::utc(date::now_s()).unwrap_or_default(), self.pair),
+        );
     }
 
     /// Names need no escaping.

@@ -66,13 +66,13 @@ pub async fn promote(bridge: &Bridge, wait: Option<Duration>, format: Format) ->
         each(&bridge.pairs, async |pair| Ok(promote_pair(bridge, pair, has_source, wait.is_some()).await))
             .await?;
     let promoted = Vec::from_iter(outcomes.iter().flatten());
-    format.rows(&promoted, &["SOURCE", "DESTINATION", "STATE", "GROUPS", "MISSING RECORDS"], |own| {
-        let Promoted { pair, missing_records, groups, .. } = own;
-        let missing = match own.source_reachable {
+    format.rows(&promoted, &["SOURCE", "DESTINATION", "STATE", "GROUPS", "MISSING RECORDS"], |row| {
+        let Promoted { pair, missing_records, groups, .. } = row;
+        let missing = match row.source_reachable {
             true => missing_records.to_string(),
             false => format!(
                 "{missing_records}, and perhaps those published after {}",
-                show_ms(own.source_seen_ms)
+                show_ms(row.source_seen_ms)
             ),
         };
         vec![
@@ -83,8 +83,8 @@ pub async fn promote(bridge: &Bridge, wait: Option<Duration>, format: Format) ->
             missing,
         ]
     })?;
-    for own in promoted.iter().filter(|_| format == Format::Table) {
-        own.warnings.iter().for_each(|warning| remark(&format!("warning: {}: {warning}", own.pair)));
+    for row in promoted.iter().filter(|_| format == Format::Table) {
+        row.warnings.iter().for_each(|warning| remark(&format!("warning: {}: {warning}", row.pair)));
     }
     failures(bridge, outcomes)
 }
@@ -303,12 +303,12 @@ pub async fn resume(bridge: &Bridge, yes: bool, format: Format) -> Outcome {
         outcomes.push(resume_pair(bridge, pair, yes).await);
     }
     let resumed = Vec::from_iter(outcomes.iter().flatten());
-    format.rows(&resumed, &["SOURCE", "DESTINATION", "SKIPPED RECORDS", "ACCEPTED"], |own| {
-        let accepted = own.accepted.as_deref().unwrap_or("nothing to accept").to_owned();
+    format.rows(&resumed, &["SOURCE", "DESTINATION", "SKIPPED RECORDS", "ACCEPTED"], |row| {
+        let accepted = row.accepted.as_deref().unwrap_or("nothing to accept").to_owned();
         vec![
-            own.pair.source.to_string(),
-            own.pair.destination.to_string(),
-            own.skipped_records.to_string(),
+            row.pair.source.to_string(),
+            row.pair.destination.to_string(),
+            row.skipped_records.to_string(),
             accepted,
         ]
     })?;
@@ -353,7 +353,7 @@ async fn resume_pair(bridge: &Bridge, pair: &Pair, yes: bool) -> Outcome<Resumed
     // A cycle or a diverged source cannot be accepted.
     state.find_checkpoints(&link).await?;
     // Missed tombstones must be accepted by themselves, so after any other reason the pair may stop again.
-    if reason != MAY_HAVE_MISSED && copied.checkpoints.iter().any(|own| own.destination > 0) {
+    if reason != MAY_HAVE_MISSED && copied.checkpoints.iter().any(|checkpoint| checkpoint.destination > 0) {
         state.caught_up =
             same_copy.map_or(Some(CaughtUp::unknown(&link.source.stream)), |_| copied.caught_up);
     }
@@ -388,6 +388,6 @@ pub fn failures<T>(bridge: &Bridge, outcomes: Vec<Outcome<T>>) -> Outcome {
         .pairs
         .iter()
         .zip(outcomes)
-        .filter_map(|(pair, own)| Some(own.err()?.while_doing(&pair.to_string())));
+        .filter_map(|(pair, outcome)| Some(outcome.err()?.while_doing(&pair.to_string())));
     failed.reduce(|all, next| Failure::new(all.kind, format!("{all}\n{next}"))).map_or(Ok(()), Err)
 }

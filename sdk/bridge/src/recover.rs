@@ -13,6 +13,7 @@ use felix_wire::client::Records;
 use serde::Serialize;
 
 use super::audit::{Event, sha256};
+use super::due::with_due_time;
 use super::file::Pair;
 use super::link::{End, Found, Link};
 use super::promote::{compare, failures, save};
@@ -158,8 +159,9 @@ impl<'a> Recovery<'a> {
         }
         save(&self.store, &mut self.state).await?;
         let mut records = Vec::new();
-        for Found { stored, record } in page {
-            let mark = format!("{}/{shard}/{}", source.id, stored.offset);
+        for found in page {
+            let mark = format!("{}/{shard}/{}", source.id, found.stored.offset);
+            let record = with_due_time(found);
             if self.arrived.remove(mark.as_bytes()) {
                 self.report.duplicate_records += 1;
             } else if record.key.as_ref().is_some_and(|key| self.superseded_keys.contains(key)) {

@@ -55,7 +55,9 @@ impl Side {
             }
         }
         // The context of a cluster that is gone may be gone too.
-        let known = Settings::isolated(options.clone(), &variable).ok().map(|own| own.namespace().to_owned());
+        let known = Settings::isolated(options.clone(), &variable)
+            .ok()
+            .map(|settings| settings.namespace().to_owned());
         let namespace = known.or(options.namespace.clone()).unwrap_or(DEFAULT_NAMESPACE.to_owned());
         Ok(Side {
             role,
@@ -187,7 +189,7 @@ impl Cluster {
         };
         self.call(&route, create)
             .await
-            .map(|answer| answer.document)
+            .map(|response| response.document)
             .map_err(|failure| cannot(&format!("create the stream `{name}`"), failure))
     }
 

@@ -32,19 +32,19 @@ pub async fn run(bridge: &Bridge, format: Format) -> Outcome {
     format.rows(
         &all,
         &["SOURCE", "DESTINATION", "STATE", "LAG RECORDS", "LAG SECONDS", "REASON"],
-        |own| {
+        |row| {
             vec![
-                own.pair.source.to_string(),
-                own.pair.destination.to_string(),
-                own.state.clone(),
-                own.lag_records.map_or("-".to_owned(), |records| records.to_string()),
-                own.lag_seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.1}")),
-                own.reason.clone().unwrap_or_default(),
+                row.pair.source.to_string(),
+                row.pair.destination.to_string(),
+                row.state.clone(),
+                row.lag_records.map_or("-".to_owned(), |records| records.to_string()),
+                row.lag_seconds.map_or("-".to_owned(), |seconds| format!("{seconds:.1}")),
+                row.reason.clone().unwrap_or_default(),
             ]
         },
     )?;
-    for own in all.iter().filter(|_| format == Format::Table) {
-        own.warnings.iter().for_each(|warning| remark(&format!("warning: {}: {warning}", own.pair)));
+    for row in all.iter().filter(|_| format == Format::Table) {
+        row.warnings.iter().for_each(|warning| remark(&format!("warning: {}: {warning}", row.pair)));
     }
     match all.iter().filter_map(|status| status.lost_records).sum() {
         0 => Ok(()),

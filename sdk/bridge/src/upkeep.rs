@@ -143,13 +143,13 @@ pub async fn follow(bridge: &Bridge, link: &Link, store: &Store, live: &Live) ->
             warning = round.await.err().map(|failure| format!("settings are not copied: {failure}"));
         }
         if let Some(warning) = warning.as_ref().filter(|_| warning != state.settings_warning) {
-            live.log(&format!("warning: {warning}"));
+            live.warn(warning);
         }
         live.lock().state.settings_warning = warning;
         if let Ok(records) = losses::count_removed(link, &state).await {
             live.lock().state.lost_records = records;
             if records > 0 && state.lost_records == 0 {
-                live.log(&format!("warning: {}", losses::describe(records)));
+                live.warn(&losses::describe(records));
             }
         }
         tokio::time::sleep((4 * began.elapsed()).clamp(INTERVAL, STEP_TIMEOUT)).await;
@@ -171,21 +171,36 @@ pub async fn hand_over(destination: &End, store: &Store, state: &State) -> Outco
     let needed = shards.iter().filter(|stats| log_bytes(stats) > limits.bytes / 2).map(|stats| {
         (limits.bytes + stats.records * header_bytes).max(log_bytes(stats)).next_multiple_of(1_000_000)
     });
-    limits.bytes = needed.max().unwrap_or(limits.bytes);
+    let needed = needed.max();
+    // The source can exceed its limit by a segment too, so the headers need only explain half of the excess.
+    let unexplained =
+        shards.iter().filter(|stats| log_bytes(stats) > limits.bytes + 2 * stats.records * header_bytes);
+    let cause = match unexplained.map(log_bytes).max() {
+        Some(bytes) => format!(
+            "a shard of the copy holds {}, as its records are less compressed than the source's or were removed later",
+            show_size(bytes.next_multiple_of(1_000))
+        ),
+        None => "origin headers make the copied records larger".to_owned(),
+    };
+    limits.bytes = needed.unwrap_or(limits.bytes);
     patch(destination, saved.final_patch(limits, view.default_retention)).await?;
     saved.applied = true;
     store.save_settings(&saved).await?;
-    Ok(differences(&saved, limits, &destination.stream))
+    Ok(differences(&saved, limits, &cause, &destination.stream))
 }
 
-fn differences(saved: &Saved, applied: Limits, stream: &Stream) -> Vec<String> {
+/// `cause` says why the size limit is raised, if it is.
+fn differences(saved: &Saved, applied: Limits, cause: &str, stream: &Stream) -> Vec<String> {
     let (Saved { source, copy, .. }, mut notes) = (saved, Vec::new());
     if applied != saved.limits() {
         let flag = if copy.store.is_some() { "--tier-retention-bytes" } else { "--retention-bytes" };
         notes.push(format!(
-            "the size limit is raised to {}, because origin headers make the copied records larger; when you no longer need \
-             them, run `felix stream set {} --namespace {} {flag} {}`",
-            show_size(applied.bytes), stream.stream, stream.namespace, show_size(saved.limits().bytes),
+            "the size limit is raised to {}, because {cause}; when you no longer need the copied records, \
+             run `felix stream set {} --namespace {} {flag} {}`",
+            show_size(applied.bytes),
+            stream.stream,
+            stream.namespace,
+            show_size(saved.limits().bytes),
         ));
     }
     if saved.limits() != source.limits {

@@ -106,10 +106,11 @@ pub async fn run(bridge: &Bridge, since: Option<SystemTime>, format: Format) -> 
             if let Event::Broken { offset } = entry.event {
                 note(&mut problems, format!("an agent found its audit entry {offset} changed or missing"));
             }
-            if let Some(own) =
-                verifiers.iter_mut().find(|own| entry.destination_id.as_ref() == Some(&own.destination.id))
+            if let Some(verifier) = verifiers
+                .iter_mut()
+                .find(|verifier| entry.destination_id.as_ref() == Some(&verifier.destination.id))
             {
-                own.take(entry.event, since.is_some()).await?;
+                verifier.take(entry.event, since.is_some()).await?;
             }
         }
     }
@@ -122,11 +123,11 @@ fn show(reports: &[Report], format: Format) -> Outcome {
     format.rows(
         reports,
         &["SOURCE", "DESTINATION", "RESULT", "RECORDS", "EXPIRED TRANSFERS", "ABANDONED TRANSFERS"],
-        |own| {
-            let result = if own.passed { "passed" } else { "failed" }.to_owned();
+        |row| {
+            let result = if row.passed { "passed" } else { "failed" }.to_owned();
             let counts =
-                [own.records, own.expired_transfers, own.abandoned_transfers].map(|count| count.to_string());
-            [[own.pair.source.to_string(), own.pair.destination.to_string(), result], counts].concat()
+                [row.records, row.expired_transfers, row.abandoned_transfers].map(|count| count.to_string());
+            [[row.pair.source.to_string(), row.pair.destination.to_string(), result], counts].concat()
         },
     )?;
     for Report { pair, accepted, problems, .. } in reports.iter().filter(|_| format == Format::Table) {

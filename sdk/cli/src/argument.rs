@@ -9,6 +9,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use felix_sdk_client::Compression;
 use felix_sdk_client::internal::check_id;
 use felix_sdk_tools::failure::{Failure, Outcome};
+use felix_sdk_tools::output::remark;
 use felix_wire::input;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
@@ -35,7 +36,14 @@ pub fn key(given: &str) -> Outcome<String> {
     }
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let text = text.strip_suffix('\n').unwrap_or(text);
-    Ok(text.strip_suffix('\r').unwrap_or(text).to_owned())
+    let text = text.strip_suffix('\r').unwrap_or(text);
+    if text.is_empty() || text.trim() != text {
+        remark(&format!(
+            "warning: {given}: the key is `{}`; check the file for spaces and blank lines",
+            input::excerpt(text)
+        ));
+    }
+    Ok(text.to_owned())
 }
 
 /// The parser of `--compression`.

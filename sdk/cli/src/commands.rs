@@ -41,9 +41,9 @@ pub struct Context {
 }
 
 /// Prints the response to a create, and whether the resource is new.
-fn show_created<T: serde::Serialize>(format: Format, answer: &Answer<T>) -> Outcome {
-    remark(if answer.created { "created" } else { "already exists with these settings" });
-    format.one(&answer.document)
+fn show_created<T: serde::Serialize>(format: Format, response: &Answer<T>) -> Outcome {
+    remark(if response.created { "created" } else { "already exists with these settings" });
+    format.one(&response.document)
 }
 
 /// The shard that `--shard` names, or else all of them. An offset applies to one shard only.

@@ -148,6 +148,9 @@ fn list(output: OutputArgs) -> Outcome {
     files.sort();
     for path in files.iter().filter(|path| path.extension().is_some_and(|extension| extension == "json")) {
         let name = path.file_stem().unwrap_or_default().to_string_lossy();
+        if let Err(failure) = Saved::read(path) {
+            remark(&format!("warning: {failure}"));
+        }
         let saved: serde_json::Value =
             read_text(path).ok().and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default();
         let [url, tenant] = ["controlplane_url", "tenant"].map(|field| saved.get(field));

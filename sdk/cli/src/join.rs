@@ -23,15 +23,13 @@ use ureq::http::Method;
 
 use super::commands::token;
 use super::context;
-use super::machine::{DEFAULT_NAME, Host, Machine, MachineArgs, config};
+use super::machine::{DEFAULT_NAME, Host, Machine, MachineArgs, STORE_ID_FILE, config};
 
 /// Tokens allow for clocks that are this far apart.
 const SKEW_TOLERATED: Duration = Duration::from_secs(5);
 const SKEW_MAX: Duration = Duration::from_secs(30);
 /// A request whose response is lost can be repeated.
 const ATTEMPTS: u32 = 3;
-/// The first broker writes this file to its store shortly after it starts.
-const STORE_ID_FILE: &str = "felix-store-id";
 const STORE_ID_WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Clone, Debug, Args)]
@@ -85,13 +83,20 @@ impl JoinArgs {
         let check: MachineCheck = send(&cluster, "/v1/join/check", &request)?;
         check_clock(Duration::from_millis(check.now_millis), sent_at)?;
         listeners.verify(&check, &request)?;
-        machine.inherit(&check)?.iter().for_each(|dir| warn_if_absent(dir));
+        let stores = machine.inherit(&check)?;
+        stores
+            .iter()
+            .map(Path::new)
+            .chain(machine.offload_dir())
+            .try_for_each(|dir| machine.check_store(dir))?;
+        machine.inherit_metrics(&check, source);
+        machine.inherit_backups(&check, name);
         let admission: MachineAdmission = send(&cluster, "/v1/join/machine", &request)?;
         let written = machine.or_undo(|| {
             let saved = self.write(&machine, &admission)?;
             // Only a machine with an instance has a key.
             if saved.credential_file.is_some() && !has_context {
-                saved.learned(&context_file).update(|own| *own = admission.addresses.clone());
+                saved.learned(&context_file).update(|addresses| *addresses = admission.addresses.clone());
                 saved.write(&context_file).and_then(|()| context::make_current(name))?;
             }
             Ok(())
@@ -115,13 +120,13 @@ impl JoinArgs {
             let token = machine.save("ctrl.token", &instance.join_token)?;
             let oidc_ca =
                 instance.oidc_ca.as_ref().map(|pem| machine.save("oidc-ca.pem", pem)).transpose()?;
-            let own = config([
+            let own_settings = config([
                 ("join_token_file", json!(token)),
                 ("store_key_file", json!(store_key)),
                 ("oidc_ca", json!(oidc_ca)),
                 ("oidc_proxy", json!(instance.oidc_proxy)),
             ]);
-            machine.save_ctrl(instance.settings.clone().into_iter().chain(own).collect())?;
+            machine.save_ctrl(instance.settings.clone().into_iter().chain(own_settings).collect())?;
         }
         Ok(saved)
     }
@@ -172,10 +177,12 @@ fn not_an_invitation() -> Failure {
 }
 
 /// Whether the context exists, and trusts one of these CAs.
-fn is_context_of(path: &Path, ca: &str) -> bool {
+pub fn is_context_of(path: &Path, ca: &str) -> bool {
     let file: Option<PathBuf> = Saved::read(path).ok().flatten().and_then(|saved| saved.controlplane_ca_file);
     let trusted = file.and_then(|file| read_text(file).ok()).unwrap_or_default();
-    ca.trim().split_inclusive("-----END CERTIFICATE-----").any(|own| trusted.contains(own.trim()))
+    ca.trim()
+        .split_inclusive("-----END CERTIFICATE-----")
+        .any(|certificate| trusted.contains(certificate.trim()))
 }
 
 /// Whether the context belongs to an earlier setup in this directory, which has since been emptied.
@@ -254,16 +261,6 @@ fn check_shared(offload_dir: &Path) -> Outcome {
         ));
     }
     Ok(())
-}
-
-/// The machine may join without a store of the cluster, because its broker then leads none of the streams that need it.
-fn warn_if_absent(dir: &str) {
-    if Path::new(dir).try_exists().is_ok_and(|exists| !exists) {
-        remark(&format!(
-            "warning: the cluster's store {dir} does not exist on this machine; until you mount it, this broker makes no \
-             backups there, and leads no stream that is tiered there"
-        ));
-    }
 }
 
 /// The control plane read its clock at some time after `sent_at`.

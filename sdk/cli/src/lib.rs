@@ -75,6 +75,9 @@ enum Command {
     /// Set up this machine as part of a cluster. The first three also run the control plane
     #[cfg(target_os = "linux")]
     Join(join::JoinArgs),
+    /// Move this machine's servers to its new address
+    #[cfg(target_os = "linux")]
+    Renumber(machine::RenumberArgs),
     /// Check that this host can run a broker, and show how to fix it
     #[cfg(target_os = "linux")]
     Doctor(doctor::DoctorArgs),
@@ -155,9 +158,9 @@ enum Command {
     /// Rotate the keys that sign tokens
     #[command(subcommand)]
     SigningKey(signing_key::Verb),
-    /// This command, init, join, doctor, gateway and inspect need Linux
+    /// This command, init, join, renumber, doctor, gateway and inspect need Linux
     #[cfg(not(target_os = "linux"))]
-    #[command(name = "dev", aliases = ["init", "join", "doctor", "gateway", "inspect"], disable_help_flag = true)]
+    #[command(name = "dev", aliases = ["init", "join", "renumber", "doctor", "gateway", "inspect"], disable_help_flag = true)]
     NeedsLinux {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         _arguments: Vec<std::ffi::OsString>,
@@ -206,6 +209,8 @@ impl Command {
             Command::Invite(args) => args.run(&felix_sdk_tools::api::Api::of(&settings()?)?),
             #[cfg(target_os = "linux")]
             Command::Join(args) => args.run(&target),
+            #[cfg(target_os = "linux")]
+            Command::Renumber(args) => args.run(&target),
             #[cfg(target_os = "linux")]
             Command::Doctor(args) => args.run(target),
             #[cfg(target_os = "linux")]
@@ -282,6 +287,8 @@ impl Command {
             Command::Invite(invite) => invite.args.output.output,
             #[cfg(target_os = "linux")]
             Command::Join(args) => args.output.output,
+            #[cfg(target_os = "linux")]
+            Command::Renumber(args) => args.output.output,
             Command::Token(verb) => verb.output().output,
             Command::Context(verb) => verb.output().output,
             Command::Key(verb) => verb.output().output,

@@ -1,9 +1,13 @@
 //! What `felix init` and `felix join` share: their flags, and the files of one machine.
 //! Invariants: they write only into a new or empty directory; a failure leaves that directory empty.
-//! Not here: replacing a machine (`machine::inherit`), starting the servers (`machine::start`).
+//! Not here: replacing a machine (`machine::inherit`), starting the servers (`machine::start`), changing their
+//! addresses later (`machine::renumber`).
 
+mod addresses;
 mod inherit;
+mod renumber;
 mod start;
+mod stores;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -20,6 +24,8 @@ use felix_wire::input::{cluster, excerpt, read_text};
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 
+pub use self::renumber::RenumberArgs;
+pub use self::stores::STORE_ID_FILE;
 use super::commands::cluster::members::export_authorities;
 use super::dev::check_broker_settings;
 
@@ -43,7 +49,7 @@ const OWN_SETTINGS: [&str; 8] = [
 /// The keys and values of a configuration file.
 pub type Config = BTreeMap<String, Value>;
 
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, Args)]
 pub struct MachineArgs {
     /// New or empty directory for the configuration, keys and data
     pub dir: PathBuf,
@@ -60,6 +66,10 @@ pub struct MachineArgs {
     /// UDP port of the broker; the next two are for other brokers and for metrics
     #[arg(long, default_value_t = 5000, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65_534))]
     pub broker_port: u16,
+    /// Address on which both servers serve metrics and probes, without authentication [default: loopback, unless the
+    /// cluster that this machine joins exposes its metrics]
+    #[arg(long, value_name = "IP")]
+    metrics_ip: Option<IpAddr>,
     /// When the broker syncs writes to disk. Brokers that join later inherit the mode of `init` [default: on_commit]
     #[arg(long, value_enum, value_name = "MODE")]
     pub fsync: Option<Fsync>,
@@ -150,6 +160,11 @@ impl Host {
         }
     }
 
+    /// Whether `text` is this name, or any spelling of this address.
+    fn is(&self, text: &str) -> bool {
+        self.0 == text || text.parse().is_ok_and(|ip: IpAddr| self.0.parse() == Ok(ip))
+    }
+
     pub fn is_local(&self) -> bool {
         self.0 == "localhost" || self.0.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
     }
@@ -194,9 +209,26 @@ pub struct Machine<'a> {
     broker: Config,
     /// Directories outside the data directory that the broker writes to.
     writable: Vec<String>,
+    metrics_ip: IpAddr,
+    /// The flags of `felix cluster backup`, if the machine takes part in the cluster's schedule.
+    backup_flags: Option<String>,
 }
 
 impl<'a> Machine<'a> {
+    fn new(args: &'a MachineArgs, host: Host, dir: PathBuf) -> Machine<'a> {
+        Machine {
+            args,
+            host,
+            data_dir: dir.clone(),
+            dir,
+            owner: None,
+            broker: Config::new(),
+            writable: Vec::new(),
+            metrics_ip: args.metrics_ip.unwrap_or(IpAddr::from([127, 0, 0, 1])),
+            backup_flags: None,
+        }
+    }
+
     /// Checks the flags, and creates the directories.
     pub fn prepare(args: &'a MachineArgs, host: Host) -> Outcome<Machine<'a>> {
         let mut settings = BTreeMap::from_iter(args.settings.iter().cloned());
@@ -245,7 +277,7 @@ impl<'a> Machine<'a> {
         let writable = storage.iter().chain(settings.get("offload_dir")).cloned().collect();
         let mut broker = Config::from_iter(settings.into_iter().map(|(key, value)| (key, json!(value))));
         broker.extend((!storage.is_empty()).then(|| ("storage_dir".to_owned(), json!(storage))));
-        let mut machine = Machine { args, host, data_dir: dir.clone(), dir, owner: None, broker, writable };
+        let mut machine = Machine { broker, writable, ..Machine::new(args, host, dir) };
         machine.find_data_dir()?;
         storage.iter().try_for_each(|dir| machine.prepare_storage(Path::new(dir)))?;
         Ok(machine)
@@ -307,6 +339,7 @@ impl<'a> Machine<'a> {
                     .map_err(|error| Failure::usage(format!("{dir}: {error}")))?;
                 self.give(path)?;
             }
+            self.check_store(Path::new(dir))?;
             self.writable.push(dir.to_owned());
         }
         Ok(())
@@ -338,6 +371,11 @@ impl<'a> Machine<'a> {
         })
     }
 
+    /// Where the server whose first port is `port` serves metrics.
+    pub fn metrics_bind(&self, port: u16) -> SocketAddr {
+        SocketAddr::new(self.metrics_ip, port + 2)
+    }
+
     pub fn instance(&self) -> Instance {
         let [url, peer_url] =
             [0, 1].map(|step| format!("https://{}", self.host.address(self.args.port + step)));
@@ -347,16 +385,16 @@ impl<'a> Machine<'a> {
     /// Writes `ctrl.toml`. A null in `more` removes a key.
     pub fn save_ctrl(&self, more: Config) -> Outcome<PathBuf> {
         let port = self.args.port;
-        let own = config([
+        let own_settings = config([
             ("bind", json!(self.host.bind(port))),
             ("peer_bind", json!(self.host.bind(port + 1))),
-            ("metrics_bind", json!(format!("127.0.0.1:{}", port + 2))),
+            ("metrics_bind", json!(self.metrics_bind(port))),
             ("advertise_host", json!(self.host.0)),
             ("tls_auto", json!(true)),
             ("require_catalog", json!(true)),
             ("data_dir", json!(self.data_dir.join("ctrl"))),
         ]);
-        self.save("ctrl.toml", &toml(own.into_iter().chain(more).collect()))
+        self.save("ctrl.toml", &toml(own_settings.into_iter().chain(more).collect()))
     }
 
     /// Writes `broker.token` and `broker.toml`.
@@ -364,19 +402,19 @@ impl<'a> Machine<'a> {
         let port = self.args.broker_port;
         // An address that was only discovered may change, so the broker finds it again at each start.
         let advertised = |port| self.args.host.as_ref().map(|_| self.host.address(port));
-        let own = config([
+        let own_settings = config([
             ("join_token_file", json!(self.save("broker.token", token)?)),
             ("data_dir", json!(self.data_dir.join("broker"))),
             ("fsync", json!(fsync.map(Fsync::as_str))),
             ("quic_bind", json!(self.host.bind(port))),
             ("peer_bind", json!(self.host.bind(port + 1))),
-            ("metrics_bind", json!(format!("127.0.0.1:{}", port + 2))),
+            ("metrics_bind", json!(self.metrics_bind(port))),
             ("client_advertise_addr", json!(advertised(port))),
             ("node_zone", json!(zone)),
             ("kafka_listen", json!(self.args.kafka.then(|| self.host.bind(self.args.kafka_port)))),
             ("kafka_advertise_addr", json!(advertised(self.args.kafka_port).filter(|_| self.args.kafka))),
         ]);
-        self.save("broker.toml", &toml(own.into_iter().chain(self.broker.clone()).collect()))
+        self.save("broker.toml", &toml(own_settings.into_iter().chain(self.broker.clone()).collect()))
     }
 
     /// Writes the CA files and any administrator key, and returns a context with them and this machine's addresses.

@@ -7,7 +7,7 @@
 mod framing;
 mod key;
 mod layout;
-mod metadata;
+pub(crate) mod metadata;
 mod pace;
 mod receipts;
 mod source;
@@ -84,7 +84,7 @@ pub struct PubArgs {
     /// Turn off idempotent publishing. A record whose ack is lost is then not retried
     #[arg(long)]
     no_idempotent: bool,
-    /// How long to retry a record, for example during a broker restart. Retries never create duplicates
+    /// How long to retry a record, for example during a broker restart. Retries never create duplicates. The first connection is not retried
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = input::positive_duration)]
     retry_for: Duration,
     /// Maximum unacknowledged batches per shard

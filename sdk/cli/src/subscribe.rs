@@ -10,9 +10,10 @@ mod render;
 use std::io::{self, BufWriter, Write};
 use std::time::SystemTime;
 
+use bytes::Bytes;
 use clap::Args;
 use felix_sdk_client::internal::watches_brokers;
-use felix_sdk_client::{Event, Item, ShardProgress, Shards, Start, SubscribeError, Subscription};
+use felix_sdk_client::{Event, Filter, Item, ShardProgress, Shards, Start, SubscribeError, Subscription};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome, output_failed};
 use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped};
@@ -24,6 +25,7 @@ use felix_wire::input;
 use self::remarks::Remarks;
 pub use self::render::Rendering;
 use super::named::Named;
+use super::publish::metadata::header;
 
 /// Bytes collected before they are written.
 const WRITE_BYTES: usize = 256 << 10;
@@ -38,12 +40,24 @@ pub struct SubArgs {
     /// Start at a time: 10m (ago), 2026-03-01 or RFC 3339 (UTC without a zone). Needs a durable stream
     #[arg(long, value_name = "TIME", value_parser = moment::past, conflicts_with_all = ["from", "last"])]
     since: Option<SystemTime>,
-    /// Start with this many of the newest records of each shard
+    /// Start with this many of the newest records of each shard, counted before any filter
     #[arg(long, value_name = "RECORDS", value_parser = input::number, conflicts_with = "from")]
     last: Option<u64>,
     /// Only this shard
     #[arg(long)]
     shard: Option<u32>,
+    /// Only records with this key. Repeat it to allow several keys
+    #[arg(long)]
+    key: Vec<String>,
+    /// Only records whose key starts with this. Repeat it to allow several prefixes
+    #[arg(long, value_name = "PREFIX")]
+    key_prefix: Vec<String>,
+    /// Only records with this header. Every name must be present, with one of the values given for it
+    #[arg(long, value_name = "NAME=VALUE", value_parser = header)]
+    header: Vec<(Bytes, Option<Bytes>)>,
+    /// Look for --key in every shard, in case publishers chose the shards themselves
+    #[arg(long, requires = "key", conflicts_with = "shard")]
+    all_shards: bool,
     /// Stop after this many records
     #[arg(long, value_name = "RECORDS")]
     count: Option<u64>,
@@ -70,6 +84,15 @@ fn start(text: &str) -> Result<Start, String> {
 }
 
 impl SubArgs {
+    fn filter(&self) -> Filter {
+        let filter = self.key.iter().cloned().fold(Filter::new(), Filter::key).all_shards(self.all_shards);
+        let filter = self.key_prefix.iter().cloned().fold(filter, Filter::key_prefix);
+        self.header
+            .iter()
+            .cloned()
+            .fold(filter, |filter, (name, value)| filter.header(name, value.unwrap_or_default()))
+    }
+
     /// # Errors The brokers' error; `Other` when records were missing or the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
         if self.show_offsets && self.output != Rendering::Text {
@@ -77,11 +100,15 @@ impl SubArgs {
                 "--show-offsets applies only to text output; json always includes offsets",
             ));
         }
+        self.filter().check().map_err(|error| Failure::usage(error.to_string()))?;
+        if self.last.is_some() && !self.filter().is_empty() {
+            remark("--last also counts the records that the filter leaves out, so fewer may be shown");
+        }
         let mut interrupted = interrupt::first()?;
         let opened = async {
             let client = connect(settings).await?;
             let shards = self.shard.map_or(Shards::All, Shards::One);
-            let builder = client.subscribe(self.stream.as_str()).shards(shards);
+            let builder = client.subscribe(self.stream.as_str()).shards(shards).filter(self.filter());
             let builder = match (self.since, self.last) {
                 (Some(at), _) => builder.since(at),
                 (_, Some(records)) => builder.last(records),
@@ -202,8 +229,8 @@ impl Output {
         if let Some(offset) = event.offset {
             warn_of_skipped(event.shard, offset.get(), event.skipped, self.clustered);
         }
-        let written =
-            self.rendering.write(&mut self.writer, event, || subscription.record_of(event), self.offsets);
+        let metadata = || (subscription.record_of(event), subscription.appended_at());
+        let written = self.rendering.write(&mut self.writer, event, metadata, self.offsets);
         written.map_err(|error| output_failed(&error))?;
         self.left = self.left.map(|left| left - 1);
         Ok(())

@@ -362,7 +362,7 @@ impl Admin {
     }
 
     fn over(place: &Credential, token: Token) -> Result<Admin, AdminError> {
-        let http = if let Token::Credential(own) = &token { own } else { place }
+        let http = if let Token::Credential(credential) = &token { credential } else { place }
             .http()
             .map_err(AdminError::Config)?;
         Ok(Admin { http, tenant: place.tenant.clone(), namespace: "default".to_owned(), token })

@@ -154,7 +154,7 @@ impl Broker {
         }
         // Publishers receive only acks.
         if window > home_window
-            && what != Use::Lane
+            && what != Use::Publishes
             && let Some(seated) = self.if_accepted(home, key, what).await?
         {
             return Ok(seated);
@@ -171,7 +171,7 @@ impl Broker {
     ) -> Result<Option<(Arc<Link>, Seat)>, Error> {
         let slot = self.slot(key);
         // A publisher keeps its stream, so it waits for the next attempt.
-        if what != Use::Lane && slot.is_backing_off() {
+        if what != Use::Publishes && slot.is_backing_off() {
             return Ok(slot.seat(what));
         }
         match self.in_slot(&slot, key, what).await {

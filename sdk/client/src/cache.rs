@@ -107,7 +107,7 @@ impl Cache {
             Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id: Some(id) })
         };
         self.place
-            .answer(call, message, |answer| match answer {
+            .send(call, message, |response| match response {
                 Message::CacheValue(value) => {
                     let version = value.version;
                     Some((
@@ -148,7 +148,7 @@ impl Cache {
             let (value, request_id) = (value.clone(), Some(id));
             Message::CachePut(CachePut { tenant_id, namespace, cache, key, value, request_id, ttl_ms })
         };
-        self.write(call, message, |answer| match answer {
+        self.write(call, message, |response| match response {
             Message::CacheOk(ok) => Some((Some(ok.request_id), ())),
             _ => None,
         })
@@ -223,7 +223,7 @@ impl Cache {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id: Some(id) })
         };
-        self.write(call, message, |answer| match answer {
+        self.write(call, message, |response| match response {
             Message::CacheValue(value) => Some((value.request_id, value.value.as_ref().map(kept))),
             _ => None,
         })
@@ -304,7 +304,7 @@ impl Cache {
         if let Some(writer) = &writer {
             (call.repeat, call.needs) = (Repeat::Tagged(writer.tag), call.needs.union(Features::QUEUES));
         }
-        self.place.answer(call, message, read).await
+        self.place.send(call, message, read).await
     }
 
     async fn call(
@@ -348,8 +348,8 @@ pub(crate) fn check_key(key: &str) -> Result<(), RequestError> {
     Ok(())
 }
 
-fn conditional(answer: &Message<'_>) -> Option<(Option<RequestId>, Conditional)> {
-    match answer {
+fn conditional(response: &Message<'_>) -> Option<(Option<RequestId>, Conditional)> {
+    match response {
         Message::CacheConditionResult(result) => {
             let (applied, version) = (result.applied, result.version);
             Some((Some(result.request_id), Conditional { applied, version }))

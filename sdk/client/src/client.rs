@@ -12,11 +12,12 @@ mod status;
 use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use felix_wire::error_code::ErrorCode;
+use felix_wire::features::Features;
 use felix_wire::id::CoreId;
 use tokio::time::Instant;
 
@@ -159,8 +160,11 @@ pub(crate) struct Shared {
     brokers: Mutex<Brokers>,
     pub(crate) monitor: monitor::Monitor,
     pub(crate) work: drain::Work,
+    /// Logs the first stream whose codec this build lacks.
+    pub(crate) codec_warning: Once,
     status: status::Status,
     closed: AtomicBool,
+    stores_headers: AtomicBool,
 }
 
 struct Brokers {
@@ -202,9 +206,21 @@ impl Shared {
             brokers,
             monitor: monitor::Monitor::default(),
             work: drain::Work::default(),
+            codec_warning: Once::new(),
             status: status::Status::new(on_event),
             closed: AtomicBool::new(false),
+            stores_headers: AtomicBool::new(false),
         })
+    }
+
+    /// Whether a connection has shown that the cluster stores record metadata, which is never disabled again.
+    pub(crate) fn stores_headers(&self) -> bool {
+        if self.stores_headers.load(Ordering::Relaxed) {
+            return true;
+        }
+        let is_enabled = |link: &Arc<Link>| link.granted().features.contains(Features::METADATA_ENABLED);
+        let stores = self.live_links().iter().any(is_enabled);
+        self.stores_headers.fetch_or(stores, Ordering::Relaxed) || stores
     }
 
     /// `name` with its namespace.
@@ -414,8 +430,8 @@ impl Shared {
         let now = Instant::now();
         let brokers = self.lock();
         let count = brokers.known.len();
-        let in_turn = (0..count).map(|step| (brokers.current + step) % count);
-        let mut order: Vec<(bool, usize)> = in_turn
+        let rotated = (0..count).map(|step| (brokers.current + step) % count);
+        let mut order: Vec<(bool, usize)> = rotated
             .map(|index| (brokers.known[index].avoid_until.is_some_and(|until| until > now), index))
             .collect();
         order.sort_by_key(|(avoided, _)| *avoided);

@@ -32,10 +32,11 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 
 use crate::address::HostPort;
 use crate::error::{Error, Refusal};
-use crate::limits::{DIAL_STAGGER, SHARED_OWN_STREAMS};
+use crate::limits::{ATTEMPT_MIN, DIAL_STAGGER, SHARED_OWN_STREAMS};
 use crate::read_buffer::ReadBuffer;
 use crate::request::{Pools, Writers};
 use crate::retry::{OnRetry, Retry};
+use crate::stats::Stats;
 use crate::tls::Transport;
 use crate::token::{Tokens, explain_refusal};
 use crate::trace::event;
@@ -48,7 +49,7 @@ pub(crate) use stream::{AuthedStream, FrameRecv};
 /// Binary layouts this client reads: all but publisher, which annotated frames carry, and append time.
 const CLIENT_FLAGS: Flags = Flags(0x1fff);
 
-/// Requests and answers this client understands, with the private hints of our own brokers.
+/// Requests and responses this client understands, with the private hints of our own brokers.
 fn client_features() -> Features {
     Features::KNOWN
         .without(Features::ACK_ON_COMMIT)
@@ -71,6 +72,7 @@ fn client_features() -> Features {
         .union(Features::EXCLUSIVE_WRITER)
         .union(Features::RECORD_METADATA)
         .union(Features::PUBLISH_BUNDLES)
+        .union(Features::TIMED_EVENTS)
         .union(Codec::available())
 }
 
@@ -101,6 +103,7 @@ impl Default for Deadlines {
 /// What every connection of a client shares.
 pub(crate) struct Identity {
     pub(crate) writers: Writers,
+    pub(crate) stats: Stats,
     pub(crate) tenant: Arc<str>,
     pub(crate) tokens: Tokens,
     pub(crate) transport: Transport,
@@ -115,6 +118,7 @@ pub(crate) struct Identity {
 impl Identity {
     /// Reports a failed attempt that will be retried.
     pub(crate) fn retrying(&self, operation: &'static str, error: Error, elapsed: Duration) {
+        self.stats.retries.add(1);
         Retry { operation, error, elapsed }.report(self.on_retry.as_ref());
     }
 }
@@ -167,7 +171,7 @@ pub(crate) enum Use {
     /// A request that may wait at the broker.
     Waiting,
     /// A stream of publishes that stays open.
-    Lane,
+    Publishes,
     /// An event stream, which may need a smaller receive window than ordinary connections have.
     Events { narrow_window: Option<u32> },
 }
@@ -204,6 +208,8 @@ pub struct Link {
     member: Option<Member>,
     seats: Arc<()>,
     closed: AtomicBool,
+    /// The part of [`Conn::traffic`] that is in the identity's statistics, or was before its time.
+    counted: Mutex<[u64; 3]>,
 }
 
 /// What a link has only if its connection is shared.
@@ -232,6 +238,7 @@ impl Link {
     fn new(conn: Arc<Conn>, identity: Arc<Identity>) -> Link {
         Link {
             number: identity.sharing.is_some().then(|| conn.next_number()),
+            counted: Mutex::new(conn.traffic()),
             conn,
             identity,
             granted: Granted::SILENT,
@@ -258,6 +265,7 @@ impl Link {
         let mut first = self.open().await?;
         drop(first.send.finish());
         self.granted = first.granted;
+        self.identity.stats.connections_opened.add(1);
         if self.number.is_some() && self.granted.features.contains(Features::SHARED_CONNECTIONS) {
             self.share();
         }
@@ -331,6 +339,19 @@ impl Link {
         !self.closed.swap(true, Ordering::AcqRel) && self.conn.leave()
     }
 
+    /// Adds the connection's traffic since the last call to the identity's statistics.
+    pub(crate) fn count_traffic(&self) {
+        let (mut counted, stats) = (lock(&self.counted), &self.identity.stats);
+        let counters = [&stats.bytes_sent, &stats.bytes_received, &stats.packets_lost];
+        for ((counter, counted), total) in counters.into_iter().zip(&mut *counted).zip(self.conn.traffic()) {
+            counter.add(total.saturating_sub(std::mem::replace(counted, total)));
+        }
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.conn.quic.rtt()
+    }
+
     pub(crate) fn datagrams_sent(&self) -> u64 {
         self.conn.quic.stats().udp_tx.datagrams
     }
@@ -350,7 +371,7 @@ impl Link {
     /// Opens a stream and authenticates it, with one newer token when the first is refused.
     ///
     /// # Errors
-    /// [`Error::Auth`] when the identity is refused, [`Error::Refused`] for any other coded answer, else
+    /// [`Error::Auth`] when the identity is refused, [`Error::Refused`] for any other coded response, else
     /// transport errors. Nothing but `auth` was written.
     pub(crate) fn open(&self) -> impl Future<Output = Result<AuthedStream, Error>> {
         self.open_on(Seat::default())
@@ -358,13 +379,18 @@ impl Link {
 
     /// As [`Link::open`], for a stream that holds `seat`.
     pub(crate) async fn open_on(&self, seat: Seat) -> Result<AuthedStream, Error> {
+        let opened = self.open_with_any_token(seat).await;
+        self.identity.tokens.note(opened.as_ref().err());
+        opened
+    }
+
+    async fn open_with_any_token(&self, seat: Seat) -> Result<AuthedStream, Error> {
         let token = self.identity.tokens.current().await?;
-        let _permit = if seat.is_lane() { None } else { self.stream_permit().await? };
+        let _permit = if seat.is_bidirectional() { None } else { self.stream_permit().await? };
         let stream = match self.authenticate(&token).await {
-            Err(Error::Auth(refused)) => match self.identity.tokens.after_refusal(&token).await? {
-                Some(newer) => self.authenticate(&newer).await?,
-                None => return Err(Error::Auth(refused)),
-            },
+            Err(Error::Auth(refusal)) => {
+                self.authenticate(&self.identity.tokens.replacement(&token, refusal).await?).await?
+            }
             outcome => outcome?,
         };
         Ok(AuthedStream { _seat: Some(seat), _permit, ..stream })
@@ -444,7 +470,7 @@ impl Link {
         Ok(stream)
     }
 
-    /// One request on its own stream; `error` and `unsupported` answers become errors.
+    /// One request on its own stream; `error` and `unsupported` responses become errors.
     ///
     /// # Errors
     /// As [`Link::open`], and [`Error::Refused`], [`Error::NotServed`], [`Error::TimedOut`] for the request.
@@ -456,8 +482,8 @@ impl Link {
             drop(stream.send.finish());
             stream.recv.next().await
         };
-        let answer = tokio::time::timeout(waited, exchange).await;
-        let Some(frame) = answer.map_err(|_| Error::TimedOut { what, waited })?? else {
+        let response = tokio::time::timeout(waited, exchange).await;
+        let Some(frame) = response.map_err(|_| Error::TimedOut { what, waited })?? else {
             return Err(Error::lost(format!("the broker ended the stream without responding to {what}")));
         };
         match decode(&frame)? {
@@ -475,6 +501,21 @@ impl Link {
         }
     }
 
+    /// Brokers end the readers of an expired or revoked token with a `shard_moved` that names no broker. Returns the error
+    /// if that was the cause. The shard may really have moved, so this does not wait long.
+    pub(crate) async fn void_token(&self) -> Option<Error> {
+        if let Some(expired) = self.identity.tokens.expired() {
+            return Some(expired);
+        }
+        let token = self.identity.tokens.held()?;
+        let probe = async {
+            let _permit = self.stream_permit().await?;
+            self.authenticate(&token).await
+        };
+        let error = tokio::time::timeout(ATTEMPT_MIN, probe).await.ok()?.err()?;
+        matches!(error, Error::Auth(_)).then_some(error)
+    }
+
     /// Presents the current token on a throwaway stream. A newer token extends every stream of this link.
     ///
     /// # Errors
@@ -488,6 +529,7 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
+        self.count_traffic();
         self.close();
     }
 }

@@ -15,7 +15,7 @@ use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::name::StreamName;
 use crate::record::check_id;
-use crate::request::{Call, Numbers, Once, Place, Repeat, RequestError, Written};
+use crate::request::{Call, Once, Place, Producers, Repeat, RequestError, Written};
 
 /// A handle to a cache's counters. Clones share their state.
 ///
@@ -28,7 +28,7 @@ use crate::request::{Call, Numbers, Once, Place, Repeat, RequestError, Written};
 #[derive(Clone)]
 pub struct Counters {
     pub(crate) place: Arc<Place>,
-    numbers: Arc<Numbers>,
+    producers: Arc<Producers>,
 }
 
 debug_fields!(Counters { place });
@@ -51,7 +51,7 @@ impl Client {
     /// [`Error::Config`] if neither the name nor the client has a namespace.
     pub fn counters(&self, cache: impl Into<StreamName>) -> Result<Counters, Error> {
         let place = Place::new(self.shared.clone(), cache.into(), ShardKind::Cache)?;
-        Ok(Counters { place, numbers: Arc::default() })
+        Ok(Counters { place, producers: Arc::default() })
     }
 }
 
@@ -117,9 +117,9 @@ impl Counters {
                 id: id.clone(),
             })
         };
-        match self.numbers.write(&self.place, call, message, added).await? {
-            Written::Answer(Once { result: Some(sum), duplicate }) => Ok(Added { sum, duplicate }),
-            Written::Answer(_) => Err(unknown("the response to counter_add has no sum")),
+        match self.producers.write(&self.place, call, message, added).await? {
+            Written::Success(Once { result: Some(sum), duplicate }) => Ok(Added { sum, duplicate }),
+            Written::Success(_) => Err(unknown("the response to counter_add has no sum")),
             Written::OffsetMismatch(_) => {
                 Err(unknown("the response to counter_add has an unexpected offset"))
             }
@@ -145,7 +145,7 @@ impl Counters {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             Message::CounterGet(CounterGet { tenant_id, namespace, cache, key, request_id })
         };
-        self.place.answer(call, message, value).await
+        self.place.send(call, message, value).await
     }
 
     /// Deletes a counter, and returns its last sum, or `None` if it did not exist. The next add starts from 0.
@@ -169,19 +169,19 @@ impl Counters {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             Message::CounterDelete(CounterGet { tenant_id, namespace, cache, key, request_id })
         };
-        self.place.answer(call, message, value).await
+        self.place.send(call, message, value).await
     }
 }
 
-fn value(answer: &Message<'_>) -> Option<(Option<RequestId>, Option<i64>)> {
-    match answer {
+fn value(response: &Message<'_>) -> Option<(Option<RequestId>, Option<i64>)> {
+    match response {
         Message::CounterValue(value) => Some((Some(value.request_id), value.value)),
         _ => None,
     }
 }
 
-fn added(answer: &Message<'_>) -> Option<(Option<RequestId>, Once<Option<i64>>)> {
-    let Message::CounterValue(sum) = answer else { return None };
+fn added(response: &Message<'_>) -> Option<(Option<RequestId>, Once<Option<i64>>)> {
+    let Message::CounterValue(sum) = response else { return None };
     Some((Some(sum.request_id), Once { result: sum.value, duplicate: sum.duplicate }))
 }
 

@@ -17,6 +17,7 @@ use ureq::http::Method;
 use crate::client::ClientBuilder;
 use crate::http::{Call, Http, Outcome, RETRY_GAP, TAKEOVER_WAIT, path};
 use crate::learned::Learned;
+use crate::token::REFUSED;
 
 /// A refresh whose response was lost can be repeated for ten seconds.
 const ATTEMPTS: u32 = 3;
@@ -25,8 +26,7 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 const START_WAIT: Duration = Duration::from_secs(5);
 const BUSY_PAUSE: Duration = Duration::from_secs(1);
 
-/// How a client's token errors start. The CLI picks its exit status by them.
-pub const REFUSED: &str = "the credential was refused";
+/// How a client's token error starts if no control plane responded. The CLI picks its exit status by it.
 pub const UNREACHABLE: &str = "cannot renew the token";
 
 /// A file with a service key (`felix key create`) or a refresh token (`felix token exchange`), and where to use it.
@@ -157,7 +157,7 @@ impl Credential {
             let failure = match http.find_ready(left(TAKEOVER_WAIT)) {
                 Some(Ok(response)) => return Err(CredentialError::Unreachable(response.message())),
                 Some(failure) => failure,
-                None => match self.take_turn(&http, audience, spent)? {
+                None => match self.request_under_lock(&http, audience, spent)? {
                     Ok(token) => return Ok(token),
                     Err(failure) => failure,
                 },
@@ -189,7 +189,7 @@ impl Credential {
     }
 
     /// Sends one request under the lock, unless another process has got a token meanwhile.
-    fn take_turn(
+    fn request_under_lock(
         &self,
         http: &Http,
         audience: Audience,

@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
-use felix_wire::error_code::{ErrorCode, RetryClass};
+use felix_wire::error_code::{ErrorCode, RetryClass, TOKEN_REVOKED};
 
+use crate::name::StreamName;
 use crate::subscribe::Gap;
 
 /// An error response from a broker.
@@ -32,9 +33,28 @@ impl Refusal {
         self.is(&ErrorCode::NotFound)
     }
 
+    /// Whether the broker rejected the token because it was revoked.
+    pub fn is_token_revoked(&self) -> bool {
+        self.reason.as_deref() == Some(TOKEN_REVOKED)
+    }
+
     #[doc(hidden)]
     pub fn is(&self, code: &ErrorCode) -> bool {
         self.code.as_ref() == Some(code)
+    }
+
+    /// Adds the name to a broker's error for a missing stream or cache. `not_found` for a record or a group stays as it is.
+    pub(crate) fn naming(mut self, name: &StreamName) -> Self {
+        if self.is_not_found() {
+            match &*self.message {
+                "unknown stream" | "unknown cache" => self.message += &format!(" `{}`", name.path()),
+                "the stream was deleted" => {
+                    self.message = format!("the stream `{}` was deleted", name.path())
+                }
+                _ => {}
+            }
+        }
+        self
     }
 
     /// Whether the token was rejected or lacks permission.
@@ -382,7 +402,7 @@ pub enum SubscribeError {
         /// The shard.
         shard: u32,
     },
-    /// The stream is not known to the broker.
+    /// The stream is not known to the broker. The `tracing` feature logs its name.
     #[error("unknown stream")]
     UnknownStream,
     /// The stream has no such shard.
@@ -408,6 +428,12 @@ pub enum SubscribeError {
 }
 
 impl SubscribeError {
+    /// The released variant has no field for the name, so it is logged.
+    pub(crate) fn unknown_stream(name: &StreamName) -> Self {
+        crate::trace::event!(WARN, stream = name.path(), "cannot subscribe to an unknown stream");
+        Self::UnknownStream
+    }
+
     /// Whether this error ends delivery from its shard, and with it the whole subscription.
     pub fn ends_shard(&self) -> bool {
         !matches!(self, Self::Gap(_))

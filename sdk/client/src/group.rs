@@ -342,11 +342,12 @@ impl Group {
                 token,
             })
         };
-        let mut records = self.place.answer(call, message, records).await.inspect_err(|error| {
+        let mut records = self.place.send(call, message, records).await.inspect_err(|error| {
             if let Some(pinned) = self.pinned().as_mut() {
                 pinned.outdated |= error.is_stream_recreated();
             }
         })?;
+        self.place.shared().identity.stats.records_received.add(records.len() as u64);
         let polled_from = Source::new(self, &stream);
         for Polled { delivery: Delivery { claim, .. }, source, .. } in &mut records {
             (claim.shard, claim.lease, *source) = (shard, lease, polled_from);
@@ -373,9 +374,7 @@ impl Group {
         let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let acked = async {
             let call = self.call("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
-            self.place
-                .answer(call, |id| Message::GroupAck(self.claimed(&stream, claim, token, id)), done)
-                .await
+            self.place.send(call, |id| Message::GroupAck(self.claimed(&stream, claim, token, id)), done).await
         };
         self.settled(claim, acked).await
     }
@@ -425,17 +424,17 @@ impl Group {
         settlement: impl Future<Output = Result<(), RequestError>>,
     ) -> Result<(), RequestError> {
         let token = self.tokens.get(claim);
-        let answer = settlement.await;
-        self.tokens.remove(claim, 1, token.filter(|_| answer.is_ok()));
-        self.ended(claim, answer)
+        let result = settlement.await;
+        self.tokens.remove(claim, 1, token.filter(|_| result.is_ok()));
+        self.ended(claim, result)
     }
 
-    fn ended(&self, claim: Claim, answer: Result<(), RequestError>) -> Result<(), RequestError> {
+    fn ended(&self, claim: Claim, result: Result<(), RequestError>) -> Result<(), RequestError> {
         self.unsettled.settled(claim);
-        if answer.as_ref().is_err_and(|error| error.code() == Some(&ErrorCode::StaleClaim)) {
+        if result.as_ref().is_err_and(|error| error.code() == Some(&ErrorCode::StaleClaim)) {
             self.unsettled.note_stale();
         }
-        answer
+        result
     }
 
     /// Nacks a record, or releases it if there is no `reason`.
@@ -472,7 +471,7 @@ impl Group {
                 reason: reason.filter(|reason| !reason.is_empty()).map(|reason| cut_reason(reason).into()),
             })
         };
-        self.place.answer(call, message, done).await
+        self.place.send(call, message, done).await
     }
 
     /// Extends a claim to `by` from now. Returns the granted duration, which the broker may cap.
@@ -507,11 +506,11 @@ impl Group {
                 token,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::GroupExtended(extended) => Some((Some(extended.request_id), extended.visible_ms)),
             _ => None,
         };
-        self.place.answer(call, message, read).await.map(Duration::from_millis)
+        self.place.send(call, message, read).await.map(Duration::from_millis)
     }
 
     /// Settles a record as a dead letter, even if it is claimed. A consumer should use [`Group::reject`].
@@ -521,7 +520,7 @@ impl Group {
     pub async fn dead_letter(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
         let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
         let call = self.call("group_dead_letter", needs, shard, Repeat::Same).await?;
-        self.place.answer(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
+        self.place.send(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
     }
 
     /// Lists one shard's dead letters, lowest offset first.
@@ -530,11 +529,11 @@ impl Group {
     /// See [`RequestError`].
     pub async fn dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
         let call = self.call("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::GroupDeadLetterList(list) => Some((Some(list.request_id), list.offsets.clone())),
             _ => None,
         };
-        self.place.answer(call, |id| Message::GroupDeadLetters(self.request(shard, id)), read).await
+        self.place.send(call, |id| Message::GroupDeadLetters(self.request(shard, id)), read).await
     }
 
     /// Returns the stream's log, for reading the payloads of dead letters. Reading needs permission to subscribe.
@@ -557,7 +556,7 @@ impl Group {
     /// See [`RequestError`]. The code is `not_found` if the record is not a dead letter.
     pub async fn discard(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
         let call = self.dead_letter_call("group_discard", shard).await?;
-        self.place.answer(call, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
+        self.place.send(call, |id| Message::GroupDiscard(self.record(shard, offset, id)), done).await
     }
 
     /// Redelivers a dead letter with a fresh attempt count.
@@ -574,7 +573,7 @@ impl Group {
     /// As [`Group::discard`].
     pub async fn redrive(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
         let call = self.dead_letter_call("group_redrive", shard).await?;
-        self.place.answer(call, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
+        self.place.send(call, |id| Message::GroupRedrive(self.record(shard, offset, id)), done).await
     }
 
     /// Builds a consumer that polls continuously and yields claimed records.
@@ -651,16 +650,16 @@ impl Group {
     }
 }
 
-fn done(answer: &Message<'_>) -> Option<(Option<RequestId>, ())> {
-    match answer {
+fn done(response: &Message<'_>) -> Option<(Option<RequestId>, ())> {
+    match response {
         Message::CacheOk(ok) => Some((Some(ok.request_id), ())),
         _ => None,
     }
 }
 
 /// The caller fills in the shard and the source.
-fn records(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
-    let Message::GroupRecords(page) = answer else { return None };
+fn records(response: &Message<'_>) -> Option<(Option<RequestId>, Vec<Polled>)> {
+    let Message::GroupRecords(page) = response else { return None };
     let delivery = |record: &felix_wire::client::GroupRecord<'_>| {
         let (payload, entry) = Entry::split(record.payload.clone(), page.annotated);
         let delivery = Delivery {

@@ -249,9 +249,9 @@ impl Http {
         if let Some((learned, header)) = self.learned.as_ref().zip(response.headers().get(ADDRESSES_HEADER))
             && let Ok(Addresses { instances, brokers }) = serde_json::from_slice(header.as_bytes())
         {
-            learned.update(|own| {
-                *own = Addresses { instances: vec![url.to_owned()], brokers };
-                merge(&mut own.instances, instances);
+            learned.update(|addresses| {
+                *addresses = Addresses { instances: vec![url.to_owned()], brokers };
+                merge(&mut addresses.instances, instances);
             });
         }
         let location =

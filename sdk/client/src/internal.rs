@@ -13,7 +13,7 @@ pub use crate::client::env::{
 };
 pub use crate::connection::{Link, decode, unexpected};
 #[cfg(feature = "refresh")]
-pub use crate::credential::{CredentialError, REFUSED, UNREACHABLE};
+pub use crate::credential::{CredentialError, UNREACHABLE};
 pub use crate::group::ids::effect_id;
 pub use crate::group::kept::KeptSettings;
 pub use crate::group::order::Order;
@@ -24,7 +24,7 @@ pub use crate::learned::Learned;
 pub use crate::read_buffer::{Reservation, SharedMemory, Stage};
 pub use crate::record::check_id;
 pub use crate::tls::{CertificateFiles, default_provider};
-pub use crate::token::{TIMED_OUT, expiry_refusal, one_token};
+pub use crate::token::{REFUSED, TIMED_OUT, expiry_refusal, one_token};
 
 /// Validates a name, and gives it the client's namespace if it has none.
 pub fn resolve(client: &Client, name: StreamName) -> Result<StreamName, Error> {
@@ -44,6 +44,11 @@ pub async fn entry_link(client: &Client) -> Result<Arc<Link>, Error> {
 /// Whether a broker has made this identity of a `SharedClient` use a connection of its own.
 pub fn has_own_connection(client: &Client) -> bool {
     client.shared.live_links().iter().any(|link| !link.is_shared())
+}
+
+/// Whether the cluster is known to store headers. Headers that the application has not asked for are added only then.
+pub fn stores_headers(client: &Client) -> bool {
+    client.shared.stores_headers()
 }
 
 /// Whether the client watches the cluster's brokers.

@@ -116,6 +116,17 @@ impl Leaders {
         if route.owners.iter().any(|owner| owner.node_id.is_some()) {
             self.shared.discover_again();
         }
+        if let Some(codec) = route.missing_codec {
+            // This is a mistake in the application's build, so it is logged even without the `tracing` feature.
+            self.shared.codec_warning.call_once(|| {
+                tracing::warn!(
+                    target: "felix_sdk",
+                    "the stream `{}` uses {codec}, but this client sends and receives its records uncompressed; enable \
+                     the `{codec}` feature of felix-sdk",
+                    self.name.path()
+                );
+            });
+        }
         if let Some(seen) = self.seen().filter(|_| self.is_followed()) {
             let appointed =
                 route.owners.iter().zip(&seen.owners).filter(|(new, old)| new.generation > old.generation);
@@ -222,7 +233,9 @@ impl Leaders {
         let Some(owner) = owner else { return std::future::pending().await };
         let moved = |view: &View| view.owner(owner.shard).is_some_and(|now| has_changed_core(owner, now));
         drop(self.view.subscribe().wait_for(moved).await);
-        drop(Box::pin(self.link_to(self.owner(owner.shard, None).as_ref(), Use::Lane, Via::Leader)).await);
+        drop(
+            Box::pin(self.link_to(self.owner(owner.shard, None).as_ref(), Use::Publishes, Via::Leader)).await,
+        );
     }
 
     /// Completes with the route once the stream has gained shards since it had `shards`.
@@ -233,8 +246,10 @@ impl Leaders {
     /// The step that added shards when the stream had `shards`, once it has its boundaries.
     pub(crate) async fn growth_from(&self, shards: u32) -> Finished {
         let finished = |route: &Route| {
-            let at =
-                route.growth.iter().position(|own| own.from == shards && own.state == GrowthState::Done)?;
+            let at = route
+                .growth
+                .iter()
+                .position(|growth| growth.from == shards && growth.state == GrowthState::Done)?;
             let to = route.growth.get(at + 1).map_or(route.shards.shards, |next| next.from);
             Some(Finished { boundaries: route.growth[at].boundaries.clone(), to })
         };
@@ -295,16 +310,22 @@ impl Leaders {
     pub(crate) async fn abandoned(&self, owner: Option<&ShardOwner>, unrepeatable: Option<&Link>) -> Error {
         self.until_successor(owner, |next| owner.is_some_and(|owner| owner.addr != next.addr)).await;
         sleep(if unrepeatable.is_some() { UNREPEATABLE_GRACE } else { DEPOSED_GRACE }).await;
-        if let Some((owner, link)) = owner.zip(unrepeatable) {
-            let fetch = Box::pin(fetch_owners(link, &self.shared.identity.tenant, &self.name, self.kind));
-            let succeeds =
-                |next: &ShardOwner| next.shard == owner.shard && next.generation > owner.generation;
-            if matches!(timeout(UNREPEATABLE_GRACE, fetch).await, Ok(Ok(owners)) if owners.iter().any(succeeds))
-            {
+        let Some((owner, link)) = owner.zip(unrepeatable) else {
+            return Error::lost("the shard has a new leader");
+        };
+        let fetch = Box::pin(fetch_owners(link, &self.shared.identity.tenant, &self.name, self.kind));
+        let succeeds = |next: &ShardOwner| next.shard == owner.shard && next.generation > owner.generation;
+        let old_leader = match timeout(UNREPEATABLE_GRACE, fetch).await {
+            Err(_) => "does not respond".to_owned(),
+            // A broker that is shutting down refuses new streams, but still responds on the open ones.
+            Ok(Err(error)) if !error.is_code(&ErrorCode::Draining) => format!("failed: {error}"),
+            Ok(Ok(owners)) if !owners.iter().any(succeeds) => "does not know its successor".to_owned(),
+            Ok(_) => {
                 sleep(HANDOVER_GRACE).await;
+                "did not pass the write on in time".to_owned()
             }
-        }
-        Error::lost("the shard has a new leader")
+        };
+        Error::lost(format!("the shard has a new leader, and the old one {old_leader}"))
     }
 
     /// Runs `attempt`, and cancels it if `owner` is deposed.
@@ -330,6 +351,11 @@ impl Leaders {
     /// The stream's codec according to the last route, which the monitor refreshes when the setting changes.
     pub(crate) fn compression(&self) -> Option<Codec> {
         self.view.borrow().route.as_ref()?.compression
+    }
+
+    /// The stream's codec, if this client was built without it.
+    pub(crate) fn missing_codec(&self) -> Option<Codec> {
+        self.view.borrow().route.as_ref()?.missing_codec
     }
 
     /// Whether the brokers form a cluster that reports its leaders and their generations.
@@ -437,11 +463,13 @@ mod tests {
             unavailable,
         };
         Route {
+            keys_select_shards: true,
             shards: StreamShards { shards: 1, mapping: KeyMapping::Modulo },
             owners: vec![owner],
             durable: None,
             growth: Arc::default(),
             compression: None,
+            missing_codec: None,
         }
     }
 

@@ -104,7 +104,9 @@ mod tests {
         for (owner, is_saved) in [("key", true), ("missing/key", false)] {
             let of = |origin| Learned::of(&directory.path().join(owner), origin);
             let first = of("x");
-            first.clone().update(|own| own.brokers = ["b:1", "a:1", "no port"].map(str::to_owned).into());
+            first
+                .clone()
+                .update(|addresses| addresses.brokers = ["b:1", "a:1", "no port"].map(str::to_owned).into());
             assert_eq!(brokers_of(&first), "a:1,b:1");
             assert_eq!(brokers_of(&of("x")), if is_saved { "a:1,b:1" } else { "a:1" });
             assert_eq!(brokers_of(&of("y")), "a:1");

@@ -23,6 +23,8 @@ mod group;
 mod http;
 #[doc(hidden)]
 pub mod internal;
+#[cfg(feature = "serde")]
+mod json;
 mod leaders;
 mod learned;
 pub mod limits;
@@ -35,7 +37,10 @@ mod read_buffer;
 mod record;
 mod request;
 mod retry;
+#[cfg_attr(not(feature = "otel"), path = "spans/disabled.rs")]
+mod spans;
 mod state;
+mod stats;
 mod subscribe;
 mod tls;
 mod token;
@@ -70,8 +75,13 @@ pub use group::status::GroupStatus;
 pub use group::worker::job::{Job, WorkerEvent};
 pub use group::worker::{Settle, WorkerBuilder, WorkerReport};
 pub use group::{Claim, Delivery, Group, Poll};
+#[cfg(feature = "serde")]
+pub use json::JsonError;
 pub use log::{Log, LogRecord, Page, PageLimits, RecordPage, ShardStats, Target};
 pub use name::StreamName;
+/// The version of the OpenTelemetry API that the client uses.
+#[cfg(feature = "otel")]
+pub use opentelemetry;
 pub use publish::{
     AckMode, BatchLimits, Idempotence, Published, Publisher, PublisherBuilder, Receipt, Stored, Unkeyed,
 };
@@ -79,8 +89,9 @@ pub use record::Record;
 pub use request::{ConditionError, ReadError, RequestError};
 pub use retry::Retry;
 pub use state::{CommitBuilder, Committed, CommittedOnce, State, StateEntry};
+pub use stats::ClientStats;
 pub use subscribe::{
-    Event, Gap, Item, Notice, Position, Positions, ShardProgress, Shards, Start, SubscribeBuilder,
+    Event, Filter, Gap, Item, Notice, Position, Positions, ShardProgress, Shards, Start, SubscribeBuilder,
     Subscription, SubscriptionRecords,
 };
 pub use token::TokenResult;

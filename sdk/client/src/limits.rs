@@ -49,6 +49,9 @@ pub const DIAL_AGAIN: Duration = Duration::from_secs(1);
 /// How long a running subscription, watch or consumer waits for a valid token before it fails.
 pub const IDENTITY_PATIENCE: Duration = Duration::from_secs(30);
 
+/// The same wait once the token is revoked. A revocation also voids the tokens that are issued later in the same second.
+pub(crate) const REVOKED_PATIENCE: Duration = Duration::from_secs(3);
+
 /// Pause before retrying an unreachable shard owner.
 pub const OWNER_PAUSE: Duration = Duration::from_secs(30);
 
@@ -102,6 +105,9 @@ pub(crate) const BULK_BYTES: u64 = 32 << 20;
 pub(crate) const REPLAY_RECORDS: u64 = 1_024;
 /// So is one with this much left to read. The broker reads ahead, so a move costs it about 1 MiB of repeated reads.
 pub(crate) const REPLAY_BYTES: u64 = 16 << 20;
+/// `REPLAY_RECORDS` for a subscription with a filter. Its window does not hold back the scan, so the broker would have sent
+/// the matches of a shorter history before the move, and would then send them again.
+pub(crate) const FILTERED_REPLAY_RECORDS: u64 = 128 * REPLAY_RECORDS;
 /// Traffic returns to the home connection once it has been light for this long. Another connection then closes.
 pub(crate) const PATH_QUIET: Duration = Duration::from_secs(10);
 /// The windows for subscriptions that cannot afford that much for each shard. quinn gives all streams of a connection the
@@ -130,10 +136,10 @@ pub(crate) const SHARED_OWN_STREAMS: usize = 3;
 /// More such streams, for whichever identities need them.
 pub(crate) const SHARED_SPARE_STREAMS: usize = 120;
 /// Publish and long-poll streams of a shared connection. Beyond them an identity uses another connection.
-pub(crate) const SHARED_LANES: u32 = 384;
+pub(crate) const SHARED_LONG_STREAMS: u32 = 384;
 // A broker returns credit for ended streams in steps of an eighth of its limit.
 const _: () = assert!(
-    IDENTITIES_PER_CONNECTION * SHARED_OWN_STREAMS as u32 + SHARED_SPARE_STREAMS as u32 + SHARED_LANES
+    IDENTITIES_PER_CONNECTION * SHARED_OWN_STREAMS as u32 + SHARED_SPARE_STREAMS as u32 + SHARED_LONG_STREAMS
         < SHARED_STREAMS_MIN / 8 * 7
 );
 /// Sockets that the connections of one runtime may have, which is also the number of flows to a broker. There is one per
@@ -198,7 +204,7 @@ pub(crate) const GATHER_BYTES: usize = 64 << 10;
 pub(crate) const GATHER_TIME: Duration = Duration::from_millis(20);
 /// Maximum record bytes per frame, leaving room for the longest names and key.
 pub const FRAME_RUN_BYTES_MAX: usize = FRAME_PAYLOAD_MAX as usize - 3 * NAME_LEN_MAX - KEY_LEN_MAX - 64;
-/// Encoded bytes waiting for the transport; beyond it records stay unmerged in the lane's queue.
+/// Encoded bytes waiting for the transport; beyond it records stay unmerged in the publish queue.
 pub const WRITE_AHEAD_BYTES: usize = 512 << 10;
 /// Records and values of at least this size are handed to the transport without a copy.
 pub const ZERO_COPY_BYTES: usize = 32 << 10;

@@ -15,7 +15,8 @@ use felix_wire::client::{
     CursorErrorReason, Entry, GroupRecords, Message, OffsetForTime, PublishIf, Records, RecordsBuilder,
     RefusalReason, ShardKind, StreamRead, StreamRecords, SubscribeCursorError,
 };
-use felix_wire::compression::Compressed;
+use felix_wire::compression::{Codec, Compressed, Format};
+use felix_wire::error_code::ErrorCode;
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
@@ -28,6 +29,7 @@ use crate::name::StreamName;
 use crate::publish::Published;
 use crate::record::{METADATA, Record};
 use crate::request::{Call, ConditionError, Place, ReadError, Repeat, RequestError, Said};
+use crate::spans::Spans;
 use crate::state::check;
 
 pub use extent::ShardStats;
@@ -194,13 +196,16 @@ impl Log {
                 request_id,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::StreamRecords(found) => Some((Some(found.request_id), Ok(page(found)))),
             Message::GroupRecords(found) => Some((Some(found.request_id), Ok(large_page(found)?))),
             Message::SubscribeCursorError(error) => Some((None, Err(*error))),
             _ => None,
         };
-        self.place.answer(call, message, read).await?.map_err(|error| cursor_error(shard, &error))
+        let page =
+            self.place.send(call, message, read).await?.map_err(|error| cursor_error(shard, &error))?;
+        self.place.shared().identity.stats.records_received.add(page.records.len() as u64);
+        Ok(page)
     }
 
     /// Finds the shard's first record appended at or after a time, or `None` if there is none yet.
@@ -231,11 +236,11 @@ impl Log {
                 request_id,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::OffsetValue(value) => Some((Some(value.request_id), value.offset)),
             _ => None,
         };
-        self.place.answer(call, message, read).await
+        self.place.send(call, message, read).await
     }
 
     /// Publishes 1 to 65,536 records as one batch, if the shard's next offset is `expected`.
@@ -264,7 +269,7 @@ impl Log {
         records: &[Bytes],
         expected: Offset,
     ) -> Result<Published, ConditionError> {
-        self.publish_run_if(target, Records::from_payloads(records), expected, None).await
+        self.publish_traced_if(target, Records::from_payloads(records), expected).await
     }
 
     /// Like [`Log::publish_if`], for records with metadata. `target` selects the shard, whatever their keys are.
@@ -284,13 +289,8 @@ impl Log {
         let annotated = !records.iter().all(Record::is_plain);
         let mut run = RecordsBuilder::default();
         records.iter().for_each(|record| run.push(&record.encode(annotated)));
-        self.publish_run_if(
-            target,
-            if annotated { run.finish_annotated() } else { run.finish() },
-            expected,
-            None,
-        )
-        .await
+        let run = if annotated { run.finish_annotated() } else { run.finish() };
+        self.publish_traced_if(target, run, expected).await
     }
 
     /// Makes `writer` the shard's exclusive writer in place of any other, and returns the next offset. The claim ends with a
@@ -312,12 +312,45 @@ impl Log {
         entries: Records,
         expected: Offset,
     ) -> Result<(), ConditionError> {
-        let codec = self.place.leaders.route().await.map_err(RequestError::from)?.compression;
-        let entries = match codec.and_then(|codec| Compressed::new(codec, entries.bytes())) {
-            Some(compressed) => entries.with_compressed(compressed),
-            None => entries,
-        };
-        self.publish_run_if(Target::Shard(shard), entries, expected, Some(writer)).await.map(drop)
+        self.append_with(None, shard, writer, entries, expected).await
+    }
+
+    /// Like [`Log::append`], but uses `codec` if the stream has no compression of its own and its leader has that codec.
+    #[doc(hidden)]
+    pub async fn append_with(
+        &self,
+        codec: Option<Codec>,
+        shard: u32,
+        writer: NonZeroU64,
+        entries: Records,
+        expected: Offset,
+    ) -> Result<(), ConditionError> {
+        let send = |entries| self.publish_run_if(Target::Shard(shard), entries, expected, Some(writer));
+        let codec = self.place.leaders.route().await.map_err(RequestError::from)?.compression.or(codec);
+        if let Some(compressed) = codec.and_then(|codec| Compressed::new(codec, entries.bytes())) {
+            match send(entries.clone().with_compressed(compressed)).await {
+                Err(ConditionError::Request(RequestError::Unavailable(Error::NotServed { .. }))) => {}
+                sent => return sent.map(drop),
+            }
+        }
+        send(entries).await.map(drop)
+    }
+
+    async fn publish_traced_if(
+        &self,
+        target: Target,
+        run: Records,
+        expected: Offset,
+    ) -> Result<Published, ConditionError> {
+        let client = self.place.shared();
+        let (run, mut span) = Spans::of_sends(client, self.place.name()).send_run(client, run);
+        let result = self.publish_run_if(target, run, expected, None).await;
+        match &result {
+            Ok(published) => span.stored(published.shard, published.offset),
+            Err(ConditionError::Request(error)) => span.failed(error.code(), error),
+            Err(error) => span.failed(Some(&ErrorCode::from_name("offset_mismatch")), error),
+        }
+        result
     }
 
     async fn publish_run_if(
@@ -345,6 +378,9 @@ impl Log {
         } else if payloads.entries().any(|entry| entry.has_directives()) {
             needs = needs.union(Features::QUEUES);
         }
+        if let Some(Compressed { format: Format::Run(codec), .. }) = payloads.compressed() {
+            needs = needs.union(codec.feature());
+        }
         if named.is_some() {
             needs = needs.union(Features::EXPLICIT_SHARD);
         }
@@ -367,12 +403,12 @@ impl Log {
                 request_id,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::PublishOk(ok) => Some((Some(ok.request_id), ok.offset)),
             _ => None,
         };
         match self.place.call(call, message, read).await?.said {
-            Said::Answer(offset) => Ok(Published { shard, offset }),
+            Said::Success(offset) => Ok(Published { shard, offset }),
             Said::Number(RefusalReason::OffsetMismatch { tail }) => {
                 Err(ConditionError::OffsetMismatch { tail })
             }

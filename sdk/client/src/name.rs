@@ -31,6 +31,11 @@ impl StreamName {
         &self.stream
     }
 
+    /// `namespace/stream`, for messages.
+    pub(crate) fn path(&self) -> String {
+        format!("{}/{}", self.namespace(), self.stream)
+    }
+
     pub(crate) fn with_default_namespace(mut self, default: Option<&Arc<str>>) -> Option<Self> {
         if self.namespace.is_none() {
             self.namespace = Some(default?.clone());

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use tokio::time::Instant;
 
 use crate::limits::{
-    BULK_BYTES, BUSY_BYTES, MESSAGE_BYTES, PATH_QUIET, REPLAY_BYTES, REPLAY_RECORDS, TRAFFIC_PERIOD,
+    BULK_BYTES, BUSY_BYTES, FILTERED_REPLAY_RECORDS, MESSAGE_BYTES, PATH_QUIET, REPLAY_BYTES, REPLAY_RECORDS,
+    TRAFFIC_PERIOD,
 };
 
 /// The way to a shard's broker.
@@ -54,8 +55,10 @@ pub(crate) struct ReaderPath {
     meter: Meter,
     /// The subscription's bytes when the period began.
     total_before: u64,
-    /// The average size of the last frame's records.
+    /// The last frame's bytes for each offset that it covered.
     record_bytes: u64,
+    /// A history of this many records is a replay.
+    replay_records: u64,
     wide_until: Option<Instant>,
     core_until: Option<Instant>,
 }
@@ -95,13 +98,14 @@ impl RequestPath {
 
 impl ReaderPath {
     /// A reader that takes the path `quiet` while it has little traffic. In a replay, it starts on the shard's core.
-    pub(crate) fn new(quiet: Path, traffic: &Traffic, now: Instant) -> Self {
+    pub(crate) fn new(quiet: Path, is_filtered: bool, traffic: &Traffic, now: Instant) -> Self {
         let core_until = traffic.is_replay.load(Relaxed).then(|| now + PATH_QUIET);
         Self {
             quiet,
             meter: Meter::default(),
             total_before: 0,
             record_bytes: 0,
+            replay_records: if is_filtered { FILTERED_REPLAY_RECORDS } else { REPLAY_RECORDS },
             wide_until: None,
             core_until,
         }
@@ -117,7 +121,7 @@ impl ReaderPath {
 
     /// Notes that the reader has subscribed with `backlog` records of history to read.
     pub(crate) fn subscribed(&mut self, now: Instant, backlog: u64, traffic: &Traffic) {
-        if backlog >= REPLAY_RECORDS {
+        if backlog >= self.replay_records {
             traffic.is_replay.store(true, Relaxed);
             self.core_until = Some(now + PATH_QUIET);
         }
@@ -128,18 +132,18 @@ impl ReaderPath {
         records.saturating_mul(self.record_bytes) >= REPLAY_BYTES
     }
 
-    /// Counts a frame of `records` records, after which `backlog` records of history remain.
+    /// Counts a frame that covers `offsets` offsets, after which `backlog` records of history remain.
     pub(crate) fn count(
         &mut self,
         now: Instant,
         bytes: usize,
-        records: u32,
+        offsets: u64,
         backlog: u64,
         traffic: &Traffic,
     ) {
         let bytes = bytes as u64;
-        self.record_bytes = bytes / u64::from(records.max(1));
-        let is_replay = backlog >= REPLAY_RECORDS || self.is_far(backlog);
+        self.record_bytes = bytes / offsets.max(1);
+        let is_replay = backlog >= self.replay_records || self.is_far(backlog);
         if backlog > 0 && !is_replay {
             // A short history is finished where it began.
             return;
@@ -148,10 +152,10 @@ impl ReaderPath {
         if self.meter.add(now, bytes) {
             self.total_before = before;
         }
-        let (own, total) = (self.meter.bytes, before + bytes - self.total_before);
-        let is_busy = own > BUSY_BYTES;
+        let (own_bytes, total) = (self.meter.bytes, before + bytes - self.total_before);
+        let is_busy = own_bytes > BUSY_BYTES;
         // Bulk from several shards can use several cores. That of one shard would only crowd its core with subscribers.
-        let is_spread_bulk = total > BULK_BYTES && own < total / 4 * 3;
+        let is_spread_bulk = total > BULK_BYTES && own_bytes < total / 4 * 3;
         if is_busy {
             self.wide_until = Some(now + PATH_QUIET);
         }
@@ -176,7 +180,8 @@ mod tests {
     /// The paths of shards that each get a frame of the given size every millisecond, after two seconds.
     fn reader_paths<const N: usize>(frame_bytes: [usize; N], backlog: u64) -> [Path; N] {
         let (start, traffic) = (Instant::now(), Traffic::default());
-        let mut readers = frame_bytes.map(|bytes| (ReaderPath::new(Path::Home, &traffic, start), bytes));
+        let mut readers =
+            frame_bytes.map(|bytes| (ReaderPath::new(Path::Home, false, &traffic, start), bytes));
         for now in (0..2_000).map(|ms| start + MS * ms) {
             readers.iter_mut().for_each(|(path, bytes)| path.count(now, *bytes, 1, backlog, &traffic));
         }
@@ -201,10 +206,27 @@ mod tests {
     fn the_other_shards_of_a_replay_start_on_their_cores() {
         let (now, traffic) = (Instant::now(), Traffic::default());
         for (backlog, expected) in [(REPLAY_RECORDS - 1, Path::Home), (REPLAY_RECORDS, Path::Core)] {
-            let mut first = ReaderPath::new(Path::Home, &traffic, now);
+            let mut first = ReaderPath::new(Path::Home, false, &traffic, now);
             first.subscribed(now, backlog, &traffic);
-            assert_eq!([first.get(now), ReaderPath::new(Path::Home, &traffic, now).get(now)], [expected; 2]);
+            assert_eq!(
+                [first.get(now), ReaderPath::new(Path::Home, false, &traffic, now).get(now)],
+                [expected; 2]
+            );
         }
+    }
+
+    #[test]
+    fn a_filtered_replay_moves_only_if_it_has_much_to_scan_or_to_receive() {
+        let path = |backlog, offsets| {
+            let (now, traffic) = (Instant::now(), Traffic::default());
+            let mut path = ReaderPath::new(Path::Home, true, &traffic, now);
+            path.subscribed(now, backlog, &traffic);
+            path.count(now, 8_000, offsets, backlog, &traffic);
+            path.get(now)
+        };
+        assert_eq!(path(FILTERED_REPLAY_RECORDS - 1, 1_000), Path::Home);
+        assert_eq!(path(FILTERED_REPLAY_RECORDS, 1_000), Path::Core);
+        assert_eq!(path(FILTERED_REPLAY_RECORDS - 1, 10), Path::Core);
     }
 
     #[test]

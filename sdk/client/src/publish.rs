@@ -2,17 +2,17 @@
 //! Owns: the publisher's options, its byte budget, and the receipts it hands out.
 //! Invariants: a send is accepted only once it has its share of the budget; records of one shard keep their order; an
 //! accepted send is settled exactly once, or its receipt reports an unknown outcome.
-//! Not here: what happens per shard (`lane`, `driver`) and which shards there are (`table`).
+//! Not here: what happens per shard (`queue`, `driver`) and which shards there are (`table`).
 
-mod answer;
 mod backlog;
 mod burst;
 mod driver;
 mod encode;
 mod inbox;
 mod item;
-mod lane;
-mod numbers;
+mod producer;
+mod queue;
+mod response;
 mod spread;
 mod table;
 mod traffic;
@@ -40,7 +40,9 @@ use crate::error::{Error, PublishError, TryPublishError};
 use crate::limits;
 use crate::name::StreamName;
 use crate::record::Record;
-use item::{Item, Payloads};
+use crate::spans::{SendSpan, Spans};
+use item::Item;
+pub(crate) use item::Payloads;
 pub(crate) use table::Core;
 use unreported::Failure;
 pub(crate) use unreported::Unreported;
@@ -259,7 +261,8 @@ impl PublisherBuilder {
         core.shared().work.add_publisher(&core)?;
         let budget = Arc::new(Semaphore::new(core.options().budget_bytes as usize));
         let handle = Arc::new(CloseOnDrop(core.clone()));
-        Ok(Publisher { core, budget, _handle: handle })
+        let spans = Arc::new(Spans::of_sends(core.shared(), core.name()));
+        Ok(Publisher { core, budget, spans, _handle: handle })
     }
 }
 
@@ -280,6 +283,7 @@ impl PublisherBuilder {
 pub struct Publisher {
     core: Arc<Core>,
     budget: Arc<Semaphore>,
+    spans: Arc<Spans>,
     _handle: Arc<CloseOnDrop>,
 }
 
@@ -484,6 +488,12 @@ impl Publisher {
         self.core.has_producer()
     }
 
+    /// The stream's compression, if the SDK was built without the Cargo feature of that name. The publisher then sends its
+    /// records uncompressed, and the client logs one warning through `tracing`.
+    pub fn missing_codec(&self) -> Option<Compression> {
+        self.core.leaders.missing_codec().map(|codec| Compression::of(Some(codec)))
+    }
+
     /// Like [`Publisher::send_record`], but routes the record as if it had no key.
     #[doc(hidden)]
     pub async fn send_as_unkeyed(&self, record: &Record) -> Result<Receipt, PublishError> {
@@ -511,9 +521,17 @@ impl Publisher {
         record.routing_key().map_err(Error::config)
     }
 
+    /// Adds the key and the trace context where they belong, and checks the limits.
+    #[inline]
+    fn prepare(&self, payloads: Payloads, key: Option<&Bytes>) -> Result<(Payloads, SendSpan), PublishError> {
+        let payloads = payloads.with_key(key.filter(|_| self.core.options().store_keys));
+        let (payloads, mut span) = self.spans.send(self.core.shared(), payloads);
+        payloads.check(key, self.core.names_len()).inspect_err(|error| span.failed(None, error))?;
+        Ok((payloads, span))
+    }
+
     async fn send_payloads(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Receipt, PublishError> {
-        let payloads = payloads.with_key(key.as_ref().filter(|_| self.core.options().store_keys));
-        payloads.check(key.as_ref(), self.core.names_len())?;
+        let (payloads, span) = self.prepare(payloads, key.as_ref())?;
         let charge = self.charge(&payloads);
         let permit = match self.budget.clone().try_acquire_many_owned(charge) {
             Ok(permit) => permit,
@@ -525,19 +543,19 @@ impl Publisher {
             }
         };
         self.core.set_full(false);
-        self.accept(payloads, key, permit)
+        self.accept(payloads, key, permit, span)
     }
 
     fn try_payloads(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Receipt, TryPublishError> {
-        let payloads = payloads.with_key(key.as_ref().filter(|_| self.core.options().store_keys));
-        payloads.check(key.as_ref(), self.core.names_len())?;
+        let (payloads, mut span) = self.prepare(payloads, key.as_ref())?;
         match self.budget.clone().try_acquire_many_owned(self.charge(&payloads)) {
             Ok(permit) => {
                 self.core.set_full(false);
-                Ok(self.accept(payloads, key, permit)?)
+                Ok(self.accept(payloads, key, permit, span)?)
             }
             Err(TryAcquireError::NoPermits) => {
                 self.core.set_full(true);
+                span.failed(None, &TryPublishError::Full);
                 Err(TryPublishError::Full)
             }
             Err(TryAcquireError::Closed) => Err(PublishError::Closed.into()),
@@ -555,14 +573,16 @@ impl Publisher {
         payloads: Payloads,
         key: Option<Bytes>,
         permit: tokio::sync::OwnedSemaphorePermit,
+        span: SendSpan,
     ) -> Result<Receipt, PublishError> {
         let unreported = self.core.options().acked().then(|| self.core.unreported.clone());
-        let (item, receipt) = Item::new(key, payloads, unreported, Instant::now(), Some(permit));
+        let (mut item, receipt) = Item::new(key, payloads, unreported, Instant::now(), Some(permit));
+        item.span = span;
         self.core.push(item).map(|()| receipt)
     }
 }
 
-/// Ends the lanes when the last publisher handle is gone.
+/// Ends the queues when the last publisher handle is gone.
 struct CloseOnDrop(Arc<Core>);
 
 impl Drop for CloseOnDrop {

@@ -81,6 +81,27 @@ impl Record {
         self
     }
 
+    /// The value of the last header with this name, which is case-sensitive. `None` if the header is missing or null.
+    ///
+    /// ```
+    /// let record = felix_sdk_client::Record::new("paid").header("hop", "web").header("hop", "billing");
+    /// assert_eq!(record.header_text("hop"), Some("billing"));
+    /// assert_eq!(record.header_values("hop").count(), 2);
+    /// ```
+    pub fn header_value(&self, name: impl AsRef<[u8]>) -> Option<&Bytes> {
+        self.header_values(name).next_back().flatten()
+    }
+
+    /// Like [`Record::header_value`], and also `None` if the value is not UTF-8.
+    pub fn header_text(&self, name: impl AsRef<[u8]>) -> Option<&str> {
+        str::from_utf8(self.header_value(name)?).ok()
+    }
+
+    /// The values of all headers with this name, in order. A null value is `None`.
+    pub fn header_values(&self, name: impl AsRef<[u8]>) -> impl DoubleEndedIterator<Item = Option<&Bytes>> {
+        self.headers.iter().filter(move |(other, _)| other == name.as_ref()).map(|(_, value)| value.as_ref())
+    }
+
     /// Sets the event time.
     #[must_use]
     pub fn event_time(mut self, at: SystemTime) -> Self {
@@ -150,7 +171,7 @@ impl Record {
     }
 
     pub(crate) fn id_header(&self) -> Option<&[u8]> {
-        self.headers.iter().rfind(|(name, _)| name == ID_HEADER)?.1.as_deref()
+        self.header_value(ID_HEADER).map(|id| &**id)
     }
 
     fn replace_header(mut self, name: &'static str, value: Bytes) -> Self {
@@ -233,6 +254,16 @@ fn decimal_millis(time: Duration) -> Bytes {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_last_header_of_a_name_counts() {
+        let mut record =
+            Record::null().header("a", "1").header("b", &b"\xff"[..]).header("a", "2").header("c", "3");
+        record.headers.push(("c".into(), None));
+        assert_eq!(["a", "A", "b", "c"].map(|name| record.header_text(name)), [Some("2"), None, None, None]);
+        assert_eq!(record.header_value(b"b").unwrap(), &b"\xff"[..]);
+        assert_eq!(Vec::from_iter(record.header_values("c")), [Some(&Bytes::from("3")), None]);
+    }
 
     #[test]
     fn a_record_survives_its_encoding_without_the_publisher() {

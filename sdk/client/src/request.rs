@@ -7,18 +7,18 @@
 
 mod error;
 mod exchange;
-mod lane;
-mod numbers;
 mod pipe;
 mod place;
 mod plan;
 mod pool;
+mod producers;
+mod stream;
 mod writers;
 
 pub use error::{ConditionError, ReadError, RequestError};
 pub(crate) use exchange::{Read, Said, owner_of};
-pub(crate) use numbers::{Numbers, Once, Written};
 pub(crate) use place::{Call, Place};
 pub(crate) use plan::Repeat;
 pub(crate) use pool::Pools;
+pub(crate) use producers::{Once, Producers, Written};
 pub(crate) use writers::Writers;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use felix_wire::error_code::ErrorCode;
 
 use crate::error::Error;
+use crate::token::Tokens;
 use crate::trace::event;
 
 /// A failed attempt that will be retried. See [`crate::ClientBuilder::on_retry`].
@@ -36,14 +37,17 @@ pub(crate) type OnRetry = Arc<dyn Fn(&Retry) + Send + Sync>;
 pub(crate) struct Patience {
     /// For any transient failure; `None` retries forever.
     pub(crate) any: Option<Duration>,
-    pub(crate) identity: Duration,
+    /// Whether to wait for a token that the broker accepts.
+    pub(crate) awaits_token: bool,
     pub(crate) not_found: Duration,
 }
 
 impl Patience {
-    pub(crate) fn covers(&self, error: &Error, elapsed: Duration) -> bool {
+    pub(crate) fn covers(&self, error: &Error, elapsed: Duration, tokens: &Tokens) -> bool {
         match error {
-            Error::Auth(_) | Error::Token { .. } => elapsed < self.identity,
+            Error::Auth(_) | Error::Token { .. } => {
+                self.awaits_token && elapsed < tokens.patience(error.refusal())
+            }
             error if error.is_code(&ErrorCode::NotFound) => elapsed < self.not_found,
             // Opening fails at once. A reader that is open waits, since a failover can fill a broker for a while.
             error if error.is_code(&ErrorCode::LimitExceeded) => self.any.is_none(),

@@ -20,7 +20,7 @@ use crate::error::Error;
 use crate::limits::RETRY_IDEMPOTENT;
 use crate::name::StreamName;
 use crate::record::check_id;
-use crate::request::{Call, ConditionError, Numbers, Once, Place, Repeat, RequestError, Written};
+use crate::request::{Call, ConditionError, Once, Place, Producers, Repeat, RequestError, Written};
 
 /// A handle to a stream's keyed state. Clones share their state.
 ///
@@ -33,7 +33,7 @@ use crate::request::{Call, ConditionError, Numbers, Once, Place, Repeat, Request
 #[derive(Clone)]
 pub struct State {
     place: Arc<Place>,
-    numbers: Arc<Numbers>,
+    producers: Arc<Producers>,
 }
 
 debug_fields!(State { place });
@@ -84,7 +84,7 @@ impl Client {
     /// [`Error::Config`] if neither the name nor the client has a namespace.
     pub fn state(&self, stream: impl Into<StreamName>) -> Result<State, Error> {
         let place = Place::new(self.shared.clone(), stream.into(), ShardKind::Stream)?;
-        Ok(State { place, numbers: Arc::default() })
+        Ok(State { place, producers: Arc::default() })
     }
 }
 
@@ -138,7 +138,7 @@ impl State {
                 shard: None,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::StateValue(found) => {
                 let entry = StateEntry {
                     value: found.value.clone(),
@@ -149,7 +149,7 @@ impl State {
             }
             _ => None,
         };
-        self.place.answer(call, message, read).await
+        self.place.send(call, message, read).await
     }
 
     fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
@@ -251,7 +251,7 @@ impl CommitBuilder {
                 }
             };
             match self.send_to(shard, routed_shards, id.as_ref()).await? {
-                Written::Answer(Once { result: Placed { shard: earlier, offset }, duplicate }) => {
+                Written::Success(Once { result: Placed { shard: earlier, offset }, duplicate }) => {
                     return Ok(CommittedOnce { shard: earlier.unwrap_or(shard), offset, duplicate });
                 }
                 Written::OffsetMismatch(tail) => return Err(ConditionError::OffsetMismatch { tail }),
@@ -304,7 +304,7 @@ impl CommitBuilder {
                 routed_shards,
             })
         };
-        self.state.numbers.write(&self.state.place, call, message, committed).await
+        self.state.producers.write(&self.state.place, call, message, committed).await
     }
 }
 
@@ -321,8 +321,8 @@ struct Placed {
     offset: Offset,
 }
 
-fn committed(answer: &Message<'_>) -> Option<(Option<RequestId>, Once<Placed>)> {
-    match answer {
+fn committed(response: &Message<'_>) -> Option<(Option<RequestId>, Once<Placed>)> {
+    match response {
         Message::CommitOk(ok) => Some((
             Some(ok.request_id),
             Once { result: Placed { shard: ok.shard, offset: ok.offset }, duplicate: ok.duplicate },

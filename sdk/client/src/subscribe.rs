@@ -4,7 +4,9 @@
 //! dropped here; a gap is reported before the events that follow it; when one shard fails, all of them end.
 //! Not here: how a shard's reader recovers from losing its broker (`reader`, `cursor`).
 
+mod batch;
 mod cursor;
+mod filter;
 mod growth;
 mod positions;
 mod progress;
@@ -17,10 +19,10 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use felix_wire::client::{Entry, Event as WireEvent, EventBatch, ShardKind, StartPosition};
+use felix_wire::client::{Entry, ShardKind, StartPosition};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use tokio::sync::{Semaphore, mpsc};
@@ -32,10 +34,12 @@ use crate::error::{CursorReason, Error, SubscribeError};
 use crate::limits::{OPENING_MAX, SUBSCRIPTION_BUFFER_FRAMES};
 use crate::log::Log;
 use crate::name::StreamName;
-use crate::read_buffer::{BufferOptions, Room, SharedMemory};
+use crate::read_buffer::{BufferOptions, SharedMemory};
 use crate::record::Record;
 use crate::request::{Place, RequestError};
+use batch::{Batch, Current, Pending};
 use cursor::Cursor;
+pub use filter::Filter;
 use growth::{Follower, Order};
 pub use progress::{Item, Notice, ShardProgress};
 use reader::{Outlet, Reader};
@@ -148,6 +152,7 @@ pub struct SubscribeBuilder {
     incarnation: Option<u64>,
     shards: Shards,
     buffer: BufferOptions,
+    filter: Option<Arc<Filter>>,
 }
 
 debug_fields!(SubscribeBuilder { stream, start, shards });
@@ -162,6 +167,7 @@ impl SubscribeBuilder {
             incarnation: None,
             shards: Shards::default(),
             buffer: BufferOptions::default(),
+            filter: None,
         }
     }
 
@@ -204,6 +210,12 @@ impl SubscribeBuilder {
         self
     }
 
+    /// Delivers only the records that match. The broker applies the filter; if it is too old for that, the client does.
+    pub fn filter(mut self, filter: Filter) -> Self {
+        self.filter = (!filter.is_empty()).then(|| Arc::new(filter));
+        self
+    }
+
     /// Limits the memory for records that the application has not taken yet, including QUIC's receive windows.
     ///
     /// The subscription holds at most this much, or 48 KiB for each shard if that is more, plus two frames that are too
@@ -227,23 +239,27 @@ impl SubscribeBuilder {
     /// [`SubscribeError::UnknownStream`], [`SubscribeError::UnknownShard`], [`SubscribeError::Cursor`] for an offset
     /// out of range, or the broker's error.
     pub async fn open(self) -> Result<Subscription, SubscribeError> {
+        let filter = self.filter;
+        filter.as_deref().map_or(Ok(()), Filter::check)?;
         let place = Place::new(self.shared, self.stream, ShardKind::Stream)?;
         let (leaders, log) = (place.leaders.clone(), Log::of(place));
         let route = leaders.route().await.map_err(|error| {
             if error.is_code(&ErrorCode::NotFound) {
-                SubscribeError::UnknownStream
+                SubscribeError::unknown_stream(&leaders.name)
             } else {
                 SubscribeError::Open(error)
             }
         })?;
         let width = route.shards.shards;
         let wanted = match self.shards {
-            Shards::All => 0..width,
-            Shards::One(shard) if shard < width => shard..shard + 1,
+            Shards::All => (0..width)
+                .filter(|shard| filter.as_ref().is_none_or(|filter| filter.needs(*shard, &route)))
+                .collect(),
+            Shards::One(shard) if shard < width => vec![shard],
             Shards::One(shard) => return Err(SubscribeError::UnknownShard { shard, shards: width }),
         };
         let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES);
-        let buffer = self.buffer.open(&leaders.shared, wanted.end - wanted.start);
+        let buffer = self.buffer.open(&leaders.shared, wanted.len() as u32);
         let shards = (self.shards == Shards::All).then_some(width);
         let first = route.growth.first().map_or(width, |growth| growth.from);
         let order = Order::new(if self.shards == Shards::All { first } else { width });
@@ -254,15 +270,20 @@ impl SubscribeBuilder {
         let gate = Arc::new(Semaphore::new(if may_replay { 1 } else { OPENING_MAX }));
         for shard in wanted {
             let leaders = leaders.clone();
-            let outlet =
-                Outlet { queue: queue.clone(), buffer: buffer.clone(), order: order.clone(), shards };
+            let outlet = Outlet {
+                queue: queue.clone(),
+                buffer: buffer.clone(),
+                order: order.clone(),
+                shards,
+                filter: filter.clone(),
+            };
             let open = move |mut cursor: Cursor| {
                 cursor.enter(self.incarnation);
                 Reader::new(leaders.clone(), shard, cursor, outlet.clone()).open()
             };
             let (gate, log, cursor) = (gate.clone(), log.clone(), cursor_for(shard, &self.start));
             opening.spawn(async move {
-                let _turn = gate.acquire().await;
+                let _permit = gate.acquire().await;
                 let Some(lookup) = self.lookup else { return open(cursor).await };
                 match open(Cursor::new(shard, StartPosition::Offset(lookup.offset(&log, shard).await?))).await
                 {
@@ -276,10 +297,11 @@ impl SubscribeBuilder {
         }
         let open_gate = || gate.add_permits(if may_replay { OPENING_MAX - 1 } else { 0 });
         let mut subscription = Subscription::start(rx, opening, open_gate).await?;
+        subscription.filter.clone_from(&filter);
         if self.shards == Shards::All {
             let (queue, incarnation) = (queue.downgrade(), subscription.incarnation);
-            let follower = Follower { leaders, log, order, queue, buffer, incarnation };
-            subscription.follower.spawn(follower.run(width));
+            let follower = Follower { leaders, log, order, queue, buffer, incarnation, filter };
+            subscription.follower.spawn(follower.run(width, subscription.progress.keys().copied().collect()));
         }
         Ok(subscription)
     }
@@ -311,27 +333,6 @@ enum Content {
     Added(Box<Reader>),
 }
 
-/// Events of one frame.
-struct Batch {
-    events: EventBatch,
-    /// Leading events that were already delivered.
-    duplicates: u32,
-    /// The position after this batch.
-    after: Option<Position>,
-    /// Released once all its events are delivered.
-    room: Room,
-}
-
-/// The batch being delivered.
-struct Current {
-    shard: u32,
-    events: std::vec::IntoIter<WireEvent>,
-    annotated: bool,
-    skipped: u64,
-    after: Option<Position>,
-    _room: Room,
-}
-
 /// A stream of events. If one shard fails permanently, the whole subscription ends after that error; use
 /// [`SubscribeError::ends_shard`] to tell whether an error is final. Dropping it unsubscribes.
 ///
@@ -355,6 +356,9 @@ pub struct Subscription {
     current: Option<Current>,
     /// The entry of the event that was returned last, if it has metadata.
     entry: Option<Bytes>,
+    /// The append time of that event, or 0.
+    appended_ms: u64,
+    filter: Option<Arc<Filter>>,
     progress: BTreeMap<u32, ShardProgress>,
     incarnation: Option<u64>,
 }
@@ -389,7 +393,17 @@ impl Subscription {
         for (reader, source) in opened {
             readers.spawn(reader.run(Some(source)));
         }
-        Ok(Self { rx, readers, follower: JoinSet::new(), current: None, entry: None, progress, incarnation })
+        Ok(Self {
+            rx,
+            readers,
+            follower: JoinSet::new(),
+            current: None,
+            entry: None,
+            appended_ms: 0,
+            filter: None,
+            progress,
+            incarnation,
+        })
     }
 
     /// Returns the next event or error, or `None` after a final error. Cancel-safe.
@@ -434,6 +448,19 @@ impl Subscription {
     /// Turns the subscription into a `Stream` of the items of [`Subscription::next_record`].
     pub fn records(self) -> SubscriptionRecords {
         SubscriptionRecords(self)
+    }
+
+    /// When the broker appended the event that was returned last, in whole milliseconds. Older brokers do not report it.
+    ///
+    /// ```no_run
+    /// # async fn example(mut events: felix_sdk_client::Subscription) -> Result<(), Box<dyn std::error::Error>> {
+    /// while let Some(event) = events.next().await {
+    ///     println!("{:?} was appended at {:?}", event?.offset, events.appended_at());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    pub fn appended_at(&self) -> Option<SystemTime> {
+        UNIX_EPOCH.checked_add(Duration::from_millis(self.appended_ms)).filter(|_| self.appended_ms > 0)
     }
 
     /// The metadata of `event`, which must be the one that was returned last.
@@ -522,7 +549,14 @@ impl Subscription {
             let Some(parcel) = ready!(self.rx.poll_recv(cx)) else { return Poll::Ready(None) };
             let progress = self.progress.get_mut(&parcel.shard);
             match parcel.content {
-                Content::Batch(batch) => self.current = Some(Current::new(parcel.shard, batch)),
+                Content::Batch(batch) => {
+                    let current =
+                        self.current.insert(Current::new(parcel.shard, batch, self.filter.as_deref()));
+                    if self.filter.is_some() && current.events.as_slice().is_empty() {
+                        self.next_of_current();
+                        return Poll::Ready(Some(Item::Notice(Notice::Passed { shard: parcel.shard })));
+                    }
+                }
                 Content::Added(reader) => {
                     // The shard had no records when the subscription started.
                     let (shard, start) = (parcel.shard, Some(Offset(0)));
@@ -549,43 +583,23 @@ impl Subscription {
     /// The next event of the current batch. When the batch is exhausted, the shard's position is the batch's end.
     fn next_of_current(&mut self) -> Option<Event> {
         let current = self.current.as_mut()?;
-        let shard = current.shard;
-        let skipped = std::mem::take(&mut current.skipped);
+        let (shard, annotated, after) = (current.shard, current.annotated, current.after);
         let event = current.events.next();
-        let progress = self.progress.get_mut(&shard);
-        if let Some(progress) = progress {
-            let boot = current.after.and_then(|after| after.boot);
-            let offset = event.as_ref().and_then(|event| event.offset);
+        let is_last = current.events.as_slice().is_empty();
+        if let Some(progress) = self.progress.get_mut(&shard) {
+            let offset = event.as_ref().and_then(|event| event.offset).filter(|_| !is_last);
+            let boot = after.and_then(|after| after.boot);
             let next = offset.map(|offset| Position { next: Offset(offset.get().saturating_add(1)), boot });
-            progress.next = next.or(current.after).or(progress.next);
-            progress.skipped += skipped;
+            progress.next = next.or(after).or(progress.next);
+            progress.skipped += event.as_ref().map_or(current.skipped, |event| event.skipped);
         }
-        let Some(event) = event else {
-            self.current = None;
-            return None;
-        };
-        let (payload, entry) = Entry::split(event.payload, current.annotated);
-        self.entry = entry;
-        if current.events.as_slice().is_empty() {
+        if is_last {
             self.current = None;
         }
-        Some(Event { shard, offset: event.offset, payload, skipped })
-    }
-}
-
-impl Current {
-    fn new(shard: u32, batch: Batch) -> Self {
-        let duplicates = batch.duplicates as usize;
-        let skipped = if duplicates == 0 { batch.events.skipped_before } else { 0 };
-        let events: Vec<_> = batch.events.iter().skip(duplicates).collect();
-        Self {
-            shard,
-            events: events.into_iter(),
-            annotated: batch.events.annotated,
-            skipped,
-            after: batch.after,
-            _room: batch.room,
-        }
+        let Pending { offset, record, skipped, appended_ms } = event?;
+        let (payload, entry) = Entry::split(record, annotated);
+        (self.entry, self.appended_ms) = (entry, appended_ms);
+        Some(Event { shard, offset, payload, skipped })
     }
 }
 
@@ -603,7 +617,7 @@ impl futures_core::Stream for Subscription {
 pub struct SubscriptionRecords(Subscription);
 
 impl SubscriptionRecords {
-    /// The subscription, for its positions and progress.
+    /// The subscription, for its positions, its progress and the append time of the latest record.
     pub fn subscription(&self) -> &Subscription {
         &self.0
     }

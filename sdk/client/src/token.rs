@@ -1,5 +1,5 @@
 //! Token sources and token refresh. Scope: one per client.
-//! Owns: the token in use and the time of its next refresh.
+//! Owns: the token in use, the time of its next refresh, and whether the client is left without a usable token.
 //! Invariants: one provider call runs at a time, with a deadline, while other callers use an unexpired token; a token
 //! is kept for two thirds of the time to its `exp`; after a failed refresh an unexpired token stays in use and the
 //! provider is not called for a while.
@@ -14,9 +14,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_wire::error_code::{ErrorCode, RetryClass};
+use tokio::sync::watch;
 
 use crate::error::{Error, Refusal};
-use crate::limits::{IDENTITY_PATIENCE, TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAUSE};
+use crate::limits::{IDENTITY_PATIENCE, REVOKED_PATIENCE, TOKEN_PROVIDER_TIMEOUT, TOKEN_REFRESH_PAUSE};
 use crate::trace::event;
 
 /// The return type of a token provider.
@@ -24,6 +25,8 @@ pub type TokenResult = Result<String, Box<dyn std::error::Error + Send + Sync>>;
 
 /// How the error of a provider that did not respond starts. The CLI picks its exit status by it.
 pub const TIMED_OUT: &str = "the token provider timed out";
+/// The same for a service key or refresh token that the control plane rejected.
+pub const REFUSED: &str = "the credential was refused";
 
 type ProviderFuture = Pin<Box<dyn Future<Output = TokenResult> + Send>>;
 
@@ -55,7 +58,7 @@ impl TokenSource {
             }
             Self::Provider(provider) => {
                 match tokio::time::timeout(TOKEN_PROVIDER_TIMEOUT, provider()).await {
-                    Ok(answer) => answer.map_err(|e| e.to_string()),
+                    Ok(result) => result.map_err(|e| e.to_string()),
                     Err(_) => Err(format!("{TIMED_OUT} after {TOKEN_PROVIDER_TIMEOUT:?}")),
                 }
             }
@@ -87,6 +90,8 @@ pub(crate) struct Tokens {
     cell: Mutex<TokenCell>,
     fetching: tokio::sync::Mutex<()>,
     patience: Duration,
+    /// Why the client has no usable token, until a broker accepts one.
+    pub(crate) unusable: watch::Sender<Option<Error>>,
 }
 
 impl Tokens {
@@ -96,6 +101,7 @@ impl Tokens {
             cell: Mutex::default(),
             fetching: tokio::sync::Mutex::default(),
             patience: IDENTITY_PATIENCE,
+            unusable: watch::Sender::default(),
         }
     }
 
@@ -113,9 +119,9 @@ impl Tokens {
     /// [`Error::Token`] when the source fails and no unexpired token is held.
     pub(crate) async fn current(&self) -> Result<Arc<str>, Error> {
         let plan = self.cell().plan(unix_millis());
-        let _turn = match (plan, self.fetching.try_lock()) {
+        let _guard = match (plan, self.fetching.try_lock()) {
             (Plan::Use(token), _) | (Plan::Fetch { fallback: Some(token) }, Err(_)) => return Ok(token),
-            (_, Ok(turn)) => turn,
+            (_, Ok(guard)) => guard,
             (_, Err(_)) => self.fetching.lock().await,
         };
         let plan = self.cell().plan(unix_millis());
@@ -144,7 +150,7 @@ impl Tokens {
         if matches!(self.source, TokenSource::Fixed(_)) {
             return Ok(None);
         }
-        let _turn = self.fetching.lock().await;
+        let _guard = self.fetching.lock().await;
         // Another task may already have replaced the refused token.
         if let Some(held) = self.cell().held().filter(|held| &***held != refused) {
             return Ok(Some(held.clone()));
@@ -154,15 +160,50 @@ impl Tokens {
         Ok((&*token != refused).then_some(token))
     }
 
+    /// The token to present after a broker sent `refusal` for `refused`.
+    ///
+    /// # Errors
+    /// [`Error::Auth`] if there is no other token, or [`Error::Token`] if the source failed but may recover.
+    pub(crate) async fn replacement(&self, refused: &str, refusal: Refusal) -> Result<Arc<str>, Error> {
+        match self.after_refusal(refused).await {
+            Err(Error::Token { message }) if refusal.is_token_revoked() && message.starts_with(REFUSED) => {
+                Err(Error::Auth(Refusal {
+                    message: format!("{}, and {message}", refusal.message),
+                    ..refusal
+                }))
+            }
+            newer => newer?.ok_or(Error::Auth(refusal)),
+        }
+    }
+
+    /// Notes how an authentication ended. Any other refusal may come from one broker that lacks the token's key.
+    pub(crate) fn note(&self, error: Option<&Error>) {
+        let is_final = |error: &Error| match error {
+            Error::Auth(refusal) => refusal.is_token_revoked() || self.expired().is_some(),
+            error => matches!(error, Error::Token { .. }),
+        };
+        if error.is_none_or(is_final) {
+            self.unusable
+                .send_if_modified(|old| std::mem::replace(old, error.cloned()).is_some() != error.is_some());
+        }
+    }
+
+    /// The token in use, without a refresh.
+    pub(crate) fn held(&self) -> Option<Arc<str>> {
+        self.cell().held().cloned()
+    }
+
     /// The error to report if the token in use has expired.
     pub(crate) fn expired(&self) -> Option<Error> {
         self.cell().held().and_then(|token| expiry_refusal(token)).map(Error::Auth)
     }
 
-    /// How long a running subscription or watch waits for a token that the broker accepts.
-    pub(crate) fn patience(&self) -> Duration {
+    /// How long a running subscription, watch or consumer waits for a token that the broker accepts.
+    pub(crate) fn patience(&self, refusal: Option<&Refusal>) -> Duration {
+        let is_revoked = refusal.is_some_and(Refusal::is_token_revoked);
         match &self.source {
-            TokenSource::Fixed(token) if expiry_refusal(token).is_some() => Duration::ZERO,
+            TokenSource::Fixed(token) if is_revoked || expiry_refusal(token).is_some() => Duration::ZERO,
+            _ if is_revoked => self.patience.min(REVOKED_PATIENCE),
             _ => self.patience,
         }
     }
@@ -176,7 +217,7 @@ impl Tokens {
     }
 }
 
-/// Names the cause when a broker rejected an expired `token`. Brokers give no reason to unauthenticated clients.
+/// Names the cause when a broker rejected an expired `token`. Brokers give no reason for that.
 pub(crate) fn explain_refusal(refusal: Refusal, token: &str) -> Refusal {
     match expiry_refusal(token).filter(|expired| expired.code == refusal.code) {
         Some(expired) => Refusal { message: expired.message, ..refusal },

@@ -79,11 +79,23 @@ pub(crate) struct Route {
     pub(crate) growth: Arc<[Growth]>,
     /// The stream's codec, if this client has it.
     pub(crate) compression: Option<Codec>,
+    /// The stream's codec, if this client was built without it.
+    pub(crate) missing_codec: Option<Codec>,
+    /// The broker has reported that no Kafka client can publish, so a key's records are on the shards that it selects.
+    pub(crate) keys_select_shards: bool,
 }
 
 impl Route {
     fn new(shards: StreamShards) -> Route {
-        Route { shards, owners: Vec::new(), durable: None, growth: Arc::default(), compression: None }
+        Route {
+            shards,
+            owners: Vec::new(),
+            durable: None,
+            growth: Arc::default(),
+            compression: None,
+            missing_codec: None,
+            keys_select_shards: false,
+        }
     }
 
     /// Whether the stream has gained shards since it had `shards`.
@@ -246,7 +258,19 @@ async fn fetch_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<Ro
         Message::StreamShardsView(view) if view.request_id == FIRST_REQUEST => {
             let shards = StreamShards { shards: view.shards, mapping: view.routing };
             let (durable, growth, compression) = (view.durable, view.growth.into(), view.compression);
-            Ok(Route { shards, owners: Vec::new(), durable, growth, compression })
+            let missing_codec = view.missing_codec.as_deref().and_then(Codec::from_name);
+            let reported =
+                link.granted().features.intersection(Features::TIMED_EVENTS | Features::KAFKA_ENABLED);
+            let keys_select_shards = reported == Features::TIMED_EVENTS;
+            Ok(Route {
+                shards,
+                owners: Vec::new(),
+                durable,
+                growth,
+                compression,
+                missing_codec,
+                keys_select_shards,
+            })
         }
         other => Err(unexpected("stream_shards", &other)),
     }
@@ -324,8 +348,10 @@ pub(crate) async fn known_route(
         };
         let (error, patience) = match shared.query(fetch).await {
             Ok(route) if route.shards.shards > 0 => return Ok(route),
-            Ok(_) => (Error::Refused(unknown_name(kind)), shared.identity.deadlines.not_found),
-            Err(error) if error.is_code(&ErrorCode::NotFound) => (error, shared.identity.deadlines.not_found),
+            Ok(_) => (Error::Refused(unknown_name(kind).naming(name)), shared.identity.deadlines.not_found),
+            Err(Error::Refused(refusal)) if refusal.is_not_found() => {
+                (Error::Refused(refusal.naming(name)), shared.identity.deadlines.not_found)
+            }
             Err(error @ (Error::Unreachable { .. } | Error::Auth(_))) => return Err(error),
             Err(error) if error.is_worth_another_read() => (error, shared.identity.deadlines.request),
             Err(error) => return Err(error),

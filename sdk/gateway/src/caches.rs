@@ -8,7 +8,8 @@ use axum::http::{HeaderValue, StatusCode};
 use axum::response::{IntoResponse, Response};
 use felix_sdk_client::internal::require_cache;
 use felix_sdk_client::{
-    Cache, Change, Condition, Conditional, Counters, ErrorCode, WatchBuilder, WatchStart,
+    Cache, Change, Condition, Conditional, Counters, ErrorCode, Watch, WatchBuilder, WatchItem, WatchNotice,
+    WatchStart,
 };
 use felix_sdk_tools::output::text_or_base64;
 use felix_wire::routing::key_hash;
@@ -20,6 +21,7 @@ use serde_json::{Value, json};
 use super::call::{BINARY, Call, Reply};
 use super::events::{self, event};
 use super::problem::Problem;
+use super::publish::either;
 use super::routes::NoQuery;
 use super::streams::unix_ms;
 
@@ -55,13 +57,15 @@ pub struct Add {
     /// A whole number. Beyond 2^53 it must be a string.
     #[schemars(extend("type" = ["integer", "string"], "pattern" = "^-?[0-9]+$"))]
     delta: Value,
+    /// The deduplication id, of 1 to 128 bytes. Unlike `Idempotency-Key`, it may have any characters.
+    id: Option<String>,
 }
 
 #[derive(Serialize, JsonSchema)]
 pub struct Sum {
     /// A signed 64-bit number in decimal.
     value: String,
-    /// After an add: an earlier one had the same `Idempotency-Key`, and `value` is what that returned.
+    /// After an add: an earlier one had the same id, and `value` is what that returned.
     #[serde(skip_serializing_if = "Option::is_none")]
     duplicate: Option<bool>,
 }
@@ -189,7 +193,8 @@ pub async fn watch(call: Call, query: WatchQuery) -> Reply {
 
 /// Always starts with the current values, so a client that reconnects misses no state.
 async fn follow(builder: WatchBuilder, call: Call) -> Reply {
-    let watch = builder.from(WatchStart::Current).shared_memory(call.seat.reader_memory()).open().await?;
+    let mut watch = builder.from(WatchStart::Current).shared_memory(call.seat.reader_memory()).open().await?;
+    let start = json!({"current_values": count_values(&mut watch).await?});
     let encode = |change: Change| {
         let mut data = json!({"key": change.key, "current": change.current});
         if let Some(value) = &change.value {
@@ -205,7 +210,19 @@ async fn follow(builder: WatchBuilder, call: Call) -> Reply {
         }
         event(None, None, &data)
     };
-    Ok(events::respond(call.seat, None, watch.map(move |change| Ok(encode(change?))).boxed()))
+    Ok(events::respond(call.seat, None, &start, watch.map(move |change| Ok(encode(change?))).boxed()))
+}
+
+/// Every shard announces its count while the watch opens, so these notices precede all values.
+async fn count_values(watch: &mut Watch) -> Result<u64, Problem> {
+    let mut count = 0;
+    for _ in 0..watch.live_shards() {
+        match watch.next_item().await {
+            Some(WatchItem::Notice(WatchNotice::Current { values, .. })) => count += values,
+            _ => return Err(Problem::unavailable("a shard did not announce its values")),
+        }
+    }
+    Ok(count)
 }
 
 pub async fn sum(call: Call, _: NoQuery) -> Reply {
@@ -214,14 +231,16 @@ pub async fn sum(call: Call, _: NoQuery) -> Reply {
 }
 
 pub async fn add(call: Call, _: NoQuery) -> Reply {
-    let delta = match call.json::<Add>()?.delta {
+    let Add { delta, id } = call.json()?;
+    let delta = match delta {
         Value::String(text) => text.parse().ok(),
         // JavaScript may have rounded a larger number already.
         other => other.as_i64().filter(|delta| delta.unsigned_abs() <= EXACT_MAX),
     };
     let delta = delta
         .ok_or_else(|| Problem::invalid("`delta` must be a 64-bit integer, and a string beyond 2^53"))?;
-    let (id, counters) = (call.idempotency_key()?, counters(&call).await?);
+    let id = either("`id` and Idempotency-Key", id.as_deref(), call.idempotency_key()?)?;
+    let counters = counters(&call).await?;
     let (sum, duplicate) = match id {
         Some(id) => {
             counters.add_once(&call.item, delta, id).await.map(|added| (added.sum, added.duplicate))?

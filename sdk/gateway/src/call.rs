@@ -44,7 +44,7 @@ pub struct Call {
     /// The group or key, if the route has one.
     pub item: String,
     pub body: Bytes,
-    headers: HeaderMap,
+    pub headers: HeaderMap,
     /// Only the query, without the token.
     query: Uri,
 }
@@ -148,14 +148,24 @@ impl Call {
         Ok(())
     }
 
-    pub fn query<Q: DeserializeOwned>(&self) -> Result<Q, Problem> {
+    /// The query's names and values, still percent-encoded.
+    pub fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
+        let pairs = self.query.query().unwrap_or_default().split('&').filter(|pair| !pair.is_empty());
+        pairs.map(|pair| pair.split_once('=').unwrap_or((pair, "")))
+    }
+
+    /// Parses the query without the parameters in `raw`.
+    pub fn query<Q: DeserializeOwned>(&self, raw: &[&str]) -> Result<Q, Problem> {
+        let pairs = self.parameters().filter(|(name, _)| !raw.contains(name));
+        let pairs = Vec::from_iter(pairs.map(|(name, value)| format!("{name}={value}")));
+        let query: Uri = format!("/?{}", pairs.join("&")).parse().map_err(Problem::invalid)?;
         // The parser would replace invalid bytes, and so change a key.
-        let pairs = Query::<Vec<(String, String)>>::try_from_uri(&self.query).unwrap_or_default();
+        let pairs = Query::<Vec<(String, String)>>::try_from_uri(&query).unwrap_or_default();
         let replaced: usize = pairs.iter().map(|(_, value)| value.matches('\u{fffd}').count()).sum();
-        if replaced > 0 && replaced > self.query.to_string().to_uppercase().matches("%EF%BF%BD").count() {
+        if replaced > 0 && replaced > query.to_string().to_uppercase().matches("%EF%BF%BD").count() {
             return Err(Problem::invalid("the query is not valid UTF-8"));
         }
-        Query::try_from_uri(&self.query)
+        Query::try_from_uri(&query)
             .map(|query| query.0)
             .map_err(|error| unparsed("query", error.source().unwrap_or(&error).to_string()))
     }

@@ -10,7 +10,7 @@ use std::time::Instant;
 
 use aws_lc_rs::digest::{Context, SHA256};
 use felix_sdk_client::internal::{
-    HostPort, Http, REFUSED, check_tls_files, expiry_refusal, has_own_connection, path,
+    HostPort, Http, KeptSettings, REFUSED, check_tls_files, expiry_refusal, has_own_connection, path,
 };
 use felix_sdk_client::{
     Client, ClientBuilder, Deadlines, Error, ErrorCode, SharedClient, StreamName, TokenResult,
@@ -86,6 +86,12 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 impl Cluster {
     /// Checks the settings without contacting the cluster.
     pub fn new(settings: Settings, has_certificate: bool) -> Outcome<Cluster> {
+        if settings.lacks_brokers() {
+            return Err(Failure::usage(
+                "no broker is configured; pass --brokers, or set FELIX_BROKERS, which the package's service reads from \
+                 /etc/felix/gateway/gateway.env",
+            ));
+        }
         let brokers = settings.brokers().map_err(|failure| Failure::usage(failure.message))?;
         brokers.iter().try_for_each(|broker| HostPort::parse(broker).map(drop))?;
         let cluster = Cluster { brokers, settings, has_certificate };
@@ -176,7 +182,7 @@ impl Callers {
 
     async fn connect(&self, credential: &Credential<'_>, address: IpAddr) -> Result<Arc<Caller>, Problem> {
         let (tenant, secret) = (self.tenant(credential)?, credential.secret.to_owned());
-        let _turn = self.logins.acquire().await;
+        let _permit = self.logins.acquire().await;
         let builder = self.client.identity().tenant(&*tenant);
         let builder = if credential.is_key() {
             if lock(&self.bad_keys).get(&address).is_some_and(|count| *count >= BAD_KEYS_MAX) {
@@ -290,7 +296,7 @@ impl Caller {
         open: impl FnOnce() -> F,
     ) -> Result<T, Problem> {
         let key = HandleKey { kind: TypeId::of::<T>(), name: name.clone(), variant };
-        if let Some(found) = lock(&self.handles).get(&key).and_then(|own| own.downcast_ref::<T>()) {
+        if let Some(found) = lock(&self.handles).get(&key).and_then(|handle| handle.downcast_ref::<T>()) {
             return Ok(found.clone());
         }
         let new = Box::pin(open()).await?;
@@ -302,8 +308,9 @@ impl Caller {
         Ok(kept.downcast_ref().cloned().unwrap_or(new))
     }
 
-    /// Drops the handles of a name that may have been deleted or recreated.
+    /// Drops the handles of a name that may have been deleted or recreated. Its groups' settings stay, for the next stream.
     pub fn forget(&self, name: &StreamName) {
-        lock(&self.handles).retain(|key, _| key.name != *name);
+        let settings = TypeId::of::<Arc<KeptSettings>>();
+        lock(&self.handles).retain(|key, _| key.name != *name || key.kind == settings);
     }
 }

@@ -14,7 +14,7 @@ const FOR_LISTED: [(&str, &str); 4] = [
     (
         "access-control-allow-headers",
         "authorization, content-type, felix-delay, felix-deliver-at, felix-id, felix-tenant, idempotency-key, \
-         if-match, if-none-match, last-event-id",
+         if-match, if-none-match, last-event-id, traceparent, tracestate",
     ),
     ("access-control-expose-headers", "etag, retry-after"),
     ("access-control-max-age", "600"),
@@ -37,7 +37,7 @@ pub fn origin(text: &str) -> Result<String, String> {
 
 /// The request's origin, if it is listed.
 pub fn listed(origins: &[String], request: &HeaderMap) -> Option<HeaderValue> {
-    request.get(ORIGIN).filter(|origin| origins.iter().any(|own| own == *origin)).cloned()
+    request.get(ORIGIN).filter(|origin| origins.iter().any(|allowed| allowed == *origin)).cloned()
 }
 
 pub fn add_headers(response: &mut HeaderMap, origin: Option<HeaderValue>) {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
 use serde::Serialize;
+use serde_json::Value;
 
 use super::call::{EVENT_STREAM, Seat};
 use super::limits::KEEP_ALIVE;
@@ -43,9 +44,9 @@ fn charge(seat: &Arc<Seat>, mut chunk: Vec<u8>) -> Bytes {
     seat.charge_to(&seat.gateway.read_memory.queued, chunk.into())
 }
 
-/// Sends a `start` event with this id, then the source's events, until the client leaves or the gateway shuts down.
-pub fn respond(seat: Arc<Seat>, id: Option<&str>, source: Source) -> Response {
-    let start = [b"retry: 1000\n", &event(Some("start"), id, &serde_json::json!({}))[..]].concat();
+/// Sends a `start` event with this id and data, then the source's events, until the client leaves or the gateway shuts down.
+pub fn respond(seat: Arc<Seat>, id: Option<&str>, data: &Value, source: Source) -> Response {
+    let start = [b"retry: 1000\n", &event(Some("start"), id, data)[..]].concat();
     let rest = futures::stream::unfold((seat, Some(source)), async |(seat, mut source)| {
         let (mut interrupt, events) = (seat.gateway.interrupt.clone(), source.as_mut()?);
         let mut next = tokio::select! {

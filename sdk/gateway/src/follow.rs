@@ -8,15 +8,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 
 use felix_sdk_client::{
-    Offset, Positions, RetryClass, Shards, Start, StreamName, SubscribeError, Subscription,
+    Filter, Offset, Positions, RetryClass, Shards, Start, StreamName, SubscribeError, Subscription,
 };
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
 
 use super::call::Seat;
 use super::events::{Source, event};
 use super::limits::PARK_CHECK;
 use super::problem::Problem;
-use super::streams::{cursor, next_record};
+use super::streams::{Step, cursor, next_step};
 
 /// The followers of durable streams.
 #[derive(Default)]
@@ -26,6 +26,7 @@ pub struct Follower {
     pub seat: Arc<Seat>,
     pub name: StreamName,
     pub shards: Shards,
+    pub filter: Filter,
     /// A record's event has only its own shard's position as its id.
     pub has_shard_ids: bool,
 }
@@ -109,12 +110,20 @@ impl Follower {
 
     /// Cancel-safe.
     async fn next_event(&self, subscription: &mut Subscription) -> Option<Result<Vec<u8>, Problem>> {
-        Some(match next_record(subscription).await? {
-            Ok(record) if self.has_shard_ids => {
-                Ok(event(None, shard_id(subscription, record.shard).as_deref(), &record))
-            }
-            Ok(record) => {
-                Ok(event(None, Some(&cursor(subscription.incarnation(), &subscription.positions())), &record))
+        let mut step = next_step(subscription).await?;
+        // A whole cursor is long, and the one of the next event covers this position too.
+        while matches!(step, Ok(Step::Passed(_))) && !self.has_shard_ids {
+            let Some(Some(later)) = next_step(subscription).now_or_never() else { break };
+            step = later;
+        }
+        let id = |shard| match self.has_shard_ids {
+            true => shard_id(subscription, shard),
+            false => Some(cursor(subscription.incarnation(), &subscription.positions())),
+        };
+        Some(match step {
+            Ok(Step::Record(record)) => Ok(event(None, id(record.shard).as_deref(), &record)),
+            Ok(Step::Passed(shard)) => {
+                Ok(event(Some("position"), id(shard).as_deref(), &serde_json::json!({})))
             }
             Err(SubscribeError::Gap(gap)) => {
                 let [from, to] = [gap.from, gap.to].map(|offset| offset.map(Offset::get));
@@ -131,7 +140,8 @@ impl Follower {
         incarnation: Option<u64>,
     ) -> Result<Subscription, SubscribeError> {
         loop {
-            let builder = self.seat.caller.client.subscribe(&self.name).shards(self.shards);
+            let builder =
+                self.seat.caller.client.subscribe(&self.name).shards(self.shards).filter(self.filter.clone());
             let builder = builder.from(Start::Positions(positions.clone())).incarnation(incarnation);
             match builder.shared_memory(self.seat.reader_memory()).open().await {
                 Err(error) if error.retry_class() == RetryClass::Retry => {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_sdk_client::internal::millis;
+use felix_sdk_client::internal::{KeptSettings, millis};
 use felix_sdk_client::{Claim, Delivery, Group, Offset, Record, RequestError};
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use futures::{StreamExt, TryStreamExt};
@@ -49,9 +49,13 @@ struct Job {
     claim: String,
     /// Counted from 1.
     attempt: u32,
-    /// If this attempt fails, the job becomes a dead letter. Run it alone, so that another job's crash cannot cause that.
+    /// If this attempt fails, the job becomes a dead letter.
     last_attempt: bool,
-    /// The same for every attempt. Give each of the job's writes its own `Idempotency-Key`: this id, a colon and a name.
+    /// Only for a last attempt that is not the first. If true, the previous attempt may have crashed its worker, so run no
+    /// other job at the same time.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    run_alone: Option<bool>,
+    /// The same for every attempt. Give each of the job's writes its own deduplication id: this id, a colon and a name.
     id: String,
     #[serde(flatten)]
     stored: StoredRecord,
@@ -87,9 +91,11 @@ struct ShardState {
 pub async fn queue(call: &Call, visibility_ms: Option<u64>) -> Result<Arc<Queue>, Problem> {
     let caller = &call.seat.caller;
     let open = async || {
-        let group = caller.client.group(&call.name, &call.item)?;
-        Ok(Queue::open(visibility_ms.map(Duration::from_millis).into_iter().fold(group, Group::visibility))
-            .await?)
+        let group = || caller.client.group(&call.name, &call.item);
+        let keep = async || Ok(Arc::new(KeptSettings::new(group()?)));
+        let settings = caller.handle(&call.name, call.item.clone(), keep).await?;
+        let group = visibility_ms.map(Duration::from_millis).into_iter().fold(group()?, Group::visibility);
+        Ok(Queue::open(group, settings).await?)
     };
     caller.handle(&call.name, format!("{}/{}", visibility_ms.unwrap_or(0), call.item), open).await
 }
@@ -113,11 +119,12 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
     if claimed.as_ref().is_err_and(RequestError::is_stream_recreated) {
         let restored = queue.settings.restore().await;
         call.seat.caller.forget(&call.name);
-        restored?;
+        restored.inspect_err(|_| queue.settings.clear())?;
         queue = self::queue(&call, query.visibility_ms).await?;
         claimed = queue.poll(max, deadline, interrupt.wait()).await;
     }
-    let scope = scope(&call);
+    let (scope, claimed) = (scope(&call), claimed?);
+    let suspects = queue.suspects(claimed.iter().map(|(delivery, _)| delivery.claim).collect()).await;
     let job = |(delivery, record): (Delivery, Record)| {
         let claim @ Claim { shard, offset, attempts, .. } = delivery.claim;
         let last_attempt = queue.group.is_last_attempt(claim);
@@ -127,11 +134,12 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
             claim: Ticket { incarnation, claim, token }.show(&scope),
             attempt: attempts,
             last_attempt,
+            run_alone: (last_attempt && attempts > 1).then(|| suspects.contains(&claim)),
             id: delivery.id(&queue.group),
             stored: StoredRecord { shard, offset: Some(offset.get()), appended_at_ms, record },
         }
     };
-    call.reply(&Jobs { records: claimed?.into_iter().map(job).collect() })
+    call.reply(&Jobs { records: claimed.into_iter().map(job).collect() })
 }
 
 /// Checks the length of a request's list.

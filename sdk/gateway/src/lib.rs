@@ -11,6 +11,7 @@ mod certificate;
 mod claims;
 mod cors;
 mod events;
+mod filter;
 mod follow;
 mod groups;
 mod lenient;
@@ -23,9 +24,10 @@ mod problem;
 mod publish;
 mod queue;
 mod reads;
+mod rotation;
 mod routes;
 mod streams;
-mod turns;
+mod trace;
 mod unclaimed;
 
 use std::net::SocketAddr;
@@ -134,7 +136,7 @@ impl GatewayArgs {
         let files = [&target.token_file, &target.controlplane_token_file, &target.credential_file];
         if target.token.is_some()
             || target.controlplane_token.is_some()
-            || files.iter().any(|own| own.is_some())
+            || files.iter().any(|file| file.is_some())
         {
             return Err(Failure::usage("a gateway takes no credential; each request brings its caller's"));
         }

@@ -1,4 +1,4 @@
-//! The gateway's fixed bounds and deadlines. docs/reference/http.md lists those that callers can meet.
+//! The gateway's fixed bounds and deadlines. docs/use/http.md lists those that callers can meet.
 
 use std::time::Duration;
 
@@ -50,6 +50,8 @@ pub const POLL_WAIT_MAX: Duration = Duration::from_secs(20);
 pub const PUBLISH_RETRY: Duration = Duration::from_secs(20);
 /// How long a page waits for memory. It leaves time to read the page.
 pub const PAGE_WAIT: Duration = Duration::from_secs(20);
+/// While others wait for memory, a page ends early after this long. A busy broker sends its records in many small parts.
+pub const PAGE_TURN: Duration = Duration::from_secs(1);
 /// An event stream whose client reads nothing between two such checks gives up its memory, if others wait for some.
 pub const PARK_CHECK: Duration = Duration::from_millis(500);
 /// How long an unknown name is retried, because a new stream takes a moment to reach the brokers.

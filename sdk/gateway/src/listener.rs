@@ -89,7 +89,8 @@ impl Listener {
         drop(socket);
         // A connection may still be writing its last response, but one that sends nothing must not hold up the exit.
         let (began, mut patience) = (Instant::now(), LAST_WRITE);
-        while open.iter().any(|own| !own.task.is_finished()) && began.elapsed() < patience.min(DRAIN_TIMEOUT)
+        while open.iter().any(|connection| !connection.task.is_finished())
+            && began.elapsed() < patience.min(DRAIN_TIMEOUT)
         {
             if open.iter().any(Open::is_busy) {
                 patience = began.elapsed() + LAST_WRITE;
@@ -100,12 +101,12 @@ impl Listener {
 
     /// Forgets closed connections, or else closes the oldest idle one. Returns false if all are busy.
     fn make_room(&self, open: &mut VecDeque<Open>) -> bool {
-        open.retain(|own| !own.task.is_finished());
+        open.retain(|connection| !connection.task.is_finished());
         if open.len() < self.connections_max {
             return true;
         }
-        let idle = open.iter().position(|own| !own.is_busy()).and_then(|at| open.remove(at));
-        idle.map(|own| own.task.abort()).is_some()
+        let idle = open.iter().position(|connection| !connection.is_busy()).and_then(|at| open.remove(at));
+        idle.map(|connection| connection.task.abort()).is_some()
     }
 
     async fn connect(self: Arc<Self>, stream: TcpStream, address: IpAddr, busy: std::sync::Weak<()>) {

@@ -41,34 +41,35 @@ impl Operation {
 }
 
 pub fn document(routes: &[Route]) -> Value {
-    let settings =
-        SchemaSettings::draft2020_12().with(|own| own.definitions_path = "/components/schemas".into());
+    let settings = SchemaSettings::draft2020_12()
+        .with(|settings| settings.definitions_path = "/components/schemas".into());
     let (mut schemas, mut paths) = (settings.into_generator(), json!({}));
     for Route { id, method, path, operation, .. } in routes {
         let path = format!("{PREFIX}{path}").replace('*', "");
         let problem =
             json!({"description": "An error", "content": content(&[json::<Problem>()], &mut schemas)});
-        let mut own = json!({
+        let mut description = json!({
             "operationId": id,
             "summary": operation.summary,
             "parameters": parameters(&path, operation, &mut schemas),
             "responses": {"default": problem},
         });
         if !operation.takes.is_empty() {
-            own["requestBody"] =
+            description["requestBody"] =
                 json!({"required": true, "content": content(&operation.takes, &mut schemas)});
         }
         match &operation.returns[..] {
-            [] => own["responses"]["204"] = json!({"description": "Success"}),
+            [] => description["responses"]["204"] = json!({"description": "Success"}),
             media => {
-                own["responses"]["200"] =
+                description["responses"]["200"] =
                     json!({"description": "Success", "content": content(media, &mut schemas)})
             }
         }
         if *id == "get" {
-            own["responses"]["304"] = json!({"description": "The value has the ETag in If-None-Match"});
+            description["responses"]["304"] =
+                json!({"description": "The value has the ETag in If-None-Match"});
         }
-        paths[path][method.as_str().to_lowercase()] = own;
+        paths[path][method.as_str().to_lowercase()] = description;
     }
     let bearer =
         json!({"type": "http", "scheme": "bearer", "description": "A broker token or a service key"});
@@ -82,7 +83,7 @@ pub fn document(routes: &[Route]) -> Value {
 }
 
 fn content(media: &[Media], schemas: &mut SchemaGenerator) -> Value {
-    Value::from_iter(media.iter().map(|own| (own.kind, json!({"schema": (own.schema)(schemas)}))))
+    Value::from_iter(media.iter().map(|medium| (medium.kind, json!({"schema": (medium.schema)(schemas)}))))
 }
 
 fn parameters(path: &str, operation: &Operation, schemas: &mut SchemaGenerator) -> Vec<Value> {

@@ -149,7 +149,7 @@ impl Drop for Share {
         let mut held = self.pool.lock();
         held.total -= self.amount;
         match held.by_tenant.get_mut(&self.tenant) {
-            Some(own) if *own > self.amount => *own -= self.amount,
+            Some(used) if *used > self.amount => *used -= self.amount,
             _ => drop(held.by_tenant.remove(&self.tenant)),
         }
         drop(held);

@@ -92,7 +92,8 @@ impl Problem {
     /// All results, or else one problem that lists them.
     pub fn collect<T: Serialize>(results: Vec<Result<T, Problem>>) -> Result<Vec<T>, Problem> {
         let failures = || results.iter().filter_map(|result| result.as_ref().err());
-        let worst = failures().find(|own| own.outcome == Effect::Unknown).or_else(|| failures().next());
+        let worst =
+            failures().find(|failure| failure.outcome == Effect::Unknown).or_else(|| failures().next());
         let Some(mut problem) = worst.cloned() else { return results.into_iter().collect() };
         if problem.outcome == Effect::NotWritten && results.iter().any(Result::is_ok) {
             problem.outcome = Effect::Partial;
@@ -233,7 +234,7 @@ mod tests {
         let refused = || Err(PublishError::Unavailable(Error::Lost { message: "no broker".into() }).into());
         let outcome = |results: Vec<Result<u8, Problem>>| {
             Problem::collect(results)
-                .map_err(|own| (own.status.as_u16(), own.outcome, own.results.unwrap().len()))
+                .map_err(|problem| (problem.status.as_u16(), problem.outcome, problem.results.unwrap().len()))
         };
         assert_eq!(outcome(vec![Ok(1), Ok(2)]), Ok(vec![1, 2]));
         assert_eq!(outcome(vec![refused(), refused()]), Err((503, Effect::NotWritten, 2)));

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use felix_sdk_client::internal::effect_id;
+use felix_sdk_client::internal::{effect_id, stores_headers};
 use felix_sdk_client::limits::BATCH_RECORDS_MAX;
 use felix_sdk_client::{BatchLimits, Publisher, Record};
 use felix_wire::client::directive::{
@@ -21,6 +21,7 @@ use super::call::{Call, Reply};
 use super::lenient::{Millis, NewHeader, NewHeaders, Payload, Scalar, Text, at_most};
 use super::limits::{PUBLISH_RETRY, RECORDS_MAX};
 use super::problem::Problem;
+use super::trace;
 
 /// The request headers that become headers of a raw body's record.
 const DIRECTIVES: [&str; 3] = [ID_HEADER, DELAY_HEADER, DELIVER_AT_HEADER];
@@ -78,6 +79,8 @@ struct NewRecord<'a> {
     /// Allowed only with `forward`, and ignored.
     last_attempt: Option<bool>,
     /// Allowed only with `forward`, and ignored.
+    run_alone: Option<bool>,
+    /// Allowed only with `forward`, and ignored.
     shard: Option<u32>,
     /// Allowed only with `forward`, and ignored.
     offset: Option<u64>,
@@ -104,9 +107,11 @@ struct Place {
 
 pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     let is_batch = call.is_json() && !query.raw;
-    let records = if is_batch { batch(&call, &query)? } else { vec![raw(&call, query)?] };
+    let mut records = if is_batch { batch(&call, &query)? } else { vec![raw(&call, query)?] };
     let caller = &call.seat.caller;
-    let parsed = records.iter().map(|own| size_of::<Record>() + size_of_val(&own.headers[..])).sum();
+    let context = trace::context(&call.headers);
+    let each = size_of::<Record>() + size_of_val(&context[..]);
+    let parsed = records.iter().map(|record| each + size_of_val(&record.headers[..])).sum();
     let _share = call.seat.gateway.body_memory.take(&caller.tenant, parsed)?;
     // A broker refuses a whole frame for one invalid record, and on an in-memory stream the SDK cannot resend the others.
     let is_delayed = records.iter().any(|record| has_header(record, &[DELAY_HEADER, DELIVER_AT_HEADER]));
@@ -116,6 +121,9 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     };
     let publisher: Publisher =
         caller.handle(&call.name, if is_delayed { "delayed" } else { "" }.into(), open).await?;
+    if !context.is_empty() && stores_headers(&caller.client) {
+        trace::add(&context, &mut records);
+    }
     let results = send(&publisher, &records).await;
     let results = if is_batch { Problem::collect(results) } else { results.into_iter().collect() }?;
     call.reply(&Published { results })
@@ -146,7 +154,7 @@ fn raw(call: &Call, PublishQuery { raw, key, delay_ms }: PublishQuery) -> Result
 }
 
 /// A value that can be given in two ways.
-fn either<T: PartialEq>(names: &str, one: Option<T>, other: Option<T>) -> Result<Option<T>, Problem> {
+pub fn either<T: PartialEq>(names: &str, one: Option<T>, other: Option<T>) -> Result<Option<T>, Problem> {
     match (one, other) {
         (Some(one), Some(other)) if one != other => {
             Err(Problem::invalid(format!("{names} differ; give only one")))
@@ -188,6 +196,7 @@ impl NewRecord<'_> {
             ("claim", self.claim.is_some()),
             ("attempt", self.attempt.is_some()),
             ("last_attempt", self.last_attempt.is_some()),
+            ("run_alone", self.run_alone.is_some()),
             ("shard", self.shard.is_some()),
             ("offset", self.offset.is_some()),
             ("appended_at_ms", self.appended_at_ms.is_some()),
@@ -269,7 +278,7 @@ fn bytes(
 }
 
 fn has_header(record: &Record, names: &[&str]) -> bool {
-    record.headers.iter().any(|(name, _)| names.iter().any(|own| name == own))
+    record.headers.iter().any(|(name, _)| names.iter().any(|listed| name == listed))
 }
 
 async fn send(publisher: &Publisher, records: &[Record]) -> Vec<Result<Place, Problem>> {

@@ -14,7 +14,7 @@ use futures::{FutureExt, StreamExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::turns::Turns;
+use super::rotation::ShardRotation;
 
 /// How long one shard may keep a request from trying the next.
 const SHARD_PATIENCE: Duration = Duration::from_millis(250);
@@ -23,18 +23,18 @@ const BROKER_WAIT: Duration = Duration::from_secs(2);
 /// How long claimed records wait for a request.
 const HOLD: Duration = Duration::from_millis(250);
 /// How soon a change of the group's settings is noticed.
-const STATUS_LIFE: Duration = Duration::from_secs(10);
+const STATUS_TTL: Duration = Duration::from_secs(10);
 
 pub type Claimed = Result<Vec<(Delivery, Record)>, RequestError>;
 
 pub struct Queue {
     pub group: Group,
-    pub settings: KeptSettings,
+    pub settings: Arc<KeptSettings>,
     settings_read_at: Mutex<Option<Instant>>,
     order: Arc<Order>,
     /// The shards that `order` has allowed.
     opened: Mutex<HashSet<u32>>,
-    turns: Mutex<Turns>,
+    rotation: Mutex<ShardRotation>,
     broker: Mutex<Option<BrokerState>>,
     /// The request that has waited longest holds the lock.
     watch: tokio::sync::Mutex<Watch>,
@@ -69,18 +69,17 @@ impl Offer {
 }
 
 impl Queue {
-    pub async fn open(group: Group) -> Result<Arc<Queue>, RequestError> {
+    pub async fn open(group: Group, settings: Arc<KeptSettings>) -> Result<Arc<Queue>, RequestError> {
         let order = Order::new(original_shard_count(&group).await?, false);
-        let turns = Mutex::new(Turns::new(jitter_seed() as u16));
-        let (settings, (settings_read_at, broker, watch)) =
-            (KeptSettings::new(group.clone()), Default::default());
+        let rotation = Mutex::new(ShardRotation::new(jitter_seed() as u16));
+        let (settings_read_at, broker, watch) = Default::default();
         Ok(Arc::new(Queue {
             group,
             settings,
             settings_read_at,
             order,
             opened: Mutex::default(),
-            turns,
+            rotation,
             broker,
             watch,
         }))
@@ -97,18 +96,30 @@ impl Queue {
         self.read_settings_if_due();
         let (mut slow, now) = (FuturesUnordered::new(), Instant::now());
         // After a shorter wait, a record that was just published might not have been reported yet.
-        let order = self.turns().order(shards, deadline > now + SHARD_PATIENCE, now);
+        let order = self.rotation().order(shards, deadline > now + SHARD_PATIENCE, now);
         for shard in order {
             slow.push(self.claim(shard, max, Duration::ZERO));
             let Ok(offer) = timeout(SHARD_PATIENCE, slow.next()).await else {
-                self.turns().found(shard, false);
+                self.rotation().found(shard, false);
                 continue;
             };
             if let Some(claimed) = offer.and_then(|offer| offer.take()) {
                 return claimed;
             }
         }
-        let mut slow = slow.filter_map(|offer| std::future::ready(offer.take()));
+        let are_all_slow = slow.len() == shards as usize;
+        let (mut slow, mut stop) =
+            (slow.filter_map(|offer| std::future::ready(offer.take())), std::pin::pin!(stop));
+        // A second poll of the same shards would claim records that the next request then skips.
+        if are_all_slow {
+            tokio::select! {
+                biased;
+                claimed = slow.next() => if let Some(claimed) = claimed {
+                    return claimed;
+                },
+                () = &mut stop => return Ok(Vec::new()),
+            }
+        }
         tokio::select! {
             biased;
             Some(claimed) = slow.next() => return claimed,
@@ -126,10 +137,21 @@ impl Queue {
         self.group.take_token(claim).filter(|_| self.broker().is_some_and(|broker| broker.checks_tokens))
     }
 
+    /// The claims of one poll that must run alone. If the broker cannot tell, that is every last retry. Call it before
+    /// [`Queue::take_token`].
+    pub async fn suspects(&self, mut claims: Vec<Claim>) -> Vec<Claim> {
+        claims.retain(|claim| claim.attempts > 1 && self.group.is_last_attempt(*claim));
+        if claims.is_empty() {
+            return claims;
+        }
+        let checked = timeout(BROKER_WAIT, Box::pin(self.group.suspects(&claims))).await;
+        checked.ok().and_then(Result::ok).unwrap_or(claims)
+    }
+
     /// In the background, because the shard with the settings may be down while the others have records.
     fn read_settings_if_due(self: &Arc<Self>) {
         let mut read_at = self.settings_read_at.lock().unwrap_or_else(PoisonError::into_inner);
-        if read_at.is_none_or(|at| at.elapsed() >= STATUS_LIFE) {
+        if read_at.is_none_or(|at| at.elapsed() >= STATUS_TTL) {
             *read_at = Some(Instant::now());
             let this = self.clone();
             tokio::spawn(async move { this.settings.read().await });
@@ -138,7 +160,7 @@ impl Queue {
 
     /// Notices upgraded brokers, and updates the attempt limit that [`Group::is_last_attempt`] uses.
     async fn refresh(&self, shard: u32) {
-        let is_due = self.broker().is_none_or(|broker| broker.read_at.elapsed() >= STATUS_LIFE);
+        let is_due = self.broker().is_none_or(|broker| broker.read_at.elapsed() >= STATUS_TTL);
         if is_due && let Ok(Ok(status)) = timeout(BROKER_WAIT, self.group.status(shard)).await {
             // The release that added tokens also counts ready records.
             *self.broker() =
@@ -150,8 +172,8 @@ impl Queue {
         self.broker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn turns(&self) -> MutexGuard<'_, Turns> {
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rotation(&self) -> MutexGuard<'_, ShardRotation> {
+        self.rotation.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn watch(self: &Arc<Self>, deadline: Instant) -> Option<Claimed> {
@@ -160,7 +182,7 @@ impl Queue {
             let shards = self.group.shard_count().await.ok().filter(|_| Instant::now() < deadline);
             for shard in 0..shards.unwrap_or(0) {
                 if watch.shards.insert(shard) {
-                    self.turns().watched(shard, Instant::now() + BROKER_WAIT + SHARD_PATIENCE);
+                    self.rotation().watched(shard, Instant::now() + BROKER_WAIT + SHARD_PATIENCE);
                     watch.polls.push(self.claim(shard, 1, BROKER_WAIT));
                 }
             }
@@ -180,11 +202,11 @@ impl Queue {
     /// Polls one shard in a task of its own.
     fn claim(self: &Arc<Self>, shard: u32, max_records: u32, wait: Duration) -> BoxFuture<'static, Offer> {
         let (this, offer) = (self.clone(), Offer { shard, claimed: Arc::default() });
-        let ((done, finished), own) = (oneshot::channel(), offer.clone());
+        let ((done, finished), task_offer) = (oneshot::channel(), offer.clone());
         tokio::spawn(async move {
             let next_poll = Instant::now() + wait.min(SHARD_PATIENCE);
             let claimed = this.poll_shard(shard, Poll { max_records, wait, reclaim: false }).await;
-            this.turns().found(shard, claimed.as_ref().is_ok_and(|records| !records.is_empty()));
+            this.rotation().found(shard, claimed.as_ref().is_ok_and(|records| !records.is_empty()));
             if claimed.as_ref().is_ok_and(Vec::is_empty) {
                 // A broker may end a wait at once, which must not cause a busy loop.
                 if Instant::now() < next_poll {
@@ -195,18 +217,18 @@ impl Queue {
             if claimed.is_ok() {
                 this.refresh(shard).await;
             }
-            *own.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Some(claimed);
+            *task_offer.claimed.lock().unwrap_or_else(PoisonError::into_inner) = Some(claimed);
             if done.send(()).is_ok() {
                 sleep(HOLD).await;
             }
-            let unwanted = own.take().and_then(Result::ok).unwrap_or_default();
+            let unwanted = task_offer.take().and_then(Result::ok).unwrap_or_default();
             // A claim that cannot be released expires.
             futures::future::join_all(
                 unwanted.iter().map(|(delivery, _)| this.group.release(delivery.claim)),
             )
             .await;
             if !unwanted.is_empty() {
-                this.turns().found(shard, true);
+                this.rotation().found(shard, true);
             }
         });
         finished.map(|_| offer).boxed()
@@ -215,6 +237,7 @@ impl Queue {
     async fn poll_shard(&self, shard: u32, poll: Poll) -> Claimed {
         let opened = || self.opened.lock().unwrap_or_else(PoisonError::into_inner);
         if !opened().contains(&shard) {
+            Box::pin(self.settings.prepare(&self.group, shard)).await?;
             // In an ordered group, a shard that was added waits for the older records.
             let Ok(allowed) = timeout(BROKER_WAIT, Box::pin(self.order.opened(&self.group, shard))).await
             else {

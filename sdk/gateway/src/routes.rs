@@ -36,8 +36,12 @@ pub struct Route {
     /// What follows [`PREFIX`].
     pub path: &'static str,
     pub operation: Operation,
-    handler: Box<dyn Fn(Call) -> BoxFuture<'static, Reply> + Send + Sync>,
+    /// Query parameters that the handler reads itself, with [`Call::parameters`].
+    raw_parameters: &'static [&'static str],
+    handler: Box<Handler>,
 }
+
+type Handler = dyn Fn(Call, &[&str]) -> BoxFuture<'static, Reply> + Send + Sync;
 
 #[rustfmt::skip]
 fn table() -> Vec<Route> {
@@ -45,10 +49,10 @@ fn table() -> Vec<Route> {
     let chosen = [json::<unclaimed::Chosen>()];
     vec![
         route("publish", "POST streams/{name}/records", "Publish a raw body or a JSON batch", publish::publish)
-            .headers(&["Idempotency-Key", "Felix-Id", "Felix-Delay", "Felix-Deliver-At"])
+            .headers(&["Idempotency-Key", "Felix-Id", "Felix-Delay", "Felix-Deliver-At", "traceparent", "tracestate"])
             .takes(&[json::<publish::Batch>(), RAW]).returns(&[json::<publish::Published>()]),
         route("read", "GET streams/{name}/records", "Read a page of records, or follow the stream", streams::read)
-            .headers(&["Last-Event-ID"]).returns(&[json::<streams::Page>(), EVENTS]),
+            .raw_parameters(super::filter::PARAMETERS).headers(&["Last-Event-ID"]).returns(&[json::<streams::Page>(), EVENTS]),
         route("group", "GET streams/{name}/groups/{group}", "Count a group's records by state", groups::describe)
             .returns(&[json::<groups::GroupState>()]),
         route("poll", "POST streams/{name}/groups/{group}/poll", "Claim records", groups::poll)
@@ -94,7 +98,7 @@ fn route<Q: DeserializeOwned + JsonSchema + 'static, F: Future<Output = Reply> +
     handler: fn(Call, Q) -> F,
 ) -> Route {
     let (method, path) = target.split_once(' ').expect("a route starts with its method");
-    let handler = Box::new(move |call: Call| match call.query() {
+    let handler = Box::new(move |call: Call, raw: &[&str]| match call.query(raw) {
         Ok(query) => handler(call, query).boxed(),
         Err(problem) => std::future::ready(Err(problem)).boxed(),
     });
@@ -103,6 +107,7 @@ fn route<Q: DeserializeOwned + JsonSchema + 'static, F: Future<Output = Reply> +
         method: method.parse().expect("a known method"),
         path,
         operation: Operation::new::<Q>(summary),
+        raw_parameters: &[],
         handler,
     }
 }
@@ -111,6 +116,10 @@ impl Route {
     fn headers(mut self, headers: &'static [&'static str]) -> Route {
         self.operation.headers = headers;
         self
+    }
+
+    fn raw_parameters(self, raw_parameters: &'static [&'static str]) -> Route {
+        Route { raw_parameters, ..self }
     }
 
     fn takes(mut self, media: &[Media]) -> Route {
@@ -143,14 +152,18 @@ impl Route {
         call.check_felix_headers(self.operation.headers)?;
         let (caller, name) = (call.seat.caller.clone(), call.name.clone());
         let reply =
-            timeout(REQUEST_TIMEOUT, (self.handler)(call)).await.unwrap_or_else(|_| match self.method {
-                Method::GET => Err(Problem::unavailable(silent())),
-                _ => Err(Problem::unknown(silent())),
+            timeout(REQUEST_TIMEOUT, (self.handler)(call, self.raw_parameters)).await.unwrap_or_else(|_| {
+                match self.method {
+                    Method::GET => Err(Problem::unavailable(silent())),
+                    _ => Err(Problem::unknown(silent())),
+                }
             });
         reply.map_err(|mut problem| {
             if problem.code == "not_found" || problem.status.is_server_error() {
                 caller.forget(&name);
-                problem.message = format!("{}/{}: {}", name.namespace(), name.stream(), problem.message);
+                // Some of the SDK's messages already have the name.
+                let path = format!("{}/{}", name.namespace(), name.stream());
+                problem.message = format!("{path}: {}", problem.message.replace(&format!(" `{path}`"), ""));
             }
             problem
         })

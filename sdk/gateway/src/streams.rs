@@ -7,29 +7,31 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use felix_sdk_client::{
-    Offset, PageLimits, Position, Positions, Record, ShardProgress, Shards, Start, SubscribeBuilder,
-    SubscribeError, Subscription,
+    Filter, Item, Notice, Offset, PageLimits, Position, Positions, Record, ShardProgress, Shards, Start,
+    SubscribeBuilder, SubscribeError, Subscription,
 };
 use felix_sdk_tools::moment::{self, Point};
 use felix_sdk_tools::record::Fields;
 use futures::FutureExt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use tokio::time::Instant;
 
 use super::call::{Call, JSON, Reply, encode};
 use super::events;
 use super::follow::Follower;
-use super::limits::{PAGE_BYTES, RECORDS_MAX};
+use super::limits::{PAGE_BYTES, PAGE_TURN, RECORDS_MAX};
 use super::pool::Share;
 use super::problem::Problem;
 
 const PAGE_RECORDS: usize = 100;
-/// How long a page of an in-memory stream waits for records that exist.
-const MEMORY_WAIT: Duration = Duration::from_secs(2);
+/// How long a page that is read through a subscription may take, once it is open.
+const PAGE_WAIT: Duration = Duration::from_secs(2);
 /// With this parameter in `Accept`, a record's event has only its own shard's position, and the client keeps the others.
 /// `EventSource` keeps nothing but the last id, so by default that must be a whole cursor.
 const SHARD_IDS: &str = "ids=shard";
 
+// The fields that start with `_` only describe the parameters that `filter` parses.
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReadQuery {
@@ -49,13 +51,25 @@ pub struct ReadQuery {
     /// id is `+` and the entry of the cursor that has changed.
     #[serde(default)]
     follow: bool,
+    /// Only records with one of these keys. The conditions `key`, `key_prefix` and `header` must all hold.
+    #[serde(default, rename = "key")]
+    _key: Vec<String>,
+    /// Only records whose key starts with one of these.
+    #[serde(default, rename = "key_prefix")]
+    _key_prefix: Vec<String>,
+    /// Only records with these headers, each given as `NAME=VALUE`. A name that is repeated may have any of its values.
+    #[serde(default, rename = "header")]
+    _header: Vec<String>,
+    /// Look for `key` in every shard, in case publishers chose the shards themselves.
+    #[serde(default)]
+    all_shards: bool,
 }
 
 #[derive(Serialize, JsonSchema)]
 pub struct StoredRecord {
     pub shard: u32,
     pub offset: Option<u64>,
-    /// Milliseconds since 1970. Event streams and in-memory streams lack it.
+    /// When the broker appended the record, in milliseconds since 1970. An older broker may not report it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub appended_at_ms: Option<u64>,
     #[serde(flatten, serialize_with = "fields")]
@@ -87,14 +101,21 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
     }
     let resumed = call.header("last-event-id")?.filter(|id| !id.is_empty()).or(query.cursor.as_deref());
     let resumed = resumed.map(Cursor::parse).transpose()?;
-    let mut subscription = open(&call, &query, resumed.as_ref(), follows).await?;
+    let filter = super::filter::parse(&call, query.all_shards)?;
+    let open = || open(&call, &query, &filter, resumed.as_ref(), follows);
+    let mut subscription = open().await?;
     if follows {
         let id = cursor(subscription.incarnation(), &subscription.positions());
         let (seat, has_shard_ids) = (call.seat.clone(), call.accepts(SHARD_IDS));
-        let follower = Follower { seat, name: call.name, shards: query.shards(), has_shard_ids };
-        return Ok(events::respond(call.seat, Some(&id), follower.events(subscription)));
+        let follower = Follower { seat, name: call.name, shards: query.shards(), filter, has_shard_ids };
+        return Ok(events::respond(
+            call.seat,
+            Some(&id),
+            &serde_json::json!({}),
+            follower.events(subscription),
+        ));
     }
-    let (page, _memory) = if subscription.incarnation().is_some() {
+    let (page, _memory) = if subscription.incarnation().is_some() && filter.is_empty() {
         read_log(&call, subscription, limit).await?
     } else {
         let shards = Vec::from_iter(subscription.progress().copied());
@@ -104,14 +125,14 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
                 // Its frames could take the memory that the pages before this one need.
                 drop(subscription);
                 let memory = memory_for(&call, &shards).await?;
-                subscription = open(&call, &query, resumed.as_ref(), follows).await?;
+                subscription = open().await?;
                 memory
             }
         };
         if resumed.as_ref().is_some_and(|own| !own.is_start_of(&subscription)) {
             return Err(Problem::gone("the records after the cursor are no longer in memory"));
         }
-        (read_memory(subscription, limit).await?, memory)
+        (read_subscription(subscription, limit).await?, memory)
     };
     let body = call.seat.charge_to(&call.seat.gateway.read_memory.pages, encode(&page));
     Ok(([(CONTENT_TYPE, JSON)], body).into_response())
@@ -127,10 +148,11 @@ impl ReadQuery {
 async fn open(
     call: &Call,
     query: &ReadQuery,
+    filter: &Filter,
     resumed: Option<&Cursor>,
     follows: bool,
 ) -> Result<Subscription, Problem> {
-    start(call, query, resumed, follows)?.open().await.map_err(|error| match error {
+    start(call, query, resumed, follows)?.filter(filter.clone()).open().await.map_err(|error| match error {
         // A cursor is past the end only if its stream was recreated or restored.
         SubscribeError::Cursor { .. } if resumed.is_some() => Problem::gone(error),
         SubscribeError::StreamDeleted { .. } => {
@@ -194,13 +216,28 @@ pub fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
     format!("{}:{positions}", incarnation.map(|own| own.to_string()).unwrap_or_default())
 }
 
-pub async fn next_record(subscription: &mut Subscription) -> Option<Result<StoredRecord, SubscribeError>> {
-    Some(subscription.next_record().await?.map(|(event, record)| StoredRecord {
-        shard: event.shard,
-        offset: event.offset.map(Offset::get),
-        appended_at_ms: None,
-        record,
-    }))
+/// What a subscription has delivered.
+pub enum Step {
+    Record(StoredRecord),
+    /// The position of this shard has advanced past records that the filter leaves out.
+    Passed(u32),
+}
+
+/// Cancel-safe.
+pub async fn next_step(subscription: &mut Subscription) -> Option<Result<Step, SubscribeError>> {
+    loop {
+        return Some(match subscription.next_item().await? {
+            Item::Event(event) => Ok(Step::Record(StoredRecord {
+                shard: event.shard,
+                offset: event.offset.map(Offset::get),
+                appended_at_ms: unix_ms(subscription.appended_at()),
+                record: subscription.record_of(&event),
+            })),
+            Item::Notice(Notice::Passed { shard }) => Ok(Step::Passed(shard)),
+            Item::Notice(_) => continue,
+            Item::Error(error) => Err(error),
+        });
+    }
 }
 
 /// Reads the shards in order, which keeps each key's records in order when a stream has gained shards. Also returns
@@ -216,11 +253,13 @@ async fn read_log(
     let memory = memory_for(call, &shards).await?;
     let log = call.seat.caller.client.log(&call.name)?;
     let (mut records, mut bytes, mut more) = (Vec::new(), 0, false);
+    let (pool, started) = (&call.seat.gateway.read_memory.pages, Instant::now());
     for progress in shards {
         let (shard, end) = (progress.shard, progress.live_offset);
         let Some(Position { next, .. }) = positions.0.get_mut(&shard) else { continue };
         while Some(*next) < end && !more {
-            more = records.len() >= limit || bytes >= PAGE_BYTES;
+            let must_yield = !records.is_empty() && pool.has_waiters() && started.elapsed() >= PAGE_TURN;
+            more = records.len() >= limit || bytes >= PAGE_BYTES || must_yield;
             if more {
                 break;
             }
@@ -240,19 +279,22 @@ async fn read_log(
     Ok((Page { records, cursor: cursor(incarnation, &positions), more }, memory))
 }
 
-/// In-memory streams can only be subscribed to.
-async fn read_memory(mut subscription: Subscription, limit: usize) -> Result<Page, Problem> {
+/// Only subscriptions have filters, and can read in-memory streams.
+async fn read_subscription(mut subscription: Subscription, limit: usize) -> Result<Page, Problem> {
     let is_behind = |own: &Subscription| own.progress().any(|shard| shard.is_caught_up() == Some(false));
-    let (mut records, mut bytes) = (Vec::new(), 0);
-    while is_behind(&subscription) && records.len() < limit && bytes < PAGE_BYTES {
-        let Ok(Some(next)) = tokio::time::timeout(MEMORY_WAIT, next_record(&mut subscription)).await else {
+    let (mut records, mut bytes, deadline) = (Vec::new(), 0, Instant::now() + PAGE_WAIT);
+    while is_behind(&subscription) && records.len() < limit && bytes < PAGE_BYTES && Instant::now() < deadline
+    {
+        let Ok(Some(step)) = tokio::time::timeout_at(deadline, next_step(&mut subscription)).await else {
             break;
         };
-        let stored = next?;
-        bytes += size(&stored.record);
-        records.push(stored);
+        if let Step::Record(stored) = step? {
+            bytes += size(&stored.record);
+            records.push(stored);
+        }
     }
-    Ok(Page { records, cursor: cursor(None, &subscription.positions()), more: is_behind(&subscription) })
+    let cursor = cursor(subscription.incarnation(), &subscription.positions());
+    Ok(Page { records, cursor, more: is_behind(&subscription) })
 }
 
 /// A page that will be empty needs none.

@@ -24,7 +24,7 @@ fn trick(broker: &FakeBroker, trick: RequestTrick) {
 }
 
 /// A broker that supports idempotent adds.
-async fn numbering() -> FakeBroker {
+async fn idempotent_broker() -> FakeBroker {
     let broker = FakeBroker::start(2).await;
     broker
         .state
@@ -179,7 +179,7 @@ async fn a_write_is_repeated_only_when_it_was_certainly_not_applied() {
 }
 
 #[tokio::test]
-async fn an_answer_that_cannot_be_ends_its_stream_and_no_other() {
+async fn a_response_that_cannot_be_ends_its_stream_and_no_other() {
     let broker = FakeBroker::start(1).await;
     let cache = cache(&broker.connect().await);
     cache.put("k", "v", None).await.unwrap();
@@ -213,7 +213,7 @@ async fn concurrent_calls_share_failed_connection_attempts() {
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_come_is_given_up_in_time() {
+async fn a_response_that_does_not_come_is_given_up_in_time() {
     let broker = FakeBroker::start(1).await;
     let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
     let cache = cache(&broker.client().deadlines(deadlines).connect().await.unwrap());
@@ -322,7 +322,7 @@ async fn add(counters: &Counters, key: &str, delta: i64) -> i64 {
 
 #[tokio::test]
 async fn counters_tell_zero_from_never_written_and_refuse_what_does_not_fit() {
-    let broker = numbering().await;
+    let broker = idempotent_broker().await;
     let counters = broker.connect().await.counters("c").unwrap();
     assert_eq!(counters.get("n").await, Ok(None));
     assert_eq!(add(&counters, "n", 5).await, 5);
@@ -337,7 +337,7 @@ async fn counters_tell_zero_from_never_written_and_refuse_what_does_not_fit() {
 
 #[tokio::test]
 async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
-    let mut broker = numbering().await;
+    let mut broker = idempotent_broker().await;
     let counters = broker.connect().await.counters("c").unwrap();
     for lost in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt, RequestTrick::WrongId]
@@ -376,22 +376,22 @@ async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
 
 #[tokio::test]
 async fn a_producer_that_the_shard_has_forgotten_is_replaced() {
-    let broker = numbering().await;
+    let broker = idempotent_broker().await;
     let counters = broker.connect().await.counters("c").unwrap();
     assert_eq!(add(&counters, "n", 1).await, 1);
-    broker.state.change(|s| s.caches.numbers.clear());
+    broker.state.change(|s| s.caches.producers.clear());
     assert_eq!(add(&counters, "n", 1).await, 2);
     // If an earlier attempt may have been applied, the outcome is unknown.
-    broker.state.change(|s| s.caches.numbers.clear());
+    broker.state.change(|s| s.caches.producers.clear());
     trick(&broker, RequestTrick::Cut);
     assert!(counters.add("n", 1).await.unwrap_err().is_outcome_unknown());
     assert_eq!(add(&counters, "n", 1).await, 3, "with another producer");
 }
 
 #[tokio::test]
-async fn whatever_becomes_of_answers_and_producers_each_add_counts_as_it_says() {
+async fn whatever_becomes_of_responses_and_producers_each_add_counts_as_it_says() {
     for seed in 1..=6_u64 {
-        let broker = numbering().await;
+        let broker = idempotent_broker().await;
         let counters = broker.connect().await.counters("c").unwrap();
         let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut pick = |below: u64| {
@@ -418,7 +418,7 @@ async fn whatever_becomes_of_answers_and_producers_each_add_counts_as_it_says() 
             );
             if number % 10 == 0 {
                 tokio::task::yield_now().await;
-                broker.state.change(|s| s.caches.numbers.clear());
+                broker.state.change(|s| s.caches.producers.clear());
             }
         }
         let (mut sure, mut possible) = (0, 0);
@@ -447,7 +447,7 @@ async fn whatever_becomes_of_answers_and_producers_each_add_counts_as_it_says() 
 }
 
 #[tokio::test]
-async fn an_add_without_numbers_is_not_repeated() {
+async fn an_add_without_idempotence_is_not_repeated() {
     let broker = FakeBroker::start(1).await;
     let counters = broker.connect().await.counters("c").unwrap();
     assert_eq!(add(&counters, "n", 1).await, 1);

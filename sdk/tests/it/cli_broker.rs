@@ -1,11 +1,11 @@
-//! `felix pub` and `felix sub` against a scripted broker that goes away, comes back, loses answers and lies.
+//! `felix pub` and `felix sub` against a scripted broker that goes away, comes back, loses acks and lies.
 
 use crate::cli;
 
 use std::io::{BufReader, Read, Write};
 
 use crate::cli::Process;
-use crate::fake::{Answers, Trick};
+use crate::fake::{AckTiming, Trick};
 use crate::rig::{Rig, ended, line, lines};
 use felix_sdk::{Bytes, ErrorCode};
 
@@ -19,13 +19,13 @@ async fn pub_goes_on_through_a_restart_and_stores_every_line_once_in_order() {
     stdin.write_all(lines(0..50).as_bytes()).unwrap();
     rig.broker.state.when("the first lines", |s| (s.record_count() == 50).then_some(())).await;
     // These records are stored but not acknowledged.
-    rig.broker.state.change(|s| s.answers = Answers::Held);
+    rig.broker.state.change(|s| s.ack_timing = AckTiming::Held);
     stdin.write_all(lines(50..60).as_bytes()).unwrap();
     rig.broker.state.when("lines in flight", |s| (s.record_count() == 60).then_some(())).await;
     rig.broker.stop().await;
     stdin.write_all(lines(60..80).as_bytes()).unwrap();
     drop(stdin);
-    rig.broker.state.change(|s| s.answers = Answers::Prompt);
+    rig.broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     rig.broker.restart().await;
     let summary = ended(child).await.json();
     assert_eq!((summary["sent"].as_u64(), summary["acknowledged"].as_u64()), (Some(80), Some(80)));
@@ -71,7 +71,7 @@ async fn pub_says_how_many_records_are_unknown_and_how_many_were_not_written() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pub_gives_up_a_broker_that_stays_away_when_its_time_is_over() {
     let mut rig = Rig::start(1).await;
-    rig.broker.state.change(|s| s.answers = Answers::Held);
+    rig.broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let mut child = rig.felix(&["pub", "s", "--retry-for", "500ms"]);
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(b"a\n").unwrap();

@@ -147,7 +147,11 @@ fn records_go_through_in_every_framing_and_rendering() {
     let sub = ["sub", "events", "--from", "earliest", "--count"];
     assert_eq!(place.run(&[&sub[..], &["3"]].concat()).ok(), "one\n\nthree\n");
     let json = place.run(&[&sub[..], &["1", "--output", "json"]].concat()).json();
-    assert_eq!(json, serde_json::json!({ "shard": 0, "offset": 0, "payload": "one" }));
+    let appended = json["appended_at_ms"].as_u64().unwrap();
+    assert_eq!(
+        json,
+        serde_json::json!({ "shard": 0, "offset": 0, "payload": "one", "appended_at_ms": appended })
+    );
     let raw = place.run(&[&sub[..], &["3", "--output", "raw"]].concat()).ok();
     assert_eq!(raw, "\0\0\0\x03one\0\0\0\0\0\0\0\x05three");
     for ack in ["none", "message", "batch"] {

@@ -106,11 +106,11 @@ async fn a_worker_keeps_its_settings_or_fails_when_its_stream_is_recreated() {
     let consumer = builder(&dev).token(token.trim()).connect().await.unwrap();
     let settings = GroupSettings::default().ordered(true).max_attempts(20);
     let mut workers = Vec::new();
-    for (name, own) in [("managed", &client), ("plain", &consumer)] {
+    for (name, reader) in [("managed", &client), ("plain", &consumer)] {
         client.group("s", name).unwrap().configure(settings).await.unwrap();
         let (handled, mut jobs) = tokio::sync::mpsc::unbounded_channel();
         let handler = move |_| std::future::ready(handled.send(()).map_or(Settle::DeadLetter, Settle::from));
-        let worker = own.group("s", name).unwrap().worker().wait(Duration::from_millis(100));
+        let worker = reader.group("s", name).unwrap().worker().wait(Duration::from_millis(100));
         let task = tokio::spawn(worker.run(handler, std::future::pending()));
         soon(jobs.recv()).await;
         workers.push((task, jobs));

@@ -72,7 +72,8 @@ async fn doubtful_keys_get_one_warning() {
         ("--key-column 1 --key-separator ,", &b"\"a\",1\na,2\n"[..], "use --framing csv"),
         ("--key-column 2 --key-separator ,", b"\"Doe, J\",a\nz,a\n", "use --framing csv"),
         ("--key-column 1", b"a,1\na,2\n", "the separator does not occur"),
-        ("--key-column 1", b"a\t1\ra\t2\r", "carriage return"),
+        ("--key-column 1", b"a\t1\ra\t2\n", "carriage return"),
+        ("", b"one\rtwo\n", "carriage return"),
         ("--key-column id", b"id,n\n,1\n,2\n", "the key is empty"),
         ("--key-column id", b"id,n\n\xe9,1\n", "not UTF-8"),
         ("--key-column id", b"id,n\n# end\n", "fewer columns"),
@@ -98,6 +99,11 @@ async fn ambiguous_input_stops_at_the_bad_line_and_names_the_cause() {
         ("--key-column id", b"Report\nid,n\n", "no column `id`, only `Report`", &[]),
         ("--key-column id", b"id,id\n", "columns 1 and 2 are both", &[]),
         ("--key-column id", b"\xff\xfei\0d\0", "UTF-16", &[]),
+        ("", b"\xff\xfea\0\r\0\n\0b\0", "UTF-16", &[]),
+        ("", b"\xfe\xff\0a\0\n\0b", "UTF-16", &[]),
+        ("", b"one\rtwo\r", "carriage return (CR) alone", &[]),
+        ("--key-column 1", b"a\t1\ra\t2\r", "carriage return (CR) alone", &[]),
+        ("--framing jsonl", b"{}\r{}", "carriage return (CR) alone", &[]),
         ("--key-column id", b"PK\x03\x04", "export it as CSV", &[]),
         ("--key-column id", &huge, "line 2: the row is longer", &[]),
         ("--framing csv --key-column 1", b"a;1,5\n", "could be `,` or `;`", &[]),
@@ -227,4 +233,25 @@ fn saved_files_may_have_a_byte_order_mark_but_not_be_huge() {
         std::fs::File::create(&copy).unwrap().set_len(1 << 30).unwrap();
         run().fails(2, "too large");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_key_file_with_stray_blanks_gets_a_warning() {
+    let rig = Rig::start(1).await;
+    for (text, warns) in [("a b\r\n", false), ("a \n", true), ("a\n\n", true), ("", true)] {
+        let key = format!("@{}", rig.file("key", text.as_bytes()));
+        let done = rig.run_with_input(&["cache", "put", "c", &key, "v"], b"").await;
+        assert_eq!(done.stderr.contains("check the file for spaces"), warns, "{text:?}: {done:?}");
+    }
+}
+
+#[test]
+fn listing_contexts_names_a_file_that_cannot_be_read() {
+    let place = Place::new();
+    place.run(&words("context add prod --tenant main --brokers 127.0.0.1:1")).ok();
+    assert_eq!(place.run(&words("context ls")).stderr, "");
+    std::fs::write(place.contexts().join("prod.json"), r#"{"tenant": "main",}"#).unwrap();
+    let done = place.run(&words("context ls"));
+    assert!(done.stderr.contains("prod.json: not a context: trailing comma"), "{done:?}");
+    assert!(done.ok().contains("prod"));
 }

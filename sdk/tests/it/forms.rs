@@ -13,8 +13,9 @@ use felix_wire::features::Features;
 async fn broker(binary: bool) -> FakeBroker {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| {
-        let numbers = Features::NUMBERED_WRITES | Features::IDEMPOTENT_PRODUCER | Features::ORDERED_ANSWERS;
-        s.features = s.features.without(Features::BINARY_MESSAGES) | numbers;
+        let idempotence =
+            Features::NUMBERED_WRITES | Features::IDEMPOTENT_PRODUCER | Features::ORDERED_ANSWERS;
+        s.features = s.features.without(Features::BINARY_MESSAGES) | idempotence;
         if binary {
             s.features = s.features | Features::BINARY_MESSAGES;
         }

@@ -195,7 +195,7 @@ async fn invalid_requests_are_refused_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn an_ack_is_repeated_and_a_poll_or_a_nack_without_an_answer_is_not() {
+async fn an_ack_is_repeated_and_a_poll_or_a_nack_without_a_response_is_not() {
     let broker = FakeBroker::start(1).await;
     put(&broker, 0, 0..3);
     let (_client, group) = group(&broker).await;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::fake::{Answers, DEADLINE, FakeBroker, SHORT_TIMEOUT};
+use crate::fake::{AckTiming, DEADLINE, FakeBroker, SHORT_TIMEOUT};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Deadlines, Error, ErrorCode, KeyMapping, Offset, PublishError, Receipt,
     RetryClass, TryPublishError, shard_for,
@@ -70,11 +70,11 @@ pub async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
 }
 
 #[tokio::test]
-pub async fn answers_out_of_order_reach_their_receipts_when_no_pipeline_was_granted() {
+pub async fn responses_out_of_order_reach_their_receipts_when_no_pipeline_was_granted() {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| {
         s.features = s.features.without(Features::PUBLISH_PIPELINE);
-        s.answers = Answers::ReversedInGroups(5);
+        s.ack_timing = AckTiming::ReversedInGroups(5);
     });
     let client = broker.connect().await;
     let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
@@ -87,9 +87,9 @@ pub async fn answers_out_of_order_reach_their_receipts_when_no_pipeline_was_gran
 }
 
 #[tokio::test]
-async fn an_answer_out_of_order_under_a_granted_pipeline_ends_the_stream_as_unknown() {
+async fn a_response_out_of_order_under_a_granted_pipeline_ends_the_stream_as_unknown() {
     let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.answers = Answers::ReversedInGroups(2));
+    broker.state.change(|s| s.ack_timing = AckTiming::ReversedInGroups(2));
     let client = broker.connect().await;
     let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
     let first = publisher.send("a", None).await.unwrap();
@@ -103,7 +103,7 @@ async fn no_more_than_the_granted_window_is_unanswered() {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| {
         s.window = 3;
-        s.answers = Answers::Held;
+        s.ack_timing = AckTiming::Held;
     });
     let client = broker.connect().await;
     let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
@@ -112,15 +112,15 @@ async fn no_more_than_the_granted_window_is_unanswered() {
         receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
     }
     broker.state.when("a full window", |s| (s.unanswered == 3).then_some(())).await;
-    broker.state.change(|s| s.answers = Answers::Prompt);
+    broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     assert_eq!(all_ok(receipts).await.len(), 30);
     assert_eq!(broker.state.lock().unanswered_most, 3);
 }
 
 #[tokio::test]
-pub async fn a_full_budget_is_an_answer_to_try_and_a_wait_to_send() {
+pub async fn a_full_budget_fails_a_try_and_makes_a_send_wait() {
     let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.answers = Answers::Held);
+    broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let client = broker.connect().await;
     let publisher = client.publisher("s").budget_bytes(10_000).open().await.unwrap();
     let record = Bytes::from(vec![7; 4_000]);
@@ -133,7 +133,7 @@ pub async fn a_full_budget_is_an_answer_to_try_and_a_wait_to_send() {
         async move { publisher.send(vec![8; 50_000], None).await.unwrap().await }
     });
     broker.state.when("both taken", |s| (s.record_count() == 2).then_some(())).await;
-    broker.state.change(|s| s.answers = Answers::Prompt);
+    broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     all_ok(vec![first, second]).await;
     assert_eq!(waiting.await.unwrap().unwrap().offset, Some(Offset(2)));
 }
@@ -231,7 +231,7 @@ pub async fn without_retries_an_overloaded_broker_is_reported_at_once() {
 #[tokio::test]
 pub async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on() {
     let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.answers = Answers::Held);
+    broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let client = broker.connect().await;
     let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
     let mut flying = Vec::new();
@@ -244,7 +244,7 @@ pub async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones
         let lost = tokio::time::timeout(DEADLINE, receipt).await.unwrap().unwrap_err();
         assert!(lost.is_outcome_unknown(), "{lost:?}");
     }
-    broker.state.change(|s| s.answers = Answers::Prompt);
+    broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     let next = publisher.send("5", None).await.unwrap().await.unwrap();
     assert_eq!(next.offset, Some(Offset(5)));
 }
@@ -446,7 +446,7 @@ pub async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
     drop(publisher.send("refused", None).await.unwrap());
     broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
     publisher.send("stored", None).await.unwrap().await.unwrap();
-    broker.state.change(|s| s.answers = Answers::Held);
+    broker.state.change(|s| s.ack_timing = AckTiming::Held);
     drop(publisher.send("unanswered", None).await.unwrap());
     broker.state.when("the record", |s| (s.record_count() == 2).then_some(())).await;
     broker.stop().await;
@@ -562,4 +562,43 @@ pub async fn an_owner_on_another_broker_is_published_to_directly_and_around_when
         publisher.send("around", None).await.unwrap().await.unwrap();
     }
     assert_eq!(entry.state.lock().record_count(), 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_old_leader_that_is_shutting_down_gets_time_to_answer_a_write_that_cannot_be_repeated() {
+    // The paused clock jumps to the next timer. Small steps let packets arrive before any timeout.
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    });
+    let successor = FakeBroker::start(2).await;
+    let old = successor.sibling(2);
+    successor.state.change(|s| {
+        s.features = s.features.union(Features::TOPOLOGY);
+        s.owner = Some(("old".to_owned(), old.addr.to_string()));
+    });
+    let publisher = successor.connect().await.publisher("s").open().await.unwrap();
+    let [first, second] = [0, 1].map(|shard| {
+        let mut keys = (0..).map(|number: u32| Bytes::from(number.to_string()));
+        keys.find(|key| shard_for(Some(key), 2, KeyMapping::JumpHash).get() == shard)
+    });
+    old.state.change(|s| s.stalled.insert(0));
+    let pending = publisher.send("pending", first).await.unwrap();
+    publisher.send("before", second.clone()).await.unwrap().await.unwrap();
+    old.state.when("both records", |s| (s.record_count() == 2).then_some(())).await;
+
+    successor
+        .state
+        .change(|s| (s.owner, s.generation) = (Some(("new".to_owned(), successor.addr.to_string())), 2));
+    old.state.change(|s| {
+        s.draining = true;
+        s.refuse_next.push_back(ErrorCode::NotLeader);
+    });
+    // The other shard's refusal makes the publisher learn of the successor.
+    publisher.send("after", second).await.unwrap().await.unwrap();
+    assert_eq!(successor.state.lock().record_count(), 1);
+    tokio::time::sleep(Duration::from_secs(2)).await;
+    old.state.change(|s| s.stalled.clear());
+    pending.await.unwrap();
 }

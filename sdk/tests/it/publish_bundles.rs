@@ -26,8 +26,8 @@ macro_rules! with_bundles {
 with_bundles! {
     publish::records_reach_the_shard_of_their_key_in_order_with_their_offsets
     publish::a_batch_is_one_frame_and_its_receipt_names_the_first_offset
-    publish::answers_out_of_order_reach_their_receipts_when_no_pipeline_was_granted
-    publish::a_full_budget_is_an_answer_to_try_and_a_wait_to_send
+    publish::responses_out_of_order_reach_their_receipts_when_no_pipeline_was_granted
+    publish::a_full_budget_fails_a_try_and_makes_a_send_wait
     publish::a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered
     publish::a_width_refused_once_is_declared_again_for_the_same_shards
     publish::transient_refusals_are_retried_and_final_ones_are_reported
@@ -39,11 +39,11 @@ with_bundles! {
     publish::close_prefers_an_unknown_outcome_to_an_earlier_refusal
     publish::what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it
     publish::an_owner_on_another_broker_is_published_to_directly_and_around_when_it_is_away
-    publish_idempotent::only_durable_streams_of_brokers_that_serve_producers_get_numbers
-    publish_idempotent::one_producer_serves_all_shards_and_each_shard_is_numbered_from_nought
+    publish_idempotent::only_durable_streams_of_brokers_that_serve_producers_are_idempotent
+    publish_idempotent::one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero
     publish_idempotent::idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails
-    publish_idempotent::a_stream_that_keeps_no_producers_is_published_to_without_numbers
-    publish_idempotent::answers_lost_with_the_connection_cost_nothing_twice_and_no_order
+    publish_idempotent::a_stream_that_keeps_no_producers_is_published_to_without_idempotence
+    publish_idempotent::responses_lost_with_the_connection_cost_nothing_twice_and_no_order
     publish_idempotent::publishes_go_on_through_restarts_of_the_broker
     publish_idempotent::unsolicited_acks_end_the_stream_and_lose_nothing
     publish_idempotent::a_publish_that_is_never_acked_is_resent
@@ -51,9 +51,9 @@ with_bundles! {
     publish_idempotent::one_record_that_is_refused_for_good_does_not_stop_the_others
     publish_idempotent::a_refused_number_ends_the_producer_and_a_new_publisher_begins_again
     publish_idempotent::a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept
-    publish_idempotent::a_producer_forgotten_while_an_answer_was_lost_leaves_that_record_unknown
+    publish_idempotent::a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unknown
     publish_idempotent::a_producer_that_is_refused_fails_the_sends_that_need_it
-    publish_idempotent::a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers
+    publish_idempotent::a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numbers
     publish_idempotent::ids_and_delays_are_never_sent_to_a_broker_that_would_ignore_them
 }
 

@@ -4,7 +4,7 @@ use crate::fake;
 
 use std::time::Duration;
 
-use crate::fake::{Answers, DEADLINE, FakeBroker, Trick};
+use crate::fake::{AckTiming, DEADLINE, FakeBroker, Trick};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Client, Deadlines, Error, ErrorCode, Idempotence, Offset, ProducerEnd,
     PublishError, Published, Publisher, PublisherBuilder, Receipt, Record, RequestError,
@@ -47,7 +47,7 @@ fn assert_log(broker: &FakeBroker, numbers: std::ops::Range<u32>) {
 }
 
 #[tokio::test]
-pub async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() {
+pub async fn only_durable_streams_of_brokers_that_serve_producers_are_idempotent() {
     type Change = fn(&mut fake::State);
     let cases: [(&str, Change, bool); 5] = [
         ("durable", |_| {}, true),
@@ -73,7 +73,7 @@ pub async fn only_durable_streams_of_brokers_that_serve_producers_get_numbers() 
 }
 
 #[tokio::test]
-pub async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_nought() {
+pub async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero() {
     let broker = durable(4).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -102,9 +102,9 @@ pub async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails()
     let client = broker.connect().await;
     let off = one_by_one(&client).idempotent(Idempotence::Off).open().await.unwrap();
     outcome(off.send("a", None).await.unwrap()).await.unwrap();
-    let unanswered = one_by_one(&client).ack(AckMode::None).open().await.unwrap();
-    let _accepted = unanswered.send("b", None).await.unwrap();
-    unanswered.flush().await.unwrap();
+    let unacked = one_by_one(&client).ack(AckMode::None).open().await.unwrap();
+    let _accepted = unacked.send("b", None).await.unwrap();
+    unacked.flush().await.unwrap();
     assert!(broker.state.lock().publishes.iter().all(|publish| publish.number.is_none()));
     let insisting = || one_by_one(&client).idempotent(Idempotence::On);
     let error = insisting().ack(AckMode::None).open().await.err().unwrap();
@@ -121,7 +121,7 @@ pub async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails()
 }
 
 #[tokio::test]
-pub async fn a_stream_that_keeps_no_producers_is_published_to_without_numbers() {
+pub async fn a_stream_that_keeps_no_producers_is_published_to_without_idempotence() {
     let broker = durable(1).await;
     broker.state.change(|s| {
         s.durable = None;
@@ -136,7 +136,7 @@ pub async fn a_stream_that_keeps_no_producers_is_published_to_without_numbers() 
 }
 
 #[tokio::test]
-pub async fn answers_lost_with_the_connection_cost_nothing_twice_and_no_order() {
+pub async fn responses_lost_with_the_connection_cost_nothing_twice_and_no_order() {
     for trick in [Trick::StoreAndCut, Trick::Cut] {
         let broker = durable(1).await;
         broker.state.change(|s| s.tricks = std::iter::repeat_n(trick.clone(), 5).collect());
@@ -157,7 +157,7 @@ pub async fn publishes_go_on_through_restarts_of_the_broker() {
     let publisher = one_by_one(&client).open().await.unwrap();
     let mut receipts = Vec::new();
     for round in 0..3u32 {
-        broker.state.change(|s| s.answers = Answers::Held);
+        broker.state.change(|s| s.ack_timing = AckTiming::Held);
         receipts.extend(send(&publisher, round * 30..round * 30 + 20).await);
         let taken = round as usize * 30 + 20;
         broker.state.when("all taken", |s| (s.record_count() == taken).then_some(())).await;
@@ -165,7 +165,7 @@ pub async fn publishes_go_on_through_restarts_of_the_broker() {
         receipts.extend(send(&publisher, round * 30 + 20..round * 30 + 30).await);
         // A broker that has just been started does not know the stream yet.
         broker.state.change(|s| {
-            s.answers = Answers::Prompt;
+            s.ack_timing = AckTiming::Prompt;
             s.stream_known = false;
         });
         let auths_before = broker.state.lock().auths.len();
@@ -181,7 +181,7 @@ pub async fn publishes_go_on_through_restarts_of_the_broker() {
 
 #[tokio::test]
 pub async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
-    for trick in [Trick::AnswerTwice, Trick::AnswerUnknown, Trick::AnswerAt(0)] {
+    for trick in [Trick::AckTwice, Trick::AckUnknown, Trick::AckAt(0)] {
         let broker = durable(1).await;
         let client = broker.connect().await;
         let publisher = one_by_one(&client).open().await.unwrap();
@@ -284,18 +284,18 @@ pub async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is
 }
 
 #[tokio::test]
-pub async fn a_producer_forgotten_while_an_answer_was_lost_leaves_that_record_unknown() {
+pub async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unknown() {
     let mut broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
     outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
-    broker.state.change(|s| s.answers = Answers::Held);
+    broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let receipt = publisher.send("1", None).await.unwrap();
     broker.state.when("taken", |s| (s.record_count() == 2).then_some(())).await;
     broker.stop().await;
     broker.state.change(|s| {
         s.producers.forget();
-        s.answers = Answers::Prompt;
+        s.ack_timing = AckTiming::Prompt;
     });
     broker.restart().await;
     let reason = ProducerEnd::UnknownProducer;
@@ -324,7 +324,7 @@ pub async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
 #[tokio::test]
 async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
     let mut broker = durable(1).await;
-    broker.state.change(|s| s.answers = Answers::Held);
+    broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let client = broker.connect().await;
     let publisher = one_by_one(&client).retry_idempotent(Duration::from_millis(600)).open().await.unwrap();
     let taken = publisher.send("0", None).await.unwrap();
@@ -335,7 +335,7 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
     assert!(outcome(taken).await.unwrap_err().is_outcome_unknown());
     assert!(!outcome(never_sent).await.unwrap_err().is_outcome_unknown());
     // The publisher continues with a new producer that has no unknown outcomes.
-    broker.state.change(|s| s.answers = Answers::Prompt);
+    broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     broker.restart().await;
     let deadline = tokio::time::Instant::now() + DEADLINE;
     while outcome(publisher.send("2", None).await.unwrap()).await.is_err() {
@@ -348,7 +348,7 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
 }
 
 #[tokio::test]
-pub async fn a_shard_led_elsewhere_is_published_to_there_under_the_same_numbers() {
+pub async fn a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numbers() {
     let old = durable(1).await;
     let new = old.sibling(1);
     new.state.change(fake::State::serve_durable);

@@ -14,7 +14,7 @@ fn trick(broker: &FakeBroker, trick: RequestTrick) {
     broker.state.change(|s| s.requests.tricks.push_back(trick));
 }
 
-async fn numbering(shards: u32) -> FakeBroker {
+async fn idempotent_broker(shards: u32) -> FakeBroker {
     let broker = FakeBroker::start(shards).await;
     broker
         .state
@@ -28,7 +28,7 @@ fn committed(offset: u64) -> Committed {
 
 #[tokio::test]
 async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
-    let broker = numbering(1).await;
+    let broker = idempotent_broker(1).await;
     let client = broker.connect().await;
     let state = client.state("s").unwrap();
     let entry = |value: Option<&'static str>, version: Option<u64>, as_of: Option<u64>| StateEntry {
@@ -50,7 +50,7 @@ async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
 
 #[tokio::test]
 async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
-    let broker = numbering(1).await;
+    let broker = idempotent_broker(1).await;
     let state = broker.connect().await.state("s").unwrap();
     assert_eq!(state.commit("e", "a").expect_offset(Offset(0)).send().await, Ok(committed(0)));
     let mismatch = Err(ConditionError::OffsetMismatch { tail: Offset(1) });
@@ -65,7 +65,7 @@ async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
 
 #[tokio::test]
 async fn an_idempotent_commit_survives_lost_responses_and_a_plain_one_is_unknown() {
-    let broker = numbering(1).await;
+    let broker = idempotent_broker(1).await;
     let state = broker.connect().await.state("s").unwrap();
     for (applied, lost) in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt].iter().enumerate()
@@ -84,7 +84,7 @@ async fn an_idempotent_commit_survives_lost_responses_and_a_plain_one_is_unknown
 
 #[tokio::test]
 async fn commits_go_to_the_shard_of_their_entity_or_the_one_that_is_named() {
-    let broker = numbering(4).await;
+    let broker = idempotent_broker(4).await;
     let state = broker.connect().await.state("s").unwrap();
     let mut shards = std::collections::BTreeSet::new();
     for entity in 0..20 {

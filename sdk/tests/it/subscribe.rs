@@ -36,6 +36,26 @@ fn end(state: &Shared, ending: Ending) {
 }
 
 #[tokio::test]
+async fn the_client_filters_for_a_broker_that_cannot() {
+    let broker = FakeBroker::start(2).await;
+    broker.state.change(|s| (s.keys_events, s.event_frame_records) = (true, 8));
+    put(&broker.state, 0, 0..100);
+    put(&broker.state, 1, 100..200);
+    let (client, filter) =
+        (broker.connect().await, felix_sdk::Filter::new().key("7").key("41").key_prefix("4"));
+    let mut events = client.subscribe("s").from(Start::Earliest).filter(filter).open().await.unwrap();
+    let mut seen = Vec::new();
+    while events.progress().any(|shard| shard.is_caught_up() == Some(false)) {
+        match tokio::time::timeout(DEADLINE, events.next_item()).await.unwrap().unwrap() {
+            Item::Event(event) => seen.push((event.offset, event.payload, events.appended_at())),
+            other => assert!(matches!(other, Item::Notice(Notice::Passed { .. })), "{other:?}"),
+        }
+    }
+    assert_eq!(seen, [(Some(Offset(41)), "41".into(), None)]);
+    assert_eq!(events.positions().to_string(), "0/100,1/100");
+}
+
+#[tokio::test]
 async fn history_and_live_records_come_in_order_from_every_shard() {
     let broker = FakeBroker::start(3).await;
     for shard in 0..3u32 {
@@ -77,10 +97,10 @@ async fn latest_begins_after_what_is_there_and_an_offset_with_that_record() {
 }
 
 #[tokio::test]
-async fn the_hello_may_come_before_or_after_the_answer() {
+async fn the_hello_may_come_before_or_after_the_response() {
     for late in [false, true] {
         let broker = FakeBroker::start(2).await;
-        broker.state.change(|s| s.hello_after_answer = late);
+        broker.state.change(|s| s.hello_after_response = late);
         put(&broker.state, 1, 0..3);
         let client = broker.connect().await;
         let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();

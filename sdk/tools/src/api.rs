@@ -137,8 +137,8 @@ impl Api {
     /// # Errors
     /// As [`Api::get`], and `OutcomeUnknown`.
     pub fn post<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<Answer<T>> {
-        let (status, answer) = self.exchange(&Method::POST, &path(segments), Some(json(body)?))?;
-        Ok(Answer { created: status == 201, document: confirmation(&answer)? })
+        let (status, bytes) = self.exchange(&Method::POST, &path(segments), Some(json(body)?))?;
+        Ok(Answer { created: status == 201, document: confirmation(&bytes)? })
     }
 
     /// A POST without a body.
@@ -161,6 +161,20 @@ impl Api {
     /// As [`Api::post`].
     pub fn patch<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<T> {
         self.send(&Method::PATCH, segments, body)
+    }
+
+    /// A PATCH with a `query` of `name=value` pairs, already encoded.
+    ///
+    /// # Errors
+    /// As [`Api::post`].
+    pub fn patch_with<T: DeserializeOwned>(
+        &self,
+        segments: &[&str],
+        query: &str,
+        body: &impl Serialize,
+    ) -> Outcome<T> {
+        let target = format!("{}?{query}", path(segments));
+        confirmation(&self.exchange(&Method::PATCH, &target, Some(json(body)?))?.1)
     }
 
     /// # Errors
@@ -229,7 +243,7 @@ impl Api {
         let send = |header: Option<(&str, &str)>| {
             self.http
                 .send(method, target, header, body.as_deref())
-                .map_err(|failure| unanswered(method, &failure))
+                .map_err(|failure| no_response(method, &failure))
         };
         let bearer = |token: &str| send(Some(("Authorization", &format!("Bearer {token}"))));
         let mut token = String::new();
@@ -278,8 +292,8 @@ fn no_content(response: (u16, Vec<u8>)) -> Outcome {
     }
 }
 
-/// No answer: nothing was sent, or a write may have been applied.
-fn unanswered(method: &Method, failure: &NoResponse) -> Failure {
+/// No response: nothing was sent, or a write may have been applied.
+fn no_response(method: &Method, failure: &NoResponse) -> Failure {
     match &failure.error {
         error @ (ureq::Error::BadUri(_) | ureq::Error::Http(_)) => {
             Failure::usage(format!("{}: {error}", failure.url))
@@ -295,7 +309,7 @@ fn unanswered(method: &Method, failure: &NoResponse) -> Failure {
     }
 }
 
-pub fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &[u8]) -> Failure {
+pub fn refused(method: &Method, status: u16, error: Option<ErrorBody>, bytes: &[u8]) -> Failure {
     let code = error.as_ref().map(|error| error.code.as_str()).unwrap_or_default();
     let kind = match (status, code) {
         (404, _) => Kind::NotFound,
@@ -309,7 +323,7 @@ pub fn refused(method: &Method, status: u16, error: Option<ErrorBody>, answer: &
     };
     let message = match &error {
         Some(error) => error.message.clone(),
-        None => unexpected(status, answer),
+        None => unexpected(status, bytes),
     };
     let message = match kind {
         Kind::OutcomeUnknown if error.is_none() => format!("{message}; the change may have been applied"),
@@ -327,20 +341,20 @@ fn unexpected(status: u16, body: &[u8]) -> String {
 
 /// Parses the response to a write and prints its warnings.
 /// If it is not the expected document, nothing shows whether the write was applied.
-fn confirmation<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
-    let response: Value = serde_json::from_slice(answer).unwrap_or_default();
+fn confirmation<T: DeserializeOwned>(bytes: &[u8]) -> Outcome<T> {
+    let response: Value = serde_json::from_slice(bytes).unwrap_or_default();
     for warning in response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         remark(&format!("warning: {warning}"));
     }
-    document(answer).map_err(|failure| Failure::new(Kind::OutcomeUnknown, failure.message))
+    document(bytes).map_err(|failure| Failure::new(Kind::OutcomeUnknown, failure.message))
 }
 
 fn json(body: &impl Serialize) -> Outcome<Vec<u8>> {
     serde_json::to_vec(body).map_err(|error| Failure::other(error.to_string()))
 }
 
-fn document<T: DeserializeOwned>(answer: &[u8]) -> Outcome<T> {
-    serde_json::from_slice(answer).map_err(|error| {
+fn document<T: DeserializeOwned>(bytes: &[u8]) -> Outcome<T> {
+    serde_json::from_slice(bytes).map_err(|error| {
         Failure::new(
             Kind::Refused,
             format!("cannot parse the response ({}); check --controlplane-url", excerpt(&error.to_string())),

@@ -118,8 +118,8 @@ async fn is_refused(broker: &str) -> bool {
         socket.send(&[0]).await?;
         socket.recv(&mut [0]).await
     };
-    let refused = |answer: std::io::Result<usize>| {
-        answer.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
+    let refused = |received: std::io::Result<usize>| {
+        received.is_err_and(|error| error.kind() == std::io::ErrorKind::ConnectionRefused)
     };
     address.ip().is_loopback() && tokio::time::timeout(REFUSAL_WAIT, probe).await.is_ok_and(refused)
 }

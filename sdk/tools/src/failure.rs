@@ -10,6 +10,7 @@ use felix_sdk_client::{
     ConditionError, Error, PublishError, ReadError, RequestError, SubscribeError, WatchError,
 };
 use felix_wire::error_code::ErrorCode;
+use felix_wire::input::journal::{self, Priority};
 
 /// Tells the user that a cluster must be started first.
 pub const NO_CLUSTER: &str = "no cluster is running here";
@@ -123,7 +124,7 @@ impl Failure {
     pub fn report(&self, json: bool) -> ExitCode {
         let status = self.kind.status();
         if status != 0 && json {
-            eprintln!("{}", self.document());
+            journal::print(Priority::Error, &self.document().to_string());
         } else if status != 0 {
             crate::output::remark(&format!("felix: {}", self.message));
         }

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
 use felix_wire::input::escape;
+use felix_wire::input::journal::{self, Priority};
 pub use felix_wire::input::{scaled, show_bytes};
 use serde::Serialize;
 use serde_json::Value;
@@ -94,9 +95,18 @@ impl Format {
 
 /// Writes a message to standard error, with control characters other than newlines escaped.
 pub fn remark(text: &str) {
+    let priority = match text.split_once(": ") {
+        Some(("felix", _)) => Priority::Error,
+        Some(("warning", _)) => Priority::Warning,
+        _ => Priority::Info,
+    };
+    remark_as(priority, text);
+}
+
+/// [`remark`], for a message whose first word does not give its priority in the journal.
+pub fn remark_as(priority: Priority, text: &str) {
     let lines: Vec<_> = text.split('\n').map(escape).collect();
-    // A closed terminal must not fail the command.
-    let _ = writeln!(io::stderr(), "{}", lines.join("\n"));
+    journal::print(priority, &lines.join("\n"));
 }
 
 /// In a cluster, a hole up to this size is taken for the offsets that new leaders use, one each.

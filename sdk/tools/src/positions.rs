@@ -156,7 +156,7 @@ pub fn restore(settings: &Settings, api: &Api, backup: &Backup, stream: &Stream)
             let login = if *namespace == backup.stream.namespace { &stream.namespace } else { namespace };
             let key = KafkaOffsets::key(login, group);
             let existed = cache.get(&key).await?.is_some();
-            let set = change_kafka(&cache, &key, stream, |own| merge(own, stream.incarnation, offsets, ends)).await?;
+            let set = change_kafka(&cache, &key, stream, |current| merge(current, stream.incarnation, offsets, ends)).await?;
             if set > 0 && existed {
                 remark(&format!(
                     "the Kafka group `{key}` already existed; if it has members, they see the restored offsets after \
@@ -202,11 +202,11 @@ async fn restore_native(
         })
     });
     let mut seeks = futures::stream::iter(seeks).buffer_unordered(SHARDS_AT_ONCE);
-    while let Some(own) = seeks.try_next().await? {
-        restored.set += own.set;
-        restored.kept += own.kept;
-        restored.dead_letters += own.dead_letters;
-        restored.lost_dead_letters += own.lost_dead_letters;
+    while let Some(of_group) = seeks.try_next().await? {
+        restored.set += of_group.set;
+        restored.kept += of_group.kept;
+        restored.dead_letters += of_group.dead_letters;
+        restored.lost_dead_letters += of_group.lost_dead_letters;
     }
     // A group with settings is saved for every shard, but the stream may have gained shards since.
     let saved_shards = backup.groups.iter().map(|saved| saved.shard + 1).max().unwrap_or_default();
@@ -254,8 +254,8 @@ pub async fn change_kafka(
         let stored =
             entry.map(|entry| serde_json::from_slice(&entry.value)).transpose().map_err(unreadable)?;
         let mut stored: KafkaOffsets = stored.unwrap_or_default();
-        let own = stored.streams.entry(format!("{}/{}", stream.namespace, stream.stream)).or_default();
-        let added = change(own);
+        let current = stored.streams.entry(format!("{}/{}", stream.namespace, stream.stream)).or_default();
+        let added = change(current);
         let value = serde_json::to_vec(&stored).map_err(unreadable)?;
         if added == 0 || cache.put_if(key, value, KAFKA_GROUP_TTL, condition).await?.applied {
             return Ok(added);
@@ -265,18 +265,23 @@ pub async fn change_kafka(
 }
 
 /// Adds the saved offsets that this incarnation lacks, and returns their number.
-fn merge(own: &mut KafkaStreamOffsets, incarnation: u64, saved: &KafkaStreamOffsets, ends: &[u64]) -> usize {
-    if own.incarnation != incarnation {
-        *own = KafkaStreamOffsets { incarnation, ..KafkaStreamOffsets::default() };
+fn merge(
+    current: &mut KafkaStreamOffsets,
+    incarnation: u64,
+    saved: &KafkaStreamOffsets,
+    ends: &[u64],
+) -> usize {
+    if current.incarnation != incarnation {
+        *current = KafkaStreamOffsets { incarnation, ..KafkaStreamOffsets::default() };
     }
-    let before = own.offsets.len();
+    let before = current.offsets.len();
     for (shard, offset) in &saved.offsets {
-        if let Some(end) = ends.get(*shard as usize).filter(|_| !own.offsets.contains_key(shard)) {
-            own.offsets.insert(*shard, i64::try_from(*end).unwrap_or(i64::MAX).min(*offset));
-            own.metadata.extend(saved.metadata.get(shard).map(|text| (*shard, text.clone())));
+        if let Some(end) = ends.get(*shard as usize).filter(|_| !current.offsets.contains_key(shard)) {
+            current.offsets.insert(*shard, i64::try_from(*end).unwrap_or(i64::MAX).min(*offset));
+            current.metadata.extend(saved.metadata.get(shard).map(|text| (*shard, text.clone())));
         }
     }
-    own.offsets.len() - before
+    current.offsets.len() - before
 }
 
 pub fn with_client<T>(settings: &Settings, requests: impl AsyncFnOnce(&Client) -> Outcome<T>) -> Outcome<T> {
@@ -300,9 +305,9 @@ mod tests {
             ..KafkaStreamOffsets::default()
         };
         let saved = offsets(1, &[(0, 5), (1, 90)]);
-        for (mut own, added, first) in [(offsets(2, &[(0, 7)]), 1, 7), (offsets(1, &[(0, 7)]), 2, 5)] {
-            assert_eq!(merge(&mut own, 2, &saved, &[10, 20]), added);
-            assert_eq!(own, offsets(2, &[(0, first), (1, 20)]));
+        for (mut current, added, first) in [(offsets(2, &[(0, 7)]), 1, 7), (offsets(1, &[(0, 7)]), 2, 5)] {
+            assert_eq!(merge(&mut current, 2, &saved, &[10, 20]), added);
+            assert_eq!(current, offsets(2, &[(0, first), (1, 20)]));
         }
     }
 }

@@ -76,15 +76,15 @@ impl Saved {
             self.forget_identity();
         }
         self.brokers = flags.brokers.map(|list| broker_list(&list.join(","))).or(self.brokers.take());
-        for (own, flag) in [
+        for (saved, flag) in [
             (&mut self.controlplane_url, flags.controlplane_url),
             (&mut self.tenant, flags.tenant),
             (&mut self.namespace, flags.namespace),
             (&mut self.server_name, flags.server_name),
         ] {
-            *own = flag.or(own.take());
+            *saved = flag.or(saved.take());
         }
-        for (own, flag) in [
+        for (saved, flag) in [
             (&mut self.ca_file, flags.ca_file),
             (&mut self.controlplane_ca_file, flags.controlplane_ca_file),
             (&mut self.token_file, flags.token_file),
@@ -94,7 +94,7 @@ impl Saved {
             (&mut self.client_cert_file, flags.client_cert_file),
             (&mut self.client_key_file, flags.client_key_file),
         ] {
-            *own = flag.as_deref().map(existing).transpose()?.or(own.take());
+            *saved = flag.as_deref().map(existing).transpose()?.or(saved.take());
         }
         Ok(())
     }

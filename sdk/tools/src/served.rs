@@ -1,5 +1,5 @@
-//! Waits until a stream or cache that was just created is served: brokers learn of it from the control plane a moment later,
-//! and refuse it until then. Scope: per command.
+//! Waits until a stream or cache that was just created or changed is served: brokers learn of it from the control plane a
+//! moment later, and until then refuse it or apply its old settings. Scope: per command.
 //! Invariants: the wait is bounded; its result is reported but never changes the exit status, since the resource
 //! exists.
 
@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use felix_sdk_client::{Client, Error, ShardOwner, StreamName};
 use felix_wire::client::ShardKind;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use crate::api::Api;
 use crate::connect::{connect, connect_to};
@@ -20,6 +22,8 @@ use crate::settings::{Settings, spare_pipe};
 const SERVED_WAIT: Duration = Duration::from_secs(5);
 /// The further wait for the remaining brokers.
 const ROUTED_WAIT: Duration = Duration::from_secs(2);
+/// The wait for brokers to read new settings, which they do every 2 s by default.
+const APPLIED_WAIT: Duration = Duration::from_secs(8);
 /// A broker rejects the tokens of a tenant that it has not heard of yet.
 const NEW_TENANT_WAIT: Duration = Duration::from_secs(2);
 /// The interval between checks.
@@ -47,6 +51,34 @@ pub fn wait_until_known(settings: &Settings, cache: &str) {
         client.close().await;
         Ok(())
     });
+}
+
+/// Changes a stream or cache. Unless `no_wait` is set, waits until every broker applies the change, and reports a timeout.
+///
+/// # Errors The error of the control plane.
+pub fn patch_and_wait<T: DeserializeOwned>(
+    api: &Api,
+    path: &[&str],
+    patch: &impl Serialize,
+    no_wait: bool,
+) -> Outcome<T> {
+    #[derive(Deserialize)]
+    struct Response<T> {
+        served: Option<bool>,
+        #[serde(flatten)]
+        view: T,
+    }
+    if no_wait {
+        return api.patch(path, patch);
+    }
+    let Response { served, view } =
+        api.patch_with(path, &format!("wait_ms={}", APPLIED_WAIT.as_millis()), patch)?;
+    if served == Some(false) {
+        remark(
+            "the change is stored, but some brokers may still apply the old settings; see `felix cluster health`",
+        );
+    }
+    Ok(view)
 }
 
 /// Runs `look` until it succeeds or times out. `look` stores its latest observation in the string that it gets.
@@ -133,11 +165,11 @@ async fn missing(
         let there = |owner: &&ShardOwner| owner.dialable().is_some_and(|at| at.to_string() == address);
         let led = owners.iter().filter(there);
         for owner in led {
-            let own = theirs.iter().find(|own| own.shard == owner.shard);
-            match own {
-                Some(own)
-                    if (own.node_id.is_none() || own.node_id == owner.node_id)
-                        && own.unavailable.is_none() => {}
+            let reported = theirs.iter().find(|reported| reported.shard == owner.shard);
+            match reported {
+                Some(reported)
+                    if (reported.node_id.is_none() || reported.node_id == owner.node_id)
+                        && reported.unavailable.is_none() => {}
                 _ => return Ok(Some(format!("{address} does not serve shard {}", owner.shard))),
             }
         }

@@ -22,6 +22,8 @@ use crate::saved::Saved;
 /// Namespace when none is named.
 pub const DEFAULT_NAMESPACE: &str = "default";
 const DEFAULT_BROKER_PORT: u16 = 5_000;
+/// `felix init` and `felix join` write this file on a machine with the package. Ordinary users cannot enter its directory.
+const PACKAGE_CA_FILE: &str = "/etc/felix/ca.pem";
 
 /// Flags that every command takes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args, Deserialize)]
@@ -331,8 +333,8 @@ impl Settings {
                     credential.controlplane_url = self.controlplane_url.clone().unwrap_or_default();
                     credential.ca_file.clone_from(&self.controlplane_ca_file);
                     self.learned.take_if(|learned| !learned.is_from(&credential.controlplane_url));
-                    let own = || Learned::of(&credential.file, &credential.controlplane_url);
-                    credential.learned = self.learned.get_or_insert_with(own).clone();
+                    let learned = || Learned::of(&credential.file, &credential.controlplane_url);
+                    credential.learned = self.learned.get_or_insert_with(learned).clone();
                 }
                 if credential.tenant.is_empty() {
                     credential.tenant = self.tenant.clone().unwrap_or_default();
@@ -349,12 +351,9 @@ impl Settings {
             if let Some(saved) = Saved::read(&path)? {
                 return Ok(Settings::from_saved(saved, &path));
             } else if !path.exists() {
-                return Err(Failure::new(
-                    Kind::Unreachable,
-                    format!(
-                        "{NO_CLUSTER}: there is no context `{name}`; see `felix context ls`, or start `felix dev`"
-                    ),
-                ));
+                return Err(no_context(&format!(
+                    "there is no context `{name}`; see `felix context ls`, or start `felix dev`"
+                )));
             }
         }
         let found = if name == DEFAULT_CONTEXT { find_context(&path)? } else { None };
@@ -439,6 +438,11 @@ impl Settings {
         if brokers.is_empty() { Err(self.missing("broker", "--brokers")) } else { Ok(brokers) }
     }
 
+    /// Whether no flag, variable, context or `felix dev` leads to a broker.
+    pub fn lacks_brokers(&self) -> bool {
+        self.brokers.as_ref().is_none_or(Vec::is_empty) && self.ended.is_none() && self.learned.is_none()
+    }
+
     pub fn learned(&self) -> Option<&Learned> {
         self.learned.as_ref()
     }
@@ -521,13 +525,21 @@ impl Settings {
         match &self.ended {
             Some(data_dir) => has_ended(data_dir),
             None if self.brokers.is_none() && self.controlplane_url.is_none() => {
-                let message =
-                    format!("{NO_CLUSTER}: start one with `felix dev`, or pass {flag} to use another");
-                Failure::new(Kind::Unreachable, message)
+                no_context(&format!("start one with `felix dev`, or pass {flag} to use another"))
             }
             None => Failure::usage(format!("no {what} is configured; pass {flag}")),
         }
     }
+}
+
+fn no_context(advice: &str) -> Failure {
+    let message = match Path::new(PACKAGE_CA_FILE).try_exists() {
+        Ok(false) => format!("{NO_CLUSTER}: {advice}"),
+        _ => "this user has no context for the cluster; run the command with sudo on a machine that has \
+              /etc/felix/admin.key. Otherwise see `felix context ls` and `felix context add`, or start `felix dev`"
+            .to_owned(),
+    };
+    Failure::new(Kind::Unreachable, message)
 }
 
 fn has_ended(data_dir: &Path) -> Failure {

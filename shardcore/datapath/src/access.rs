@@ -18,7 +18,7 @@ use felix_wire::control::{
 };
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 
-use crate::snapshot::Keys;
+use crate::admin_messages::Keys;
 
 /// Verified tokens remembered per core; one entry is a few hundred bytes.
 const CACHE_ENTRIES_MAX: usize = 16_384;

@@ -98,10 +98,16 @@ pub struct TopicSettings {
 }
 
 impl Cluster {
+    /// Whether this broker or another has a Kafka listener.
+    pub(crate) fn has_kafka(&self) -> bool {
+        !self.namespaces.is_empty() || self.brokers.values().any(|broker| broker.kafka_addr.is_some())
+    }
+
     /// Whether every record of the stream needs a key.
     #[inline]
     pub fn is_compacted(&self, stream: StreamUid) -> bool {
-        !self.topics.is_empty() && self.topics.get(&stream).is_some_and(|own| own.cleanup.policy.compacts())
+        !self.topics.is_empty()
+            && self.topics.get(&stream).is_some_and(|topic| topic.cleanup.policy.compacts())
     }
 
     /// Whether an added shard can ask the older ones, wherever they are led.

@@ -6,10 +6,10 @@ use std::sync::Arc;
 use felix_runtime::clock::{Tick, Timeline};
 use felix_wire::id::CoreId;
 
+use crate::admin_messages::{CoreLimits, Routes};
+use crate::budgets::shares::Capacity;
 use crate::budgets::{Budget, Claim};
 use crate::count::counters::CoreCounters;
-use crate::shares::Capacity;
-use crate::snapshot::{CoreLimits, Routes};
 
 /// The read-only context that a core passes to its parts.
 pub struct Env {

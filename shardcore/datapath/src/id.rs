@@ -1,8 +1,11 @@
 //! Identifiers and tokens that every layer of the broker shares. Scope: values.
 
-use felix_wire::id::{CoreId, ShardIndex};
+use felix_wire::id::{CoreId, Offset, ShardIndex};
 
 pub use crate::projection::id::SubToken;
+
+/// The offset in the ack of a split batch whose parts are not consecutive. Kafka clients get it as -1, which means "unknown".
+pub(crate) const NO_OFFSET: Offset = Offset(u64::MAX);
 
 /// The kind of object that a route refers to. A stream and a cache may have the same name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

@@ -3,6 +3,7 @@
 
 pub mod access;
 pub mod admin;
+pub mod admin_messages;
 pub mod budgets;
 pub mod cluster;
 pub mod count;
@@ -14,14 +15,16 @@ pub mod host;
 pub mod id;
 pub mod kafka;
 mod logging;
+pub mod logs;
+mod maintenance;
 pub mod peer;
-mod quota;
+mod released;
+mod replication;
 pub mod route;
 pub mod session;
 pub mod shard;
-pub mod shares;
-pub mod snapshot;
-pub mod store;
+pub mod spans;
 pub mod turn;
 
 pub use felix_projection as projection;
+pub use released::*;

@@ -5,7 +5,11 @@ const CRATE: &str = env!("CARGO_CRATE_NAME");
 const TARGET: &str = "felix_shardcore";
 
 /// `tracing::event!` with the module's path in the broker as its target: `log!(WARN, %error, "text")`.
+/// An event that has moved since its release keeps its target: `log!(in "host::scrub", WARN, "text")`.
 macro_rules! log {
+    (in $module:literal, $level:ident, $($event:tt)+) => {
+        tracing::event!(target: concat!("felix_shardcore::", $module), tracing::Level::$level, $($event)+)
+    };
     ($level:ident, $($event:tt)+) => {{
         use $crate::logging::{target_bytes, target_len, target_text};
         const BYTES: [u8; target_len(module_path!())] = target_bytes(module_path!());

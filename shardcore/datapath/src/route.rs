@@ -6,10 +6,10 @@
 use felix_wire::id::{CoreId, Generation, NodeId, ShardIndex};
 use felix_wire::routing::{KeyMapping, shard_for};
 
+use crate::admin_messages::{Owner, StreamRoute};
 use crate::cluster::Cluster;
 use crate::growth::ANY_COUNT;
 use crate::id::ShardId;
-use crate::snapshot::{Owner, StreamRoute};
 
 /// How a publish names its shard.
 #[derive(Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! What a shard that was added to a stream asks the older shards, and their answers. Scope: values.
 //! Invariants: an answer depends only on committed records below the older shard's boundary, and on committed group state. A
 //! question changes nothing, so it can be repeated at any leader.
-//! Not here: carrying them (`turn::inquiries`), acting on the answers (`shard::older_ids`, `group::one::older`).
+//! Not here: carrying them (`turn::inquiries`), acting on the answers (`shard::older_ids`, `group::state::older`).
 
 use std::ops::Range;
 use std::sync::Arc;

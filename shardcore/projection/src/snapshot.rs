@@ -1,7 +1,7 @@
 //! Snapshots of key tables, taken in parts while writes continue. Sans-io. Scope: values and functions.
 //! Invariants: a key keeps its slot, so a walk over the slots sees every key that does not change meanwhile. Every other
 //! key has a record after the offset at which the walk began, and replay from there corrects it.
-//! Not here: files and checksums (`felix_logstore::sidecar`), when a snapshot is due (`host::snapshots`).
+//! Not here: files and checksums (`felix_logstore::sidecar`), when a snapshot is due (`maintenance::snapshots`).
 //!
 //! A part starts like a record, with a version (1) and a kind (1). A part with keys then has, for each key, its length,
 //! its bytes, the offset of its record minus that of the key before, and the numbers that its kind adds. Lengths and

@@ -23,8 +23,8 @@ use crate::storage::{Phase, Storage};
 use crate::storage_plan::End;
 use crate::trace::Trace;
 use crate::wall::WallClock;
+use felix_datapath::admin_messages::ToCore;
 use felix_datapath::count::counters::Counter;
-use felix_datapath::snapshot::ToCore;
 
 /// The first boot id of the first broker. The top byte differs between brokers.
 const BOOT: u64 = 0xfe11_0b00_7000_0000;
@@ -126,7 +126,7 @@ impl Broker {
 
     /// Whether a log has failed or was unreadable at startup. It accepts writes again only after a restart.
     pub fn has_stopped_log(&self) -> bool {
-        if self.storage.as_ref().is_some_and(|storage| storage.is_up() && storage.book.refused() > 0) {
+        if self.storage.as_ref().is_some_and(|storage| storage.is_up() && storage.registry.refused() > 0) {
             return true;
         }
         self.threads.iter().any(|thread| thread.core.has_stopped_log())
@@ -261,7 +261,7 @@ impl Broker {
     /// Lists the resources that an idle broker would not hold, optionally including connections.
     pub fn held(&self, connections: bool) -> Vec<String> {
         let moves = self.storage.iter().flat_map(|storage| storage.volumes.moves.progress());
-        let mut all: Vec<String> = moves.map(|own| format!("{own:?}")).collect();
+        let mut all: Vec<String> = moves.map(|transfer| format!("{transfer:?}")).collect();
         for (id, thread) in self.threads.iter().enumerate() {
             let mail = thread.mail.iter().flatten().count() as u64;
             let held = thread.core.held(connections).into_iter().chain([("mail", mail)]);

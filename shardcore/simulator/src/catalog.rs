@@ -6,9 +6,9 @@ use felix_wire::id::{CoreId, Generation, Incarnation};
 use felix_wire::routing::KeyMapping;
 
 use crate::plan::Plan;
+use felix_datapath::admin_messages::{Owner, StreamName, StreamRoute};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 use felix_datapath::id::{Resource, StreamUid};
-use felix_datapath::snapshot::{Owner, StreamName, StreamRoute};
 
 #[derive(Clone)]
 pub struct Placement {
@@ -63,7 +63,7 @@ impl Catalog {
         let mut place = |shards: &u32| Entry::new(*shards as usize, 1, plan.cores, rng);
         Catalog {
             streams: plan.shards.iter().map(&mut place).collect(),
-            caches: plan.asks.iter().flat_map(|asks| &asks.caches).map(place).collect(),
+            caches: plan.asks.iter().flat_map(|request_plan| &request_plan.caches).map(place).collect(),
             tombstones: Vec::new(),
             cores: plan.cores,
             reserved: plan.reserved_streams().collect(),

@@ -6,8 +6,11 @@
 //! and is owed everything; the broker has counted all gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use felix_runtime::clock::Tick;
+
+use crate::filters;
 
 /// A shard of a stream.
 pub type ShardKey = (usize, u32);
@@ -83,6 +86,9 @@ pub struct Reader {
     pub records: u64,
     /// Set for a subscription that reads the whole log.
     pub kept: Option<Kept>,
+    pub filter: Option<u8>,
+    /// The offsets that its frames covered without a record, each with their incarnation.
+    passed: Vec<(u64, Range<u64>)>,
 }
 
 /// The model of what was published and delivered, against which deliveries are checked.
@@ -113,6 +119,12 @@ pub struct Model {
     pub routed_by: BTreeMap<u32, u32>,
     /// Batches in doubt that an older shard proved it had never stored.
     pub proven_unstored: u64,
+    /// The records that were published with a key and a header.
+    pub keyed: BTreeSet<(ShardKey, RecordId)>,
+    /// The append times that subscriptions received.
+    times: BTreeMap<(ShardKey, u64, u64), u64>,
+    /// Offsets that filters left out, and records that they let through.
+    pub filtered: (u64, u64),
 }
 
 impl Reader {
@@ -295,6 +307,73 @@ impl Model {
         Ok(())
     }
 
+    /// Checks a record of a timed frame. Call `deliver` too.
+    ///
+    /// # Errors
+    /// The filter should have left it out, or another subscription got another time.
+    pub fn deliver_timed(
+        &mut self,
+        reader: usize,
+        record: RecordId,
+        at: Position,
+        ms: u64,
+    ) -> Result<(), String> {
+        let Reader { shard, filter, .. } = self.readers[reader];
+        self.filtered.1 += u64::from(filter.is_some());
+        let known = *self.times.entry((shard, at.life, at.offset)).or_insert(ms);
+        if !self.is_wanted(reader, record) {
+            Err(format!("reader {reader} of {shard:?} got {record:?}, which its filter does not match"))
+        } else if known != ms || ms == 0 {
+            Err(format!("offset {} of {shard:?} was appended at {known} and at {ms}", at.offset))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Advances a filtered subscription over offsets at which it gets no record.
+    ///
+    /// # Errors
+    /// It has passed them before.
+    pub fn pass(&mut self, reader: usize, life: u64, offsets: Range<u64>) -> Result<(), String> {
+        let held = &mut self.readers[reader];
+        let next =
+            held.position.filter(|(before, _)| *before == life).map_or(offsets.start, |(_, next)| next);
+        if offsets.start < next {
+            return Err(format!("reader {reader}: offsets {offsets:?} of life {life} after {next}"));
+        } else if offsets.start > next {
+            held.gaps += offsets.start - next;
+            held.gap_at.get_or_insert((life, next, offsets.start));
+        }
+        held.position = Some((life, offsets.end));
+        self.filtered.0 += offsets.end - offsets.start;
+        held.passed.push((life, offsets));
+        Ok(())
+    }
+
+    /// Checks that no filter left out a matching record which another subscription received.
+    ///
+    /// # Errors
+    /// The first such record.
+    pub fn check_filters(&self) -> Result<(), String> {
+        for (reader, held) in self.readers() {
+            for (life, offsets) in &held.passed {
+                let mut seen =
+                    self.log.get(&(held.shard, *life)).into_iter().flat_map(|log| log.range(offsets.clone()));
+                if let Some((offset, _)) = seen.find(|(_, seen)| self.is_wanted(reader, seen.record)) {
+                    return Err(format!(
+                        "the filter of reader {reader} left out the match at offset {offset}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn is_wanted(&self, reader: usize, record: RecordId) -> bool {
+        let Reader { shard, filter, .. } = self.readers[reader];
+        filter.is_none_or(|filter| self.keyed.contains(&(shard, record)) && filters::matches(filter, record))
+    }
+
     /// Sets a subscription's position to `offset` in an incarnation of its shard. A jump from there counts as a gap.
     pub fn stand(&mut self, reader: usize, life: u64, offset: u64) {
         let held = &mut self.readers[reader];
@@ -316,12 +395,12 @@ impl Model {
     pub fn missing(&self, reader: usize, unacked: bool) -> Vec<RecordId> {
         let held = &self.readers[reader];
         let Some(since) = held.owed_since else { return Vec::new() };
-        let owed = |fate| fate == Fate::Acked || (unacked && fate == Fate::Unacked);
         let mut missing = Vec::new();
+        let owed = |fate| fate == Fate::Acked || (unacked && fate == Fate::Unacked);
         for ((_, lane), all) in self.sent.iter().filter(|((shard, _), _)| *shard == held.shard) {
             for (seq, _) in all.iter().enumerate().filter(|(_, s)| s.at > since && owed(s.fate)) {
                 let record = RecordId { lane: *lane, seq: seq as u64 };
-                if !held.seen.contains(&record) {
+                if !held.seen.contains(&record) && self.is_wanted(reader, record) {
                     missing.push(record);
                 }
             }

@@ -29,7 +29,6 @@ use crate::broker::{Machine, UNIX_S};
 use crate::bundles::{self, Joiner};
 use crate::catalog::Catalog;
 use crate::check::Model;
-use crate::compression;
 use crate::history::Histories;
 use crate::plan::{ClientPlan, Plan};
 use crate::publisher::Publisher;
@@ -38,6 +37,7 @@ use crate::scenario::Excuses;
 use crate::subscriber::Subscriber;
 use crate::trace::Trace;
 use crate::watcher::Watcher;
+use crate::{compression, filters};
 use felix_datapath::fixtures::credentials::{Credentials, TENANT};
 use felix_datapath::session::{CLOSE_AUTH, CLOSE_SHUTDOWN};
 
@@ -152,6 +152,7 @@ pub struct Surroundings<'a> {
     pub moving: bool,
     /// As in the plan.
     pub compresses: bool,
+    pub filters: bool,
     /// The faults so far that explain refusals and losses.
     pub excuses: &'a Excuses,
 }
@@ -312,6 +313,8 @@ impl Client {
         let hi = if compresses { hi | compression::FEATURES[stream.index() as usize % 2].hi } else { hi };
         let bundles = matches!(role, Role::Publish(at) if self.publishers[at].plan.bundles);
         let hi = if bundles { hi | bundles::FEATURES.hi } else { hi };
+        let has_entries = around.filters && matches!(role, Role::Publish(_) | Role::Ask(_));
+        let hi = if has_entries { hi | filters::FEATURES.hi } else { hi };
         let auth = Auth {
             tenant_id: TENANT.into(),
             token: (&*token).into(),
@@ -510,7 +513,7 @@ impl Client {
             let kind = u64::from(frame.flags);
             around.trace.note(around.now, "net frame", [self.index as u64, kind, frame.payload.len() as u64]);
             if !wire.ready {
-                self.auth_answer(key, &frame, around)?;
+                self.handle_auth_reply(key, &frame, around)?;
                 continue;
             }
             match wire.role {
@@ -558,7 +561,7 @@ impl Client {
         }
     }
 
-    fn auth_answer(
+    fn handle_auth_reply(
         &mut self,
         key: WireKey,
         frame: &Frame,
@@ -706,11 +709,11 @@ impl Client {
                 }
             }
         }
-        self.ask(around);
+        self.send_requests(around);
     }
 
     /// Sends requests as far as the plan and the limits allow.
-    fn ask(&mut self, around: &mut Surroundings<'_>) {
+    fn send_requests(&mut self, around: &mut Surroundings<'_>) {
         for at in 0..self.askers.len() {
             if self.askers[at].wants_stream(around.now)
                 && let Some(key) = self.open(Role::Requests(at), around)

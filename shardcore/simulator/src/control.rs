@@ -14,11 +14,11 @@ use felix_runtime::sim::SimRng;
 use felix_wire::id::{CoreId, Generation, NodeId, ShardIndex};
 
 use crate::cluster_plan::ClusterFault;
+use felix_datapath::admin_messages::{Owner, StreamRoute, salted};
 use felix_datapath::cluster::{
     Broker, Cluster, FollowerReport, PeerHealth, PeerReport, Phase, ReplicaReport, ReplicaRoute,
 };
 use felix_datapath::id::{LogRole, ShardId};
-use felix_datapath::snapshot::{Owner, StreamRoute, salted};
 
 /// The shortest term, and how long a leader may wait for votes.
 const TERM_MIN: Duration = Duration::from_millis(200);
@@ -142,7 +142,10 @@ impl Control {
     fn thaw(&mut self, shard: ShardId, leader: &NodeId, now: Tick) {
         let row = &self.view.assignments[&shard];
         let stored = self.reports.values().filter_map(|reports| reports.stored.get(&shard));
-        let newest = stored.chain([row]).max_by_key(|own| (own.ballot.term, own.revision)).unwrap_or(row);
+        let newest = stored
+            .chain([row])
+            .max_by_key(|assignment| (assignment.ballot.term, assignment.revision))
+            .unwrap_or(row);
         if !self.is_stored(shard, newest, 0) {
             return;
         }
@@ -164,8 +167,8 @@ impl Control {
     /// Whether a majority of each voter set has stored an assignment of at least that generation.
     fn is_stored(&self, shard: ShardId, assignment: &Assignment, generation: u64) -> bool {
         let stored = |voter: &&Voter| {
-            let own = self.reports.get(&voter.node).and_then(|reports| reports.stored.get(&shard));
-            own.is_some_and(|own| own.voters_generation >= generation)
+            let reported = self.reports.get(&voter.node).and_then(|reports| reports.stored.get(&shard));
+            reported.is_some_and(|stored| stored.voters_generation >= generation)
         };
         let sets = [&assignment.voters, &assignment.next_voters];
         sets.iter().all(|set| set.is_empty() || 2 * set.iter().filter(stored).count() > set.len())
@@ -174,7 +177,9 @@ impl Control {
     /// Gives a follower new files, takes its vote away until it is seated again, or hands the leadership to it.
     pub fn operate(&mut self, shard: ShardId, node: &NodeId, fault: ClusterFault) {
         let is_busy = self.view.frozen.contains(&shard) || self.is_shrinking(shard);
-        let idle = |own: &&mut Assignment| own.leader != *node && own.next_voters.is_empty() && !is_busy;
+        let idle = |assignment: &&mut Assignment| {
+            assignment.leader != *node && assignment.next_voters.is_empty() && !is_busy
+        };
         let Some(assignment) = self.view.assignments.get_mut(&shard).filter(idle) else { return };
         assignment.revision += 1;
         match (fault, assignment.members.iter_mut().find(|member| member.node == *node)) {
@@ -196,12 +201,12 @@ impl Control {
             .view
             .assignments
             .get(&shard)
-            .is_some_and(|own| self.is_stored(shard, own, own.voters_generation));
+            .is_some_and(|assignment| self.is_stored(shard, assignment, assignment.voters_generation));
         let Some(assignment) = self.view.assignments.get_mut(&shard) else { return };
         let learner = |follower: &FollowerReport| {
-            let own = self.reports.get(&follower.node)?.replicas.get(&shard)?;
-            let current =
-                own.replica == follower.replica && own.salt == assignment.member(&follower.node)?.salt;
+            let replica = self.reports.get(&follower.node)?.replicas.get(&shard)?;
+            let current = replica.replica == follower.replica
+                && replica.salt == assignment.member(&follower.node)?.salt;
             let voter = Voter { node: follower.node.clone(), replica: follower.replica? };
             (follower.in_sync && current && !assignment.voters.contains(&voter)).then_some(voter)
         };
@@ -233,9 +238,11 @@ impl Control {
             return;
         }
         if self.leased {
-            let own = self.reports.get(&assignment.leader).and_then(|reports| reports.replicas.get(&shard));
-            let served =
-                own.is_some_and(|own| (own.term, own.phase) == (assignment.ballot.term, Phase::Serving));
+            let report =
+                self.reports.get(&assignment.leader).and_then(|reports| reports.replicas.get(&shard));
+            let served = report.is_some_and(|report| {
+                (report.term, report.phase) == (assignment.ballot.term, Phase::Serving)
+            });
             let previous = served.then(|| assignment.leader.clone());
             (assignment.leased, assignment.takeover) = (true, Takeover::Leased { previous });
         }
@@ -309,7 +316,7 @@ impl View {
                 route.owners[shard.0 as usize] = match &self.brokers[&leader] {
                     _ if self.frozen.contains(&id) => Owner::Nobody { reason: "owner_unavailable" },
                     _ if voters.is_empty() => Owner::Nobody { reason: "not_assigned" },
-                    own if leader == *node => Owner::Here { core: replica.core(own.cores), generation },
+                    broker if leader == *node => Owner::Here { core: replica.core(broker.cores), generation },
                     other => Owner::Node { addr: other.client_addr.clone(), node: leader, generation },
                 };
                 if self.members.contains(node) && !self.frozen.contains(&id) {

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::{salted, unsalted};
 use felix_datapath::host::ReplicaStep;
 use felix_datapath::id::{LogRole, ShardId};
-use felix_datapath::snapshot::{salted, unsalted};
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::ShardKey;
 use felix_logstore::record::{BATCH_HEAD_BYTES, BatchHead, BatchKind};

@@ -15,7 +15,7 @@ pub struct Disks {
     disk: SimDisk,
     submitted: BTreeMap<Token, (usize, Token)>,
     next_token: u64,
-    answers: Vec<VecDeque<Done>>,
+    completions: Vec<VecDeque<Done>>,
 }
 
 /// One core's handle to the disks.
@@ -27,8 +27,8 @@ pub struct Seat<'a> {
 impl Disks {
     /// `disk` for `cores` cores.
     pub fn new(disk: SimDisk, cores: usize) -> Disks {
-        let answers = std::iter::repeat_with(VecDeque::new).take(cores).collect();
-        Disks { disk, submitted: BTreeMap::new(), next_token: 0, answers }
+        let completions = std::iter::repeat_with(VecDeque::new).take(cores).collect();
+        Disks { disk, submitted: BTreeMap::new(), next_token: 0, completions }
     }
 
     /// The handle through which a core submits operations and takes completions.
@@ -51,7 +51,7 @@ impl Disks {
         self.disk.advance_to(now);
         while let Some(Done { token, result }) = self.disk.poll_done() {
             if let Some((core, token)) = self.submitted.remove(&token) {
-                self.answers[core].push_back(Done { token, result });
+                self.completions[core].push_back(Done { token, result });
             }
         }
     }
@@ -63,7 +63,7 @@ impl Disks {
 
     /// Whether a completion is waiting for that core.
     pub fn has_answer(&self, core: usize) -> bool {
-        self.answers.get(core).is_some_and(|answers| !answers.is_empty())
+        self.completions.get(core).is_some_and(|completions| !completions.is_empty())
     }
 
     /// Kills the process. The operations that it has submitted to the kernel still complete.
@@ -80,17 +80,17 @@ impl Disks {
 
     fn forget(&mut self) {
         self.submitted.clear();
-        self.answers.iter_mut().for_each(VecDeque::clear);
+        self.completions.iter_mut().for_each(VecDeque::clear);
     }
 }
 
 impl Disk for Seat<'_> {
     fn submit(&mut self, token: Token, op: Op) -> Result<(), Full> {
-        let own = Token(self.disks.next_token);
-        match self.disks.disk.submit(own, op) {
+        let disk_token = Token(self.disks.next_token);
+        match self.disks.disk.submit(disk_token, op) {
             Ok(()) => {
                 self.disks.next_token += 1;
-                self.disks.submitted.insert(own, (self.core, token));
+                self.disks.submitted.insert(disk_token, (self.core, token));
                 Ok(())
             }
             Err(Full { op, .. }) => Err(Full { token, op }),
@@ -98,11 +98,11 @@ impl Disk for Seat<'_> {
     }
 
     fn poll_done(&mut self) -> Option<Done> {
-        self.disks.answers[self.core].pop_front()
+        self.disks.completions[self.core].pop_front()
     }
 
     fn in_flight(&self) -> usize {
         let submitted = self.disks.submitted.values().filter(|(core, _)| *core == self.core).count();
-        submitted + self.disks.answers[self.core].len()
+        submitted + self.disks.completions[self.core].len()
     }
 }

@@ -13,8 +13,8 @@ use felix_wire::control::{Boundary, Growth, GrowthState};
 use crate::catalog::stream_name;
 use crate::check::{Fate, Model};
 use crate::plan::{ClientPlan, Plan, PublisherPlan, Rerouting, before, on};
+use felix_datapath::admin_messages::StreamRoute;
 use felix_datapath::growth::RouteGrowth;
-use felix_datapath::snapshot::StreamRoute;
 
 pub const FIRST_SEED: u64 = 4_000_000;
 const PLACING_MAX: Duration = Duration::from_secs(1);
@@ -113,7 +113,7 @@ impl GrowingStream {
         self.steps
             .last()
             .filter(|step| step.state == GrowthState::Placing)
-            .map_or(self.shards, |own| own.from)
+            .map_or(self.shards, |step| step.from)
     }
 
     /// Removes the shards that do not exist yet from its route, and adds its steps.

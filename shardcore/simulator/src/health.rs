@@ -81,11 +81,13 @@ enum Cause {
 }
 
 impl Trouble {
-    fn update(&mut self, causes: Vec<Cause>, now: Tick) {
-        // Without a leader, nothing shows whether a follower is still stuck.
-        if !causes.contains(&Cause::NoLeader) {
-            self.causes.retain(|cause, _| causes.contains(cause));
-        }
+    fn update(&mut self, causes: Vec<Cause>, advanced: &[u8], now: Tick) {
+        // Without a leader, only its progress shows that a follower is no longer stuck.
+        let may_last = |cause: &Cause| {
+            causes.contains(&Cause::NoLeader)
+                && !matches!(cause, Cause::UnsoundReplica { broker } if advanced.contains(broker))
+        };
+        self.causes.retain(|cause, _| causes.contains(cause) || may_last(cause));
         causes.into_iter().for_each(|cause| _ = self.causes.entry(cause).or_insert(now));
     }
 
@@ -121,7 +123,7 @@ impl HealthCheck {
             judge.set_cluster(view.brokers.keys().map(|id| node(view, id)).collect(), rows.collect(), time);
         }
         brokers.iter_mut().for_each(|broker| self.hear(broker, view, now));
-        let definition = |route: &felix_datapath::snapshot::StreamRoute| {
+        let definition = |route: &felix_datapath::admin_messages::StreamRoute| {
             Definition::Cache(parse(
                 json!({"tenant_id": "t", "namespace": "n", "cache": route.uid.0.to_string(),
                 "display_name": "", "shards": route.shards(), "replication_factor": brokers.len(),
@@ -132,13 +134,13 @@ impl HealthCheck {
         let verdict = self.judge.as_ref().map(|judge| judge.check(resources, time));
         let mut troubled = BTreeMap::new();
         for shard in shards {
-            let causes = self.causes(shard, view, brokers, now);
+            let (causes, advanced) = self.causes(shard, view, brokers, now);
             if causes.is_empty() {
                 continue;
             }
             let new = Trouble { since: now, named_at: now, causes: BTreeMap::new() };
             let trouble = troubled.entry(shard).or_insert(self.troubled.remove(&shard).unwrap_or(new));
-            trouble.update(causes, now);
+            trouble.update(causes, &advanced, now);
             self.long_outages += u64::from(now > trouble.since + GRACE);
             let Some(verdict) = &verdict else { continue };
             if !verdict.healthy && verdict.findings.iter().any(|finding| names(finding, shard)) {
@@ -175,8 +177,8 @@ impl HealthCheck {
             (broker.machine.node_id(), RandomId(broker.process()), &broker.member.reports);
         let suspect = |(node, peer): (&NodeId, &felix_datapath::cluster::Broker)| {
             let views =
-                || reports.peers.values().filter(|own| own.node == *node && own.process == peer.process);
-            let any = |health| views().any(|own: &PeerReport| own.health == Some(health));
+                || reports.peers.values().filter(|view| view.node == *node && view.process == peer.process);
+            let any = |health| views().any(|view: &PeerReport| view.health == Some(health));
             (any(PeerHealth::Dead) || any(PeerHealth::Silent) && !any(PeerHealth::Up))
                 .then(|| Suspect { node_id: node.to_string(), process: RandomId(peer.process) })
         };
@@ -208,27 +210,37 @@ impl HealthCheck {
         }
     }
 
-    /// What is really wrong with a shard.
-    fn causes(&mut self, shard: ShardId, view: &View, brokers: &[Broker], now: Tick) -> Vec<Cause> {
+    /// What is really wrong with a shard, and the brokers whose replicas have advanced since the last check.
+    fn causes(
+        &mut self,
+        shard: ShardId,
+        view: &View,
+        brokers: &[Broker],
+        now: Tick,
+    ) -> (Vec<Cause>, Vec<u8>) {
         let running = brokers.iter().filter(|broker| broker.is_up() && !broker.is_paused(now));
         let reports: Vec<_> = running
-            .filter_map(|own| Some((own.machine.index, own.member.reports.replicas.get(&shard)?)))
+            .filter_map(|broker| Some((broker.machine.index, broker.member.reports.replicas.get(&shard)?)))
             .collect();
-        let leader = reports.iter().find(|(_, own)| matches!(own.phase, Phase::Serving | Phase::HandingOver));
+        let leader =
+            reports.iter().find(|(_, report)| matches!(report.phase, Phase::Serving | Phase::HandingOver));
         let voters = view.assignments.get(&shard).map_or(&[][..], |assignment| &assignment.voters);
-        let mut sound = Vec::new();
+        let (mut sound, mut advanced) = (Vec::new(), Vec::new());
         for (index, report) in &reports {
             let behind = leader
                 .is_some_and(|(_, leader)| (0..LOGS).any(|log| report.ends[log] < leader.committed[log]));
-            let stuck = self.ends.insert((shard, *index), report.ends) == Some(report.ends) && behind;
+            let before = self.ends.insert((shard, *index), report.ends);
+            let stuck = before == Some(report.ends) && behind;
+            advanced.extend(before.filter(|before| *before < report.ends).map(|_| *index));
             let votes = report.intact && voters.iter().any(|voter| Some(voter.replica) == report.replica);
             if votes && !stuck && !report.damaged && !matches!(report.phase, Phase::Halted(_)) {
                 sound.push(*index);
             }
         }
-        let unsound = brokers.iter().map(|own| own.machine.index).filter(|index| !sound.contains(index));
+        let unsound =
+            brokers.iter().map(|broker| broker.machine.index).filter(|index| !sound.contains(index));
         let causes = unsound.map(|broker| Cause::UnsoundReplica { broker });
-        causes.chain(leader.is_none().then_some(Cause::NoLeader)).collect()
+        (causes.chain(leader.is_none().then_some(Cause::NoLeader)).collect(), advanced)
     }
 }
 
@@ -260,21 +272,25 @@ fn node(view: &View, id: &NodeId) -> Node {
 }
 
 fn row(shard: ShardId, assignment: &Assignment, frozen: bool) -> control::Assignment {
-    let voter = |own: &felix_replica::Voter| control::Voter {
-        node_id: own.node.to_string(),
-        replica: Some(RandomId(own.replica.0)),
+    let voter = |voter: &felix_replica::Voter| control::Voter {
+        node_id: voter.node.to_string(),
+        replica: Some(RandomId(voter.replica.0)),
     };
     let members = || assignment.members.iter();
     let quorum = Quorum {
         term: assignment.ballot.term.0,
         leader_process: RandomId(assignment.ballot.process),
         voters: assignment.voters.iter().map(voter).collect(),
-        salts: members().map(|own| Salted { node_id: own.node.to_string(), salt: own.salt }).collect(),
+        salts: members()
+            .map(|member| Salted { node_id: member.node.to_string(), salt: member.salt })
+            .collect(),
         frozen,
         ..Quorum::default()
     };
-    let followers: Vec<_> =
-        members().filter(|own| own.node != assignment.leader).map(|own| own.node.as_str()).collect();
+    let followers: Vec<_> = members()
+        .filter(|member| member.node != assignment.leader)
+        .map(|member| member.node.as_str())
+        .collect();
     parse(
         json!({"tenant_id": "t", "namespace": "n", "stream": "", "shard": shard.shard.0, "incarnation": shard.stream.0,
         "leader": assignment.leader.as_str(), "replicas": followers, "generation": 0, "state": "active", "quorum": quorum}),

@@ -2,7 +2,7 @@
 //! reconnections. Owns: its producer, the next sequence number of each shard, and the batches to resend.
 //! Invariants: a shard's batches are sent in sequence order, and resent in that order after a refusal or an unknown
 //! outcome; a batch that may have been stored is never treated as refused.
-//! Not here: frames and answers (`publisher`).
+//! Not here: frames and replies (`publisher`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -127,7 +127,7 @@ impl IdempotentProducer {
 
     /// Notes that every attempt on the stream was answered, so open batches can be resent or forgotten. Returns whether
     /// sending was halted.
-    pub fn answered(&mut self) -> bool {
+    pub fn resume(&mut self) -> bool {
         if !self.halted {
             return false;
         }

@@ -28,6 +28,7 @@ mod compression;
 mod control;
 pub mod damage;
 mod disks;
+mod filters;
 pub mod growth;
 mod health;
 mod history;

@@ -30,7 +30,7 @@ pub struct Facts<'a> {
     /// When power was lost, or a new leader took over under `leader` consistency.
     pub losses: &'a [Tick],
     /// By stream, oldest first.
-    pub lives: &'a [Vec<StreamIncarnation>],
+    pub incarnations: &'a [Vec<StreamIncarnation>],
 }
 
 /// A record whose offset was reported to a client.
@@ -63,7 +63,7 @@ pub fn check(model: &Model, facts: &Facts<'_>) -> Result<usize, String> {
     let mut looked = 0;
     for (_, reader) in model.readers() {
         let Some(kept) = &reader.kept else { continue };
-        let incarnation = facts.lives[reader.shard.0].last().ok_or("a stream without a life")?;
+        let incarnation = facts.incarnations[reader.shard.0].last().ok_or("a stream without a life")?;
         let Some(agreed) = incarnation.agreed else { return Err("a stream that no core knows".to_owned()) };
         check_held(model, reader.shard, kept, (incarnation, agreed))?;
         check_start(model, reader.shard, kept, (agreed, facts))?;

@@ -11,7 +11,7 @@ use crate::cluster_plan::{self, ClusterFault, Extras};
 use crate::plan::{Plan, ScheduledEvent, before, chance, on};
 use crate::request_plan::{self, WorkloadPlan};
 use crate::storage_plan::End;
-use crate::{bundles, damage, growth, pins, queues, repeats, rough, table, volumes};
+use crate::{bundles, damage, filters, growth, pins, queues, repeats, rough, table, volumes};
 
 const SHARDS_MAX: u32 = 2;
 const CLIENTS_MAX: usize = 2;
@@ -58,10 +58,12 @@ pub enum Feature {
     LittleMemory,
     /// Publishers send bundles, and cores batch their mail.
     Bundles,
+    /// Records have keys and headers, and subscribers get append times and may filter.
+    Filters,
 }
 
 /// The share of seeds that have each feature. Add new features at the end, so that seeds keep their others.
-pub const PERCENTAGES: [(Feature, u32); 27] = [
+pub const PERCENTAGES: [(Feature, u32); 28] = [
     (Feature::Requests, 50),
     (Feature::Deduplication, 40),
     (Feature::Queue, 35),
@@ -89,6 +91,7 @@ pub const PERCENTAGES: [(Feature, u32); 27] = [
     (Feature::FactorChanges, 80),
     (Feature::LittleMemory, 25),
     (Feature::Bundles, 50),
+    (Feature::Filters, 40),
 ];
 
 /// The features of a seed.
@@ -130,6 +133,7 @@ pub fn plan(seed: u64, features: &[Feature]) -> Plan {
         plan.limits.write_bytes_max = 64_000 << rng.below(4);
     });
     mixer.add(Feature::Bundles, bundles::add);
+    mixer.add(Feature::Filters, filters::add);
     mixer.finish()
 }
 

@@ -11,9 +11,9 @@ use felix_wire::id::{CoreId, ShardIndex};
 use crate::catalog::{cache_name, stream_name};
 use crate::plan::{Plan, ScheduledEvent, before, chance};
 use felix_datapath::admin::moves::CoreMoves;
+use felix_datapath::admin_messages::{Owner, StreamRoute};
 use felix_datapath::cluster::Cluster;
 use felix_datapath::id::{Resource, ShardId};
-use felix_datapath::snapshot::{Owner, StreamRoute};
 
 pub const FIRST_SEED: u64 = 2_000_000;
 
@@ -36,7 +36,7 @@ pub struct Pins {
 pub fn add(plan: &mut Plan) {
     let rng = &mut SimRng::new(plan.seed ^ 0x9125_fe11);
     let streams = plan.shards.iter().enumerate().map(|(index, shards)| (Resource::Stream, index, *shards));
-    let caches = plan.asks.iter().flat_map(|asks| &asks.caches).enumerate();
+    let caches = plan.asks.iter().flat_map(|request_plan| &request_plan.caches).enumerate();
     let all: Vec<_> =
         streams.chain(caches.map(|(index, shards)| (Resource::Cache, index, *shards))).collect();
     let mut times: Vec<_> = (0..5 + rng.below(40)).map(|_| before(rng, plan.heal_at)).collect();

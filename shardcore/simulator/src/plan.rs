@@ -17,7 +17,7 @@ use crate::requests::repeats;
 use crate::storage_plan::StoragePlan;
 use crate::table::{self, TablePlan};
 use crate::{mixed, pins, rough};
-use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
+use felix_datapath::admin_messages::{CoreLimits, SlowSubscriber};
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -117,7 +117,7 @@ pub struct PublisherPlan {
     pub depth: usize,
     /// The time between two publishes.
     pub pace: Duration,
-    /// Answers are not read before this.
+    /// Replies are not read before this.
     pub reads_from: Tick,
     /// It is idempotent, and resends unanswered batches.
     pub numbered: bool,
@@ -169,6 +169,8 @@ pub struct SubscriberPlan {
     pub stalled: (Tick, Tick),
     /// It reads the whole log.
     pub keeps: bool,
+    /// Selects one of the filters in `filters`.
+    pub filter: Option<u8>,
 }
 
 /// One client process.
@@ -233,6 +235,8 @@ pub struct Plan {
     pub double_faults: bool,
     /// Clients compress most binary publishes, and read compressed events.
     pub compresses: bool,
+    /// Binary publishes have keys and headers, and subscribers read timed frames.
+    pub filters: bool,
     /// A turn's mail travels together, as in a real broker. Otherwise each message has its own delay.
     pub batches_mail: bool,
 }
@@ -266,6 +270,7 @@ impl Plan {
             damage: None,
             double_faults: false,
             compresses: false,
+            filters: false,
             batches_mail: false,
         }
     }
@@ -364,10 +369,10 @@ impl Plan {
         // A durable plan has its own ways of ending the process.
         plan.happenings.retain(|(_, what)| *what != ScheduledEvent::Drain);
         let storage = StoragePlan::draw(&plan);
-        for (client, numbered) in plan.clients.iter_mut().zip(&storage.numbered) {
-            for (publisher, numbered) in client.publishers.iter_mut().zip(numbered) {
-                publisher.numbered = *numbered;
-                publisher.acked = if *numbered { 100 } else { publisher.acked };
+        for (client, idempotent) in plan.clients.iter_mut().zip(&storage.numbered) {
+            for (publisher, idempotent) in client.publishers.iter_mut().zip(idempotent) {
+                publisher.numbered = *idempotent;
+                publisher.acked = if *idempotent { 100 } else { publisher.acked };
             }
         }
         plan.storage = Some(storage);
@@ -544,6 +549,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
                 earliest: on(rng),
                 stalled: if stalls && on(rng) { (from, plan.heal_at) } else { (Tick::MAX, Tick::MAX) },
                 keeps: false,
+                filter: None,
             }
         })
         .collect();

@@ -24,7 +24,7 @@ use crate::check::{Fate, Model, RecordId, ShardKey};
 use crate::client::Surroundings;
 use crate::idempotent::{Batch, IdempotentProducer};
 use crate::plan::{PublisherPlan, Rerouting};
-use crate::{bundles, compression};
+use crate::{bundles, compression, filters};
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The delay before retrying after a retryable refusal.
@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_millis(100);
 pub const RECORD_HEAD: usize = 20;
 
 #[derive(Clone, Copy, Debug)]
-struct Unanswered {
+struct InFlight {
     request_id: u64,
     shard: ShardKey,
     first: RecordId,
@@ -52,14 +52,14 @@ pub struct Publisher {
     left: u32,
     window: usize,
     next_request: u64,
-    unanswered: VecDeque<Unanswered>,
+    in_flight: VecDeque<InFlight>,
     /// By request id: the replies that wait for an earlier publish to their shard.
     early: BTreeMap<u64, Outcome>,
     next_at: Tick,
     retry_at: Tick,
     /// Its token has expired and will not be renewed.
     over: bool,
-    numbered: Option<IdempotentProducer>,
+    idempotent: Option<IdempotentProducer>,
     /// The pending request for a producer id.
     init: Option<u64>,
     /// The broker refused its sequence numbers, and has accepted none of its batches since.
@@ -78,7 +78,7 @@ impl Publisher {
     pub fn new(plan: PublisherPlan) -> Publisher {
         Publisher {
             left: plan.publishes,
-            numbered: plan.numbered.then(IdempotentProducer::default),
+            idempotent: plan.numbered.then(IdempotentProducer::default),
             init: None,
             stuck: false,
             redirected: false,
@@ -91,7 +91,7 @@ impl Publisher {
             is_ready: false,
             window: 0,
             next_request: 0,
-            unanswered: VecDeque::new(),
+            in_flight: VecDeque::new(),
             early: BTreeMap::new(),
             next_at: Tick::ZERO,
             retry_at: Tick::ZERO,
@@ -110,12 +110,12 @@ impl Publisher {
         self.stuck = false;
     }
 
-    /// The numbers of unsent and of unanswered publishes.
+    /// The numbers of publishes that are unsent and in flight.
     pub fn open(&self) -> (u32, usize) {
-        (self.left, self.unanswered.len())
+        (self.left, self.in_flight.len())
     }
 
-    /// Whether it reads its answers.
+    /// Whether it reads its replies.
     pub fn reads(&self, now: Tick) -> bool {
         now >= self.plan.reads_from
     }
@@ -136,13 +136,13 @@ impl Publisher {
 
     /// Whether nothing is left to send or resend.
     fn is_done(&self) -> bool {
-        self.left == 0 && self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled)
+        self.left == 0 && self.idempotent.as_ref().is_none_or(IdempotentProducer::is_settled)
     }
 
     /// Notes that its stream has authenticated.
     pub fn ready(&mut self, window: usize, model: &mut Model) {
         (self.is_ready, self.redirected, self.declared) = (true, false, false);
-        if self.numbered.as_ref().is_none_or(|numbered| numbered.producer.is_none()) {
+        if self.idempotent.as_ref().is_none_or(|idempotent| idempotent.producer.is_none()) {
             self.lane = model.lane();
         }
         self.window = window;
@@ -152,9 +152,9 @@ impl Publisher {
     /// The stream to finish, if nothing is left to send or to wait for.
     pub fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         let settled =
-            self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled) && self.init.is_none();
-        let done = (self.left == 0 || around.now >= around.heal_at) && self.unanswered.is_empty() && settled;
-        self.wire.filter(|_| self.is_ready && (done || self.redirected && self.unanswered.is_empty()))
+            self.idempotent.as_ref().is_none_or(IdempotentProducer::is_settled) && self.init.is_none();
+        let done = (self.left == 0 || around.now >= around.heal_at) && self.in_flight.is_empty() && settled;
+        self.wire.filter(|_| self.is_ready && (done || self.redirected && self.in_flight.is_empty()))
     }
 
     /// The stream to publish on, if it wants to publish now.
@@ -162,12 +162,12 @@ impl Publisher {
         if around.now >= around.heal_at {
             self.left = 0;
         }
-        let room = self.unanswered.len() < self.plan.depth.min(self.window);
+        let room = self.in_flight.len() < self.plan.depth.min(self.window);
         let due = around.now >= self.next_at && self.init.is_none();
         let is_left = self.left > 0 && self.reroute(around);
-        let wants = match &self.numbered {
+        let wants = match &self.idempotent {
             None | Some(IdempotentProducer { producer: None, .. }) => is_left,
-            Some(numbered) => numbered.has_unsent() || (is_left && numbered.has_room()),
+            Some(idempotent) => idempotent.has_unsent() || (is_left && idempotent.has_room()),
         };
         self.wire.filter(|_| self.is_ready && !self.redirected && room && due && wants)
     }
@@ -180,13 +180,13 @@ impl Publisher {
         if !(has_grown && (self.outdated || is_eager)) {
             return true;
         }
-        let is_settled = self.numbered.as_ref().is_none_or(IdempotentProducer::is_settled);
-        if !is_settled || !self.unanswered.is_empty() || self.init.is_some() {
+        let is_settled = self.idempotent.as_ref().is_none_or(IdempotentProducer::is_settled);
+        if !is_settled || !self.in_flight.is_empty() || self.init.is_some() {
             return false;
         }
         (self.width, self.declared, self.outdated) = (around.model.routed, false, false);
         self.lane = around.model.lane();
-        self.numbered.iter_mut().for_each(IdempotentProducer::forget);
+        self.idempotent.iter_mut().for_each(IdempotentProducer::forget);
         self.plan.only = self.plan.only.map(|_| around.rng.below(self.width.into()) as u32);
         true
     }
@@ -214,8 +214,8 @@ impl Publisher {
 
     /// The next request: a publish, a resend, or a request for a producer id.
     fn request(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
-        let Some(numbered) = &mut self.numbered else { return self.publish(shards, around) };
-        let Some(producer) = numbered.producer else {
+        let Some(idempotent) = &mut self.idempotent else { return self.publish(shards, around) };
+        let Some(producer) = idempotent.producer else {
             self.next_request += 1;
             self.init = Some(self.next_request);
             let mut out = BytesMut::new();
@@ -223,15 +223,15 @@ impl Publisher {
             Message::ProducerInit(init).encode_frame(&mut out);
             return out;
         };
-        let again = numbered.has_unsent().then(|| numbered.resend(around.model)).flatten();
+        let again = idempotent.has_unsent().then(|| idempotent.resend(around.model)).flatten();
         match again {
-            // The answers to earlier resends belong to this producer, so a new one must wait for them.
-            Some(batch) if may_be_forgotten(&batch, around) && !self.unanswered.is_empty() => {
-                numbered.give_up();
+            // The replies to earlier resends belong to this producer, so a new one must wait for them.
+            Some(batch) if may_be_forgotten(&batch, around) && !self.in_flight.is_empty() => {
+                idempotent.give_up();
                 BytesMut::new()
             }
             Some(batch) if may_be_forgotten(&batch, around) => {
-                numbered.forget();
+                idempotent.forget();
                 self.lane = around.model.lane();
                 self.request(shards, around)
             }
@@ -259,7 +259,7 @@ impl Publisher {
         let request_id = self.next_request;
         let count = batch.lens.len() as u64;
         let sequence = Some(sequence);
-        self.unanswered.push_back(Unanswered { request_id, shard, first, count, json, sequence });
+        self.in_flight.push_back(InFlight { request_id, shard, first, count, json, sequence });
         let id = |at: usize| RecordId { lane: first.lane, seq: first.seq + at as u64 };
         let payloads = batch.lens.iter().enumerate().map(|(at, len)| record(id(at), shard, *len));
         let payloads: Vec<_> = payloads.collect();
@@ -287,10 +287,10 @@ impl Publisher {
         }
         let first = RecordId { lane: self.lane, seq: first.unwrap_or(0) };
         around.trace.note(around.now, "publish", [u64::from(self.lane), u64::from(index), first.seq]);
-        if let Some(numbered) = &mut self.numbered
-            && let Some(producer) = numbered.producer
+        if let Some(idempotent) = &mut self.idempotent
+            && let Some(producer) = idempotent.producer
         {
-            let batch = numbered.push(shard, first, lens, json);
+            let batch = idempotent.push(shard, first, lens, json);
             return self.send_idempotent(producer, &batch, shards, around);
         }
         let id = |at: usize| RecordId { lane: first.lane, seq: first.seq + at as u64 };
@@ -298,7 +298,7 @@ impl Publisher {
         self.next_request += u64::from(acked);
         let request_id = self.next_request;
         if acked {
-            self.unanswered.push_back(Unanswered { request_id, shard, first, count, json, sequence: None });
+            self.in_flight.push_back(InFlight { request_id, shard, first, count, json, sequence: None });
         }
         let request = acked.then_some(RequestId(request_id));
         encode(shard, shards, &payloads, (request, None), self.form(json), around)
@@ -327,14 +327,14 @@ impl Publisher {
                 self.receive((request_id.0, Outcome::Ok(offset.map(|offset| offset.0)), false))?;
             }
         } else {
-            self.receive(read_answer(frame)?)?;
+            self.receive(read_reply(frame)?)?;
         }
         let mut waiting = Vec::new();
-        while let Some(&due) = self.unanswered.get(waiting.len()).filter(|_| !self.early.is_empty()) {
+        while let Some(&due) = self.in_flight.get(waiting.len()).filter(|_| !self.early.is_empty()) {
             if !waiting.contains(&due.shard)
                 && let Some(outcome) = self.early.remove(&due.request_id)
             {
-                self.unanswered.remove(waiting.len());
+                self.in_flight.remove(waiting.len());
                 self.settle(due, outcome, around)?;
             } else {
                 waiting.push(due.shard);
@@ -345,10 +345,10 @@ impl Publisher {
 
     /// Keeps a reply, if it is the first for its publish and in order.
     fn receive(&mut self, (request_id, outcome, json): (u64, Outcome, bool)) -> Result<(), String> {
-        let is_ordered = |due: &Unanswered| due.json || !self.plan.bundles;
-        let mut open = self.unanswered.iter().filter(|due| !self.early.contains_key(&due.request_id));
-        let own = open.clone().find(|due| due.request_id == request_id && !is_ordered(due));
-        let Some(due) = own.or_else(|| open.find(|due| is_ordered(due))) else {
+        let is_ordered = |due: &InFlight| due.json || !self.plan.bundles;
+        let mut open = self.in_flight.iter().filter(|due| !self.early.contains_key(&due.request_id));
+        let unordered = open.clone().find(|due| due.request_id == request_id && !is_ordered(due));
+        let Some(due) = unordered.or_else(|| open.find(|due| is_ordered(due))) else {
             return Err(format!("lane {} got answer {request_id} to nothing", self.lane));
         };
         let refused_number = matches!(outcome, Outcome::Number(_) | Outcome::Redirected);
@@ -361,13 +361,14 @@ impl Publisher {
 
     fn settle(
         &mut self,
-        due: Unanswered,
+        due: InFlight,
         outcome: Outcome,
         around: &mut Surroundings<'_>,
     ) -> Result<(), String> {
         let ok = matches!(outcome, Outcome::Ok(_));
         around.trace.note(around.now, "answer", [u64::from(self.lane), due.request_id, u64::from(ok)]);
-        let is_closed = self.numbered.as_ref().is_some_and(|own| own.is_closed(due.shard, due.sequence));
+        let is_closed =
+            self.idempotent.as_ref().is_some_and(|producer| producer.is_closed(due.shard, due.sequence));
         let outcome = if is_closed && !ok { Outcome::ShardsAdded } else { outcome };
         let is_final = matches!(outcome, Outcome::ShardsAdded);
         let (fate, offset) = match outcome {
@@ -392,9 +393,9 @@ impl Publisher {
         };
         let fate = if is_final { self.drop_unstored(&due, around.model) } else { self.take_fate(&due, fate) };
         around.model.settle(around.now, (due.shard, due.first, due.count), fate, offset);
-        if self.unanswered.is_empty() && self.numbered.as_mut().is_some_and(IdempotentProducer::answered) {
+        if self.in_flight.is_empty() && self.idempotent.as_mut().is_some_and(IdempotentProducer::resume) {
             self.next_at = around.now + RETRY;
-            if self.numbered.as_ref().is_some_and(|numbered| numbered.producer.is_none()) {
+            if self.idempotent.as_ref().is_some_and(|idempotent| idempotent.producer.is_none()) {
                 self.lane = around.model.lane();
             }
         }
@@ -405,16 +406,16 @@ impl Publisher {
         match Message::decode(&frame.payload).map_err(|error| error.to_string())? {
             Message::ProducerInitOk(ok) if ok.request_id.0 == requested => {
                 self.init = None;
-                if let Some(numbered) = &mut self.numbered {
-                    numbered.producer = Some(ok.producer_id);
+                if let Some(idempotent) = &mut self.idempotent {
+                    idempotent.producer = Some(ok.producer_id);
                 }
                 Ok(())
             }
             Message::Error(error) if error.code == Some(ErrorCode::Unauthenticated) => {
                 self.init = None;
                 self.token_is_over();
-                if let Some(numbered) = &mut self.numbered {
-                    numbered.forget();
+                if let Some(idempotent) = &mut self.idempotent {
+                    idempotent.forget();
                 }
                 Ok(())
             }
@@ -423,26 +424,26 @@ impl Publisher {
     }
 
     /// Adjusts a reply's fate for an idempotent batch, since another attempt may have been stored or may still be.
-    fn take_fate(&mut self, due: &Unanswered, fate: Fate) -> Fate {
-        let Some((numbered, sequence)) = self.numbered.as_mut().zip(due.sequence) else { return fate };
+    fn take_fate(&mut self, due: &InFlight, fate: Fate) -> Fate {
+        let Some((idempotent, sequence)) = self.idempotent.as_mut().zip(due.sequence) else { return fate };
         match fate {
             Fate::Acked => {
-                numbered.acked(due.shard, sequence);
+                idempotent.acked(due.shard, sequence);
                 Fate::Acked
             }
-            Fate::Refused => numbered.refused(due.shard, sequence),
+            Fate::Refused => idempotent.refused(due.shard, sequence),
             Fate::Unknown | Fate::Unacked => {
-                numbered.unknown(due.shard, sequence);
+                idempotent.unknown(due.shard, sequence);
                 Fate::Unknown
             }
         }
     }
 
     /// Drops a batch that the shard says no attempt has stored. The model checks that it is in no log.
-    fn drop_unstored(&mut self, due: &Unanswered, model: &mut Model) -> Fate {
-        if let Some((numbered, sequence)) = self.numbered.as_mut().zip(due.sequence) {
-            model.proven_unstored += u64::from(numbered.refused(due.shard, sequence) == Fate::Unknown);
-            numbered.close(due.shard, sequence);
+    fn drop_unstored(&mut self, due: &InFlight, model: &mut Model) -> Fate {
+        if let Some((idempotent, sequence)) = self.idempotent.as_mut().zip(due.sequence) {
+            model.proven_unstored += u64::from(idempotent.refused(due.shard, sequence) == Fate::Unknown);
+            idempotent.close(due.shard, sequence);
         }
         Fate::Refused
     }
@@ -451,8 +452,8 @@ impl Publisher {
     fn token_is_over(&mut self) {
         self.over = true;
         self.left = 0;
-        if let Some(numbered) = &mut self.numbered {
-            numbered.give_up();
+        if let Some(idempotent) = &mut self.idempotent {
+            idempotent.give_up();
         }
     }
 
@@ -462,7 +463,7 @@ impl Publisher {
     /// Nothing explains the refusal.
     fn excused(
         &mut self,
-        due: &Unanswered,
+        due: &InFlight,
         code: &ErrorCode,
         retry: RetryClass,
         around: &Surroundings<'_>,
@@ -478,7 +479,7 @@ impl Publisher {
             ErrorCode::StaleWidth => {
                 // Without proof, a batch in doubt stays so. A broker that is only behind will accept it later.
                 self.outdated = self.width != around.model.routed;
-                self.numbered.iter_mut().filter(|_| self.outdated).for_each(IdempotentProducer::give_up);
+                self.idempotent.iter_mut().filter(|_| self.outdated).for_each(IdempotentProducer::give_up);
                 self.plan.rerouting != Rerouting::Never && !unknown
             }
             ErrorCode::NotFound => around.catalog.streams[due.shard.0].was_deleted() && !unknown,
@@ -491,14 +492,14 @@ impl Publisher {
         if !excused {
             return Err(format!("lane {}: {due:?} was refused with {code} ({retry:?})", self.lane));
         }
-        self.stuck = self.numbered.is_some() && *code == ErrorCode::Storage && retry == RetryClass::Fatal;
+        self.stuck = self.idempotent.is_some() && *code == ErrorCode::Storage && retry == RetryClass::Fatal;
         if *code == ErrorCode::NotFound && !excuses.durable {
             self.left = 0;
         }
         if *code == ErrorCode::NotFound
-            && let Some(numbered) = &mut self.numbered
+            && let Some(idempotent) = &mut self.idempotent
         {
-            numbered.give_up();
+            idempotent.give_up();
         }
         if excuses.durable {
             self.next_at = self.next_at.max(around.now + RETRY);
@@ -512,21 +513,21 @@ impl Publisher {
     /// Nothing explains the refusal.
     fn number_refused(
         &mut self,
-        due: &Unanswered,
+        due: &InFlight,
         reason: &RefusalReason<'_>,
         around: &Surroundings<'_>,
     ) -> Result<Fate, String> {
         let excuses = around.excuses;
-        let Some((numbered, _)) = self.numbered.as_mut().zip(due.sequence) else {
+        let Some((idempotent, _)) = self.idempotent.as_mut().zip(due.sequence) else {
             return Err(format!("lane {}: {due:?} has no number and {reason:?} is its answer", self.lane));
         };
         let lost = excuses.lossy || around.catalog.streams[due.shard.0].was_deleted();
         let excused = match reason {
-            RefusalReason::SequenceGap { expected } if numbered.is_open(due.shard, *expected) => {
+            RefusalReason::SequenceGap { expected } if idempotent.is_open(due.shard, *expected) => {
                 return Ok(Fate::Refused);
             }
             // Its first batch was refused before this one.
-            RefusalReason::UnknownProducer if numbered.is_open(due.shard, Sequence(0)) => {
+            RefusalReason::UnknownProducer if idempotent.is_open(due.shard, Sequence(0)) => {
                 return Ok(Fate::Refused);
             }
             RefusalReason::SequenceGap { .. } => lost,
@@ -537,7 +538,7 @@ impl Publisher {
         if !excused {
             return Err(format!("lane {}: {due:?} was refused with {reason:?}", self.lane));
         }
-        numbered.give_up();
+        idempotent.give_up();
         Ok(Fate::Refused)
     }
 
@@ -547,17 +548,17 @@ impl Publisher {
         if self.is_ready {
             model.abandon(self.lane);
         }
-        if let Some(numbered) = &mut self.numbered {
-            numbered.lost();
+        if let Some(idempotent) = &mut self.idempotent {
+            idempotent.lost();
             if self.over {
-                numbered.forget();
+                idempotent.forget();
             }
         }
         self.wire = None;
         self.is_ready = false;
         self.init = None;
         self.stuck = false;
-        self.unanswered.clear();
+        self.in_flight.clear();
         self.early.clear();
     }
 
@@ -568,8 +569,8 @@ impl Publisher {
             Some(at) => self.retry_at = at,
             None => {
                 self.over = true;
-                if let Some(numbered) = &mut self.numbered {
-                    numbered.forget();
+                if let Some(idempotent) = &mut self.idempotent {
+                    idempotent.forget();
                 }
             }
         }
@@ -582,8 +583,8 @@ impl Publisher {
     pub fn finished(&mut self, requested: bool) -> Result<(), String> {
         self.wire = None;
         self.is_ready = false;
-        if !requested || !self.unanswered.is_empty() {
-            return Err(format!("lane {} was ended with {} unanswered", self.lane, self.unanswered.len()));
+        if !requested || !self.in_flight.is_empty() {
+            return Err(format!("lane {} was ended with {} unanswered", self.lane, self.in_flight.len()));
         }
         Ok(())
     }
@@ -684,7 +685,7 @@ fn encode(
         producer: number,
     };
     let codec = compression::draw(around.compresses, around.rng);
-    let records = Records::from_payloads(payloads);
+    let records = filters::records(payloads, shard, around);
     match (form, id) {
         (Form::Bundled { routed }, Some(id)) => bundles::encode(&head, id, (shards, routed), &records, codec),
         _ => compression::encode_publish(&head, &records, codec),
@@ -710,7 +711,7 @@ enum Outcome {
     Number(RefusalReason<'static>),
 }
 
-fn read_answer(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
+fn read_reply(frame: &Frame) -> Result<(u64, Outcome, bool), String> {
     if Flags(frame.flags).contains(Flags::PUBLISH_ACK) {
         let ack = PublishAck::decode(frame.flags, &frame.payload).map_err(|error| error.to_string())?;
         let outcome = match ack.outcome {

@@ -102,8 +102,10 @@ impl Shard {
         for (index, log) in self.logs.iter_mut().enumerate() {
             let now = [actor.step.histories[index].first().end, actor.step.committed[index]];
             let before = log.bounds.insert((actor.process, actor.step.salt), now).unwrap_or_default();
+            // A replica that loses its route during a move is closed, and starts again from its stored commit offset.
+            let commit_min = if actor.step.is_first { actor.step.stored[index].committed } else { before[1] };
             require(
-                now[0] >= before[0] && (now[1] >= before[1] || actor.leased),
+                now[0] >= before[0] && (now[1] >= before[1].min(commit_min) || actor.leased),
                 "a log start or commit offset went back",
             )?;
         }

@@ -150,27 +150,27 @@ pub fn add(plan: &mut Plan) {
         calm(rng, storage);
     }
     limit(rng, plan);
-    let asks = RequestPlan {
+    let request_plan = RequestPlan {
         caches: (0..1 + rng.below(2)).map(|_| 1 + rng.below(3) as u32).collect(),
         keys: 1 + rng.below(3) as u32,
         groups: groups(rng, plan),
     };
     for at in 0..plan.clients.len() {
-        plan.clients[at].askers = askers(rng, plan, &asks);
+        plan.clients[at].askers = requesters(rng, plan, &request_plan);
     }
     for _ in 0..if on(rng) { 0 } else { 1 + rng.below(3) } {
-        let cache = rng.below(asks.caches.len() as u64) as usize;
-        let shard = rng.below(u64::from(asks.caches[cache])) as u32;
+        let cache = rng.below(request_plan.caches.len() as u64) as usize;
+        let shard = rng.below(u64::from(request_plan.caches[cache])) as u32;
         let core = rng.below(u64::from(plan.cores)) as u16;
         let at = Tick(rng.below(plan.heal_at.as_nanos()));
         plan.happenings.push((at, ScheduledEvent::MoveCache { cache, shard, core }));
     }
     name_members(plan);
-    commit(plan, &asks);
-    watch(plan, &asks);
-    delete_caches(plan, &asks);
+    commit(plan, &request_plan);
+    watch(plan, &request_plan);
+    delete_caches(plan, &request_plan);
     plan.happenings.sort_by_key(|(at, _)| *at);
-    plan.asks = Some(asks);
+    plan.asks = Some(request_plan);
 }
 
 /// Gives consumers names, and lets some of them seek. Like the functions below, it uses its own generator, so that it
@@ -188,7 +188,7 @@ fn name_members(plan: &mut Plan) {
 }
 
 /// Adds clients that commit.
-fn commit(plan: &mut Plan, asks: &RequestPlan) {
+fn commit(plan: &mut Plan, request_plan: &RequestPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0xc033_fe11);
     let rng = &mut rng;
     if on(rng) {
@@ -200,7 +200,12 @@ fn commit(plan: &mut Plan, asks: &RequestPlan) {
             let stream = rng.below(shards.len() as u64) as usize;
             let shard = rng.below(u64::from(shards[stream])) as u32;
             client.askers.push(RequesterPlan {
-                errand: WorkloadPlan::Commit(CommitPlan { stream, shard, keys: asks.keys, reads_all: false }),
+                errand: WorkloadPlan::Commit(CommitPlan {
+                    stream,
+                    shard,
+                    keys: request_plan.keys,
+                    reads_all: false,
+                }),
                 begins: Tick(rng.below(heal_at.as_nanos() / 2)),
                 requests: 20 + rng.below(40) as u32,
                 depth: 1 + rng.below(4) as usize,
@@ -213,7 +218,7 @@ fn commit(plan: &mut Plan, asks: &RequestPlan) {
 }
 
 /// Adds watches.
-fn watch(plan: &mut Plan, asks: &RequestPlan) {
+fn watch(plan: &mut Plan, request_plan: &RequestPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0x3a7c_fe11);
     let rng = &mut rng;
     let heal_at = plan.heal_at;
@@ -223,9 +228,9 @@ fn watch(plan: &mut Plan, asks: &RequestPlan) {
     }
     for client in &mut plan.clients {
         for _ in 0..rng.below(4) {
-            let cache = rng.below(asks.caches.len() as u64) as usize;
-            let shards = asks.caches[cache];
-            let key = on(rng).then(|| rng.below(u64::from(asks.keys)) as u32);
+            let cache = rng.below(request_plan.caches.len() as u64) as usize;
+            let shards = request_plan.caches[cache];
+            let key = on(rng).then(|| rng.below(u64::from(request_plan.keys)) as u32);
             let shard = key.map_or(rng.below(u64::from(shards)) as u32, |key| shard_of(key, shards));
             let from = Tick(rng.below(heal_at.as_nanos()));
             client.watchers.push(WatchPlan {
@@ -242,14 +247,14 @@ fn watch(plan: &mut Plan, asks: &RequestPlan) {
 }
 
 /// Adds deletions of caches, most of which are recreated.
-fn delete_caches(plan: &mut Plan, asks: &RequestPlan) {
+fn delete_caches(plan: &mut Plan, request_plan: &RequestPlan) {
     let mut rng = SimRng::new(plan.seed ^ 0xde1e_fe11);
     let rng = &mut rng;
     if !rng.chance(300_000) {
         return;
     }
     for _ in 0..1 + rng.below(3) {
-        let cache = rng.below(asks.caches.len() as u64) as usize;
+        let cache = rng.below(request_plan.caches.len() as u64) as usize;
         let at = Tick(rng.below(plan.heal_at.as_nanos()));
         plan.happenings.push((at, ScheduledEvent::DeleteCache { cache }));
         if rng.chance(800_000) {
@@ -327,13 +332,13 @@ fn groups(rng: &mut SimRng, plan: &Plan) -> Vec<GroupPlan> {
     (0..1 + rng.below(2)).map(|number| group(rng, number as u32)).collect()
 }
 
-fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPlan> {
+fn requesters(rng: &mut SimRng, plan: &Plan, request_plan: &RequestPlan) -> Vec<RequesterPlan> {
     let mut workloads = Vec::new();
     for _ in 0..1 + rng.below(2) {
-        let cache = rng.below(asks.caches.len() as u64) as usize;
+        let cache = rng.below(request_plan.caches.len() as u64) as usize;
         let value_max = [20, 400, 30_000][rng.below(3) as usize];
         let ttl_ppm = if on(rng) { 0 } else { 300_000 };
-        let keys = asks.keys;
+        let keys = request_plan.keys;
         workloads.push(WorkloadPlan::Cache(CachePlan {
             cache,
             keys,
@@ -343,11 +348,13 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPla
             reads_all: false,
         }));
     }
-    let cache = rng.below(asks.caches.len() as u64) as usize;
-    let (shards, keys, numbered) = (asks.caches[cache], asks.keys, on(rng));
+    let cache = rng.below(request_plan.caches.len() as u64) as usize;
+    let (shards, keys, numbered) = (request_plan.caches[cache], request_plan.keys, on(rng));
     workloads.push(WorkloadPlan::Counter(CounterPlan { cache, shards, keys, numbered, reads_all: false }));
     for _ in 0..1 + rng.below(2) {
-        workloads.push(WorkloadPlan::Group(asks.groups[rng.below(asks.groups.len() as u64) as usize]));
+        workloads.push(WorkloadPlan::Group(
+            request_plan.groups[rng.below(request_plan.groups.len() as u64) as usize],
+        ));
     }
     let requester = |errand| RequesterPlan {
         errand,
@@ -363,7 +370,7 @@ fn askers(rng: &mut SimRng, plan: &Plan, asks: &RequestPlan) -> Vec<RequesterPla
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
 pub fn last_askers(
-    asks: &RequestPlan,
+    request_plan: &RequestPlan,
     caches: &[Entry],
     shards: &[(usize, u32)],
     now: Tick,
@@ -372,9 +379,11 @@ pub fn last_askers(
         let (begins, depth, pace, last) = (now, 1, MS * 10, true);
         RequesterPlan { errand, begins, requests, depth, pace, last, repeats: false }
     };
-    let (keys, reads_all) = (asks.keys, true);
+    let (keys, reads_all) = (request_plan.keys, true);
     let mut all = Vec::new();
-    for (cache, shards) in asks.caches.iter().copied().enumerate().filter(|(cache, _)| !caches[*cache].gone) {
+    for (cache, shards) in
+        request_plan.caches.iter().copied().enumerate().filter(|(cache, _)| !caches[*cache].gone)
+    {
         let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_only: false, reads_all };
         all.push(requester(WorkloadPlan::Cache(reads), keys));
         let sums = CounterPlan { cache, shards, keys, numbered: false, reads_all };
@@ -383,7 +392,7 @@ pub fn last_askers(
     for (stream, shard) in shards.iter().copied() {
         all.push(requester(WorkloadPlan::Commit(CommitPlan { stream, shard, keys, reads_all }), keys));
     }
-    for group in &asks.groups {
+    for group in &request_plan.groups {
         let drains = GroupPlan { drains: true, records_max: 32, wait_ms: 200, ..*group };
         all.push(requester(WorkloadPlan::Group(drains), u32::MAX));
     }

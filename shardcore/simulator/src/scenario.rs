@@ -28,9 +28,9 @@ use crate::replica_check::ReplicaCheck;
 use crate::table::Table;
 use crate::trace::Trace;
 use crate::world::Report;
+use felix_datapath::admin_messages::SlowSubscriber;
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
-use felix_datapath::snapshot::SlowSubscriber;
 
 pub use self::durable::{DOWN, Excuses};
 
@@ -42,6 +42,7 @@ pub struct Shared {
     histories: Histories,
     heal_at: Tick,
     compresses: bool,
+    filters: bool,
     excuses: Excuses,
 }
 
@@ -64,6 +65,7 @@ impl Shared {
             catalog,
             moving,
             compresses: self.compresses,
+            filters: self.filters,
             excuses: &self.excuses,
         }
     }
@@ -108,12 +110,12 @@ impl Scenario {
         let mut rng = SimRng::new(plan.seed);
         let start = |(machine, index): (Machine, u64)| {
             // The brokers of a cluster differ in their cores and in their random disk behavior.
-            let mut own = Plan {
+            let mut broker_plan = Plan {
                 cores: plan.cores + u16::from(index == 1 && plan.seed.is_multiple_of(3)),
                 ..plan.clone()
             };
-            own.storage.iter_mut().for_each(|storage| storage.seed ^= index);
-            Broker::new(&own, machine, rng.fork())
+            broker_plan.storage.iter_mut().for_each(|storage| storage.seed ^= index);
+            Broker::new(&broker_plan, machine, rng.fork())
         };
         let brokers = machine.cluster(&plan).zip(0..).map(start).collect();
         let members = machine.cluster(&plan).map(Machine::node_id).collect();
@@ -121,14 +123,18 @@ impl Scenario {
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
         let queue = plan.queue.map(|queue| Queue::new(queue, &plan, machine, &mut rng));
         let table = plan.table.map(|table| Table::new(table, &plan, machine, &mut rng));
-        let caches = plan.asks.as_ref().map_or(Vec::new(), |asks| asks.caches.clone());
+        let caches = plan.asks.as_ref().map_or(Vec::new(), |request_plan| request_plan.caches.clone());
         let shared = Shared {
             rng,
             model: Model::new(plan.storage.is_some()),
-            histories: Histories::new(&caches, plan.asks.as_ref().map_or(0, |asks| asks.keys)),
+            histories: Histories::new(
+                &caches,
+                plan.asks.as_ref().map_or(0, |request_plan| request_plan.keys),
+            ),
             trace: Trace::default(),
             heal_at: plan.heal_at,
             compresses: plan.compresses,
+            filters: plan.filters,
             excuses: Excuses::new(&plan),
         };
         let (now, durable) = (Tick::ZERO, Durable::new(&plan));
@@ -558,6 +564,13 @@ impl Scenario {
         report.met.extend(
             self.plan.compresses.then_some(("compressed events", self.shared.model.compressed_events)),
         );
+        if self.plan.filters {
+            let (left_out, matched) = self.shared.model.filtered;
+            report.met.extend([
+                ("offsets that filters left out", left_out),
+                ("records that filters matched", matched),
+            ]);
+        }
         let is_short = self.shared.excuses.short_of_memory;
         report
             .met

@@ -1,4 +1,4 @@
-//! The storage of one simulated broker: its disks, recovery at each start, its `LogBook`, and the phase of its process.
+//! The storage of one simulated broker: its disks, recovery at each start, its `LogRegistry`, and the phase of its process.
 //! Scope: one per durable broker; it outlives the broker's processes.
 //! Owns: the disks and the machine's boot id. Invariants: recovery, the engines and the book are the real broker's;
 //! this module only carries operations and orders between them.
@@ -17,9 +17,9 @@ use felix_wire::id::CoreId;
 use crate::disks::Disks;
 use crate::storage_plan::{End, ReadFaults, StoragePlan};
 use crate::volumes::{VolumeEvent, Volumes};
-use felix_datapath::admin::logs::{CarriesOrders, LogBook};
-use felix_datapath::snapshot::{LogOrder, RecoveredVolume};
-use felix_datapath::store::{RebuildRate, StoreSettings, VolumeStart};
+use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
+use felix_datapath::admin_messages::{LogOrder, RecoveredVolume};
+use felix_datapath::logs::{RebuildRate, StoreSettings, VolumeStart};
 use felix_datapath::turn::disks::recovery_of;
 
 const MIB: u64 = 1 << 20;
@@ -64,7 +64,7 @@ impl CarriesOrders for Orders {
 pub struct Storage {
     pub plan: StoragePlan,
     pub disks: Disks,
-    pub book: LogBook,
+    pub registry: LogRegistry,
     pub orders: Orders,
     pub volumes: Volumes,
     phase: Phase,
@@ -95,7 +95,7 @@ impl Storage {
         Storage {
             plan: plan.clone(),
             disks: Disks::new(disk, usize::from(cores)),
-            book: LogBook::for_volumes(Vec::new()),
+            registry: LogRegistry::for_volumes(Vec::new()),
             orders: Orders::default(),
             volumes: Volumes::default(),
             phase: Phase::Down { until: Tick::ZERO },
@@ -180,7 +180,7 @@ impl Storage {
         self.volumes.moves = Default::default();
         let roots = (0..self.plan.volumes + self.volumes.added)
             .map(|volume| PathBuf::from(format!("/volume-{volume}")));
-        self.book = LogBook::for_volumes(roots.collect());
+        self.registry = LogRegistry::for_volumes(roots.collect());
         self.pool = Storage::pool();
         self.entropy = self.rng.next_u64();
         self.fails = self.errors || self.small;
@@ -211,12 +211,12 @@ impl Storage {
             }
             at.found.push(RecoveredVolume::from(found));
             let found = std::mem::take(&mut at.found);
-            if found.len() < self.book.roots().len() {
+            if found.len() < self.registry.roots().len() {
                 self.phase = Phase::Recovering(Box::new(self.recover(found)));
                 continue;
             }
             let rng = &mut self.rng;
-            let starts = self.book.recovered(found, self.cores, || rng.next_u64());
+            let starts = self.registry.recovered(found, self.cores, || rng.next_u64());
             self.phase = Phase::Up;
             self.apply_faults();
             return Ok(Some(starts));

@@ -7,7 +7,9 @@ use std::time::Duration;
 use bytes::BytesMut;
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::ConnKey;
-use felix_wire::client::{EventBatch, Message, ShardMoved, StartPosition, Subscribe, Subscribed, compressed};
+use felix_wire::client::{
+    EventBatch, Message, ShardMoved, StartPosition, Subscribe, Subscribed, compressed, timed,
+};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ShardIndex};
@@ -16,6 +18,7 @@ use crate::broker::generation_of;
 use crate::catalog::stream_name;
 use crate::check::{Kept, Model, Position, ShardKey};
 use crate::client::{State, Surroundings};
+use crate::filters;
 use crate::plan::SubscriberPlan;
 use crate::publisher::read_record;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
@@ -71,7 +74,7 @@ impl Subscriber {
     /// Writes the subscribe request, once the stream has authenticated.
     pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         // While routes change, some cores may not know the newest incarnation.
-        let epoch = (!around.excuses.durable || !around.moving).then(|| self.life(around));
+        let epoch = (!around.excuses.durable || !around.moving).then(|| self.current_epoch(around));
         if let State::Asking { on, .. } = self.state {
             self.state = State::Asking { on, epoch };
         }
@@ -84,11 +87,14 @@ impl Subscriber {
             shard: (self.plan.shard > 0).then_some(ShardIndex(self.plan.shard)),
             queue_capacity: None,
         };
-        Message::Subscribe(message).encode_frame(out);
+        match self.plan.filter {
+            Some(filter) => filters::filter(filter).encode_subscribe(&Message::Subscribe(message), out),
+            None => _ = Message::Subscribe(message).encode_frame(out),
+        }
     }
 
     /// The incarnation or generation that its shard's offsets currently belong to.
-    fn life(&self, around: &Surroundings<'_>) -> u64 {
+    fn current_epoch(&self, around: &Surroundings<'_>) -> u64 {
         match around.excuses.durable {
             true => around.catalog.streams[self.plan.stream].incarnation,
             false => around.catalog.streams[self.plan.stream].shards[self.plan.shard as usize].generation,
@@ -114,16 +120,16 @@ impl Subscriber {
         };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
         match message {
-            Message::Subscribed(answer) => {
-                let now = self.life(around);
-                if answer.boot.is_some() && around.excuses.durable {
+            Message::Subscribed(reply) => {
+                let now = self.current_epoch(around);
+                if reply.boot.is_some() && around.excuses.durable {
                     return Err("offsets of a log are told to be good for one process".to_owned());
                 }
-                let known = match answer.boot {
+                let known = match reply.boot {
                     Some(boot) => Some(generation_of(boot, self.plan.stream)),
                     None => (epoch == Some(now)).then_some(now),
                 };
-                self.begin(&answer, on.0, known, around);
+                self.begin(&reply, on.0, known, around);
             }
             Message::SubscribeCursorError(error) if matches!(self.start, StartPosition::Offset(_)) => {
                 let explained =
@@ -166,7 +172,7 @@ impl Subscriber {
 
     fn begin(
         &mut self,
-        answer: &Subscribed,
+        reply: &Subscribed,
         conn: ConnKey,
         known: Option<u64>,
         around: &mut Surroundings<'_>,
@@ -187,15 +193,16 @@ impl Subscriber {
             let held = around.model.reader_mut(reader);
             held.owed_since = Some(around.now);
             held.began_in_move = around.moving;
+            held.filter = self.plan.filter;
             reader
         });
         around.trace.note(
             around.now,
             "subscribed",
-            [answer.subscription_id.0, u64::from(shard.1), reader as u64],
+            [reply.subscription_id.0, u64::from(shard.1), reader as u64],
         );
-        self.live = answer.live_offset.map_or(0, |live| live.0);
-        if let Some(start) = answer.start_offset
+        self.live = reply.live_offset.map_or(0, |live| live.0);
+        if let Some(start) = reply.start_offset
             && (known.is_some() || !around.excuses.durable)
         {
             around.model.stand(reader, known.unwrap_or(0), start.0);
@@ -207,7 +214,7 @@ impl Subscriber {
         }
         self.generation = known;
         self.expected = None;
-        self.state = State::Live { id: answer.subscription_id.0, conn };
+        self.state = State::Live { id: reply.subscription_id.0, conn };
     }
 
     /// Handles a frame of its event stream.
@@ -215,7 +222,9 @@ impl Subscriber {
     /// # Errors
     /// The frame is invalid.
     pub fn event(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        if frame.flags != 0 {
+        if let Some(envelope) = timed::open(frame) {
+            return self.timed_events(envelope.map_err(|error| error.to_string())?, around);
+        } else if frame.flags != 0 {
             return self.events(frame, around);
         }
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
@@ -277,6 +286,32 @@ impl Subscriber {
             around.model.deliver(around.now, reader, record, position)?;
         }
         Ok(())
+    }
+
+    fn timed_events(
+        &mut self,
+        envelope: timed::Envelope,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
+        around.model.compressed_events += u64::from(envelope.is_compressed());
+        let (timeline, records) = envelope.events().map_err(|error| error.to_string())?;
+        let Some(reader) = self.reader else { return Err("events without a subscription".to_owned()) };
+        let (mut next, filtered_life) =
+            (timeline.covers.start.0, self.generation.filter(|_| self.plan.filter.is_some()));
+        for (entry, run) in records.entries().zip(timeline.records()) {
+            let (record, offset) = (read_record(entry.payload(), self.shard())?, run.base.0);
+            let position = self.generation.map(|life| Position { life, offset, skipped: run.skipped });
+            if let Some(life) = filtered_life {
+                around.model.pass(reader, life, next..offset - run.skipped)?;
+            }
+            if let Some(position) = position {
+                around.model.deliver_timed(reader, record, position, run.appended_ms)?;
+            }
+            around.trace.note(around.now, "event", [reader as u64, u64::from(record.lane), record.seq]);
+            around.model.deliver(around.now, reader, record, position)?;
+            next = offset + 1;
+        }
+        filtered_life.map_or(Ok(()), |life| around.model.pass(reader, life, next..timeline.covers.end.0))
     }
 
     /// Handles a notice to resume elsewhere or with a new token.

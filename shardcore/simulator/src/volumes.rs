@@ -14,10 +14,10 @@ use felix_runtime::sim::{Asked, Fault, OpKind, SimDisk, SimRng};
 use crate::plan::{Plan, before, chance};
 use crate::storage::Orders;
 use crate::storage_plan::{End, ScheduledStorageEvent};
-use felix_datapath::admin::logs::LogBook;
+use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin::moves::CoreMoves;
 use felix_datapath::admin::transfers::VolumeMoves;
-use felix_datapath::snapshot::Routes;
+use felix_datapath::admin_messages::Routes;
 
 pub const FIRST_SEED: u64 = 3_000_000;
 
@@ -101,7 +101,7 @@ impl Volumes {
     /// Applies an event other than `Fill`.
     pub fn happen(&mut self, volume: u16, event: VolumeEvent, disk: &mut SimDisk, now: Tick) {
         let shared = Rc::clone(&self.faults);
-        disk.choose_faults(move |asked| shared.borrow_mut().choose(asked));
+        disk.choose_faults(move |op| shared.borrow_mut().choose(op));
         let mut faults = self.faults.borrow_mut();
         match event {
             VolumeEvent::Fill => {}
@@ -133,28 +133,28 @@ impl Volumes {
         }
     }
 
-    /// Does what the control plane and the admin thread do for each snapshot. Call it after `LogBook::follow`.
+    /// Does what the control plane and the admin thread do for each snapshot. Call it after `LogRegistry::follow`.
     pub fn follow(
         &mut self,
         routes: &Routes,
-        book: &mut LogBook,
+        registry: &mut LogRegistry,
         pauses: &mut CoreMoves,
         orders: &mut Orders,
     ) {
         if self.shuffle.is_none() && self.draining.is_none() {
             return;
         }
-        book.draining = self.draining.into_iter().collect();
+        registry.draining = self.draining.into_iter().collect();
         let usable: Vec<u16> =
-            (0..book.roots().len() as u16).filter(|own| Some(*own) != self.draining).collect();
-        let wanted = book.local_shards(routes).map(|local| {
+            (0..registry.roots().len() as u16).filter(|volume| Some(*volume) != self.draining).collect();
+        let wanted = registry.local_shards(routes).map(|local| {
             let mut rng = SimRng::new(
                 self.shuffle.unwrap_or(0) ^ local.shard.incarnation << 32 ^ u64::from(local.shard.index),
             );
             (local.shard, usable[rng.below(usable.len() as u64) as usize])
         });
         self.moves.want(wanted.collect());
-        self.moves.follow(routes, book, pauses, orders);
+        self.moves.follow(routes, registry, pauses, orders);
     }
 }
 

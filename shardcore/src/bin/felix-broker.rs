@@ -6,6 +6,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use felix_shardcore::node::{ArgsError, Invocation, Node, Shown, parse};
+use felix_wire::input::journal::{self, Priority};
 
 const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
 
@@ -22,7 +23,7 @@ fn main() -> ExitCode {
             Err(error) => complain(&error, 2),
         },
         Ok(Invocation::PrintConfig { config, with_origin }) => {
-            print!("{}", config.print(with_origin));
+            print!("{}", Node::print_config(&config, with_origin));
             for warning in config.warnings.iter().chain(&config.settings.doubts()) {
                 eprintln!("warning: {warning}");
             }
@@ -54,6 +55,6 @@ fn show(report: Result<Shown, impl std::fmt::Display>) -> ExitCode {
 }
 
 fn complain(error: &dyn std::fmt::Display, status: u8) -> ExitCode {
-    eprintln!("felix-broker: {error}");
+    journal::print(Priority::Error, &format!("felix-broker: {error}"));
     ExitCode::from(status)
 }

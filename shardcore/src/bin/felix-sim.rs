@@ -66,6 +66,9 @@ struct Args {
     /// Continue after a failure and count the failures.
     #[arg(long)]
     keep_going: bool,
+    /// Print the hash of each seed's trace. A change that only moves code leaves them all as they were.
+    #[arg(long)]
+    hashes: bool,
 }
 
 impl Args {
@@ -147,7 +150,12 @@ fn defect(text: &str) -> Result<Defect, String> {
         &Defect::QUEUES,
         &Defect::REGRESSIONS,
         &Defect::REPEATS,
-        &[Defect::MoveNotRecorded, Defect::RepairDropsRecords, Defect::VerifiedUnread],
+        &[
+            Defect::MatchPassedOver,
+            Defect::MoveNotRecorded,
+            Defect::RepairDropsRecords,
+            Defect::VerifiedUnread,
+        ],
     ]
     .concat();
     named(&all, text)
@@ -190,6 +198,9 @@ fn main() -> ExitCode {
     for seed in args.seeds.clone() {
         match check(&args.plans(seed)) {
             Ok(report) => {
+                if args.hashes {
+                    println!("seed {seed}: {:016x}", report.hash);
+                }
                 report.met.into_iter().for_each(|(event, times)| *met.entry(event).or_insert(0) += times)
             }
             Err(failure) if args.keep_going => {

@@ -23,15 +23,15 @@ use super::status::{NodeStatus, Readiness};
 use super::tenants::SharedTenants;
 use super::tier::TierLink;
 use super::tls::{CertificateFiles, FileWatch};
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
+use crate::admin_messages::{FromCore, ToCore};
 use crate::count::load::CoreSample;
-use crate::snapshot::{FromCore, ToCore};
 
-/// How soon a full lane is retried.
-const LANE_RETRY: Duration = Duration::from_millis(2);
+/// How soon a full channel is retried.
+const CHANNEL_RETRY: Duration = Duration::from_millis(2);
 /// How often to retry writing the ready file while the disk is full.
 const READY_FILE_RETRY: Duration = Duration::from_secs(10);
-/// The longest wait before timers and lanes are checked.
+/// The longest wait before timers and channels are checked.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// A certificate that is read again when it changes.
@@ -75,7 +75,7 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub kafka: KafkaCalls,
     pub links: Links,
     pub tier: TierLink,
-    pub logs: LogBook,
+    pub logs: LogRegistry,
     pub scrub: ScrubFile,
     pub from_cores: AsyncReceiver<FromCore>,
     pub tenants: SharedTenants,
@@ -92,7 +92,7 @@ enum Event {
     Call(super::agent::Done),
     Topic(TopicReply),
     Core(FromCore),
-    /// All cores have dropped their lane.
+    /// All cores have dropped their channel.
     CoresGone,
     CatalogChanged,
     CertificateTouched,
@@ -116,8 +116,8 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             let now = self.clock.now();
             self.publish_times(now);
             if self.shutdown.step() < Step::Stop {
-                self.agent.ask(&self.logs);
-                self.agent.tell(&mut self.links, &mut self.logs);
+                self.agent.start_calls(&self.logs);
+                self.agent.notify_cores(&mut self.links, &mut self.logs);
                 self.tier.follow(&self.agent);
                 if now >= count_due {
                     // This scans every log.
@@ -169,15 +169,15 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         if let Some(certificate) = &self.certificate {
             self.status.certificate_expires_at.store(certificate.files.expires_at(), Relaxed);
         }
-        let unusable = self.certificate.as_ref().is_some_and(|own| own.files.is_unusable())
-            || self.peer_certificate.as_ref().is_some_and(|own| own.unusable);
+        let unusable = self.certificate.as_ref().is_some_and(|certificate| certificate.files.is_unusable())
+            || self.peer_certificate.as_ref().is_some_and(|certificate| certificate.unusable);
         self.status.certificate_unusable.store(unusable, Relaxed);
     }
 
     async fn next_event(&mut self, now: Tick) -> Event {
         let mut until = (now + IDLE).min(self.shutdown.deadline());
         if self.links.is_waiting() {
-            until = until.min(now + LANE_RETRY);
+            until = until.min(now + CHANNEL_RETRY);
         }
         if let Some(due) = self.agent.next_due().filter(|_| self.shutdown.step() < Step::Stop) {
             until = until.min(due);

@@ -26,10 +26,10 @@ mod routes;
 mod tenure;
 #[cfg(test)]
 mod tests;
+mod trouble;
 mod volumes;
 
 use std::collections::BTreeSet;
-use std::mem::{Discriminant, discriminant};
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -42,11 +42,12 @@ use felix_wire::control::{
     Retention, RoutesReport,
 };
 use felix_wire::id::{Incarnation, NodeId};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use self::api::Admission;
 use self::auth::AuthFeed;
-use self::catalog::{Answer, Catalog, FeedAnswer, Kind};
+use self::catalog::{Catalog, FeedReply, Kind, Reply};
 use self::definitions::Definitions;
 use self::keys::{KeyCache, Request};
 use self::membership::{Membership, Said, Say};
@@ -54,19 +55,21 @@ use self::orphans::Orphans;
 use self::reports::Reporter;
 use self::routed::Routed;
 use self::routes::RouteMaker;
+use self::trouble::Trouble;
 use super::NodeError;
 use super::links::Links;
 use super::load::LoadReporter;
 use super::log_names::LogNames;
 use super::status::NodeStatus;
 use super::succession::Succession;
+use super::sync_probe::SyncProbe;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
 use crate::admin::transfers::VolumeMoves;
+use crate::admin_messages::{MoveId, MoveReport, Routes, StreamName};
 use crate::count::load::CoreSample;
 use crate::id::Resource;
-use crate::snapshot::{MoveId, MoveReport, Routes, StreamName};
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;
@@ -100,7 +103,7 @@ pub struct AgentSettings {
 
 /// A completed call.
 pub enum Done {
-    Catalog(Kind, Result<Answer, ApiError>),
+    Catalog(Kind, Result<Reply, ApiError>),
     Registration(Result<Admission, ApiError>),
     Orphans(Result<OrphanOrders, ApiError>),
     Report(Result<ReportAck, ApiError>),
@@ -131,6 +134,8 @@ pub struct Agent {
     pub routed: Routed,
     sync_interval: Duration,
     api: Arc<ControlPlane>,
+    /// `api`, once the broker has registered.
+    registered_api: watch::Sender<Option<Arc<ControlPlane>>>,
     clock: Clock,
     status: Arc<NodeStatus>,
     registration: Arc<RegisterNode>,
@@ -148,7 +153,7 @@ pub struct Agent {
     /// Key requests from before the first catalog read, when the tenants are not known yet.
     early: BTreeSet<(Arc<str>, Arc<str>)>,
     /// A core waits for a key snapshot that no call will bring.
-    answer_keys: bool,
+    owes_keys: bool,
     keys_sent_at: Tick,
     catalog_trouble: Trouble,
     membership_trouble: Trouble,
@@ -171,7 +176,7 @@ pub struct Agent {
 }
 
 impl Agent {
-    /// Creates the agent. No call starts until `ask`.
+    /// Creates the agent. No call starts until `start_calls`.
     pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
         let mut routes = RouteMaker::new(settings.node.clone(), settings.cores, settings.shards_per_core);
         routes.serves_kafka = settings.registration.spec.kafka_addr.is_some();
@@ -195,6 +200,7 @@ impl Agent {
             report_trouble: Trouble::new("reporting replicas"),
             sync_interval: settings.sync_interval,
             api: Arc::new(api),
+            registered_api: watch::Sender::new(None),
             clock,
             status,
             registration: Arc::new(settings.registration),
@@ -209,7 +215,7 @@ impl Agent {
             routes,
             calls: JoinSet::new(),
             early: BTreeSet::new(),
-            answer_keys: false,
+            owes_keys: false,
             keys_sent_at: Tick::ZERO,
             catalog_trouble: Trouble::new("reading the catalog"),
             membership_trouble: Trouble::new("registration or heartbeat"),
@@ -229,6 +235,11 @@ impl Agent {
     /// The client for the cluster that the broker has joined.
     pub fn api(&self) -> Arc<ControlPlane> {
         Arc::clone(&self.api)
+    }
+
+    /// The source of the probes that need the control plane.
+    pub fn sync_probe(&self) -> SyncProbe {
+        SyncProbe::new(self.node.clone(), self.registered_api.subscribe())
     }
 
     /// The routes that the cores were last sent.
@@ -263,7 +274,7 @@ impl Agent {
     }
 
     /// Starts every call that is due.
-    pub fn ask(&mut self, logs: &LogBook) {
+    pub fn start_calls(&mut self, logs: &LogRegistry) {
         if !logs.is_up() {
             return;
         }
@@ -330,9 +341,14 @@ impl Agent {
     }
 
     fn report_routes(&mut self) {
-        let Some(next_seq) = self.routed.next_report() else { return };
+        let Some(position) = self.routed.next_report() else { return };
         let (api, node) = (Arc::clone(&self.api), self.node.clone());
-        let report = RoutesReport { process: self.process.id, next_seq };
+        let report = RoutesReport {
+            process: self.process.id,
+            next_seq: position.assignments,
+            streams_next_seq: Some(position.streams),
+            caches_next_seq: Some(position.caches),
+        };
         self.calls.spawn(async move {
             // The heartbeat logs an outage, and an older control plane lacks the route.
             let _ = api.report_routes(node.as_str(), &report).await;
@@ -376,11 +392,11 @@ impl Agent {
     pub fn take(&mut self, done: Done) -> Result<(), NodeError> {
         let now = self.clock.now();
         match done {
-            Done::Catalog(_, Ok(answer)) => self.take_catalog(answer, now),
+            Done::Catalog(_, Ok(reply)) => self.take_catalog(reply, now),
             Done::Catalog(kind, Err(error)) => {
                 NodeStatus::count_failure(&self.status.fetch_failures, error.kind());
                 self.catalog_trouble.note(&error);
-                self.catalog.answered(Answer::Failed(kind), now);
+                self.catalog.handle_reply(Reply::Failed(kind), now);
             }
             Done::Registration(outcome) => self.take_registration(outcome, now)?,
             Done::Heartbeat(outcome, free_bytes) => {
@@ -396,7 +412,7 @@ impl Agent {
                     Ok(_) => self.report_trouble.over(),
                     Err(error) => self.report_trouble.note(error),
                 }
-                if self.reporter.answered(outcome.ok(), now) {
+                if self.reporter.handle_reply(outcome.ok(), now) {
                     self.catalog.retry_now();
                 }
             }
@@ -408,7 +424,7 @@ impl Agent {
                     Ok(_) => self.orphans_trouble.over(),
                     Err(error) => self.orphans_trouble.note(error),
                 }
-                self.doomed.extend(self.orphans.answered(outcome.ok(), now));
+                self.doomed.extend(self.orphans.handle_reply(outcome.ok(), now));
                 // Not earlier, so that the control plane can list the orphans of every ready broker.
                 self.status.set_synced();
             }
@@ -452,16 +468,16 @@ impl Agent {
         }
     }
 
-    fn take_catalog(&mut self, answer: Answer, now: Tick) {
+    fn take_catalog(&mut self, reply: Reply, now: Tick) {
         let was_synced = self.catalog.is_synced();
-        let of_tenants = matches!(answer, Answer::Tenants(_));
+        let of_tenants = matches!(reply, Reply::Tenants(_));
         // A snapshot replaces changes that were missed, and any of those may have recreated a tenant.
-        let missed_changes = matches!(answer, Answer::Tenants(FeedAnswer::Snapshot(_)));
-        if self.routes.tenure.answered(&answer) {
+        let missed_changes = matches!(reply, Reply::Tenants(FeedReply::Snapshot(_)));
+        if self.routes.tenure.handle_reply(&reply) {
             self.routes.restart_in_memory();
             self.catalog.touch();
         }
-        self.catalog.answered(answer, now);
+        self.catalog.handle_reply(reply, now);
         self.catalog_trouble.over();
         self.orphans.set_lost_sequences(self.catalog.lost_sequences());
         self.status.nodes.store(self.catalog.node_count() as u64, Relaxed);
@@ -489,9 +505,10 @@ impl Agent {
         match &outcome {
             Ok(admission) => {
                 self.succession.admitted();
-                self.take_storage(&admission.answer.node.status.storage);
-                self.set_draining(&admission.answer.draining_volumes);
+                self.take_storage(&admission.reply.node.status.storage);
+                self.set_draining(&admission.reply.draining_volumes);
                 self.join(admission.cluster.as_deref())?;
+                self.registered_api.send_replace(Some(self.api()));
             }
             Err(ApiError::Rejected(rejection, why)) => match rejection {
                 Rejection::NodeInUse => {}
@@ -512,7 +529,7 @@ impl Agent {
             Err(_) => {}
         }
         let admitted = outcome.is_ok();
-        self.take_membership(outcome.map(|admission| Said::Registered(admission.answer)), now);
+        self.take_membership(outcome.map(|admission| Said::Registered(admission.reply)), now);
         if admitted && self.sends_reports() {
             // Until a heartbeat has raised the volume counter, a copy of the disk from before this start passes as current.
             self.membership.hurry();
@@ -549,15 +566,15 @@ impl Agent {
         if self.api.cluster.is_some() {
             // Nothing that the previous cluster sent applies to this one.
             self.calls = JoinSet::new();
-            self.reporter.answered(None, self.clock.now());
-            self.load.answered(None);
+            self.reporter.handle_reply(None, self.clock.now());
+            self.load.handle_reply(None);
             self.routed = Routed::new(self.process.cores);
             self.routes.memberships.written(Err(std::io::ErrorKind::Interrupted.into()), self.clock.now());
             self.catalog = Catalog::new(self.sync_interval);
             self.orphans = Orphans::new(self.sync_interval);
             self.keys = KeyCache::default();
             self.auth.restart();
-            self.answer_keys = true;
+            self.owes_keys = true;
         }
         self.routes.cluster_id = cluster.unwrap_or_default().into();
         Arc::make_mut(&mut self.api).cluster = cluster.map(str::to_owned);
@@ -583,8 +600,8 @@ impl Agent {
             }
         };
         match &said {
-            Said::Registered(answer) => {
-                self.catalog.add_features(&answer.fleet_features);
+            Said::Registered(reply) => {
+                self.catalog.add_features(&reply.fleet_features);
                 self.status.set_registered();
             }
             Said::Heard(_) => {
@@ -597,7 +614,7 @@ impl Agent {
             Said::Moved => tracing::warn!("this machine's address has changed; registering again"),
             Said::Unauthorized | Said::Failed => {}
         }
-        self.membership.answered(said, now);
+        self.membership.handle_reply(said, now);
         if self.membership.is_live(now) && !was_live {
             tracing::info!(node = %self.registration.node_id, "this node is live");
         }
@@ -615,14 +632,14 @@ impl Agent {
             return;
         }
         let known = self.catalog.has_tenant(tenant);
-        if self.keys.request(tenant, kid, known, self.clock.now()) == Request::Answer {
-            self.answer_keys = true;
+        if self.keys.request(tenant, kid, known, self.clock.now()) == Request::Reply {
+            self.owes_keys = true;
         }
     }
 
     /// Sends changes to the cores. Routes are sent only after every feed has been read, so a core never mistakes a
     /// partial snapshot for a complete one.
-    pub fn tell(&mut self, links: &mut Links, logs: &mut LogBook) {
+    pub fn notify_cores(&mut self, links: &mut Links, logs: &mut LogRegistry) {
         let now = self.clock.now();
         self.status.member_live.store(self.membership.is_live(now), Relaxed);
         for key in self.doomed.drain(..) {
@@ -679,16 +696,16 @@ impl Agent {
             let reports = self.routes.memberships.obey(&self.node, self.catalog.assignments(), logs, links);
             self.reporter.set_memberships(reports);
         }
-        if let Some(next_seq) = self.catalog.routed_seq().filter(|_| has_feeds) {
-            self.routed.sent(self.routes.last.version, next_seq);
+        if let Some(position) = self.catalog.routed_position().filter(|_| has_feeds) {
+            self.routed.sent(self.routes.last.version, position);
         }
         self.names.write();
         if let Some(shares) = self.auth.shares.take() {
             links.allowances(&shares);
         }
-        self.answer_keys |= self.keys.take_changed();
-        if self.answer_keys && now >= self.keys_sent_at + KEYS_GAP {
-            self.answer_keys = false;
+        self.owes_keys |= self.keys.take_changed();
+        if self.owes_keys && now >= self.keys_sent_at + KEYS_GAP {
+            self.owes_keys = false;
             self.keys_sent_at = now;
             links.keys(&Arc::new(self.keys.snapshot()));
         }
@@ -702,9 +719,9 @@ impl Agent {
         self.membership.lease().is_some_and(|lease| self.routes.tenure.update(lease, now))
     }
 
-    /// When `ask` or `tell` next has work, unless a call completes first.
+    /// When `start_calls` or `notify_cores` next has work, unless a call completes first.
     pub fn next_due(&self) -> Option<Tick> {
-        let keys_due = self.answer_keys.then(|| self.keys_sent_at + KEYS_GAP);
+        let keys_due = self.owes_keys.then(|| self.keys_sent_at + KEYS_GAP);
         let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
         let membership = self.membership.next_due().filter(|_| self.phase != Phase::Recovering);
         let report = self.reporter.next_due().filter(|_| self.sends_reports());
@@ -760,34 +777,8 @@ fn stream_name([tenant, namespace, stream]: [&str; 3]) -> StreamName {
 async fn heartbeat(api: &ControlPlane, node: &RegisterNode, body: &Heartbeat) -> Result<Said, ApiError> {
     match api.heartbeat(&node.node_id, body).await {
         Ok(_) if api.has_lost_address() => Ok(Said::Moved),
-        Ok(answer) => Ok(Said::Heard(answer)),
+        Ok(reply) => Ok(Said::Heard(reply)),
         Err(ApiError::Refused { status: 404 | 409, .. } | ApiError::OtherCluster(_)) => Ok(Said::Unknown),
         Err(error) => Err(error),
-    }
-}
-
-/// Logs when a series of failures begins, changes its cause or ends.
-struct Trouble {
-    what: &'static str,
-    cause: Option<Discriminant<ApiError>>,
-}
-
-impl Trouble {
-    fn new(what: &'static str) -> Trouble {
-        Trouble { what, cause: None }
-    }
-
-    fn note(&mut self, error: &ApiError) {
-        if self.cause.replace(discriminant(error)) == Some(discriminant(error)) {
-            tracing::debug!(%error, "{} failed again", self.what);
-        } else {
-            tracing::warn!(%error, "{} failed", self.what);
-        }
-    }
-
-    fn over(&mut self) {
-        if self.cause.take().is_some() {
-            tracing::info!("{} works again", self.what);
-        }
     }
 }

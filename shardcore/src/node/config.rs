@@ -29,10 +29,10 @@ pub use self::settings::{SETTINGS, Setting, Settings};
 pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, Size};
 
 use self::memory::ClientShares;
+use crate::admin_messages::{CoreLimits, KafkaLimits};
+use crate::logs::{OPS_PER_VOLUME, RebuildRate, StoreSettings};
 use crate::projection::compact::keys_in;
 use crate::projection::group::GroupSettings;
-use crate::snapshot::{CoreLimits, KafkaLimits};
-use crate::store::{OPS_PER_VOLUME, RebuildRate, StoreSettings};
 use crate::tier::config::StoreConfig;
 
 /// Names the configuration file when no flag does.
@@ -242,7 +242,8 @@ impl Settings {
                 visibility_max: Duration::from_millis(self.group_max_visibility_ms),
                 attempts_max: count(self.group_max_attempts),
                 in_flight_max: count(self.group_max_in_flight) as usize,
-                expiry: Some(Duration::from_secs(self.group_expiry_seconds)).filter(|own| !own.is_zero()),
+                expiry: Some(Duration::from_secs(self.group_expiry_seconds))
+                    .filter(|expiry| !expiry.is_zero()),
             },
             group_wait_max: Duration::from_millis(self.group_max_wait_ms),
             has_logs: !self.storage_dirs().is_empty(),

@@ -7,6 +7,7 @@ mod certificates;
 mod drives;
 mod host;
 mod network;
+mod sandbox;
 mod script;
 mod stores;
 
@@ -126,6 +127,9 @@ impl Doctor {
         let settings = &self.config.settings;
         let mut rows = self.configuration();
         rows.extend(host::check(settings, self.file.is_some()));
+        if self.file.as_deref() == Some(PACKAGE_CONFIG) {
+            rows.extend(sandbox::check(settings));
+        }
         rows.extend(addresses::check(settings));
         rows.extend(stores::check(settings));
         rows.extend(certificates::check(settings, self.ca_file.as_deref()));

@@ -224,8 +224,9 @@ async fn request(
     saved: Option<&Enrollment>,
 ) -> Result<Enrollment, ApiError> {
     let token = join_token(settings).ok();
-    let mut urls =
-        Vec::from_iter(saved.iter().flat_map(|saved| &saved.instances).map(|own| own.peer_url.clone()));
+    let mut urls = Vec::from_iter(
+        saved.iter().flat_map(|saved| &saved.instances).map(|instance| instance.peer_url.clone()),
+    );
     let mut ca = saved.map(|saved| saved.authorities.controlplane.clone()).unwrap_or_default();
     if let Some(token) = &token {
         urls.extend(token.peer_urls.iter().filter(|url| !urls.contains(url)).cloned().collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! The metrics listener: `/metrics`, `/settings`, `/live`, `/ready`. Scope: per process, on the admin thread.
+//! The metrics listener: `/metrics`, `/settings`, `/live`, `/ready`, `/can-stop`. Scope: per process, on the admin thread.
 //! Invariants: `/live` checks nothing outside the process; `/ready` is 200 only while the broker can take traffic;
 //! there is no authentication, so nothing here changes state, and connections are few and short-lived.
 //! Not here: what is counted.
@@ -7,10 +7,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use axum::extract::State;
+use axum::extract::{RawQuery, State};
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use felix_wire::control::asks_in_sync;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
@@ -21,6 +22,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use super::config::{Kind, SETTINGS, Settings};
 use super::metrics::{CONTENT_TYPE, Metrics};
 use super::status::{NodeStatus, Readiness};
+use super::sync_probe::SyncProbe;
 
 /// The most open connections. Further connections wait to be accepted.
 const CONNECTIONS_MAX: usize = 64;
@@ -34,6 +36,7 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 struct App {
     metrics: Metrics,
     status: Arc<NodeStatus>,
+    sync: SyncProbe,
 }
 
 /// The tuning settings as a JSON object. The listener is unauthenticated, so this leaves out free text, paths and
@@ -53,6 +56,7 @@ pub async fn serve(
     metrics: Metrics,
     settings: String,
     status: Arc<NodeStatus>,
+    sync: SyncProbe,
     end: oneshot::Receiver<()>,
 ) {
     let app = Router::new()
@@ -60,7 +64,8 @@ pub async fn serve(
         .route("/settings", get(([(header::CONTENT_TYPE, "application/json")], settings)))
         .route("/live", get(async || "live\n"))
         .route("/ready", get(show_ready))
-        .with_state(Arc::new(App { metrics, status }));
+        .route("/can-stop", get(show_can_stop))
+        .with_state(Arc::new(App { metrics, status, sync }));
     serve_bounded(listener, app, CONNECTIONS_MAX, end).await;
 }
 
@@ -113,14 +118,30 @@ async fn show_metrics(State(app): State<Arc<App>>) -> Response {
     }
 }
 
-async fn show_ready(State(app): State<Arc<App>>) -> Response {
+/// `in_sync` is a query, because an older broker then responds as it does without it.
+async fn show_ready(State(app): State<Arc<App>>, RawQuery(query): RawQuery) -> Response {
     match app.status.readiness() {
+        Readiness::Ready if query.as_deref().is_some_and(asks_in_sync) => match app.sync.behind().await {
+            Some(0) => "ready\n".into_response(),
+            Some(shards) => unavailable(&format!("catching up with {shards} shard(s)")),
+            None => unavailable("cannot reach the control plane to check the replicas"),
+        },
         Readiness::Ready => "ready\n".into_response(),
-        Readiness::Draining => (StatusCode::SERVICE_UNAVAILABLE, "draining\n").into_response(),
-        Readiness::Starting(missing) => {
-            (StatusCode::SERVICE_UNAVAILABLE, format!("{missing}\n")).into_response()
-        }
+        Readiness::Draining => unavailable("draining"),
+        Readiness::Starting(missing) => unavailable(missing),
     }
+}
+
+async fn show_can_stop(State(app): State<Arc<App>>) -> Response {
+    match app.sync.needed().await {
+        Some(0) => "can stop\n".into_response(),
+        Some(shards) => unavailable(&format!("{shards} shard(s) would lose their majority")),
+        None => unavailable("cannot reach the control plane to check the replicas"),
+    }
+}
+
+fn unavailable(reason: &str) -> Response {
+    (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n")).into_response()
 }
 
 #[cfg(test)]
@@ -137,11 +158,13 @@ mod tests {
         let metrics = Metrics::new(Vec::new(), Arc::clone(&status), SharedTenants::new(1, 1));
         let settings =
             public_settings(&Settings { node_token: Some("secret".into()), ..Settings::default() });
-        let server = tokio::spawn(serve(listener, metrics, settings, Arc::clone(&status), ended));
+        let sync =
+            SyncProbe::new(felix_wire::id::NodeId::new("n").unwrap(), tokio::sync::watch::channel(None).1);
+        let server = tokio::spawn(serve(listener, metrics, settings, Arc::clone(&status), sync, ended));
         let client = reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap();
         let get = async |path: &str| {
-            let answer = client.get(format!("{base}{path}")).send().await.unwrap();
-            (answer.status().as_u16(), answer.text().await.unwrap())
+            let response = client.get(format!("{base}{path}")).send().await.unwrap();
+            (response.status().as_u16(), response.text().await.unwrap())
         };
         assert_eq!(get("/live").await.0, 200);
         assert_eq!(get("/ready").await.0, 503);
@@ -150,6 +173,10 @@ mod tests {
         assert_eq!(get("/ready").await, (503, "cores are starting\n".to_owned()));
         status.core_ready();
         assert_eq!(get("/ready").await.0, 200);
+        assert_eq!((get("/ready?in_sync").await.0, get("/can-stop").await.0), (503, 200));
+        for (query, status) in [("in-sync", 503), ("t=1&inSync=true", 503), ("t=1", 200)] {
+            assert_eq!(get(&format!("/ready?{query}")).await.0, status, "{query}");
+        }
         assert!(get("/metrics").await.1.contains("felix_ready_state 1"));
         let settings = get("/settings").await.1;
         assert!(settings.contains(r#""fsync":"periodic""#) && !settings.contains("secret"), "{settings}");
@@ -170,10 +197,10 @@ mod tests {
         let server = tokio::spawn(serve_bounded(listener, app, 2, ended));
         let is_served = async |stream: &mut TcpStream| {
             stream.write_all(b"GET /live HTTP/1.1\r\nhost: a\r\n\r\n").await.unwrap();
-            let mut answer = [0; 15];
-            let read = stream.read_exact(&mut answer);
+            let mut response = [0; 15];
+            let read = stream.read_exact(&mut response);
             let read = tokio::time::timeout(Duration::from_millis(300), read).await;
-            read.is_ok_and(|n| n.is_ok() && answer == *b"HTTP/1.1 200 OK")
+            read.is_ok_and(|n| n.is_ok() && response == *b"HTTP/1.1 200 OK")
         };
         let mut held = TcpStream::connect(addr).await.unwrap();
         let mut other = TcpStream::connect(addr).await.unwrap();
@@ -181,9 +208,9 @@ mod tests {
         let mut third = TcpStream::connect(addr).await.unwrap();
         assert!(!is_served(&mut third).await, "served beside two others");
         drop(held);
-        let mut answer = [0; 15];
-        let read = tokio::time::timeout(Duration::from_secs(10), third.read_exact(&mut answer)).await;
-        assert!(read.is_ok_and(|n| n.is_ok()) && answer == *b"HTTP/1.1 200 OK");
+        let mut response = [0; 15];
+        let read = tokio::time::timeout(Duration::from_secs(10), third.read_exact(&mut response)).await;
+        assert!(read.is_ok_and(|n| n.is_ok()) && response == *b"HTTP/1.1 200 OK");
         drop((other, third));
         end.send(()).unwrap();
         server.await.unwrap();

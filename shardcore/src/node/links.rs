@@ -1,4 +1,4 @@
-//! The lanes from the admin thread to the cores. Scope: per process, on the admin thread.
+//! The channels from the admin thread to the cores. Scope: per process, on the admin thread.
 //! Owns: the messages that have not been sent yet.
 //! Invariants: only the newest snapshot of each kind waits, so a slow core costs one of each; nothing is lost; log
 //! orders arrive in order, and before routes that are sent after them; an order to drain or stop arrives after every
@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use felix_runtime::mailbox::{LaneError, LaneSender};
+use felix_runtime::mailbox::{ChannelError, ChannelSender};
 use felix_wire::control::{Allowance, PerCore};
 use felix_wire::id::CoreId;
 
 use crate::admin::logs::CarriesOrders;
+use crate::admin_messages::{Keys, LogOrder, Routes, ToCore};
+use crate::logs::VolumeStart;
 use crate::peer::PeerTls;
-use crate::snapshot::{Keys, LogOrder, Routes, ToCore};
-use crate::store::VolumeStart;
 
-/// The slots in a core's lane: a few per kind of message, since older snapshots would be superseded anyway.
-pub const LANE_SLOTS: u32 = 16;
+/// The slots in a core's channel: a few per kind of message, since older snapshots would be superseded anyway.
+pub const CHANNEL_SLOTS: u32 = 16;
 
 /// A shutdown order for a core. Later variants imply the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,7 +28,7 @@ enum Order {
 }
 
 struct Link {
-    lane: LaneSender<ToCore>,
+    channel: ChannelSender<ToCore>,
     tls: Option<Arc<rustls::ServerConfig>>,
     peer_tls: Option<PeerTls>,
     keys: Option<Arc<Keys>>,
@@ -41,20 +41,20 @@ struct Link {
     topics: VecDeque<ToCore>,
     measure: bool,
     order: Option<Order>,
-    /// The core has dropped its end of the lane.
+    /// The core has dropped its end of the channel.
     closed: bool,
 }
 
-/// The lanes to all cores, in core order.
+/// The channels to all cores, in core order.
 pub struct Links {
     links: Vec<Link>,
 }
 
 impl Links {
-    /// Wraps one lane per core.
-    pub fn new(lanes: Vec<LaneSender<ToCore>>) -> Links {
-        let link = |lane| Link {
-            lane,
+    /// Wraps one channel per core.
+    pub fn new(channels: Vec<ChannelSender<ToCore>>) -> Links {
+        let link = |channel| Link {
+            channel,
             tls: None,
             peer_tls: None,
             keys: None,
@@ -67,7 +67,7 @@ impl Links {
             order: None,
             closed: false,
         };
-        Links { links: lanes.into_iter().map(link).collect() }
+        Links { links: channels.into_iter().map(link).collect() }
     }
 
     /// New routes for every core.
@@ -91,9 +91,9 @@ impl Links {
     /// Each core's share of the quotas.
     pub fn allowances(&mut self, shares: &PerCore<Allowance>) {
         for (core, link) in self.links.iter_mut().enumerate().filter(|(_, link)| !link.closed) {
-            let own =
+            let allowances =
                 shares.tenants.iter().filter_map(|(tenant, cores)| Some((tenant.clone(), *cores.get(core)?)));
-            link.allowances = Some(own.collect());
+            link.allowances = Some(allowances.collect());
             link.flush();
         }
     }
@@ -180,13 +180,13 @@ impl Link {
 
     fn flush(&mut self) {
         while let Some(message) = self.take_next() {
-            match self.lane.try_send(message) {
+            match self.channel.try_send(message) {
                 Ok(()) => {}
-                Err(LaneError::Full(message)) => {
+                Err(ChannelError::Full(message)) => {
                     self.put_back(message);
                     return;
                 }
-                Err(LaneError::Closed(_)) => {
+                Err(ChannelError::Closed(_)) => {
                     self.closed = true;
                     (self.tls, self.keys, self.routes, self.order) = (None, None, None, None);
                     (self.volumes, self.peer_tls, self.allowances) = (None, None, None);
@@ -215,7 +215,7 @@ impl Link {
         if let Some(volumes) = self.volumes.take() {
             return Some(ToCore::Volumes(volumes));
         }
-        // Sent as one message, because a node has many more logs than the lane has slots.
+        // Sent as one message, because a node has many more logs than the channel has slots.
         if !self.logs.is_empty() {
             return Some(ToCore::Logs(std::mem::take(&mut self.logs)));
         }
@@ -254,7 +254,7 @@ impl Link {
 #[cfg(test)]
 mod tests {
     use felix_logstore::id::ShardKey;
-    use felix_runtime::mailbox::lane_to_core;
+    use felix_runtime::mailbox::channel_to_core;
     use felix_runtime::waker::CoreWaker;
     use felix_wire::id::Incarnation;
 
@@ -265,8 +265,8 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_keeps_only_the_newest_of_each_kind_and_loses_no_order() {
-        let (to, mut from) = lane_to_core(2, &CoreWaker::new());
+    fn a_full_channel_keeps_only_the_newest_of_each_kind_and_loses_no_order() {
+        let (to, mut from) = channel_to_core(2, &CoreWaker::new());
         let mut links = Links::new(vec![to]);
         for version in 1..=5 {
             links.routes(&routes(version));
@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn orders_about_logs_that_found_no_room_leave_together_in_their_order() {
-        let (to, mut from) = lane_to_core(2, &CoreWaker::new());
+        let (to, mut from) = channel_to_core(2, &CoreWaker::new());
         let mut links = Links::new(vec![to]);
         let key = |name| ShardKey { name, incarnation: Incarnation(1) };
         for name in 0..1_000 {
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn stopping_replaces_a_drain_that_was_not_handed_over() {
-        let (to, mut from) = lane_to_core(1, &CoreWaker::new());
+        let (to, mut from) = channel_to_core(1, &CoreWaker::new());
         let mut links = Links::new(vec![to]);
         links.routes(&routes(1));
         links.drain();
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn a_core_that_ended_is_noticed_and_holds_nothing_back() {
-        let (to, from) = lane_to_core(1, &CoreWaker::new());
+        let (to, from) = channel_to_core(1, &CoreWaker::new());
         let mut links = Links::new(vec![to]);
         drop(from);
         links.routes(&routes(1));

@@ -1,7 +1,7 @@
 //! Collects the cores' measurements, and decides what to send to the control plane. Sans-io.
 //! Scope: per process, on the admin thread.
 //! Invariants: a report needs a measurement from every core, so a stuck core makes the broker unreachable rather than idle;
-//! a shard that is between two cores keeps its last figures; only changed shards are sent; at most `labels_max` streams
+//! a shard that is between two cores keeps its last metrics; only changed shards are sent; at most `labels_max` streams
 //! have metrics of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,11 +19,11 @@ use felix_wire::id::ShardIndex;
 use felix_wire::storage::{MoveProgress, ScrubProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::storage;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
+use crate::admin_messages::{LogUse, Owner, Routes, StreamName};
 use crate::count::load::{CoreSample, ShardWork, Timings, merge};
 use crate::host::tenants::HEADROOM_MAX;
 use crate::id::{Resource, ShardId};
-use crate::snapshot::{LogUse, Owner, Routes, StreamName};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -111,7 +111,7 @@ impl LoadReporter {
     }
 
     /// Takes what the cores do not measure. Call it before each measurement.
-    pub fn describe_logs(&mut self, logs: &LogBook, moves: Vec<MoveProgress>) {
+    pub fn describe_logs(&mut self, logs: &LogRegistry, moves: Vec<MoveProgress>) {
         for ((volume, count), at) in self.volumes.iter_mut().zip(logs.count_by_volume()).zip(0..) {
             (volume.logs, volume.draining) = (count, logs.draining.contains(&at));
         }
@@ -130,8 +130,8 @@ impl LoadReporter {
         // Twice the most that a log must leave free, so that the cores know in time.
         let is_short = |at: &u16| {
             let volume = self.volumes.get(usize::from(*at)).filter(|_| routes.tenant_count() > 1);
-            volume.is_some_and(|own| {
-                own.free_bytes.is_some_and(|free| free / (2 + 4 * HEADROOM_MAX) < own.low_bytes)
+            volume.is_some_and(|volume| {
+                volume.free_bytes.is_some_and(|free| free / (2 + 4 * HEADROOM_MAX) < volume.low_bytes)
             })
         };
         let has_news = self.was_short || !self.lagging.is_empty() || !self.refusing.is_empty();
@@ -227,7 +227,7 @@ impl LoadReporter {
         self.due |= self.boundaries.insert(shard, boundary) != Some(boundary) && !self.cores.is_empty();
     }
 
-    /// The report that is due, if any. It is in flight until `answered`.
+    /// The report that is due, if any. It is in flight until `handle_reply`.
     pub fn next(&mut self) -> Option<LoadReport> {
         if self.in_flight || !self.due {
             return None;
@@ -260,7 +260,7 @@ impl LoadReporter {
     }
 
     /// Takes the response, `None` if the call failed. A failed call is repeated with the next measurement.
-    pub fn answered(&mut self, ack: Option<&LoadAck>) {
+    pub fn handle_reply(&mut self, ack: Option<&LoadAck>) {
         (self.in_flight, self.use_due) = (false, true);
         self.refusing = ack.iter().flat_map(|ack| &ack.refuse).copied().collect();
         self.lagging = ack.iter().flat_map(|ack| &ack.lag).copied().collect();
@@ -351,7 +351,11 @@ impl LoadReporter {
         }
         *timings = Timings::default();
         for sample in samples {
-            timings.stages.iter_mut().zip(&sample.timings.stages).for_each(|(total, own)| merge(total, own));
+            timings
+                .stages
+                .iter_mut()
+                .zip(&sample.timings.stages)
+                .for_each(|(total, stage)| merge(total, stage));
             merge(&mut timings.sync, &sample.timings.sync);
             for ShardWork { id, served, sample } in sample.shards.iter().filter(|work| work.sample.leader) {
                 let Some(route) = routes.route(id.stream) else { continue };
@@ -402,7 +406,7 @@ mod tests {
             );
         }
         let report = reporter.next().unwrap();
-        reporter.answered(Some(&LoadAck::default()));
+        reporter.handle_reply(Some(&LoadAck::default()));
         report
     }
 
@@ -412,7 +416,7 @@ mod tests {
         let copies = CopyOrders { bytes_per_sec: Some(1 << 20), window_percent: Some(100) };
         let ack = LoadAck { copies, ..LoadAck::default() };
         let orders = [Some(&ack), Some(&ack), None].map(|ack| {
-            reporter.answered(ack);
+            reporter.handle_reply(ack);
             reporter.copy_orders()
         });
         assert_eq!(orders, [Some(copies), None, Some(CopyOrders { window_percent: None, ..copies })]);

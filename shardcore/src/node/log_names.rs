@@ -15,8 +15,8 @@ use felix_wire::id::{Incarnation, ShardIndex};
 use tokio::task::JoinHandle;
 
 use super::ready_file;
+use crate::admin_messages::{Routes, StreamName, log_key, salted, unsalted};
 use crate::id::{LogRole, Resource};
-use crate::snapshot::{Routes, StreamName, log_key, salted, unsalted};
 
 /// The file in a volume's directory. It is hidden, so that it is not taken for one of the log's files.
 const FILE: &str = ".stream-names";
@@ -191,7 +191,7 @@ mod tests {
     use felix_wire::routing::KeyMapping;
 
     use super::*;
-    use crate::snapshot::{Owner, StreamRoute, StreamUid};
+    use crate::admin_messages::{Owner, StreamRoute, StreamUid};
 
     fn name(stream: &str) -> StreamName {
         StreamName { tenant: "t".into(), namespace: "n".into(), stream: stream.into() }

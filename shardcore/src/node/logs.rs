@@ -3,7 +3,7 @@
 //! installed once.
 //! Not here: what is logged.
 
-use felix_wire::input::excerpt;
+use felix_wire::input::{excerpt, journal};
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -25,7 +25,7 @@ pub enum LogError {
 /// The level does not parse, or a logger is already installed.
 pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> {
     let filter = filter(level)?;
-    let (writer, guard) = tracing_appender::non_blocking(std::io::stderr());
+    let (writer, guard) = tracing_appender::non_blocking(journal::Log);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false);
     match format {
         LogFormat::Text => lines.finish().try_init(),
@@ -40,14 +40,14 @@ pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> 
 /// # Errors
 /// It is not a valid filter.
 pub fn filter(level: &str) -> Result<EnvFilter, LogError> {
-    // The S3 client logs every retry, which floods the log during an outage. A later directive overrides this one.
+    // The client of object stores logs every retry, which floods the log during an outage. A later directive overrides this one.
     EnvFilter::try_new(format!("object_store::client::retry=off,{level}"))
         .map_err(|error| LogError::Level { level: excerpt(level), reason: excerpt(&error.to_string()) })
 }
 
 /// Logs the error that stops the process. It bypasses the filter and the queue, either of which could drop it.
 pub fn fatal(format: LogFormat, error: &dyn std::error::Error) {
-    let lines = tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false);
+    let lines = tracing_subscriber::fmt().with_writer(journal::Log::default).with_ansi(false);
     let _logger = match format {
         LogFormat::Text => lines.finish().set_default(),
         LogFormat::Json => lines.json().flatten_event(true).finish().set_default(),

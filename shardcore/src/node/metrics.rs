@@ -4,6 +4,7 @@
 //! Not here: counting (`count::counters`, `status`), HTTP (`http`).
 
 mod load;
+mod spans;
 mod tier;
 
 use std::fmt;
@@ -19,6 +20,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::registry::Registry;
 
 use super::load::SharedTotals;
+use super::spans::SpanExport;
 use super::status::{FAILURE_KINDS, NodeStatus, Readiness, ReplicaGauges};
 use super::tenants::SharedTenants;
 use crate::count::counters::{Counter, Kind};
@@ -43,13 +45,20 @@ impl Metrics {
         Metrics { registry }
     }
 
-    /// Adds the figures of streams and the timings.
+    /// Adds the metrics of streams and the timings.
     pub fn with_load(mut self, totals: SharedTotals) -> Metrics {
         self.registry.register_collector(Box::new(load::LoadCollector { totals }));
         self
     }
 
-    /// Adds the figures of tiered storage.
+    /// Adds the metrics of exported spans.
+    pub fn with_spans(mut self, export: &SpanExport) -> Metrics {
+        self.registry
+            .register_collector(Box::new(spans::SpanCollector { counts: Arc::clone(&export.counts) }));
+        self
+    }
+
+    /// Adds the metrics of tiered storage.
     pub fn with_tier(mut self, overview: tokio::sync::watch::Receiver<crate::tier::Overview>) -> Metrics {
         self.registry.register_collector(Box::new(tier::TierCollector { overview }));
         self

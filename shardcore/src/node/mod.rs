@@ -1,6 +1,6 @@
 //! One broker process: configuration, certificate, control-plane client, metrics and graceful shutdown. Scope: per
 //! process, on the admin thread (a single-threaded tokio runtime); the cores run on other threads and are reached only
-//! through lanes.
+//! through channels.
 //! Owns: the startup and shutdown of everything.
 //! Invariants: nothing listens before the configuration is checked; the cores stop before the metrics listener.
 //! Not here: what a core does (`turn`).
@@ -26,10 +26,12 @@ mod ready_file;
 mod repair;
 mod scrub_file;
 mod shutdown;
+mod spans;
 mod start;
 mod status;
 mod storage;
 mod succession;
+mod sync_probe;
 mod tenants;
 mod tier;
 mod tls;
@@ -68,6 +70,7 @@ use self::peers::PeerSetup;
 use self::ready_file::{Ready, ReadyFile};
 pub use self::repair::RepairLog;
 use self::shutdown::Shutdown;
+use self::spans::SpanExport;
 use self::start::{Cores, Machine, StartedCores};
 use self::status::NodeStatus;
 use self::succession::Succession;
@@ -75,7 +78,7 @@ use self::tenants::SharedTenants;
 use self::tls::{CertificateFiles, FileWatch, TlsError};
 use self::transport::TransportKeys;
 use self::volumes::Volumes;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
 use crate::turn::CoreStart;
 
 /// How long the metrics listener may take to finish its open requests once everything else has stopped.
@@ -147,6 +150,15 @@ impl NodeError {
 pub struct Node;
 
 impl Node {
+    /// The output of `config print`, which also shows the defaults that this machine's memory changes.
+    pub fn print_config(config: &Config, with_origin: bool) -> String {
+        if config.settings.check().is_err() {
+            return config.print(with_origin);
+        }
+        let (machine, ..) = Machine::plan(&config.settings);
+        config.print_fitted(&config.fitted(machine.cores(), machine.memory_bytes), with_origin)
+    }
+
     /// Serves until SIGTERM or SIGINT, then drains; a second signal stops it at once. The calling thread becomes the
     /// admin thread.
     ///
@@ -211,14 +223,13 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
     let (clock, node_id) = (Clock::start(), settings.node_id.as_deref().unwrap_or_default());
     let node = NodeId::new(node_id)
         .map_err(|error| NodeError::Config(ConfigError::Refused(vec![format!("node_id: {error}")])))?;
-    let cores = machine.cores();
+    let (cores, spans) = (machine.cores(), SpanExport::start(settings, clock));
     let (certificate, tls) = certificate(settings)?;
     let group = machine.bind(settings)?;
     let peers = PeerSetup::open(settings, &node, cores)?;
     let kafka = KafkaSetup::open(settings, cores)?;
     let (listener, metrics_addr) = bind_metrics(settings.metrics_bind).await?;
-    let broker_addr = group.local_addr;
-    let keys = transport_keys(settings)?;
+    let (broker_addr, keys) = (group.local_addr, transport_keys(settings)?);
     let status = Arc::new(NodeStatus::new(cores));
     let mut registration = identity::registration(settings, node_id, broker_addr);
     peers.advertise(settings, &mut registration.spec);
@@ -233,7 +244,7 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
     let succession = Succession::new(settings, kernel_boot, &boots, broker_addr);
     let started =
         Cores { settings, machine: &machine, keys: &keys, tls, clock, roots: &roots, boots, kernel_boot };
-    let started = started.start(node.clone(), group, peers.listeners, kafka.listeners)?;
+    let started = started.start(node.clone(), group, peers.listeners, kafka.listeners, &spans)?;
     let StartedCores { links, from_cores, counters, watchdog, joins, boot, tier, probes, scrub } = started;
     tokio::spawn(watchdog.run(Arc::clone(&status)));
     let tenants = SharedTenants::new(cores, u32::try_from(settings.tenant_metrics_max).unwrap_or(u32::MAX));
@@ -242,9 +253,10 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
     let mut agent = Agent::new(agent_settings, api, clock, Arc::clone(&status));
     let metrics = Metrics::new(counters, Arc::clone(&status), tenants.clone())
         .with_load(agent.load.totals.clone())
+        .with_spans(&spans)
         .with_tier(tier.overview.clone());
-    let public = http::public_settings(settings);
-    let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), http_ended));
+    let (public, sync) = (http::public_settings(settings), agent.sync_probe());
+    let http = tokio::spawn(http::serve(listener, metrics, public, Arc::clone(&status), sync, http_ended));
     agent.use_volumes(volumes, &roots, skipped);
     (agent.load.probes, agent.succession) = (probes, succession);
     let mut admin = Admin {
@@ -254,7 +266,7 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
         kafka: KafkaCalls::new(node),
         links,
         tier,
-        logs: LogBook::for_volumes(roots.clone()),
+        logs: LogRegistry::for_volumes(roots.clone()),
         scrub,
         from_cores,
         tenants,

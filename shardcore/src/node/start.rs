@@ -1,5 +1,5 @@
 //! Probes the machine, binds the client port and starts the cores. Scope: per process, once at start.
-//! Owns: the choice of CPU for each core, and the lanes and mailboxes between the threads.
+//! Owns: the choice of CPU for each core, and the channels and mailboxes between the threads.
 //! Invariants: if a core cannot start, startup fails and the cores that have already started are stopped.
 //! Not here: the loop afterwards (`admin`).
 
@@ -14,7 +14,7 @@ use std::time::Duration;
 use felix_runtime::Clock;
 use felix_runtime::counters::{CounterReader, counters};
 use felix_runtime::executor::{Background, CoreJoin};
-use felix_runtime::mailbox::{AsyncReceiver, lane_from_core, lane_to_core, mesh};
+use felix_runtime::mailbox::{AsyncReceiver, channel_from_core, channel_to_core, mesh};
 use felix_runtime::probe::{Facts, Finding, Needs, Severity, evaluate, probe_volume, topology};
 use felix_runtime::quic::{HomeCounts, QuicSettings};
 use felix_runtime::udp::{BufferSizes, ReusePortGroup};
@@ -24,18 +24,19 @@ use felix_wire::id::{CoreId, NodeId};
 use self::clock_file::ClockFile;
 use super::NodeError;
 use super::config::{CORES_MAX, CoreList, Settings};
-use super::links::{LANE_SLOTS, Links};
+use super::links::{CHANNEL_SLOTS, Links};
 use super::scrub_file::ScrubFile;
+use super::spans::SpanExport;
 use super::storage::DriveProbes;
 use super::tier::TierLink;
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
-use crate::snapshot::{CoreLimits, FromCore};
-use crate::store::StoreSettings;
+use crate::admin_messages::{CoreLimits, FromCore};
+use crate::logs::StoreSettings;
 use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
 use felix_datapath::budgets::Ledger;
 
-/// The slots in the lane from each core to the admin thread. A core repeats key requests that do not fit.
+/// The slots in the channel from each core to the admin thread. A core repeats key requests that do not fit.
 const FROM_CORE_SLOTS: u32 = 256;
 /// Assumed when the host does not report its memory.
 const UNKNOWN_MEMORY_BYTES: u64 = 1 << 30;
@@ -215,6 +216,7 @@ impl Cores<'_> {
         group: ReusePortGroup,
         peers: Vec<PeerListener>,
         kafka: Vec<KafkaListener>,
+        spans: &SpanExport,
     ) -> Result<StartedCores, NodeError> {
         report(self.roots.iter().filter_map(|root| probe_volume(root)))?;
         let data_dir = self.settings.data_dir.as_ref().map(PathBuf::from);
@@ -228,17 +230,17 @@ impl Cores<'_> {
             ScrubFile::open(data_dir.as_ref().or(self.roots.first()).map(PathBuf::as_path), self.clock.now());
         let (storage, boot) = (self.storage(segment_descriptors, &scrub), boot_number());
         let wakers: Vec<CoreWaker> = (0..cores).map(|_| CoreWaker::new()).collect();
-        let (to_admin, from_cores) = lane_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
-        let (tier, tier_lanes) = TierLink::start(self.settings, node, &wakers)?;
-        let (mut lanes, mut readers, mut joins) = (Vec::new(), Vec::new(), Vec::new());
+        let (to_admin, from_cores) = channel_from_core(FROM_CORE_SLOTS.saturating_mul(u32::from(cores)));
+        let (tier, tier_channels) = TierLink::start(self.settings, node, &wakers)?;
+        let (mut channels, mut readers, mut joins) = (Vec::new(), Vec::new(), Vec::new());
         let (mut watchdog, homes) = (Watchdog::default(), HomeCounts::default());
         let (mut peers, mut kafka) = (peers.into_iter(), kafka.into_iter());
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
-        for ((core, tier), ((socket, mailboxes), waker)) in (0..cores).zip(tier_lanes).zip(sockets) {
-            let (to_core, from_admin) = lane_to_core(LANE_SLOTS, waker);
+        for ((core, tier), ((socket, mailboxes), waker)) in (0..cores).zip(tier_channels).zip(sockets) {
+            let (to_core, from_admin) = channel_to_core(CHANNEL_SLOTS, waker);
             let (counters, reader) = counters(crate::count::kafka::CELLS);
             let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.machine.pin);
-            lanes.push(to_core);
+            channels.push(to_core);
             if self.settings.has_peers() {
                 watchdog.watch(reader.clone(), waker.clone());
             }
@@ -266,16 +268,17 @@ impl Cores<'_> {
                 peers: peers.next(),
                 kafka: kafka.next(),
                 tier,
+                spans: spans.queue.clone(),
             });
             match started {
                 Ok(join) => joins.push(join),
                 Err(error) => {
-                    Links::new(lanes).stop();
+                    Links::new(channels).stop();
                     return Err(error.into());
                 }
             }
         }
-        let links = Links::new(lanes);
+        let links = Links::new(channels);
         Ok(StartedCores { links, from_cores, counters: readers, watchdog, joins, boot, tier, probes, scrub })
     }
 }

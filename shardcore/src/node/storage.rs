@@ -83,16 +83,32 @@ fn make_root(dir: &Path, mounts: &Mounts, must_probe: bool) -> Result<PathBuf, U
         return Err(Unusable { problem, cause: Cause::Absent });
     }
     let root = super::ready_file::create_dirs(dir).and_then(|()| std::fs::canonicalize(dir));
-    root.and_then(|root| if must_probe { probe(&root).map(|()| root) } else { Ok(root) }).map_err(|error| {
+    let checked = root.and_then(|root| match rustix::fs::access(&root, rustix::fs::Access::WRITE_OK) {
+        Err(Errno::ROFS) => Err(Errno::ROFS.into()),
+        _ if must_probe => probe(&root).map(|()| root),
+        _ => Ok(root),
+    });
+    checked.map_err(|error| {
         let is_gone = dir.try_exists().is_ok_and(|exists| !exists);
         let cause = match () {
             () if is_drive_fault(&error) => Cause::DriveFault,
             () if is_gone && mounts.knows(dir) => Cause::Absent,
             () => Cause::Configuration,
         };
-        let advice = if is_gone { "; mount its drive, or create it for the broker's user" } else { "" };
-        Unusable { problem: format!("storage_dir {}: {error}{advice}", dir.display()), cause }
+        let mut problem = format!("storage_dir {}: {error}", dir.display());
+        if is_gone {
+            problem += "; mount its drive, or create it for the broker's user";
+        }
+        if error.kind() == std::io::ErrorKind::ReadOnlyFilesystem {
+            problem += &format!("; under systemd, {}", sandbox_remedy(dir));
+        }
+        Unusable { problem, cause }
     })
+}
+
+/// How to let the package's service write to `dir`.
+pub fn sandbox_remedy(dir: &Path) -> String {
+    format!("add `ReadWritePaths=-{}` under [Service] with `systemctl edit felix-broker`", dir.display())
 }
 
 /// How many periodic writes in a row each volume's drive has failed. Shared by the clock thread and the admin thread.

@@ -46,7 +46,7 @@ pub struct TenantTotals {
     /// By core.
     reports: Vec<Option<TenantReport>>,
     /// Maps a label to its index in `labels`. The shared label is not included.
-    own: HashMap<Arc<str>, usize>,
+    by_tenant: HashMap<Arc<str>, usize>,
     labels: Vec<Arc<str>>,
     /// The number of core rows for which no label was left.
     folded: u64,
@@ -61,7 +61,7 @@ impl TenantTotals {
         TenantTotals {
             labels_max: labels_max as usize,
             reports: std::iter::repeat_with(|| None).take(cores).collect(),
-            own: HashMap::new(),
+            by_tenant: HashMap::new(),
             labels: Vec::new(),
             folded: 0,
             seen: vec![0; cores],
@@ -73,11 +73,11 @@ impl TenantTotals {
         let core = usize::from(report.core.0);
         let (Some(held), Some(seen)) = (self.reports.get_mut(core), self.seen.get_mut(core)) else { return };
         for row in report.rows.iter().skip(*seen) {
-            if *row.tenant == *SHARED_LABEL || self.own.contains_key(&row.tenant) {
+            if *row.tenant == *SHARED_LABEL || self.by_tenant.contains_key(&row.tenant) {
                 continue;
             }
             if self.labels.len() < self.labels_max {
-                self.own.insert(Arc::clone(&row.tenant), self.labels.len());
+                self.by_tenant.insert(Arc::clone(&row.tenant), self.labels.len());
                 self.labels.push(Arc::clone(&row.tenant));
             } else {
                 self.folded += 1;
@@ -93,7 +93,7 @@ impl TenantTotals {
         let mut totals: Vec<TenantTotal> =
             labels.map(|tenant| TenantTotal { tenant, counts: [0; TENANT_COUNTS] }).collect();
         for row in self.reports.iter().flatten().flat_map(|report| &report.rows) {
-            let at = self.own.get(&row.tenant).map_or(0, |own| own + 1);
+            let at = self.by_tenant.get(&row.tenant).map_or(0, |index| index + 1);
             for (sum, count) in totals[at].counts.iter_mut().zip(row.counts) {
                 *sum += count;
             }

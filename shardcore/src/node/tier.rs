@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_runtime::mailbox::{lane_from_core, lane_to_core};
+use felix_runtime::mailbox::{channel_from_core, channel_to_core};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::control::{ClusterStores, StoreOutcome, StoreTaskResult, TierReport};
 use felix_wire::id::NodeId;
@@ -13,12 +13,12 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use super::NodeError;
 use super::agent::{Agent, ControlPlane};
 use super::config::Settings;
-use crate::snapshot::Routes;
+use crate::admin_messages::Routes;
 use crate::tier::{self, Order, Overview, TierArgs};
-use crate::turn::TierLanes;
+use crate::turn::TierChannels;
 
-/// Slots of each core's lanes.
-const LANE_SLOTS: u32 = 256;
+/// Slots of each core's channels.
+const CHANNEL_SLOTS: u32 = 256;
 const ORDERS_MAX: usize = 64;
 /// After a failed report. The heartbeat logs an outage, and an older control plane lacks the route.
 const REPORT_RETRY: Duration = Duration::from_secs(1);
@@ -36,19 +36,19 @@ pub struct TierLink {
 }
 
 impl TierLink {
-    /// Returns the link, and the lanes of the cores that `wakers` wake.
+    /// Returns the link, and the channels of the cores that `wakers` wake.
     pub fn start(
         settings: &Settings,
         node: NodeId,
         wakers: &[CoreWaker],
-    ) -> Result<(TierLink, Vec<TierLanes>), NodeError> {
+    ) -> Result<(TierLink, Vec<TierChannels>), NodeError> {
         let stores = settings.stores().map_err(NodeError::Storage)?;
-        let (to, from_cores) = lane_from_core(LANE_SLOTS.saturating_mul(wakers.len() as u32));
-        let (to_cores, lanes) = wakers
+        let (to, from_cores) = channel_from_core(CHANNEL_SLOTS.saturating_mul(wakers.len() as u32));
+        let (to_cores, channels) = wakers
             .iter()
             .map(|waker| {
-                let (to_core, from) = lane_to_core(LANE_SLOTS, waker);
-                (to_core, TierLanes { to: to.clone(), from })
+                let (to_core, from) = channel_to_core(CHANNEL_SLOTS, waker);
+                (to_core, TierChannels { to: to.clone(), from })
             })
             .unzip();
         let (to_tier, orders) = mpsc::channel(ORDERS_MAX);
@@ -86,7 +86,7 @@ impl TierLink {
             catalog_changed: Arc::clone(&link.catalog_changed),
         };
         tokio::spawn(reporter.run());
-        Ok((link, lanes))
+        Ok((link, channels))
     }
 
     /// Passes on new routes. A change of the cluster's stores always comes with some.
@@ -113,8 +113,13 @@ struct Reporter {
 impl Reporter {
     async fn run(mut self) -> Option<()> {
         loop {
-            let report =
-                self.overview.wait_for(|own| own.report != TierReport::default()).await.ok()?.report.clone();
+            let report = self
+                .overview
+                .wait_for(|overview| overview.report != TierReport::default())
+                .await
+                .ok()?
+                .report
+                .clone();
             let api = self.api.wait_for(Option::is_some).await.ok()?.clone()?;
             let earliest = tokio::time::Instant::now() + REPORT_GAP;
             let Ok(orders) = api.report_tiers(self.node.as_str(), &report).await else {

@@ -14,8 +14,8 @@ use rand::rngs::OsRng;
 
 use super::config::Settings;
 use super::ready_file::{create_dirs, write_private};
+use crate::admin_messages::CoreLimits;
 use crate::session::STREAMS_FIRST;
-use crate::snapshot::CoreLimits;
 
 /// The key file in the data directory.
 const KEY_FILE: &str = "quic-keys";

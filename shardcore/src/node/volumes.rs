@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use super::config::Settings;
 use super::ready_file::write_private;
 use super::volume_counter::{self, Stored, VolumeCounter};
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
 
 /// In `data_dir`: the storage directories, one per line. Older releases read it too.
 const PATHS_FILE: &str = "storage-folders";
@@ -99,7 +99,7 @@ impl Volumes {
     }
 
     /// What the broker presents when it registers. Without logs it may join any cluster.
-    pub fn identity(&self, process: u64, logs: &LogBook) -> NodeIdentity {
+    pub fn identity(&self, process: u64, logs: &LogRegistry) -> NodeIdentity {
         let incarnations: BTreeSet<u64> = logs.keys().map(|key| key.incarnation.0).collect();
         let clusters = self.labels.values().filter_map(|label| label.cluster_id.clone());
         let volume = |(root, label): (&PathBuf, &Label)| NodeVolume {

@@ -17,6 +17,7 @@ mod tests;
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Ordering;
+use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 use std::rc::Rc;
 use std::time::Duration;
@@ -28,7 +29,7 @@ use felix_runtime::failpoint;
 use felix_wire::id::Offset;
 use object_store::PutMode;
 use object_store::path::Path;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 
 use super::bucket::{Bucket, from_document, to_document};
@@ -36,7 +37,7 @@ use super::cache::Cache;
 use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
 use super::uploads::UploadSettings;
-use crate::store::history::Filter;
+use crate::logs::history::Filter;
 pub use compact::Rewrite;
 pub use relocate::Destination;
 pub use repair::{Salvaged, gap};
@@ -59,6 +60,8 @@ pub struct Archive {
     manifest: RefCell<Rc<Manifest>>,
     /// No writer is known to have left objects that the manifest does not list.
     tidy: Cell<bool>,
+    /// The version whose objects were listed last. What was ahead of it then is still ahead.
+    listed: Cell<u64>,
     /// The version whose garbage has been deleted.
     collected: Cell<u64>,
     /// Older versions have been deleted. A bucket with versioning would list a marker for each of them.
@@ -82,6 +85,22 @@ impl Archive {
         Ok(Some(Archive::with(bucket, cache, dir, manifest)))
     }
 
+    /// The manifest with this version, without the listing that would show whether it is the newest.
+    pub async fn manifest_at(bucket: &Bucket, dir: &Path, version: u64) -> Result<Option<Manifest>> {
+        match load(bucket, dir, version).await {
+            Err(Error::Overtaken) => Ok(None),
+            manifest => manifest.map(Some),
+        }
+    }
+
+    /// Whether the store has the known manifest and not its successor. Two reads cost a sixth of a listing. It can miss a
+    /// writer that has deleted the successor but not the known version, so a commit does not rely on it.
+    pub async fn is_unchanged(&self) -> Result<bool> {
+        let known = self.manifest();
+        Ok(self.bucket.get(&manifest_path(&self.dir, known.version + 1)).await?.is_none()
+            && Archive::manifest_at(&self.bucket, &self.dir, known.version).await?.as_ref() == Some(&*known))
+    }
+
     fn with(bucket: &Rc<Bucket>, cache: &Rc<Cache>, dir: Path, manifest: Manifest) -> Rc<Archive> {
         Rc::new(Archive {
             bucket: Rc::clone(bucket),
@@ -89,6 +108,7 @@ impl Archive {
             dir,
             manifest: RefCell::new(Rc::new(manifest)),
             tidy: Cell::new(false),
+            listed: Cell::new(0),
             collected: Cell::new(0),
             oldest: Cell::new(0),
         })
@@ -105,7 +125,7 @@ impl Archive {
         let mut at = records_end.saturating_sub(1).max(start).max(held.start);
         while at < end && end <= held.end {
             let page = if_readable(source(at..end).await)?;
-            let Some(own) = page.first() else { break };
+            let Some(batch) = page.first() else { break };
             let stored = match last {
                 _ if at >= records_end => Some(None),
                 Some(last) if at + 1 == end => Some(Some(last)),
@@ -114,12 +134,12 @@ impl Archive {
                     .map(|batch| fingerprint(batch, at)),
             };
             // A repair or compaction leaves a gap where the log had records.
-            let (head, found) = (own.head(), fingerprint(own, at));
+            let (head, found) = (batch.head(), fingerprint(batch, at));
             let is_gap = head.kind == BatchKind::Skip || head.kept.is_some() && found.is_none();
             if !is_gap && stored.is_some_and(|stored| stored != found) {
                 return Ok(false);
             }
-            let next = own.record_refs().map(|record| record.offset.0).find(|offset| *offset > at);
+            let next = batch.record_refs().map(|record| record.offset.0).find(|offset| *offset > at);
             at = next.unwrap_or(head.end().0).max(at + 1);
         }
         Ok(end <= held.end)
@@ -139,44 +159,60 @@ impl Archive {
         self.bucket.check_writes().await?;
         let base = self.manifest();
         let was_tidy = self.tidy.replace(false);
-        let (mut uploads, mut extents) = (JoinSet::new(), Vec::new());
-        let (mut next, mut end, mut failure) = ((*base).clone(), base.end, None);
-        // A stream that is compacted again later must look at these records too.
-        next.cleaned = None;
+        let (mut uploads, mut objects) = (JoinSet::new(), Vec::<Packed>::new());
+        let (mut unreadable, mut failed) = (None, BTreeMap::new());
         let (began, limits) = (Instant::now(), &self.bucket.uploads);
         let duration = || (APPEND_ROUNDS * limits.latency()).clamp(*APPEND_FOR.start(), *APPEND_FOR.end());
-        while end < until && failure.is_none() && (end == base.end || began.elapsed() < duration()) {
+        let mut object = Packed::at(base.end, base.records_end);
+        while object.extent.end < until && (objects.is_empty() || began.elapsed() < duration()) {
             let slot = limits.slot().await;
-            let mut object = Packed::at(end, next.records_end);
-            object.continues_ms = (end > next.start).then_some(began_ms);
+            failed.extend(std::iter::from_fn(|| uploads.try_join_next()).filter_map(failure_of));
+            if !failed.is_empty() {
+                break;
+            }
+            object.continues_ms = (object.extent.end > base.start).then_some(began_ms);
             // What was read before a failure is still worth committing.
-            failure = object.fill(source, until, limits.settings).await.err();
-            let Packed { mut extent, bytes, .. } = object;
-            if extent.end > end {
-                (end, next.last, next.records_end) = (extent.end, object.last, object.records_end);
-                let (bucket, path) = (Rc::clone(&self.bucket), self.name(&mut extent, &bytes));
-                extents.push(extent);
-                next.add_holes(&object.holes);
-                next.needs_end = next.needs_end.max(object.needs_end);
-                uploads.spawn_local(async move { bucket.upload(&path, bytes.into(), slot).await });
+            unreadable = object.fill(source, until, slot.settings).await.err();
+            if object.extent.end > object.extent.base {
+                let (bucket, bytes) = (Rc::clone(&self.bucket), std::mem::take(&mut object.bytes));
+                let (path, index) = (self.name(&mut object.extent, &bytes), objects.len());
+                uploads.spawn_local(async move { (index, bucket.upload(&path, bytes.into(), slot).await) });
+                let following = Packed::at(object.extent.end, object.records_end);
+                objects.push(std::mem::replace(&mut object, following));
             }
-            while let Some(uploaded) = uploads.try_join_next() {
-                uploaded.expect("an upload does not panic")?;
+            if unreadable.is_some() {
+                break;
             }
         }
-        uploads.join_all().await.into_iter().collect::<Result<()>>()?;
-        for extent in extents {
-            self.push(&mut next, extent).await?;
+        while let Some(uploaded) = uploads.join_next().await {
+            failed.extend(failure_of(uploaded));
         }
-        if was_tidy {
+        // The objects before the first failure are kept.
+        let failed = failed.pop_first();
+        objects.truncate(failed.as_ref().map_or(usize::MAX, |(index, _)| *index));
+        self.commit_objects(objects, was_tidy).await?;
+        self.tidy.set(was_tidy && failed.is_none());
+        failed.map(|(_, error)| error).or(unreadable).map_or(Ok(()), Err)
+    }
+
+    /// Adds objects that have been uploaded to the manifest.
+    async fn commit_objects(&self, objects: Vec<Packed>, is_tidy: bool) -> Result<()> {
+        if objects.is_empty() {
+            return Ok(());
+        }
+        // A stream that is compacted again later must look at these records too.
+        let mut next = Manifest { cleaned: None, ..(*self.manifest()).clone() };
+        for object in objects {
+            (next.last, next.records_end) = (object.last, object.records_end);
+            next.add_holes(&object.holes);
+            next.needs_end = next.needs_end.max(object.needs_end);
+            self.push(&mut next, object.extent).await?;
+        }
+        if is_tidy {
             next.swept = next.end;
         }
-        if next.end > base.end {
-            failpoint::hit("tier.verified");
-            self.commit(next).await?;
-        }
-        self.tidy.set(was_tidy);
-        failure.map_or(Ok(()), Err)
+        failpoint::hit("tier.verified");
+        self.commit(next).await
     }
 
     /// Records when the copy of a compacted stream begins.
@@ -286,9 +322,16 @@ impl Archive {
     async fn newest(&self) -> Result<Rc<Manifest>> {
         let known = self.manifest();
         let newest = Archive::open(&self.bucket, &self.cache, self.dir.clone()).await?;
-        let newest = newest.map(|archive| archive.manifest()).filter(|own| own.descends_from(&known));
+        let newest =
+            newest.map(|archive| archive.manifest()).filter(|manifest| manifest.descends_from(&known));
         newest.ok_or_else(|| missing_manifest(&self.bucket, &self.dir))
     }
+}
+
+/// The index and the error of an upload that has failed.
+fn failure_of(joined: std::result::Result<(usize, Result<()>), JoinError>) -> Option<(usize, Error)> {
+    let (index, result) = joined.expect("an upload does not panic");
+    Some((index, result.err()?))
 }
 
 /// No batches if they are gone or damaged.
@@ -395,6 +438,7 @@ async fn load(bucket: &Bucket, dir: &Path, version: u64) -> Result<Manifest> {
     if let Some(format) = format.filter(|format| *format > u64::from(FORMAT)) {
         return Err(bucket.unavailable(format!("{path} has format {format}; upgrade this broker")));
     }
-    let manifest = from_document::<Manifest>(&bytes).filter(|own| own.version == version && own.is_sound());
+    let manifest = from_document::<Manifest>(&bytes)
+        .filter(|manifest| manifest.version == version && manifest.is_sound());
     manifest.ok_or_else(|| Error::Corrupt(bucket.describe(&path)))
 }

@@ -2,12 +2,14 @@
 //! Invariants: a backup only grows, and has one stream's records without a gap; its descriptor is written last and
 //! deleted first; only the cluster that created it extends it, and another deletes it only on an order that names that
 //! cluster.
-//! Not here: listings (`backup::list`), backups of a whole cluster (`backup::snapshots`).
+//! Not here: deleting (`backup::delete`), listings (`backup::list`), backups of a whole cluster (`backup::snapshots`).
 
+mod delete;
 mod list;
 mod snapshots;
 
 use std::ops::Range;
+use std::pin::pin;
 use std::rc::Rc;
 
 use felix_runtime::failpoint;
@@ -19,17 +21,18 @@ use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 
 use super::archive::{Archive, Salvaged};
-use super::bucket::{Bucket, to_document};
+use super::bucket::{Bucket, OPERATIONS_MAX, to_document};
 use super::cache::Cache;
 use super::error::{Error, Result};
+use super::manifest::Manifest;
 use super::streams::open;
 use super::uploads::OBJECT_BYTES;
 use super::{Tier, layout};
+use crate::admin_messages::Owner;
 use crate::id::ShardId;
-use crate::snapshot::Owner;
 
 /// Backups and manifests that are read at once.
-const READS_AT_ONCE: usize = 16;
+const READS_AT_ONCE: usize = OPERATIONS_MAX;
 
 pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
     let (bucket, key) = (tier.checked_bucket(&task.store).await?, &task.key);
@@ -46,11 +49,11 @@ pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
             })
         }
         StoreAction::Snapshot(action) => snapshots::run(&bucket, action).await,
-        StoreAction::Finish { backup } => {
-            finish(tier, &bucket, key, &backup).await.map(|()| StoreOutcome::Done)
+        StoreAction::Finish { backup, versions } => {
+            finish(tier, &bucket, key, &backup, &versions).await.map(|()| StoreOutcome::Done)
         }
         StoreAction::Delete { backup, made_by } => {
-            delete(tier, &bucket, key, &backup, made_by.as_deref()).await.map(|()| StoreOutcome::Done)
+            delete::delete(tier, &bucket, key, &backup, made_by.as_deref()).await.map(|()| StoreOutcome::Done)
         }
         StoreAction::Verify { backup, shard, from, until } => {
             let found =
@@ -65,54 +68,46 @@ pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
     }
 }
 
-async fn finish(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey, backup: &Backup) -> Result<()> {
-    let dir = layout::backup(key, &backup.name)?;
-    let stored = archives(tier, bucket, &dir, backup.stream.shards).await?;
-    let own = source_of(tier, backup.stream.incarnation);
-    stored.iter().try_for_each(|archive| require_source(archive, &own))?;
-    let holds = |(stored, wanted): (&Rc<Archive>, &BackupShard)| {
-        stored.manifest().start <= wanted.start && wanted.end <= stored.manifest().end
+async fn finish(
+    tier: &Tier,
+    bucket: &Rc<Bucket>,
+    key: &StreamKey,
+    backup: &Backup,
+    versions: &[u64],
+) -> Result<()> {
+    let (dir, expected) = (layout::backup(key, &backup.name)?, source_of(tier, backup.stream.incarnation));
+    let lacks = || Error::Conflict("the store lacks records of this backup; run the backup again".into());
+    let check = async |shard: u32| {
+        let wanted = backup.shards.get(shard as usize).ok_or_else(lacks)?;
+        let holds = |stored: &Manifest| stored.start <= wanted.start && wanted.end <= stored.end;
+        // A backup only grows, so the version that the copy has reported shows that the records are there.
+        let reported = match versions.get(shard as usize) {
+            Some(&version @ 1..) => {
+                Archive::manifest_at(bucket, &layout::shard(&dir, shard), version).await?
+            }
+            _ => None,
+        };
+        let stored = match reported.filter(holds) {
+            Some(manifest) => Rc::new(manifest),
+            None => archive(tier, bucket, &dir, shard).await?.manifest(),
+        };
+        require_source(&stored, &expected)?;
+        if holds(&stored) { Ok(()) } else { Err(lacks()) }
     };
-    if stored.len() != backup.shards.len() || !stored.iter().zip(&backup.shards).all(holds) {
-        return Err(Error::Conflict("the store lacks records of this backup; run the backup again".into()));
+    if backup.shards.len() != backup.stream.shards as usize {
+        return Err(lacks());
     }
+    stream::iter(0..backup.stream.shards).map(&check).buffered(READS_AT_ONCE).try_collect::<()>().await?;
     failpoint::hit("tier.copied");
     bucket.put_verified(&dir.join(layout::BACKUP_FILE), to_document(backup)).await
 }
 
-async fn delete(
-    tier: &Tier,
-    bucket: &Rc<Bucket>,
-    key: &StreamKey,
-    name: &str,
-    made_by: Option<&str>,
-) -> Result<()> {
-    let (dir, names) = (layout::backup(key, name)?, bucket.directories(&layout::backups(key)?).await?);
-    if !names.iter().any(|other| other == name) {
-        return Err(Error::NotFound(format!(
-            "store `{}` has no backup `{name}` of this stream; complete or not, it has [{}]",
-            bucket.name,
-            names.join(", ")
-        )));
-    }
-    let own = tier.routes.borrow().cluster.id.clone();
-    if let Some(maker) = maker(tier, bucket, &dir).await?.filter(|maker| maker != made_by.unwrap_or(&own)) {
-        return Err(Error::Conflict(format!(
-            "the cluster {maker} made this backup, and may still need it; to delete it anyway, pass `--made-by {maker}`"
-        )));
-    }
-    bucket.delete(vec![dir.clone().join(layout::BACKUP_FILE)]).await?;
-    // Manifests go next, so that a later backup under this name never builds on deleted objects.
-    for shard in bucket.directories(&dir).await? {
-        bucket.delete_all(&dir.clone().join(shard).join("manifest")).await?;
-    }
-    bucket.delete_all(&dir).await.map(drop)
-}
-
 /// The cluster that created a backup, if any of its manifests can be read.
 async fn maker(tier: &Tier, bucket: &Rc<Bucket>, dir: &Path) -> Result<Option<String>> {
-    for shard in bucket.directories(dir).await? {
-        match Salvaged::open(bucket, &tier.cache, dir.clone().join(shard), 0).await {
+    let open = async |shard: String| Salvaged::open(bucket, &tier.cache, dir.clone().join(shard), 0).await;
+    let mut shards = pin!(stream::iter(bucket.directories(dir).await?).map(&open).buffered(READS_AT_ONCE));
+    while let Some(opened) = shards.next().await {
+        match opened {
             Ok(Some(found)) => return Ok(Some(cluster_of(&found.archive.manifest().source).to_owned())),
             Ok(None) | Err(Error::Corrupt(_)) => {}
             Err(error) => return Err(error),
@@ -131,10 +126,10 @@ fn cluster_of(source: &str) -> &str {
     source.split_once('.').or(source.rsplit_once('-')).map_or(source, |(cluster, _)| cluster)
 }
 
-fn require_source(archive: &Archive, own: &str) -> Result<()> {
-    match &archive.manifest().source {
-        source if source == own => Ok(()),
-        source if cluster_of(source) == cluster_of(own) => Err(earlier_stream()),
+fn require_source(manifest: &Manifest, expected: &str) -> Result<()> {
+    match &manifest.source {
+        source if source == expected => Ok(()),
+        source if cluster_of(source) == cluster_of(expected) => Err(earlier_stream()),
         source => Err(Error::Conflict(format!(
             "the cluster {} made this backup; choose a new name with --name",
             cluster_of(source)
@@ -185,17 +180,7 @@ impl Leader {
         until: Option<u64>,
     ) -> Result<CopyProgress> {
         let held = tier.shard_offsets(self.core, self.shard).await?;
-        let claim = async |shard| {
-            let dir = layout::shard(backup, shard);
-            Archive::create(bucket, &dir, &self.source).await?;
-            let archive = open(bucket, dir, tier).await?;
-            require_source(&archive, &self.source).map(|()| archive)
-        };
-        // Shard 0 decides whose backup it is, so that a stream with more shards adds none to another's.
-        if self.shard.shard.0 > 0 {
-            claim(0).await?;
-        }
-        let archive = claim(self.shard.shard.0).await?;
+        let archive = self.claim(tier, bucket, backup).await?;
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
         if !archive.is_continued_by(&source, held.clone()).await? {
             return Err(earlier_stream());
@@ -204,11 +189,19 @@ impl Leader {
         if manifest.version == 0 || manifest.extents.is_empty() && manifest.start < held.start {
             archive.trim(held.start).await?;
         }
+        // Each key needs its latest record, even if that was appended after the backup began.
+        let until = || until.unwrap_or(held.end).min(held.end).max(archive.manifest().needs_end);
+        let progress = || CopyProgress {
+            held: extent_of(&archive),
+            until: until(),
+            version: archive.manifest().version,
+        };
+        if archive.manifest().end >= until() && archive.manifest().is_swept() {
+            return Ok(progress());
+        }
         if manifest.extents.is_empty() && tier.routes.borrow().cluster.is_compacted(self.shard.stream) {
             archive.begin(felix_runtime::clock::Clock::start().unix_micros() / 1_000).await?;
         }
-        // Each key needs its latest record, even if that was appended after the backup began.
-        let until = || until.unwrap_or(held.end).min(held.end).max(archive.manifest().needs_end);
         // Cleaning first lets the append record that it is done, so the next step lists only new objects.
         archive.clean().await?;
         match archive.append_to_backup(&source, until().min(held.end)).await {
@@ -220,7 +213,29 @@ impl Leader {
             result => result?,
         }
         archive.clean().await?;
-        Ok(CopyProgress { held: extent_of(&archive), until: until() })
+        Ok(progress())
+    }
+
+    /// Opens the shard's part of a backup, and creates it if there is none.
+    async fn claim(&self, tier: &Tier, bucket: &Rc<Bucket>, backup: &Path) -> Result<Rc<Archive>> {
+        let require_own =
+            |archive: Rc<Archive>| require_source(&archive.manifest(), &self.source).map(|()| archive);
+        let find = async |shard| Archive::open(bucket, &tier.cache, layout::shard(backup, shard)).await;
+        let create = async |shard| {
+            Archive::create(bucket, &layout::shard(backup, shard), &self.source).await?;
+            require_own(open(bucket, layout::shard(backup, shard), tier).await?)
+        };
+        if let Some(archive) = find(self.shard.shard.0).await? {
+            return require_own(archive);
+        }
+        // Shard 0 decides whose backup it is, so that a stream with more shards adds none to another's.
+        if self.shard.shard.0 > 0 {
+            match find(0).await? {
+                Some(first) => require_own(first)?,
+                None => create(0).await?,
+            };
+        }
+        create(self.shard.shard.0).await
     }
 
     async fn repair(&self, tier: &Tier, found: &Salvaged, offsets: Range<u64>) -> Result<VerifyProgress> {
@@ -242,10 +257,7 @@ fn extent_of(archive: &Archive) -> BackupShard {
     BackupShard { start: manifest.start, end: manifest.end, bytes: manifest.summary().bytes }
 }
 
-async fn archives(tier: &Tier, bucket: &Rc<Bucket>, dir: &Path, count: u32) -> Result<Vec<Rc<Archive>>> {
-    let read = async |shard| {
-        let archive = Archive::open(bucket, &tier.cache, layout::shard(dir, shard)).await?;
-        archive.ok_or_else(|| Error::NotFound(format!("{} lacks shard {shard}", bucket.describe(dir))))
-    };
-    stream::iter(0..count).map(&read).buffered(READS_AT_ONCE).try_collect().await
+async fn archive(tier: &Tier, bucket: &Rc<Bucket>, dir: &Path, shard: u32) -> Result<Rc<Archive>> {
+    let archive = Archive::open(bucket, &tier.cache, layout::shard(dir, shard)).await?;
+    archive.ok_or_else(|| Error::NotFound(format!("{} lacks shard {shard}", bucket.describe(dir))))
 }

@@ -1,12 +1,15 @@
-//! The operations on one store, a directory or S3. Scope: one per store, on the tier thread.
-//! Invariants: every operation has a deadline; a write is durable when it returns; an error names the store.
+//! The operations on one store, a directory or a bucket. Scope: one per store, on the tier thread.
+//! Invariants: every operation has a deadline, which grows with its bytes; a throttled request is repeated; a write is durable
+//! when it returns; an error names the store.
 //! Not here: what the objects mean (`archive`).
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,24 +20,31 @@ use felix_wire::control::StoreInfo;
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::local::LocalFileSystem;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode};
+use object_store::{GetResult, ObjectStore, ObjectStoreExt, PutMode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::{OnceCell, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
+use super::clouds::{explain, is_throttled, server_of};
 use super::config::StoreConfig;
 use super::error::{Error, Result};
 use super::identity::ID_FILE;
-use super::uploads::{Slot, UploadSettings, Uploads};
+use super::uploads::{SLOW_AFTER, Slot, UploadSettings, Uploads};
 
+/// For a request, or for the next part of a download.
 const DEADLINE: Duration = Duration::from_secs(60);
+/// The client does not report the progress of an upload, so its deadline assumes this rate.
+const UPLOAD_BYTES_PER_SEC_MIN: u64 = 16 << 10;
+/// A throttled request is repeated this often, after pauses that double.
+const THROTTLED_RETRIES: u32 = 4;
+const THROTTLED_PAUSE: Duration = Duration::from_millis(200);
 /// A store that completes nothing for this long is reported, well before its operations time out.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Downloads in flight for one store.
 pub const DOWNLOADS_MAX: usize = 8;
 /// Operations in flight besides uploads, each of which may take a descriptor. Every shard loads its manifest when a broker starts.
-const OPERATIONS_MAX: usize = 24;
+pub const OPERATIONS_MAX: usize = 24;
 /// Larger than anything that a broker writes.
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
 /// Objects deleted under one deadline.
@@ -48,6 +58,8 @@ pub struct Bucket {
     location: String,
     region: RefCell<String>,
     directory: Option<PathBuf>,
+    /// The host and port of the definition's endpoint.
+    endpoint: RefCell<Option<String>>,
     /// A directory has none until its first use.
     client: RefCell<Option<Arc<dyn ObjectStore>>>,
     /// The id in the store, if the control plane knew none.
@@ -78,6 +90,7 @@ impl Bucket {
             name: info.name,
             location: info.location,
             region: RefCell::new(info.region),
+            endpoint: RefCell::new(server_of(&definition)),
             directory: definition.directory,
             client: RefCell::new(client),
             found_id: RefCell::default(),
@@ -108,6 +121,7 @@ impl Bucket {
     /// Takes another definition of the same place, such as one with new credentials. Operations in flight keep the old one.
     pub fn redefine(&self, config: StoreConfig) {
         self.region.replace(config.info.region);
+        self.endpoint.replace(server_of(&config.definition));
         self.client.replace(config.client);
     }
 
@@ -138,29 +152,66 @@ impl Bucket {
 
     /// [`Bucket::get`] for a caller that limits its own requests.
     pub async fn get_unqueued(&self, path: &Path) -> Result<Option<Bytes>> {
-        let bytes = self
-            .run_unqueued(async |client| match client.get(path).await {
-                Err(object_store::Error::NotFound { .. }) => Ok(None),
-                Ok(object) if object.meta.size > OBJECT_BYTES_MAX => Ok(Some(Bytes::new())),
-                object => object?.bytes().await.map(Some),
-            })
-            .await?;
-        self.read_bytes.update(|sum| sum + bytes.as_ref().map_or(0, |bytes| bytes.len() as u64));
-        Ok(bytes)
+        let Some(object) = self.begin_get(path).await? else { return Ok(None) };
+        if object.meta.size > OBJECT_BYTES_MAX {
+            return Ok(Some(Bytes::new()));
+        }
+        let (size, mut bytes) = (object.meta.size as usize, Vec::new());
+        self.download(object, |chunk| match chunk.len() == size {
+            true => bytes = chunk.into(),
+            false => {
+                bytes.reserve_exact(size.saturating_sub(bytes.len()));
+                bytes.extend_from_slice(&chunk);
+            }
+        })
+        .await?;
+        Ok(Some(bytes.into()))
+    }
+
+    async fn begin_get(&self, path: &Path) -> Result<Option<GetResult>> {
+        self.run_unqueued(DEADLINE, async |client| match client.get(path).await {
+            Err(object_store::Error::NotFound { .. }) => Ok(None),
+            object => object.map(Some),
+        })
+        .await
+    }
+
+    /// Passes on the object's bytes. It times out only if they stop arriving.
+    async fn download(&self, object: GetResult, mut take: impl FnMut(Bytes)) -> Result<()> {
+        // A file's stream has tiny chunks, each read on another thread.
+        let mut chunks = match self.directory {
+            Some(_) => stream::once(object.bytes()).boxed(),
+            None => object.into_stream(),
+        };
+        while let Some(chunk) = self.within(DEADLINE, chunks.next()).await? {
+            let chunk = chunk.map_err(|error| self.unavailable(explain(&error)))?;
+            self.read_bytes.update(|sum| sum + chunk.len() as u64);
+            take(chunk);
+        }
+        Ok(())
     }
 
     /// Returns false if `mode` is `Create` and the object exists.
     pub async fn put(&self, path: &Path, bytes: Bytes, mode: PutMode) -> Result<bool> {
-        let len = bytes.len() as u64;
-        self.require_mounted().await?;
-        let written = self
-            .run(async |client| match client.put_opts(path, bytes.into(), mode.into()).await {
-                Err(object_store::Error::AlreadyExists { .. }) => Ok(false),
-                result => result.map(|_| true),
-            })
-            .await?;
-        self.written_bytes.update(|sum| sum + len);
+        let _permit = self.operations.acquire().await;
+        let written = self.write(path, bytes, mode).await?;
         self.require_mounted().await.map(|()| written)
+    }
+
+    async fn write(&self, path: &Path, bytes: Bytes, mode: PutMode) -> Result<bool> {
+        self.require_mounted().await?;
+        let put = async |client: &dyn ObjectStore| {
+            match client.put_opts(path, bytes.clone().into(), mode.clone().into()).await {
+                // The client reports every conflict like this, such as an immutable blob.
+                Err(object_store::Error::AlreadyExists { .. }) if mode == PutMode::Create => Ok(false),
+                result => result.map(|_| true),
+            }
+        };
+        let len = bytes.len() as u64;
+        let written =
+            self.run_unqueued(DEADLINE + Duration::from_secs(len / UPLOAD_BYTES_PER_SEC_MIN), put).await?;
+        self.written_bytes.update(|sum| sum + len);
+        Ok(written)
     }
 
     /// A write into an empty mount point succeeds, and its file vanishes when the share is mounted again.
@@ -172,7 +223,7 @@ impl Bucket {
             true => Ok(()),
             false => Err(std::io::Error::other(format!("{ID_FILE} is gone; mount the shared directory"))),
         };
-        self.run_unqueued(async |_| Ok(self.on_directory(&Path::from(ID_FILE), check).await)).await?
+        self.within(DEADLINE, self.on_directory(&Path::from(ID_FILE), check)).await?
     }
 
     /// Checks that the store can fence writers and delete, on a scratch object. Every call checks until one has passed.
@@ -183,11 +234,11 @@ impl Bucket {
             let overwrote = create().await?;
             let deleted = self.delete(vec![self.probe.clone()]).await;
             if overwrote {
-                return Err(
-                    self.unavailable("it ignores conditional writes (If-None-Match), which Felix needs")
-                );
+                return Err(self.unavailable(
+                    "it ignores conditional writes (such as If-None-Match), which Felix needs",
+                ));
             }
-            let advice = "Felix must be able to delete objects; if the server lacks bulk deletes, set `bulk_delete = false`";
+            let advice = "Felix must be able to delete objects; if an S3 server lacks bulk deletes, set `bulk_delete = false`";
             deleted.map_err(|error| Error::Unavailable(format!("{error}. {advice}")))?;
             match self.get(&self.probe).await? {
                 Some(_) => Err(self.unavailable(format!("a deleted object is still there. {advice}"))),
@@ -203,10 +254,18 @@ impl Bucket {
         self.write_and_compare(path, bytes, || {}).await
     }
 
-    /// [`Bucket::put_verified`] for an object of records. Its outcome adjusts the concurrency.
+    /// [`Bucket::put_verified`] for an object of records. Its outcome adjusts the concurrency and the size of objects.
     pub async fn upload(&self, path: &Path, bytes: Bytes, mut slot: Slot) -> Result<()> {
         let (began, len) = (Instant::now(), bytes.len());
-        let result = self.write_and_compare(path, bytes, || slot.free_buffer()).await;
+        let result = {
+            let mut upload = pin!(self.write_and_compare(path, bytes, || slot.free_buffer()));
+            loop {
+                match timeout(SLOW_AFTER, &mut upload).await {
+                    Ok(result) => break result,
+                    Err(_) => self.uploads.slowed(),
+                }
+            }
+        };
         match result {
             Ok(()) => self.uploads.completed(&slot, len, began.elapsed()),
             Err(_) => self.uploads.failed(),
@@ -217,28 +276,21 @@ impl Bucket {
     /// Calls `free` once it holds no copy of the object any more.
     async fn write_and_compare(&self, path: &Path, bytes: Bytes, free: impl FnOnce()) -> Result<()> {
         let (len, crc) = (bytes.len() as u64, crc32c::crc32c(&bytes));
-        self.require_mounted().await?;
-        self.run_unqueued(async |client| client.put(path, bytes.into()).await).await?;
-        self.written_bytes.update(|sum| sum + len);
+        self.write(path, bytes, PutMode::Overwrite).await?;
         failpoint::hit("tier.written");
-        let read_back = async |client: &dyn ObjectStore| {
-            let object = match client.get(path).await {
-                Err(object_store::Error::NotFound { .. }) => return Ok(None),
-                Ok(object) if object.meta.size != len => return Ok(None),
-                object => object?,
-            };
-            // A file's stream has tiny chunks, each read on another thread.
-            if self.directory.is_some() {
-                return Ok(Some(crc32c::crc32c(&object.bytes().await?)));
+        let (object, mut found) =
+            (self.begin_get(path).await?.filter(|object| object.meta.size == len), None);
+        if let Some(object) = object {
+            // A file is read whole.
+            if self.directory.is_none() {
+                free();
             }
-            free();
-            let add = async |crc, chunk: Bytes| Ok(crc32c::crc32c_append(crc, &chunk));
-            object.into_stream().try_fold(0, add).await.map(Some)
-        };
-        if self.run_unqueued(read_back).await? != Some(crc) {
+            let found = found.insert(0);
+            self.download(object, |chunk| *found = crc32c::crc32c_append(*found, &chunk)).await?;
+        }
+        if found != Some(crc) {
             return Err(self.unavailable(format!("{path} reads back differently than it was written")));
         }
-        self.read_bytes.update(|sum| sum + len);
         self.require_mounted().await
     }
 
@@ -262,6 +314,8 @@ impl Bucket {
                     .await
             })
             .await?;
+        // Some servers ignore the offset.
+        names.retain(|name| name.as_str() > after);
         names.sort_unstable();
         Ok(names)
     }
@@ -275,34 +329,41 @@ impl Bucket {
     /// Objects that do not exist count as deleted.
     pub async fn delete(&self, paths: Vec<Path>) -> Result<()> {
         for paths in paths.chunks(DELETES_AT_ONCE) {
+            // Some stores take a request for each object, and only those that were throttled are repeated.
+            let left = RefCell::new(BTreeSet::from_iter(paths));
             self.run(async |client| {
-                let mut results = client.delete_stream(stream::iter(paths.to_vec()).map(Ok).boxed());
+                let paths = Vec::from_iter(left.borrow().iter().map(|path| Ok((*path).clone())));
+                let (mut results, mut outcome) = (client.delete_stream(stream::iter(paths).boxed()), Ok(()));
                 while let Some(result) = results.next().await {
-                    if !matches!(result, Err(object_store::Error::NotFound { .. })) {
-                        result?;
+                    match result {
+                        Ok(path) => _ = left.borrow_mut().remove(&path),
+                        Err(object_store::Error::NotFound { .. }) => {}
+                        Err(error) if is_throttled(&error) => outcome = Err(error),
+                        Err(error) => return Err(error),
                     }
+                    self.silent_since.set(Instant::now());
                     failpoint::hit("tier.deleted");
                 }
-                Ok(())
+                outcome
             })
             .await?;
         }
         Ok(())
     }
 
+    /// The first objects below `dir`, at any depth. Those of one directory are adjacent.
+    pub async fn first_objects(&self, dir: &Path) -> Result<Vec<Path>> {
+        self.run(async |client| {
+            client.list(Some(dir)).take(DELETES_AT_ONCE).map_ok(|object| object.location).try_collect().await
+        })
+        .await
+    }
+
     /// Deletes everything in `dir`, and returns whether there was anything.
     pub async fn delete_all(&self, dir: &Path) -> Result<bool> {
         let mut found = false;
         loop {
-            let some = async |client: &dyn ObjectStore| {
-                client
-                    .list(Some(dir))
-                    .take(DELETES_AT_ONCE)
-                    .map_ok(|object| object.location)
-                    .try_collect()
-                    .await
-            };
-            let paths: Vec<Path> = self.run(some).await?;
+            let paths = self.first_objects(dir).await?;
             if paths.is_empty() {
                 return self.on_directory(dir, std::fs::remove_dir_all).await.map(|()| found);
             }
@@ -324,37 +385,53 @@ impl Bucket {
 
     async fn on_directory(&self, dir: &Path, call: fn(PathBuf) -> std::io::Result<()>) -> Result<()> {
         let Some(dir) = self.directory.as_ref().map(|root| root.join(dir.as_ref())) else { return Ok(()) };
-        match tokio::time::timeout(DEADLINE, tokio::task::spawn_blocking(move || call(dir))).await {
+        match timeout(DEADLINE, tokio::task::spawn_blocking(move || call(dir))).await {
             Ok(Ok(Err(error))) if error.kind() != ErrorKind::NotFound => Err(self.unavailable(error)),
             Ok(_) => Ok(()),
             Err(_) => Err(self.unavailable("timed out")),
         }
     }
 
-    async fn run<T>(&self, call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>) -> Result<T> {
+    async fn run<T>(&self, call: impl AsyncFn(&dyn ObjectStore) -> object_store::Result<T>) -> Result<T> {
         let _permit = self.operations.acquire().await;
-        self.run_unqueued(call).await
+        self.run_unqueued(DEADLINE, call).await
     }
 
+    /// Repeats a call while the store throttles it. Each attempt gets the `deadline`.
     async fn run_unqueued<T>(
         &self,
-        call: impl AsyncFnOnce(&dyn ObjectStore) -> object_store::Result<T>,
+        deadline: Duration,
+        call: impl AsyncFn(&dyn ObjectStore) -> object_store::Result<T>,
     ) -> Result<T> {
+        let known = self.client.borrow().clone();
+        let client = match known {
+            Some(client) => client,
+            None => self.within(DEADLINE, self.open_directory()).await??,
+        };
+        let mut pauses = (0..THROTTLED_RETRIES).map(|retry| THROTTLED_PAUSE * (1 << retry));
+        loop {
+            match self.within(deadline, call(&*client)).await? {
+                Err(error)
+                    if is_throttled(&error)
+                        && let Some(pause) = pauses.next() =>
+                {
+                    self.uploads.failed();
+                    sleep(pause.mul_f64(0.5 + rand::random::<f64>())).await;
+                }
+                result => return result.map_err(|error| self.unavailable(explain(&error))),
+            }
+        }
+    }
+
+    /// Waits for the store, which counts as silent meanwhile.
+    async fn within<T>(&self, deadline: Duration, work: impl Future<Output = T>) -> Result<T> {
         if self.is_idle() {
             self.silent_since.set(Instant::now());
         }
         let _in_flight = Rc::clone(&self.in_flight);
-        let work = async {
-            let known = self.client.borrow().clone();
-            let client = match known {
-                Some(client) => client,
-                None => self.open_directory().await?,
-            };
-            let result = call(&*client).await;
-            self.silent_since.set(Instant::now());
-            result.map_err(|error| self.unavailable(explain(&error)))
-        };
-        tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| Err(self.unavailable("timed out")))
+        let result = timeout(deadline, work).await.map_err(|_| self.unavailable("timed out"))?;
+        self.silent_since.set(Instant::now());
+        Ok(result)
     }
 
     /// Runs at first use, so that a hung network file system does not delay the broker's start.
@@ -392,26 +469,10 @@ impl Bucket {
             .map(|c| if c.is_control() { ' ' } else { c })
             .take(ERROR_CHARS_MAX)
             .collect();
-        Error::Unavailable(format!("store `{}` at {}: {why}", self.name, self.location))
+        let endpoint =
+            self.endpoint.borrow().as_ref().map(|own| format!(" (endpoint {own})")).unwrap_or_default();
+        Error::Unavailable(format!("store `{}` at {}: {why}{endpoint}", self.name, self.location))
     }
-}
-
-/// The root cause, without the request's URL and the XML around an S3 error. The client has no typed error for a denied listing.
-fn explain(error: &(dyn std::error::Error + 'static)) -> String {
-    let cause =
-        std::iter::successors(Some(error), |error| error.source()).last().unwrap_or(error).to_string();
-    let Some((_, response)) = cause.split_once("status code: ") else { return cause };
-    let element = |name: &str| Some(response.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
-    let parts: Vec<&str> =
-        [response.split(':').next(), element("Code"), element("Message")].into_iter().flatten().collect();
-    let advice = if element("Code") == Some("InvalidObjectState") {
-        "the bucket has archived the object; restore it, and remove the lifecycle rule: "
-    } else if response.starts_with("401") || response.starts_with("403") {
-        "access denied; check the credentials in offload_stores: "
-    } else {
-        ""
-    };
-    format!("{advice}{}", parts.join(": "))
 }
 
 /// Appends a line with the CRC-32C of `body`.
@@ -437,17 +498,4 @@ pub fn to_document(value: &impl Serialize) -> Bytes {
 
 pub fn from_document<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(unseal(bytes)?).ok()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn an_archived_object_is_not_blamed_on_the_credentials() {
-        let explain = |code: &str| {
-            let body = format!("status code: 403 Forbidden: <Error><Code>{code}</Code></Error>");
-            super::explain(&std::io::Error::other(body))
-        };
-        assert!(explain("InvalidObjectState").starts_with("the bucket has archived the object"));
-        assert!(explain("AccessDenied").starts_with("access denied"));
-    }
 }

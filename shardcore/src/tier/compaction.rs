@@ -24,10 +24,11 @@ pub struct Compactor {
     pass: Option<Pass>,
     /// No pass starts before this time, because the last one failed or met a deduplication id.
     paused: Option<(Instant, Option<Error>)>,
+    has_failed: bool,
 }
 
 struct Pass {
-    _turn: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
     order: Compaction,
     began: Instant,
     phase: Phase,
@@ -44,17 +45,24 @@ impl Compactor {
         &mut self,
         archive: &Archive,
         due: Option<Compaction>,
-        turns: &Arc<Semaphore>,
+        permits: &Arc<Semaphore>,
         local: &impl Source,
     ) -> Result<bool> {
         if let Some((_, error)) = self.paused.as_ref().filter(|(until, _)| Instant::now() < *until) {
             return error.clone().map_or(Ok(false), Err);
         }
-        let Some(pass) = self.pass.take().or_else(|| Pass::start(due?, turns)) else { return Ok(false) };
+        let Some(pass) = self.pass.take().or_else(|| Pass::start(due?, permits)) else {
+            self.has_failed &= due.is_some();
+            return Ok(false);
+        };
         let began = pass.began;
         match self.advance(pass, archive, local).await {
-            Ok(pass) => self.pass = pass,
+            Ok(pass) => {
+                self.has_failed &= pass.is_some();
+                self.pass = pass;
+            }
             Err(error) => {
+                self.has_failed = true;
                 self.paused = Some((Instant::now() + began.elapsed(), Some(error.clone())));
                 return Err(error);
             }
@@ -62,7 +70,12 @@ impl Compactor {
         Ok(true)
     }
 
-    /// Drops the pass, so that other shards get their turn.
+    /// Whether the last pass failed and is still due. The first steps of the next pass may succeed, although it will fail too.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed
+    }
+
+    /// Drops the pass, so that other shards can compact.
     pub fn interrupt(&mut self) {
         self.pass = None;
     }
@@ -106,10 +119,10 @@ impl Compactor {
 }
 
 impl Pass {
-    fn start(order: Compaction, turns: &Arc<Semaphore>) -> Option<Pass> {
-        let turn = Arc::clone(turns).try_acquire_owned().ok()?;
+    fn start(order: Compaction, permits: &Arc<Semaphore>) -> Option<Pass> {
+        let permit = Arc::clone(permits).try_acquire_owned().ok()?;
         let phase = Phase::Survey(Box::new(HistorySurvey::new(order.plan, Epoch(rand::random()))));
-        Some(Pass { _turn: turn, order, began: Instant::now(), phase })
+        Some(Pass { _permit: permit, order, began: Instant::now(), phase })
     }
 }
 

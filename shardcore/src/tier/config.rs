@@ -1,23 +1,17 @@
 //! The object stores that an operator has defined, for this broker or for the cluster.
-//! Invariants: only `credentials = "environment"` lets the S3 client look for credentials, which may query instance metadata;
-//! no error repeats a secret.
+//! Invariants: no error repeats a secret.
+//! Not here: the clients of buckets (`clouds`).
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 
 use felix_wire::control::{DEFAULT_STORE, StoreDefinition, StoreInfo};
 use felix_wire::input::cluster::read_stores;
 use felix_wire::input::excerpt;
-use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey};
-use object_store::prefix::PrefixStore;
-use object_store::{Certificate, ClientOptions, ObjectStore, RetryConfig};
-use reqwest::Url;
+use object_store::ObjectStore;
 
-/// The client's own retries are few, because readers wait for them and uploads are retried anyway.
-const RETRIES: usize = 2;
-const RETRY_FOR: Duration = Duration::from_secs(3);
+use super::clouds;
 
 /// A store, not contacted yet.
 pub struct StoreConfig {
@@ -34,12 +28,12 @@ impl StoreConfig {
         let region = definition.region.clone().unwrap_or_else(|| region.to_owned());
         Ok(StoreConfig {
             info: StoreInfo { name: name.to_owned(), region, location: definition.location() },
-            client: definition.url.as_ref().map(|url| s3(url, &definition)).transpose()?,
+            client: definition.cloud().map(|cloud| clouds::client(cloud, &definition)).transpose()?,
             definition,
         })
     }
 
-    /// `None` for an S3 store.
+    /// `None` for a bucket.
     pub fn directory(&self) -> Option<&Path> {
         self.definition.directory.as_deref()
     }
@@ -78,46 +72,15 @@ fn open_all(stores: BTreeMap<String, StoreDefinition>, region: &str) -> Result<V
     stores.into_iter().map(open).collect()
 }
 
-fn s3(url: &str, store: &StoreDefinition) -> Result<Arc<dyn ObjectStore>, String> {
-    let url = Url::parse(url).map_err(|error| format!("`url`: {error}"))?;
-    let prefix = object_store::path::Path::from_url_path(url.path())
-        .map_err(|_| "`url` must look like s3://bucket or s3://bucket/prefix")?;
-    let mut builder = match (&store.access_key_id, &store.secret_access_key, store.credentials) {
-        (Some(id), Some(secret), None) => {
-            AmazonS3Builder::new().with_access_key_id(id).with_secret_access_key(secret)
-        }
-        (None, None, Some(_)) => AmazonS3Builder::from_env(),
-        _ => return Err("the store has no credentials".to_owned()),
-    };
-    if let Some(pem) = &store.ca {
-        let roots =
-            Certificate::from_pem_bundle(pem.as_bytes()).map_err(|error| format!("ca_file: {error}"))?;
-        // This replaces the options that came from the environment, such as AWS_ALLOW_HTTP.
-        let options = roots.into_iter().fold(ClientOptions::new(), ClientOptions::with_root_certificate);
-        builder = builder.with_client_options(options);
-    }
-    if let Some(endpoint) = &store.endpoint {
-        let url = Url::parse(endpoint).map_err(|error| format!("`endpoint`: {error}"))?;
-        builder = builder.with_allow_http(url.scheme() == "http");
-        builder = builder.with_endpoint(url.as_str().trim_end_matches('/'));
-    }
-    if let Some(region) = &store.s3_region {
-        builder = builder.with_region(region);
-    }
-    if let Some(bulk) = store.bulk_delete {
-        builder = builder.with_config(AmazonS3ConfigKey::DisableBulkDelete, (!bulk).to_string());
-    }
-    let retry = RetryConfig { max_retries: RETRIES, retry_timeout: RETRY_FOR, ..RetryConfig::default() };
-    let client = builder.with_bucket_name(url.host_str().unwrap_or_default()).with_retry(retry).build();
-    Ok(Arc::new(PrefixStore::new(client.map_err(|error| error.to_string())?, prefix)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     const S3: &str = "[a]\nurl = 's3://b/p/'\nendpoint = 'http://127.0.0.1:1'\n";
     const KEYS: &str = "access_key_id = 'id'\nsecret_access_key = 'hunter2'\n";
+    const AZURE: &str = "[a]\nurl = 'az://c/p'\nendpoint = 'http://127.0.0.1:1'\naccount = 'acme'\n";
+    const GOOGLE: &str = "[a]\nurl = 'gs://b'\nendpoint = 'http://127.0.0.1:1'\n";
+    const GOOGLE_KEY: &str = r#"{"private_key": "hunter2", "private_key_id": "1", "client_email": "a@b"}"#;
 
     fn parse(text: &str, base: &Path, region: &str) -> Result<Vec<StoreConfig>, String> {
         open_all(felix_wire::input::cluster::parse_stores(text, base)?, region)
@@ -140,8 +103,21 @@ mod tests {
             (format!("{S3}{KEYS}bucket = 'b'"), "unknown field `bucket`"),
             (format!("[a]\nurl = 's3://id:hunter2@b'\n{KEYS}"), "must look like s3://bucket"),
             (format!("[a]\nurl = 's3://b'\nendpoint = 'host:9000'\n{KEYS}"), "must look like https://host"),
-            (format!("[a]\ndirectory = '/a'\n{KEYS}"), "takes no S3 settings"),
+            (format!("[a]\ndirectory = '/a'\n{KEYS}"), "takes no key but"),
             (format!("{S3}{KEYS}ca_file = '/dev/null'"), "no PEM certificate"),
+            (AZURE.to_owned(), "set one of `account_key`"),
+            (format!("{AZURE}{KEYS}"), "need an s3:// URL"),
+            (format!("{AZURE}account_key = 'AccountName=a;AccountKey=hunter2'"), "not a connection string"),
+            (format!("{AZURE}account_key = 'hunter2='"), "`account_key` is not valid"),
+            (format!("{AZURE}sas_token = 'https://a/c?sig=hunter2'"), "without the URL"),
+            (format!("{AZURE}sas_token = 'sig=hunter2&x'"), "`sas_token` is not valid"),
+            (AZURE.replace("acme", "a.example/") + "sas_token = 'sig=hunter2'", "set `account`"),
+            (format!("{S3}{KEYS}account = 'acme'"), "need an az:// URL"),
+            (GOOGLE.to_owned(), "set either `service_account_file`"),
+            (format!("{GOOGLE}service_account_file = '/dev/null'"), "the JSON key of a service account"),
+            (format!("{GOOGLE}service_account_file = '{GOOGLE_KEY}'"), "cannot read `service_account_file`"),
+            (format!("{GOOGLE}service_account_key = '{GOOGLE_KEY}'"), "`service_account_file` is not valid"),
+            (format!("{S3}{KEYS}service_account_file = 'a'"), "needs a gs:// URL"),
             ("[a]\ndirectory = '~/a'".to_owned(), "`~` is not expanded"),
             ("[a]\ndirectory = 's3://b'".to_owned(), "expected a directory"),
             ("['../a']\ndirectory = '/a'".to_owned(), "a name has"),

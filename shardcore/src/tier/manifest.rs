@@ -16,8 +16,8 @@ use felix_logstore::segment::compacted::{Checkpoint, Cleaned};
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
 
+use crate::logs::history::Summary;
 use crate::projection::compact::HistoryCleaned;
-use crate::store::history::Summary;
 
 pub const FORMAT: u32 = 1;
 /// This many extents move into an index, which keeps a manifest small at any length of history.
@@ -136,11 +136,13 @@ impl Manifest {
         let listed: Holes = self.holes.iter().map(|hole| Offset(hole.start)..Offset(hole.end)).collect();
         // Releases up to 0.1.2 listed all of a repair's gap, although the object before its end may have those records.
         let start_of = |hole: &Range<u64>| {
-            let has_more =
-                |own: &&Extent| own.records > listed.count_records(Offset(own.base)..Offset(own.end));
+            let has_more = |extent: &&Extent| {
+                extent.records > listed.count_records(Offset(extent.base)..Offset(extent.end))
+            };
             let first = self.extents.partition_point(|extent| extent.end <= hole.start);
             // An index does not show where its objects end, so none of the holes in it can be trusted.
-            let is_within = |own: &&Extent| own.end < hole.end || own.level > 0 && own.base < hole.end;
+            let is_within =
+                |extent: &&Extent| extent.end < hole.end || extent.level > 0 && extent.base < hole.end;
             let within = self.extents[first..].iter().take_while(is_within);
             within.filter(has_more).last().map_or(hole.start, |extent| extent.end.min(hole.end))
         };
@@ -167,6 +169,11 @@ impl Manifest {
             .iter()
             .try_fold(self.start, |at, extent| (extent.base == at && extent.end > at).then_some(extent.end));
         ends == Some(self.end)
+    }
+
+    /// Whether no interrupted writer can have left objects among its offsets.
+    pub fn is_swept(&self) -> bool {
+        self.garbage.is_empty() && (self.swept >= self.end || self.extents.is_empty())
     }
 
     /// Whether commits can have produced this manifest from `known`.

@@ -1,6 +1,6 @@
 //! The tier thread: everything that touches an object store. Scope: per process.
 //! Owns: the stores, the read cache, one worker for each tiered shard that this broker leads, and the work on whole streams.
-//! Invariants: it shares only lanes with the cores and channels with the admin thread, so a slow store delays neither; each
+//! Invariants: it shares only channels with the cores and the admin thread, so a slow store delays neither; each
 //! read of a core gets exactly one response.
 //! Not here: the cores' side (`host::tier`), the control plane (`node::tier`).
 //!
@@ -11,6 +11,7 @@ mod archive;
 mod backup;
 mod bucket;
 mod cache;
+mod clouds;
 mod compaction;
 pub mod config;
 mod error;
@@ -31,14 +32,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use felix_logstore::record::Batch;
-use felix_runtime::mailbox::{AsyncReceiver, LaneError, LaneSender};
+use felix_runtime::mailbox::{AsyncReceiver, ChannelError, ChannelSender};
 use felix_wire::control::{ClusterStores, StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
 use felix_wire::id::{CoreId, Offset};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 
+use crate::admin_messages::Routes;
 use crate::host::tier::{FromTier, ShardPage, ToTier};
 use crate::id::ShardId;
-use crate::snapshot::Routes;
 use bucket::Bucket;
 use cache::Cache;
 use config::StoreConfig;
@@ -50,12 +51,12 @@ pub use uploads::UploadSettings;
 const FILE_THREADS: usize = 16;
 /// The thread shares CPUs with the pinned cores. This lets them run first, and still leaves it a quarter of a busy CPU.
 const NICENESS: i32 = 5;
-/// How soon a full lane is tried again.
-const LANE_RETRY: Duration = Duration::from_millis(1);
+/// How soon a full channel is tried again.
+const CHANNEL_RETRY: Duration = Duration::from_millis(1);
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
-/// What the thread is started with. It ends when the cores have dropped their lanes.
+/// What the thread is started with. It ends when the cores have dropped their channels.
 pub struct TierArgs {
     /// The broker's own, which override the cluster's of the same name.
     pub stores: Vec<StoreConfig>,
@@ -64,7 +65,7 @@ pub struct TierArgs {
     pub region: String,
     pub cache_bytes: u64,
     pub uploads: UploadSettings,
-    pub to_cores: Vec<LaneSender<FromTier>>,
+    pub to_cores: Vec<ChannelSender<FromTier>>,
     pub from_cores: AsyncReceiver<(CoreId, ToTier)>,
     pub routes: watch::Receiver<Arc<Routes>>,
     pub orders: mpsc::Receiver<Order>,
@@ -116,7 +117,7 @@ pub fn spawn(args: TierArgs) -> std::io::Result<()> {
 struct Tier {
     buckets: RefCell<BTreeMap<String, Rc<Bucket>>>,
     cache: Rc<Cache>,
-    cores: Vec<LaneSender<FromTier>>,
+    cores: Vec<ChannelSender<FromTier>>,
     routes: watch::Receiver<Arc<Routes>>,
     /// What the control plane has recorded, once it has responded.
     store_ids: watch::Sender<Option<StoreIds>>,
@@ -126,7 +127,7 @@ struct Tier {
     /// The overview should be updated now.
     changed: Notify,
     /// Its one permit is the right to compact a history, which takes memory for keys.
-    compaction_turns: Arc<Semaphore>,
+    compaction_permits: Arc<Semaphore>,
 }
 
 impl Tier {
@@ -144,9 +145,9 @@ impl Tier {
     }
 
     async fn send(&self, core: CoreId, mut message: FromTier) {
-        while let Err(LaneError::Full(back)) = self.cores[usize::from(core.0)].try_send(message) {
+        while let Err(ChannelError::Full(back)) = self.cores[usize::from(core.0)].try_send(message) {
             message = back;
-            tokio::time::sleep(LANE_RETRY).await;
+            tokio::time::sleep(CHANNEL_RETRY).await;
         }
     }
 

@@ -21,11 +21,24 @@ use super::{Backoff, Tier, key_of, layout};
 use crate::cluster::TierRoute;
 use crate::host::tier::{FromTier, Status};
 use crate::id::ShardId;
+use crate::logs::history::{Filter, Query, Summary};
 use crate::projection::compact::HistoryCleaned;
-use crate::store::history::{Filter, Query, Summary};
 
 /// A reader gets a retryable error after this long.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
+/// The pause between two audits of a shard is this part (1/n) of the time since its manifest changed, up to the maximum.
+const AUDIT_PAUSE_PART: u32 = 10;
+const AUDIT_PAUSE_MAX: Duration = Duration::from_secs(600);
+
+/// How the store's manifest must be compared with the known one before the next step.
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+enum Audit {
+    #[default]
+    None,
+    /// Reading it is enough, unless it has changed.
+    Read,
+    List,
+}
 
 #[derive(Clone)]
 enum Load {
@@ -51,8 +64,9 @@ pub struct Offload {
     /// The last read that failed, with its offset.
     read_failure: RefCell<Option<(u64, Error)>>,
     probe_due: Cell<bool>,
-    /// The store's manifest must be compared with the known one before the next step.
-    audit_due: Cell<bool>,
+    audit_due: Cell<Audit>,
+    /// The version at the last periodic audit, when that was first seen, and when the next audit may run.
+    audited: Cell<(u64, Instant, Instant)>,
     /// The last comparison found the manifest missing or different.
     doubted: Cell<bool>,
     /// The shard's end when it opened, or the end of a later pass. If the manifest is compacted beyond it, the log has lost
@@ -85,7 +99,8 @@ impl Offload {
             failure: RefCell::default(),
             read_failure: RefCell::default(),
             probe_due: Cell::new(false),
-            audit_due: Cell::new(false),
+            audit_due: Cell::default(),
+            audited: Cell::new((0, Instant::now(), Instant::now())),
             doubted: Cell::new(false),
             surveyed_max: Cell::new(status.end),
         }
@@ -95,7 +110,8 @@ impl Offload {
         match &*self.load.borrow() {
             Load::Open(archive) => {
                 let all = archive.manifest().summary();
-                let cleaned = Some(all.cleaned).filter(|own| own.cleaned.end() <= self.surveyed_max.get());
+                let cleaned =
+                    Some(all.cleaned).filter(|cleaned| cleaned.cleaned.end() <= self.surveyed_max.get());
                 Summary { doubted: self.doubted.get(), cleaned: cleaned.unwrap_or_default(), ..all }
             }
             Load::Forked(archive, end) => {
@@ -159,7 +175,7 @@ impl Offload {
                 }
                 () = work => {}
             }
-            progress.compactor.interrupt();
+            progress.compactor = Compactor::default();
         }
     }
 
@@ -171,18 +187,20 @@ impl Offload {
             self.read_failure.take();
             self.failure.take();
         }
-        self.audit_due.set(true);
+        self.audit_due.set(Audit::List);
         loop {
             status.mark_unchanged();
             match self.round(route, progress, tier).await {
                 Ok(more) => {
-                    backoff.succeeded(&self.failure, &name);
+                    if !progress.compactor.has_failed() {
+                        backoff.succeeded(&self.failure, &name);
+                    }
                     if !more {
                         _ = status.changed().await;
                     }
                 }
                 Err(error) => {
-                    self.audit_due.set(true);
+                    self.audit_due.set(Audit::List);
                     progress.compactor.interrupt();
                     if matches!(*self.load.borrow(), Load::Pending | Load::Absent) {
                         self.load.send_replace(Load::Failed);
@@ -198,7 +216,11 @@ impl Offload {
     async fn round(&self, route: &TierRoute, progress: &mut Progress, tier: &Tier) -> Result<bool> {
         // A blank log is moving past the end that it was given, so that end must stay.
         let pinned = route.tier.read_only || self.status.borrow().blank;
-        let due = !pinned && self.audit_due.take() || !self.is_loaded();
+        let due = match (if pinned { Audit::None } else { self.audit_due.take() }, self.archive()) {
+            (Audit::None, _) => !self.is_loaded(),
+            (Audit::Read, Some(known)) if !self.doubted.get() => known.is_unchanged().await != Ok(true),
+            (Audit::Read | Audit::List, _) => true,
+        };
         let followed = if due { self.follow(route, progress, tier).await } else { Ok(()) };
         if followed.is_ok() || self.is_loaded() {
             self.announce(progress, tier).await;
@@ -261,9 +283,9 @@ impl Offload {
         let due = self.status.borrow().compaction.filter(|due| due.plan.before == self.summary().cleaned);
         let before = archive.manifest().cleaned;
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
-        let stepped = progress.compactor.step(archive, due, &tier.compaction_turns, &source).await?;
-        if let Some(own) = archive.manifest().cleaned.filter(|own| Some(*own) != before) {
-            self.surveyed_max.update(|end| end.max(HistoryCleaned::from(own).cleaned.end()));
+        let stepped = progress.compactor.step(archive, due, &tier.compaction_permits, &source).await?;
+        if let Some(cleaned) = archive.manifest().cleaned.filter(|cleaned| Some(*cleaned) != before) {
+            self.surveyed_max.update(|end| end.max(HistoryCleaned::from(cleaned).cleaned.end()));
         }
         Ok(stepped)
     }
@@ -413,9 +435,16 @@ impl Offload {
         }
     }
 
-    /// Makes the worker compare its manifest with the store's.
+    /// Makes the worker compare its manifest with the store's, less often the longer that has not changed.
     pub fn audit(&self) {
-        self.audit_due.set(true);
+        let ((seen, since, due), now) = (self.audited.get(), Instant::now());
+        let version = self.archive().map_or(0, |archive| archive.manifest().version);
+        if version == seen && now < due {
+            return;
+        }
+        let since = if version == seen { since } else { now };
+        self.audited.set((version, since, now + AUDIT_PAUSE_MAX.min((now - since) / AUDIT_PAUSE_PART)));
+        self.audit_due.update(|due| due.max(Audit::Read));
         self.status.send_modify(|_| {});
     }
 

@@ -16,7 +16,7 @@ use super::config::StoreConfig;
 use super::error::Error;
 use super::supervisor::Running;
 use super::{Backoff, Tier, UploadSettings};
-use crate::snapshot::Routes;
+use crate::admin_messages::Routes;
 
 /// How often a store that has histories is checked again.
 const CHECK_EVERY: Duration = Duration::from_secs(3);
@@ -99,12 +99,13 @@ impl Stores {
             self.defined.remove(name);
             self.tier.buckets.borrow_mut().remove(name);
         }
+        // An operator who has fixed a store sets it again, and waits for a check that is newer than the fix.
+        let is_new_revision = ![0, revision].contains(&self.revision);
         for (name, new) in wanted.into_iter().filter(|(name, _)| !kept.contains(name)) {
-            if self
-                .defined
-                .get(&name)
-                .is_none_or(|store| store.inherited.as_ref().is_some_and(|old| *old != new))
-            {
+            if self.defined.get(&name).is_none_or(|Defined { inherited, check }| {
+                let must_recheck = is_new_revision && check.state.failure.borrow().is_some();
+                inherited.as_ref().is_some_and(|old| *old != new || must_recheck)
+            }) {
                 match StoreConfig::new(&name, new.clone(), &self.region) {
                     Ok(config) => self.define(config, Some(new)),
                     Err(why) => self.reject(name, &why),

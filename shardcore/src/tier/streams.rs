@@ -20,7 +20,7 @@ use super::error::{Error, Result};
 use super::uploads::OBJECT_BYTES;
 use super::{Backoff, Tier, key_of, layout};
 use crate::cluster::TierRoute;
-use crate::store::history::Filter;
+use crate::logs::history::Filter;
 
 const SHARDS_AT_ONCE: usize = 4;
 /// A move stops the uploads after a pass over the shards that was this short, or after this many passes.
@@ -52,10 +52,10 @@ impl Setup {
 
     /// The directory that it is filling, if any.
     pub fn target(&self) -> Option<TierRef> {
-        let own = reference(&self.route);
+        let current = reference(&self.route);
         match self.route.tier.moving.clone().filter(|_| self.leads) {
-            Some(TierMove { store, id }) => Some(TierRef { store, id, ..own }),
-            None => (!self.route.is_ready()).then_some(own),
+            Some(TierMove { store, id }) => Some(TierRef { store, id, ..current }),
+            None => (!self.route.is_ready()).then_some(current),
         }
     }
 

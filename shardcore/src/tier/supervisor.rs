@@ -22,12 +22,12 @@ use super::offload::Offload;
 use super::stores::Stores;
 use super::streams::{self, Setup, reference};
 use super::{Backoff, Order, Overview, Tier, TierArgs, backup, key_of};
+use crate::admin_messages::Owner;
 use crate::cluster::TierRoute;
 use crate::host::tier::{FromTier, ToTier};
 use crate::id::StreamUid;
+use crate::logs::history::{Query, RemoteRead};
 use crate::shard::mail::PageLoss;
-use crate::snapshot::Owner;
-use crate::store::history::{Query, RemoteRead};
 
 const OVERVIEW_EVERY: Duration = Duration::from_millis(500);
 const RECHECK_EVERY: Duration = Duration::from_secs(5);
@@ -75,9 +75,9 @@ pub async fn run(args: TierArgs) {
         pages: RefCell::default(),
         next_token: Cell::new(0),
         changed: Notify::new(),
-        compaction_turns: Arc::new(Semaphore::new(1)),
+        compaction_permits: Arc::new(Semaphore::new(1)),
     });
-    let mut own = Supervisor {
+    let mut supervisor = Supervisor {
         tier: Rc::clone(&tier),
         stores: Stores::new(&tier, args.stores, args.cluster_stores, args.region, uploads),
         shards: BTreeMap::new(),
@@ -88,24 +88,24 @@ pub async fn run(args: TierArgs) {
     let (mut report, mut recheck) = (interval(OVERVIEW_EVERY), interval(RECHECK_EVERY));
     report.set_missed_tick_behavior(MissedTickBehavior::Delay);
     recheck.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    overview.send_replace(own.overview());
+    overview.send_replace(supervisor.overview());
     loop {
         let in_use = !tier.buckets.borrow().is_empty()
-            || !own.shards.is_empty()
+            || !supervisor.shards.is_empty()
             || !overview.borrow().report.problems.is_empty();
         tokio::select! {
             message = from_cores.recv() => match message {
-                Some((core, message)) => own.handle(core, message),
+                Some((core, message)) => supervisor.handle(core, message),
                 None => return,
             },
             changed = routes.changed() => match changed {
-                Ok(()) => own.follow_routes(),
+                Ok(()) => supervisor.follow_routes(),
                 Err(_) => return,
             },
-            Some(order) = orders.recv() => own.obey(order),
-            _ = report.tick(), if in_use => drop(overview.send_replace(own.overview())),
-            () = tier.changed.notified() => drop(overview.send_replace(own.overview())),
-            _ = recheck.tick(), if in_use => own.recheck(),
+            Some(order) = orders.recv() => supervisor.obey(order),
+            _ = report.tick(), if in_use => drop(overview.send_replace(supervisor.overview())),
+            () = tier.changed.notified() => drop(overview.send_replace(supervisor.overview())),
+            _ = recheck.tick(), if in_use => supervisor.recheck(),
         }
     }
 }
@@ -115,8 +115,9 @@ impl Supervisor {
         let tier = Rc::clone(&self.tier);
         match message {
             ToTier::Status { session, shard, status } => {
-                let start =
-                    || Running::start(Offload::new(core, session, shard, *status), |own| own.run(tier));
+                let start = || {
+                    Running::start(Offload::new(core, session, shard, *status), |offload| offload.run(tier))
+                };
                 self.shards.entry((core, session)).or_insert_with(start).state.status.send_replace(*status);
             }
             ToTier::Close { session } => _ = self.shards.remove(&(core, session)),
@@ -153,10 +154,13 @@ impl Supervisor {
             let (store, has_history) = (&route.tier.store, route.is_ready() || route.stream.is_restoring());
             let leads = leads && (has_history || !route.tier.read_only);
             if route.is_ready() && self.tier.find(store).is_some() && checked.insert(store) || leads {
-                let kept =
-                    before.remove(uid).filter(|own| own.state.route == *route && own.state.leads == leads);
+                let kept = before
+                    .remove(uid)
+                    .filter(|running| running.state.route == *route && running.state.leads == leads);
                 let start = || {
-                    Running::start(Setup::new(Arc::clone(route), leads), |own| own.run(Rc::clone(&self.tier)))
+                    Running::start(Setup::new(Arc::clone(route), leads), |setup| {
+                        setup.run(Rc::clone(&self.tier))
+                    })
                 };
                 self.streams.insert(*uid, kept.unwrap_or_else(start));
             }
@@ -174,8 +178,8 @@ impl Supervisor {
             let bucket = route.and_then(|route| self.tier.find(&route.tier.store));
             bucket.is_some_and(|bucket| !bucket.is_silent_for(RECHECK_EVERY / 2))
         };
-        let turn = self.shards.values().cycle().skip(self.audited % self.shards.len().max(1));
-        turn.take(AUDITS_AT_ONCE).filter(responds).for_each(|shard| shard.state.audit());
+        let rotation = self.shards.values().cycle().skip(self.audited % self.shards.len().max(1));
+        rotation.take(AUDITS_AT_ONCE).filter(responds).for_each(|shard| shard.state.audit());
         self.audited += AUDITS_AT_ONCE;
     }
 
@@ -194,9 +198,9 @@ impl Supervisor {
                 self.tier.store_ids.send_replace(Some(store_ids));
                 self.deletions.retain(|order, _| orders.contains(order));
                 for order in orders {
-                    let (tier, own) = (Rc::clone(&self.tier), order.clone());
+                    let (tier, deletion) = (Rc::clone(&self.tier), order.clone());
                     self.deletions.entry(order).or_insert_with(|| {
-                        Running::start(RefCell::default(), |failure| delete(tier, own, failure))
+                        Running::start(RefCell::default(), |failure| delete(tier, deletion, failure))
                     });
                 }
                 self.tier.changed.notify_one();
@@ -216,8 +220,11 @@ impl Supervisor {
                 incarnation: setup.route.stream.incarnation,
                 copied_bytes: setup.copied_bytes.get(),
             });
-        let deleted =
-            self.deletions.iter().filter(|(_, own)| own.task.is_finished()).map(|(order, _)| order.clone());
+        let deleted = self
+            .deletions
+            .iter()
+            .filter(|(_, deletion)| deletion.task.is_finished())
+            .map(|(order, _)| order.clone());
         let report = TierReport {
             // An empty report is not sent.
             revision: if all.is_empty() { 0 } else { TIER_REVISION },
@@ -264,8 +271,8 @@ impl Supervisor {
             let error = setup.failure.borrow().clone().or_else(|| stall(&setup.route))?;
             Some((reference(&setup.route), error, String::new()))
         });
-        let of_deletions = self.deletions.iter().filter_map(|(order, own)| {
-            Some((order.clone(), own.state.borrow().clone()?, "cannot delete the history: ".to_owned()))
+        let of_deletions = self.deletions.iter().filter_map(|(order, deletion)| {
+            Some((order.clone(), deletion.state.borrow().clone()?, "cannot delete the history: ".to_owned()))
         });
         let mut seen = BTreeSet::new();
         let distinct = of_shards

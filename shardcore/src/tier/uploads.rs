@@ -1,5 +1,6 @@
-//! How many uploads one store gets at once, and their memory. Scope: one per store, on the tier thread.
-//! Invariants: the limit rises only when it has been reached and the store is not slowing down; waiting uploads start in order.
+//! How many uploads one store gets at once, their size and their memory. Scope: one per store, on the tier thread.
+//! Invariants: the limit rises above the usual only when it has been reached and the store is not slowing down; on a slow
+//! link, objects shrink until an upload takes a few seconds; waiting uploads start in order.
 //! Not here: the requests (`bucket`).
 
 use std::cell::{Cell, RefCell};
@@ -7,9 +8,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 
-const CONCURRENCY_MIN: usize = 4;
+/// The limit at the start. Only failures and a very slow link lower it.
+const CONCURRENCY_USUAL: usize = 4;
 pub const CONCURRENCY_MAX: usize = 64;
+/// An upload that takes longer reduces the bytes in flight. Several such uploads must fit in one step of a backup.
+pub const SLOW_AFTER: Duration = Duration::from_secs(8);
+/// The size of the first objects, and the least that a slow link reduces it to. Smaller objects cost more requests.
+const OBJECT_BYTES_FIRST: usize = 1 << 20;
+const OBJECT_BYTES_MIN: usize = 256 << 10;
 /// The default of `offload_object_bytes`.
 pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
@@ -34,29 +42,64 @@ impl UploadSettings {
     }
 }
 
-/// Chooses the concurrency from how long full objects take. Sans-io.
+/// Chooses the concurrency and the size of objects from how long uploads take. Sans-io.
 #[derive(Debug)]
 struct Window {
     limit: usize,
+    object_bytes: usize,
+    object_bytes_max: usize,
     /// The time of an upload while the store is not congested.
     baseline: Option<Duration>,
+    slowed_at: Option<Instant>,
 }
 
 impl Window {
+    fn new(object_bytes_max: usize) -> Window {
+        let object_bytes = object_bytes_max.min(OBJECT_BYTES_FIRST);
+        Window { limit: CONCURRENCY_USUAL, object_bytes, object_bytes_max, baseline: None, slowed_at: None }
+    }
+
     /// One step for each upload, so the limit doubles in a round of them.
-    fn completed(&mut self, took: Duration, saturated: bool) {
-        // At the minimum, a slow upload means a slow store rather than congestion.
-        let known = self.baseline.filter(|_| self.limit > CONCURRENCY_MIN);
-        let baseline = *self.baseline.insert(known.map_or(took, |known| known.min(took)));
-        if took > 4 * baseline {
-            self.limit = CONCURRENCY_MIN.max(self.limit - 1);
-        } else if took < 2 * baseline && saturated {
-            self.limit = CONCURRENCY_MAX.min(self.limit + 1);
+    fn completed(&mut self, bytes: usize, took: Duration, saturated: bool) {
+        let has_room = 2 * took < SLOW_AFTER;
+        if self.limit < CONCURRENCY_USUAL {
+            self.limit += usize::from(has_room);
+        } else if bytes >= self.object_bytes && has_room && self.object_bytes < self.object_bytes_max {
+            self.resize(2 * self.object_bytes);
+        } else if bytes >= self.object_bytes {
+            // At the usual limit, a slow upload means a slow store rather than congestion.
+            let known = self.baseline.filter(|_| self.limit > CONCURRENCY_USUAL);
+            let baseline = *self.baseline.insert(known.map_or(took, |known| known.min(took)));
+            if took > 4 * baseline {
+                self.limit = CONCURRENCY_USUAL.max(self.limit - 1);
+            } else if took < SLOW_AFTER.min(2 * baseline) && saturated {
+                self.limit = CONCURRENCY_MAX.min(self.limit + 1);
+            }
         }
     }
 
     fn failed(&mut self) {
-        self.limit = CONCURRENCY_MIN.max(self.limit / 2);
+        self.limit = self.limit.div_ceil(2);
+    }
+
+    /// Halves the bytes in flight, once for all the uploads that are slow at the same time.
+    fn slowed(&mut self, now: Instant) {
+        if self.slowed_at.is_some_and(|at| now < at + SLOW_AFTER) {
+            return;
+        }
+        self.slowed_at = Some(now);
+        if self.limit > CONCURRENCY_USUAL {
+            self.limit = CONCURRENCY_USUAL.max(self.limit / 2);
+        } else if self.object_bytes > OBJECT_BYTES_MIN {
+            self.resize(self.object_bytes / 2);
+        } else {
+            self.failed();
+        }
+    }
+
+    fn resize(&mut self, object_bytes: usize) {
+        (self.object_bytes, self.baseline) =
+            (object_bytes.max(OBJECT_BYTES_MIN).min(self.object_bytes_max), None);
     }
 }
 
@@ -64,6 +107,8 @@ impl Window {
 pub struct Slot {
     _request: OwnedSemaphorePermit,
     buffer: Option<OwnedSemaphorePermit>,
+    /// They give the size of this object.
+    pub settings: UploadSettings,
     /// [`Uploads::saturations`] before this slot was taken.
     saturations: u64,
 }
@@ -92,9 +137,9 @@ impl Uploads {
         let buffers = (settings.memory_bytes / settings.buffer_bytes()).clamp(1, CONCURRENCY_MAX);
         Uploads {
             settings,
-            window: RefCell::new(Window { limit: CONCURRENCY_MIN, baseline: None }),
-            requests: Arc::new(Semaphore::new(CONCURRENCY_MIN)),
-            permits: Cell::new(CONCURRENCY_MIN),
+            window: RefCell::new(Window::new(settings.object_bytes)),
+            requests: Arc::new(Semaphore::new(CONCURRENCY_USUAL)),
+            permits: Cell::new(CONCURRENCY_USUAL),
             buffers: Arc::new(Semaphore::new(buffers)),
             saturations: Cell::new(0),
         }
@@ -117,7 +162,9 @@ impl Uploads {
                 let saturations = self.saturations.get();
                 self.saturations.set(saturations + u64::from(self.requests.available_permits() == 0));
                 let buffer = Arc::clone(&self.buffers).acquire_owned().await.ok();
-                return Slot { _request: request, buffer, saturations };
+                let settings =
+                    UploadSettings { object_bytes: self.window.borrow().object_bytes, ..self.settings };
+                return Slot { _request: request, buffer, settings, saturations };
             }
             self.permits.update(|permits| permits - 1);
             request.forget();
@@ -125,16 +172,20 @@ impl Uploads {
     }
 
     pub fn completed(&self, slot: &Slot, bytes: usize, took: Duration) {
-        if bytes >= self.settings.object_bytes {
-            self.window.borrow_mut().completed(took, self.saturations.get() > slot.saturations);
-        }
+        self.window.borrow_mut().completed(bytes, took, self.saturations.get() > slot.saturations);
         let missing = self.limit().saturating_sub(self.permits.get());
         self.permits.update(|permits| permits + missing);
         self.requests.add_permits(missing);
     }
 
+    /// An upload has failed, or the store has throttled a request.
     pub fn failed(&self) {
         self.window.borrow_mut().failed();
+    }
+
+    /// An upload has been in flight for another [`SLOW_AFTER`].
+    pub fn slowed(&self) {
+        self.window.borrow_mut().slowed(Instant::now());
     }
 }
 
@@ -149,14 +200,14 @@ mod tests {
     /// The limit after a busy while with a store that serves `capacity` uploads at full speed.
     fn settle(window: &mut Window, capacity: usize) -> usize {
         for _ in 0..500 {
-            window.completed(TOOK * window.limit.max(capacity) as u32 / capacity as u32, true);
+            window.completed(OBJECT_BYTES, TOOK * window.limit.max(capacity) as u32 / capacity as u32, true);
         }
         window.limit
     }
 
     #[test]
     fn concurrency_follows_what_the_store_can_serve() {
-        let mut window = Window { limit: CONCURRENCY_MIN, baseline: None };
+        let mut window = Window::new(OBJECT_BYTES);
         assert_eq!(settle(&mut window, 8), 16);
         assert_eq!(settle(&mut window, 1_000), CONCURRENCY_MAX);
         assert_eq!(settle(&mut window, 4), 16);
@@ -166,9 +217,44 @@ mod tests {
 
     #[test]
     fn concurrency_stays_low_without_a_backlog() {
-        let mut window = Window { limit: CONCURRENCY_MIN, baseline: None };
-        (0..100).for_each(|_| window.completed(TOOK, false));
-        assert_eq!(window.limit, CONCURRENCY_MIN);
+        let mut window = Window::new(OBJECT_BYTES);
+        (0..100).for_each(|_| window.completed(OBJECT_BYTES, TOOK, false));
+        assert_eq!(window.limit, CONCURRENCY_USUAL);
+    }
+
+    /// Runs rounds of uploads that share a link. Returns the time of the last one.
+    fn share(window: &mut Window, now: &mut Instant, bytes_per_sec: usize) -> Duration {
+        let mut took = Duration::ZERO;
+        for _ in 0..20 {
+            let (count, bytes) = (window.limit, window.object_bytes);
+            took = Duration::from_secs_f64((count * bytes) as f64 / bytes_per_sec as f64);
+            for period in (1..).map(|n| SLOW_AFTER * n).take_while(|period| *period < took) {
+                (0..count).for_each(|_| window.slowed(*now + period));
+            }
+            *now += took;
+            (0..count).for_each(|_| window.completed(bytes, took, true));
+        }
+        took
+    }
+
+    #[test]
+    fn a_slow_link_gets_smaller_objects_and_then_fewer_until_it_recovers() {
+        let (mut window, mut now) = (Window::new(4 << 20), Instant::now());
+        assert!(share(&mut window, &mut now, 250_000) <= 2 * SLOW_AFTER);
+        assert!(window.object_bytes < 1 << 20 && window.limit >= CONCURRENCY_USUAL, "{window:?}");
+        assert!(share(&mut window, &mut now, 40_000) <= SLOW_AFTER);
+        assert_eq!((window.limit, window.object_bytes), (1, OBJECT_BYTES_MIN));
+        share(&mut window, &mut now, 100_000_000);
+        assert!(window.object_bytes == 4 << 20 && window.limit >= CONCURRENCY_USUAL, "{window:?}");
+    }
+
+    #[test]
+    fn small_uploads_restore_the_concurrency_after_an_outage() {
+        let mut window = Window::new(OBJECT_BYTES);
+        (0..5).for_each(|_| window.failed());
+        assert_eq!(window.limit, 1);
+        (0..10).for_each(|_| window.completed(100, TOOK, true));
+        assert_eq!(window.limit, CONCURRENCY_USUAL);
     }
 
     #[test]

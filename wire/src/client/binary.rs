@@ -11,11 +11,11 @@
 //! head, an unknown kind or unaccounted trailing bytes are `malformed`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
-mod answer;
 mod decode;
 mod encode;
 mod key_heads;
 mod key_request;
+mod key_response;
 mod page;
 
 use bytes::{BufMut, Bytes, BytesMut};
@@ -29,8 +29,8 @@ use crate::flags::Flags;
 use crate::frame::{DecodeError, Frame, FrameHeader, HEADER_LEN};
 use crate::generated::request::felix::request as fb;
 
-pub use answer::{encode_cache_ok, encode_value};
 pub use key_heads::KeyHeads;
+pub use key_response::{encode_cache_ok, encode_value};
 pub use page::{PageRecord, encode_page};
 
 /// The size of the head's length prefix.
@@ -132,7 +132,7 @@ impl<'a> Message<'a> {
     /// # Panics
     /// If the payload length does not fit in 32 bits.
     pub fn encode_binary(&self, out: &mut BytesMut) -> Option<Bytes> {
-        if let Some(tail) = answer::write(self, out).or_else(|| exclusive::encode(self, out)) {
+        if let Some(tail) = key_response::write(self, out).or_else(|| exclusive::encode(self, out)) {
             return Some(tail);
         }
         if annotated::encode_message(self, out) { Some(Bytes::new()) } else { self.encode_verified(out) }

@@ -116,6 +116,18 @@ impl<'a> Entry<'a> {
         bytes.first().is_some_and(|attributes| attributes & HEADERS != 0)
     }
 
+    /// The value of a valid entry's last header with this name, without decoding the rest.
+    #[must_use]
+    #[inline]
+    pub fn header_of(bytes: &'a [u8], name: &str) -> Option<&'a [u8]> {
+        let (&attributes, rest) = bytes.split_first().filter(|_| Entry::has_headers(bytes))?;
+        let mut rest = rest.get(if attributes & EVENT_TIME == 0 { 0 } else { 8 }..)?;
+        if attributes & KEY != 0 {
+            take_field(&mut rest)?;
+        }
+        Headers(take_field(&mut rest)??).iter().filter(|(other, _)| *other == name.as_bytes()).last()?.1
+    }
+
     /// Whether an encoded entry names its publisher.
     #[must_use]
     #[inline]

@@ -48,7 +48,7 @@ pub(super) fn write_message<T: Serialize>(out: &mut BytesMut, name: &str, body: 
 
 /// Appends a value. Our messages have string keys and finite numbers and writing to memory always succeeds, so this
 /// cannot fail.
-fn write_json<T: Serialize + ?Sized>(out: &mut BytesMut, value: &T) {
+pub(super) fn write_json<T: Serialize + ?Sized>(out: &mut BytesMut, value: &T) {
     let written = serde_json::to_writer(out.writer(), value);
     assert!(written.is_ok(), "a message of ours cannot be written as JSON");
 }

@@ -18,6 +18,7 @@ pub mod entry;
 pub mod events;
 mod exclusive;
 pub mod extent;
+pub mod filter;
 pub mod group;
 mod incarnation;
 pub mod inspect;
@@ -33,7 +34,10 @@ pub mod records;
 pub mod reply;
 mod scan;
 pub mod subscribe;
+pub mod timed;
 pub mod topology;
+#[doc(hidden)]
+pub mod trace_context;
 mod write_tag;
 
 use std::borrow::Cow;

@@ -83,6 +83,9 @@ pub struct StreamShardsView {
     /// Private, `LZ4` or `ZSTD`: the stream's codec, if the client offered that codec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub compression: Option<Codec>,
+    /// Private, `POSITIONS`: the name of the stream's codec, if the client did not offer that codec.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_codec: Option<String>,
 }
 
 /// `cache_shards`.

@@ -249,7 +249,8 @@ pub struct CacheView {
     /// The replicas that a shard really has. Present if more than one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
-    /// Whether every live broker routes to it, and its shards are served. Present if the request had `wait_ms`.
+    /// Whether every live broker routes to it, and its shards are served. After a `PATCH`, whether every live broker
+    /// applies the change. Present if the request had `wait_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served: Option<bool>,
 }

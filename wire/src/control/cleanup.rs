@@ -53,7 +53,7 @@ impl CleanupPolicy {
     #[must_use]
     pub fn from_kafka(list: &str) -> Option<CleanupPolicy> {
         let words = || list.split(',').map(str::trim);
-        let has = |word| words().any(|own| own == word);
+        let has = |word| words().any(|listed| listed == word);
         words().all(|word| matches!(word, "compact" | "delete")).then(|| {
             match (has("compact"), has("delete")) {
                 (true, true) => CleanupPolicy::CompactDelete,

@@ -64,7 +64,7 @@ impl FromStr for Compression {
     type Err = String;
 
     fn from_str(name: &str) -> Result<Compression, String> {
-        let found = Compression::ALL.into_iter().find(|own| own.name() == name);
+        let found = Compression::ALL.into_iter().find(|codec| codec.name() == name);
         found.ok_or_else(|| format!("unknown compression `{name}`; use none, lz4 or zstd"))
     }
 }

@@ -128,7 +128,7 @@ impl Grants {
     pub fn keeps(&self, action: Action, earlier: &Grants) -> bool {
         let has_action = |rule: &&(ActionSet, ObjectPattern)| rule.0.meets(ActionSet::of(action));
         let mut earlier = earlier.rules.iter().filter(has_action);
-        earlier.all(|(_, object)| self.rules.iter().filter(has_action).any(|(_, own)| own == object))
+        earlier.all(|(_, object)| self.rules.iter().filter(has_action).any(|(_, granted)| granted == object))
     }
 
     /// Whether some rule gives the action on some object of that family.

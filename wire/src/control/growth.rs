@@ -81,7 +81,7 @@ impl Stream {
     pub fn routed_shards(&self) -> u32 {
         self.growing()
             .filter(|growth| growth.state == GrowthState::Placing)
-            .map_or(self.shards, |own| own.from)
+            .map_or(self.shards, |growth| growth.from)
     }
 
     /// How many shards accept records.

@@ -69,7 +69,7 @@ impl NodeIdentity {
 
     /// The owner of the logs, if it keeps the broker from joining `cluster`.
     pub fn other_owner(&self, cluster: &str) -> Option<&str> {
-        self.clusters.iter().map(String::as_str).find(|own| *own != cluster && !self.adopts(cluster))
+        self.clusters.iter().map(String::as_str).find(|id| *id != cluster && !self.adopts(cluster))
     }
 }
 

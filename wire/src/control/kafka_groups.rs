@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 /// A group's committed offsets: the JSON value of the key `<login namespace>/offsets/<group id>`. The login namespace is
-/// empty for clients that logged in without one.
+/// empty for clients that logged in without one. A coordinator may add the member `leader_epochs`, which other writers drop.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KafkaOffsets {
     /// By `<namespace>/<stream>`.

@@ -1,7 +1,7 @@
 //! `felix join`: adding a machine with a broker and a control-plane instance, and the addresses that clients learn.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
@@ -58,6 +58,12 @@ pub struct MachineCheck {
     /// The stores that running brokers define themselves, so that a new one does not get them. Empty for pods.
     #[serde(default)]
     pub unshared_stores: BTreeSet<String>,
+    /// The address on which the active instance serves metrics, unless that is loopback. Absent for pods.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub metrics_ip: Option<IpAddr>,
+    /// The interval of scheduled backups in seconds, by the name of their store. Empty for pods.
+    #[serde(default)]
+    pub backup_schedules: BTreeMap<String, u64>,
 }
 
 /// The settings of a broker that belong to its machine.

@@ -106,6 +106,23 @@ pub struct DrainStatus {
     pub copy: Option<CopyEstimate>,
 }
 
+/// Response of `GET /v1/nodes/{id}/sync`: what a rolling restart must wait for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+pub struct SyncStatus {
+    /// Shards that lack a replica until this broker has caught up.
+    pub behind: usize,
+    /// Shards that have no majority without this broker until another replica has caught up.
+    pub needed: usize,
+}
+
+/// Whether the query of `/ready` has `in_sync`. Other spellings count too, because ignoring one would remove the guard from a
+/// rolling restart, and `/ready` accepts any query.
+#[must_use]
+pub fn asks_in_sync(query: &str) -> bool {
+    query.to_ascii_lowercase().replace(['_', '-'], "").contains("insync")
+}
+
 impl PlanItem {
     /// The action of an item that needs an operator.
     pub const UNPLACEABLE: &str = "unplaceable";

@@ -90,6 +90,12 @@ pub struct RoutesReport {
     pub process: RandomId,
     /// Every core routes by the assignment changes below this sequence number.
     pub next_seq: u64,
+    /// Every core applies the changes to streams below this sequence number. Older brokers omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub streams_next_seq: Option<u64>,
+    /// The same for caches.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub caches_next_seq: Option<u64>,
 }
 
 /// Response to a [`BrokerReport`].

@@ -21,7 +21,8 @@ impl Retention {
     /// The limits that a broker with these defaults enforces. In the result, `None` means no limit.
     #[must_use]
     pub fn effective(self, defaults: Retention) -> Retention {
-        let limit = |own: Option<u64>, default| own.or(default).filter(|n| (1..Self::UNLIMITED).contains(n));
+        let limit =
+            |value: Option<u64>, default| value.or(default).filter(|n| (1..Self::UNLIMITED).contains(n));
         Retention {
             max_age_seconds: limit(self.max_age_seconds, defaults.max_age_seconds),
             max_size_bytes: limit(self.max_size_bytes, defaults.max_size_bytes),
@@ -45,7 +46,8 @@ pub struct StreamView {
     /// The replicas that a shard really has. Present if more than one was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub copies: Option<u32>,
-    /// Whether every live broker routes to it, and its shards are served. Present if the request had `wait_ms`.
+    /// Whether every live broker routes to it, and its shards are served. After a `PATCH`, whether every live broker
+    /// applies the change. Present if the request had `wait_ms`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub served: Option<bool>,
     /// The bytes copied so far. Present while the stream is being restored.
@@ -63,8 +65,8 @@ impl StreamView {
     /// `defaults` has one entry for each broker that serves the stream.
     pub fn new(stream: Stream, defaults: &[Option<Retention>]) -> StreamView {
         let known = stream.durable && !defaults.is_empty() && !defaults.contains(&None);
-        let strictest = |own: Retention| {
-            let limits = || defaults.iter().flatten().map(|defaults| own.effective(*defaults));
+        let strictest = |retention: Retention| {
+            let limits = || defaults.iter().flatten().map(|defaults| retention.effective(*defaults));
             known.then(|| Retention {
                 max_age_seconds: limits().filter_map(|limit| limit.max_age_seconds).min(),
                 max_size_bytes: limits().filter_map(|limit| limit.max_size_bytes).min(),

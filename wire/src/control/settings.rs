@@ -90,6 +90,28 @@ pub struct StoreDefinition {
     pub credentials: Option<StoreCredentials>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bulk_delete: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub checksum: Option<bool>,
+    /// The Azure storage account.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub account_key: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sas_token: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_account_file: Option<PathBuf>,
+    /// The contents of `service_account_file`, which replace it once the file has been read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service_account_key: Option<String>,
+}
+
+/// The service behind a store's URL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cloud {
+    S3,
+    Azure,
+    Google,
 }
 
 /// Where each broker finds the credentials of a store that has no static ones.
@@ -115,7 +137,24 @@ impl StoreDefinition {
     /// Whether both reach the same objects, as far as their text shows.
     pub fn is_same_place(&self, other: &StoreDefinition) -> bool {
         let endpoint = |store: &Self| store.endpoint.as_ref().map(|url| url.trim_end_matches('/').to_owned());
-        self.location() == other.location() && endpoint(self) == endpoint(other)
+        self.location() == other.location()
+            && endpoint(self) == endpoint(other)
+            && self.account == other.account
+    }
+
+    /// `None` for a directory, or a URL that is not valid.
+    pub fn cloud(&self) -> Option<Cloud> {
+        let url = self.url.as_deref()?;
+        let clouds = [("s3", Cloud::S3), ("az", Cloud::Azure), ("gs", Cloud::Google)];
+        let is_named = |scheme| authority(url, &[scheme]).is_some_and(|bucket| !bucket.contains(':'));
+        clouds.into_iter().find_map(|(scheme, cloud)| is_named(scheme).then_some(cloud))
+    }
+
+    /// Whether it has static credentials.
+    pub fn has_secret(&self) -> bool {
+        let secrets =
+            [&self.secret_access_key, &self.account_key, &self.sas_token, &self.service_account_key];
+        secrets.into_iter().any(Option::is_some)
     }
 
     /// Checks the definition of the store `name` without contacting it.
@@ -127,39 +166,107 @@ impl StoreDefinition {
             .map_err(|_| "a name has 1 to 128 letters, digits, `-`, `_` or `.`")?;
         match (&self.directory, &self.url) {
             (Some(dir), None) if dir.as_os_str().is_empty() || dir.to_string_lossy().contains("://") => {
-                Err("expected a directory; define an S3 store with `url` in offload_stores")
+                Err("expected a directory; define a bucket with `url` in offload_stores")
             }
             (Some(dir), None) => {
                 let plain = Self { region: self.region.clone(), ..Self::in_directory(dir) };
-                if *self == plain { Ok(()) } else { Err("a directory takes no S3 settings") }
+                if *self == plain { Ok(()) } else { Err("a directory takes no key but `region`") }
             }
-            (None, Some(url)) => self.check_s3(url),
+            (None, Some(_)) => self.check_bucket(),
             _ => Err("set either `directory` or `url`"),
         }
     }
 
-    fn check_s3(&self, url: &str) -> Result<(), &'static str> {
-        if authority(url, &["s3"]).is_none_or(|bucket| bucket.contains(':')) {
-            return Err(
-                "`url` must look like s3://bucket or s3://bucket/prefix; the server goes in `endpoint`",
-            );
+    fn check_bucket(&self) -> Result<(), &'static str> {
+        let cloud = self.cloud().ok_or(
+            "`url` must look like s3://bucket, az://container or gs://bucket, with an optional /prefix; the server goes in \
+             `endpoint`",
+        )?;
+        if self.endpoint.as_ref().is_some_and(|url| authority(url, &["http", "https"]).is_none()) {
+            return Err("`endpoint` must look like https://host or http://host:port");
         }
-        let printable = |key: &str| !key.is_empty() && key.bytes().all(|byte| byte.is_ascii_graphic());
+        let has_s3_key =
+            [&self.access_key_id, &self.secret_access_key, &self.s3_region].into_iter().any(Option::is_some)
+                || self.bulk_delete.or(self.checksum).is_some();
+        let has_azure_key =
+            [&self.account, &self.account_key, &self.sas_token].into_iter().any(Option::is_some);
+        let has_google_key = self.service_account_file.is_some() || self.service_account_key.is_some();
+        match cloud {
+            Cloud::Azure | Cloud::Google if has_s3_key => Err(
+                "`access_key_id`, `secret_access_key`, `s3_region`, `bulk_delete` and `checksum` need an s3:// URL",
+            ),
+            Cloud::S3 | Cloud::Google if has_azure_key => {
+                Err("`account`, `account_key` and `sas_token` need an az:// URL")
+            }
+            Cloud::S3 | Cloud::Azure if has_google_key => Err("`service_account_file` needs a gs:// URL"),
+            Cloud::S3 => self.check_s3(),
+            Cloud::Azure => self.check_azure(),
+            Cloud::Google => self.check_google(),
+        }
+    }
+
+    fn check_s3(&self) -> Result<(), &'static str> {
         match (&self.access_key_id, &self.secret_access_key, &self.credentials) {
-            (Some(id), Some(secret), None) if !printable(id) || !printable(secret) => Err(
+            (Some(id), Some(secret), None) if !is_printable(id) || !is_printable(secret) => Err(
                 "`access_key_id` or `secret_access_key` is empty, or contains a space or a non-ASCII character",
             ),
             (Some(_), Some(_), None) | (None, None, Some(_)) => Ok(()),
             _ => Err("set either `access_key_id` and `secret_access_key`, or credentials = \"environment\""),
         }?;
-        if self.endpoint.as_ref().is_some_and(|url| authority(url, &["http", "https"]).is_none()) {
-            return Err("`endpoint` must look like https://host or http://host:port");
-        }
         match self.s3_region.as_ref().is_some_and(|region| check_name(NameKind::Store, region).is_err()) {
             true => Err("`s3_region` must look like eu-west-1"),
             false => Ok(()),
         }
     }
+
+    fn check_azure(&self) -> Result<(), &'static str> {
+        // The account becomes part of a host name.
+        let is_account = |name: &String| {
+            (3..=24).contains(&name.len())
+                && name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9'))
+        };
+        if !self.account.as_ref().is_some_and(is_account) {
+            return Err(
+                "set `account` to the storage account's name, which has 3 to 24 lowercase letters and digits",
+            );
+        }
+        let is_base64 = |key: &str| {
+            let is_digit = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'+' | b'/');
+            !key.is_empty() && key.len().is_multiple_of(4) && key.trim_end_matches('=').bytes().all(is_digit)
+        };
+        match (&self.account_key, &self.sas_token, &self.credentials) {
+            (Some(key), None, None) if !is_base64(key) => {
+                Err("`account_key` must be the key in base64, and not a connection string")
+            }
+            (None, Some(token), None)
+                if !is_printable(token) || !token.contains("sig=") || token.contains("://") =>
+            {
+                Err("`sas_token` must look like sv=...&sig=..., without the URL")
+            }
+            (Some(_), None, None) | (None, Some(_), None) | (None, None, Some(_)) => Ok(()),
+            _ => Err("set one of `account_key`, `sas_token` and credentials = \"environment\""),
+        }
+    }
+
+    fn check_google(&self) -> Result<(), &'static str> {
+        let is_key = |text: &str| {
+            let key: Value = serde_json::from_str(text).unwrap_or_default();
+            ["private_key", "private_key_id", "client_email"]
+                .iter()
+                .all(|field| key.get(field).is_some_and(Value::is_string))
+        };
+        match (&self.service_account_file, &self.service_account_key, &self.credentials) {
+            (None, Some(key), None) if !is_key(key) => {
+                Err("`service_account_file` must be the JSON key of a service account")
+            }
+            (Some(_), None, None) | (None, Some(_), None) | (None, None, Some(_)) => Ok(()),
+            _ => Err("set either `service_account_file` or credentials = \"environment\""),
+        }
+    }
+}
+
+fn is_printable(secret: &str) -> bool {
+    !secret.is_empty() && secret.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
 /// The host and port of a URL that has one of these schemes, and neither credentials nor a query.

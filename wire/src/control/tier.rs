@@ -20,6 +20,8 @@ pub const BACKUP_FORMAT: u32 = 1;
 pub const TIER_REVISION: u32 = 1;
 /// The most [`RestoreSource::gaps`], which the catalog keeps with the stream.
 pub const RESTORE_GAPS_MAX: usize = 1_024;
+/// Begins the failure of a deletion that has made progress, and continues when it is repeated.
+pub const DELETION_UNFINISHED: &str = "the deletion is not finished yet";
 /// Items of each list in a [`TierReport`] or [`TierOrders`].
 pub const TIER_ITEMS_MAX: usize = 256;
 
@@ -151,6 +153,9 @@ pub struct Backup {
 pub struct BackupRequest {
     /// What the last copy step of each shard returned.
     pub shards: Vec<BackupShard>,
+    /// The `version` from each of those steps. Without it, the broker has to list the shard's manifests.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub versions: Vec<u64>,
     #[serde(default)]
     pub groups: Vec<BackupGroup>,
     #[serde(default)]
@@ -203,7 +208,7 @@ pub struct StoreInfo {
     pub name: String,
     /// The Felix region that it counts as.
     pub region: String,
-    /// A directory or an `s3://` URL, without credentials.
+    /// A directory or a URL, without credentials.
     pub location: String,
 }
 
@@ -389,7 +394,12 @@ pub enum StoreAction {
     /// For the shard's leader: copies for a few seconds, up to `until` or else the committed end.
     Copy { backup: String, incarnation: u64, shard: u32, until: Option<u64> },
     /// Checks that the store has every shard up to its end, and writes the descriptor.
-    Finish { backup: Box<Backup> },
+    Finish {
+        backup: Box<Backup>,
+        /// See [`BackupRequest::versions`].
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        versions: Vec<u64>,
+    },
     /// Deletes a backup, complete or not, if this cluster or the cluster `made_by` made it.
     Delete {
         backup: String,
@@ -432,6 +442,9 @@ pub enum StoreOutcome {
 pub struct CopyProgress {
     pub held: BackupShard,
     pub until: u64,
+    /// The version of the shard's manifest, or 0 if the broker does not report it.
+    #[serde(default)]
+    pub version: u64,
 }
 
 /// How far the verification of a shard has come. It is complete when `next` reaches the requested end.

@@ -115,11 +115,14 @@ fn check_shared(name: &str, store: &StoreDefinition) -> Result<(), &'static str>
             Err("expected an absolute path, which all brokers share")
         }
         _ if store.ca_file.is_some() => Err("pass the contents of `ca_file` as `ca`"),
+        _ if store.service_account_file.is_some() => {
+            Err("pass the contents of `service_account_file` as `service_account_key`")
+        }
         _ => Ok(()),
     }
 }
 
-/// Reads an `offload_stores` file and the CA files that it names. Relative paths start at its directory.
+/// Reads an `offload_stores` file and the files that it names. Relative paths start at its directory.
 ///
 /// # Errors
 /// Names the file, the store and what is wrong.
@@ -160,7 +163,13 @@ fn resolve(name: &str, store: &mut StoreDefinition, base: &Path) -> Result<(), S
         store.ca =
             Some(read_certificates(&file).map_err(|why| format!("ca_file {}: {why}", file.display()))?);
     }
-    Ok(())
+    if let Some(file) = store.service_account_file.take() {
+        // The value is not repeated, because it may be the key itself.
+        let key = read_text(base.join(file))
+            .map_err(|error| format!("cannot read `service_account_file`: {error}"))?;
+        store.service_account_key = Some(key);
+    }
+    Ok(store.check(name)?)
 }
 
 /// The certificates in a PEM file.

@@ -6,10 +6,10 @@ use bytes::BufMut;
 use super::ResponseError;
 use crate::Offset;
 
-/// Bytes that one batch may take after conversion.
+/// Bytes that one batch may take as it is sent, and by default after conversion.
 pub const BATCH_BYTES_MAX: usize = 16 << 20;
-/// Records that one batch may contain.
-pub const BATCH_RECORDS_MAX: u32 = 65_536;
+/// Records that one batch may contain. A log needs 16 batches of its own for that many.
+pub const BATCH_RECORDS_MAX: u32 = 1 << 20;
 
 pub(super) const MAGIC: u8 = 2;
 /// Bytes before the first record.
@@ -22,6 +22,24 @@ pub(super) const CRC_END: usize = 21;
 pub(super) const CODEC: u16 = 0b111;
 /// The attribute that gives every record the batch's `max_time_ms`, as its append time.
 pub(super) const APPEND_TIME: u16 = 1 << 3;
+
+/// The Java client's snappy framing starts with a magic of 8 bytes and two version numbers.
+pub(super) const XERIAL_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
+
+/// A codec, numbered as in a batch's attributes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Codec {
+    Gzip = 1,
+    Snappy = 2,
+    Lz4 = 3,
+    Zstd = 4,
+}
+
+impl Codec {
+    /// Every codec, with its name in `compression.type`.
+    pub const NAMED: [(Codec, &str); 4] =
+        [(Codec::Gzip, "gzip"), (Codec::Snappy, "snappy"), (Codec::Lz4, "lz4"), (Codec::Zstd, "zstd")];
+}
 
 /// A batch's header as consumers get it: without a producer or a leader epoch.
 #[derive(Debug)]
@@ -73,10 +91,14 @@ pub struct BatchError {
 }
 
 impl BatchError {
-    pub(super) const TOO_LARGE: BatchError = BatchError {
-        code: ResponseError::MessageTooLarge,
-        message: "the batch exceeds 16 MiB or 65,536 records when uncompressed; send smaller batches",
-    };
+    /// The converted records exceed the reader's limit. A reader with a higher limit may accept them.
+    pub const TOO_LARGE: BatchError = BatchError::too_large(
+        "the batch is too large when uncompressed; the limit is 16 to 64 MiB, depending on the broker's memory",
+    );
+
+    pub(super) const fn too_large(message: &'static str) -> BatchError {
+        BatchError { code: ResponseError::MessageTooLarge, message }
+    }
 
     pub(super) const fn corrupt(message: &'static str) -> BatchError {
         BatchError { code: ResponseError::CorruptMessage, message }

@@ -7,40 +7,37 @@ use std::io::{self, BufRead, Read};
 use bytes::{Buf, Bytes};
 use flate2::bufread::GzDecoder;
 
-use super::batch::{BATCH_BYTES_MAX, BatchError};
+use super::batch::{BatchError, Codec, XERIAL_HEADER};
+use super::lz4;
 
-const PIECE_BYTES: usize = 32 << 10;
-/// An 8 MiB window covers every zstd level up to 19.
-const ZSTD_WINDOW_LOG_MAX: u32 = 23;
-/// The Java client's snappy framing starts with this magic and two version numbers.
-const XERIAL_MAGIC: &[u8] = b"\x82SNAPPY\0";
-const XERIAL_VERSIONS: &[u8] = &[0, 0, 0, 1, 0, 0, 0, 1];
-const XERIAL_HEADER_LEN: usize = 16;
-const LZ4_MAGIC: u32 = 0x184d_2204;
-/// Flags of an lz4 frame.
-const LZ4_INDEPENDENT_BLOCKS: u8 = 1 << 5;
-const LZ4_BLOCK_CHECKSUMS: u8 = 1 << 4;
-const LZ4_CONTENT_SIZE: u8 = 1 << 3;
-const LZ4_CONTENT_CHECKSUM: u8 = 1 << 2;
+pub(super) const PIECE_BYTES: usize = 32 << 10;
+/// Level 22 declares a 128 MiB window, even for a tiny batch. The decoder touches only as much of it as it has output.
+const ZSTD_WINDOW_LOG_MAX: u32 = 27;
+/// The largest window of a stored batch, which covers the levels up to 19. Brokers of earlier releases read no larger one.
+const ZSTD_STORED_WINDOW_LOG: u8 = 23;
+const ZSTD_MAGIC: [u8; 4] = [0x28, 0xb5, 0x2f, 0xfd];
+/// A frame with this flag has no window byte, and its content is its window.
+const ZSTD_SINGLE_SEGMENT: u8 = 1 << 5;
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
+const XERIAL_MAGIC: &[u8] = XERIAL_HEADER.split_at(8).0;
 /// Snappy's densest element expands 3 bytes to 64.
 const SNAPPY_RATIO_MAX: usize = 22;
 
-const CORRUPT: BatchError =
-    BatchError::corrupt("cannot decompress the batch: it is damaged or needs a zstd window above 8 MiB");
-
-/// Numbered as in a batch's attributes.
-#[derive(Clone, Copy)]
-pub(super) enum Codec {
-    Gzip = 1,
-    Snappy = 2,
-    Lz4 = 3,
-    Zstd = 4,
-}
+const CORRUPT: BatchError = BatchError::corrupt("cannot decompress the batch, because it is damaged");
+const WIDE_WINDOW: BatchError = BatchError::too_large("the batch needs a zstd window above 128 MiB");
 
 pub(super) enum Decompressor {
-    Gzip { decoder: GzDecoder<Input>, is_first_member: bool },
-    Snappy { rest: Bytes, framed: bool },
-    Lz4(lz4_flex::frame::FrameDecoder<Input>),
+    /// `is_whole`: nothing follows the first member, or the first stream.
+    Gzip {
+        decoder: GzDecoder<Input>,
+        is_whole: bool,
+    },
+    Snappy {
+        rest: Bytes,
+        framed: bool,
+        is_whole: bool,
+    },
+    Lz4(lz4::Frame),
     Zstd(zstd::stream::read::Decoder<'static, Input>),
 }
 
@@ -48,16 +45,15 @@ impl Decompressor {
     pub(super) fn new(codec: Codec, mut rest: Bytes) -> Result<Decompressor, BatchError> {
         Ok(match codec {
             Codec::Gzip => Self::gzip(rest, true),
-            // This decoder cannot resume after `WouldBlock`, but it returns after every block.
-            Codec::Lz4 => {
-                Self::Lz4(lz4_flex::frame::FrameDecoder::new(Input { rest, allowance: usize::MAX }))
-            }
+            Codec::Lz4 => Self::Lz4(lz4::Frame::new(&rest).map_err(|_| CORRUPT)?),
             Codec::Snappy => {
-                let framed = rest.len() >= XERIAL_HEADER_LEN && rest.starts_with(XERIAL_MAGIC);
-                rest.advance(if framed { XERIAL_HEADER_LEN } else { 0 });
-                Self::Snappy { rest, framed }
+                let framed = skip_xerial_header(&mut rest);
+                Self::Snappy { rest, framed, is_whole: true }
             }
             Codec::Zstd => {
+                if zstd_window(&rest).is_some_and(|window| window > window_byte(ZSTD_WINDOW_LOG_MAX as u8)) {
+                    return Err(WIDE_WINDOW);
+                }
                 let input = Input { rest, allowance: 0 };
                 let mut decoder = zstd::stream::read::Decoder::with_buffer(input).map_err(|_| CORRUPT)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map_err(|_| CORRUPT)?;
@@ -66,22 +62,23 @@ impl Decompressor {
         })
     }
 
-    fn gzip(rest: Bytes, is_first_member: bool) -> Decompressor {
-        Self::Gzip { decoder: GzDecoder::new(Input { rest, allowance: 0 }), is_first_member }
+    fn gzip(rest: Bytes, is_whole: bool) -> Decompressor {
+        Self::Gzip { decoder: GzDecoder::new(Input { rest, allowance: 0 }), is_whole }
     }
 
-    /// Appends the next piece to `out`. Returns the bytes processed, or `None` at the end.
-    pub(super) fn read(&mut self, out: &mut Vec<u8>) -> Result<Option<usize>, BatchError> {
+    /// Appends the next piece to `out`, unless it is a block above `bytes_max`. Returns the bytes processed, or `None` at
+    /// the end.
+    pub(super) fn read(&mut self, out: &mut Vec<u8>, bytes_max: usize) -> Result<Option<usize>, BatchError> {
         let decoder: &mut dyn Read = match self {
             Self::Snappy { rest, .. } if rest.is_empty() => return Ok(None),
-            Self::Snappy { rest, framed } => return snappy_block(rest, *framed, out).map(Some),
-            Self::Lz4(decoder) => {
-                let block = decoder.fill_buf().map_err(|_| CORRUPT)?;
-                let len = block.len();
-                out.extend_from_slice(block);
-                decoder.consume(len);
-                return Ok((len > 0).then_some(len));
+            Self::Snappy { rest, framed, is_whole } => {
+                if *framed && skip_xerial_header(rest) {
+                    *is_whole = false;
+                    return Ok(Some(XERIAL_HEADER.len()));
+                }
+                return snappy_block(rest, *framed, out, bytes_max).map(Some);
             }
+            Self::Lz4(frame) => return frame.read(out).map_err(|_| CORRUPT),
             Self::Gzip { decoder, .. } => {
                 decoder.get_mut().allowance = PIECE_BYTES;
                 decoder
@@ -99,68 +96,71 @@ impl Decompressor {
         }
     }
 
-    /// Continues with the next member of a gzip stream, if there is one.
+    /// Continues with the next member of a gzip stream, if there is one. Like Kafka, it ignores any other trailing bytes.
     fn start_next_member(&mut self) -> bool {
-        let Self::Gzip { decoder, .. } = self else { return false };
+        let Self::Gzip { decoder, is_whole } = self else { return false };
         let rest = std::mem::take(&mut decoder.get_mut().rest);
-        let continues = !rest.is_empty();
+        *is_whole &= rest.is_empty();
+        let continues = rest.starts_with(GZIP_MAGIC);
         if continues {
             *self = Self::gzip(rest, false);
         }
         continues
     }
 
-    /// Whether `body`, which it has read to the end, is one complete frame that every client can decompress.
-    pub(super) fn is_portable(&self, body: &[u8]) -> bool {
+    /// Whether `body`, which it has expanded to `plain_len` bytes, is one complete frame that every client and broker can
+    /// decompress after [`narrow_window`].
+    pub(super) fn is_portable(&self, body: &[u8], plain_len: usize) -> bool {
         match self {
-            Self::Gzip { is_first_member, .. } => *is_first_member,
-            Self::Snappy { framed, .. } => {
-                !framed || body.get(XERIAL_MAGIC.len()..XERIAL_HEADER_LEN) == Some(XERIAL_VERSIONS)
+            Self::Gzip { is_whole, .. } => *is_whole,
+            Self::Snappy { framed, is_whole, .. } => !framed || *is_whole && body.starts_with(XERIAL_HEADER),
+            Self::Lz4(frame) => frame.is_portable(),
+            Self::Zstd(_) => {
+                let is_narrow = plain_len <= 1 << ZSTD_STORED_WINDOW_LOG
+                    || zstd_window(body).is_some_and(|window| window <= window_byte(ZSTD_STORED_WINDOW_LOG));
+                is_narrow && zstd::zstd_safe::find_frame_compressed_size(body) == Ok(body.len())
             }
-            // The decoder also stops at an empty block.
-            Self::Lz4(decoder) => decoder.get_ref().rest.is_empty() && after_lz4_frame(body) == Some(&[]),
-            Self::Zstd(_) => zstd::zstd_safe::find_frame_compressed_size(body) == Ok(body.len()),
-        }
-    }
-
-    /// An estimate of the decoder's own buffers. The libraries do not report them, so it assumes the worst.
-    pub(super) fn held_bytes(&self) -> usize {
-        match self {
-            Self::Snappy { .. } => 0,
-            Self::Gzip { .. } => 64 << 10,
-            // One compressed block and two decompressed ones, of 4 MiB each.
-            Self::Lz4(_) => 12 << 20,
-            Self::Zstd(_) => 1 << ZSTD_WINDOW_LOG_MAX,
         }
     }
 }
 
-/// The bytes after a complete lz4 frame. Its blocks must be independent, because the Java client refuses linked ones.
-fn after_lz4_frame(mut rest: &[u8]) -> Option<&[u8]> {
-    let (magic, flags) = (rest.try_get_u32_le().ok()?, rest.try_get_u8().ok()?);
-    if magic != LZ4_MAGIC || flags & LZ4_INDEPENDENT_BLOCKS == 0 {
-        return None;
-    }
-    let optional = |flag: u8, len: usize| if flags & flag == 0 { 0 } else { len };
-    // The block size and the header's checksum take a byte each.
-    rest = rest.get(2 + optional(LZ4_CONTENT_SIZE, 8)..)?;
-    loop {
-        // The top bit marks an uncompressed block.
-        rest = match rest.try_get_u32_le().ok()? {
-            0 => return rest.get(optional(LZ4_CONTENT_CHECKSUM, 4)..),
-            len => rest.get((len & 0x7fff_ffff) as usize + optional(LZ4_BLOCK_CHECKSUMS, 4)..)?,
-        };
+/// Lowers the window that a portable zstd frame declares to that of a stored batch. No match reaches further back than the
+/// frame has output, and no checksum covers the header.
+pub(super) fn narrow_window(frame: &mut [u8]) {
+    if let Some((window, byte)) = zstd_window(frame).zip(frame.get_mut(ZSTD_MAGIC.len() + 1)) {
+        *byte = window.min(window_byte(ZSTD_STORED_WINDOW_LOG));
     }
 }
 
-fn snappy_block(rest: &mut Bytes, framed: bool, out: &mut Vec<u8>) -> Result<usize, BatchError> {
+/// The byte in which a zstd frame declares its window. A larger byte means a larger window.
+fn zstd_window(frame: &[u8]) -> Option<u8> {
+    let &[flags, window] = frame.strip_prefix(&ZSTD_MAGIC)?.first_chunk()?;
+    (flags & ZSTD_SINGLE_SEGMENT == 0).then_some(window)
+}
+
+const fn window_byte(log: u8) -> u8 {
+    (log - 10) << 3
+}
+
+fn skip_xerial_header(rest: &mut Bytes) -> bool {
+    let is_header = rest.len() >= XERIAL_HEADER.len() && rest.starts_with(XERIAL_MAGIC);
+    rest.advance(if is_header { XERIAL_HEADER.len() } else { 0 });
+    is_header
+}
+
+fn snappy_block(
+    rest: &mut Bytes,
+    framed: bool,
+    out: &mut Vec<u8>,
+    bytes_max: usize,
+) -> Result<usize, BatchError> {
     let block_len = if framed { rest.try_get_u32().map_err(|_| CORRUPT)? as usize } else { rest.len() };
     let block = rest.get(..block_len).ok_or(CORRUPT)?;
     let len = snap::raw::decompress_len(block).map_err(|_| CORRUPT)?;
     if len / SNAPPY_RATIO_MAX > block_len {
         return Err(CORRUPT);
     }
-    if len > BATCH_BYTES_MAX {
+    if len > bytes_max {
         return Err(BatchError::TOO_LARGE);
     }
     let start = out.len();

@@ -8,15 +8,16 @@ use bytes::{Buf, Bytes};
 
 use super::ResponseError;
 use super::batch::{
-    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, BatchHeader, CODEC, CRC_END, HEADER_LEN, LENGTH_END,
-    MAGIC, Producer, take_varint, varint_len,
+    BATCH_BYTES_MAX, BATCH_RECORDS_MAX, BatchError, BatchHeader, CODEC, CRC_END, Codec, HEADER_LEN,
+    LENGTH_END, MAGIC, Producer, take_varint, varint_len,
 };
-use super::decompress::{Codec, Decompressor};
+use super::compress::Compressor;
+use super::decompress::{Decompressor, PIECE_BYTES, narrow_window};
 use super::writer::RecordSize;
 use crate::Offset;
 use crate::client::directive::HEADER_PREFIX;
 use crate::client::{Entry, Headers, RECORD_PREFIX_LEN, Records, RecordsBuilder};
-use crate::compression::{self, Compressed, Format};
+use crate::compression::{self, Compressed, Format, RUN_BYTES_MIN};
 use crate::limits::RECORD_LEN_MAX;
 
 const MAGIC_AT: usize = 16;
@@ -27,9 +28,19 @@ const CONTROL: u16 = 1 << 5;
 const RECORD_LEN_MIN: usize = 7;
 /// How much longer a record with a key and no headers can become, apart from its publisher.
 const RECORD_GROWTH: usize = 10;
+/// Compressing a byte takes as much of a step's budget as converting this many.
+const COMPRESSION_COST: usize = 3;
 
 const MALFORMED: BatchError = BatchError::invalid("a record is malformed");
 const WRONG_COUNT: BatchError = BatchError::invalid("the record count does not match the records");
+const TOO_MANY: BatchError = BatchError::too_large("a batch can have at most 1,048,576 records");
+/// Native subscribers need each record to fit one frame.
+const RECORD_TOO_LARGE: BatchError =
+    BatchError::too_large("a record must be smaller than 16 MiB when uncompressed");
+const NOT_COMPRESSED: BatchError = BatchError {
+    code: ResponseError::UnknownServerError,
+    message: "cannot compress the batch with the topic's compression.type",
+};
 
 /// Reads the one batch that a Produce request carries for a partition.
 pub struct BatchReader {
@@ -40,7 +51,17 @@ pub struct BatchReader {
     decompressor: Option<Box<Decompressor>>,
     /// Decompressed bytes that are not converted yet.
     pending: Vec<u8>,
+    /// The bytes of Kafka records that were converted.
+    plain_len: usize,
     converter: Converter,
+    recoding: Option<Recoding>,
+}
+
+/// The records in the codec of their topic, if that is not the producer's.
+enum Recoding {
+    Plain,
+    Running(Codec, Box<Compressor>),
+    Done(Codec, Vec<u8>),
 }
 
 impl BatchReader {
@@ -62,7 +83,7 @@ impl BatchReader {
             return Err(WRONG_COUNT);
         }
         if count as u32 > BATCH_RECORDS_MAX {
-            return Err(BatchError::TOO_LARGE);
+            return Err(TOO_MANY);
         }
         let producer = (producer.id >= 0).then_some(producer);
         if producer.is_some_and(|producer| producer.epoch < 0 || producer.sequence < 0) {
@@ -71,6 +92,7 @@ impl BatchReader {
         let (records, headers) = Default::default();
         let converter = Converter {
             count: count as u32,
+            bytes_max: BATCH_BYTES_MAX,
             base_time_ms,
             records,
             headers,
@@ -80,7 +102,41 @@ impl BatchReader {
             publisher,
         };
         let body = batch.slice(HEADER_LEN..);
-        Ok(BatchReader { producer, codec, body, decompressor: None, pending: Vec::new(), converter })
+        let (decompressor, pending, plain_len, recoding) = Default::default();
+        Ok(BatchReader { producer, codec, body, decompressor, pending, plain_len, converter, recoding })
+    }
+
+    /// Replaces [`BATCH_BYTES_MAX`] as the limit of the converted records. Conversion holds up to three times as much.
+    #[must_use]
+    pub fn with_bytes_max(mut self, bytes_max: usize) -> BatchReader {
+        self.converter.bytes_max = bytes_max;
+        self
+    }
+
+    /// Converts the batch to a topic's codec, or with `None` to no compression. A small uncompressed batch stays as it is.
+    ///
+    /// # Errors
+    /// The codec cannot allocate its state.
+    pub fn with_codec(mut self, codec: Option<Codec>) -> Result<BatchReader, BatchError> {
+        self.recoding = match codec {
+            _ if codec == self.codec || self.codec.is_none() && self.body.len() < RUN_BYTES_MIN => None,
+            None => Some(Recoding::Plain),
+            Some(codec) => {
+                let Converter { publisher, base_time_ms, .. } = &self.converter;
+                self.converter.is_verbatim = publisher.is_none() && *base_time_ms >= 0;
+                Some(Recoding::Running(codec, Box::new(Compressor::new(codec).map_err(|_| NOT_COMPRESSED)?)))
+            }
+        };
+        Ok(self)
+    }
+
+    /// The size of the batch in its topic's codec, once `step` has returned the records. `None` if it kept its codec.
+    #[must_use]
+    pub fn recoded_len(&self) -> Option<usize> {
+        match self.recoding.as_ref()? {
+            Recoding::Done(_, body) => Some(HEADER_LEN + body.len()),
+            _ => Some(HEADER_LEN + self.plain_len),
+        }
     }
 
     /// The producer, if the batch is idempotent.
@@ -114,46 +170,70 @@ impl BatchReader {
         if self.converter.records.count() != self.converter.count {
             return Err(WRONG_COUNT);
         }
+        if let Some(Recoding::Running(codec, compressor)) =
+            self.recoding.take_if(|recoding| matches!(recoding, Recoding::Running(..)))
+        {
+            self.recoding = Some(Recoding::Done(codec, compressor.finish().map_err(|_| NOT_COMPRESSED)?));
+        }
         Ok(Some(std::mem::take(&mut self.converter.records).finish_annotated()))
     }
 
-    /// The compressed form in which to store the `records` that `step` returned. There is none if the producer did not
-    /// compress them, or if that saved nothing.
+    /// Whether the producer, or else the topic, wants the records compressed.
+    #[must_use]
+    pub fn compresses(&self) -> bool {
+        self.recoding.as_ref().map_or(self.codec.is_some(), |recoding| !matches!(recoding, Recoding::Plain))
+    }
+
+    /// The compressed form in which to store the `records` that `step` returned. Returns `None` unless the reader
+    /// [`compresses`](Self::compresses) and the result is smaller.
     ///
-    /// It is a copy of the producer's batch, with the header that consumers get. If they could not rely on that batch, or
-    /// the records name their publisher, the records are compressed again, and that work is subtracted from `*budget`.
+    /// It is the producer's batch, in the topic's codec and with the header that consumers get. If they could not rely on
+    /// that batch, or the records name their publisher, the records are compressed again, and that work is subtracted from
+    /// `*budget`.
     #[must_use]
     pub fn compressed(&self, records: &Records, budget: &mut usize) -> Option<Compressed> {
-        let (codec, decompressor, run_len) =
-            (self.codec?, self.decompressor.as_ref()?, records.encoded_len());
+        let (codec, body, is_portable) = match &self.recoding {
+            Some(Recoding::Done(codec, body)) => (*codec, &body[..], true),
+            Some(_) => return None,
+            None => {
+                let is_portable = self.decompressor.as_ref()?.is_portable(&self.body, self.plain_len);
+                (self.codec?, &self.body[..], is_portable)
+            }
+        };
         let Converter { count, base_time_ms, max_time_ms, is_verbatim, .. } = self.converter;
-        if !is_verbatim || !decompressor.is_portable(&self.body) {
+        let run_len = records.encoded_len();
+        if !is_verbatim || !is_portable {
             *budget = budget.saturating_sub(run_len);
             return Compressed::new(compression::Codec::Zstd, records.bytes());
         }
-        (HEADER_LEN + self.body.len() < run_len).then(|| {
-            let mut batch = [&[0; HEADER_LEN][..], &self.body].concat();
+        (HEADER_LEN + body.len() < run_len).then(|| {
+            let mut batch = [&[0; HEADER_LEN][..], body].concat();
+            if codec == Codec::Zstd {
+                narrow_window(batch.split_at_mut(HEADER_LEN).1);
+            }
             let (base, attributes, last_delta) = (Offset(0), codec as u16, count - 1);
             BatchHeader { base, attributes, last_delta, count, base_time_ms, max_time_ms }.write(&mut batch);
             Compressed { format: Format::Kafka, bytes: batch.into(), run_len }
         })
     }
 
-    /// An estimate of the memory that conversion holds now, not counting the batch itself.
+    /// The memory of its buffers, not counting the batch itself or the state of a codec.
     #[must_use]
     pub fn held_bytes(&self) -> usize {
-        let decompressor = self.decompressor.as_ref().map_or(0, |decompressor| decompressor.held_bytes());
-        let converter = self.converter.records.encoded_len() + self.converter.headers.capacity();
-        decompressor + self.pending.capacity() + converter
+        self.pending.capacity() + self.converter.records.encoded_len() + self.converter.headers.capacity()
     }
 
     fn step_plain(&mut self, budget: &mut usize) -> Result<bool, BatchError> {
-        let used = self.converter.convert(&self.body, *budget)?;
-        self.body.advance(used);
-        if used < *budget && !self.body.is_empty() {
-            return Err(MALFORMED);
+        while *budget > 0 && !self.body.is_empty() {
+            let most = if self.recoding.is_some() { PIECE_BYTES } else { *budget };
+            let used = self.converter.convert(&self.body, most)?;
+            if used < most && used < self.body.len() {
+                return Err(MALFORMED);
+            }
+            self.plain_len += used;
+            let recoded = Recoding::write(&mut self.recoding, &self.body.split_to(used))?;
+            *budget = budget.saturating_sub(used + recoded);
         }
-        *budget = budget.saturating_sub(used);
         Ok(self.body.is_empty())
     }
 
@@ -163,14 +243,23 @@ impl BatchReader {
             none => none.insert(Box::new(Decompressor::new(codec, self.body.clone())?)),
         };
         while *budget > 0 {
-            let Some(processed) = decompressor.read(&mut self.pending)? else {
+            let Some(processed) = decompressor.read(&mut self.pending, self.converter.bytes_max)? else {
                 return if self.pending.is_empty() { Ok(true) } else { Err(MALFORMED) };
             };
-            *budget = budget.saturating_sub(processed.max(1));
             let used = self.converter.convert(&self.pending, usize::MAX)?;
-            self.pending.drain(..used);
+            self.plain_len += used;
+            let recoded = Recoding::write(&mut self.recoding, self.pending.drain(..used).as_slice())?;
+            *budget = budget.saturating_sub(processed.max(1) + recoded);
         }
         Ok(false)
+    }
+}
+
+impl Recoding {
+    /// Takes Kafka records. Returns the budget that this has used.
+    fn write(recoding: &mut Option<Recoding>, plain: &[u8]) -> Result<usize, BatchError> {
+        let Some(Recoding::Running(_, compressor)) = recoding else { return Ok(0) };
+        compressor.write(plain).map(|()| COMPRESSION_COST * plain.len()).map_err(|_| NOT_COMPRESSED)
     }
 }
 
@@ -213,6 +302,8 @@ fn codec(attributes: u16) -> Result<Option<Codec>, BatchError> {
 struct Converter {
     /// The record count in the batch's header.
     count: u32,
+    /// The limit of `records`.
+    bytes_max: usize,
     base_time_ms: i64,
     publisher: Option<Arc<str>>,
     records: RecordsBuilder,
@@ -220,7 +311,7 @@ struct Converter {
     headers: Vec<u8>,
     has_directives: bool,
     max_time_ms: i64,
-    /// The batch is compressed, and a fetch would encode every record so far just as the producer did.
+    /// The batch is to be compressed, and a fetch would encode every record so far just as the producer did.
     is_verbatim: bool,
 }
 
@@ -229,7 +320,7 @@ impl Converter {
     fn reserve(&mut self, len: usize) {
         let growth = RECORD_GROWTH + self.publisher.as_ref().map_or(0, |name| 4 + name.len());
         let count = (len / RECORD_LEN_MIN).min(self.count as usize);
-        self.records = RecordsBuilder::with_capacity((len + count * growth).min(BATCH_BYTES_MAX));
+        self.records = RecordsBuilder::with_capacity((len + count * growth).min(self.bytes_max));
     }
 
     /// Converts the whole records at the start of `bytes`, stopping after `budget` bytes. Returns the bytes used.
@@ -241,9 +332,7 @@ impl Converter {
                 return if bytes.len() - used < 10 { Ok(used) } else { Err(MALFORMED) };
             };
             let len = usize::try_from(len).map_err(|_| MALFORMED)?;
-            if len > BATCH_BYTES_MAX - self.records.encoded_len() {
-                return Err(BatchError::TOO_LARGE);
-            }
+            self.check_room(len)?;
             let prefix_len = bytes.len() - used - rest.len();
             let Some(record) = rest.split_off(..len) else { break };
             self.is_verbatim &= prefix_len == varint_len(len as i64);
@@ -256,6 +345,16 @@ impl Converter {
         Ok(used)
     }
 
+    /// Checks that another record of `len` bytes is within the limits.
+    #[inline]
+    fn check_room(&self, len: usize) -> Result<(), BatchError> {
+        match len {
+            _ if len > RECORD_LEN_MAX => Err(RECORD_TOO_LARGE),
+            _ if len > self.bytes_max - self.records.encoded_len() => Err(BatchError::TOO_LARGE),
+            _ => Ok(()),
+        }
+    }
+
     fn push(&mut self, mut record: &[u8]) -> Result<(), BatchError> {
         let (len, rest) = (record.len(), &mut record);
         let attributes = *rest.split_off_first().ok_or(MALFORMED)?;
@@ -264,19 +363,15 @@ impl Converter {
         if self.records.count() == self.count {
             return Err(WRONG_COUNT);
         }
-        if take_varint(rest) != Some(self.records.count().into()) {
-            return Err(BatchError::invalid("the offsets in the batch are not consecutive"));
-        }
+        // Like Kafka, this numbers the records itself.
+        self.is_verbatim &= take_varint(rest).ok_or(MALFORMED)? == i64::from(self.records.count());
         let (key, value) = (take_field(rest)?, take_field(rest)?);
-        let room = BATCH_BYTES_MAX - self.records.encoded_len();
         self.headers.clear();
         for _ in 0..take_varint(rest).filter(|count| *count >= 0).ok_or(MALFORMED)? {
             let name = take_field(rest)?.ok_or(MALFORMED)?;
             self.has_directives |= name.starts_with(HEADER_PREFIX);
             Headers::push(&mut self.headers, name, take_field(rest)?);
-            if self.headers.len() > room {
-                return Err(BatchError::TOO_LARGE);
-            }
+            self.check_room(self.headers.len())?;
         }
         if !rest.is_empty() {
             return Err(MALFORMED);
@@ -288,10 +383,7 @@ impl Converter {
             publisher: self.publisher.as_deref().map(str::as_bytes),
             value,
         };
-        // Native subscribers need each record to fit one frame.
-        if RECORD_PREFIX_LEN + entry.encoded_len() > room.min(RECORD_LEN_MAX) {
-            return Err(BatchError::TOO_LARGE);
-        }
+        self.check_room(RECORD_PREFIX_LEN + entry.encoded_len())?;
         // Consumers get the append time instead of a negative one, and some refuse a wide delta or a padded varint.
         self.is_verbatim = self.is_verbatim
             && attributes == 0

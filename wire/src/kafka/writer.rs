@@ -3,8 +3,7 @@
 
 use bytes::{Buf, BufMut, Bytes};
 
-use super::batch::{APPEND_TIME, BatchHeader, CODEC, CRC_END, HEADER_LEN, put_varint, varint_len};
-use super::decompress::Codec;
+use super::batch::{APPEND_TIME, BatchHeader, CODEC, CRC_END, Codec, HEADER_LEN, put_varint, varint_len};
 use crate::Offset;
 use crate::client::Entry;
 use crate::compression::{Compressed, Format};
@@ -49,13 +48,9 @@ impl KeptBatch {
         fetch_version >= FIRST_WITH_ZSTD || !self.has(Codec::Zstd)
     }
 
-    /// Whether it uses the codec that every client includes.
+    /// Whether it is compressed with this codec.
     #[must_use]
-    pub fn is_gzip(&self) -> bool {
-        self.has(Codec::Gzip)
-    }
-
-    fn has(&self, codec: Codec) -> bool {
+    pub fn has(&self, codec: Codec) -> bool {
         self.0.get(CRC_END + 1).is_some_and(|attributes| u16::from(*attributes) & CODEC == codec as u16)
     }
 }

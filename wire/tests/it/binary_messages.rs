@@ -118,8 +118,13 @@ fn a_truncated_head_or_a_truncated_tail_of_declared_length_is_refused() {
         }
         for end in tail..payload.len() {
             checks::binary_message(&payload[..end]);
-            let told = vector.json.contains("group_records");
-            assert_eq!(Message::decode_binary(&payload.slice(..end)).is_err(), told, "{}", vector.name);
+            let is_detected = vector.json.contains("group_records");
+            assert_eq!(
+                Message::decode_binary(&payload.slice(..end)).is_err(),
+                is_detected,
+                "{}",
+                vector.name
+            );
         }
     }
 }
@@ -239,7 +244,7 @@ fn requests_about_keys_are_read_by_those_before_them() {
 
 /// Responses to key requests are encoded from prebuilt heads.
 #[test]
-fn an_answer_about_a_key_is_written_as_the_builder_writes_it() {
+fn a_response_about_a_key_is_written_as_the_builder_writes_it() {
     let numbers = [0, 1, 255, u64::MAX, 0x5265_7175_6573_7421, 0x4e75_6d62_6572_2121, 1 << 63];
     let value = |value: Option<&'static [u8]>, version, request_id| {
         let [tenant_id, namespace, cache, key] = [const { Cow::Borrowed("") }; 4];
@@ -470,9 +475,9 @@ fn a_reader_accepts_binary_frames_only_if_enabled_and_with_no_other_flag() {
         bytes[6..8].copy_from_slice(&flags.to_be_bytes());
         Bytes::from(bytes)
     };
-    let read = |bytes: Bytes, told: bool| -> Frame {
+    let read = |bytes: Bytes, takes_binary: bool| -> Frame {
         let mut reader = FrameReader::new(limits::FRAME_PAYLOAD_MAX);
-        if told {
+        if takes_binary {
             reader.take_binary_messages();
         }
         reader.push(bytes);
@@ -480,8 +485,10 @@ fn a_reader_accepts_binary_frames_only_if_enabled_and_with_no_other_flag() {
     };
     let whole = read(frame.clone(), true);
     assert!(matches!(Message::decode_frame(&whole), Ok(Message::CachePut(_))));
-    for (bytes, told) in [(frame.clone(), false), (with_flags(0x8001), true), (with_flags(0xffff), true)] {
-        let dropped = read(bytes, told);
+    for (bytes, takes_binary) in
+        [(frame.clone(), false), (with_flags(0x8001), true), (with_flags(0xffff), true)]
+    {
+        let dropped = read(bytes, takes_binary);
         assert!(dropped.unknown_flags() && dropped.payload.is_empty(), "{dropped:?}");
     }
     let publish = read(with_flags(0x0001), true);

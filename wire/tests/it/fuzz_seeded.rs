@@ -226,7 +226,7 @@ fn any_event_frame_is_refused_or_survives_being_written() {
 
 /// Runs `check`, which may allocate `bytes_max` in total. Only nextest gives a test its own process, and thus an exact count.
 #[cfg(feature = "kafka")]
-fn capped(bytes_max: usize, check: impl FnOnce()) {
+pub fn capped(bytes_max: usize, check: impl FnOnce()) {
     let region = stats_alloc::Region::new(ALLOCATOR);
     check();
     let bytes = region.change().bytes_allocated;
@@ -243,10 +243,9 @@ fn any_kafka_request_is_refused_or_decoded_in_proportional_memory() {
 #[cfg(feature = "kafka")]
 #[test]
 fn any_kafka_batch_is_refused_or_converted_in_bounded_memory() {
-    // Each input is converted twice, and an lz4 decoder takes up to 16 MiB.
     run_times(
         INPUTS_DEFAULT / 4,
-        |data| capped(40 << 20, || checks::kafka::batch(data)),
+        |data| capped(4 << 20, || checks::kafka::batch(data)),
         &crate::kafka::batches(),
     );
 }

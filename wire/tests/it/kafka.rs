@@ -1,15 +1,16 @@
 //! The Kafka request walker and record codec, checked against `kafka-protocol`.
 
-use std::io::Write;
+use std::io::{Read, Write};
 
 use bytes::Bytes;
 use felix_wire::Offset;
 use felix_wire::client::{Entry, Headers, Records};
 use felix_wire::compression::{Codec, Format};
 use felix_wire::kafka::messages::*;
-use felix_wire::kafka::{APIS, BatchReader, BatchWriter, RequestError, ResponseError, decode};
+use felix_wire::kafka::{self, APIS, BatchReader, BatchWriter, RequestError, ResponseError, decode};
 use kafka_protocol::protocol::{Encodable, Request};
 use kafka_protocol::records::RecordBatchDecoder;
+use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
 
 use crate::checks::kafka::{compressed, convert, seal};
 
@@ -21,7 +22,7 @@ fn versions<R: Request>(all: &mut Vec<(Vec<u8>, usize)>, build: impl Fn(i16) -> 
         .unwrap()
         .versions
         .clone()
-        .filter(|own| *own >= R::VERSIONS.min)
+        .filter(|version| *version >= R::VERSIONS.min)
     {
         let (mut frame, (request, elements)) = (Vec::new(), build(version));
         let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
@@ -76,9 +77,9 @@ fn an_old_commit_keeps_its_fields_and_every_produce_splits_into_its_batches() {
     let felix_wire::kafka::Request::OffsetCommit(commit) = decode(commit.into()).unwrap().request else {
         panic!()
     };
-    let own = &commit.topics[0].partitions[0];
+    let partition = &commit.topics[0].partitions[0];
     assert_eq!(
-        (own.partition_index, own.committed_offset, own.committed_metadata.as_deref()),
+        (partition.partition_index, partition.committed_offset, partition.committed_metadata.as_deref()),
         (2, 9, Some("m"))
     );
     requests().iter().for_each(|(frame, _)| crate::checks::kafka::request(frame));
@@ -275,6 +276,9 @@ fn a_batch_that_some_consumer_would_misread_is_compressed_again() {
     let unended = &lz4[..lz4.len() - 4];
     let mut odd = vec![
         [gzip, &empty_gzip[61..]].concat(),
+        [gzip, &[0; 9][..]].concat(),
+        [&encodings(&plain[..100])[3][..], &encodings(&[&plain[..61], &plain[100..]].concat())[3][61..]]
+            .concat(),
         [zstd, &empty_zstd[61..]].concat(),
         [&xerial[..72], &[2], &xerial[73..]].concat(),
         [lz4, &b"garbage"[..]].concat(),
@@ -292,6 +296,11 @@ fn a_batch_that_some_consumer_would_misread_is_compressed_again() {
         &[len + 8, 0, 0x80, 0x80, 0x80, 0x80, 0x10],
     ];
     odd.extend(starts.map(|start| encodings(&[header, start, rest].concat()).remove(5)));
+    // Kafka numbers the records itself, if they all have the offset 0.
+    let single = batch([entries()[0]]);
+    let unnumbered = [&plain[..61], &single[61..].repeat(300)].concat();
+    assert_eq!(convert(&seal(unnumbered.clone()), 99), Ok(Records::from_entries([entries()[0]; 300])));
+    odd.push(encodings(&unnumbered).remove(1));
     for (case, sent) in odd.into_iter().enumerate() {
         assert_eq!(compressed(&seal(sent), None).unwrap().format, Format::Run(Codec::Zstd), "case {case}");
     }
@@ -319,5 +328,109 @@ fn decompression_stops_at_the_limit() {
     let value = vec![0; 1 << 20];
     for bomb in encodings(&batch([Entry::plain(&value); 17])) {
         assert_eq!(convert(&bomb, 1 << 20).unwrap_err().code, ResponseError::MessageTooLarge);
+        let mut reader = BatchReader::new(bomb.into(), None).unwrap().with_bytes_max(18 << 20);
+        assert_eq!(reader.step(&mut { usize::MAX }).unwrap().unwrap().count(), 17);
+    }
+    let huge = encodings(&batch([Entry::plain(&vec![0; 16 << 20])])).remove(5);
+    let error =
+        BatchReader::new(huge.into(), None).unwrap().with_bytes_max(64 << 20).step(&mut { usize::MAX });
+    assert_eq!(error.unwrap_err().message, "a record must be smaller than 16 MiB when uncompressed");
+}
+
+#[test]
+fn any_encoding_converts_to_any_codec_in_steps() {
+    let plain = batch([entries(); 2_000].concat());
+    let targets = kafka::Codec::NAMED.map(|(codec, _)| Some(codec));
+    for (sent, target) in encodings(&plain).iter().flat_map(|sent| targets.map(|target| (sent, target))) {
+        let mut reader = BatchReader::new(sent.clone().into(), None).unwrap().with_codec(target).unwrap();
+        let records = std::iter::repeat_with(|| reader.step(&mut 10_000).unwrap()).flatten().next().unwrap();
+        let kept = reader.compressed(&records, &mut 0).unwrap();
+        assert_eq!((kept.format, kept.bytes[22]), (Format::Kafka, target.unwrap() as u8));
+        assert_eq!(reader.recoded_len(), (sent[22] != kept.bytes[22]).then_some(kept.bytes.len()));
+        assert_eq!(kept.records(6_000, true), Some(records));
+        assert_eq!(compressed(&kept.bytes, None), Some(kept), "every client can read it");
+    }
+}
+
+/// The batch with another body.
+fn with_body(plain: &[u8], codec: kafka::Codec, body: &[u8]) -> Vec<u8> {
+    seal([&plain[..22], &[codec as u8], &plain[23..61], body].concat())
+}
+
+#[test]
+fn a_wide_zstd_window_is_accepted_but_never_stored() {
+    let with_window = |plain: &[u8], log| {
+        let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+        encoder.window_log(log).and_then(|()| encoder.include_checksum(true)).unwrap();
+        encoder.write_all(&plain[61..]).unwrap();
+        with_body(plain, kafka::Codec::Zstd, &encoder.finish().unwrap())
+    };
+    let small = batch([entries(); 100].concat());
+    for log in [23, 25, 27] {
+        let kept = compressed(&with_window(&small, log), None).unwrap();
+        // The decoder of earlier releases.
+        let (mut decoder, mut read) = (zstd::Decoder::new(&kept.bytes[61..]).unwrap(), Vec::new());
+        decoder.window_log_max(23).and_then(|()| decoder.read_to_end(&mut read)).unwrap();
+        assert_eq!((kept.format, &read[..]), (Format::Kafka, &small[61..]));
+    }
+    let large = batch([Entry::plain(&vec![0; 9 << 20])]);
+    let formats = [23, 27].map(|log| compressed(&with_window(&large, log), None).unwrap().format);
+    assert_eq!(formats, [Format::Kafka, Format::Run(Codec::Zstd)]);
+    assert_eq!(convert(&with_window(&small, 28), 99).unwrap_err().code, ResponseError::MessageTooLarge);
+}
+
+fn lz4_batch(plain: &[u8], frame: FrameInfo) -> Vec<u8> {
+    let mut encoder = FrameEncoder::with_frame_info(frame, Vec::new());
+    encoder.write_all(&plain[61..]).unwrap();
+    with_body(plain, kafka::Codec::Lz4, &encoder.finish().unwrap())
+}
+
+#[test]
+fn an_lz4_batch_takes_the_same_memory_whatever_block_size_it_declares() {
+    let plain = batch([entries(); 50].concat());
+    let held = [BlockSize::Max64KB, BlockSize::Max4MB].map(|size| {
+        let sent = lz4_batch(&plain, FrameInfo::new().block_size(size));
+        let mut reader = BatchReader::new(sent.into(), None).unwrap();
+        // Whatever is zeroed was allocated first.
+        crate::fuzz_seeded::capped(8 * plain.len(), || {
+            assert!(reader.step(&mut { usize::MAX }).unwrap().is_some())
+        });
+        reader.held_bytes()
+    });
+    assert!(held[0] == held[1] && held[1] < 8 * plain.len(), "{held:?}");
+}
+
+#[test]
+fn every_kind_of_lz4_frame_is_read_and_none_is_kept_that_the_library_refuses() {
+    let (zeros, noise) = (
+        vec![0; 200_000],
+        Vec::from_iter((0..40_000_u32).flat_map(|n| crc32c::crc32c(&n.to_le_bytes()).to_le_bytes())),
+    );
+    let timed = |value| Entry { value: Some(value), ..entries()[0] };
+    let mixed = [&[entries(); 1_000].concat()[..], &[timed(&zeros), timed(&noise), timed(&noise[130_000..])]]
+        .concat();
+    let frame = |plain: &[u8], options: u8| {
+        FrameInfo::new()
+            .block_size(if options & 1 == 0 { BlockSize::Max64KB } else { BlockSize::Max4MB })
+            .block_mode(if options & 2 == 0 { BlockMode::Independent } else { BlockMode::Linked })
+            .block_checksums(options & 4 != 0)
+            .content_checksum(options & 8 != 0)
+            .content_size((options & 16 != 0).then_some(plain.len() as u64 - 61))
+    };
+    let (large, small) = (batch(mixed.clone()), batch([entries(); 8].concat()));
+    for options in 0..32 {
+        let sent = lz4_batch(&large, frame(&large, options));
+        assert_eq!(convert(&sent, 10_000), Ok(Records::from_entries(mixed.clone())), "options {options}");
+        assert_eq!(compressed(&sent, None).unwrap().format == Format::Kafka, options & 2 == 0);
+    }
+    for sent in [0, 4, 8, 16].map(|options| lz4_batch(&small, frame(&small, options))) {
+        for bit in 8 * 61..8 * sent.len() {
+            let mut damaged = sent.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            let damaged = seal(damaged);
+            if convert(&damaged, usize::MAX).is_ok() && compressed(&damaged, None).is_some() {
+                assert!(FrameDecoder::new(&damaged[61..]).read_to_end(&mut Vec::new()).is_ok(), "bit {bit}");
+            }
+        }
     }
 }

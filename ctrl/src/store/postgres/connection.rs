@@ -10,6 +10,7 @@ use tokio::sync::Mutex;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_postgres::config::Host;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Client, Config, Row};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -66,8 +67,17 @@ impl Connection {
         deadline: Duration,
     ) -> Result<Vec<Row>, StoreError> {
         let open = self.open().await?;
-        let outcome = timeout(deadline, open.client.query_typed(statement, params)).await;
-        self.settle(&open, outcome.ok()).await
+        // Above READ COMMITTED, the server rolls back a statement whose row has just changed. A session cannot choose its
+        // level behind a pooler, so the statement is repeated instead.
+        let attempts = async {
+            loop {
+                match open.client.query_typed(statement, params).await {
+                    Err(error) if error.code() == Some(&SqlState::T_R_SERIALIZATION_FAILURE) => {}
+                    outcome => return outcome,
+                }
+            }
+        };
+        self.settle(&open, timeout(deadline, attempts).await.ok()).await
     }
 
     pub(super) async fn one(

@@ -62,7 +62,7 @@ impl Target {
         let tls = MakeRustlsConnect::new(tls.map_err(|why| format!("postgres_ca: {why}"))?);
         let count = config.get_hosts().len().max(config.get_hostaddrs().len());
         let lengths = [config.get_hosts().len(), config.get_hostaddrs().len()];
-        if lengths.iter().any(|own| ![0, count].contains(own))
+        if lengths.iter().any(|length| ![0, count].contains(length))
             || ![0, 1, count].contains(&config.get_ports().len())
         {
             return Err("postgres_url: the numbers of hosts, host addresses and ports differ".into());

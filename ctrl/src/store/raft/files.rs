@@ -135,8 +135,8 @@ fn create(directory: &Path, founder: Option<&Instance>, rows: &Image) -> io::Res
     let (staged, member) = (directory.with_extension("new"), rand::random());
     fs::create_dir_all(&staged)?;
     let first = founder.map(|_| LogId::new(CommittedLeaderId::new(1, member), 0));
-    let alone = |own: &Instance| {
-        Membership::new(vec![BTreeSet::from([member])], BTreeMap::from([(member, own.clone())]))
+    let alone = |instance: &Instance| {
+        Membership::new(vec![BTreeSet::from([member])], BTreeMap::from([(member, instance.clone())]))
     };
     let members = StoredMembership::new(first, founder.map(alone).unwrap_or_default());
     state::create(&staged, &state::meta(first, members), rows)?;

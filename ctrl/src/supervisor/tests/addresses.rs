@@ -2,7 +2,7 @@
 
 use super::*;
 
-impl World {
+impl TestCluster {
     /// Runs rounds of probes in which the `silent` brokers do not respond. Returns the brokers that health reports.
     fn probe(&mut self, rounds: u32, silent: &[&str]) -> Vec<String> {
         for _ in 0..rounds {
@@ -21,80 +21,83 @@ impl World {
 
 #[test]
 fn a_broker_that_clients_cannot_reach_is_reported_and_leads_nothing_until_it_responds() {
-    let mut world = World::serving(3, 6);
-    world.plans = true;
-    assert!(world.probe(4, &["0"]).is_empty());
-    assert_eq!(world.probe(10, &["0"]), ["0"]);
-    assert_eq!(world.leaders(), [0, 3, 3]);
-    assert!(world.probe(10, &[]).is_empty());
-    assert_eq!(world.leaders(), [2, 2, 2]);
+    let mut cluster = TestCluster::serving(3, 6);
+    cluster.plans = true;
+    assert!(cluster.probe(4, &["0"]).is_empty());
+    assert_eq!(cluster.probe(10, &["0"]), ["0"]);
+    assert_eq!(cluster.leaders(), [0, 3, 3]);
+    assert!(cluster.probe(10, &[]).is_empty());
+    assert_eq!(cluster.leaders(), [2, 2, 2]);
 }
 
 #[test]
 fn a_broker_that_clients_cannot_reach_gets_no_shard_back_from_a_new_instance() {
-    let mut world = World::serving(3, 6);
-    world.plans = true;
-    assert_eq!(world.probe(14, &["0"]), ["0"]);
-    world.restart_ctrl();
-    world.run(60);
-    assert_eq!((world.probe(1, &["0", "1"]), world.leaders()), (vec!["0".to_owned()], vec![0, 3, 3]));
-    assert!(world.probe(1, &[]).is_empty());
-    assert_eq!(world.supervisor.observations(), Observations::default());
+    let mut cluster = TestCluster::serving(3, 6);
+    cluster.plans = true;
+    assert_eq!(cluster.probe(14, &["0"]), ["0"]);
+    cluster.restart_ctrl();
+    cluster.run(60);
+    assert_eq!((cluster.probe(1, &["0", "1"]), cluster.leaders()), (vec!["0".to_owned()], vec![0, 3, 3]));
+    assert!(cluster.probe(1, &[]).is_empty());
+    assert_eq!(cluster.supervisor.observations(), Observations::default());
 }
 
 #[test]
 fn a_broker_without_the_store_leads_no_tiered_shard_until_it_has_the_store() {
-    let mut world = World::serving(3, 6);
-    world.plans = true;
-    world.supervisor.set_tiered([(0, "far".to_owned())].into());
-    let lacking = |world: &mut World, brokers: &[&str]| {
-        world
+    let mut cluster = TestCluster::serving(3, 6);
+    cluster.plans = true;
+    cluster.supervisor.set_tiered([(0, "far".to_owned())].into());
+    let lacking = |cluster: &mut TestCluster, brokers: &[&str]| {
+        cluster
             .supervisor
             .storeless
             .insert("far".to_owned(), brokers.iter().map(|id| (*id).to_owned()).collect());
-        world.run(20);
+        cluster.run(20);
     };
-    lacking(&mut world, &["0"]);
-    assert_eq!(world.leaders(), [0, 3, 3]);
-    let shard = world.supervisor.rows().next().unwrap().shard_ref();
-    assert_eq!(world.supervisor.start_move(shard, "0", world.now).unwrap_err().code, "store_not_usable");
-    lacking(&mut world, &[]);
-    assert_eq!(world.leaders(), [2, 2, 2]);
-    lacking(&mut world, &["0", "1"]);
-    assert_eq!(world.leaders(), [0, 0, 6]);
+    lacking(&mut cluster, &["0"]);
+    assert_eq!(cluster.leaders(), [0, 3, 3]);
+    let shard = cluster.supervisor.rows().next().unwrap().shard_ref();
+    assert_eq!(cluster.supervisor.start_move(shard, "0", cluster.now).unwrap_err().code, "store_not_usable");
+    lacking(&mut cluster, &[]);
+    assert_eq!(cluster.leaders(), [2, 2, 2]);
+    lacking(&mut cluster, &["0", "1"]);
+    assert_eq!(cluster.leaders(), [0, 0, 6]);
 }
 
 #[test]
 fn a_firewall_around_the_control_plane_moves_nothing() {
-    let mut world = World::serving(3, 6);
-    assert!(world.probe(10, &["0", "1"]).is_empty(), "only the broker on its own machine has ever responded");
-    world.probe(1, &[]);
-    assert_eq!(world.probe(10, &["0", "1", "2"]).len(), 3);
-    assert_eq!((world.leaders(), world.health().unavailable_shards), (vec![6, 0, 0], 6));
+    let mut cluster = TestCluster::serving(3, 6);
+    assert!(
+        cluster.probe(10, &["0", "1"]).is_empty(),
+        "only the broker on its own machine has ever responded"
+    );
+    cluster.probe(1, &[]);
+    assert_eq!(cluster.probe(10, &["0", "1", "2"]).len(), 3);
+    assert_eq!((cluster.leaders(), cluster.health().unavailable_shards), (vec![6, 0, 0], 6));
 }
 
 #[test]
 fn the_silence_of_a_broker_that_is_down_does_not_count() {
-    let mut world = World::serving(3, 1);
-    world.brokers[1].running = false;
-    world.probe(10, &["1"]);
-    world.brokers[1].running = true;
-    world.run(1);
-    assert!(world.probe(1, &["1"]).is_empty());
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.brokers[1].running = false;
+    cluster.probe(10, &["1"]);
+    cluster.brokers[1].running = true;
+    cluster.run(1);
+    assert!(cluster.probe(1, &["1"]).is_empty());
 }
 
 #[test]
 fn a_new_instance_waits_for_the_first_reports_but_not_for_a_dead_broker() {
-    let awaits = |world: &World| world.supervisor.awaits_first_reports(world.now, 1 << 40);
-    let mut world = World::serving(3, 1);
-    world.restart_ctrl();
-    world.brokers[1].running = false;
-    world.run(1);
-    assert!(awaits(&world));
-    world.run(5);
-    assert!(!awaits(&world));
-    world.restart_ctrl();
-    world.brokers[1].running = true;
-    world.run(1);
-    assert!(!awaits(&world));
+    let awaits = |cluster: &TestCluster| cluster.supervisor.awaits_first_reports(cluster.now, 1 << 40);
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.restart_ctrl();
+    cluster.brokers[1].running = false;
+    cluster.run(1);
+    assert!(awaits(&cluster));
+    cluster.run(5);
+    assert!(!awaits(&cluster));
+    cluster.restart_ctrl();
+    cluster.brokers[1].running = true;
+    cluster.run(1);
+    assert!(!awaits(&cluster));
 }

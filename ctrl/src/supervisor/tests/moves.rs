@@ -7,11 +7,11 @@ use crate::placement::{self, NodeFacts, ShardFacts, Standing};
 
 pub(super) const FIRST: ShardRef = ShardRef { incarnation: 0, index: 0 };
 
-impl World {
+impl TestCluster {
     /// Places one stream per entry of `streams`, and waits until it serves.
-    fn placed(brokers: Vec<Model>, streams: &[(u32, Spec)]) -> World {
-        let mut world =
-            World { supervisor: Supervisor::default(), brokers, now: Duration::ZERO, plans: true };
+    fn placed(brokers: Vec<Model>, streams: &[(u32, Spec)]) -> TestCluster {
+        let mut cluster =
+            TestCluster { supervisor: Supervisor::default(), brokers, now: Duration::ZERO, plans: true };
         let node = |(n, broker): (usize, &Model)| NodeFacts {
             node_id: n.to_string(),
             region: broker.region.into(),
@@ -25,10 +25,10 @@ impl World {
             bridged_from: Vec::new(),
             full: false,
         };
-        let mut nodes: Vec<NodeFacts> = world.brokers.iter().enumerate().map(node).collect();
+        let mut nodes: Vec<NodeFacts> = cluster.brokers.iter().enumerate().map(node).collect();
         let mut shards = Vec::new();
         for (incarnation, (count, spec)) in (0..).zip(streams) {
-            world.supervisor.specs.insert(incarnation, spec.clone());
+            cluster.supervisor.specs.insert(incarnation, spec.clone());
             shards.extend((0..*count).map(|shard| ShardFacts {
                 key: from_value(json!({"tenant_id": "t", "namespace": "n", "stream": incarnation.to_string(), "shard": shard})).unwrap(),
                 incarnation,
@@ -50,14 +50,14 @@ impl World {
             let rest = json!({"leader": seat.leader, "replicas": seat.replicas, "generation": 1, "state": "active",
                 "incarnation": seat.incarnation, "quorum": Quorum::default()});
             row.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
-            world.supervisor.set_row(from_value(row).unwrap(), Duration::ZERO);
+            cluster.supervisor.set_row(from_value(row).unwrap(), Duration::ZERO);
         }
-        world.settle();
-        world
+        cluster.settle();
+        cluster
     }
 
-    pub(super) fn uniform(brokers: u64, shards: u32) -> World {
-        World::placed((1..=brokers).map(Model::new).collect(), &[(shards, SPEC)])
+    pub(super) fn uniform(brokers: u64, shards: u32) -> TestCluster {
+        TestCluster::placed((1..=brokers).map(Model::new).collect(), &[(shards, SPEC)])
     }
 
     /// Runs until nothing has changed for longer than any timeout but `restore_after`. Checks what must then hold.
@@ -140,12 +140,12 @@ fn streams() -> impl Strategy<Value = Vec<(u32, Spec)>> {
 
 #[test]
 fn leaders_end_up_even_when_that_takes_a_chain_of_handovers() {
-    let mut world = World::placed((1..=6).map(Model::new).collect(), &[(5, SPEC), (7, SPEC)]);
-    world.join(|_| {});
-    world.settle();
-    world.brokers[0].lifecycle = Lifecycle::Draining;
-    world.settle();
-    assert!(world.is_balanced(), "{:?}", world.leaders());
+    let mut cluster = TestCluster::placed((1..=6).map(Model::new).collect(), &[(5, SPEC), (7, SPEC)]);
+    cluster.join(|_| {});
+    cluster.settle();
+    cluster.brokers[0].lifecycle = Lifecycle::Draining;
+    cluster.settle();
+    assert!(cluster.is_balanced(), "{:?}", cluster.leaders());
 }
 
 proptest! {
@@ -153,40 +153,40 @@ proptest! {
 
     #[test]
     fn a_joining_or_leaving_broker_moves_only_its_share_and_leaders_end_up_even(count in 3..7_u64, streams in streams()) {
-        let mut world = World::placed((1..=count).map(Model::new).collect(), &streams);
-        prop_assert!(world.is_balanced(), "{:?}", world.leaders());
-        let (before, joiner) = (world.members(), count.to_string());
+        let mut cluster = TestCluster::placed((1..=count).map(Model::new).collect(), &streams);
+        prop_assert!(cluster.is_balanced(), "{:?}", cluster.leaders());
+        let (before, joiner) = (cluster.members(), count.to_string());
         let copies = |before: &[BTreeSet<String>], after: &[BTreeSet<String>]| -> usize {
             before.iter().zip(after).map(|(before, after)| after.difference(before).count()).sum()
         };
-        world.join(|_| {});
-        world.settle();
-        let grown = world.members();
+        cluster.join(|_| {});
+        cluster.settle();
+        let grown = cluster.members();
         let taken = grown.iter().filter(|members| members.contains(&joiner)).count();
-        prop_assert!(world.is_balanced(), "{:?}", world.leaders());
+        prop_assert!(cluster.is_balanced(), "{:?}", cluster.leaders());
         prop_assert!(taken.abs_diff(3 * before.len() / (count as usize + 1)) <= streams.len());
         prop_assert!(copies(&before, &grown) <= taken + streams.len());
 
-        world.brokers[0].lifecycle = Lifecycle::Draining;
-        world.settle();
+        cluster.brokers[0].lifecycle = Lifecycle::Draining;
+        cluster.settle();
         let given = grown.iter().filter(|members| members.contains("0")).count();
-        prop_assert!(world.brokers[0].files.is_empty() && world.is_balanced(), "{:?}", world.leaders());
+        prop_assert!(cluster.brokers[0].files.is_empty() && cluster.is_balanced(), "{:?}", cluster.leaders());
         // A broker below its share may already hold the drained shards, and then needs other ones.
-        prop_assert!(copies(&grown, &world.members()) <= given + 2 * streams.len());
+        prop_assert!(copies(&grown, &cluster.members()) <= given + 2 * streams.len());
     }
 
     #[test]
     fn balancing_never_loses_a_zone(zones in prop::collection::vec(0..4, 4..8), streams in streams()) {
         let zoned = |(n, zone): (u64, &i32)| Model { zone: Some(zone.to_string()), ..Model::new(n) };
-        let mut world = World::placed((1..).zip(&zones[..3]).map(zoned).collect(), &streams);
+        let mut cluster = TestCluster::placed((1..).zip(&zones[..3]).map(zoned).collect(), &streams);
         for zone in &zones[3..] {
-            let before = world.zones();
-            world.join(|broker| broker.zone = Some(zone.to_string()));
-            world.settle();
-            prop_assert!(before.iter().zip(world.zones()).all(|(before, after)| after >= *before));
+            let before = cluster.zones();
+            cluster.join(|broker| broker.zone = Some(zone.to_string()));
+            cluster.settle();
+            prop_assert!(before.iter().zip(cluster.zones()).all(|(before, after)| after >= *before));
         }
         let most = zones.iter().collect::<BTreeSet<_>>().len().min(3);
-        prop_assert!(world.zones().iter().all(|count| *count == most));
+        prop_assert!(cluster.zones().iter().all(|count| *count == most));
     }
 
     #[test]
@@ -195,16 +195,16 @@ proptest! {
         shards in 1..12_u32,
     ) {
         let bound = Spec { region: Some("home".into()), ..SPEC };
-        let mut world = World::placed((1..=3).map(Model::new).collect(), &[(shards, SPEC), (shards, bound)]);
+        let mut cluster = TestCluster::placed((1..=3).map(Model::new).collect(), &[(shards, SPEC), (shards, bound)]);
         for (max_shards, abroad) in extra {
-            world.join(|broker| (broker.max_shards, broker.region) = (max_shards, if abroad { "abroad" } else { "home" }));
+            cluster.join(|broker| (broker.max_shards, broker.region) = (max_shards, if abroad { "abroad" } else { "home" }));
         }
-        world.step();
-        let refused = world.supervisor.check_drain("0", true, world.now).is_err();
-        world.brokers[0].lifecycle = Lifecycle::Draining;
-        world.settle();
-        let status = world.supervisor.drain_status("0", world.now);
-        prop_assert_eq!((status.remaining, status.items.len()), (world.brokers[0].files.len(), status.remaining));
+        cluster.step();
+        let refused = cluster.supervisor.check_drain("0", true, cluster.now).is_err();
+        cluster.brokers[0].lifecycle = Lifecycle::Draining;
+        cluster.settle();
+        let status = cluster.supervisor.drain_status("0", cluster.now);
+        prop_assert_eq!((status.remaining, status.items.len()), (cluster.brokers[0].files.len(), status.remaining));
         prop_assert!(status.items.iter().all(|item| item.is_stuck() && item.reason.contains("broker")), "{status:?}");
         prop_assert!(refused || status.remaining == 0, "an accepted drain did not finish: {status:?}");
     }
@@ -213,28 +213,28 @@ proptest! {
     fn crashes_between_steps_lose_no_shard_and_leak_no_replica(
         faults in prop::collection::vec((0..9, 0..5_usize, 0..8), 0..30),
     ) {
-        let mut world = World::uniform(5, 4);
+        let mut cluster = TestCluster::uniform(5, 4);
         for (fault, n, steps) in faults {
-            let broker = &mut world.brokers[n];
+            let broker = &mut cluster.brokers[n];
             match fault {
                 0 => broker.running = false,
                 1 => broker.lifecycle = Lifecycle::Draining,
                 2 => broker.in_sync = false,
-                3 => world.restart_ctrl(),
-                4 | 5 => _ = world.order(|supervisor, now| supervisor.start_move(FIRST, &n.to_string(), now)),
-                6 => _ = world.order(|supervisor, _| supervisor.cancel_move(FIRST)),
-                7 => world.now += world.supervisor.policy.restore_after,
+                3 => cluster.restart_ctrl(),
+                4 | 5 => _ = cluster.order(|supervisor, now| supervisor.start_move(FIRST, &n.to_string(), now)),
+                6 => _ = cluster.order(|supervisor, _| supervisor.cancel_move(FIRST)),
+                7 => cluster.now += cluster.supervisor.policy.restore_after,
                 _ => (broker.process, broker.running, broker.lifecycle) = (broker.process + 1, true, Lifecycle::Live),
             }
-            (0..steps).for_each(|_| drop(world.step()));
+            (0..steps).for_each(|_| drop(cluster.step()));
         }
-        for broker in &mut world.brokers {
+        for broker in &mut cluster.brokers {
             (broker.running, broker.in_sync, broker.lifecycle) = (true, true, Lifecycle::Live);
         }
-        world.settle();
-        for row in world.supervisor.rows() {
+        cluster.settle();
+        for row in cluster.supervisor.rows() {
             let quorum = row.quorum.as_ref().unwrap();
-            prop_assert_eq!(world.supervisor.condition(row.shard_ref(), world.now).unwrap().state, ShardState::Serving);
+            prop_assert_eq!(cluster.supervisor.condition(row.shard_ref(), cluster.now).unwrap().state, ShardState::Serving);
             prop_assert_eq!((quorum.voters.len(), row.members().count(), row.move_reason), (3, 3, None), "{:?}", row);
             prop_assert_eq!(&quorum.deletions, &[]);
         }
@@ -244,34 +244,34 @@ proptest! {
 #[test]
 fn a_cancelled_move_restores_the_members_until_the_handover() {
     for steps in 0..8 {
-        let mut world = World::uniform(4, 1);
-        let (before, to) = (world.members(), world.outsider());
-        world.order(|supervisor, now| supervisor.start_move(FIRST, &to, now)).unwrap();
-        (0..steps).for_each(|_| drop(world.step()));
-        let handed_over = world.first().leader == to;
-        let cancelled = world.order(|supervisor, _| supervisor.cancel_move(FIRST));
-        world.settle();
+        let mut cluster = TestCluster::uniform(4, 1);
+        let (before, to) = (cluster.members(), cluster.outsider());
+        cluster.order(|supervisor, now| supervisor.start_move(FIRST, &to, now)).unwrap();
+        (0..steps).for_each(|_| drop(cluster.step()));
+        let handed_over = cluster.first().leader == to;
+        let cancelled = cluster.order(|supervisor, _| supervisor.cancel_move(FIRST));
+        cluster.settle();
         assert_eq!(cancelled.is_err(), handed_over, "after {steps} steps");
-        assert_eq!((world.members() == before, world.first().leader == to), (!handed_over, handed_over));
+        assert_eq!((cluster.members() == before, cluster.first().leader == to), (!handed_over, handed_over));
     }
 }
 
 #[test]
 fn an_aborted_move_counts_against_a_stalled_broker_but_not_a_drained_one() {
     for drained in [true, false] {
-        let mut world = World::serving(3, 1);
-        world.join(|broker| broker.in_sync = false);
-        world.step();
-        world.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)).unwrap();
-        world.run(1);
+        let mut cluster = TestCluster::serving(3, 1);
+        cluster.join(|broker| broker.in_sync = false);
+        cluster.step();
+        cluster.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)).unwrap();
+        cluster.run(1);
         match drained {
-            true => world.brokers[3].lifecycle = Lifecycle::Draining,
-            false => world.now += world.supervisor.policy.stall_after,
+            true => cluster.brokers[3].lifecycle = Lifecycle::Draining,
+            false => cluster.now += cluster.supervisor.policy.stall_after,
         }
-        assert!(world.settle().contains(&Cause::Aborted));
-        (world.brokers[3].lifecycle, world.brokers[3].in_sync) = (Lifecycle::Live, true);
-        world.step();
-        let check = world.supervisor.check_drain("0", true, world.now);
+        assert!(cluster.settle().contains(&Cause::Aborted));
+        (cluster.brokers[3].lifecycle, cluster.brokers[3].in_sync) = (Lifecycle::Live, true);
+        cluster.step();
+        let check = cluster.supervisor.check_drain("0", true, cluster.now);
         assert_eq!(check.is_ok(), drained, "{check:?}");
     }
 }
@@ -280,34 +280,34 @@ fn an_aborted_move_counts_against_a_stalled_broker_but_not_a_drained_one() {
 fn a_drain_counts_the_zone_of_a_destination_that_is_still_deleting() {
     for (zones, accepted) in [("", true), ("abcd", true), ("abca", false)] {
         let zoned = |n: usize| Model { zone: zones.get(n..=n).map(String::from), ..Model::new(n as u64 + 1) };
-        let mut world = World::placed((0..3).map(zoned).collect(), &[(1, SPEC)]);
-        world.brokers.push(zoned(3));
-        world.step();
-        world.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)).unwrap();
+        let mut cluster = TestCluster::placed((0..3).map(zoned).collect(), &[(1, SPEC)]);
+        cluster.brokers.push(zoned(3));
+        cluster.step();
+        cluster.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)).unwrap();
         let is_deleting = (0..20).any(|_| {
-            world.step();
-            !world.first().quorum.as_ref().unwrap().deletions.is_empty()
+            cluster.step();
+            !cluster.first().quorum.as_ref().unwrap().deletions.is_empty()
         });
         assert!(is_deleting);
-        let drained = world.first().replicas[0].clone();
-        let check = world.supervisor.check_drain(&drained, true, world.now);
+        let drained = cluster.first().replicas[0].clone();
+        let check = cluster.supervisor.check_drain(&drained, true, cluster.now);
         assert_eq!(check.is_ok(), accepted, "{zones}: {check:?}");
-        world.settle();
-        assert_eq!(world.supervisor.check_drain(&drained, true, world.now).is_ok(), accepted, "{zones}");
+        cluster.settle();
+        assert_eq!(cluster.supervisor.check_drain(&drained, true, cluster.now).is_ok(), accepted, "{zones}");
     }
 }
 
 #[test]
 fn an_impossible_move_is_refused_with_its_reason() {
     let check = |code, change: fn(&mut Model)| {
-        let mut world = World::placed(
+        let mut cluster = TestCluster::placed(
             (1..=3).map(Model::new).collect(),
             &[(1, Spec { region: Some("home".into()), ..SPEC })],
         );
-        world.join(change);
-        world.step();
-        assert_eq!(world.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)), Err(code));
-        assert_eq!(world.supervisor.check_drain("0", false, world.now).unwrap_err().code, "unplaceable");
+        cluster.join(change);
+        cluster.step();
+        assert_eq!(cluster.order(|supervisor, now| supervisor.start_move(FIRST, "3", now)), Err(code));
+        assert_eq!(cluster.supervisor.check_drain("0", false, cluster.now).unwrap_err().code, "unplaceable");
     };
     check("destination_not_live", |broker| broker.running = false);
     check("destination_not_live", |broker| broker.lifecycle = Lifecycle::Draining);
@@ -317,119 +317,132 @@ fn an_impossible_move_is_refused_with_its_reason() {
 
 #[test]
 fn a_pause_stops_balancing_and_drains_but_not_repairs() {
-    let mut world = World::uniform(4, 8);
-    world.supervisor.policy.paused = true;
-    world.brokers[0].lifecycle = Lifecycle::Draining;
-    world.join(|_| {});
-    assert_eq!(world.settle(), []);
-    world.brokers[1].running = false;
-    world.now += world.supervisor.policy.restore_after;
-    assert!(world.settle().contains(&Cause::Started(MoveReason::Replace)));
-    assert!(world.members().iter().all(|members| members.len() == 3 && !members.contains("1")));
-    world.supervisor.policy.paused = false;
-    world.settle();
-    assert!(world.brokers[0].files.is_empty());
+    let mut cluster = TestCluster::uniform(4, 8);
+    cluster.supervisor.policy.paused = true;
+    cluster.brokers[0].lifecycle = Lifecycle::Draining;
+    cluster.join(|_| {});
+    assert_eq!(cluster.settle(), []);
+    cluster.brokers[1].running = false;
+    cluster.now += cluster.supervisor.policy.restore_after;
+    assert!(cluster.settle().contains(&Cause::Started(MoveReason::Replace)));
+    assert!(cluster.members().iter().all(|members| members.len() == 3 && !members.contains("1")));
+    cluster.supervisor.policy.paused = false;
+    cluster.settle();
+    assert!(cluster.brokers[0].files.is_empty());
+}
+
+#[test]
+fn leaders_return_to_a_restarted_broker_only_after_the_balance_delay() {
+    let mut cluster = TestCluster::uniform(3, 3);
+    cluster.supervisor.policy.balance_delay = Duration::from_secs(100);
+    cluster.brokers[0].running = false;
+    cluster.settle();
+    (cluster.brokers[0].running, cluster.brokers[0].process) = (true, 7);
+    cluster.run(90);
+    assert_eq!(cluster.leaders()[0], 0);
+    cluster.run(20);
+    assert_eq!(cluster.leaders(), [1, 1, 1]);
 }
 
 #[test]
 fn a_wiped_replica_votes_only_after_it_has_caught_up() {
-    let mut world = World::uniform(3, 1);
-    let wiped = &mut world.brokers[1];
+    let mut cluster = TestCluster::uniform(3, 1);
+    let wiped = &mut cluster.brokers[1];
     (wiped.replica, wiped.process, wiped.in_sync) = (7, 7, false);
-    world.settle();
-    assert_ne!(world.first().quorum.as_ref().unwrap().replica_of("1"), Some(RandomId(7)));
-    world.brokers[1].in_sync = true;
-    world.settle();
-    assert_eq!(world.first().quorum.as_ref().unwrap().replica_of("1"), Some(RandomId(7)));
+    cluster.settle();
+    assert_ne!(cluster.first().quorum.as_ref().unwrap().replica_of("1"), Some(RandomId(7)));
+    cluster.brokers[1].in_sync = true;
+    cluster.settle();
+    assert_eq!(cluster.first().quorum.as_ref().unwrap().replica_of("1"), Some(RandomId(7)));
 }
 
 #[test]
 fn the_replica_count_follows_the_replication_factor() {
-    let mut world = World::uniform(5, 3);
+    let mut cluster = TestCluster::uniform(5, 3);
     for replicas in [5, 1, 3] {
-        world.supervisor.specs.insert(0, Spec { replicas, ..SPEC });
-        world.settle();
-        assert!(world.supervisor.rows().all(|row| row.quorum.as_ref().unwrap().voters.len() == replicas));
+        cluster.supervisor.specs.insert(0, Spec { replicas, ..SPEC });
+        cluster.settle();
+        assert!(cluster.supervisor.rows().all(|row| row.quorum.as_ref().unwrap().voters.len() == replicas));
     }
 }
 
 #[test]
 fn only_a_shard_without_a_majority_can_be_promoted_by_force() {
-    let mut world = World::uniform(3, 1);
+    let mut cluster = TestCluster::uniform(3, 1);
     let promote = |supervisor: &Supervisor, now| supervisor.promote(FIRST, now);
-    assert_eq!(world.order(promote), Err("not_stranded"));
-    (world.brokers[0].running, world.brokers[1].running, world.brokers[2].end) = (false, false, 9);
-    world.run(5);
-    assert_eq!(world.order(|supervisor, now| supervisor.abandon(FIRST, now)), Err("not_stranded"));
-    world.order(promote).unwrap();
-    world.run(1);
-    assert_eq!((&*world.first().leader, world.state()), ("2", ShardState::Serving));
-    (world.brokers[0].running, world.brokers[1].running) = (true, true);
-    world.settle();
-    assert_eq!(world.first().quorum.as_ref().unwrap().voters.len(), 3);
+    assert_eq!(cluster.order(promote), Err("not_stranded"));
+    (cluster.brokers[0].running, cluster.brokers[1].running, cluster.brokers[2].end) = (false, false, 9);
+    cluster.run(5);
+    assert_eq!(cluster.order(|supervisor, now| supervisor.abandon(FIRST, now)), Err("not_stranded"));
+    cluster.order(promote).unwrap();
+    cluster.run(1);
+    assert_eq!((&*cluster.first().leader, cluster.state()), ("2", ShardState::Serving));
+    (cluster.brokers[0].running, cluster.brokers[1].running) = (true, true);
+    cluster.settle();
+    assert_eq!(cluster.first().quorum.as_ref().unwrap().voters.len(), 3);
 }
 
 #[test]
 fn a_forced_promotion_never_chooses_a_follower_that_has_just_died() {
-    let mut world = World::uniform(3, 1);
-    (world.brokers[1].running, world.brokers[2].running) = (false, false);
-    while world.order(|supervisor, now| supervisor.promote(FIRST, now)).is_err() {
-        world.step();
+    let mut cluster = TestCluster::uniform(3, 1);
+    (cluster.brokers[1].running, cluster.brokers[2].running) = (false, false);
+    while cluster.order(|supervisor, now| supervisor.promote(FIRST, now)).is_err() {
+        cluster.step();
     }
-    assert_eq!(world.first().leader, "0");
+    assert_eq!(cluster.first().leader, "0");
 }
 
 #[test]
 fn a_forced_promotion_prefers_the_voter_to_a_copy_of_it() {
-    let mut world = World::uniform(3, 1);
-    for (n, broker) in world.brokers.iter_mut().enumerate() {
+    let mut cluster = TestCluster::uniform(3, 1);
+    for (n, broker) in cluster.brokers.iter_mut().enumerate() {
         (broker.end, broker.in_sync) = (9, false);
         broker.replica = if n == 0 { broker.replica } else { 7 };
     }
-    world.run(5);
-    world.order(|supervisor, now| supervisor.promote(FIRST, now)).unwrap();
-    assert_eq!(world.first().leader, "0");
+    cluster.run(5);
+    cluster.order(|supervisor, now| supervisor.promote(FIRST, now)).unwrap();
+    assert_eq!(cluster.first().leader, "0");
 }
 
 #[test]
 fn a_restored_catalog_takes_its_voters_from_the_brokers() {
-    let mut world = World::uniform(4, 1);
-    let (mut backup, to) = (world.first().clone(), world.outsider());
-    world.order(|supervisor, now| supervisor.start_move(FIRST, &to, now)).unwrap();
-    world.settle();
-    let current = world.first().clone();
+    let mut cluster = TestCluster::uniform(4, 1);
+    let (mut backup, to) = (cluster.first().clone(), cluster.outsider());
+    cluster.order(|supervisor, now| supervisor.start_move(FIRST, &to, now)).unwrap();
+    cluster.settle();
+    let current = cluster.first().clone();
     (backup.generation, backup.quorum.as_mut().unwrap().frozen) = (1 << 20, true);
-    world.supervisor.set_row(backup, world.now);
-    world.restart_ctrl();
-    world.plans = false;
+    cluster.supervisor.set_row(backup, cluster.now);
+    cluster.restart_ctrl();
+    cluster.plans = false;
     // The one replica that was removed since the backup cannot vouch for the old voters.
-    current.members().for_each(|id| world.brokers[id.parse::<usize>().unwrap()].reaches_ctrl = false);
-    assert_eq!((world.run(20), world.state()), (vec![], ShardState::Frozen));
-    world.brokers.iter_mut().for_each(|broker| broker.reaches_ctrl = true);
-    world.settle();
-    assert_eq!(world.first().quorum.as_ref().unwrap().voters, current.quorum.unwrap().voters);
-    assert_eq!(world.state(), ShardState::Serving);
+    current.members().for_each(|id| cluster.brokers[id.parse::<usize>().unwrap()].reaches_ctrl = false);
+    assert_eq!((cluster.run(20), cluster.state()), (vec![], ShardState::Frozen));
+    cluster.brokers.iter_mut().for_each(|broker| broker.reaches_ctrl = true);
+    cluster.settle();
+    assert_eq!(cluster.first().quorum.as_ref().unwrap().voters, current.quorum.unwrap().voters);
+    assert_eq!(cluster.state(), ShardState::Serving);
 }
 
 #[test]
 fn an_unconfirmed_catalog_fails_over_and_adds_replicas_but_removes_and_deletes_none() {
-    let mut world = World::uniform(4, 1);
-    world.supervisor.policy.unconfirmed = true;
-    world.supervisor.specs.insert(0, Spec { replicas: 1, ..SPEC });
-    assert_eq!(world.run(20), []);
-    let leader: usize = world.first().leader.parse().unwrap();
-    world.brokers[leader].running = false;
-    world.now += world.supervisor.policy.restore_after;
-    world.run(20);
-    world.brokers[leader].running = true;
-    world.run(20);
-    let voters = &world.first().quorum.as_ref().unwrap().voters;
-    assert_eq!((voters.len(), world.state()), (3, ShardState::Serving));
-    assert!(!world.first().has_member(&leader.to_string()), "the replica that was down was replaced");
-    assert!(world.brokers.iter().all(|broker| broker.files.len() == 1));
+    let mut cluster = TestCluster::uniform(4, 1);
+    cluster.supervisor.policy.unconfirmed = true;
+    cluster.supervisor.specs.insert(0, Spec { replicas: 1, ..SPEC });
+    assert_eq!(cluster.run(20), []);
+    let leader: usize = cluster.first().leader.parse().unwrap();
+    cluster.brokers[leader].running = false;
+    cluster.now += cluster.supervisor.policy.restore_after;
+    cluster.run(20);
+    cluster.brokers[leader].running = true;
+    cluster.run(20);
+    let voters = &cluster.first().quorum.as_ref().unwrap().voters;
+    assert_eq!((voters.len(), cluster.state()), (3, ShardState::Serving));
+    assert!(!cluster.first().has_member(&leader.to_string()), "the replica that was down was replaced");
+    assert!(cluster.brokers.iter().all(|broker| broker.files.len() == 1));
 
-    world.restart_ctrl();
-    world.supervisor.policy.unconfirmed = false;
-    world.settle();
-    assert_eq!(world.brokers.iter().map(|broker| broker.files.len()).sum::<usize>(), 1);
+    cluster.restart_ctrl();
+    cluster.supervisor.policy.unconfirmed = false;
+    cluster.settle();
+    assert_eq!(cluster.brokers.iter().map(|broker| broker.files.len()).sum::<usize>(), 1);
 }

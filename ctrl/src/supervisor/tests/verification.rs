@@ -5,13 +5,13 @@ use felix_wire::control::PlanItem;
 use super::moves::FIRST;
 use super::*;
 
-impl World {
+impl TestCluster {
     /// One shard on brokers that never finish a verification.
-    fn unverified(brokers: u64) -> World {
-        let mut world = World::serving(brokers, 1);
-        world.plans = true;
-        world.set_verifies(Some(false));
-        world
+    fn unverified(brokers: u64) -> TestCluster {
+        let mut cluster = TestCluster::serving(brokers, 1);
+        cluster.plans = true;
+        cluster.set_verifies(Some(false));
+        cluster
     }
 
     fn set_verifies(&mut self, verifies: Option<bool>) {
@@ -31,7 +31,7 @@ impl World {
 
     /// What health and the plan say about the wait.
     fn reasons(&self) -> String {
-        let health = self.health().findings.into_iter().filter(|own| own.code == "removal_pending");
+        let health = self.health().findings.into_iter().filter(|finding| finding.code == "removal_pending");
         let plan = self.supervisor.plan(None, self.now).into_iter().map(|step| PlanItem::from(&step).reason);
         health.map(|finding| finding.problem).chain(plan).collect::<Vec<_>>().join("\n")
     }
@@ -39,94 +39,94 @@ impl World {
 
 #[test]
 fn a_lower_factor_deletes_each_replica_only_after_a_remaining_one_is_verified() {
-    let mut world = World::unverified(3);
-    world.lower_factor();
-    assert_eq!(world.members_after(400), "012");
+    let mut cluster = TestCluster::unverified(3);
+    cluster.lower_factor();
+    assert_eq!(cluster.members_after(400), "012");
     assert!(
-        world.reasons().contains("until a remaining one, on 0, 1, has been verified"),
+        cluster.reasons().contains("until a remaining one, on 0, 1, has been verified"),
         "{}",
-        world.reasons()
+        cluster.reasons()
     );
-    assert_eq!(world.supervisor.moves(world.now)[0].step, "verifying");
-    world.restart_ctrl();
-    world.brokers[2].verifies = Some(true);
-    assert_eq!(world.members_after(10), "012", "the replica that leaves does not count");
-    world.brokers[1].verifies = Some(true);
-    assert_eq!(world.members_after(10), "01");
-    (world.brokers[0].verifies, world.brokers[0].repairing) = (Some(true), true);
-    assert_eq!(world.members_after(10), "01");
-    world.brokers[0].repairing = false;
-    assert_eq!((world.members_after(10), world.reasons()), ("0".into(), String::new()));
+    assert_eq!(cluster.supervisor.moves(cluster.now)[0].step, "verifying");
+    cluster.restart_ctrl();
+    cluster.brokers[2].verifies = Some(true);
+    assert_eq!(cluster.members_after(10), "012", "the replica that leaves does not count");
+    cluster.brokers[1].verifies = Some(true);
+    assert_eq!(cluster.members_after(10), "01");
+    (cluster.brokers[0].verifies, cluster.brokers[0].repairing) = (Some(true), true);
+    assert_eq!(cluster.members_after(10), "01");
+    cluster.brokers[0].repairing = false;
+    assert_eq!((cluster.members_after(10), cluster.reasons()), ("0".into(), String::new()));
 }
 
 #[test]
 fn a_leaving_replica_that_goes_down_loses_its_vote_but_keeps_its_files() {
-    let mut world = World::unverified(2);
-    world.lower_factor();
-    world.run(5);
-    world.brokers[1].running = false;
-    assert_eq!((world.members_after(400), world.state()), ("01".into(), ShardState::Serving));
-    world.brokers[0].verifies = Some(true);
-    assert_eq!(world.members_after(5), "0");
+    let mut cluster = TestCluster::unverified(2);
+    cluster.lower_factor();
+    cluster.run(5);
+    cluster.brokers[1].running = false;
+    assert_eq!((cluster.members_after(400), cluster.state()), ("01".into(), ShardState::Serving));
+    cluster.brokers[0].verifies = Some(true);
+    assert_eq!(cluster.members_after(5), "0");
 }
 
 #[test]
 fn a_former_voter_is_kept_until_the_survivor_is_verified_or_an_operator_gives_it_up() {
-    let releases: [fn(&mut World); 2] = [
-        |world| world.brokers[0].verifies = Some(true),
-        |world| world.brokers[1].lifecycle = Lifecycle::Left,
+    let releases: [fn(&mut TestCluster); 2] = [
+        |cluster| cluster.brokers[0].verifies = Some(true),
+        |cluster| cluster.brokers[1].lifecycle = Lifecycle::Left,
     ];
     for release in releases {
-        let mut world = World::unverified(2);
-        world.brokers[1].running = false;
-        assert_eq!(world.members_after(600), "01");
-        release(&mut world);
-        assert_eq!(world.members_after(5), "0");
+        let mut cluster = TestCluster::unverified(2);
+        cluster.brokers[1].running = false;
+        assert_eq!(cluster.members_after(600), "01");
+        release(&mut cluster);
+        assert_eq!(cluster.members_after(5), "0");
     }
 }
 
 #[test]
 fn a_drain_waits_only_if_the_new_copy_will_be_the_only_one() {
     for (replicas, waiting, done) in [(1, "01", "1"), (3, "123", "123")] {
-        let mut world = World::unverified(replicas);
-        world.brokers[0].lifecycle = Lifecycle::Draining;
-        world.join(|broker| broker.verifies = Some(false));
-        assert_eq!(world.members_after(30), waiting);
-        let drain = world.supervisor.drain_status("0", world.now);
+        let mut cluster = TestCluster::unverified(replicas);
+        cluster.brokers[0].lifecycle = Lifecycle::Draining;
+        cluster.join(|broker| broker.verifies = Some(false));
+        assert_eq!(cluster.members_after(30), waiting);
+        let drain = cluster.supervisor.drain_status("0", cluster.now);
         assert_eq!(
             drain.items.iter().filter(|item| item.reason.contains("verified")).count(),
             drain.remaining
         );
         assert_eq!(drain.remaining, usize::from(waiting != done));
-        world.set_verifies(Some(true));
-        assert_eq!(world.members_after(10), done);
+        cluster.set_verifies(Some(true));
+        assert_eq!(cluster.members_after(10), done);
     }
 }
 
 #[test]
 fn a_replica_that_turns_out_to_be_beyond_repair_leaves_instead() {
-    let mut world = World::unverified(2);
-    world.lower_factor();
-    world.run(5);
-    (world.brokers[0].damaged, world.brokers[1].verifies) = (Some(0), Some(true));
-    assert_eq!(world.members_after(30), "1");
+    let mut cluster = TestCluster::unverified(2);
+    cluster.lower_factor();
+    cluster.run(5);
+    (cluster.brokers[0].damaged, cluster.brokers[1].verifies) = (Some(0), Some(true));
+    assert_eq!(cluster.members_after(30), "1");
 }
 
 #[test]
 fn older_brokers_still_move_shards_but_keep_a_surplus_replica_and_say_so() {
-    let mut world = World::unverified(1);
-    world.join(|_| {});
-    world.set_verifies(None);
-    world.run(10);
-    world.order(|supervisor, now| supervisor.start_move(FIRST, "1", now)).unwrap();
-    assert_eq!(world.members_after(10), "1");
+    let mut cluster = TestCluster::unverified(1);
+    cluster.join(|_| {});
+    cluster.set_verifies(None);
+    cluster.run(10);
+    cluster.order(|supervisor, now| supervisor.start_move(FIRST, "1", now)).unwrap();
+    assert_eq!(cluster.members_after(10), "1");
 
-    let mut world = World::unverified(2);
-    world.set_verifies(None);
-    world.lower_factor();
-    assert_eq!(world.members_after(30), "01");
-    assert!(world.reasons().contains("cannot verify") && world.reasons().contains("upgrade them"));
-    assert!(world.health().healthy, "a rolling upgrade waits for health");
-    world.brokers[0].verifies = Some(true);
-    assert_eq!(world.members_after(10), "0");
+    let mut cluster = TestCluster::unverified(2);
+    cluster.set_verifies(None);
+    cluster.lower_factor();
+    assert_eq!(cluster.members_after(30), "01");
+    assert!(cluster.reasons().contains("cannot verify") && cluster.reasons().contains("upgrade them"));
+    assert!(cluster.health().healthy, "a rolling upgrade waits for health");
+    cluster.brokers[0].verifies = Some(true);
+    assert_eq!(cluster.members_after(10), "0");
 }

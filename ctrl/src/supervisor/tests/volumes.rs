@@ -19,7 +19,7 @@ fn full() -> VolumeSample {
     VolumeSample { fault: Some(StorageFault::Full), ..volume(0) }
 }
 
-impl World {
+impl TestCluster {
     /// Reports these volumes for one broker. Its shards take turns on them.
     fn report_volumes(&mut self, node: usize, volumes: &[VolumeSample]) {
         let process = RandomId(self.brokers[node].process);
@@ -37,7 +37,7 @@ impl World {
     /// Runs while the first brokers report these volumes, and returns the causes of the new terms.
     fn run_with(&mut self, seconds: u32, volumes: &[&[VolumeSample]]) -> Vec<Cause> {
         let second = |_| {
-            volumes.iter().enumerate().for_each(|(node, own)| self.report_volumes(node, own));
+            volumes.iter().enumerate().for_each(|(node, samples)| self.report_volumes(node, samples));
             self.run(1)
         };
         (0..seconds).flat_map(second).filter(|cause| cause.starts_term()).collect()
@@ -46,69 +46,72 @@ impl World {
 
 #[test]
 fn a_full_volume_hands_over_its_own_shards_and_gets_none_until_it_has_room() {
-    let mut world = World::serving(3, 12);
-    world.supervisor.policy.paused = true;
-    assert_eq!(world.run_with(1, &[&[full(), sound()]]), [Cause::HandedOver; 6]);
-    assert_eq!(world.leaders(), [6, 3, 3]);
-    assert!(world.supervisor.rows().all(|row| (row.leader == "0") == (row.shard_ref().index % 2 == 1)));
+    let mut cluster = TestCluster::serving(3, 12);
+    cluster.supervisor.policy.paused = true;
+    assert_eq!(cluster.run_with(1, &[&[full(), sound()]]), [Cause::HandedOver; 6]);
+    assert_eq!(cluster.leaders(), [6, 3, 3]);
+    assert!(cluster.supervisor.rows().all(|row| (row.leader == "0") == (row.shard_ref().index % 2 == 1)));
 
-    (world.supervisor.policy.paused, world.plans) = (false, true);
-    world.run_with(120, &[&[full()]]);
-    assert_eq!((world.leaders(), world.run_with(120, &[&[full()]])), (vec![0, 6, 6], vec![]));
-    world.run_with(10, &[&[sound()]]);
-    assert_eq!(world.leaders(), [4, 4, 4]);
+    (cluster.supervisor.policy.paused, cluster.plans) = (false, true);
+    cluster.run_with(120, &[&[full()]]);
+    assert_eq!((cluster.leaders(), cluster.run_with(120, &[&[full()]])), (vec![0, 6, 6], vec![]));
+    cluster.run_with(10, &[&[sound()]]);
+    assert_eq!(cluster.leaders(), [4, 4, 4]);
 }
 
 #[test]
 fn a_leader_with_a_stalled_disk_is_replaced_without_a_handover() {
-    let mut world = World::serving(3, 2);
-    assert_eq!(world.run_with(5, &[&[VolumeSample { waiting_ms: 2_999, ..sound() }]]), []);
-    assert_eq!(world.run_with(1, &[&[VolumeSample { waiting_ms: 3_000, ..sound() }]]), [Cause::DiskFault; 2]);
-    assert_eq!(world.leaders(), [0, 1, 1]);
+    let mut cluster = TestCluster::serving(3, 2);
+    assert_eq!(cluster.run_with(5, &[&[VolumeSample { waiting_ms: 2_999, ..sound() }]]), []);
+    assert_eq!(
+        cluster.run_with(1, &[&[VolumeSample { waiting_ms: 3_000, ..sound() }]]),
+        [Cause::DiskFault; 2]
+    );
+    assert_eq!(cluster.leaders(), [0, 1, 1]);
 }
 
 #[test]
 fn a_full_leader_that_cannot_finish_its_promotion_is_replaced() {
-    let mut world = World::serving(3, 1);
-    world.brokers[0].as_leader = ReplicaPhase::Recovering;
-    assert_eq!(world.run_with(3, &[&[full()]]), [Cause::DiskFault]);
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.brokers[0].as_leader = ReplicaPhase::Recovering;
+    assert_eq!(cluster.run_with(3, &[&[full()]]), [Cause::DiskFault]);
 }
 
 #[test]
 fn a_leader_stays_if_no_majority_could_write_without_it() {
     let stalled = VolumeSample { waiting_ms: 9_000, ..sound() };
-    assert_eq!(World::serving(3, 1).run_with(30, &[std::slice::from_ref(&stalled), &[full()]]), []);
-    assert_eq!(World::serving(2, 1).run_with(30, &[&[full()]]), []);
-    let mut world = World::serving(3, 1);
-    world.brokers[2].running = false;
-    assert_eq!(world.run_with(30, &[&[stalled]]), []);
+    assert_eq!(TestCluster::serving(3, 1).run_with(30, &[std::slice::from_ref(&stalled), &[full()]]), []);
+    assert_eq!(TestCluster::serving(2, 1).run_with(30, &[&[full()]]), []);
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.brokers[2].running = false;
+    assert_eq!(cluster.run_with(30, &[&[stalled]]), []);
 }
 
 #[test]
 fn a_failover_prefers_a_follower_that_can_write() {
-    let mut world = World::serving(5, 8);
-    world.brokers[0].running = false;
-    assert_eq!(world.run_with(1, &[&[sound()], &[full()]]), [Cause::Unreachable; 8]);
-    assert_eq!(world.leaders()[..2], [0, 0]);
+    let mut cluster = TestCluster::serving(5, 8);
+    cluster.brokers[0].running = false;
+    assert_eq!(cluster.run_with(1, &[&[sound()], &[full()]]), [Cause::Unreachable; 8]);
+    assert_eq!(cluster.leaders()[..2], [0, 0]);
 }
 
 #[test]
 fn a_broker_has_room_while_one_of_its_volumes_does() {
-    let mut world = World::serving(3, 1);
-    world.report_volumes(0, &[full(), volume(10 * GIB)]);
-    assert_eq!(world.supervisor.room_bytes("0", world.now), Some(8 * GIB));
-    world.report_volumes(0, &[full(), volume(2 * GIB)]);
-    assert_eq!(world.supervisor.room_bytes("0", world.now), Some(0));
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.report_volumes(0, &[full(), volume(10 * GIB)]);
+    assert_eq!(cluster.supervisor.room_bytes("0", cluster.now), Some(8 * GIB));
+    cluster.report_volumes(0, &[full(), volume(2 * GIB)]);
+    assert_eq!(cluster.supervisor.room_bytes("0", cluster.now), Some(0));
 }
 
 #[test]
 fn steady_growth_predicts_a_full_volume_but_one_jump_does_not() {
     let after = |free: fn(u64) -> u64| {
-        let mut world = World::serving(3, 3);
-        (0..=400).for_each(|second| _ = world.run_with(1, &[&[volume(free(second))]]));
-        let view = world.supervisor.volume_views("0", world.now).remove(0);
+        let mut cluster = TestCluster::serving(3, 3);
+        (0..=400).for_each(|second| _ = cluster.run_with(1, &[&[volume(free(second))]]));
+        let view = cluster.supervisor.volume_views("0", cluster.now).remove(0);
         assert_eq!((view.leaders, view.replicas, view.shard_bytes), (3, 3, 30));
-        let problems: String = world.health().findings.iter().map(|finding| &*finding.problem).collect();
+        let problems: String = cluster.health().findings.iter().map(|finding| &*finding.problem).collect();
         (view.state, view.full_in_seconds, problems)
     };
     let (state, seconds, problems) = after(|second| (1_001 - second) * GIB);
@@ -123,26 +126,27 @@ fn steady_growth_predicts_a_full_volume_but_one_jump_does_not() {
 
 /// Volumes with the ids and paths `0`, `1` and so on.
 fn named(volumes: &[VolumeSample]) -> Vec<VolumeSample> {
-    let name = |(own, at): (&VolumeSample, u8)| VolumeSample {
+    let name = |(volume, at): (&VolumeSample, u8)| VolumeSample {
         id: at.to_string(),
         path: at.to_string(),
-        ..own.clone()
+        ..volume.clone()
     };
     volumes.iter().zip(0..).map(name).collect()
 }
 
 /// The source and destination of each move that broker 0 would make, if its shards were on its first `used` volumes.
 fn planned(volumes: &[VolumeSample], used: u32, queue: &VolumeQueue) -> Vec<String> {
-    let mut world = World::serving(3, 6);
-    let process = RandomId(world.brokers[0].process);
+    let mut cluster = TestCluster::serving(3, 6);
+    let process = RandomId(cluster.brokers[0].process);
     let logs = |shard: ShardRef| {
         (shard, Logs { volume: (shard.index % used) as u16, size_bytes: 10 * GIB, ..Logs::default() })
     };
-    let logs = world.supervisor.rows().map(Assignment::shard_ref).map(logs).collect();
-    let storage = Storage { process, at: world.now, volumes: named(volumes), logs, ..Storage::default() };
-    world.supervisor.report_storage("0", storage);
-    let moves = world.supervisor.volume_moves("0", queue).into_iter();
-    let mut moves: Vec<_> = moves.map(|own| format!("{}>{}", own.from, own.to.unwrap_or_default())).collect();
+    let logs = cluster.supervisor.rows().map(Assignment::shard_ref).map(logs).collect();
+    let storage = Storage { process, at: cluster.now, volumes: named(volumes), logs, ..Storage::default() };
+    cluster.supervisor.report_storage("0", storage);
+    let moves = cluster.supervisor.volume_moves("0", queue).into_iter();
+    let mut moves: Vec<_> =
+        moves.map(|view| format!("{}>{}", view.from, view.to.unwrap_or_default())).collect();
     moves.sort();
     moves
 }
@@ -171,30 +175,30 @@ fn a_shard_leaves_a_volume_that_is_short_of_space_without_an_order() {
 
 #[test]
 fn replicas_leave_a_broker_that_is_short_of_space_only_for_one_with_room() {
-    let held = |world: &World| world.supervisor.rows().filter(|row| row.has_member("0")).count();
+    let held = |cluster: &TestCluster| cluster.supervisor.rows().filter(|row| row.has_member("0")).count();
     let (low, roomy) = ([volume(3 * GIB)], [sound()]);
-    let mut world = World::uniform(4, 8);
-    world.run_with(120, &[&low, &low, &low, &low]);
-    assert_eq!(held(&world), 6);
-    world.run_with(120, &[&low, &roomy, &roomy, &roomy]);
-    assert_eq!(held(&world), 0);
+    let mut cluster = TestCluster::uniform(4, 8);
+    cluster.run_with(120, &[&low, &low, &low, &low]);
+    assert_eq!(held(&cluster), 6);
+    cluster.run_with(120, &[&low, &roomy, &roomy, &roomy]);
+    assert_eq!(held(&cluster), 0);
 }
 
 #[test]
 fn a_full_follower_lags_while_the_others_can_commit_and_otherwise_the_leader_refuses_writes() {
-    let holds = |world: &World| {
+    let holds = |cluster: &TestCluster| {
         ["0", "1", "2"].map(|node| {
             let mut ack = felix_wire::control::LoadAck::default();
-            world.supervisor.order_holds(node, world.now, &mut ack);
+            cluster.supervisor.order_holds(node, cluster.now, &mut ack);
             (ack.refuse.len(), ack.lag.len())
         })
     };
-    let mut world = World::serving(3, 1);
-    world.run_with(1, &[&[sound()], &[full()], &[sound()]]);
-    assert_eq!(holds(&world), [(0, 0), (0, 1), (0, 0)]);
-    world.run_with(1, &[&[sound()], &[full()], &[full()]]);
-    assert_eq!(holds(&world), [(1, 0), (0, 0), (0, 0)]);
-    world.brokers[2].running = false;
-    world.run_with(30, &[&[sound()], &[full()], &[sound()]]);
-    assert_eq!(holds(&world), [(1, 0), (0, 0), (0, 0)]);
+    let mut cluster = TestCluster::serving(3, 1);
+    cluster.run_with(1, &[&[sound()], &[full()], &[sound()]]);
+    assert_eq!(holds(&cluster), [(0, 0), (0, 1), (0, 0)]);
+    cluster.run_with(1, &[&[sound()], &[full()], &[full()]]);
+    assert_eq!(holds(&cluster), [(1, 0), (0, 0), (0, 0)]);
+    cluster.brokers[2].running = false;
+    cluster.run_with(30, &[&[sound()], &[full()], &[sound()]]);
+    assert_eq!(holds(&cluster), [(1, 0), (0, 0), (0, 0)]);
 }

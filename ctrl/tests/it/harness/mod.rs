@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request, StatusCode};
-use felix_ctrl::plane::{BootstrapSettings, Plane, Settings};
+use felix_ctrl::plane::{BootstrapSettings, ControlPlane, Settings};
 use felix_ctrl::store::{MemoryStore, Store};
 use felix_ctrl::{api, reconcile};
 use serde_json::{Value, json};
@@ -17,13 +17,13 @@ pub const BOOTSTRAP_TOKEN: &str = "a-bootstrap-token-for-tests";
 pub const ADMIN: [&str; 4] =
     ["tenant.manage:tenant:t", "tenant.manage:cluster:*", "node.view:cluster:*", "node.manage:cluster:*"];
 
-pub struct Answer {
+pub struct Reply {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub bytes: Vec<u8>,
 }
 
-impl Answer {
+impl Reply {
     pub fn json(&self) -> Value {
         let text = || String::from_utf8_lossy(&self.bytes).into_owned();
         serde_json::from_slice(&self.bytes).unwrap_or_else(|e| panic!("{e}: {}", text()))
@@ -41,8 +41,8 @@ impl Answer {
     }
 }
 
-pub struct World {
-    pub plane: Arc<Plane>,
+pub struct TestApi {
+    pub plane: Arc<ControlPlane>,
     pub public: Router,
     pub bootstrap: Router,
     pub operations: Router,
@@ -50,45 +50,45 @@ pub struct World {
     pub admin: String,
 }
 
-impl World {
+impl TestApi {
     /// A bootstrapped tenant `t` with namespace `n`, no broker, no loop.
-    pub async fn new() -> World {
-        World::over(Arc::new(MemoryStore::default()), Settings::default()).await
+    pub async fn new() -> TestApi {
+        TestApi::over(Arc::new(MemoryStore::default()), Settings::default()).await
     }
 
-    pub async fn over(store: Arc<dyn Store>, settings: Settings) -> World {
+    pub async fn over(store: Arc<dyn Store>, settings: Settings) -> TestApi {
         let bootstrap = BootstrapSettings {
             token: BOOTSTRAP_TOKEN.into(),
             token_previous: Some("the-token-before-that-one".into()),
             dev_tokens: true,
         };
-        let plane = Plane::open(store, Settings { bootstrap: Some(bootstrap), ..settings }).unwrap();
-        let mut world = World {
+        let plane = ControlPlane::open(store, Settings { bootstrap: Some(bootstrap), ..settings }).unwrap();
+        let mut api = TestApi {
             public: api::public(Arc::clone(&plane)),
             bootstrap: api::bootstrap(Arc::clone(&plane)),
             operations: api::operations(Arc::clone(&plane)),
             plane,
             admin: String::new(),
         };
-        world.bootstrap_tenant("t").await;
-        world.admin = world.token("t", &ADMIN).await;
-        let created = world.post("/v1/tenants/t/namespaces", json!({"namespace": "n"})).await;
+        api.bootstrap_tenant("t").await;
+        api.admin = api.token("t", &ADMIN).await;
+        let created = api.post("/v1/tenants/t/namespaces", json!({"namespace": "n"})).await;
         assert!(matches!(created.status.as_u16(), 201 | 409));
-        world
+        api
     }
 
-    /// Starts both loops; they end when the plane drains.
+    /// Starts both loops; they end when the control plane drains.
     pub fn start_loops(&self) {
         tokio::spawn(reconcile::place_shards(Arc::clone(&self.plane)));
         tokio::spawn(reconcile::sweep_leases(Arc::clone(&self.plane)));
     }
 
-    pub async fn bootstrap_tenant(&self, tenant: &str) -> Answer {
+    pub async fn bootstrap_tenant(&self, tenant: &str) -> Reply {
         let path = format!("/internal/bootstrap/tenants/{tenant}/initialize");
         self.bootstrap_call(&path, BOOTSTRAP_TOKEN, json!({"display_name": "T"})).await
     }
 
-    pub async fn bootstrap_call(&self, path: &str, token: &str, body: Value) -> Answer {
+    pub async fn bootstrap_call(&self, path: &str, token: &str, body: Value) -> Reply {
         let request =
             Request::post(path).header("x-felix-bootstrap-token", token).body(Body::from(body.to_string()));
         call(&self.bootstrap, request.unwrap()).await
@@ -103,12 +103,12 @@ impl World {
     pub async fn dev_token(&self, tenant: &str, mut body: Value) -> String {
         let path = format!("/internal/bootstrap/tenants/{tenant}/dev-token");
         body["principal"] = json!("tester");
-        let answer = self.bootstrap_call(&path, BOOTSTRAP_TOKEN, body).await;
-        assert_eq!(answer.status, 200, "{}", String::from_utf8_lossy(&answer.bytes));
-        answer.json()["felix_token"].as_str().unwrap().to_owned()
+        let reply = self.bootstrap_call(&path, BOOTSTRAP_TOKEN, body).await;
+        assert_eq!(reply.status, 200, "{}", String::from_utf8_lossy(&reply.bytes));
+        reply.json()["felix_token"].as_str().unwrap().to_owned()
     }
 
-    pub async fn send(&self, method: &str, path: &str, token: Option<&str>, body: Option<Value>) -> Answer {
+    pub async fn send(&self, method: &str, path: &str, token: Option<&str>, body: Option<Value>) -> Reply {
         let mut request = Request::builder().method(method).uri(path);
         if let Some(token) = token {
             request = request.header("authorization", format!("Bearer {token}"));
@@ -117,27 +117,27 @@ impl World {
         call(&self.public, request.body(body).unwrap()).await
     }
 
-    pub async fn get(&self, path: &str) -> Answer {
+    pub async fn get(&self, path: &str) -> Reply {
         self.send("GET", path, Some(&self.admin), None).await
     }
 
-    pub async fn post(&self, path: &str, body: Value) -> Answer {
+    pub async fn post(&self, path: &str, body: Value) -> Reply {
         self.send("POST", path, Some(&self.admin), Some(body)).await
     }
 
-    pub async fn patch(&self, path: &str, body: Value) -> Answer {
+    pub async fn patch(&self, path: &str, body: Value) -> Reply {
         self.send("PATCH", path, Some(&self.admin), Some(body)).await
     }
 
-    pub async fn delete(&self, path: &str) -> Answer {
+    pub async fn delete(&self, path: &str) -> Reply {
         self.send("DELETE", path, Some(&self.admin), None).await
     }
 
-    pub async fn create_stream(&self, body: Value) -> Answer {
+    pub async fn create_stream(&self, body: Value) -> Reply {
         self.post("/v1/tenants/t/namespaces/n/streams", body).await
     }
 
-    pub async fn register(&self, node_id: &str, port: u16) -> Answer {
+    pub async fn register(&self, node_id: &str, port: u16) -> Reply {
         let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}"),
             "client_addr": format!("127.0.0.1:{}", port + 1)});
         self.post("/v1/nodes", body).await
@@ -153,11 +153,11 @@ impl World {
     }
 }
 
-pub async fn call(router: &Router, request: Request<Body>) -> Answer {
+pub async fn call(router: &Router, request: Request<Body>) -> Reply {
     let response = router.clone().oneshot(request).await.unwrap();
     let (parts, body) = response.into_parts();
     let bytes = to_bytes(body, 64 << 20).await.unwrap().to_vec();
-    Answer { status: parts.status, headers: parts.headers, bytes }
+    Reply { status: parts.status, headers: parts.headers, bytes }
 }
 
 /// Polls until there is a result, for at most ten seconds.

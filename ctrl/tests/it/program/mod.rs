@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 
 pub const BINARY: &str = env!("CARGO_BIN_EXE_felix-ctrl");
 
-/// Status and body of an answer.
-pub type Answer = (u16, Value);
+/// Status and body of a reply.
+pub type Reply = (u16, Value);
 
 #[derive(Clone, Copy, Default)]
 pub struct Start<'a> {
@@ -47,7 +47,7 @@ impl Program {
         format!("{}{path}", self.server.field(base))
     }
 
-    pub fn get(&self, base: &str, path: &str, token: &str) -> Result<Answer, ureq::Error> {
+    pub fn get(&self, base: &str, path: &str, token: &str) -> Result<Reply, ureq::Error> {
         try_call("GET", &self.url(base, path), Some(token), None)
     }
 
@@ -56,11 +56,11 @@ impl Program {
         body.as_str().map_or_else(|| body.to_string(), str::to_owned)
     }
 
-    pub fn post(&self, path: &str, token: &str, body: Value) -> Result<Answer, ureq::Error> {
+    pub fn post(&self, path: &str, token: &str, body: Value) -> Result<Reply, ureq::Error> {
         try_call("POST", &self.url("controlplane_url", path), Some(token), Some(&body))
     }
 
-    pub fn delete(&self, path: &str, token: &str) -> Result<Answer, ureq::Error> {
+    pub fn delete(&self, path: &str, token: &str) -> Result<Reply, ureq::Error> {
         try_call("DELETE", &self.url("controlplane_url", path), Some(token), None)
     }
 

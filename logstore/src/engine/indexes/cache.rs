@@ -18,7 +18,7 @@ use crate::sidecar::file_bytes;
 const OVERHEAD_BYTES: u64 = 256;
 
 #[derive(Debug)]
-pub(in crate::engine) struct Cache {
+pub(super) struct Cache {
     indexes: BTreeMap<Key, Cached>,
     bytes: u64,
     bytes_max: u64,

@@ -35,13 +35,16 @@ fn a_head_comes_back_as_it_was_written() {
 
 #[test]
 fn a_compacted_segment_has_its_own_event_time_instead_of_the_one_in_the_next_header() {
-    let (next, mut own) = (head(), SegmentHead { seq: SegmentSeq(8), before: None, ..head() });
-    assert_eq!(own.event_ms_max(Some(&next)), next.event_times.before_ms);
-    assert_eq!(SegmentHead { seq: SegmentSeq(7), ..own }.event_ms_max(Some(&next)), None);
-    own.compacted = next.before.map(|end| Compacted { end, removed: 0, cleaned: Default::default() });
+    let (next, mut earlier) = (head(), SegmentHead { seq: SegmentSeq(8), before: None, ..head() });
+    assert_eq!(earlier.event_ms_max(Some(&next)), next.event_times.before_ms);
+    assert_eq!(SegmentHead { seq: SegmentSeq(7), ..earlier }.event_ms_max(Some(&next)), None);
+    earlier.compacted = next.before.map(|end| Compacted { end, removed: 0, cleaned: Default::default() });
     for own_ms in [None, Some(u64::MAX)] {
-        own.event_times.own_ms = own_ms;
-        assert_eq!(SegmentHead::decode(&own.encode()).map(|own| own.event_ms_max(Some(&next))), Ok(own_ms));
+        earlier.event_times.own_ms = own_ms;
+        assert_eq!(
+            SegmentHead::decode(&earlier.encode()).map(|decoded| decoded.event_ms_max(Some(&next))),
+            Ok(own_ms)
+        );
     }
 }
 

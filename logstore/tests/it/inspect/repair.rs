@@ -18,23 +18,23 @@ fn record(offset: u64) -> Vec<u8> {
     format!("<record {offset}>{}", "x".repeat([100, 2_000, 9_000][offset as usize % 3])).into_bytes()
 }
 
-fn append(world: &mut World, key: ShardKey, offsets: std::ops::Range<u64>) {
-    let log = world.engine.find(key).unwrap_or_else(|| world.create(key, Fsync::OnCommit));
+fn append(volume: &mut TestVolume, key: ShardKey, offsets: std::ops::Range<u64>) {
+    let log = volume.engine.find(key).unwrap_or_else(|| volume.create(key, Fsync::OnCommit));
     for offset in offsets {
-        assert_eq!(world.publish(log, &[record(offset)]), Offset(offset));
-        world.settle(log);
+        assert_eq!(volume.publish(log, &[record(offset)]), Offset(offset));
+        volume.settle(log);
     }
 }
 
 /// Two logs after a clean stop: `LOG` with 50 records in several segments, and `OTHER` with 3.
 fn stopped() -> DiskImage {
-    let mut world = World::empty(1);
-    append(&mut world, LOG, 0..50);
-    append(&mut world, OTHER, 0..3);
-    world.close().sim().image()
+    let mut volume = TestVolume::empty(1);
+    append(&mut volume, LOG, 0..50);
+    append(&mut volume, OTHER, 0..3);
+    volume.close().sim().image()
 }
 
-fn start(dir: &Dir) -> World {
+fn start(dir: &Dir) -> TestVolume {
     let mut dump = String::new();
     for (path, bytes) in dir.contents() {
         let name = path.strip_prefix(&dir.0).unwrap().to_str().unwrap();
@@ -42,12 +42,12 @@ fn start(dir: &Dir) -> World {
             dump += &format!("file {name}\n{}", to_text(&bytes));
         }
     }
-    World::start(load_volume(&dump), 1)
+    TestVolume::start(load_volume(&dump), 1)
 }
 
 /// The offsets of a log's records, whose payloads are checked.
-fn offsets(world: &mut World, key: ShardKey) -> Vec<u64> {
-    let records = world.read_log(world.engine.find(key).expect("the log is served")).unwrap();
+fn offsets(volume: &mut TestVolume, key: ShardKey) -> Vec<u64> {
+    let records = volume.read_log(volume.engine.find(key).expect("the log is served")).unwrap();
     let records: BTreeMap<_, _> =
         records.into_iter().filter_map(|(offset, payload)| Some((offset, payload?))).collect();
     assert!(records.iter().all(|(offset, payload)| *payload == record(*offset)));
@@ -72,12 +72,12 @@ fn repair_and_read(dir: &Dir) -> (Repaired, Vec<u64>) {
     }
     assert!(look(dir).is_sound(), "{:?}", damage(&look(dir)));
 
-    let mut world = start(dir);
-    assert_eq!(world.recovered.refused, []);
-    append(&mut world, LOG, repaired.next.0..repaired.next.0 + 1);
-    let mut world = World::start(world.close(), 1);
-    assert_eq!(offsets(&mut world, OTHER), [0, 1, 2]);
-    let mut kept = offsets(&mut world, LOG);
+    let mut volume = start(dir);
+    assert_eq!(volume.recovered.refused, []);
+    append(&mut volume, LOG, repaired.next.0..repaired.next.0 + 1);
+    let mut volume = TestVolume::start(volume.close(), 1);
+    assert_eq!(offsets(&mut volume, OTHER), [0, 1, 2]);
+    let mut kept = offsets(&mut volume, LOG);
     assert_eq!(kept.pop(), Some(repaired.next.0));
     let missing: Vec<u64> = (0..repaired.next.0).filter(|offset| !kept.contains(offset)).collect();
     assert_eq!(repaired.lost.iter().flat_map(|lost| lost.start.0..lost.end.0).collect::<Vec<_>>(), missing);
@@ -108,10 +108,10 @@ fn restore(dir: &Dir, backup: &DiskImage) {
 fn an_older_backup_is_accepted_whole_even_if_the_start_has_moved_since() {
     let backup = stopped();
     for moved_to in [0, 20, 55] {
-        let mut world = World::start(from_image(1, backup.clone()), 1);
-        append(&mut world, LOG, 50..60);
-        world.engine.move_start(world.engine.find(LOG).unwrap(), Offset(moved_to));
-        let dir = Dir::of(&world.close().sim().image());
+        let mut volume = TestVolume::start(from_image(1, backup.clone()), 1);
+        append(&mut volume, LOG, 50..60);
+        volume.engine.move_start(volume.engine.find(LOG).unwrap(), Offset(moved_to));
+        let dir = Dir::of(&volume.close().sim().image());
         restore(&dir, &backup);
         let refusing = start(&dir);
         assert_eq!(refusing.recovered.refused.len(), 1);
@@ -123,31 +123,31 @@ fn an_older_backup_is_accepted_whole_even_if_the_start_has_moved_since() {
 #[test]
 fn a_repaired_replica_stays_marked_as_damaged() {
     let voter = VoterState { id: Some(7), intact: true, ..VoterState::default() };
-    let mut world = World::empty(1);
+    let mut volume = TestVolume::empty(1);
     for key in [LOG, OTHER] {
-        let log = world.create(key, Fsync::OnCommit);
-        assert!(world.engine.replicate(log));
-        world.engine.save_voter(log, voter);
-        append(&mut world, key, 0..3);
+        let log = volume.create(key, Fsync::OnCommit);
+        assert!(volume.engine.replicate(log));
+        volume.engine.save_voter(log, voter);
+        append(&mut volume, key, 0..3);
     }
-    let dir = Dir::of(&world.close().sim().image());
+    let dir = Dir::of(&volume.close().sim().image());
     assert!(look(&dir).shards.iter().all(|row| row.replica.unwrap().voter == voter));
     fs::remove_file(find(&dir, 1).0).unwrap();
     assert!(run(&dir, false).unwrap().logs[0].replica.unwrap().damaged);
-    let world = World::start(start(&dir).close(), 1);
-    let [repaired, other] =
-        [LOG, OTHER].map(|key| world.engine.log(world.engine.find(key).unwrap()).unwrap().replica().unwrap());
+    let volume = TestVolume::start(start(&dir).close(), 1);
+    let [repaired, other] = [LOG, OTHER]
+        .map(|key| volume.engine.log(volume.engine.find(key).unwrap()).unwrap().replica().unwrap());
     assert!(repaired.damaged && !repaired.voter.intact);
     assert!(!other.damaged && other.voter == voter);
 }
 
 #[test]
 fn a_replica_without_a_header_is_reported_as_damaged_but_not_refused() {
-    let mut world = World::empty(1);
-    let log = world.create(LOG, Fsync::OnCommit);
-    assert!(world.engine.replicate(log));
-    append(&mut world, LOG, 0..50);
-    let dir = Dir::of(&world.close().sim().image());
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(LOG, Fsync::OnCommit);
+    assert!(volume.engine.replicate(log));
+    append(&mut volume, LOG, 0..50);
+    let dir = Dir::of(&volume.close().sim().image());
     change(&find(&dir, 25).0, 0, |bytes| bytes.fill(0), 4_096);
     let report = look(&dir);
     assert_eq!((report.shards[0].state, report.shards[0].records), (ShardState::Damaged, 50));
@@ -195,12 +195,12 @@ fn a_missing_segment_or_directory_becomes_a_gap() {
 
 #[test]
 fn a_copy_taken_under_load_keeps_what_its_segments_and_slots_hold() {
-    let mut world = World::start(from_image(1, stopped()), 1);
-    append(&mut world, LOG, 50..56);
-    let early = world.disk.sim().image();
-    append(&mut world, LOG, 56..100);
-    world.pass(Duration::from_millis(300));
-    let dir = Dir::of(&world.disk.sim().image());
+    let mut volume = TestVolume::start(from_image(1, stopped()), 1);
+    append(&mut volume, LOG, 50..56);
+    let early = volume.disk.sim().image();
+    append(&mut volume, LOG, 56..100);
+    volume.pass(Duration::from_millis(300));
+    let dir = Dir::of(&volume.disk.sim().image());
     restore(&dir, &early);
     let (_, kept) = repair_and_read(&dir);
     // Small records go through the commit slots, and large ones straight to their segment.
@@ -242,28 +242,28 @@ fn a_sound_volume_a_locked_one_and_a_newer_format_are_left_alone() {
 
 #[test]
 fn a_backup_with_a_merged_segment_and_its_originals_loses_nothing() {
-    let mut world = World::empty(1);
-    let log = world.create(LOG, Fsync::OnCommit);
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(LOG, Fsync::OnCommit);
     for number in 0..70 {
-        world.engine.roll(log);
-        world.publish(log, &[vec![number]]);
-        world.settle(log);
+        volume.engine.roll(log);
+        volume.publish(log, &[vec![number]]);
+        volume.settle(log);
     }
-    let records = world.read_log(log).unwrap();
-    let mut disk = world.close();
+    let records = volume.read_log(log).unwrap();
+    let mut disk = volume.close();
     let originals = Dir::of(&disk.sim().image());
-    let mut world = World::start(disk, 1);
-    let merged = world.disk.sim().image();
-    append(&mut world, LOG, 70..71);
-    let dir = Dir::of(&world.close().sim().image());
+    let mut volume = TestVolume::start(disk, 1);
+    let merged = volume.disk.sim().image();
+    append(&mut volume, LOG, 70..71);
+    let dir = Dir::of(&volume.close().sim().image());
     restore(&dir, &merged);
     assert!(fs::read_dir(log_dir(&dir)).unwrap().count() < 3, "it was merged");
     for original in fs::read_dir(log_dir(&originals)).unwrap().map(Result::unwrap) {
         fs::copy(original.path(), log_dir(&dir).join(original.file_name())).unwrap();
     }
     assert_eq!(run(&dir, false).unwrap().logs[0].lost, [Offset(70)..Offset(71)]);
-    let mut world = start(&dir);
-    let restored = world.read_log(world.engine.find(LOG).unwrap()).unwrap();
+    let mut volume = start(&dir);
+    let restored = volume.read_log(volume.engine.find(LOG).unwrap()).unwrap();
     assert!(restored.iter().take(70).eq(&records));
 }
 
@@ -274,15 +274,15 @@ fn record_metadata_survives_replay_merging_and_repair_and_is_counted() {
     let entry = Entry { key: Some(b"key"), headers: Headers::decode(&headers).unwrap(), ..Entry::default() };
     let mut encoded = Vec::new();
     entry.encode(&mut encoded);
-    let mut world = World::empty(1);
-    let log = world.create(LOG, Fsync::OnCommit);
+    let mut volume = TestVolume::empty(1);
+    let log = volume.create(LOG, Fsync::OnCommit);
     for offset in 0..70 {
-        world.engine.roll(log);
-        world.publish_as(log, &[encoded.clone()], offset % 2 == 1);
-        world.settle(log);
+        volume.engine.roll(log);
+        volume.publish_as(log, &[encoded.clone()], offset % 2 == 1);
+        volume.settle(log);
     }
-    world.disk.sim().kill();
-    let dir = Dir::of(&World::start(world.disk, 1).close().sim().image());
+    volume.disk.sim().kill();
+    let dir = Dir::of(&TestVolume::start(volume.disk, 1).close().sim().image());
     assert!(fs::read_dir(log_dir(&dir)).unwrap().count() < 5, "it was merged");
     let options = Options { batches: Some(BatchRange { from: Offset(0), limit: 2 }), ..Options::default() };
     let rows = inspect(&dir.0, &options).unwrap().batches;
@@ -294,10 +294,10 @@ fn record_metadata_survives_replay_merging_and_repair_and_is_counted() {
     let (segment, byte) = find(&dir, 11);
     flip(&segment, byte);
     assert_eq!(run(&dir, false).unwrap().logs[0].lost, [Offset(11)..Offset(12)]);
-    let mut world = start(&dir);
-    let log = world.engine.find(LOG).unwrap();
+    let mut volume = start(&dir);
+    let log = volume.engine.find(LOG).unwrap();
     for offset in (0..70).filter(|offset| *offset != 11) {
-        let batch = &world.read(log, Offset(offset), 1).unwrap()[0];
+        let batch = &volume.read(log, Offset(offset), 1).unwrap()[0];
         let expected = if offset % 2 == 1 { entry } else { Entry::plain(&encoded) };
         assert_eq!(batch.entry(&batch.record_refs().next().unwrap()), expected, "offset {offset}");
     }

@@ -161,7 +161,7 @@ impl Core {
 
     pub fn turn(&mut self, engine: &mut Engine) {
         let others = self.driver.turn(&mut self.disk, engine, self.io.now());
-        assert!(others.is_empty(), "only the engine asks");
+        assert!(others.is_empty(), "only the engine requests operations");
         while let Some(event) = engine.poll_event() {
             assert!(!matches!(event, Event::DiskTrouble { .. } | Event::Stopped { .. }), "{event:?}");
             self.events.push_back(event);

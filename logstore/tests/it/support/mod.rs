@@ -19,7 +19,7 @@ pub const VOLUME: VolumeId = VolumeId(0);
 pub const VOLUME_BYTES: u64 = 1 << 30;
 
 /// A simulated disk, with or without a trace.
-#[allow(clippy::large_enum_variant, reason = "there is one per world")]
+#[allow(clippy::large_enum_variant, reason = "there is one per volume")]
 pub enum AnyDisk {
     Plain(SimDisk),
     Traced(TraceDisk<SimDisk>),
@@ -133,7 +133,7 @@ fn take_records(batch: &Batch, at: Offset, records: &mut Records) -> Offset {
 }
 
 /// An engine on a simulated disk, with simulated time.
-pub struct World {
+pub struct TestVolume {
     pub disk: AnyDisk,
     pub engine: Engine,
     pub driver: Driver,
@@ -143,15 +143,15 @@ pub struct World {
     next_read: u64,
 }
 
-impl World {
+impl TestVolume {
     /// Recovers the disk and gives every log it finds to an engine.
-    pub fn start(disk: AnyDisk, boot: u8) -> World {
-        World::start_with(disk, boot, |_| {})
+    pub fn start(disk: AnyDisk, boot: u8) -> TestVolume {
+        TestVolume::start_with(disk, boot, |_| {})
     }
 
-    pub fn start_with(mut disk: AnyDisk, boot: u8, change: impl FnOnce(&mut EngineConfig)) -> World {
+    pub fn start_with(mut disk: AnyDisk, boot: u8, change: impl FnOnce(&mut EngineConfig)) -> TestVolume {
         let recovered = recover(&mut disk, boot);
-        World::over(disk, recovered, boot, change)
+        TestVolume::over(disk, recovered, boot, change)
     }
 
     /// Starts an engine on a disk that is already recovered.
@@ -160,7 +160,7 @@ impl World {
         mut recovered: Recovered,
         boot: u8,
         change: impl FnOnce(&mut EngineConfig),
-    ) -> World {
+    ) -> TestVolume {
         let mut config = engine_config(&recovered, boot);
         change(&mut config);
         let now = disk.sim().now();
@@ -169,7 +169,7 @@ impl World {
             let policy = state.policy;
             engine.adopt(Log::from_state(state, log_config(policy))).expect("room for the log");
         }
-        let mut world = World {
+        let mut volume = TestVolume {
             disk,
             engine,
             driver: Driver::default(),
@@ -178,12 +178,12 @@ impl World {
             boot,
             next_read: 1,
         };
-        world.turn();
-        world
+        volume.turn();
+        volume
     }
 
-    pub fn empty(seed: u64) -> World {
-        World::start(fresh_disk(seed), 1)
+    pub fn empty(seed: u64) -> TestVolume {
+        TestVolume::start(fresh_disk(seed), 1)
     }
 
     pub fn now(&mut self) -> Tick {
@@ -193,7 +193,7 @@ impl World {
     pub fn turn(&mut self) {
         let now = self.disk.sim().now();
         let others = self.driver.turn(&mut self.disk, &mut self.engine, now);
-        assert!(others.is_empty(), "only the engine asks");
+        assert!(others.is_empty(), "only the engine requests operations");
         while let Some(event) = self.engine.poll_event() {
             self.events.push_back(event);
         }
@@ -211,7 +211,7 @@ impl World {
     }
 
     /// Steps until `until` returns true. Events accumulate in `events`.
-    pub fn run_until(&mut self, mut until: impl FnMut(&World) -> bool) {
+    pub fn run_until(&mut self, mut until: impl FnMut(&TestVolume) -> bool) {
         for _ in 0..2_000_000 {
             if until(self) {
                 return;
@@ -230,8 +230,8 @@ impl World {
 
     pub fn create(&mut self, key: ShardKey, policy: Fsync) -> LogId {
         let log = self.engine.create(key, log_config(policy)).expect("a new key");
-        self.run_until(|world| {
-            world
+        self.run_until(|volume| {
+            volume
                 .events
                 .iter()
                 .any(|event| matches!(event, Event::Created { log: created } if *created == log))
@@ -271,7 +271,7 @@ impl World {
     }
 
     pub fn settle(&mut self, log: LogId) {
-        self.run_until(|world| world.engine.log(log).is_some_and(|log| log.is_settled()));
+        self.run_until(|volume| volume.engine.log(log).is_some_and(|log| log.is_settled()));
     }
 
     pub fn read(&mut self, log: LogId, from: Offset, bytes_max: usize) -> Result<Vec<Batch>, ReadError> {
@@ -307,7 +307,7 @@ impl World {
         Ok(records)
     }
 
-    /// Like [`World::read_log`], but continues past damage. Also returns the ranges that were reported as damaged.
+    /// Like [`TestVolume::read_log`], but continues past damage. Also returns the ranges that were reported as damaged.
     pub fn read_around(&mut self, log: LogId) -> (Records, Vec<(u64, u64)>) {
         let (mut records, mut holes) = (Records::new(), Vec::new());
         let machine = self.engine.log(log).expect("the log is there");
@@ -333,7 +333,7 @@ impl World {
 
     pub fn close(mut self) -> AnyDisk {
         self.engine.close();
-        self.run_until(|world| world.events.iter().any(|event| matches!(event, Event::Closed)));
+        self.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Closed)));
         // The process exits, which releases the volume's lock.
         self.disk.sim().kill();
         self.disk
@@ -411,21 +411,21 @@ pub fn load_volume(text: &str) -> AnyDisk {
         let (name, rest) = file.split_once('\n').expect("a name");
         let path = DiskPath::new(VOLUME, name).expect("a path");
         let bytes = from_text(rest);
-        let own = disk_queue.clone();
+        let queue = disk_queue.clone();
         scripts.start(async move {
             let parent = path.parent();
             if !parent.parent().is_root() {
-                own.make_dir(parent.parent()).await.expect("a directory");
+                queue.make_dir(parent.parent()).await.expect("a directory");
             }
-            own.make_dir(parent).await.ok();
-            let (file, _) = own.open(path, OpenFlags::plain(OpenMode::CreateNew)).await.expect("a file");
-            own.presize(file, bytes.len() as u64).await.expect("space");
+            queue.make_dir(parent).await.ok();
+            let (file, _) = queue.open(path, OpenFlags::plain(OpenMode::CreateNew)).await.expect("a file");
+            queue.presize(file, bytes.len() as u64).await.expect("space");
             for (number, block) in bytes.chunks(4_096).enumerate() {
                 if block.iter().any(|byte| *byte != 0) {
-                    own.write_bytes(file, number as u64 * 4_096, block).await.expect("a write");
+                    queue.write_bytes(file, number as u64 * 4_096, block).await.expect("a write");
                 }
             }
-            own.close(file).await;
+            queue.close(file).await;
         });
         while !scripts.is_empty() {
             while let Some((token, op)) = disk_queue.poll_op() {
@@ -435,7 +435,7 @@ pub fn load_volume(text: &str) -> AnyDisk {
                 disk.sim().advance_to(due);
             }
             while let Some(done) = disk.poll_done() {
-                scripts.answer(done);
+                scripts.complete(done);
             }
         }
     }

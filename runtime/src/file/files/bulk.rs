@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::sync::{Arc, mpsc};
 
-use super::{Answer, Files, Note, Reply, Requests, Says};
+use super::{Files, JobOutput, Note, Reply, Requests, Says};
 use crate::executor::Background;
 use crate::executor::background::{Direction, Transfer};
 use crate::file::{BLOCK_BYTES, BulkJob, DiskError, Op, VolumeId};
@@ -47,18 +47,18 @@ fn transfer(
     requests: Requests,
     done: impl FnOnce(Says) + Send + 'static,
 ) -> Transfer {
-    let done = move |result: io::Result<Answer>| {
+    let done = move |result: io::Result<JobOutput>| {
         done(Says::Bulk(result.map_err(|error| DiskError::from_io(&error)), requests))
     };
     match op {
         Op::Scan { at, len, job, inspector, .. } => {
             let done = Box::new(move |read: io::Result<_>| {
-                done(read.map(|bytes| Answer::Scanned(inspector.run(bytes))))
+                done(read.map(|bytes| JobOutput::Scanned(inspector.run(bytes))))
             });
             Transfer { job, file, at, direction: Direction::Read { len, done } }
         }
         Op::BulkWrite { at, data, .. } => {
-            let done = Box::new(move |written: io::Result<()>| done(written.map(|()| Answer::Done)));
+            let done = Box::new(move |written: io::Result<()>| done(written.map(|()| JobOutput::Done)));
             Transfer { job: BulkJob::Copy, file, at, direction: Direction::Write { bytes: data, done } }
         }
         _ => unreachable!("not a bulk operation"),

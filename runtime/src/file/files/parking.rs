@@ -114,7 +114,7 @@ impl Files {
                     self.descriptors.resident.insert(id);
                     Outcome::Opened { file: id, len }
                 });
-                self.answer_now(token, result);
+                self.complete_now(token, result);
             }
             Opened::Again { id, since, result: Err(DiskError::TooManyFiles) }
                 if self.clock.now() < since + REOPEN_PATIENCE =>
@@ -135,7 +135,7 @@ impl Files {
         });
         for (token, op) in std::mem::take(&mut handle.deferred) {
             if let Err(error) = reopened.and_then(|()| self.start_on_file(token, id, op, true)) {
-                self.answer_now(token, Err(error));
+                self.complete_now(token, Err(error));
             }
             self.finished_on(Some(id));
         }

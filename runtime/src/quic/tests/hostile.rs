@@ -131,6 +131,6 @@ fn an_unknown_version_is_answered_with_ours_only_when_padded() {
     probe.resize(1_200, 0);
     pair.server.quic.handle_datagram(now, from, None, None, BytesMut::from(&probe[..]));
     assert_eq!(pair.server.quic.poll_transmit(now, &mut batch), 1);
-    let answer = batch.front().unwrap();
-    assert_eq!((answer.remote, &answer.contents[1..5]), (from, &[0u8; 4][..]));
+    let response = batch.front().unwrap();
+    assert_eq!((response.remote, &response.contents[1..5]), (from, &[0u8; 4][..]));
 }

@@ -32,7 +32,7 @@ fn upload(pair: &mut Pair, limit: Duration) -> Duration {
     let stream = pair.client.quic.open_bi(ours).unwrap();
     let start = pair.now();
     let mut left = pattern(1, 8 << 20);
-    let (mut got, mut answered, mut answers) = (0, 0, Vec::new());
+    let (mut got, mut answered, mut responses) = (0, 0, Vec::new());
     pair.wait(limit, |pair| {
         pair.client.quic.write(ours, stream, &mut left);
         let mut chunks = Vec::new();
@@ -41,8 +41,8 @@ fn upload(pair: &mut Pair, limit: Duration) -> Duration {
             answered += 1;
             pair.server.quic.write(theirs, stream, &mut Bytes::from_static(b"8 bytes."));
         }
-        pair.client.read_all(ours, stream, &mut answers);
-        (answers.len() == 32 * 8).then_some(())
+        pair.client.read_all(ours, stream, &mut responses);
+        (responses.len() == 32 * 8).then_some(())
     });
     pair.now().saturating_since(start)
 }

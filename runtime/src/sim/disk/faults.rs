@@ -144,7 +144,7 @@ impl OpKind {
 
 /// An operation, as passed to the fault chooser.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
+pub struct OpRequest<'a> {
     /// The number of earlier operations on this disk. With the same seed it identifies the same operation in every run.
     pub number: u64,
     pub kind: OpKind,

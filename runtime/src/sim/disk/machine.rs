@@ -69,7 +69,7 @@ pub(super) struct Machine {
     volumes: Vec<(Inode, u64)>,
     inodes: u64,
     numbers: u64,
-    answers: u64,
+    completions: u64,
 }
 
 impl Machine {
@@ -83,7 +83,7 @@ impl Machine {
             inodes: volumes.len() as u64,
             volumes,
             numbers: 0,
-            answers: 0,
+            completions: 0,
         }
     }
 
@@ -103,9 +103,9 @@ impl Machine {
                 if handle.flags.mode == OpenMode::Directory {
                     return Err(DiskError::WrongMode);
                 }
-                Ok(Ticket::Sync { inode: handle.inode, upto: self.answers })
+                Ok(Ticket::Sync { inode: handle.inode, upto: self.completions })
             }
-            Action::SyncDir { dir } => Ok(Ticket::SyncDir { dir: self.dir(&dir)?, upto: self.answers }),
+            Action::SyncDir { dir } => Ok(Ticket::SyncDir { dir: self.dir(&dir)?, upto: self.completions }),
             Action::MakeDir { path } => {
                 let place = self.free_place(&path)?;
                 let node = Node::Dir(self.new_inode());
@@ -125,8 +125,8 @@ impl Machine {
 
     /// Completes an action successfully.
     pub(super) fn finish(&mut self, ticket: Ticket) {
-        self.answers += 1;
-        let stored = State::Stored { nth: self.answers };
+        self.completions += 1;
+        let stored = State::Stored { nth: self.completions };
         match ticket {
             Ticket::Nothing => {}
             Ticket::Data { inode, number, dsync } => {
@@ -144,7 +144,7 @@ impl Machine {
 
     /// Fails an action that had begun. The durability of its effects stays unknown for good.
     pub(super) fn fail(&mut self, ticket: Ticket) {
-        self.answers += 1;
+        self.completions += 1;
         match ticket {
             Ticket::Nothing => {}
             Ticket::Data { inode, number, .. } => {
@@ -397,7 +397,7 @@ impl Machine {
             volumes: self.volumes.clone(),
             inodes: self.inodes,
             numbers: self.numbers,
-            answers: self.answers,
+            completions: self.completions,
         };
         machine.forget_unused();
         machine

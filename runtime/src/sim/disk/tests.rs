@@ -203,8 +203,8 @@ fn what_a_failed_sync_was_to_cover_is_in_doubt_for_ever() {
     let file = synced_file(&mut disk, "a", 1, 1);
     ok(&mut disk, Op::Write { file, at: 0, data: blocks(2, 1) });
     let mut failed = false;
-    disk.choose_faults(move |asked| {
-        let fail = asked.kind == OpKind::Sync && !std::mem::replace(&mut failed, true);
+    disk.choose_faults(move |request| {
+        let fail = request.kind == OpKind::Sync && !std::mem::replace(&mut failed, true);
         fail.then_some(Fault::Error(DiskError::Io { errno: libc::EIO }))
     });
     assert_eq!(run(&mut disk, Op::Sync { file }).expect_err("chosen"), DiskError::Io { errno: libc::EIO });
@@ -217,7 +217,7 @@ fn what_a_failed_sync_was_to_cover_is_in_doubt_for_ever() {
 fn a_failed_write_leaves_any_of_its_sectors() {
     let mut disk = perfect();
     let file = synced_file(&mut disk, "a", 1, 4);
-    disk.choose_faults(|asked| (asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace)));
+    disk.choose_faults(|request| (request.kind == OpKind::Write).then_some(Fault::Error(DiskError::NoSpace)));
     let write = Op::Write { file, at: 0, data: blocks(2, 4) };
     assert_eq!(run(&mut disk, write).expect_err("chosen"), DiskError::NoSpace);
     let bytes = read(&mut disk, file, 0, 4 * BLOCK_BYTES).expect("readable");
@@ -381,8 +381,8 @@ fn a_close_waits_for_what_is_in_flight_and_lets_nothing_follow() {
     start(&mut disk, 2, Op::Close { file });
     start(&mut disk, 3, Op::Len { file });
     assert_eq!(next(&mut disk).token, Token(1));
-    let answers = [next(&mut disk), next(&mut disk)];
-    for Done { token, result } in answers {
+    let completions = [next(&mut disk), next(&mut disk)];
+    for Done { token, result } in completions {
         assert_eq!(result.err(), (token == Token(3)).then_some(DiskError::StaleFile));
     }
     assert_eq!(disk.in_flight(), 0);
@@ -429,7 +429,7 @@ fn the_writes_of_a_killed_process_outlive_it_and_keep_its_locks() {
 }
 
 #[test]
-fn a_crash_answers_nothing_and_closes_everything() {
+fn a_crash_completes_nothing_and_closes_everything() {
     let mut disk = perfect();
     let file = synced_file(&mut disk, "a", 1, 1);
     start(&mut disk, 1, Op::Write { file, at: 0, data: blocks(2, 1) });
@@ -469,11 +469,11 @@ fn reads_may_be_short_or_wrong_and_the_disk_stays_right() {
 }
 
 #[test]
-fn a_stalled_operation_is_answered_late_and_others_pass_it() {
+fn a_stalled_operation_completes_late_and_others_pass_it() {
     let mut disk = perfect();
     let file = create(&mut disk, "a");
-    disk.choose_faults(|asked| {
-        (asked.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(30)))
+    disk.choose_faults(|request| {
+        (request.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(30)))
     });
     start(&mut disk, 1, Op::Write { file, at: 0, data: blocks(1, 1) });
     start(&mut disk, 2, Op::Space { volume: VOLUME });

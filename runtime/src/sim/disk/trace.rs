@@ -32,7 +32,7 @@ pub struct Trace {
 #[derive(Debug, Clone, Copy)]
 enum Event {
     Submitted(usize),
-    Answered(usize),
+    Completed(usize),
 }
 
 #[derive(Debug, Clone)]
@@ -108,7 +108,7 @@ impl<D: Disk> Disk for TraceDisk<D> {
             {
                 *file = Some(*opened);
             }
-            self.trace.events.push(Event::Answered(index));
+            self.trace.events.push(Event::Completed(index));
         }
         Some(done)
     }
@@ -196,7 +196,7 @@ impl Replay<'_> {
         while self.position < position.min(self.trace.events.len()) {
             match self.trace.events.get(self.position) {
                 Some(Event::Submitted(index)) => self.replay_submission(*index),
-                Some(Event::Answered(index)) => self.answer(*index),
+                Some(Event::Completed(index)) => self.complete(*index),
                 None => return,
             }
             self.position += 1;
@@ -256,7 +256,7 @@ impl Replay<'_> {
         }
     }
 
-    fn answer(&mut self, index: usize) {
+    fn complete(&mut self, index: usize) {
         let Some(step) = self.trace.steps.get(index) else { return };
         if let What::Action(action @ Action::Close { .. }) = &step.what {
             // Files whose opening failed are not open here.

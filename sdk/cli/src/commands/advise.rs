@@ -102,18 +102,18 @@ impl AdviseArgs {
         }
         let options = connection_options(std::env::args());
         let mut all = Vec::from_iter(streams.iter().map(|stream| measured.advise(stream)));
-        all.iter_mut().filter_map(|own| own.command.as_mut()).for_each(|command| command.push_str(&options));
-        context.format.rows(&all, &["STREAM", "SHARDS", "HOTTEST", "ADVICE", "REASON"], |own| {
-            let advice = serde_json::json!(own.advice).as_str().unwrap_or_default().replace('_', " ");
+        all.iter_mut().filter_map(|row| row.command.as_mut()).for_each(|command| command.push_str(&options));
+        context.format.rows(&all, &["STREAM", "SHARDS", "HOTTEST", "ADVICE", "REASON"], |row| {
+            let advice = serde_json::json!(row.advice).as_str().unwrap_or_default().replace('_', " ");
             vec![
-                own.stream.clone(),
-                own.shards.to_string(),
-                percent(own.hottest_shard_percent),
+                row.stream.clone(),
+                row.shards.to_string(),
+                percent(row.hottest_shard_percent),
                 advice,
-                own.reason.clone(),
+                row.reason.clone(),
             ]
         })?;
-        let mut commands = Vec::from_iter(all.into_iter().filter_map(|own| own.command));
+        let mut commands = Vec::from_iter(all.into_iter().filter_map(|row| row.command));
         commands.sort();
         commands.dedup();
         if context.format == Format::Table && !commands.is_empty() {
@@ -143,12 +143,13 @@ impl Measured {
         }
     }
 
-    /// The load of a shard's core. Without the brokers' figures, only this namespace counts.
+    /// The load of a shard's core. Without the brokers' metrics, only this namespace counts.
     fn core_percent(&self, shard: &Shard) -> f64 {
-        let own = self.shards.values().flat_map(BTreeMap::values);
+        let in_namespace = self.shards.values().flat_map(BTreeMap::values);
         let known = self.cores.get(&shard.node_id).and_then(|cores| cores.get(&shard.core)).copied();
         known.unwrap_or_else(|| {
-            own.filter(|other| (&other.node_id, other.core) == (&shard.node_id, shard.core))
+            in_namespace
+                .filter(|other| (&other.node_id, other.core) == (&shard.node_id, shard.core))
                 .map(|other| other.percent)
                 .sum()
         })

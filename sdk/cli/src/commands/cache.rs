@@ -7,7 +7,7 @@ use felix_sdk_client::{Cache, Condition, Conditional, ErrorCode};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{Shown, write_value};
 use felix_sdk_tools::runtime::on_runtime;
-use felix_sdk_tools::served::wait_until_known;
+use felix_sdk_tools::served::{patch_and_wait, wait_until_known};
 use felix_wire::control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use serde::Serialize;
 
@@ -47,6 +47,9 @@ pub enum Verb {
         /// How long deduplication ids are remembered, such as 1h [default: 10m]
         #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
         dedup_window: Option<u32>,
+        /// Return at once instead of waiting for the brokers to apply the change
+        #[arg(long)]
+        no_wait: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -225,7 +228,7 @@ impl Verb {
                 wait_until_known(&context.settings, &args.cache);
                 show_created(context.format, &response)
             }
-            Verb::Set { cache, replication_factor, consistency, dedup_window, .. } => {
+            Verb::Set { cache, replication_factor, consistency, dedup_window, no_wait, .. } => {
                 let consistency = consistency.map(Into::into);
                 let patch = CachePatch {
                     display_name: None,
@@ -239,7 +242,9 @@ impl Verb {
                     ));
                 }
                 let path = [&all[..], &[&cache]].concat();
-                context.format.one(&api.patch::<CacheView>(&path, &patch).map_err(no_cache(&cache))?)
+                context.format.one(
+                    &patch_and_wait::<CacheView>(&api, &path, &patch, no_wait).map_err(no_cache(&cache))?,
+                )
             }
             Verb::Rm { cache, yes } => {
                 let path = [context.settings.tenant()?, context.settings.namespace(), &cache];

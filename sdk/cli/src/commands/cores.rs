@@ -85,9 +85,15 @@ fn balance_brokers(context: &Context, api: &Api, dry_run: bool) -> Outcome {
         remark("no move would even out the load further");
         return Ok(());
     }
-    Format::Table.rows(&plan.items, &["SHARD", "BUSY", "FROM", "TO", "HOW"], |own| {
-        let how = if own.copies { "copy" } else { "handover" };
-        vec![own.key.to_string(), percent(own.busy_percent), own.from.clone(), own.to.clone(), how.to_owned()]
+    Format::Table.rows(&plan.items, &["SHARD", "BUSY", "FROM", "TO", "HOW"], |item| {
+        let how = if item.copies { "copy" } else { "handover" };
+        vec![
+            item.key.to_string(),
+            percent(item.busy_percent),
+            item.from.clone(),
+            item.to.clone(),
+            how.to_owned(),
+        ]
     })?;
     remark(if dry_run {
         "dry run: nothing was changed"
@@ -148,9 +154,15 @@ fn wait_for(api: &Api, CoreMove { key, node_id, to, .. }: &CoreMove) -> Outcome 
 }
 
 fn show(moves: &[CoreMove], dry_run: bool) -> Outcome {
-    Format::Table.rows(moves, &["SHARD", "LEADER", "BUSY", "FROM_CORE", "TO_CORE"], |own| {
-        let to = own.to.map_or_else(|| "unpinned".to_owned(), |core| core.to_string());
-        vec![own.key.to_string(), own.node_id.clone(), percent(own.busy_percent), own.from.to_string(), to]
+    Format::Table.rows(moves, &["SHARD", "LEADER", "BUSY", "FROM_CORE", "TO_CORE"], |planned| {
+        let to = planned.to.map_or_else(|| "unpinned".to_owned(), |core| core.to_string());
+        vec![
+            planned.key.to_string(),
+            planned.node_id.clone(),
+            percent(planned.busy_percent),
+            planned.from.to_string(),
+            to,
+        ]
     })?;
     if dry_run {
         remark("dry run: nothing was changed");

@@ -241,7 +241,7 @@ impl Verb {
             }
             Verb::Set { group, settings, reset, .. } => {
                 let options =
-                    group.with(context, async |own| settings.change(own, &group.group, reset).await)?;
+                    group.with(context, async |handle| settings.change(handle, &group.group, reset).await)?;
                 match context.format {
                     Format::Json => context.format.one(&options),
                     _ => print_line(&settings::show(options)),

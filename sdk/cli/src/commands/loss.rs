@@ -1,5 +1,5 @@
 //! Counts what a command is about to discard, and says so first.
-//! Invariants: counting never fails a command, and waits at most `COUNT_WAIT` for each source; a missing figure is
+//! Invariants: counting never fails a command, and waits at most `COUNT_WAIT` for each source; a missing metric is
 //! reported as unknown, never as zero.
 
 use std::sync::mpsc;
@@ -24,7 +24,7 @@ pub(super) fn confirm_loss(action: &str, yes: bool) -> Outcome {
     confirm(action, yes)
 }
 
-/// Stands in for a figure.
+/// Stands in for a metric.
 pub(super) fn unknown(why: &str) -> String {
     format!("number unknown: {why}")
 }
@@ -39,7 +39,7 @@ pub(super) fn read_briefly<T: Send + 'static>(
     wait_briefly("the control plane", move |result| drop(result.send(read(&api))))
 }
 
-/// The current figures of every shard of a stream. It reads no records.
+/// The current metrics of every shard of a stream. It reads no records.
 pub(super) fn shard_stats(settings: &Settings, stream: &str) -> Outcome<Vec<ShardStats>> {
     spare_pipe(settings.token().ok())?;
     let (settings, stream) = (settings.clone(), stream.to_owned());

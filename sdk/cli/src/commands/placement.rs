@@ -222,9 +222,9 @@ impl MoveArgs {
 
     pub(super) fn run(self, context: &Context, api: &Api) -> Outcome {
         if let Some(MoveVerb::Cancel(shard)) = self.cancel {
-            let answer =
+            let response =
                 order(api, &Method::DELETE, &["v1", "shard-moves"], &shard.key(context)?, shard.dry_run)?;
-            return show(context.format, &answer);
+            return show(context.format, &response);
         }
         let key = key_of(context, self.name.unwrap_or_default(), self.shard.unwrap_or_default(), self.cache)?;
         let destination = self.to.unwrap_or_default();
@@ -232,11 +232,11 @@ impl MoveArgs {
             let body = MoveRequest { key: key.clone(), destination: destination.clone(), dry_run };
             Ok(api.post::<MoveAnswer>(&["v1", "shard-moves"], &body)?.document)
         };
-        let answer = confirmed(request, "move", self.dry_run, self.yes)?;
+        let response = confirmed(request, "move", self.dry_run, self.yes)?;
         if !self.dry_run {
             remark("the move has started; follow it with `felix placement plan`");
         }
-        show(context.format, &answer)
+        show(context.format, &response)
     }
 }
 
@@ -259,25 +259,30 @@ impl PromoteArgs {
         let mut failure = None;
         // A shard that cannot be promoted must not keep the others down.
         let mut promote = |key: &AssignmentKey, dry_run| {
-            let answer = order(api, &Method::POST, &["v1", "placement", "promote"], key, dry_run);
+            let response = order(api, &Method::POST, &["v1", "placement", "promote"], key, dry_run);
             let skip = |error| {
                 remark(&format!("{key} was skipped: {error}"));
                 failure = Some(error);
             };
-            answer.map_err(skip).ok()
+            response.map_err(skip).ok()
         };
-        let mut answers: Vec<_> = keys.iter().filter_map(|key| promote(key, true)).collect();
-        for MoveAnswer { assignment, loss, .. } in &answers {
+        let mut responses: Vec<_> = keys.iter().filter_map(|key| promote(key, true)).collect();
+        for MoveAnswer { assignment, loss, .. } in &responses {
             remark(&format!("warning: {} loses {}", assignment.key, loss.as_deref().unwrap_or("nothing")));
         }
         if self.dry_run {
             remark("dry run: nothing was changed");
-        } else if !answers.is_empty() {
-            confirm(&format!("promote {} shard(s) and lose those records", answers.len()), self.yes)?;
-            answers = answers.iter().filter_map(|preview| promote(&preview.assignment.key, false)).collect();
+        } else if !responses.is_empty() {
+            confirm(&format!("promote {} shard(s) and lose those records", responses.len()), self.yes)?;
+            responses =
+                responses.iter().filter_map(|preview| promote(&preview.assignment.key, false)).collect();
         }
-        context.format.rows(&answers, &["SHARD", "FROM", "TO"], |answer| {
-            vec![answer.assignment.key.to_string(), answer.from.clone(), answer.assignment.leader.clone()]
+        context.format.rows(&responses, &["SHARD", "FROM", "TO"], |response| {
+            vec![
+                response.assignment.key.to_string(),
+                response.from.clone(),
+                response.assignment.leader.clone(),
+            ]
         })?;
         let none = || keys.is_empty().then(|| Failure::new(Kind::Refused, "no shard has lost its majority"));
         failure.or_else(none).map_or(Ok(()), Err)
@@ -337,22 +342,22 @@ fn confirmed(
     request(false)
 }
 
-fn show(format: Format, answer: &MoveAnswer) -> Outcome {
+fn show(format: Format, response: &MoveAnswer) -> Outcome {
     if format == Format::Json {
-        return format.one(answer);
+        return format.one(response);
     }
-    if let Some(loss) = answer.loss.as_ref().filter(|_| answer.dry_run) {
+    if let Some(loss) = response.loss.as_ref().filter(|_| response.dry_run) {
         remark(&format!("warning: this loses {loss}"));
     }
-    if answer.dry_run {
+    if response.dry_run {
         remark("dry run: nothing was changed");
     }
     let zones = |count: Option<usize>| count.map_or_else(|| "-".to_owned(), |count| count.to_string());
     let headers = ["STEP", "FROM", "TO", "ZONES_BEFORE", "ZONES_AFTER"];
-    format.rows(std::slice::from_ref(answer), &headers, |answer| {
-        let to = answer.assignment.successor.as_ref().unwrap_or(&answer.assignment.leader);
-        let (before, after) = (zones(answer.zones_before), zones(answer.zones_after));
-        vec![answer.step.clone(), answer.from.clone(), to.clone(), before, after]
+    format.rows(std::slice::from_ref(response), &headers, |response| {
+        let to = response.assignment.successor.as_ref().unwrap_or(&response.assignment.leader);
+        let (before, after) = (zones(response.zones_before), zones(response.zones_after));
+        vec![response.step.clone(), response.from.clone(), to.clone(), before, after]
     })
 }
 

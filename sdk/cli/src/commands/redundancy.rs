@@ -40,10 +40,10 @@ impl Requested {
                     found => found.and_then(|_| create(single.0, single.1)),
                 }
             }
-            Ok(answer) if answer.created && chosen != single => {
+            Ok(response) if response.created && chosen != single => {
                 let consistency = format!("{:?}", chosen.1).to_lowercase();
                 remark(&format!("using {} replicas and {consistency} consistency", chosen.0));
-                Ok(answer)
+                Ok(response)
             }
             outcome => outcome,
         }

@@ -153,7 +153,7 @@ struct Row {
     busy_percent: Option<f64>,
 }
 
-/// Asks the brokers about the shards that the control plane has no figures for, such as those that were just created.
+/// Asks the brokers about the shards that the control plane has no metrics for, such as those that were just created.
 fn add_cores(rows: &mut [Row], name: Option<&str>, settings: &Settings, api: &Api) -> Outcome {
     let loads = shard_loads(api, settings.tenant()?, settings.namespace(), name).unwrap_or_default();
     for row in rows.iter_mut() {
@@ -195,7 +195,9 @@ fn show(context: &Context, rows: &[Row], cores: bool) -> Outcome {
         headers.extend(["PINNED", "BUSY"]);
     }
     let copy = |row: &Row| {
-        CopyEstimate::total(row.view.status.iter().flat_map(|own| &own.replicas).filter_map(|own| own.copy))
+        CopyEstimate::total(
+            row.view.status.iter().flat_map(|status| &status.replicas).filter_map(|replica| replica.copy),
+        )
     };
     let copies = rows.iter().any(|row| copy(row).is_some());
     if copies {

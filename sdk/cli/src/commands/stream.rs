@@ -20,7 +20,7 @@ use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::Kind;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::on_runtime;
-use felix_sdk_tools::served::wait_until_served;
+use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
 use felix_wire::control::{
     Cleanup, CleanupPolicy, ClusterLoad, Compression, Consistency, DEFAULT_STORE, Delivery, KeyRouting,
     ResourceKind, Retention, Stream, StreamCreate, StreamKind, StreamLoad, StreamPatch, StreamView, Tier,
@@ -151,8 +151,8 @@ pub struct SetArgs {
     /// Add shards although the stream has commits or is compacted. A key that moves leaves its state in the old shard
     #[arg(long, requires = "shards")]
     accept_state_loss: bool,
-    /// Return at once instead of waiting for the new shards to accept records
-    #[arg(long, requires = "shards")]
+    /// Return at once instead of waiting for the brokers to apply the change, and for new shards to accept records
+    #[arg(long)]
     no_wait: bool,
     /// Stop compacting the stream. It then keeps every record, unless you give a retention limit
     #[arg(long, conflicts_with = "compact")]
@@ -466,7 +466,7 @@ impl SetArgs {
         self.mutable.warn_of_bare_ages();
         let patch = self.body(&held.stream)?;
         retention::review(context, api, held, &patch, self.yes)?;
-        let mut view: StreamView = api.patch(path, &patch)?;
+        let mut view: StreamView = patch_and_wait(api, path, &patch, self.no_wait)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
         self.mutable.check_compression(&view.stream)?;
         self.mutable.warn_if_only_local(&view.stream);
@@ -510,8 +510,8 @@ fn show(context: &Context, api: &Api, view: &StreamView) -> Outcome {
     let [tenant, namespace, name] = [tenant_id, namespace, stream].map(|name| encode(name));
     let query = format!("tenant={tenant}&namespace={namespace}&name={name}");
     let loads = api.query::<ClusterLoad>(&["v1", "cluster", "load"], &query).unwrap_or_default().streams;
-    let is_own = |own: &StreamLoad| own.kind == ResourceKind::Stream && own.stream == *stream;
-    if let Some(load) = loads.into_iter().find(is_own).filter(|own| own.unreachable_shards == 0) {
+    let is_own = |load: &StreamLoad| load.kind == ResourceKind::Stream && load.stream == *stream;
+    if let Some(load) = loads.into_iter().find(is_own).filter(|load| load.unreachable_shards == 0) {
         for (field, bytes) in
             [("stored_bytes", load.stored_bytes), ("uncompressed_bytes", load.uncompressed_bytes)]
         {
@@ -524,9 +524,10 @@ fn show(context: &Context, api: &Api, view: &StreamView) -> Outcome {
 
 fn list(context: &Context, api: &Api, streams: &[StreamView]) -> Outcome {
     let format = context.format;
-    let loads = (format == Format::Table).then(|| load(context, api).ok()).flatten().map(|own| own.streams);
-    let loads = loads.into_iter().flatten().filter(|own| own.kind == ResourceKind::Stream);
-    let sizes = BTreeMap::from_iter(loads.filter_map(|own| Some((own.stream, own.size_bytes?))));
+    let loads =
+        (format == Format::Table).then(|| load(context, api).ok()).flatten().map(|report| report.streams);
+    let loads = loads.into_iter().flatten().filter(|load| load.kind == ResourceKind::Stream);
+    let sizes = BTreeMap::from_iter(loads.filter_map(|load| Some((load.stream, load.size_bytes?))));
     let mut headers = vec!["STREAM", "SHARDS", "COPIES", "CONSISTENCY", "DELIVERY", "DURABLE", "RETENTION"];
     if streams.iter().any(|view| view.stream.tier.is_some()) {
         headers.extend(["TIER", "TIER RETENTION"]);
@@ -589,11 +590,11 @@ pub(super) fn warn_if_unsupported(copies: Option<u32>, requested: u32) {
 }
 
 /// The enforced limits, marking those that come from the broker. A dash if there are none that we know of.
-fn shown(own: Retention, effective: Option<Retention>) -> String {
-    let limits = effective.unwrap_or(own.effective(Retention::default()));
-    let mark = |own: Option<u64>| if own.is_none() { "(default)" } else { "" };
-    let age = limits.max_age_seconds.map(|age| input::show_seconds(age) + mark(own.max_age_seconds));
-    let size = limits.max_size_bytes.map(|size| input::show_size(size) + mark(own.max_size_bytes));
+fn shown(retention: Retention, effective: Option<Retention>) -> String {
+    let limits = effective.unwrap_or(retention.effective(Retention::default()));
+    let mark = |limit: Option<u64>| if limit.is_none() { "(default)" } else { "" };
+    let age = limits.max_age_seconds.map(|age| input::show_seconds(age) + mark(retention.max_age_seconds));
+    let size = limits.max_size_bytes.map(|size| input::show_size(size) + mark(retention.max_size_bytes));
     match (age, size) {
         (Some(age), Some(size)) => format!("{age},{size}"),
         (Some(limit), None) | (None, Some(limit)) => limit,

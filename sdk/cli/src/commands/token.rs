@@ -162,7 +162,7 @@ impl Verb {
                     ttl_seconds: Some(ttl.as_secs()),
                     audience: audience.into(),
                 };
-                let answer = match settings.bootstrap()? {
+                let response = match settings.bootstrap()? {
                     Some((url, secret)) => {
                         mint(&Api::bootstrap(url, secret.clone())?, settings.tenant()?, &request)?
                     }
@@ -172,7 +172,7 @@ impl Verb {
                             .document
                     }
                 };
-                show(context, &answer, &answer.felix_token)
+                show(context, &response, &response.felix_token)
             }
             Verb::Exchange { file, permission: permissions, audience, save, actor_token_file, .. } => {
                 let actor_token = actor_token_file.map(|file| read(Some(&file))).transpose()?;
@@ -226,7 +226,7 @@ impl Verb {
 /// # Errors The control plane's error.
 pub fn mint(api: &Api, tenant: &str, request: &DevTokenRequest) -> Outcome<DevTokenAnswer> {
     let path = ["internal", "bootstrap", "tenants", tenant, "dev-token"];
-    api.post(&path, request).map(|answer| answer.document)
+    api.post(&path, request).map(|response| response.document)
 }
 
 /// Exchanges an identity provider's token.
@@ -258,9 +258,9 @@ fn revoke(settings: &Settings, principal_id: String) -> Outcome<Revoked> {
     Ok(revoked)
 }
 
-fn show(context: &Context, answer: &impl serde::Serialize, token: &str) -> Outcome {
+fn show(context: &Context, response: &impl serde::Serialize, token: &str) -> Outcome {
     let seconds = claims(token).map_or(0, |claims| claims.exp.saturating_sub(date::now_s()));
-    context.format.secret(answer, token, &format!("valid for {seconds} s"))
+    context.format.secret(response, token, &format!("valid for {seconds} s"))
 }
 
 pub fn permission(text: &str) -> Result<String, String> {

@@ -163,7 +163,7 @@ impl Options {
     fn run(&self, api: &Api, format: Format, request: VolumeRequest) -> Outcome {
         let request = VolumeRequest { dry_run: self.dry_run, ..request };
         let mut planned = order(api, &request)?;
-        planned.retain(|own| concerns(&request, own));
+        planned.retain(|volume_move| concerns(&request, volume_move));
         show_moves(format, &planned)?;
         if self.dry_run {
             remark("dry run: nothing was changed");
@@ -214,10 +214,10 @@ impl Options {
     }
 }
 
-fn concerns(request: &VolumeRequest, own: &VolumeMoveView) -> bool {
+fn concerns(request: &VolumeRequest, volume_move: &VolumeMoveView) -> bool {
     match request.action {
-        VolumeAction::Drain => is_named(request, &own.from),
-        VolumeAction::Move => request.shard.as_ref() == Some(&own.key),
+        VolumeAction::Drain => is_named(request, &volume_move.from),
+        VolumeAction::Move => request.shard.as_ref() == Some(&volume_move.key),
         _ => true,
     }
 }
@@ -230,12 +230,13 @@ fn is_named(request: &VolumeRequest, path: &str) -> bool {
 fn remaining(api: &Api, request: &VolumeRequest) -> Outcome<Option<Remaining>> {
     let node_id = request.node_id.as_deref();
     let mut left = moves(api, node_id)?;
-    left.retain(|own| concerns(request, own));
+    left.retain(|volume_move| concerns(request, volume_move));
     let volumes = list(api, node_id)?;
-    let named = volumes.iter().find(|own| is_named(request, &own.path));
+    let named = volumes.iter().find(|volume| is_named(request, &volume.path));
     let blocked = |why: &str| Ok(Some(Remaining { summary: why.to_owned(), obstacle: Some(why.to_owned()) }));
-    let is_down = |own: &VolumeView| {
-        own.state == "unknown" && (node_id.is_some() || left.iter().any(|left| left.node_id == own.node_id))
+    let is_down = |volume: &VolumeView| {
+        volume.state == "unknown"
+            && (node_id.is_some() || left.iter().any(|left| left.node_id == volume.node_id))
     };
     if volumes.is_empty() || volumes.iter().any(is_down) {
         return blocked("the broker is down; the moves continue when it is back");
@@ -260,8 +261,10 @@ fn remaining(api: &Api, request: &VolumeRequest) -> Outcome<Option<Remaining>> {
             _ => Ok(None),
         };
     };
-    let bytes = left.iter().map(|own| own.size_bytes.saturating_sub(own.copied_bytes)).sum();
-    let problem = first.problem.as_ref().filter(|_| left.iter().all(|own| own.problem.is_some()));
+    let bytes =
+        left.iter().map(|volume_move| volume_move.size_bytes.saturating_sub(volume_move.copied_bytes)).sum();
+    let problem =
+        first.problem.as_ref().filter(|_| left.iter().all(|volume_move| volume_move.problem.is_some()));
     Ok(Some(Remaining {
         summary: format!("{} shard(s) and {} left to move", left.len(), show_bytes(bytes)),
         obstacle: problem.map(|problem| format!("{} cannot move: {problem}", first.key)),
@@ -278,7 +281,8 @@ fn is_on(api: &Api, key: &AssignmentKey, volume: &VolumeView) -> bool {
         shard: Some(key.clone()),
         dry_run: true,
     };
-    let goes_there = |own: &VolumeMoveView| own.key == *key && own.from != volume.path;
+    let goes_there =
+        |volume_move: &VolumeMoveView| volume_move.key == *key && volume_move.from != volume.path;
     order(api, &request).is_ok_and(|planned| !planned.iter().any(goes_there))
 }
 
@@ -305,19 +309,23 @@ fn show_moves(format: Format, moves: &[VolumeMoveView]) -> Outcome {
         remark("no shard has to move");
         return Ok(());
     }
-    format.rows(moves, &["SHARD", "NODE", "FROM", "TO", "REASON", "SIZE", "COPIED", "PROBLEM"], |own| {
-        let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
-        vec![
-            own.key.to_string(),
-            own.node_id.clone(),
-            own.from.clone(),
-            or_dash(&own.to),
-            own.reason.as_str().to_owned(),
-            show_bytes(own.size_bytes),
-            show_bytes(own.copied_bytes),
-            or_dash(&own.problem),
-        ]
-    })
+    format.rows(
+        moves,
+        &["SHARD", "NODE", "FROM", "TO", "REASON", "SIZE", "COPIED", "PROBLEM"],
+        |volume_move| {
+            let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".to_owned());
+            vec![
+                volume_move.key.to_string(),
+                volume_move.node_id.clone(),
+                volume_move.from.clone(),
+                or_dash(&volume_move.to),
+                volume_move.reason.as_str().to_owned(),
+                show_bytes(volume_move.size_bytes),
+                show_bytes(volume_move.copied_bytes),
+                or_dash(&volume_move.problem),
+            ]
+        },
+    )
 }
 
 pub(super) fn list(api: &Api, node_id: Option<&str>) -> Outcome<Vec<VolumeView>> {
@@ -341,16 +349,16 @@ pub(super) fn show(format: Format, volumes: &[VolumeView]) -> Outcome {
     let dash = || "-".to_owned();
     format.rows(volumes, &headers, |volume| {
         let is_reported = volume.state != "unknown" || volume.total_bytes > 0;
-        let figure = |text: String| if is_reported { text } else { dash() };
+        let cell = |text: String| if is_reported { text } else { dash() };
         vec![
             volume.node_id.clone(),
             volume.path.clone(),
             volume.state.clone(),
-            figure(show_bytes(volume.total_bytes)),
+            cell(show_bytes(volume.total_bytes)),
             volume.free_bytes.map_or_else(dash, show_bytes),
-            figure(show_bytes(volume.shard_bytes)),
-            figure(volume.leaders.to_string()),
-            figure(volume.replicas.to_string()),
+            cell(show_bytes(volume.shard_bytes)),
+            cell(volume.leaders.to_string()),
+            cell(volume.replicas.to_string()),
             volume.full_in_seconds.map_or_else(dash, show_roughly),
             volume.scrub.map_or_else(dash, |scrub| {
                 let left =

@@ -489,7 +489,7 @@ impl Cluster {
             pids: Pids {
                 ctrl: self.ctrl.pid(),
                 broker: broker.pid,
-                gateway: gateway.map(|own| own.server.pid()),
+                gateway: gateway.map(|gateway| gateway.server.pid()),
             },
             nodes,
         })

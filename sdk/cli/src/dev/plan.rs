@@ -160,11 +160,11 @@ impl Plan {
         if let Some(warning) = input::settings::cores_warning(&args.cores) {
             felix_sdk_tools::output::remark(&format!("warning: {warning}"));
         }
-        let own = || std::env::current_exe().map_err(|error| Failure::other(error.to_string()));
+        let current_exe = || std::env::current_exe().map_err(|error| Failure::other(error.to_string()));
         let demo = match (args.demo, args.demo_file) {
             (false, _) => None,
             (true, Some(path)) => Some(absolute(path)?),
-            (true, None) => Some(own()?),
+            (true, None) => Some(current_exe()?),
         };
         let mut broker_settings: BTreeMap<String, String> =
             DEV_SETTINGS.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect();

@@ -70,8 +70,8 @@ pub fn find_program(name: &str) -> Outcome<PathBuf> {
     let folder = match std::env::var_os(BIN_DIR_ENV).filter(|folder| !folder.is_empty()) {
         Some(folder) => PathBuf::from(folder),
         None => {
-            let own = std::env::current_exe().map_err(|error| Failure::other(error.to_string()))?;
-            own.parent().map(Path::to_owned).unwrap_or_default()
+            let current_exe = std::env::current_exe().map_err(|error| Failure::other(error.to_string()))?;
+            current_exe.parent().map(Path::to_owned).unwrap_or_default()
         }
     };
     let program = folder.join(name);
@@ -149,8 +149,8 @@ impl Launch {
             .append(true)
             .open(&self.log_file)
             .map_err(|error| failed(&self.log_file, error))?;
-        let own = std::env::current_exe().map_err(|error| Failure::other(error.to_string()))?;
-        let mut command = Command::new(own);
+        let current_exe = std::env::current_exe().map_err(|error| Failure::other(error.to_string()))?;
+        let mut command = Command::new(current_exe);
         command
             .arg(tied::COMMAND)
             .arg(std::process::id().to_string())

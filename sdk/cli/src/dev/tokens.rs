@@ -70,14 +70,14 @@ impl Tokens {
     }
 
     fn write_all(&self, bootstrap: &Api) -> Outcome {
-        let own = |action: &str, rest: &str| format!("{action}:{TENANT}/{rest}");
+        let permission = |action: &str, rest: &str| format!("{action}:{TENANT}/{rest}");
         let broker = vec![
-            own("stream.publish:stream", "*/*"),
-            own("stream.subscribe:stream", "*/*"),
-            own("stream.manage:stream", "*/*"),
-            own("cache.read:cache", "*/*"),
-            own("cache.write:cache", "*/*"),
-            own("cache.manage:cache", "*/*"),
+            permission("stream.publish:stream", "*/*"),
+            permission("stream.subscribe:stream", "*/*"),
+            permission("stream.manage:stream", "*/*"),
+            permission("cache.read:cache", "*/*"),
+            permission("cache.write:cache", "*/*"),
+            permission("cache.manage:cache", "*/*"),
         ];
         let controlplane = vec![
             format!("tenant.manage:tenant:{TENANT}"),
@@ -95,8 +95,8 @@ impl Tokens {
                 ttl_seconds: Some(self.ttl.as_secs()),
                 audience,
             };
-            let answer = mint(bootstrap, TENANT, &request)?;
-            private_file::write(file, answer.felix_token.as_bytes())
+            let response = mint(bootstrap, TENANT, &request)?;
+            private_file::write(file, response.felix_token.as_bytes())
                 .map_err(|error| Failure::other(format!("{}: {error}", file.display())))
         };
         write(&self.broker_file, "developer", broker, Audience::Broker)?;

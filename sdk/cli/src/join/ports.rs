@@ -28,11 +28,10 @@ impl Listeners {
         let udp = |addr: SocketAddr| {
             UdpSocket::bind(addr).map_err(|error| taken("--broker-port", "UDP", addr, &error))
         };
-        let local = |port: u16| SocketAddr::from(([127, 0, 0, 1], port));
-        let instance = [host.bind(args.port), host.bind(args.port + 1), local(args.port + 2)];
+        let instance = [host.bind(args.port), host.bind(args.port + 1), machine.metrics_bind(args.port)];
         let broker = || {
             udp(host.bind(args.broker_port))?;
-            tcp("--broker-port", local(args.broker_port + 2))?;
+            tcp("--broker-port", machine.metrics_bind(args.broker_port))?;
             args.kafka.then(|| tcp("--kafka-port", host.bind(args.kafka_port))).transpose()?;
             udp(host.bind(args.broker_port + 1))
         };
@@ -90,15 +89,20 @@ pub fn check_own_host(machine: &Machine<'_>) -> Outcome {
     let (bind, address) =
         (machine.host.bind(machine.args.port + 1), machine.host.address(machine.args.port + 1));
     let listener = TcpListener::bind(bind).map_err(|error| taken("--port", "TCP", bind, &error))?;
-    let mut targets = address.to_socket_addrs().into_iter().flatten();
-    let arrives =
-        |target| TcpStream::connect_timeout(&target, CONNECT_WAIT).is_ok() && listener.accept().is_ok();
-    match listener.set_nonblocking(true).is_ok() && targets.any(arrives) {
+    match leads_to(&address, &listener) {
         true => Ok(()),
         false => {
             Err(Failure::usage(format!("this machine cannot reach itself at {address}; correct --host")))
         }
     }
+}
+
+/// Whether a connection to `address` arrives at `listener`.
+pub fn leads_to(address: &str, listener: &TcpListener) -> bool {
+    let mut targets = address.to_socket_addrs().into_iter().flatten();
+    let arrives =
+        |target| TcpStream::connect_timeout(&target, CONNECT_WAIT).is_ok() && listener.accept().is_ok();
+    listener.set_nonblocking(true).is_ok() && targets.any(arrives)
 }
 
 /// This machine's address on the route to the first of these URLs that has one.

@@ -1,6 +1,8 @@
-//! What a joining machine takes over from the broker that it replaces, and from the cluster's stores.
+//! What a joining machine takes over from the broker that it replaces, and from the cluster's stores, monitoring
+//! and backups.
 //! Invariants: flags win; without them, logs that were on a drive of their own never go to the root file system.
 
+use std::net::IpAddr;
 use std::path::Path;
 
 use felix_sdk_tools::failure::{Failure, Outcome};
@@ -9,7 +11,7 @@ use felix_wire::control::{DEFAULT_STORE, Drive, MachineCheck, MachineLayout};
 use felix_wire::input::{mount_point, shell_quote};
 use serde_json::json;
 
-use super::Machine;
+use super::{DEFAULT_NAME, Machine};
 
 const DEFAULT_REGION: &str = "local";
 
@@ -42,6 +44,40 @@ impl Machine<'_> {
         }
         self.writable.extend(directories.values().cloned());
         Ok(directories.into_values().collect())
+    }
+
+    /// Exposes the metrics as the active instance does. `source` is this machine's address towards that instance.
+    pub fn inherit_metrics(&mut self, check: &MachineCheck, source: IpAddr) {
+        if let Some(theirs) =
+            check.metrics_ip.filter(|_| self.args.metrics_ip.is_none() && !source.is_loopback())
+        {
+            self.metrics_ip = if theirs.is_unspecified() { theirs } else { source };
+            remark(&format!(
+                "serving metrics on {}, because the cluster exposes its metrics; --metrics-ip changes that",
+                self.metrics_ip
+            ));
+        }
+    }
+
+    /// Takes part in the most frequent schedule, if the machine gets an administrator key. The control plane does not know
+    /// `--keep`, and a guess could delete backups.
+    pub fn inherit_backups(&mut self, check: &MachineCheck, context: &str) {
+        let mut schedules = Vec::from_iter(check.backup_schedules.iter().filter(|_| check.runs_instance));
+        schedules.sort_by_key(|(_, seconds)| **seconds);
+        for (store, seconds) in schedules {
+            let flags = format!("--store {store} --every {seconds}s");
+            if self.is_packaged() && context == DEFAULT_NAME && self.backup_flags.is_none() {
+                remark(&format!(
+                    "felix-backup joins the cluster's schedule with `{flags}`; it deletes no backups until you add --keep \
+                     with `systemctl edit felix-backup`"
+                ));
+                self.backup_flags = Some(flags);
+            } else {
+                remark(&format!(
+                    "warning: this machine takes no part in a backup schedule until you run `felix cluster backup {flags}`"
+                ));
+            }
+        }
     }
 
     fn inherit_setting(&mut self, key: &str, old: Option<&str>) {

@@ -1,4 +1,4 @@
-//! Starts the servers of a machine that was just set up, or explains how to.
+//! Starts the servers of a machine, or explains how to. Under systemd, it also stops them.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -13,15 +13,17 @@ use crate::dev::{find_program, forget_settings};
 
 /// Lets the broker's unit write outside its own directory.
 const DROP_IN: &str = "/etc/systemd/system/felix-broker.service.d/storage.conf";
+/// It sorts before the `override.conf` of `systemctl edit`, which therefore wins.
+const BACKUP_DROP_IN: &str = "/etc/systemd/system/felix-backup.service.d/inherited.conf";
+const BACKUP_UNIT: &str = "felix-backup";
 const READY_WITHIN: Duration = Duration::from_secs(90);
 const READY_POLL: Duration = Duration::from_millis(50);
 
 impl Machine<'_> {
     /// `servers` are `ctrl`, `broker` or both, in that order. Returns the sentence that ends the command's report.
     pub fn start(&self, servers: &[&str]) -> Outcome<String> {
-        let (dir, units) =
-            (self.args.dir.display(), Vec::from_iter(servers.iter().map(|name| format!("felix-{name}"))));
-        let is_packaged = self.dir == Path::new(PACKAGE_CONFIG_DIR) && self.owner.is_some();
+        let (dir, is_packaged, mut units) = (self.args.dir.display(), self.is_packaged(), units(servers));
+        units.extend(self.backup_flags.as_ref().map(|_| BACKUP_UNIT.to_owned()));
         let commands = match is_packaged {
             true => vec![format!("systemctl enable --now {}", units.join(" "))],
             false => servers
@@ -31,8 +33,8 @@ impl Machine<'_> {
         };
         let by_hand = commands.join("\n  ");
         let started = match (is_packaged, self.args.start) {
-            (true, false) => self.open_unit_to_drives().map(|()| None),
-            (true, true) => self.open_unit_to_drives().and_then(|()| {
+            (true, false) => self.write_drop_ins().map(|()| None),
+            (true, true) => self.write_drop_ins().and_then(|()| {
                 systemctl(&["enable", "--now"], &units).map(|()| Some("The servers run under systemd.".to_owned()))
             }),
             (false, true) => servers.iter().try_for_each(|name| self.spawn(name)).map(|()| {
@@ -46,7 +48,25 @@ impl Machine<'_> {
         Ok(started.map_err(failed)?.unwrap_or_else(|| format!("Start it with:\n\n  {by_hand}\n")))
     }
 
-    fn open_unit_to_drives(&self) -> Outcome {
+    /// Whether the package's systemd units run the servers.
+    pub(super) fn is_packaged(&self) -> bool {
+        self.dir == Path::new(PACKAGE_CONFIG_DIR) && self.owner.is_some()
+    }
+
+    /// Stops the servers if systemd runs them.
+    pub(super) fn stop(&self, servers: &[&str]) -> Outcome {
+        if self.is_packaged() { systemctl(&["stop"], &units(servers)) } else { Ok(()) }
+    }
+
+    /// Makes a running schedule read its context again.
+    pub(super) fn restart_backups(&self) -> Outcome {
+        if self.is_packaged() { systemctl(&["try-restart", BACKUP_UNIT], &[]) } else { Ok(()) }
+    }
+
+    fn write_drop_ins(&self) -> Outcome {
+        if let Some(flags) = &self.backup_flags {
+            write_drop_in(BACKUP_DROP_IN, &format!("[Service]\nEnvironment=\"OPTIONS={flags}\"\n"))?;
+        }
         if self.writable.is_empty() {
             return Ok(());
         }
@@ -62,16 +82,15 @@ impl Machine<'_> {
             "[Unit]\nAfter=local-fs.target remote-fs.target\n[Service]\nReadWritePaths={}\n",
             paths("-")
         );
-        let written = std::fs::create_dir_all(Path::new(DROP_IN).with_file_name(""))
-            .and_then(|()| std::fs::write(DROP_IN, text));
-        written.map_err(|error| Failure::other(format!("cannot write {DROP_IN}: {error}")))?;
-        if Path::new("/run/systemd/system").exists() { systemctl(&["daemon-reload"], &[]) } else { Ok(()) }
+        write_drop_in(DROP_IN, &text)
     }
 
     /// Starts a server that outlives this command and its terminal, and waits until it is ready.
     fn spawn(&self, name: &str) -> Outcome {
-        let (log, ready) =
-            (self.save(&format!("{name}.log"), "")?, self.data_dir.join(format!("{name}.json")));
+        let (log, ready) = (self.dir.join(format!("{name}.log")), self.data_dir.join(format!("{name}.json")));
+        if !log.exists() {
+            self.save(&format!("{name}.log"), "")?;
+        }
         let failed = |error: std::io::Error| Failure::other(format!("cannot start felix-{name}: {error}"));
         let mut command = Command::new(find_program(&format!("felix-{name}"))?);
         command.arg("--config").arg(self.dir.join(format!("{name}.toml"))).arg("--ready-file").arg(&ready);
@@ -102,6 +121,17 @@ impl Machine<'_> {
         }
         Ok(())
     }
+}
+
+fn units(servers: &[&str]) -> Vec<String> {
+    servers.iter().map(|name| format!("felix-{name}")).collect()
+}
+
+fn write_drop_in(path: &str, text: &str) -> Outcome {
+    let written =
+        std::fs::create_dir_all(Path::new(path).with_file_name("")).and_then(|()| std::fs::write(path, text));
+    written.map_err(|error| Failure::other(format!("cannot write {path}: {error}")))?;
+    if Path::new("/run/systemd/system").exists() { systemctl(&["daemon-reload"], &[]) } else { Ok(()) }
 }
 
 fn systemctl(arguments: &[&str], units: &[String]) -> Outcome {

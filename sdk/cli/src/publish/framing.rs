@@ -30,6 +30,11 @@ pub enum FramingError {
     TooLong { record: u64 },
     #[error("the input ends inside record {record}")]
     Truncated { record: u64 },
+    #[error(
+        "the lines end with a carriage return (CR) alone; pipe the input through `tr '\\r' '\\n'`, or pass --framing whole \
+         if it is one record"
+    )]
+    CarriageReturns,
 }
 
 /// Splits one source into records.
@@ -79,6 +84,7 @@ impl Framer {
         };
         let longest = found.as_ref().map_or(self.held.len().saturating_sub(LENGTH_BYTES), Bytes::len);
         if longest > RECORD_LEN_MAX {
+            self.check_line_ends()?;
             return Err(FramingError::TooLong { record: self.record });
         }
         self.record += u64::from(found.is_some());
@@ -88,8 +94,9 @@ impl Framer {
     /// The final record, if the end of the source completes one. Call this once `next_record` returns `None`.
     ///
     /// # Errors
-    /// [`FramingError::Truncated`] when the source ends inside a record.
+    /// [`FramingError::Truncated`] when the source ends inside a record, or [`FramingError::CarriageReturns`].
     pub fn finish(mut self) -> Result<Option<Bytes>, FramingError> {
+        self.check_line_ends()?;
         let rest = self.held.split().freeze();
         match self.framing {
             Framing::Line => Ok((!rest.is_empty()).then_some(rest)),
@@ -97,6 +104,13 @@ impl Framer {
             Framing::Length if rest.is_empty() => Ok(None),
             Framing::Length => Err(FramingError::Truncated { record: self.record }),
         }
+    }
+
+    /// Text without any newline would otherwise become one record.
+    fn check_line_ends(&self) -> Result<(), FramingError> {
+        let has_no_newline =
+            self.framing == Framing::Line && self.record == 1 && self.searched == self.held.len();
+        if has_no_newline && has_cr_lines(&self.held) { Err(FramingError::CarriageReturns) } else { Ok(()) }
     }
 
     fn next_line(&mut self) -> Option<Bytes> {
@@ -123,6 +137,13 @@ impl Framer {
         self.held.advance(LENGTH_BYTES);
         Ok(Some(self.held.split_to(length).freeze()))
     }
+}
+
+/// Whether this is text with a carriage return between two of its parts.
+pub fn has_cr_lines(bytes: &[u8]) -> bool {
+    // Old editors end a file with Ctrl-Z.
+    let is_binary = |byte: &u8| byte.is_ascii_control() && !b"\t\r\x0c\x1a".contains(byte);
+    bytes.trim_ascii().contains(&b'\r') && !bytes.iter().any(is_binary)
 }
 
 #[cfg(test)]
@@ -152,6 +173,18 @@ mod tests {
         }
         assert_eq!(cut(Framing::Line, b"one\n", 9).unwrap(), [b"one"]);
         assert!(cut(Framing::Line, b"", 1).unwrap().is_empty());
+    }
+
+    #[test]
+    fn text_whose_lines_all_end_with_a_carriage_return_is_refused() {
+        for input in [&b"one\rtwo\r"[..], b"caf\xe9\rtwo", &b"a line\r".repeat(RECORD_LEN_MAX / 6)] {
+            assert_eq!(cut(Framing::Line, input, 1 << 20), Err(FramingError::CarriageReturns));
+        }
+        for input in [&b"one\r"[..], b"\0binary\rdata"] {
+            assert_eq!(cut(Framing::Line, input, 2).unwrap(), [input]);
+        }
+        assert_eq!(cut(Framing::Line, b"1%\r99%\na\rb", 2).unwrap(), [&b"1%\r99%"[..], b"a\rb"]);
+        assert_eq!(cut(Framing::Whole, b"one\rtwo", 2).unwrap(), [b"one\rtwo"]);
     }
 
     #[test]

@@ -132,7 +132,7 @@ impl MetadataArgs {
     }
 }
 
-fn header(text: &str) -> Result<(Bytes, Option<Bytes>), &'static str> {
+pub fn header(text: &str) -> Result<(Bytes, Option<Bytes>), &'static str> {
     let (name, value) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned().into(), Some(value.to_owned().into())))

@@ -16,7 +16,7 @@ use felix_wire::client::RECORD_PREFIX_LEN;
 use indicatif::ProgressBar;
 use tokio::sync::mpsc;
 
-use super::framing::{Framer, Framing, FramingError};
+use super::framing::{Framer, Framing, FramingError, has_cr_lines};
 use super::key::KeySource;
 use super::layout::{Layout, Syntax};
 use super::table;
@@ -26,6 +26,9 @@ pub const READ_BYTES: usize = 128 << 10;
 const CHUNKS_AHEAD: usize = 2;
 const RETRY: Duration = Duration::from_millis(2);
 pub const BOM: &[u8] = b"\xef\xbb\xbf";
+const UTF_16: &str = "the input is UTF-16; save it as UTF-8 or pipe it through `iconv -f UTF-16 -t UTF-8`";
+const LONE_CR: &str =
+    "a carriage return alone does not end a line; if it should, pipe the input through `tr '\\r' '\\n'`";
 
 pub struct Record {
     pub payload: Bytes,
@@ -155,9 +158,7 @@ impl Source<'_> {
         }
         self.reader = Box::new(io::Cursor::new(head.clone()).chain(rest));
         Err(io::Error::other(match head[..] {
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => {
-                "the input is UTF-16; save it as UTF-8 or pipe it through `iconv -f UTF-16 -t UTF-8`"
-            }
+            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => UTF_16,
             [b'P', b'K', 3, 4, ..] => "the input is a spreadsheet or zip archive; export it as CSV",
             [0x1f, 0x8b, 8, ..] => "the input is gzip-compressed; pipe it through `zcat`",
             _ => return Ok(head),
@@ -184,6 +185,9 @@ impl Source<'_> {
         let (mut number, mut skip_header) = (0, self.layout.skip_header);
         let mut accept = |source: &mut Self, record: Bytes| {
             number += 1;
+            if number == 1 && framing == Framing::Line && !is_text {
+                source.check_first_line(&record)?;
+            }
             if (is_text && without_bom(&record).trim_ascii().is_empty()) || std::mem::take(&mut skip_header) {
                 return Ok(());
             }
@@ -203,6 +207,14 @@ impl Source<'_> {
         framer.finish()?.map_or(Ok(()), |record| accept(self, record))
     }
 
+    /// Lines may be binary, so this objects only to what is evidently text in another form.
+    fn check_first_line(&mut self, line: &[u8]) -> io::Result<()> {
+        if has_cr_lines(line) {
+            self.warn(1, LONE_CR);
+        }
+        if is_utf16_text(line) { Err(io::Error::other(UTF_16)) } else { Ok(()) }
+    }
+
     fn emit_line(&mut self, line: Bytes, number: u64, keys: &KeySource) -> Result<(), InputError> {
         let text = line.slice_ref(without_line_ends(without_bom(&line)));
         let key = keys.of(&text).map_err(|why| InputError::Line(number, why))?;
@@ -210,7 +222,7 @@ impl Source<'_> {
             self.warn(number, warning);
         }
         if memchr::memchr(b'\r', &text).is_some() {
-            self.warn(number, "a carriage return alone does not end a line; if it should, use --framing csv");
+            self.warn(number, LONE_CR);
         }
         // Plain lines are published byte for byte. JSON parsers would reject a byte order mark.
         self.emit(if matches!(keys, KeySource::Json { .. }) { text } else { line }, key, None);
@@ -239,6 +251,19 @@ impl Read for Source<'_> {
             }
         }
     }
+}
+
+/// Whether a byte order mark of UTF-16 precedes text that has an ASCII character and no control characters.
+fn is_utf16_text(line: &[u8]) -> bool {
+    let (decode, text): (fn([u8; 2]) -> u16, _) = match line {
+        [0xff, 0xfe, text @ ..] => (u16::from_le_bytes, text),
+        [0xfe, 0xff, text @ ..] => (u16::from_be_bytes, text),
+        _ => return false,
+    };
+    let units = Vec::from_iter(text.as_chunks().0.iter().copied().map(decode));
+    String::from_utf16(&units).is_ok_and(|text| {
+        text.contains(|c: char| c.is_ascii()) && text.chars().all(|c| !c.is_control() || c.is_whitespace())
+    })
 }
 
 pub fn without_bom(bytes: &[u8]) -> &[u8] {

@@ -2,6 +2,7 @@
 //! Invariants: `raw` loses nothing and `felix pub --framing length` reads it; JSON is one object a line.
 
 use std::io::{self, Write};
+use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use felix_sdk_client::{Event, Record};
@@ -14,7 +15,7 @@ pub enum Rendering {
     /// The payload, followed by a newline
     #[default]
     Text,
-    /// One JSON object per line, with shard, offset, payload or payload_base64, and any metadata
+    /// One JSON object per line, with shard, offset, payload or payload_base64, any metadata and the append time
     Json,
     /// A 4-byte big-endian length, followed by the payload
     Raw,
@@ -27,17 +28,20 @@ struct Document<'a> {
     offset: Option<u64>,
     #[serde(flatten)]
     record: Fields<'a>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    appended_at_ms: Option<u64>,
 }
 
 impl Rendering {
-    /// Writes one record; text has shard and offset in front when `offsets`. Only JSON calls `record`.
+    /// Writes one record; text has shard and offset in front when `offsets`. Only JSON calls `metadata`, which
+    /// returns the record and its append time.
     ///
     /// # Errors The writer's error.
     pub fn write(
         self,
         out: &mut impl Write,
         event: &Event,
-        record: impl Fn() -> Record,
+        metadata: impl Fn() -> (Record, Option<SystemTime>),
         offsets: bool,
     ) -> io::Result<()> {
         let payload = &event.payload;
@@ -53,10 +57,13 @@ impl Rendering {
                 out.write_all(b"\n")
             }
             Rendering::Json => {
+                let (record, appended_at) = metadata();
+                let since_1970 = appended_at.and_then(|at| at.duration_since(UNIX_EPOCH).ok());
                 let document = Document {
                     shard: event.shard,
                     offset: event.offset.map(|offset| offset.get()),
-                    record: Fields(&record()),
+                    record: Fields(&record),
+                    appended_at_ms: since_1970.map(|time| time.as_millis() as u64),
                 };
                 serde_json::to_writer(&mut *out, &document)?;
                 out.write_all(b"\n")
@@ -81,7 +88,7 @@ mod tests {
         let event =
             Event { shard: 3, offset: offset.map(Offset), payload: Bytes::from_static(payload), skipped: 0 };
         let mut out = Vec::new();
-        rendering.write(&mut out, &event, || Record::new(payload), false).unwrap();
+        rendering.write(&mut out, &event, || (Record::new(payload), None), false).unwrap();
         out
     }
 
@@ -90,7 +97,7 @@ mod tests {
         let mut out = Vec::new();
         for offset in [Some(Offset(41)), None] {
             let event = Event { shard: 3, offset, payload: Bytes::from_static(b"a b"), skipped: 0 };
-            Rendering::Text.write(&mut out, &event, Record::null, true).unwrap();
+            Rendering::Text.write(&mut out, &event, || (Record::null(), None), true).unwrap();
         }
         assert_eq!(out, b"3/41\ta b\n3/-\ta b\n");
     }

@@ -1,6 +1,6 @@
 //! The full-screen view of `felix top`. Scope: per command.
 //! Owns: the terminal, the selected table and its scroll position.
-//! Invariants: the terminal is restored on return; old figures are marked as stale; all text is escaped.
+//! Invariants: the terminal is restored on return; old metrics are marked as stale; all text is escaped.
 
 use std::io;
 use std::sync::mpsc::Receiver;
@@ -156,7 +156,7 @@ fn draw_table(frame: &mut Frame<'_>, area: Rect, table: &Table, scroll: usize) {
         let widest = rows.iter().map(|(cells, _)| cells[column].width()).max().unwrap_or(0);
         widest.min(usize::from(area.width)) as u16
     };
-    // The name takes whatever the figures leave.
+    // The name takes whatever the metrics leave.
     let mut widths = vec![Constraint::Fill(1)];
     let mut used = width(0).min(NAME_WIDTH_MIN.max(area.width / 2));
     for width in (1..headers.len()).map(width) {

@@ -1,5 +1,5 @@
 //! The tables of `felix top`, as text. Pure.
-//! Invariants: an unknown figure is a dash, never zero. Columns are in order of importance, because a narrow terminal
+//! Invariants: an unknown metric is a dash, never zero. Columns are in order of importance, because a narrow terminal
 //! drops the last ones. Cells are not escaped yet.
 
 use felix_sdk_tools::output::{scaled, show_age, show_bytes as bytes, show_roughly};
@@ -216,8 +216,8 @@ fn name(kind: ResourceKind, tenant: &str, namespace: &str, name: &str) -> String
     format!("{}{tenant}/{namespace}/{name}", if kind == ResourceKind::Cache { "cache:" } else { "" })
 }
 
-fn known<T>(figure: Option<T>, show: fn(T) -> String) -> String {
-    figure.map_or("-".to_owned(), show)
+fn known<T>(metric: Option<T>, show: fn(T) -> String) -> String {
+    metric.map_or("-".to_owned(), show)
 }
 
 fn traffic(rate: Option<Traffic>) -> [String; 3] {
@@ -230,7 +230,7 @@ fn traffic(rate: Option<Traffic>) -> [String; 3] {
 
 /// The total since the broker started, and the increase during the last second.
 fn drops(cores: &[CoreLoad]) -> String {
-    let sum = |figure: fn(&CoreLoad) -> u64| cores.iter().map(figure).fold(0, u64::saturating_add);
+    let sum = |metric: fn(&CoreLoad) -> u64| cores.iter().map(metric).fold(0, u64::saturating_add);
     let total = count(sum(|core| core.udp_drops));
     match sum(|core| core.udp_drops_per_second) {
         0 => total,

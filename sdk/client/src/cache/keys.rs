@@ -143,12 +143,12 @@ impl Pages {
             })
         };
         let call = Call::new("key_list", Features::LISTINGS, shard, Repeat::Read);
-        self.place.answer(call, message, listed).await
+        self.place.send(call, message, listed).await
     }
 }
 
-fn listed(answer: &Message<'_>) -> Option<(Option<RequestId>, KeyPage)> {
-    let Message::KeyListPage(KeyListPage { keys, next, request_id }) = answer else { return None };
+fn listed(response: &Message<'_>) -> Option<(Option<RequestId>, KeyPage)> {
+    let Message::KeyListPage(KeyListPage { keys, next, request_id }) = response else { return None };
     let listed = |view: &KeyView<'_>| Listed {
         key: view.key.to_string(),
         version: view.version.unwrap_or(0),

@@ -86,7 +86,7 @@ pub enum WatchError {
         /// The oldest available offset, or the tail.
         available: u64,
     },
-    /// The broker does not know the cache.
+    /// The broker does not know the cache. The `tracing` feature logs its name.
     #[error("unknown cache")]
     UnknownCache,
     /// The cache has no such shard.
@@ -112,6 +112,12 @@ pub enum WatchError {
 }
 
 impl WatchError {
+    /// The released variant has no field for the name, so it is logged.
+    fn unknown_cache(place: &Place) -> Self {
+        crate::trace::event!(WARN, cache = place.name().path(), "cannot watch an unknown cache");
+        Self::UnknownCache
+    }
+
     /// Whether the cache does not exist.
     pub fn is_not_found(&self) -> bool {
         match self {
@@ -229,7 +235,7 @@ impl WatchBuilder {
     /// [`RequestError::Invalid`] for a key watch that names a shard, or the broker's error.
     pub async fn open(self) -> Result<Watch, WatchError> {
         let unknown = |error: RequestError| match error.is_not_found() {
-            true => WatchError::UnknownCache,
+            true => WatchError::unknown_cache(&self.place),
             false => WatchError::Open(error),
         };
         let width = self.place.shard_count().await.map_err(unknown)?;
@@ -248,7 +254,8 @@ impl WatchBuilder {
                 return Err(WatchError::UnknownShard { shard, shards: width });
             }
         };
-        let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES);
+        // Each shard queues a notice before anybody can read the queue.
+        let (queue, rx) = mpsc::channel(SUBSCRIPTION_BUFFER_FRAMES.max(shards.len()));
         let buffer = self.buffer.open(self.place.shared(), shards.end - shards.start);
         let is_whole = matches!(self.watched, Watched::Prefix(_)) && self.shard.is_none();
         let gate = Arc::new(Semaphore::new(OPENING_MAX));
@@ -260,7 +267,7 @@ impl WatchBuilder {
             let reader = Reader::new(self.place.clone(), self.watched.clone(), shard, cursor, outlet);
             let gate = gate.clone();
             opening.spawn(async move {
-                let _turn = gate.acquire().await;
+                let _permit = gate.acquire().await;
                 reader.open().await
             });
         }

@@ -272,6 +272,7 @@ impl ClientBuilder {
         self = this;
         let identity = Identity {
             writers: Default::default(),
+            stats: Default::default(),
             tenant: tenant.into(),
             tokens,
             transport: transport?,
@@ -287,10 +288,10 @@ impl ClientBuilder {
         if let (Ok(mut found), Some(learned)) = (shared.discover(&link).await, self.learned) {
             // Those that are down stay, unless the list gets too long.
             let add = move || {
-                learned.update(|own| {
-                    if found.iter().any(|broker| !own.brokers.contains(broker)) {
-                        merge(&mut found, std::mem::take(&mut own.brokers));
-                        own.brokers = found;
+                learned.update(|addresses| {
+                    if found.iter().any(|broker| !addresses.brokers.contains(broker)) {
+                        merge(&mut found, std::mem::take(&mut addresses.brokers));
+                        addresses.brokers = found;
                     }
                 })
             };

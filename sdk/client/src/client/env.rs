@@ -114,9 +114,9 @@ impl<'a> Environment<'a> {
             |name, field| self.get(name, field).ok_or_else(|| Error::config(format!("{name} is not set")));
         let url = required("FELIX_CONTROLPLANE_URL", "controlplane_url")?;
         let learned = self.learned.clone().filter(|learned| learned.is_from(&url));
-        let own = crate::Credential::new(url, required("FELIX_AUTH_TENANT", "tenant")?, file);
+        let credential = crate::Credential::new(url, required("FELIX_AUTH_TENANT", "tenant")?, file);
         let ca_file = self.get("FELIX_CONTROLPLANE_CA", "controlplane_ca_file").map(PathBuf::from);
-        Ok(crate::Credential { ca_file, learned: learned.unwrap_or(own.learned), ..own })
+        Ok(crate::Credential { ca_file, learned: learned.unwrap_or(credential.learned), ..credential })
     }
 
     fn brokers(&self) -> Vec<String> {

@@ -20,7 +20,7 @@ use crate::trace::event;
 pub enum ConnectionState {
     /// At least one broker is connected. Individual shards may still be unavailable.
     Connected,
-    /// No broker is connected, and the client is reconnecting.
+    /// No broker is connected, or the token is expired or revoked and has no replacement. The client keeps trying.
     Disconnected,
     /// [`Client::drain`] has started.
     Draining,
@@ -34,7 +34,7 @@ pub enum ConnectionState {
 pub enum ConnectionEvent {
     /// The client has connected or reconnected.
     Connected,
-    /// The client has lost its last connection, with this error.
+    /// The client has lost its last connection or its token, with this error.
     Disconnected(Error),
     /// [`Client::close`] or [`Client::drain`] has closed the client.
     Closed,
@@ -60,7 +60,7 @@ impl Client {
             ConnectionState::Closed
         } else if self.shared.work.is_draining() {
             ConnectionState::Draining
-        } else if self.connection_count() == 0 {
+        } else if self.connection_count() == 0 || self.shared.identity.tokens.unusable.borrow().is_some() {
             ConnectionState::Disconnected
         } else {
             ConnectionState::Connected
@@ -114,23 +114,33 @@ async fn stay_connected(client: Weak<Shared>) {
     let mut down_since = None;
     let mut backoff = Backoff::default();
     while let Some(shared) = client.upgrade().filter(|shared| !shared.closed.load(Ordering::Acquire)) {
+        let mut unusable = shared.identity.tokens.unusable.subscribe();
         let lost = shared.live_links().first().map(|link| link.lost());
-        if let Some(lost) = lost {
+        let token_error = unusable.borrow().clone();
+        if let Some(lost) = lost.filter(|_| token_error.is_none()) {
             if down_since.take().is_some() {
                 shared.status.report(ConnectionEvent::Connected);
             }
             drop(shared);
-            cause = lost.await;
+            tokio::select! {
+                error = lost => cause = error,
+                Ok(()) = unusable.changed() => {}
+            }
             backoff.reset();
             continue;
         }
         let since = *down_since.get_or_insert_with(|| {
-            shared.status.report(ConnectionEvent::Disconnected(cause.clone()));
+            shared.status.report(ConnectionEvent::Disconnected(token_error.clone().unwrap_or(cause.clone())));
             Instant::now()
         });
         // Pause first, in case the broker closes every connection at once.
         tokio::time::sleep(backoff.next_delay(jitter_seed())).await;
-        if let Err(error) = shared.entry().await {
+        let reconnect = async {
+            let link = shared.entry().await?;
+            // The connection may have outlived the token.
+            if token_error.is_some() { link.renew().await } else { Ok(()) }
+        };
+        if let Err(error) = reconnect.await {
             shared.identity.retrying("connect", error, since.elapsed());
         }
     }

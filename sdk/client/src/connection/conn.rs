@@ -24,7 +24,7 @@ use super::{AuthedStream, Identity, Target, Use, decode, lock};
 use crate::error::Error;
 use crate::limits::{
     CONNECTION_WINDOW_BYTES, DIAL_STAGGER, EVENT_STREAMS_AT_FIRST, EVENT_STREAMS_MAX,
-    EVENT_STREAMS_PER_CONNECTION, IDENTITIES_PER_CONNECTION, LANES_PER_CONNECTION, SHARED_LANES,
+    EVENT_STREAMS_PER_CONNECTION, IDENTITIES_PER_CONNECTION, LANES_PER_CONNECTION, SHARED_LONG_STREAMS,
     SHARED_SPARE_STREAMS, STREAM_WINDOW_BYTES,
 };
 use crate::tls::Transport;
@@ -42,9 +42,10 @@ pub(super) struct Conn {
     subscriptions: AtomicU32,
     /// Includes those that ended, because the stream of a cancelled subscription may stay open for a while.
     subscriptions_ever: AtomicU32,
-    lanes: AtomicU32,
+    /// Publish streams, and the long polls of a shared connection.
+    long_streams: AtomicU32,
     /// Falls when the broker turns out to allow fewer streams.
-    lanes_max: AtomicU32,
+    long_streams_max: AtomicU32,
     /// Each wait for the broker to allow a stream holds a clone, so cancelled waits are not counted.
     opening: Arc<()>,
     /// Never read here, so that each clone starts with the latest notice unseen.
@@ -85,8 +86,8 @@ impl Conn {
             last_number: AtomicU64::new(0),
             subscriptions: AtomicU32::new(0),
             subscriptions_ever: AtomicU32::new(0),
-            lanes: AtomicU32::new(0),
-            lanes_max: AtomicU32::new(LANES_PER_CONNECTION),
+            long_streams: AtomicU32::new(0),
+            long_streams_max: AtomicU32::new(LANES_PER_CONNECTION),
             opening: Arc::default(),
             notices: Mutex::default(),
             probed: Mutex::default(),
@@ -99,9 +100,15 @@ impl Conn {
         self.quic.close_reason().is_none() && !self.pulse.has_stopped()
     }
 
+    /// Bytes sent, bytes received and packets lost.
+    pub(super) fn traffic(&self) -> [u64; 3] {
+        let stats = self.quic.stats();
+        [stats.udp_tx.bytes, stats.udp_rx.bytes, stats.path.lost_packets]
+    }
+
     /// Leaves room for the streams that each identity is guaranteed.
     pub(super) fn prepare_to_share(&self) {
-        self.lanes_max.fetch_min(SHARED_LANES, Relaxed);
+        self.long_streams_max.fetch_min(SHARED_LONG_STREAMS, Relaxed);
     }
 
     /// Admits another identity if there is room. It must call [`Conn::leave`] in the end.
@@ -133,11 +140,12 @@ impl Conn {
     pub(super) fn seat(self: &Arc<Self>, what: Use, is_shared: bool) -> Option<Seat> {
         let most = match what {
             Use::Events { .. } => EVENT_STREAMS_PER_CONNECTION,
-            Use::Lane => self.lanes_max.load(Relaxed),
+            Use::Publishes => self.long_streams_max.load(Relaxed),
             // A lone identity's pool of such streams is bounded, but the pools of many together are not.
-            Use::Waiting if is_shared => self.lanes_max.load(Relaxed),
+            Use::Waiting if is_shared => self.long_streams_max.load(Relaxed),
             Use::Requests | Use::Waiting => {
-                return (self.lanes.load(Relaxed) <= self.lanes_max.load(Relaxed)).then(Seat::default);
+                return (self.long_streams.load(Relaxed) <= self.long_streams_max.load(Relaxed))
+                    .then(Seat::default);
             }
         };
         let before = self.held(what).fetch_update(Relaxed, Relaxed, |n| (n < most).then_some(n + 1)).ok()?;
@@ -156,8 +164,8 @@ impl Conn {
         let opened = tokio::time::timeout(waited, self.quic.open_bi()).await;
         if opened.is_err() {
             let opening = u32::try_from(Arc::strong_count(&waiting) - 1).unwrap_or(u32::MAX);
-            let open = self.lanes.load(Relaxed).saturating_sub(opening);
-            self.lanes_max.fetch_min((open - open / 4).saturating_sub(1), Relaxed);
+            let open = self.long_streams.load(Relaxed).saturating_sub(opening);
+            self.long_streams_max.fetch_min((open - open / 4).saturating_sub(1), Relaxed);
         }
         opened.map_err(|_| at_stream_limit(waited))?.map_err(Error::lost_by)
     }
@@ -183,7 +191,7 @@ impl Conn {
     }
 
     fn held(&self, what: Use) -> &AtomicU32 {
-        if what.is_events() { &self.subscriptions } else { &self.lanes }
+        if what.is_events() { &self.subscriptions } else { &self.long_streams }
     }
 
     /// Sizes the receive window so that another stream has room even if every subscription is paused. quinn grants more
@@ -197,7 +205,7 @@ impl Conn {
 
 impl Seat {
     /// Whether it has reserved a bidirectional stream.
-    pub(super) fn is_lane(&self) -> bool {
+    pub(super) fn is_bidirectional(&self) -> bool {
         self.of.as_ref().is_some_and(|(what, _)| !what.is_events())
     }
 

@@ -41,7 +41,7 @@ pub(crate) struct Hub {
     /// Oldest first.
     conns: Mutex<Vec<Listed>>,
     /// Held while dialling, so that identities that reconnect together do not get a connection each.
-    turn: tokio::sync::Mutex<Option<FailedDial>>,
+    dial_lock: tokio::sync::Mutex<Option<FailedDial>>,
     /// The broker declined the last offer to share, so waiting for another identity's connection is pointless.
     declined: AtomicBool,
     /// Cleared when a connection lands on a core other than its target.
@@ -86,9 +86,14 @@ impl Sharing {
             return hub;
         }
         hubs.retain(|_, hub| hub.strong_count() > 0);
-        let (conns, turn, declined) = Default::default();
-        let hub =
-            Arc::new(Hub { sharing: self.clone(), conns, turn, declined, aimable: Arc::new(true.into()) });
+        let (conns, dial_lock, declined) = Default::default();
+        let hub = Arc::new(Hub {
+            sharing: self.clone(),
+            conns,
+            dial_lock,
+            declined,
+            aimable: Arc::new(true.into()),
+        });
         hubs.insert(key, Arc::downgrade(&hub));
         hub
     }
@@ -118,20 +123,20 @@ impl Hub {
                     return self.offer(self.dial(identity, target).await?, what).await;
                 }
                 None => {
-                    let mut turn = self.turn.lock().await;
+                    let mut dial_lock = self.dial_lock.lock().await;
                     if let Some(joined) = self.join(identity, target, what) {
                         joined
-                    } else if let Some(failed) = turn.as_ref().filter(|failed| failed.ended > called) {
+                    } else if let Some(failed) = dial_lock.as_ref().filter(|failed| failed.ended > called) {
                         return Err(failed.error.clone());
                     } else {
                         let dialled = self.dial(identity, target).await;
                         let failed =
                             |error: &Error| FailedDial { ended: Instant::now(), error: error.clone() };
-                        *turn = dialled.as_ref().err().map(failed);
+                        *dial_lock = dialled.as_ref().err().map(failed);
                         let mut offer = pin!(self.offer(dialled?, what));
                         // The broker may take seconds over a token whose key it lacks.
                         let Ok(outcome) = timeout(DIAL_STAGGER, &mut offer).await else {
-                            drop(turn);
+                            drop(dial_lock);
                             return offer.await;
                         };
                         return outcome;

@@ -157,7 +157,7 @@ impl FrameRecv {
 pub(crate) struct AuthedStream {
     pub(crate) send: SendStream,
     pub(crate) recv: FrameRecv,
-    /// What the answer to this stream's `auth` granted.
+    /// What the response to this stream's `auth` granted.
     pub(crate) granted: Granted,
     /// Set for a long-lived stream, to hold its reservation on the connection.
     pub(super) _seat: Option<Seat>,

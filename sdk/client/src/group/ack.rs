@@ -100,8 +100,8 @@ impl Group {
                 in_flight.spawn(async move { group.ack_run(&run).await });
             }
             match in_flight.join_next().await {
-                Some(Ok(answered)) => {
-                    for (place, result) in answered {
+                Some(Ok(of_run)) => {
+                    for (place, result) in of_run {
                         results[place] = Some(result);
                     }
                 }
@@ -148,11 +148,11 @@ impl Group {
     async fn ack_run(&self, run: &Run) -> Vec<(usize, Result<(), RequestError>)> {
         if let (first, 2..) = (run.first, run.places.len()) {
             let count = u32::try_from(run.places.len()).unwrap_or(u32::MAX);
-            let answer = self.ack_range(first, count, run.token).await;
-            let refused = answer.as_ref().err().and_then(RequestError::code);
+            let result = self.ack_range(first, count, run.token).await;
+            let refused = result.as_ref().err().and_then(RequestError::code);
             if !matches!(refused, Some(ErrorCode::StaleClaim | ErrorCode::InvalidRequest)) {
                 run.claims().for_each(|(_, claim)| self.unsettled.settled(claim));
-                return run.places.iter().map(|place| (*place, answer.clone())).collect();
+                return run.places.iter().map(|place| (*place, result.clone())).collect();
             }
         }
         let mut results = Vec::with_capacity(run.places.len());
@@ -175,7 +175,7 @@ impl Group {
             let one = self.claimed(&stream, first, token, id);
             Message::GroupAck(GroupOffset { count: Some(count), ..one })
         };
-        self.place.answer(call, message, done).await.inspect(|()| self.tokens.remove(first, count, token))
+        self.place.send(call, message, done).await.inspect(|()| self.tokens.remove(first, count, token))
     }
 }
 

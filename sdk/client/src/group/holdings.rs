@@ -47,7 +47,7 @@ impl Holdings {
     }
 
     /// Applies the response to a request, given the leases that it released and a time no later than its sending.
-    pub(crate) fn answered(
+    pub(crate) fn handle_response(
         &mut self,
         view: &GroupLeases,
         sent_releases: &[ShardLease],
@@ -175,17 +175,20 @@ mod tests {
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut holdings = Holdings::default();
         let both = view(&[(0, 5, false), (1, 6, false)]);
-        assert_eq!(holdings.answered(&both, &[], at(0)), [Step::Begin(of(0, 5)), Step::Begin(of(1, 6))]);
+        assert_eq!(
+            holdings.handle_response(&both, &[], at(0)),
+            [Step::Begin(of(0, 5)), Step::Begin(of(1, 6))]
+        );
         assert_eq!(holdings.next_end(), Some(at(0) + TERM));
-        assert_eq!(holdings.answered(&both, &[], at(3)), []);
+        assert_eq!(holdings.handle_response(&both, &[], at(3)), []);
         assert_eq!((holdings.next_end(), holdings.expire(at(11))), (Some(at(12)), Vec::new()));
         assert_eq!(holdings.expire(at(12)), [Step::Lost(of(0, 5)), Step::Lost(of(1, 6))]);
         // The broker may still list the leases. They do not restart, and their release is still sent.
-        assert_eq!(holdings.answered(&both, &[], at(13)), []);
+        assert_eq!(holdings.handle_response(&both, &[], at(13)), []);
         assert_eq!(holdings.released(), [of(0, 5), of(1, 6)]);
         let next = view(&[(0, 7, false)]);
         let sent_releases = holdings.released().to_vec();
-        assert_eq!(holdings.answered(&next, &sent_releases, at(14)), [Step::Begin(of(0, 7))]);
+        assert_eq!(holdings.handle_response(&next, &sent_releases, at(14)), [Step::Begin(of(0, 7))]);
         assert_eq!(holdings.released(), []);
     }
 
@@ -194,17 +197,17 @@ mod tests {
         let start = Instant::now();
         let at = |seconds| start + Duration::from_secs(seconds);
         let mut holdings = Holdings::default();
-        holdings.answered(&view(&[(0, 5, false), (1, 6, false)]), &[], at(0));
+        holdings.handle_response(&view(&[(0, 5, false), (1, 6, false)]), &[], at(0));
         let requested = view(&[(0, 5, false), (1, 6, true)]);
-        assert_eq!(holdings.answered(&requested, &[], at(3)), [Step::GiveBack(of(1, 6))]);
-        assert_eq!(holdings.answered(&requested, &[], at(6)), [], "once");
+        assert_eq!(holdings.handle_response(&requested, &[], at(3)), [Step::GiveBack(of(1, 6))]);
+        assert_eq!(holdings.handle_response(&requested, &[], at(6)), [], "once");
         assert_eq!(holdings.next_end(), Some(at(0) + TERM));
         assert_eq!(holdings.giving_back().collect::<Vec<_>>(), [of(1, 6)]);
         assert!(holdings.release(of(1, 6)) && !holdings.release(of(1, 6)));
         // A stale or lost response leaves the release pending.
-        assert_eq!(holdings.answered(&requested, &[], at(7)), []);
+        assert_eq!(holdings.handle_response(&requested, &[], at(7)), []);
         assert_eq!(holdings.released(), [of(1, 6)]);
-        assert_eq!(holdings.answered(&view(&[(0, 5, false)]), &[of(1, 6)], at(8)), []);
+        assert_eq!(holdings.handle_response(&view(&[(0, 5, false)]), &[of(1, 6)], at(8)), []);
         assert_eq!(holdings.released(), []);
     }
 
@@ -212,9 +215,9 @@ mod tests {
     fn a_lease_that_another_took_the_place_of_is_lost() {
         let start = Instant::now();
         let mut holdings = Holdings::default();
-        holdings.answered(&view(&[(0, 5, false), (1, 6, false)]), &[], start);
+        holdings.handle_response(&view(&[(0, 5, false), (1, 6, false)]), &[], start);
         let other = view(&[(0, 8, false)]);
-        let steps = holdings.answered(&other, &[], start);
+        let steps = holdings.handle_response(&other, &[], start);
         assert_eq!(steps, [Step::Lost(of(0, 5)), Step::Lost(of(1, 6)), Step::Begin(of(0, 8))]);
         assert_eq!(holdings.end(), [Step::Lost(of(0, 8))]);
         assert_eq!(holdings.next_end(), None);

@@ -94,7 +94,7 @@ impl Group {
                 let reason = (!reason.is_empty()).then(|| cut_reason(reason).into());
                 Message::GroupDeadLetter(GroupOffset { reason, ..self.claimed(&stream, claim, token, id) })
             };
-            self.place.answer(call, message, done).await
+            self.place.send(call, message, done).await
         };
         self.settled(claim, rejected).await
     }

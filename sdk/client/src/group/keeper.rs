@@ -43,7 +43,7 @@ struct Polled {
 }
 
 /// The result of a join or heartbeat.
-struct Answer {
+struct Response {
     sent_at: Instant,
     sent_releases: Vec<ShardLease>,
     seen: Option<u64>,
@@ -54,13 +54,13 @@ struct Answer {
 enum Happened {
     Left,
     Stopped,
-    Answered(Answer),
+    Responded(Response),
     Ended(Option<(LeaseId, Ended)>),
     Settled,
     Over,
 }
 
-type Request = Pin<Box<dyn Future<Output = Answer> + Send>>;
+type Request = Pin<Box<dyn Future<Output = Response> + Send>>;
 
 /// The membership according to the latest response.
 #[derive(Clone, Copy)]
@@ -138,7 +138,7 @@ impl Keeper {
                 // A dropped sender also means leave.
                 _ = left.wait_for(|left| *left) => Happened::Left,
                 _ = stopped.wait_for(|stopped| *stopped), if self.errors.is_some() => Happened::Stopped,
-                answer = &mut request => Happened::Answered(answer),
+                response = &mut request => Happened::Responded(response),
                 Some(ended) = self.pollers.join_next() => Happened::Ended(ended.ok()),
                 _ = settled.changed() => Happened::Settled,
                 () = wait_until(ends) => Happened::Over,
@@ -146,7 +146,7 @@ impl Keeper {
             match happened {
                 Happened::Left => break,
                 Happened::Stopped => self.stop(),
-                Happened::Answered(answer) => match self.answered(answer) {
+                Happened::Responded(response) => match self.handle_response(response) {
                     Ok(after) => request = self.request(after),
                     Err(error) => return self.fail(error).await,
                 },
@@ -184,7 +184,7 @@ impl Keeper {
             let sent_at = Instant::now();
             let Some(Membership { session, version }) = membership else {
                 let said = group.join(&member, instance, requested_term).await;
-                return Answer { sent_at, sent_releases: Vec::new(), seen: None, said };
+                return Response { sent_at, sent_releases: Vec::new(), seen: None, said };
             };
             let seen = Some(version);
             let stay = Stay { member: &member, session };
@@ -196,22 +196,22 @@ impl Keeper {
                     Err(RequestError::Unavailable(Error::TimedOut { what: "group_heartbeat", waited }))
                 }
             };
-            Answer { sent_at, sent_releases, seen, said }
+            Response { sent_at, sent_releases, seen, said }
         })
     }
 
     /// Handles a response, and returns the delay before the next request.
     ///
     /// # Errors An error that ends the membership permanently.
-    fn answered(&mut self, answer: Answer) -> Result<Duration, RequestError> {
-        let Answer { sent_at, sent_releases, seen, said } = answer;
+    fn handle_response(&mut self, response: Response) -> Result<Duration, RequestError> {
+        let Response { sent_at, sent_releases, seen, said } = response;
         let error = match said {
             Ok(view) => {
                 self.failing = None;
                 self.backoff.reset();
                 self.term = Duration::from_millis(view.term_ms);
                 self.membership = Some(Membership { session: view.session, version: view.version });
-                let steps = self.holdings.answered(&view, &sent_releases, sent_at);
+                let steps = self.holdings.handle_response(&view, &sent_releases, sent_at);
                 self.carry_out(steps);
                 // Avoid a busy loop if the broker does not hold the heartbeat, as during shutdown.
                 let hurried = seen == Some(view.version) && sent_at.elapsed() < self.term / 12;

@@ -76,6 +76,20 @@ impl KeptSettings {
         })
     }
 
+    /// Restores the settings if a shard belongs to a later incarnation than they do. Call it before a new handle's first
+    /// poll of the shard, which would not notice that the stream was recreated.
+    ///
+    /// # Errors As [`KeptSettings::restore`], or the shard is unavailable.
+    pub async fn prepare(&self, handle: &Group, shard: u32) -> Result<(), RequestError> {
+        let Some((old, _)) = self.known().filter(|(_, kept)| !kept.is_default()) else { return Ok(()) };
+        if handle.request_status(shard).await?.incarnation == old { Ok(()) } else { self.restore().await }
+    }
+
+    /// Gives up on the remembered settings.
+    pub fn clear(&self) {
+        *self.known() = None;
+    }
+
     async fn copy(&self, old: Incarnation, mut options: GroupOptions) -> Result<(), RequestError> {
         let (group, incarnation) = (&self.group, self.group.incarnation().await?);
         if incarnation == old {

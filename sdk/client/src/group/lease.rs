@@ -72,7 +72,7 @@ impl Group {
             let group = Cow::Borrowed(&*self.name);
             Message::GroupMembers(GroupMembers { tenant_id, namespace, stream, group, request_id })
         };
-        self.place.answer(call, message, members).await
+        self.place.send(call, message, members).await
     }
 
     /// Whether the broker in use supports shard leases.
@@ -102,7 +102,7 @@ impl Group {
                 request_id,
             })
         };
-        self.place.answer(call, message, leases).await
+        self.place.send(call, message, leases).await
     }
 
     /// Renews the membership and releases the `released` leases. With `seen`, the broker waits for a different version
@@ -130,7 +130,7 @@ impl Group {
                 request_id,
             })
         };
-        self.place.answer(call, message, leases).await
+        self.place.send(call, message, leases).await
     }
 
     /// Ends a membership and frees its leases.
@@ -148,19 +148,19 @@ impl Group {
                 request_id,
             })
         };
-        self.place.answer(call, message, done).await
+        self.place.send(call, message, done).await
     }
 }
 
-fn leases(answer: &Message<'_>) -> Option<(Option<RequestId>, GroupLeases)> {
-    match answer {
+fn leases(response: &Message<'_>) -> Option<(Option<RequestId>, GroupLeases)> {
+    match response {
         Message::GroupLeases(leases) => Some((Some(leases.request_id), leases.clone())),
         _ => None,
     }
 }
 
-fn members(answer: &Message<'_>) -> Option<(Option<RequestId>, Vec<GroupMember>)> {
-    let Message::GroupMemberList(GroupMemberList { members, request_id }) = answer else { return None };
+fn members(response: &Message<'_>) -> Option<(Option<RequestId>, Vec<GroupMember>)> {
+    let Message::GroupMemberList(GroupMemberList { members, request_id }) = response else { return None };
     let lease = |lease: &LeaseView| MemberLease {
         shard: lease.shard.get(),
         lease: lease.lease,

@@ -126,7 +126,7 @@ async fn page(place: &Place, shard: u32, after: &str) -> Result<RowPage, Request
         })
     };
     let call = Call::new("group_list", Features::LISTINGS, shard, Repeat::Read);
-    let mut page = place.answer(call, message, groups).await?;
+    let mut page = place.send(call, message, groups).await?;
     // An empty page that claims more would be requested forever.
     page.1 &= !page.0.is_empty();
     page.0.iter_mut().for_each(|row| row.info.shard = shard);
@@ -134,8 +134,8 @@ async fn page(place: &Place, shard: u32, after: &str) -> Result<RowPage, Request
 }
 
 /// The caller fills in the shard.
-fn groups(answer: &Message<'_>) -> Option<(Option<RequestId>, RowPage)> {
-    let Message::GroupListPage(page) = answer else { return None };
+fn groups(response: &Message<'_>) -> Option<(Option<RequestId>, RowPage)> {
+    let Message::GroupListPage(page) = response else { return None };
     let tail = page.tail;
     let row = |group: &GroupView<'_>| {
         let &GroupView { committed, in_flight, owed, dead_letters, .. } = group;

@@ -14,7 +14,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, watch};
 use tokio::time::{Instant, timeout};
 
 use crate::backoff::{Backoff, jitter_seed};
-use crate::connection::Deadlines;
+use crate::connection::Identity;
 use crate::error::Error;
 use crate::group::buffer::Buffer;
 use crate::group::deliveries::PollError;
@@ -23,7 +23,7 @@ use crate::group::prefetch::{Held, Ticket};
 use crate::group::room::Batch;
 use crate::group::worker::job::WorkerEvent;
 use crate::group::{Delivery, Group, Poll, Polled};
-use crate::limits::{IDENTITY_PATIENCE, KNOWN_BEFORE_FACTOR};
+use crate::limits::KNOWN_BEFORE_FACTOR;
 use crate::request::RequestError;
 
 /// How long claimed records wait for room that their poll had not reserved.
@@ -66,15 +66,15 @@ pub(crate) struct Poller {
 }
 
 /// How long to keep retrying this error; `None` means forever.
-fn patience(error: &RequestError, deadlines: &Deadlines) -> Option<Duration> {
+fn patience(error: &RequestError, identity: &Identity) -> Option<Duration> {
     let no_token = matches!(error, RequestError::Unavailable(Error::Token { .. }));
     if no_token || error.code() == Some(&ErrorCode::Unauthenticated) {
         // Tokens are renewed; the new one may be late.
-        return Some(IDENTITY_PATIENCE);
+        return Some(identity.tokens.patience(error.refusal()));
     }
     if error.is_not_found() {
         // A broker that has just been started reads the catalog first.
-        return Some(deadlines.not_found * KNOWN_BEFORE_FACTOR);
+        return Some(identity.deadlines.not_found * KNOWN_BEFORE_FACTOR);
     }
     (error.retry_class() == RetryClass::Fatal).then_some(Duration::ZERO)
 }
@@ -82,7 +82,7 @@ fn patience(error: &RequestError, deadlines: &Deadlines) -> Option<Duration> {
 /// Whether to give up after `error`. `failing` is when the current run of errors with limited patience began; an outage
 /// does not use up that patience.
 pub(crate) fn gives_up(error: &RequestError, failing: &mut Option<Instant>, group: &Group) -> bool {
-    let Some(patience) = patience(error, &group.place.shared().identity.deadlines) else {
+    let Some(patience) = patience(error, &group.place.shared().identity) else {
         *failing = None;
         return false;
     };

@@ -123,7 +123,7 @@ impl Group {
     /// See [`RequestError`].
     pub async fn describe(&self, shard: u32) -> Result<GroupInfo, RequestError> {
         let call = self.call("group_describe", Features::GROUP_ADMIN, shard, Repeat::Read).await?;
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::GroupInfo(info) => {
                 let &felix_wire::client::GroupInfo {
                     committed,
@@ -138,8 +138,7 @@ impl Group {
             }
             _ => None,
         };
-        let info =
-            self.place.answer(call, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
+        let info = self.place.send(call, |id| Message::GroupDescribe(self.request(shard, id)), read).await?;
         Ok(GroupInfo { shard, ..info })
     }
 
@@ -148,7 +147,7 @@ impl Group {
     /// # Errors
     /// See [`RequestError`]. Shards before the failed one have been updated.
     pub async fn delete(&self) -> Result<bool, RequestError> {
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::GroupDeleted(deleted) => Some((Some(deleted.request_id), deleted.existed)),
             _ => None,
         };
@@ -156,7 +155,7 @@ impl Group {
         for shard in 0..self.shard_count().await? {
             let call = self.call("group_delete", Features::GROUP_ADMIN, shard, Repeat::Twice).await?;
             existed |=
-                self.place.answer(call, |id| Message::GroupDelete(self.request(shard, id)), read).await?;
+                self.place.send(call, |id| Message::GroupDelete(self.request(shard, id)), read).await?;
         }
         Ok(existed)
     }
@@ -185,13 +184,13 @@ impl Group {
                 request_id,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::GroupPosition(position) => {
                 Some((Some(position.request_id), (position.offset, position.moved)))
             }
             _ => None,
         };
-        let (offset, moved) = self.place.answer(call, message, read).await?;
+        let (offset, moved) = self.place.send(call, message, read).await?;
         Ok(GroupPosition { shard, offset, moved })
     }
 }

@@ -18,7 +18,7 @@ pub(crate) struct Room {
     size: Mutex<Size>,
     /// The permits stand for handlers. Polls that wait then hold none.
     pub(super) is_handlers: bool,
-    turn: tokio::sync::Mutex<()>,
+    reserving: tokio::sync::Mutex<()>,
     /// Each [`Batch`] holds a receiver.
     batches: watch::Sender<()>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Batch {
 impl Room {
     pub(super) fn new(limit: Limit, is_handlers: bool) -> Self {
         let (permits, size) = (Arc::new(Semaphore::new(0)), Mutex::new(Size { limit, shards: 1, issued: 0 }));
-        Self { permits, size, is_handlers, turn: Default::default(), batches: Default::default() }
+        Self { permits, size, is_handlers, reserving: Default::default(), batches: Default::default() }
     }
 
     /// Sets how many shards are polled.
@@ -92,7 +92,7 @@ impl Room {
 
     /// Waits for its turn, and for `wanted` permits. It settles for fewer once no other batch is in flight.
     pub(super) async fn reserve_batch(&self, wanted: usize) -> Batch {
-        let _turn = self.turn.lock().await;
+        let _guard = self.reserving.lock().await;
         let mut places = self.reserve(wanted).await;
         let missing = wanted.saturating_sub(places.num_permits());
         let rest = tokio::select! {

@@ -223,7 +223,7 @@ impl Group {
         let body = Body::new(request);
         let call = Call::new("group settings", Features::QUEUES, request.target.shard.0, repeat);
         let call = Call { stays_home, ..call };
-        let read = |answer: &Message<'_>| read_response(details::NAME, answer);
-        self.place.answer(call, |id| body.named(details::NAME, id), read).await
+        let read = |response: &Message<'_>| read_response(details::NAME, response);
+        self.place.send(call, |id| body.named(details::NAME, id), read).await
     }
 }

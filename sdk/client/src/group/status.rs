@@ -139,11 +139,11 @@ impl Group {
         }
     }
 
-    async fn request_status(&self, shard: u32) -> Result<StatusResponse, RequestError> {
+    pub(super) async fn request_status(&self, shard: u32) -> Result<StatusResponse, RequestError> {
         let body = Body::new(&self.target(shard));
-        let read = |answer: &Message<'_>| status::read_response(status::NAME, answer);
+        let read = |response: &Message<'_>| status::read_response(status::NAME, response);
         let call = Call::new(status::NAME, Features::GROUP_STATUS, shard, Repeat::Read);
-        self.place.answer(call, |id| body.message(id), read).await
+        self.place.send(call, |id| body.message(id), read).await
     }
 
     /// Binds the handle to the stream's current incarnation, unless it is already bound.

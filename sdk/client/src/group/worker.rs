@@ -5,11 +5,11 @@
 pub(crate) mod job;
 mod report;
 mod roster;
-mod run;
+pub(crate) mod run;
 
 use std::fmt::Display;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use felix_wire::client::group::claims::CLAIMS_MAX;
@@ -18,8 +18,8 @@ use felix_wire::id::HolderId;
 
 use self::job::{Job, WorkerEvent};
 use self::roster::Start;
-use self::run::Handled;
 pub(super) use self::run::wait_until;
+use self::run::{Decision, Handled};
 use crate::backoff::jitter_seed;
 use crate::debug::debug_fields;
 use crate::group::kept::KeptSettings;
@@ -41,7 +41,7 @@ pub enum Settle {
         /// second that doubles up to five minutes.
         delay: Option<Duration>,
     },
-    /// Move the record to the dead-letter list.
+    /// Move the record to the dead-letter list. To store a reason, return [`Job::reject`] instead.
     DeadLetter,
 }
 
@@ -233,7 +233,8 @@ impl WorkerBuilder {
 
     /// Like [`WorkerBuilder::run`], for a handler that returns a `Result`. `Ok(())` acknowledges the record, and
     /// `Ok(settle)` settles it as given. An error nacks it with the backoff, and goes to [`WorkerBuilder::on_event`].
-    /// The error of the last attempt becomes the dead letter's [reason](crate::DeadLetter::reason).
+    /// The error of the last attempt becomes the dead letter's [reason](crate::DeadLetter::reason). It is formatted with
+    /// `{:#}`, which includes the causes of an `anyhow` error.
     ///
     /// ```no_run
     /// # use felix_sdk_client as felix_sdk;
@@ -265,12 +266,13 @@ impl WorkerBuilder {
             let id = polled.source.job(polled.delivery.claim);
             let (delivery, record) = polled.decode();
             let claim = delivery.claim;
-            let handled = handler(Job { delivery, record, id, lost });
+            let rejection = Arc::new(OnceLock::new());
+            let handled = handler(Job { delivery, record, id, lost, rejection: rejection.clone() });
             async move {
-                handled
-                    .await
-                    .map(T::into)
-                    .map_err(|error| WorkerEvent::HandlerFailed { claim, error: error.to_string() })
+                match handled.await {
+                    Ok(settle) => Ok(Decision { settle: settle.into(), rejection: rejection.get().cloned() }),
+                    Err(error) => Err(WorkerEvent::HandlerFailed { claim, error: format!("{error:#}") }),
+                }
             }
         };
         self.run_handler(handler, stop).await
@@ -331,7 +333,7 @@ impl WorkerBuilder {
 }
 
 async fn infallible(handler: impl Future<Output = Settle>) -> Handled {
-    Ok(handler.await)
+    Ok(Decision { settle: handler.await, rejection: None })
 }
 
 /// What the tasks of a running worker share, through their group handle.

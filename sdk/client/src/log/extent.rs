@@ -140,11 +140,11 @@ impl Log {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
             Message::StreamTrim(StreamTrim { tenant_id, namespace, stream, shard, before, request_id })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::StreamTrimmed(trimmed) => Some((Some(trimmed.request_id), trimmed.start)),
             _ => None,
         };
-        self.place.answer(call, message, read).await
+        self.place.send(call, message, read).await
     }
 
     /// Removes all records that a shard holds now, and returns its new start. See [`Log::trim`].
@@ -195,10 +195,10 @@ impl Log {
                 request_id,
             })
         };
-        let read = |answer: &Message<'_>| match answer {
+        let read = |response: &Message<'_>| match response {
             Message::ShardStatsInfo(info) => Some((Some(info.request_id), *info)),
             _ => None,
         };
-        self.place.answer(call, message, read).await
+        self.place.send(call, message, read).await
     }
 }

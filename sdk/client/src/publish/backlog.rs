@@ -1,8 +1,8 @@
-//! The records that a publisher has in flight to one broker core. Scope: per publisher and core, shared by its lanes.
+//! The records that a publisher has in flight to one broker core. Scope: per publisher and core, shared by its queues.
 //!
-//! A core's cost is mostly per frame. While it has a backlog, lanes gather larger frames, and they all send once it has
+//! A core's cost is mostly per frame. While it has a backlog, queues gather larger frames, and they all send once it has
 //! caught up. Batches therefore grow with the load, and a light load never waits.
-//! Not here: which frames are held back (`lane`).
+//! Not here: which frames are held back (`queue`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,8 +1,8 @@
-//! The task that moves one lane's frames over a stream. Scope: per publisher and shard, while it has work.
-//! Owns: the lane's own stream and the bytes encoded for it. A lane without its own stream is lent to a `bundler`.
-//! Invariants: the lane makes the decisions and this task only does I/O: it writes the lane's frames in order, and
+//! The task that moves one queue's frames over a stream. Scope: per publisher and shard, while it has work.
+//! Owns: the queue's own stream and the bytes encoded for it. A queue without its own stream is lent to a `bundler`.
+//! Invariants: the queue makes the decisions and this task only does I/O: it writes the queue's frames in order, and
 //! passes responses and stream failures back. The inbox can interrupt every wait.
-//! Not here: which lane a record goes to (`table`), what an answer means (`lane`).
+//! Not here: which queue a record goes to (`table`), what a reply means (`queue`).
 
 mod bundler;
 mod path;
@@ -27,26 +27,26 @@ use crate::limits::{
     ATTEMPT_MIN, FLUSH_TIMEOUT, GATHER_BYTES, KNOWN_BEFORE_FACTOR, OWNER_PAUSE, ROUTE_REFRESH,
     WRITE_AHEAD_BYTES,
 };
-use crate::publish::answer::{Answered, read_answer};
 use crate::publish::encode::Encoder;
 use crate::publish::inbox::{Inbox, Look, Retirement};
-use crate::publish::lane::{Answer, Lane, LaneRules, StreamGrant};
+use crate::publish::queue::{PublishQueue, QueueRules, Reply, StreamGrant};
+use crate::publish::response::{Response, read_response};
 use crate::publish::table::Core;
 use crate::publish::traffic::Traffic;
 use crate::publish::{Idempotence, Options, Unkeyed};
 use crate::topology::{ShardOwner, StreamShards};
 pub(crate) use bundler::Call;
 pub(crate) use path::Paths;
-use path::{Carrier, Change, LanePath};
+use path::{Carrier, Change, QueuePath};
 
-/// Does the I/O for one lane.
+/// Does the I/O for one queue.
 pub(crate) struct Driver {
     core: Arc<Core>,
     shard: u32,
     inbox: Arc<Inbox>,
     table_version: u64,
     shards: StreamShards,
-    lane: Lane,
+    queue: PublishQueue,
     flushes: Vec<oneshot::Sender<()>>,
     retiring: Option<Retirement>,
     closed: bool,
@@ -55,16 +55,16 @@ pub(crate) struct Driver {
     looking: bool,
     /// A frame that took time to compress is waiting for the transport.
     has_compressed: bool,
-    /// The last producer of the lane.
+    /// The last producer of the queue.
     producer: Option<ProducerId>,
     /// The shard's leader according to the last redirect.
     leader: Option<ShardOwner>,
     paths: Arc<Paths>,
-    /// The publisher's traffic to the shard's core, if it decides the lane's path.
+    /// The publisher's traffic to the shard's core, if it decides the queue's path.
     traffic: Option<Arc<Traffic>>,
-    /// When the lane last had too much for a shared stream.
+    /// When the queue last had too much for a shared stream.
     bulk_at: Option<Instant>,
-    /// The lane sends nothing more on its present path.
+    /// The queue sends nothing more on its present path.
     is_switching: bool,
 }
 
@@ -77,7 +77,7 @@ enum Leave {
     Confirm,
     /// The route or the token must be refreshed.
     Relook,
-    /// The lane takes another path to the same broker.
+    /// The queue takes another path to the same broker.
     Switch,
     /// The items go to another table.
     Retire,
@@ -95,7 +95,7 @@ impl Driver {
         paths: Arc<Paths>,
     ) -> Self {
         let options = core.options();
-        let rules = LaneRules {
+        let rules = QueueRules {
             shard,
             acked: options.acked(),
             batch: options.batch,
@@ -105,10 +105,10 @@ impl Driver {
             unknown_for: core.shared().identity.deadlines.not_found * KNOWN_BEFORE_FACTOR,
             may_fall_back: options.idempotence == Idempotence::Auto,
         };
-        let mut lane = Lane::new(rules);
+        let mut queue = PublishQueue::new(rules);
         if core.leaders.is_followed() && core.durable() == Some(true) {
-            // A lane that starts during a failover gets the longer retry time too.
-            lane.set_idempotent(options.acked() && options.idempotence != Idempotence::Off);
+            // A queue that starts during a failover gets the longer retry time too.
+            queue.set_idempotent(options.acked() && options.idempotence != Idempotence::Off);
         }
         Self {
             core,
@@ -116,7 +116,7 @@ impl Driver {
             inbox,
             table_version,
             shards,
-            lane,
+            queue,
             flushes: Vec::new(),
             retiring: None,
             closed: false,
@@ -132,7 +132,7 @@ impl Driver {
         }
     }
 
-    /// Runs until the publisher is closed or the lane's items go to another table.
+    /// Runs until the publisher is closed or the queue's items go to another table.
     pub(crate) async fn run(mut self: Box<Self>) {
         let leaders = self.core.leaders.clone();
         while self.wait_for_work().await {
@@ -160,14 +160,14 @@ impl Driver {
                 Leave::Relook => {}
                 Leave::Lost(error) => self.stream_lost(error),
             }
-            // After a failover the successor is already known, and hundreds of lanes need not look for it.
+            // After a failover the successor is already known, and hundreds of queues need not look for it.
             let generation = |owner: Option<&ShardOwner>| owner.map(|owner| owner.generation);
             let succeeded = generation(leaders.owner(self.shard, None).as_ref()) > generation(owner);
             if leaders.is_followed() && succeeded
                 || !lost && owner.is_some_and(|owner| leaders.has_left_core(owner))
             {
-                self.lane.resume();
-            } else if !lost || self.lane.has_waiting() {
+                self.queue.resume();
+            } else if !lost || self.queue.has_waiting() {
                 if leaders.is_followed() {
                     self.pause().await;
                 }
@@ -175,19 +175,19 @@ impl Driver {
             }
         }
         if let Some(retiring) = self.retiring.take() {
-            drop(retiring.items.send(self.lane.take_waiting()));
+            drop(retiring.items.send(self.queue.take_waiting()));
         }
         self.inbox.ended();
     }
 
-    /// `false` when the lane ends.
+    /// `false` when the queue ends.
     async fn wait_for_work(&mut self) -> bool {
         loop {
             self.take_mail();
             if self.must_retire() {
                 return false;
             }
-            if self.lane.has_waiting() {
+            if self.queue.has_waiting() {
                 return true;
             }
             // Nothing is in flight between streams, so every flush is complete.
@@ -199,34 +199,34 @@ impl Driver {
         }
     }
 
-    /// Whether the lane must send nothing more. After the stream has grown, it first retries the frames that may have been
-    /// stored, since sending those to another shard could duplicate them.
+    /// Whether the queue must send nothing more. After the stream has grown, it first retries the frames that may have
+    /// been stored, since sending those to another shard could duplicate them.
     fn must_retire(&self) -> bool {
-        self.retiring.as_ref().is_some_and(|retiring| !retiring.has_grown || !self.lane.has_doubt())
+        self.retiring.as_ref().is_some_and(|retiring| !retiring.has_grown || !self.queue.has_doubt())
     }
 
     fn take_mail(&mut self) -> Option<Look> {
         let mail = self.inbox.take();
-        self.lane.accept(mail.items);
+        self.queue.accept(mail.items);
         self.flushes.extend(mail.flushes);
         self.retiring = self.retiring.take().or(mail.retiring);
         self.closed |= mail.closed;
         self.looking &= mail.look.is_none();
         let waited_for = !self.flushes.is_empty() || self.core.is_hurried();
-        self.lane.hurry(self.closed || waited_for || self.retiring.is_some());
+        self.queue.hurry(self.closed || waited_for || self.retiring.is_some());
         mail.look
     }
 
     /// Like [`Driver::open_stream`], but bounded by the retry deadline of the waiting items.
-    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<(LanePath, Carrier), Error> {
-        let Some(until) = self.lane.try_until() else { return self.open_stream(owner).await };
+    async fn open_in_time(&mut self, owner: Option<&ShardOwner>) -> Result<(QueuePath, Carrier), Error> {
+        let Some(until) = self.queue.try_until() else { return self.open_stream(owner).await };
         let started = Instant::now();
         let until = until.max(started + ATTEMPT_MIN);
         let late = Error::TimedOut { what: "opening a stream", waited: until - started };
         timeout(until - started, self.open_stream(owner)).await.map_err(|_| late)?
     }
 
-    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(LanePath, Carrier), Error> {
+    async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(QueuePath, Carrier), Error> {
         let (path, seat, shares) = self.choose_path(owner).await?;
         let opened = async {
             let carrier = match shares {
@@ -240,21 +240,21 @@ impl Driver {
         Ok((path, carrier))
     }
 
-    /// Checks what the broker has granted, and gets a producer if the lane needs one.
+    /// Checks what the broker has granted, and gets a producer if the queue needs one.
     async fn prepare(&mut self, granted: &Granted) -> Result<(), Error> {
         if self.core.options().acked() && !granted.flags.contains(Flags::PUBLISH_ACKED) {
             return Err(Error::NotServed { what: "acknowledged binary publishes" });
         }
         let idempotent = idempotent(self.core.options(), granted, self.core.durable())?;
-        self.lane.set_idempotent(idempotent);
-        if self.lane.wants_producer() {
+        self.queue.set_idempotent(idempotent);
+        if self.queue.wants_producer() {
             match self.core.producer(self.producer).await {
                 Ok(producer) => {
                     self.producer = Some(producer);
-                    self.lane.start_producer(producer);
+                    self.queue.start_producer(producer);
                 }
                 Err(Error::NotServed { .. }) if self.core.options().idempotence == Idempotence::Auto => {
-                    self.lane.set_idempotent(false);
+                    self.queue.set_idempotent(false);
                 }
                 Err(error) => return Err(error),
             }
@@ -264,24 +264,24 @@ impl Driver {
 
     fn stream_lost(&mut self, error: Error) {
         let cause = error.to_string();
-        self.lane.stream_lost(&cause);
+        self.queue.stream_lost(&cause);
         let now = Instant::now();
-        self.lane.cannot_send_or_wait(now, &error, jitter_seed());
-        self.core.count_lost(self.lane.take_lost());
+        self.queue.cannot_send_or_wait(now, &error, jitter_seed());
+        self.core.count_lost(self.queue.take_lost());
         self.report_retry(error);
     }
 
     fn report_retry(&self, error: Error) {
-        if let Some(since) = self.lane.retrying_since() {
+        if let Some(since) = self.queue.retrying_since() {
             self.core.shared().identity.retrying("publish", error, since.elapsed());
         }
     }
 
-    /// Starts a route lookup, and waits for its result or for the lane to retire.
+    /// Starts a route lookup, and waits for its result or for the queue to retire.
     async fn look_again(&mut self) {
         self.looked_at = Instant::now();
         if self.retiring.is_some() {
-            // The table is no longer this lane's, so only the leader matters.
+            // The table is no longer this queue's, so only the leader matters.
             drop(timeout(ATTEMPT_MIN, Box::pin(self.core.leaders.refresh(self.looked_at))).await);
             return self.pause().await;
         }
@@ -299,24 +299,24 @@ impl Driver {
             match look {
                 Some(Look::SameShards) => return,
                 Some(Look::Failed(error)) => {
-                    self.lane.cannot_send_or_wait(now, &error, jitter_seed());
-                    self.core.count_lost(self.lane.take_lost());
+                    self.queue.cannot_send_or_wait(now, &error, jitter_seed());
+                    self.core.count_lost(self.queue.take_lost());
                     self.report_retry(error);
                     return self.pause().await;
                 }
                 Some(Look::Gone(error)) => {
-                    self.lane.stream_gone(now, &error, jitter_seed());
-                    self.core.count_lost(self.lane.take_lost());
+                    self.queue.stream_gone(now, &error, jitter_seed());
+                    self.core.count_lost(self.queue.take_lost());
                     return self.pause().await;
                 }
-                None => match self.lane.try_until() {
+                None => match self.queue.try_until() {
                     None => self.inbox.bell.notified().await,
                     Some(until) => {
                         let left = until.max(self.looked_at + ATTEMPT_MIN) - now;
                         if timeout(left, self.inbox.bell.notified()).await.is_err() {
                             let waited = self.looked_at.elapsed();
                             let late = Error::TimedOut { what: "looking for the shard", waited };
-                            return self.lane.cannot_send_or_wait(Instant::now(), &late, jitter_seed());
+                            return self.queue.cannot_send_or_wait(Instant::now(), &late, jitter_seed());
                         }
                     }
                 },
@@ -324,15 +324,15 @@ impl Driver {
         }
     }
 
-    /// Waits until the lane may send again or must retire.
+    /// Waits until the queue may send again or must retire.
     async fn pause(&mut self) {
-        let Some(until) = self.lane.paused_until() else { return };
+        let Some(until) = self.queue.paused_until() else { return };
         let leaders = self.core.leaders.clone();
         let mut over = std::pin::pin!(leaders.back_off(until - Instant::now()));
         loop {
             tokio::select! {
                 () = self.inbox.bell.notified() => {}
-                () = &mut over => return self.lane.resume(),
+                () = &mut over => return self.queue.resume(),
             }
             self.take_mail();
             if self.must_retire() {
@@ -341,14 +341,14 @@ impl Driver {
         }
     }
 
-    async fn use_stream(&mut self, mut stream: Box<AuthedStream>, path: &LanePath) -> Leave {
+    async fn use_stream(&mut self, mut stream: Box<AuthedStream>, path: &QueuePath) -> Leave {
         let (granted, link, owner) = (stream.granted, &path.link, path.owner.as_ref());
-        self.lane.stream_opened(grant(&granted, self.core.options()));
-        self.lane.set_backlog(self.core.backlog(link));
+        self.queue.stream_opened(grant(&granted, self.core.options()));
+        self.queue.set_backlog(self.core.backlog(link));
         let mut encoder = self.encoder(&granted);
         self.has_compressed = false;
         let (leaders, traffic) = (self.core.leaders.clone(), self.traffic.clone());
-        let abandoned = leaders.abandoned(owner, (!self.lane.is_idempotent()).then_some(&**link));
+        let abandoned = leaders.abandoned(owner, (!self.queue.is_idempotent()).then_some(&**link));
         let shards = self.retiring.is_none().then_some(self.shards.shards);
         let outdated = path.outdated(&leaders, shards, traffic.as_deref());
         let served = async {
@@ -373,7 +373,7 @@ impl Driver {
     /// has finished its side, which it does after handling everything.
     async fn confirm(&mut self, stream: &mut AuthedStream) -> Result<(), Error> {
         drop(stream.send.finish());
-        if !self.lane.has_unconfirmed() {
+        if !self.queue.has_unconfirmed() {
             return Ok(());
         }
         let everything = async {
@@ -385,7 +385,7 @@ impl Driver {
         };
         let waited = FLUSH_TIMEOUT;
         timeout(waited, everything).await.map_err(|_| Error::TimedOut { what: "flush", waited })??;
-        self.lane.confirmed();
+        self.queue.confirmed();
         Ok(())
     }
 
@@ -412,7 +412,7 @@ impl Driver {
             if let Some(due) = self.next_timeout().filter(|due| *due < timer.deadline()) {
                 timer.as_mut().reset(due);
             }
-            let gathering = self.lane.gathering();
+            let gathering = self.queue.gathering();
             let AuthedStream { send, recv, .. } = &mut *stream;
             tokio::select! {
                 biased;
@@ -421,8 +421,8 @@ impl Driver {
                     loop {
                         match next {
                             Ok(Some(frame)) => {
-                                let answered = read_answer(&frame, self.shard);
-                                if let Err(error) = answered.and_then(|next| self.answer(next, Instant::now())) {
+                                let response = read_response(&frame, self.shard);
+                                if let Err(error) = response.and_then(|next| self.handle_response(next, Instant::now())) {
                                     return Leave::Lost(error);
                                 }
                             }
@@ -437,7 +437,7 @@ impl Driver {
                 }
                 written = send.write_chunks(encoder.chunks()), if !encoder.is_empty() => match written {
                     Ok(written) => {
-                        self.lane.bytes_written(encoder.written(written));
+                        self.queue.bytes_written(encoder.written(written));
                         check_cores();
                         self.let_transport_send().await;
                     }
@@ -450,8 +450,8 @@ impl Driver {
                     self.apply(change);
                 }
                 () = timer.as_mut() => {
-                    if self.lane.is_overdue(Instant::now()) {
-                        let waited = self.lane.ack_timeout();
+                    if self.queue.is_overdue(Instant::now()) {
+                        let waited = self.queue.ack_timeout();
                         return Leave::Lost(Error::TimedOut { what: "publish", waited });
                     }
                     let due = self.next_timeout().unwrap_or_else(far_future);
@@ -468,8 +468,8 @@ impl Driver {
         }
     }
 
-    /// Encodes what the lane may send, up to the write-ahead bound or the first large frame that is compressed.
-    /// With a `window` for bundles, a lane that no longer carries bulk stops sending, in order to return to them.
+    /// Encodes what the queue may send, up to the write-ahead bound or the first large frame that is compressed.
+    /// With a `window` for bundles, a queue that no longer carries bulk stops sending, in order to return to them.
     fn fill(&mut self, encoder: &mut Encoder, window: Option<BundleWindow>) -> Result<(), Error> {
         let now = Instant::now();
         self.is_switching |= window.is_some_and(|window| !self.is_bulk(window, now));
@@ -479,10 +479,10 @@ impl Driver {
         let mut sent = false;
         while encoder.pending_bytes() < WRITE_AHEAD_BYTES && !self.has_compressed {
             let codec = self.codec();
-            let Some(frame) = self.lane.start_frame(now) else { break };
+            let Some(frame) = self.queue.start_frame(now) else { break };
             self.has_compressed = codec.is_some() && frame.size().1 >= GATHER_BYTES;
             let bytes = encoder.frame(frame, codec)?;
-            self.lane.frame_encoded(bytes);
+            self.queue.frame_encoded(bytes);
             self.traffic.iter().for_each(|traffic| traffic.add(bytes, now));
             sent = true;
         }
@@ -498,9 +498,9 @@ impl Driver {
         !self.must_retire() && !self.is_switching
     }
 
-    /// When something is next due. A lane that sends nothing waits only for acks.
+    /// When something is next due. A queue that sends nothing waits only for acks.
     fn next_timeout(&self) -> Option<Instant> {
-        if self.may_send() { self.lane.next_timeout() } else { self.lane.answer_due() }
+        if self.may_send() { self.queue.next_timeout() } else { self.queue.reply_due() }
     }
 
     fn codec(&self) -> Option<Codec> {
@@ -509,51 +509,54 @@ impl Driver {
 
     fn apply(&mut self, change: Change) {
         match change {
-            Change::Relook => self.lane.request_relook(),
+            Change::Relook => self.queue.request_relook(),
             Change::Switch => self.is_switching = true,
         }
     }
 
     fn reason_to_leave(&mut self) -> Option<Leave> {
-        if self.lane.has_flights() {
+        if self.queue.has_flights() {
             return None;
         }
         if self.must_retire() {
             return Some(Leave::Retire);
         }
-        if self.lane.needs_relook() {
+        if self.queue.needs_relook() {
             return Some(Leave::Relook);
         }
         if self.is_switching {
             return Some(Leave::Switch);
         }
-        if self.lane.has_waiting() {
+        if self.queue.has_waiting() {
             return None;
         }
         if self.closed {
             return Some(Leave::Done);
         }
-        if self.lane.has_unconfirmed() && !self.flushes.is_empty() {
+        if self.queue.has_unconfirmed() && !self.flushes.is_empty() {
             return Some(Leave::Confirm);
         }
         self.flushes.clear();
         None
     }
 
-    fn answer(&mut self, answered: Answered, now: Instant) -> Result<(), Error> {
-        let Answered { request, answer, forwarded, leader } = answered;
+    fn handle_response(&mut self, response: Response, now: Instant) -> Result<(), Error> {
+        let Response { request, reply, forwarded, leader } = response;
         let unreachable = leader.as_ref().and_then(|leader| self.core.leaders.unreachable(leader));
-        let answer = unreachable.map_or(answer, Answer::Refused);
+        let reply = match unreachable.map_or(reply, Reply::Refused) {
+            Reply::Refused(refusal) => Reply::Refused(refusal.naming(self.core.name())),
+            reply => reply,
+        };
         self.leader = leader.or(self.leader.take());
-        let refusal = if let Answer::Refused(refusal) = &answer { Some(refusal.clone()) } else { None };
-        let answered = self.lane.answered(request, answer, now, jitter_seed);
-        answered.map_err(|broken| Error::protocol(broken.to_string()))?;
+        let refusal = if let Reply::Refused(refusal) = &reply { Some(refusal.clone()) } else { None };
+        let handled = self.queue.handle_reply(request, reply, now, jitter_seed);
+        handled.map_err(|broken| Error::protocol(broken.to_string()))?;
         if let Some(refusal) = refusal {
             self.report_retry(Error::Refused(refusal));
         }
         if forwarded && now.duration_since(self.looked_at) >= OWNER_PAUSE {
             // Another broker owns the shard. Switch to it once no frames are in flight.
-            self.lane.request_relook();
+            self.queue.request_relook();
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use quinn::Written;
 use crate::error::Error;
 use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
-use crate::publish::lane::NewFrame;
+use crate::publish::queue::NewFrame;
 use crate::topology::StreamShards;
 
 /// The offset of the length field in a frame header.

@@ -1,4 +1,4 @@
-//! The mailbox between a publisher's handles and one lane's task. Scope: per publisher and shard.
+//! The mailbox between a publisher's handles and one queue's task. Scope: per publisher and shard.
 //! Owns: what the task has not taken yet: items, flushes, the request to retire, and the result of a route lookup.
 //! Invariants: every waiter is notified, even if the task ends; items are taken in arrival order.
 //! Not here: the task itself (`driver`).
@@ -12,7 +12,7 @@ use crate::error::{Error, PublishError};
 use crate::publish::driver::Call;
 use crate::publish::item::Item;
 
-/// The result of a route lookup, for the lanes that waited for it.
+/// The result of a route lookup, for the queues that waited for it.
 #[derive(Debug, Clone)]
 pub(crate) enum Look {
     /// The same shards as before; owners may have changed.
@@ -23,18 +23,18 @@ pub(crate) enum Look {
     Gone(PublishError),
 }
 
-/// What a lane does with new items.
+/// What a queue does with new items.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
     Open,
-    /// Queues items, but sends nothing until the lanes of the old table have ended.
+    /// Keeps items, but sends nothing until the queues of the old table have ended.
     Held,
     Retired,
 }
 
-/// The order to end a lane, because the shard count has changed.
+/// The order to end a queue, because the shard count has changed.
 pub(crate) struct Retirement {
-    /// Takes the items that the lane still has.
+    /// Takes the items that the queue still has.
     pub(crate) items: oneshot::Sender<VecDeque<Item>>,
     /// The shard still exists, and can tell which unanswered frames it has stored.
     pub(crate) has_grown: bool,
@@ -43,17 +43,17 @@ pub(crate) struct Retirement {
 /// The result of a push.
 pub(crate) enum Pushed {
     Taken {
-        /// The lane has no task yet.
+        /// The queue has no task yet.
         start: bool,
     },
     Closed(Item),
     Retired(Item),
 }
 
-/// The mailbox of one lane's task.
+/// The mailbox of one queue's task.
 pub(crate) struct Inbox {
     state: Mutex<InboxState>,
-    /// Wakes the lane's task.
+    /// Wakes the queue's task.
     pub(crate) bell: Notify,
 }
 
@@ -65,11 +65,11 @@ struct InboxState {
     flushes: Vec<oneshot::Sender<()>>,
     retiring: Option<Retirement>,
     look: Option<Look>,
-    /// The bundler that takes the mail instead of the lane's task, and the lane's shard.
+    /// The bundler that takes the mail instead of the queue's task, and the queue's shard.
     bundler: Option<(mpsc::UnboundedSender<Call>, u32)>,
 }
 
-/// What a lane's task takes from its inbox in one go.
+/// What a queue's task takes from its inbox in one go.
 pub(crate) struct Mail {
     pub(crate) items: VecDeque<Item>,
     pub(crate) flushes: Vec<oneshot::Sender<()>>,
@@ -141,7 +141,7 @@ impl Inbox {
         Some(wait)
     }
 
-    /// Retires the lane. The receiver yields the items that it still has.
+    /// Retires the queue. The receiver yields the items that it still has.
     pub(crate) fn retire(&self, has_grown: bool) -> oneshot::Receiver<VecDeque<Item>> {
         let (done, wait) = oneshot::channel();
         let mut state = self.lock();
@@ -155,7 +155,7 @@ impl Inbox {
         wait
     }
 
-    /// Opens a held lane, putting `first` before its queued items. Returns true if its task must be started.
+    /// Opens a held queue, putting `first` before its queued items. Returns true if its task must be started.
     pub(crate) fn release(&self, first: VecDeque<Item>) -> bool {
         let mut state = self.lock();
         let later = std::mem::replace(&mut state.items, first);
@@ -165,7 +165,7 @@ impl Inbox {
         needed && !std::mem::replace(&mut state.started, true)
     }
 
-    /// Notifies all waiters that the lane's task is ending.
+    /// Notifies all waiters that the queue's task is ending.
     pub(crate) fn ended(&self) {
         let mut state = self.lock();
         state.started = false;
@@ -186,12 +186,12 @@ impl Inbox {
         self.notify(state, Call::Items);
     }
 
-    /// Makes the lane take its mail.
+    /// Makes the queue take its mail.
     pub(crate) fn ring(&self) {
         self.notify(self.lock(), Call::Mail);
     }
 
-    /// Announces new mail to a bundler from now on, or to the lane's task again.
+    /// Announces new mail to a bundler from now on, or to the queue's task again.
     pub(crate) fn redirect(&self, bundler: Option<(mpsc::UnboundedSender<Call>, u32)>) {
         let is_back = bundler.is_none();
         self.lock().bundler = bundler;

@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use crate::error::PublishError;
 use crate::publish::unreported::{Failure, Unreported};
 use crate::publish::{Receipt, Stored};
+use crate::spans::SendSpan;
 
 /// Bytes of a publish frame besides names, key and records: request id, mode, producer and
 /// sequence, lengths, count.
@@ -104,6 +105,7 @@ pub(crate) struct Item {
     pub(crate) returns: u32,
     /// It shared a frame that had an invalid record, and now needs a frame of its own.
     pub(crate) isolated: bool,
+    pub(crate) span: SendSpan,
     done: Option<Done>,
     _budget: Option<OwnedSemaphorePermit>,
 }
@@ -116,7 +118,13 @@ struct Done {
 }
 
 impl Done {
-    fn send(self, outcome: Result<Stored, PublishError>) {
+    /// Acks are counted once for each frame, before this.
+    fn send(self, outcome: Result<Stored, PublishError>, records: usize) {
+        match &outcome {
+            Ok(_) => {}
+            Err(error) if error.is_outcome_unknown() => self.unreported.sends.unknown.add(records as u64),
+            Err(_) => self.unreported.sends.failed.add(records as u64),
+        }
         drop(self.receipt.send(outcome.map_err(|error| self.unreported.add(error))));
     }
 }
@@ -124,7 +132,9 @@ impl Done {
 impl Drop for Item {
     fn drop(&mut self) {
         if let Some(done) = self.done.take() {
-            done.send(Err(PublishError::unknown("the client was shut down")));
+            let error = PublishError::unknown("the client was shut down");
+            self.span.failed(None, &error);
+            done.send(Err(error), self.records());
         }
     }
 }
@@ -145,8 +155,17 @@ impl Item {
             (None, Receipt::accepted())
         };
         let run_len = payloads.run_len();
-        let item =
-            Self { key, payloads, run_len, accepted, returns: 0, isolated: false, done, _budget: budget };
+        let item = Self {
+            key,
+            payloads,
+            run_len,
+            accepted,
+            returns: 0,
+            isolated: false,
+            span: SendSpan::default(),
+            done,
+            _budget: budget,
+        };
         (item, receipt)
     }
 
@@ -156,14 +175,21 @@ impl Item {
 
     /// Completes the receipt.
     pub(crate) fn settle(mut self, outcome: Result<Stored, PublishError>) {
+        match &outcome {
+            Ok(stored) => self.span.stored(stored.shard, stored.offset),
+            Err(error) => self.span.failed(error.code(), error),
+        }
         if let Some(done) = self.done.take() {
-            done.send(outcome);
+            done.send(outcome, self.records());
         }
     }
 
     /// Ends a send that was never accepted, and whose caller gets an error instead of the receipt.
     pub(crate) fn withdraw(mut self) {
-        self.done = None;
+        self.span.failed(None, &PublishError::Closed);
+        if let Some(done) = self.done.take() {
+            done.unreported.sends.failed.add(self.records() as u64);
+        }
     }
 }
 
@@ -211,19 +237,22 @@ impl Items {
 
     /// Every record but `duplicates` was stored, starting at `base`.
     pub(crate) fn settle_stored(self, shard: u32, base: Option<Offset>, mut duplicates: &[Duplicate]) {
+        if let Some(done) = self.as_slice().first().and_then(|item| item.done.as_ref()) {
+            done.unreported.sends.acked.add(self.records());
+        }
         let (mut next, mut index) = (base, 0);
         let mut stored = |item: Item| {
             let end = index + item.records() as u32;
-            let (own, later) =
+            let (of_item, later) =
                 duplicates.split_at(duplicates.partition_point(|duplicate| duplicate.index < end));
-            let (shard, offset) = match own.first().filter(|first| first.index == index) {
+            let (shard, offset) = match of_item.first().filter(|first| first.index == index) {
                 Some(Duplicate { earlier: Some(original), .. }) => (original.shard, Some(original.offset)),
                 Some(first) => (shard, first.offset),
                 None => (shard, next),
             };
-            next = next.map(|next| Offset(next.get() + item.records().saturating_sub(own.len()) as u64));
+            next = next.map(|next| Offset(next.get() + item.records().saturating_sub(of_item.len()) as u64));
             (duplicates, index) = (later, end);
-            item.settle(Ok(Stored { shard, offset, duplicates: own.len() as u32 }));
+            item.settle(Ok(Stored { shard, offset, duplicates: of_item.len() as u32 }));
         };
         match self {
             Self::One(item) => stored(item),

@@ -17,7 +17,7 @@ const RUN_SHARE: usize = 8;
 /// The run of records that goes to one shard.
 #[derive(Debug)]
 pub(crate) struct Spreader {
-    turn: u32,
+    shard: u32,
     began: Instant,
     records: usize,
     bytes: usize,
@@ -27,7 +27,7 @@ pub(crate) struct Spreader {
 impl Spreader {
     /// `first` is random, so that short-lived publishers do not all choose the same shard.
     pub(crate) fn new(first: u32, now: Instant) -> Self {
-        Self { turn: first, began: now, records: 0, bytes: 0, total_records: 0 }
+        Self { shard: first, began: now, records: 0, bytes: 0, total_records: 0 }
     }
 
     /// The shard of the next send, among `shards`.
@@ -37,12 +37,13 @@ impl Spreader {
             || self.bytes + item.run_len > batch.max_bytes
             || item.accepted > self.began + batch.linger.max(RUN_TIME_MIN)
         {
-            (self.turn, self.began, self.records, self.bytes) = (self.turn % shards + 1, item.accepted, 0, 0);
+            (self.shard, self.began, self.records, self.bytes) =
+                (self.shard % shards + 1, item.accepted, 0, 0);
         }
         self.records += item.records();
         self.bytes += item.run_len;
         self.total_records = self.total_records.saturating_add(item.records());
-        self.turn % shards
+        self.shard % shards
     }
 }
 
@@ -62,8 +63,8 @@ mod tests {
     fn a_few_records_reach_every_shard_and_many_fill_batches() {
         let shards = shards_of(100_000, Duration::ZERO);
         for shard in 0..4 {
-            assert!((18..=22).contains(&shards[..80].iter().filter(|own| **own == shard).count()));
-            assert!((24_000..=26_000).contains(&shards.iter().filter(|own| **own == shard).count()));
+            assert!((18..=22).contains(&shards[..80].iter().filter(|chosen| **chosen == shard).count()));
+            assert!((24_000..=26_000).contains(&shards.iter().filter(|chosen| **chosen == shard).count()));
         }
         assert_eq!(shards.chunk_by(|a, b| a == b).map(<[_]>::len).max(), Some(1_024));
     }

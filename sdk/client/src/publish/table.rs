@@ -1,8 +1,8 @@
-//! Routes records to lanes, and replaces the lanes when the stream's shards change. Scope: per publisher.
+//! Routes records to queues, and replaces the queues when the stream's shards change. Scope: per publisher.
 //! Owns: the current route and the change from one route to the next.
-//! Invariants: records of one key keep their order across a change: the new lanes send nothing before every old
-//! lane has ended its flights and handed over what it still had.
-//! Not here: handing items over (`inbox`), what a lane does with them (`driver`).
+//! Invariants: records of one key keep their order across a change: the new queues send nothing before every old
+//! queue has ended its flights and handed over what it still had.
+//! Not here: handing items over (`inbox`), what a queue does with them (`driver`).
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -30,7 +30,7 @@ use crate::publish::unreported::Unreported;
 use crate::publish::{AckMode, Options, Unkeyed};
 use crate::topology::{Route, StreamShards, fetch_producer, unknown_name};
 
-/// What a publisher's handles and lanes share.
+/// What a publisher's handles and queues share.
 pub(crate) struct Core {
     shared: Arc<Shared>,
     name: StreamName,
@@ -40,10 +40,8 @@ pub(crate) struct Core {
     looking: tokio::sync::Mutex<()>,
     closed: AtomicBool,
     lost_frames: AtomicU64,
-    /// Counts the records of all sends.
-    accepted: AtomicU64,
     pub(crate) unreported: Arc<Unreported>,
-    /// The producer that new lanes begin with.
+    /// The producer that new queues begin with.
     producer: tokio::sync::Mutex<Option<ProducerId>>,
     idempotent: AtomicBool,
     /// The number of callers waiting for accepted sends to settle.
@@ -72,12 +70,12 @@ impl Drop for Hurry {
     }
 }
 
-/// One route and its lanes.
+/// One route and its queues.
 struct Table {
     version: u64,
     shards: StreamShards,
     durable: Mutex<Option<bool>>,
-    lanes: Vec<Arc<Inbox>>,
+    queues: Vec<Arc<Inbox>>,
     paths: Arc<Paths>,
 }
 
@@ -96,7 +94,7 @@ impl Core {
             return Err(no_shard(shard, route.shards.shards));
         }
         let table = RwLock::new(Arc::new(Table::new(0, &route, Mode::Open)));
-        let unreported = shared.work.unreported.child();
+        let unreported = shared.work.unreported.child(shared.identity.stats.add_publisher(options.acked()));
         Ok(Arc::new(Self {
             shared,
             name,
@@ -106,7 +104,6 @@ impl Core {
             looking: tokio::sync::Mutex::default(),
             closed: AtomicBool::new(false),
             lost_frames: AtomicU64::new(0),
-            accepted: AtomicU64::new(0),
             unreported,
             producer: tokio::sync::Mutex::default(),
             idempotent: AtomicBool::new(false),
@@ -180,27 +177,27 @@ impl Core {
 
     /// How many records have been sent through this publisher.
     pub(crate) fn accepted(&self) -> u64 {
-        self.accepted.load(Ordering::Relaxed)
+        self.unreported.sends.sent.get()
     }
 
-    /// Hands an item to the lane of its key, starting the lane if it is its first.
+    /// Hands an item to the queue of its key, starting the queue if it is its first.
     pub(crate) fn push(self: &Arc<Self>, item: Item) -> Result<(), PublishError> {
         let mut item = item;
-        self.accepted.fetch_add(item.records() as u64, Ordering::Relaxed);
+        self.unreported.sends.sent.add(item.records() as u64);
         let rejected = loop {
             if self.closed.load(Ordering::Acquire) {
                 break item;
             }
             let table = self.table();
             let shard = self.shard_of(&item, &table);
-            let Some(inbox) = table.lanes.get(shard as usize) else {
+            let Some(inbox) = table.queues.get(shard as usize) else {
                 item.withdraw();
                 return Err(no_shard(shard, table.shards.shards));
             };
             match inbox.push(item) {
                 Pushed::Taken { start } => {
                     if start {
-                        self.start_lane(shard, inbox.clone(), &table);
+                        self.start_queue(shard, inbox.clone(), &table);
                     }
                     return Ok(());
                 }
@@ -213,13 +210,13 @@ impl Core {
         Err(PublishError::Closed)
     }
 
-    /// Waits until every lane has settled the items that it had at the time of the call.
+    /// Waits until every queue has settled the items that it had at the time of the call.
     pub(crate) async fn flush(&self) -> Result<(), PublishError> {
         loop {
             let table = self.table();
-            let waits: Vec<_> = table.lanes.iter().filter_map(|inbox| inbox.request_flush()).collect();
+            let waits: Vec<_> = table.queues.iter().filter_map(|inbox| inbox.request_flush()).collect();
             for wait in waits {
-                // A lane that ends instead of answering has handed its items on or settled them.
+                // A queue that ends instead of answering has handed its items on or settled them.
                 drop(wait.await);
             }
             if Arc::ptr_eq(&table, &self.table()) {
@@ -237,10 +234,10 @@ impl Core {
         self.lost_frames.fetch_add(frames, Ordering::AcqRel);
     }
 
-    /// No new items; lanes end when they have settled what they have.
+    /// No new items; queues end when they have settled what they have.
     pub(crate) fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        for inbox in &self.table().lanes {
+        for inbox in &self.table().queues {
             inbox.close();
         }
     }
@@ -269,7 +266,7 @@ impl Core {
     }
 
     fn ring_all(&self) {
-        self.table().lanes.iter().for_each(|inbox| inbox.ring());
+        self.table().queues.iter().for_each(|inbox| inbox.ring());
     }
 
     /// Whether the stream is durable, if a broker reported it.
@@ -277,7 +274,7 @@ impl Core {
         *self.table().durable()
     }
 
-    /// A producer for a lane whose last one was `spent`. Lanes share a producer until they have spent it.
+    /// A producer for a queue whose last one was `spent`. Queues share a producer until they have spent it.
     ///
     /// # Errors The error of the request for a new producer.
     pub(crate) async fn producer(&self, spent: Option<ProducerId>) -> Result<ProducerId, Error> {
@@ -296,7 +293,7 @@ impl Core {
         self.idempotent.load(Ordering::Acquire)
     }
 
-    /// Refreshes the route for a lane of table version `seen`. Lanes get the result through their inboxes: a new shard
+    /// Refreshes the route for a queue of table version `seen`. Queues get the result through their inboxes: a new shard
     /// count retires them all, and anything else is a [`Look`].
     pub(crate) async fn look_again(self: Arc<Self>, seen: u64) {
         let since = Instant::now();
@@ -310,7 +307,8 @@ impl Core {
             Err(error) => return old.broadcast(&Look::Failed(error)),
         };
         if route.shards.shards == 0 {
-            return old.broadcast(&Look::Gone(PublishError::Refused(unknown_name(ShardKind::Stream))));
+            let unknown = unknown_name(ShardKind::Stream).naming(&self.name);
+            return old.broadcast(&Look::Gone(PublishError::Refused(unknown)));
         }
         if route.shards == old.shards {
             *old.durable() = route.durable;
@@ -320,26 +318,26 @@ impl Core {
     }
 
     async fn change_table(self: &Arc<Self>, old: &Arc<Table>, route: &Route) {
-        // The new lanes start at sequence 0, which a shard that they inherit must not have seen.
+        // The new queues start at sequence 0, which a shard that they inherit must not have seen.
         *self.producer.lock().await = None;
         let next = Arc::new(Table::new(old.version + 1, route, Mode::Held));
         *self.table.write().unwrap_or_else(PoisonError::into_inner) = next.clone();
-        // Retire all lanes at once. Each finishes its flights, then returns its remaining items.
+        // Retire all queues at once. Each finishes its flights, then returns its remaining items.
         let has_grown = route.has_grown_from(old.shards.shards);
-        let leaving: Vec<_> = old.lanes.iter().map(|inbox| inbox.retire(has_grown)).collect();
-        let mut moved: Vec<VecDeque<Item>> = next.lanes.iter().map(|_| VecDeque::new()).collect();
+        let leaving: Vec<_> = old.queues.iter().map(|inbox| inbox.retire(has_grown)).collect();
+        let mut moved: Vec<VecDeque<Item>> = next.queues.iter().map(|_| VecDeque::new()).collect();
         for wait in leaving {
             for item in wait.await.unwrap_or_default() {
                 let shard = self.shard_of(&item, &next);
                 match moved.get_mut(shard as usize) {
-                    Some(queue) => queue.push_back(item),
+                    Some(items) => items.push_back(item),
                     None => item.settle(Err(no_shard(shard, next.shards.shards))),
                 }
             }
         }
-        for ((inbox, items), shard) in next.lanes.iter().zip(moved).zip(0..) {
+        for ((inbox, items), shard) in next.queues.iter().zip(moved).zip(0..) {
             if inbox.release(items) {
-                self.start_lane(shard, inbox.clone(), &next);
+                self.start_queue(shard, inbox.clone(), &next);
             }
         }
         if self.closed.load(Ordering::Acquire) {
@@ -359,7 +357,7 @@ impl Core {
         }
     }
 
-    fn start_lane(self: &Arc<Self>, shard: u32, inbox: Arc<Inbox>, table: &Table) {
+    fn start_queue(self: &Arc<Self>, shard: u32, inbox: Arc<Inbox>, table: &Table) {
         let driver =
             Driver::new(self.clone(), shard, inbox, table.version, table.shards, table.paths.clone());
         tokio::spawn(Box::new(driver).run());
@@ -380,12 +378,12 @@ impl Drop for Core {
 
 impl Table {
     fn new(version: u64, route: &Route, mode: Mode) -> Self {
-        let lanes = (0..route.shards.shards).map(|_| Arc::new(Inbox::new(mode))).collect();
+        let queues = (0..route.shards.shards).map(|_| Arc::new(Inbox::new(mode))).collect();
         Self {
             version,
             shards: route.shards,
             durable: Mutex::new(route.durable),
-            lanes,
+            queues,
             paths: Arc::default(),
         }
     }
@@ -395,7 +393,7 @@ impl Table {
     }
 
     fn broadcast(&self, look: &Look) {
-        for inbox in &self.lanes {
+        for inbox in &self.queues {
             inbox.set_look(look.clone());
         }
     }

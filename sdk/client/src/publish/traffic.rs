@@ -1,5 +1,5 @@
 //! Decides whether a publisher's traffic to one broker core pays for a connection to that core.
-//! Scope: per publisher and core, shared by its lanes.
+//! Scope: per publisher and core, shared by its queues.
 //!
 //! A separate connection saves a hop inside the broker, but splits the client's packets. Only a rate that fills packets
 //! anyway gains from it. Since a broker's total rate is bounded, so is the number of such connections.

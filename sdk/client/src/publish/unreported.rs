@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::error::PublishError;
+use crate::stats::Sends;
 
 /// The failures that the next flush must report.
 #[derive(Debug, Default)]
@@ -12,6 +13,8 @@ pub(crate) struct Unreported {
     state: Mutex<State>,
     /// Inherits the failures that are left when this list is dropped.
     parent: Option<Arc<Unreported>>,
+    /// The publisher's counters. They are here because every send already holds this list.
+    pub(crate) sends: Arc<Sends>,
 }
 
 #[derive(Debug, Default)]
@@ -32,8 +35,8 @@ pub(crate) struct Failure {
 }
 
 impl Unreported {
-    pub(crate) fn child(self: &Arc<Self>) -> Arc<Self> {
-        Arc::new(Self { state: Mutex::default(), parent: Some(self.clone()) })
+    pub(crate) fn child(self: &Arc<Self>, sends: Arc<Sends>) -> Arc<Self> {
+        Arc::new(Self { state: Mutex::default(), parent: Some(self.clone()), sends })
     }
 
     /// Adds a failure that has no receipt.

@@ -2,7 +2,7 @@
 //! Owns: their share of the broker's window, the order of each shard's responses, and when the next bundle is due.
 //! Invariants: a shard gets its responses in the order of its batches; how long a shard gathers records depends only on
 //! its own ack latency, never on another shard's.
-//! Not here: which records form a batch (`lane`), the stream itself (`driver::bundler`).
+//! Not here: which records form a batch (`queue`), the stream itself (`driver::bundler`).
 
 #[cfg(test)]
 mod tests;
@@ -15,12 +15,12 @@ use felix_wire::id::RequestId;
 use tokio::time::Instant;
 
 use crate::limits::{GATHER_BYTES, GATHER_TIME, PRODUCER_BATCHES_MAX};
-use crate::publish::answer::Answered;
-use crate::publish::lane::{Load, UnexpectedAnswer};
+use crate::publish::queue::{Load, UnexpectedReply};
+use crate::publish::response::Response;
 
 /// One shard may use this fraction of the window.
 const SHARES: usize = 16;
-/// A request id on the wire has the shard above these bits, and the lane's own request id in them.
+/// A request id on the wire has the shard above these bits, and the queue's own request id in them.
 const REQUEST_BITS: u32 = 44;
 /// A publisher that sends this many records while it waits for an ack gains from gathering them.
 const BUSY_RECORDS: u64 = 64;
@@ -61,7 +61,7 @@ struct Sent {
     /// `Window::records_sent` before it.
     records_before: u64,
     /// A response that came before that of an earlier batch.
-    early: Option<Box<Answered>>,
+    early: Option<Box<Response>>,
 }
 
 impl Window {
@@ -115,48 +115,48 @@ impl Window {
         RequestId(u64::from(shard) << REQUEST_BITS | request.get() & ((1 << REQUEST_BITS) - 1))
     }
 
-    /// Takes a response from the wire. If it is the shard's next, returns it with the shard and the lane's request id.
+    /// Takes a response from the wire. If it is the shard's next, returns it with the shard and the queue's request id.
     /// [`Window::take_early`] then returns those that waited for it.
     ///
     /// # Errors No unanswered batch has that request id.
-    pub(crate) fn answer(
+    pub(crate) fn handle_response(
         &mut self,
-        answered: Answered,
+        response: Response,
         now: Instant,
-    ) -> Result<Option<(u32, Answered)>, UnexpectedAnswer> {
-        let id = answered.request;
+    ) -> Result<Option<(u32, Response)>, UnexpectedReply> {
+        let id = response.request;
         let shard = (id.get() >> REQUEST_BITS) as u32;
-        let found = self.shards.get_mut(shard as usize).and_then(|own| {
+        let found = self.shards.get_mut(shard as usize).and_then(|state| {
             let position =
-                id.get().wrapping_sub(own.unanswered.front()?.request.get()) & ((1 << REQUEST_BITS) - 1);
-            Some((position, own.unanswered.get_mut(usize::try_from(position).ok()?)?))
+                id.get().wrapping_sub(state.unanswered.front()?.request.get()) & ((1 << REQUEST_BITS) - 1);
+            Some((position, state.unanswered.get_mut(usize::try_from(position).ok()?)?))
         });
         match found {
-            Some((0, _)) => Ok(self.complete(shard, answered, now).map(|answered| (shard, answered))),
+            Some((0, _)) => Ok(self.complete(shard, response, now).map(|response| (shard, response))),
             Some((_, Sent { early: early @ None, .. })) => {
-                *early = Some(Box::new(answered));
+                *early = Some(Box::new(response));
                 Ok(None)
             }
-            _ => Err(UnexpectedAnswer::NotOwed(id)),
+            _ => Err(UnexpectedReply::NotOwed(id)),
         }
     }
 
     /// The response to the shard's oldest batch, if it has already come.
-    pub(crate) fn take_early(&mut self, shard: u32, now: Instant) -> Option<Answered> {
-        let answered = self.shards[shard as usize].unanswered.front_mut()?.early.take()?;
-        self.complete(shard, *answered, now)
+    pub(crate) fn take_early(&mut self, shard: u32, now: Instant) -> Option<Response> {
+        let response = self.shards[shard as usize].unanswered.front_mut()?.early.take()?;
+        self.complete(shard, *response, now)
     }
 
-    fn complete(&mut self, shard: u32, mut answered: Answered, now: Instant) -> Option<Answered> {
-        let own = &mut self.shards[shard as usize];
-        let sent = own.unanswered.pop_front()?;
+    fn complete(&mut self, shard: u32, mut response: Response, now: Instant) -> Option<Response> {
+        let state = &mut self.shards[shard as usize];
+        let sent = state.unanswered.pop_front()?;
         self.used = Load { batches: self.used.batches - 1, bytes: self.used.bytes - sent.bytes };
         // About two bundles are then in flight, so the broker stays busy while the next one fills.
         let wait = ((now - sent.at) / 2).min(GATHER_TIME);
         let is_busy = self.records_sent - sent.records_before >= BUSY_RECORDS;
-        own.gathers_for = if is_busy && wait >= GATHER_MIN { wait } else { Duration::ZERO };
-        answered.request = sent.request;
-        answered.leader.iter_mut().for_each(|leader| leader.shard = shard);
-        Some(answered)
+        state.gathers_for = if is_busy && wait >= GATHER_MIN { wait } else { Duration::ZERO };
+        response.request = sent.request;
+        response.leader.iter_mut().for_each(|leader| leader.shard = shard);
+        Some(response)
     }
 }

@@ -17,16 +17,16 @@ use tokio::time::{Instant, timeout_at};
 use crate::connection::{Link, Seat, decode, refusal, refusal_of, unexpected};
 use crate::error::{Error, Refusal};
 use crate::limits::ZERO_COPY_BYTES;
-use crate::request::lane::Request;
-use crate::request::pipe::{Keep, NoAnswer};
+use crate::request::pipe::{Keep, NoReply};
 use crate::request::pool::Pace;
+use crate::request::stream::Request;
 use crate::topology::ShardOwner;
 
 /// A broker's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Said<T> {
     /// The requested result.
-    Answer(T),
+    Success(T),
     /// Nothing was applied: another broker leads the shard.
     Elsewhere(ShardOwner),
     /// It was refused with a code.
@@ -50,10 +50,10 @@ pub(crate) struct Terms {
     pub(crate) tag: Option<WriteTag>,
 }
 
-/// Why there is no answer.
+/// Why there is no reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Failed {
-    NoAnswer(NoAnswer),
+    NoReply(NoReply),
     /// Nothing was sent: the request does not fit in one frame.
     TooLarge {
         bytes: usize,
@@ -62,7 +62,7 @@ pub(crate) enum Failed {
 
 impl Failed {
     pub(crate) fn unsent(error: Error) -> Self {
-        Self::NoAnswer(NoAnswer { error, sent: false })
+        Self::NoReply(NoReply { error, sent: false })
     }
 }
 
@@ -87,31 +87,31 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
         room = timeout_at(due, link.pools().of(pace).room(link, seat, keeps_apart.then_some(shard))) => room,
         error = &mut deposed => return Err(Failed::unsent(error)),
     };
-    let (lane, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;
-    let id = lane.next_id();
-    let (frame, tail) = encode(&message(id), lane.form(), tag);
+    let (stream, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;
+    let id = stream.next_id();
+    let (frame, tail) = encode(&message(id), stream.form(), tag);
     let bytes = frame.len() + tail.len();
     if bytes > FRAME_PAYLOAD_MAX as usize + HEADER_LEN {
         return Err(Failed::TooLarge { bytes });
     }
     let (reply, response) = oneshot::channel();
-    let reply = Box::new(move |answer: Result<&Frame, NoAnswer>| {
-        let bytes = bytes + answer.as_ref().map_or(0, |frame| frame.payload.len());
-        let (said, outcome) = match answer.map(|frame| understand(frame, (what, shard), id, read)) {
+    let reply = Box::new(move |received: Result<&Frame, NoReply>| {
+        let bytes = bytes + received.as_ref().map_or(0, |frame| frame.payload.len());
+        let (said, outcome) = match received.map(|frame| understand(frame, (what, shard), id, read)) {
             Ok(Ok((said, keep))) => (Ok((said, bytes)), Ok(keep)),
-            Ok(Err(error)) => (Err(NoAnswer { error: error.clone(), sent: true }), Err(error)),
+            Ok(Err(error)) => (Err(NoReply { error: error.clone(), sent: true }), Err(error)),
             Err(none) => (Err(none), Ok(Keep::Yes)),
         };
         // A caller that has gone away is no error.
         drop(reply.send(said));
         outcome
     });
-    lane.send(Request { what, frame: frame.freeze(), tail, due, reply, room });
-    let gone = || NoAnswer { error: Error::lost("the client was shut down"), sent: true };
+    stream.send(Request { what, frame: frame.freeze(), tail, due, reply, room });
+    let gone = || NoReply { error: Error::lost("the client was shut down"), sent: true };
     tokio::select! {
         biased;
-        said = response => said.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoAnswer),
-        error = deposed => Err(Failed::NoAnswer(NoAnswer { error, sent: true })),
+        said = response => said.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoReply),
+        error = deposed => Err(Failed::NoReply(NoReply { error, sent: true })),
     }
 }
 
@@ -144,9 +144,9 @@ fn understand<T>(
     read: Read<T>,
 ) -> Result<(Said<T>, Keep), Error> {
     let message = decode(frame)?;
-    if let Some((named, answer)) = read(&message) {
+    if let Some((named, result)) = read(&message) {
         check_id(what, named, id)?;
-        return Ok((Said::Answer(answer), Keep::Yes));
+        return Ok((Said::Success(result), Keep::Yes));
     }
     match message {
         Message::Error(error) => {

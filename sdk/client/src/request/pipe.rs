@@ -2,7 +2,7 @@
 //! Owns: the requests in write order, with their reply callbacks.
 //! Invariants: a response belongs to the oldest request in flight, since a stream's responses are ordered (or it has
 //! only one request); every callback runs exactly once, with a response or an error.
-//! Not here: the stream (`lane`), choosing a stream (`pool`), interpreting responses (`exchange`).
+//! Not here: I/O (`stream`), choosing a stream (`pool`), interpreting responses (`exchange`).
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use crate::error::Error;
 
-/// Why there is no answer.
+/// Why there is no reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct NoAnswer {
+pub(crate) struct NoReply {
     pub(crate) error: Error,
     /// Part of the request may have been sent.
     pub(crate) sent: bool,
@@ -29,7 +29,7 @@ pub(crate) enum Keep {
 }
 
 /// Delivers the result to the caller. An error means that the stream is unusable.
-pub(crate) type ReplyFn = Box<dyn FnOnce(Result<&Frame, NoAnswer>) -> Result<Keep, Error> + Send>;
+pub(crate) type ReplyFn = Box<dyn FnOnce(Result<&Frame, NoReply>) -> Result<Keep, Error> + Send>;
 
 struct Owed<R> {
     sent_at: Instant,
@@ -64,7 +64,7 @@ impl<R> Pipe<R> {
     /// Delivers the next response.
     ///
     /// # Errors The response is unsolicited or invalid, so nothing after it can be trusted.
-    pub(crate) fn answered(&mut self, frame: &Frame) -> Result<(), Error> {
+    pub(crate) fn handle_response(&mut self, frame: &Frame) -> Result<(), Error> {
         let Some(Owed { reply, room, .. }) = self.owed.pop_front() else {
             return Err(Error::protocol("unsolicited response"));
         };
@@ -90,7 +90,7 @@ impl<R> Pipe<R> {
         self.owed.iter().map(|owed| owed.due).min()
     }
 
-    /// A request whose answer is overdue at `now`, and how long it was waited for.
+    /// A request whose response is overdue at `now`, and how long it was waited for.
     pub(crate) fn overdue(&self, now: Instant) -> Option<(&'static str, Duration)> {
         let late = self.owed.iter().find(|owed| owed.due <= now)?;
         Some((late.what, now - late.sent_at))
@@ -100,7 +100,7 @@ impl<R> Pipe<R> {
     pub(crate) fn lost(&mut self, error: &Error) {
         for owed in self.owed.drain(..) {
             // The stream has already ended, so the callback's verdict on it is irrelevant.
-            drop((owed.reply)(Err(NoAnswer { error: error.clone(), sent: true })));
+            drop((owed.reply)(Err(NoReply { error: error.clone(), sent: true })));
         }
     }
 }
@@ -113,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    type Delivered = (u32, Result<Bytes, NoAnswer>);
+    type Delivered = (u32, Result<Bytes, NoReply>);
 
     fn frame(text: &'static str) -> Frame {
         Frame { flags: 0, payload: Bytes::from_static(text.as_bytes()) }
@@ -121,13 +121,13 @@ mod tests {
 
     fn send(pipe: &mut Pipe<()>, (number, due): (u32, Instant), results: &mpsc::Sender<Delivered>) {
         let results = results.clone();
-        let reply: ReplyFn = Box::new(move |answer| {
-            let keep = match &answer {
+        let reply: ReplyFn = Box::new(move |response| {
+            let keep = match &response {
                 Ok(frame) if frame.payload == "wrong" => return Err(Error::protocol("wrong")),
                 Ok(frame) if frame.payload == "going" => Keep::Retire,
                 _ => Keep::Yes,
             };
-            results.send((number, answer.map(|frame| frame.payload.clone()))).unwrap();
+            results.send((number, response.map(|frame| frame.payload.clone()))).unwrap();
             Ok(keep)
         });
         pipe.sent(("x", due - Duration::from_secs(1), due), reply, ());
@@ -141,19 +141,19 @@ mod tests {
         for number in 0..4 {
             send(&mut pipe, (number, due), &tx);
         }
-        pipe.answered(&frame("a")).unwrap();
-        pipe.answered(&frame("going")).unwrap();
+        pipe.handle_response(&frame("a")).unwrap();
+        pipe.handle_response(&frame("going")).unwrap();
         assert!(pipe.is_retired() && !pipe.is_empty());
         pipe.lost(&Error::Closed);
         pipe.lost(&Error::Closed);
-        let gone = |number| (number, Err(NoAnswer { error: Error::Closed, sent: true }));
+        let gone = |number| (number, Err(NoReply { error: Error::Closed, sent: true }));
         let results: Vec<Delivered> = rx.try_iter().collect();
         assert_eq!(results, [(0, Ok("a".into())), (1, Ok("going".into())), gone(2), gone(3)]);
-        assert!(pipe.answered(&frame("b")).is_err(), "nobody waits for it");
+        assert!(pipe.handle_response(&frame("b")).is_err(), "nobody waits for it");
     }
 
     #[test]
-    fn an_answer_that_cannot_be_is_an_error_and_the_earliest_deadline_counts() {
+    fn a_response_that_cannot_be_is_an_error_and_the_earliest_deadline_counts() {
         let (tx, _rx) = mpsc::channel();
         let mut pipe = Pipe::new();
         let start = Instant::now();
@@ -164,6 +164,6 @@ mod tests {
         assert_eq!(pipe.next_timeout(), Some(at(4)));
         let waited = Duration::from_secs(1);
         assert_eq!((pipe.overdue(at(3)), pipe.overdue(at(4))), (None, Some(("x", waited))));
-        assert!(pipe.answered(&frame("wrong")).is_err());
+        assert!(pipe.handle_response(&frame("wrong")).is_err());
     }
 }

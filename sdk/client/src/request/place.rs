@@ -143,6 +143,17 @@ impl Place {
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<Outcome<T>, RequestError> {
+        let stats = &self.shared.identity.stats;
+        stats.requests.add(1);
+        self.call_until_done(call, &message, read).await.inspect_err(|_| stats.requests_failed.add(1))
+    }
+
+    async fn call_until_done<'m, T: Send + 'static>(
+        &self,
+        call: Call,
+        message: &(impl Fn(RequestId) -> Message<'m> + Sync),
+        read: Read<T>,
+    ) -> Result<Outcome<T>, RequestError> {
         // A drain does not wait for long polls.
         let _in_flight = call.waits.is_none().then_some(self.shared.work.begin_request()?);
         let mut deadlines = self.shared.identity.deadlines;
@@ -159,11 +170,11 @@ impl Place {
         loop {
             let owner = self.leaders.owner(call.shard, named.take());
             let call = Call { repeat: plan.repeat(), ..call };
-            let outcome = self.attempt(owner, call, plan.connect_wait(Instant::now()), &message, read).await;
+            let outcome = self.attempt(owner, call, plan.connect_wait(Instant::now()), message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
             let cause = match &outcome {
                 Ok(Said::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
-                Err(Failed::NoAnswer(none)) => Some(none.error.clone()),
+                Err(Failed::NoReply(none)) => Some(none.error.clone()),
                 _ => None,
             };
             let next = match outcome {
@@ -176,7 +187,7 @@ impl Place {
                 }
                 Ok(Said::Refused(refusal)) => plan.refused(refusal, now, random),
                 Ok(said) => return Ok(Outcome { said, maybe_applied: plan.maybe_applied() }),
-                Err(Failed::NoAnswer(none)) => plan.unanswered(none, now, random),
+                Err(Failed::NoReply(none)) => plan.handle_no_reply(none, now, random),
                 Err(Failed::TooLarge { bytes }) => {
                     let limit = FRAME_PAYLOAD_MAX as usize + HEADER_LEN;
                     return Err(RequestError::TooLarge { bytes, limit });
@@ -204,14 +215,14 @@ impl Place {
     /// Sends a request that has no sequence number, and returns its result.
     ///
     /// # Errors As [`Place::call`]. An unexpected sequence error is an unknown outcome.
-    pub(crate) async fn answer<'m, T: Send + 'static>(
+    pub(crate) async fn send<'m, T: Send + 'static>(
         &self,
         call: Call,
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<T, RequestError> {
         match self.call(call, message, read).await?.said {
-            Said::Answer(answer) => Ok(answer),
+            Said::Success(result) => Ok(result),
             _ => Err(RequestError::OutcomeUnknown {
                 cause: format!("unexpected sequence error in response to {}", call.what),
                 refusal: None,
@@ -250,11 +261,14 @@ impl Place {
         let said = exchange(&link, seat, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
         let said = said.map(|(said, bytes)| {
             self.path().count(Instant::now(), bytes, call.waits.is_some());
-            said
+            match said {
+                Said::Refused(refusal) => Said::Refused(refusal.naming(&self.name)),
+                said => said,
+            }
         });
         match &said {
             Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
-            Err(Failed::NoAnswer(none)) => self.shared.note(&none.error, &link),
+            Err(Failed::NoReply(none)) => self.shared.note(&none.error, &link),
             _ => {}
         }
         said

@@ -16,7 +16,7 @@ use crate::connection::Deadlines;
 use crate::error::{Error, Refusal};
 use crate::limits::{ATTEMPT_MIN, REDIRECT_HOPS_MAX, RETRY_IDEMPOTENT, RETRY_REFUSED};
 use crate::request::error::RequestError;
-use crate::request::pipe::NoAnswer;
+use crate::request::pipe::NoReply;
 use crate::topology::ShardOwner;
 
 /// The effect of repeating a request.
@@ -154,9 +154,9 @@ impl Plan {
         }
     }
 
-    /// There was no answer.
-    pub(crate) fn unanswered(&mut self, none: NoAnswer, now: Instant, random: u64) -> Next {
-        let NoAnswer { error, sent } = none;
+    /// There was no reply.
+    pub(crate) fn handle_no_reply(&mut self, none: NoReply, now: Instant, random: u64) -> Next {
+        let NoReply { error, sent } = none;
         if !sent && let Some(refusal) = error.refusal() {
             return match error {
                 Error::Auth(_) => self.failed(error),

@@ -3,7 +3,7 @@
 //! Invariants: a stream has one request in flight, or a window of them if the broker responds in order; requests beyond
 //! the pool's capacity wait in their callers' tasks, so nothing queues here; a request that names its shard shares a
 //! stream with another shard's only if no stream is left.
-//! Not here: what a stream's task does (`lane`).
+//! Not here: what a stream's task does (`stream`).
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -16,7 +16,7 @@ use crate::limits::{
     ORDERED_REQUESTS_PER_STREAM, ORDERED_STREAMS_PER_CONNECTION, REQUEST_STREAMS_PER_CONNECTION,
     SHARED_OWN_STREAMS, WAITING_STREAMS_PER_CONNECTION,
 };
-use crate::request::lane::{Lane, Room};
+use crate::request::stream::{RequestStream, Room};
 
 /// How long a request may take at the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,7 +30,7 @@ pub(crate) enum Pace {
 /// A set of request streams that are opened on demand.
 pub(crate) struct Pool {
     /// The stream that was last taken while idle comes last. Those with a stalled request therefore drift to the front.
-    lanes: Mutex<Vec<Entry>>,
+    entries: Mutex<Vec<Entry>>,
     /// One permit per slot, over all streams.
     gate: Arc<Semaphore>,
     /// Limits concurrent opens. If a stream has room for many requests, the others wait for it instead of opening more.
@@ -40,7 +40,7 @@ pub(crate) struct Pool {
 }
 
 struct Entry {
-    lane: Arc<Lane>,
+    stream: Arc<RequestStream>,
     /// The shard of the request that took it while it was idle.
     shard: Option<u32>,
 }
@@ -48,7 +48,7 @@ struct Entry {
 impl Pool {
     fn new(streams: usize, window: usize) -> Self {
         Self {
-            lanes: Mutex::default(),
+            entries: Mutex::default(),
             gate: Arc::new(Semaphore::new(streams * window)),
             opening: Semaphore::new(if window == 1 { streams } else { 1 }),
             streams,
@@ -64,46 +64,46 @@ impl Pool {
         link: &Link,
         seat: Seat,
         shard: Option<u32>,
-    ) -> Result<(Arc<Lane>, Room), Error> {
+    ) -> Result<(Arc<RequestStream>, Room), Error> {
         let mut permit = self.gate.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
         match self.find(permit, shard) {
             Ok(found) => return Ok(found),
             Err(back) => permit = back,
         }
-        let _turn = self.opening.acquire().await.map_err(|_| Error::Closed)?;
+        let _opening = self.opening.acquire().await.map_err(|_| Error::Closed)?;
         match self.find(permit, shard) {
             Ok(found) => return Ok(found),
             Err(back) => permit = back,
         }
-        let lane = Arc::new(Lane::start(link.open_on(seat).await?, self.window));
+        let stream = Arc::new(RequestStream::start(link.open_on(seat).await?, self.window));
         let no_room = |_| Error::NoStream { message: "a new stream has no room".to_owned() };
-        let room = lane.room(permit).map_err(no_room)?;
-        self.lock().push(Entry { lane: lane.clone(), shard });
-        Ok((lane, room))
+        let room = stream.room(permit).map_err(no_room)?;
+        self.lock().push(Entry { stream: stream.clone(), shard });
+        Ok((stream, room))
     }
 
     fn find(
         &self,
         permit: OwnedSemaphorePermit,
         shard: Option<u32>,
-    ) -> Result<(Arc<Lane>, Room), OwnedSemaphorePermit> {
-        let mut lanes = self.lock();
-        lanes.retain(|entry| entry.lane.is_open());
-        let may_share = shard.is_none() || lanes.len() >= self.streams;
-        let own = lanes.iter().rposition(|entry| entry.shard == shard && entry.lane.has_room());
-        let found = own.or_else(|| lanes.iter().rposition(|entry| entry.lane.is_idle()));
-        let found = found.or_else(|| lanes.iter().rposition(|entry| may_share && entry.lane.has_room()));
+    ) -> Result<(Arc<RequestStream>, Room), OwnedSemaphorePermit> {
+        let mut entries = self.lock();
+        entries.retain(|entry| entry.stream.is_open());
+        let may_share = shard.is_none() || entries.len() >= self.streams;
+        let of_shard = entries.iter().rposition(|entry| entry.shard == shard && entry.stream.has_room());
+        let found = of_shard.or_else(|| entries.iter().rposition(|entry| entry.stream.is_idle()));
+        let found = found.or_else(|| entries.iter().rposition(|entry| may_share && entry.stream.has_room()));
         let Some(at) = found else { return Err(permit) };
-        let lane = lanes[at].lane.clone();
-        if lane.is_idle() {
-            lanes[at].shard = shard;
-            lanes[at..].rotate_left(1);
+        let stream = entries[at].stream.clone();
+        if stream.is_idle() {
+            entries[at].shard = shard;
+            entries[at..].rotate_left(1);
         }
-        lane.room(permit).map(|room| (lane, room))
+        stream.room(permit).map(|room| (stream, room))
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Entry>> {
-        self.lanes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -4,6 +4,9 @@
 //! gap, never ignored; offsets of different incarnations are never compared.
 //! Not here: streams, waiting, and the reader's queue (`reader`).
 
+use std::ops::Range;
+
+use felix_wire::client::timed::Timeline;
 use felix_wire::client::{CursorErrorReason, StartPosition, SubscribeCursorError, Subscribed};
 use felix_wire::id::Offset;
 
@@ -104,17 +107,17 @@ impl Cursor {
     }
 
     /// Whether a second subscription reads the same records under the same offsets.
-    pub(crate) fn matches(&self, answer: &Subscribed, incarnation: Option<u64>) -> bool {
-        (self.boot, self.incarnation) == (answer.boot, incarnation)
+    pub(crate) fn matches(&self, response: &Subscribed, incarnation: Option<u64>) -> bool {
+        (self.boot, self.incarnation) == (response.boot, incarnation)
     }
 
     /// The broker has registered the subscription.
-    pub(crate) fn subscribed(&mut self, answer: &Subscribed) -> Joined {
+    pub(crate) fn subscribed(&mut self, response: &Subscribed) -> Joined {
         let continued = self.resumed;
         self.resumed = true;
         self.fresh = true;
-        let other_incarnation = self.next.is_some() && answer.boot != self.boot;
-        self.boot = answer.boot;
+        let other_incarnation = self.next.is_some() && response.boot != self.boot;
+        self.boot = response.boot;
         if other_incarnation {
             // The requested offset belongs to an earlier incarnation. Only the new one's records remain.
             self.next = None;
@@ -122,7 +125,7 @@ impl Cursor {
             return Joined::Again { gap: self.unknown_gap() };
         }
         let Some(next) = self.next else {
-            self.next = answer.start_offset;
+            self.next = response.start_offset;
             // No offset was ever seen, so it is unknown what was missed while disconnected.
             let gap = (continued && self.start == StartPosition::Latest).then(|| self.unknown_gap());
             let missed = self.next.filter(|start| self.added && !continued && start.get() > 0);
@@ -130,8 +133,8 @@ impl Cursor {
                 missed.map(|start| Gap { shard: self.shard, from: Some(Offset(0)), to: Some(start) });
             return Joined::Read { gap: gap.or(missed) };
         };
-        let gap = answer.start_offset.filter(|start| *start > next).map(|start| self.gap_to(start));
-        self.next = answer.start_offset.filter(|start| *start > next).or(Some(next));
+        let gap = response.start_offset.filter(|start| *start > next).map(|start| self.gap_to(start));
+        self.next = response.start_offset.filter(|start| *start > next).or(Some(next));
         Joined::Read { gap }
     }
 
@@ -161,25 +164,31 @@ impl Cursor {
 
     /// Handles a batch of `count` events that starts at `base` and follows `skipped` unused offsets.
     pub(crate) fn batch(&mut self, base: Option<Offset>, skipped: u64, count: u32) -> Take {
-        let fresh = std::mem::replace(&mut self.fresh, false);
-        let Some(base) = base else { return Take::Deliver { duplicates: 0, gap: None } };
-        let end = Offset(base.get().saturating_add(u64::from(count)));
-        let Some(next) = self.next else {
-            self.next = Some(end);
+        let Some(base) = base else {
+            self.fresh = false;
             return Take::Deliver { duplicates: 0, gap: None };
         };
-        let covered_from = base.get().saturating_sub(skipped);
-        let mut gap = None;
-        if covered_from > next.get() {
-            if self.boot.is_none() && !fresh {
-                return Take::ReadAgain;
-            }
-            gap = Some(self.gap_to(Offset(covered_from)));
+        let covers =
+            Offset(base.get().saturating_sub(skipped))..Offset(base.get().saturating_add(count.into()));
+        // The cast is safe: the result is at most `count`, a `u32`.
+        self.advance(covers, |next| next.get().saturating_sub(base.get()).min(count.into()) as u32)
+    }
+
+    /// Handles a timed frame.
+    pub(crate) fn timed(&mut self, timeline: &Timeline) -> Take {
+        let count_below = |next| timeline.records().take_while(|record| record.base < next).count() as u32;
+        self.advance(timeline.covers.clone(), count_below)
+    }
+
+    /// Moves past a frame that accounts for these offsets. `count_below` counts its events below an offset.
+    fn advance(&mut self, covers: Range<Offset>, count_below: impl FnOnce(Offset) -> u32) -> Take {
+        let (fresh, next) = (std::mem::replace(&mut self.fresh, false), self.next);
+        let gap = next.filter(|next| covers.start > *next).map(|_| self.gap_to(covers.start));
+        if gap.is_some() && self.boot.is_none() && !fresh {
+            return Take::ReadAgain;
         }
-        let duplicates = next.get().saturating_sub(base.get()).min(u64::from(count));
-        self.next = Some(end.max(next));
-        // The cast is safe: `duplicates` is at most `count`, a `u32`.
-        Take::Deliver { duplicates: duplicates as u32, gap }
+        self.next = next.max(Some(covers.end));
+        Take::Deliver { duplicates: next.map_or(0, count_below), gap }
     }
 
     /// Adopts the resume offset that the broker sent when it ended the subscription, unless one is already known.

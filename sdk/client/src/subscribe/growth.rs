@@ -2,6 +2,7 @@
 //! Invariants: a shard that was added delivers nothing until every older shard has queued its records up to its boundary,
 //! so each key's records arrive in order.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,7 +11,7 @@ use tokio::time::timeout;
 
 use super::cursor::Cursor;
 use super::reader::{Outlet, Reader};
-use super::{Content, Parcel};
+use super::{Content, Filter, Parcel};
 use crate::leaders::{Finished, Leaders};
 use crate::log::Log;
 use crate::read_buffer::ReadBuffer;
@@ -39,6 +40,11 @@ impl Order {
         });
     }
 
+    /// Notes that a shard has no reader, so that no other waits for it.
+    fn leave_out(&self, shard: u32) {
+        self.reach(shard, u64::MAX);
+    }
+
     /// Completes once the shard may deliver.
     pub(crate) async fn opened(&self, shard: u32) {
         drop(self.open.subscribe().wait_for(|open| shard < *open).await);
@@ -58,22 +64,34 @@ pub(crate) struct Follower {
     pub(crate) queue: mpsc::WeakSender<Parcel>,
     pub(crate) buffer: Arc<ReadBuffer>,
     pub(crate) incarnation: Option<u64>,
+    pub(crate) filter: Option<Arc<Filter>>,
 }
 
 impl Follower {
-    /// Runs until the subscription is dropped. The first `shards` have readers.
-    pub(crate) async fn run(self, shards: u32) {
-        tokio::join!(self.add_readers(shards), self.open_shards());
+    /// Runs until the subscription is dropped. Of the first `shards`, those in `read` have readers.
+    pub(crate) async fn run(self, shards: u32, read: BTreeSet<u32>) {
+        (0..shards).filter(|shard| !read.contains(shard)).for_each(|shard| self.order.leave_out(shard));
+        tokio::join!(self.add_readers(shards, read.len() as u32), self.open_shards());
     }
 
-    async fn add_readers(&self, mut shards: u32) {
+    async fn add_readers(&self, mut shards: u32, mut readers: u32) {
         loop {
             let route = self.leaders.grown_from(shards).await;
             let Some(queue) = self.queue.upgrade() else { return };
-            self.buffer.set_shards(route.shards.shards);
-            for shard in std::mem::replace(&mut shards, route.shards.shards)..shards {
+            let (needed, others): (Vec<_>, _) = (std::mem::replace(&mut shards, route.shards.shards)..shards)
+                .partition(|shard| self.filter.as_ref().is_none_or(|filter| filter.needs(*shard, &route)));
+            others.into_iter().for_each(|shard| self.order.leave_out(shard));
+            readers += needed.len() as u32;
+            self.buffer.set_shards(readers);
+            for shard in needed {
                 let (buffer, order) = (self.buffer.clone(), self.order.clone());
-                let outlet = Outlet { queue: queue.clone(), buffer, order, shards: Some(shards) };
+                let outlet = Outlet {
+                    queue: queue.clone(),
+                    buffer,
+                    order,
+                    shards: Some(shards),
+                    filter: self.filter.clone(),
+                };
                 let mut cursor = Cursor::added(shard);
                 cursor.enter(self.incarnation);
                 let reader = Box::new(Reader::new(self.leaders.clone(), shard, cursor, outlet));

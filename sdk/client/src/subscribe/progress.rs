@@ -61,6 +61,12 @@ pub enum Notice {
         /// The shard.
         shard: u32,
     },
+    /// The shard's position has advanced past records that the [`Filter`](crate::Filter) leaves out. While nothing matches,
+    /// this arrives about once a second, and more often during a replay.
+    Passed {
+        /// The shard.
+        shard: u32,
+    },
 }
 
 /// A subscription's progress on one shard.
@@ -105,7 +111,7 @@ impl ShardProgress {
         match notice {
             Notice::Back { .. } => self.resumed += 1,
             Notice::Lagged { .. } => self.lagged += 1,
-            Notice::Away { .. } | Notice::Moved { .. } | Notice::Added { .. } => {}
+            Notice::Away { .. } | Notice::Moved { .. } | Notice::Added { .. } | Notice::Passed { .. } => {}
         }
     }
 

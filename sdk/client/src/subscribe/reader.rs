@@ -6,11 +6,11 @@
 //! (`subscribe`).
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use felix_wire::client::{
     CursorErrorReason, EventBatch, Message, NotLeader, Records, SubscribeCursorError, annotated, compressed,
+    timed,
 };
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
@@ -20,19 +20,20 @@ use tokio::time::Instant;
 
 use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Shared;
-use crate::connection::{decode, refusal_of, unexpected};
+use crate::connection::{Link, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
 use crate::leaders::Leaders;
 use crate::limits::KNOWN_BEFORE_FACTOR;
 use crate::path::ReaderPath;
-use crate::read_buffer::{ReadBuffer, Room, Stage};
+use crate::read_buffer::{ReadBuffer, Stage};
 use crate::request::owner_of;
 use crate::retry::Patience;
+use crate::subscribe::batch::{Batch, Received};
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::growth::Order;
 use crate::subscribe::source::{Opener, Reply, Source};
 use crate::subscribe::switch::Switch;
-use crate::subscribe::{Batch, Content, Gap, Notice, Parcel, Position};
+use crate::subscribe::{Content, Filter, Gap, Notice, Parcel, Position};
 use crate::topology::ShardOwner;
 
 /// What the readers of one subscription share.
@@ -43,16 +44,11 @@ pub(crate) struct Outlet {
     pub(crate) order: Arc<Order>,
     /// The stream's shard count when the reader started, if the subscription is to the whole stream.
     pub(crate) shards: Option<u32>,
+    pub(crate) filter: Option<Arc<Filter>>,
 }
 
 /// The application has dropped the subscription.
 struct Gone;
-
-/// The events of one frame.
-struct Received {
-    batch: EventBatch,
-    room: Room,
-}
 
 /// Why reading from a source stopped.
 enum End {
@@ -81,7 +77,12 @@ pub(crate) struct Reader {
 impl Reader {
     pub(crate) fn new(leaders: Arc<Leaders>, shard: u32, cursor: Cursor, outlet: Outlet) -> Self {
         let (shared, backoff) = (leaders.shared.clone(), Backoff::default());
-        let path = ReaderPath::new(outlet.buffer.quiet_path(), &outlet.buffer.traffic, Instant::now());
+        let path = ReaderPath::new(
+            outlet.buffer.quiet_path(),
+            outlet.filter.is_some(),
+            &outlet.buffer.traffic,
+            Instant::now(),
+        );
         Self { shared, leaders, shard, cursor, outlet, path, backoff, unreadable_since: None }
     }
 
@@ -98,11 +99,8 @@ impl Reader {
     /// # Errors A cursor out of range, or a failure that outlasts the request deadline.
     pub(crate) async fn open(mut self) -> Result<(Self, Source), SubscribeError> {
         let deadlines = self.shared.identity.deadlines;
-        let patience = Patience {
-            any: Some(deadlines.request),
-            identity: Duration::ZERO,
-            not_found: deadlines.not_found,
-        };
+        let patience =
+            Patience { any: Some(deadlines.request), awaits_token: false, not_found: deadlines.not_found };
         let source = self.join(None, patience).await?;
         Ok((self, source))
     }
@@ -116,11 +114,10 @@ impl Reader {
 
     async fn follow(&mut self, source: Option<Source>) -> Result<(), SubscribeError> {
         let not_found = self.shared.identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
-        let patience =
-            |shared: &Shared| Patience { any: None, identity: shared.identity.tokens.patience(), not_found };
+        let patience = Patience { any: None, awaits_token: true, not_found };
         let mut source = match source {
             Some(source) => source,
-            None => Box::pin(self.join(None, patience(&self.shared))).await?,
+            None => Box::pin(self.join(None, patience)).await?,
         };
         self.outlet.order.opened(self.shard).await;
         loop {
@@ -144,7 +141,7 @@ impl Reader {
                 self.find_owner(ended).await;
             }
             let boot = self.cursor.boot();
-            source = self.join(owner, patience(&self.shared)).await?;
+            source = self.join(owner, patience).await?;
             if self.cursor.boot() != boot {
                 Box::pin(self.check_shard_count()).await?;
             }
@@ -196,7 +193,7 @@ impl Reader {
                 Ok(Reply::Subscribed(_, source)) if !self.cursor.enter(source.incarnation) => {
                     return Err(SubscribeError::StreamDeleted { shard: self.shard });
                 }
-                Ok(Reply::Subscribed(answer, source)) => match self.cursor.subscribed(&answer) {
+                Ok(Reply::Subscribed(response, source)) => match self.cursor.subscribed(&response) {
                     Joined::Read { gap } => {
                         let backlog = self.backlog(source.live);
                         self.path.subscribed(Instant::now(), backlog, &self.outlet.buffer.traffic);
@@ -220,7 +217,7 @@ impl Reader {
                 Ok(Reply::Elsewhere(owner)) => self.leaders.redirect_failed(&owner),
                 Err(error) => error,
             };
-            if !patience.covers(&error, started.elapsed()) {
+            if !patience.covers(&error, started.elapsed(), &self.shared.identity.tokens) {
                 return Err(self.failed(error));
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
@@ -232,7 +229,13 @@ impl Reader {
     }
 
     fn opener(&self) -> Opener {
-        Opener { leaders: self.leaders.clone(), shard: self.shard, buffer: self.outlet.buffer.clone() }
+        let Outlet { buffer, filter, .. } = &self.outlet;
+        Opener {
+            leaders: self.leaders.clone(),
+            shard: self.shard,
+            buffer: buffer.clone(),
+            filter: filter.clone(),
+        }
     }
 
     /// The records before `live` that the broker still has to read from a log.
@@ -274,44 +277,68 @@ impl Reader {
                 Some(Ok(None)) => return End::Lost(Error::lost("the broker ended the subscription")),
                 Some(Err(error)) => return End::Lost(error),
             };
-            let records = match source.recv.during(self.take(&frame, source.id, source.live)).await {
-                Ok(records) => records,
-                Err(end) => return end,
-            };
+            let offsets =
+                match source.recv.during(self.take(&frame, source.id, source.live, &source.link)).await {
+                    Ok(offsets) => offsets,
+                    Err(end) => return end,
+                };
             self.path.count(
                 now,
                 frame.payload.len(),
-                records,
+                offsets,
                 self.backlog(live),
                 &self.outlet.buffer.traffic,
             );
         }
     }
 
-    /// Delivers the new events of a frame, and returns how many events it has.
-    async fn take(&mut self, frame: &Frame, id: SubscriptionId, live: Option<Offset>) -> Result<u32, End> {
-        let Received { batch, room } = self.events(frame, id).await?;
+    /// Delivers the new events of a frame, and returns how many offsets it covers.
+    async fn take(
+        &mut self,
+        frame: &Frame,
+        id: SubscriptionId,
+        live: Option<Offset>,
+        link: &Link,
+    ) -> Result<u64, End> {
+        let received = self.events(frame, id, link).await?;
         if let Some(since) = self.unreadable_since.take() {
             self.resumed(since, live).await;
         }
-        let (before, records) = (self.cursor.position(), batch.count());
-        let Take::Deliver { duplicates, gap } =
-            self.cursor.batch(batch.base_offset, batch.skipped_before, batch.count())
-        else {
-            return Err(End::Again(None));
+        let (before, batch) = (self.cursor.position(), &received.events);
+        let records = batch.count();
+        let (take, offsets) = match &received.timeline {
+            Some(timeline) => (
+                self.cursor.timed(timeline),
+                timeline.covers.end.get().saturating_sub(timeline.covers.start.get()),
+            ),
+            None => (self.cursor.batch(batch.base_offset, batch.skipped_before, records), records.into()),
         };
+        let Take::Deliver { duplicates, gap } = take else { return Err(End::Again(None)) };
         self.backoff.reset();
         self.report_gap(gap).await;
-        // An empty batch may still advance the position past unused offsets.
-        if duplicates < batch.count() || self.cursor.position() != before {
-            self.deliver(batch, duplicates, room).await.map_err(|Gone| End::Gone)?;
+        // An empty batch may still advance the position, past unused offsets or records that the filter leaves out.
+        let after = self.cursor.position();
+        if duplicates < records || after != before {
+            self.shared.identity.stats.records_received.add(records.saturating_sub(duplicates).into());
+            self.hand_on(Content::Batch(Batch { received, duplicates, after }))
+                .await
+                .map_err(|Gone| End::Gone)?;
         }
-        Ok(records)
+        Ok(offsets)
     }
 
     /// The events of a frame, once there is room for them. Any other frame ends the source.
-    async fn events(&mut self, frame: &Frame, id: SubscriptionId) -> Result<Received, End> {
+    async fn events(&mut self, frame: &Frame, id: SubscriptionId, link: &Link) -> Result<Received, End> {
         // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
+        if let Some(envelope) = timed::open(frame).transpose().map_err(unreadable)? {
+            let room =
+                self.outlet.buffer.room(Stage::Queued, envelope.run_len().max(frame.payload.len())).await;
+            let (timeline, records) = envelope.events().map_err(unreadable)?;
+            let annotated = records.is_annotated();
+            let mut events = EventBatch::new(records);
+            events.annotated = annotated;
+            return Ok(Received { events, timeline: Some(timeline), room });
+        }
         let envelope = compressed::open(frame).transpose().map_err(unreadable)?;
         let bytes = envelope.as_ref().map_or(frame.payload.len(), |envelope| envelope.run_len());
         let room = self.outlet.buffer.room(Stage::Queued, bytes).await;
@@ -326,23 +353,24 @@ impl Reader {
             let batch = batch.map_err(unreadable)?;
             let ours = batch.subscription_id.is_none_or(|named| named == id);
             return if ours {
-                Ok(Received { batch, room })
+                Ok(Received { events: batch, timeline: None, room })
             } else {
                 Err(unreadable("received events for another subscription"))
             };
         }
         match decode(frame).map_err(End::Lost)? {
-            Message::Event(event) => Ok(Received { batch: json_batch(&[event.payload], event.offset), room }),
+            Message::Event(event) => {
+                Ok(Received { events: json_batch(&[event.payload], event.offset), timeline: None, room })
+            }
             Message::EventBatch(batch) => {
                 let mut events = EventBatch::new(batch.payloads);
                 events.base_offset = batch.base_offset;
-                Ok(Received { batch: events, room })
+                Ok(Received { events, timeline: None, room })
             }
             Message::ShardMoved(moved) => {
                 self.cursor.resume_from(moved.resume_from);
-                // Brokers also end the streams of an expired token with this message.
                 if moved.node_id.is_none()
-                    && let Some(error) = self.shared.identity.tokens.expired()
+                    && let Some(error) = Box::pin(link.void_token()).await
                 {
                     return Err(End::Lost(error));
                 }
@@ -371,11 +399,6 @@ impl Reader {
         }
     }
 
-    async fn deliver(&self, events: EventBatch, duplicates: u32, room: Room) -> Result<(), Gone> {
-        let batch = Batch { events, duplicates, after: self.cursor.position(), room };
-        self.hand_on(Content::Batch(batch)).await
-    }
-
     async fn report_gap(&self, gap: Option<Gap>) {
         if let Some(gap) = gap {
             drop(self.report(SubscribeError::Gap(gap)).await);
@@ -397,7 +420,7 @@ impl Reader {
 
     fn failed(&self, error: Error) -> SubscribeError {
         if error.is_code(&ErrorCode::NotFound) {
-            return SubscribeError::UnknownStream;
+            return SubscribeError::unknown_stream(&self.leaders.name);
         }
         SubscribeError::Failed { shard: self.shard, error }
     }

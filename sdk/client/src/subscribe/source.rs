@@ -5,7 +5,9 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use bytes::BytesMut;
 use felix_wire::client::{Message, StartPosition, Subscribe, SubscribeCursorError, Subscribed};
+use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::id::{Offset, ShardIndex, SubscriptionId};
 use tokio::time::timeout;
@@ -19,6 +21,7 @@ use crate::path::Path;
 use crate::read_ahead::ReadAhead;
 use crate::read_buffer::ReadBuffer;
 use crate::request::owner_of;
+use crate::subscribe::Filter;
 use crate::topology::ShardOwner;
 
 /// A registered subscription and its event stream.
@@ -49,6 +52,7 @@ pub(super) struct Opener {
     pub(super) leaders: Arc<Leaders>,
     pub(super) shard: u32,
     pub(super) buffer: Arc<ReadBuffer>,
+    pub(super) filter: Option<Arc<Filter>>,
 }
 
 impl Opener {
@@ -119,31 +123,36 @@ impl Opener {
             shard: (self.shard != 0).then_some(ShardIndex(self.shard)),
             queue_capacity: None,
         };
+        let (request, mut frame) = (Message::Subscribe(request), BytesMut::new());
+        match self.filter.as_ref().filter(|_| link.granted().features.contains(Features::TIMED_EVENTS)) {
+            Some(filter) => filter.conditions.encode_subscribe(&request, &mut frame),
+            None => _ = request.encode_frame(&mut frame),
+        }
         let waited = identity.deadlines.request;
         let exchange = async {
-            stream.write(&Message::Subscribe(request)).await?;
+            stream.send.write_chunk(frame.freeze()).await.map_err(Error::lost_by)?;
             // The subscription lives as long as its event stream.
             drop(stream.send.finish());
             stream.recv.next().await
         };
-        let answer = timeout(waited, exchange).await;
-        let answer = answer.map_err(|_| Error::TimedOut { what: "subscribe", waited })??;
-        let Some(frame) = answer else { return Err(Error::lost("the broker ended the stream")) };
+        let response = timeout(waited, exchange).await;
+        let response = response.map_err(|_| Error::TimedOut { what: "subscribe", waited })??;
+        let Some(frame) = response else { return Err(Error::lost("the broker ended the stream")) };
         match decode(&frame)? {
-            Message::Subscribed(answer) => {
-                let recv = link.events(answer.subscription_id, &self.buffer).await?;
+            Message::Subscribed(response) => {
+                let recv = link.events(response.subscription_id, &self.buffer).await?;
                 let source = Source {
-                    id: answer.subscription_id,
+                    id: response.subscription_id,
                     recv: ReadAhead::new(recv, self.buffer.read_ahead_bytes(path)),
                     incarnation: Message::incarnation(&frame.payload),
-                    start: answer.start_offset,
-                    live: answer.live_offset,
+                    start: response.start_offset,
+                    live: response.live_offset,
                     leader: leader.map(|leader| leader.reached_by(link)),
                     path,
                     link: link.clone(),
                     _seat: seat,
                 };
-                Ok(Reply::Subscribed(answer, Box::new(source)))
+                Ok(Reply::Subscribed(response, Box::new(source)))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
             Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),

@@ -7,13 +7,13 @@ fn jwt(exp_s: u64, tag: &str) -> Arc<str> {
     Arc::from(format!("e30.{claims}.sig"))
 }
 
-fn provider(answers: Vec<Result<Arc<str>, &'static str>>) -> (Tokens, Arc<AtomicUsize>) {
+fn provider(results: Vec<Result<Arc<str>, &'static str>>) -> (Tokens, Arc<AtomicUsize>) {
     let calls = Arc::new(AtomicUsize::new(0));
     let counter = calls.clone();
     let source = TokenSource::Provider(Arc::new(move || {
         let call = counter.fetch_add(1, Ordering::SeqCst);
-        let answer = answers.get(call).cloned().unwrap_or(Err("no more answers"));
-        Box::pin(async move { answer.map(|token| token.to_string()).map_err(Into::into) })
+        let result = results.get(call).cloned().unwrap_or(Err("no more answers"));
+        Box::pin(async move { result.map(|token| token.to_string()).map_err(Into::into) })
     }));
     (Tokens::new(source), calls)
 }
@@ -117,4 +117,21 @@ async fn a_token_file_is_read_again_after_a_refusal() {
     std::fs::write(&path, "second").unwrap();
     assert_eq!(tokens.after_refusal("first").await.unwrap().as_deref(), Some("second"));
     assert_eq!(&*tokens.current().await.unwrap(), "second");
+}
+
+#[tokio::test]
+async fn only_a_revocation_shortens_the_wait_for_a_token() {
+    let other = expiry_refusal(&jwt(1, "")).unwrap();
+    let revoked = Refusal { reason: Some(felix_wire::error_code::TOKEN_REVOKED.into()), ..other.clone() };
+    let fixed = Tokens::new(TokenSource::Fixed("token".into()));
+    let (renewable, _) = provider(vec![Err("the provider is down"), Err(REFUSED)]);
+    assert_eq!([&fixed, &renewable].map(|tokens| tokens.patience(Some(&other))), [IDENTITY_PATIENCE; 2]);
+    assert_eq!(
+        [&fixed, &renewable].map(|tokens| tokens.patience(Some(&revoked))),
+        [Duration::ZERO, REVOKED_PATIENCE]
+    );
+    for patience in [IDENTITY_PATIENCE, REVOKED_PATIENCE] {
+        let error = renewable.replacement("token", revoked.clone()).await.unwrap_err();
+        assert_eq!(renewable.patience(error.refusal()), patience, "{error}");
+    }
 }

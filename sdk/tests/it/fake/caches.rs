@@ -37,7 +37,7 @@ pub struct Caches {
     pub compacted: u64,
     pub counters: HashMap<String, i64>,
     /// By shard and producer, in the order of its numbers.
-    pub numbers: HashMap<(u32, u64), Vec<Added>>,
+    pub producers: HashMap<(u32, u64), Vec<Added>>,
     /// Adds in arrival order: key, and producer and sequence.
     pub adds: Vec<(String, Option<(u64, u64)>)>,
     /// Each watch's start offset, and whether it requested current values.
@@ -55,7 +55,7 @@ impl Caches {
             values: BTreeMap::new(),
             compacted: 0,
             counters: HashMap::new(),
-            numbers: HashMap::new(),
+            producers: HashMap::new(),
             adds: Vec::new(),
             watches: Vec::new(),
             cut_after: None,
@@ -98,7 +98,7 @@ impl Caches {
         let overflow = || No::Code(ErrorCode::InvalidRequest, Some("overflow"));
         if let Some((producer, sequence)) = number {
             let shard = self.shard(&add.key);
-            let known = self.numbers.get(&(shard, producer)).map_or(0, Vec::len) as u64;
+            let known = self.producers.get(&(shard, producer)).map_or(0, Vec::len) as u64;
             if known == 0 && sequence > 0 {
                 return Err(No::Number(RefusalReason::UnknownProducer));
             }
@@ -106,12 +106,12 @@ impl Caches {
                 return Err(No::Number(RefusalReason::SequenceGap { expected: Sequence(known) }));
             }
             if sequence < known {
-                let (key, delta, answer) = &self.numbers[&(shard, producer)][sequence as usize];
+                let (key, delta, first_sum) = &self.producers[&(shard, producer)][sequence as usize];
                 let same = *key == add.key && *delta == add.delta;
-                return if same { Ok(*answer) } else { Err(No::Number(RefusalReason::SequenceReused)) };
+                return if same { Ok(*first_sum) } else { Err(No::Number(RefusalReason::SequenceReused)) };
             }
             let sum = sum.ok_or_else(overflow)?;
-            self.numbers.entry((shard, producer)).or_default().push((add.key.to_string(), add.delta, sum));
+            self.producers.entry((shard, producer)).or_default().push((add.key.to_string(), add.delta, sum));
         }
         let sum = sum.ok_or_else(overflow)?;
         self.counters.insert(add.key.to_string(), sum);
@@ -120,7 +120,7 @@ impl Caches {
 }
 
 /// The response to a cache or counter request; `None` for any other.
-pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
+pub fn respond(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
     if !s.caches.known {
         return Some(Err(No::Code(ErrorCode::NotFound, None)));
     }
@@ -222,23 +222,23 @@ impl Session {
                 values.extend(held.map(|(key, (value, version, _))| (key.clone(), value.clone(), *version)));
             }
             s.next_id += 1;
-            let answer = CacheWatchStarted {
+            let response = CacheWatchStarted {
                 subscription_id: SubscriptionId(s.next_id),
                 resume_offset: Offset(live),
                 resnapshot,
                 retained_count: request.retained.then_some(values.len() as u64),
             };
             let next = if resnapshot { live } else { from.unwrap_or(live) };
-            Ok((answer, values, shard, next))
+            Ok((response, values, shard, next))
         });
-        let (answer, values, shard, next) = match registered {
+        let (response, values, shard, next) = match registered {
             Ok(registered) => registered,
             Err(error) => return write(send, &Message::SubscribeCursorError(error)).await,
         };
-        let id = answer.subscription_id;
+        let id = response.subscription_id;
         let mut events = self.connection.open_uni().await?;
         write(&mut events, &Message::EventStreamHello(EventStreamHello { subscription_id: id })).await?;
-        write(send, &Message::CacheWatchStarted(answer)).await?;
+        write(send, &Message::CacheWatchStarted(response)).await?;
         let state = self.state.clone();
         tokio::spawn(async move {
             state.change(|s| s.event_streams += 1);

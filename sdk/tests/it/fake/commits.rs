@@ -20,7 +20,7 @@ const PAGE: usize = 4;
 pub struct Commits {
     pub values: BTreeMap<(u32, String), (Bytes, u64)>,
     /// By shard and producer: the offset of each number.
-    pub numbers: HashMap<(u32, u64), Vec<u64>>,
+    pub producers: HashMap<(u32, u64), Vec<u64>>,
     pub last: Option<u64>,
 }
 
@@ -30,7 +30,7 @@ fn appended(offset: u64) -> u64 {
 }
 
 /// The response to a commit, state or log request; `None` for any other.
-pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
+pub fn respond(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
     Some(match message {
         Message::Commit(m) => commit(s, m),
         Message::StateGet(m) => {
@@ -68,7 +68,7 @@ fn commit(s: &mut State, m: &Commit<'_>) -> Result<Message<'static>, No> {
         }))
     };
     if let Some((producer, sequence)) = number {
-        let known = s.commits.numbers.entry((shard, producer)).or_default();
+        let known = s.commits.producers.entry((shard, producer)).or_default();
         if sequence > known.len() as u64 {
             let expected = Sequence(known.len() as u64);
             return Err(No::Number(RefusalReason::SequenceGap { expected }));
@@ -94,7 +94,7 @@ fn commit(s: &mut State, m: &Commit<'_>) -> Result<Message<'static>, No> {
     }
     s.commits.last = Some(tail);
     if let Some((producer, _)) = number {
-        s.commits.numbers.entry((shard, producer)).or_default().push(tail);
+        s.commits.producers.entry((shard, producer)).or_default().push(tail);
     }
     ok(tail)
 }

@@ -105,8 +105,8 @@ impl Session {
         loop {
             let records = self.state.change(|s| claim(s, poll, std::mem::take(&mut first)));
             if !records.is_empty() || Instant::now() >= until {
-                let answer = GroupRecords { annotated: false, records, request_id: poll.request_id };
-                return write(send, &Message::GroupRecords(answer)).await;
+                let response = GroupRecords { annotated: false, records, request_id: poll.request_id };
+                return write(send, &Message::GroupRecords(response)).await;
             }
             tokio::time::sleep(LOOK).await;
         }
@@ -176,7 +176,7 @@ fn list(s: &State, m: &GroupList<'_>) -> Message<'static> {
 }
 
 /// The response to a group request; `None` for polls and any other request.
-pub fn answer(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
+pub fn respond(s: &mut State, message: &Message<'_>) -> Option<Result<Message<'static>, No>> {
     let (group, index) = match message {
         Message::GroupList(m) => return Some(Ok(list(s, m))),
         Message::GroupAck(m)

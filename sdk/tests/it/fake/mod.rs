@@ -46,7 +46,7 @@ thread_local! {
 
 /// When publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Answers {
+pub enum AckTiming {
     /// At once, in order.
     Prompt,
     /// None until this is changed; publishes are taken and stored.
@@ -80,18 +80,18 @@ pub struct SeenPublish {
 /// A fault to inject for one publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Trick {
-    /// Stored; the connection ends without the answer.
+    /// Stored; the connection ends without the response.
     StoreAndCut,
     /// Not stored; the connection ends.
     Cut,
     /// Stored and never answered.
     Swallow,
     /// Stored and answered twice.
-    AnswerTwice,
+    AckTwice,
     /// Stored; the ack names a request that was never sent.
-    AnswerUnknown,
-    /// Stored; the answer names this offset.
-    AnswerAt(u64),
+    AckUnknown,
+    /// Stored; the response names this offset.
+    AckAt(u64),
     /// Refused with this code and nothing written.
     Refuse(ErrorCode),
     /// Its number is refused with nothing written.
@@ -122,6 +122,7 @@ pub struct State {
     pub mapping: KeyMapping,
     /// Node id and address of every shard's owner, when it is another broker.
     pub owner: Option<(String, String)>,
+    pub generation: u64,
     /// Subscribes are answered `not_leader`, pointing here.
     pub leader: Option<(String, String)>,
     pub records: Vec<Vec<Bytes>>,
@@ -131,7 +132,9 @@ pub struct State {
     pub boot: Option<u64>,
     /// Offsets are reported.
     pub reports_offsets: bool,
-    pub answers: Answers,
+    /// Each event has its value as its key.
+    pub keys_events: bool,
+    pub ack_timing: AckTiming,
     pub refuse_next: VecDeque<ErrorCode>,
     /// For the publishes that come next, in order.
     pub tricks: VecDeque<Trick>,
@@ -149,7 +152,7 @@ pub struct State {
     pub subscribes: Vec<(u32, Option<u64>)>,
     /// For the subscribe requests that come next.
     pub refuse_subscribes: VecDeque<ErrorCode>,
-    pub hello_after_answer: bool,
+    pub hello_after_response: bool,
     pub event_frame_records: usize,
     pub ending: Option<(u64, Ending)>,
     /// Offsets from here to the end of the log hold no record, which readers learn from an empty batch.
@@ -192,12 +195,14 @@ impl State {
             shards,
             mapping: KeyMapping::JumpHash,
             owner: None,
+            generation: 1,
             leader: None,
             records: vec![Vec::new(); shards as usize],
             held_from: 0,
             boot: None,
             reports_offsets: true,
-            answers: Answers::Prompt,
+            keys_events: false,
+            ack_timing: AckTiming::Prompt,
             refuse_next: VecDeque::new(),
             tricks: VecDeque::new(),
             durable: None,
@@ -210,7 +215,7 @@ impl State {
             unanswered_most: 0,
             subscribes: Vec::new(),
             refuse_subscribes: VecDeque::new(),
-            hello_after_answer: false,
+            hello_after_response: false,
             event_frame_records: 16,
             ending: None,
             empty_from: None,

@@ -17,7 +17,7 @@ use super::{caches, commits, groups};
 pub enum RequestTrick {
     /// None.
     Usual,
-    /// Applied; the connection ends without the answer.
+    /// Applied; the connection ends without the response.
     ApplyAndCut,
     /// Not applied; the connection ends.
     Cut,
@@ -118,7 +118,7 @@ impl Session {
         }
     }
 
-    pub async fn answer_held(&self, held: &mut VecDeque<Frame>, send: &mut SendStream) -> Outcome<()> {
+    pub async fn respond_to_held(&self, held: &mut VecDeque<Frame>, send: &mut SendStream) -> Outcome<()> {
         while let Some(frame) = held.pop_front() {
             self.state.change(|s| s.requests.waiting -= 1);
             self.data(&Message::decode_frame(&frame)?, send).await?;
@@ -155,16 +155,16 @@ impl Session {
         if let Message::GroupPoll(poll) = message {
             return self.poll(poll, send).await;
         }
-        let answer = self.state.change(|s| {
+        let response = self.state.change(|s| {
             let durable = s.durable != Some(false);
             let commit = matches!(message, Message::Commit(_) | Message::StateGet(_));
             if commit && !durable {
                 return Some(Err(commits::not_durable()));
             }
-            let answer = groups::answer(s, message).or_else(|| commits::answer(s, message));
-            answer.or_else(|| caches::answer(s, message))
+            let response = groups::respond(s, message).or_else(|| commits::respond(s, message));
+            response.or_else(|| caches::respond(s, message))
         });
-        let answer = answer.expect("a request that is served");
+        let response = response.expect("a request that is served");
         match trick {
             Some(RequestTrick::ApplyAndCut) => return self.cut(),
             Some(RequestTrick::Swallow) => return Ok(()),
@@ -173,12 +173,12 @@ impl Session {
             }
             _ => {}
         }
-        let answer = match answer {
-            Ok(answer) => answer,
+        let response = match response {
+            Ok(response) => response,
             Err(No::Code(code, reason)) => coded(code, reason, None),
             Err(No::Number(reason)) => caches::refused(id, reason),
         };
-        write(send, &answer).await
+        write(send, &response).await
     }
 }
 

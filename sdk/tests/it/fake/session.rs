@@ -8,10 +8,11 @@ use bytes::BytesMut;
 use felix_sdk::{Bytes, CoreId, ErrorCode, Offset, shard_for};
 use felix_wire::client::bundle;
 use felix_wire::client::{
-    AckCode, AckOutcome, AuthOk, BinaryPublish, CacheShardsView, CursorErrorReason, Error, EventBatch,
-    EventStreamHello, Form, Message, NotLeader, ProducerInitOk, PublishAck, PublishRefused, Records,
-    RefusalReason, ShardKind, ShardMoved, ShardOwner, ShardOwnersView, StartPosition, StreamDeleted,
-    StreamShardsView, Subscribe, SubscribeCursorError, Subscribed, SubscriptionLagged, encode_ok,
+    AckCode, AckOutcome, AuthOk, BinaryPublish, Broker, CacheShardsView, CursorErrorReason, Error,
+    EventBatch, EventStreamHello, Form, Message, NotLeader, ProducerInitOk, PublishAck, PublishRefused,
+    Records, RefusalReason, ShardKind, ShardMoved, ShardOwner, ShardOwnersView, StartPosition, StreamDeleted,
+    StreamShardsView, Subscribe, SubscribeCursorError, Subscribed, SubscriptionLagged, TopologyView,
+    encode_ok,
 };
 use felix_wire::error_code::ErrorDetail;
 use felix_wire::features::Features;
@@ -21,7 +22,7 @@ use felix_wire::id::{Generation, ProducerId, RequestId, Sequence, ShardIndex, Su
 use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt};
 
 use super::requests::is_data;
-use super::{Answers, Ending, SeenPublish, Shared, State, TENANT, Trick};
+use super::{AckTiming, Ending, SeenPublish, Shared, State, TENANT, Trick};
 
 /// Any failure ends the stream it happened on.
 pub type Outcome<T> = Result<T, Box<dyn std::error::Error + Send + Sync>>;
@@ -165,11 +166,11 @@ impl Session {
                 },
                 // Held acks are sent when the test releases them.
                 () = self.released(&owed), if !owed.is_empty() => {
-                    self.answer_all(&mut send, &mut owed).await?;
+                    self.ack_all(&mut send, &mut owed).await?;
                     continue;
                 }
                 () = self.requests_released(), if !held.is_empty() => {
-                    self.answer_held(&mut held, &mut send).await?;
+                    self.respond_to_held(&mut held, &mut send).await?;
                     continue;
                 }
             };
@@ -258,6 +259,7 @@ impl Session {
                 };
                 let view = StreamShardsView {
                     compression: None,
+                    missing_codec: None,
                     shards,
                     request_id: request.request_id,
                     routing,
@@ -278,6 +280,12 @@ impl Session {
                 };
                 let view = ShardOwnersView { owners, request_id: request.request_id };
                 write(send, &Message::ShardOwnersView(view)).await
+            }
+            Message::Topology => {
+                let owner = self.state.lock().owner.clone();
+                let brokers =
+                    Vec::from_iter(owner.map(|(id, addr)| Broker { node_id: id.into(), addr: addr.into() }));
+                write(send, &Message::TopologyView(TopologyView { brokers })).await
             }
             Message::CacheShards(request) => {
                 let shards = {
@@ -332,26 +340,26 @@ impl Session {
         match trick {
             Some(Trick::StoreAndCut) => return self.cut(),
             Some(Trick::Swallow) => return Ok(()),
-            Some(Trick::AnswerTwice) => owed.push(ack),
-            Some(Trick::AnswerUnknown) => {
+            Some(Trick::AckTwice) => owed.push(ack),
+            Some(Trick::AckUnknown) => {
                 owed.push(Owed { request: RequestId(request.get() + 1_000_000), ..ack });
-                return self.answer_all(send, owed).await;
+                return self.ack_all(send, owed).await;
             }
-            Some(Trick::AnswerAt(offset)) => {
+            Some(Trick::AckAt(offset)) => {
                 owed.push(Owed { offset: Some(Offset(offset)), ..ack });
-                return self.answer_all(send, owed).await;
+                return self.ack_all(send, owed).await;
             }
             _ => {}
         }
         owed.push(ack);
-        let answers = self.state.lock().answers;
-        match answers {
-            Answers::Prompt => self.answer_all(send, owed).await,
-            Answers::ReversedInGroups(group) if owed.len() >= group => {
+        let ack_timing = self.state.lock().ack_timing;
+        match ack_timing {
+            AckTiming::Prompt => self.ack_all(send, owed).await,
+            AckTiming::ReversedInGroups(group) if owed.len() >= group => {
                 owed.reverse();
-                self.answer_all(send, owed).await
+                self.ack_all(send, owed).await
             }
-            Answers::Held | Answers::ReversedInGroups(_) => Ok(()),
+            AckTiming::Held | AckTiming::ReversedInGroups(_) => Ok(()),
         }
     }
 
@@ -360,7 +368,7 @@ impl Session {
         Ok(())
     }
 
-    async fn answer_all(&self, send: &mut SendStream, owed: &mut Vec<Owed>) -> Outcome<()> {
+    async fn ack_all(&self, send: &mut SendStream, owed: &mut Vec<Owed>) -> Outcome<()> {
         let mut out = BytesMut::new();
         let stalled = self.state.lock().stalled.clone();
         let acks: Vec<_> = owed.extract_if(.., |ack| !stalled.contains(&ack.shard)).collect();
@@ -375,11 +383,11 @@ impl Session {
         Ok(send.write_all(&out).await?)
     }
 
-    /// Until answers are not held any more.
+    /// Until acks are not held any more.
     async fn released(&self, owed: &[Owed]) {
         let mut changes = self.state.changed.subscribe();
         let is_due = |s: &State| {
-            s.answers == Answers::Prompt && owed.iter().any(|ack| !s.stalled.contains(&ack.shard))
+            s.ack_timing == AckTiming::Prompt && owed.iter().any(|ack| !s.stalled.contains(&ack.shard))
         };
         loop {
             changes.borrow_and_update();
@@ -410,27 +418,27 @@ impl Session {
             Ok(placed) => placed,
             Err(error) => return write(send, &Message::SubscribeCursorError(error)).await,
         };
-        let (hello_late, answer) = {
+        let (hello_late, response) = {
             let s = self.state.lock();
-            let answer = Subscribed {
+            let response = Subscribed {
                 subscription_id: id,
                 start_offset: (s.boot.is_none() && s.reports_offsets).then_some(Offset(start)),
                 live_offset: s.reports_offsets.then_some(Offset(s.records[shard as usize].len() as u64)),
                 queue_capacity: None,
                 boot: s.boot,
             };
-            (s.hello_after_answer, answer)
+            (s.hello_after_response, response)
         };
         if hello_late {
-            write(send, &Message::Subscribed(answer)).await?;
+            write(send, &Message::Subscribed(response)).await?;
             send.finish()?;
-            // The client has our whole answer before the event stream begins.
+            // The client has our whole response before the event stream begins.
             send.stopped().await?;
         }
         let mut events = self.connection.open_uni().await?;
         write(&mut events, &Message::EventStreamHello(EventStreamHello { subscription_id: id })).await?;
         if !hello_late {
-            write(send, &Message::Subscribed(answer)).await?;
+            write(send, &Message::Subscribed(response)).await?;
         }
         let state = self.state.clone();
         tokio::spawn(async move {
@@ -513,7 +521,7 @@ fn owner(s: &State, shard: u32) -> ShardOwner<'static> {
         shard: ShardIndex(shard),
         node_id: s.owner.as_ref().map(|(node_id, _)| Cow::Owned(node_id.clone())),
         addr: s.owner.as_ref().map(|(_, addr)| Cow::Owned(addr.clone())),
-        generation: Generation(1),
+        generation: Generation(s.generation),
         unavailable: None,
         core: s.cores.map(|cores| CoreId(u16::try_from(shard % cores).expect("few cores"))),
     }
@@ -595,11 +603,23 @@ async fn deliver(
             }
             continue;
         };
-        let mut batch = EventBatch::new(Records::from_payloads(records.iter().map(|record| &**record)));
+        let is_keyed = state.lock().keys_events;
+        let keyed = records.iter().map(|record| felix_wire::client::Entry {
+            key: Some(record),
+            ..felix_wire::client::Entry::plain(record)
+        });
+        let mut batch = EventBatch::new(if is_keyed {
+            Records::from_entries(keyed)
+        } else {
+            Records::from_payloads(&records)
+        });
         batch.base_offset = reports_offsets.then_some(Offset(next));
         next += records.len() as u64;
         let mut out = BytesMut::new();
-        batch.encode_frame(&mut out);
+        match is_keyed {
+            true => felix_wire::client::annotated::wrap(&mut out, 0, |out| batch.encode_frame(out)),
+            false => batch.encode_frame(&mut out),
+        }
         let bytes = out.len();
         events.write_chunk(out.freeze()).await?;
         state.change(|s| s.event_bytes_written += bytes);

@@ -14,12 +14,12 @@ fn own_address() -> SocketAddr {
 }
 
 /// A server that answers one request per entry, each on its own connection, and returns the request lines that it saw.
-fn server(answers: Vec<(u16, Value)>) -> (Api, JoinHandle<Vec<String>>) {
+fn server(responses: Vec<(u16, Value)>) -> (Api, JoinHandle<Vec<String>>) {
     let listener = TcpListener::bind(own_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let thread = std::thread::spawn(move || {
         let mut seen = Vec::new();
-        for (status, body) in answers {
+        for (status, body) in responses {
             let (stream, _) = listener.accept().unwrap();
             let mut reader = BufReader::new(&stream);
             let mut first = String::new();
@@ -90,9 +90,9 @@ fn only_requests_without_an_effect_move_to_the_next_instance() {
 #[test]
 fn a_busy_control_plane_is_retried() {
     let (api, server) = server(vec![(503, error("busy")), (201, json!("made"))]);
-    let answer: Answer<String> = api.post(&["v1"], &json!({})).unwrap();
-    assert!(answer.created);
-    assert_eq!(answer.document, "made");
+    let response: Answer<String> = api.post(&["v1"], &json!({})).unwrap();
+    assert!(response.created);
+    assert_eq!(response.document, "made");
     assert_eq!(server.join().unwrap().len(), 2);
 }
 
@@ -115,7 +115,7 @@ fn refusals_have_the_status_of_their_kind_and_the_servers_message() {
 }
 
 #[test]
-fn nobody_listening_is_unreachable_and_an_answer_that_never_comes_to_a_write_is_unknown() {
+fn nobody_listening_is_unreachable_and_a_response_that_never_comes_to_a_write_is_unknown() {
     let listener = TcpListener::bind(own_address()).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let api = Api::bearer(&url, Secret::Text("t".to_owned())).unwrap();

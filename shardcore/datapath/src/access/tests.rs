@@ -5,7 +5,7 @@ use jsonwebtoken::{EncodingKey, Header};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::snapshot::TenantKeys;
+use crate::admin_messages::TenantKeys;
 
 const NOW: u64 = 1_800_000_000;
 const CLOCK: TokenClock = TokenClock { now_s: NOW, leeway_s: 5 };

@@ -20,12 +20,16 @@ use felix_wire::id::{CoreId, Incarnation, ShardIndex};
 use felix_wire::storage::VolumeSample;
 
 use super::spread::Spread;
-use crate::id::{LogRole, Resource, ShardId};
-use crate::logging::log;
-use crate::snapshot::{
+use crate::admin_messages::{
     LogOrder, Owner, RecoveredVolume, Routes, StreamName, TransferOrder, log_key, salted, unsalted,
 };
-use crate::store::{LogSource, REPAIR_HINT, VolumeStart};
+use crate::id::{LogRole, Resource, ShardId};
+use crate::logging::log;
+use crate::logs::{LogSource, REPAIR_HINT, VolumeStart};
+
+// Released names.
+#[doc(hidden)]
+pub use LogRegistry as LogBook;
 
 /// Why a log that no volume has is not created.
 pub(crate) const VOLUME_MISSING: &str = "it may be on a volume that is missing; see `felix cluster health`";
@@ -76,7 +80,7 @@ impl Place {
 }
 
 /// Tracks where each of this node's logs is, and issues the orders that move or delete logs.
-pub struct LogBook {
+pub struct LogRegistry {
     roots: Vec<PathBuf>,
     up: bool,
     cores: u16,
@@ -97,16 +101,16 @@ pub struct LogBook {
     spares: BTreeMap<ShardKey, Vec<u16>>,
 }
 
-impl LogBook {
-    /// The same as [`LogBook::for_volumes`]. Each volume's boot id comes from its recovery.
-    pub fn new(roots: Vec<PathBuf>, _boot: [u8; 16]) -> LogBook {
-        LogBook::for_volumes(roots)
+impl LogRegistry {
+    /// The same as [`LogRegistry::for_volumes`]. Each volume's boot id comes from its recovery.
+    pub fn new(roots: Vec<PathBuf>, _boot: [u8; 16]) -> LogRegistry {
+        LogRegistry::for_volumes(roots)
     }
 
     /// For volumes at `roots`; without any, durable streams are not served.
-    pub fn for_volumes(roots: Vec<PathBuf>) -> LogBook {
+    pub fn for_volumes(roots: Vec<PathBuf>) -> LogRegistry {
         let up = roots.is_empty();
-        LogBook {
+        LogRegistry {
             room_bytes: vec![None; roots.len()],
             roots,
             up,
@@ -503,7 +507,7 @@ mod tests {
 
     #[test]
     fn a_full_volume_is_reported_once_for_all_cores() {
-        let mut logs = LogBook::for_volumes(vec!["/a".into(), "/b".into()]);
+        let mut logs = LogRegistry::for_volumes(vec!["/a".into(), "/b".into()]);
         let space_reports =
             [(0, 0, false), (1, 0, false), (1, 1, false), (0, 0, true), (1, 0, true), (1, 1, true)];
         let news = space_reports.map(|(core, volume, writes)| logs.space(CoreId(core), volume, writes));

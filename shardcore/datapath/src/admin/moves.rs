@@ -9,9 +9,9 @@ use felix_runtime::Tick;
 use felix_wire::id::CoreId;
 
 use super::logs::CarriesOrders;
+use crate::admin_messages::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
 use crate::id::ShardId;
 use crate::logging::log;
-use crate::snapshot::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
 
 /// The delay before a failed move is retried. It doubles up to five times.
 const RETRY_FIRST: Duration = Duration::from_millis(500);
@@ -66,7 +66,7 @@ impl CoreMoves {
     ) -> Option<u16> {
         let placed = self.shards.entry(shard).or_insert(Placed { pin: wanted, failures: 0 });
         let from = core_of(placed.pin);
-        match (self.moves.get(&shard).map(|own| own.step), from == core_of(wanted)) {
+        match (self.moves.get(&shard).map(|moving| moving.step), from == core_of(wanted)) {
             (Some(Step::Packed), _) | (None | Some(Step::Resting { .. }), true) => {
                 *placed = Placed { pin: wanted, failures: 0 }
             }
@@ -82,11 +82,11 @@ impl CoreMoves {
     /// Pauses a shard by moving it to the core that it is on. Returns true once it is paused. It then resumes with the
     /// next `follow`, as soon as its logs are back on that core.
     pub fn pause(&mut self, shard: ShardId, core: CoreId) -> bool {
-        let own = self.moves.entry(shard).or_insert_with(|| {
+        let moving = self.moves.entry(shard).or_insert_with(|| {
             self.serial += 1;
             Move { serial: self.serial, from: core, step: Step::Wanted }
         });
-        own.step == Step::Packed
+        moving.step == Step::Packed
     }
 
     /// Starts and continues moves. Call it before sending the routes.
@@ -110,7 +110,8 @@ impl CoreMoves {
 
     /// Takes a core's report.
     pub fn report(&mut self, id: MoveId, report: MoveReport, cores: u16, now: Tick) {
-        let Some(Move { step, .. }) = self.moves.get_mut(&id.shard).filter(|own| own.serial == id.serial)
+        let Some(Move { step, .. }) =
+            self.moves.get_mut(&id.shard).filter(|moving| moving.serial == id.serial)
         else {
             return;
         };
@@ -148,8 +149,9 @@ impl CoreMoves {
 
     /// Whether new routes are needed, although the catalog has not changed.
     pub fn needs_routes(&mut self, now: Tick) -> bool {
-        let rested =
-            self.moves.extract_if(.., |_, own| matches!(own.step, Step::Resting { until } if until <= now));
+        let rested = self
+            .moves
+            .extract_if(.., |_, moving| matches!(moving.step, Step::Resting { until } if until <= now));
         self.stale |= rested.count() > 0;
         self.stale
     }

@@ -50,11 +50,11 @@ impl Spread {
                 u128::from(logs.div_ceil(LOGS) + 1) * u128::from(most) / u128::from(volume.room_bytes.max(1))
             };
             // The first cost is rounded down, so that similar volumes tie and single shards take turns.
-            let own = volume.logs_by_stream.get(&stream).copied().unwrap_or(0);
+            let logs = volume.logs_by_stream.get(&stream).copied().unwrap_or(0);
             (
                 volume.avoided,
                 volume.room_bytes == 0,
-                cost(own),
+                cost(logs),
                 cost(volume.logs),
                 u64::MAX - volume.room_bytes,
             )
@@ -89,7 +89,7 @@ mod tests {
     #[test]
     fn streams_of_one_shard_take_turns() {
         let streams = deal(&[1_000, 999, 998], 30, 1);
-        assert_eq!([0, 1, 2].map(|volume| streams.iter().map(|own| own[volume]).sum::<u32>()), [10; 3]);
+        assert_eq!([0, 1, 2].map(|volume| streams.iter().map(|logs| logs[volume]).sum::<u32>()), [10; 3]);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Directs the moves of shards between volumes. Sans-io. Scope: per process, on the admin thread.
 //! Invariants: a log has one transfer at a time; logs are released only while their shard is paused; a move that fails
 //! is retried for as long as it is wanted.
-//! Not here: which shards should move (the control plane), the copy (`host::transfers`).
+//! Not here: which shards should move (the control plane), the copy (`maintenance::volume_move`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use felix_wire::control::ShardRef;
 use felix_wire::id::CoreId;
 use felix_wire::storage::MoveProgress;
 
-use super::logs::{CarriesOrders, LocalShard, LogBook};
+use super::logs::{CarriesOrders, LocalShard, LogRegistry};
 use super::moves::CoreMoves;
+use crate::admin_messages::{LogOrder, Routes, TransferOrder, TransferReport};
 use crate::id::ShardId;
 use crate::logging::log;
-use crate::snapshot::{LogOrder, Routes, TransferOrder, TransferReport};
 
 /// Shards that are copied at a time.
 const MOVES_MAX: usize = 2;
@@ -71,67 +71,68 @@ impl VolumeMoves {
         self.wanted = Some(wanted);
     }
 
-    /// Starts, continues and cancels moves. Call it after `LogBook::follow` and before `CoreMoves::follow`.
+    /// Starts, continues and cancels moves. Call it after `LogRegistry::follow` and before `CoreMoves::follow`.
     pub fn follow(
         &mut self,
         routes: &Routes,
-        book: &mut LogBook,
+        registry: &mut LogRegistry,
         pauses: &mut CoreMoves,
         orders: &mut impl CarriesOrders,
     ) {
         self.stale = false;
-        let targets = self.targets(routes, book);
+        let targets = self.targets(routes, registry);
         self.failures.retain(|id, _| targets.contains_key(id) || self.moves.contains_key(id));
-        for (id, own) in self.moves.iter_mut().filter(|(_, own)| own.step == Step::Copying) {
-            let target = targets.get(id).filter(|(local, to)| (local.core, *to) == (own.core, own.to));
-            if own.failed
+        for (id, moving) in self.moves.iter_mut().filter(|(_, moving)| moving.step == Step::Copying) {
+            let target = targets.get(id).filter(|(local, to)| (local.core, *to) == (moving.core, moving.to));
+            if moving.failed
                 || target.is_none()
-                || !own.logs.keys().all(|key| book.volume_on(*key, own.core).is_some())
+                || !moving.logs.keys().all(|key| registry.volume_on(*key, moving.core).is_some())
             {
-                own.cancel(orders);
-            } else if own.logs.values().all(|progress| progress.ready) && pauses.pause(*id, own.core) {
-                own.logs.keys().for_each(|key| book.finish_transfer(*key, orders));
-                own.step = Step::Finishing;
+                moving.cancel(orders);
+            } else if moving.logs.values().all(|progress| progress.ready) && pauses.pause(*id, moving.core) {
+                moving.logs.keys().for_each(|key| registry.finish_transfer(*key, orders));
+                moving.step = Step::Finishing;
             }
         }
         for (id, (local, to)) in targets {
             let resting = self.failures.get(&id).is_some_and(|failure| failure.retry_at.is_some());
-            let running = self.moves.values().filter(|own| own.step != Step::Cancelled).count();
+            let running = self.moves.values().filter(|moving| moving.step != Step::Cancelled).count();
             if !resting && running < MOVES_MAX && !self.moves.contains_key(&id) {
-                self.moves.extend(Move::start(&local, to, book, orders).map(|own| (id, own)));
+                self.moves.extend(Move::start(&local, to, registry, orders).map(|moving| (id, moving)));
             }
         }
     }
 
     /// Takes a core's report.
-    pub fn report(&mut self, key: ShardKey, report: TransferReport, book: &mut LogBook, now: Tick) {
+    pub fn report(&mut self, key: ShardKey, report: TransferReport, registry: &mut LogRegistry, now: Tick) {
         if let TransferReport::InDoubt(error) = report {
-            book.refuse_in_doubt(key, error);
+            registry.refuse_in_doubt(key, error);
             self.stale = true;
         }
-        let Some((&id, own)) = self.moves.iter_mut().find(|(_, own)| own.logs.contains_key(&key)) else {
+        let Some((&id, moving)) = self.moves.iter_mut().find(|(_, moving)| moving.logs.contains_key(&key))
+        else {
             return;
         };
         let result = match report {
             TransferReport::Progress(progress) => {
-                self.stale |= progress.ready && own.logs.get(&key).is_some_and(|before| !before.ready);
-                own.logs.insert(key, progress);
+                self.stale |= progress.ready && moving.logs.get(&key).is_some_and(|before| !before.ready);
+                moving.logs.insert(key, progress);
                 return;
             }
             TransferReport::InDoubt(_) => return,
             TransferReport::Ended(result) => result,
         };
-        own.logs.remove(&key);
+        moving.logs.remove(&key);
         match result {
-            Ok(()) if own.logs.is_empty() && !own.failed => _ = self.failures.remove(&id),
+            Ok(()) if moving.logs.is_empty() && !moving.failed => _ = self.failures.remove(&id),
             Ok(()) => {}
             Err(error) => {
-                own.failed = true;
-                let first = Failure { shard: own.shard, error: None, count: 0, retry_at: None };
+                moving.failed = true;
+                let first = Failure { shard: moving.shard, error: None, count: 0, retry_at: None };
                 self.failures.entry(id).or_insert(first).add(error, now);
             }
         }
-        self.moves.retain(|_, own| !own.logs.is_empty());
+        self.moves.retain(|_, moving| !moving.logs.is_empty());
         self.stale = true;
     }
 
@@ -145,11 +146,11 @@ impl VolumeMoves {
 
     /// The moves that are running or have failed.
     pub fn progress(&self) -> Vec<MoveProgress> {
-        let running = self.moves.iter().map(|(id, own)| (id, own.shard));
+        let running = self.moves.iter().map(|(id, moving)| (id, moving.shard));
         let shards: BTreeMap<_, _> =
-            running.chain(self.failures.iter().map(|(id, own)| (id, own.shard))).collect();
+            running.chain(self.failures.iter().map(|(id, failure)| (id, failure.shard))).collect();
         let describe = |(id, shard): (&ShardId, ShardRef)| {
-            let logs = || self.moves.get(id).into_iter().flat_map(|own| own.logs.values());
+            let logs = || self.moves.get(id).into_iter().flat_map(|moving| moving.logs.values());
             MoveProgress {
                 shard,
                 copied_bytes: logs().map(|progress| progress.copied_bytes).sum(),
@@ -162,16 +163,17 @@ impl VolumeMoves {
 
     /// The shards that are not wholly on the volume where they belong. Without an order, that is the volume of their
     /// first log: a crash during a move can leave the second one behind.
-    fn targets(&self, routes: &Routes, book: &LogBook) -> BTreeMap<ShardId, (LocalShard, u16)> {
-        let Some(wanted) = self.wanted.as_ref().filter(|_| book.roots().len() > 1) else {
+    fn targets(&self, routes: &Routes, registry: &LogRegistry) -> BTreeMap<ShardId, (LocalShard, u16)> {
+        let Some(wanted) = self.wanted.as_ref().filter(|_| registry.roots().len() > 1) else {
             return BTreeMap::new();
         };
         let target = |local: LocalShard| {
-            let volumes = local.keys.map(|key| book.volume_on(key, local.core));
-            let to = wanted.get(&local.shard).copied().or(volumes[0]).filter(|to| book.takes_logs(*to))?;
+            let volumes = local.keys.map(|key| registry.volume_on(key, local.core));
+            let to =
+                wanted.get(&local.shard).copied().or(volumes[0]).filter(|to| registry.takes_logs(*to))?;
             volumes.iter().flatten().any(|volume| *volume != to).then_some((local.id, (local, to)))
         };
-        book.local_shards(routes).filter_map(target).collect()
+        registry.local_shards(routes).filter_map(target).collect()
     }
 }
 
@@ -186,10 +188,15 @@ impl Failure {
 }
 
 impl Move {
-    fn start(local: &LocalShard, to: u16, book: &LogBook, orders: &mut impl CarriesOrders) -> Option<Move> {
+    fn start(
+        local: &LocalShard,
+        to: u16,
+        registry: &LogRegistry,
+        orders: &mut impl CarriesOrders,
+    ) -> Option<Move> {
         let mut logs = BTreeMap::new();
         for key in local.keys {
-            if let Some(from) = book.volume_on(key, local.core).filter(|from| *from != to) {
+            if let Some(from) = registry.volume_on(key, local.core).filter(|from| *from != to) {
                 orders.order(
                     local.core,
                     LogOrder::Transfer(key, TransferOrder::Start { shard: local.id, from, to }),

@@ -11,8 +11,8 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 use felix_wire::id::CoreId;
 
+use crate::budgets::quota::Quotas;
 use crate::projection::hash::HashState;
-use crate::quota::Quotas;
 
 /// Shortest time between two reports.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
@@ -127,7 +127,7 @@ impl Tenants {
     }
 
     /// Whether some counts are unreported, so that `handle_timeout` must be called.
-    pub fn is_untold(&self) -> bool {
+    pub fn has_unreported(&self) -> bool {
         self.unreported
     }
 
@@ -199,10 +199,10 @@ mod tests {
             }
         }
         assert_eq!(reports, 5);
-        assert!(tenants.is_untold());
+        assert!(tenants.has_unreported());
         tenants.handle_timeout(Tick::ZERO + Duration::from_secs(10));
         let report = tenants.poll_report(CoreId(0)).unwrap();
         assert_eq!(report.rows[1].counts[TenantCount::Shed as usize], 100);
-        assert!(!tenants.is_untold() && last.is_some_and(|l| l.rows[1].counts < report.rows[1].counts));
+        assert!(!tenants.has_unreported() && last.is_some_and(|l| l.rows[1].counts < report.rows[1].counts));
     }
 }

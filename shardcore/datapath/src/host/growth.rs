@@ -1,15 +1,14 @@
-//! Gates the shards of streams that gain shards, and reports their boundaries. Scope: part of [`Hosts`].
+//! Gates the shards of streams that gain shards, and reports their boundaries. Scope: the hosts of one core.
 //! Invariants: a shard has its gate before it serves a write, and reports a boundary only under that gate.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use felix_wire::control::{Boundary, ShardRef};
 
-use super::{Host, Hosts, Machine, Shared};
+use super::{Host, HostMap, Machine, Shared};
+use crate::admin_messages::FromCore;
 use crate::env::Env;
-use crate::id::ShardId;
-use crate::projection::lineage::Inquiry;
-use crate::snapshot::FromCore;
 
 impl Host {
     /// Applies the current routes to an open shard.
@@ -35,17 +34,17 @@ impl Host {
     }
 }
 
-impl Hosts {
-    /// The questions for older shards, each with the shard that asks, for the caller to take.
-    pub fn inquiries(&mut self) -> &mut Vec<(ShardId, Inquiry)> {
-        &mut self.shared.inquiries
-    }
-
+impl Shared {
     /// Reports the boundaries that have become known.
     #[cold]
-    pub(super) fn report_boundaries(&mut self, env: &Env) {
-        self.shared.switching.retain(|id| {
-            let Some((host, route)) = self.all.get_mut(id).zip(env.routes.route(id.stream)) else {
+    pub(super) fn report_boundaries(
+        &mut self,
+        hosts: &mut HostMap,
+        admin: &mut VecDeque<FromCore>,
+        env: &Env,
+    ) {
+        self.switching.retain(|id| {
+            let Some((host, route)) = hosts.get_mut(id).zip(env.routes.route(id.stream)) else {
                 return false;
             };
             let (generation, is_opening) = (host.generation.0, host.is_opening());
@@ -57,7 +56,7 @@ impl Hosts {
             let Some(offset) = records.boundary().filter(|_| !is_opening) else { return true };
             let (shard, shards) =
                 (ShardRef { incarnation: route.incarnation.0, index: id.shard.0 }, growth.routed);
-            self.admin
+            admin
                 .push_back(FromCore::Boundary(*id, Boundary { shard, shards, generation, offset: offset.0 }));
             false
         });

@@ -8,13 +8,17 @@ use felix_logstore::id::ShardKey;
 use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, Offset, ShardIndex};
 
-use super::commit::committed_in;
 use super::memory::CACHE_BYTES_MIN;
-use super::{Grant, Host, Hosts, MEMBERS_SHARD, Machine, Shared};
+use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
+use crate::admin_messages::{FromCore, LogOrder, Owner, StreamRoute, TransferOrder};
 use crate::env::Env;
 use crate::id::{LogRole, Resource, ShardId};
+use crate::logs::commit::committed_in;
+use crate::logs::{Grant, LogAt, LogSource, Logs};
+use crate::maintenance::Event;
 use crate::projection::producer::OwnIds;
 use crate::projection::stream::ring::RingLimits;
+use crate::replication::LocalReplica;
 use crate::shard::Shard;
 use crate::shard::cache::CacheShard;
 use crate::shard::group::GroupShard;
@@ -22,8 +26,6 @@ use crate::shard::instance::Instance;
 use crate::shard::log::{Failure, ShardLog};
 use crate::shard::mail::Ending;
 use crate::shard::standby::Projection;
-use crate::snapshot::{FromCore, LogOrder, Owner, StreamRoute};
-use crate::store::{LogAt, LogSource, Store};
 
 /// An in-memory cache starts at this many offsets per millisecond since 1970: more than it can write in one, and few
 /// enough for a double to hold until 2039.
@@ -61,7 +63,7 @@ impl Hosts {
             }
         }
         self.open_waiting(env);
-        self.share_cache_memory(env);
+        self.shared.share_cache_memory(&mut self.all, env);
     }
 
     /// An unreplicated shard reopens as a replicated one before it moves, and its groups keep their claims through that.
@@ -104,58 +106,74 @@ impl Hosts {
         }
         if matches!(host.machine, Machine::Closed) {
             self.opening.push(id);
-        } else if let Some(at) = host.stream().and_then(|shard| shard.log()) {
-            self.shared.set_retention(at, route);
+        } else if let Some(at) = host.stream().and_then(|shard| shard.log())
+            && let Some(logs) = &mut self.shared.store
+        {
+            logs.set_retention(at, route.log);
         }
     }
 
     /// Carries out an order of the admin thread.
     pub fn apply_order(&mut self, order: LogOrder, env: &Env) {
-        match order {
-            LogOrder::Open { key, volume, source } => {
+        match (order, &mut self.shared.store) {
+            (LogOrder::Copies(orders), _) => self.replicas.order_copies(orders),
+            (LogOrder::VolumeUse(bytes), logs) => {
+                self.tenancy.set_volume_use(bytes);
+                self.tenancy.set_headroom(&self.all, &self.replicas, logs.as_mut(), env);
+            }
+            (LogOrder::Vacate { key }, _) => self.remove_replica(key, Ending::Moved, env),
+            // The core handles moves, and no order names a log before the engines are open.
+            (LogOrder::Move(..), _) | (_, None) => {}
+            (LogOrder::Open { key, volume, source }, Some(logs)) => {
                 self.replicas.wake_owner(key);
-                self.shared.granted.insert(key, Grant { volume, source });
+                logs.grant(key, Grant { volume, source });
             }
-            LogOrder::Refuse { key, why } => {
+            (LogOrder::Refuse { key, why }, Some(logs)) => {
                 self.replicas.wake_owner(key);
-                if let Some(store) = self.store_mut() {
-                    store.refused.insert(key, why);
+                logs.refused.insert(key, why);
+            }
+            (LogOrder::Release { key }, Some(_)) => self.release_log(key, env),
+            (LogOrder::Transfer(key, order), Some(_)) => {
+                let is_finish = matches!(order, TransferOrder::Finish);
+                self.maintain(Event::Transfer(key, order), env);
+                if is_finish {
+                    self.release_log(key, env);
                 }
             }
-            LogOrder::Release { key } => {
-                // If the replica will be on another core, this order arrives before the routes.
-                if let Some((id, _)) = self.store().and_then(|store| store.served_by(store.find(key)?)) {
-                    self.save_unreplicated_claims(id, env);
-                }
-                let grant = self.shared.granted.remove(&key);
-                if let Some(at) = self.withdraw(key, Ending::Moved, env)
-                    && let Some(engine) = self.store_mut().and_then(|store| store.engine(at))
-                {
-                    engine.release(at.log);
-                } else if let Some(Grant { volume, source }) = grant {
-                    self.log_released(key, volume, source, env.now);
-                }
+            (LogOrder::Delete { key, volume, source }, Some(logs)) => {
+                let source = logs.take_grant(key).map_or(source, |grant| grant.source);
+                self.delete_log(key, Grant { volume, source }, env);
             }
-            // The core handles these.
-            LogOrder::Move(..) => {}
-            LogOrder::Transfer(key, order) => self.apply_transfer_order(key, order, env),
-            LogOrder::Copies(orders) => self.replicas.pace.order(orders),
-            LogOrder::VolumeUse(bytes) => self.set_volume_use(bytes, env),
-            LogOrder::Vacate { key } => self.remove_replica(key, Ending::Moved, env),
-            LogOrder::Delete { key, volume, source } => {
-                let source = self.shared.granted.remove(&key).map_or(source, |grant| grant.source);
-                let open = self.withdraw(key, Ending::Deleted, env);
-                let Some(store) = &mut self.shared.store else { return };
-                if open.is_none() && matches!(source, LogSource::New) {
-                    // It was never created.
-                    return self.admin.push_back(FromCore::LogDeleted { key });
-                }
-                if let Some(at) = open.or_else(|| store.bring(volume, key, source, store.whole_config()))
-                    && let Some(engine) = store.engine(at)
-                {
-                    engine.delete(at.log);
-                }
-            }
+        }
+    }
+
+    fn release_log(&mut self, key: ShardKey, env: &Env) {
+        // If the replica will be on another core, this order arrives before the routes.
+        if let Some((id, _)) = self.store().and_then(|logs| logs.served_by(logs.find(key)?)) {
+            self.save_unreplicated_claims(id, env);
+        }
+        let grant = self.store_mut().and_then(|logs| logs.take_grant(key));
+        if let Some(at) = self.withdraw(key, Ending::Moved, env)
+            && let Some(engine) = self.store_mut().and_then(|logs| logs.engine(at))
+        {
+            engine.release(at.log);
+        } else if let Some(grant) = grant {
+            self.maintain(Event::Released(key, grant), env);
+        }
+    }
+
+    /// The grant is used if the log is not open.
+    fn delete_log(&mut self, key: ShardKey, Grant { volume, source }: Grant, env: &Env) {
+        let open = self.withdraw(key, Ending::Deleted, env);
+        let Some(logs) = &mut self.shared.store else { return };
+        if open.is_none() && matches!(source, LogSource::New) {
+            // It was never created.
+            return self.admin.push_back(FromCore::LogDeleted { key });
+        }
+        if let Some(at) = open.or_else(|| logs.bring(volume, key, source, logs.whole_config()))
+            && let Some(engine) = logs.engine(at)
+        {
+            engine.delete(at.log);
         }
     }
 
@@ -175,10 +193,10 @@ impl Hosts {
     pub(super) fn open_waiting(&mut self, env: &Env) -> bool {
         let (waiting, caches) = (self.opening.len(), self.shared.caches);
         self.opening.retain(|id| {
-            self.all.get_mut(id).is_some_and(|host| host.open(Vec::new(), &mut self.shared, env).is_none())
+            self.all.get_mut(id).is_some_and(|host| !host.open(Vec::new(), &mut self.shared, env))
         });
         if self.shared.caches > caches {
-            self.share_cache_memory(env);
+            self.shared.share_cache_memory(&mut self.all, env);
         }
         self.opening.len() < waiting
     }
@@ -186,9 +204,6 @@ impl Hosts {
     /// Closes the machine whose log could not be created. Groups retry on their next request, other machines on a timer.
     pub(super) fn create_failed(&mut self, at: LogAt, env: &Env) {
         // The machine may have closed already, for example because its other log failed first.
-        if let Some(key) = self.shared.creating.remove(&at) {
-            self.shared.granted.insert(key, Grant { volume: at.volume, source: LogSource::New });
-        }
         let Some((id, role)) = self.store().and_then(|store| store.served_by(at)) else { return };
         self.close_log_owner(at, Ending::Moved, env);
         if role.is_vital() {
@@ -207,8 +222,9 @@ impl Hosts {
     /// Stops using a log until new routes arrive, and returns it if it is open here.
     fn withdraw(&mut self, key: ShardKey, why: Ending, env: &Env) -> Option<LogAt> {
         self.remove_replica(key, why, env);
-        let at = self.store()?.find(key)?;
-        self.shared.creating.remove(&at);
+        let logs = self.store_mut()?;
+        let at = logs.find(key)?;
+        logs.end_creation(at);
         self.close_log_owner(at, why, env);
         let needs = |host: &Host| host.logs.contains(&key) && host.log_key(LogRole::Groups) != Some(key);
         self.opening.retain(|id| !self.all.get(id).is_some_and(needs));
@@ -238,9 +254,7 @@ impl Hosts {
             Machine::Closed => {}
         }
         if let Some(slot) = host.replica.take() {
-            let replica = &mut self.replicas.all[slot];
-            (replica.serving, replica.trims) = Default::default();
-            self.replicas.wake(slot);
+            self.replicas.update(slot, LocalReplica::stop_serving);
             for (from, to) in self.confirms.closed(id, &mut shared.out) {
                 self.serve(from, to, env);
             }
@@ -249,37 +263,32 @@ impl Hosts {
 }
 
 impl Host {
-    /// Opens the machine, over the projections of a standby if there are any. Returns `None` while a log is not ready.
-    pub(super) fn open(&mut self, mut warm: Vec<Projection>, shared: &mut Shared, env: &Env) -> Option<()> {
+    /// Opens the machine, over the projections of a standby if there are any. Returns false while a log is not ready.
+    pub(super) fn open(&mut self, mut warm: Vec<Projection>, shared: &mut Shared, env: &Env) -> bool {
         let instance = shared.next_instance(self);
         if self.route.resource == Resource::Cache {
-            self.machine = Machine::Cache(Box::new(self.open_cache(instance, warm, shared, env)?));
+            let Some(cache) = self.open_cache(instance, warm, shared, env) else { return false };
+            self.machine = Machine::Cache(Box::new(cache));
             shared.caches += 1;
-            return Some(());
+            return true;
         }
         let groups = warm.pop_if(|projection| matches!(projection, Projection::Groups(_)));
-        self.machine = Machine::Stream {
-            records: Box::new(self.open_stream(instance, warm.pop(), shared, env)?),
-            groups: None,
-        };
+        let Some(records) = self.open_stream(instance, warm.pop(), shared, env) else { return false };
+        self.machine = Machine::Stream { records: Box::new(records), groups: None };
         shared.streams += 1;
         self.follow_tier(shared, env);
         self.follow_growth(shared, env);
-        let grant = self.log_key(LogRole::Groups).and_then(|key| shared.granted.get(&key));
-        let used = |store: &Store| {
-            store
-                .find(self.logs[1])
-                .and_then(|at| store.log(at))
-                .is_some_and(|log| log.claimed_end() > Offset(0))
-        };
-        if grant.is_some_and(|grant| matches!(grant.source, LogSource::Recovered(_)))
+        let source = self.log_key(LogRole::Groups).and_then(|key| shared.store.as_ref()?.granted(key));
+        let used =
+            |store: &Logs| store.log_by_key(self.logs[1]).is_some_and(|log| log.claimed_end() > Offset(0));
+        if matches!(source, Some(LogSource::Recovered(_)))
             || self.replicated && shared.store.as_ref().is_some_and(used)
         {
             // A refusal is reported to the requests that need the groups.
             let _ = self.open_groups(groups, shared, env);
         }
         self.keep_ids(shared, env);
-        Some(())
+        true
     }
 
     fn open_stream(
@@ -358,37 +367,14 @@ impl Host {
 
     /// A client of a log, once it has nothing in flight. A replica's log is never served without its peers.
     fn open_log(&self, instance: Instance, role: LogRole, shared: &mut Shared) -> Option<ShardLog> {
-        let at = shared.bring_log(self.log_key(role)?, role, &self.route)?;
-        let log = shared.store.as_ref()?.at_rest(at).filter(|log| log.is_replicated() == self.replicated)?;
+        let logs = shared.store.as_mut()?;
+        let at = logs.open_granted(self.log_key(role)?, role, self.route.log)?;
+        let log = logs.at_rest(at).filter(|log| log.is_replicated() == self.replicated)?;
         Some(ShardLog::open(instance, role, at, log, committed_in(log)))
     }
 }
 
 impl Shared {
-    /// Finds a log, or creates or adopts it if it was granted.
-    pub(super) fn bring_log(&mut self, key: ShardKey, role: LogRole, route: &StreamRoute) -> Option<LogAt> {
-        let store = self.store.as_mut()?;
-        store.find(key).or_else(|| {
-            let Grant { volume, source } = self.granted.remove(&key)?;
-            let config =
-                if role == LogRole::Records { store.log_config(route.log?) } else { store.whole_config() };
-            let new = matches!(source, LogSource::New);
-            let at = store.bring(volume, key, source, config)?;
-            self.creating.extend(new.then_some((at, key)));
-            Some(at)
-        })
-    }
-
-    pub(super) fn set_retention(&mut self, at: LogAt, route: &StreamRoute) {
-        let Some(store) = &mut self.store else { return };
-        let config = store.log_config(route.log.unwrap_or_default());
-        if store.log(at).is_some_and(|log| log.config().retention != config.retention)
-            && let Some(engine) = store.engine(at)
-        {
-            engine.configure(at.log, config);
-        }
-    }
-
     fn next_instance(&mut self, host: &Host) -> Instance {
         self.instances += 1;
         Instance { id: host.id, generation: host.generation, number: self.instances }

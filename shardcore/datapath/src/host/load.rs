@@ -11,16 +11,17 @@ use felix_wire::control::{
     Traffic,
 };
 use felix_wire::id::Offset;
-use felix_wire::storage::VolumeSample;
+use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
-use super::faults::Faults;
-use super::{Host, Hosts, Machine};
+use super::{Host, Hosts, Machine, memory};
+use crate::admin::logs::VOLUME_MISSING;
+use crate::admin_messages::StreamRoute;
 use crate::count::load::{CoreSample, ShardWork, Stage, Timings, merge};
 use crate::env::Env;
 use crate::id::ShardId;
+use crate::logs::{Faults, Logs};
+use crate::maintenance::Event;
 use crate::shard::mail::{FromShard, ShardOutput};
-use crate::snapshot::StreamRoute;
-use crate::store::Store;
 
 /// Measuring visits every shard, so an idle core with many shards repeats its last samples for a while.
 const REPEAT_PER_SHARD: Duration = Duration::from_millis(1);
@@ -80,13 +81,14 @@ impl Hosts {
 
     /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
-        self.reload_standbys(env);
-        let mut volumes = self.measure_volumes(env.now);
+        self.replicas.reload_standbys(memory::key_bytes(&self.all), env);
+        let mut volumes = self.store_mut().map(|logs| logs.measure_volumes(env.now)).unwrap_or_default();
+        self.maintain(Event::Measure, env);
         for (index, volume) in volumes.iter_mut().enumerate() {
-            volume.scrub = self.scrub_progress(index, env);
+            volume.scrub = self.jobs.scrub_progress(index);
         }
-        let faults = Faults::new(&self.shared, &self.disk_faults, &volumes, self.cleaner.failing(env.now));
-        let count = self.all.len() + self.replicas.all.len();
+        let faults = Faults::new(self.shared.store.as_ref(), &volumes, self.jobs.uncompacted_logs(env.now));
+        let count = self.all.len() + self.replicas.count();
         let is_idle = self.repeats.is_idle(count) && !self.shared.active && faults.is_healthy;
         let (repeated, mut total) = (self.repeats.repeat(is_idle, env.now), Traffic::default());
         let is_repeat = repeated.is_some();
@@ -100,9 +102,15 @@ impl Hosts {
             shards: shards.len() as u32,
             per_second: per_second(total, elapsed),
             fsync_p99_us: self.collect_disk_timings(),
-            full_pools: self.exhausted_pools(env),
+            full_pools: self.tenancy.exhausted_pools(
+                &self.all,
+                &self.replicas,
+                &self.members,
+                self.store(),
+                env,
+            ),
             key_bytes_max: env.capacity(env.limits.keys_bytes_max).for_one_tenant(),
-            copies: self.replicas.pace.take_sample(elapsed, env.unix_ms),
+            copies: self.replicas.take_copy_sample(elapsed, env.unix_ms),
             lost_ids: self
                 .all
                 .values()
@@ -118,7 +126,7 @@ impl Hosts {
                 .collect(),
             ..CoreLoad::default()
         };
-        let scrub_marks = self.scrub.take_marks();
+        let scrub_marks = self.jobs.take_scrub_marks();
         CoreSample { load, shards, is_repeat, volumes, scrub_marks, timings: self.shared.timings.clone() }
     }
 
@@ -130,12 +138,11 @@ impl Hosts {
         total: &mut Traffic,
         env: &Env,
     ) -> Vec<ShardWork> {
-        let faults = Faults::new(&self.shared, &self.disk_faults, volumes, self.cleaner.failing(env.now));
+        let faults = Faults::new(self.shared.store.as_ref(), volumes, self.jobs.uncompacted_logs(env.now));
         let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
-        let start_of =
-            |key| store.and_then(|store| store.log(store.find(key)?)).map_or(0, |log| log.start().0);
+        let start_of = |key| store.and_then(|store| store.log_by_key(key)).map_or(0, |log| log.start().0);
         for host in self.all.values_mut() {
-            let fault = faults.of_host(host);
+            let fault = host.fault(&faults, store);
             if matches!(host.machine, Machine::Closed) && (host.replicated || fault.is_none()) {
                 continue;
             }
@@ -152,21 +159,24 @@ impl Hosts {
                 sample: ShardSample { fault, volume, start, ..sample },
             });
         }
-        for (_, replica) in &mut self.replicas.all {
-            let work = per_second(std::mem::take(&mut replica.tracked.work), elapsed);
-            if !replica.serving && env.routes.cluster.replicas.contains_key(&replica.id) {
-                let sample = new_sample(replica.id, &replica.stream, work, env);
-                let (fault, volume) =
-                    (faults.of_logs(&replica.route.logs), faults.volume(replica.route.logs[0]));
-                let (size_bytes, start) = (replica.tracked.log_bytes, start_of(replica.route.logs[0]));
-                let blocked = store.is_some_and(|store| store.is_copy_blocked(replica.route.logs[0]));
-                let condition = ShardCondition { readiness: Some(replica.readiness()), ..sample.condition };
-                let sample = ShardSample { size_bytes, fault, volume, start, blocked, condition, ..sample };
-                shards.push(ShardWork { id: replica.id, served: Traffic::default(), sample });
-            }
+        for follower in
+            self.replicas.measure().filter(|follower| env.routes.cluster.replicas.contains_key(&follower.id))
+        {
+            let (id, key) = (follower.id, follower.logs[0]);
+            let sample = new_sample(id, follower.stream, per_second(follower.work, elapsed), env);
+            let sample = ShardSample {
+                size_bytes: follower.log_bytes,
+                fault: faults.of_logs(&follower.logs),
+                volume: faults.volume(key),
+                start: start_of(key),
+                blocked: store.is_some_and(|store| store.is_copy_blocked(key)),
+                condition: ShardCondition { readiness: Some(follower.readiness), ..sample.condition },
+                ..sample
+            };
+            shards.push(ShardWork { id, served: Traffic::default(), sample });
         }
         for work in &mut shards {
-            work.sample.condition.uncompacted_bytes = self.cleaner.behind_bytes(work.id);
+            work.sample.condition.uncompacted_bytes = self.jobs.uncompacted_bytes(work.id);
         }
         shards
     }
@@ -207,9 +217,26 @@ impl Host {
         stalls.collect()
     }
 
+    /// The worst fault of its machine and logs.
+    fn fault(&self, faults: &Faults<'_>, logs: Option<&Logs>) -> Option<ShardFault> {
+        // A stream whose other log was refused has no host, so this can only be the log of its groups.
+        // A missing volume is reported for the whole broker, and most streams never had such a log on it.
+        let refused =
+            |key| logs.and_then(|logs| logs.refused.get(key)).is_some_and(|why| **why != *VOLUME_MISSING);
+        let broken = match &self.machine {
+            _ if self.replicated => None,
+            Machine::Cache(cache) => cache.broken().map(|_| StorageFault::Refused),
+            Machine::Stream { groups: Some(groups), .. } => groups.broken().map(|_| StorageFault::Damaged),
+            _ => self.logs.iter().any(refused).then_some(StorageFault::Damaged),
+        };
+        let volume = || self.logs.first().and_then(|key| faults.volume(*key));
+        let broken = broken.map(|kind| ShardFault { kind, volume: volume() });
+        broken.into_iter().chain(faults.of_logs(&self.logs)).min_by_key(|fault| fault.kind)
+    }
+
     /// Adds what its machine holds to a sample.
-    fn describe(&self, mut sample: ShardSample, store: Option<&Store>) -> ShardSample {
-        let log_of = |key| store?.log(store?.find(key)?);
+    fn describe(&self, mut sample: ShardSample, store: Option<&Logs>) -> ShardSample {
+        let log_of = |key| store?.log_by_key(key);
         let memory_bytes = match &self.machine {
             Machine::Stream { records, groups } => {
                 let log = self.logs.first().copied().and_then(log_of);

@@ -1,35 +1,28 @@
-//! Passes the events of the log engines to the machines that use those logs. Scope: part of [`Hosts`].
+//! Passes the events of the log engines and the tier thread to the machines and jobs that use the logs.
+//! Scope: part of [`Hosts`].
 //! Invariants: a page reaches only the instance that requested it.
-//! Not here: commits (`commit`), the engines (`felix_logstore`), running disk operations (`turn::disks`).
-
-use std::time::Duration;
+//! Not here: what is committed (`logs::commit`), the engines (`felix_logstore`), running disk operations (`turn::disks`).
 
 use felix_logstore::engine::{Event, LogId, ReadError, ReadId, Snapshot};
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
+use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
-use super::tier::ToTier;
+use super::tier::{FromTier, ShardPage, ToTier};
 use super::{Hosts, Machine, Shared};
-use crate::count::counters::Counter;
+use crate::admin_messages::FromCore;
+use crate::count::load::Stage;
 use crate::env::Env;
-use crate::id::LogRole;
+use crate::id::{LogRole, ShardId};
 use crate::logging::log;
+use crate::logs::commit::Committed;
+use crate::logs::history::Checked;
+use crate::logs::{Grant, LogAt, LogSource, Logs, PageFor, PageReader};
+use crate::maintenance::{self, Damage, Scheduler};
 use crate::shard::log::Failure;
-use crate::shard::mail::{Ending, PageLoss};
-use crate::snapshot::FromCore;
-use crate::store::history::Checked;
-use crate::store::{LogAt, LogSource, PageFor, PageReader, REPAIR_HINT, Store};
-
-/// A read error that repeats is logged once in this time.
-const REPEAT_AFTER: Duration = Duration::from_secs(10);
-
-pub(super) struct LoggedError {
-    log: LogAt,
-    loss: PageLoss,
-    at: Tick,
-}
+use crate::shard::mail::{Ending, PageLoss, Served};
 
 /// A change in a log other than a commit.
 #[derive(Clone, Copy)]
@@ -41,40 +34,80 @@ pub(super) enum Change {
 
 impl Hosts {
     /// Takes the log engines, before the first order about a log.
-    pub fn open_store(&mut self, store: Store, now: Tick) {
+    pub fn open_store(&mut self, store: Logs, now: Tick) {
         self.next_retention = now + store.settings().retain_every;
-        self.scrub = super::scrub::Scrub::new(&store, now);
+        self.jobs.open(&store, now);
         self.shared.store = Some(store);
     }
 
     /// Saves snapshots and starts closing all logs.
     pub fn close_store(&mut self) {
-        self.stop_compaction();
-        self.save_snapshots(None);
-        self.save_keys_at_shutdown();
+        self.close_jobs();
         if let Some(store) = &mut self.shared.store {
-            self.replicas.standbys().for_each(|standby| _ = standby.save_snapshot(None, store));
-            self.replicas.closed = true;
+            self.replicas.close(store);
             store.close();
         }
     }
 
     /// The log engines, once recovery has ended.
-    pub fn store(&self) -> Option<&Store> {
+    pub fn store(&self) -> Option<&Logs> {
         self.shared.store.as_ref()
     }
 
     /// The log engines, for running their disk operations.
-    pub fn store_mut(&mut self) -> Option<&mut Store> {
+    pub fn store_mut(&mut self) -> Option<&mut Logs> {
         self.shared.store.as_mut()
+    }
+
+    /// The next message for the tier thread.
+    #[inline]
+    pub fn poll_tier(&mut self) -> Option<ToTier> {
+        let shared = &mut self.shared;
+        shared.to_tier.pop_front().or_else(|| shared.store.as_mut()?.poll_remote_read().map(ToTier::Read))
+    }
+
+    /// Takes a message from the tier thread.
+    pub fn handle_tier(&mut self, message: FromTier, env: &Env) {
+        match message {
+            FromTier::Summary { session, shard, summary, holes } => {
+                if let Some((host, logs)) = self.all.get_mut(&shard).zip(self.shared.store.as_mut())
+                    && let Some(at) = host.take_summary(session, summary, holes, logs)
+                {
+                    let start = logs.local_start(at);
+                    self.log_changed(at, Change::Start(start), env);
+                    if let Some(host) = self.all.get_mut(&shard) {
+                        host.tend_tier(&self.replicas, &mut self.shared, env);
+                    }
+                }
+            }
+            FromTier::Page { token, page } => {
+                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
+                    self.deliver_page(reader, page.as_deref(), env);
+                }
+            }
+            FromTier::State { token, snapshot } => {
+                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
+                    self.deliver_snapshot(reader, snapshot.as_ref(), env);
+                }
+            }
+            FromTier::Read { token, shard, offsets } => {
+                let served = match self.all.get_mut(&shard).zip(self.shared.store.as_mut()) {
+                    Some((host, logs)) => host.read_for_tier(token, offsets, &self.replicas, logs),
+                    None => Served::Now(None),
+                };
+                if let Served::Now(page) = served {
+                    self.shared.to_tier.push_back(ToTier::Page { token, page });
+                }
+            }
+        }
     }
 
     pub(super) fn run_logs(&mut self, env: &Env) {
         let Some(store) = self.store_mut() else { return };
         store.poll(env.now);
-        while let Some((volume, event)) = self.store_mut().and_then(Store::poll_event) {
+        while let Some((volume, event)) = self.store_mut().and_then(Logs::poll_event) {
             if let Event::ReadFailed { log, read, ref error } = event
-                && self.start_repair(LogAt { volume, log }, read, error, env).is_some()
+                && self.start_repair(LogAt { volume, log }, read, error, env)
             {
                 continue;
             }
@@ -103,32 +136,36 @@ impl Hosts {
 
     fn handle_event(&mut self, volume: u16, event: Event, env: &Env) {
         let at = |log: LogId| LogAt { volume, log };
+        let Some(logs) = &mut self.shared.store else { return };
         match event {
-            Event::Settled { log, end } => self.log_settled(at(log), end, env),
+            Event::Settled { log, end } => {
+                if !self.replicas.has_log(at(log)) || planted::is(Defect::LeaderCommitsAlone) {
+                    let committed = logs.committed_alone(at(log), end);
+                    self.log_committed(at(log), committed, env);
+                }
+            }
             Event::Room { log } => self.log_changed(at(log), Change::Room, env),
             Event::StartMoved { log, start } => self.log_changed(at(log), Change::Start(start), env),
             Event::Stopped { log, reason, unknown_from } => {
-                self.disk_faults.failed_volumes.insert(volume);
-                log!(ERROR, %reason, %unknown_from, key = %self.key_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
+                logs.note_stopped(volume);
+                log!(ERROR, %reason, %unknown_from, key = %logs.name_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
                 self.log_changed(at(log), Change::Stopped, env);
             }
-            Event::Page { read, batches, .. } => {
-                match self.store_mut().map(|store| store.check_page(read, &batches)) {
-                    Some(Checked::Local(batches)) => self.page_read(read, Ok(batches), env),
-                    Some(Checked::Unknown) => self.page_read(read, Err(&PageLoss::Offline), env),
-                    Some(Checked::Diverted) | None => {}
-                }
-            }
-            Event::ReadFailed { read, error: ReadError::TooOld { .. }, .. }
-                if self.store_mut().is_some_and(|store| store.divert(read)) => {}
+            Event::Page { read, batches, .. } => match logs.check_page(read, &batches) {
+                Checked::Local(batches) => self.page_read(read, Ok(batches), env),
+                Checked::Unknown => self.page_read(read, Err(&PageLoss::Offline), env),
+                Checked::Diverted => {}
+            },
+            Event::ReadFailed { read, error: ReadError::TooOld { .. }, .. } if logs.divert(read) => {}
             Event::ReadFailed { log, read, error } => self.handle_read_error(at(log), read, &error, env),
             Event::Snapshot { read, snapshot, .. } => {
-                if let Some(page) = self.store_mut().and_then(|store| store.take_read(read)) {
+                if let Some(page) = logs.take_read(read) {
                     self.deliver_snapshot(page, snapshot.as_deref(), env);
                 }
             }
             Event::CreateFailed { log, error } => {
-                self.disk_trouble(env.now, volume, "cannot create a log; retrying", error);
+                logs.report_trouble(env.now, volume, "cannot create a log; retrying", error);
+                logs.create_failed(at(log));
                 self.create_failed(at(log), env);
             }
             Event::Deleted { log, key } => {
@@ -137,28 +174,26 @@ impl Hosts {
             }
             Event::Released { log, machine } => {
                 self.close_log_owner(at(log), Ending::Moved, env);
-                self.log_released(machine.key(), volume, LogSource::Moved(machine), env.now);
+                let (key, source) = (machine.key(), LogSource::Moved(machine));
+                self.maintain(maintenance::Event::Released(key, Grant { volume, source }), env);
             }
-            Event::Verified { log, verified } => self.log_verified(at(log), &verified, env),
+            Event::Verified { log, verified } => {
+                self.maintain(maintenance::Event::Verified { at: at(log), verified: &verified }, env)
+            }
             Event::Transferred { key, result } => {
-                if let Some(job) = self.transfers.get_mut(&key) {
-                    job.transfer.complete(result, env.now);
-                }
+                self.maintain(maintenance::Event::Transferred { key, result }, env)
             }
-            Event::Rewritten { log, result } if self.repairs.is_rewriting(at(log)) => {
-                self.rewrite_wrote(at(log), result, env);
+            Event::Rewritten { log, result } => {
+                self.maintain(maintenance::Event::Rewritten { at: at(log), result }, env)
             }
-            Event::Rewritten { result, .. } => self.cleaner_wrote(volume, result, env),
             Event::Space { writes } => {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })
             }
             Event::Unanswered { kind, count, oldest } => {
                 log!(ERROR, volume, kind, count, oldest_s = oldest.as_secs(), "the disk is not responding");
             }
-            Event::DiskTrouble { what, error } => self.disk_trouble(env.now, volume, what, error),
-            Event::Created { log } => {
-                self.shared.creating.remove(&at(log));
-            }
+            Event::DiskTrouble { what, error } => logs.report_trouble(env.now, volume, what, error),
+            Event::Created { log } => logs.end_creation(at(log)),
             Event::Closed
             | Event::Synced { .. }
             | Event::Saved { .. }
@@ -167,10 +202,78 @@ impl Hosts {
         }
     }
 
+    /// Starts a repair if a read has failed on damage. Returns whether that also takes care of the reader.
+    fn start_repair(&mut self, at: LogAt, read: ReadId, error: &ReadError, env: &Env) -> bool {
+        let Some(damage) = self.damage_of(at, error).filter(|_| env.routes.cluster.batch_repair) else {
+            return false;
+        };
+        let offsets = damage.offsets.clone();
+        self.note_damage(damage, env);
+        match self.store().and_then(|logs| logs.reader_of(read)) {
+            // Compaction reads each record twice, and two members' copies of a compacted range can differ.
+            Some(PageReader::Loan { .. } | PageReader::Cleaner { .. }) => return false,
+            Some(PageReader::Scrub { .. }) => {
+                let loss = PageLoss::Damaged { from: offsets.start, next: offsets.end };
+                self.read_failed(at, loss, env);
+                self.page_read(read, Err(&loss), env);
+            }
+            _ if self.replicas.has_other_members(at)
+                && self
+                    .shared
+                    .store
+                    .as_mut()
+                    .is_some_and(|logs| self.replicas.borrow(at, read, offsets, logs, env)) => {}
+            _ => return false,
+        }
+        if let Some(logs) = &mut self.shared.store {
+            logs.report_read_error(at, error, self.replicas.has_log(at), &env.counters, env.now);
+        }
+        true
+    }
+
+    /// The damage that a failed read shows, if a repair could help.
+    fn damage_of(&self, at: LogAt, error: &ReadError) -> Option<Damage> {
+        match *error {
+            ReadError::Damaged { segment, from, next, .. } => {
+                Some(Damage { at, segment, offsets: from..next })
+            }
+            // A bad sector fails the whole read, so it could be anywhere in the segment.
+            ReadError::Disk { segment, error: DiskError::Io { .. } }
+                if self.replicas.has_other_members(at) =>
+            {
+                Some(Damage { at, segment, offsets: self.store()?.log(at)?.offsets_of(segment)? })
+            }
+            _ => None,
+        }
+    }
+
+    /// Has a segment repaired, if its log is replicated or tiered.
+    pub(super) fn note_damage(&mut self, damage: Damage, env: &Env) {
+        let is_tiered =
+            |logs: &Logs| logs.history(damage.at).is_some() && logs.served_by(damage.at).is_some();
+        if self.replicas.has_log(damage.at) || self.store().is_some_and(is_tiered) {
+            self.maintain(maintenance::Event::Damaged(damage), env);
+        }
+    }
+
+    /// Remembers a failed read, and has a log searched after its first damage.
+    pub(super) fn read_failed(&mut self, at: LogAt, loss: PageLoss, env: &Env) {
+        let Some(logs) = &mut self.shared.store else { return };
+        match loss {
+            // A replica reports its own damage.
+            PageLoss::Damaged { next, .. } if !self.replicas.has_log(at) && logs.note_damaged(at, next) => {
+                self.maintain(maintenance::Event::Suspect(at), env);
+            }
+            PageLoss::Unreadable => logs.note_unreadable(at, env.now),
+            _ => {}
+        }
+    }
+
     /// Fails a read, unless the object store has the damaged records or may have them.
     fn handle_read_error(&mut self, at: LogAt, read: ReadId, error: &ReadError, env: &Env) {
-        let loss = self.report_read_error(at, error, env);
-        self.read_failed(at, loss, env.now);
+        let Some(logs) = &mut self.shared.store else { return };
+        let loss = logs.report_read_error(at, error, self.replicas.has_log(at), &env.counters, env.now);
+        self.read_failed(at, loss, env);
         if let PageLoss::Damaged { next, .. } = loss {
             if !env.routes.cluster.batch_repair {
                 self.replica_damaged(at, env);
@@ -183,6 +286,30 @@ impl Hosts {
             }
         }
         self.page_read(read, Err(&loss), env);
+    }
+
+    /// Passes a commit to the machine that uses the log.
+    pub(super) fn log_committed(&mut self, at: LogAt, committed: Committed, env: &Env) {
+        self.with_log_owner(at, |machine, role, shared| match machine {
+            Machine::Stream { groups: Some(groups), .. } if role == LogRole::Groups => {
+                shared.groups(groups, env, |groups, cx| groups.committed(committed, cx));
+            }
+            Machine::Stream { records, groups } => {
+                if shared.timings.is_due(Stage::Commit)
+                    && let Some(since) = records.waiting_since(committed)
+                {
+                    shared.timings.add(Stage::Commit, env.now.saturating_since(since));
+                }
+                shared.stream(records, env, |records, cx| records.committed(committed, cx));
+                if let Some(groups) = groups {
+                    shared.groups(groups, env, |groups, cx| groups.shard_ends(records.records_end(), cx));
+                }
+            }
+            Machine::Cache(cache) => {
+                shared.cache(cache, env, |cache, cx| cache.committed(role, committed, cx))
+            }
+            Machine::Closed => {}
+        });
     }
 
     pub(super) fn log_changed(&mut self, at: LogAt, change: Change, env: &Env) {
@@ -221,10 +348,12 @@ impl Hosts {
     }
 
     pub(super) fn deliver_snapshot(&mut self, page: PageFor, snapshot: Option<&Snapshot>, env: &Env) {
-        if let Some((standby, store)) = self.replicas.standby(&page).zip(self.shared.store.as_mut()) {
-            return standby.snapshot_loaded(page, snapshot, store);
-        }
         match self.all.get_mut(&page.shard).map(|host| &mut host.machine) {
+            _ if matches!(page.reader, PageReader::Standby(_)) => {
+                if let Some((standby, logs)) = self.replicas.standby(&page).zip(self.shared.store.as_mut()) {
+                    standby.snapshot_loaded(page, snapshot, logs);
+                }
+            }
             Some(Machine::Stream { records, .. }) if records.instance().number == page.life => {
                 self.shared.stream(records, env, |shard, cx| shard.snapshot_loaded(page, snapshot, cx));
             }
@@ -241,18 +370,31 @@ impl Hosts {
                 let page = Some(self.page_for_tier(page.shard, read));
                 self.shared.to_tier.push_back(ToTier::Page { token, page });
             }
-            PageReader::Cleaner { volume } => self.cleaner_page(volume, read, env),
-            PageReader::Scrub { volume } => self.scrub.page_read(volume, read),
-            PageReader::Loan { slot } => _ = self.loan_read(slot, read, env),
-            PageReader::Rewrite(at) => _ = self.rewrite_read(at, read.unwrap_or_default(), env),
+            PageReader::Loan { slot } => {
+                self.repair(env, |replicas, logs| replicas.loan_read(slot, read, logs, env))
+            }
+            PageReader::Standby(_) => {
+                self.replicas.standby(&page).into_iter().for_each(|standby| standby.page_read(read))
+            }
+            reader if Scheduler::is_reader(reader) => {
+                self.maintain(maintenance::Event::Page { reader, read }, env)
+            }
             _ => self.deliver_to_projection(page, read, env),
         }
     }
 
-    fn deliver_to_projection(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
-        if let Some(standby) = self.replicas.standby(&page) {
-            return standby.page_read(read);
+    /// What a read for the tier thread has returned.
+    fn page_for_tier(&mut self, id: ShardId, read: Result<&[Batch], &PageLoss>) -> ShardPage {
+        if let Err(&PageLoss::Damaged { from, next }) = read
+            && let Some((host, logs)) = self.all.get_mut(&id).zip(self.shared.store.as_ref())
+            && let Some(segment) = host.segment_at(from, logs)
+        {
+            return ShardPage::Damaged { offsets: from..next, segment };
         }
+        ShardPage::Batches(read.map(<[Batch]>::to_vec).map_err(|loss| *loss))
+    }
+
+    fn deliver_to_projection(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
         let Some(host) = self.all.get_mut(&page.shard) else { return };
         match &mut host.machine {
             Machine::Stream { records, .. } if records.instance().number == page.life => {
@@ -266,54 +408,21 @@ impl Hosts {
                 });
             }
             Machine::Cache(cache) if cache.instance().number == page.life => {
+                if let PageReader::Compact = page.reader {
+                    let metrics = self.shared.cache(cache, env, |cache, cx| {
+                        cache.compact_page(page.from, read, cx);
+                        cache.take_compaction_metrics(LogRole::Cache)
+                    });
+                    return self.maintain(maintenance::Event::StateCopied(metrics), env);
+                }
                 self.shared.cache(cache, env, |cache, cx| match page.reader {
                     PageReader::Replay(role) => cache.replay_page(role, read, cx),
                     PageReader::Value { slot } => cache.value_page(slot, read, cx),
                     PageReader::Watch { watch, until } => cache.watch_page(watch, until, read, cx),
-                    _ => {
-                        cache.compact_page(page.from, read, cx);
-                        self.compaction.page_copied(cache.take_shortened(LogRole::Cache), env);
-                    }
+                    _ => {}
                 });
             }
             _ => {}
         }
-    }
-
-    pub(super) fn report_read_error(&mut self, log: LogAt, error: &ReadError, env: &Env) -> PageLoss {
-        let loss = match error {
-            ReadError::TooOld { start } => return PageLoss::TooOld(*start),
-            ReadError::Damaged { from, next, .. } => PageLoss::Damaged { from: *from, next: *next },
-            _ => PageLoss::Unreadable,
-        };
-        env.counters.add(Counter::LogReadErrors, 1);
-        let repeats =
-            |last: &LoggedError| last.log == log && last.loss == loss && env.now < last.at + REPEAT_AFTER;
-        if !self.read_error.as_ref().is_some_and(repeats) {
-            self.read_error = Some(LoggedError { log, loss, at: env.now });
-            let hint = if self.replicas.by_log.contains_key(&log) {
-                "see `felix cluster health`"
-            } else {
-                REPAIR_HINT
-            };
-            log!(ERROR, %error, key = %self.key_of(log), "a range of a log cannot be read; if this persists, {hint}");
-        }
-        loss
-    }
-
-    fn disk_trouble(&mut self, now: Tick, volume: u16, what: &str, error: DiskError) {
-        let hint = match error {
-            DiskError::Missing => "; was the volume's directory moved, or its drive unmounted?",
-            DiskError::TooManyFiles => "; raise `ulimit -n`, or LimitNOFILE under systemd",
-            _ => "",
-        };
-        if self.store_mut().is_none_or(|store| store.note_trouble(now, volume, error)) {
-            log!(ERROR, volume, %error, "disk trouble: {what}{hint}");
-        }
-    }
-
-    pub(super) fn key_of(&self, at: LogAt) -> String {
-        let log = self.store().and_then(|store| store.log(at));
-        log.map_or_else(String::new, |log| log.key().to_string())
     }
 }

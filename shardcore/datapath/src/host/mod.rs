@@ -1,36 +1,25 @@
 //! The shards of one core, one host each. Sans-io. Scope: one [`Hosts`] per core.
-//! Owns: the hosts, their logs, their memory budgets, and the members of consumer groups.
-//! Invariants: `serve` alone decides that a shard may serve a request, and `commit` alone that a write is committed.
-//! Not here: what a request does (`shard`), who sent it (`turn`).
+//! Owns: the hosts, their memory budgets, and the members of consumer groups. It joins them to the logs, replicas and jobs.
+//! Invariants: `serve` alone decides that a shard may serve a request, and `logs::commit` alone that a write is committed.
+//! Not here: what a request does (`shard`), who sent it (`turn`), the state of logs (`logs`), replicas (`replication`) and
+//! background jobs (`maintenance`).
 
-mod cleaner;
-mod commit;
-mod compaction;
-mod confirm;
-mod copies;
+mod core_move;
 mod dedup;
-mod faults;
-mod figures;
 mod growth;
 #[cfg(any(test, feature = "sim"))]
 mod inspect;
+mod jobs;
 mod lifecycle;
 mod load;
 mod logs;
 mod memory;
-mod repair;
-mod replica;
-mod replicas;
 mod replicate;
-mod scrub;
 mod serve;
-mod snapshots;
-mod standbys;
 pub mod tenants;
 pub mod tier;
 mod timers;
-mod transfers;
-mod transit;
+mod views;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -40,26 +29,26 @@ use felix_runtime::clock::Tick;
 use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, ShardIndex};
 
+use crate::admin_messages::{FromCore, StreamRoute};
 use crate::count::load::Timings;
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
+use crate::logs::Logs;
+use crate::maintenance::{self, Scheduler};
 use crate::projection::hash::Map;
 use crate::projection::lineage::Inquiry;
+use crate::replication::Replicas;
+use crate::replication::confirm::Confirms;
+#[cfg(any(test, feature = "sim"))]
+pub use crate::replication::steps::ReplicaStep;
 use crate::shard::cache::CacheShard;
 use crate::shard::group::GroupShard;
 use crate::shard::instance::Instance;
-use crate::shard::membership::{LeaseAnswer, Leases};
+use crate::shard::membership::{Leases, MemberReply};
 use crate::shard::{Outputs, Shard, ShardCx};
-use crate::snapshot::{FromCore, StreamRoute};
-use crate::store::{LogAt, LogSource, Store};
-use compaction::Compaction;
-use confirm::Confirms;
-#[cfg(any(test, feature = "sim"))]
-pub use inspect::ReplicaStep;
-use logs::LoggedError;
+pub use core_move::{Packing, Parcel};
 use memory::Rings;
-use replicas::Replicas;
-pub use transit::{Packing, Parcel};
+pub use views::routed_view;
 
 /// One shard that the routes assign to this core, at one generation.
 struct Host {
@@ -92,10 +81,12 @@ enum Machine {
     Cache(Box<CacheShard>),
 }
 
+type HostMap = Map<ShardId, Host>;
+
 /// All shards and replicas of one core.
 #[derive(Default)]
 pub struct Hosts {
-    all: Map<ShardId, Host>,
+    all: HostMap,
     shared: Shared,
     /// Followers have a replica but no host.
     replicas: Replicas,
@@ -105,26 +96,17 @@ pub struct Hosts {
     retrying: Vec<ShardId>,
     /// Group members of the streams whose shard 0 is here.
     members: Leases,
-    compaction: Compaction,
-    cleaner: cleaner::Cleaner,
-    repairs: repair::Repairs,
-    saves: snapshots::Saves,
-    scrub: scrub::Scrub,
+    jobs: Scheduler,
     next_retention: Tick,
     /// The bytes written to segments when retention last ran.
     retained_at_bytes: u64,
-    figures_at: Option<Tick>,
+    metrics_at: Option<Tick>,
     next_idle_sweep: Tick,
     repeats: load::Repeats,
-    /// The last read error that was logged.
-    read_error: Option<LoggedError>,
-    disk_faults: faults::DiskFaults,
     tenancy: tenants::Tenancy,
     admin: VecDeque<FromCore>,
     /// Shards that are moving between cores. The routes open none of them.
     frozen: BTreeSet<ShardId>,
-    /// Logs that are moving to another volume.
-    transfers: BTreeMap<ShardKey, transfers::Job>,
 }
 
 /// What the machines of a core share. Every call into a machine goes through it, which keeps the budgets and the lists of
@@ -132,11 +114,7 @@ pub struct Hosts {
 #[derive(Default)]
 struct Shared {
     /// Present once recovery has ended.
-    store: Option<Store>,
-    /// Logs that this core may open.
-    granted: BTreeMap<ShardKey, Grant>,
-    /// New logs whose creation may still fail.
-    creating: BTreeMap<LogAt, ShardKey>,
+    store: Option<Logs>,
     out: Outputs,
     rings: Rings,
     /// A machine has run since the last sweep.
@@ -163,34 +141,24 @@ struct Shared {
     retention_ms: u64,
 }
 
-/// The admin thread's permission to open a log.
-struct Grant {
-    volume: u16,
-    source: LogSource,
-}
-
 impl Hosts {
     /// Runs the logs, due timers and background work. Returns whether a shard opened.
     pub fn run(&mut self, env: &Env) -> bool {
-        self.count_client_work(env);
+        self.replicas.count_client_work(env);
         let mut opened = self.run_replicas(env);
         self.run_logs(env);
-        self.run_repairs(env);
-        self.run_scrub(env);
-        self.run_transfers(env);
+        if self.replicas.take_repairs_due(env.now) {
+            self.repair(env, |replicas, logs| replicas.run_searches(logs, env));
+        }
         opened |= self.open_waiting(env);
         self.run_timers(env);
         self.run_caches(env);
-        self.run_compaction(env);
-        if !self.saves.is_idle() {
-            self.run_saves(env);
-        }
-        if !self.cleaner.is_idle() {
-            self.run_cleaner(env);
+        if self.jobs.is_due(env.now) {
+            self.maintain(maintenance::Event::Timeout, env);
         }
         opened |= self.run_replicas(env);
         if !self.shared.switching.is_empty() {
-            self.report_boundaries(env);
+            self.shared.report_boundaries(&mut self.all, &mut self.admin, env);
         }
         opened
     }
@@ -217,17 +185,34 @@ impl Hosts {
         &mut self.shared.out
     }
 
+    /// The questions for older shards, each with the shard that asks, for the caller to take.
+    pub fn inquiries(&mut self) -> &mut Vec<(ShardId, Inquiry)> {
+        &mut self.shared.inquiries
+    }
+
+    /// Frees ring memory for bounced senders. The next flush wakes them.
+    pub fn retry_starved(&mut self, env: &Env) {
+        self.shared.retry_starved(&mut self.all, env);
+    }
+
+    /// Takes this core's part of each storage quota.
+    pub fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) {
+        self.shared.active |= self.tenancy.set_stored_max(limits);
+    }
+
+    /// What counts toward the tenant's storage quota on this core.
+    pub fn stored_bytes(&self, tenant: &str) -> u64 {
+        self.tenancy.stored_bytes(tenant)
+    }
+
     /// The next message for the admin thread.
     pub fn poll_admin(&mut self) -> Option<FromCore> {
-        let reports = &mut self.replicas.reports;
-        self.admin
-            .pop_front()
-            .or_else(|| (!reports.is_empty()).then(|| FromCore::Replicas(std::mem::take(reports))))
+        self.admin.pop_front().or_else(|| self.replicas.poll_reports().map(FromCore::Replicas))
     }
 
     /// Whether the next turn has work to do at once.
     pub fn has_work(&self) -> bool {
-        self.store().is_some_and(Store::is_asked)
+        self.store().is_some_and(Logs::is_due)
             || self.replicas.has_work()
             || !self.shared.busy.is_empty()
             || !self.shared.dirty.is_empty()
@@ -241,18 +226,13 @@ impl Hosts {
 
     /// When `run` is due if nothing arrives.
     pub fn next_timeout(&self) -> Option<Tick> {
-        let store = self.store().and_then(Store::next_timeout);
+        let store = self.store().and_then(Logs::next_timeout);
         [
             store,
             self.shared.groups_due,
             self.members.next_deadline(),
-            self.compaction.due(),
-            self.cleaner.due(),
-            self.repairs.due(),
-            self.saves.due(),
-            self.scrub.due(),
+            self.jobs.next_timeout(),
             self.replicas.next_timeout(),
-            self.next_transfer_timeout(),
         ]
         .into_iter()
         .flatten()
@@ -281,10 +261,10 @@ impl Hosts {
         }
     }
 
-    fn with_members(&mut self, call: impl FnOnce(&mut Leases, &mut Vec<LeaseAnswer>)) {
-        let mut answers = Vec::new();
-        call(&mut self.members, &mut answers);
-        for LeaseAnswer { stream, asker, reply } in answers {
+    fn with_members(&mut self, call: impl FnOnce(&mut Leases, &mut Vec<MemberReply>)) {
+        let mut replies = Vec::new();
+        call(&mut self.members, &mut replies);
+        for MemberReply { stream, asker, reply } in replies {
             let id = ShardId { stream, shard: MEMBERS_SHARD };
             let generation = self.all.get(&id).map_or(Generation(0), |host| host.generation);
             Instance { id, generation, number: 0 }.reply(asker, reply, &mut self.shared.out);
@@ -367,7 +347,7 @@ impl Shared {
         cache.set_clock_skew(env.timeline.skew_ms());
         let result = call(cache, &mut cx);
         if cache.is_watch_ready() {
-            cache.tell_watches(&mut cx);
+            cache.notify_watches(&mut cx);
         }
         if (cache.has_pages() || cache.is_collecting()) && !self.busy.contains(&cache.instance().id) {
             self.busy.push(cache.instance().id);

@@ -4,27 +4,27 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use felix_replica::Replica;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::client::{KeyRequest, Records, WriteTag};
 use felix_wire::id::{CoreId, Generation, Offset};
 
-use super::confirm::Unconfirmed;
+use super::tenants::admits_members;
 use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
 use crate::access::Granted;
 use crate::count::load::request_work;
 use crate::env::Env;
 use crate::id::{Recipient, Requester, ShardId};
+use crate::logs::NotWritten;
 use crate::projection::cache::Condition;
 use crate::projection::group::GroupRefused;
+use crate::replication::confirm::Unconfirmed;
 use crate::route::Place;
 use crate::shard::Shard;
 use crate::shard::cache::watch::{WatchNo, WatchReply, WatchRequest};
 use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
-use crate::shard::mail::{Bounce, FromShard, LanePos, Served, ShardInput, ShardOutput, ToShard};
+use crate::shard::mail::{Bounce, FromShard, QueuePosition, Served, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Fetch, GroupWhat, Reply, Request, RequestRefused, StreamRequest};
-use crate::store::NotWritten;
 
 /// The machine that a request needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -83,7 +83,7 @@ impl Hosts {
     /// Handles a message from core `from`, which may be this core. Replies appear in `outputs`.
     #[inline]
     pub fn handle(&mut self, from: CoreId, to: ToShard, env: &Env) {
-        if self.replicas.all.is_empty() || planted::is(Defect::ReadNotConfirmed) {
+        if self.replicas.count() == 0 || planted::is(Defect::ReadNotConfirmed) {
             self.serve(from, to, env)
         } else {
             self.serve_confirmed(from, to, env)
@@ -95,7 +95,7 @@ impl Hosts {
         let (id, queued) = (to.shard, self.shared.out.len());
         let host = self.all.get(&id).filter(|host| host.generation == to.generation);
         let Some(slot) = host.and_then(|host| host.replica) else { return self.serve(from, to, env) };
-        let paused = self.replicas.all[slot].protocol.as_ref().is_some_and(Replica::is_paused);
+        let paused = self.replicas.get(slot).is_paused();
         match &to.what {
             // The sender retries, and finds the successor.
             ShardInput::Publish { .. } | ShardInput::Ask { .. } if paused => {
@@ -152,10 +152,8 @@ impl Hosts {
     }
 
     fn confirm(&mut self, slot: usize, what: Unconfirmed, env: &Env) {
-        let replica = &mut self.replicas.all[slot];
-        let round = replica.protocol.as_mut().and_then(|protocol| protocol.confirm(env.steady_ms));
-        self.confirms.push(replica.id, round.expect("a machine is open only while its replica serves"), what);
-        self.replicas.wake(slot);
+        let round = self.replicas.confirm(slot, env);
+        self.confirms.push(self.replicas.get(slot).id(), round, what);
     }
 
     /// Admits a message and passes it to its machine.
@@ -164,6 +162,14 @@ impl Hosts {
         let needs = match &input {
             ShardInput::Cancel { token } => {
                 return self.cancel(id, Requester { core: from, token: *token }, env);
+            }
+            &ShardInput::Ask { token, ask: Request::Stream(ref request) }
+                if matches!(**request, StreamRequest::Inspect)
+                    && let Some(host) = self.all.get(&id).filter(|host| host.generation == generation)
+                    && let Some(view) = host.view(id, &self.replicas, &env.routes.cluster) =>
+            {
+                let what = ShardOutput::Answered { token, reply: Reply::Inspected(Box::new(view)) };
+                return self.shared.out.push((from, FromShard { shard: id, generation, what }));
             }
             ShardInput::Ask { ask: Request::Stream(_), .. } => Needs::Stream,
             ShardInput::Ask { ask: Request::Lease(_), .. } => Needs::Members,
@@ -187,9 +193,9 @@ impl Hosts {
                 shared.rings.note_starved(shard);
             }
             (Admission::Stream(_), ShardInput::Ask { token, ask: Request::Lease(request) }) => {
-                self.members.set_full(!self.admits_members(id.stream, env));
+                self.members.set_full(!admits_members(&self.members, id.stream, env));
                 self.with_members(|members, out| {
-                    members.ask(requester(token), (id.stream, *request), env.now, out)
+                    members.handle_request(requester(token), (id.stream, *request), env.now, out)
                 });
             }
             (Admission::Stream(shard), input) => {
@@ -234,7 +240,7 @@ impl Hosts {
     pub fn append_now(
         &mut self,
         place: &Place,
-        run: Range<LanePos>,
+        run: Range<QueuePosition>,
         records: Records,
         env: &Env,
     ) -> Served<Offset, Records> {

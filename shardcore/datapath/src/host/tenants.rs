@@ -1,7 +1,7 @@
-//! Keeps one tenant's shards from exhausting the key memory, group memory and volumes of a core. Scope: part of [`Hosts`].
+//! Keeps one tenant's shards from exhausting the key memory, group memory and volumes of a core. Scope: one per core.
 //! Invariants: state that is already stored is always loaded; a tenant at a memory limit or quota can still read, delete and
 //! acknowledge.
-//! Not here: the rule (`shares`), connections and readers (`turn`), dividing a storage quota (the control plane).
+//! Not here: the rule (`budgets::shares`), connections and readers (`turn`), dividing a storage quota (the control plane).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,15 @@ use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
 use felix_wire::control::{KAFKA_NAMESPACE, Pool, PoolUse};
 
-use super::{Host, Hosts, Machine};
+use super::{Host, HostMap, Machine};
+use crate::admin_messages::LogUse;
 use crate::budgets::Budget;
+use crate::budgets::shares::{Capacity, HELD_PER_FREE, Holdings};
 use crate::env::Env;
 use crate::id::StreamUid;
-use crate::shard::membership;
-use crate::shares::{Capacity, HELD_PER_FREE, Holdings};
-use crate::snapshot::LogUse;
+use crate::logs::Logs;
+use crate::replication::Replicas;
+use crate::shard::membership::{self, Leases};
 
 /// How often groups and logs are added up, which visits all of them.
 const ADD_UP_EVERY: Duration = Duration::from_millis(250);
@@ -28,8 +30,6 @@ pub const HEADROOM_MAX: u64 = 4;
 /// What the tenants hold on this core.
 #[derive(Default)]
 pub(super) struct Tenancy {
-    /// The keys that followers keep in order to take over quickly.
-    pub standby_key_bytes: u64,
     /// The tenants whose deduplication windows are shortened.
     pub short_of_ids: Vec<PoolUse>,
     keys: Holdings,
@@ -47,10 +47,10 @@ pub(super) struct Tenancy {
 
 impl Tenancy {
     /// The memory that this core may use for keys and for groups, given what the others use.
-    pub(super) fn capacities(&self, env: &Env) -> [Capacity; 2] {
+    fn capacities(&self, replicas: &Replicas, env: &Env) -> [Capacity; 2] {
         let capacity = |budget, used: u64| env.capacity(env.claim(budget, used as usize));
         [
-            capacity(Budget::Keys, self.keys.total() + self.standby_key_bytes),
+            capacity(Budget::Keys, self.keys.total() + replicas.standby_key_bytes() as u64),
             capacity(Budget::Groups, self.groups.total()),
         ]
     }
@@ -60,6 +60,162 @@ impl Tenancy {
         host.counts_toward_quota()
             && self.stored_max.get(tenant).is_some_and(|max| self.stored.of(tenant) >= *max)
     }
+
+    /// Takes this core's part of each storage quota. Returns whether that has changed.
+    pub fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) -> bool {
+        std::mem::replace(&mut self.stored_max, limits) != self.stored_max
+    }
+
+    pub fn stored_bytes(&self, tenant: &str) -> u64 {
+        self.stored.of(tenant)
+    }
+
+    /// Call `set_headroom` afterwards.
+    pub fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, LogUse>) {
+        self.on_volume = on_volume;
+    }
+
+    /// Tells each shard whether it may grow.
+    pub fn bound(&mut self, hosts: &mut HostMap, replicas: &Replicas, logs: Option<&mut Logs>, env: &Env) {
+        self.keys = Holdings::default();
+        for host in hosts.values() {
+            if let Machine::Cache(cache) = &host.machine {
+                self.keys.add(&host.route.name.tenant, cache.keys_memory_bytes() as u64);
+            }
+        }
+        if env.now >= self.add_up_at {
+            self.add_up_at = env.now + ADD_UP_EVERY;
+            self.add_up_state(hosts, env);
+            self.set_headroom(hosts, replicas, logs, env);
+        }
+        let [for_keys, for_groups] = self.capacities(replicas, env);
+        for host in hosts.values_mut() {
+            let (tenant, over_quota) = (&host.route.name.tenant, self.is_over_quota(host));
+            match &mut host.machine {
+                Machine::Cache(cache) => cache.set_limits(!self.keys.admits(tenant, for_keys), over_quota),
+                Machine::Stream { groups, .. } => {
+                    host.groups_full = over_quota || !self.groups.admits(tenant, for_groups);
+                    groups.iter_mut().for_each(|groups| groups.set_full(host.groups_full));
+                }
+                Machine::Closed => {}
+            }
+        }
+    }
+
+    fn add_up_state(&mut self, hosts: &HostMap, env: &Env) {
+        let Tenancy { groups, stored, stored_max, .. } = self;
+        (*groups, *stored) = Default::default();
+        for host in hosts.values() {
+            let tenant = &host.route.name.tenant;
+            if let Machine::Stream { groups: Some(shard), .. } = &host.machine {
+                groups.add(tenant, shard.memory_bytes() as u64);
+            }
+            if stored_max.contains_key(&**tenant) && host.counts_toward_quota() {
+                let replica = env.routes.cluster.replicas.get(&host.id);
+                let copies = replica.map_or(1, |replica| replica.assignment.voters.len().max(1));
+                stored.add(tenant, host.live_state_bytes() * copies as u64);
+            }
+        }
+    }
+
+    /// Makes the logs of large tenants, and those that wait for uploads, stop before their volume is full.
+    pub fn set_headroom(&mut self, hosts: &HostMap, replicas: &Replicas, logs: Option<&mut Logs>, env: &Env) {
+        let Some(logs) = logs else { return };
+        let needs_limits =
+            env.routes.tenant_count() > 1 || !self.on_volume.is_empty() || logs.has_histories();
+        // One more pass clears the limits.
+        if !std::mem::replace(&mut self.has_limits, needs_limits) && !needs_limits {
+            return;
+        }
+        let most = logs.settings().space_low_bytes.saturating_mul(HEADROOM_MAX);
+        let leaders = hosts.values().filter_map(|host| host.logs.first().copied());
+        // The logs of groups and counters are bounded by memory, and must take acks and deletes.
+        for key in leaders.chain(replicas.first_logs().map(|(key, _)| key)) {
+            let Some(at) = logs.find(key) else { continue };
+            let log_bytes = logs.log(at).map_or(0, |log| log.disk_bytes());
+            let LogUse { tenant_bytes, lags, refuses } =
+                self.on_volume.get(&key).copied().unwrap_or_default();
+            let held = if env.routes.tenant_count() > 1 { log_bytes.max(tenant_bytes) } else { 0 };
+            let parts = [held, logs.upload_lag_bytes(at).unwrap_or(0)];
+            let headroom = parts.iter().map(|bytes| most.min(bytes / HELD_PER_FREE)).sum();
+            logs.engine(at)
+                .into_iter()
+                .for_each(|engine| engine.set_limit(at.log, SpaceLimit { headroom, lags, refuses }));
+        }
+    }
+
+    /// The pools that refuse their largest holder.
+    pub fn exhausted_pools(
+        &self,
+        hosts: &HostMap,
+        replicas: &Replicas,
+        members: &Leases,
+        logs: Option<&Logs>,
+        env: &Env,
+    ) -> Vec<PoolUse> {
+        let Tenancy { keys, groups, stored, stored_max, .. } = self;
+        let of_members =
+            member_holdings(members, env).exhausted(Pool::Members, env.capacity(membership::BYTES_MAX));
+        let [for_keys, for_groups] = self.capacities(replicas, env);
+        let pools = [
+            keys.exhausted(Pool::Keys, for_keys),
+            groups.exhausted(Pool::Groups, for_groups),
+            // The weights overstate small groups, and bind only when tenants share the pool.
+            of_members.filter(|_| env.routes.tenant_count() > 1 || members.is_at_limit()),
+        ];
+        let pools = pools.into_iter().chain([stalled_group(hosts)]);
+        let over = stored_max.iter().filter(|(tenant, max)| stored.of(tenant) >= (**max).max(1));
+        let over = over.map(|(tenant, _)| PoolUse {
+            pool: Pool::StorageQuota,
+            tenant: tenant.clone(),
+            held: stored.of(tenant),
+        });
+        let ids = self.short_of_ids.iter().max_by_key(|pool| pool.held).cloned();
+        pools.flatten().chain(ids).chain(over).chain(self.exhausted_volume(hosts, replicas, logs)).collect()
+    }
+
+    /// The tenant whose log has stopped furthest from the end of its volume.
+    fn exhausted_volume(&self, hosts: &HostMap, replicas: &Replicas, logs: Option<&Logs>) -> Option<PoolUse> {
+        let logs = logs.filter(|logs| logs.engines().any(Engine::holds_back_any))?;
+        let leaders = hosts.values().filter_map(|host| Some((*host.logs.first()?, &*host.route)));
+        let replicas = replicas.first_logs();
+        let held = |key: &ShardKey, tenant: &Arc<str>| {
+            let at = logs.find(*key).filter(|at| logs.is_held_back(*at))?;
+            let held =
+                logs.log(at)?.disk_bytes().max(self.on_volume.get(key).map_or(0, |log| log.tenant_bytes));
+            Some(PoolUse { pool: Pool::Disk, tenant: tenant.to_string(), held })
+        };
+        let stopped = leaders.chain(replicas).filter_map(|(key, route)| held(&key, &route.name.tenant));
+        stopped.max_by_key(|pool| pool.held)
+    }
+}
+
+/// Whether the tenant of this stream may add group members.
+pub(super) fn admits_members(members: &Leases, stream: StreamUid, env: &Env) -> bool {
+    // No tenant is refused in the first half, and adding up visits every group.
+    members.weight() < membership::BYTES_MAX / 2
+        || env.routes.tenant_count() <= 1
+        || env.routes.route(stream).is_none_or(|route| {
+            member_holdings(members, env).admits(&route.name.tenant, env.capacity(membership::BYTES_MAX))
+        })
+}
+
+fn member_holdings(members: &Leases, env: &Env) -> Holdings {
+    let mut holdings = Holdings::default();
+    for (stream, weight) in members.weights() {
+        env.routes.route(stream).inspect(|route| holdings.add(&route.name.tenant, weight as u64));
+    }
+    holdings
+}
+
+/// The tenant with the largest backlog that stops a group from reading on.
+fn stalled_group(hosts: &HostMap) -> Option<PoolUse> {
+    let stalled = hosts.values().filter_map(|host| {
+        let Machine::Stream { groups: Some(groups), .. } = &host.machine else { return None };
+        let held = groups.stalled_at()? as u64;
+        Some(PoolUse { pool: Pool::GroupBacklog, tenant: host.route.name.tenant.to_string(), held })
+    });
+    stalled.max_by_key(|pool| pool.held)
 }
 
 impl Host {
@@ -73,163 +229,5 @@ impl Host {
             Machine::Stream { groups: Some(groups), .. } => groups.live_bytes(),
             _ => 0,
         }
-    }
-}
-
-impl Hosts {
-    /// Takes this core's part of each storage quota.
-    pub fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) {
-        self.shared.active |= self.tenancy.stored_max != limits;
-        self.tenancy.stored_max = limits;
-    }
-
-    /// What counts toward the tenant's storage quota on this core.
-    pub fn stored_bytes(&self, tenant: &str) -> u64 {
-        self.tenancy.stored.of(tenant)
-    }
-
-    pub(super) fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, LogUse>, env: &Env) {
-        self.tenancy.on_volume = on_volume;
-        self.set_headroom(env);
-    }
-
-    /// Tells each shard whether it may grow.
-    pub(super) fn bound_tenants(&mut self, env: &Env) {
-        let tenancy = &mut self.tenancy;
-        tenancy.keys = Holdings::default();
-        for host in self.all.values() {
-            if let Machine::Cache(cache) = &host.machine {
-                tenancy.keys.add(&host.route.name.tenant, cache.keys_memory_bytes() as u64);
-            }
-        }
-        if env.now >= tenancy.add_up_at {
-            tenancy.add_up_at = env.now + ADD_UP_EVERY;
-            self.add_up_state(env);
-            self.set_headroom(env);
-        }
-        let [keys, groups] = self.tenancy.capacities(env);
-        for host in self.all.values_mut() {
-            let (tenant, over_quota) = (&host.route.name.tenant, self.tenancy.is_over_quota(host));
-            match &mut host.machine {
-                Machine::Cache(cache) => {
-                    cache.set_limits(!self.tenancy.keys.admits(tenant, keys), over_quota)
-                }
-                Machine::Stream { groups: own, .. } => {
-                    host.groups_full = over_quota || !self.tenancy.groups.admits(tenant, groups);
-                    own.iter_mut().for_each(|own| own.set_full(host.groups_full));
-                }
-                Machine::Closed => {}
-            }
-        }
-    }
-
-    fn add_up_state(&mut self, env: &Env) {
-        let Tenancy { groups, stored, stored_max, .. } = &mut self.tenancy;
-        (*groups, *stored) = Default::default();
-        for host in self.all.values() {
-            let tenant = &host.route.name.tenant;
-            if let Machine::Stream { groups: Some(own), .. } = &host.machine {
-                groups.add(tenant, own.memory_bytes() as u64);
-            }
-            if stored_max.contains_key(&**tenant) && host.counts_toward_quota() {
-                let replica = env.routes.cluster.replicas.get(&host.id);
-                let copies = replica.map_or(1, |replica| replica.assignment.voters.len().max(1));
-                stored.add(tenant, host.live_state_bytes() * copies as u64);
-            }
-        }
-    }
-
-    /// Makes the logs of large tenants, and those that wait for uploads, stop before their volume is full.
-    fn set_headroom(&mut self, env: &Env) {
-        let Some(store) = &mut self.shared.store else { return };
-        let needs_limits =
-            env.routes.tenant_count() > 1 || !self.tenancy.on_volume.is_empty() || store.has_histories();
-        // One more pass clears the limits.
-        if !std::mem::replace(&mut self.tenancy.has_limits, needs_limits) && !needs_limits {
-            return;
-        }
-        let most = store.settings().space_low_bytes.saturating_mul(HEADROOM_MAX);
-        let leaders = self.all.values().filter_map(|host| host.logs.first());
-        // The logs of groups and counters are bounded by memory, and must take acks and deletes.
-        for key in leaders.chain(self.replicas.all.iter().map(|(_, replica)| &replica.route.logs[0])) {
-            let Some(at) = store.find(*key) else { continue };
-            let own = store.log(at).map_or(0, |log| log.disk_bytes());
-            let LogUse { tenant_bytes, lags, refuses } =
-                self.tenancy.on_volume.get(key).copied().unwrap_or_default();
-            let held = if env.routes.tenant_count() > 1 { own.max(tenant_bytes) } else { 0 };
-            let parts = [held, store.upload_lag_bytes(at).unwrap_or(0)];
-            let headroom = parts.iter().map(|bytes| most.min(bytes / HELD_PER_FREE)).sum();
-            store
-                .engine(at)
-                .into_iter()
-                .for_each(|engine| engine.set_limit(at.log, SpaceLimit { headroom, lags, refuses }));
-        }
-    }
-
-    /// Whether the tenant of this stream may add group members.
-    pub(super) fn admits_members(&self, stream: StreamUid, env: &Env) -> bool {
-        // No tenant is refused in the first half, and adding up visits every group.
-        self.members.weight() < membership::BYTES_MAX / 2
-            || env.routes.tenant_count() <= 1
-            || env.routes.route(stream).is_none_or(|route| {
-                self.member_holdings(env).admits(&route.name.tenant, env.capacity(membership::BYTES_MAX))
-            })
-    }
-
-    fn member_holdings(&self, env: &Env) -> Holdings {
-        let mut holdings = Holdings::default();
-        for (stream, weight) in self.members.weights() {
-            env.routes.route(stream).inspect(|route| holdings.add(&route.name.tenant, weight as u64));
-        }
-        holdings
-    }
-
-    /// The pools that refuse their largest holder.
-    pub(super) fn exhausted_pools(&self, env: &Env) -> Vec<PoolUse> {
-        let Tenancy { keys, groups, stored, stored_max, .. } = &self.tenancy;
-        let members = self.member_holdings(env).exhausted(Pool::Members, env.capacity(membership::BYTES_MAX));
-        let [for_keys, for_groups] = self.tenancy.capacities(env);
-        let pools = [
-            keys.exhausted(Pool::Keys, for_keys),
-            groups.exhausted(Pool::Groups, for_groups),
-            // The weights overstate small groups, and bind only when tenants share the pool.
-            members.filter(|_| env.routes.tenant_count() > 1 || self.members.is_at_limit()),
-        ];
-        let pools = pools.into_iter().chain([self.stalled_group()]);
-        let over = stored_max.iter().filter(|(tenant, max)| stored.of(tenant) >= (**max).max(1));
-        let over = over.map(|(tenant, _)| PoolUse {
-            pool: Pool::StorageQuota,
-            tenant: tenant.clone(),
-            held: stored.of(tenant),
-        });
-        let ids = self.tenancy.short_of_ids.iter().max_by_key(|pool| pool.held).cloned();
-        pools.flatten().chain(ids).chain(over).chain(self.exhausted_volume()).collect()
-    }
-
-    /// The tenant with the largest backlog that stops a group from reading on.
-    fn stalled_group(&self) -> Option<PoolUse> {
-        let stalled = self.all.values().filter_map(|host| {
-            let Machine::Stream { groups: Some(groups), .. } = &host.machine else { return None };
-            let held = groups.stalled_at()? as u64;
-            Some(PoolUse { pool: Pool::GroupBacklog, tenant: host.route.name.tenant.to_string(), held })
-        });
-        stalled.max_by_key(|own| own.held)
-    }
-
-    /// The tenant whose log has stopped furthest from the end of its volume.
-    fn exhausted_volume(&self) -> Option<PoolUse> {
-        let store = self.store().filter(|store| store.engines().any(Engine::holds_back_any))?;
-        let leaders = self.all.values().filter_map(|host| Some((host.logs.first()?, &host.route)));
-        let replicas = self.replicas.all.iter().map(|(_, replica)| (&replica.route.logs[0], &replica.stream));
-        let held = |key: &ShardKey, tenant: &Arc<str>| {
-            let at = store.find(*key).filter(|at| store.is_held_back(*at))?;
-            let held = store
-                .log(at)?
-                .disk_bytes()
-                .max(self.tenancy.on_volume.get(key).map_or(0, |own| own.tenant_bytes));
-            Some(PoolUse { pool: Pool::Disk, tenant: tenant.to_string(), held })
-        };
-        let stopped = leaders.chain(replicas).filter_map(|(key, route)| held(key, &route.name.tenant));
-        stopped.max_by_key(|own| own.held)
     }
 }

@@ -1,7 +1,7 @@
-//! Connects the tiered shards of a core to the tier thread. Sans-io. Scope: part of [`Hosts`].
+//! Connects the tiered shards of a core to the tier thread. Sans-io. Scope: one per tiered shard.
 //! Invariants: only records that a majority has committed and this broker has synced are offered for upload; an empty log
 //! serves nothing until it has moved past the history in its store, so that no offset gets a second record.
-//! Not here: routing reads and bounding retention (`store::history`), the stores (`tier`).
+//! Not here: routing reads and bounding retention (`logs::history`), the stores (`tier`).
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -18,18 +18,18 @@ use felix_runtime::file::{DiskPath, VolumeId};
 use felix_wire::control::Retention;
 use felix_wire::id::Offset;
 
-use super::commit::{committed_by, committed_in};
-use super::logs::Change;
-use super::{Host, Hosts, Machine, Shared};
+use super::{Host, Machine, Shared};
 use crate::cluster::TierRoute;
 use crate::env::Env;
 use crate::id::ShardId;
+use crate::logs::commit::{committed_by, committed_in};
+use crate::logs::history::{History, RemoteRead, Summary};
+use crate::logs::{LogAt, Logs, PageFor, PageReader};
 use crate::projection::compact::{self, HistoryPlan};
+use crate::replication::Replicas;
 use crate::shard::Shard;
-use crate::shard::mail::{PageLoss, ShardInput, Start};
+use crate::shard::mail::{PageLoss, Served, ShardInput, Start};
 use crate::shard::request::{Request, StreamRequest};
-use crate::store::history::{History, RemoteRead, Summary};
-use crate::store::{LogAt, PageFor, PageReader, Store};
 
 /// Bytes that the core reads and checks at once for an upload.
 const PAGE_BYTES: usize = 256 << 10;
@@ -261,18 +261,81 @@ impl Host {
         self.tiered = None;
     }
 
+    /// Follows the manifest, and reports to the tier thread.
+    pub(super) fn tend_tier(&mut self, replicas: &Replicas, shared: &mut Shared, env: &Env) {
+        let Some(route) = env.routes.cluster.tiers.get(&self.id.stream) else { return };
+        let protocol = self.replica.and_then(|slot| replicas.get(slot).protocol());
+        self.follow_manifest(protocol, shared, env);
+        self.report(route, protocol, shared, env);
+    }
+
+    /// Takes the manifest, or the failure to load it. Returns the log if its history has changed.
+    pub(super) fn take_summary(
+        &mut self,
+        session: u64,
+        summary: Option<Summary>,
+        holes: Holes,
+        logs: &mut Logs,
+    ) -> Option<LogAt> {
+        let at = self
+            .stream()?
+            .log()
+            .filter(|at| logs.history(*at).is_some_and(|history| history.session == session))?;
+        self.tiered.as_mut()?.loading.take_if(|loading| summary.is_some() || loading.until != Until::Loaded);
+        logs.set_summary(at, summary?, holes);
+        Some(at)
+    }
+
+    /// Serves a read of the tier thread. If it cannot start, the reply is `None`.
+    pub(super) fn read_for_tier(
+        &mut self,
+        token: u64,
+        offsets: Range<Offset>,
+        replicas: &Replicas,
+        logs: &mut Logs,
+    ) -> Served<Option<ShardPage>> {
+        let Machine::Stream { records, .. } = &self.machine else { return Served::Now(None) };
+        let Some((at, log)) = records.log().and_then(|at| Some((at, logs.log(at)?))) else {
+            return Served::Now(None);
+        };
+        let protocol = self.replica.and_then(|slot| replicas.get(slot).protocol());
+        let end = protocol.map_or(committed_in(log), |protocol| committed_by(protocol, 0)).end;
+        if offsets.is_empty() {
+            let is_unknown =
+                self.tiered.as_ref().is_some_and(|tiered| tiered.blank || tiered.loading.is_some());
+            return Served::Now((!is_unknown).then(|| ShardPage::Offsets(logs.start(at)..end)));
+        }
+        if offsets.end > end.max(records.after_gap(offsets.start).unwrap_or_default()) {
+            return Served::Now(None);
+        }
+        let page =
+            PageFor { shard: self.id, reader: PageReader::Tier { token }, from: offsets.start, life: 0 };
+        logs.read(at, page, offsets.end, PAGE_BYTES);
+        Served::Later(())
+    }
+
+    /// The file that has a record of its stream.
+    pub(super) fn segment_at(&mut self, offset: Offset, logs: &Logs) -> Option<DiskPath> {
+        let at = self.stream()?.log()?;
+        let log = logs.log(at).filter(|log| log.start() <= offset)?;
+        let sealed = log.sealed().map(|sealed| (sealed.base, sealed.seq));
+        let segments = sealed.chain(log.open().map(|open| (open.base, open.seq)));
+        let (_, seq) = segments.rev().find(|(base, _)| *base <= offset)?;
+        Some(names::segment(VolumeId(at.volume), log.key(), seq))
+    }
+
     /// Makes the local log follow the manifest: past the history if it is blank, and up to the start in any case.
-    fn follow_manifest(&mut self, protocol: Option<&Replica>, shared: &mut Shared, env: &Env) -> Option<()> {
+    fn follow_manifest(&mut self, protocol: Option<&Replica>, shared: &mut Shared, env: &Env) {
         let (Machine::Stream { records, .. }, Some(tiered)) = (&mut self.machine, &mut self.tiered) else {
-            return None;
+            return;
         };
         tiered.loading.take_if(|loading| matches!(loading.until, Until::Deadline(at) if at <= env.now));
-        let (at, store) = (records.log()?, shared.store.as_mut()?);
-        let summary = store.history(at)?.summary?;
-        let start = if tiered.blank { summary.end } else { summary.start? };
+        let Some((at, store)) = records.log().zip(shared.store.as_mut()) else { return };
+        let Some(summary) = store.history(at).and_then(|history| history.summary) else { return };
+        let Some(start) = (if tiered.blank { Some(summary.end) } else { summary.start }) else { return };
         if records.end() < start {
             tiered.blank.then(|| shared.stream(records, env, |records, cx| records.skip_to(start, cx)));
-            return None;
+            return;
         }
         if tiered.blank && summary.records_end > Offset(0) {
             records.doubt_ids(env.unix_ms);
@@ -281,33 +344,25 @@ impl Host {
             store.trim_local(at, start);
         }
         records.follow_history(summary, store.local_start(at));
-        tiered.blank &= store.local_start(at).min(protocol.map_or(start, |own| own.stored_start(0))) < start;
-        Some(())
+        tiered.blank &=
+            store.local_start(at).min(protocol.map_or(start, |protocol| protocol.stored_start(0))) < start;
     }
 
     /// Sends the status if it has changed.
-    fn report(
-        &mut self,
-        route: &TierRoute,
-        protocol: Option<&Replica>,
-        shared: &mut Shared,
-        env: &Env,
-    ) -> Option<()> {
+    fn report(&mut self, route: &TierRoute, protocol: Option<&Replica>, shared: &mut Shared, env: &Env) {
         let (Machine::Stream { records, .. }, Some(tiered)) = (&self.machine, &mut self.tiered) else {
-            return None;
+            return;
         };
-        let (at, store) = (records.log()?, shared.store.as_mut()?);
-        let (log, history) = (store.log(at)?, *store.history(at)?);
+        let Some((at, store)) = records.log().zip(shared.store.as_mut()) else { return };
+        let Some((log, &history)) = store.log(at).zip(store.history(at)) else { return };
         let before = match tiered.reported {
-            Some((_, sent)) if env.now < sent + REPORT_EVERY || shared.to_tier.len() >= OUTBOX_MAX => {
-                return None;
-            }
+            Some((_, sent)) if env.now < sent + REPORT_EVERY || shared.to_tier.len() >= OUTBOX_MAX => return,
             reported => reported.map(|(status, _)| status),
         };
         // The first report of a replicated shard comes without its protocol, and offers nothing.
         let committed = protocol
-            .map_or(if self.replicated { Offset(0) } else { committed_in(log).end }, |own| {
-                committed_by(own, 0).end
+            .map_or(if self.replicated { Offset(0) } else { committed_in(log).end }, |protocol| {
+                committed_by(protocol, 0).end
             });
         let safe = committed.min(log.durable_end());
         let sealed = log.sealed().next_back().map_or(Offset(0), |sealed| sealed.end.offset);
@@ -335,7 +390,7 @@ impl Host {
             upload_to,
             trim_to: history.trim_to.max(expired.unwrap_or_default()).min(safe),
             local_bytes: log.disk_bytes(),
-            lag_bytes: store.upload_lag_bytes(at)?,
+            lag_bytes: store.upload_lag_bytes(at).unwrap_or(0),
             lag_from: uploaded,
             retention_ms: route.tier.retention.max_age_seconds.map_or(0, |seconds| {
                 let age_ms = seconds.saturating_mul(1_000);
@@ -354,7 +409,6 @@ impl Host {
                 status: Box::new(status),
             });
         }
-        Some(())
     }
 }
 
@@ -362,7 +416,7 @@ impl Host {
 fn compaction(
     id: ShardId,
     route: &TierRoute,
-    (at, store): (LogAt, &Store),
+    (at, store): (LogAt, &Logs),
     records_end: Offset,
     safe: Offset,
     env: &Env,
@@ -383,117 +437,7 @@ fn compaction(
 }
 
 /// Only uploaded records can expire, so a short age limit shortens the wait.
-fn upload_delay(route: &TierRoute, store: &Store) -> Duration {
+fn upload_delay(route: &TierRoute, store: &Logs) -> Duration {
     let age = route.tier.retention.max_age_seconds.map_or(Duration::MAX, Duration::from_secs);
     store.settings().offload_after.min(age / 4)
-}
-
-impl Hosts {
-    /// The next message for the tier thread.
-    #[inline]
-    pub fn poll_tier(&mut self) -> Option<ToTier> {
-        let shared = &mut self.shared;
-        shared.to_tier.pop_front().or_else(|| shared.store.as_mut()?.poll_remote_read().map(ToTier::Read))
-    }
-
-    /// Takes a message from the tier thread.
-    pub fn handle_tier(&mut self, message: FromTier, env: &Env) {
-        match message {
-            FromTier::Summary { session, shard, summary, holes } => {
-                if let Some(at) = self.take_summary(shard, session, summary, holes) {
-                    self.log_changed(
-                        at,
-                        Change::Start(self.store().map_or(Offset(0), |store| store.local_start(at))),
-                        env,
-                    );
-                    self.tend_tier(shard, env);
-                }
-            }
-            FromTier::Page { token, page } => {
-                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
-                    self.deliver_page(reader, page.as_deref(), env);
-                }
-            }
-            FromTier::State { token, snapshot } => {
-                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
-                    self.deliver_snapshot(reader, snapshot.as_ref(), env);
-                }
-            }
-            FromTier::Read { token, shard, offsets } => {
-                if self.read_for_tier(token, shard, offsets).is_none() {
-                    self.shared.to_tier.push_back(ToTier::Page { token, page: None });
-                }
-            }
-        }
-    }
-
-    pub(super) fn sweep_tiers(&mut self, env: &Env) {
-        let tiered = self.all.values().filter(|host| host.tiered.is_some());
-        for id in tiered.map(|host| host.id).collect::<Vec<_>>() {
-            self.tend_tier(id, env);
-        }
-    }
-
-    fn tend_tier(&mut self, id: ShardId, env: &Env) {
-        let Some((host, route)) = self.all.get_mut(&id).zip(env.routes.cluster.tiers.get(&id.stream)) else {
-            return;
-        };
-        let protocol = host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
-        host.follow_manifest(protocol, &mut self.shared, env);
-        host.report(route, protocol, &mut self.shared, env);
-    }
-
-    fn take_summary(
-        &mut self,
-        id: ShardId,
-        session: u64,
-        summary: Option<Summary>,
-        holes: Holes,
-    ) -> Option<LogAt> {
-        let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
-        let at =
-            host.stream()?.log().filter(|at| store.history(*at).is_some_and(|own| own.session == session))?;
-        host.tiered.as_mut()?.loading.take_if(|loading| summary.is_some() || loading.until != Until::Loaded);
-        store.set_summary(at, summary?, holes);
-        Some(at)
-    }
-
-    /// What a read for the tier thread has returned.
-    pub(super) fn page_for_tier(&mut self, id: ShardId, read: Result<&[Batch], &PageLoss>) -> ShardPage {
-        if let Err(&PageLoss::Damaged { from, next }) = read
-            && let Some(segment) = self.segment_at(id, from)
-        {
-            return ShardPage::Damaged { offsets: from..next, segment };
-        }
-        ShardPage::Batches(read.map(<[Batch]>::to_vec).map_err(|loss| *loss))
-    }
-
-    fn segment_at(&mut self, id: ShardId, offset: Offset) -> Option<DiskPath> {
-        let at = self.all.get_mut(&id)?.stream()?.log()?;
-        let log = self.store()?.log(at).filter(|log| log.start() <= offset)?;
-        let sealed = log.sealed().map(|sealed| (sealed.base, sealed.seq));
-        let segments = sealed.chain(log.open().map(|open| (open.base, open.seq)));
-        let (_, seq) = segments.rev().find(|(base, _)| *base <= offset)?;
-        Some(names::segment(VolumeId(at.volume), log.key(), seq))
-    }
-
-    fn read_for_tier(&mut self, token: u64, id: ShardId, offsets: Range<Offset>) -> Option<()> {
-        let (host, store) = (self.all.get_mut(&id)?, self.shared.store.as_mut()?);
-        let protocol = host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
-        let records = host.stream()?;
-        let (at, skipped) = (records.log()?, records.after_gap(offsets.start));
-        let end = protocol.map_or(committed_in(store.log(at)?), |own| committed_by(own, 0)).end;
-        if offsets.is_empty() {
-            let unknown = host.tiered.as_ref().is_some_and(|own| own.blank || own.loading.is_some());
-            let page = (!unknown).then(|| ShardPage::Offsets(store.start(at)..end));
-            self.shared.to_tier.push_back(ToTier::Page { token, page });
-        } else if offsets.end <= end.max(skipped.unwrap_or_default()) {
-            let page =
-                PageFor { shard: id, reader: PageReader::Tier { token }, from: offsets.start, life: 0 };
-            store.read(at, page, offsets.end, PAGE_BYTES);
-        } else {
-            return None;
-        }
-        Some(())
-    }
 }

@@ -1,23 +1,23 @@
-//! Deadlines and periodic work of the hosts: timeouts, retention, snapshots and gauges. Scope: part of [`Hosts`].
+//! Deadlines and periodic work of the hosts: timeouts, retention and gauges. Scope: part of [`Hosts`].
 
 use std::time::Duration;
 
 use felix_logstore::engine::Engine;
 use felix_logstore::log::Log;
 
-use super::commit::committed_in;
-use super::figures::set_log_figures;
-use super::{Host, Hosts, Machine};
+use super::{Host, Hosts, Machine, dedup, memory};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::ShardId;
 use crate::logging::log;
+use crate::logs::commit::committed_in;
+use crate::maintenance::Event;
 use crate::projection::group::Notice;
 use crate::shard::group::GroupShard;
 use crate::shard::log::Timeouts;
 
 /// How often log statistics are added up, which visits every log.
-const FIGURES_EVERY: Duration = Duration::from_millis(250);
+const METRICS_EVERY: Duration = Duration::from_millis(250);
 /// Retention also runs once a core has written this much, so that old segments are reused one by one. A whole interval's
 /// worth would overflow the pool, and writes to new files are slower.
 const RETAIN_EVERY_BYTES: u64 = 128 << 20;
@@ -26,7 +26,7 @@ const RETAIN_EVERY_BYTES: u64 = 128 << 20;
 const IDLE_PAUSE_PER_SHARD: Duration = Duration::from_micros(250);
 const IDLE_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// An idle core's statistics change little, so it adds them up only once in this many pauses.
-const IDLE_FIGURES_PAUSES: u32 = 4;
+const IDLE_METRICS_PAUSES: u32 = 4;
 
 impl Hosts {
     /// Seeds the lease numbers from the clock. Only the first call has an effect.
@@ -52,20 +52,19 @@ impl Hosts {
             return;
         }
         self.repeats.has_run |= self.shared.active;
-        let shards = u32::try_from(self.all.len() + self.replicas.all.len()).unwrap_or(u32::MAX);
+        let shards = u32::try_from(self.all.len() + self.replicas.count()).unwrap_or(u32::MAX);
         let pause = IDLE_PAUSE_MAX.min(IDLE_PAUSE_PER_SHARD * shards);
-        let figures_every = if self.shared.active { Duration::ZERO } else { pause * IDLE_FIGURES_PAUSES };
+        let metrics_every = if self.shared.active { Duration::ZERO } else { pause * IDLE_METRICS_PAUSES };
         self.sweep_machines(env);
-        self.bound_state(env);
-        self.bound_ids(env);
-        self.bound_caches(env);
-        self.bound_tenants(env);
-        self.save_snapshots(Some(env.now));
-        self.check_saves(env.now);
-        self.sweep_logs(figures_every.max(FIGURES_EVERY), env);
-        self.sweep_tiers(env);
-        self.find_streams_to_compact(env);
-        self.find_logs_to_compact(env);
+        memory::bound_state(&mut self.all, env);
+        self.tenancy.short_of_ids = dedup::bound_ids(&mut self.all, &mut self.replicas, env);
+        self.shared.bound_caches(&mut self.all, env);
+        self.tenancy.bound(&mut self.all, &self.replicas, self.shared.store.as_mut(), env);
+        self.sweep_logs(metrics_every.max(METRICS_EVERY), env);
+        for host in self.all.values_mut().filter(|host| host.tiered.is_some()) {
+            host.tend_tier(&self.replicas, &mut self.shared, env);
+        }
+        self.maintain(Event::Sweep, env);
         self.next_idle_sweep = env.now + pause;
         self.shared.active = false;
         if cfg!(debug_assertions) {
@@ -81,8 +80,8 @@ impl Hosts {
             streams += usize::from(matches!(host.machine, Machine::Stream { .. }));
             caches += usize::from(matches!(host.machine, Machine::Cache(_)));
             assert!(
-                host.replica.is_none_or(|slot| self.replicas.all.contains(slot)),
-                "a host's replica exists"
+                host.replica.is_none_or(|slot| self.replicas.get(slot).is_serving()),
+                "a host's replica exists, and knows that it serves"
             );
         }
         assert_eq!(self.shared.streams, streams, "every open stream is counted once");
@@ -102,8 +101,7 @@ impl Hosts {
                     let window = || Duration::from_millis(env.routes.cluster.dedup_window_ms(host.id.stream));
                     records.expire_older_ids(window, env.now);
                     if records.is_trimming() {
-                        let protocol =
-                            host.replica.and_then(|slot| self.replicas.all[slot].protocol.as_ref());
+                        let protocol = host.replica.and_then(|slot| self.replicas.get(slot).protocol());
                         let replicated = protocol.map(|protocol| protocol.stored_start(0));
                         records.advance_trims(replicated, timeouts, &mut self.shared.cx(env));
                     }
@@ -134,9 +132,9 @@ impl Hosts {
         env.counters.set(Counter::ShardsUnread, unread);
     }
 
-    fn sweep_logs(&mut self, figures_every: Duration, env: &Env) {
+    fn sweep_logs(&mut self, metrics_every: Duration, env: &Env) {
         let Some(store) = &mut self.shared.store else { return };
-        let figures_due = self.figures_at.is_none_or(|at| env.now >= at + figures_every);
+        let metrics_due = self.metrics_at.is_none_or(|at| env.now >= at + metrics_every);
         let written: u64 = store
             .engines()
             .map(Engine::counts)
@@ -150,7 +148,7 @@ impl Hosts {
         }
         if check_all {
             self.retained_at_bytes = written;
-        } else if !figures_due {
+        } else if !metrics_due {
             return;
         }
         // A busy log can outgrow its size limit many times over between two retention checks.
@@ -172,10 +170,10 @@ impl Hosts {
                 store.move_start(at, start);
             }
         }
-        if figures_due {
-            self.figures_at = Some(env.now);
+        if metrics_due {
+            self.metrics_at = Some(env.now);
             self.opening.append(&mut self.retrying);
-            set_log_figures(store, &env.counters);
+            store.set_metrics(&env.counters);
         }
     }
 }

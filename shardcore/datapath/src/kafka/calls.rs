@@ -10,12 +10,12 @@ use slab::Slab;
 
 use super::fences::BatchId;
 use super::{Action, Cx, Name, Outcome};
+use crate::budgets::turns::Turns;
 use crate::count::tenants::TenantSlot;
 use crate::id::{RequestToken, ShardId};
 use crate::route::Place;
 use crate::shard::mail::ShardInput;
 use crate::shard::request::{Request, StreamRequest};
-use crate::shares::turns::Turns;
 
 /// Distinguishes the listener's request tokens from those of native sessions.
 const KAFKA_BIT: u64 = 1 << 63;
@@ -167,7 +167,7 @@ impl Cx<'_> {
     }
 
     /// Sends a request to a shard for the current request.
-    pub(super) fn ask(&mut self, part: usize, place: &Place, request: Request) -> CallToken {
+    pub(super) fn request(&mut self, part: usize, place: &Place, request: Request) -> CallToken {
         let caller = self.caller(part);
         self.send_as(caller, place, request)
     }
@@ -199,12 +199,12 @@ impl Cx<'_> {
 
     /// Resends the returned requests. Those whose shard has left this broker go to `fail`.
     pub(super) fn resend(&mut self, mut fail: impl FnMut(CallToken, Outcome)) {
-        for (call, ask) in std::mem::take(&mut self.shared.calls.returned) {
+        for (call, request) in std::mem::take(&mut self.shared.calls.returned) {
             match self.shared.calls.open[call.0 as usize].resend.filter(|(place, _)| self.is_current(place)) {
                 Some((place, _)) => {
                     self.shared
                         .actions
-                        .push(Action::Send(place, ShardInput::Ask { token: call.request(), ask }));
+                        .push(Action::Send(place, ShardInput::Ask { token: call.request(), ask: request }));
                 }
                 None => fail(call, Outcome::Returned),
             }
@@ -213,7 +213,7 @@ impl Cx<'_> {
 
     /// Whether the routes still put the shard there.
     pub(super) fn is_current(&self, place: &Place) -> bool {
-        let owner = crate::snapshot::Owner::Here { core: place.core, generation: place.generation };
+        let owner = crate::admin_messages::Owner::Here { core: place.core, generation: place.generation };
         self.core.env.routes.owner(place.shard) == Some(&owner)
     }
 

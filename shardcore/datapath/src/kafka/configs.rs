@@ -11,16 +11,16 @@ use felix_wire::kafka::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
 use felix_wire::kafka::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
-use felix_wire::kafka::{BATCH_BYTES_MAX, ResponseError};
+use felix_wire::kafka::{BATCH_BYTES_MAX, Codec, ResponseError};
 
 use super::login::Client;
 use super::request::Step;
 use super::topics::Failure;
 use super::{Cx, dedup_by_key, metadata};
+use crate::admin_messages::StreamRoute;
 use crate::cluster::{DIRTY_RATIO, SEGMENT_MS, TopicSettings};
 use crate::env::Env;
 use crate::id::StreamUid;
-use crate::snapshot::StreamRoute;
 
 /// Kafka's resource types, config sources and config types.
 pub(super) const TOPIC: i8 = 2;
@@ -158,9 +158,11 @@ pub(super) fn apply(
         | "follower.replication.throttled.replicas" => {}
         _ if TUNING.contains(&name) => at_most(f64::INFINITY)?,
         _ => {
-            let Choice { values, .. } =
-                CHOICES.iter().find(|own| own.name == name).ok_or_else(|| refusal("unknown topic config"))?;
-            if value.is_some_and(|value| !values.iter().any(|own| own.eq_ignore_ascii_case(value))) {
+            let Choice { values, .. } = CHOICES
+                .iter()
+                .find(|choice| choice.name == name)
+                .ok_or_else(|| refusal("unknown topic config"))?;
+            if value.is_some_and(|value| !values.iter().any(|choice| choice.eq_ignore_ascii_case(value))) {
                 return Err(refusal(&format!("Felix supports only {}", values.join(", "))));
             }
         }
@@ -172,9 +174,9 @@ pub(super) fn apply(
 /// A topic's settings as this broker knows them. The limits are those of the whole log.
 pub(super) fn settings_of(route: &StreamRoute, cx: &Cx<'_>) -> TopicSettings {
     let settings = cx.core.env.routes.cluster.topics.get(&route.uid).cloned().unwrap_or_else(|| {
-        let own = route.log.unwrap_or_default();
+        let policy = route.log.unwrap_or_default();
         let retention =
-            Retention { max_age_seconds: own.age_ms.map(|ms| ms / 1_000), max_size_bytes: own.bytes };
+            Retention { max_age_seconds: policy.age_ms.map(|ms| ms / 1_000), max_size_bytes: policy.bytes };
         TopicSettings { retention, ..TopicSettings::default() }
     });
     let retention = tiered(route.uid, cx).map_or(settings.retention, |stream| stream.topic_retention());
@@ -211,13 +213,16 @@ pub(super) enum Compression {
     /// It stores them. Consumers of earlier releases needed no codec, so only those that have it get them compressed.
     Default,
     /// It stores and serves them, since its owner has asked for that.
-    Requested,
+    Producer,
+    /// It converts every batch to this codec, and serves no other.
+    Named(Codec),
 }
 
 pub(super) fn compression(stream: StreamUid, cx: &Cx<'_>) -> Compression {
     match stored(stream, KAFKA_COMPRESSION_TYPE, cx.core.env) {
         Some(value) if value.eq_ignore_ascii_case(UNCOMPRESSED) => Compression::Off,
-        Some(_) => Compression::Requested,
+        Some(value) => (Codec::NAMED.into_iter().find(|(_, name)| value.eq_ignore_ascii_case(name)))
+            .map_or(Compression::Producer, |(codec, _)| Compression::Named(codec)),
         None => Compression::Default,
     }
 }
@@ -283,19 +288,19 @@ fn with_synonyms(
 
 /// The configs of a topic, by name.
 pub(super) fn of_topic(
-    own: &TopicSettings,
+    topic: &TopicSettings,
     tiered: Option<&Stream>,
     replicas: u32,
     cx: &Cx<'_>,
 ) -> Vec<DescribeConfigsResourceResult> {
-    let TopicSettings { cleanup, retention, kafka_configs, compression, .. } = own;
+    let TopicSettings { cleanup, retention, kafka_configs, compression, .. } = topic;
     // The broker's default limits apply only to the local records of a tiered topic.
     let local_default = cx.core.env.limits.kafka.retention;
     let default = if tiered.is_some() { Default::default() } else { local_default };
     let source = |is_own: bool| if is_own { FROM_TOPIC } else { FROM_DEFAULT };
-    let time = |name, own: Option<u64>, default: u64| {
-        let ms = Some(own.unwrap_or(default)).filter(|ms| *ms < Retention::UNLIMITED);
-        config(name, ms.map_or(i64::MAX, u64::cast_signed)).with_config_source(source(own.is_some()))
+    let time = |name, setting: Option<u64>, default: u64| {
+        let ms = Some(setting.unwrap_or(default)).filter(|ms| *ms < Retention::UNLIMITED);
+        config(name, ms.map_or(i64::MAX, u64::cast_signed)).with_config_source(source(setting.is_some()))
     };
     let stored = kafka_configs.iter().filter(|(name, value)| match tiered {
         Some(stream) => stream.agrees_with(name, value),
@@ -310,7 +315,11 @@ pub(super) fn of_topic(
         time("max.compaction.lag.ms", cleanup.max_lag_ms, Cleanup::DAY_MS),
         time("min.compaction.lag.ms", cleanup.min_lag_ms, 0),
         limit("retention.bytes", retention.max_size_bytes, default.bytes),
-        limit("retention.ms", retention.max_age_seconds.map(|own| own.saturating_mul(1_000)), default.age_ms),
+        limit(
+            "retention.ms",
+            retention.max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
+            default.age_ms,
+        ),
     ]);
     let uploading = tiered.filter(|_| !cleanup.policy.compacts());
     all.push(local_limit(TopicLimit::AGE, uploading, local_default.age_ms));
@@ -368,9 +377,12 @@ fn config(name: &str, value: impl ToString) -> DescribeConfigsResourceResult {
     config.with_config_source(FROM_DEFAULT).with_config_type(kind)
 }
 
-fn limit(name: &'static str, own: Option<u64>, default: Option<u64>) -> DescribeConfigsResourceResult {
-    config(name, own.or(default).filter(|value| *value < Retention::UNLIMITED).map_or(-1, u64::cast_signed))
-        .with_config_source(if own.is_some() { FROM_TOPIC } else { FROM_DEFAULT })
+fn limit(name: &'static str, setting: Option<u64>, default: Option<u64>) -> DescribeConfigsResourceResult {
+    config(
+        name,
+        setting.or(default).filter(|value| *value < Retention::UNLIMITED).map_or(-1, u64::cast_signed),
+    )
+    .with_config_source(if setting.is_some() { FROM_TOPIC } else { FROM_DEFAULT })
 }
 
 /// `local.retention.*`, which differs from `retention.*` only if the topic uploads its records.

@@ -18,11 +18,11 @@ use super::login::Login;
 use super::produce::Joined;
 use super::request::{self, Step};
 use super::{Current, Cx, Outcome, POLL, errors};
+use crate::admin_messages::Keys;
 use crate::count::counters::Counter;
 use crate::count::kafka::request_cell;
 use crate::env::Env;
 use crate::logging::log;
-use crate::snapshot::Keys;
 
 const LENGTH_BYTES: usize = 4;
 /// The largest request that is buffered whole. A larger Produce request is handled batch by batch.

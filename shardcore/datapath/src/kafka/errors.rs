@@ -45,7 +45,7 @@ pub(super) fn of_read(outcome: &Outcome) -> ResponseError {
         Outcome::Reply(Reply::Cursor { .. }) => ResponseError::OffsetOutOfRange,
         // Clients retry a storage error without telling the application.
         Outcome::Reply(Reply::Refused(RequestRefused::Damaged { .. })) => ResponseError::CorruptMessage,
-        Outcome::Reply(Reply::Refused(why)) => of_refusal(&Refusal::of_ask(why)),
+        Outcome::Reply(Reply::Refused(why)) => of_refusal(&Refusal::of_request(why)),
         _ => ResponseError::NotLeaderOrFollower,
     }
 }
@@ -65,7 +65,7 @@ pub(super) fn first(response: &Response) -> i16 {
             $topics.iter().map(|topic| first!(topic.$partitions)).find(|code| *code != 0).unwrap_or(0)
         };
     }
-    let (own, nested) = match response {
+    let (top, nested) = match response {
         Response::Produce(all) => (0, first!(all.responses, partition_responses)),
         Response::Fetch(all) => (all.error_code, first!(all.responses, partitions)),
         Response::ListOffsets(all) => (0, first!(all.topics, partitions)),
@@ -98,5 +98,5 @@ pub(super) fn first(response: &Response) -> i16 {
         Response::InitProducerId(one) => (one.error_code, 0),
         Response::DescribeCluster(one) => (one.error_code, 0),
     };
-    if own == 0 { nested } else { own }
+    if top == 0 { nested } else { top }
 }

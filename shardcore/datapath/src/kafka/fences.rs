@@ -112,7 +112,7 @@ impl Fences {
         partitions.insert(batch.partition, fence);
     }
 
-    /// Decides whether a batch may enter its lane. `overlaps`: earlier requests were in progress when its request started.
+    /// Decides whether a batch may enter its publish queue. `overlaps`: earlier requests were in progress when its request started.
     ///
     /// # Errors
     /// It could overtake a failed batch.

@@ -14,7 +14,7 @@ use felix_wire::control::Action as Right;
 use felix_wire::id::Offset;
 use felix_wire::kafka::messages::fetch_response::{FetchableTopicResponse, PartitionData};
 use felix_wire::kafka::messages::{FetchRequest, FetchResponse};
-use felix_wire::kafka::{BatchWriter, KeptBatch, ResponseError};
+use felix_wire::kafka::{BatchWriter, Codec, KeptBatch, ResponseError};
 
 use super::calls::Caller;
 use super::configs::Compression;
@@ -88,9 +88,9 @@ struct Partition {
 /// What decides which compressed batches a client gets.
 #[derive(Clone, Copy)]
 pub(super) struct Consumer {
-    pub fetch_version: i16,
-    /// Otherwise it may have only gzip, which every client includes.
-    pub has_every_codec: bool,
+    fetch_version: i16,
+    /// The only codec that it gets. `None` if it gets all of them.
+    only: Option<Codec>,
 }
 
 /// What a read has added to the response.
@@ -175,7 +175,7 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
                 partition.state = State::Polling { call: poll.call, sent_at: poll.sent_at };
                 partition.held = poll.held;
             } else {
-                partition.ask(partitions.len(), 0, false, cx);
+                partition.request(partitions.len(), 0, false, cx);
             }
             partitions.push(partition);
         }
@@ -199,26 +199,33 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
 }
 
 impl Consumer {
+    /// Every client includes gzip.
+    pub fn new(fetch_version: i16, has_every_codec: bool) -> Consumer {
+        Consumer { fetch_version, only: (!has_every_codec).then_some(Codec::Gzip) }
+    }
+
     /// Applies a topic's setting. `None` if the topic serves only uncompressed records.
     fn under(self, compression: Compression) -> Option<Consumer> {
         match compression {
             Compression::Default => Some(self),
-            Compression::Requested => Some(Consumer { has_every_codec: true, ..self }),
+            Compression::Producer => Some(Consumer { only: None, ..self }),
+            Compression::Named(codec) => Some(Consumer { only: Some(codec), ..self }),
             Compression::Off => None,
         }
     }
 }
 
 impl Partition {
-    fn ask(&self, part: usize, bytes_max: usize, wait: bool, cx: &mut Cx<'_>) -> Option<CallToken> {
+    fn request(&self, part: usize, bytes_max: usize, wait: bool, cx: &mut Cx<'_>) -> Option<CallToken> {
         let fetch = Fetch { from: self.next, bytes_max, wait, confirm: self.confirm };
-        Some(cx.ask(part, &self.place.ok()?, Request::Stream(Box::new(StreamRequest::Fetch(fetch)))))
+        Some(cx.request(part, &self.place.ok()?, Request::Stream(Box::new(StreamRequest::Fetch(fetch)))))
     }
 
     /// Adds up to `room` bytes of fetched records.
     fn add(&mut self, fetched: &Fetched, room: usize) -> Added {
         let (limit, mut added) = (self.records.len() + room, Added::default());
-        let len = |chunk| self.whole_batch(chunk, fetched).map_or(chunk.plain_len(), |own| own.encoded_len());
+        let len =
+            |chunk| self.whole_batch(chunk, fetched).map_or(chunk.plain_len(), |batch| batch.encoded_len());
         let wanted: usize = fetched.chunks.iter().map(len).sum();
         self.records.reserve(room.min(wanted + FRAMING_BYTES));
         added.is_cut = !fetched.chunks.iter().all(|chunk| {
@@ -239,12 +246,12 @@ impl Partition {
     /// The chunk as its producer compressed it, if the client may get that. As with Kafka, a client skips the records of
     /// its first batch that are below the offset it requested.
     fn whole_batch(&self, chunk: &Chunk, fetched: &Fetched) -> Option<KeptBatch> {
-        let (Consumer { fetch_version, has_every_codec }, offsets) = (self.consumer?, chunk.offsets());
+        let (Consumer { fetch_version, only }, offsets) = (self.consumer?, chunk.offsets());
         let first = if self.records.is_empty() { fetched.held.start } else { self.next };
         let is_wanted = first <= offsets.start && self.next < offsets.end && offsets.end <= fetched.next;
-        chunk
-            .kafka_batch()
-            .filter(|batch| is_wanted && batch.suits(fetch_version) && (has_every_codec || batch.is_gzip()))
+        chunk.kafka_batch().filter(|batch| {
+            is_wanted && batch.suits(fetch_version) && only.is_none_or(|codec| batch.has(codec))
+        })
     }
 
     /// Adds the chunk's records below `end` uncompressed. Returns whether all of them fitted.
@@ -301,7 +308,7 @@ impl Fetching {
                 return self.bytes == 0;
             }
             let bytes = room.min(partition.bytes_max.saturating_sub(partition.records.len())).max(1);
-            let Some(call) = partition.ask(part, bytes, false, cx) else { continue };
+            let Some(call) = partition.request(part, bytes, false, cx) else { continue };
             let stalls_after =
                 is_remote.then(|| cx.core.env.now.saturating_since(cx.current.arrived) + REMOTE_WAIT);
             partition.state = State::Reading(Read { call, bytes, stalls_after });
@@ -336,7 +343,7 @@ impl Fetching {
         let sent_at = cx.core.env.now;
         for (part, partition) in self.partitions.iter_mut().enumerate() {
             if partition.state == State::Idle {
-                let call = partition.ask(part, 0, true, cx);
+                let call = partition.request(part, 0, true, cx);
                 partition.state = call.map_or(State::Done, |call| State::Polling { call, sent_at });
             }
         }
@@ -372,6 +379,10 @@ impl Fetching {
         let Added { records: count, saved_bytes, is_cut } = partition.add(fetched, room);
         let bytes = partition.records.len() - before;
         self.bytes += bytes;
+        if let (Some(spans), Ok(place)) = (&mut cx.core.spans, partition.place) {
+            let end = if is_cut { partition.next.0 + count } else { fetched.next.0 };
+            super::traced::fetched(spans, place.shard, fetched, partition.next.0..end, cx.core.env);
+        }
         partition.next = fetched.next;
         let is_full = is_cut || partition.records.len() + READ_BYTES_MIN > partition.bytes_max && count > 0;
         self.is_finishing |= is_full;
@@ -438,7 +449,7 @@ impl Work for Fetching {
             // A client resets its position on this error, and a deposed leader may not know the newest offsets.
             Outcome::Reply(Reply::Cursor { .. }) if !partition.confirm => {
                 (partition.confirm, partition.state) = (true, State::Probing);
-                partition.ask(part, 0, false, cx);
+                partition.request(part, 0, false, cx);
             }
             failure => {
                 (partition.place, partition.state) = (Err(errors::of_read(&failure)), State::Done);
@@ -462,7 +473,8 @@ impl Work for Fetching {
         if self.leaves_polls(cx) || !self.is_finishing && self.reserved_bytes == 0 {
             self.poll(cx);
         }
-        let polling = self.partitions.iter().filter(|own| matches!(own.state, State::Polling { .. }));
+        let polling =
+            self.partitions.iter().filter(|partition| matches!(partition.state, State::Polling { .. }));
         let ignored = if self.is_finishing { stalled + polling.count() } else { 0 };
         (cx.current.open_calls == ignored && !waits_for_memory).then(|| self.finish(cx))
     }

@@ -14,6 +14,7 @@ use super::fences::Fences;
 use super::groups::{Coordinators, GroupMail};
 use super::polls::{self, Polls};
 use super::{Action, Current, Cx, Interest, Outcome, Services, Shared, errors};
+use crate::admin_messages::Keys;
 use crate::budgets;
 use crate::count::counters::Counter;
 use crate::count::kafka::Refused;
@@ -22,7 +23,6 @@ use crate::logging::log;
 use crate::projection::hash::Map;
 use crate::session::acks;
 use crate::shard::request::Request;
-use crate::snapshot::Keys;
 
 /// Bytes received in one turn, and from one connection before the next has its turn.
 const RECEIVE_BYTES: usize = 2 << 20;
@@ -213,7 +213,7 @@ impl Listener {
         self.outcomes.push_back((call, outcome));
     }
 
-    /// Takes the outcome of a publish. A failure raises its fence at once, before the lane sends the next batch.
+    /// Takes the outcome of a publish. A failure raises its fence at once, before the publish queue sends the next batch.
     pub fn published(&mut self, call: CallToken, outcome: acks::Outcome, now: Tick) {
         if let acks::Outcome::Refused(refusal) = &outcome
             && let Some(open @ &Call { batch: Some(batch), .. }) = self.shared.calls.get(call)

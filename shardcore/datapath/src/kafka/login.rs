@@ -20,12 +20,12 @@ use super::service_key::ServiceKey;
 use super::{Action, Cx, Name, errors};
 use crate::access::certificate::names_presenter;
 use crate::access::{Granted, Principal, TokenClock, Verdict};
+use crate::admin_messages::{FromCore, Keys, StreamRoute};
 use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::count::tenants::TenantSlot;
 use crate::env::Env;
 use crate::route::{Place, Placing, place};
-use crate::snapshot::{FromCore, Keys, StreamRoute};
 
 /// How long a login waits for its tenant's keys.
 const KEYS_WAIT: Duration = Duration::from_secs(5);
@@ -283,7 +283,7 @@ impl Client {
     pub fn topic_name(&self, namespace: &str, stream: &str, env: &Env) -> Option<String> {
         let is_default = env.limits.kafka.default_namespace.as_deref() == Some(namespace);
         match &self.namespace {
-            Some(own) => (**own == *namespace).then(|| stream.to_owned()),
+            Some(default) => (**default == *namespace).then(|| stream.to_owned()),
             None if is_default && !stream.contains('.') => Some(stream.to_owned()),
             None => (!namespace.contains('.')).then(|| format!("{namespace}.{stream}")),
         }

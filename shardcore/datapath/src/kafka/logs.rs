@@ -57,23 +57,24 @@ pub(super) fn delete_records(request: DeleteRecordsRequest, client: &Client, cx:
     for wanted in request.topics {
         let route = client.topic(&wanted.name, Some(Right::StreamManage), cx);
         let mut topic = DeleteRecordsTopicResult::default().with_name(wanted.name);
-        for own in wanted.partitions {
-            let error = match partition(&route, own.partition_index).map(|place| *place.get()) {
+        for requested in wanted.partitions {
+            let error = match partition(&route, requested.partition_index).map(|place| *place.get()) {
                 Err(error) => error,
                 Ok(place) if !seen.insert(place.shard) => ResponseError::InvalidRequest,
                 Ok(place) if only_compacts(&place, cx) => ResponseError::PolicyViolation,
                 Ok(place) => {
-                    cx.ask(trims.len(), &place, Request::Stream(Box::new(StreamRequest::Ends)));
+                    cx.request(trims.len(), &place, Request::Stream(Box::new(StreamRequest::Ends)));
                     trims.push(Trim {
                         topic: response.topics.len(),
                         partition: topic.partitions.len(),
                         place,
-                        before: own.offset,
+                        before: requested.offset,
                     });
                     ResponseError::RequestTimedOut
                 }
             };
-            let result = DeleteRecordsPartitionResult::default().with_partition_index(own.partition_index);
+            let result =
+                DeleteRecordsPartitionResult::default().with_partition_index(requested.partition_index);
             topic.partitions.push(result.with_low_watermark(-1).with_error_code(error.code()));
         }
         response.topics.push(topic);
@@ -102,7 +103,7 @@ pub(super) fn describe_dirs(request: DescribeLogDirsRequest, client: &Client, cx
             if let Some(place) = partition(&route, index).ok().filter(|place| seen.insert(place.get().shard))
             {
                 let stats = StreamRequest::Stats { from: Offset(0), end: Offset(0), records_max: 0 };
-                cx.ask(parts.len(), place.get(), Request::Stream(Box::new(stats)));
+                cx.request(parts.len(), place.get(), Request::Stream(Box::new(stats)));
                 parts.push(Sized { topic: topics.len(), index });
             }
         }
@@ -121,7 +122,7 @@ impl Work for Deletion {
                 if before > end.max(start) {
                     result.error_code = ResponseError::OffsetOutOfRange.code();
                 } else {
-                    cx.ask(part, &place, Request::Stream(Box::new(StreamRequest::Trim { before })));
+                    cx.request(part, &place, Request::Stream(Box::new(StreamRequest::Trim { before })));
                 }
             }
             Outcome::Reply(Reply::Trimmed(start)) => {

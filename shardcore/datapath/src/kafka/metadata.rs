@@ -19,10 +19,10 @@ use felix_wire::kafka::{ResponseError, StrBytes, Uuid};
 use super::login::Client;
 use super::request::Step;
 use super::{Cx, dedup_by_key, text, topics};
+use crate::admin_messages::{Owner, StreamRoute};
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::id::{Resource, ShardId};
-use crate::snapshot::{Owner, StreamRoute};
 
 /// Bits of Kafka's ACL operations.
 pub(super) const READ: i32 = 1 << 3;
@@ -110,9 +110,9 @@ pub(super) fn metadata(mut request: MetadataRequest, version: i16, client: &Clie
     if missing.is_empty() {
         return describe(request, version, &BTreeMap::new(), client, cx);
     }
-    let own = client.clone();
+    let kept = client.clone();
     topics::create_missing(missing, client, cx, move |refused, cx| {
-        describe(request, version, &refused, &own, cx)
+        describe(request, version, &refused, &kept, cx)
     })
 }
 
@@ -125,7 +125,7 @@ fn describe(
     cx: &mut Cx<'_>,
 ) -> Step {
     let (env, routes) = (cx.core.env, &cx.core.env.routes);
-    let Some(own) = own_endpoint(cx) else { return Step::Close(NOT_REGISTERED) };
+    let Some(endpoint) = own_endpoint(cx) else { return Step::Close(NOT_REGISTERED) };
     let by_id = LazyCell::new(|| names_by_id(client, env));
     let resolve = |topic: MetadataRequestTopic| match topic.topic_id {
         id if id.is_nil() || version < 12 => Ok(topic.name.unwrap_or_default()),
@@ -166,7 +166,7 @@ fn describe(
         .with_topics(names.into_iter().map(topic).collect())
         .with_brokers(endpoints(&routes.cluster).map(broker).collect())
         .with_cluster_id(Some(text(&routes.cluster.id)))
-        .with_controller_id(own.id);
+        .with_controller_id(endpoint.id);
     if request.include_cluster_authorized_operations {
         response.cluster_authorized_operations = CLUSTER_OPERATIONS;
     }
@@ -175,13 +175,13 @@ fn describe(
 
 pub(super) fn describe_cluster(request: &DescribeClusterRequest, cx: &Cx<'_>) -> Step {
     let cluster = &cx.core.env.routes.cluster;
-    let Some(own) = own_endpoint(cx) else { return Step::Close(NOT_REGISTERED) };
+    let Some(endpoint) = own_endpoint(cx) else { return Step::Close(NOT_REGISTERED) };
     let broker = |at: Endpoint| {
         DescribeClusterBroker::default().with_broker_id(at.id).with_host(at.host).with_port(at.port)
     };
     let mut response = DescribeClusterResponse::default()
         .with_cluster_id(text(&cluster.id))
-        .with_controller_id(own.id)
+        .with_controller_id(endpoint.id)
         .with_brokers(endpoints(cluster).map(broker).collect());
     response.error_code = match request.endpoint_type {
         BROKERS => 0,

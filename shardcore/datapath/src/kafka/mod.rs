@@ -1,6 +1,6 @@
 //! The Kafka listener of a core. Sans-io: bytes, replies of shards and the time go in; bytes and [`Action`]s come out.
 //! Scope: one [`Listener`] per core. Start with `listener`, then `connection` and `request`.
-//! Invariants: requests pass the same access checks, quotas, lanes and hosts as native ones, and are never forwarded to
+//! Invariants: requests pass the same access checks, quotas, publish queues and hosts as native ones, and are never forwarded to
 //! another broker.
 //! Not here: the codec (`felix_wire::kafka`), sockets and TLS (`felix_runtime::tcp`).
 //!
@@ -26,6 +26,7 @@ mod request;
 mod rules;
 mod service_key;
 mod topics;
+mod traced;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,14 +39,14 @@ use felix_wire::id::{CoreId, ProducerId, Sequence};
 use felix_wire::kafka::{Response, ResponseError, StrBytes};
 
 use crate::access::{Access, Granted};
+use crate::admin_messages::{FromCore, Keys, TopicError};
 use crate::count::tenants::{TenantSlot, Tenants};
 use crate::env::Env;
 use crate::projection::producer::ProducerIds;
 use crate::route::Place;
 use crate::session::acks;
-use crate::shard::mail::ShardInput;
+use crate::shard::mail::{ShardInput, Split};
 use crate::shard::request::Reply;
-use crate::snapshot::{FromCore, Keys, TopicError};
 pub use calls::CallToken;
 use calls::{Budget, Calls};
 use fences::Fences;
@@ -76,14 +77,16 @@ pub struct Publish {
     pub producer: Option<(ProducerId, Sequence)>,
     /// A record may have an id or a delay.
     pub has_directives: bool,
+    /// Set if one batch of a log cannot hold the records.
+    pub split: Option<Split>,
 }
 
-/// What a lane should do with a batch that it has not sent yet.
+/// What a publish queue should do with a batch that it has not sent yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Interest {
-    /// Its request still waits, so the lane's own deadline does not apply.
+    /// Its request still waits, so the publish queue's own deadline does not apply.
     Awaited,
-    /// It may be stored until the lane's own deadline.
+    /// It may be stored until the publish queue's own deadline.
     Optional,
     /// Storing it could reorder its producer's records.
     Withdrawn,
@@ -110,6 +113,7 @@ pub struct Services<'a> {
     pub tenants: &'a mut Tenants,
     pub producer_ids: &'a mut ProducerIds,
     pub scratch: &'a mut String,
+    pub spans: Option<&'a mut crate::spans::Spans>,
 }
 
 /// What all connections and groups of the core use.

@@ -52,7 +52,7 @@ pub(super) fn start(request: ListOffsetsRequest, client: &Client, cx: &mut Cx<'_
                 Ok(place) => {
                     let uses_append_time = configs::uses_append_time(place.shard.stream, cx.core.env);
                     let part = Part { topic: t, partition: p, place, timestamp, uses_append_time };
-                    cx.ask(parts.len(), &place, Request::Stream(Box::new(part.first_request())));
+                    cx.request(parts.len(), &place, Request::Stream(Box::new(part.first_request())));
                     parts.push(part);
                     ResponseError::RequestTimedOut
                 }
@@ -109,7 +109,7 @@ impl Work for Listing {
         if let Outcome::Reply(reply) = &outcome
             && let Some(request) = self.parts[part].next_request(reply)
         {
-            cx.ask(part, &self.parts[part].place, Request::Stream(Box::new(request)));
+            cx.request(part, &self.parts[part].place, Request::Stream(Box::new(request)));
             return;
         }
         let Part { topic, partition, timestamp, .. } = self.parts[part];

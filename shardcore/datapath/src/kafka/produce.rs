@@ -1,6 +1,6 @@
 //! Produce and InitProducerId. Scope: one [`Produce`] per request.
-//! Invariants: a batch is decompressed only after authorization and its CRC check; batches enter their lanes in request
-//! order and are never split; a failed partition reports offset -1; a batch waits for a busy shard until its
+//! Invariants: a batch is decompressed only after authorization and its CRC check; batches enter their publish queues in request
+//! order and stay whole there; a failed partition reports offset -1; a batch waits for a busy shard until its
 //! request times out.
 //! Not here: the order after a failure (`fences`).
 
@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_logstore::record::fits_batch;
 use felix_wire::client::Records;
 use felix_wire::control::Action as Right;
 use felix_wire::error_code::ErrorCode;
@@ -19,6 +20,7 @@ use felix_wire::kafka::messages::{
 use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, Response, ResponseError, StrBytes};
 use felix_wire::limits::PUBLISHER_LEN_MAX;
 
+use super::configs::Compression;
 use super::fences::{BEHIND_FAILURE, BatchId};
 use super::login::{Client, partition};
 use super::request::{Step, Work};
@@ -29,11 +31,12 @@ use crate::count::counters::Counter;
 use crate::projection::producer::kafka_sequence;
 use crate::route::Place;
 use crate::session::acks;
+use crate::shard::mail::Split;
 
 /// Converted bytes of one request.
 const REQUEST_BYTES_MAX: usize = 64 << 20;
-/// What a batch in progress is charged: the converted records, their input, and a zstd window.
-const CONVERSION_BYTES: usize = 2 * BATCH_BYTES_MAX + (8 << 20);
+/// A batch in progress is charged this many times its limit: for the converted records, their input, and a zstd window.
+const CONVERSION_COPIES: usize = 3;
 /// The invalid records that one response lists, and what each is charged. A small request can hold millions.
 const RECORD_ERRORS_MAX: usize = 10_000;
 const RECORD_ERROR_BYTES: usize = 256;
@@ -54,6 +57,8 @@ struct Batch {
     part: usize,
     place: Granted<Place>,
     bytes: Bytes,
+    /// The limit of its converted records.
+    bytes_max: usize,
 }
 
 /// One partition of a request.
@@ -76,8 +81,8 @@ struct Produce {
     response: ProduceResponse,
     parts: Vec<Part>,
     unconverted: VecDeque<Batch>,
-    /// The first of those, if it needs more than one turn.
-    reader: Option<BatchReader>,
+    /// The first of those, if it needs more than one turn, and what it is charged.
+    reader: Option<(BatchReader, usize)>,
     converted_bytes: usize,
     record_errors: usize,
 }
@@ -126,7 +131,7 @@ pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -
                 (Err(error), _) => produce.fail(part, error, None, cx),
                 (_, Some(error)) => produce.fail(part, error.code, Some(error.message.into()), cx),
                 (Ok(place), None) => {
-                    let batch = Batch { part, place, bytes };
+                    let batch = Batch { part, place, bytes, bytes_max: BATCH_BYTES_MAX };
                     match produce.check(&batch, cx) {
                         Ok(()) => produce.unconverted.push_back(batch),
                         Err((error, message)) => produce.fail(part, error, Some(message), cx),
@@ -146,6 +151,11 @@ pub(super) fn init_producer_id(request: &InitProducerIdRequest, cx: &mut Cx<'_>)
     }
     let id = std::iter::repeat_with(|| cx.random()).find_map(|id| i64::try_from(id).ok()).unwrap_or(0);
     Step::respond(response.with_producer_id(id.into()))
+}
+
+/// The highest limit of a batch's converted records that this core's memory allows.
+fn large_bytes_max(cx: &Cx<'_>) -> usize {
+    (cx.core.env.limits.kafka.buffer_bytes_max / CONVERSION_COPIES).min(REQUEST_BYTES_MAX)
 }
 
 /// The memory of the invalid records that a response lists.
@@ -242,9 +252,14 @@ impl Produce {
             match reader.and_then(|mut reader| Ok((reader.step(&mut cx.shared.convert_bytes)?, reader))) {
                 Ok((Some(records), reader)) => self.publish(&batch, records, &reader, cx),
                 Ok((None, reader)) => {
-                    cx.shared.calls.budget.held += CONVERSION_BYTES;
-                    (self.reader, cx.shared.convert_bytes) = (Some(reader), 0);
+                    let charged = CONVERSION_COPIES * batch.bytes_max;
+                    cx.shared.calls.budget.held += charged;
+                    (self.reader, cx.shared.convert_bytes) = (Some((reader, charged)), 0);
                     self.unconverted.push_front(batch);
+                }
+                // Few batches are this large, so they start over with a higher charge, once the budget admits that.
+                Err(BatchError::TOO_LARGE) if batch.bytes_max < large_bytes_max(cx) => {
+                    self.unconverted.push_front(Batch { bytes_max: large_bytes_max(cx), ..batch });
                 }
                 Err(error) => self.fail(batch.part, error.code, Some(error.message.into()), cx),
             }
@@ -252,7 +267,9 @@ impl Produce {
     }
 
     fn take_reader(&mut self, cx: &mut Cx<'_>) -> Option<BatchReader> {
-        self.reader.take().inspect(|_| cx.shared.calls.budget.held -= CONVERSION_BYTES)
+        let (reader, charged) = self.reader.take()?;
+        cx.shared.calls.budget.held -= charged;
+        Some(reader)
     }
 
     fn open(&self, batch: &Batch, cx: &Cx<'_>) -> Result<BatchReader, BatchError> {
@@ -268,13 +285,27 @@ impl Produce {
             let message = "the token's subject exceeds 255 bytes, so it cannot be stored as the publisher";
             return Err(BatchError { code: ResponseError::InvalidRecord, message });
         }
-        BatchReader::new(batch.bytes.clone(), publisher.cloned())
+        let reader =
+            BatchReader::new(batch.bytes.clone(), publisher.cloned())?.with_bytes_max(batch.bytes_max);
+        match configs::compression(batch.place.get().shard.stream, cx) {
+            Compression::Off => reader.with_codec(None),
+            Compression::Named(codec) if cx.core.env.routes.cluster.packed_batches => {
+                reader.with_codec(Some(codec))
+            }
+            _ => Ok(reader),
+        }
     }
 
     fn publish(&mut self, batch: &Batch, mut records: Records, reader: &BatchReader, cx: &mut Cx<'_>) {
         let (stream, has_directives) = (batch.place.get().shard.stream, reader.has_directives());
         let listed_max = RECORD_ERRORS_MAX - self.record_errors;
         self.converted_bytes += records.payload_bytes();
+        if let Some(Err((error, message))) =
+            reader.recoded_len().map(|len| rules::check_size(len, stream, cx.core.env))
+        {
+            let message = format!("in the topic's compression.type, {}", message.as_str());
+            return self.fail(batch.part, error, Some(message.into()), cx);
+        }
         if let Err(invalid) = rules::check_records(&records, has_directives, stream, listed_max, cx.core.env)
         {
             self.record_errors += invalid.records.len();
@@ -298,8 +329,14 @@ impl Produce {
         counters.add(Counter::KafkaProduceBytes, bytes as u64);
         cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
         let mut held_bytes = records.encoded_len();
-        if cx.core.env.routes.cluster.packed_batches
-            && configs::compression(stream, cx) != configs::Compression::Off
+        let compresses = cx.core.env.routes.cluster.packed_batches && reader.compresses();
+        let split = (!fits_batch(records.count(), records.payload_bytes())).then_some(if compresses {
+            Split::Compressed
+        } else {
+            Split::Plain
+        });
+        if compresses
+            && split.is_none()
             && let Some(compressed) = reader.compressed(&records, &mut cx.shared.convert_bytes)
         {
             held_bytes += compressed.bytes.len();
@@ -313,6 +350,7 @@ impl Produce {
             records,
             producer,
             has_directives,
+            split,
         };
         cx.shared.actions.push(Action::Publish(publish));
     }

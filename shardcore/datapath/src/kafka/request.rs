@@ -79,7 +79,7 @@ pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &m
         Request::SaslAuthenticate(request) => return login.authenticate(request, cx),
         other => other,
     };
-    let consumer = fetch::Consumer { fetch_version: version, has_every_codec: login.has_every_codec };
+    let consumer = fetch::Consumer::new(version, login.has_every_codec);
     let client = match login.client(cx) {
         Ok(client) => client,
         Err(why) => return Step::Close(why),

@@ -39,7 +39,7 @@ struct Directives<'a> {
     env: &'a Env,
 }
 
-/// Checks the size of a batch as it was sent. As in Kafka, that is after compression.
+/// Checks the size of a batch. As in Kafka, that is after compression: as it was sent, and again in the topic's codec.
 pub(super) fn check_size(bytes: usize, stream: StreamUid, env: &Env) -> Result<(), Failure> {
     match configs::number(stream, configs::MESSAGE_BYTES_MAX, env) {
         Some(max) if bytes as u64 > max => {

@@ -10,7 +10,7 @@ use felix_wire::control::KeyLogin;
 
 use super::{Action, Cx};
 use crate::access::{Principal, TokenClock, Verdict};
-use crate::snapshot::{FromCore, TopicError};
+use crate::admin_messages::{FromCore, TopicError};
 
 /// The least time between two renewals.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(1);

@@ -29,8 +29,8 @@ use super::configs::{self, TOPIC, Wanted};
 use super::login::Client;
 use super::request::{Step, Work};
 use super::{Action, Cx, Outcome, dedup_by_key, metadata, replicas, text};
+use crate::admin_messages::{FromCore, TopicError};
 use crate::cluster::TopicSettings;
-use crate::snapshot::{FromCore, TopicError};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// How long after the last change the response waits for the routes.
@@ -111,11 +111,11 @@ fn created(topic: Topic, cx: &Cx<'_>) -> CreatableTopicResult {
         cx,
     )
     .into_iter()
-    .map(|own| {
+    .map(|config| {
         CreatableTopicConfigs::default()
-            .with_name(own.name)
-            .with_value(own.value)
-            .with_config_source(own.config_source)
+            .with_name(config.name)
+            .with_value(config.value)
+            .with_config_source(config.config_source)
     });
     let id = metadata::topic_id(created.incarnation, &cx.core.env.routes.cluster);
     result

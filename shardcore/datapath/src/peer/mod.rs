@@ -38,10 +38,10 @@ use self::link::{Link, LinkId, PING_INTERVAL};
 #[cfg(any(test, feature = "sim"))]
 pub use self::test_ca::TestCa;
 pub use self::tls::PeerIdentity;
+pub use crate::admin_messages::PeerTls;
 use crate::cluster::{Envelope, LinkEvent, PeerCore, PeerHealth, PeerReport};
 use crate::count::counters::Counter;
 use crate::env::Env;
-pub use crate::snapshot::PeerTls;
 
 /// Unacknowledged bytes of a link's frames, until a long path makes the window grow.
 const SEND_WINDOW: u64 = 4 << 20;

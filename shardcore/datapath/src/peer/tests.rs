@@ -13,11 +13,11 @@ use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 use super::connection::{BACKLOG_BYTES_MAX, frame_stream};
 use super::frame::Hello;
 use super::*;
+use crate::admin_messages::Routes;
 use crate::cluster::PeerHealth::{Dead, Silent, Up};
 use crate::cluster::ReplicaRoute;
 use crate::fixtures::peers::{addr, cluster, env, node, parts};
 use crate::id::{ShardId, StreamUid};
-use crate::snapshot::Routes;
 
 const STEP: Duration = Duration::from_millis(1);
 const SHARD: ShardKey = ShardKey { name: 7, incarnation: Incarnation(9) };

@@ -13,7 +13,7 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{Error, RootCertStore, ServerConfig};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 
-use crate::snapshot::PeerTls;
+use crate::admin_messages::PeerTls;
 
 pub(super) const ALPN: &[u8] = b"felix-peer";
 

@@ -131,14 +131,14 @@ impl AckRing {
         if !dialect.ordered {
             for entry in &mut self.slots {
                 if let Some(outcome) = entry.outcome.take() {
-                    write_answer(entry.request_id, entry.form, &outcome, dialect, out);
+                    write_response(entry.request_id, entry.form, &outcome, dialect, out);
                     entry.answered = true;
                 }
             }
         }
         while let Some(front) = self.slots.front_mut() {
             match front.outcome.take() {
-                Some(outcome) => write_answer(front.request_id, front.form, &outcome, dialect, out),
+                Some(outcome) => write_response(front.request_id, front.form, &outcome, dialect, out),
                 None if front.answered => {}
                 None => break,
             }
@@ -148,7 +148,7 @@ impl AckRing {
     }
 }
 
-pub(super) fn write_answer(
+pub(super) fn write_response(
     request_id: RequestId,
     form: AckForm,
     outcome: &Outcome,
@@ -156,7 +156,7 @@ pub(super) fn write_answer(
     out: &mut BytesMut,
 ) {
     if let Outcome::Refused(refusal) = outcome
-        && let Some(reason) = refusal.told_number(dialect.reads_reused)
+        && let Some(reason) = refusal.sequence_reason(dialect.reads_reused)
     {
         let message = refusal.message.as_ref().into();
         let refused = PublishRefused { request_id, reason: reason.clone(), message };

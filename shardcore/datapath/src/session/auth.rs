@@ -19,9 +19,9 @@ use super::stream::{ClientWords, Phase};
 use super::{Cx, KEYS_WAIT, STREAMS_FIRST, Session, bundle, write_error};
 use crate::access::certificate::names_presenter;
 use crate::access::{Principal, TokenClock, Verdict};
+use crate::admin_messages::Keys;
 use crate::count::counters::Counter;
 use crate::logging::log;
-use crate::snapshot::Keys;
 
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x3fff);
@@ -67,6 +67,7 @@ pub const SERVER_FEATURES: Features = Features::TOPOLOGY
     .union(Features::EXCLUSIVE_WRITER)
     .union(Features::SHARD_GROWTH)
     .union(Features::PUBLISH_BUNDLES)
+    .union(Features::TIMED_EVENTS)
     .union(Codec::available());
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
@@ -92,6 +93,8 @@ const LOGGED: Features = Features::CONSUMER_GROUP
 /// Bits only our own clients know; not announced to others.
 const PRIVATE: Features = Features::CORE_HINTS
     .union(Features::PUBLISH_BUNDLES)
+    .union(Features::TIMED_EVENTS)
+    .union(Features::KAFKA_ENABLED)
     .union(Features::POSITIONS)
     .union(Features::ORDERED_ANSWERS)
     .union(Features::NUMBERED_WRITES)
@@ -229,6 +232,7 @@ impl Session {
                     }
                 }
             }
+            Verdict::Refused { why: why @ "revoked" } => self.refuse_auth(id, &Refusal::revoked(), why, cx),
             Verdict::Refused { why } => self.refuse_auth(id, &Refusal::unauthenticated(), why, cx),
             Verdict::NeedKeys { kid } => {
                 let Some(stream) = self.streams.get_mut(&id) else { return };
@@ -290,7 +294,7 @@ impl Session {
             return; // This gets no response.
         }
         if words.flags.is_none() {
-            Message::Ok.encode_frame(stream.answers());
+            Message::Ok.encode_frame(stream.responses());
             return;
         }
         let hints = words.features.contains(Features::CORE_HINTS);
@@ -299,13 +303,14 @@ impl Session {
         let served =
             if cx.routes.cluster.record_metadata { served | Features::METADATA_ENABLED } else { served };
         let served = if cx.routes.cluster.queues { served | Features::QUEUES_ENABLED } else { served };
+        let served = if cx.routes.cluster.has_kafka() { served | Features::KAFKA_ENABLED } else { served };
         let offered_features = if words.features.intersection(PRIVATE) == Features::NONE {
             served.without(PRIVATE)
         } else {
             served
         };
         let (lo, hi) = offered_features.words(words.extended);
-        let answer = AuthOk {
+        let response = AuthOk {
             server_flags: SERVER_FLAGS,
             server_features: Some(lo),
             server_features_hi: hi,
@@ -315,9 +320,9 @@ impl Session {
             core: hints.then_some(cx.core),
         };
         if words.features.contains(Features::PUBLISH_BUNDLES | Features::BINARY_MESSAGES) {
-            return bundle::window(cx.limits).announce(answer, stream.answers());
+            return bundle::window(cx.limits).announce(response, stream.responses());
         }
-        Message::AuthOk(answer).encode_frame(stream.answers());
+        Message::AuthOk(response).encode_frame(stream.responses());
     }
 
     fn refuse_auth(&mut self, id: StreamId, refusal: &Refusal, why: &'static str, cx: &mut Cx<'_>) {

@@ -1,7 +1,7 @@
 //! Serves publish bundles, and collects their acks. Sans-io. Scope: one [`BundleAcks`] per stream.
 //! Invariants: each bundled batch gets one response, which waits for no other batch; an unanswered batch takes no room
 //! here; the successes of one turn leave in one frame.
-//! Not here: the layouts (`felix_wire::client::bundle`), the order of a shard's batches (`turn::lane`).
+//! Not here: the layouts (`felix_wire::client::bundle`), the order of a shard's batches (`turn::publish_queue`).
 
 use std::sync::Arc;
 
@@ -23,11 +23,11 @@ use super::refusal::Refusal;
 use super::stream::KEPT_BYTES;
 use super::{Action, Cx, Identity, Publish, Session, metadata};
 use crate::access::Granted;
+use crate::admin_messages::{CoreLimits, StreamRoute};
 use crate::count::counters::Counter;
 use crate::count::tenants::TenantCount;
 use crate::route::{Place, Placing, place_or_forward, place_routed};
 use crate::shard::mail::Ids;
-use crate::snapshot::{CoreLimits, StreamRoute};
 
 /// The largest window that a stream is granted.
 const WINDOW_BATCHES: u32 = 1_024;

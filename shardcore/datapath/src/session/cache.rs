@@ -17,14 +17,15 @@ use felix_wire::flags::Flags;
 use felix_wire::frame::{HEADER_LEN, whole_frame};
 use felix_wire::id::RequestId;
 
-use super::group::{RecordFields, group_answer, write_extension, write_polled};
-use super::lease::lease_answer;
-use super::log::{LogAnswer, write_log_answer, write_log_refusal};
+use super::group::{RecordFields, group_response, write_extension, write_polled};
+use super::lease::lease_response;
+use super::log::{LogReplyFormat, write_log_refusal, write_log_response};
 use super::metadata::check_id;
 use super::refusal::Refusal;
 use super::stream::{CacheMemo, Stream};
 use super::{Cx, is_full, queue_request, write_error};
 use crate::access::{Granted, Principal};
+use crate::admin_messages::{StreamName, StreamRoute};
 use crate::cluster::Cluster;
 use crate::count::counters::Counter;
 use crate::logging::log;
@@ -37,14 +38,17 @@ use crate::route::{ELSEWHERE, Place, Placing, place_or_forward};
 use crate::shard::cache::{KeyReply, Seen};
 use crate::shard::mail::Served;
 use crate::shard::request::{OnceBy, Reply, Request};
-use crate::snapshot::{StreamName, StreamRoute};
+
+// Released names.
+#[doc(hidden)]
+pub use {ReplyFormat as Answering, write_response as write_answer};
 
 /// Frames with larger payloads are not taken in place.
 const IN_PLACE_BYTES_MAX: usize = 32 << 10;
 
 /// How to encode the response to a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answering {
+pub enum ReplyFormat {
     /// Echoes the request's names if the response format includes them.
     Value {
         names: Option<Arc<(StreamName, Box<str>)>>,
@@ -83,13 +87,13 @@ pub enum Answering {
     Lease {
         request_id: RequestId,
     },
-    Log(LogAnswer),
+    Log(LogReplyFormat),
 }
 
-impl Answering {
+impl ReplyFormat {
     /// Whether the request is a long poll.
     pub fn is_poll(&self) -> bool {
-        matches!(self, Answering::Polled { .. } | Answering::Lease { .. })
+        matches!(self, ReplyFormat::Polled { .. } | ReplyFormat::Lease { .. })
     }
 }
 
@@ -245,11 +249,11 @@ fn submit(
     if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
         // A slice of the receive buffer would keep all of it alive.
         let value = decoded.cloned().unwrap_or_else(|| Bytes::copy_from_slice(request.value));
-        let (request, answering) =
+        let (request, format) =
             understood(request, value, route.get(), stream, principal, &cx.routes.cluster)?;
         let id = id.map(|id| OnceBy::Id(Fingerprint::of_add(key, id)));
         let by = stream.tag.map(OnceBy::Tag).or(id);
-        queue_request(stream, place, request.once(by), answering, cx);
+        queue_request(stream, place, request.once(by), format, cx);
     }
     Ok(())
 }
@@ -262,21 +266,22 @@ fn understood(
     stream: &Stream,
     principal: &Principal,
     cluster: &Cluster,
-) -> Result<(Request, Answering), Refusal> {
+) -> Result<(Request, ReplyFormat), Refusal> {
     let key = Bytes::copy_from_slice(request.key.as_bytes());
     let names =
         || (stream.asked.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
     let named = || request.request_id.ok_or_else(|| Refusal::invalid("the request id is missing"));
     let (request_id, versions) = (request.request_id, cluster.versions(route.uid));
-    let told =
-        |version, withheld| Answering::Value { names: names(), request_id, version, versions, withheld };
+    let value_format =
+        |version, withheld| ReplyFormat::Value { names: names(), request_id, version, versions, withheld };
     Ok(match request.what {
-        KeyWhat::Get => {
-            (Request::CacheGet { key }, told(stream.features.contains(Features::CACHE_CONDITIONAL), false))
-        }
+        KeyWhat::Get => (
+            Request::CacheGet { key },
+            value_format(stream.features.contains(Features::CACHE_CONDITIONAL), false),
+        ),
         KeyWhat::Put { ttl_ms } => {
             let condition = Condition::Always;
-            (Request::CachePut { key, value, ttl_ms, condition }, Answering::Ok { request_id: named()? })
+            (Request::CachePut { key, value, ttl_ms, condition }, ReplyFormat::Ok { request_id: named()? })
         }
         KeyWhat::Delete => {
             let name = (&*route.name.tenant, &*route.name.namespace, &*route.name.stream);
@@ -284,7 +289,7 @@ fn understood(
             // The shard would otherwise keep the value for a retry, which may come with other permissions.
             let condition =
                 if withheld && cluster.cache_versions { Condition::Present } else { Condition::Always };
-            (Request::CacheDelete { key, condition }, told(false, withheld))
+            (Request::CacheDelete { key, condition }, value_format(false, withheld))
         }
         KeyWhat::PutIf { ttl_ms, condition } => {
             let condition = match condition {
@@ -293,12 +298,15 @@ fn understood(
             };
             (
                 Request::CachePut { key, value, ttl_ms, condition },
-                Answering::Condition { request_id: named()?, versions },
+                ReplyFormat::Condition { request_id: named()?, versions },
             )
         }
         KeyWhat::DeleteIf { version } => {
             let condition = versions.condition(version);
-            (Request::CacheDelete { key, condition }, Answering::Condition { request_id: named()?, versions })
+            (
+                Request::CacheDelete { key, condition },
+                ReplyFormat::Condition { request_id: named()?, versions },
+            )
         }
         KeyWhat::Add { delta, producer_id, sequence } => {
             let number = match (producer_id, sequence) {
@@ -307,40 +315,40 @@ fn understood(
                 _ => return Err(Refusal::invalid("producer_id and sequence must be sent together")),
             };
             let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
-            let answering = Answering::Sum { request_id: named()?, reads_reused };
-            (Request::CounterAdd { key, delta, number }, answering)
+            let format = ReplyFormat::Sum { request_id: named()?, reads_reused };
+            (Request::CounterAdd { key, delta, number }, format)
         }
         KeyWhat::CounterDelete => {
-            (Request::CounterDelete { key }, Answering::Sum { request_id: named()?, reads_reused: false })
+            (Request::CounterDelete { key }, ReplyFormat::Sum { request_id: named()?, reads_reused: false })
         }
         KeyWhat::CounterGet => {
-            (Request::CounterGet { key }, Answering::Sum { request_id: named()?, reads_reused: false })
+            (Request::CounterGet { key }, ReplyFormat::Sum { request_id: named()?, reads_reused: false })
         }
     })
 }
 
 /// Writes the refusal of a request.
-pub(super) fn write_refusal(answering: &Answering, refusal: &Refusal, wording: Wording, out: &mut BytesMut) {
-    if let Answering::Sum { request_id, reads_reused } = answering
-        && let Some(reason) = refusal.told_number(*reads_reused)
+pub(super) fn write_refusal(format: &ReplyFormat, refusal: &Refusal, wording: Wording, out: &mut BytesMut) {
+    if let ReplyFormat::Sum { request_id, reads_reused } = format
+        && let Some(reason) = refusal.sequence_reason(*reads_reused)
     {
         let (request_id, message) = (*request_id, refusal.message.as_ref().into());
         let refused = PublishRefused { request_id, reason: reason.clone(), message };
         Message::PublishRefused(refused).encode_frame_as(wording.form, out);
         return;
     }
-    if let Answering::Log(told) = answering {
-        return write_log_refusal(*told, refusal, wording.codes, out);
+    if let ReplyFormat::Log(format) = format {
+        return write_log_refusal(*format, refusal, wording.codes, out);
     }
     refusal.to_message(wording.codes).encode_frame_as(wording.form, out);
 }
 
 /// Writes the answer of a request.
-pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out: &mut BytesMut) {
-    let message = match (answering, reply) {
-        (_, Reply::Refused(why)) => return write_refusal(answering, &Refusal::of_ask(why), wording, out),
+pub fn write_response(format: &ReplyFormat, reply: &Reply, wording: Wording, out: &mut BytesMut) {
+    let message = match (format, reply) {
+        (_, Reply::Refused(why)) => return write_refusal(format, &Refusal::of_request(why), wording, out),
         (
-            Answering::Value { names, request_id, withheld: true, .. },
+            ReplyFormat::Value { names, request_id, withheld: true, .. },
             Reply::Value { .. } | Reply::Condition { .. },
         ) => {
             let existed =
@@ -349,40 +357,40 @@ pub fn write_answer(answering: &Answering, reply: &Reply, wording: Wording, out:
             return write_value(names.as_deref(), *request_id, value.as_ref(), None, wording.form, out);
         }
         (
-            Answering::Value { names, request_id, version: told, versions, .. },
+            ReplyFormat::Value { names, request_id, version: reads_version, versions, .. },
             Reply::Value { value, version },
         ) => {
-            let version = version.filter(|_| *told).map(|at| versions.of(at).0);
+            let version = version.filter(|_| *reads_version).map(|at| versions.of(at).0);
             return write_value(names.as_deref(), *request_id, value.as_ref(), version, wording.form, out);
         }
-        (Answering::Ok { request_id }, Reply::Written) => {
+        (ReplyFormat::Ok { request_id }, Reply::Written) => {
             Message::CacheOk(CacheOk { request_id: *request_id })
         }
-        (Answering::Condition { request_id, versions }, Reply::Condition { applied, version }) => {
+        (ReplyFormat::Condition { request_id, versions }, Reply::Condition { applied, version }) => {
             let (applied, version) = (*applied, version.map(|at| versions.of(at).0));
             Message::CacheConditionResult(CacheConditionResult { applied, version, request_id: *request_id })
         }
-        (Answering::Sum { request_id, .. }, Reply::Sum(value)) => {
+        (ReplyFormat::Sum { request_id, .. }, Reply::Sum(value)) => {
             Message::CounterValue(CounterValue { value: *value, request_id: *request_id, duplicate: false })
         }
-        (&Answering::Sum { request_id, .. }, &Reply::AddedBefore(sum)) => {
+        (&ReplyFormat::Sum { request_id, .. }, &Reply::AddedBefore(sum)) => {
             Message::CounterValue(CounterValue { value: Some(sum), duplicate: true, request_id })
         }
-        (Answering::Polled { request_id, told }, Reply::Polled(records)) => {
+        (ReplyFormat::Polled { request_id, told }, Reply::Polled(records)) => {
             return write_polled(records, (*request_id, *told), wording.form, out);
         }
-        (Answering::GroupStatus { request_id, incarnation }, reply)
+        (ReplyFormat::GroupStatus { request_id, incarnation }, reply)
             if write_extension(*request_id, *incarnation, reply, out) =>
         {
             return;
         }
-        (Answering::Log(told), reply) if write_log_answer(*told, reply, out) => return,
-        (Answering::Lease { request_id }, Reply::Leases(_) | Reply::Members(_)) => {
-            let Some(message) = lease_answer(reply, *request_id) else { return };
+        (ReplyFormat::Log(format), reply) if write_log_response(*format, reply, out) => return,
+        (ReplyFormat::Lease { request_id }, Reply::Leases(_) | Reply::Members(_)) => {
+            let Some(message) = lease_response(reply, *request_id) else { return };
             message
         }
-        (Answering::Group { request_id }, reply) if group_answer(reply, *request_id).is_some() => {
-            let Some(message) = group_answer(reply, *request_id) else { return };
+        (ReplyFormat::Group { request_id }, reply) if group_response(reply, *request_id).is_some() => {
+            let Some(message) = group_response(reply, *request_id) else { return };
             message
         }
         (_, _) => {
@@ -423,5 +431,5 @@ pub(super) fn cache_shards(stream: &mut Stream, principal: &Principal, m: &Cache
     }
     let shards = cx.routes.cache(name, cx.scratch).map_or(0, |route| route.shards());
     Message::CacheShardsView(CacheShardsView { shards, request_id: m.request_id })
-        .encode_frame(stream.answers());
+        .encode_frame(stream.responses());
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 
 use super::{CLOSE_AUTH, Cx, Session};
+use crate::admin_messages::CoreLimits;
 use crate::count::counters::Counter;
-use crate::snapshot::CoreLimits;
 
 /// A connection with no valid identity left is closed after this.
 const NO_IDENTITY_GRACE: Duration = Duration::from_secs(2);
@@ -51,7 +51,12 @@ impl Session {
         if let Some(since) = self.no_identity_since {
             let settled = cx.now >= since + NO_IDENTITY_GRACE && self.is_settled();
             if settled || cx.now >= since + NO_IDENTITY_MAX {
-                self.close(CLOSE_AUTH, "credentials expired", cx);
+                let are_revoked = self.identities.iter().all(|identity| identity.revoked);
+                self.close(
+                    CLOSE_AUTH,
+                    if are_revoked { "credentials revoked" } else { "credentials expired" },
+                    cx,
+                );
             }
         }
         ended

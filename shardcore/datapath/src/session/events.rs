@@ -3,7 +3,7 @@
 use felix_wire::client::Message;
 use felix_wire::features::Features;
 
-use super::answers::ReplyTo;
+use super::replies::ReplyTo;
 use super::{Cx, Session};
 
 impl Session {

@@ -172,7 +172,7 @@ impl Session {
             frame.payload = frame.payload.slice_ref(rest);
         }
         match Message::decode_frame(&frame) {
-            Ok(message) => self.request(id, identity, message, cx),
+            Ok(message) => self.request(id, identity, message, &frame.payload, cx),
             Err(error) => {
                 self.violation(cx);
                 self.refuse_frame(id, &refusal_of(error), cx);

@@ -23,17 +23,17 @@ use felix_wire::features::Features;
 use felix_wire::id::{Incarnation, LeaseId, RequestId, ShardIndex};
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 
-use super::cache::Answering;
+use super::cache::ReplyFormat;
 use super::metadata::{delay_too_long, retention_age_ms};
 use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, metadata, not_leader, queue_request, write_error};
 use crate::access::Principal;
+use crate::admin_messages::StreamRoute;
 use crate::projection::group::{ConnectionId, Fence, GroupPage, Nack, Report, Seek, check_member_name};
 use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::request::{GroupRequest, GroupWhat, PolledRecord, Reply, Request, RequestRefused};
-use crate::snapshot::StreamRoute;
 
 /// The target of a group request.
 struct Wanted<'m> {
@@ -297,7 +297,7 @@ fn understood(
 
 /// The member id: the principal combined with the name that the member chose.
 fn member(principal: &Principal, name: &str) -> Result<Box<[u8]>, Refusal> {
-    check_member_name(name).map_err(|why| Refusal::of_ask(&RequestRefused::Group(why)))?;
+    check_member_name(name).map_err(|why| Refusal::of_request(&RequestRefused::Group(why)))?;
     let mut member = principal.subject.as_bytes().to_vec();
     member.push(0);
     member.extend_from_slice(name.as_bytes());
@@ -343,30 +343,30 @@ fn hand_on(
             if stream.features.contains(Features::REDIRECT) =>
         {
             let form = stream.asked.form;
-            not_leader(node, addr, generation).encode_frame_as(form, stream.answers());
+            not_leader(node, addr, generation).encode_frame_as(form, stream.responses());
             return;
         }
         Err(error) => return write_error(stream, &Refusal::from_route(&error)),
     };
-    let answering = answering(&what, stream.features, request_id, incarnation);
+    let format = reply_format(&what, stream.features, request_id, incarnation);
     let shard_request = Request::Group(Box::new(GroupRequest { group: group.into(), lease, fence, what }));
-    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
+    queue_request(stream, granted.map(|()| placed), shard_request, format, cx);
 }
 
 /// The kind of response that a request gets.
-fn answering(
+fn reply_format(
     what: &GroupWhat,
     features: Features,
     request_id: RequestId,
     incarnation: Incarnation,
-) -> Answering {
-    let told = RecordFields {
+) -> ReplyFormat {
+    let fields = RecordFields {
         skipped: features.contains(Features::GROUP_SKIPPED),
         times: features.contains(Features::RECORD_TIMESTAMPS),
         view: metadata::view(features, features.contains(Features::GROUP_PUBLISHER)),
     };
     match what {
-        GroupWhat::Poll { .. } => Answering::Polled { request_id, told },
+        GroupWhat::Poll { .. } => ReplyFormat::Polled { request_id, told: fields },
         GroupWhat::Status
         | GroupWhat::Details { .. }
         | GroupWhat::Unsettled(_)
@@ -375,19 +375,19 @@ fn answering(
         | GroupWhat::Import(_)
         | GroupWhat::Jobs(_)
         | GroupWhat::Configure { .. }
-        | GroupWhat::Report(_) => Answering::GroupStatus { request_id, incarnation },
+        | GroupWhat::Report(_) => ReplyFormat::GroupStatus { request_id, incarnation },
         GroupWhat::Extend { .. }
         | GroupWhat::DeadLetters
         | GroupWhat::Seek { .. }
         | GroupWhat::Describe
         | GroupWhat::Delete
-        | GroupWhat::List(_) => Answering::Group { request_id },
+        | GroupWhat::List(_) => ReplyFormat::Group { request_id },
         GroupWhat::Ack { .. }
         | GroupWhat::Nack(_)
         | GroupWhat::Release(..)
         | GroupWhat::DeadLetter { .. }
         | GroupWhat::Discard { .. }
-        | GroupWhat::Redrive { .. } => Answering::Ok { request_id },
+        | GroupWhat::Redrive { .. } => ReplyFormat::Ok { request_id },
     }
 }
 
@@ -426,42 +426,42 @@ pub(super) fn write_extension(
 /// Writes the response to a poll.
 pub(super) fn write_polled(
     records: &[PolledRecord],
-    (request_id, told): (RequestId, RecordFields),
+    (request_id, fields): (RequestId, RecordFields),
     form: Form,
     out: &mut BytesMut,
 ) {
-    let shows_metadata = told.view != View::Values && records.iter().any(|record| record.entry.is_some());
+    let shows_metadata = fields.view != View::Values && records.iter().any(|record| record.entry.is_some());
     if form == Form::Binary && !shows_metadata {
-        let times = told.times && !records.is_empty();
-        let records = records.iter().map(|record| page_record(record, told));
+        let times = fields.times && !records.is_empty();
+        let records = records.iter().map(|record| page_record(record, fields));
         return encode_page((request_id, times), records, out);
     }
-    let annotated = shows_metadata && told.view == View::Entries;
+    let annotated = shows_metadata && fields.view == View::Entries;
     let record = |record: &PolledRecord| GroupRecord {
         offset: record.handed.offset,
         payload: metadata::page_payload(&record.payload, record.entry.as_ref(), annotated),
         attempts: record.handed.attempts,
-        skipped_before: Some(record.handed.skipped_before).filter(|skipped| told.skipped && *skipped > 0),
-        publisher: metadata::page_publisher(record.entry.as_ref(), told.view),
-        timestamp_micros: told.times.then(|| record.timestamp_ms.saturating_mul(1_000)),
+        skipped_before: Some(record.handed.skipped_before).filter(|skipped| fields.skipped && *skipped > 0),
+        publisher: metadata::page_publisher(record.entry.as_ref(), fields.view),
+        timestamp_micros: fields.times.then(|| record.timestamp_ms.saturating_mul(1_000)),
     };
     let records = records.iter().map(record).collect();
     let form = if annotated { Form::Binary } else { form };
     Message::GroupRecords(GroupRecords { records, annotated, request_id }).encode_frame_as(form, out);
 }
 
-fn page_record(record: &PolledRecord, told: RecordFields) -> PageRecord<'_> {
+fn page_record(record: &PolledRecord, fields: RecordFields) -> PageRecord<'_> {
     PageRecord {
         offset: record.handed.offset,
         attempts: record.handed.attempts,
-        skipped_before: if told.skipped { record.handed.skipped_before } else { 0 },
-        timestamp_micros: if told.times { record.timestamp_ms.saturating_mul(1_000) } else { 0 },
+        skipped_before: if fields.skipped { record.handed.skipped_before } else { 0 },
+        timestamp_micros: if fields.times { record.timestamp_ms.saturating_mul(1_000) } else { 0 },
         payload: &record.payload,
     }
 }
 
 /// The response to any other group request, or `None` if `reply` is of another kind.
-pub(super) fn group_answer(reply: &Reply, request_id: RequestId) -> Option<Message<'static>> {
+pub(super) fn group_response(reply: &Reply, request_id: RequestId) -> Option<Message<'static>> {
     Some(match reply {
         Reply::Extended(by) => {
             let visible_ms = u64::try_from(by.as_millis()).unwrap_or(u64::MAX);

@@ -6,28 +6,29 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
-use felix_wire::client::inspect::{AssignmentView, ShardView, SubscriptionCursor, SubscriptionFilter};
+use felix_wire::client::inspect::{SubscriptionCursor, SubscriptionFilter};
 use felix_wire::client::{Message, ShardInspect, ShardInspectInfo, ShardKind, SubscriptionsList};
-use felix_wire::id::{Generation, Offset, RequestId, ShardIndex};
+use felix_wire::id::ShardIndex;
 
-use super::answers::ReplyTo;
-use super::cache::Answering;
-use super::log::LogAnswer;
+use super::cache::ReplyFormat;
+use super::log::LogReplyFormat;
 use super::refusal::Refusal;
+use super::replies::ReplyTo;
 use super::stream::Stream;
 use super::{Action, Cx, ListAction, Session, queue_request, write_error};
 use crate::access::Principal;
+use crate::admin_messages::StreamName;
+use crate::host::routed_view;
 use crate::id::ShardId;
 use crate::route::{Placing, place};
 use crate::shard::request::{Request, StreamRequest};
-use crate::snapshot::{Owner, StreamName};
 
 /// The most subscriptions in one response.
 const ROWS_MAX: u32 = 1_000;
 /// The longest string in a filter or cursor. No real name is longer.
 const TEXT_BYTES_MAX: usize = 1_024;
 
-/// Responds to `shard_inspect`, or queues it if the shard must report its tail.
+/// Responds to `shard_inspect`, or queues it if this broker leads the shard.
 pub(super) fn shard_inspect(
     stream: &mut Stream,
     principal: &Principal,
@@ -51,87 +52,15 @@ pub(super) fn shard_inspect(
     let Some(owner) = route.owners.get(m.shard.0 as usize) else {
         return write_error(stream, &Refusal::invalid("there is no such shard"));
     };
-    let shards = route.shards();
-    if let (false, Ok(placed)) = (is_cache, place(route, Placing::Shard(m.shard))) {
-        let answering = Answering::Log(LogAnswer::inspect(m.request_id, shards, placed.generation));
-        let shard_request = Request::Stream(Box::new(StreamRequest::Ends));
-        queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
-        return;
+    if let Ok(placed) = place(route, Placing::Shard(m.shard)) {
+        let format = ReplyFormat::Log(LogReplyFormat::inspect(m.request_id));
+        let shard_request = Request::Stream(Box::new(StreamRequest::Inspect));
+        return queue_request(stream, granted.map(|()| placed), shard_request, format, cx);
     }
-    let mut view = owner_view(owner, shards);
-    if !view.serving
-        && cx.routes.cluster.replicas.contains_key(&ShardId { stream: route.uid, shard: m.shard })
-    {
-        view.role = "follower".into();
-    }
+    let id = ShardId { stream: route.uid, shard: m.shard };
+    let view = routed_view(id, owner, route.shards(), &cx.routes.cluster);
     Message::ShardInspectInfo(Box::new(ShardInspectInfo { view, request_id: m.request_id }))
-        .encode_frame(stream.answers());
-}
-
-/// Describes a shard from the routes.
-fn owner_view(owner: &Owner, shards: u32) -> ShardView<'_> {
-    let view = bare_view(shards);
-    let assigned = |generation: &Generation, leader| AssignmentView {
-        generation: *generation,
-        leader,
-        replicas: Vec::new(),
-        draining: None,
-        successor: None,
-    };
-    match owner {
-        Owner::Here { generation, .. } => leader_view(shards, *generation),
-        Owner::Node { node, generation, .. } => ShardView {
-            phase: "elsewhere".into(),
-            generation: Some(*generation),
-            assignment: Some(assigned(generation, Cow::Borrowed(node.as_str()))),
-            ..view
-        },
-        Owner::Nobody { reason } => ShardView { reason: Some(Cow::Borrowed(*reason)), ..view },
-        Owner::NoLog { why } => {
-            ShardView { reason: Some("storage".into()), detail: Some(Cow::Borrowed(why)), ..view }
-        }
-    }
-}
-
-fn bare_view<'v>(shards: u32) -> ShardView<'v> {
-    ShardView {
-        node_id: Cow::Borrowed(""),
-        shards,
-        role: "none".into(),
-        phase: "unserved".into(),
-        serving: false,
-        reason: None,
-        detail: None,
-        generation: None,
-        assignment: None,
-        fence: None,
-        lease: None,
-        tail: None,
-        committed: None,
-        accepted_generation: None,
-        replicas: None,
-    }
-}
-
-fn leader_view<'v>(shards: u32, generation: Generation) -> ShardView<'v> {
-    ShardView {
-        role: "leader".into(),
-        phase: "serving".into(),
-        serving: true,
-        generation: Some(generation),
-        ..bare_view(shards)
-    }
-}
-
-/// The response for a local shard whose records end at `tail`.
-pub(super) fn inspected(
-    request_id: RequestId,
-    (shards, generation): (u32, Generation),
-    tail: Offset,
-) -> Message<'static> {
-    // Only committed records are readable, so the tail equals the committed offset.
-    let view = ShardView { tail: Some(tail), committed: Some(tail), ..leader_view(shards, generation) };
-    Message::ShardInspectInfo(Box::new(ShardInspectInfo { view, request_id }))
+        .encode_frame(stream.responses());
 }
 
 /// Requests the subscriptions of all cores.

@@ -7,8 +7,8 @@ use felix_wire::client::{KeyList, KeyListPage, KeyPlace, KeyView, Message};
 use felix_wire::control::Action as Right;
 use felix_wire::id::RequestId;
 
-use super::cache::Answering;
-use super::log::LogAnswer;
+use super::cache::ReplyFormat;
+use super::log::LogReplyFormat;
 use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, queue_request, write_error};
@@ -40,8 +40,8 @@ fn hand_on(
     let from = m.from.map(|place| (place.life, place.slot));
     let shard_request = KeysRequest { counters: m.counters, prefix: Bytes::copy_from_slice(prefix), from };
     let shard_request = Request::Keys(Box::new(shard_request));
-    let answering = Answering::Log(LogAnswer::keys(m.request_id, cx.routes.cluster.versions(route.uid)));
-    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
+    let format = ReplyFormat::Log(LogReplyFormat::keys(m.request_id, cx.routes.cluster.versions(route.uid)));
+    queue_request(stream, granted.map(|()| placed), shard_request, format, cx);
     Ok(())
 }
 

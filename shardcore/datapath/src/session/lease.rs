@@ -12,7 +12,7 @@ use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::id::{RequestId, ShardIndex};
 
-use super::cache::Answering;
+use super::cache::ReplyFormat;
 use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Cx, not_leader, queue_request, write_error};
@@ -74,9 +74,9 @@ fn hand_on(
 ) -> Result<(), Refusal> {
     let Wanted { name, group, request_id, right } = *wanted;
     let granted = principal.group(right, name, group, ()).map_err(Refusal::forbidden)?;
-    check_group_name(group).map_err(|why| Refusal::of_ask(&RequestRefused::Group(why)))?;
+    check_group_name(group).map_err(|why| Refusal::of_request(&RequestRefused::Group(why)))?;
     let what =
-        understood(message, principal, cx).map_err(|why| Refusal::of_ask(&RequestRefused::Lease(why)))?;
+        understood(message, principal, cx).map_err(|why| Refusal::of_request(&RequestRefused::Lease(why)))?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
     if !route.is_durable() {
         return Err(Refusal::invalid("consumer groups need a durable stream"));
@@ -86,18 +86,20 @@ fn hand_on(
         Err(RouteError::OtherNode { node, addr, generation })
             if stream.features.contains(Features::REDIRECT) =>
         {
-            not_leader(node, addr, generation).encode_frame(stream.answers());
+            not_leader(node, addr, generation).encode_frame(stream.responses());
             return Ok(());
         }
         Err(error) => return Err(Refusal::from_route(&error)),
     };
-    let answering = match what {
-        LeaseWhat::Leave { .. } => Answering::Ok { request_id },
-        LeaseWhat::Join(_) | LeaseWhat::Heartbeat(_) | LeaseWhat::Members => Answering::Lease { request_id },
+    let format = match what {
+        LeaseWhat::Leave { .. } => ReplyFormat::Ok { request_id },
+        LeaseWhat::Join(_) | LeaseWhat::Heartbeat(_) | LeaseWhat::Members => {
+            ReplyFormat::Lease { request_id }
+        }
     };
     let shard_request =
         Request::Lease(Box::new(LeaseRequest { group: group.into(), shards: route.routed_shards(), what }));
-    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
+    queue_request(stream, granted.map(|()| placed), shard_request, format, cx);
     Ok(())
 }
 
@@ -128,7 +130,7 @@ fn understood(message: &Message<'_>, principal: &Principal, cx: &Cx<'_>) -> Resu
 }
 
 /// The response to a membership request, or `None` if `reply` is of another kind.
-pub(super) fn lease_answer(reply: &Reply, request_id: RequestId) -> Option<Message<'_>> {
+pub(super) fn lease_response(reply: &Reply, request_id: RequestId) -> Option<Message<'_>> {
     let leases = |leases: &[membership::LeaseView]| leases.iter().map(lease_view).collect();
     Some(match reply {
         Reply::Leases(view) => Message::GroupLeases(GroupLeases {

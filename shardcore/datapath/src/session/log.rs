@@ -7,18 +7,17 @@
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{
     Change, Commit, CommitOk, CursorErrorReason, Form, GroupRecord, GroupRecords, Message, OffsetValue,
-    PublishIf, PublishOk, PublishRefused, RefusalReason, ShardStatsInfo, StateValue, StreamRecord,
-    StreamRecords, StreamTrimmed, SubscribeCursorError,
+    PublishIf, PublishOk, PublishRefused, RefusalReason, ShardInspectInfo, ShardStatsInfo, StateValue,
+    StreamRecord, StreamRecords, StreamTrimmed, SubscribeCursorError,
 };
 use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
-use felix_wire::id::{Generation, Offset, RequestId};
+use felix_wire::id::{Offset, RequestId};
 use felix_wire::limits::{BATCH_RECORDS_MAX, JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use felix_wire::routing::key_hash;
 
-use super::cache::Answering;
-use super::inspect::inspected;
+use super::cache::ReplyFormat;
 use super::keys::listed;
 use super::refusal::Refusal;
 use super::stream::Stream;
@@ -38,15 +37,15 @@ const COMMIT_BYTES_MAX: usize = 11 << 20;
 
 /// How to encode the response to a log request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogAnswer {
+pub struct LogReplyFormat {
     request_id: RequestId,
-    of: Answered,
+    of: RequestKind,
     /// The client reads the reason `sequence_reused`.
     reads_reused: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answered {
+enum RequestKind {
     Commit,
     Publish,
     State,
@@ -56,19 +55,18 @@ enum Answered {
     Trim,
     /// A page of keys of a cache.
     Keys(Versions),
-    /// The width and generation of the shard.
-    Inspect(u32, Generation),
+    Inspect,
 }
 
-impl LogAnswer {
+impl LogReplyFormat {
     /// The response format for `key_list`.
-    pub(super) fn keys(request_id: RequestId, versions: Versions) -> LogAnswer {
-        LogAnswer { request_id, of: Answered::Keys(versions), reads_reused: false }
+    pub(super) fn keys(request_id: RequestId, versions: Versions) -> LogReplyFormat {
+        LogReplyFormat { request_id, of: RequestKind::Keys(versions), reads_reused: false }
     }
 
     /// The response format for `shard_inspect`.
-    pub(super) fn inspect(request_id: RequestId, shards: u32, generation: Generation) -> LogAnswer {
-        LogAnswer { request_id, of: Answered::Inspect(shards, generation), reads_reused: false }
+    pub(super) fn inspect(request_id: RequestId) -> LogReplyFormat {
+        LogReplyFormat { request_id, of: RequestKind::Inspect, reads_reused: false }
     }
 }
 
@@ -78,7 +76,7 @@ struct Wanted<'m> {
     name: (&'m str, &'m str, &'m str),
     by: Placing<'m>,
     request_id: RequestId,
-    of: Answered,
+    of: RequestKind,
 }
 
 /// Queues or refuses a log request. Returns false for any other message.
@@ -105,7 +103,7 @@ fn wanted<'m>(message: &'m Message<'_>, stream: &Stream) -> Option<Wanted<'m>> {
                 name: (&$m.tenant_id, &$m.namespace, &$m.stream),
                 by: $by,
                 request_id: $m.request_id,
-                of: Answered::$of $(($with))?,
+                of: RequestKind::$of $(($with))?,
             })
         };
     }
@@ -139,12 +137,12 @@ fn hand_on(
     let Wanted { right, name, by, request_id, of } = *wanted;
     let granted = principal.stream(right, name, ()).or_else(|missing| match of {
         // These reveal no records, and an operator needs them to choose where to trim.
-        Answered::Time | Answered::Stats => principal.inspects(name, false, ()).map_err(|_| missing),
+        RequestKind::Time | RequestKind::Stats => principal.inspects(name, false, ()).map_err(|_| missing),
         _ => Err(missing),
     });
     let granted = granted.map_err(Refusal::forbidden)?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
-    if !route.is_durable() && !matches!(of, Answered::Stats | Answered::Trim) {
+    if !route.is_durable() && !matches!(of, RequestKind::Stats | RequestKind::Trim) {
         return Err(Refusal::invalid("this request needs a durable stream"));
     }
     // A declared width applies to every publish that is routed by key. A commit declares its own.
@@ -160,7 +158,7 @@ fn hand_on(
         Err(RouteError::OtherNode { node, addr, generation })
             if stream.features.contains(Features::REDIRECT) =>
         {
-            not_leader(node, addr, generation).encode_frame(stream.answers());
+            not_leader(node, addr, generation).encode_frame(stream.responses());
             return Ok(());
         }
         Err(error) => return Err(Refusal::from_route(&error)),
@@ -190,8 +188,8 @@ fn hand_on(
         stream.paused = cx.tenants.quotas.charge(&principal.tenant, bytes);
     }
     let reads_reused = stream.features.contains(Features::SEQUENCE_REUSED);
-    let answering = Answering::Log(LogAnswer { request_id, of, reads_reused });
-    queue_request(stream, granted.map(|()| placed), shard_request, answering, cx);
+    let format = ReplyFormat::Log(LogReplyFormat { request_id, of, reads_reused });
+    queue_request(stream, granted.map(|()| placed), shard_request, format, cx);
     Ok(())
 }
 
@@ -261,10 +259,10 @@ fn publish_if(m: &PublishIf<'_>, routed_by: u32) -> Result<StreamRequest, Refusa
 }
 
 /// Writes a refusal, as `publish_refused` if it concerns a producer's sequence number.
-pub(super) fn write_log_refusal(log_answer: LogAnswer, refusal: &Refusal, codes: bool, out: &mut BytesMut) {
-    match refusal.told_number(log_answer.reads_reused) {
+pub(super) fn write_log_refusal(format: LogReplyFormat, refusal: &Refusal, codes: bool, out: &mut BytesMut) {
+    match refusal.sequence_reason(format.reads_reused) {
         Some(reason) => {
-            write_refused(log_answer.request_id, reason.clone(), refusal.message.as_ref(), out);
+            write_refused(format.request_id, reason.clone(), refusal.message.as_ref(), out);
         }
         None => {
             refusal.to_message(codes).encode_frame(out);
@@ -341,25 +339,25 @@ fn stats_info(stats: Stats, request_id: RequestId) -> Message<'static> {
 }
 
 /// Writes the response to a log request. Returns false if `reply` belongs to another kind of request.
-pub(super) fn write_log_answer(log_answer: LogAnswer, reply: &Reply, out: &mut BytesMut) -> bool {
-    let request_id = log_answer.request_id;
-    let message = match (log_answer.of, reply) {
-        (Answered::Commit, Reply::Placed(offset)) => {
+pub(super) fn write_log_response(format: LogReplyFormat, reply: &Reply, out: &mut BytesMut) -> bool {
+    let request_id = format.request_id;
+    let message = match (format.of, reply) {
+        (RequestKind::Commit, Reply::Placed(offset)) => {
             Message::CommitOk(CommitOk { request_id, offset: *offset, duplicate: false, shard: None })
         }
-        (Answered::Commit, &Reply::PlacedBefore(offset)) => {
+        (RequestKind::Commit, &Reply::PlacedBefore(offset)) => {
             Message::CommitOk(CommitOk { request_id, offset, duplicate: true, shard: None })
         }
-        (Answered::Commit, Reply::PlacedEarlier(earlier)) => Message::CommitOk(CommitOk {
+        (RequestKind::Commit, Reply::PlacedEarlier(earlier)) => Message::CommitOk(CommitOk {
             request_id,
             offset: earlier.offset,
             duplicate: true,
             shard: Some(earlier.shard),
         }),
-        (Answered::Publish, Reply::Placed(offset)) => {
+        (RequestKind::Publish, Reply::Placed(offset)) => {
             Message::PublishOk(PublishOk { request_id, offset: Some(*offset) })
         }
-        (Answered::Commit | Answered::Publish, Reply::OffsetMismatch { tail }) => {
+        (RequestKind::Commit | RequestKind::Publish, Reply::OffsetMismatch { tail }) => {
             let reason = RefusalReason::OffsetMismatch { tail: *tail };
             write_refused(
                 request_id,
@@ -369,31 +367,31 @@ pub(super) fn write_log_answer(log_answer: LogAnswer, reply: &Reply, out: &mut B
             );
             return true;
         }
-        (Answered::State, Reply::State { value, version, as_of }) => Message::StateValue(StateValue {
+        (RequestKind::State, Reply::State { value, version, as_of }) => Message::StateValue(StateValue {
             value: value.clone(),
             version: version.map(|version| version.0),
             as_of: as_of.map(|as_of| as_of.0),
             request_id,
         }),
-        (Answered::Records(view), Reply::Records { records, next }) => {
+        (RequestKind::Records(view), Reply::Records { records, next }) => {
             write_page(records, *next, view, request_id, out);
             return true;
         }
-        (Answered::Records(_), Reply::Cursor { too_old, requested, available }) => {
+        (RequestKind::Records(_), Reply::Cursor { too_old, requested, available }) => {
             let reason = if *too_old { CursorErrorReason::TooOld } else { CursorErrorReason::InFuture };
             let (requested, available) = (*requested, *available);
             Message::SubscribeCursorError(SubscribeCursorError { reason, requested, available })
         }
-        (Answered::Time, Reply::TimeOf(offset)) => {
+        (RequestKind::Time, Reply::TimeOf(offset)) => {
             Message::OffsetValue(OffsetValue { offset: *offset, request_id })
         }
-        (Answered::Stats, Reply::Stats(stats)) => stats_info(**stats, request_id),
-        (Answered::Trim, &Reply::Trimmed(start)) => {
+        (RequestKind::Stats, Reply::Stats(stats)) => stats_info(**stats, request_id),
+        (RequestKind::Trim, &Reply::Trimmed(start)) => {
             Message::StreamTrimmed(StreamTrimmed { start, request_id })
         }
-        (Answered::Keys(versions), Reply::Keys(page)) => listed(page, versions, request_id),
-        (Answered::Inspect(shards, generation), Reply::Ends { end, .. }) => {
-            inspected(request_id, (shards, generation), *end)
+        (RequestKind::Keys(versions), Reply::Keys(page)) => listed(page, versions, request_id),
+        (RequestKind::Inspect, Reply::Inspected(view)) => {
+            Message::ShardInspectInfo(Box::new(ShardInspectInfo { view: (**view).clone(), request_id }))
         }
         _ => return false,
     };

@@ -19,11 +19,11 @@ use super::bundle::LIGHT_BUNDLE_BYTES;
 use super::identities::Identity;
 use super::stream::{Phase, Stream};
 use super::{CLOSE_PROTOCOL, Cx, Session};
+use crate::budgets::pool::{Charge, MemoryPool};
+use crate::budgets::shares::Capacity;
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::{RequestToken, SubToken};
-use crate::shares::Capacity;
-use crate::shares::pool::{Charge, MemoryPool};
 
 /// Smaller frames and responses never wait. They count as the overhead of their connection.
 pub(crate) const LARGE_BYTES: usize = 16 << 10;

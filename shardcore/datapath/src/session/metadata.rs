@@ -13,13 +13,13 @@ use felix_wire::limits::{FRAME_PAYLOAD_MAX, JSON_RECORD_LEN_MAX, PUBLISHER_LEN_M
 
 use super::Cx;
 use super::refusal::Refusal;
+use crate::admin_messages::StreamRoute;
 use crate::cluster::Cluster;
 use crate::env::Env;
 use crate::id::StreamUid;
+use crate::logs::Logs;
 use crate::projection::stream::frame::View;
 use crate::shard::mail::Ids;
-use crate::snapshot::StreamRoute;
-use crate::store::Store;
 
 const NOT_ENABLED: &str =
     "ids and delays are not enabled; upgrade every broker, then run `felix cluster upgrade finish`";
@@ -70,7 +70,7 @@ pub fn check_directives(
     records: &Records,
     route: &StreamRoute,
     negotiated: bool,
-    store: Option<&Store>,
+    store: Option<&Logs>,
     env: &Env,
 ) -> Result<Ids, Refusal> {
     let (cluster, mut has_ids) = (&env.routes.cluster, false);
@@ -117,7 +117,7 @@ pub fn check_directive(
 }
 
 /// The age at which the stream's records are deleted. With a tier, the local limit only moves them to the object store.
-pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, store: Option<&Store>) -> Option<u64> {
+pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, store: Option<&Logs>) -> Option<u64> {
     age_limit_ms(route, cluster, store.and_then(|store| store.settings().retention.age_ms))
 }
 

@@ -4,7 +4,6 @@
 //! Not here: where requests go (`turn`), subscriptions (`projection::stream`).
 
 pub mod acks;
-pub mod answers;
 mod auth;
 mod bundle;
 pub mod cache;
@@ -22,6 +21,7 @@ pub mod metadata;
 mod partial;
 mod publish;
 pub mod refusal;
+pub mod replies;
 mod request;
 pub mod stream;
 #[cfg(test)]
@@ -41,6 +41,7 @@ use felix_wire::frame::FrameReader;
 use felix_wire::id::{CoreId, Generation, ProducerId, RequestId, Sequence};
 
 use crate::access::{Access, Granted, Principal};
+use crate::admin_messages::{CoreLimits, Keys, Routes};
 use crate::count::counters::{CoreCounters, Counter};
 use crate::count::tenants::{TenantSlot, Tenants};
 use crate::env::Env;
@@ -54,16 +55,19 @@ use crate::projection::stream::frame::View;
 use crate::route::Place;
 use crate::shard::mail::{Ids, Start};
 use crate::shard::request::{Reply, Request};
-use crate::snapshot::{CoreLimits, Keys, Routes};
 use acks::{AckSlot, Outcome};
-use answers::{AnswerSlot, ReplyTo};
-use cache::{Answering, Wording, write_answer, write_refusal};
+use cache::{ReplyFormat, Wording, write_refusal, write_response};
 use identities::Identity;
 pub use identities::Reading;
 use inspect::ListQuery;
 use memory::{ClientMemory, Intake};
 use refusal::Refusal;
+use replies::{ReplySlot, ReplyTo};
 use stream::{OUT_BYTES_MAX, Phase, Stream};
+
+// Released names.
+#[doc(hidden)]
+pub use replies as answers;
 
 /// Violations within the window that close the connection.
 const VIOLATIONS_MAX: u32 = 8;
@@ -123,7 +127,7 @@ pub enum Action {
     Publish(Publish),
     /// Each publish of the run is settled like a single publish.
     PublishRun(PublishRun),
-    /// Answered with `Session::answer_ask`.
+    /// Answered with `Session::answer_request`.
     Ask(Box<RequestAction>),
     /// Answered with `Session::answer_list`.
     List(Box<ListAction>),
@@ -172,9 +176,9 @@ pub struct Part {
 pub struct RequestAction {
     pub stream: StreamId,
     pub place: Granted<Place>,
-    pub slot: AnswerSlot,
+    pub slot: ReplySlot,
     pub ask: Request,
-    pub answering: Answering,
+    pub answering: ReplyFormat,
 }
 
 /// The released name.
@@ -184,7 +188,7 @@ pub type AskAction = RequestAction;
 #[derive(Debug)]
 pub struct ListAction {
     pub stream: StreamId,
-    pub slot: AnswerSlot,
+    pub slot: ReplySlot,
     pub request_id: RequestId,
     pub query: ListQuery,
 }
@@ -193,7 +197,7 @@ pub struct ListAction {
 #[derive(Clone, Debug)]
 pub struct SubscribeAction {
     pub stream: StreamId,
-    pub slot: AnswerSlot,
+    pub slot: ReplySlot,
     pub place: Granted<Place>,
     pub start: Start,
     /// Events carry offsets.
@@ -201,6 +205,7 @@ pub struct SubscribeAction {
     /// The client is notified of offsets that hold no record.
     pub skips: bool,
     pub view: View,
+    pub filter: Option<Arc<felix_wire::client::filter::Filter>>,
     pub features: Features,
     pub queue_frames: Option<u32>,
     pub identity: usize,
@@ -217,7 +222,7 @@ pub struct SubscribeAction {
 #[derive(Debug)]
 pub struct WatchAction {
     pub stream: StreamId,
-    pub slot: AnswerSlot,
+    pub slot: ReplySlot,
     pub place: Granted<Place>,
     pub interest: Interest,
     pub from: WatchFrom,
@@ -454,26 +459,26 @@ impl Session {
     }
 
     /// Writes the response to a request that a shard carried out. Flush the stream afterwards.
-    pub fn answer_ask(
+    pub fn answer_request(
         &mut self,
         id: StreamId,
-        slot: AnswerSlot,
-        answering: &Answering,
-        answer: Result<&Reply, &Refusal>,
+        slot: ReplySlot,
+        format: &ReplyFormat,
+        result: Result<&Reply, &Refusal>,
     ) {
-        let unread = Refusal::unread_answers();
-        let answer = answer.and_then(|reply| if self.has_room_for(reply) { Ok(reply) } else { Err(&unread) });
+        let unread = Refusal::unread_responses();
+        let result = result.and_then(|reply| if self.has_room_for(reply) { Ok(reply) } else { Err(&unread) });
         let Some(stream) = self.streams.get_mut(&id) else { return };
         // A poll may have waited since before the revocation.
         let (void, revoked) =
-            (Refusal::unauthenticated(), stream.identity.is_some_and(|at| self.identities[at].revoked));
-        let answer = answer
+            (Refusal::revoked(), stream.identity.is_some_and(|at| self.identities[at].revoked));
+        let result = result
             .and_then(|reply| if revoked && reply.read_bytes().is_some() { Err(&void) } else { Ok(reply) });
         let wording = Wording { codes: stream.dialect.codes, form: slot.form };
-        match answer {
-            Ok(reply) => stream.answer(slot, |out| write_answer(answering, reply, wording, out)),
+        match result {
+            Ok(reply) => stream.answer(slot, |out| write_response(format, reply, wording, out)),
             Err(refusal) if refusal.number.is_some() => {
-                stream.answer(slot, |out| write_refusal(answering, refusal, wording, out));
+                stream.answer(slot, |out| write_refusal(format, refusal, wording, out));
             }
             Err(refusal) => {
                 let message = stream.refusal(refusal);
@@ -658,7 +663,7 @@ fn write_error(stream: &mut Stream, refusal: &Refusal) {
     }
     let written = stream.written();
     let form = stream.asked.form;
-    refusal.to_message(stream.dialect.codes).encode_frame_as(form, stream.answers());
+    refusal.to_message(stream.dialect.codes).encode_frame_as(form, stream.responses());
     stream.keep_order(written);
 }
 
@@ -667,11 +672,16 @@ fn queue_request(
     stream: &mut Stream,
     place: Granted<Place>,
     request: Request,
-    answering: Answering,
+    format: ReplyFormat,
     cx: &mut Cx<'_>,
 ) {
-    let action =
-        RequestAction { stream: stream.id, place, slot: stream.asked.open(), ask: request, answering };
+    let action = RequestAction {
+        stream: stream.id,
+        place,
+        slot: stream.asked.open(),
+        ask: request,
+        answering: format,
+    };
     cx.actions.push(Action::Ask(Box::new(action)));
 }
 

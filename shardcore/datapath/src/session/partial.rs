@@ -10,8 +10,8 @@ use felix_runtime::quic::{ReadOutcome, StreamId};
 use super::memory::Intake;
 use super::refusal::Refusal;
 use super::{Cx, Session, UNREAD_BYTES_MAX};
+use crate::admin_messages::CoreLimits;
 use crate::count::counters::Counter;
-use crate::snapshot::CoreLimits;
 
 /// How long a frame may be incomplete before its rate is checked, and the rate below which its stream is closed.
 const TRICKLE_GRACE: Duration = Duration::from_secs(10);

@@ -26,9 +26,9 @@ use super::refusal::Refusal;
 use super::stream::{Declared, Memo, Stream};
 use super::{Action, Cx, Identity, Part, Publish, PublishRun, Session, is_full, metadata, write_error};
 use crate::access::{Granted, Principal};
+use crate::budgets::quota::Quotas;
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
-use crate::quota::Quotas;
 use crate::route::{ELSEWHERE, Place, Placing, RouteError, place_or_forward};
 use crate::shard::mail::Ids;
 
@@ -194,7 +194,7 @@ impl Session {
 
 /// Refuses a publish that cannot be routed. An idempotent producer gets the owner's address.
 pub(super) fn route_refusal(error: &RouteError<'_>, is_idempotent: bool) -> Refusal {
-    if is_idempotent { Refusal::of_numbered(error) } else { Refusal::from_route(error) }
+    if is_idempotent { Refusal::of_idempotent(error) } else { Refusal::from_route(error) }
 }
 
 /// Refuses a publish whose token has expired.

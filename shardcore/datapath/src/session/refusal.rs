@@ -7,20 +7,20 @@ use std::sync::Arc;
 
 use felix_wire::client::topology::SHARDS_ADDED;
 use felix_wire::client::{Error, Message, NotLeader, RefusalReason};
-use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
+use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass, TOKEN_REVOKED};
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use crate::access::Forbidden;
+use crate::admin_messages::Routes;
 use crate::env::Env;
 use crate::id::ShardId;
+use crate::logs::{NotWritten, NumberRefusal};
 use crate::projection::group::GroupRefused;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::RouteError;
 use crate::shard::mail::UnknownOutcome;
 use crate::shard::membership::LeaseRefused;
 use crate::shard::request::RequestRefused;
-use crate::snapshot::Routes;
-use crate::store::{NotWritten, NumberRefusal};
 
 /// The longest description of a missing permission. It quotes names from the request, which may be long.
 const FORBIDDEN_LETTERS_MAX: usize = 400;
@@ -60,6 +60,13 @@ impl Refusal {
     /// The same message for every invalid token.
     pub fn unauthenticated() -> Refusal {
         Refusal::new(ErrorCode::Unauthenticated, "authentication failed")
+    }
+
+    /// The token is genuine and unexpired, so its holder may learn why it is void.
+    pub fn revoked() -> Refusal {
+        let refusal =
+            Refusal::new(ErrorCode::Unauthenticated, "authentication failed: the token was revoked");
+        Refusal { reason: Some(TOKEN_REVOKED), ..refusal }
     }
 
     /// The token cannot be checked now.
@@ -107,13 +114,13 @@ impl Refusal {
     }
 
     /// Too many requests are in flight. This request had no effect.
-    pub fn too_many_asks() -> Refusal {
+    pub fn too_many_requests() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "too many requests in flight; retry later");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
     /// A read was refused because unread responses take too much memory.
-    pub fn unread_answers() -> Refusal {
+    pub fn unread_responses() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "the client has too many unread responses");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
@@ -125,7 +132,7 @@ impl Refusal {
     }
 
     /// Converts a shard's refusal of a request.
-    pub fn of_ask(why: &RequestRefused) -> Refusal {
+    pub fn of_request(why: &RequestRefused) -> Refusal {
         let said = |code, text: &Arc<str>| Refusal {
             message: Cow::Owned(text.as_ref().to_owned()),
             ..Refusal::new(code, "")
@@ -426,7 +433,7 @@ impl Refusal {
     }
 
     /// The refusal of an idempotent publish that cannot be routed. Such publishes are never forwarded.
-    pub fn of_numbered(error: &RouteError<'_>) -> Refusal {
+    pub fn of_idempotent(error: &RouteError<'_>) -> Refusal {
         let mut refusal = Refusal::from_route(error);
         if let RouteError::OtherNode { node, addr, .. } = error {
             let (node_id, addr) = (Cow::Owned((*node).to_owned()), addr.map(|a| Cow::Owned(a.to_owned())));
@@ -459,7 +466,7 @@ impl Refusal {
     }
 
     /// The reason to send in `publish_refused`. A client that does not know `sequence_reused` gets an error instead.
-    pub fn told_number(&self, reads_reused: bool) -> Option<&RefusalReason<'static>> {
+    pub fn sequence_reason(&self, reads_reused: bool) -> Option<&RefusalReason<'static>> {
         self.number.as_deref().filter(|reason| reads_reused || **reason != RefusalReason::SequenceReused)
     }
 

@@ -5,6 +5,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use felix_runtime::quic::StreamId;
+use felix_wire::client::filter::Filter;
 use felix_wire::client::topology::WATCH_LEADERS;
 use felix_wire::client::{
     AckRequest, Message, ProducerInitOk, Records, StartPosition, Subscribe, Unsupported,
@@ -28,11 +29,19 @@ use super::watch::watch_request;
 use super::{Action, Cx, Session, SubscribeAction, metadata, not_leader, write_error};
 use crate::access::Principal;
 use crate::count::counters::Counter;
+use crate::projection::stream::frame::View;
 use crate::route::{Placing, RouteError, place};
 use crate::shard::mail::Start;
 
 impl Session {
-    pub(super) fn request(&mut self, id: StreamId, identity: usize, message: Message<'_>, cx: &mut Cx<'_>) {
+    pub(super) fn request(
+        &mut self,
+        id: StreamId,
+        identity: usize,
+        message: Message<'_>,
+        payload: &[u8],
+        cx: &mut Cx<'_>,
+    ) {
         match message {
             Message::Publish(m) => {
                 cx.counters.add(Counter::JsonPublishes, 1);
@@ -74,7 +83,7 @@ impl Session {
             Message::PublishWidth(m) => self.declare_width(id, &m),
             other => {
                 let written = self.streams.get(&id).map_or(0, Stream::written);
-                self.answered_request(id, identity, other, cx);
+                self.handle_immediate_request(id, identity, other, payload, cx);
                 if let Some(stream) = self.streams.get_mut(&id) {
                     stream.keep_order(written);
                 }
@@ -82,13 +91,24 @@ impl Session {
         }
     }
 
-    fn answered_request(&mut self, id: StreamId, identity: usize, message: Message<'_>, cx: &mut Cx<'_>) {
+    fn handle_immediate_request(
+        &mut self,
+        id: StreamId,
+        identity: usize,
+        message: Message<'_>,
+        payload: &[u8],
+        cx: &mut Cx<'_>,
+    ) {
         let expired = self.is_expired(identity);
         let Some(principal) = self.identities.get(identity).map(|i| Arc::clone(&i.principal)) else { return };
         let number = self.connection_of(identity);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         if expired {
-            return write_error(stream, &Refusal::unauthenticated());
+            let is_revoked = self.identities[identity].revoked;
+            return write_error(
+                stream,
+                &if is_revoked { Refusal::revoked() } else { Refusal::unauthenticated() },
+            );
         }
         match message {
             // The client cannot read a response, so none is built.
@@ -101,17 +121,18 @@ impl Session {
             | Message::ProducerInit(_)
                 if !stream.can_answer() => {}
             Message::ProducerInit(m) => {
-                let answer = ProducerInitOk { request_id: m.request_id, producer_id: cx.producer_ids.take() };
-                Message::ProducerInitOk(answer).encode_frame(stream.answers());
+                let response =
+                    ProducerInitOk { request_id: m.request_id, producer_id: cx.producer_ids.take() };
+                Message::ProducerInitOk(response).encode_frame(stream.responses());
             }
             Message::Topology => {
                 Message::TopologyView(topology(&cx.routes.cluster, stream.features))
-                    .encode_frame(stream.answers());
+                    .encode_frame(stream.responses());
             }
             Message::StreamShards(m) => stream_shards(stream, &principal, &m, cx),
             Message::CacheShards(m) => cache_shards(stream, &principal, &m, cx),
             Message::ShardOwners(m) => shard_owners(stream, &principal, &m, cx),
-            Message::Subscribe(m) => subscribe(stream, (&principal, identity), &m, cx),
+            Message::Subscribe(m) => subscribe(stream, (&principal, identity), &m, payload, cx),
             Message::CacheWatch(m) => watch_request(stream, (&principal, identity), &m, cx),
             Message::Auth(_) => write_error(stream, &Refusal::invalid("the stream is already authenticated")),
             Message::Unknown(unknown) => unsupported(stream, &unknown.type_name, None, unknown.request_id),
@@ -142,15 +163,21 @@ fn unsupported(
     if !stream.features.contains(Features::UNSUPPORTED) {
         return write_error(stream, &Refusal::invalid("unknown request"));
     }
-    let answer = Unsupported {
+    let response = Unsupported {
         request_type: request_type.into(),
         extension: extension.map(Cow::Borrowed),
         request_id,
     };
-    Message::Unsupported(answer).encode_frame(stream.answers());
+    Message::Unsupported(response).encode_frame(stream.responses());
 }
 
-fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, cx: &mut Cx<'_>) {
+fn subscribe(
+    stream: &mut Stream,
+    who: (&Principal, usize),
+    m: &Subscribe<'_>,
+    payload: &[u8],
+    cx: &mut Cx<'_>,
+) {
     let name = (&*m.tenant_id, &*m.namespace, &*m.stream);
     let (principal, identity) = who;
     let right = match principal.stream(Right::StreamSubscribe, name, ()) {
@@ -166,7 +193,7 @@ fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, c
         Err(RouteError::OtherNode { node, addr, generation })
             if stream.features.contains(Features::REDIRECT) =>
         {
-            not_leader(node, addr, generation).encode_frame(stream.answers());
+            not_leader(node, addr, generation).encode_frame(stream.responses());
             return;
         }
         Err(error) => return write_error(stream, &Refusal::from_route(&error)),
@@ -176,22 +203,38 @@ fn subscribe(stream: &mut Stream, who: (&Principal, usize), m: &Subscribe<'_>, c
         StartPosition::Earliest => Start::Earliest,
         StartPosition::Offset(offset) => Start::At(offset),
     };
-    stream.awaiting += 1;
-    let slot = stream.asked.open();
     let flags = stream.dialect.flags;
     let offsets = match route.is_durable() {
         true => flags.contains(Flags::EVENT_OFFSETS),
         // In-memory offsets go only to clients that negotiated them, and so know their weaker guarantees.
         false => stream.features.contains(Features::POSITIONS),
     };
+    let skips = flags.contains(Flags::EVENT_SKIPPED);
+    let view = match metadata::view(stream.features, flags.contains(Flags::EVENT_PUBLISHER)) {
+        View::Entries if offsets && skips && stream.features.contains(Features::TIMED_EVENTS) => View::Timed,
+        view => view,
+    };
+    // To other clients, `filter` is an unknown member.
+    let filter = match stream.features.contains(Features::TIMED_EVENTS).then(|| Filter::of_subscribe(payload))
+    {
+        Some(Err(why)) => return write_error(stream, &Refusal::invalid(why)),
+        Some(Ok(Some(_))) if view != View::Timed => {
+            return write_error(stream, &Refusal::invalid("a filter needs offsets and record metadata"));
+        }
+        Some(Ok(filter)) => filter.map(Arc::new),
+        None => None,
+    };
+    stream.awaiting += 1;
+    let slot = stream.asked.open();
     cx.actions.push(Action::Subscribe(Box::new(SubscribeAction {
         stream: stream.id,
         slot,
         place,
         start,
         offsets,
-        skips: flags.contains(Flags::EVENT_SKIPPED),
-        view: metadata::view(stream.features, flags.contains(Flags::EVENT_PUBLISHER)),
+        skips,
+        view,
+        filter,
         features: stream.features,
         queue_frames: m.queue_capacity,
         identity,

@@ -17,15 +17,15 @@ use felix_wire::frame::FrameReader;
 use felix_wire::id::RequestId;
 use felix_wire::routing::KeyMapping;
 
-use super::acks::{AckDialect, AckForm, AckRing, AckSlot, Outcome, write_answer};
-use super::answers::{AnswerRing, AnswerSlot};
+use super::acks::{AckDialect, AckForm, AckRing, AckSlot, Outcome, write_response};
 use super::bundle::BundleAcks;
 use super::memory::LARGE_BYTES;
 use super::refusal::Refusal;
+use super::replies::{ReplyRing, ReplySlot};
 use crate::access::{Granted, Principal};
+use crate::admin_messages::StreamRoute;
+use crate::budgets::pool::{Charge, attach};
 use crate::route::Place;
-use crate::shares::pool::{Charge, attach};
-use crate::snapshot::StreamRoute;
 
 /// The most response bytes per stream that may wait for the client to read them.
 pub const OUT_BYTES_MAX: usize = 256 << 10;
@@ -110,8 +110,8 @@ impl CacheMemo {
 
     /// Whether a request is about this cache.
     pub fn is_named(&self, request: &KeyRequest<'_>) -> bool {
-        let own = &self.route.name;
-        (&*own.stream, &*own.namespace, &*own.tenant) == (request.cache, request.namespace, request.tenant)
+        let name = &self.route.name;
+        (&*name.stream, &*name.namespace, &*name.tenant) == (request.cache, request.namespace, request.tenant)
     }
 
     /// The grant for a request, if the principal may perform its operation on every key.
@@ -151,7 +151,7 @@ pub struct Stream {
     pub unsettled: usize,
     pub unsettled_bytes: usize,
     /// Requests that are answered asynchronously, in request order.
-    pub asked: AnswerRing,
+    pub asked: ReplyRing,
     /// Subscribe requests that await their response.
     pub awaiting: u32,
     /// The stream has carried a publish, so errors without a request id are no longer written to it.
@@ -210,7 +210,7 @@ impl Stream {
             tag: None,
             unsettled: 0,
             unsettled_bytes: 0,
-            asked: AnswerRing::default(),
+            asked: ReplyRing::default(),
             awaiting: 0,
             publishes: false,
             read_done: false,
@@ -261,7 +261,7 @@ impl Stream {
         if let Outcome::Written { base, logged, .. } = *outcome {
             return self.bundled.push(request_id, self.dialect.offset(base, logged));
         }
-        write_answer(request_id, AckForm::Binary, outcome, self.dialect, &mut self.out);
+        write_response(request_id, AckForm::Binary, outcome, self.dialect, &mut self.out);
         true
     }
 
@@ -288,7 +288,7 @@ impl Stream {
     }
 
     /// The buffer for responses, which `flush` sends. They are dropped if the client cannot read them.
-    pub fn answers(&mut self) -> &mut BytesMut {
+    pub fn responses(&mut self) -> &mut BytesMut {
         &mut self.out
     }
 
@@ -313,7 +313,7 @@ impl Stream {
     }
 
     /// Writes the answer of a request that was carried out elsewhere.
-    pub fn answer(&mut self, slot: AnswerSlot, write: impl FnOnce(&mut BytesMut)) {
+    pub fn answer(&mut self, slot: ReplySlot, write: impl FnOnce(&mut BytesMut)) {
         if !self.can_answer() {
             return self.asked.clear();
         }
@@ -355,7 +355,7 @@ impl Stream {
     /// The client does not want answers any more.
     pub fn stopped(&mut self) {
         self.sending = Sending::Closed;
-        self.drop_answers();
+        self.drop_responses();
         self.front = Bytes::new();
         self.asked.clear();
     }
@@ -369,7 +369,7 @@ impl Stream {
             self.bundled.flush(&mut self.out);
         }
         if self.sending == Sending::Closed {
-            return self.drop_answers();
+            return self.drop_responses();
         }
         loop {
             if self.front.is_empty() {
@@ -418,7 +418,7 @@ impl Stream {
         Some(taken.freeze())
     }
 
-    fn drop_answers(&mut self) {
+    fn drop_responses(&mut self) {
         self.out = BytesMut::new();
         self.full.clear();
         self.full_bytes = 0;
@@ -453,7 +453,7 @@ mod tests {
     #[test]
     fn answers_leave_in_pieces_in_their_order_and_no_room_is_kept_for_them() {
         let mut stream = Stream::new(StreamId::new(Side::Client, Dir::Bi, 0), Dir::Bi, 1_024);
-        let slots: Vec<AnswerSlot> = (0..6).map(|_| stream.asked.open()).collect();
+        let slots: Vec<ReplySlot> = (0..6).map(|_| stream.asked.open()).collect();
         let answer = |stream: &mut Stream, at: usize| {
             stream.answer(slots[at], |out| out.extend_from_slice(&vec![at as u8; 40 << 10]));
         };

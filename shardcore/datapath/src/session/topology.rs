@@ -18,10 +18,10 @@ use super::refusal::Refusal;
 use super::stream::{OUT_BYTES_MAX, Stream};
 use super::{Cx, Session, write_error};
 use crate::access::Principal;
+use crate::admin_messages::{Owner, Routes};
 use crate::cluster::Cluster;
 use crate::growth::RouteGrowth;
 use crate::id::ShardId;
-use crate::snapshot::{Owner, Routes};
 
 impl Session {
     /// Queues a `watch_leaders` notice if the client requested them, and returns the stream to flush.
@@ -29,7 +29,7 @@ impl Session {
         let stream = self.streams.get_mut(&self.leader_watch?)?;
         // Notices are all alike, so a client with unread ones misses nothing.
         if stream.can_answer() && stream.unread_counted < OUT_BYTES_MAX / 2 {
-            watch_leaders().encode_frame(stream.answers());
+            watch_leaders().encode_frame(stream.responses());
         }
         Some(stream.id)
     }
@@ -81,15 +81,17 @@ pub(super) fn stream_shards(
     let growth =
         route.and_then(|r| r.growth.as_ref()).filter(|_| stream.features.contains(Features::SHARD_GROWTH));
     let compression = route.and_then(|r| cx.routes.cluster.compression(r.uid));
+    let is_offered = compression.is_some_and(|codec| stream.features.contains(codec.feature()));
     let view = StreamShardsView {
-        compression: compression.filter(|codec| stream.features.contains(codec.feature())),
+        compression: compression.filter(|_| is_offered),
+        missing_codec: compression.filter(|_| private && !is_offered).map(|codec| codec.name().to_owned()),
         growth: growth.map(RouteGrowth::visible_steps).unwrap_or_default(),
         shards: route.map_or(0, |r| r.routed_shards()),
         request_id: m.request_id,
         routing: route.map_or(KeyMapping::Modulo, |r| r.mapping),
         durable: private.then(|| route.is_some_and(|r| r.is_durable())),
     };
-    Message::StreamShardsView(view).encode_frame(stream.answers());
+    Message::StreamShardsView(view).encode_frame(stream.responses());
 }
 
 pub(super) fn shard_owners(stream: &mut Stream, principal: &Principal, m: &ShardOwners<'_>, cx: &mut Cx<'_>) {
@@ -117,7 +119,7 @@ pub(super) fn shard_owners(stream: &mut Stream, principal: &Principal, m: &Shard
         entries.map(|entry| ShardOwner { core: entry.core.filter(|_| hints), ..entry }).collect()
     });
     let view = ShardOwnersView { owners, request_id: m.request_id };
-    Message::ShardOwnersView(view).encode_frame(stream.answers());
+    Message::ShardOwnersView(view).encode_frame(stream.responses());
 }
 
 fn owner_entry<'r>(
@@ -138,9 +140,9 @@ fn owner_entry<'r>(
         Owner::Here { core, generation } => {
             entry.core = Some(*core);
             if let Some(node) = cluster.node.as_ref().filter(|_| is_named(cluster, client)) {
-                let own = cluster.brokers.get(node).filter(|_| cluster.brokers.len() > 1);
+                let broker = cluster.brokers.get(node).filter(|_| cluster.brokers.len() > 1);
                 entry.node_id = Some(node.as_str().into());
-                entry.addr = own.and_then(|own| own.client_addr.as_deref()).map(Cow::Borrowed);
+                entry.addr = broker.and_then(|broker| broker.client_addr.as_deref()).map(Cow::Borrowed);
                 entry.generation = *generation;
             }
         }

@@ -11,11 +11,11 @@ use super::refusal::Refusal;
 use super::stream::Stream;
 use super::{Action, Cx, WatchAction, not_leader, write_error};
 use crate::access::{Granted, Principal};
+use crate::admin_messages::StreamRoute;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::WatchFrom;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::route::{Place, Placing, RouteError, place};
-use crate::snapshot::StreamRoute;
 
 /// Queues or refuses a watch request.
 pub(super) fn watch_request(
@@ -46,7 +46,7 @@ pub(super) fn watch_request(
         Err(Misplaced::Route(RouteError::OtherNode { node, addr, generation }))
             if stream.features.contains(Features::REDIRECT) =>
         {
-            not_leader(node, addr, generation).encode_frame(stream.answers());
+            not_leader(node, addr, generation).encode_frame(stream.responses());
             return;
         }
         Err(Misplaced::Route(RouteError::NoSuchShard { .. })) => {

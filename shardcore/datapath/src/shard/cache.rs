@@ -1,6 +1,6 @@
 //! One shard of a cache and its counters, with logs or in memory. Sans-io.
 //! Scope: one per shard and generation, on the core that owns it. Owns: both machines, their logs, the values being read.
-//! Invariants: a write is answered only after its log has settled it, or at once in memory; nothing is served until
+//! Invariants: a write gets its reply only after its log has settled it, or at once in memory; nothing is served until
 //! both logs are replayed, and nothing at all if they hold invalid records.
 //! Not here: what a write does (`projection`), which core sent a request (`turn`).
 
@@ -27,6 +27,7 @@ use super::request::{Once, OnceBy, Parked, Reply, Request, RequestRefused};
 use super::standby::Projection;
 use crate::id::{LogRole, Requester, ShardId};
 use crate::logging::log;
+use crate::logs::{LogAt, Logs, NotWritten, NumberRefusal, PageReader};
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::receipts::{Attempt, Receipt};
 use crate::projection::cache::record::{encode_delete_tag, encode_put_tag};
@@ -37,7 +38,6 @@ use crate::projection::cache::{
 use crate::projection::counter::{self, Absent, AddId, AddRefused, CounterCore, IdempotentAdd};
 use crate::projection::dedup::{Fingerprint, IdWindow};
 use crate::projection::producer::Verdict;
-use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
 use replay::Replay;
 use watch::Watchers;
 
@@ -95,11 +95,11 @@ impl CacheShard {
     pub fn over_logs(
         cache_log: ShardLog,
         counter_log: ShardLog,
-        store: &Store,
+        logs: &Logs,
         hot_bytes_max: usize,
     ) -> CacheShard {
-        let cache = CacheCore::new(Keeping::Logged { hot_bytes_max }, cache_log.start(store));
-        let counters = CounterCore::new(counter::Keeping::Logged, counter_log.start(store));
+        let cache = CacheCore::new(Keeping::Logged { hot_bytes_max }, cache_log.start(logs));
+        let counters = CounterCore::new(counter::Keeping::Logged, counter_log.start(logs));
         CacheShard::new(cache_log.instance(), cache, counters, Some([cache_log, counter_log]))
     }
 
@@ -334,7 +334,7 @@ impl CacheShard {
         }
     }
 
-    /// Puts a value. A put that was neither applied nor answered is returned with the reason.
+    /// Puts a value. A put that was neither applied nor replied to is returned with the reason.
     fn put(
         &mut self,
         requester: Requester,
@@ -455,7 +455,7 @@ impl CacheShard {
         Ok(None)
     }
 
-    /// Adds to a counter. A retry gets the original answer.
+    /// Adds to a counter. A retry gets the original reply.
     fn add(
         &mut self,
         requester: Requester,

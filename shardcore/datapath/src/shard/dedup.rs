@@ -13,18 +13,18 @@ use felix_wire::routing::key_hash;
 use super::durable::Write;
 use super::log::{NoClaim, Writer};
 use super::mail::{Ids, Job, ShardOutput};
-use super::numbers::{Content, Numbering, Sent};
 use super::older_ids::KeyedId;
+use super::producers::{Content, Decision, Sent};
 use super::request::Reply;
 use super::{Checked, Shard, ShardCx};
 use crate::id::{JobToken, Requester};
+use crate::logs::{NotWritten, NumberRefusal};
 use crate::projection::dedup::{Fingerprint, IdWindow, Sifted};
-use crate::store::{NotWritten, NumberRefusal};
 
 impl Shard {
     /// The ids that it remembers.
     pub fn ids(&mut self) -> &mut IdWindow {
-        &mut self.numbers.ids
+        &mut self.producers.ids
     }
 
     /// Appends the new records of a batch with ids.
@@ -42,17 +42,17 @@ impl Shard {
 
     /// Replies to a commit if it repeats an id, and returns whether it did. A retry is left to the sequence check.
     /// `entity_hash` is as in the request.
-    pub(super) fn answer_duplicate(
+    pub(super) fn reply_to_duplicate(
         &mut self,
         id: Fingerprint,
         entity_hash: Option<u64>,
-        number: Option<(ProducerId, Sequence)>,
+        producer: Option<(ProducerId, Sequence)>,
         to: Requester,
         cx: &mut ShardCx<'_>,
     ) -> Result<bool, NoClaim> {
         self.load_ids(cx)?;
         let retried =
-            number.and_then(|(producer, sequence)| self.numbers.producers()?.offsets_of(producer, sequence));
+            producer.and_then(|(producer, sequence)| self.producers.core()?.offsets_of(producer, sequence));
         if retried.is_some() {
             return Ok(false);
         }
@@ -61,21 +61,20 @@ impl Shard {
             self.instance.reply(to, Reply::PlacedEarlier(*earlier), cx.out);
             return Ok(true);
         }
-        let (Some(offset), Some(log)) = (self.numbers.ids.get(id), &mut self.log) else { return Ok(false) };
+        let (Some(offset), Some(log)) = (self.producers.ids.get(id), &mut self.log) else { return Ok(false) };
         log.reply_after(Offset(offset + 1), to, Reply::PlacedBefore(Offset(offset)), cx);
         Ok(true)
     }
 
     fn append_new(&mut self, from: CoreId, job: &Job, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
         self.load_ids(cx)?;
-        let next = self.log.as_ref().zip(cx.store.as_deref()).map(|(log, store)| log.next(store));
-        let next = next.ok_or(NoClaim::Gone)?;
+        let next = self.log.as_ref().ok_or(NoClaim::Gone)?.next(cx.logs());
         let retried = job
             .producer
-            .and_then(|(producer, sequence)| self.numbers.producers()?.offsets_of(producer, sequence));
+            .and_then(|(producer, sequence)| self.producers.core()?.offsets_of(producer, sequence));
         let Sifted { records, ids, duplicates } = match &retried {
             _ if job.ids == Ids::Remember => Sifted::whole(&job.records),
-            Some(stored) => self.numbers.ids.sift_again(
+            Some(stored) => self.producers.ids.sift_again(
                 &job.records,
                 stored.start,
                 (stored.end.0 - stored.start.0) as u32,
@@ -92,7 +91,7 @@ impl Shard {
             let newest = duplicates.records.iter().filter_map(|duplicate| duplicate.offset).max();
             self.report(from, job.token, duplicates, Offset(newest.map_or(0, |newest| newest.0 + 1)), cx);
         } else if let Some(stored) = retried.filter(|_| !duplicates.records.is_empty()) {
-            if let Numbering::Refused(_) = self.numbers.check(cx.now, sent, stored.clone()) {
+            if let Decision::Refused(_) = self.producers.check(cx.now, sent, stored.clone()) {
                 // Its ids were evicted, so the batch cannot be matched with what was stored.
                 return Err(NoClaim::Refused(NotWritten::Number(NumberRefusal::Expired)));
             }
@@ -106,10 +105,10 @@ impl Shard {
         } else if let Checked::Append = self.check_sequence(writer, sent, job.routed_by, cx) {
             let base =
                 self.append_to_log(writer, &mut Write { records, commit: None, producer: job.producer }, cx)?;
-            self.numbers.ids.appended(&ids, base, cx.unix_ms);
-            self.numbers
+            self.producers.ids.appended(&ids, base, cx.unix_ms);
+            self.producers
                 .unstarted
-                .take_if(|unstarted| job.producer.is_some_and(|(own, _)| own == *unstarted));
+                .take_if(|unstarted| job.producer.is_some_and(|(producer, _)| producer == *unstarted));
             duplicates.base = Some(base);
             if let Some(log) = self.log.as_mut().filter(|_| !duplicates.records.is_empty()) {
                 log.report_duplicates(from, job.token, Box::new(duplicates));
@@ -127,16 +126,16 @@ impl Shard {
                 .map(|id| KeyedId { id: Fingerprint::of(id), key_hash: key_hash(entry.key.unwrap_or(id)) })
         };
         let earlier = self.find_older_ids(records.entries().filter_map(keyed), cx.now)?;
-        Ok(self.numbers.ids.sift(records, base, &earlier))
+        Ok(self.producers.ids.sift(records, base, &earlier))
     }
 
     /// Checks that no batch is stored under this sequence number or a later one. The client relies on that to renumber.
     fn check_unused(&mut self, producer: ProducerId, sequence: Sequence) -> Result<(), NoClaim> {
-        let refusal = match self.numbers.producers().and_then(|producers| producers.next_of(producer)) {
+        let refusal = match self.producers.core().and_then(|producers| producers.next_of(producer)) {
             Some(next) if next <= sequence => return Ok(()),
             Some(_) => NumberRefusal::Expired,
-            None if sequence == Sequence(0) || self.numbers.unstarted == Some(producer) => {
-                self.numbers.unstarted = Some(producer);
+            None if sequence == Sequence(0) || self.producers.unstarted == Some(producer) => {
+                self.producers.unstarted = Some(producer);
                 return Ok(());
             }
             None => NumberRefusal::Unknown,
@@ -165,14 +164,14 @@ impl Shard {
 
     /// Succeeds if the ids and producers are loaded.
     pub(super) fn load_ids(&mut self, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
-        match self.numbers.load(cx.now, self.local_start(cx.store.as_deref())..self.ring.end()) {
+        match self.producers.load(cx.now, self.locally_readable(cx)) {
             None if self.awaits_saved_ids() => {
                 self.id_keeper.holds_writes = true;
-                self.wait_for_producers(&Numbering::Wait, cx);
+                self.wait_for_producers(&Decision::Wait, cx);
                 Err(NoClaim::Full)
             }
             None => Ok(()),
-            Some(Numbering::Refused(why)) => Err(NoClaim::Refused(why)),
+            Some(Decision::Refused(why)) => Err(NoClaim::Refused(why)),
             Some(waits) => {
                 self.wait_for_producers(&waits, cx);
                 Err(NoClaim::Full)

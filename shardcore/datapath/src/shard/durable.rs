@@ -14,16 +14,17 @@ use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use super::log::{BatchInfo, Committed, Failure, NoClaim, ShardLog, Writer};
 use super::mail::{PageLoss, Reader, ShardOutput};
-use super::numbers::Numbers;
+use super::producers::Producers;
 use super::standby::Projection;
 use super::{Shard, ShardCx};
 use crate::count::load::append_work;
 use crate::logging::log;
+use crate::logs::history::Summary;
+use crate::logs::{Logs, PageFor, PageReader};
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::{Digest, OwnIds};
 use crate::projection::stream::ring::{CompressedSlot, Page, Ring, RingLimits, Slot};
-use crate::store::history::Summary;
-use crate::store::{PageFor, PageReader, Store};
+use crate::projection::stream::times::TimeChanges;
 
 /// The largest record of which two fit a shared batch.
 const SHARED_RECORD_BYTES_MAX: usize = felix_logstore::limits::GROWN_BYTES_MAX / 2 - 64;
@@ -69,13 +70,13 @@ pub(super) struct Gap {
 
 impl Shard {
     /// The shard of a durable stream. Call `load` next.
-    pub fn open_logged(log: ShardLog, store: &Store, limits: RingLimits, own_ids: OwnIds) -> Option<Shard> {
-        let (instance, stored, next) = (log.instance(), store.log(log.at())?, log.next(store));
+    pub fn open_logged(log: ShardLog, logs: &Logs, limits: RingLimits, own_ids: OwnIds) -> Option<Shard> {
+        let (instance, stored, next) = (log.instance(), logs.log(log.at())?, log.next(logs));
         Some(Shard {
             instance,
             ring: Ring::new(next, limits),
             // A truncation may have replaced what a replica found at startup.
-            numbers: Numbers::in_log(
+            producers: Producers::in_log(
                 if stored.is_replicated() { Offset(0) } else { stored.found_end() },
                 own_ids,
             ),
@@ -91,7 +92,7 @@ impl Shard {
         if let (Projection::Producers { producers, ids, records_end, plain }, Some(gap)) =
             (projection, &mut self.gap)
         {
-            self.numbers.adopt(producers, *ids);
+            self.producers.adopt(producers, *ids);
             self.plain = plain;
             gap.records_end = gap.records_end.min(records_end);
         }
@@ -111,10 +112,13 @@ impl Shard {
     /// committed. The log may take the records out of `write`, unless this fails.
     pub(super) fn append_to_log(
         &mut self,
-        writer: Writer,
+        writer: impl Into<Option<Writer>>,
         write: &mut Write,
         cx: &mut ShardCx<'_>,
     ) -> Result<Offset, NoClaim> {
+        if self.splitting.is_some() {
+            return Err(NoClaim::Full);
+        }
         let log = self.log.as_mut().ok_or(NoClaim::Gone)?;
         let Write { records, commit, producer } = write;
         let (count, annotated) = (records.count(), records.is_annotated() && commit.is_none());
@@ -127,8 +131,7 @@ impl Shard {
             annotated,
         };
         let stored = |batch: Batch| (batch.head().base, Some(batch));
-        let packs =
-            || cx.store.as_ref().is_some_and(|store| store.packs_batches) && packed_len(records).is_some();
+        let packs = || cx.logs().packs_batches && packed_len(records).is_some();
         let (base, batch) = match (&*commit, records.iter().next()) {
             (Some(commit), _) => stored(log.append_batch(
                 info(BatchKind::Commit, commit.len()),
@@ -148,20 +151,20 @@ impl Shard {
             )?),
         };
         let offsets = base..Offset(base.0 + u64::from(count));
-        log.ack_after(offsets.clone(), writer, cx);
+        if let Some(writer) = writer.into() {
+            log.ack_after(offsets.clone(), writer, cx);
+        }
         if let Some(producer) = producer {
-            self.numbers.claimed(producer, base, count, || match &batch {
+            self.producers.claimed(producer, base, count, || match &batch {
                 Some(batch) => Digest::of_stored(batch),
                 None => Digest::of_entries(records.entries()),
             });
         }
         let is_packed = batch.as_ref().is_some_and(|batch| batch.version() == BATCH_VERSION_PACKED);
-        if let Some(store) = cx.store.as_deref_mut() {
-            let left_bytes =
-                records.compressed().map_or(records.encoded_len(), |body| body.bytes.len()) as u64;
-            store.copied_bytes += left_bytes;
-            store.hashed_bytes += if producer.is_some() && !is_packed { left_bytes } else { 0 };
-        }
+        let left_bytes = records.compressed().map_or(records.encoded_len(), |body| body.bytes.len()) as u64;
+        let logs = cx.logs_mut();
+        logs.copied_bytes += left_bytes;
+        logs.hashed_bytes += if producer.is_some() && !is_packed { left_bytes } else { 0 };
         let is_readable = |batch: &Batch| is_packed && batch.compression().is_none();
         let kept = (batch.filter(|batch| is_readable(batch) || !self.has_readers(cx)))
             .map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
@@ -173,12 +176,12 @@ impl Shard {
     /// Passes over the offsets below `end`, whose records only the object store has. Call it until the shard ends there,
     /// and admit no reader meanwhile.
     pub fn skip_to(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
-        let Some((log, store)) = self.log.as_mut().zip(cx.store.as_deref_mut()) else { return };
-        let count = end.0.saturating_sub(log.next(store).0).min(u32::MAX.into()) as usize;
+        let Some(log) = &mut self.log else { return };
+        let count = end.0.saturating_sub(log.next(cx.logs()).0).min(u32::MAX.into()) as usize;
         let skip =
             BatchInfo { kind: BatchKind::Skip, count, payload_bytes: 0, producer: None, annotated: false };
         // Recovery recognizes a log without records by the missing time.
-        let mut cx = ShardCx { unix_ms: 0, store: Some(store), out: cx.out, ..*cx };
+        let mut cx = ShardCx { unix_ms: 0, store: cx.store.as_deref_mut(), out: cx.out, ..*cx };
         if let Ok(batch) = log.append_batch(skip, std::iter::empty(), &mut cx) {
             let offsets = batch.head().base..batch.head().end();
             self.claimed.push_back(Claimed {
@@ -218,7 +221,7 @@ impl Shard {
             } else {
                 let records = match kept {
                     Kept::Sent(records) => records,
-                    Kept::Stored(batch) => batch.run().unwrap_or_else(|| records_of(&[batch])),
+                    Kept::Stored(batch) => batch.run().unwrap_or_else(|| joined(&[batch]).records),
                 };
                 let (bytes, pin) = (records.encoded_len(), self.pin());
                 self.ring.make_room(bytes, pin);
@@ -266,6 +269,7 @@ impl Shard {
     /// Fails every write that is not committed.
     pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
         self.claimed.clear();
+        self.abandon_parts(failure, cx);
         if let Some(log) = &mut self.log {
             log.stop(failure, cx);
         }
@@ -273,7 +277,7 @@ impl Shard {
 }
 
 /// Converts batches to a page that ends where the last batch does, or at `from` if there are none. Adjacent small batches
-/// share a slot, which has the time of the first, so that they do not become small frames.
+/// share a slot, so that they do not become small frames.
 pub fn page_of(batches: &[Batch], from: Offset) -> Page {
     let has_records = |head: &BatchHead| matches!(head.kind, BatchKind::Data | BatchKind::Commit);
     let is_dense = |head: &BatchHead| has_records(head) && head.kept.is_none();
@@ -293,12 +297,14 @@ pub fn page_of(batches: &[Batch], from: Offset) -> Page {
                 base: head.base,
                 count: head.count,
                 annotated: head.annotated,
+                appended_ms: head.timestamp_ms,
                 body,
             });
         } else if is_dense(head) {
-            let records =
-                stands_alone(first).then(|| first.run()).flatten().unwrap_or_else(|| records_of(run));
-            page.slots.push(Slot { base: head.base, appended_ms: head.timestamp_ms, records });
+            let whole = stands_alone(first).then(|| first.run()).flatten();
+            page.slots.push(
+                whole.map_or_else(|| joined(run), |records| Slot::new(head.base, head.timestamp_ms, records)),
+            );
         } else if has_records(head) {
             page.slots.extend(runs_of(first));
         }
@@ -311,25 +317,35 @@ fn runs_of(batch: &Batch) -> impl Iterator<Item = Slot> {
     let mut records = batch.record_refs().peekable();
     std::iter::from_fn(move || {
         let (first, mut run) = (*records.peek()?, RecordsBuilder::default());
-        let mut offsets = first.offset.0..;
+        let (mut offsets, mut later) = (first.offset.0.., TimeChanges::after(first.timestamp_ms));
         while let Some(record) = records.next_if(|record| Some(record.offset.0) == offsets.next()) {
             run.push(record.payload);
+            later.note(record.offset, record.timestamp_ms);
         }
-        Some(Slot { base: first.offset, appended_ms: first.timestamp_ms, records: run.finish_annotated() })
+        let (base, appended_ms) = (first.offset, first.timestamp_ms);
+        Some(Slot { base, appended_ms, later: later.finish(), records: run.finish_annotated() })
     })
 }
 
-/// What readers see of data or commit batches, which are either all annotated or all bare.
-fn records_of(batches: &[Batch]) -> Records {
+/// What readers see of adjacent data or commit batches, which are either all annotated or all bare.
+fn joined(batches: &[Batch]) -> Slot {
     let bytes = batches.iter().map(|batch| batch.uncompressed_len() - BATCH_HEAD_BYTES).sum();
-    let mut run = RecordsBuilder::with_capacity(bytes);
+    let (head, mut run) = (batches[0].head(), RecordsBuilder::with_capacity(bytes));
+    let mut later = TimeChanges::after(head.timestamp_ms);
     for batch in batches {
         match batch.head().kind {
-            BatchKind::Commit => batch.records().for_each(|record| run.push(&event_seen(&record))),
-            _ => batch.record_refs().for_each(|record| run.push(record.payload)),
+            BatchKind::Commit => batch.records().for_each(|record| {
+                run.push(&event_seen(&record));
+                later.note(record.offset, record.timestamp_ms);
+            }),
+            _ => batch.record_refs().for_each(|record| {
+                run.push(record.payload);
+                later.note(record.offset, record.timestamp_ms);
+            }),
         }
     }
-    if batches[0].head().annotated { run.finish_annotated() } else { run.finish() }
+    let records = if head.annotated { run.finish_annotated() } else { run.finish() };
+    Slot { base: head.base, appended_ms: head.timestamp_ms, later: later.finish(), records }
 }
 
 /// A commit's event. A commit that passes its checksum but cannot be decoded keeps its offset and appears empty.

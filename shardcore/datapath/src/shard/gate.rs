@@ -8,7 +8,7 @@ use felix_wire::id::Offset;
 use super::log::{ShardLog, Writer};
 use super::{Checked, Shard, ShardCx};
 use crate::growth::Gate;
-use crate::store::{NotWritten, Store};
+use crate::logs::{Logs, NotWritten};
 
 impl Shard {
     /// Applies to every later write.
@@ -29,17 +29,17 @@ impl Shard {
     }
 
     /// Whether the log is known to have commit state, which would stay here when an entity moves to a new shard.
-    pub fn has_commits(&self, store: Option<&Store>) -> bool {
-        let log = self.log().zip(store).and_then(|(at, store)| store.log(at));
+    pub fn has_commits(&self, logs: Option<&Logs>) -> bool {
+        let log = self.log().zip(logs).and_then(|(at, logs)| logs.log(at));
         self.has_commits || log.is_some_and(|log| log.has_snapshot(Kind::State))
     }
 
     #[cold]
     pub(super) fn refuse_outdated(&self, writer: Writer, cx: &mut ShardCx<'_>) -> Checked {
         // An unused log has no start record, so a later leader could still commit an earlier leader's first batch.
-        let log = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.log(at));
+        let log = self.stored_log(cx);
         let proven = self.ring.end() > Offset(0) || log.is_none_or(|log| !log.is_replicated());
         writer.refuse(&self.instance, NotWritten::ShardsAdded { proven }, cx.out);
-        Checked::Answered
+        Checked::Replied
     }
 }

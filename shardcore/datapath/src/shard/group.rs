@@ -34,10 +34,10 @@ use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRef
 use super::standby::Projection;
 use crate::env::Env;
 use crate::id::{RequestToken, Requester};
+use crate::logs::LogAt;
 use crate::projection::group::{
     Clock, GroupOutput, GroupPage, GroupRefused, GroupsCore, Notice, Poll, PollId,
 };
-use crate::store::LogAt;
 use ahead::Ahead;
 use blocked::Blocked;
 use fetch::Fetching;
@@ -48,7 +48,7 @@ use unsaved::{Saved, Unsaved};
 /// The most dead letters in one response.
 const DEAD_LETTERS_MAX: usize = 65_536;
 
-/// A poll that has not been answered yet.
+/// A poll that has had no reply yet.
 #[derive(Debug)]
 struct OpenPoll {
     requester: Requester,
@@ -86,7 +86,7 @@ pub struct GroupShard {
     /// Set when the leader resumes after saving its claims.
     forget_claims_at: Option<Tick>,
     /// Replies not yet handed to the log.
-    answers: Vec<(Requester, Reply)>,
+    replies: Vec<(Requester, Reply)>,
     outputs: Vec<GroupOutput>,
 }
 
@@ -115,7 +115,7 @@ impl GroupShard {
             failed_reads: FailedReads::default(),
             handing_over: false,
             forget_claims_at: None,
-            answers: Vec::new(),
+            replies: Vec::new(),
             outputs: Vec::new(),
         }
     }
@@ -202,7 +202,7 @@ impl GroupShard {
     /// Whether nothing waits.
     #[cfg(any(test, feature = "sim"))]
     pub fn is_idle(&self) -> bool {
-        self.polls.is_empty() && self.unsaved.is_empty() && self.answers.is_empty() && self.log.is_idle()
+        self.polls.is_empty() && self.unsaved.is_empty() && self.replies.is_empty() && self.log.is_idle()
     }
 
     /// Starts reading the first page of its log.
@@ -228,7 +228,7 @@ impl GroupShard {
         let superseded = self.check_fences(&request).err().map(RequestRefused::Group);
         let GroupRequest { group, lease, fence, mut what } = *request;
         if let Some(why) = superseded.or_else(|| self.refuses(&what, cx)) {
-            return self.answers.push((requester, Reply::Refused(why)));
+            return self.replies.push((requester, Reply::Refused(why)));
         }
         if matches!(what, GroupWhat::Status | GroupWhat::List(_)) {
             self.update_holes(cx);
@@ -285,7 +285,7 @@ impl GroupShard {
             }
         };
         let reply = reply.unwrap_or_else(|why| Reply::Refused(RequestRefused::Group(why)));
-        self.answers.push((requester, reply));
+        self.replies.push((requester, reply));
     }
 
     fn poll(
@@ -329,7 +329,7 @@ impl GroupShard {
                 self.polls.insert(id, OpenPoll { requester, group, record_bytes_max });
                 self.poll_of.insert((requester.core, requester.token), id);
             }
-            Err(why) => self.answers.push((requester, Reply::Refused(RequestRefused::Group(why)))),
+            Err(why) => self.replies.push((requester, Reply::Refused(RequestRefused::Group(why)))),
         }
     }
 
@@ -346,7 +346,7 @@ impl GroupShard {
         self.flush(cx);
     }
 
-    /// Answers all polls with no records.
+    /// Replies to all polls with no records.
     pub fn cancel_all(&mut self, cx: &mut ShardCx<'_>) {
         let polls: Vec<PollId> = self.polls.keys().copied().collect();
         for poll in polls {
@@ -359,12 +359,12 @@ impl GroupShard {
     fn end_poll(&mut self, poll: PollId, reply: Reply) {
         let Some(OpenPoll { requester, .. }) = self.polls.remove(&poll) else { return };
         self.poll_of.remove(&(requester.core, requester.token));
-        self.answers.push((requester, reply));
+        self.replies.push((requester, reply));
     }
 
     /// Starts the reads that the groups need, logs their changes, and queues the replies behind those.
     fn flush(&mut self, cx: &mut ShardCx<'_>) {
-        // Read-ahead can answer a poll at once, which may unblock another.
+        // Read-ahead can complete a poll at once, which may unblock another.
         while !self.outputs.is_empty() {
             for output in std::mem::take(&mut self.outputs) {
                 match output {
@@ -379,13 +379,13 @@ impl GroupShard {
             Saved::Short => self.doubt_writes(cx),
         }
         let after = self.groups.claimed_end();
-        for (requester, reply) in std::mem::take(&mut self.answers) {
+        for (requester, reply) in std::mem::take(&mut self.replies) {
             self.log.reply_after(after, requester, reply, cx);
         }
     }
 
-    fn fail_answers(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
-        for (requester, _) in self.answers.drain(..) {
+    fn fail_replies(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
+        for (requester, _) in self.replies.drain(..) {
             Writer::Request(requester).fail(&self.instance, failure, cx.out);
         }
     }
@@ -450,9 +450,7 @@ impl GroupShard {
     }
 
     fn update_holes(&mut self, cx: &ShardCx<'_>) {
-        if let Some(store) = cx.store.as_deref() {
-            self.groups.set_holes(&store.holes(self.records));
-        }
+        self.groups.set_holes(&cx.logs().holes(self.records));
     }
 
     /// When `handle_deadline` is next due.
@@ -497,7 +495,7 @@ impl GroupShard {
     /// Replies to everything that waits.
     pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
         self.log.stop(failure, cx);
-        self.fail_answers(failure, cx);
+        self.fail_replies(failure, cx);
         // An open poll has claimed nothing.
         self.poll_of.clear();
         for (_, OpenPoll { requester, .. }) in std::mem::take(&mut self.polls) {

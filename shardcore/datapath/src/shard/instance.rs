@@ -6,7 +6,7 @@ use super::Outputs;
 use super::mail::{FromShard, ShardOutput};
 use super::request::{Reply, Request, RequestRefused};
 use crate::id::{Requester, ShardId};
-use crate::store::{PageFor, PageReader};
+use crate::logs::{PageFor, PageReader};
 
 /// One opening of a shard's machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

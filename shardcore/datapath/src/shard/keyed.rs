@@ -1,55 +1,16 @@
-//! What caches, counters and commit state share to use snapshots of their keys. Sans-io. Scope: values and functions.
-//! Invariants: one part is read at a time, and applied before the next is requested.
-//! Not here: the parts (`projection::snapshot`), saving them (`host::snapshots`).
+//! What caches, counters and commit state share to save snapshots of their keys. Scope: values.
+//! Not here: the parts (`projection::snapshot`), restoring them (`logs::loader`).
 
-use felix_logstore::engine::Snapshot;
 use felix_wire::id::Offset;
 
-use crate::logging::log;
-use crate::projection::snapshot::{Keyed, Restoring};
-use crate::store::{LogAt, PageFor, Store};
+use crate::projection::snapshot::Keyed;
+
+// Released paths.
+pub use crate::logs::loader::{Part, Restored};
 
 /// A loaded projection of which a snapshot can be taken.
 pub struct Savable<'a> {
     pub projection: &'a mut dyn Keyed,
     /// A snapshot is kept only once all that it reflects is committed, because a replica may truncate the rest.
     pub committed_end: Offset,
-}
-
-/// A part of a snapshot, or `None` if that could not be read. `page.from` counts the parts.
-#[derive(Clone, Copy)]
-pub struct Part<'a> {
-    pub at: LogAt,
-    pub page: PageFor,
-    pub snapshot: Option<&'a Snapshot>,
-}
-
-/// The result of [`Part::restore`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Restored {
-    /// The next part has been requested.
-    Partly,
-    /// Replay from `from`. The projection is consistent once replay has reached `reach`.
-    Whole { from: Offset, reach: Offset },
-    /// Start again with an empty projection, and replay the whole log.
-    Unusable,
-}
-
-impl Part<'_> {
-    /// Applies the part to the projection of a log that begins at `start`.
-    pub fn restore(self, projection: &mut dyn Keyed, start: Offset, store: &mut Store) -> Restored {
-        let usable = self.snapshot.filter(|snapshot| snapshot.end > start);
-        let Some((snapshot, stored)) = usable.zip(store.log(self.at)) else { return Restored::Unusable };
-        let restoring = Restoring { start, reflected: snapshot.end..snapshot.reach, holes: stored.holes() };
-        if let Err(fault) = projection.restore_part(&snapshot.body, &restoring) {
-            log!(INFO, %fault, key = %stored.key(), "a snapshot does not fit its log; replaying the log");
-            return Restored::Unusable;
-        }
-        if let Some(next) = snapshot.next {
-            store.load_part(self.at, PageFor { from: Offset(self.page.from.0 + 1), ..self.page }, next);
-            return Restored::Partly;
-        }
-        projection.saved().end = snapshot.end;
-        Restored::Whole { from: snapshot.end, reach: snapshot.reach }
-    }
 }

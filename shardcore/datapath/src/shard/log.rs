@@ -1,7 +1,7 @@
 //! The one log client of streams, caches, counters and groups. Sans-io. Scope: one per machine and log.
-//! Owns: the commit offset, replies that wait for it, requests that wait for room, and the replay position.
+//! Owns: the commit offset, replies that wait for it, requests that wait for room, and the loader of its machine.
 //! Invariants: a reply leaves only after a [`Committed`] covers everything that it reports.
-//! Not here: what counts as committed (`host::commit`), what records mean (`projection`), the bytes (`felix_logstore`).
+//! Not here: what counts as committed (`logs::commit`), what records mean (`projection`), the bytes (`felix_logstore`).
 
 pub mod compact;
 mod pending;
@@ -14,24 +14,20 @@ use std::sync::Arc;
 use felix_logstore::engine::Engine;
 use felix_logstore::log::{AppendMeta, ClaimError, Log};
 use felix_logstore::record::{Batch, BatchKind};
+use felix_logstore::sidecar::Kind;
 use felix_wire::client::Records;
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use super::ShardCx;
 use super::instance::Instance;
 use crate::id::LogRole;
+use crate::logs::loader::Loader;
+use crate::logs::{LogAt, Logs, NotWritten, PageReader};
 use crate::projection::producer::{Digest, IdempotentBatch};
-use crate::store::{LogAt, NotWritten, PageReader, Store};
 use pending::Pending;
-use replay::Replay;
 
+pub use crate::logs::commit::Committed;
 pub use pending::{Failure, Timeouts, Writer};
-
-/// Everything below `end` is committed, so it may be acknowledged and read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Committed {
-    pub end: Offset,
-}
 
 /// Why an append claimed no offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,14 +58,15 @@ pub struct ShardLog {
     at: LogAt,
     committed_end: Offset,
     pending: Pending,
-    replay: Option<Replay>,
+    /// The machine holds the projection itself, so that requests reach it directly.
+    loader: Loader<()>,
     /// Why the machine cannot be rebuilt from this log.
     broken: Option<Arc<str>>,
     full: bool,
     stopped: bool,
     /// Bytes appended since compaction or the snapshot schedule last collected them.
     appended_bytes: u64,
-    shortening: compact::Shortening,
+    compaction: compact::Compaction,
 }
 
 impl ShardLog {
@@ -81,12 +78,12 @@ impl ShardLog {
             at,
             committed_end: committed.end,
             pending: Pending::default(),
-            replay: Replay::new(log.start()..committed.end).filter(|_| role != LogRole::Records),
+            loader: replay::begin(role, log, committed),
             broken: None,
             full: false,
             stopped: log.stopped().is_some(),
             appended_bytes: 0,
-            shortening: compact::Shortening::default(),
+            compaction: compact::Compaction::default(),
         }
     }
 
@@ -106,8 +103,13 @@ impl ShardLog {
     }
 
     /// The first offset that can be read.
-    pub fn start(&self, store: &Store) -> Offset {
-        store.start(self.at)
+    pub fn start(&self, logs: &Logs) -> Offset {
+        logs.start(self.at)
+    }
+
+    /// The state of the log in its engine, unless it has left this core.
+    pub(super) fn stored<'c>(&self, cx: &'c ShardCx<'_>) -> Option<&'c Log> {
+        cx.logs().log(self.at)
     }
 
     /// One past the last committed offset.
@@ -116,8 +118,8 @@ impl ShardLog {
     }
 
     /// The offset that the next record gets.
-    pub fn next(&self, store: &Store) -> Offset {
-        store.log(self.at).map_or(Offset(0), |log| log.skips_to().unwrap_or(log.claimed_end()))
+    pub fn next(&self, logs: &Logs) -> Offset {
+        logs.log(self.at).map_or(Offset(0), |log| log.skips_to().unwrap_or(log.claimed_end()))
     }
 
     /// Whether the log is read-only until the next start.
@@ -142,9 +144,12 @@ impl ShardLog {
 
     /// Starts reading a page of `range`.
     pub fn read(&self, reader: PageReader, range: Range<Offset>, bytes_max: usize, cx: &mut ShardCx<'_>) {
-        if let Some(store) = cx.store.as_deref_mut() {
-            store.read(self.at, self.shard.page(reader, range.start), range.end, bytes_max);
-        }
+        cx.logs_mut().read(self.at, self.shard.page(reader, range.start), range.end, bytes_max);
+    }
+
+    /// Starts reading a snapshot, or its first part.
+    pub(crate) fn load_snapshot(&self, reader: PageReader, kind: Kind, cx: &mut ShardCx<'_>) {
+        cx.logs_mut().load_snapshot(self.at, self.shard.page(reader, Offset(0)), kind);
     }
 
     /// Appends a record and returns its offset. Unless it names a producer, other records may share its batch.
@@ -243,32 +248,31 @@ impl ShardLog {
         if self.stopped {
             return Err(NoClaim::Refused(NotWritten::Stopped { volume: self.at.volume }));
         }
-        cx.store.as_deref_mut().and_then(|store| store.engine(self.at)).ok_or(NoClaim::Gone)
+        cx.logs_mut().engine(self.at).ok_or(NoClaim::Gone)
     }
 
     fn count_appended(&mut self, bytes: usize, cx: &mut ShardCx<'_>) {
         self.appended_bytes += bytes as u64;
-        if let Some(store) = cx.store.as_deref_mut() {
-            store.note_batch(bytes);
-        }
+        cx.logs_mut().note_batch(bytes);
     }
 
     fn no_claim(&mut self, why: ClaimError, cx: &ShardCx<'_>) -> NoClaim {
-        match (why, cx.store.as_deref()) {
-            (ClaimError::Unknown, _) | (_, None) => NoClaim::Gone,
-            (ClaimError::NoRoom, _) => {
+        let (logs, volume) = (cx.logs(), self.at.volume);
+        match why {
+            ClaimError::Unknown => NoClaim::Gone,
+            ClaimError::NoRoom => {
                 self.full = true;
                 NoClaim::Full
             }
-            (ClaimError::NoSpace, Some(store)) if store.is_held_back(self.at) => {
-                NoClaim::Refused(NotWritten::HeldBack { volume: self.at.volume })
+            ClaimError::NoSpace if logs.is_held_back(self.at) => {
+                NoClaim::Refused(NotWritten::HeldBack { volume })
             }
-            (ClaimError::NoSpace, Some(store)) if store.has_full_replicas(self.at) => {
+            ClaimError::NoSpace if logs.has_full_replicas(self.at) => {
                 NoClaim::Refused(NotWritten::ReplicasFull)
             }
-            (ClaimError::NoSpace, Some(store)) => NoClaim::Refused(store.why_no_space(self.at.volume)),
-            (ClaimError::Stopped(_), _) => NoClaim::Refused(NotWritten::Stopped { volume: self.at.volume }),
-            (ClaimError::TooLarge, _) => NoClaim::Refused(NotWritten::TooLarge),
+            ClaimError::NoSpace => NoClaim::Refused(logs.why_no_space(volume)),
+            ClaimError::Stopped(_) => NoClaim::Refused(NotWritten::Stopped { volume }),
+            ClaimError::TooLarge => NoClaim::Refused(NotWritten::TooLarge),
         }
     }
 }

@@ -1,5 +1,5 @@
 //! Messages to and from a shard. The same values are passed by call within a core and by mailbox between cores.
-//! Scope: values. A publish carries item and byte credit of its pair of cores, and gets exactly one answer
+//! Scope: values. A publish carries item and byte credit of its pair of cores, and gets exactly one reply
 //! (`Published`, `Bounced`, `Refused` or `Unknown`), which gives the credit back.
 
 use felix_wire::client::{Duplicates, Records};
@@ -14,22 +14,22 @@ use crate::projection::stream::ring::Page;
 
 // Released paths.
 pub use crate::id::{JobToken, SubToken};
-pub use crate::store::{NotWritten, NumberRefusal};
+pub use crate::logs::{NotWritten, NumberRefusal, PageLoss};
 
-/// A publish's position in its lane. The owner accepts only an unbroken run from `seq` 0, so every publish sent after a
+/// A publish's position in its publish queue. The owner accepts only an unbroken run from `seq` 0, so every publish sent after a
 /// bounced one bounces too, no matter who bounced the first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LanePos {
+pub struct QueuePosition {
     /// A new epoch starts when every publish of the previous one has come back.
     pub epoch: u32,
     /// Counts the publishes sent in the epoch.
     pub seq: u32,
 }
 
-impl LanePos {
+impl QueuePosition {
     /// The position `publishes` later.
-    pub fn behind(self, publishes: u32) -> LanePos {
-        LanePos { seq: self.seq.wrapping_add(publishes), ..self }
+    pub fn behind(self, publishes: u32) -> QueuePosition {
+        QueuePosition { seq: self.seq.wrapping_add(publishes), ..self }
     }
 }
 
@@ -45,6 +45,15 @@ pub struct Job {
     /// How many publishes were joined to form it.
     pub publishes: u32,
     pub ids: Ids,
+    /// Set for a Kafka batch that one batch of a log cannot hold.
+    pub split: Option<Split>,
+}
+
+/// How a shard stores the parts of a batch that it has to split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Split {
+    Plain,
+    Compressed,
 }
 
 /// What a shard does with the deduplication ids of a batch.
@@ -61,7 +70,7 @@ pub enum Ids {
 impl Job {
     /// A batch whose shard was not chosen by key.
     pub fn new(token: JobToken, records: Records, producer: Option<(ProducerId, Sequence)>) -> Job {
-        Job { token, records, producer, routed_by: ANY_COUNT, publishes: 1, ids: Ids::None }
+        Job { token, records, producer, routed_by: ANY_COUNT, publishes: 1, ids: Ids::None, split: None }
     }
 }
 
@@ -78,7 +87,7 @@ pub enum Start {
 pub enum Reader {
     /// The requesting core's feed. The reply waits until there are records, and everything from `from` on is pinned.
     Live,
-    /// One subscription that lags its feed. Answered at once; pinned only if it subscribed with `hold`.
+    /// One subscription that lags its feed. Served at once; pinned only if it subscribed with `hold`.
     CatchUp(SubToken),
 }
 
@@ -95,7 +104,7 @@ pub struct ToShard {
 #[derive(Debug)]
 pub enum ShardInput {
     Publish {
-        at: LanePos,
+        at: QueuePosition,
         job: Job,
     },
     /// With `hold`, records not yet sent to the subscription stay in the ring until `Release`.
@@ -115,12 +124,12 @@ pub enum ShardInput {
     },
     /// The core has no subscription left.
     Unlink,
-    /// Answered once, by `Answered` or `AskBack`.
+    /// Gets one reply: `Answered` or `AskBack`.
     Ask {
         token: RequestToken,
         ask: Request,
     },
-    /// The sender no longer waits for this request. It is still answered.
+    /// The sender no longer waits for this request. It still gets a reply.
     Cancel {
         token: RequestToken,
     },
@@ -170,20 +179,9 @@ pub enum UnknownOutcome {
 #[doc(hidden)]
 pub use UnknownOutcome as Doubt;
 
-/// Why a page below the ring could not be read.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PageLoss {
-    /// Retention has removed the page; this is the oldest available offset.
-    TooOld(Offset),
-    /// Offsets `from..next` are corrupt; the log is readable from `next` on.
-    Damaged { from: Offset, next: Offset },
-    /// The disk read failed.
-    Unreadable,
-    /// The offsets are in an object store that cannot be read now.
-    Offline,
-    /// The offsets are damaged here, and no other replica has supplied them yet.
-    Repairing,
-}
+// Released names.
+#[doc(hidden)]
+pub use QueuePosition as LanePos;
 
 impl From<PageLoss> for RequestRefused {
     fn from(loss: PageLoss) -> RequestRefused {

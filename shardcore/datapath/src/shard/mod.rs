@@ -1,7 +1,7 @@
 //! One shard: claims offsets in arrival order, appends, settles, feeds the cores that read it. Sans-io.
 //! Scope: one per shard and generation, on the core that owns it. Owns: its ring and one link per reading core.
-//! Invariants: a publish is answered once, from an `Appended` (which a durable shard creates only for settled records);
-//! records not yet sent to a linked core are never evicted, unless a log holds them; a lane's publishes are appended as
+//! Invariants: a publish gets one reply, from an `Appended` (which a durable shard creates only for settled records);
+//! records not yet sent to a linked core are never evicted, unless a log holds them; a publish queue's publishes are appended as
 //! an unbroken run from the start of an epoch, which preserves their order.
 //! Not here: routing requests between cores (`turn`), subscribers (`projection::stream`).
 
@@ -15,13 +15,14 @@ pub mod keyed;
 pub mod log;
 pub mod mail;
 pub mod membership;
-mod numbers;
 mod older_ids;
+mod producers;
 mod records;
 mod released;
 pub mod request;
 mod saved_ids;
 pub(crate) mod snapshots;
+mod split;
 pub mod standby;
 #[cfg(test)]
 mod tests;
@@ -30,32 +31,36 @@ use std::collections::VecDeque;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
+use felix_logstore::log::Log;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
 use felix_wire::control::Traffic;
 use felix_wire::id::{CoreId, Generation, Offset};
-use logged::Write;
 use smallvec::SmallVec;
 
 use crate::count::load::append_work;
 use crate::growth::Gate;
 use crate::id::{Requester, ShardId, SubToken};
+use crate::logs::history::History;
+use crate::logs::{LogAt, Logs, NotWritten, NumberRefusal, PageReader};
 use crate::projection::commit::spans::PlainSpans;
 use crate::projection::producer::Digest;
 use crate::projection::stream::ring::{Page, Ring, RingLimits, SLOT_OVERHEAD_BYTES};
-use crate::store::{LogAt, NotWritten, NumberRefusal, PageReader, Store};
-use durable::{Claimed, Gap};
+use durable::{Claimed, Gap, Write};
 use group::RecordsAt;
 use instance::Instance;
 use log::{Committed, Failure, NoClaim, ShardLog, Writer};
-use mail::{Bounce, Ending, FromShard, Ids, Job, LanePos, Reader, Served, ShardInput, ShardOutput, Start};
-use numbers::{Content, Numbering, Numbers, Sent};
+use mail::{
+    Bounce, Ending, FromShard, Ids, Job, QueuePosition, Reader, Served, ShardInput, ShardOutput, Start,
+};
 use older_ids::OlderIds;
+use producers::{Content, Decision, Producers, Sent};
 use records::Requests;
 use request::Request;
 use saved_ids::IdKeeper;
 use snapshots::Snapshots;
+use split::Splitting;
 
 pub use released::*;
 
@@ -82,7 +87,7 @@ impl Link {
 struct Sender {
     core: CoreId,
     /// The position expected next; `None` after a bounce, until a new run begins.
-    next: Option<LanePos>,
+    next: Option<QueuePosition>,
     /// Waits for `Room`; the bytes its first bounced publish needs.
     starved_bytes: Option<usize>,
 }
@@ -92,7 +97,7 @@ enum Checked {
     Append,
     /// The producer state is not loaded yet.
     Wait,
-    Answered,
+    Replied,
 }
 
 /// Outputs of a turn, each with the core it goes to.
@@ -103,12 +108,25 @@ pub struct ShardCx<'a> {
     /// Bytes left in the core's ring budget.
     pub free_bytes: usize,
     /// The logs of the core, if it has any.
-    pub store: Option<&'a mut Store>,
+    pub store: Option<&'a mut Logs>,
     /// Milliseconds since 1970.
     /// Steady time for caches, wall time for streams and groups.
     pub unix_ms: u64,
     pub now: Tick,
     pub out: &'a mut Outputs,
+}
+
+impl ShardCx<'_> {
+    /// The core's logs, for a machine that has a [`ShardLog`].
+    #[inline]
+    fn logs(&self) -> &Logs {
+        self.store.as_deref().expect("a machine with a log runs on a core with logs")
+    }
+
+    #[inline]
+    fn logs_mut(&mut self) -> &mut Logs {
+        self.store.as_deref_mut().expect("a machine with a log runs on a core with logs")
+    }
 }
 
 /// One shard of a stream, in memory or with a log.
@@ -121,8 +139,10 @@ pub struct Shard {
     /// The log of a durable stream. The ring then holds the newest settled records while there are readers.
     log: Option<ShardLog>,
     claimed: VecDeque<Claimed>,
+    /// A batch whose remaining parts wait for room. Nothing else is appended meanwhile.
+    splitting: Option<Box<Splitting>>,
     gap: Option<Gap>,
-    numbers: Numbers,
+    producers: Producers,
     snapshots: Snapshots,
     id_keeper: IdKeeper,
     /// State for requests about its records, created by the first such request.
@@ -155,8 +175,9 @@ impl Shard {
             senders,
             log: None,
             claimed: VecDeque::new(),
+            splitting: None,
             gap: None,
-            numbers: Numbers::in_memory(),
+            producers: Producers::in_memory(),
             snapshots: Snapshots::default(),
             id_keeper: IdKeeper::default(),
             requests: None,
@@ -208,21 +229,18 @@ impl Shard {
     }
 
     /// The location and extent of its records, if it has a log.
-    pub fn records(&self, store: &Store) -> Option<RecordsAt> {
+    pub fn records(&self, logs: &Logs) -> Option<RecordsAt> {
         let log = self.log.as_ref()?;
-        let holes = store.holes(log.at()).into_owned();
-        Some(RecordsAt { at: log.at(), start: log.start(store), end: self.records_end(), holes })
+        let holes = logs.holes(log.at()).into_owned();
+        Some(RecordsAt { at: log.at(), start: log.start(logs), end: self.records_end(), holes })
     }
 
     /// The number of available records at or after `from`. It reads nothing, and is too high inside a compacted segment.
-    pub fn count_from(&self, from: Offset, store: Option<&Store>) -> u64 {
-        let holes = self.log().zip(store).map(|(at, store)| store.holes(at)).unwrap_or_default();
-        let from = from.max(self.start(store));
-        let removed = self
-            .log()
-            .zip(store)
-            .and_then(|(at, store)| store.log(at))
-            .map_or(0, |log| log.removed_from(from));
+    pub fn count_from(&self, from: Offset, logs: Option<&Logs>) -> u64 {
+        let holes = self.log().zip(logs).map(|(at, logs)| logs.holes(at)).unwrap_or_default();
+        let from = from.max(self.start(logs));
+        let removed =
+            self.log().zip(logs).and_then(|(at, logs)| logs.log(at)).map_or(0, |log| log.removed_from(from));
         holes.count_records(from..self.records_end()).saturating_sub(removed)
     }
 
@@ -240,22 +258,24 @@ impl Shard {
 
     /// Accepts or bounces a batch. An in-memory shard adds exactly one output. A durable shard adds at most one, and
     /// none if the ack waits for the commit.
-    pub fn publish(&mut self, from: CoreId, at: LanePos, job: Job, cx: &mut ShardCx<'_>) {
+    pub fn publish(&mut self, from: CoreId, at: QueuePosition, job: Job, cx: &mut ShardCx<'_>) {
         if self.gate.closed {
             return self.give_back(from, job, cx.out);
-        } else if !self.is_next(from, at) {
+        } else if !self.is_next(from, at) || self.splitting.is_some() {
             return self.bounce(from, job, cx.out);
         }
         // A bounce undoes this.
         sender_of(&mut self.senders, from).next = Some(at.behind(1));
-        if job.ids != Ids::None {
+        if job.split.is_some() {
+            return self.publish_in_parts(from, job, cx);
+        } else if job.ids != Ids::None {
             return self.publish_with_ids(from, job, cx);
         }
         let sent = Sent { producer: job.producer, content: Content::Records(&job.records) };
         match self.check_sequence(Writer::Publish(from, job.token), sent, job.routed_by, cx) {
             Checked::Append => {}
             Checked::Wait => return self.bounce(from, job, cx.out),
-            Checked::Answered => return,
+            Checked::Replied => return,
         }
         let joined = u64::from(job.publishes - 1);
         let base = match self.log.is_some() {
@@ -265,11 +285,11 @@ impl Shard {
         self.appended.requests += base.map_or(0, |_| joined);
     }
 
-    /// Appends the records of the plain publishes at the lane positions `run`, if the shard is in memory and has room.
+    /// Appends the records of the plain publishes at the publish queue positions `run`, if the shard is in memory and has room.
     pub fn append_now(
         &mut self,
         from: CoreId,
-        run: Range<LanePos>,
+        run: Range<QueuePosition>,
         records: Records,
         routed_by: u32,
         cx: &mut ShardCx<'_>,
@@ -283,6 +303,7 @@ impl Shard {
         }
         match self.append_records(records, cx.free_bytes) {
             Ok(base) => {
+                self.ring.stamp(cx.unix_ms);
                 sender_of(&mut self.senders, from).next = Some(run.end);
                 self.appended.requests += u64::from(run.end.seq.wrapping_sub(run.start.seq) - 1);
                 Served::Now(base)
@@ -292,7 +313,7 @@ impl Shard {
     }
 
     /// Whether `at` starts a run or continues the sender's current run.
-    fn is_next(&mut self, from: CoreId, at: LanePos) -> bool {
+    fn is_next(&mut self, from: CoreId, at: QueuePosition) -> bool {
         at.seq == 0 || sender_of(&mut self.senders, from).next == Some(at)
     }
 
@@ -326,27 +347,26 @@ impl Shard {
         if sent.producer.is_none() || is_outdated && planted::is(Defect::RetryRefusedUnchecked) {
             return if is_outdated { self.refuse_outdated(writer, cx) } else { Checked::Append };
         }
-        let readable = self.local_start(cx.store.as_deref())..self.ring.end();
-        match self.numbers.check(cx.now, sent, readable) {
-            Numbering::Append | Numbering::Refused(NotWritten::Number(NumberRefusal::Gap { .. }))
+        match self.producers.check(cx.now, sent, self.locally_readable(cx)) {
+            Decision::Append | Decision::Refused(NotWritten::Number(NumberRefusal::Gap { .. }))
                 if is_outdated =>
             {
                 return self.refuse_outdated(writer, cx);
             }
-            Numbering::Append => return Checked::Append,
-            waits @ (Numbering::Read | Numbering::Wait) => {
+            Decision::Append => return Checked::Append,
+            waits @ (Decision::Read | Decision::Wait) => {
                 self.wait_for_producers(&waits, cx);
                 return Checked::Wait;
             }
-            Numbering::InFlight(offsets) => {
+            Decision::InFlight(offsets) => {
                 self.log.as_mut().expect("only a log has writes in flight").ack_after(offsets, writer, cx);
             }
-            Numbering::Settled(base) => {
+            Decision::Settled(base) => {
                 writer.ack(&self.instance, base, self.log.is_some(), cx.unix_ms, cx.out)
             }
-            Numbering::Refused(why) => writer.refuse(&self.instance, why, cx.out),
+            Decision::Refused(why) => writer.refuse(&self.instance, why, cx.out),
         }
-        Checked::Answered
+        Checked::Replied
     }
 
     /// Appends to the ring and returns the first offset, if there was room.
@@ -355,8 +375,9 @@ impl Shard {
         let digest = job.producer.map(|_| Digest::of_run(&job.records, None));
         match self.append_records(job.records, cx.free_bytes) {
             Ok(base) => {
+                self.ring.stamp(cx.unix_ms);
                 if let Some((producer, digest)) = job.producer.zip(digest) {
-                    self.numbers.claimed(producer, base, count, || digest);
+                    self.producers.claimed(producer, base, count, || digest);
                 }
                 self.instance.send(
                     from,
@@ -387,25 +408,45 @@ impl Shard {
     }
 
     /// Retention or a trim moved the start of its log, or of the local part.
-    pub fn log_start_moved(&mut self, store: Option<&Store>) {
-        let start = self.start(store);
-        self.numbers.forget_below(self.local_start(store));
+    pub fn log_start_moved(&mut self, logs: Option<&Logs>) {
+        let start = self.start(logs);
+        self.producers.forget_below(self.local_start(logs));
         if let Some(requests) = &mut self.requests {
             requests.state.log_starts(start);
         }
     }
 
     /// The first offset that can be read without an object store.
-    pub fn local_start(&self, store: Option<&Store>) -> Offset {
-        self.log().zip(store).map_or_else(|| self.start(None), |(at, store)| store.local_start(at))
+    pub fn local_start(&self, logs: Option<&Logs>) -> Offset {
+        self.log().zip(logs).map_or_else(|| self.start(None), |(at, logs)| logs.local_start(at))
     }
 
     /// The first offset that can be read.
-    pub fn start(&self, store: Option<&Store>) -> Offset {
-        match self.log.as_ref().zip(store) {
-            Some((log, store)) => log.start(store),
+    pub fn start(&self, logs: Option<&Logs>) -> Offset {
+        match self.log.as_ref().zip(logs) {
+            Some((log, logs)) => log.start(logs),
             None => self.ring.start().max(self.trimmed_to),
         }
+    }
+
+    /// The committed offsets that can be read.
+    fn readable(&self, cx: &ShardCx<'_>) -> Range<Offset> {
+        self.start(cx.store.as_deref())..self.ring.end()
+    }
+
+    /// The committed offsets that can be read without an object store.
+    fn locally_readable(&self, cx: &ShardCx<'_>) -> Range<Offset> {
+        self.local_start(cx.store.as_deref())..self.ring.end()
+    }
+
+    /// The state of its log in the engine, if it has a log.
+    fn stored_log<'c>(&self, cx: &'c ShardCx<'_>) -> Option<&'c Log> {
+        self.log.as_ref()?.stored(cx)
+    }
+
+    /// Its history in an object store, if it is tiered.
+    fn history<'c>(&self, cx: &'c ShardCx<'_>) -> Option<&'c History> {
+        self.log().and_then(|at| cx.logs().history(at))
     }
 
     /// Bounces a publish. Its sender is notified when there is room.
@@ -482,7 +523,7 @@ impl Shard {
         self.instance.send(to, ShardOutput::Page { reader, page }, cx.out);
     }
 
-    /// Answers the pulls that have records, and notifies waiting senders of room as far as `free_bytes` of the core's
+    /// Serves the pulls that have records, and notifies waiting senders of room as far as `free_bytes` of the core's
     /// ring budget allows. Called once per turn.
     pub fn flush(&mut self, free_bytes: usize, out: &mut Outputs) {
         let end = self.ring.end();
@@ -525,9 +566,8 @@ impl Shard {
     }
 
     fn subscribe(&mut self, from: CoreId, token: SubToken, hold: bool, start: Start, cx: &mut ShardCx<'_>) {
-        let out = &mut *cx.out;
-        let logged = self.log.is_some();
-        let (oldest, end) = (self.start(cx.store.as_deref()), self.ring.end());
+        let Range { start: oldest, end } = self.readable(cx);
+        let (logged, out) = (self.log.is_some(), &mut *cx.out);
         let begin = match start {
             Start::Latest => end,
             Start::Earliest => oldest,

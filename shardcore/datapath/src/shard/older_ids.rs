@@ -178,7 +178,7 @@ impl Shard {
         let Some(older) = self.older_ids.as_mut().filter(|older| !older.boundaries.is_empty()) else {
             return Ok(Map::default());
         };
-        let unknown = Vec::from_iter(ids.filter(|keyed| self.numbers.ids.get(keyed.id).is_none()));
+        let unknown = Vec::from_iter(ids.filter(|keyed| self.producers.ids.get(keyed.id).is_none()));
         older.find(&unknown, now).ok_or(NoClaim::Full)
     }
 
@@ -192,7 +192,7 @@ impl Shard {
         let (StreamRequest::FindIds { ids, below }, Ok(())) = (&*request, self.load_ids(cx)) else {
             return self.instance.give_back(requester, Request::Stream(request), cx.out);
         };
-        let known = &self.numbers.ids;
+        let known = &self.producers.ids;
         let offsets = ids.iter().map(|id| known.get(*id).filter(|at| at < below)).collect();
         let answer = Answer::Ids { offsets, has_more: known.has_below(*below) };
         self.instance.reply(requester, Reply::Inquiry(Box::new(answer)), cx.out);

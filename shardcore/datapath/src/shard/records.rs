@@ -24,19 +24,20 @@ use felix_wire::client::Records;
 use felix_wire::id::Offset;
 use slab::Slab;
 
-use super::keyed::{Part, Savable};
+use super::durable::Write;
+use super::keyed::Savable;
 use super::log::{Failure, NoClaim, ShardLog, Timeouts, Writer};
-use super::logged::Write;
 use super::mail::{Ending, PageLoss};
-use super::numbers::{Content, Sent};
+use super::producers::{Content, Sent};
 use super::request::{ExclusiveWriter, Fetch, Parked, Reply, Request, RequestRefused, StreamRequest};
 use super::{Checked, Outputs, Shard, ShardCx};
 use crate::id::Requester;
+use crate::logs::history::Filter;
+use crate::logs::loader::{PAGE_BYTES, Part};
+use crate::logs::{PageFor, PageReader};
 use crate::projection::commit::record::{event_of, id_of};
 use crate::projection::dedup::{Fingerprint, Sifted};
 use crate::projection::hash::Map;
-use crate::store::history::Filter;
-use crate::store::{PageFor, PageReader};
 use event_time::EventTimeRead;
 use fetch::FetchRead;
 use page::PageRead;
@@ -75,15 +76,20 @@ enum What {
 /// The next step of a read.
 #[derive(Debug)]
 enum Step {
-    /// Read up to `bytes_max` of `from..until`.
+    /// Read up to `bytes_max` of these offsets.
     Read {
-        from: Offset,
-        until: Offset,
+        offsets: Range<Offset>,
         bytes_max: usize,
     },
     /// The first matching batch among offloaded offsets is needed.
     Search(Range<Offset>, Filter),
     Done(Reply),
+}
+
+impl Step {
+    fn refuse(why: impl Into<RequestRefused>) -> Step {
+        Step::Done(Reply::Refused(why.into()))
+    }
 }
 
 /// A shard's reads, trims and long polls in flight, and its commit state.
@@ -145,12 +151,13 @@ impl Shard {
         }
         match &*request {
             StreamRequest::Ends => {
-                let (start, end) = (self.start(cx.store.as_deref()), self.records_end());
+                let (start, end) = (self.readable(cx).start, self.records_end());
                 self.instance.reply(requester, Reply::Ends { start, end }, cx.out);
             }
+            StreamRequest::Inspect => self.instance.give_back(requester, Request::Stream(request), cx.out),
             StreamRequest::Stats { .. } => self.report_stats(requester, request, cx),
             StreamRequest::Trim { before } => self.trim(requester, *before, cx),
-            _ if self.log.is_none() || cx.store.is_none() => {
+            _ if self.log.is_none() => {
                 let why = Arc::from("this request needs a durable stream");
                 self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);
             }
@@ -182,12 +189,12 @@ impl Shard {
         let Conditional { write, expected, routed_by, exclusive, entity_hash } = Conditional::of(request)?;
         let writer = Writer::Request(parked.asker);
         let id = write.commit.as_deref().and_then(id_of).map(Fingerprint::of);
-        let answered = match id {
-            Some(id) => self.answer_duplicate(id, entity_hash, write.producer, parked.asker, cx),
-            None if exclusive.is_some_and(|own| own.has_ids) => self.load_ids(cx).map(|()| false),
+        let is_duplicate = match id {
+            Some(id) => self.reply_to_duplicate(id, entity_hash, write.producer, parked.asker, cx),
+            None if exclusive.is_some_and(|exclusive| exclusive.has_ids) => self.load_ids(cx).map(|()| false),
             None => Ok(false),
         };
-        match answered {
+        match is_duplicate {
             Ok(false) => {}
             Ok(true) => return None,
             Err(NoClaim::Full | NoClaim::Gone) => return Some(parked),
@@ -200,12 +207,12 @@ impl Shard {
         match self.check_sequence(writer, Sent { producer: write.producer, content }, routed_by, cx) {
             Checked::Append => {}
             Checked::Wait => return Some(parked),
-            Checked::Answered => return None,
+            Checked::Replied => return None,
         }
         let log = self.log.as_mut()?;
-        let tail = log.next(cx.store.as_deref()?);
+        let tail = log.next(cx.logs());
         let held = &mut self.requests.get_or_insert_default().claim;
-        let claim = exclusive.map(|own| WriterClaim { writer: own.id, next: tail });
+        let claim = exclusive.map(|exclusive| WriterClaim { writer: exclusive.id, next: tail });
         if write.records.is_empty() {
             *held = claim;
             log.reply_after(tail, parked.asker, Reply::Placed(tail), cx);
@@ -224,10 +231,11 @@ impl Shard {
                 if write.commit.is_some() {
                     self.has_commits = true;
                     self.plain.appended(base..Offset(base.0 + 1));
-                    self.numbers.ids.appended(&[id], base, cx.unix_ms);
+                    self.producers.ids.appended(&[id], base, cx.unix_ms);
                     self.track_state(cx);
                 }
-                exclusive.inspect(|own| self.advance_writer(*own, &write.records, base, cx.unix_ms));
+                exclusive
+                    .inspect(|exclusive| self.advance_writer(*exclusive, &write.records, base, cx.unix_ms));
             }
             Err(NoClaim::Full) => return Some(parked),
             Err(NoClaim::Gone) => self.instance.give_back(parked.asker, parked.ask, cx.out),
@@ -241,13 +249,13 @@ impl Shard {
         let next = Offset(base.0 + u64::from(records.count()));
         self.requests.get_or_insert_default().claim = Some(WriterClaim { writer: writer.id, next });
         if writer.has_ids {
-            self.numbers.ids.appended(&Sifted::whole(records).ids, base, at_ms);
+            self.producers.ids.appended(&Sifted::whole(records).ids, base, at_ms);
         }
     }
 
     /// Keeps the state loaded while commits arrive, so that its snapshot stays recent even if nobody reads it.
     fn track_state(&mut self, cx: &mut ShardCx<'_>) {
-        let held = (self.start(cx.store.as_deref()), self.ring.end());
+        let held = self.readable(cx);
         if self.requests.as_mut().is_some_and(|requests| requests.state.track(held, cx.now)) {
             self.request_snapshot(Kind::State, cx);
         }
@@ -255,9 +263,9 @@ impl Shard {
 
     /// Takes a part of the state's snapshot, and continues with the next part or with the log.
     pub(super) fn restore_state(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
-        if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut())
+        if let Some(at) = self.log()
             && let Some(requests) = &mut self.requests
-            && requests.state.restore(Part { at, page, snapshot }, store)
+            && requests.state.restore(Part { at, page, snapshot }, cx.logs_mut())
         {
             self.replay_state(cx);
         }
@@ -267,10 +275,10 @@ impl Shard {
     fn replay_state(&mut self, cx: &mut ShardCx<'_>) {
         let end = self.ring.end();
         // The spans describe the local log only.
-        let local = self.log().zip(cx.store.as_deref()).map_or(end, |(at, store)| store.complete_from(at));
+        let local = self.log().map_or(end, |at| cx.logs().complete_from(at));
         let unknown = |at| if at < local { at..local.min(end) } else { self.plain.next_unknown(at..end) };
         if let Some(page) = self.requests.as_mut().and_then(|requests| requests.state.next_page(unknown)) {
-            self.read_page(PageReader::State, page, state::PAGE_BYTES, cx);
+            self.read_page(PageReader::State, page, PAGE_BYTES, cx);
         }
     }
 
@@ -306,6 +314,7 @@ impl Shard {
         if let Some(log) = &mut self.log {
             log.set_full(false);
         }
+        self.append_parts(cx);
         while let Some(parked) = self.log.as_mut().and_then(ShardLog::unpark) {
             if let Some((parked, log)) = self.try_write(parked, cx).zip(self.log.as_mut()) {
                 return log.park_first(parked);
@@ -317,6 +326,9 @@ impl Shard {
     pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         if let Some(log) = &mut self.log {
             log.handle_timeout(timeouts, cx);
+        }
+        if self.splitting.as_ref().is_some_and(|splitting| cx.now >= splitting.since + timeouts.commit) {
+            self.abandon_parts(Failure::TimedOut, cx);
         }
         if let Some(requests) = &mut self.requests {
             requests.state.rest(cx.now);
@@ -344,17 +356,17 @@ impl Shard {
             return self.instance.refuse(reading.requester, RequestRefused::Overloaded, cx.out);
         };
         let slot = requests.reads.insert(reading);
-        self.go_on(slot, step, cx);
+        self.take_step(slot, step, cx);
     }
 
-    fn go_on(&mut self, slot: usize, step: Step, cx: &mut ShardCx<'_>) {
+    fn take_step(&mut self, slot: usize, step: Step, cx: &mut ShardCx<'_>) {
         match step {
-            Step::Read { from, until, bytes_max } => {
-                self.read_page(PageReader::Asked { slot }, from..until, bytes_max, cx);
+            Step::Read { offsets, bytes_max } => {
+                self.read_page(PageReader::Asked { slot }, offsets, bytes_max, cx);
             }
             Step::Search(offsets, filter) => {
-                if let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) {
-                    store.search(
+                if let Some(at) = self.log() {
+                    cx.logs_mut().search(
                         at,
                         self.instance.page(PageReader::Asked { slot }, offsets.start),
                         offsets.end,
@@ -394,7 +406,7 @@ impl Shard {
             _ => {
                 // A log from an older release is read only once, because the producers' snapshot keeps what this learns.
                 self.plain.replayed(page.from, read.as_deref().unwrap_or_default());
-                self.snapshots.producers.replayed(read.as_deref().unwrap_or_default());
+                self.snapshots.backlog.replayed(read.as_deref().unwrap_or_default());
                 if requests.state.take_page(page.from, read, cx.now) {
                     self.replay_state(cx);
                 }
@@ -405,10 +417,7 @@ impl Shard {
         let step = match &mut reading.what {
             What::Page(page) => page.take(read),
             What::Fetch(fetch) => fetch.take(read),
-            What::Count(count) => {
-                let log = self.log.as_ref().zip(cx.store.as_deref());
-                count.take(read, log.and_then(|(log, store)| store.log(log.at())))
-            }
+            What::Count(count) => count.take(read, self.log.as_ref().and_then(|log| log.stored(cx))),
             What::Time(time) => match time.use_index(self.log.as_ref().map(ShardLog::at), cx) {
                 true => time.step(),
                 false => time.take(read, end),
@@ -416,11 +425,11 @@ impl Shard {
             What::EventTime(search) => search.take(read, cx),
             What::State(key) => key.take(read, &mut requests.state),
         };
-        self.go_on(slot, step, cx);
+        self.take_step(slot, step, cx);
     }
 
     fn read_state(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
-        let held = (self.start(cx.store.as_deref()), self.ring.end());
+        let held = self.readable(cx);
         let (Some(requests), StreamRequest::State { key }) = (&mut self.requests, &*request) else { return };
         match requests.state.get(key, held, cx.now) {
             Looked::Done(reply) => self.instance.reply(requester, reply, cx.out),
@@ -441,7 +450,7 @@ impl Shard {
         let StreamRequest::Read { from, end, records_max, bytes_max, record_bytes_max } = &*request else {
             return;
         };
-        let (start, held_end) = (self.start(cx.store.as_deref()), self.ring.end());
+        let Range { start, end: held_end } = self.readable(cx);
         if *from < start || *from > held_end {
             let too_old = *from < start;
             let available = if too_old { start } else { held_end };
@@ -450,7 +459,7 @@ impl Shard {
         }
         let from = self.after_gap(*from).unwrap_or(*from);
         let until = end.map_or(held_end, |end| end.min(held_end));
-        let page = PageRead::new((from, until), *records_max, *bytes_max, *record_bytes_max);
+        let page = PageRead::new(from..until, *records_max, *bytes_max, *record_bytes_max);
         match page.step() {
             Step::Done(reply) => self.instance.reply(requester, reply, cx.out),
             step => self.begin_read(Reading { requester, request, what: What::Page(page) }, step, cx),
@@ -459,9 +468,8 @@ impl Shard {
 
     fn find_time(&mut self, requester: Requester, request: Box<StreamRequest>, cx: &mut ShardCx<'_>) {
         let StreamRequest::TimeOf { at_ms } = &*request else { return };
-        let log = self.log.as_ref().zip(cx.store.as_deref()).and_then(|(log, store)| store.log(log.at()));
-        let Some(log) = log else { return };
-        let mut time = TimeRead::new(*at_ms, log, self.start(cx.store.as_deref())..self.ring.end());
+        let Some(log) = self.stored_log(cx) else { return };
+        let mut time = TimeRead::new(*at_ms, log, self.readable(cx));
         time.use_index(self.log(), cx);
         match time.step() {
             Step::Done(reply) => self.instance.reply(requester, reply, cx.out),

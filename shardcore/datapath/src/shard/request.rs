@@ -1,6 +1,6 @@
 //! Requests to a shard other than publishes and subscriptions, and their replies. The same values are passed by call
 //! within a core and by mailbox between cores. Scope: values.
-//! Invariants: a request gets exactly one answer, `ShardOutput::Answered` or `ShardOutput::AskBack`; a returned request
+//! Invariants: a request gets exactly one reply, `ShardOutput::Answered` or `ShardOutput::AskBack`; a returned request
 //! changed nothing.
 //! Not here: the client and the encoding of replies (`session`), retries (`turn::pending`).
 
@@ -24,6 +24,7 @@ use super::mail::UnknownOutcome;
 use super::membership::{LeaseRefused, LeaseRequest, LeasesView, MemberView};
 use crate::access::ManagedGroups;
 use crate::id::Requester;
+use crate::logs::NotWritten;
 use crate::projection::cache::Condition;
 use crate::projection::dedup::Fingerprint;
 use crate::projection::group::{
@@ -31,7 +32,6 @@ use crate::projection::group::{
 };
 use crate::projection::lineage::Answer;
 use crate::projection::stream::ring::Slot;
-use crate::store::NotWritten;
 
 /// Memory per request in addition to its key and value.
 const REQUEST_OVERHEAD_BYTES: usize = 128;
@@ -121,6 +121,8 @@ pub enum StreamRequest {
     NewestEventTime,
     /// Where the records begin and end.
     Ends,
+    /// The leader's view of a stream's or cache's shard. The host replies, because it knows the replicas.
+    Inspect,
     /// The shard's offsets and size, and a count of the records in `from..end`.
     Stats { from: Offset, end: Offset, records_max: u64 },
     /// Removes the records below `before`.
@@ -471,6 +473,7 @@ impl StreamRequest {
             | StreamRequest::EventTimeOf { .. }
             | StreamRequest::NewestEventTime
             | StreamRequest::Ends
+            | StreamRequest::Inspect
             | StreamRequest::Fetch(_)
             | StreamRequest::Stats { .. }
             | StreamRequest::Trim { .. } => 0,
@@ -556,6 +559,7 @@ pub enum Reply {
         start: Offset,
         end: Offset,
     },
+    Inspected(Box<felix_wire::client::inspect::ShardView<'static>>),
     Stats(Box<Stats>),
     Fetched(Box<Fetched>),
     /// The start after a trim.

@@ -14,7 +14,7 @@ use felix_wire::id::Offset;
 use super::group::GroupShard;
 use super::{Shard, ShardCx};
 use crate::logging::log;
-use crate::store::Store;
+use crate::logs::Logs;
 
 /// How long a removal or a write waits for a group log that makes no progress.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -47,9 +47,9 @@ impl Shard {
     /// How far towards `start` the log's start may move now. The remaining ids are saved meanwhile, so call it again.
     pub(crate) fn removable_end(&mut self, start: Offset, now: Tick) -> Offset {
         let keeper = &mut self.id_keeper;
-        let limit = match self.numbers.is_loaded() {
+        let limit = match self.producers.is_loaded() {
             _ if !keeper.is_enabled => return start,
-            true => self.numbers.ids.first_from(keeper.saved_end).unwrap_or(Offset(u64::MAX)),
+            true => self.producers.ids.first_from(keeper.saved_end).unwrap_or(Offset(u64::MAX)),
             false => Offset(0),
         };
         keeper.saving_since.take_if(|_| limit >= keeper.wanted);
@@ -58,13 +58,13 @@ impl Shard {
         }
         keeper.wanted = keeper.wanted.max(start);
         let gives_up =
-            !self.numbers.is_loading() && now >= *keeper.saving_since.get_or_insert(now) + PATIENCE;
+            !self.producers.is_loading() && now >= *keeper.saving_since.get_or_insert(now) + PATIENCE;
         if gives_up { start } else { limit }
     }
 
     /// Whether the log's start has yet to move as far as was requested.
-    pub(crate) fn has_delayed_start(&self, store: &Store) -> bool {
-        self.id_keeper.wanted > self.local_start(Some(store))
+    pub(crate) fn has_delayed_start(&self, logs: &Logs) -> bool {
+        self.id_keeper.wanted > self.local_start(Some(logs))
     }
 
     /// Notes that the shard continues a history whose ids it does not have.
@@ -74,17 +74,17 @@ impl Shard {
 
     /// Whether ids that are still within the window may have been lost.
     pub(crate) fn has_lost_ids(&self) -> bool {
-        self.numbers.ids.has_lost()
+        self.producers.ids.has_lost()
     }
 
     /// Whether writes with ids must wait for the group log.
     pub(crate) fn awaits_saved_ids(&self) -> bool {
-        !self.id_keeper.is_loaded && (self.numbers.ids.gap().is_some() || self.id_keeper.holds_writes)
+        !self.id_keeper.is_loaded && (self.producers.ids.gap().is_some() || self.id_keeper.holds_writes)
     }
 
     /// Whether [`Shard::keep_ids`] has anything to do for a shard whose groups are not open.
     pub(crate) fn has_ids_to_keep(&self) -> bool {
-        self.numbers.is_loaded() && (self.awaits_saved_ids() || !self.numbers.ids.is_empty())
+        self.producers.is_loaded() && (self.awaits_saved_ids() || !self.producers.ids.is_empty())
     }
 
     /// Loads the saved ids, and saves those that a removal waits for. Returns whether it needs the groups to be opened.
@@ -96,8 +96,8 @@ impl Shard {
         oldest_ms: u64,
         cx: &mut ShardCx<'_>,
     ) -> bool {
-        if !self.numbers.is_loaded() {
-            if !self.numbers.is_loading() {
+        if !self.producers.is_loaded() {
+            if !self.producers.is_loading() {
                 // The group log cannot be compacted without the ids, so a failed load is retried.
                 let _ = self.load_ids(cx);
             }
@@ -107,8 +107,8 @@ impl Shard {
         let mut groups = groups.filter(|groups| !groups.is_replaying() && !groups.is_unread());
         if let Some(saved) = groups.as_mut().and_then(|groups| groups.take_saved_ids(self.ring.end())) {
             self.id_keeper.saved_end = saved.end;
-            if self.numbers.ids.gap().is_some() {
-                self.numbers.ids.merge(saved.ids);
+            if self.producers.ids.gap().is_some() {
+                self.producers.ids.merge(saved.ids);
             }
         }
         if self.awaits_saved_ids() {
@@ -120,16 +120,16 @@ impl Shard {
             }
             self.finish_loading(is_read, cx);
         }
-        if !self.numbers.ids.is_empty()
+        if !self.producers.ids.is_empty()
             && let Some(newest_ms) =
                 self.id_keeper.doubt_ms.take().filter(|newest_ms| *newest_ms >= oldest_ms)
         {
             log!(WARN, shard = ?self.instance.id, "the ids of removed records are lost, so a repeat may be stored again");
-            self.numbers.ids.mark_lost(newest_ms);
+            self.producers.ids.mark_lost(newest_ms);
         }
-        let due = cx.store.as_deref().and_then(|store| self.end_to_save(oldest_ms, store));
+        let due = self.end_to_save(oldest_ms, cx);
         let Some(groups) = groups else { return due.is_some() };
-        let (saved_end, has_progressed) = groups.save_ids(&mut self.numbers.ids, due, cx);
+        let (saved_end, has_progressed) = groups.save_ids(&mut self.producers.ids, due, cx);
         self.id_keeper.saved_end = saved_end;
         self.id_keeper.saving_since.take_if(|_| has_progressed);
         false
@@ -137,7 +137,7 @@ impl Shard {
 
     /// Resumes the writes that waited. `is_read`: the group log could be read.
     fn finish_loading(&mut self, is_read: bool, cx: &mut ShardCx<'_>) {
-        let (keeper, ids) = (&mut self.id_keeper, &mut self.numbers.ids);
+        let (keeper, ids) = (&mut self.id_keeper, &mut self.producers.ids);
         keeper.is_loaded = true;
         ids.date_gap(cx.unix_ms);
         // A leader logs nothing for a stream without ids, so a gap is normal there.
@@ -148,20 +148,20 @@ impl Shard {
     }
 
     /// The offset up to which the group log must cover the ids, if it does not yet.
-    fn end_to_save(&mut self, oldest_ms: u64, store: &Store) -> Option<Offset> {
-        let log = store.log(self.log()?).filter(|_| self.id_keeper.is_enabled)?;
+    fn end_to_save(&mut self, oldest_ms: u64, cx: &ShardCx<'_>) -> Option<Offset> {
+        let log = self.stored_log(cx).filter(|_| self.id_keeper.is_enabled)?;
         let (IdKeeper { saved_end, wanted, .. }, start) = (&self.id_keeper, log.start());
         let end = start.max(*wanted);
-        if end <= *saved_end || self.numbers.ids.is_empty() {
+        if end <= *saved_end || self.producers.ids.is_empty() {
             return None;
         }
         // Even if the removed records had no ids, the next leader must learn that. It cares only about recent records.
         let is_recent = || {
             let mut ends = log.sealed().map(|sealed| sealed.end);
-            ends.find(|own| own.offset > start && own.newest_ms > 0)
-                .is_none_or(|own| own.newest_ms >= oldest_ms)
+            ends.find(|end| end.offset > start && end.newest_ms > 0)
+                .is_none_or(|end| end.newest_ms >= oldest_ms)
         };
-        let has_unsaved = self.numbers.ids.first_from(*saved_end).is_some_and(|first| first < end);
+        let has_unsaved = self.producers.ids.first_from(*saved_end).is_some_and(|first| first < end);
         (has_unsaved || *saved_end < start && is_recent()).then_some(end)
     }
 }

@@ -1,8 +1,8 @@
 //! Loads a durable shard's producers, and decides when their snapshot is due. Sans-io. Scope: one per shard.
 //! Owns: the snapshot's backlog, which is the bytes of the log that a restart would replay after it.
 //! Invariants: loading starts with the snapshot and replays the rest; without a usable snapshot it replays the whole log.
-//! Not here: the files (`felix_logstore::sidecar`), their contents (`numbers`), pacing a core and the snapshots of keys
-//! (`host::snapshots`).
+//! Not here: the files (`felix_logstore::sidecar`), their contents (`producers`), pacing a core and the snapshots of keys
+//! (`maintenance::snapshots`).
 //!
 //! A shard with at least 128 KiB of new records saves a snapshot after 2 seconds or 32 MiB, and at shutdown. Large snapshots
 //! are saved less often, and a core saves at most 40 per second. No snapshot is kept that would exceed a third of its log.
@@ -16,12 +16,11 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use super::mail::PageLoss;
-use super::numbers::Numbering;
+use super::producers::Decision;
 use super::{Shard, ShardCx};
-use crate::store::{PageFor, PageReader, Store};
+use crate::logs::loader::PAGE_BYTES;
+use crate::logs::{Logs, PageFor, PageReader};
 
-/// Bytes of the log replayed at once.
-const PAGE_BYTES: usize = 4 << 20;
 /// A smaller backlog is replayed about as fast as a snapshot is loaded.
 pub const BACKLOG_BYTES_MIN: u64 = 128 << 10;
 /// A backlog is saved when it reaches this size, or after [`BACKLOG_AGE_MAX`].
@@ -33,7 +32,7 @@ const BACKLOG_PER_SNAPSHOT_BYTE: u64 = 32;
 /// The snapshot schedule of one shard's producers.
 #[derive(Debug, Default)]
 pub(super) struct Snapshots {
-    pub producers: Backlog,
+    pub backlog: Backlog,
     /// A snapshot that waits for its commit, because a replica may have to truncate what it covers.
     uncommitted: Option<Snapshot>,
 }
@@ -68,30 +67,31 @@ impl Backlog {
 impl Shard {
     /// Starts loading the producers of a shard that was just opened.
     pub fn load(&mut self, cx: &mut ShardCx<'_>) {
-        if self.numbers.begin_load(self.local_start(cx.store.as_deref()), self.ring.end()) {
+        if let Some(Decision::Read) = self.producers.load(cx.now, self.locally_readable(cx)) {
             self.request_snapshot(Kind::Producers, cx);
         }
     }
 
     /// Whether idempotent publishes would have to wait.
     pub fn is_loading(&self) -> bool {
-        self.numbers.is_loading()
+        self.producers.is_loading()
     }
 
     /// Holds back the sender of a write until the producers are loaded, and restarts a load that failed.
-    pub(super) fn wait_for_producers(&mut self, numbering: &Numbering, cx: &mut ShardCx<'_>) {
+    pub(super) fn wait_for_producers(&mut self, decision: &Decision, cx: &mut ShardCx<'_>) {
         if let Some(log) = &mut self.log {
             log.set_full(true);
         }
-        if matches!(numbering, Numbering::Read) {
+        if matches!(decision, Decision::Read) {
             self.request_snapshot(Kind::Producers, cx);
         }
     }
 
     pub(super) fn request_snapshot(&self, kind: Kind, cx: &mut ShardCx<'_>) {
-        let Some((at, store)) = self.log().zip(cx.store.as_deref_mut()) else { return };
         let reader = if kind == Kind::State { PageReader::State } else { PageReader::Numbers };
-        store.load_snapshot(at, self.instance.page(reader, Offset(0)), kind);
+        if let Some(log) = &self.log {
+            log.load_snapshot(reader, kind, cx);
+        }
     }
 
     /// Takes a requested snapshot, or `None` if there is no usable one. Afterwards `flush` must run.
@@ -100,65 +100,56 @@ impl Shard {
             return self.restore_state(page, snapshot, cx);
         }
         snapshot.inspect(|snapshot| self.plain.restore(&snapshot.trailer));
-        self.snapshots.producers = Backlog::after(snapshot);
-        let left = self.numbers.restore(snapshot, self.local_start(cx.store.as_deref()));
-        self.replay_producers(left, cx);
+        self.snapshots.backlog = Backlog::after(snapshot);
+        self.producers.restore(snapshot, self.locally_readable(cx).start);
+        self.replay_producers(cx);
     }
 
     /// Takes a page that was read to load the producers. Afterwards `flush` must run.
     pub fn producers_page(&mut self, from: Offset, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
-        let left = match read {
-            Ok(batches) => {
-                self.snapshots.producers.replayed(batches);
-                self.plain.replayed(from, batches);
-                self.has_commits |= batches.iter().any(|batch| batch.head().kind == BatchKind::Commit);
-                // An empty page is the end of the log, where skipped offsets may follow.
-                let next = batches.last().map_or(Offset(u64::MAX), |batch| batch.head().end());
-                self.numbers.take_page(batches, next)
-            }
-            Err(PageLoss::TooOld(start)) => self.numbers.lost_until(start),
-            Err(PageLoss::Damaged { next, .. }) => self.numbers.damaged_until(next),
-            Err(PageLoss::Unreadable | PageLoss::Offline | PageLoss::Repairing) => {
-                self.numbers.reading_failed(cx.now);
-                None
-            }
-        };
-        self.replay_producers(left, cx);
+        let batches = read.unwrap_or_default();
+        self.snapshots.backlog.replayed(batches);
+        self.plain.replayed(from, batches);
+        self.has_commits |= batches.iter().any(|batch| batch.head().kind == BatchKind::Commit);
+        self.producers.take_page(read, cx.now);
+        self.replay_producers(cx);
     }
 
-    /// Reads the next page of `left` or, if nothing is left, resumes the writes that waited.
-    fn replay_producers(&mut self, left: Option<(Offset, Offset)>, cx: &mut ShardCx<'_>) {
-        let Some((from, until)) = left else { return self.log_has_room(cx) };
-        self.read_page(PageReader::Numbers, from..until, PAGE_BYTES, cx);
+    /// Reads the next page or, if the load has ended, resumes the writes that waited.
+    fn replay_producers(&mut self, cx: &mut ShardCx<'_>) {
+        match self.producers.next_page() {
+            Some(offsets) => self.read_page(PageReader::Numbers, offsets, PAGE_BYTES, cx),
+            None => self.log_has_room(cx),
+        }
     }
 
     /// The backlog in bytes, if a snapshot of the producers is due at `now`. `None` for `now` means at shutdown.
-    pub fn snapshot_due(&mut self, now: Option<Tick>, store: &mut Store) -> Option<u64> {
+    pub fn snapshot_due(&mut self, now: Option<Tick>, logs: &mut Logs) -> Option<u64> {
         let log = self.log.as_mut().filter(|log| !log.is_stopped())?;
-        let (at, backlog) = (log.at(), &mut self.snapshots.producers);
+        let (at, backlog) = (log.at(), &mut self.snapshots.backlog);
         backlog.bytes += log.take_appended_bytes();
         // Replacing a snapshot that waits for a flush could postpone it forever.
-        let due = self.numbers.is_loaded()
+        let due = self.producers.is_loaded()
             && backlog.is_due(now)
-            && (now.is_none() || !store.engine(at)?.is_saving_snapshot(at.log, Kind::Producers));
+            && (now.is_none() || !logs.engine(at)?.is_saving_snapshot(at.log, Kind::Producers));
         due.then_some(backlog.bytes)
     }
 
     /// Hands a snapshot of the producers to the log, which writes it in the background.
-    pub fn save_snapshot(&mut self, store: &mut Store) {
-        let Some((at, log)) = self.log().and_then(|at| Some((at, store.log(at)?))) else { return };
+    pub fn save_snapshot(&mut self, logs: &mut Logs) {
+        let Some((at, log)) = self.log().and_then(|at| Some((at, logs.log(at)?))) else { return };
         let snapshot = if log.is_replicated() {
             // Ending at the last record tells a standby where the records end.
             let end = if self.claimed.is_empty() { self.records_end() } else { log.claimed_end() };
-            let snapshot = self.snapshots.uncommitted.take().or_else(|| self.numbers.snapshot(end));
+            let snapshot = self.snapshots.uncommitted.take().or_else(|| self.producers.snapshot(end));
             self.snapshots.uncommitted = snapshot;
             self.snapshots.uncommitted.take_if(|snapshot| snapshot.end <= self.ring.end())
         } else {
-            self.numbers.snapshot(log.claimed_end())
+            self.producers.snapshot(log.claimed_end())
         };
-        if let Some((mut snapshot, engine)) = snapshot.zip(store.engine(at)) {
+        if let Some((mut snapshot, engine)) = snapshot.zip(logs.engine(at)) {
             snapshot.trailer = self.plain.encode(snapshot.end).into();
-            self.snapshots.producers = Backlog::after(Some(&snapshot));
+            self.snapshots.backlog = Backlog::after(Some(&snapshot));
             engine.save_snapshot(at.log, Kind::Producers, snapshot);
         }
     }

@@ -2,6 +2,7 @@
 //! Scope: one per projection of a replica that is not serving. Owns: the projection, and batches not yet applied to it.
 //! Invariants: only committed batches are applied, so nothing is ever undone; after any failure it goes cold, and a new
 //! leader loads that projection from the log as it would after a restart.
+//! Not here: the position in the log and what a failed read means (`logs::loader`).
 //!
 //! A new leader reads cache values from the log on first use, and loads the state of atomic commits from a snapshot. When keys
 //! exceed `key_memory_percent`, followers drop theirs first.
@@ -17,21 +18,22 @@ use felix_wire::control::Readiness;
 use felix_wire::id::Offset;
 
 use super::instance::Instance;
-use super::keyed::{Part, Restored, Savable};
+use super::keyed::Savable;
 use super::log::Committed;
-use super::mail::PageLoss;
-use super::numbers::{decode_snapshot, encode_snapshot};
+use super::producers::{decode_snapshot, encode_snapshot, replay};
 use super::snapshots::Backlog;
 use crate::id::LogRole;
+use crate::logs::cursor::{Page, PageLoss};
+use crate::logs::loader::{Loader, OnDamage, Part, Restored};
+use crate::logs::{LogAt, Logs, PageFor, PageReader};
 use crate::projection::cache::{CacheCore, Keeping};
 use crate::projection::commit::StateCore;
 use crate::projection::commit::spans::PlainSpans;
 use crate::projection::counter::{self, CounterCore};
 use crate::projection::dedup::IdWindow;
 use crate::projection::group::{GroupSettings, GroupsCore};
-use crate::projection::producer::{IdempotentBatch, ProducerCore};
+use crate::projection::producer::ProducerCore;
 use crate::projection::snapshot::Keyed;
-use crate::store::{LogAt, PageFor, PageReader, Store};
 
 /// Bytes read and applied in one step.
 const PAGE_BYTES: usize = 512 << 10;
@@ -83,15 +85,12 @@ impl Projection {
     fn apply(&mut self, batch: &Batch) -> bool {
         match self {
             Projection::Producers { producers, ids, records_end, plain } => {
-                ids.replay(batch);
+                replay(producers, ids, batch);
                 if batch.head().kind == BatchKind::Commit {
                     plain.appended(batch.head().base..batch.head().end());
                 }
                 if matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit) {
                     *records_end = batch.head().end();
-                }
-                if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
-                    producers.replay(&idempotent, base);
                 }
                 true
             }
@@ -141,14 +140,15 @@ impl Projection {
         }
     }
 
-    fn restore_producers(&mut self, snapshot: &Snapshot, start: Offset) -> Option<()> {
+    /// The producers of a log that begins at `start`, unless their snapshot is invalid or the log has damage.
+    fn from_producers_snapshot(snapshot: &Snapshot, start: Offset) -> Option<Projection> {
         let (mut ids, mut plain) = (Box::default(), PlainSpans::from(snapshot.end));
         let (producers, _) =
             decode_snapshot(snapshot, &mut ids).filter(|(_, damage_end)| *damage_end <= start)?;
         plain.restore(&snapshot.trailer);
-        *self = Projection::Producers { producers, ids, records_end: snapshot.end, plain };
-        self.log_starts(start);
-        Some(())
+        let mut projection = Projection::Producers { producers, ids, records_end: snapshot.end, plain };
+        projection.log_starts(start);
+        Some(projection)
     }
 }
 
@@ -157,11 +157,10 @@ impl Projection {
 pub struct Standby {
     instance: Instance,
     at: LogAt,
-    /// `None` when cold.
-    projection: Option<Projection>,
+    /// It is loading exactly while a read is in flight, and unloaded when the standby is cold.
+    loader: Loader<Projection>,
     start: Offset,
-    applied: Offset,
-    /// Its snapshot may reflect records up to here. All ones while that is being read.
+    /// Its snapshot may reflect records up to here.
     reach: Offset,
     /// Offsets that it need not read.
     skipped: PlainSpans,
@@ -169,7 +168,6 @@ pub struct Standby {
     found_end: Offset,
     /// The memory that its keys took when it went cold for lack of more.
     dropped_bytes: usize,
-    reading: bool,
     tail: VecDeque<Batch>,
     tail_bytes: usize,
     backlog: Backlog,
@@ -181,26 +179,27 @@ impl Standby {
         instance: Instance,
         at: LogAt,
         projection: impl FnOnce(Offset) -> Projection,
-        store: &mut Store,
+        logs: &mut Logs,
     ) -> Standby {
-        let start = store.log(at).map_or(Offset(0), Log::start);
-        let projection = projection(start);
-        let snapshot =
-            projection.snapshot_kind().filter(|_| store.log(at).is_some_and(|log| log.claimed_end() > start));
-        if let Some(kind) = snapshot {
-            store.load_snapshot(at, instance.page(PageReader::Standby(at), Offset(0)), kind);
+        let start = logs.log(at).map_or(Offset(0), Log::start);
+        let found_end = logs.log(at).map_or(start, Log::claimed_end);
+        let (projection, mut loader) = (projection(start), Loader::new(OnDamage::Unload));
+        let kind = projection.snapshot_kind();
+        // Without a snapshot, nothing is read until `advance` knows what is committed.
+        if loader.begin(projection, start..kind.map_or(start, |_| found_end))
+            && let Some(kind) = kind
+        {
+            logs.load_snapshot(at, instance.page(PageReader::Standby(at), Offset(0)), kind);
         }
         Standby {
             instance,
             at,
-            projection: Some(projection),
+            loader,
             start,
-            applied: start,
-            reach: if snapshot.is_some() { Offset(u64::MAX) } else { start },
+            reach: start,
             skipped: PlainSpans::default(),
-            found_end: store.log(at).map_or(start, Log::claimed_end),
+            found_end,
             dropped_bytes: 0,
-            reading: snapshot.is_some(),
             tail: VecDeque::new(),
             tail_bytes: 0,
             backlog: Backlog::default(),
@@ -219,13 +218,13 @@ impl Standby {
 
     /// Whether it may reflect records from `end` on.
     pub fn depends_on(&self, end: Offset) -> bool {
-        self.applied.max(self.reach) > end
+        self.loader.is_restoring() || self.applied().max(self.reach) > end
     }
 
     /// Lets a standby of commit state skip the offsets in which the standby of the producers found no commit.
     pub fn skip_plain_spans(&mut self, of: &Standby) {
-        if let Some(Projection::Producers { plain, .. }) = &of.projection {
-            self.skipped.restore(&plain.encode(of.applied));
+        if let Some(Projection::Producers { plain, .. }) = of.loader.projection() {
+            self.skipped.restore(&plain.encode(of.applied()));
         }
     }
 
@@ -236,30 +235,34 @@ impl Standby {
 
     /// Its projection, if that has keys of which a snapshot can be taken.
     pub fn savable(&mut self) -> Option<Savable<'_>> {
-        let projection = self.projection.as_mut().filter(|_| self.applied >= self.reach)?;
-        if let Projection::State(state) = projection {
-            state.has_commits().then(|| state.reach(self.applied))?;
+        let applied = self.applied();
+        let is_consistent = !self.loader.is_restoring() && applied >= self.reach;
+        let projection = self.loader.projection_mut().filter(|_| is_consistent)?;
+        match projection {
+            Projection::State(state) if !state.has_commits() => return None,
+            Projection::State(state) => state.reach(applied),
+            _ => {}
         }
-        Some(Savable { projection: projection.keyed()?, committed_end: self.applied })
+        Some(Savable { projection: projection.keyed()?, committed_end: applied })
     }
 
     /// Whether it has applied everything below `end`, or never will.
     pub fn has_reached(&self, end: Offset) -> bool {
-        self.projection.is_none() || self.applied >= end
+        self.loader.is_unloaded() || self.applied() >= end
     }
 
     /// Whether it is reading its log.
     pub fn is_reading(&self) -> bool {
-        self.reading && self.projection.is_some()
+        self.loader.is_loading()
     }
 
     /// Whether it has loaded what its log held at first. Reading recent batches back, as it does under heavy load, does
     /// not count as loading.
     pub fn readiness(&self) -> Readiness {
-        match self.projection {
+        match self.loader.projection() {
             None if self.dropped_bytes > 0 => Readiness::NoMemory,
             None => Readiness::Failed,
-            Some(_) if self.applied < self.found_end => Readiness::Loading,
+            Some(_) if self.applied() < self.found_end => Readiness::Loading,
             Some(_) => Readiness::Loaded,
         }
     }
@@ -278,12 +281,12 @@ impl Standby {
     /// Takes the projection, which leaves the standby cold.
     pub fn take(&mut self) -> Option<Projection> {
         (self.tail, self.tail_bytes) = Default::default();
-        self.projection.take()
+        self.loader.unload()
     }
 
     /// The deduplication ids, if its projection has any.
     pub fn ids(&mut self) -> Option<&mut IdWindow> {
-        match self.projection.as_mut()? {
+        match self.loader.projection_mut()? {
             Projection::Producers { ids, .. } => Some(ids),
             Projection::Counters(counters) => Some(&mut counters.ids),
             Projection::Groups(groups) => Some(&mut groups.saved_ids.ids),
@@ -294,7 +297,7 @@ impl Standby {
     /// Lets a standby of the producers drop the ids that the standby of the groups has too.
     pub fn forget_saved_ids(&mut self, of: &Standby) {
         if let (Some(Projection::Producers { ids, .. }), Some(Projection::Groups(groups))) =
-            (&mut self.projection, &of.projection)
+            (self.loader.projection_mut(), of.loader.projection())
         {
             ids.forget_saved(groups.saved_ids.end);
         }
@@ -302,7 +305,7 @@ impl Standby {
 
     /// Bytes of the keys that it holds.
     pub fn key_bytes(&self) -> usize {
-        match &self.projection {
+        match self.loader.projection() {
             Some(Projection::State(state)) => state.memory_bytes(),
             Some(Projection::Cache(cache)) => cache.keys_memory_bytes(),
             Some(Projection::Counters(counters)) => counters.memory_bytes(),
@@ -312,7 +315,7 @@ impl Standby {
 
     /// Keeps a batch that was just appended.
     pub fn appended(&mut self, batch: &Batch) {
-        if self.projection.is_some() {
+        if !self.loader.is_unloaded() {
             while self.tail_bytes > TAIL_BYTES_MAX && self.pop_tail(|_| true).is_some() {}
             self.tail_bytes += batch.bytes().len();
             self.tail.push_back(batch.clone());
@@ -327,75 +330,76 @@ impl Standby {
 
     /// Applies what is committed, and reads what it does not have. Returns false if the log's start has overtaken it.
     #[must_use]
-    pub fn advance(&mut self, committed: Committed, store: &mut Store) -> bool {
-        if self.reading || self.projection.is_none() {
+    pub fn advance(&mut self, committed: Committed, logs: &mut Logs) -> bool {
+        if !self.loader.is_ready() {
             return true;
         }
-        let unknown = self.skipped.next_unknown(self.applied..committed.end);
-        self.applied = unknown.start;
-        loop {
-            let next = self.applied;
-            let Some(batch) =
-                self.pop_tail(|batch| batch.head().base <= next && batch.head().end() <= committed.end)
-            else {
-                break;
-            };
-            self.apply(&batch);
-        }
-        let start = store.log(self.at).map_or(self.start, Log::start);
-        if start > self.applied {
+        let unknown = self.skipped.next_unknown(self.applied()..committed.end);
+        self.wait_at(unknown.start);
+        self.apply_tail(committed);
+        let (start, applied) = (logs.log(self.at).map_or(self.start, Log::start), self.applied());
+        if start > applied {
             return false;
         }
         if std::mem::replace(&mut self.start, start) < start
-            && let Some(projection) = &mut self.projection
+            && let Some(projection) = self.loader.projection_mut()
         {
             projection.log_starts(start);
         }
         if !self.has_reached(committed.end) {
-            self.reading = true;
-            store.read(
-                self.at,
-                self.instance.page(PageReader::Standby(self.at), self.applied),
-                if unknown.end > self.applied { unknown.end } else { committed.end },
-                PAGE_BYTES,
-            );
+            self.loader.follow(applied..if unknown.end > applied { unknown.end } else { committed.end });
+        }
+        if let Some(offsets) = self.loader.next_page() {
+            let page = self.instance.page(PageReader::Standby(self.at), offsets.start);
+            logs.read(self.at, page, offsets.end, PAGE_BYTES);
         }
         true
     }
 
     /// Takes the page that `advance` requested.
     pub fn page_read(&mut self, read: Result<&[Batch], &PageLoss>) {
-        self.reading = false;
-        match read {
-            Ok(batches @ [_, ..]) => batches.iter().for_each(|batch| self.apply(batch)),
-            Err(PageLoss::TooOld(_)) => {}
-            _ => drop(self.take()),
+        // A follower's loader schedules no retry, so it needs no time.
+        if let Some(Page::Batches(batches)) = self.loader.take_page(read.map_err(|loss| *loss), Tick::ZERO) {
+            batches.iter().for_each(|batch| self.apply(batch));
+        }
+        if self.loader.is_unloaded() {
+            self.take();
+        } else {
+            self.wait_at(self.applied());
         }
     }
 
     /// Takes the snapshot that `open` requested, or a part of it.
-    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, store: &mut Store) {
-        (self.reading, self.reach) = (false, self.start);
-        let Some(projection) = &mut self.projection else { return };
-        if let Some(keyed) = projection.keyed() {
-            match (Part { at: self.at, page, snapshot }).restore(keyed, self.start, store) {
-                Restored::Partly => (self.reading, self.reach) = (true, Offset(u64::MAX)),
-                Restored::Whole { from, reach } => (self.applied, self.reach) = (from, reach),
-                Restored::Unusable => projection.reset(self.start),
-            }
+    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, logs: &mut Logs) {
+        let Some(projection) = self.loader.projection_mut() else { return };
+        let restored = if let Some(keyed) = projection.keyed() {
+            Part { at: self.at, page, snapshot }.restore(keyed, self.start, logs)
         } else if let Some(snapshot) = snapshot.filter(|snapshot| snapshot.end > self.start)
-            && projection.restore_producers(snapshot, self.start).is_some()
+            && let Some(producers) = Projection::from_producers_snapshot(snapshot, self.start)
         {
-            (self.applied, self.backlog) = (snapshot.end, Backlog::after(Some(snapshot)));
+            (*projection, self.backlog) = (producers, Backlog::after(Some(snapshot)));
+            Restored::Whole { from: snapshot.end, reach: snapshot.end }
+        } else {
+            Restored::Unusable
+        };
+        match restored {
+            Restored::Partly => {}
+            Restored::Whole { reach, .. } => self.reach = reach,
+            Restored::Unusable => projection.reset(self.start),
+        }
+        self.loader.take_part(restored, self.start);
+        if !self.loader.is_restoring() {
+            self.wait_at(self.applied());
         }
     }
 
     /// Saves a snapshot of the producers if one is due, and returns whether it did. `None` for `now` means at shutdown.
-    pub fn save_snapshot(&mut self, now: Option<Tick>, store: &mut Store) -> bool {
-        let Some(Projection::Producers { producers, ids, records_end, plain }) = &self.projection else {
+    pub fn save_snapshot(&mut self, now: Option<Tick>, logs: &mut Logs) -> bool {
+        let Some(Projection::Producers { producers, ids, records_end, plain }) = self.loader.projection()
+        else {
             return false;
         };
-        let Some(engine) = store.engine(self.at).filter(|_| self.backlog.is_due(now)) else { return false };
+        let Some(engine) = logs.engine(self.at).filter(|_| self.backlog.is_due(now)) else { return false };
         if now.is_some() && engine.is_saving_snapshot(self.at.log, Kind::Producers) {
             return false;
         }
@@ -410,13 +414,33 @@ impl Standby {
         self.tail.pop_front_if(wanted).inspect(|batch| self.tail_bytes -= batch.bytes().len())
     }
 
-    fn apply(&mut self, batch: &Batch) {
-        if batch.head().end() > self.applied {
-            self.applied = batch.head().end();
-            self.backlog.replayed(std::slice::from_ref(batch));
-            if self.projection.as_mut().is_some_and(|projection| !projection.apply(batch)) {
-                self.take();
+    /// Everything below this offset is applied.
+    fn applied(&self) -> Offset {
+        self.loader.position()
+    }
+
+    /// Reads nothing from `offset` on until the next `advance`, which may find those batches in the tail.
+    fn wait_at(&mut self, offset: Offset) {
+        self.loader.follow(offset..offset);
+    }
+
+    /// Applies the committed batches of the tail, unless it lacks the next one.
+    fn apply_tail(&mut self, committed: Committed) {
+        loop {
+            let next = self.applied();
+            let is_due = |batch: &mut Batch| batch.head().base <= next && batch.head().end() <= committed.end;
+            let Some(batch) = self.pop_tail(is_due) else { return };
+            if batch.head().end() > next {
+                self.wait_at(batch.head().end());
+                self.apply(&batch);
             }
+        }
+    }
+
+    fn apply(&mut self, batch: &Batch) {
+        self.backlog.replayed(std::slice::from_ref(batch));
+        if self.loader.projection_mut().is_some_and(|projection| !projection.apply(batch)) {
+            self.take();
         }
     }
 }

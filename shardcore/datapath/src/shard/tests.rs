@@ -52,14 +52,14 @@ fn cx(free_bytes: usize, out: &mut Outputs) -> ShardCx<'_> {
 
 /// Publishes one batch of `count` records of 100 bytes as the first of its epoch.
 fn publish(shard: &mut Shard, from: CoreId, epoch: u32, count: u32) -> Result<u64, Bounce> {
-    publish_at(shard, from, LanePos { epoch, seq: 0 }, count)
+    publish_at(shard, from, QueuePosition { epoch, seq: 0 }, count)
 }
 
-fn publish_at(shard: &mut Shard, from: CoreId, at: LanePos, count: u32) -> Result<u64, Bounce> {
+fn publish_at(shard: &mut Shard, from: CoreId, at: QueuePosition, count: u32) -> Result<u64, Bounce> {
     let job = Job::new(JobToken(7), records(shard.end().0, count, 100), None);
     let mut out = Vec::new();
     shard.publish(from, at, job, &mut cx(usize::MAX, &mut out));
-    assert_eq!(out.len(), 1, "one answer to a publish");
+    assert_eq!(out.len(), 1, "one reply to a publish");
     match out.pop().unwrap() {
         (core, FromShard { what: ShardOutput::Published { token, base, .. }, .. }) => {
             assert_eq!((core, token), (from, JobToken(7)));
@@ -165,7 +165,7 @@ fn a_full_pinned_shard_bounces_and_calls_for_more_when_the_reader_moved_on() {
     let mut shard = shard(LIMITS);
     assert!(matches!(subscribe(&mut shard, THERE, Start::Latest, false), ShardOutput::Subscribed { .. }));
     let mut taken = 0;
-    while publish_at(&mut shard, HERE, LanePos { epoch: 0, seq: taken }, 1).is_ok() {
+    while publish_at(&mut shard, HERE, QueuePosition { epoch: 0, seq: taken }, 1).is_ok() {
         taken += 1;
     }
     assert_eq!(shard.starved_bytes(), Some(104));
@@ -179,28 +179,31 @@ fn a_full_pinned_shard_bounces_and_calls_for_more_when_the_reader_moved_on() {
         .collect();
     assert_eq!(pages, [(THERE, taken as usize)]);
     assert_eq!(rooms(&out), [HERE]);
-    let behind = LanePos { epoch: 0, seq: taken + 1 };
+    let behind = QueuePosition { epoch: 0, seq: taken + 1 };
     assert_eq!(
         publish_at(&mut shard, HERE, behind, 1),
         Err(Bounce::Full),
         "the rest of that run comes back too"
     );
-    assert!(publish_at(&mut shard, HERE, LanePos { epoch: 1, seq: 0 }, 1).is_ok());
-    assert!(publish_at(&mut shard, HERE, LanePos { epoch: 1, seq: 1 }, 1).is_ok());
+    assert!(publish_at(&mut shard, HERE, QueuePosition { epoch: 1, seq: 0 }, 1).is_ok());
+    assert!(publish_at(&mut shard, HERE, QueuePosition { epoch: 1, seq: 1 }, 1).is_ok());
 }
 
 #[test]
 fn a_shard_that_opened_in_the_middle_of_a_run_does_not_take_its_rest() {
     let mut shard = shard(LIMITS);
-    let missed = LanePos { epoch: 3, seq: 1 };
+    let missed = QueuePosition { epoch: 3, seq: 1 };
     assert_eq!(
         publish_at(&mut shard, THERE, missed, 1),
         Err(Bounce::Full),
         "seq 0 was sent back before it opened"
     );
-    assert!(publish_at(&mut shard, HERE, LanePos { epoch: 3, seq: 0 }, 1).is_ok(), "another sender's run");
-    assert!(publish_at(&mut shard, THERE, LanePos { epoch: 4, seq: 0 }, 1).is_ok());
-    let hole = LanePos { epoch: 4, seq: 2 };
+    assert!(
+        publish_at(&mut shard, HERE, QueuePosition { epoch: 3, seq: 0 }, 1).is_ok(),
+        "another sender's run"
+    );
+    assert!(publish_at(&mut shard, THERE, QueuePosition { epoch: 4, seq: 0 }, 1).is_ok());
+    let hole = QueuePosition { epoch: 4, seq: 2 };
     assert_eq!(publish_at(&mut shard, THERE, hole, 1), Err(Bounce::Full));
 }
 
@@ -211,7 +214,7 @@ fn a_core_without_budget_bounces_and_is_called_when_there_is_enough_for_what_wai
     let mut out = Vec::new();
     let job = Job::new(JobToken(1), records(1, 4, 100), None);
     let needed = job.records.encoded_len() + SLOT_OVERHEAD_BYTES;
-    shard.publish(HERE, LanePos { epoch: 0, seq: 0 }, job, &mut cx(needed - 1, &mut out));
+    shard.publish(HERE, QueuePosition { epoch: 0, seq: 0 }, job, &mut cx(needed - 1, &mut out));
     assert!(matches!(out[0].1.what, ShardOutput::Bounced { why: Bounce::Full, .. }));
     out.clear();
     shard.flush(needed - 1, &mut out);
@@ -225,7 +228,7 @@ fn a_core_without_budget_bounces_and_is_called_when_there_is_enough_for_what_wai
 fn closing_a_shard_wakes_the_senders_that_wait_for_room() {
     let mut shard = shard(LIMITS);
     assert!(publish(&mut shard, HERE, 0, 1).is_ok());
-    assert_eq!(publish_at(&mut shard, THERE, LanePos { epoch: 0, seq: 1 }, 1), Err(Bounce::Full));
+    assert_eq!(publish_at(&mut shard, THERE, QueuePosition { epoch: 0, seq: 1 }, 1), Err(Bounce::Full));
     let mut out = Vec::new();
     shard.close(Ending::Moved, &mut cx(0, &mut out));
     assert!(matches!(out[..], [(THERE, FromShard { what: ShardOutput::Room, .. })]), "{out:?}");
@@ -237,11 +240,8 @@ fn history_that_is_held_stays_until_it_was_sent_or_released() {
     for _ in 0..10 {
         publish(&mut shard, HERE, 0, 1).unwrap();
     }
-    let answer = subscribe(&mut shard, THERE, Start::At(Offset(3)), true);
-    assert!(
-        matches!(answer, ShardOutput::Subscribed { start: Offset(3), end: Offset(10), .. }),
-        "{answer:?}"
-    );
+    let reply = subscribe(&mut shard, THERE, Start::At(Offset(3)), true);
+    assert!(matches!(reply, ShardOutput::Subscribed { start: Offset(3), end: Offset(10), .. }), "{reply:?}");
     pull(&mut shard, THERE, Reader::Live, 10);
     let mut epoch = 0;
     while publish(&mut shard, HERE, epoch, 1).is_ok() {
@@ -296,7 +296,7 @@ fn a_start_outside_what_is_held_is_refused_with_what_is_there() {
 }
 
 #[test]
-fn a_pull_waits_for_records_and_is_answered_once() {
+fn a_pull_waits_for_records_and_gets_one_reply() {
     let mut shard = shard(LIMITS);
     subscribe(&mut shard, THERE, Start::Latest, false);
     assert!(pull(&mut shard, THERE, Reader::Live, 0).is_empty());
@@ -308,7 +308,7 @@ fn a_pull_waits_for_records_and_is_answered_once() {
     publish(&mut shard, HERE, 0, 1).unwrap();
     out.clear();
     shard.flush(usize::MAX, &mut out);
-    assert!(out.is_empty(), "nobody has asked");
+    assert!(out.is_empty(), "nobody has pulled");
 }
 
 #[test]

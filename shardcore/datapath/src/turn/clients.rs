@@ -10,6 +10,7 @@ use felix_runtime::quic::{ConnKey, Quic, StreamId, VarInt};
 
 use super::ready::Ready;
 use crate::access::{Access, TokenClock, Verdict};
+use crate::admin_messages::{FromCore, Keys, Routes};
 use crate::count::counters::Counter;
 use crate::count::tenants::Tenants;
 use crate::env::Env;
@@ -21,7 +22,7 @@ use crate::projection::producer::ProducerIds;
 use crate::session::memory::ClientMemory;
 use crate::session::topology::leaders_changed;
 use crate::session::{Action, CLOSE_SHUTDOWN, Cx, Pumped, Session};
-use crate::snapshot::{FromCore, Keys, Routes};
+use crate::spans::Spans;
 
 /// The QUIC endpoint of a core, and the sessions of its connections.
 pub struct Clients {
@@ -37,6 +38,8 @@ pub struct Clients {
     /// Receive windows granted to authenticated connections.
     windows_bytes: usize,
     pub(super) memory: ClientMemory,
+    /// Set if traces are exported.
+    pub(super) spans: Option<Box<Spans>>,
     ready: Ready,
     /// Streams with replies to write.
     touched: Vec<(ConnKey, StreamId)>,
@@ -66,6 +69,7 @@ impl Clients {
             producer_ids: ProducerIds::new(env.boot, env.core),
             windows_bytes: 0,
             memory: ClientMemory::default(),
+            spans: None,
             ready: Ready::default(),
             touched: Vec::new(),
             scratch: String::new(),
@@ -230,8 +234,8 @@ impl Clients {
 
     /// What the Kafka listener shares with the sessions.
     pub fn services<'a>(&'a mut self, env: &'a Env) -> Services<'a> {
-        let Clients { access, keys, tenants, producer_ids, scratch, .. } = self;
-        Services { env, access, keys, tenants, producer_ids, scratch }
+        let Clients { access, keys, tenants, producer_ids, scratch, spans, .. } = self;
+        Services { env, access, keys, tenants, producer_ids, scratch, spans: spans.as_deref_mut() }
     }
 
     pub fn keys(&self) -> &Keys {

@@ -14,6 +14,7 @@ use super::forward::{Inbound, Outbound, Ticket};
 use super::listing::ListMail;
 use super::outbox::Outbox;
 use crate::access::Principal;
+use crate::admin_messages::{MoveId, Owner};
 use crate::env::Env;
 use crate::host::{Hosts, Parcel};
 use crate::id::{Resource, ShardId};
@@ -23,7 +24,6 @@ use crate::route::{ELSEWHERE, Place, can_forward};
 use crate::session::refusal::Refusal;
 use crate::session::{Cx, Session};
 use crate::shard::mail::{FromShard, ShardInput, ToShard};
-use crate::snapshot::{MoveId, Owner};
 
 /// One datagram as received.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ pub enum MoveMail {
     Arrived { routes_version: u64 },
 }
 
-/// The messages for a shard that is moving. The limits on requests and readers bound them; publishes wait in their lanes.
+/// The messages for a shard that is moving. The limits on requests and readers bound them; publishes wait in their publish queues.
 pub struct Hold {
     pub serial: u64,
     pub queue: Vec<(CoreId, ToShard)>,
@@ -143,7 +143,7 @@ impl Context {
         }
     }
 
-    /// Whether a publish that waits in its lane should still be stored.
+    /// Whether a publish that waits in its publish queue should still be stored.
     #[inline]
     pub fn interest(&self, origin: Origin) -> Interest {
         match (origin, &self.kafka) {

@@ -32,13 +32,14 @@ use super::outbox::Outbox;
 use super::pending::PendingRequests;
 use super::publishes::Publishes;
 use super::readers::Readers;
+use crate::admin_messages::CoreLimits;
 use crate::budgets::Budget;
 use crate::count::counters::{CoreCounters, Counter};
 use crate::env::Env;
 use crate::host::Hosts;
 use crate::session::memory::{ClientMemory, Waiter};
 use crate::shard::Outputs;
-use crate::snapshot::CoreLimits;
+use crate::spans::{SpanQueue, Spans};
 use drain::Drain;
 use load::Meter;
 use moves::Moves;
@@ -113,6 +114,11 @@ impl Core {
         }
     }
 
+    /// Creates spans for sampled records from now on. Call it before the first turn.
+    pub fn enable_spans(&mut self, queue: SpanQueue) {
+        self.cx.clients.spans = Some(Box::new(Spans::new(queue)));
+    }
+
     /// Sets the wall time, in milliseconds since 1970. Call it before handling messages that arrived while the core slept.
     pub fn set_time(&mut self, unix_ms: u64) {
         self.cx.env.unix_ms = unix_ms;
@@ -180,7 +186,7 @@ impl Core {
             || !self.moves.is_idle()
             || self.drain != Drain::No
             // Stale metrics count as work, since nothing else may ever wake a core without connections.
-            || self.cx.clients.tenants().is_untold()
+            || self.cx.clients.tenants().has_unreported()
             || !self.cx.clients.tenants().quotas.is_empty()
             || self.gauges().into_iter().any(|(gauge, value)| self.cx.env.counters.get(gauge) != value);
         let due = [

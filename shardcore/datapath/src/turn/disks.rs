@@ -17,9 +17,9 @@ use felix_runtime::file::{BufPool, Disk, Files, FilesSettings, Full, Op, Token, 
 use felix_wire::id::CoreId;
 
 use super::core::Core;
+use crate::admin_messages::RecoveredVolume;
 use crate::logging::log;
-use crate::snapshot::RecoveredVolume;
-use crate::store::{StoreSettings, VolumeStart};
+use crate::logs::{StoreSettings, VolumeStart};
 
 /// Recovery polls at least this often; completions wake it earlier.
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
@@ -100,7 +100,7 @@ impl Disks {
     }
 
     /// Passes completed operations to the core. Returns whether there were any.
-    pub fn answers(&mut self, core: &mut Core, now: Tick) -> bool {
+    pub fn complete(&mut self, core: &mut Core, now: Tick) -> bool {
         let mut any = false;
         while let Some(done) = self.files.poll_done() {
             core.complete_disk(now, done);
@@ -110,7 +110,7 @@ impl Disks {
     }
 
     /// Submits the core's operations while there is room. Returns whether the core had any.
-    pub fn ask(&mut self, core: &mut Core) -> bool {
+    pub fn submit(&mut self, core: &mut Core) -> bool {
         let mut any = false;
         while let Some((token, op)) = self.held.take().or_else(|| core.poll_disk()) {
             any = true;

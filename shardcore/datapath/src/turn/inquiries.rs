@@ -40,10 +40,10 @@ pub struct Inquiries {
 
 struct InFlight {
     to: ShardId,
-    asker: Asker,
+    inquirer: Inquirer,
 }
 
-enum Asker {
+enum Inquirer {
     Shard(ShardId, Inquiry),
     Broker(Ticket, Question),
 }
@@ -64,7 +64,7 @@ impl Inquiries {
         let to = ShardId { shard: ShardIndex(inquiry.to), ..from };
         let place = cx.forward_place(to).or_else(|| cx.retry_place(to, Resource::Stream, false).ok());
         let question = inquiry.question.clone();
-        self.start(Asker::Shard(from, inquiry), place, question, cx);
+        self.start(Inquirer::Shard(from, inquiry), place, question, cx);
     }
 
     /// Serves the question of a shard on another broker.
@@ -76,21 +76,21 @@ impl Inquiries {
         cx: &mut Context,
     ) {
         let place = Some(*place.get()).filter(|place| place.core != ELSEWHERE);
-        self.start(Asker::Broker(ticket, question.clone()), place, question, cx);
+        self.start(Inquirer::Broker(ticket, question.clone()), place, question, cx);
     }
 
     /// Takes the older shard's reply, or `None` if it gave none.
     pub fn complete(&mut self, token: RequestToken, reply: Option<Reply>, cx: &mut Context) {
-        let Some(InFlight { to, asker }) = self.in_flight.try_remove((token.0 & !INQUIRY_BIT) as usize)
+        let Some(InFlight { to, inquirer }) = self.in_flight.try_remove((token.0 & !INQUIRY_BIT) as usize)
         else {
             return;
         };
         if self.per_shard.get_mut(&to).is_some_and(|count| std::mem::replace(count, *count - 1) == 1) {
             self.per_shard.remove(&to);
         }
-        let (Asker::Shard(_, Inquiry { question, .. }) | Asker::Broker(_, question)) = &asker;
+        let (Inquirer::Shard(_, Inquiry { question, .. }) | Inquirer::Broker(_, question)) = &inquirer;
         let answer = reply.and_then(|reply| answer_of(question, reply));
-        self.finish(asker, answer, cx);
+        self.finish(inquirer, answer, cx);
     }
 
     /// Reports the failures.
@@ -98,15 +98,15 @@ impl Inquiries {
         self.failed.drain(..).for_each(|(from, inquiry)| deliver(from, inquiry, None, cx));
     }
 
-    fn start(&mut self, asker: Asker, place: Option<Place>, question: Question, cx: &mut Context) {
+    fn start(&mut self, inquirer: Inquirer, place: Option<Place>, question: Question, cx: &mut Context) {
         let has_room = |place: &Place| {
             self.in_flight.len() < IN_FLIGHT_MAX
                 && self.per_shard.get(&place.shard).is_none_or(|count| *count < IN_FLIGHT_PER_SHARD_MAX)
         };
-        let Some(place) = place.filter(has_room) else { return self.finish(asker, None, cx) };
+        let Some(place) = place.filter(has_room) else { return self.finish(inquirer, None, cx) };
         *self.per_shard.entry(place.shard).or_default() += 1;
         let token =
-            RequestToken(self.in_flight.insert(InFlight { to: place.shard, asker }) as u64 | INQUIRY_BIT);
+            RequestToken(self.in_flight.insert(InFlight { to: place.shard, inquirer }) as u64 | INQUIRY_BIT);
         if place.core != ELSEWHERE {
             cx.send(&place, ShardInput::Ask { token, ask: request_of(question) });
         } else if !cx.forward(place.shard, Token::Request(token), None, Work::Inquiry(question), ANY_COUNT) {
@@ -114,14 +114,14 @@ impl Inquiries {
         }
     }
 
-    fn finish(&mut self, asker: Asker, answer: Option<Answer>, cx: &mut Context) {
-        match (asker, answer) {
-            (Asker::Shard(from, inquiry), None) => self.failed.push((from, inquiry)),
-            (Asker::Shard(from, inquiry), answer) => deliver(from, inquiry, answer, cx),
-            (Asker::Broker(ticket, _), Some(answer)) => {
+    fn finish(&mut self, inquirer: Inquirer, answer: Option<Answer>, cx: &mut Context) {
+        match (inquirer, answer) {
+            (Inquirer::Shard(from, inquiry), None) => self.failed.push((from, inquiry)),
+            (Inquirer::Shard(from, inquiry), answer) => deliver(from, inquiry, answer, cx),
+            (Inquirer::Broker(ticket, _), Some(answer)) => {
                 cx.respond(ticket, Response::Reply(Reply::Inquiry(Box::new(answer))))
             }
-            (Asker::Broker(ticket, _), None) => {
+            (Inquirer::Broker(ticket, _), None) => {
                 cx.respond(ticket, Response::Refused(Box::new(Refusal::unavailable("moving"))))
             }
         }

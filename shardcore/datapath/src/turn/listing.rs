@@ -13,10 +13,10 @@ use slab::Slab;
 
 use super::context::Context;
 use super::readers::Readers;
+use crate::admin_messages::SlowSubscriber;
 use crate::session::ListAction;
-use crate::session::answers::{AnswerSlot, ReplyTo};
 use crate::session::refusal::Refusal;
-use crate::snapshot::SlowSubscriber;
+use crate::session::replies::{ReplySlot, ReplyTo};
 use crate::turn::core::Mail;
 
 // Released paths.
@@ -53,7 +53,7 @@ pub enum ListMail {
 pub struct Listing {
     conn: ConnKey,
     stream: StreamId,
-    slot: AnswerSlot,
+    slot: ReplySlot,
     request_id: RequestId,
     query: Arc<ListQuery>,
     /// Cores that have not answered.
@@ -72,7 +72,7 @@ impl Listings {
     pub(super) fn list(&mut self, conn: ConnKey, action: ListAction, readers: &Readers, cx: &mut Context) {
         let ListAction { stream, slot, request_id, query } = action;
         if self.listings.len() >= LISTINGS_MAX {
-            let refusal = Refusal::too_many_asks();
+            let refusal = Refusal::too_many_requests();
             if let Some(session) = cx.clients.get(conn) {
                 session.answer_list(ReplyTo { stream, slot }, Err(&refusal));
             }
@@ -118,7 +118,7 @@ impl Listings {
             SlowSubscriber::DropOld => "drop_old",
         };
         let info = SubscriptionsListInfo {
-            node_id: "".into(),
+            node_id: cx.env.routes.cluster.node.as_ref().map_or("", |node| node.as_str()).into(),
             subscriptions: rows.iter().map(|row| row.view(policy)).collect(),
             next_cursor: rows.last().filter(|_| more).map(|row| row.place.cursor()),
             request_id,

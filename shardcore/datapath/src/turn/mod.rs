@@ -6,17 +6,20 @@ pub mod core;
 pub mod disks;
 mod forward;
 mod inquiries;
-pub mod lane;
 pub mod listing;
 mod outbox;
 mod pending;
+pub mod publish_queue;
 mod publishes;
 mod readers;
 mod ready;
 mod run;
+mod traced;
 
 pub use self::disks::CoreStorage;
-pub use self::run::{CoreArgs, CoreStart, KafkaListener, PeerListener, TierLanes, run_core};
+pub use self::run::{CoreArgs, CoreStart, KafkaListener, PeerListener, TierChannels, run_core};
 
 // Released paths.
 pub use crate::count::{counters, tenants};
+#[doc(hidden)]
+pub use {TierChannels as TierLanes, publish_queue as lane};

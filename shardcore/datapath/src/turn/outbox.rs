@@ -30,7 +30,7 @@ impl Outbox {
     /// Queues mail that no credit bounds. Returns false if the queue is full, and drops it as the network would.
     pub fn offer(&mut self, to: CoreId, mail: Mail) -> bool {
         let has_room =
-            self.queues.get(usize::from(to.0)).is_some_and(|own| own.len() < MAILBOX_SLOTS as usize);
+            self.queues.get(usize::from(to.0)).is_some_and(|queue| queue.len() < MAILBOX_SLOTS as usize);
         has_room.then(|| self.push(to, mail)).is_some()
     }
 

@@ -14,6 +14,7 @@ use slab::Slab;
 
 use super::context::{Context, Origin};
 use super::forward::{Forwarder, Response, Ticket, Token, Work};
+use super::traced;
 use crate::access::{Granted, Principal};
 use crate::count::counters::Counter;
 use crate::growth::ANY_COUNT;
@@ -21,12 +22,13 @@ use crate::id::{RequestToken, Resource, ShardId};
 use crate::projection::group::ConnectionId;
 use crate::route::{ELSEWHERE, Place};
 use crate::session::RequestAction;
-use crate::session::answers::AnswerSlot;
-use crate::session::cache::Answering;
+use crate::session::cache::ReplyFormat;
 use crate::session::memory::LARGE_BYTES;
 use crate::session::refusal::Refusal;
+use crate::session::replies::ReplySlot;
 use crate::shard::mail::ShardInput;
 use crate::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
+use crate::spans::Commit;
 use reads::{LargeRead, ReplyFate};
 
 /// The requests that a core has sent to shards and that await replies.
@@ -44,12 +46,14 @@ pub struct PendingRequests {
 struct InFlight {
     origin: Origin,
     /// `None` for a forward, and once the client has its response and only a release is in flight.
-    answering: Option<(AnswerSlot, Answering)>,
+    format: Option<(ReplySlot, ReplyFormat)>,
     /// Set if it may be forwarded.
     credential: Option<Arc<Principal>>,
     /// The group and the consumer's connection, for a poll.
     polled: Option<(Box<str>, ConnectionId)>,
     large: Option<Box<LargeRead>>,
+    /// Set for a conditional publish with sampled records.
+    commit: Option<Box<Commit>>,
     shard: ShardId,
     bytes: usize,
     /// While its shard is not served, it is retried until then.
@@ -62,10 +66,11 @@ impl InFlight {
             (place.shard, request.bytes(), cx.env.now + cx.env.limits.publish_queue_wait);
         InFlight {
             origin,
-            answering: None,
+            format: None,
             credential: None,
             polled: None,
             large: None,
+            commit: None,
             shard,
             bytes,
             deadline,
@@ -78,12 +83,15 @@ impl InFlight {
             Origin::Peer(ticket) => return relay(ticket, response, cx),
             Origin::Kafka(_) => unreachable!("the Kafka listener tracks its own requests"),
         };
-        let Some((slot, answering)) = &self.answering else { return };
+        let Some((slot, format)) = &self.format else { return };
+        if let Some(commit) = &self.commit {
+            traced::end_request(commit, response, cx);
+        }
         if matches!(response, Err(_) | Ok(Reply::Refused(_))) {
             cx.env.counters.add(Counter::AsksRefused, 1);
         }
         if let Some(session) = cx.clients.get(conn) {
-            session.answer_ask(stream, *slot, answering, response);
+            session.answer_request(stream, *slot, format, response);
             cx.clients.touch(conn, stream);
         }
         if response.is_ok_and(|reply| reply.read_bytes() >= Some(LARGE_BYTES)) {
@@ -92,7 +100,7 @@ impl InFlight {
     }
 
     fn is_release(&self) -> bool {
-        self.answering.is_none() && matches!(self.origin, Origin::Client { .. })
+        self.format.is_none() && matches!(self.origin, Origin::Client { .. })
     }
 
     fn can_deliver(&self, reply: &Reply, cx: &mut Context) -> bool {
@@ -105,8 +113,8 @@ impl InFlight {
 fn relay(ticket: Ticket, response: Result<&Reply, &Refusal>, cx: &mut Context) {
     let congested = || !cx.peers.as_ref().is_some_and(|peers| peers.has_room(ticket.conn));
     let refusal = match response {
-        Ok(Reply::Refused(why)) => Refusal::of_ask(why),
-        Ok(reply) if reply.read_bytes().is_some() && congested() => Refusal::too_many_asks(),
+        Ok(Reply::Refused(why)) => Refusal::of_request(why),
+        Ok(reply) if reply.read_bytes().is_some() && congested() => Refusal::too_many_requests(),
         Ok(reply) => return cx.respond(ticket, Response::Reply(reply.clone())),
         Err(refusal) => refusal.clone(),
     };
@@ -120,20 +128,23 @@ impl PendingRequests {
 
     /// Sends a granted request to its shard.
     pub fn send(&mut self, conn: ConnKey, action: RequestAction, cx: &mut Context) {
-        let RequestAction { stream, place, slot, ask: request, answering } = action;
+        let RequestAction { stream, place, slot, ask: request, answering: format } = action;
         cx.env.counters.add(Counter::Asks, 1);
         let polled = match &request {
-            Request::Group(request) if answering.is_poll() => match request.what {
+            Request::Group(request) if format.is_poll() => match request.what {
                 GroupWhat::Poll { connection, .. } => Some((request.group.clone(), connection)),
                 _ => None,
             },
             _ => None,
         };
-        let (origin, answering) = (Origin::Client { conn, stream }, Some((slot, answering)));
+        let (origin, format) = (Origin::Client { conn, stream }, Some((slot, format)));
         let credential = if request.is_of_stream() { None } else { cx.credential(origin) };
         let mut entry =
-            InFlight { answering, credential, polled, ..InFlight::new(origin, place.get(), &request, cx) };
+            InFlight { format, credential, polled, ..InFlight::new(origin, place.get(), &request, cx) };
         entry.large = LargeRead::of(&entry, &request, cx);
+        if cx.clients.spans.is_some() {
+            entry.commit = traced::begin_request(origin, entry.shard, &request, cx);
+        }
         self.start(entry, place.get(), request, cx);
     }
 
@@ -169,7 +180,13 @@ impl PendingRequests {
         };
         entry.large = None;
         let is_kept = fate == ReplyFate::Kept;
-        let undelivered = entry.polled.take().filter(|_| !is_kept || !entry.can_deliver(reply, cx));
+        let undelivered = entry.polled.take().filter(|(group, _)| {
+            let is_delivered = is_kept && entry.can_deliver(reply, cx);
+            if is_delivered && cx.clients.spans.is_some() {
+                traced::polled(entry.origin, entry.shard, group, reply, cx);
+            }
+            !is_delivered
+        });
         match is_kept {
             true => entry.respond(Ok(reply), cx),
             false => entry.respond(Err(&Refusal::no_read_memory()), cx),
@@ -179,7 +196,7 @@ impl PendingRequests {
         {
             let what = GroupWhat::Release(records.iter().map(|record| record.handed).collect(), connection);
             let token =
-                RequestToken(self.in_flight.insert(InFlight { answering: None, bytes: 0, ..entry }) as u64);
+                RequestToken(self.in_flight.insert(InFlight { format: None, bytes: 0, ..entry }) as u64);
             let request = GroupRequest { group, lease: None, fence: Default::default(), what };
             self.retries.push((token, Request::Group(Box::new(request))));
         }
@@ -201,7 +218,7 @@ impl PendingRequests {
         for (token, entry) in &mut self.in_flight {
             let Origin::Client { conn: from, stream: on } = entry.origin else { continue };
             let matches = from == conn && stream.is_none_or(|stream| on == stream);
-            if matches && entry.answering.as_ref().is_some_and(|(_, answering)| answering.is_poll()) {
+            if matches && entry.format.as_ref().is_some_and(|(_, format)| format.is_poll()) {
                 entry.deadline = cx.env.now;
                 if entry.large.as_ref().is_some_and(|read| read.is_waiting()) {
                     unsent.push(RequestToken(token as u64));
@@ -249,7 +266,7 @@ impl PendingRequests {
     fn start(&mut self, entry: InFlight, place: &Place, request: Request, cx: &mut Context) {
         let limits = &cx.env.limits;
         if self.len() >= limits.asks_max as usize || self.bytes >= limits.asks_bytes_max {
-            return entry.respond(Err(&Refusal::too_many_asks()), cx);
+            return entry.respond(Err(&Refusal::too_many_requests()), cx);
         }
         self.bytes += entry.bytes;
         let is_large = entry.large.is_some();

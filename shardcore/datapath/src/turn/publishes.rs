@@ -1,9 +1,9 @@
-//! Publishes in flight between sessions and shards. Scope: one per core. Owns: the lanes and the credit at other cores.
-//! Invariants: a lane keeps submit order; a publish to another core holds credit until it is answered; every publish is
+//! Publishes in flight between sessions and shards. Scope: one per core. Owns: the queues and the credit at other cores.
+//! Invariants: a queue keeps submit order; a publish to another core holds credit until it is answered; every publish is
 //! completed once, even after its connection closes; unacked publishes wait without a deadline, unless `shed` is on or
 //! their owner is unreachable; the Kafka listener decides how long its batches wait.
 //!
-//! A shard that waits for its disk or its replicas keeps the credit of its publishes. Each lane therefore has credit of its
+//! A shard that waits for its disk or its replicas keeps the credit of its publishes. Each queue therefore has credit of its
 //! own, and shares the credit of the pair of cores only beyond that.
 
 mod forwarding;
@@ -21,8 +21,10 @@ use slab::Slab;
 
 use super::context::{Context, Mail, Origin};
 use super::forward::Response;
-use super::lane::Lane;
+use super::publish_queue::PublishQueue;
+use super::traced;
 use crate::access::Principal;
+use crate::admin_messages::Owner;
 use crate::count::counters::Counter;
 use crate::count::load::Stage;
 use crate::count::tenants::{TenantCount, TenantSlot};
@@ -38,10 +40,10 @@ use crate::session::metadata::check_directives;
 use crate::session::refusal::Refusal;
 use crate::session::{Part, Publish, PublishRun};
 use crate::shard::mail::{FromShard, Ids, Job, Served, ShardInput, ShardOutput, ToShard};
-use crate::snapshot::Owner;
+use crate::spans::Commit;
 pub use forwarding::Forwarded;
 
-/// Each lane's own credit is this fraction (1/n) of a pair's.
+/// Each queue's own credit is this fraction (1/n) of a pair's.
 const OWN_CREDIT_PART: u32 = 8;
 /// Behind a publish that has waited this long, bundled batches are copied, so that they keep no whole frames alive.
 const SLOW_AFTER: Duration = Duration::from_millis(50);
@@ -49,17 +51,17 @@ const SLOW_AFTER: Duration = Duration::from_millis(50);
 /// The publishes that a core has accepted and not yet completed.
 pub struct Publishes {
     in_flight: Slab<InFlight>,
-    lanes: Map<ShardId, Lane>,
+    queues: Map<ShardId, PublishQueue>,
     /// The latest generation at which a shard was elsewhere when a forward for it was handed back.
     moved_at: Map<ShardId, Generation>,
-    /// Lanes that hold publishes back.
+    /// Queues that hold publishes back.
     blocked: Vec<ShardId>,
-    /// By destination core: the credit, and the lanes that wait for it.
+    /// By destination core: the credit, and the queues that wait for it.
     credits: Vec<Credit>,
     credit_queues: Vec<VecDeque<ShardId>>,
     /// The cores whose queue may not be empty.
     queued_for: CoreSet,
-    /// What a new lane gets, unless a pair has too little to divide.
+    /// What a new queue gets, unless a pair has too little to divide.
     own_credit: Option<Credit>,
 }
 
@@ -80,15 +82,17 @@ struct InFlight {
     acks: Acks,
     /// Set if it may be forwarded.
     credential: Option<Arc<Principal>>,
-    /// When it stops waiting in its lane, if it is acked or its connection has closed.
+    /// When it stops waiting in its queue, if it is acked or its connection has closed.
     deadline: Tick,
     credit: Option<CreditSource>,
+    /// Set if it has sampled records.
+    commit: Option<Box<Commit>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum CreditSource {
-    Lane,
-    /// Shared by all lanes to this core.
+    PublishQueue,
+    /// Shared by all queues to this core.
     Pair(CoreId),
 }
 
@@ -105,9 +109,9 @@ enum Acks {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sent {
     One,
-    /// The lane is empty or closed, or waits for a link.
+    /// The queue is empty or closed, or waits for a link.
     Nothing,
-    /// The lane is now queued for credit.
+    /// The queue is now queued for credit.
     NoCredit,
 }
 
@@ -145,7 +149,7 @@ impl Publishes {
         Publishes {
             own_credit: (own_items > 0).then(|| Credit::new(own_items, own_bytes)),
             in_flight: Slab::new(),
-            lanes: Map::default(),
+            queues: Map::default(),
             moved_at: Map::default(),
             blocked: Vec::new(),
             credits: (0..env.cores).map(credit).collect(),
@@ -160,7 +164,12 @@ impl Publishes {
 
     /// Takes a granted publish.
     pub fn publish(&mut self, conn: ConnKey, mut publish: Publish, cx: &mut Context) {
-        if publish.producer.is_none() && publish.ids == Ids::None {
+        let mut commit = None;
+        if cx.clients.spans.is_some() {
+            let origin = Origin::Client { conn, stream: publish.stream };
+            commit = traced::begin_publish(origin, publish.place.get().shard, &publish.records, cx);
+        }
+        if publish.producer.is_none() && publish.ids == Ids::None && commit.is_none() {
             let receipt = Receipt::new(conn, publish.stream, publish.tenant, &publish.records);
             let part = Part { records: receipt.records, ack: publish.ack };
             let Served::Later(records) =
@@ -170,18 +179,24 @@ impl Publishes {
             };
             publish.records = records;
         }
-        self.submit(conn, publish, cx);
+        self.submit(conn, publish, commit, cx);
     }
 
     /// Takes a Kafka client's batch, which is never forwarded.
     pub fn publish_kafka(&mut self, publish: kafka::Publish, cx: &mut Context) {
-        let kafka::Publish { call, tenant, place, records, producer, has_directives } = publish;
+        let kafka::Publish { call, tenant, place, records, producer, has_directives, split } = publish;
         let token = self.track(Receipt::of(Origin::Kafka(call), tenant, &records), Acks::Remote, false, cx);
+        if cx.clients.spans.is_some() {
+            self.in_flight[token.0 as usize].commit =
+                traced::begin_publish(Origin::Kafka(call), place.get().shard, &records, cx);
+        }
         let route = if has_directives { cx.env.routes.route(place.get().shard.stream) } else { None };
         match route.map_or(Ok(Ids::None), |route| {
             check_directives(&records, route, false, cx.hosts.store(), &cx.env)
         }) {
-            Ok(ids) => self.enqueue(place.get(), Job { ids, ..Job::new(token, records, producer) }, cx),
+            Ok(ids) => {
+                self.enqueue(place.get(), Job { ids, split, ..Job::new(token, records, producer) }, cx)
+            }
             Err(refusal) => self.refuse(token, refusal, cx),
         }
     }
@@ -210,28 +225,29 @@ impl Publishes {
             self.submit(
                 conn,
                 Publish { stream, tenant, place, records, producer: None, ids: Ids::None, ack },
+                None,
                 cx,
             );
         }
     }
 
-    /// Takes a shard's reply to a publish, or its notice of room, and resumes the lane.
+    /// Takes a shard's reply to a publish, or its notice of room, and resumes the queue.
     pub fn handle(&mut self, reply: FromShard, cx: &mut Context) {
         let shard = reply.shard;
         if self.take_reply(reply, cx) {
-            self.run_lane(shard, cx);
+            self.run_queue(shard, cx);
         }
     }
 
-    /// Gives returned credit to the waiting lanes, one publish each in turn.
+    /// Gives returned credit to the waiting queues, one publish each in turn.
     pub fn serve_credit(&mut self, cx: &mut Context) {
         for owner in std::mem::take(&mut self.queued_for).map(usize::from) {
             while let Some(shard) = self.credit_queues[owner].pop_front() {
-                let Some(lane) = self.lanes.get_mut(&shard) else { continue };
-                lane.queued_for_credit = false;
+                let Some(queue) = self.queues.get_mut(&shard) else { continue };
+                queue.queued_for_credit = false;
                 match self.send_one(shard, cx) {
                     Sent::One => self.wait_for_credit(shard),
-                    // The lane queued itself again. For the same owner, it keeps its place.
+                    // The queue queued itself again. For the same owner, it keeps its place.
                     Sent::NoCredit if self.credit_queues[owner].back() == Some(&shard) => {
                         self.credit_queues[owner].rotate_right(1);
                         break;
@@ -242,36 +258,36 @@ impl Publishes {
         }
     }
 
-    /// Points every lane at its shard's current owner.
+    /// Points every queue at its shard's current owner.
     pub fn reroute(&mut self, cx: &mut Context) {
         self.moved_at.retain(|shard, _| cx.env.routes.owner(*shard).is_some());
-        for shard in self.lanes.keys().copied().collect::<Vec<_>>() {
-            self.reroute_lane(shard, cx);
+        for shard in self.queues.keys().copied().collect::<Vec<_>>() {
+            self.reroute_queue(shard, cx);
         }
     }
 
-    /// Expires and retries what the lanes hold back.
+    /// Expires and retries what the queues hold back.
     pub fn sweep(&mut self, cx: &mut Context) {
         let mut parked = 0;
         for shard in std::mem::take(&mut self.blocked) {
-            let Some(lane) = self.lanes.get_mut(&shard) else { continue };
-            lane.listed = false;
-            let due = lane.next_timeout().is_some_and(|at| at <= cx.env.now);
-            self.expire_lane(shard, cx);
+            let Some(queue) = self.queues.get_mut(&shard) else { continue };
+            queue.listed = false;
+            let due = queue.next_timeout().is_some_and(|at| at <= cx.env.now);
+            self.expire_queue(shard, cx);
             if due {
-                self.reroute_lane(shard, cx);
+                self.reroute_queue(shard, cx);
             } else {
-                self.run_lane(shard, cx);
+                self.run_queue(shard, cx);
             }
-            parked += self.lanes.get(&shard).map_or(0, Lane::queued_publishes);
+            parked += self.queues.get(&shard).map_or(0, PublishQueue::queued_publishes);
         }
         cx.env.counters.set(Counter::PublishesParked, parked);
-        self.lanes.retain(|_, lane| !lane.is_idle());
+        self.queues.retain(|_, queue| !queue.is_idle());
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn lanes(&self) -> &Map<ShardId, Lane> {
-        &self.lanes
+    pub fn queues(&self) -> &Map<ShardId, PublishQueue> {
+        &self.queues
     }
 
     #[cfg(any(test, feature = "sim"))]
@@ -279,17 +295,17 @@ impl Publishes {
         &self.credits
     }
 
-    fn lane(&mut self, place: &Place) -> &mut Lane {
-        let lane = self.lanes.entry(place.shard).or_insert_with(|| {
-            let mut lane = Lane::new(place.core, place.generation);
-            lane.own_credit.clone_from(&self.own_credit);
-            lane
+    fn queue(&mut self, place: &Place) -> &mut PublishQueue {
+        let queue = self.queues.entry(place.shard).or_insert_with(|| {
+            let mut queue = PublishQueue::new(place.core, place.generation);
+            queue.own_credit.clone_from(&self.own_credit);
+            queue
         });
-        lane.reroute(place.core, place.generation);
-        lane
+        queue.reroute(place.core, place.generation);
+        queue
     }
 
-    /// Completes publishes without tracking them, if their lane holds nothing back and the host appends them now.
+    /// Completes publishes without tracking them, if their queue holds nothing back and the host appends them now.
     fn append_now(
         &mut self,
         receipt: Receipt,
@@ -301,13 +317,13 @@ impl Publishes {
         if place.core != cx.env.core {
             return Served::Later(records);
         }
-        let (lane, count) = (self.lane(place), parts.len() as u32);
-        let Some(at) = lane.at_once() else { return Served::Later(records) };
+        let (queue, count) = (self.queue(place), parts.len() as u32);
+        let Some(at) = queue.at_once() else { return Served::Later(records) };
         let mut next = match cx.hosts.append_now(place, at..at.behind(count), records, &cx.env) {
             Served::Now(base) => base,
             Served::Later(records) => return Served::Later(records),
         };
-        lane.passed(count);
+        queue.passed(count);
         let acks = parts.iter().filter_map(|part| {
             let base = next;
             next = Offset(base.0 + u64::from(part.records));
@@ -318,10 +334,13 @@ impl Publishes {
         Served::Now(())
     }
 
-    fn submit(&mut self, conn: ConnKey, publish: Publish, cx: &mut Context) {
+    fn submit(&mut self, conn: ConnKey, publish: Publish, commit: Option<Box<Commit>>, cx: &mut Context) {
         let Publish { stream, tenant, place, records, producer, ids, ack } = publish;
         let receipt = Receipt::new(conn, stream, tenant, &records);
         let token = self.track(receipt, ack.map_or(Acks::None, Acks::One), producer.is_none(), cx);
+        if commit.is_some() {
+            self.in_flight[token.0 as usize].commit = commit;
+        }
         let producer = producer.map(|(id, sequence)| (id, native_sequence(sequence)));
         let job = Job {
             routed_by: routed_by(place.get(), ack.is_some()),
@@ -341,14 +360,21 @@ impl Publishes {
             cx.clients.memory.unsettled_bytes += receipt.bytes;
         }
         let credential = if may_forward { cx.credential(receipt.origin) } else { None };
-        JobToken(self.in_flight.insert(InFlight { receipt, acks, credential, deadline, credit: None }) as u64)
+        JobToken(self.in_flight.insert(InFlight {
+            receipt,
+            acks,
+            credential,
+            deadline,
+            credit: None,
+            commit: None,
+        }) as u64)
     }
 
     #[inline]
     fn enqueue(&mut self, place: &Place, mut job: Job, cx: &mut Context) {
         if cx.env.limits.shed
             && let InFlight { receipt, acks: Acks::None, .. } = self.in_flight[job.token.0 as usize]
-            && !self.lane(place).is_open()
+            && !self.queue(place).is_open()
             && !cx.outbound.is_cut_off(place.shard, &cx.env)
         {
             cx.env.counters.add(Counter::PublishesShed, receipt.publishes as u64);
@@ -357,33 +383,34 @@ impl Publishes {
         }
         let InFlight { acks, deadline, .. } = &self.in_flight[job.token.0 as usize];
         let (is_bundled, deadline) = (matches!(acks, Acks::One(AckSlot::Bundled(_))), *deadline);
-        let lane = self.lane(place);
-        if lane.is_idle() {
-            lane.deadline_min = deadline;
-        } else if is_bundled && deadline > lane.deadline_min + SLOW_AFTER {
+        let queue = self.queue(place);
+        if queue.is_idle() {
+            queue.deadline_min = deadline;
+        } else if is_bundled && deadline > queue.deadline_min + SLOW_AFTER {
             job.records = job.records.into_detached();
         }
-        lane.submit(job);
-        self.run_lane(place.shard, cx);
+        queue.submit(job);
+        self.run_queue(place.shard, cx);
     }
 
-    /// Sends what the lane and the credit allow.
-    fn run_lane(&mut self, shard: ShardId, cx: &mut Context) {
-        if self.lanes.get(&shard).is_some_and(|lane| !lane.queued_for_credit || lane.own_credit.is_some()) {
+    /// Sends what the queue and the credit allow.
+    fn run_queue(&mut self, shard: ShardId, cx: &mut Context) {
+        if self.queues.get(&shard).is_some_and(|queue| !queue.queued_for_credit || queue.own_credit.is_some())
+        {
             while self.send_one(shard, cx) == Sent::One {}
         }
-        if let Some(lane) = self.lanes.get_mut(&shard)
-            && lane.queued() > 0
-            && !std::mem::replace(&mut lane.listed, true)
+        if let Some(queue) = self.queues.get_mut(&shard)
+            && queue.queued() > 0
+            && !std::mem::replace(&mut queue.listed, true)
         {
             self.blocked.push(shard);
         }
     }
 
     fn send_one(&mut self, shard: ShardId, cx: &mut Context) -> Sent {
-        let Some(lane) = self.lanes.get_mut(&shard) else { return Sent::Nothing };
-        let Some(bytes) = lane.next_bytes() else { return Sent::Nothing };
-        if lane.owner == ELSEWHERE {
+        let Some(queue) = self.queues.get_mut(&shard) else { return Sent::Nothing };
+        let Some(bytes) = queue.next_bytes() else { return Sent::Nothing };
+        if queue.owner == ELSEWHERE {
             return self.forward_one(shard, cx);
         }
         if cx.has_moved && cx.holds.contains_key(&shard) {
@@ -391,53 +418,53 @@ impl Publishes {
         }
         let origin = |job: &Job| self.in_flight[job.token.0 as usize].receipt.origin;
         if cx.kafka.is_some()
-            && let Some(job) = lane.take_next_if(|job| cx.interest(origin(job)) == Interest::Withdrawn)
+            && let Some(job) = queue.take_next_if(|job| cx.interest(origin(job)) == Interest::Withdrawn)
         {
             self.refuse(job.token, Refusal::unavailable("not_ready"), cx);
             return Sent::One;
         }
-        let credit = if lane.owner == cx.env.core {
+        let credit = if queue.owner == cx.env.core {
             None
-        } else if lane.own_credit.as_mut().is_some_and(|own| own.take(bytes as u64)) {
-            Some(CreditSource::Lane)
-        } else if !lane.queued_for_credit && self.credits[usize::from(lane.owner.0)].take(bytes as u64) {
-            Some(CreditSource::Pair(lane.owner))
+        } else if queue.own_credit.as_mut().is_some_and(|credit| credit.take(bytes as u64)) {
+            Some(CreditSource::PublishQueue)
+        } else if !queue.queued_for_credit && self.credits[usize::from(queue.owner.0)].take(bytes as u64) {
+            Some(CreditSource::Pair(queue.owner))
         } else {
             self.wait_for_credit(shard);
             return Sent::NoCredit;
         };
-        let Some((at, job)) = lane.send() else { return Sent::Nothing };
+        let Some((at, job)) = queue.send() else { return Sent::Nothing };
         let Job { token, publishes, .. } = job;
         if cx.hosts.timings().is_due(Stage::Queue) {
             time(Stage::Queue, self.in_flight[token.0 as usize].deadline, cx);
         }
-        let to = ToShard { shard, generation: lane.generation, what: ShardInput::Publish { at, job } };
+        let to = ToShard { shard, generation: queue.generation, what: ShardInput::Publish { at, job } };
         if credit.is_some() {
             cx.env.counters.add(Counter::CrossCorePublishes, publishes.into());
             self.in_flight[token.0 as usize].credit = credit;
-            cx.post(lane.owner, Mail::ToShard(to));
+            cx.post(queue.owner, Mail::ToShard(to));
         } else if let Served::Now(reply) = cx.hosts.publish(to, &cx.env) {
-            // A bounce must close the lane before the rest of its queue is sent.
+            // A bounce must close the queue before the rest of its queue is sent.
             self.take_reply(reply, cx);
         }
         Sent::One
     }
 
     fn wait_for_credit(&mut self, shard: ShardId) {
-        let Some(lane) = self.lanes.get_mut(&shard) else { return };
-        if lane.owner == ELSEWHERE {
+        let Some(queue) = self.queues.get_mut(&shard) else { return };
+        if queue.owner == ELSEWHERE {
             // It was rerouted while it waited for a core.
             return;
         }
-        if lane.next_bytes().is_some() && !std::mem::replace(&mut lane.queued_for_credit, true) {
-            self.credit_queues[usize::from(lane.owner.0)].push_back(shard);
-            self.queued_for.insert(lane.owner.0);
+        if queue.next_bytes().is_some() && !std::mem::replace(&mut queue.queued_for_credit, true) {
+            self.credit_queues[usize::from(queue.owner.0)].push_back(shard);
+            self.queued_for.insert(queue.owner.0);
         }
     }
 
-    /// Returns whether the lane holds publishes back.
+    /// Returns whether the queue holds publishes back.
     fn take_reply(&mut self, reply: FromShard, cx: &mut Context) -> bool {
-        let mut lane = self.lanes.get_mut(&reply.shard);
+        let mut queue = self.queues.get_mut(&reply.shard);
         let token = match reply.what {
             ShardOutput::Published { token, .. }
             | ShardOutput::Deduplicated { token, .. }
@@ -445,16 +472,16 @@ impl Publishes {
             | ShardOutput::Unknown { token, .. }
             | ShardOutput::Bounced { job: Job { token, .. }, .. } => token,
             ShardOutput::Room => {
-                return lane.is_some_and(|lane| {
-                    lane.room();
-                    lane.queued() > 0
+                return queue.is_some_and(|queue| {
+                    queue.room();
+                    queue.queued() > 0
                 });
             }
             _ => unreachable!("not a reply to a publish"),
         };
         let Some(publish) = self.in_flight.get_mut(token.0 as usize) else { return false };
         let credit = match publish.credit.take() {
-            Some(CreditSource::Lane) => lane.as_mut().and_then(|lane| lane.own_credit.as_mut()),
+            Some(CreditSource::PublishQueue) => queue.as_mut().and_then(|queue| queue.own_credit.as_mut()),
             Some(CreditSource::Pair(core)) => Some(&mut self.credits[usize::from(core.0)]),
             None => None,
         };
@@ -463,17 +490,17 @@ impl Publishes {
         }
         if let ShardOutput::Bounced { job, why } = reply.what {
             cx.env.counters.add(Counter::PublishesBounced, job.publishes.into());
-            let Some(lane) = lane else {
+            let Some(queue) = queue else {
                 self.refuse(token, Refusal::unavailable("moving"), cx);
                 return false;
             };
-            lane.bounced(job, why, cx.env.now);
+            queue.bounced(job, why, cx.env.now);
             return true;
         }
-        let holds_back = lane.is_some_and(|lane| {
-            lane.deadline_min = publish.deadline;
-            lane.published(cx.env.now);
-            lane.queued() > 0
+        let holds_back = queue.is_some_and(|queue| {
+            queue.deadline_min = publish.deadline;
+            queue.published(cx.env.now);
+            queue.queued() > 0
         });
         match reply.what {
             ShardOutput::Published { base, logged, appended_ms, .. } => {
@@ -491,32 +518,33 @@ impl Publishes {
         holds_back
     }
 
-    /// Resumes a lane at the shard's current owner, or refuses what it holds. Publishes in flight bounce and are refused then.
-    fn reroute_lane(&mut self, shard: ShardId, cx: &mut Context) {
-        let Some(lane) = self.lanes.get_mut(&shard) else { return };
+    /// Resumes a queue at the shard's current owner, or refuses what it holds. Publishes in flight bounce and are refused then.
+    fn reroute_queue(&mut self, shard: ShardId, cx: &mut Context) {
+        let Some(queue) = self.queues.get_mut(&shard) else { return };
         let refusal = match cx
             .forward_place(shard)
             .map_or_else(|| cx.retry_place(shard, Resource::Stream, false), Ok)
         {
             Ok(place) => {
-                lane.reroute(place.core, place.generation);
-                lane.handle_timeout(cx.env.now);
-                return self.run_lane(shard, cx);
+                queue.reroute(place.core, place.generation);
+                queue.handle_timeout(cx.env.now);
+                return self.run_queue(shard, cx);
             }
             Err(_) if matches!(cx.env.routes.owner(shard), Some(Owner::Node { .. })) => {
                 Refusal::unavailable("stale")
             }
             Err(refusal) => refusal,
         };
-        for job in lane.expire(|_| true) {
+        for job in queue.expire(|_| true) {
             self.refuse(job.token, refusal.clone(), cx);
         }
     }
 
-    fn expire_lane(&mut self, shard: ShardId, cx: &mut Context) {
-        let Some(lane) = self.lanes.get_mut(&shard) else { return };
-        let cut_off = cx.outbound.is_cut_off(shard, &cx.env) || lane.owner == ELSEWHERE && lane.is_unserved();
-        let expired = lane.expire(|token| {
+    fn expire_queue(&mut self, shard: ShardId, cx: &mut Context) {
+        let Some(queue) = self.queues.get_mut(&shard) else { return };
+        let cut_off =
+            cx.outbound.is_cut_off(shard, &cx.env) || queue.owner == ELSEWHERE && queue.is_unserved();
+        let expired = queue.expire(|token| {
             let InFlight { receipt, acks, deadline, .. } = &self.in_flight[token.0 as usize];
             match cx.interest(receipt.origin) {
                 Interest::Withdrawn => true,
@@ -530,7 +558,7 @@ impl Publishes {
         let cluster = &cx.env.routes.cluster;
         let refusal = if cut_off {
             Refusal::unavailable("owner_unavailable")
-        } else if lane.is_unserved()
+        } else if queue.is_unserved()
             && (cluster.replicas.contains_key(&shard)
                 || cluster.tiers.contains_key(&shard.stream)
                 || cx.env.routes.route(shard.stream).is_some_and(|route| route.growth.is_some()))
@@ -566,10 +594,14 @@ impl Publishes {
     }
 
     fn complete(&mut self, token: JobToken, outcome: Outcome, cx: &mut Context) {
-        let Some(InFlight { receipt, acks, deadline, .. }) = self.in_flight.try_remove(token.0 as usize)
+        let Some(InFlight { receipt, acks, deadline, commit, .. }) =
+            self.in_flight.try_remove(token.0 as usize)
         else {
             return;
         };
+        if let Some(commit) = commit {
+            traced::end_publish(&commit, &outcome, cx);
+        }
         match receipt.origin {
             Origin::Peer(ticket) => return cx.respond(ticket, Response::from(outcome)),
             Origin::Client { .. } => cx.clients.memory.unsettled_bytes -= receipt.bytes,

@@ -2,6 +2,8 @@
 //! Invariants: the response precedes any event; an event stream starts with its hello; a reader ends with its connection,
 //! its stream, its identity or its shard.
 
+mod decompressed;
+mod filters;
 mod pages;
 mod subscriptions;
 mod watches;
@@ -17,7 +19,9 @@ use slab::Slab;
 use smallvec::SmallVec;
 
 use super::context::Context;
+use crate::admin_messages::Owner;
 use crate::budgets::Budget;
+use crate::budgets::shares::Holdings;
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::SubToken;
@@ -26,12 +30,11 @@ use crate::projection::stream::feed::Feed;
 use crate::projection::stream::subscription::KEPT_BYTES_MAX;
 use crate::route::Place;
 use crate::session::Reading;
-use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
+use crate::session::replies::ReplyTo;
 use crate::shard::cache::watch::WatchRequest;
 use crate::shard::mail::PageLoss;
-use crate::shares::Holdings;
-use crate::snapshot::Owner;
+use decompressed::Decompressed;
 use felix_wire::control::{Pool, PoolUse};
 use std::sync::Arc;
 use subscriptions::{FeedKey, Returned, Sub};
@@ -58,6 +61,12 @@ const OVER_SHARE: &str = "too many subscriptions and watches: the rest of the br
 const OVER_CONNECTION: &str = "too many subscriptions and watches: the connection has reached \
                                max_subscriptions_per_conn, in which each shard counts";
 
+/// Bytes of watched keys and of filters, per connection and per core.
+const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;
+const WATCHED_BYTES_MAX: usize = 64 << 20;
+const OVER_BYTES: &str =
+    "too many watches and filters: their keys may take 4 MiB on a connection and 64 MiB on a core";
+
 /// All subscriptions and watches of a core's connections.
 #[derive(Default)]
 pub struct Readers {
@@ -66,7 +75,7 @@ pub struct Readers {
     watches: Table<Watch>,
     /// Subscriptions and watches together.
     counts: Holdings,
-    /// Bytes of the watches' keys and prefixes.
+    /// Bytes of the watches' keys and prefixes, and of the subscriptions' filters.
     watched_bytes: Holdings,
     /// Watches to retry because their shard was not served.
     retries: Vec<(SubToken, WatchRequest)>,
@@ -76,6 +85,9 @@ pub struct Readers {
     by_stream: Map<(ConnKey, StreamId), SubToken>,
     /// Readers with something to write.
     active: VecDeque<SubToken>,
+    /// Filtered subscriptions that wait for their turn to scan.
+    scanning: VecDeque<SubToken>,
+    decompressed: Decompressed,
 }
 
 /// The client's end of a subscription or watch.
@@ -94,6 +106,8 @@ struct Outlet {
     /// When the stream last accepted any.
     wrote_at: Tick,
     written_bytes: usize,
+    /// Its part of `Readers::watched_bytes`.
+    watched_bytes: usize,
     reads_moved: bool,
     reads_codes: bool,
 }
@@ -122,7 +136,7 @@ impl Readers {
 
     /// Whether a reader has something to write.
     pub fn has_work(&self) -> bool {
-        !self.active.is_empty()
+        !self.active.is_empty() || !self.scanning.is_empty()
     }
 
     /// The reader that writes to a stream, if it is an event stream.
@@ -141,8 +155,11 @@ impl Readers {
             match self.active.pop_front() {
                 Some(token) if is_watch(token) => self.write_watch(token, cx),
                 Some(token) => self.write_subscription(token, cx),
-                None => return,
+                None => break,
             }
+        }
+        if !self.scanning.is_empty() {
+            self.scan(cx);
         }
     }
 
@@ -150,10 +167,13 @@ impl Readers {
     pub fn end(&mut self, token: SubToken, cx: &mut Context) {
         let outlet =
             if is_watch(token) { self.remove_watch(token, cx) } else { self.remove_subscription(token, cx) };
-        let Some(Outlet { conn, identity, stream, tenant, .. }) = outlet else { return };
+        let Some(Outlet { conn, identity, stream, tenant, watched_bytes, .. }) = outlet else { return };
         self.counts.remove(&tenant, 1);
+        self.watched_bytes.remove(&tenant, watched_bytes as u64);
         if let Some(session) = cx.clients.get(conn) {
-            session.reading(identity).count -= 1;
+            let reading = session.reading(identity);
+            (reading.count, reading.watched_bytes) =
+                (reading.count - 1, reading.watched_bytes - watched_bytes);
         }
         if let Some(stream) = stream {
             self.by_stream.remove(&(conn, stream));
@@ -182,6 +202,8 @@ impl Readers {
     pub fn sweep(&mut self, cx: &mut Context) {
         let are_full = self.bound_queues(&cx.env);
         self.park_stalled(are_full, cx);
+        self.report_positions(&cx.env);
+        self.decompressed.expire(cx.env.now);
         self.retry_watches(cx);
         self.bound_watches(cx);
     }
@@ -210,7 +232,7 @@ impl Readers {
     pub fn exhausted_pools(&self, env: &Env) -> [Option<PoolUse>; 2] {
         [
             self.counts.exhausted(Pool::Readers, env.capacity(self.limit(env))),
-            self.watched_bytes.exhausted(Pool::WatchedKeys, env.capacity(watches::WATCHED_BYTES_MAX)),
+            self.watched_bytes.exhausted(Pool::WatchedKeys, env.capacity(WATCHED_BYTES_MAX)),
         ]
     }
 
@@ -219,16 +241,31 @@ impl Readers {
         env.claim(Budget::Readers, self.subscription_count() + self.watch_count()).min(1 << KEY_BITS)
     }
 
-    /// Names the limit that leaves no room for another reader, if there is one.
-    fn limit_reached(&self, reading: Reading, tenant: &str, env: &Env) -> Option<&'static str> {
+    /// Counts a new reader whose key or filter takes `watched_bytes`, or names the limit that leaves no room for it.
+    fn admit(
+        &mut self,
+        reading: &mut Reading,
+        tenant: &Arc<str>,
+        watched_bytes: usize,
+        env: &Env,
+    ) -> Result<(), &'static str> {
         let max = self.limit(env);
+        let lacks_memory = reading.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
+            || self.watched_bytes.total() as usize + watched_bytes > WATCHED_BYTES_MAX
+            || watched_bytes > 0 && !self.watched_bytes.admits(tenant, env.capacity(WATCHED_BYTES_MAX));
         if self.subscription_count() + self.watch_count() >= max {
-            Some(OVER_TOTAL)
+            return Err(OVER_TOTAL);
         } else if !self.counts.admits(tenant, env.capacity(max)) {
-            Some(OVER_SHARE)
-        } else {
-            (reading.count >= env.limits.subscriptions_per_connection).then_some(OVER_CONNECTION)
+            return Err(OVER_SHARE);
+        } else if reading.count >= env.limits.subscriptions_per_connection {
+            return Err(OVER_CONNECTION);
+        } else if lacks_memory {
+            return Err(OVER_BYTES);
         }
+        (reading.count, reading.watched_bytes) = (reading.count + 1, reading.watched_bytes + watched_bytes);
+        self.counts.add(tenant, 1);
+        self.watched_bytes.add(tenant, watched_bytes as u64);
+        Ok(())
     }
 
     fn next_token(&mut self, key: usize) -> SubToken {

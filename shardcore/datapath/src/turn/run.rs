@@ -10,7 +10,7 @@ use felix_runtime::clock::{Clock, Tick, Timeline};
 use felix_runtime::counters::CounterWriter;
 use felix_runtime::executor::{CoreIo, CoreJoin, CoreSpec, ExecutorError, spawn_core};
 use felix_runtime::failpoint::{self, Phase};
-use felix_runtime::mailbox::{CoreReceiver, Full, LaneError, LaneSender, Mailboxes};
+use felix_runtime::mailbox::{ChannelError, ChannelSender, CoreReceiver, Full, Mailboxes};
 use felix_runtime::probe::topology;
 use felix_runtime::quic::{Port, Quic, QuicError, QuicSettings, Transmits};
 use felix_runtime::tcp::Tcp;
@@ -21,11 +21,12 @@ use felix_wire::id::CoreId;
 use super::core::{Core, CoreParts, Datagram, Mail};
 use super::counters::CoreCounters;
 use super::disks::{CoreStorage, Disks, wait_unserved};
+use crate::admin_messages::{CoreLimits, FromCore, ToCore};
 use crate::count::load::Stage;
 use crate::host::tier::{FromTier, ToTier};
 use crate::logging::log;
 use crate::peer::{self, PeerParts, PeerTls};
-use crate::snapshot::{CoreLimits, FromCore, ToCore};
+use crate::spans::SpanQueue;
 
 /// Messages taken from other cores before the machines run.
 const MAIL_BATCH: usize = 1_024;
@@ -59,7 +60,7 @@ pub struct CoreArgs {
     pub waker: CoreWaker,
     pub mailboxes: Mailboxes<Mail>,
     pub from_admin: CoreReceiver<ToCore>,
-    pub to_admin: LaneSender<FromCore>,
+    pub to_admin: ChannelSender<FromCore>,
     pub counters: CounterWriter,
     /// Random per process.
     pub boot: u64,
@@ -67,12 +68,14 @@ pub struct CoreArgs {
     pub storage: Option<CoreStorage>,
     pub peers: Option<PeerListener>,
     pub kafka: Option<KafkaListener>,
-    pub tier: TierLanes,
+    pub tier: TierChannels,
+    /// Set if traces are exported.
+    pub spans: Option<SpanQueue>,
 }
 
-/// A core's lanes to and from the tier thread.
-pub struct TierLanes {
-    pub to: LaneSender<(CoreId, ToTier)>,
+/// A core's channels to and from the tier thread.
+pub struct TierChannels {
+    pub to: ChannelSender<(CoreId, ToTier)>,
     pub from: CoreReceiver<FromTier>,
 }
 
@@ -149,8 +152,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         routed: None,
         ready: Some(FromCore::Ready { core: args.core, addr }),
     };
-    let core = args.core;
-    let storage = args.storage;
+    let (core, storage) = (args.core, args.storage);
     Ok(spawn_core(spec, args.socket, move |io| async move {
         let (mut links, mut io, mut disks) = (links, io, None);
         if let Some(Err(error)) = args.local_memory.then(topology::keep_memory_local) {
@@ -169,6 +171,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
         }
         let mut core = Core::new(parts);
         *core.timeline_mut() = args.timeline;
+        args.spans.into_iter().for_each(|queue| core.enable_spans(queue));
         if let Some((sockets, parts)) = peers {
             io.set_peer_udp(Some(sockets.map(|socket| UdpIo::new(socket, pinned_bytes))));
             core.enable_peers(parts);
@@ -187,10 +190,10 @@ struct Links {
     /// The last `receive` stopped at `MAIL_BATCH`. Nobody wakes the core again for the rest.
     has_unread_mail: bool,
     from_admin: CoreReceiver<ToCore>,
-    to_admin: LaneSender<FromCore>,
+    to_admin: ChannelSender<FromCore>,
     unsent: VecDeque<FromCore>,
     core: CoreId,
-    tier: TierLanes,
+    tier: TierChannels,
     unsent_to_tier: Option<ToTier>,
     /// Sent once the core has loaded its shards.
     ready: Option<FromCore>,
@@ -206,7 +209,7 @@ impl Links {
 
     fn flush(&mut self) {
         while let Some(message) = self.unsent.pop_front() {
-            if let Err(LaneError::Full(message)) = self.to_admin.try_send(message) {
+            if let Err(ChannelError::Full(message)) = self.to_admin.try_send(message) {
                 self.unsent.push_front(message);
                 return;
             }
@@ -217,11 +220,12 @@ impl Links {
     fn receive(&mut self, core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>, now: Tick) -> bool {
         while let Some(message) = self.from_admin.try_recv() {
             if let ToCore::Measure = message {
-                let [shared, own] = PORTS.map(|port| io.peer_udp(port).map_or(0, |udp| udp.kernel_drops()));
-                core.set_udp_drops([io.udp.kernel_drops(), shared, own].map(u64::from).iter().sum());
-                let [shared, own] =
+                let [shared, per_core] =
+                    PORTS.map(|port| io.peer_udp(port).map_or(0, |udp| udp.kernel_drops()));
+                core.set_udp_drops([io.udp.kernel_drops(), shared, per_core].map(u64::from).iter().sum());
+                let [shared, per_core] =
                     PORTS.map(|port| io.peer_udp(port).map_or(0, |udp| udp.counts().trains_refused));
-                core.set_segmentation_failures(io.udp.counts().trains_refused + shared + own);
+                core.set_segmentation_failures(io.udp.counts().trains_refused + shared + per_core);
             }
             if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
                 if let Err(why) = disks.open_store(core, volumes, now) {
@@ -266,7 +270,7 @@ impl Links {
         }
         self.mailboxes.flush();
         while let Some(message) = self.unsent_to_tier.take().or_else(|| core.poll_tier()) {
-            if let Err(LaneError::Full((_, message))) = self.tier.to.try_send((self.core, message)) {
+            if let Err(ChannelError::Full((_, message))) = self.tier.to.try_send((self.core, message)) {
                 self.unsent_to_tier = Some(message);
                 break;
             }
@@ -371,15 +375,15 @@ fn receive_peers(core: &mut Core, io: &mut CoreIo, now: Tick) -> bool {
 /// do.
 fn turn(core: &mut Core, io: &mut CoreIo, disks: &mut Option<Disks>) -> bool {
     let now = io.now();
-    let answered = disks.as_mut().is_some_and(|disks| disks.answers(core, now));
+    let completed = disks.as_mut().is_some_and(|disks| disks.complete(core, now));
     let unix_ms = io.clock().track(core.timeline_mut());
     let more = core.turn(now, unix_ms);
-    if answered {
+    if completed {
         // Durable writes are settled, but no reply has been sent yet.
         failpoint::hit("settled");
     }
-    let submitted = disks.as_mut().is_some_and(|disks| disks.ask(core));
-    more || answered && submitted
+    let submitted = disks.as_mut().is_some_and(|disks| disks.submit(core));
+    more || completed && submitted
 }
 
 /// Closes the logs, then the files.

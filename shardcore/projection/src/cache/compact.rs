@@ -4,7 +4,7 @@
 //! Invariants: a segment is removed only after all its live values are durable elsewhere; a value is copied only if no
 //! claimed write overwrites or deletes it, so a copy never follows the write that ended its value; a copy keeps the
 //! version; segments are removed oldest first, so a delete outlasts every older value of its key.
-//! Not here: pacing (`host::compaction`); reading, appending and removing (`shard`); the list of segments
+//! Not here: pacing (`maintenance::state_compaction`); reading, appending and removing (`shard`); the list of segments
 //! (`felix_logstore`).
 
 use felix_logstore::record::{Batch, BatchKind};

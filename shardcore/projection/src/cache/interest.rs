@@ -21,7 +21,7 @@ impl Interest {
     /// Whether `key` matches.
     pub fn covers(&self, key: &[u8]) -> bool {
         match self {
-            Interest::Key(own) => **own == *key,
+            Interest::Key(wanted) => **wanted == *key,
             Interest::Prefix(prefix) => key.starts_with(prefix),
         }
     }

@@ -638,10 +638,10 @@ impl CacheCore {
         if key.len() > KEY_BYTES_MAX {
             return Err(WriteRefused::KeyTooLong);
         }
-        let own = ENTRY_BYTES + key.len() + VALUE_OVERHEAD_BYTES;
+        let overhead = ENTRY_BYTES + key.len() + VALUE_OVERHEAD_BYTES;
         let bytes_max = match self.keeping {
             Keeping::Logged { .. } => VALUE_BYTES_MAX,
-            Keeping::Memory { bytes_max } => VALUE_BYTES_MAX.min(bytes_max.saturating_sub(own)),
+            Keeping::Memory { bytes_max } => VALUE_BYTES_MAX.min(bytes_max.saturating_sub(overhead)),
         };
         if value_len > bytes_max {
             return Err(WriteRefused::ValueTooLarge { bytes_max });

@@ -115,7 +115,7 @@ impl Receipts {
 
     /// The value that was kept for the delete at `at`.
     pub fn removed(&self, at: Offset) -> Option<Bytes> {
-        self.removed.iter().find(|(own, _)| *own == at).map(|(_, value)| value.clone())
+        self.removed.iter().find(|(offset, _)| *offset == at).map(|(_, value)| value.clone())
     }
 
     pub(super) fn count(&self) -> usize {

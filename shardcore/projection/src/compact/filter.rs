@@ -142,11 +142,9 @@ impl Filter {
             self.flush(out);
             return out.add_alone(head, record);
         }
-        if self
-            .merged
-            .as_ref()
-            .is_some_and(|own| own.encoded_len() >= MERGED_BYTES || !own.takes_time(record.timestamp_ms))
-        {
+        if self.merged.as_ref().is_some_and(|merged| {
+            merged.encoded_len() >= MERGED_BYTES || !merged.takes_time(record.timestamp_ms)
+        }) {
             self.flush(out);
         }
         self.merge_into(head, Offset(record.offset.0 + 1), out).push(record);
@@ -161,8 +159,9 @@ impl Filter {
 
     /// The batch that takes the offsets of `head` up to `end`.
     fn merge_into(&mut self, head: &BatchHead, end: Offset, out: &mut Rewriter) -> &mut SparseBatch {
-        let differs =
-            |own: &BatchHead| own.generation != head.generation || end.0 - own.base.0 > u32::MAX.into();
+        let differs = |current: &BatchHead| {
+            current.generation != head.generation || end.0 - current.base.0 > u32::MAX.into()
+        };
         if self.merged.as_ref().map(SparseBatch::head).is_some_and(differs) {
             self.flush(out);
         }

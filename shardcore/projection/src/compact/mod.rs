@@ -2,7 +2,7 @@
 //! A pass surveys the log for each key's latest offset, then rewrites the segments that lose a record, oldest first.
 //! Invariants: a record is removed only for a later one that is committed and durable here; a tombstone only after every
 //! replica has been free of its key's older records for the retention; no offset changes, and the last record stays.
-//! Not here: the files (`felix_logstore::engine`), pacing and agreeing with other replicas (`host::cleaner`).
+//! Not here: the files (`felix_logstore::engine`), pacing and agreeing with other replicas (`maintenance`).
 //!
 //! A pass holds its keys as keyed 128-bit hashes; see [`keys_in`]. It reads a segment until it finds a record to remove, and
 //! only then starts to rewrite it. A replica that was rolled back to before a removed tombstone is rebuilt.

@@ -119,10 +119,9 @@ impl Schedule {
         let is_ready = |sealed: &&Sealed| sealed.end.offset <= committed && sealed.end.newest_ms <= ready_ms;
         let dirty = || log.sealed().filter(|sealed| sealed.end.offset > dirty_start);
         let end = dirty().take_while(is_ready).last().map_or(dirty_start, |last| last.end.offset);
-        let clean_bytes =
-            bytes(log.sealed().filter(|own| {
-                (log.start()..dirty_start).contains(&Offset(own.end.offset.0.saturating_sub(1)))
-            }));
+        let clean_bytes = bytes(log.sealed().filter(|segment| {
+            (log.start()..dirty_start).contains(&Offset(segment.end.offset.0.saturating_sub(1)))
+        }));
         let is_worthwhile =
             |dirty_bytes: u64| dirty_bytes * 100 >= (dirty_bytes + clean_bytes) * rules.dirty_percent;
 

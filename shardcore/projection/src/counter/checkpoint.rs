@@ -1,7 +1,7 @@
 //! Counter log compaction: appends a checkpoint for each counter whose newest record is in a sealed segment, then
 //! removes those segments. Sans-io. Scope: one [`Checkpointing`] per counter shard with a log.
 //! Invariants: no segment is removed until all counters, producers, answers and ids are durable elsewhere.
-//! Not here: pacing (`host::compaction`), removing segments (`shard`).
+//! Not here: pacing (`maintenance::state_compaction`), removing segments (`shard`).
 
 use std::ops::Range;
 

@@ -44,7 +44,7 @@ impl Logged {
     }
 
     /// Returns the sum, and whether the add was applied.
-    fn add_numbered(
+    fn add_idempotent(
         &mut self,
         number: (u64, u64),
         key: &[u8],
@@ -140,22 +140,22 @@ fn a_sum_that_does_not_fit_is_refused_and_changes_nothing() {
 #[test]
 fn a_retried_add_counts_once_and_keeps_its_answer_across_compaction() {
     let mut counters = Logged::new();
-    assert_eq!(counters.add_numbered((1, 0), b"k", 5), Ok((5, true)));
+    assert_eq!(counters.add_idempotent((1, 0), b"k", 5), Ok((5, true)));
     counters.add(b"k", 100).unwrap();
-    assert_eq!(counters.add_numbered((1, 0), b"k", 5), Ok((5, false)), "not the sum of now");
+    assert_eq!(counters.add_idempotent((1, 0), b"k", 5), Ok((5, false)), "not the sum of now");
     let reused = AddRefused::Number(Verdict::Reused);
-    assert_eq!(counters.add_numbered((1, 0), b"k", 6), Err(reused));
+    assert_eq!(counters.add_idempotent((1, 0), b"k", 6), Err(reused));
     let gap = AddRefused::Number(Verdict::Gap { expected: Sequence(1) });
-    assert_eq!(counters.add_numbered((1, 2), b"k", 6), Err(gap));
-    assert_eq!(counters.add_numbered((2, 1), b"k", 6), Err(AddRefused::Number(Verdict::Unknown)));
+    assert_eq!(counters.add_idempotent((1, 2), b"k", 6), Err(gap));
+    assert_eq!(counters.add_idempotent((2, 1), b"k", 6), Err(AddRefused::Number(Verdict::Unknown)));
     for _ in 0..1_000 {
         counters.add(b"other", 1).unwrap();
     }
     counters.compact(32);
     assert!(counters.log.start > Offset(500), "the add itself is gone from the log");
     for counters in [&mut counters.rebuilt(), &mut counters] {
-        assert_eq!(counters.add_numbered((1, 0), b"k", 5), Ok((5, false)), "as the first time");
-        assert_eq!(counters.add_numbered((1, 1), b"k", 1), Ok((106, true)));
+        assert_eq!(counters.add_idempotent((1, 0), b"k", 5), Ok((5, false)), "as the first time");
+        assert_eq!(counters.add_idempotent((1, 1), b"k", 1), Ok((106, true)));
         assert_eq!(counters.sums(), BTreeMap::from([(b"k".to_vec(), 106), (b"other".to_vec(), 1_000)]));
     }
 }
@@ -181,16 +181,19 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
     let mut sums = BTreeMap::new();
     for sequence in 0..6 {
         for other in &others[..PRODUCERS as usize] {
-            let (sum, counted) = counters.add_numbered((*other, sequence), b"k", 1).unwrap();
+            let (sum, counted) = counters.add_idempotent((*other, sequence), b"k", 1).unwrap();
             assert!(counted && sums.insert((*other, sequence), sum).is_none());
         }
     }
     // One producer sends more adds than are remembered, and ten new producers evict others.
     for sequence in 6..70 {
-        sums.insert((others[0], sequence), counters.add_numbered((others[0], sequence), b"k", 1).unwrap().0);
+        sums.insert(
+            (others[0], sequence),
+            counters.add_idempotent((others[0], sequence), b"k", 1).unwrap().0,
+        );
     }
     for new in &others[PRODUCERS as usize..] {
-        sums.insert((*new, 0), counters.add_numbered((*new, 0), b"k", 1).unwrap().0);
+        sums.insert((*new, 0), counters.add_idempotent((*new, 0), b"k", 1).unwrap().0);
     }
     let forgotten = |(producer, sequence): (u64, u64)| {
         (producer == others[0] && sequence < 6) || others[1..11].contains(&producer)
@@ -208,7 +211,7 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
         counters = counters.rebuilt();
         assert_eq!(counters.core.answers.len(), sums.len());
         for ((producer, sequence), sum) in &sums {
-            assert_eq!(counters.add_numbered((*producer, *sequence), b"k", 1), Ok((*sum, false)));
+            assert_eq!(counters.add_idempotent((*producer, *sequence), b"k", 1), Ok((*sum, false)));
         }
     }
 }
@@ -216,7 +219,7 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
 #[test]
 fn an_add_whose_answer_an_older_version_let_go_is_not_counted_again() {
     let mut counters = Logged::new();
-    counters.add_numbered((1, 0), b"k", 5).unwrap();
+    counters.add_idempotent((1, 0), b"k", 5).unwrap();
     let mut snapshot = Vec::new();
     counters.core.producers.encode(Offset(1), &mut snapshot);
     let mut log = TestLog::default();

@@ -12,7 +12,7 @@ use felix_wire::client::group::status::ShardStatus;
 use felix_wire::id::Offset;
 
 use super::durable::{Durable, Lost};
-use super::one::Group;
+use super::state::Group;
 use super::{GroupOutput, GroupRefused, GroupsCore};
 
 /// A group was past the end of the log and was moved back.

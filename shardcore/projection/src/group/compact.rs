@@ -1,6 +1,6 @@
 //! Group log compaction: appends a snapshot of every group, then removes the sealed segments. Sans-io.
 //! Scope: one [`Compacting`] per group log. Invariants: no segment is removed until every group's snapshot is durable.
-//! Not here: pacing (`host::compaction`), removing segments (`shard`).
+//! Not here: pacing (`maintenance::state_compaction`), removing segments (`shard`).
 
 use felix_wire::id::Offset;
 

@@ -1,6 +1,6 @@
 //! The part of a shard's groups in adding shards to the stream. Sans-io. Scope: functions of [`GroupsCore`].
 //! Invariants: answering an added shard neither creates nor changes a group.
-//! Not here: what a group on an added shard waits for (`one::older`).
+//! Not here: what a group on an added shard waits for (`state::older`).
 
 use std::ops::Range;
 use std::sync::Arc;

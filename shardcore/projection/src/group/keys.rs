@@ -1,7 +1,7 @@
 //! Which record holds each key of an ordered group, and which records wait for it. Scope: one per group; not durable.
 //! Invariants: a key has at most one holder, and passes to its lowest waiting record. Keys are compared by a seeded hash,
 //! so a collision only makes two keys take turns.
-//! Not here: reading the keys in offset order (`one::backlog`).
+//! Not here: reading the keys in offset order (`state::backlog`).
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};

@@ -15,13 +15,13 @@ mod growth;
 mod idle;
 mod jobs;
 mod keys;
-mod one;
 mod progress;
 mod queues;
 pub mod ranges;
 pub mod record;
 mod refusal;
 mod scout;
+mod state;
 #[cfg(test)]
 mod tests;
 
@@ -46,12 +46,12 @@ pub use claims::{ConnectionId, PollId};
 use compact::Compacting;
 pub use compact::GroupStep;
 use durable::Durable;
-pub use one::{Clock, Fence, Nack, Report, STALLED_AFTER, Seen, Stall};
-use one::{Extent, Group, Outcome};
 use record::Change;
 pub use refusal::{GroupRefused, check_group_name, check_member_name};
 pub use scout::SCOUT;
 use scout::Scout;
+pub use state::{Clock, Fence, Nack, Report, STALLED_AFTER, Seen, Stall};
+use state::{Extent, Group, Outcome};
 
 /// The most groups that one shard may have.
 pub const GROUPS_MAX: usize = felix_wire::limits::SHARD_GROUPS_MAX;

@@ -1,13 +1,13 @@
 //! Reads each group's first ready record, so that its status is right even if nobody polls. Sans-io.
 //! Scope: functions of [`GroupsCore`].
 //! Invariants: a shard has one such read at a time; it reserves nothing, so it never changes what a poll gets.
-//! Not here: what a group learns from it (`one::counts`).
+//! Not here: what a group learns from it (`state::counts`).
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::status::RecordCounts;
 use felix_wire::id::Offset;
 
-use super::one::Group;
+use super::state::Group;
 use super::{Fetch, GroupOutput, GroupsCore, PollId, Seen};
 
 /// The `poll` of a scout's [`Fetch`]. Pass its records to [`GroupsCore::scouted`].

@@ -68,28 +68,28 @@ impl Shard {
 
     /// Serves every pending read and returns the responses.
     fn serve(&mut self) -> Vec<(PollId, Vec<(u64, u32)>)> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         while !self.out.is_empty() {
             for output in std::mem::take(&mut self.out) {
                 match output {
-                    GroupOutput::Empty(poll) => answers.push((poll, Vec::new())),
+                    GroupOutput::Empty(poll) => responses.push((poll, Vec::new())),
                     GroupOutput::Fetch(Fetch { poll: SCOUT, offsets }) => {
                         self.core.scouted(&seen(&self.entries, &offsets), self.now, &mut self.out);
                     }
                     GroupOutput::Fetch(Fetch { poll, offsets }) => {
-                        answers.extend(self.read(poll, &offsets).map(|records| (poll, records)));
+                        responses.extend(self.read(poll, &offsets).map(|records| (poll, records)));
                     }
                 }
             }
         }
         self.append();
-        answers
+        responses
     }
 
     fn read(&mut self, poll: PollId, offsets: &[Offset]) -> Option<Vec<(u64, u32)>> {
         let taken = self.core.screen(poll, seen(&self.entries, offsets).into_iter(), self.now);
         let handed = self.core.fetched(poll, (&taken, &[]), self.now, &mut self.out)?;
-        Some(handed.iter().map(|own| (own.offset.0, own.attempts)).collect())
+        Some(handed.iter().map(|record| (record.offset.0, record.attempts)).collect())
     }
 
     /// Appends the pending changes.

@@ -32,7 +32,7 @@ pub(super) fn epoch_start(sequence: Sequence) -> Sequence {
 }
 
 /// The sequence `records` later, or earlier if that is negative.
-pub(super) fn advance(sequence: Sequence, records: i64) -> Sequence {
+pub fn advance(sequence: Sequence, records: i64) -> Sequence {
     Sequence(epoch_start(sequence).0 | sequence.0.wrapping_add_signed(records) & NUMBER)
 }
 

@@ -22,7 +22,7 @@ use felix_wire::id::{CoreId, Offset, ProducerId, Sequence};
 
 pub use digest::Digest;
 use history::{History, Remembered};
-pub use kafka::{Strangers, kafka_sequence, native_sequence};
+pub use kafka::{Strangers, advance as advance_kafka_sequence, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
 pub use snapshot::{PRODUCER_BYTES_MAX, SnapshotError};
 
@@ -184,7 +184,7 @@ pub enum Verdict {
 #[must_use = "after `Rebuild` the machine may not answer before it is rebuilt"]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cut {
-    /// The same as a rebuild from the shortened log would give.
+    /// The same as a rebuild from the truncated log would give.
     Exact,
     /// Incomplete, because the cut batches had displaced older batches or producers. Rebuild from the log before the
     /// next check, or a producer with no batches left would look new.

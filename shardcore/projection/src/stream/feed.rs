@@ -23,6 +23,8 @@ pub struct Feed {
     pub owner: CoreId,
     /// Every subscription of the core on this shard.
     pub subscribers: Vec<SubToken>,
+    /// Its subscribers report the sampled records that they send.
+    pub is_traced: bool,
     /// One past the newest offset read; unknown until the first subscription is confirmed.
     end: Option<Offset>,
     pulling: bool,
@@ -33,7 +35,7 @@ pub struct Feed {
 impl Feed {
     /// A feed that has read nothing.
     pub fn new(owner: CoreId) -> Feed {
-        Feed { owner, subscribers: Vec::new(), end: None, pulling: false, blocked_by: None }
+        Feed { owner, subscribers: Vec::new(), is_traced: false, end: None, pulling: false, blocked_by: None }
     }
 
     /// How far it has read.
@@ -75,7 +77,11 @@ impl Feed {
         for slot in page.slots.iter().filter(|s| s.end() > from) {
             // A subscriber that takes the whole batch in this form passes over the plain frames that follow.
             if let Some(whole) = slot.compressed().filter(|whole| whole.body.format != Format::Kafka) {
-                each(Arc::new(Frame::compressed(whole, 0)));
+                let frame = Arc::new(Frame::compressed(whole, 0));
+                if self.is_traced {
+                    frame.find_sampled(&slot.records);
+                }
+                each(frame);
             }
             cut(slot, from, limits, &mut each);
         }

@@ -6,6 +6,8 @@ pub mod feed;
 pub mod frame;
 mod parked;
 pub mod ring;
+mod select;
 pub mod subscription;
 #[cfg(test)]
 mod tests;
+pub mod times;

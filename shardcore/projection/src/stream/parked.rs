@@ -48,9 +48,8 @@ impl Span {
         if self.is_compressed {
             return Some(Frame::compressed(compressed.cloned().or_else(|| plain?.compressed())?, 0).into());
         }
-        let decompress = |CompressedSlot { base, count, annotated, body }: &CompressedSlot| {
-            Some(Slot { base: *base, appended_ms: 0, records: body.records(*count, *annotated)? })
-        };
+        let decompress =
+            |slot: &CompressedSlot| Some(Slot::new(slot.base, slot.appended_ms, slot.records()?));
         let (slot, mut first) = (plain.cloned().or_else(|| decompress(compressed?))?, None);
         let limits = FrameLimits { records_max: self.count, bytes_max: usize::MAX };
         cut(&slot, self.base, limits, |frame| _ = first.get_or_insert(frame));

@@ -11,6 +11,8 @@ use felix_wire::client::Records;
 use felix_wire::compression::Compressed;
 use felix_wire::id::Offset;
 
+use super::times::TimeChanges;
+
 /// What a slot costs besides its bytes.
 pub const SLOT_OVERHEAD_BYTES: usize = 128;
 /// Batches below this are copied to a buffer of their own: they may be a slice of a 64 KiB receive buffer.
@@ -42,12 +44,18 @@ impl Appended {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Slot {
     pub base: Offset,
-    /// Milliseconds since 1970; 0 in an in-memory stream.
+    /// Milliseconds since 1970. It applies to the records before the first of `later`.
     pub appended_ms: u64,
+    pub later: TimeChanges,
     pub records: Records,
 }
 
 impl Slot {
+    /// Records that were appended together.
+    pub fn new(base: Offset, appended_ms: u64, records: Records) -> Slot {
+        Slot { base, appended_ms, later: TimeChanges::default(), records }
+    }
+
     /// One past the last offset.
     pub fn end(&self) -> Offset {
         Offset(self.base.0 + u64::from(self.records.count()))
@@ -63,7 +71,8 @@ impl Slot {
     /// The batch in the form in which it was published, if that was compressed.
     pub fn compressed(&self) -> Option<CompressedSlot> {
         let (count, annotated) = (self.records.count(), self.records.is_annotated());
-        Some(CompressedSlot { base: self.base, count, annotated, body: self.records.compressed()?.clone() })
+        let body = self.records.compressed()?.clone();
+        Some(CompressedSlot { base: self.base, count, annotated, appended_ms: self.appended_ms, body })
     }
 }
 
@@ -73,6 +82,8 @@ pub struct CompressedSlot {
     pub base: Offset,
     pub count: u32,
     pub annotated: bool,
+    /// Milliseconds since 1970.
+    pub appended_ms: u64,
     pub body: Compressed,
 }
 
@@ -80,6 +91,11 @@ impl CompressedSlot {
     /// One past the last offset.
     pub fn end(&self) -> Offset {
         Offset(self.base.0 + u64::from(self.count))
+    }
+
+    /// Decompresses the batch. Returns `None` if it is corrupt.
+    pub fn records(&self) -> Option<Records> {
+        self.body.records(self.count, self.annotated)
     }
 }
 
@@ -104,7 +120,7 @@ impl Page {
     /// About the memory that its batches keep allocated.
     pub fn bytes(&self) -> usize {
         let compressed = self.compressed.iter().map(|slot| slot.body.bytes.len() + SLOT_OVERHEAD_BYTES);
-        self.slots.iter().map(Slot::cost).chain(compressed).sum()
+        self.slots.iter().map(|slot| slot.cost() + slot.later.bytes()).chain(compressed).sum()
     }
 }
 
@@ -161,7 +177,7 @@ impl Ring {
         assert_eq!(tail, claim.base, "appends happen in claim order");
         let records =
             if records.encoded_len() < COPY_BELOW_BYTES { records.into_detached() } else { records };
-        let slot = Slot { base: claim.base, appended_ms: 0, records };
+        let slot = Slot::new(claim.base, 0, records);
         self.bytes += slot.cost();
         self.records += u64::from(claim.count.get());
         self.slots.push_back(slot);

@@ -5,7 +5,7 @@
 //! (policy Block) or by one batch of a history page (pages are requested at a quarter of the limit);
 //! every skipped record is counted in `dropped`; a durable stream skips none, because a slow subscriber reads from the
 //! log.
-//! Not here: when the shard is read (`feed`), the QUIC stream (`turn`).
+//! Not here: when the shard is read (`feed`), what a filter lets through (`select`), the QUIC stream (`turn`).
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -13,6 +13,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_runtime::planted::{self, Defect};
+use felix_wire::client::Records;
+use felix_wire::client::filter::Filter;
+use felix_wire::client::trace_context::Sampled;
 use felix_wire::compression::Format;
 use felix_wire::features::Features;
 use felix_wire::id::Offset;
@@ -21,6 +24,7 @@ use felix_wire::limits::EXPANSION_MAX;
 use super::frame::{Frame, FrameLimits, View, cut};
 use super::parked::{Span, Tail};
 use super::ring::{CompressedSlot, Page, Slot};
+use super::select::{Selection, Selector};
 
 /// The policy for a subscriber that does not keep up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -47,6 +51,9 @@ const PAGE_BYTES_MAX: usize = 2 << 20;
 pub const KEPT_BYTES_MAX: usize = 32 << 10;
 /// What it keeps of a larger chunk. This covers the header, which depends on more than the frame's records.
 const KEPT_PREFIX_BYTES: usize = 1 << 10;
+
+/// Returns the records of a batch, or `None` if it is corrupt.
+pub type Decompress<'a> = &'a mut dyn FnMut(&CompressedSlot) -> Option<Records>;
 
 /// A subscription's settings.
 #[derive(Clone, Copy, Debug)]
@@ -123,6 +130,9 @@ pub struct Subscription {
     dropped_reported: u64,
     /// Totals since the last `take_delivered`.
     delivered: Delivered,
+    /// If set, it collects the sampled records of the frames that it stages, for the caller to take.
+    pub sampled: Option<Vec<Sampled>>,
+    selector: Option<Box<Selector>>,
 }
 
 impl Subscription {
@@ -151,7 +161,36 @@ impl Subscription {
             dropped: 0,
             dropped_reported: 0,
             delivered: Delivered::default(),
+            sampled: None,
+            selector: None,
         }
+    }
+
+    /// Makes a new subscription send only the records that match. Its view must be `View::Timed`.
+    pub fn filtered(self, filter: Option<Arc<Filter>>) -> Subscription {
+        assert!(filter.is_none() || self.kind.view == View::Timed, "only timed frames can leave records out");
+        Subscription { selector: filter.map(|filter| Box::new(Selector::new(filter, self.next))), ..self }
+    }
+
+    /// Whether its filter has frames to scan. If `chunk` then returns nothing, the caller should call `allow_scan`.
+    #[inline]
+    pub fn needs_scan(&self) -> bool {
+        self.selector.is_some() && !self.queue.is_empty()
+    }
+
+    /// Lets its filter do about this much work, which is counted in bytes read from a log.
+    pub fn allow_scan(&mut self, work: usize) {
+        self.selector.iter_mut().for_each(|selector| selector.allow(work));
+    }
+
+    /// The work that its filter has done since `allow_scan`.
+    pub fn scan_work(&self) -> usize {
+        self.selector.as_ref().map_or(0, |selector| selector.work())
+    }
+
+    /// Has it send its position, if its filter has left out records since the last frame. Returns whether it will.
+    pub fn request_report(&mut self) -> bool {
+        self.selector.as_mut().is_some_and(|selector| selector.request_report())
     }
 
     /// The number of records dropped so far.
@@ -295,6 +334,17 @@ impl Subscription {
 
     /// Takes the requested page. Returns true if it reached `feed_end`, which makes the subscription live.
     pub fn take_page(&mut self, page: &Page, feed_end: Offset, limits: PageLimits) -> bool {
+        self.take_page_with(page, feed_end, limits, &mut CompressedSlot::records)
+    }
+
+    /// Like `take_page`, with the caller's way to decompress.
+    pub fn take_page_with(
+        &mut self,
+        page: &Page,
+        feed_end: Offset,
+        limits: PageLimits,
+        decompress: Decompress<'_>,
+    ) -> bool {
         if self.phase != (Phase::CatchUp { requested: true }) || self.ending.is_some() {
             return false;
         }
@@ -306,7 +356,7 @@ impl Subscription {
             self.staged.push_back(bytes);
             self.tail = None;
         }
-        if self.queue_page(page, limits) {
+        if self.queue_page(page, limits, decompress) {
             self.pass(page.next);
         }
         let live = self.next >= feed_end;
@@ -330,7 +380,7 @@ impl Subscription {
     }
 
     /// Returns false if the rest of the page has to be read again.
-    fn queue_page(&mut self, page: &Page, limits: PageLimits) -> bool {
+    fn queue_page(&mut self, page: &Page, limits: PageLimits, decompress: Decompress<'_>) -> bool {
         let (mut slots, mut compressed) = (page.slots.iter().peekable(), page.compressed.iter().peekable());
         let (before, page_bytes) = (self.queue_bytes, self.page_bytes());
         while slots.peek().is_some() || compressed.peek().is_some() {
@@ -342,7 +392,9 @@ impl Subscription {
                 slots.next_if(|slot| compressed.peek().is_none_or(|next| slot.base < next.base))
             {
                 self.queue_slot(slot, limits);
-            } else if let Some(slot) = compressed.next().filter(|slot| !self.queue_compressed(slot, limits)) {
+            } else if let Some(slot) =
+                compressed.next().filter(|slot| !self.queue_compressed(slot, limits, decompress))
+            {
                 self.unreadable = Some(slot.base..slot.end());
                 return false;
             }
@@ -365,12 +417,17 @@ impl Subscription {
     }
 
     /// Returns false if the batch cannot be decompressed.
-    fn queue_compressed(&mut self, slot: &CompressedSlot, limits: PageLimits) -> bool {
+    fn queue_compressed(
+        &mut self,
+        slot: &CompressedSlot,
+        limits: PageLimits,
+        decompress: Decompress<'_>,
+    ) -> bool {
         if slot.end() <= self.next || self.queue_whole(slot) {
             return true;
         }
-        let Some(records) = slot.body.records(slot.count, slot.annotated) else { return false };
-        self.queue_slot(&Slot { base: slot.base, appended_ms: 0, records }, limits);
+        let Some(records) = decompress(slot) else { return false };
+        self.queue_slot(&Slot::new(slot.base, slot.appended_ms, records), limits);
         true
     }
 
@@ -390,7 +447,8 @@ impl Subscription {
         let SubscriptionKind { features, view, .. } = self.kind;
         let Format::Run(codec) = slot.body.format else { return false };
         features.contains(codec.feature() | Features::BINARY_MESSAGES)
-            && (view == View::Entries || !slot.annotated)
+            && (view.has_entries() || !slot.annotated)
+            && self.selector.is_none()
             && slot.base >= self.next
     }
 
@@ -524,9 +582,15 @@ impl Subscription {
     }
 
     fn stage(&mut self) {
+        if self.selector.is_some() && self.stage_selection() {
+            return;
+        }
         if let Some(frame) = self.queue.pop_front() {
             self.queue_bytes -= frame.cost();
             (self.undelivered, self.staged_span) = (frame.end(), Span::of(&frame));
+            if let Some(sampled) = &mut self.sampled {
+                sampled.extend_from_slice(frame.sampled());
+            }
             self.delivered.frames += 1;
             self.delivered.records += u64::from(frame.count);
             self.delivered.payload_bytes += frame.payload_bytes(self.kind.view) as u64;
@@ -540,6 +604,49 @@ impl Subscription {
                 self.staged.push_back(last);
             }
         }
+    }
+
+    /// Scans the queue and stages the filter's next frame. Returns false if it has nothing left to scan or to send.
+    fn stage_selection(&mut self) -> bool {
+        // The end of a parked frame comes before any other.
+        let Some(selector) = self.selector.as_mut().filter(|_| self.tail.is_none() && !self.ended) else {
+            return false;
+        };
+        let is_live = self.phase == Phase::Live;
+        while let Some(frame) = self.queue.front_mut() {
+            let count = selector.scan(frame, !is_live);
+            if count == 0 {
+                break;
+            }
+            self.undelivered = selector.scanned();
+            self.queue_bytes -= frame.cost();
+            if count < frame.count {
+                *frame = Arc::new(frame.from_offset(self.undelivered));
+                self.queue_bytes += frame.cost();
+                break;
+            }
+            self.queue.pop_front();
+        }
+        if self.queue.is_empty() {
+            selector.rest(is_live);
+        }
+        // A client may be waiting for the end that the shard had when it subscribed.
+        if selector.owes_report_below(self.live_from) || self.ending.is_some() && self.queue.is_empty() {
+            selector.request_report();
+        }
+        let Some(Selection { head, large, records, payload_bytes }) = selector.finish(self.sampled.as_mut())
+        else {
+            return !self.queue.is_empty();
+        };
+        self.delivered.frames += 1;
+        self.delivered.records += u64::from(records);
+        self.delivered.payload_bytes += payload_bytes as u64;
+        self.staged.push_back(head);
+        if let Some(frame) = large {
+            self.staged_span = Span::of(&frame);
+            self.staged.push_back(frame.run().bytes().clone());
+        }
+        true
     }
 
     fn push(&mut self, frame: Arc<Frame>) {

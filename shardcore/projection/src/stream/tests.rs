@@ -42,11 +42,7 @@ fn slot(base: u64, count: u32, len: usize) -> Slot {
         payload[..8].copy_from_slice(&(base + i).to_be_bytes());
         payload
     };
-    Slot {
-        base: Offset(base),
-        appended_ms: 0,
-        records: Records::from_payloads((0..u64::from(count)).map(payload)),
-    }
+    Slot::new(Offset(base), 0, Records::from_payloads((0..u64::from(count)).map(payload)))
 }
 
 fn frames_of(slot: &Slot, from: u64, limits: FrameLimits) -> Vec<Arc<Frame>> {
@@ -94,7 +90,7 @@ fn a_frame_holds_at_most_64_records_and_256_kib_unless_it_is_one_record() {
 fn a_large_record_among_small_ones_is_alone_in_its_frame() {
     let sizes = [10usize, 300 << 10, 10, 10];
     let records = Records::from_payloads(sizes.iter().map(|len| vec![7u8; *len]));
-    let frames = frames_of(&Slot { base: Offset(5), appended_ms: 0, records }, 5, LIVE);
+    let frames = frames_of(&Slot::new(Offset(5), 0, records), 5, LIVE);
     let shape: Vec<_> = frames.iter().map(|f| (f.base.0, f.count)).collect();
     assert_eq!(shape, [(5, 1), (6, 1), (7, 2)]);
 }
@@ -162,7 +158,7 @@ fn delivered_frames_records_and_bytes_are_reported_once() {
 }
 
 /// One subscriber with the shard and feed that serve it.
-struct World {
+struct TestShard {
     sub: Subscription,
     policy: SlowSubscriber,
     /// Batches in the ring, all offsets from `oldest` on.
@@ -176,14 +172,14 @@ struct World {
     overdraft: usize,
 }
 
-impl World {
-    fn new(policy: SlowSubscriber, history: u64, start: u64) -> World {
+impl TestShard {
+    fn new(policy: SlowSubscriber, history: u64, start: u64) -> TestShard {
         let limits = QueueLimits { frames_max: 4, bytes_max: 600 };
         let ring: Vec<Slot> = (0..history).map(|i| slot(i * 3, 3, 20)).collect();
         let end = history * 3;
         let start = start.min(end);
         let sub = Subscription::new(Offset(start), Offset(end), kind(limits, policy), Bytes::new());
-        World {
+        TestShard {
             sub,
             policy,
             ring,
@@ -268,32 +264,32 @@ proptest! {
         start in 0u64..20,
         steps in proptest::collection::vec((0u8..7, 1u32..8), 0..150),
     ) {
-        let mut world = World::new(policy, history, start);
+        let mut shard = TestShard::new(policy, history, start);
         for (what, amount) in steps {
             match what {
-                0 | 1 => world.publish(amount),
-                2 => world.feed(),
-                3 => world.request_page(),
-                4 => world.page(),
-                5 => world.evict(),
+                0 | 1 => shard.publish(amount),
+                2 => shard.feed(),
+                3 => shard.request_page(),
+                4 => shard.page(),
+                5 => shard.evict(),
                 _ => {
-                    let bytes = drain(&mut world.sub, amount as usize);
-                    world.out.extend_from_slice(&bytes);
+                    let bytes = drain(&mut shard.sub, amount as usize);
+                    shard.out.extend_from_slice(&bytes);
                 }
             }
         }
         for _ in 0..100 {
-            let bytes = drain(&mut world.sub, usize::MAX);
-            world.out.extend_from_slice(&bytes);
-            world.feed();
-            world.request_page();
-            world.page();
+            let bytes = drain(&mut shard.sub, usize::MAX);
+            shard.out.extend_from_slice(&bytes);
+            shard.feed();
+            shard.request_page();
+            shard.page();
         }
-        let seen = world.check()?;
-        let owed = world.end - world.start;
-        prop_assert_eq!(seen.len() as u64 + world.sub.dropped(), owed, "{:?}", seen);
+        let seen = shard.check()?;
+        let owed = shard.end - shard.start;
+        prop_assert_eq!(seen.len() as u64 + shard.sub.dropped(), owed, "{:?}", seen);
         if policy == SlowSubscriber::Block {
-            prop_assert_eq!(world.sub.dropped(), 0);
+            prop_assert_eq!(shard.sub.dropped(), 0);
         }
     }
 }
@@ -487,6 +483,7 @@ fn compressed_page(batches: std::ops::Range<u64>) -> Page {
     let compress = |index: u64| {
         let Slot { base, records, .. } = slot(index * 100, 100, 1_000);
         CompressedSlot {
+            appended_ms: 0,
             base,
             count: 100,
             annotated: false,
@@ -577,15 +574,11 @@ fn noisy_page(from: Offset, form: u8) -> Page {
     let (annotated, next) = (form >= 2, Offset(base + 100));
     let records = if annotated { run.finish_annotated() } else { run.finish() };
     if form.is_multiple_of(2) {
-        return Page {
-            slots: vec![Slot { base: Offset(base), appended_ms: 0, records }],
-            next,
-            ..Page::default()
-        };
+        return Page { slots: vec![Slot::new(Offset(base), 0, records)], next, ..Page::default() };
     }
     let body = Compressed::new(Codec::Lz4, records.bytes()).unwrap();
     Page {
-        compressed: vec![CompressedSlot { base: Offset(base), count: 100, annotated, body }],
+        compressed: vec![CompressedSlot { base: Offset(base), count: 100, annotated, appended_ms: 0, body }],
         next,
         ..Page::default()
     }

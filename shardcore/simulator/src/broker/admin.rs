@@ -13,9 +13,9 @@ use crate::catalog::Change;
 use crate::pins::Pin;
 use crate::storage::Orders;
 use crate::trace::Trace;
+use felix_datapath::admin_messages::{FromCore, Owner, Routes, StreamRoute, ToCore, salted};
 use felix_datapath::fixtures::credentials::{Credentials, TENANT};
 use felix_datapath::id::{LogRole, Resource};
-use felix_datapath::snapshot::{FromCore, Owner, Routes, StreamRoute, ToCore, salted};
 
 impl Broker {
     /// Changes the catalog and sends new routes. Returns false if the change does not apply.
@@ -58,7 +58,7 @@ impl Broker {
                 FromCore::Move(id, report) => self.pins.moves.report(id, report, self.plan.cores, now),
                 FromCore::Transfer(key, report) => {
                     if let Some(storage) = &mut self.storage {
-                        storage.volumes.moves.report(key, report, &mut storage.book, now);
+                        storage.volumes.moves.report(key, report, &mut storage.registry, now);
                     }
                 }
                 FromCore::Replicas(reports) => {
@@ -75,13 +75,13 @@ impl Broker {
                 FromCore::Recovered(Ok(_)) | FromCore::Space { .. } => {}
                 FromCore::LogReleased { key, volume, source } => {
                     if let Some(storage) = &mut self.storage {
-                        storage.book.released(key, volume, source, &mut storage.orders);
+                        storage.registry.released(key, volume, source, &mut storage.orders);
                     }
                     self.send_orders(now);
                 }
                 FromCore::LogDeleted { key } => {
                     if let Some(storage) = &mut self.storage {
-                        storage.book.deleted(key);
+                        storage.registry.deleted(key);
                     }
                 }
             }
@@ -141,14 +141,14 @@ impl Broker {
         }
         let routes = Arc::new(routes);
         if let Some(storage) = &mut self.storage {
-            storage.book.follow(&routes, &mut storage.orders);
-            storage.volumes.follow(&routes, &mut storage.book, &mut self.pins.moves, &mut storage.orders);
+            storage.registry.follow(&routes, &mut storage.orders);
+            storage.volumes.follow(&routes, &mut storage.registry, &mut self.pins.moves, &mut storage.orders);
             let deletions = self.member.view.iter().flat_map(|view| &view.deletions);
             for (shard, old) in deletions.filter(|(_, old)| old.node == self.machine.node_id()) {
                 for key in
                     routes.route(shard.stream).into_iter().flat_map(|route| route.log_keys(shard.shard))
                 {
-                    storage.book.discard(salted(key, old.salt), &mut storage.orders);
+                    storage.registry.discard(salted(key, old.salt), &mut storage.orders);
                 }
             }
             let unassigned = routes
@@ -156,7 +156,7 @@ impl Broker {
                 .filter(|_| routes.cluster.replicas.is_empty() && planted::is(Defect::UnassignedDeleted));
             for route in self.catalog.tombstones.iter().chain(unassigned.map(Arc::as_ref)) {
                 let last = (route.incarnation, route.shards());
-                storage.book.ended(route.resource, &route.name, last, &mut storage.orders);
+                storage.registry.ended(route.resource, &route.name, last, &mut storage.orders);
             }
             self.send_orders(now);
         }
@@ -174,7 +174,7 @@ impl Broker {
         let refused = |shard: u32| {
             let roles = LogRole::of(route.resource).iter().filter(|role| role.is_vital());
             let mut keys = roles.map(|role| route.log_key(*role, ShardIndex(shard)));
-            keys.any(|key| storage.book.obstacle(key).is_some())
+            keys.any(|key| storage.registry.obstacle(key).is_some())
         };
         let refused: Vec<bool> = (0..route.shards()).map(refused).collect();
         for (owner, refused) in route.owners.iter_mut().zip(refused) {

@@ -16,10 +16,10 @@ use super::{Broker, Machine, UNIX_S};
 use crate::plan::Plan;
 use crate::storage::Storage;
 use crate::trace::{Trace, kind_of};
+use felix_datapath::admin_messages::ToCore;
 use felix_datapath::count::counters::{CoreCounters, Counter};
 use felix_datapath::fixtures::credentials::Credentials;
 use felix_datapath::peer::{self, PeerParts, TestCa};
-use felix_datapath::snapshot::ToCore;
 use felix_datapath::turn::core::{Core, CoreParts, Datagram, Mail};
 
 /// A core with mail that found no room tries again after this.
@@ -139,7 +139,7 @@ impl Broker {
     pub fn next(&self) -> Option<Tick> {
         let due = |(id, thread): (usize, &CoreThread)| {
             let datagram = thread.datagrams.front().map(|_| Tick::ZERO);
-            let mail = thread.mail.iter().filter_map(|lane| Some(lane.front()?.at));
+            let mail = thread.mail.iter().filter_map(|channel| Some(channel.front()?.at));
             let input = mail.chain(datagram).chain(thread.admin.front().map(|next| next.at));
             // A core that is closing its logs takes only disk completions.
             let input = input.filter(|_| thread.ending.is_none());
@@ -173,11 +173,11 @@ impl Broker {
 
     /// Hands a core what has arrived. True when it must run.
     fn input(&mut self, now: Tick, id: usize, trace: &mut Trace) -> Result<bool, String> {
-        let answered = self.complete_disk(now, id, trace);
+        let completed = self.complete_disk(now, id, trace);
         let thread = &mut self.threads[id];
         let unix_ms = self.wall.track(now, &mut thread.core);
         thread.core.set_time(unix_ms);
-        let mut any = answered || thread.wake.is_some_and(|at| at <= now);
+        let mut any = completed || thread.wake.is_some_and(|at| at <= now);
         if thread.ending.is_some() {
             return Ok(any);
         }
@@ -213,8 +213,8 @@ impl Broker {
             );
             any = true;
         }
-        for (from, lane) in thread.mail.iter_mut().enumerate() {
-            while let Some(Delayed { message: mail, .. }) = lane.pop_front_if(|next| next.at <= now) {
+        for (from, channel) in thread.mail.iter_mut().enumerate() {
+            while let Some(Delayed { message: mail, .. }) = channel.pop_front_if(|next| next.at <= now) {
                 trace.note(now, "mail", [from as u64, id as u64, kind_of(&mail)]);
                 thread.core.handle_mail(now, CoreId(from as u16), mail);
                 any = true;

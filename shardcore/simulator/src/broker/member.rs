@@ -16,10 +16,10 @@ use crate::growth::Grower;
 use crate::storage::Storage;
 use crate::storage_plan::End;
 use crate::trace::Trace;
+use felix_datapath::admin_messages::ToCore;
 use felix_datapath::cluster::{self, Phase, ReplicaReport};
 use felix_datapath::count::load::CoreSample;
 use felix_datapath::host::ReplicaStep;
-use felix_datapath::snapshot::ToCore;
 
 /// Above the bits in which the ids of one broker's replicas differ.
 const ID_MASK_STEP: u64 = 1 << 32;
@@ -83,7 +83,7 @@ impl Broker {
         let view = if self.member.unassigned { &control.view.without_shards() } else { &control.view };
         if self.member.view.as_ref() != Some(view) {
             let current = view.assignments.iter().filter(|(shard, _)| !view.frozen.contains(shard));
-            self.member.reports.stored.extend(current.map(|(shard, own)| (*shard, own.clone())));
+            self.member.reports.stored.extend(current.map(|(shard, stored)| (*shard, stored.clone())));
             self.member.changed_phase |= !view.frozen.is_empty();
             self.member.view = Some(view.clone());
             self.send_routes(now);
@@ -140,7 +140,7 @@ impl Broker {
     pub fn clone_from_image(&mut self, image: DiskImage) -> Broker {
         let mut clone = Broker {
             catalog: self.catalog.clone(),
-            storage: self.storage.as_ref().map(|own| own.replacement(Some(image))),
+            storage: self.storage.as_ref().map(|storage| storage.replacement(Some(image))),
             id_mask: self.id_mask + ID_MASK_STEP,
             wall: self.wall.clone(),
             past: self.past.clone(),

@@ -13,10 +13,11 @@ impl Control {
     pub fn can_shrink(&self, shard: ShardId, node: &NodeId) -> bool {
         let Some(assignment) = self.view.assignments.get(&shard) else { return false };
         let votes = |member: &Member| {
-            let report =
-                self.report(&member.node, shard).filter(|own| own.salt == member.salt && !own.damaged);
+            let report = self
+                .report(&member.node, shard)
+                .filter(|report| report.salt == member.salt && !report.damaged);
             let voter =
-                report.and_then(|own| Some(Voter { node: member.node.clone(), replica: own.replica? }));
+                report.and_then(|report| Some(Voter { node: member.node.clone(), replica: report.replica? }));
             voter.is_some_and(|voter| assignment.voters.contains(&voter))
         };
         assignment.leader != *node
@@ -40,7 +41,8 @@ impl Control {
 
     pub(super) fn continue_shrink(&mut self, shard: ShardId, leader: &ReplicaReport) -> Option<()> {
         let leaver = self.shrinks.get(&shard)?.clone();
-        let current = self.view.assignments.get(&shard).filter(|own| own.next_voters.is_empty())?;
+        let current =
+            self.view.assignments.get(&shard).filter(|assignment| assignment.next_voters.is_empty())?;
         let stayers: Vec<Voter> =
             current.voters.iter().filter(|voter| voter.node != leaver.node).cloned().collect();
         let (votes, leads) = (stayers.len() < current.voters.len(), current.leader == leaver.node);
@@ -48,11 +50,11 @@ impl Control {
         let order = self.view.verifications.get(&shard);
         let is_verified = stayers.iter().any(|Voter { node, .. }| {
             let is_in_sync = *node == current.leader
-                || leader.followers.iter().any(|own| own.node == *node && own.in_sync);
-            is_in_sync && self.report(node, shard).is_some_and(|own| Some(&own.verified) == order)
+                || leader.followers.iter().any(|follower| follower.node == *node && follower.in_sync);
+            is_in_sync && self.report(node, shard).is_some_and(|report| Some(&report.verified) == order)
         });
         let is_damaged =
-            stayers.iter().any(|voter| self.report(&voter.node, shard).is_some_and(|own| own.damaged));
+            stayers.iter().any(|voter| self.report(&voter.node, shard).is_some_and(|report| report.damaged));
         let assignment = self.view.assignments.get_mut(&shard)?;
         if votes && (is_deleted || leads || is_damaged || is_verified && self.is_healing) {
             self.shrinks.remove(&shard);

@@ -27,7 +27,7 @@ pub struct StateRead {
     pub call: Tick,
     /// The commit that put the value, and the offset reported for that commit.
     pub value: Option<(RecordId, u64)>,
-    /// The last commit that the answer reflects.
+    /// The last commit that the reply reflects.
     pub as_of: Option<u64>,
 }
 
@@ -35,7 +35,7 @@ pub struct StateRead {
 #[derive(Debug, Default)]
 pub struct CommitHistory {
     submitted: BTreeMap<(ShardKey, RecordId), Commit>,
-    told: Vec<StateRead>,
+    reads: Vec<StateRead>,
 }
 
 impl CommitHistory {
@@ -52,15 +52,15 @@ impl CommitHistory {
     }
 
     /// Records the response to a read of a key.
-    pub fn told(&mut self, told: StateRead) {
-        self.told.push(told);
+    pub fn told(&mut self, read: StateRead) {
+        self.reads.push(read);
     }
 
     /// The numbers of acked commits, of reads, and of reads that returned a value.
     pub fn counts(&self) -> (u64, u64, u64) {
         let done = self.submitted.values().filter(|submitted| submitted.done.is_some()).count();
-        let values = self.told.iter().filter(|told| told.value.is_some()).count();
-        (done as u64, self.told.len() as u64, values as u64)
+        let values = self.reads.iter().filter(|read| read.value.is_some()).count();
+        (done as u64, self.reads.len() as u64, values as u64)
     }
 
     /// Checks every read. `records` returns the contents of a shard's log.
@@ -71,39 +71,39 @@ impl CommitHistory {
         &self,
         records: impl Fn(ShardKey) -> Option<&'a BTreeMap<u64, RecordId>>,
     ) -> Result<(), String> {
-        for told in &self.told {
+        for read in &self.reads {
             let log =
-                records(told.shard).ok_or_else(|| format!("the log of {:?} was not read", told.shard))?;
-            self.check_one(told, log)?;
+                records(read.shard).ok_or_else(|| format!("the log of {:?} was not read", read.shard))?;
+            self.check_one(read, log)?;
         }
         Ok(())
     }
 
-    fn check_one(&self, told: &StateRead, log: &BTreeMap<u64, RecordId>) -> Result<(), String> {
+    fn check_one(&self, read: &StateRead, log: &BTreeMap<u64, RecordId>) -> Result<(), String> {
         let commits = || {
             log.iter().filter_map(|(offset, record)| {
-                Some((*offset, *record, self.submitted.get(&(told.shard, *record))?))
+                Some((*offset, *record, self.submitted.get(&(read.shard, *record))?))
             })
         };
-        if let Some(as_of) = told.as_of.filter(|as_of| commits().all(|(offset, ..)| offset != *as_of)) {
-            return Err(format!("{told:?}: there is no commit at {as_of}"));
+        if let Some(as_of) = read.as_of.filter(|as_of| commits().all(|(offset, ..)| offset != *as_of)) {
+            return Err(format!("{read:?}: there is no commit at {as_of}"));
         }
-        let reflected = |offset: u64| told.as_of.is_some_and(|as_of| offset <= as_of);
-        let answered = |submitted: &Commit| submitted.done.is_some_and(|(at, _)| at < told.call);
+        let reflected = |offset: u64| read.as_of.is_some_and(|as_of| offset <= as_of);
+        let acked_before = |submitted: &Commit| submitted.done.is_some_and(|(at, _)| at < read.call);
         if let Some(missed) =
-            commits().find(|(offset, _, submitted)| answered(submitted) && !reflected(*offset))
+            commits().find(|(offset, _, submitted)| acked_before(submitted) && !reflected(*offset))
         {
-            return Err(format!("{told:?} does not reflect {missed:?}, which was answered before"));
+            return Err(format!("{read:?} does not reflect {missed:?}, which was answered before"));
         }
         let of_key = |submitted: &Commit| {
-            submitted.changes.iter().find(|(key, _)| *key == told.key).map(|(_, puts)| *puts)
+            submitted.changes.iter().find(|(key, _)| *key == read.key).map(|(_, puts)| *puts)
         };
         let last = commits()
             .filter(|(offset, ..)| reflected(*offset))
             .filter_map(|(offset, record, submitted)| Some((offset, record, of_key(submitted)?)))
             .next_back();
         let due = last.and_then(|(offset, record, puts)| puts.then_some((record, offset)));
-        if told.value == due { Ok(()) } else { Err(format!("{told:?}: it is {due:?}, by {last:?}")) }
+        if read.value == due { Ok(()) } else { Err(format!("{read:?}: it is {due:?}, by {last:?}")) }
     }
 }
 

@@ -1,7 +1,7 @@
 //! The histories of cache, counter and group requests, with their call and return times, and their consistency checks.
 //! Scope: one per simulation. Owns: the history of every key, counter, group and watch.
 //! Invariants: an operation is recorded before it is sent, and has at most one outcome.
-//! Not here: the requests (`asks`), records of streams (`check`).
+//! Not here: the clients (`requests`), records of streams (`check`).
 
 pub mod commit;
 pub mod linear;

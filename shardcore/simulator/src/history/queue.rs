@@ -5,7 +5,7 @@
 //! delivered, and again after a seek to before it, or is a dead letter that used all its attempts; no record is both
 //! acked and a dead letter. Claims exist only in the broker's memory, so a restart or a shard move voids them and their
 //! attempt counts.
-//! Not here: what is polled and acknowledged (`asks`).
+//! Not here: what is polled and acknowledged (`requests`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_put_that_was_answered_and_is_gone_has_no_order_and_one_that_was_not_has() {
+    fn a_lost_put_is_linearizable_only_if_it_was_never_acked() {
         let ops = |reply| [(0, 1, PUT, reply), (2, 3, KeyOp::Get, GOT_NONE)];
         assert!(key(&ops(Some(KeyOpReply::Written))).is_err());
         assert_eq!(key(&ops(None)), Ok(()));

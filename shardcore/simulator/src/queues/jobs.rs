@@ -1,6 +1,6 @@
 //! The history of a queue's jobs as its clients saw it, and the checks on it. Scope: one per queue.
 //! Invariants: a claim is *protected* for the visibility timeout from the sending of the last request that confirmed it,
-//! unless its worker settles it or crashes. No broker fault excuses the loss of a protected claim.
+//! unless its worker settles it or crashes. Only a disk that cannot store the group excuses the loss of a protected claim.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +50,8 @@ pub struct Settlement {
 }
 
 pub struct Jobs {
+    /// The group has been unable to store a settlement. It then logs no workers either, so the next leader ends their claims.
+    pub is_unlogged: bool,
     plan: QueuePlan,
     pub published: BTreeMap<RecordId, Job>,
     /// The jobs whose publish was acknowledged.
@@ -66,7 +68,8 @@ impl Claim {
 
     /// When the job is due again, if the broker has confirmed a nack. A late nack may be taken for another worker's.
     fn retry_at(&self) -> Option<Tick> {
-        let settlement = self.settlement.filter(|own| own.in_time && own.confirmed_at.is_some())?;
+        let settlement =
+            self.settlement.filter(|settlement| settlement.in_time && settlement.confirmed_at.is_some())?;
         let ClaimAction::Nack(Some(delay_ms)) = settlement.action else { return None };
         Some(settlement.sent_at + Duration::from_millis(delay_ms))
     }
@@ -74,7 +77,14 @@ impl Claim {
 
 impl Jobs {
     pub fn new(plan: QueuePlan) -> Jobs {
-        Jobs { plan, published: BTreeMap::new(), stored: Vec::new(), claims: Vec::new(), reasserted: 0 }
+        Jobs {
+            plan,
+            published: BTreeMap::new(),
+            stored: Vec::new(),
+            claims: Vec::new(),
+            reasserted: 0,
+            is_unlogged: false,
+        }
     }
 
     /// Notes that a request sent at `sent_at` has confirmed a claim.
@@ -122,6 +132,7 @@ impl Jobs {
             (ClaimOutcome::Held | ClaimOutcome::Suspect, None) => return self.protect(index, sent_at, now),
             (ClaimOutcome::Settled, Some(settlement)) => settlement.confirmed_at = Some(now),
             (ClaimOutcome::Lost | ClaimOutcome::DeadLettered, _) if claim.protected_until <= now => {}
+            (ClaimOutcome::Lost, _) if self.is_unlogged => claim.protected_until = Tick::ZERO,
             _ => return Err(format!("the outcome of {claim:?} is {outcome:?}")),
         }
         Ok(())

@@ -118,7 +118,7 @@ impl Worker {
         let is_busy = tasks.values().any(|task| matches!(task, Task::Running { .. }));
         for (index, task) in tasks {
             let (Claim { job, attempts, .. }, may_start) =
-                (jobs.claims[*index], alone.is_none_or(|own| own == *index));
+                (jobs.claims[*index], alone.is_none_or(|isolated| isolated == *index));
             *task = match *task {
                 Task::Suspect if may_start && !is_busy => Task::Isolating,
                 Task::Ready if may_start => {
@@ -195,8 +195,9 @@ impl Worker {
             });
             // The worker itself may have ended this claim: with a settlement for an earlier delivery, or with a complete
             // list that overtook this response.
-            let earlier = process.tasks.extract_if(.., |own, _| jobs.claims[*own].offset == offset).last();
-            let is_settling = earlier.is_some_and(|(own, _)| jobs.claims[own].settlement.is_some());
+            let earlier =
+                process.tasks.extract_if(.., |claim, _| jobs.claims[*claim].offset == offset).last();
+            let is_settling = earlier.is_some_and(|(claim, _)| jobs.claims[claim].settlement.is_some());
             if !is_settling && response.sent_at > process.completed_at {
                 jobs.protect(index, response.sent_at, now)?;
             }
@@ -280,7 +281,9 @@ impl Worker {
                 unchanged => unchanged,
             };
             // A settlement that a full or failing disk cannot store is repeated.
-            if !(is_held && around.excuses.refused && jobs.claims[index].settlement.is_some()) {
+            if is_held && around.excuses.refused && jobs.claims[index].settlement.is_some() {
+                jobs.is_unlogged = true;
+            } else {
                 jobs.updated(index, outcome, response.sent_at, around.now)?;
             }
             process.tasks.extend(task.filter(|_| is_held).map(|task| (index, task)));

@@ -73,7 +73,7 @@ impl CounterWorkload {
     }
 
     /// Whether it has a request to send now. `new`: it may start a new operation.
-    pub fn may_ask(&self, new: bool) -> bool {
+    pub fn may_request(&self, new: bool) -> bool {
         match self.open {
             Some(open) => !open.sent,
             None => new && !self.requested_producer,

@@ -196,7 +196,7 @@ impl Requester {
         let room = self.due.len() < self.plan.depth && now >= self.next_at;
         let wants = match &self.errand {
             _ if self.repeater.is_open() => true,
-            Workload::Counter(counter) => counter.may_ask(self.left > 0),
+            Workload::Counter(counter) => counter.may_request(self.left > 0),
             Workload::Cache(_) | Workload::Group(_) | Workload::Commit(_) => self.left > 0,
         };
         self.wire.filter(|_| self.is_ready && !self.redirected && room && wants)

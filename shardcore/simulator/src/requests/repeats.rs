@@ -24,7 +24,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(800);
 
 /// Makes the clients of a plan of requests repeat their writes, and gives each a stream of commits and publishes.
 pub fn add(plan: &mut Plan) {
-    let Some(keys) = plan.asks.as_ref().map(|asks| asks.keys) else { return };
+    let Some(keys) = plan.asks.as_ref().map(|request_plan| request_plan.keys) else { return };
     // A recreated cache knows no ids.
     plan.happenings.retain(|(_, what)| {
         !matches!(what, ScheduledEvent::DeleteCache { .. } | ScheduledEvent::CreateCache { .. })

@@ -10,7 +10,7 @@ use felix_wire::id::{Offset, ShardIndex};
 
 use super::Scenario;
 use crate::broker::{Broker, Machine};
-use crate::cluster_plan::ClusterFault;
+use crate::cluster_plan::{self, ClusterFault};
 use crate::control::Control;
 use crate::growth::Leader;
 use crate::plan::on;
@@ -164,21 +164,26 @@ impl Scenario {
             stream: self.brokers[0].catalog.route(Resource::Stream, table.plan.stream).uid,
             shard: ShardIndex(0),
         };
-        for broker in &self.brokers {
+        // A rebuild costs a vote, so it waits while the plan may still take another broker's.
+        let victim = cluster_plan::victim(&self.plan).filter(|_| self.now < self.plan.heal_at);
+        for (index, broker) in (0..).zip(&self.brokers) {
             let (node, report) = (broker.machine.node_id(), broker.member.reports.replicas.get(&shard));
-            if let Some((control, report)) = self.control.as_mut().zip(report.filter(|own| own.damaged)) {
-                let member = control.view.assignments.get(&shard).and_then(|own| own.member(&node));
-                // Like the real planner, it rebuilds a replica only if the others are a majority.
-                if self.plan.brokers > 2 && member.is_some_and(|member| member.salt == report.salt) {
-                    control.operate(shard, &node, ClusterFault::Rebuild);
-                }
+            if let Some((control, report)) = self.control.as_mut().zip(report.filter(|report| report.damaged))
+                && let Some(assignment) = control.view.assignments.get(&shard)
+                && assignment.member(&node).is_some_and(|member| member.salt == report.salt)
+                && victim.is_none_or(|victim| victim == index)
+                && is_spare(report, shard, &assignment.voters, &self.brokers)
+            {
+                control.operate(shard, &node, ClusterFault::Rebuild);
             }
         }
         let mut leader = (self.now >= self.plan.heal_at).then_some(0);
         if let Some(control) = self.control.as_mut().filter(|_| leader.is_some()) {
-            let report = |broker: &Broker| broker.member.reports.replicas.get(&shard).map(|own| own.phase);
+            let report =
+                |broker: &Broker| broker.member.reports.replicas.get(&shard).map(|report| report.phase);
             leader = self.brokers.iter().position(|broker| report(broker) == Some(Phase::Serving));
-            let is_idle = control.view.assignments.get(&shard).is_some_and(|own| own.successor.is_none());
+            let is_idle =
+                control.view.assignments.get(&shard).is_some_and(|assignment| assignment.successor.is_none());
             if let Some(next) = table.unaudited.clone().last().filter(|_| is_idle && leader.is_some()) {
                 control.operate(shard, &self.brokers[next].machine.node_id(), ClusterFault::HandOver);
             }
@@ -282,8 +287,8 @@ impl Scenario {
                         && matches!(report.phase, Phase::Serving | Phase::Following)
                         && report.intact
                         && !report.repairing
-                        && assignment.is_some_and(|own| {
-                            own.voters.iter().any(|voter| Some(voter.replica) == report.replica)
+                        && assignment.is_some_and(|assignment| {
+                            assignment.voters.iter().any(|voter| Some(voter.replica) == report.replica)
                         })
                         && [report.ends, report.committed] == [reports[0].ends; 2]
                 });
@@ -319,4 +324,13 @@ impl Scenario {
             })
             .collect()
     }
+}
+
+/// Whether the other voters are a majority without this replica, which the real planner requires for a rebuild.
+fn is_spare(replica: &ReplicaReport, shard: ShardId, voters: &[Voter], brokers: &[Broker]) -> bool {
+    let reports = brokers.iter().filter_map(|broker| broker.member.reports.replicas.get(&shard));
+    let others = reports.filter(|report| {
+        report.replica != replica.replica && voters.iter().any(|voter| Some(voter.replica) == report.replica)
+    });
+    2 * others.count() > voters.len()
 }

@@ -59,7 +59,7 @@ pub struct Excuses {
 pub struct Durable {
     next: usize,
     /// Every incarnation of every stream.
-    pub lives: Vec<Vec<StreamIncarnation>>,
+    pub incarnations: Vec<Vec<StreamIncarnation>>,
     /// When acked records may have been lost.
     pub losses: Vec<Tick>,
     lost_power: BTreeSet<usize>,
@@ -79,7 +79,7 @@ impl Durable {
     /// Before anything has happened.
     pub fn new(plan: &Plan) -> Durable {
         let first = StreamIncarnation { number: 1, created: Tick::ZERO, agreed: None };
-        Durable { lives: vec![vec![first]; plan.shards.len()], ..Durable::default() }
+        Durable { incarnations: vec![vec![first]; plan.shards.len()], ..Durable::default() }
     }
 }
 
@@ -146,7 +146,11 @@ impl Scenario {
                 if self.change(Resource::Stream, stream, Change::Recreate) {
                     let number = self.brokers[0].catalog.streams[stream].incarnation;
                     self.shared.trace.note(now, "create", [stream as u64, number, 0]);
-                    self.durable.lives[stream].push(StreamIncarnation { number, created: now, agreed: None });
+                    self.durable.incarnations[stream].push(StreamIncarnation {
+                        number,
+                        created: now,
+                        agreed: None,
+                    });
                 }
             }
             ScheduledStorageEvent::Size { bytes } => {
@@ -202,7 +206,8 @@ impl Scenario {
 
     /// Every core knows of every stream.
     pub(super) fn incarnations_agreed(&mut self) {
-        for latest in self.durable.lives.iter_mut().filter_map(|lives| lives.last_mut()) {
+        for latest in self.durable.incarnations.iter_mut().filter_map(|incarnations| incarnations.last_mut())
+        {
             latest.agreed.get_or_insert(self.now);
         }
     }
@@ -272,8 +277,8 @@ impl Scenario {
 
     /// Starts a client that reads every key and counter and drains every group.
     pub fn request_all(&mut self) -> bool {
-        let Some(asks) = &self.plan.asks else { return false };
-        let askers = last_askers(asks, &self.brokers[0].catalog.caches, &self.there(), self.now);
+        let Some(request_plan) = &self.plan.asks else { return false };
+        let askers = last_askers(request_plan, &self.brokers[0].catalog.caches, &self.there(), self.now);
         self.probe(ClientPlan { askers, ..ClientPlan::idle() });
         true
     }
@@ -288,6 +293,7 @@ impl Scenario {
             earliest: true,
             stalled: (Tick::MAX, Tick::MAX),
             keeps: true,
+            filter: None,
         };
         let subscribers = self.there().into_iter().map(subscriber).collect();
         self.probe(ClientPlan { subscribers, ..ClientPlan::idle() });
@@ -313,7 +319,7 @@ impl Scenario {
         let reads = |wrong: fn(&ReadFaults) -> bool| {
             u64::from(storage.has(|what| matches!(what, ScheduledStorageEvent::Reads(reads) if wrong(reads))))
         };
-        let numbered = storage.numbered.iter().flatten().filter(|numbered| **numbered).count();
+        let idempotent = storage.numbered.iter().flatten().filter(|idempotent| **idempotent).count();
         let request_counts = if self.plan.asks.is_some() { self.shared.histories.met() } else { Vec::new() };
         let met = vec![
             ("stopped", ends(End::Stop)),
@@ -330,7 +336,7 @@ impl Scenario {
             ("reads brought wrong bits", reads(|reads| reads.flip_ppm > 0)),
             ("a log failed", u64::from(self.durable.failure_restarts)),
             ("retention", u64::from(self.shared.excuses.retention)),
-            ("numbered publisher", numbered as u64),
+            ("numbered publisher", idempotent as u64),
             ("outcome unknown", self.count(Counter::PublishesUnknown)),
             ("offsets without records", self.shared.model.skipped),
         ];
@@ -343,7 +349,7 @@ impl Scenario {
             let (gap, shard) = (reader.gap_at, reader.shard);
             return Err(format!("reader {id} of {shard:?} was not given what lies in {gap:?}"));
         }
-        Ok(())
+        model.check_filters()
     }
 
     pub(super) fn check_logs(&self) -> Result<(), String> {
@@ -354,7 +360,7 @@ impl Scenario {
             early_acks: storage.policy != Fsync::OnCommit || self.plan.leased,
             retention: storage.retention,
             losses: &self.durable.losses,
-            lives: &self.durable.lives,
+            incarnations: &self.durable.incarnations,
         };
         let looked = log_check::check(&self.shared.model, &facts)?;
         let there = self.there().len();

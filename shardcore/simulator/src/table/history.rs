@@ -69,8 +69,9 @@ impl History {
     pub fn check(&mut self, scan: &Scan, tombstone_retention: Duration) -> Result<(), String> {
         let mut found = BTreeMap::new();
         for (offset, payload) in &scan.records {
-            let is_read =
-                |own: &&Update| own.entry() == *payload || own.value.clone().unwrap_or_default() == *payload;
+            let is_read = |update: &&Update| {
+                update.entry() == *payload || update.value.clone().unwrap_or_default() == *payload
+            };
             let update = self.updates.get(offset).filter(is_read);
             let update =
                 update.ok_or_else(|| format!("offset {offset} holds a record that was not written there"))?;

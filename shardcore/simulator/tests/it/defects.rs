@@ -64,6 +64,7 @@ fn a_moved_shard_hands_over_what_it_held_for_a_lagging_subscription() {
             earliest: true,
             stalled: (Tick::MAX, Tick::MAX),
             keeps: false,
+            filter: None,
         };
         let lagging = SubscriberPlan { begins: at(500), stalled: (Tick::ZERO, at(1_500)), ..live };
         let publishers = vec![PublisherPlan { payload_max: 2_000, pace: MS, ..PublisherPlan::plain(800) }];

@@ -31,6 +31,8 @@ mod slow {
             "damage on every replica",
             "damage while stopped",
             "compressed events",
+            "offsets that filters left out",
+            "records that filters matched",
             "publishes sharing a bundle",
         ];
         // `make long-mixed-seeds` runs more.
@@ -42,6 +44,12 @@ mod slow {
         let plans = || (0..).take(SEEDS).map(|seed| mixed::plan(seed, &[Feature::Bundles, Feature::Growth]));
         find(Defect::BundleAckLost, plans(), "not done");
         find(Defect::BundleWidthIgnored, plans(), "beyond");
+    }
+
+    #[test]
+    fn a_filter_that_passes_over_a_match_is_found() {
+        let plans = (0..).take(SEEDS).map(|seed| mixed::plan(seed, &[Feature::Filters]));
+        find(Defect::MatchPassedOver, plans, "reader");
     }
 
     #[test]

@@ -162,6 +162,7 @@ fn stalled_shard(publishers: Vec<PublisherPlan>) -> Plan {
         earliest: false,
         stalled,
         keeps: false,
+        filter: None,
     };
     let heal_at = Tick::ZERO + MS * 6_000;
     let never = (Tick::MAX, Tick::MAX);
@@ -306,7 +307,7 @@ mod slow {
     }
 
     #[test]
-    fn every_answer_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
+    fn every_reply_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
         run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Asks, &[]);
     }
 

@@ -1,8 +1,8 @@
 //! The control plane over HTTP: one function for each route a broker uses. Scope: per process, on the admin thread.
 //! Owns: the credential, and the addresses that the last registration discovered.
-//! Invariants: every call ends by its deadline; a response is read only up to `ANSWER_BYTES_MAX`; after a 401 the token
-//! is reread and the call retried once; only a registration accepts a response from another cluster.
-//! Not here: when to call, and what an answer means (`catalog`, `membership`, `keys`), which instance (`endpoints`).
+//! Invariants: every call ends by its deadline; a response is read only up to `RESPONSE_BYTES_MAX`; after a 401 the
+//! token is reread and the call retried once; only a registration accepts a response from another cluster.
+//! Not here: when to call, and what a reply means (`catalog`, `membership`, `keys`), which instance (`endpoints`).
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -13,8 +13,8 @@ use felix_wire::control::{
     Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Cache, Enrollment, ErrorBody, Heartbeat,
     HeartbeatAnswer, Instance, IssuedToken, JoinRequest, Jwks, KafkaGroupsRequest, KeyLogin, LoadAck,
     LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection,
-    ReportAck, RoutesReport, Snapshot, StoreTaskResult, TierOrders, TierReport, TopicChanged, TopicRequest,
-    Usage, percent_encode,
+    ReportAck, RoutesReport, Snapshot, StoreTaskResult, SyncStatus, TierOrders, TierReport, TopicChanged,
+    TopicRequest, Usage, percent_encode,
 };
 use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
@@ -22,7 +22,7 @@ use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::watch;
 
-use super::catalog::{Answer, FeedAnswer, Fetch, Kind, LONG_POLL};
+use super::catalog::{FeedReply, Fetch, Kind, LONG_POLL, Reply};
 use super::credential::Credential;
 use super::endpoints::{Endpoints, Route};
 use super::feed::FeedItem;
@@ -35,7 +35,7 @@ const SNAPSHOT: Duration = Duration::from_secs(30);
 /// Extra time for the server's response after a long poll ends.
 const POLL_SLACK: Duration = Duration::from_secs(10);
 /// The largest accepted response, in bytes. A catalog of 100,000 streams is about 40 MB.
-const ANSWER_BYTES_MAX: usize = 256 << 20;
+const RESPONSE_BYTES_MAX: usize = 256 << 20;
 /// Nodes requested per page, and the most pages read.
 const NODES_PER_PAGE: usize = 1_000;
 const NODE_PAGES_MAX: usize = 100;
@@ -76,7 +76,7 @@ impl ApiError {
 
 /// An accepted registration.
 pub struct Admission {
-    pub answer: Box<RegisterAnswer>,
+    pub reply: Box<RegisterAnswer>,
     /// Older control planes have no cluster id.
     pub cluster: Option<String>,
 }
@@ -193,8 +193,9 @@ impl ControlPlane {
             outcome => outcome?,
         };
         let (ca_version, instances) = (snapshot.ca_version, snapshot.instances.clone());
-        self.renewal
-            .send_modify(|own| *own = Renewal { rejected: false, moved: own.moved, ca_version, instances });
+        self.renewal.send_modify(|renewal| {
+            *renewal = Renewal { rejected: false, moved: renewal.moved, ca_version, instances }
+        });
         Ok(Some(snapshot))
     }
 
@@ -223,21 +224,21 @@ impl ControlPlane {
             .map_err(ApiError::Unreachable)?;
         let response = self.send(&Call::post("/v1/nodes".to_owned(), &body)).await?;
         let cluster = cluster_of(&response).map(str::to_owned);
-        let answer = self.read(response).await;
+        let reply = self.read(response).await;
         if let Some(cluster) = &cluster {
             // Checked here too, because another cluster usually rejects the token before it reads the body.
             let owner = body.identity.as_ref().and_then(|identity| identity.other_owner(cluster));
-            if owner.is_some() || matches!(answer, Err(ApiError::Rejected(Rejection::ClusterMismatch, _))) {
+            if owner.is_some() || matches!(reply, Err(ApiError::Rejected(Rejection::ClusterMismatch, _))) {
                 return Err(self.mismatch(owner, cluster));
             }
         }
-        let (answer, discovered) = (answer?, identity::discovered(configured, &body.node.spec));
+        let (reply, discovered) = (reply?, identity::discovered(configured, &body.node.spec));
         let before = self.discovered.send_replace(discovered.clone());
         if !before.is_empty() && before != discovered {
             tracing::info!(client_addr = body.node.spec.client_addr, "registered with a new address");
             self.renewal.send_modify(|renewal| renewal.moved = true);
         }
-        Ok(Admission { answer, cluster })
+        Ok(Admission { reply, cluster })
     }
 
     /// Whether the machine has lost an address that the broker discovered and advertises.
@@ -280,6 +281,17 @@ impl ControlPlane {
     pub async fn report(&self, node_id: &str, report: &BrokerReport) -> Result<ReportAck, ApiError> {
         let path = format!("/v1/nodes/{node_id}/replicas");
         self.call(Call::post(path, report)).await
+    }
+
+    /// `GET /v1/nodes/{id}/sync`. A control plane without this route holds up no restart.
+    ///
+    /// # Errors
+    /// As `register`.
+    pub async fn sync_status(&self, node_id: &str) -> Result<SyncStatus, ApiError> {
+        match self.call(Call::get(format!("/v1/nodes/{node_id}/sync"), CALL)).await {
+            Err(ApiError::Refused { status: 404, .. }) => Ok(SyncStatus::default()),
+            outcome => outcome,
+        }
     }
 
     /// `POST /v1/nodes/{id}/load`.
@@ -362,18 +374,18 @@ impl ControlPlane {
     }
 
     /// Performs a fetch for the catalog.
-    pub async fn fetch(&self, fetch: Fetch) -> Result<Answer, ApiError> {
+    pub async fn fetch(&self, fetch: Fetch) -> Result<Reply, ApiError> {
         Ok(match fetch.kind() {
-            Kind::Tenants => Answer::Tenants(self.feed("tenants", fetch).await?),
-            Kind::Namespaces => Answer::Namespaces(self.feed("namespaces", fetch).await?),
-            Kind::Caches => Answer::Caches(self.feed("caches", fetch).await?),
-            Kind::Streams => Answer::Streams(self.feed("streams", fetch).await?),
-            Kind::Assignments => Answer::Assignments(self.feed("shard-assignments", fetch).await?),
-            Kind::Nodes => Answer::Nodes(self.nodes(fetch).await?),
+            Kind::Tenants => Reply::Tenants(self.feed("tenants", fetch).await?),
+            Kind::Namespaces => Reply::Namespaces(self.feed("namespaces", fetch).await?),
+            Kind::Caches => Reply::Caches(self.feed("caches", fetch).await?),
+            Kind::Streams => Reply::Streams(self.feed("streams", fetch).await?),
+            Kind::Assignments => Reply::Assignments(self.feed("shard-assignments", fetch).await?),
+            Kind::Nodes => Reply::Nodes(self.nodes(fetch).await?),
         })
     }
 
-    async fn feed<T>(&self, name: &str, fetch: Fetch) -> Result<FeedAnswer<T>, ApiError>
+    async fn feed<T>(&self, name: &str, fetch: Fetch) -> Result<FeedReply<T>, ApiError>
     where
         T: FeedItem + DeserializeOwned,
         T::Change: DeserializeOwned,
@@ -381,10 +393,10 @@ impl ControlPlane {
         let Fetch::Changes { since, wait, .. } = fetch else {
             let path = format!("/v1/{name}/snapshot");
             let snapshot: Snapshot<T> = self.call(Call::get(path, SNAPSHOT)).await?;
-            return Ok(FeedAnswer::Snapshot(snapshot));
+            return Ok(FeedReply::Snapshot(snapshot));
         };
         let changes = self.call(Call::poll(&format!("/v1/{name}/changes?since={since}"), wait)).await?;
-        Ok(FeedAnswer::Changes { since, changes })
+        Ok(FeedReply::Changes { since, changes })
     }
 
     async fn nodes(&self, fetch: Fetch) -> Result<NodePage, ApiError> {
@@ -458,15 +470,15 @@ impl ControlPlane {
             response
         };
         let token = self.credential.bearer()?;
-        let mut answer = send(&token).await?;
-        if answer.status() == StatusCode::UNAUTHORIZED {
+        let mut response = send(&token).await?;
+        if response.status() == StatusCode::UNAUTHORIZED {
             self.renewal.send_modify(|renewal| renewal.rejected = true);
             let renewed = self.credential.bearer()?;
             if renewed != token {
-                answer = send(&renewed).await?;
+                response = send(&renewed).await?;
             }
         }
-        Ok(answer)
+        Ok(response)
     }
 }
 
@@ -474,13 +486,13 @@ fn cluster_of(response: &Response) -> Option<&str> {
     response.headers().get(CLUSTER_HEADER)?.to_str().ok()
 }
 
-/// Reads an answer of bounded size.
-async fn read<T: DeserializeOwned>(mut answer: Response) -> Result<T, ApiError> {
-    let status = answer.status();
+/// Reads a response of bounded size.
+async fn read<T: DeserializeOwned>(mut response: Response) -> Result<T, ApiError> {
+    let status = response.status();
     let mut body = Vec::new();
-    while let Some(chunk) = answer.chunk().await.map_err(unreachable)? {
-        if body.len() + chunk.len() > ANSWER_BYTES_MAX {
-            return Err(ApiError::Answer(format!("larger than {ANSWER_BYTES_MAX} bytes")));
+    while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
+        if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
+            return Err(ApiError::Answer(format!("larger than {RESPONSE_BYTES_MAX} bytes")));
         }
         body.extend_from_slice(&chunk);
     }

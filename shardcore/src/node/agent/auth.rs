@@ -109,8 +109,8 @@ impl AuthFeed {
     fn limited(&self) -> impl Iterator<Item = &String> {
         let tenants = self.snapshot.iter().flat_map(|snapshot| &snapshot.tenants);
         tenants
-            .filter(|(_, own)| {
-                let quota = own.quota;
+            .filter(|(_, tenant)| {
+                let quota = tenant.quota;
                 quota.connections.or(quota.publish_bytes_per_sec).or(quota.stored_bytes).is_some()
             })
             .map(|(name, _)| name)

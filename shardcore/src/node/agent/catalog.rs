@@ -18,6 +18,7 @@ use felix_wire::id::NodeId;
 
 use super::backoff::Backoff;
 use super::feed::{Feed, FeedItem, Taken};
+use super::routed::Position;
 use crate::cluster::Broker;
 use crate::id::Resource;
 
@@ -67,7 +68,7 @@ impl Fetch {
 }
 
 /// A response from one feed.
-pub enum FeedAnswer<T: FeedItem> {
+pub enum FeedReply<T: FeedItem> {
     Snapshot(Snapshot<T>),
     /// `since` is copied from the request.
     Changes {
@@ -77,12 +78,12 @@ pub enum FeedAnswer<T: FeedItem> {
 }
 
 /// The response to a `Fetch`.
-pub enum Answer {
-    Tenants(FeedAnswer<Tenant>),
-    Namespaces(FeedAnswer<Namespace>),
-    Caches(FeedAnswer<Cache>),
-    Streams(FeedAnswer<Stream>),
-    Assignments(FeedAnswer<Assignment>),
+pub enum Reply {
+    Tenants(FeedReply<Tenant>),
+    Namespaces(FeedReply<Namespace>),
+    Caches(FeedReply<Cache>),
+    Streams(FeedReply<Stream>),
+    Assignments(FeedReply<Assignment>),
     Nodes(NodePage),
     /// There was no response, or it was invalid.
     Failed(Kind),
@@ -145,7 +146,7 @@ impl Catalog {
         }
     }
 
-    /// The next request that is due, if any. It is in flight until `answered`.
+    /// The next request that is due, if any. It is in flight until `handle_reply`.
     pub fn next_fetch(&mut self, now: Tick) -> Option<Fetch> {
         for kind in KINDS {
             let fetch = self.fetch_of(kind);
@@ -169,28 +170,28 @@ impl Catalog {
     }
 
     /// Takes the response to a request from `next_fetch`.
-    pub fn answered(&mut self, answer: Answer, now: Tick) {
+    pub fn handle_reply(&mut self, reply: Reply, now: Tick) {
         let was_synced = self.is_synced();
         // A later snapshot may come from a restored catalog, whose streams and caches must be compared together.
-        match answer {
-            Answer::Streams(FeedAnswer::Snapshot(_)) if was_synced => {
+        match reply {
+            Reply::Streams(FeedReply::Snapshot(_)) if was_synced => {
                 self.caches_may_be_older = true;
                 self.hurry(Kind::Caches, now);
             }
-            Answer::Caches(FeedAnswer::Snapshot(_)) if was_synced => {
+            Reply::Caches(FeedReply::Snapshot(_)) if was_synced => {
                 self.streams_may_be_older = true;
                 self.hurry(Kind::Streams, now);
             }
             _ => {}
         }
-        let (kind, taken) = match answer {
-            Answer::Tenants(answer) => (Kind::Tenants, take(&mut self.tenants, answer)),
-            Answer::Namespaces(answer) => (Kind::Namespaces, take(&mut self.namespaces, answer)),
-            Answer::Caches(answer) => (Kind::Caches, take(&mut self.caches, answer)),
-            Answer::Streams(answer) => (Kind::Streams, take(&mut self.streams, answer)),
-            Answer::Assignments(answer) => (Kind::Assignments, self.take_assignments(answer, now)),
-            Answer::Nodes(nodes) => (Kind::Nodes, self.take_nodes(nodes)),
-            Answer::Failed(kind) => {
+        let (kind, taken) = match reply {
+            Reply::Tenants(reply) => (Kind::Tenants, take(&mut self.tenants, reply)),
+            Reply::Namespaces(reply) => (Kind::Namespaces, take(&mut self.namespaces, reply)),
+            Reply::Caches(reply) => (Kind::Caches, take(&mut self.caches, reply)),
+            Reply::Streams(reply) => (Kind::Streams, take(&mut self.streams, reply)),
+            Reply::Assignments(reply) => (Kind::Assignments, self.take_assignments(reply, now)),
+            Reply::Nodes(nodes) => (Kind::Nodes, self.take_nodes(nodes)),
+            Reply::Failed(kind) => {
                 let pace = &mut self.paces[kind as usize];
                 (pace.in_flight, pace.tried) = (false, true);
                 pace.due = now + pace.backoff.failed();
@@ -242,10 +243,15 @@ impl Catalog {
         !(failing(Kind::Streams) || failing(Kind::Caches) || behind || older || self.changed)
     }
 
-    /// How far the assignment feed has been read, if the routes have all of it and what it refers to.
-    pub fn routed_seq(&self) -> Option<u64> {
+    /// How far the feeds have been read, if the routes have all of that and what it refers to.
+    pub fn routed_position(&self) -> Option<Position> {
         let has_tenants = !self.paces[Kind::Tenants as usize].in_flight;
-        self.assignments.since().filter(|_| self.is_synced() && self.is_current() && has_tenants)
+        let position = Position {
+            assignments: self.assignments.since()?,
+            streams: self.streams.since()?,
+            caches: self.caches.since()?,
+        };
+        (self.is_synced() && self.is_current() && has_tenants).then_some(position)
     }
 
     /// Makes `take_changed` true, so that the routes are rebuilt.
@@ -306,24 +312,25 @@ impl Catalog {
     /// unconfirmed, so an outdated catalog can neither delete records nor hide a history.
     pub fn prefer_newer<'a>(&mut self, stored: impl Iterator<Item = &'a Definition>) -> Vec<Definition> {
         let mut newer = Vec::new();
-        for own in stored {
+        for definition in stored {
             let is_older = |incarnation, revision: Revision| {
-                incarnation == own.incarnation() && (1..own.revision().number).contains(&revision.number)
+                incarnation == definition.incarnation()
+                    && (1..definition.revision().number).contains(&revision.number)
             };
-            match own {
+            match definition {
                 Definition::Stream(stream) => {
                     let found = self.streams.get_mut(&FeedItem::key(stream));
                     if let Some(found) = found.filter(|found| is_older(found.incarnation, found.revision)) {
                         *found = Stream { revision: found.revision, ..stream.clone() };
                         found.suspend_deletions();
-                        newer.push(own.clone());
+                        newer.push(definition.clone());
                     }
                 }
                 Definition::Cache(cache) => {
                     let found = self.caches.get_mut(&cache.key());
                     if let Some(found) = found.filter(|found| is_older(found.incarnation, found.revision)) {
                         found.revision.unconfirmed = true;
-                        newer.push(own.clone());
+                        newer.push(definition.clone());
                     }
                 }
             }
@@ -333,9 +340,10 @@ impl Catalog {
 
     /// The incarnations whose settings may be outdated.
     pub fn unconfirmed(&self) -> BTreeSet<u64> {
-        let streams = self.streams().filter(|own| own.revision.unconfirmed).map(|own| own.incarnation);
+        let streams =
+            self.streams().filter(|stream| stream.revision.unconfirmed).map(|stream| stream.incarnation);
         streams
-            .chain(self.caches().filter(|own| own.revision.unconfirmed).map(|own| own.incarnation))
+            .chain(self.caches().filter(|cache| cache.revision.unconfirmed).map(|cache| cache.incarnation))
             .collect()
     }
 
@@ -466,7 +474,7 @@ impl Catalog {
         taken
     }
 
-    fn take_assignments(&mut self, answer: FeedAnswer<Assignment>, now: Tick) -> Taken {
+    fn take_assignments(&mut self, reply: FeedReply<Assignment>, now: Tick) -> Taken {
         let first = !self.assignments.is_synced();
         // The control plane rewrites an assignment to announce each step of adding shards.
         let has_grown = |row: &Assignment| {
@@ -488,14 +496,14 @@ impl Catalog {
                     .as_ref()
                     .is_some_and(|row| (row.quorum.is_some() || row.owned_since.is_some()) && !has_grown(row))
         };
-        let is_about = |wanted| match &answer {
-            FeedAnswer::Snapshot(_) => true,
-            FeedAnswer::Changes { changes, .. } => {
+        let is_about = |wanted| match &reply {
+            FeedReply::Snapshot(_) => true,
+            FeedReply::Changes { changes, .. } => {
                 changes.items.iter().any(|change| change.key.kind == wanted && !is_term(change))
             }
         };
         let (streams, caches) = (is_about(ResourceKind::Stream), is_about(ResourceKind::Cache));
-        let taken = take(&mut self.assignments, answer);
+        let taken = take(&mut self.assignments, reply);
         if taken.changed && !first && (streams || caches) {
             self.hurry_catalog(now);
             self.streams_may_be_older |= streams;
@@ -518,9 +526,9 @@ fn broker(node: &Node) -> Broker {
     }
 }
 
-fn take<T: FeedItem>(feed: &mut Feed<T>, answer: FeedAnswer<T>) -> Taken {
-    match answer {
-        FeedAnswer::Snapshot(snapshot) => feed.take_snapshot(snapshot),
-        FeedAnswer::Changes { since, changes } => feed.take_changes(since, changes),
+fn take<T: FeedItem>(feed: &mut Feed<T>, reply: FeedReply<T>) -> Taken {
+    match reply {
+        FeedReply::Snapshot(snapshot) => feed.take_snapshot(snapshot),
+        FeedReply::Changes { since, changes } => feed.take_changes(since, changes),
     }
 }

@@ -9,8 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use felix_wire::id::{CoreId, ShardIndex};
 use felix_wire::routing::{core_seed, key_hash};
 
+use crate::admin_messages::StreamName;
 use crate::id::{ShardId, StreamUid};
-use crate::snapshot::StreamName;
 
 /// The shards of one stream that are led here.
 pub struct Led<'a> {

@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::api::{ApiError, ControlPlane};
-use crate::snapshot::{ToCore, TopicError};
+use crate::admin_messages::{ToCore, TopicError};
 
 /// The control plane writes one change at a time, so more would only delay other writers.
 const TOPICS_IN_FLIGHT_MAX: usize = 4;
@@ -72,19 +72,19 @@ impl KafkaCalls {
     ) {
         let (node, permits) = (self.node.clone(), Arc::clone(&self.permits));
         let is_full = self.topics.len() >= TOPICS_MAX;
-        let unanswered = |message: &str| TopicError { status: 0, message: message.to_owned() };
+        let no_reply = |message: &str| TopicError { status: 0, message: message.to_owned() };
         let call = async move {
             if is_full {
-                return Err(unanswered("too many topic changes are waiting; retry later"));
+                return Err(no_reply("too many topic changes are waiting; retry later"));
             }
             let _permit = permits.acquire().await;
             api.change_topic(node.as_str(), &request).await.map_err(|error| match error {
                 ApiError::Refused { status, message } => TopicError { status, message },
-                other => unanswered(&other.to_string()),
+                other => no_reply(&other.to_string()),
             })
         };
         self.topics.spawn(async move {
-            let late = |_| Err(unanswered("timed out; the change may have been applied"));
+            let late = |_| Err(no_reply("timed out; the change may have been applied"));
             let outcome = tokio::time::timeout(TOPIC_DEADLINE, call).await.unwrap_or_else(late);
             TopicReply { core, reply: ToCore::Topic { token, outcome } }
         });

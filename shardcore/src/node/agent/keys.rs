@@ -13,7 +13,7 @@ use felix_runtime::Tick;
 use felix_wire::control::{AuthSnapshot, Jwks};
 use jsonwebtoken::DecodingKey;
 
-use crate::snapshot::{KEYS_STAND_FOR, Keys, TenantKeys};
+use crate::admin_messages::{KEYS_STAND_FOR, Keys, TenantKeys};
 
 /// A key set is fetched again after this long, in case the control plane has no auth feed.
 const FRESH_FOR: Duration = Duration::from_secs(3_600);
@@ -49,7 +49,7 @@ impl Entry {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
     /// Send the cores a snapshot now, because no newer keys will come soon.
-    Answer,
+    Reply,
     /// A fetch is in flight or queued, and its outcome will answer the request.
     Wait,
 }
@@ -70,7 +70,7 @@ impl KeyCache {
     /// is fetched for unknown tenants.
     pub fn request(&mut self, tenant: &Arc<str>, kid: &str, known: bool, now: Tick) -> Request {
         if !known {
-            return Request::Answer;
+            return Request::Reply;
         }
         let entry = self.tenants.entry(Arc::clone(tenant)).or_default();
         if entry.in_flight || entry.waiting {
@@ -79,7 +79,7 @@ impl KeyCache {
         let has = entry.keys.as_ref().is_some_and(|k| k.keys.iter().any(|(id, _)| **id == *kid));
         let recent = entry.attempted_at.is_some_and(|at| now.saturating_since(at) < RETRY_AFTER);
         if has || recent || self.queue.len() >= WAITING_MAX {
-            return Request::Answer;
+            return Request::Reply;
         }
         entry.waiting = true;
         self.queue.push_back(Arc::clone(tenant));
@@ -135,7 +135,11 @@ impl KeyCache {
     /// Takes new revocations, and the current keys of the tenants that are in use.
     pub fn set_auth(&mut self, auth: Arc<AuthSnapshot>) {
         for (tenant, entry) in self.tenants.iter_mut().filter(|(_, entry)| entry.keys.is_some()) {
-            entry.keys = auth.tenants.get(&**tenant).map(|own| usable(&own.jwks)).or(entry.keys.take());
+            entry.keys = auth
+                .tenants
+                .get(&**tenant)
+                .map(|tenant_auth| usable(&tenant_auth.jwks))
+                .or(entry.keys.take());
         }
         (self.auth, self.changed) = (auth, true);
     }

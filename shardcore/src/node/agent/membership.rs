@@ -35,7 +35,7 @@ pub enum Said {
     Moved,
     /// The node token is missing, expired or not accepted.
     Unauthorized,
-    /// No answer, or another error.
+    /// No reply, or another error.
     Failed,
 }
 
@@ -56,7 +56,7 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// The call that is due, if any. It is in flight until `answered`.
+    /// The call that is due, if any. It is in flight until `handle_reply`.
     pub fn next(&mut self, now: Tick) -> Option<Say> {
         if self.in_flight || self.left || self.due > now {
             return None;
@@ -75,22 +75,22 @@ impl Membership {
     }
 
     /// Takes the outcome of the last `Say`.
-    pub fn answered(&mut self, said: Said, now: Tick) {
+    pub fn handle_reply(&mut self, said: Said, now: Tick) {
         self.in_flight = false;
         let (interval_ms, lease_ms) = match said {
-            Said::Registered(answer) => {
-                self.incarnation = Some(answer.node.status.incarnation);
-                self.lifecycle = Some(answer.node.status.lifecycle);
-                (answer.heartbeat_interval_ms, answer.expiry_timeout_ms)
+            Said::Registered(reply) => {
+                self.incarnation = Some(reply.node.status.incarnation);
+                self.lifecycle = Some(reply.node.status.lifecycle);
+                (reply.heartbeat_interval_ms, reply.expiry_timeout_ms)
             }
-            Said::Heard(answer) => {
-                self.lifecycle = Some(answer.lifecycle);
-                if matches!(answer.lifecycle, Lifecycle::Down | Lifecycle::Left) {
+            Said::Heard(reply) => {
+                self.lifecycle = Some(reply.lifecycle);
+                if matches!(reply.lifecycle, Lifecycle::Down | Lifecycle::Left) {
                     self.incarnation = None;
                     self.due = now;
                     return;
                 }
-                (answer.heartbeat_interval_ms, answer.expiry_timeout_ms)
+                (reply.heartbeat_interval_ms, reply.expiry_timeout_ms)
             }
             Said::Unknown | Said::Moved => {
                 self.incarnation = None;
@@ -194,11 +194,11 @@ mod tests {
         let mut member = Membership::default();
         assert_eq!(member.next(seconds(0)), Some(Say::Register));
         assert_eq!(member.next(seconds(0)), None);
-        member.answered(registered(3), seconds(2));
+        member.handle_reply(registered(3), seconds(2));
         assert!(member.is_live(seconds(5)));
         assert_eq!((member.next(seconds(4)), member.next_due()), (None, Some(seconds(5))));
         assert_eq!(member.next(seconds(5)), Some(Say::Heartbeat { incarnation: 3 }));
-        member.answered(heard(Lifecycle::Live), seconds(6));
+        member.handle_reply(heard(Lifecycle::Live), seconds(6));
         assert_eq!((member.next_due(), member.heard_at()), (Some(seconds(10)), Some(seconds(5))));
     }
 
@@ -207,9 +207,9 @@ mod tests {
         for refusal in [heard(Lifecycle::Down), heard(Lifecycle::Left), Said::Unknown, Said::Moved] {
             let mut member = Membership::default();
             member.next(seconds(0));
-            member.answered(registered(1), seconds(0));
+            member.handle_reply(registered(1), seconds(0));
             member.next(seconds(5));
-            member.answered(refusal, seconds(5));
+            member.handle_reply(refusal, seconds(5));
             assert!(!member.is_live(seconds(5)));
             assert_eq!(member.next(seconds(6)), Some(Say::Register));
         }
@@ -222,7 +222,7 @@ mod tests {
         let mut last = Duration::ZERO;
         for _ in 0..4 {
             assert_eq!(member.next(now), Some(Say::Register));
-            member.answered(Said::Failed, now);
+            member.handle_reply(Said::Failed, now);
             let due = member.next_due().unwrap();
             assert!(due.saturating_since(now) > last);
             last = due.saturating_since(now);
@@ -234,15 +234,15 @@ mod tests {
     fn membership_ends_with_the_lease_or_the_token() {
         let mut member = Membership::default();
         member.next(seconds(0));
-        member.answered(registered(1), seconds(0));
+        member.handle_reply(registered(1), seconds(0));
         member.next(seconds(5));
-        member.answered(Said::Failed, seconds(5));
+        member.handle_reply(Said::Failed, seconds(5));
         assert!(member.is_live(seconds(14)) && !member.is_live(seconds(15)));
         member.next(seconds(6));
-        member.answered(Said::Unauthorized, seconds(6));
+        member.handle_reply(Said::Unauthorized, seconds(6));
         assert!(!member.is_live(seconds(6)));
         member.next(seconds(7));
-        member.answered(heard(Lifecycle::Live), seconds(7));
+        member.handle_reply(heard(Lifecycle::Live), seconds(7));
         assert!(member.is_live(seconds(21)));
     }
 

@@ -14,10 +14,10 @@ use felix_wire::id::{Incarnation, NodeId, ShardIndex};
 
 use super::definitions::read_lines;
 use super::stream_name;
-use crate::admin::logs::{CarriesOrders, LogBook};
+use crate::admin::logs::{CarriesOrders, LogRegistry};
+use crate::admin_messages::{log_key, salted};
 use crate::id::{LogRole, Resource};
 use crate::node::ready_file::write_private;
-use crate::snapshot::{log_key, salted};
 
 /// One JSON document per line, on every volume.
 const FILE: &str = ".replica-voters";
@@ -83,7 +83,7 @@ impl Memberships {
         &self,
         node: &NodeId,
         rows: impl Iterator<Item = &'a Assignment>,
-        logs: &mut LogBook,
+        logs: &mut LogRegistry,
         orders: &mut impl CarriesOrders,
     ) -> Vec<Membership> {
         let mut reports = Vec::new();
@@ -96,8 +96,8 @@ impl Memberships {
             // A full disk must not keep the deletion from freeing it.
             let is_current = !in_doubt && !self.unconfirmed.contains(&row.incarnation);
             if let Some(quorum) = quorum.filter(|_| is_current && (stored.is_some() || self.failing)) {
-                let own = quorum.deletions.iter().filter(|order| order.node_id == node.as_str());
-                deleted.extend(own.map(|order| order.salt).filter(|salt| delete(row, *salt, logs, orders)));
+                let local = quorum.deletions.iter().filter(|order| order.node_id == node.as_str());
+                deleted.extend(local.map(|order| order.salt).filter(|salt| delete(row, *salt, logs, orders)));
             }
             let wanted = in_doubt || quorum.is_some_and(|quorum| !quorum.next_voters.is_empty());
             let stored = stored.filter(|_| wanted).cloned();
@@ -178,7 +178,7 @@ fn write_all(files: Vec<Arc<Mutex<PathBuf>>>, text: Arc<[u8]>) -> std::io::Resul
 }
 
 /// Deletes a replica's logs, and returns whether they are gone.
-fn delete(row: &Assignment, salt: u64, logs: &mut LogBook, orders: &mut impl CarriesOrders) -> bool {
+fn delete(row: &Assignment, salt: u64, logs: &mut LogRegistry, orders: &mut impl CarriesOrders) -> bool {
     let name = stream_name([&row.key.tenant_id, &row.key.namespace, &row.key.stream]);
     let resource = if row.key.kind == ResourceKind::Cache { Resource::Cache } else { Resource::Stream };
     let key = |role: &LogRole| log_key(*role, &name, Incarnation(row.incarnation), ShardIndex(row.key.shard));
@@ -190,7 +190,7 @@ mod tests {
     use felix_wire::id::CoreId;
 
     use super::*;
-    use crate::snapshot::LogOrder;
+    use crate::admin_messages::LogOrder;
 
     const GOLDEN: &str = include_str!("tests/replica-voters.jsonl");
 
@@ -209,7 +209,7 @@ mod tests {
             "generation": 9, "state": "active", "incarnation": 7, "quorum": stored});
         let row: Assignment = serde_json::from_value(row).unwrap();
         let (dir, node) = (tempfile::tempdir().unwrap(), "a".parse().unwrap());
-        let (roots, mut logs) = ([dir.path().to_owned()], LogBook::for_volumes(Vec::new()));
+        let (roots, mut logs) = ([dir.path().to_owned()], LogRegistry::for_volumes(Vec::new()));
         let mut all = Memberships::open(&roots);
         all.update(&node, [&row].into_iter(), &[7].into());
         assert_eq!(all.obey(&node, [&row].into_iter(), &mut logs, &mut NoOrders), []);
@@ -226,10 +226,10 @@ mod tests {
     #[test]
     fn a_replica_is_deleted_only_on_its_own_order_in_a_current_row() {
         let deleted = |change: fn(&mut Quorum)| {
-            let own = |salt| serde_json::json!({"node_id": "a", "salt": salt});
+            let order = |salt| serde_json::json!({"node_id": "a", "salt": salt});
             let quorum = serde_json::json!({"term": 1, "leader_process": "1", "voters": [], "voters_generation": 5,
-                "deletions": [own(1), {"node_id": "b", "salt": 2}], "set_aside": [own(3)], "withheld": [own(4)],
-                "conflicts": [own(5)]});
+                "deletions": [order(1), {"node_id": "b", "salt": 2}], "set_aside": [order(3)],
+                "withheld": [order(4)], "conflicts": [order(5)]});
             let row = serde_json::json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "leader": "a",
                 "generation": 9, "state": "active", "quorum": quorum});
             let (mut row, node) = (serde_json::from_value::<Assignment>(row).unwrap(), "a".parse().unwrap());
@@ -238,7 +238,7 @@ mod tests {
             all.durable = all.generations();
             row.quorum.iter_mut().for_each(change);
             let reports =
-                all.obey(&node, [&row].into_iter(), &mut LogBook::for_volumes(Vec::new()), &mut NoOrders);
+                all.obey(&node, [&row].into_iter(), &mut LogRegistry::for_volumes(Vec::new()), &mut NoOrders);
             Vec::from_iter(reports.into_iter().flat_map(|report| report.deleted))
         };
         assert_eq!(deleted(|_| {}), [1]);

@@ -16,10 +16,10 @@ use felix_wire::id::{Incarnation, ShardIndex};
 
 use super::routes::SHARDS_MAX;
 use super::stream_name;
-use crate::admin::logs::{LogBook, variants};
+use crate::admin::logs::{LogRegistry, variants};
+use crate::admin_messages::{Owner, Routes, log_key};
 use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
-use crate::snapshot::{Owner, Routes, log_key};
 
 struct Entry {
     orphan: Orphan,
@@ -54,7 +54,7 @@ impl Orphans {
     /// Compares the `held` logs with new routes.
     pub fn update<'a>(
         &mut self,
-        logs: &LogBook,
+        logs: &LogRegistry,
         routes: &Routes,
         definitions: impl Iterator<Item = &'a Definition>,
         names: &LogNames,
@@ -74,7 +74,7 @@ impl Orphans {
                 }
             }
         }
-        unlisted.sort_by_key(|own| own.shard);
+        unlisted.sort_by_key(|log| log.shard);
         if self.unlisted != unlisted {
             (self.unlisted, self.due) = (unlisted, Some(Tick::ZERO));
         }
@@ -142,7 +142,7 @@ impl Orphans {
         &mut self,
         definition: &Definition,
         default_settings: bool,
-        logs: &LogBook,
+        logs: &LogRegistry,
         held: &mut BTreeSet<ShardKey>,
     ) {
         let (name, incarnation) = (stream_name(definition.path()), definition.incarnation());
@@ -180,7 +180,7 @@ impl Orphans {
         self.keys.as_ref().is_some_and(|keys| keys.contains(key))
     }
 
-    /// The report that is due, if any. It is in flight until `answered`.
+    /// The report that is due, if any. It is in flight until `handle_reply`.
     pub fn next(&mut self, now: Tick) -> Option<OrphanReport> {
         self.next_due().filter(|due| *due <= now)?;
         (self.in_flight, self.due) = (true, None);
@@ -199,7 +199,7 @@ impl Orphans {
     }
 
     /// Takes the response to a report, `None` if it failed. Returns the logs to delete.
-    pub fn answered(&mut self, orders: Option<OrphanOrders>, now: Tick) -> Vec<ShardKey> {
+    pub fn handle_reply(&mut self, orders: Option<OrphanOrders>, now: Tick) -> Vec<ShardKey> {
         self.in_flight = false;
         let mut doomed = Vec::new();
         for id in orders.iter().flat_map(|orders| &orders.delete) {

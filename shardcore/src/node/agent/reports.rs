@@ -12,10 +12,10 @@ use felix_wire::control::{BrokerReport, Membership, REPORT_REPLICAS_MAX, RandomI
 use felix_wire::id::{CoreId, NodeId};
 
 use super::routes::VACANT;
+use crate::admin_messages::Routes;
 use crate::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use crate::id::ShardId;
 use crate::node::status::ReplicaGauges;
-use crate::snapshot::Routes;
 
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Short and constant, because a failover may be waiting for the control plane to return.
@@ -137,7 +137,7 @@ impl Reporter {
         self.in_flight.is_none().then_some(if at_once { Tick::ZERO } else { self.due })
     }
 
-    /// The report that is due, if any. It is in flight until `answered`.
+    /// The report that is due, if any. It is in flight until `handle_reply`.
     pub fn next(&mut self, now: Tick) -> Option<BrokerReport> {
         self.next_due().filter(|due| *due <= now)?;
         if now >= self.progress_at + INTERVAL {
@@ -153,7 +153,7 @@ impl Reporter {
     }
 
     /// Takes the response, `None` if the call failed. Returns true if the control plane is back after an outage.
-    pub fn answered(&mut self, ack: Option<ReportAck>, now: Tick) -> bool {
+    pub fn handle_reply(&mut self, ack: Option<ReportAck>, now: Tick) -> bool {
         let sent = self.in_flight.take().unwrap_or_default();
         if self.leaving_after.is_some_and(|seq| seq < self.seq) {
             self.handing_over &= ack.is_some_and(|ack| ack.handing_over);
@@ -198,7 +198,7 @@ impl Reporter {
             cluster.replicas.get(&report.shard).into_iter().flat_map(|route| &route.assignment.voters);
         let listed =
             voters.find(|voter| Some(&voter.node) == cluster.node.as_ref() && voter.replica != VACANT);
-        listed.zip(report.replica).is_some_and(|(voter, own)| voter.replica != own)
+        listed.zip(report.replica).is_some_and(|(voter, replica)| voter.replica != replica)
     }
 
     fn report(&mut self, shards: &[ShardId]) -> BrokerReport {

@@ -1,22 +1,31 @@
-//! Tracks which assignments every core routes by, so that the control plane knows when a new stream is served. Sans-io.
-//! Scope: per process. Invariants: a position is reported only after every core has applied routes that include it; one
-//! report is in flight at a time.
+//! Tracks which changes of the catalog every core applies, so that the control plane knows when a new or changed stream is
+//! served. Sans-io. Scope: per process.
+//! Invariants: a position is reported only after every core has applied routes that include it; one report is in flight at
+//! a time.
 
 use felix_wire::id::CoreId;
 
-/// Routes that the cores have been sent, and how far the assignment feed had been read by then.
+/// The next sequence number of each feed that routes are made from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Position {
+    pub assignments: u64,
+    pub streams: u64,
+    pub caches: u64,
+}
+
+/// Routes that the cores have been sent, and how far the feeds had been read by then.
 #[derive(Clone, Copy)]
 struct Sent {
     version: u64,
-    next_seq: u64,
+    position: Position,
 }
 
 pub struct Routed {
     /// The version of each core's routes.
     versions: Vec<u64>,
     awaited: Option<Sent>,
-    confirmed: Option<u64>,
-    reported: Option<u64>,
+    confirmed: Option<Position>,
+    reported: Option<Position>,
     in_flight: bool,
 }
 
@@ -31,10 +40,10 @@ impl Routed {
         }
     }
 
-    /// The routes of `version` have every assignment below `next_seq`. Earlier routes are confirmed first, so that
+    /// The routes of `version` have every change below `position`. Earlier routes are confirmed first, so that
     /// constant changes cannot postpone every report.
-    pub fn sent(&mut self, version: u64, next_seq: u64) {
-        self.awaited.get_or_insert(Sent { version, next_seq });
+    pub fn sent(&mut self, version: u64, position: Position) {
+        self.awaited.get_or_insert(Sent { version, position });
         self.confirm();
     }
 
@@ -53,10 +62,10 @@ impl Routed {
     }
 
     /// The position to report, if any. It is in flight until `completed`.
-    pub fn next_report(&mut self) -> Option<u64> {
-        let next_seq = self.confirmed.filter(|_| self.is_due())?;
-        (self.reported, self.in_flight) = (Some(next_seq), true);
-        Some(next_seq)
+    pub fn next_report(&mut self) -> Option<Position> {
+        let position = self.confirmed.filter(|_| self.is_due())?;
+        (self.reported, self.in_flight) = (Some(position), true);
+        Some(position)
     }
 
     pub fn completed(&mut self) {
@@ -65,7 +74,7 @@ impl Routed {
 
     fn confirm(&mut self) {
         let is_applied = |sent: &mut Sent| self.versions.iter().all(|version| *version >= sent.version);
-        self.confirmed = self.awaited.take_if(is_applied).map(|sent| sent.next_seq).or(self.confirmed);
+        self.confirmed = self.awaited.take_if(is_applied).map(|sent| sent.position).or(self.confirmed);
     }
 }
 
@@ -75,21 +84,22 @@ mod tests {
 
     #[test]
     fn a_position_is_reported_once_the_slowest_core_has_its_routes() {
+        let at = |assignments| Position { assignments, streams: 1, caches: 1 };
         let mut routed = Routed::new(2);
-        routed.sent(1, 10);
-        routed.sent(2, 20);
+        routed.sent(1, at(10));
+        routed.sent(2, at(20));
         routed.applied(CoreId(0), 2);
         assert_eq!(routed.next_report(), None);
         routed.applied(CoreId(1), 1);
-        routed.sent(2, 20);
-        assert_eq!(routed.next_report(), Some(10));
+        routed.sent(2, at(20));
+        assert_eq!(routed.next_report(), Some(at(10)));
         routed.applied(CoreId(1), 2);
         assert_eq!(routed.next_report(), None);
         routed.completed();
-        assert_eq!(routed.next_report(), Some(20));
+        assert_eq!(routed.next_report(), Some(at(20)));
         routed.completed();
         assert_eq!(routed.next_report(), None);
         routed.repeat();
-        assert_eq!(routed.next_report(), Some(20));
+        assert_eq!(routed.next_report(), Some(at(20)));
     }
 }

@@ -21,12 +21,12 @@ use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
 use super::memberships::Memberships;
 use super::tenure::{Tenure, is_in_memory};
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
 use crate::admin::moves::CoreMoves;
+use crate::admin_messages::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 use crate::cluster::{Cluster, ReplicaRoute, TierRoute, TopicSettings};
 use crate::growth::RouteGrowth;
 use crate::id::{LogRole, Resource, ShardId, StreamUid};
-use crate::snapshot::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
 pub const SHARDS_MAX: u32 = 65_536;
@@ -86,7 +86,7 @@ impl Spec {
     }
 
     /// A cache has a log whenever the broker has a log directory.
-    fn of_cache(cache: &Cache, logs: &LogBook) -> Spec {
+    fn of_cache(cache: &Cache, logs: &LogRegistry) -> Spec {
         let key = StreamKey {
             tenant_id: cache.tenant_id.clone(),
             namespace: cache.namespace.clone(),
@@ -164,7 +164,7 @@ impl RouteMaker {
     }
 
     /// A snapshot of what the catalog holds now. Parts that did not change are shared with the one before.
-    pub fn make(&mut self, catalog: &Catalog, logs: &LogBook) -> Arc<Routes> {
+    pub fn make(&mut self, catalog: &Catalog, logs: &LogRegistry) -> Arc<Routes> {
         let streams = catalog.streams().map(Spec::of_stream);
         let caches = catalog.caches().map(|cache| Spec::of_cache(cache, logs));
         let specs: Vec<Spec> =
@@ -218,7 +218,9 @@ impl RouteMaker {
         let record_metadata = catalog.has_feature(RECORD_METADATA_FEATURE);
         let namespaces = catalog.namespaces().filter(|_| self.serves_kafka);
         Cluster {
-            namespaces: namespaces.map(|own| (own.tenant_id.clone(), own.namespace.clone())).collect(),
+            namespaces: namespaces
+                .map(|namespace| (namespace.tenant_id.clone(), namespace.namespace.clone()))
+                .collect(),
             node: Some(self.node.clone()),
             brokers: catalog.brokers().clone(),
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
@@ -377,7 +379,7 @@ impl RouteMaker {
 
     fn route(
         &self,
-        (catalog, logs): (&Catalog, &LogBook),
+        (catalog, logs): (&Catalog, &LogRegistry),
         spec: &Spec,
         known: &IncarnationState,
         replicas: &Replicas,

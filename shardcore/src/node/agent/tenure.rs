@@ -10,9 +10,9 @@ use std::time::Duration;
 use felix_runtime::Tick;
 use felix_wire::id::NodeId;
 
-use super::catalog::{Answer, FeedAnswer, Fetch, Kind};
+use super::catalog::{FeedReply, Fetch, Kind, Reply};
+use crate::admin_messages::{Owner, Routes, StreamRoute};
 use crate::id::Resource;
-use crate::snapshot::{Owner, Routes, StreamRoute};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {
@@ -51,8 +51,8 @@ impl Tenure {
         let cluster = &routes.cluster;
         let is_here = |owner: &Owner| matches!(owner, Owner::Here { .. });
         let leads = routes.iter().any(|route| is_in_memory(route) && route.owners.iter().any(is_here));
-        let own = cluster.node.as_ref().and_then(|node| cluster.brokers.get(node));
-        let applies = leads && own.is_some_and(|own| own.peer_addr.is_some());
+        let this_broker = cluster.node.as_ref().and_then(|node| cluster.brokers.get(node));
+        let applies = leads && this_broker.is_some_and(|broker| broker.peer_addr.is_some());
         let others = cluster.brokers.iter().filter(|(node, broker)| {
             applies && broker.live && broker.peer_addr.is_some() && cluster.node.as_ref() != Some(node)
         });
@@ -129,10 +129,10 @@ impl Tenure {
     }
 
     /// Takes a response about the catalog. Returns whether it ends a lapse.
-    pub fn answered(&mut self, answer: &Answer) -> bool {
-        let is_current = match answer {
-            Answer::Assignments(FeedAnswer::Snapshot(_)) => true,
-            Answer::Assignments(FeedAnswer::Changes { since, changes }) => changes.next_seq == *since,
+    pub fn handle_reply(&mut self, reply: &Reply) -> bool {
+        let is_current = match reply {
+            Reply::Assignments(FeedReply::Snapshot(_)) => true,
+            Reply::Assignments(FeedReply::Changes { since, changes }) => changes.next_seq == *since,
             _ => false,
         };
         let ends = is_current && self.state == State::Checking { requested: true };
@@ -178,14 +178,14 @@ mod tests {
     #[test]
     fn only_assignments_read_under_a_new_lease_end_a_lapse() {
         let mut tenure = Tenure { witnesses: nodes(2).collect(), ..Tenure::default() };
-        let answer = Answer::Assignments(FeedAnswer::Snapshot(Snapshot { items: Vec::new(), next_seq: 1 }));
+        let reply = Reply::Assignments(FeedReply::Snapshot(Snapshot { items: Vec::new(), next_seq: 1 }));
         tenure.update(at(0)..at(15), at(15));
         tenure.set_peers(nodes(2).collect(), at(16));
         tenure.update(at(0)..at(15), at(16));
         tenure.request(Fetch::Snapshot(Kind::Assignments));
         tenure.update(at(20)..at(35), at(20));
-        assert!(!tenure.answered(&answer) && tenure.has_lapsed());
+        assert!(!tenure.handle_reply(&reply) && tenure.has_lapsed());
         tenure.request(Fetch::Snapshot(Kind::Assignments));
-        assert!(tenure.answered(&answer) && !tenure.has_lapsed());
+        assert!(tenure.handle_reply(&reply) && !tenure.has_lapsed());
     }
 }

@@ -10,13 +10,13 @@ use felix_wire::storage::{VolumeMove, VolumeSample};
 use super::Agent;
 use super::definitions::Definitions;
 use super::memberships::Memberships;
-use crate::admin::logs::{CarriesOrders, LogBook};
+use crate::admin::logs::{CarriesOrders, LogRegistry};
+use crate::admin_messages::{LogOrder, TransferReport};
 use crate::node::log_names::LogNames;
 use crate::node::volumes::Volumes;
-use crate::snapshot::{LogOrder, TransferReport};
 
 impl Agent {
-    /// Gives the agent the broker's storage, and the directories that it starts without. Call it before `ask`.
+    /// Gives the agent the broker's storage, and the directories that it starts without. Call it before `start_calls`.
     pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf], skipped: Vec<VolumeSample>) {
         self.load.use_volumes(roots, volumes.ids(), skipped);
         self.volumes = volumes;
@@ -27,12 +27,12 @@ impl Agent {
     }
 
     /// Takes a core's progress with a log's move between volumes.
-    pub fn take_transfer(&mut self, key: ShardKey, report: TransferReport, logs: &mut LogBook) {
+    pub fn take_transfer(&mut self, key: ShardKey, report: TransferReport, logs: &mut LogRegistry) {
         self.volume_moves.report(key, report, logs, self.clock.now());
     }
 
     pub(super) fn take_load_ack(&mut self, ack: Option<LoadAck>) {
-        self.load.answered(ack.as_ref());
+        self.load.handle_reply(ack.as_ref());
         if let Some(orders) = ack.and_then(|ack| ack.volumes) {
             self.set_draining(&orders.draining);
             let wanted = |VolumeMove { shard, to, .. }: &VolumeMove| Some((*shard, self.volume_of(to)?));
@@ -55,13 +55,14 @@ impl Agent {
     }
 
     /// Call it before each measurement. The next start may do without a volume before it is reported as drained.
-    pub(super) fn describe_volumes(&mut self, logs: &LogBook) {
+    pub(super) fn describe_volumes(&mut self, logs: &LogRegistry) {
         self.load.describe_logs(logs, self.volume_moves.progress());
         let volumes = self.load.volumes().iter().zip(0..);
-        self.volumes.set_retired(volumes.filter(|(own, _)| own.draining && own.logs == 0).map(|(_, at)| at));
+        self.volumes
+            .set_retired(volumes.filter(|(volume, _)| volume.draining && volume.logs == 0).map(|(_, at)| at));
     }
 
     fn volume_of(&self, id: &str) -> Option<u16> {
-        self.volumes.ids().zip(0..).find(|(own, _)| *own == id).map(|(_, at)| at)
+        self.volumes.ids().zip(0..).find(|(known, _)| *known == id).map(|(_, at)| at)
     }
 }

@@ -54,6 +54,9 @@ impl Settings {
         self.check_peers(&mut problems);
         self.check_kafka(&mut problems);
         self.check_node(&mut problems);
+        if let Some(Err(why)) = self.trace_endpoint.as_deref().map(crate::node::spans::traces_url) {
+            problems.push(format!("trace_endpoint: {why}"));
+        }
         if let Err(error) = crate::node::logs::filter(&self.log_level) {
             problems.push(error.to_string());
         }
@@ -111,6 +114,10 @@ impl Settings {
         refuse(
             !(64 << 10..=1 << 32).contains(&self.conn_send_window.0),
             format!("conn_send_window is {}; it must be 64KiB to 4GiB", self.conn_send_window),
+        );
+        refuse(
+            (1..1 << 20).contains(&self.memory.0),
+            format!("memory is {} bytes; add a unit, as in 512MiB, or use 0 for the default", self.memory.0),
         );
         refuse(
             (1..32 << 20).contains(&self.client_memory.0),
@@ -322,8 +329,8 @@ impl Settings {
                 problems.push(text.to_owned())
             }
         };
-        let own = self.tls_cert.is_some() && self.tls_key.is_some() || self.joins();
-        refuse(self.tls_client_ca.is_some() && !own, "tls_client_ca needs tls_cert and tls_key");
+        let has_certificate = self.tls_cert.is_some() && self.tls_key.is_some() || self.joins();
+        refuse(self.tls_client_ca.is_some() && !has_certificate, "tls_client_ca needs tls_cert and tls_key");
         refuse(
             self.tls_client_cert_bind_subject && self.tls_client_ca.is_none() && !self.joins(),
             "tls_client_cert_bind_subject needs tls_client_ca",
@@ -332,13 +339,16 @@ impl Settings {
             self.tls_cert.is_some() != self.tls_key.is_some(),
             "tls_cert and tls_key must be set together",
         );
-        refuse(self.tls_require_cert && !own, "tls_require_cert is on and tls_cert, tls_key are not set");
+        refuse(
+            self.tls_require_cert && !has_certificate,
+            "tls_require_cert is on and tls_cert, tls_key are not set",
+        );
         refuse(
             self.tls_cert.is_none() && !self.is_loopback() && !self.joins(),
             "quic_bind is not a loopback address: set tls_cert and tls_key (a certificate is generated on loopback only)",
         );
         refuse(
-            self.tls_cert_export.is_some() && own,
+            self.tls_cert_export.is_some() && has_certificate,
             "tls_cert_export exports only a generated certificate; unset it or tls_cert",
         );
     }

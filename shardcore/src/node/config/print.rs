@@ -6,7 +6,7 @@ use std::fmt::Write;
 
 use figment::value::Value;
 
-use super::{Config, Origin, SETTINGS, Setting};
+use super::{Config, Origin, SETTINGS, Setting, Settings};
 
 /// Settings whose value is not shown.
 const SECRETS: &[&str] = &["node_token"];
@@ -14,9 +14,24 @@ const SECRETS: &[&str] = &["node_token"];
 impl Config {
     /// TOML with one line for each setting; unset ones are comments. `with_origin` adds where each came from.
     pub fn print(&self, with_origin: bool) -> String {
-        let values = Value::serialize(&self.settings).ok().and_then(Value::into_dict).unwrap_or_default();
+        self.print_fitted(&self.settings, with_origin)
+    }
+
+    /// Like [`Config::print`], with a comment above each default that differs in `fitted`.
+    pub(crate) fn print_fitted(&self, fitted: &Settings, with_origin: bool) -> String {
+        let [values, fitted] = [&self.settings, fitted]
+            .map(|settings| Value::serialize(settings).ok().and_then(Value::into_dict).unwrap_or_default());
         let mut text = String::new();
         for (setting, origin) in SETTINGS.iter().zip(&self.origins) {
+            if let Some(value) =
+                fitted.get(setting.key).filter(|value| values.get(setting.key) != Some(value))
+            {
+                let _ = writeln!(
+                    text,
+                    "# With this machine's memory, the next default becomes {}.",
+                    literal(value)
+                );
+            }
             let line = match values.get(setting.key) {
                 None | Some(Value::Empty(..)) => format!("# {} is not set", setting.key),
                 Some(_) if SECRETS.contains(&setting.key) => format!("# {} = \"***\"", setting.key),

@@ -278,6 +278,10 @@ settings! {
     tenant_metrics_max: u64 = 100, "FELIX_TENANT_METRICS_MAX";
     /// Streams and caches with metrics of their own; the rest share one label.
     stream_metrics_max: u64 = 500, "FELIX_STREAM_METRICS_MAX";
+    /// URL of an OTLP/HTTP collector for the spans of sampled records. The default is `OTEL_EXPORTER_OTLP_ENDPOINT`.
+    trace_endpoint: Option<String> = None, "FELIX_TRACE_ENDPOINT";
+    /// Spans that one client may cause per second on each core; a tenant may cause ten times as many. 0 disables spans.
+    trace_client_spans_per_sec: u64 = 1_000, "FELIX_TRACE_CLIENT_SPANS_PER_SEC";
 
     /// Send buffer to request for each UDP socket; the kernel may cap it.
     udp_send_buffer: Size = Size(8 * MIB), "FELIX_UDP_SEND_BUFFER";

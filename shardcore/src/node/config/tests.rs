@@ -203,6 +203,21 @@ fn printing_shows_origins_and_hides_secrets() {
 }
 
 #[test]
+fn printing_shows_what_memory_makes_of_a_default() {
+    let config = from_environment(&[("FELIX_MAX_SUBSCRIPTIONS_TOTAL", "77")]).unwrap();
+    let text = config.print_fitted(&config.fitted(1, 512 << 20), false);
+    assert!(text.contains("the next default becomes 512.\nmax_client_connections = 8192\n"), "{text}");
+    assert!(!text.contains(".\nmax_subscriptions_total = 77\n"), "{text}");
+    assert_eq!(from_file(&text).unwrap().settings, config.settings);
+}
+
+#[test]
+fn a_memory_budget_without_a_unit_is_refused() {
+    let text = refused(&Settings { memory: Size(512), ..usable() });
+    assert!(text.contains("memory is 512 bytes; add a unit"), "{text}");
+}
+
+#[test]
 fn defaults_lack_only_what_nobody_can_guess() {
     usable().check().unwrap();
     let text = refused(&Settings::default());

@@ -50,7 +50,7 @@ pub fn check(configured: &Settings, ca_file: Option<&Path>) -> Vec<Row> {
         }
     }
     // The control plane renews the certificates that the operator has not configured.
-    let renew = |own: &Option<String>| if own.is_some() { "replace the certificate" } else { RENEW };
+    let renew = |path: &Option<String>| if path.is_some() { "replace the certificate" } else { RENEW };
     let issuer = joined.as_ref().filter(|_| configured.tls_cert.is_none());
     rows.extend(client(&settings, ca_file, issuer, renew(&configured.tls_cert)));
     rows.extend(peer(&settings, renew(&configured.peer_cert)));

@@ -153,7 +153,12 @@ fn volume(directory: &Path, disk_low: u64) -> Row {
     let (existing, shown) = (nearest(directory), directory.display());
     let free =
         rustix::fs::statvfs(existing).map_or(u64::MAX, |stat| stat.f_bavail.saturating_mul(stat.f_frsize));
-    let space = format!("{shown} has {:.1} GiB free", free as f64 / f64::from(1 << 30));
+    let subject = if existing == directory {
+        shown.to_string()
+    } else {
+        format!("{shown} does not exist yet; {}", existing.display())
+    };
+    let space = format!("{subject} has {:.1} GiB free", free as f64 / f64::from(1 << 30));
     let error = |message: String| Row::new("storage", Status::Error, message);
     if free < disk_low {
         return error(format!("{space}; below disk_low ({}), writes are refused", show_size(disk_low)))

@@ -20,7 +20,7 @@ pub fn check(settings: &Settings) -> Vec<Row> {
         }
     };
     let mut rows: Vec<Row> = stores.iter().map(|store| row(store, settings)).collect();
-    // Only the definition of an S3 store can contain a key.
+    // Only the definition of a bucket can contain a key.
     let file =
         settings.offload_stores.as_deref().filter(|_| stores.iter().any(|store| store.directory().is_none()));
     rows.extend(file.and_then(|file| exposed(Path::new(file))));
@@ -54,7 +54,7 @@ fn row(store: &StoreConfig, settings: &Settings) -> Row {
 }
 
 /// Follows the links and `..` in the part of an absolute path that exists.
-fn resolved(path: &Path) -> PathBuf {
+pub fn resolved(path: &Path) -> PathBuf {
     let existing = nearest(path);
     let real = existing.canonicalize().ok().zip(path.strip_prefix(existing).ok());
     real.map_or_else(|| path.to_owned(), |(real, rest)| real.join(rest))

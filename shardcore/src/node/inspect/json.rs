@@ -9,8 +9,8 @@ use felix_logstore::inspect::{BatchRow, Finding, Report, SegmentRow, ShardRow, S
 use serde_json::{Value, json};
 
 use super::{LogOf, Names, kind_name, log_role_name, policy_name, role_name, severity_name, state_name};
+use crate::admin_messages::StreamName;
 use crate::id::LogRole;
-use crate::snapshot::StreamName;
 
 /// Renders one JSON object and a newline.
 pub(super) fn render(dir: &Path, (report, names): (&Report, &Names), with_batches: bool) -> String {

@@ -8,8 +8,8 @@ use felix_logstore::commit::ReplicaState;
 use felix_logstore::inspect::{Report, ShardState, What};
 
 use super::{LogOf, Names, Show, kind_name, role_name, severity_name, state_name};
+use crate::admin_messages::StreamName;
 use crate::id::LogRole;
-use crate::snapshot::StreamName;
 
 /// Renders the whole report, with newlines.
 pub(super) fn render(

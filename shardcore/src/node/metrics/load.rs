@@ -16,24 +16,26 @@ use crate::node::load::{SharedTotals, StreamTotal};
 /// The buckets end at 2^23 µs, about 8 s.
 const BUCKETS: usize = 24;
 
-type Figure = fn(&StreamTotal) -> u64;
+type StreamValue = fn(&StreamTotal) -> u64;
 
-const STREAM_FAMILIES: [(&str, &str, MetricType, Figure); 7] = [
-    ("stream_requests", "Appends and other requests served.", MetricType::Counter, |own| own.served.requests),
-    ("stream_records", "Records published.", MetricType::Counter, |own| own.served.records),
-    ("stream_in_bytes", "Payload bytes written.", MetricType::Counter, |own| own.served.bytes_in),
-    ("stream_out_bytes", "Payload bytes read.", MetricType::Counter, |own| own.served.bytes_out),
-    ("stream_size_bytes", "Size of the shards that this broker leads.", MetricType::Gauge, |own| {
-        own.size_bytes
+const STREAM_FAMILIES: [(&str, &str, MetricType, StreamValue); 7] = [
+    ("stream_requests", "Appends and other requests served.", MetricType::Counter, |total| {
+        total.served.requests
+    }),
+    ("stream_records", "Records published.", MetricType::Counter, |total| total.served.records),
+    ("stream_in_bytes", "Payload bytes written.", MetricType::Counter, |total| total.served.bytes_in),
+    ("stream_out_bytes", "Payload bytes read.", MetricType::Counter, |total| total.served.bytes_out),
+    ("stream_size_bytes", "Size of the shards that this broker leads.", MetricType::Gauge, |total| {
+        total.size_bytes
     }),
     (
         "stream_stored_bytes",
         "Stored size of the records in the logs that this broker leads.",
         MetricType::Gauge,
-        |own| own.stored_bytes,
+        |total| total.stored_bytes,
     ),
-    ("stream_uncompressed_bytes", "Size of those records when uncompressed.", MetricType::Gauge, |own| {
-        own.uncompressed_bytes
+    ("stream_uncompressed_bytes", "Size of those records when uncompressed.", MetricType::Gauge, |total| {
+        total.uncompressed_bytes
     }),
 ];
 
@@ -41,35 +43,35 @@ const STREAM_FAMILIES: [(&str, &str, MetricType, Figure); 7] = [
 struct VolumeFamily {
     name: &'static str,
     help: &'static str,
-    figure: fn(&VolumeSample) -> Option<u64>,
+    value_of: fn(&VolumeSample) -> Option<u64>,
 }
 
 const VOLUME_FAMILIES: [VolumeFamily; 6] = [
     VolumeFamily {
         name: "volume_size_bytes",
         help: "Size of the file system.",
-        figure: |own| Some(own.total_bytes),
+        value_of: |volume| Some(volume.total_bytes),
     },
-    VolumeFamily { name: "volume_free_bytes", help: "Bytes free.", figure: |own| own.free_bytes },
+    VolumeFamily { name: "volume_free_bytes", help: "Bytes free.", value_of: |volume| volume.free_bytes },
     VolumeFamily {
         name: "volume_writable",
         help: "0 while the volume is full, stalled or cannot create files.",
-        figure: |own| Some(own.fault.is_none().into()),
+        value_of: |volume| Some(volume.fault.is_none().into()),
     },
     VolumeFamily {
         name: "volume_scrub_remaining_bytes",
         help: "Bytes that the current pass of the scrub has yet to verify.",
-        figure: |volume| Some(volume.scrub?.remaining_bytes),
+        value_of: |volume| Some(volume.scrub?.remaining_bytes),
     },
     VolumeFamily {
         name: "volume_scrub_age_seconds",
         help: "The longest time for which any log has had no complete pass of the scrub.",
-        figure: |volume| Some(volume.scrub?.age_seconds),
+        value_of: |volume| Some(volume.scrub?.age_seconds),
     },
     VolumeFamily {
         name: "volume_scrub_overdue",
         help: "1 while a log has not been verified within scrub_period_seconds.",
-        figure: |volume| Some(volume.scrub?.overdue.into()),
+        value_of: |volume| Some(volume.scrub?.overdue.into()),
     },
 ];
 
@@ -81,7 +83,7 @@ pub struct LoadCollector {
 impl Collector for LoadCollector {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         let totals = self.totals.lock();
-        for (name, help, kind, figure) in STREAM_FAMILIES {
+        for (name, help, kind, value_of) in STREAM_FAMILIES {
             let mut family = encoder.encode_descriptor(name, help, None, kind)?;
             let named = totals.streams.iter().map(|((resource, name), total)| {
                 let kind = if *resource == Resource::Cache { "cache" } else { "stream" };
@@ -93,15 +95,17 @@ impl Collector for LoadCollector {
                 let mut series = family.encode_family(&labels)?;
                 match kind {
                     MetricType::Counter => {
-                        series.encode_counter::<NoLabelSet, _, u64>(&figure(total), None)?
+                        series.encode_counter::<NoLabelSet, _, u64>(&value_of(total), None)?
                     }
-                    _ => series.encode_gauge(&super::signed(figure(total)))?,
+                    _ => series.encode_gauge(&super::signed(value_of(total)))?,
                 }
             }
         }
-        for VolumeFamily { name, help, figure } in VOLUME_FAMILIES {
+        for VolumeFamily { name, help, value_of } in VOLUME_FAMILIES {
             let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
-            for (path, value) in totals.volumes.iter().filter_map(|own| Some((&own.path, figure(own)?))) {
+            for (path, value) in
+                totals.volumes.iter().filter_map(|volume| Some((&volume.path, value_of(volume)?)))
+            {
                 family.encode_family(&[("volume", path.as_str())])?.encode_gauge(&super::signed(value))?;
             }
         }

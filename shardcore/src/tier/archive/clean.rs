@@ -41,7 +41,7 @@ impl Archive {
             self.delete_trees(&manifest.garbage).await?;
             self.collected.set(manifest.version);
         }
-        if self.tidy.get() || manifest.version == 0 {
+        if self.tidy.get() || self.listed.get() == manifest.version {
             return Ok(());
         }
         let dir = self.dir.clone().join("data");
@@ -66,6 +66,7 @@ impl Archive {
             self.bucket.delete_partial(&self.dir.clone().join(dir)).await?;
         }
         self.tidy.set(ahead.is_empty());
+        self.listed.set(manifest.version);
         Ok(())
     }
 

@@ -90,7 +90,8 @@ impl Archive {
             }
             return Ok(());
         }
-        let count = extents[first..].iter().take(OBJECTS_AT_ONCE).take_while(|own| own.level == 0).count();
+        let count =
+            extents[first..].iter().take(OBJECTS_AT_ONCE).take_while(|extent| extent.level == 0).count();
         let replacements = self.compact_objects(&extents[first..first + count], rewrite, garbage).await?;
         extents.splice(first..first + count, replacements);
         Ok(())
@@ -110,7 +111,7 @@ impl Archive {
             let is_merged = rewrite.merges && !batches.is_empty() && extent.bytes < object_bytes / 4;
             let takes = loses_records || is_merged;
             let is_complete =
-                |own: &mut Output| !takes || !rewrite.merges || own.rewriter.end().byte >= object_bytes;
+                |output: &mut Output| !takes || !rewrite.merges || output.rewriter.end().byte >= object_bytes;
             done.extend(self.close(open.take_if(is_complete), rewrite, garbage).await?);
             if takes {
                 let output = open.get_or_insert_with(|| Output {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use felix_logstore::record::Batch;
 
 use super::Archive;
-use crate::store::history::Filter;
+use crate::logs::history::Filter;
 use crate::tier::bucket::from_document;
 use crate::tier::cache::Object;
 use crate::tier::error::{Error, Result};
@@ -142,7 +142,7 @@ impl Archive {
         };
         let mut from = offsets.start;
         while let Some(extent) =
-            self.find(&manifest.extents, from, &mut select).await?.filter(|own| own.base < offsets.end)
+            self.find(&manifest.extents, from, &mut select).await?.filter(|extent| extent.base < offsets.end)
         {
             if let Some(batch) = self.load(&extent).await?.batches.iter().find(matches) {
                 return Ok(vec![batch.clone()]);

@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use super::read::decode;
 use super::{APPEND_FOR, Archive, Packed, Source, load, versions};
-use crate::store::history::Filter;
+use crate::logs::history::Filter;
 use crate::tier::bucket::{Bucket, to_document};
 use crate::tier::cache::Cache;
 use crate::tier::error::{Error, Result};

@@ -14,24 +14,24 @@ use tokio::time::timeout;
 
 use super::read::SEQUENTIAL_BYTES;
 use super::*;
+use crate::logs::history::Filter;
 use crate::projection::commit::record::{CommitRecord, StateChange};
 use crate::projection::commit::{Found, StateCore};
 use crate::projection::test_log::TestLog;
-use crate::store::history::Filter;
 use crate::tier::config::StoreConfig;
 use crate::tier::uploads::OBJECT_BYTES;
 
 /// Each operation of the test store takes at least this long, so a timeout interrupts a writer between any two.
 const OP: Duration = Duration::from_millis(1);
 
-struct World {
+struct TestShard {
     bucket: Rc<Bucket>,
     log: TestLog,
 }
 
-impl World {
+impl TestShard {
     /// Batch `n` has three records of the time `time(n)`.
-    async fn new(batches: u64, time: impl Fn(u64) -> u64) -> World {
+    async fn new(batches: u64, time: impl Fn(u64) -> u64) -> TestShard {
         let config = ThrottleConfig {
             wait_put_per_call: OP,
             wait_get_per_call: 5 * OP,
@@ -39,21 +39,21 @@ impl World {
             wait_delete_per_call: OP,
             ..ThrottleConfig::default()
         };
-        let mut world = World::over(
+        let mut shard = TestShard::over(
             StoreDefinition::default(),
             Some(Arc::new(ThrottledStore::new(InMemory::new(), config))),
         );
         for n in 0..batches {
-            world.log.append(&[0, 1, 2].map(|i| format!("{:0400}", 3 * n + i).into_bytes()), time(n));
+            shard.log.append(&[0, 1, 2].map(|i| format!("{:0400}", 3 * n + i).into_bytes()), time(n));
         }
-        Archive::create(&world.bucket, &Path::from("0"), "id").await.unwrap();
-        world.open().await.trim(0).await.unwrap();
-        world
+        Archive::create(&shard.bucket, &Path::from("0"), "id").await.unwrap();
+        shard.open().await.trim(0).await.unwrap();
+        shard
     }
 
-    fn over(definition: StoreDefinition, client: Option<Arc<dyn object_store::ObjectStore>>) -> World {
+    fn over(definition: StoreDefinition, client: Option<Arc<dyn object_store::ObjectStore>>) -> TestShard {
         let info = StoreInfo { name: "s".into(), region: "r".into(), location: "here".into() };
-        World {
+        TestShard {
             bucket: Rc::new(Bucket::new(StoreConfig { info, definition, client }, UploadSettings::default())),
             log: TestLog::default(),
         }
@@ -108,41 +108,41 @@ fn run(test: impl Future<Output = ()>) {
 fn two_writers_that_are_killed_at_random_lose_nothing_and_leave_nothing_behind() {
     for seed in 0..60 {
         run(async {
-            let (world, rng) = (World::new(200, |n| n).await, RefCell::new(SimRng::new(seed)));
+            let (shard, rng) = (TestShard::new(200, |n| n).await, RefCell::new(SimRng::new(seed)));
             let below = |n: u64| rng.borrow_mut().next_u64() % n;
             let (acked_end, acked_start) = (Cell::new(0), Cell::new(0));
             let writer = async || {
-                let mut archive = world.open().await;
+                let mut archive = shard.open().await;
                 for _ in 0..12 {
                     let Manifest { start, end, .. } = *archive.manifest();
                     let step = async {
                         match below(4) {
                             0 => archive.trim(start + below(end - start + 1) / 2).await?,
                             1 => archive.clean().await?,
-                            _ => archive.append(&world.source(), (end + 3 * below(30)).min(570)).await?,
+                            _ => archive.append(&shard.source(), (end + 3 * below(30)).min(570)).await?,
                         }
                         acked_end.set(acked_end.get().max(archive.manifest().end));
                         acked_start.set(acked_start.get().max(archive.manifest().start));
                         Ok::<(), Error>(())
                     };
                     if timeout(OP * below(80) as u32, step).await != Ok(Ok(())) {
-                        let reopened = Archive::open(&world.bucket, &archive.cache, Path::from("0")).await;
+                        let reopened = Archive::open(&shard.bucket, &archive.cache, Path::from("0")).await;
                         archive = reopened.ok().flatten().unwrap_or(archive);
                     }
                 }
             };
             tokio::join!(writer(), writer());
-            let found = world.assert_readable().await.manifest();
+            let found = shard.assert_readable().await.manifest();
             assert!(found.end >= acked_end.get() && found.start >= acked_start.get(), "seed {seed}");
 
-            let archive = world.uploaded().await;
+            let archive = shard.uploaded().await;
             archive.clean().await.unwrap();
-            world.assert_readable().await;
+            shard.assert_readable().await;
             archive.trim(600).await.unwrap();
             archive.clean().await.unwrap();
             // A writer that has been overtaken may still upload what its successor has already swept.
             let late = |name: &String| number_of(name).unwrap() <= found.swept;
-            let left: Vec<_> = world.objects().await.into_iter().filter(|name| !late(name)).collect();
+            let left: Vec<_> = shard.objects().await.into_iter().filter(|name| !late(name)).collect();
             assert!(left.is_empty(), "seed {seed}: {left:?}");
         });
     }
@@ -151,14 +151,14 @@ fn two_writers_that_are_killed_at_random_lose_nothing_and_leave_nothing_behind()
 #[test]
 fn a_deposed_writer_cannot_commit_a_version_that_was_already_deleted() {
     run(async {
-        let world = World::new(40, |n| n).await;
-        let (deposed, leader) = (world.open().await, world.open().await);
+        let shard = TestShard::new(40, |n| n).await;
+        let (deposed, leader) = (shard.open().await, shard.open().await);
         for until in [30, 60, 90, 120] {
-            leader.append(&world.source(), until).await.unwrap();
+            leader.append(&shard.source(), until).await.unwrap();
         }
-        assert_eq!(versions(&world.bucket, &leader.dir, 0).await, Ok(vec![4, 5]));
-        assert_eq!(deposed.append(&world.source(), 15).await, Err(Error::Overtaken));
-        assert_eq!(leader.manifest(), world.assert_readable().await.manifest());
+        assert_eq!(versions(&shard.bucket, &leader.dir, 0).await, Ok(vec![4, 5]));
+        assert_eq!(deposed.append(&shard.source(), 15).await, Err(Error::Overtaken));
+        assert_eq!(leader.manifest(), shard.assert_readable().await.manifest());
         assert_eq!(deposed.manifest().end, 0, "it does not adopt an unchecked manifest");
     });
 }
@@ -166,10 +166,10 @@ fn a_deposed_writer_cannot_commit_a_version_that_was_already_deleted() {
 #[test]
 fn a_manifest_stays_small_and_retention_drops_whole_objects() {
     run(async {
-        let world = World::new(400, |n| 1_000 * n).await;
-        let archive = world.uploaded().await;
-        assert!(world.objects().await.len() > 100 && archive.manifest().extents.len() <= 9);
-        let object_bytes = world.log.bytes() / 100;
+        let shard = TestShard::new(400, |n| 1_000 * n).await;
+        let archive = shard.uploaded().await;
+        assert!(shard.objects().await.len() > 100 && archive.manifest().extents.len() <= 9);
+        let object_bytes = shard.log.bytes() / 100;
         let by_size = Retention { max_size_bytes: Some(10 * object_bytes), max_age_seconds: None };
         let by_age = Retention { max_size_bytes: None, max_age_seconds: Some(100) };
         assert_eq!(archive.retention_start(Retention::default(), 0, u64::MAX).await, Ok(0));
@@ -177,10 +177,10 @@ fn a_manifest_stays_small_and_retention_drops_whole_objects() {
         assert_eq!(archive.retention_start(by_size, 5 * object_bytes, 0).await, Ok(1_140));
         assert_eq!(archive.retention_start(by_age, 0, 302_000).await, Ok(600));
 
-        let reader = world.open().await;
+        let reader = shard.open().await;
         archive.trim(601).await.unwrap();
         archive.clean().await.unwrap();
-        assert_eq!(world.assert_readable().await.manifest().start, 601);
+        assert_eq!(shard.assert_readable().await.manifest().start, 601);
         assert_eq!(reader.read(0..9, 1, Filter::All).await, Err(Error::TooOld(601)));
     });
 }
@@ -188,47 +188,87 @@ fn a_manifest_stays_small_and_retention_drops_whole_objects() {
 #[test]
 fn a_missing_or_corrupt_object_is_damage_and_a_missing_manifest_an_outage() {
     run(async {
-        let world = World::new(64, |n| n).await;
-        world.uploaded().await;
-        let read = async |from| world.open().await.read(from..192, 1, Filter::All).await;
-        for name in world.objects().await {
+        let shard = TestShard::new(64, |n| n).await;
+        shard.uploaded().await;
+        let read = async |from| shard.open().await.read(from..192, 1, Filter::All).await;
+        for name in shard.objects().await {
             let (path, last) = (Path::from("0/data").join(&*name), number_of(&name).unwrap() - 1);
-            let sound = world.bucket.get(&path).await.unwrap().unwrap();
+            let sound = shard.bucket.get(&path).await.unwrap().unwrap();
             let mut flipped = sound.to_vec();
             flipped[sound.len() / 2] ^= 1;
             for bytes in [Some(flipped.into()), Some(sound.slice(..100)), None] {
-                world.bucket.delete(vec![path.clone()]).await.unwrap();
+                shard.bucket.delete(vec![path.clone()]).await.unwrap();
                 if let Some(bytes) = bytes {
-                    world.bucket.put(&path, bytes, PutMode::Create).await.unwrap();
+                    shard.bucket.put(&path, bytes, PutMode::Create).await.unwrap();
                 }
                 let result = read(last).await;
                 assert!(
                     matches!(&result, Err(Error::Damaged { offsets, why }) if offsets.contains(&last) && why.contains(&name))
                 );
             }
-            world.bucket.put(&path, sound, PutMode::Create).await.unwrap();
+            shard.bucket.put(&path, sound, PutMode::Create).await.unwrap();
         }
-        let archive = world.assert_readable().await;
-        let reader = world.open().await;
-        world.bucket.delete_all(&Path::from("0")).await.unwrap();
+        let archive = shard.assert_readable().await;
+        let reader = shard.open().await;
+        shard.bucket.delete_all(&Path::from("0")).await.unwrap();
         assert!(matches!(reader.read(0..3, 1, Filter::All).await, Err(Error::Unavailable(_))));
         assert!(matches!(archive.trim(3).await, Err(Error::Unavailable(_))));
-        assert!(world.bucket.list(&Path::from("0"), "").await.unwrap().is_empty());
+        assert!(shard.bucket.list(&Path::from("0"), "").await.unwrap().is_empty());
+    });
+}
+
+#[test]
+fn the_objects_before_a_failed_upload_are_committed() {
+    run(async {
+        let shard = TestShard::new(40, |n| n).await;
+        let (archive, source) = (shard.open().await, shard.source());
+        archive.clean().await.unwrap();
+        let lose_third = async {
+            loop {
+                if let Some(name) = shard.objects().await.into_iter().find(|name| number_of(name) == Some(36))
+                {
+                    return shard.bucket.delete(vec![archive.path(&name)]).await.unwrap();
+                }
+            }
+        };
+        let (result, ()) = tokio::join!(archive.append(&source, 120), lose_third);
+        assert!(matches!(result, Err(Error::Unavailable(_))));
+        assert_eq!(shard.assert_readable().await.manifest().end, 24);
+        archive.append(&source, 120).await.unwrap();
+        archive.clean().await.unwrap();
+        let mut listed = BTreeSet::new();
+        archive.collect_names(&archive.manifest().extents, 0, &mut listed).await.unwrap();
+        assert_eq!((shard.objects().await, shard.assert_readable().await.manifest().end), (listed, 120));
+    });
+}
+
+#[test]
+fn an_audit_without_a_listing_notices_another_writer_and_a_lost_manifest() {
+    run(async {
+        let shard = TestShard::new(40, |n| n).await;
+        let (deposed, leader) = (shard.open().await, shard.open().await);
+        assert_eq!(deposed.is_unchanged().await, Ok(true));
+        for until in [30, 60, 90] {
+            leader.append(&shard.source(), until).await.unwrap();
+            assert_eq!((deposed.is_unchanged().await, leader.is_unchanged().await), (Ok(false), Ok(true)));
+        }
+        shard.bucket.delete(vec![manifest_path(&leader.dir, leader.manifest().version)]).await.unwrap();
+        assert_eq!(leader.is_unchanged().await, Ok(false));
     });
 }
 
 #[test]
 fn an_object_that_reads_back_differently_is_not_committed() {
     run(async {
-        let world = World::new(4, |n| n).await;
-        let (archive, source) = (world.open().await, world.source());
+        let shard = TestShard::new(4, |n| n).await;
+        let (archive, source) = (shard.open().await, shard.source());
         let lose_upload = async {
-            while world.objects().await.is_empty() {}
-            world.bucket.delete_all(&Path::from("0/data")).await.unwrap();
+            while shard.objects().await.is_empty() {}
+            shard.bucket.delete_all(&Path::from("0/data")).await.unwrap();
         };
         let (result, ()) = tokio::join!(archive.append(&source, 12), lose_upload);
         assert!(matches!(result, Err(Error::Unavailable(why)) if why.contains("reads back differently")));
-        assert_eq!(world.open().await.manifest().end, 0);
+        assert_eq!(shard.open().await.manifest().end, 0);
     });
 }
 
@@ -236,9 +276,11 @@ fn an_object_that_reads_back_differently_is_not_committed() {
 async fn nothing_is_written_into_an_empty_mount_point() {
     let parent = tempfile::tempdir().unwrap();
     let root = parent.path().join("store");
-    let world =
-        World::over(StoreDefinition { directory: Some(root.clone()), ..StoreDefinition::default() }, None);
-    let (bucket, path) = (&world.bucket, Path::from("object"));
+    let shard = TestShard::over(
+        StoreDefinition { directory: Some(root.clone()), ..StoreDefinition::default() },
+        None,
+    );
+    let (bucket, path) = (&shard.bucket, Path::from("object"));
     bucket.put(&Path::from(crate::tier::identity::ID_FILE), "id".into(), PutMode::Create).await.unwrap();
     bucket.has_id.set(true);
     bucket.put_verified(&path, "records".into()).await.unwrap();
@@ -254,8 +296,8 @@ async fn nothing_is_written_into_an_empty_mount_point() {
 fn searches_by_time_agree_with_a_scan() {
     run(async {
         let time = |n: u64| 1 + n * 37 % 101;
-        let world = World::new(100, time).await;
-        let archive = world.uploaded().await;
+        let shard = TestShard::new(100, time).await;
+        let archive = shard.uploaded().await;
         for (from, at_ms) in
             [0, 100, 200].into_iter().flat_map(|from| (0..104).step_by(3).map(move |at| (from, at)))
         {
@@ -273,10 +315,10 @@ fn searches_by_time_agree_with_a_scan() {
 #[test]
 fn a_shard_that_reused_offsets_does_not_continue_the_archive() {
     run(async {
-        let (world, other) = (World::new(10, |n| n).await, World::new(20, |n| n + 1).await);
-        let archive = world.uploaded().await;
-        assert_eq!(archive.is_continued_by(&world.source(), 0..30).await, Ok(true));
-        assert_eq!(archive.is_continued_by(&world.source(), 0..27).await, Ok(false));
+        let (shard, other) = (TestShard::new(10, |n| n).await, TestShard::new(20, |n| n + 1).await);
+        let archive = shard.uploaded().await;
+        assert_eq!(archive.is_continued_by(&shard.source(), 0..30).await, Ok(true));
+        assert_eq!(archive.is_continued_by(&shard.source(), 0..27).await, Ok(false));
         assert_eq!(archive.is_continued_by(&other.source(), 0..60).await, Ok(false));
 
         archive.append_hole(45, 1).await.unwrap();
@@ -291,17 +333,17 @@ fn a_shard_that_reused_offsets_does_not_continue_the_archive() {
 #[test]
 fn an_archive_that_ends_without_a_record_is_compared_too() {
     run(async {
-        let (mut world, mut other) = (World::new(10, |n| n).await, World::new(10, |n| n + 1).await);
-        let longer = World::new(11, |n| n).await;
-        for log in [&mut world.log, &mut other.log] {
+        let (mut shard, mut other) = (TestShard::new(10, |n| n).await, TestShard::new(10, |n| n + 1).await);
+        let longer = TestShard::new(11, |n| n).await;
+        for log in [&mut shard.log, &mut other.log] {
             log.append_as(BatchKind::GenerationStart, &[Vec::new()], 1, None);
         }
-        let archive = world.uploaded().await;
+        let archive = shard.uploaded().await;
         assert_eq!(archive.manifest().last, None);
-        assert_eq!(archive.is_continued_by(&world.source(), 0..31).await, Ok(true));
+        assert_eq!(archive.is_continued_by(&shard.source(), 0..31).await, Ok(true));
         assert_eq!(archive.is_continued_by(&other.source(), 0..31).await, Ok(false));
         assert_eq!(archive.is_continued_by(&longer.source(), 0..33).await, Ok(false));
-        assert_eq!(longer.uploaded().await.is_continued_by(&world.source(), 0..31).await, Ok(false));
+        assert_eq!(longer.uploaded().await.is_continued_by(&shard.source(), 0..31).await, Ok(false));
     });
 }
 
@@ -310,8 +352,8 @@ fn the_gap_of_a_repaired_log_hides_no_uploaded_record() {
     // With 10 batches, the gap completes an index.
     for batches in [5, 10] {
         run(async {
-            let (world, end) = (World::new(batches, |n| n).await, 3 * batches);
-            let archive = world.uploaded().await;
+            let (shard, end) = (TestShard::new(batches, |n| n).await, 3 * batches);
+            let archive = shard.uploaded().await;
             archive.append(&async |_: Range<u64>| Ok(vec![gap(12..100)]), 100).await.unwrap();
             let manifest = archive.manifest();
             assert_eq!((manifest.holes.len(), manifest.holes.first()), (1, Some(&(end..100))));
@@ -324,34 +366,34 @@ fn the_gap_of_a_repaired_log_hides_no_uploaded_record() {
 #[test]
 fn a_repair_replaces_any_object_index_or_newest_manifest() {
     run(async {
-        let world = World::new(140, |n| n).await;
-        world.open().await.append(&world.source(), 390).await.unwrap();
-        world.uploaded().await;
+        let shard = TestShard::new(140, |n| n).await;
+        shard.open().await.append(&shard.source(), 390).await.unwrap();
+        shard.uploaded().await;
         let (cache, dir) = (|| Rc::new(Cache::new(1 << 20)), Path::from("0"));
-        let open = async || Salvaged::open(&world.bucket, &cache(), dir.clone(), 420).await.unwrap().unwrap();
-        let count = world.objects().await.len();
-        assert!(world.open().await.manifest().extents[0].level > 1);
-        for turn in 0..=count {
-            let path = match turn.checked_sub(1) {
+        let open = async || Salvaged::open(&shard.bucket, &cache(), dir.clone(), 420).await.unwrap().unwrap();
+        let count = shard.objects().await.len();
+        assert!(shard.open().await.manifest().extents[0].level > 1);
+        for case in 0..=count {
+            let path = match case.checked_sub(1) {
                 Some(_) => {
-                    let names = world.objects().await;
-                    Path::from("0/data").join(&**names.iter().nth(turn % names.len()).unwrap())
+                    let names = shard.objects().await;
+                    Path::from("0/data").join(&**names.iter().nth(case % names.len()).unwrap())
                 }
-                None => manifest_path(&dir, world.open().await.manifest().version),
+                None => manifest_path(&dir, shard.open().await.manifest().version),
             };
-            world.bucket.put(&path, "bad".into(), PutMode::Overwrite).await.unwrap();
+            shard.bucket.put(&path, "bad".into(), PutMode::Overwrite).await.unwrap();
             let found = open().await.verify(0..420).await.unwrap();
             let [damage] = &found.damage[..] else { panic!("{found:?}") };
             assert!(found.next == 420 && !damage.repaired && damage.problem.contains(path.as_ref()));
 
             let expired = async |_| Err(Error::TooOld(420));
             let hopeless = open().await.repair(0..420, &expired).await.unwrap();
-            assert_eq!(hopeless.damage[0].repaired, turn == 0, "a manifest needs no records");
-            let repaired = open().await.repair(0..420, &world.source()).await.unwrap();
+            assert_eq!(hopeless.damage[0].repaired, case == 0, "a manifest needs no records");
+            let repaired = open().await.repair(0..420, &shard.source()).await.unwrap();
             assert!(repaired.next == 420 && repaired.damage.iter().all(|damage| damage.repaired));
-            world.open().await.clean().await.unwrap();
-            world.assert_readable().await;
-            assert!(turn == 0 || world.bucket.get(&path).await.unwrap().is_none());
+            shard.open().await.clean().await.unwrap();
+            shard.assert_readable().await;
+            assert!(case == 0 || shard.bucket.get(&path).await.unwrap().is_none());
         }
     });
 }
@@ -371,28 +413,28 @@ async fn version_of(archive: &Archive, key: &[u8]) -> Option<Offset> {
 #[test]
 fn commit_state_comes_from_its_snapshot_or_else_from_a_replay() {
     run(async {
-        let mut world = World::new(8, |n| n).await;
-        let first = commit(&mut world.log, b"first");
-        assert_eq!(version_of(&*world.uploaded().await, b"first").await, Some(first));
-        let second = commit(&mut world.log, b"second");
-        assert_eq!(version_of(&*world.uploaded().await, b"second").await, Some(second));
+        let mut shard = TestShard::new(8, |n| n).await;
+        let first = commit(&mut shard.log, b"first");
+        assert_eq!(version_of(&*shard.uploaded().await, b"first").await, Some(first));
+        let second = commit(&mut shard.log, b"second");
+        assert_eq!(version_of(&*shard.uploaded().await, b"second").await, Some(second));
 
-        let before = world.bucket.read_bytes.get();
-        assert_eq!(version_of(&*world.open().await, b"first").await, Some(first));
+        let before = shard.bucket.read_bytes.get();
+        assert_eq!(version_of(&*shard.open().await, b"first").await, Some(first));
         assert!(
-            world.bucket.read_bytes.get() - before < 2_000,
+            shard.bucket.read_bytes.get() - before < 2_000,
             "only the manifest and the snapshot are read"
         );
 
-        let [name] = &world.bucket.list(&Path::from("0/state"), "").await.unwrap()[..] else {
+        let [name] = &shard.bucket.list(&Path::from("0/state"), "").await.unwrap()[..] else {
             panic!("one snapshot")
         };
-        world
+        shard
             .bucket
             .put(&Path::from("0/state").join(&**name), "bad".into(), PutMode::Overwrite)
             .await
             .unwrap();
-        let archive = world.open().await;
+        let archive = shard.open().await;
         assert_eq!(version_of(&archive, b"first").await, Some(first));
         archive.trim(second.0).await.unwrap();
         assert_eq!(version_of(&archive, b"first").await, None);
@@ -403,29 +445,29 @@ fn commit_state_comes_from_its_snapshot_or_else_from_a_replay() {
 #[test]
 fn the_golden_archive_is_read_whole() {
     let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden/archive");
-    let mut world = World::over(StoreDefinition::in_directory(root), None);
+    let mut shard = TestShard::over(StoreDefinition::in_directory(root), None);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
     LocalSet::new().block_on(&runtime, async {
-        let key = commit(&mut world.log, b"felix");
+        let key = commit(&mut shard.log, b"felix");
         (1..6)
-            .for_each(|n| _ = world.log.append(&[format!("record {n}").into_bytes()], 1_700_000_000_000 + n));
+            .for_each(|n| _ = shard.log.append(&[format!("record {n}").into_bytes()], 1_700_000_000_000 + n));
         if std::env::var_os("FELIX_WRITE_GOLDEN").is_some() {
-            Archive::create(&world.bucket, &Path::from("0"), "c1-7").await.unwrap();
-            let archive = world.open().await;
+            Archive::create(&shard.bucket, &Path::from("0"), "c1-7").await.unwrap();
+            let archive = shard.open().await;
             for until in 1..=6 {
                 let source =
-                    async |offsets: Range<u64>| Ok(world.log.page(Offset(offsets.start), 1).unwrap().0);
+                    async |offsets: Range<u64>| Ok(shard.log.page(Offset(offsets.start), 1).unwrap().0);
                 archive.append(&source, until).await.unwrap();
             }
             archive.save_state().await.unwrap();
         }
-        let archive = world.assert_readable().await;
+        let archive = shard.assert_readable().await;
         assert_eq!((archive.manifest().end, archive.manifest().extents[0].level), (6, 1));
-        assert_eq!(archive.is_continued_by(&world.source(), 0..6).await, Ok(true));
-        assert_eq!((version_of(&archive, b"felix").await, world.bucket.errors.get()), (Some(key), 0));
-        let stored = world.bucket.get(&manifest_path(&archive.dir, 6)).await.unwrap();
+        assert_eq!(archive.is_continued_by(&shard.source(), 0..6).await, Ok(true));
+        assert_eq!((version_of(&archive, b"felix").await, shard.bucket.errors.get()), (Some(key), 0));
+        let stored = shard.bucket.get(&manifest_path(&archive.dir, 6)).await.unwrap();
         assert_eq!(stored, Some(to_document(&*archive.manifest())));
-        let stored = world.bucket.get(&Path::from("backup.json")).await.unwrap().unwrap();
+        let stored = shard.bucket.get(&Path::from("backup.json")).await.unwrap().unwrap();
         assert_eq!(to_document(&from_document::<Backup>(&stored).unwrap()), stored);
     });
 }
@@ -433,11 +475,11 @@ fn the_golden_archive_is_read_whole() {
 #[test]
 fn many_readers_download_each_object_once() {
     run(async {
-        let world = World::new(1_600, |n| n).await;
-        world.uploaded().await;
+        let shard = TestShard::new(1_600, |n| n).await;
+        shard.uploaded().await;
         let cache = Rc::new(Cache::new(64 * OBJECT_BYTES as u64));
-        let archive = Archive::open(&world.bucket, &cache, Path::from("0")).await.unwrap().unwrap();
-        let before = world.bucket.read_bytes.get();
+        let archive = Archive::open(&shard.bucket, &cache, Path::from("0")).await.unwrap().unwrap();
+        let before = shard.bucket.read_bytes.get();
         for step in 0..100 {
             for from in (0..16).map(|reader| 300 * reader + 3 * step) {
                 let page = archive.read(from..(from / 300 + 1) * 300, SEQUENTIAL_BYTES, Filter::All).await;
@@ -445,7 +487,7 @@ fn many_readers_download_each_object_once() {
             }
             assert!(cache.bytes() <= 64 * OBJECT_BYTES as u64);
         }
-        let ratio = (world.bucket.read_bytes.get() - before) as f64 / world.log.bytes() as f64;
+        let ratio = (shard.bucket.read_bytes.get() - before) as f64 / shard.log.bytes() as f64;
         assert!(ratio < 1.3, "{ratio}");
     });
 }

@@ -7,9 +7,9 @@ use felix_wire::control::{
     BACKUP_FORMAT, Backup, Consistency, Delivery, OFFLOAD_BACKUP_PREFIX, Retention, Stream, StreamKey,
     StreamKind,
 };
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 
-use super::{READS_AT_ONCE, archives, cluster_of, extent_of, maker};
+use super::{READS_AT_ONCE, archive, cluster_of, extent_of, maker};
 use crate::tier::archive::Archive;
 use crate::tier::bucket::Bucket;
 use crate::tier::error::{Error, Result};
@@ -20,14 +20,18 @@ pub async fn list(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey) -> Result<V
     let histories = bucket.directories(&layout::histories(key)?).await?;
     let mut names = bucket.directories(&layout::backups(key)?).await?;
     names.extend(histories.iter().map(|id| format!("{OFFLOAD_BACKUP_PREFIX}{id}")));
-    let own = tier.routes.borrow().cluster.id.clone();
+    let cluster_id = tier.routes.borrow().cluster.id.clone();
     let entry = async |name: String| {
         let found = match name.strip_prefix(OFFLOAD_BACKUP_PREFIX) {
             Some(id) => history(tier, bucket, key, id).await,
             None => backup(tier, bucket, key, &name).await,
         };
         let found = found.unwrap_or_else(|error| Some(unreadable(key, error)))?;
-        Some(Backup { name, foreign: found.cluster.as_deref().is_some_and(|maker| *maker != *own), ..found })
+        Some(Backup {
+            name,
+            foreign: found.cluster.as_deref().is_some_and(|maker| *maker != *cluster_id),
+            ..found
+        })
     };
     let found: Vec<Option<Backup>> = stream::iter(names).map(&entry).buffered(READS_AT_ONCE).collect().await;
     Ok(found.into_iter().flatten().collect())
@@ -53,7 +57,9 @@ async fn history(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey, id: &str) ->
     let Some(stream) = bucket.get_document::<Stream>(&dir.clone().join(layout::STREAM_FILE)).await? else {
         return Ok(None);
     };
-    let archives = archives(tier, bucket, &dir, stream.shards).await?;
+    let open = async |shard| archive(tier, bucket, &dir, shard).await;
+    let archives: Vec<_> =
+        stream::iter(0..stream.shards).map(&open).buffered(READS_AT_ONCE).try_collect().await?;
     let newest = |archive: &Rc<Archive>| Extent::over(&archive.manifest().extents).newest_ms;
     Ok(Some(Backup {
         created_at_millis: archives.iter().map(newest).max().unwrap_or(0),

@@ -248,7 +248,7 @@ fn publishes_of_a_deleted_stream_are_refused_and_those_on_their_way_too() {
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 10);
     assert_eq!(node.cores[0].credit_used(CoreId(1)), 0);
     node.sweep();
-    assert_eq!(node.cores[0].lane_count(), 0);
+    assert_eq!(node.cores[0].publish_queue_count(), 0);
 }
 
 #[test]
@@ -312,5 +312,5 @@ fn expired_publishes_count_for_their_tenant_and_an_idle_core_reports_them() {
     assert_eq!(node.tenant_count(0, TenantCount::Expired), 20 - written);
     assert_eq!(node.tenant_count(0, TenantCount::Refused), 20 - written);
     assert_eq!(last_report.unwrap().rows.as_ref(), node.cores[0].tenants().rows());
-    assert!(!node.cores[0].tenants().is_untold());
+    assert!(!node.cores[0].tenants().has_unreported());
 }

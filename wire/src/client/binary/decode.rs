@@ -45,13 +45,15 @@ pub(super) fn message<'a>(head: &fb::Head<'a>, tail: Bytes) -> Decoded<'a> {
         | Body::GroupExtend
         | Body::GroupInquiry
         | Body::GroupSeek => group_request(head),
-        Body::CacheValue | Body::Done | Body::CacheCondition | Body::CounterValue => cache_answer(head, tail),
+        Body::CacheValue | Body::Done | Body::CacheCondition | Body::CounterValue => {
+            cache_response(head, tail)
+        }
         Body::GroupRecords => records(head, &tail),
         Body::GroupExtended
         | Body::GroupDeadLetters
         | Body::GroupPosition
         | Body::GroupInfo
-        | Body::GroupDeleted => group_answer(head),
+        | Body::GroupDeleted => group_response(head),
         Body::NumberRefused => number_refused(head),
         Body::NotLeader | Body::Error => refusal(head),
         _ => Err(UNKNOWN_BODY),
@@ -139,7 +141,7 @@ fn group_request<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
     Ok(Message::GroupSeek(grouped!(m => GroupSeek { start, if_new, request_id })))
 }
 
-fn cache_answer<'a>(head: &fb::Head<'a>, value: Bytes) -> Decoded<'a> {
+fn cache_response<'a>(head: &fb::Head<'a>, value: Bytes) -> Decoded<'a> {
     let request_id = RequestId(head.request_id());
     if let Some(m) = head.body_as_cache_value() {
         if !m.found() && !value.is_empty() {
@@ -196,7 +198,7 @@ fn records<'a>(head: &fb::Head<'a>, tail: &Bytes) -> Decoded<'a> {
     }))
 }
 
-fn group_answer<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
+fn group_response<'a>(head: &fb::Head<'a>) -> Decoded<'a> {
     let request_id = RequestId(head.request_id());
     if let Some(m) = head.body_as_group_extended() {
         return Ok(Message::GroupExtended(GroupExtended { visible_ms: m.visible_ms(), request_id }));

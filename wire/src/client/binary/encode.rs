@@ -29,7 +29,9 @@ pub(super) fn head<'m>(message: &'m Message<'_>, b: &mut Fbb<'_>) -> Option<Tail
         Message::PublishRefused(refused) => number_refused(refused, b),
         Message::NotLeader(leader) => not_leader(leader, b),
         Message::Error(error) => refusal(error, b)?,
-        other => cache_request(other, b).or_else(|| group_request(other, b)).or_else(|| answer(other, b))?,
+        other => {
+            cache_request(other, b).or_else(|| group_request(other, b)).or_else(|| response(other, b))?
+        }
     };
     finish(body, b);
     Some(match message {
@@ -207,7 +209,7 @@ fn inquiry(b: &mut Fbb<'_>, m: &GroupRequest<'_>, what: fb::Inquiry) -> Body {
     body!(b, m.request_id, GroupInquiry, GroupInquiryArgs { group, what })
 }
 
-fn answer(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
+fn response(message: &Message<'_>, b: &mut Fbb<'_>) -> Option<Body> {
     Some(match message {
         Message::CacheValue(m) => {
             let (found, version) = (m.value.is_some(), m.version);

@@ -24,8 +24,11 @@ pub fn request(data: &[u8]) {
 
 fn batches(request: felix_wire::kafka::messages::ProduceRequest) -> impl Iterator<Item = String> {
     request.topic_data.into_iter().flat_map(move |topic| {
-        topic.partition_data.into_iter().map(move |own| {
-            format!("{:?}", (request.acks, &topic.name, own.index, own.records.unwrap_or_default()))
+        topic.partition_data.into_iter().map(move |partition| {
+            format!(
+                "{:?}",
+                (request.acks, &topic.name, partition.index, partition.records.unwrap_or_default())
+            )
         })
     })
 }

@@ -111,11 +111,12 @@ impl BackupArgs {
                 .report(BackupRunStep::Unschedule)
                 .map(|_| remark("no backup is expected any more"));
         }
-        let Some(every) = self.every else { return self.take_turn(context, &repository()?) };
+        let Some(every) = self.every else { return self.run_when_due(context, &repository()?) };
         // A mistyped store or a missing permission ends the command; later failures do not.
         repository()?.list_clusters().map_err(too_old)?;
         loop {
-            if let Err(failure) = repository().and_then(|own| self.take_turn(context, &own)) {
+            if let Err(failure) = repository().and_then(|repository| self.run_when_due(context, &repository))
+            {
                 remark(&format!("felix: {failure}"));
                 std::thread::sleep(every.min(PAUSE_MAX));
             }
@@ -123,7 +124,7 @@ impl BackupArgs {
     }
 
     /// Waits until a backup is due and no other is in progress, and makes it.
-    fn take_turn(&self, context: &Context, repository: &Repository<'_>) -> Outcome {
+    fn run_when_due(&self, context: &Context, repository: &Repository<'_>) -> Outcome {
         let begin = BackupRunStep::Begin { every_seconds: self.every.map(|every| every.as_secs()) };
         for attempt in 0_u64.. {
             match repository.report(begin.clone()).map_err(too_old)? {
@@ -189,10 +190,10 @@ fn while_renewing<T>(repository: &Repository<'_>, work: impl FnOnce() -> T) -> T
 impl ListArgs {
     pub fn run(self, format: Format, api: &Api) -> Outcome {
         let store = choose_store(api, self.store.as_ref(), self.patience)?;
-        let own = Repository::own(api, &store, RandomId(0), self.patience)?;
+        let own_repository = Repository::own(api, &store, RandomId(0), self.patience)?;
         let mut snapshots = Vec::new();
-        for cluster in own.list_clusters().map_err(too_old)? {
-            let repository = own.of_cluster(&cluster);
+        for cluster in own_repository.list_clusters().map_err(too_old)? {
+            let repository = own_repository.of_cluster(&cluster);
             for name in repository.list_snapshots()? {
                 match repository.snapshot(&name) {
                     Ok(snapshot) => snapshots.push(snapshot),
@@ -218,7 +219,7 @@ impl ListArgs {
                 format!(
                     "{}({})",
                     snapshot.cluster,
-                    if snapshot.cluster == own.cluster { "this" } else { "other" }
+                    if snapshot.cluster == own_repository.cluster { "this" } else { "other" }
                 ),
             ]
         })

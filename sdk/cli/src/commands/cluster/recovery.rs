@@ -57,7 +57,7 @@ impl RecoveryArgs {
         let Some(Step::Confirm { settings, yes, .. }) = self.step.filter(|_| view.recovery.is_some()) else {
             return show(format, &view);
         };
-        if view.recovery.as_ref().is_some_and(|own| own.cause != RecoveryCause::Drill) {
+        if view.recovery.as_ref().is_some_and(|recovery| recovery.cause != RecoveryCause::Drill) {
             if format == Format::Table {
                 review(&view)?;
             }

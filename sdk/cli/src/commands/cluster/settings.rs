@@ -18,7 +18,7 @@ const KEYS: &str = "\
 Settings:
   backup_dir=PATH                    Shared directory for backups; it tiers no stream
   offload_dir=PATH                   Shared directory that keeps the history of every durable stream
-  offload_stores=FILE                Named stores, such as S3 buckets; the file is read once, here
+  offload_stores=FILE                Named stores, such as cloud buckets; the file is read once, here
   oidc_allow_private_addresses=BOOL  Allow identity providers at private addresses
   oidc_allowed_algorithms=LIST       Signature algorithms accepted from identity providers
   oidc_ca=FILE                       Another CA to trust for identity providers; the file is read once, here

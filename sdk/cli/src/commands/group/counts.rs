@@ -29,7 +29,7 @@ impl Ready {
     }
 }
 
-/// `None` unless every shard reports the figure.
-pub fn sum(statuses: &[GroupStatus], figure: fn(&GroupStatus) -> Option<u64>) -> Option<u64> {
-    statuses.iter().map(figure).sum::<Option<u64>>().filter(|_| !statuses.is_empty())
+/// `None` unless every shard reports the metric.
+pub fn sum(statuses: &[GroupStatus], metric: fn(&GroupStatus) -> Option<u64>) -> Option<u64> {
+    statuses.iter().map(metric).sum::<Option<u64>>().filter(|_| !statuses.is_empty())
 }

@@ -65,15 +65,18 @@ pub fn run(context: &Context, stream: Option<String>) -> Outcome {
         None => {
             let path = ["v1", "tenants", settings.tenant()?, "namespaces", settings.namespace(), "streams"];
             let streams = Api::of(settings)?.list::<Stream>(&path, "")?.into_iter();
-            streams.filter(|own| own.durable && !own.is_restoring()).map(|own| own.stream).collect()
+            streams
+                .filter(|listed| listed.durable && !listed.is_restoring())
+                .map(|listed| listed.stream)
+                .collect()
         }
     };
     let rows = with_client(settings, async |client| {
         let mut rows = Vec::new();
         for name in streams {
-            let own = Named::stream(&name, settings).run_request(client, all(client, &name)).await?;
+            let groups = Named::stream(&name, settings).run_request(client, all(client, &name)).await?;
             rows.extend(
-                own.into_iter().map(|row| Row { stream: stream.is_none().then(|| name.clone()), ..row }),
+                groups.into_iter().map(|row| Row { stream: stream.is_none().then(|| name.clone()), ..row }),
             );
         }
         Ok(rows)

@@ -155,33 +155,33 @@ impl Backlog {
             remark(&show(settings));
         }
         let mut keys = Vec::new();
-        for (shard, own) in shards.iter().enumerate() {
+        for (shard, backlog) in shards.iter().enumerate() {
             let warnings = [
                 (
-                    own.settings != settings,
+                    backlog.settings != settings,
                     "the settings differ from those of shard 0; run `felix group set` again",
                 ),
                 (
-                    own.stalled,
+                    backlog.stalled,
                     "the group tracks as many delayed and blocked records as it can, so newer records wait",
                 ),
-                (own.lacks_keys, "the group is ordered, but its records have no stored keys"),
+                (backlog.lacks_keys, "the group is ordered, but its records have no stored keys"),
             ];
             for (_, warning) in warnings.iter().filter(|(applies, _)| *applies) {
                 remark(&format!("warning: shard {shard}: {warning}"));
             }
-            if let Some(older) = own.awaited_shard {
+            if let Some(older) = backlog.awaited_shard {
                 remark(&format!(
                     "warning: shard {shard} delivers nothing until it has read the keys of the unsettled records on shard \
                      {older}, which is unavailable or still being read"
                 ));
             }
-            if let Some(Earlier { shard: older, offset }) = own.blocked_by {
+            if let Some(Earlier { shard: older, offset }) = backlog.blocked_by {
                 remark(&format!(
                     "shard {shard}: a record waits for {older}/{offset}, which has the same key"
                 ));
             }
-            keys.extend(own.blocking_keys.iter().map(|key| (shard, key)));
+            keys.extend(backlog.blocking_keys.iter().map(|key| (shard, key)));
         }
         keys.sort_by_key(|(_, key)| std::cmp::Reverse(key.blocked));
         for (shard, BlockingKey { key, offset, blocked, .. }) in keys.into_iter().take(5) {

@@ -12,8 +12,8 @@ use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{print_line, show_bytes};
 use felix_sdk_tools::{date, positions};
 use felix_wire::control::{
-    Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, NameKind, OFFLOAD_BACKUP_PREFIX,
-    StoreFailure, StoreFailureKind, Stream, SystemInfo, check_name,
+    Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, DELETION_UNFINISHED, NameKind,
+    OFFLOAD_BACKUP_PREFIX, StoreFailure, StoreFailureKind, Stream, SystemInfo, check_name,
 };
 use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -101,6 +101,7 @@ impl Patience {
         loop {
             let began = Instant::now();
             match step() {
+                Err(failure) if failure.message.starts_with(DELETION_UNFINISHED) => failing_since = None,
                 Err(failure) if matches!(failure.kind, Kind::Unreachable | Kind::OutcomeUnknown) => {
                     let is_first = failing_since.is_none();
                     if failing_since.get_or_insert(began).elapsed() >= self.retry_for {
@@ -376,20 +377,22 @@ impl Writer<'_> {
     ) -> Outcome<Backup> {
         bar.reset();
         bar.set_length(u64::from(source.shards) * STEPS_PER_SHARD);
-        let (backups, shards) = (self.backups, self.copy_all(source.shards, bar)?);
-        let request = BackupRequest { shards, groups: captured.groups, kafka_groups: captured.kafka_groups };
+        let (backups, copied) = (self.backups, self.copy_all(source.shards, bar)?);
+        let (shards, versions) = copied.into_iter().map(|progress| (progress.held, progress.version)).unzip();
+        let request =
+            BackupRequest { shards, versions, groups: captured.groups, kafka_groups: captured.kafka_groups };
         self.patience
             .retry(bar, || backups.api.put_with(&backups.path_of(&[self.name]), &backups.query(), &request))
     }
 
-    fn copy_all(&self, shards: u32, bar: &ProgressBar) -> Outcome<Vec<BackupShard>> {
+    fn copy_all(&self, shards: u32, bar: &ProgressBar) -> Outcome<Vec<CopyProgress>> {
         let (next, bytes, failure) = (AtomicU32::new(0), AtomicU64::new(0), OnceLock::new());
         let held = vec![OnceLock::new(); shards as usize];
         let copy = |shard: u32| {
             let (mut last, mut shown_steps, mut shown_bytes) = (None, 0, 0);
             while failure.get().is_none() {
                 let progress = self.patience.retry(bar, || self.step(shard, last))?;
-                let CopyProgress { held: BackupShard { start, end, bytes: size }, until } = progress;
+                let CopyProgress { held: BackupShard { start, end, bytes: size }, until, .. } = progress;
                 let done = u128::from(end.min(until).saturating_sub(start)) * u128::from(STEPS_PER_SHARD);
                 let steps = done.checked_div(until.saturating_sub(start).into());
                 let steps = steps.and_then(|steps| u64::try_from(steps).ok()).unwrap_or(STEPS_PER_SHARD);
@@ -397,7 +400,7 @@ impl Writer<'_> {
                 let added = size.saturating_sub(std::mem::replace(&mut shown_bytes, size));
                 bar.set_message(show_bytes(bytes.fetch_add(added, Relaxed) + added));
                 if end >= until {
-                    _ = held[shard as usize].set(progress.held);
+                    _ = held[shard as usize].set(progress);
                     break;
                 }
                 last = Some(progress);
@@ -425,7 +428,7 @@ impl Writer<'_> {
         let (backups, shard) = (self.backups, shard.to_string());
         let path = backups.path_of(&[self.name, "shards", &shard]);
         let progress: CopyProgress = backups.api.write(&Method::POST, &path, &(backups.query() + &until))?;
-        if last == Some(progress) {
+        if last.is_some_and(|last| (last.held, last.until) == (progress.held, progress.until)) {
             let message = format!("the copy is not advancing past offset {}", progress.held.end);
             return Err(Failure::new(Kind::Unreachable, message));
         }

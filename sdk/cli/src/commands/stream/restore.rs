@@ -111,13 +111,14 @@ pub fn newer_history<'a>(
     backup: &Backup,
     listed: impl IntoIterator<Item = Origin<'a>>,
 ) -> Option<Origin<'a>> {
-    let continues = |Origin { backup: own, .. }: &Origin<'_>| {
-        own.name.starts_with(OFFLOAD_BACKUP_PREFIX)
-            && (own.stream.incarnation, &own.cluster) == (backup.stream.incarnation, &backup.cluster)
-            && own.shards.len() >= backup.shards.len()
-            && offsets_beyond(backup, own) > 0
+    let continues = |Origin { backup: candidate, .. }: &Origin<'_>| {
+        candidate.name.starts_with(OFFLOAD_BACKUP_PREFIX)
+            && (candidate.stream.incarnation, &candidate.cluster)
+                == (backup.stream.incarnation, &backup.cluster)
+            && candidate.shards.len() >= backup.shards.len()
+            && offsets_beyond(backup, candidate) > 0
     };
-    listed.into_iter().filter(continues).max_by_key(|own| offsets_beyond(backup, own.backup))
+    listed.into_iter().filter(continues).max_by_key(|origin| offsets_beyond(backup, origin.backup))
 }
 
 fn offsets_beyond(backup: &Backup, history: &Backup) -> u64 {
@@ -270,7 +271,7 @@ impl RestoreArgs {
         })?;
         let mut report = self.finish(settings, origin, &view, &path)?;
         for (shard, (old, new)) in
-            ends(origin.backup).zip(history.iter().flat_map(|own| &own.backup.shards)).enumerate()
+            ends(origin.backup).zip(history.iter().flat_map(|later| &later.backup.shards)).enumerate()
         {
             report.newer_offsets += new.end.saturating_sub(old);
             if old < new.start {
@@ -337,7 +338,8 @@ impl RestoreArgs {
         if !self.options.accept_gaps {
             return Ok(Vec::new());
         }
-        let scan = |own: Origin<'_>| verify::scan(own.backups, own.backup, false, self.options.patience);
+        let scan =
+            |origin: Origin<'_>| verify::scan(origin.backups, origin.backup, false, self.options.patience);
         let mut gaps = verify::gaps(&scan(origin)?);
         for gap in verify::gaps(&history.map_or(Ok(Vec::new()), scan)?) {
             let start = gap.start.max(ends(origin.backup).nth(gap.shard as usize).unwrap_or(0));
@@ -369,18 +371,20 @@ impl RestoreArgs {
 
     fn choose(&self, mut listed: Vec<Backup>, wanted: Option<&str>, store: &str) -> Outcome<Backup> {
         // A damaged history must not keep the only backup from being the default.
-        listed.retain(|own| {
-            own.problem.is_none() || wanted.is_some() || !own.name.starts_with(OFFLOAD_BACKUP_PREFIX)
+        listed.retain(|backup| {
+            backup.problem.is_none() || wanted.is_some() || !backup.name.starts_with(OFFLOAD_BACKUP_PREFIX)
         });
         let names = Vec::from_iter(listed.iter().map(|backup| backup.name.as_str())).join(", ");
         let (has, stream) = (format!("the store `{store}` has"), &self.stream);
         let named = listed.iter().position(|backup| backup.name == wanted.unwrap_or(DEFAULT_NAME));
         let of_cluster =
-            listed.iter().rposition(|own| wanted.is_none() && own.name.starts_with(CLUSTER_PREFIX));
+            listed.iter().rposition(|backup| wanted.is_none() && backup.name.starts_with(CLUSTER_PREFIX));
         if let Some(at) = named.or(of_cluster).or((wanted.is_none() && listed.len() == 1).then_some(0)) {
             let is_restored =
-                |own: &Backup| own.stream.tier.as_ref().is_some_and(|tier| tier.restore.is_some());
-            let has_own = listed.iter().any(|own| own.cluster.is_some() && !own.foreign && !is_restored(own));
+                |backup: &Backup| backup.stream.tier.as_ref().is_some_and(|tier| tier.restore.is_some());
+            let has_own = listed
+                .iter()
+                .any(|backup| backup.cluster.is_some() && !backup.foreign && !is_restored(backup));
             return match readable(listed.swap_remove(at))? {
                 backup if backup.foreign && has_own && wanted.is_none() => Err(Failure::usage(format!(
                     "another cluster made `{}`, and this cluster has its own `{stream}`; choose with --name: {names}",
@@ -416,11 +420,11 @@ impl RestoreArgs {
             namespace: from.to_owned(),
             stream: self.stream.clone(),
             backup: backup.name.clone(),
-            ends: ends(backup).zip(&newest.shards).map(|(own, newest)| own.max(newest.end)).collect(),
+            ends: ends(backup).zip(&newest.shards).map(|(end, newest)| end.max(newest.end)).collect(),
             gaps: self.gaps(origin, history)?,
-            history: history.map(|own| RestoreHistory {
-                store: own.backups.store.clone(),
-                name: own.backup.name.clone(),
+            history: history.map(|origin| RestoreHistory {
+                store: origin.backups.store.clone(),
+                name: origin.backup.name.clone(),
                 from: ends(backup).take(newest.shards.len()).collect(),
             }),
         };

@@ -17,7 +17,7 @@ use super::stats::COUNTED_BYTES_MAX;
 use crate::commands::Context;
 use crate::commands::loss::{self, confirm_loss};
 
-/// The change does not need brokers, so it does not wait long for their figures.
+/// The change does not need brokers, so it does not wait long for their metrics.
 const MEASURE_WAIT: Duration = Duration::from_secs(2);
 
 /// What lies beyond the new limits.
@@ -106,11 +106,11 @@ async fn measure(log: &Log, shards: u32, limits: Retention) -> Outcome<Excess> {
         }
         Ok::<_, Failure>(excess)
     });
-    all.await.into_iter().try_fold(Excess::default(), |sum, own| {
-        own.map(|own| Excess {
-            records: sum.records + own.records,
-            bytes: sum.bytes + own.bytes,
-            records_by_size: sum.records_by_size + own.records_by_size,
+    all.await.into_iter().try_fold(Excess::default(), |sum, of_shard| {
+        of_shard.map(|excess| Excess {
+            records: sum.records + excess.records,
+            bytes: sum.bytes + excess.bytes,
+            records_by_size: sum.records_by_size + excess.records_by_size,
         })
     })
 }
@@ -119,16 +119,24 @@ fn summary(stream: &str, limits: Retention, excess: Option<Excess>) -> String {
     let now = |show: fn(Excess) -> String| {
         excess.map_or_else(
             || "no broker reported how much that is".to_owned(),
-            |own| format!("up to {} now", show(own)),
+            |excess| format!("up to {} now", show(excess)),
         )
     };
     let age = limits.max_age_seconds.map(|age| {
-        format!("older than {} ({})", show_seconds(age), now(|own| format!("{} record(s)", own.records)))
+        format!(
+            "older than {} ({})",
+            show_seconds(age),
+            now(|excess| format!("{} record(s)", excess.records))
+        )
     });
     let size = limits.max_size_bytes.map(|size| {
         let records =
             excess.map(|excess| format!(", about {} record(s)", excess.records_by_size)).unwrap_or_default();
-        format!("beyond a shard size of {} ({}{records})", show_bytes(size), now(|own| show_bytes(own.bytes)))
+        format!(
+            "beyond a shard size of {} ({}{records})",
+            show_bytes(size),
+            now(|excess| show_bytes(excess.bytes))
+        )
     });
     let rules: Vec<String> = age.into_iter().chain(size).collect();
     format!("permanently remove the records of `{stream}` that are {}", rules.join(" or "))

@@ -1,5 +1,5 @@
 //! `felix stream stats`: offsets and sizes from the shards' leaders.
-//! Invariants: a shard that does not respond has no figures, and neither has the total.
+//! Invariants: a shard that does not respond has no metrics, and neither has the total.
 
 use std::time::Duration;
 
@@ -50,13 +50,13 @@ struct Size {
 struct Row {
     shard: u32,
     #[serde(flatten)]
-    figures: Option<Figures>,
+    metrics: Option<Metrics>,
     #[serde(skip_serializing_if = "Option::is_none")]
     unreachable: Option<String>,
 }
 
 #[derive(Clone, Copy, Serialize)]
-struct Figures {
+struct Metrics {
     start: u64,
     tail: u64,
     #[serde(flatten)]
@@ -68,16 +68,17 @@ impl StatsArgs {
     /// `Unreachable`, after the output, if a shard did not respond.
     pub fn run(self, context: &Context) -> Outcome {
         let rows = with_log(context, &self.stream, async |log| self.collect(log).await)?;
-        let sizes: Option<Vec<Size>> = rows.iter().map(|row| Some(row.figures?.size)).collect();
+        let sizes: Option<Vec<Size>> = rows.iter().map(|row| Some(row.metrics?.size)).collect();
         let total = sizes.and_then(|sizes| sizes.into_iter().reduce(Size::plus));
         if context.format == Format::Json {
             context.format.one(&json!({ "stream": self.stream, "shards": rows, "total": total }))?;
         } else {
             let mut headers = vec!["SHARD", "START", "TAIL", "RECORDS", "SIZE", "ON DISK"];
-            if rows.iter().filter_map(|row| row.figures).any(|figures| figures.size.is_tiered()) {
+            if rows.iter().filter_map(|row| row.metrics).any(|metrics| metrics.size.is_tiered()) {
                 headers.extend(["REMOTE", "UPLOAD LAG"]);
             }
-            let is_compressed = rows.iter().filter_map(|row| row.figures).any(|own| own.size.is_compressed());
+            let is_compressed =
+                rows.iter().filter_map(|row| row.metrics).any(|metrics| metrics.size.is_compressed());
             headers.extend(is_compressed.then_some("UNCOMPRESSED"));
             let mut lines: Vec<_> = rows.iter().map(|row| row.cells(is_compressed)).collect();
             let sums = total.map_or_else(|| vec!["unknown".to_owned()], |total| total.cells(is_compressed));
@@ -116,15 +117,15 @@ impl StatsArgs {
             self.count || all.iter().flatten().map(size).fold(0, u64::saturating_add) <= COUNTED_BYTES_MAX;
         let rows = each_shard(shards, async |shard| match &all[shard as usize] {
             Ok(stats) => {
-                Row { shard, figures: Some(figures(log, shard, *stats, count).await), unreachable: None }
+                Row { shard, metrics: Some(metrics(log, shard, *stats, count).await), unreachable: None }
             }
-            Err(why) => Row { shard, figures: None, unreachable: Some(why.clone()) },
+            Err(why) => Row { shard, metrics: None, unreachable: Some(why.clone()) },
         });
         Ok(rows.await)
     }
 }
 
-async fn figures(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Figures {
+async fn metrics(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Metrics {
     let ShardStats { start, tail, records, bytes, disk_bytes, remote_bytes, upload_lag_bytes, .. } = stats;
     let counted = match disk_bytes {
         Some(_) if records > 0 && !count => None,
@@ -143,7 +144,7 @@ async fn figures(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Figur
         remote_bytes,
         upload_lag_bytes,
     };
-    Figures { start: start.get(), tail: tail.get(), size }
+    Metrics { start: start.get(), tail: tail.get(), size }
 }
 
 impl Size {
@@ -156,7 +157,7 @@ impl Size {
     }
 
     fn plus(self, other: Size) -> Size {
-        let sum = |own: Option<u64>, other: Option<u64>| Some(own? + other?);
+        let sum = |first: Option<u64>, other: Option<u64>| Some(first? + other?);
         Size {
             records: self.records + other.records,
             records_exact: self.records_exact && other.records_exact,
@@ -185,12 +186,12 @@ impl Size {
 
 impl Row {
     fn cells(&self, with_uncompressed: bool) -> Vec<String> {
-        let figures = match self.figures {
-            Some(Figures { start, tail, size }) => {
+        let metrics = match self.metrics {
+            Some(Metrics { start, tail, size }) => {
                 [vec![start.to_string(), tail.to_string()], size.cells(with_uncompressed)].concat()
             }
             None => vec!["unreachable".to_owned()],
         };
-        [vec![self.shard.to_string()], figures].concat()
+        [vec![self.shard.to_string()], metrics].concat()
     }
 }

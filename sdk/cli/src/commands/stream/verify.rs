@@ -54,7 +54,7 @@ pub fn scan(backups: &Backups<'_>, backup: &Backup, repair: bool, patience: Pati
 pub fn gaps(found: &[Found]) -> Vec<RestoreGap> {
     let mut gaps = Vec::<RestoreGap>::new();
     for Found { shard, damage } in
-        found.iter().filter(|own| !own.damage.repaired && own.damage.start < own.damage.end)
+        found.iter().filter(|finding| !finding.damage.repaired && finding.damage.start < finding.damage.end)
     {
         match gaps.last_mut() {
             Some(last) if (last.shard, last.end) == (*shard, damage.start) => last.end = damage.end,
@@ -76,7 +76,7 @@ pub fn report(
     repair: bool,
 ) -> Outcome {
     let (name, stream, store) = (&backup.name, &backup.stream.stream, &backups.store);
-    let sound = found.iter().all(|own| own.damage.repaired);
+    let sound = found.iter().all(|finding| finding.damage.repaired);
     if format == Format::Json {
         let mut summary = backups.summary(backup);
         (summary["sound"], summary["damage"]) = (json!(sound), json!(found));

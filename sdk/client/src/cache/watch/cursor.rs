@@ -91,16 +91,16 @@ impl Cursor {
     }
 
     /// The broker has registered the requested watch.
-    pub(crate) fn started(&mut self, answer: &CacheWatchStarted) -> Begun {
+    pub(crate) fn started(&mut self, response: &CacheWatchStarted) -> Begun {
         let continued = std::mem::replace(&mut self.resumed, true);
-        let live = answer.resume_offset;
+        let live = response.resume_offset;
         if self.wanted().current {
-            let left = answer.retained_count.unwrap_or(0);
+            let left = response.retained_count.unwrap_or(0);
             self.phase = Phase::Current { left, live };
             self.finish_current();
             return Begun { restarted: continued, values: Some(left) };
         }
-        if answer.resnapshot {
+        if response.resnapshot {
             self.phase = Phase::Snapshot { live };
             // The old position is void. If this snapshot is interrupted, all of it is needed again, however much
             // history the next broker has.

@@ -49,7 +49,7 @@ pub(crate) struct Source {
     incarnation: Option<u64>,
     leader: Option<ShardOwner>,
     /// Keeps the connection open while the stream is read.
-    _link: Arc<Link>,
+    link: Arc<Link>,
     _seat: Seat,
 }
 
@@ -100,11 +100,8 @@ impl Reader {
     /// # Errors A cursor out of range, or a failure that outlasts the request deadline.
     pub(crate) async fn open(mut self) -> Result<(Self, Source), WatchError> {
         let deadlines = self.place.shared().identity.deadlines;
-        let patience = Patience {
-            any: Some(deadlines.request),
-            identity: Duration::ZERO,
-            not_found: deadlines.not_found,
-        };
+        let patience =
+            Patience { any: Some(deadlines.request), awaits_token: false, not_found: deadlines.not_found };
         let source = self.join(None, patience).await?;
         Ok((self, source))
     }
@@ -128,8 +125,7 @@ impl Reader {
                 self.place.leaders.back_off(self.backoff.next_delay(jitter_seed())).await;
                 self.place.look_again(at).await;
             }
-            let identity = self.place.shared().identity.tokens.patience();
-            let patience = Patience { any: None, identity, not_found: known };
+            let patience = Patience { any: None, awaits_token: true, not_found: known };
             source = match self.join(owner, patience).await {
                 Ok(source) => source,
                 Err(error) => return drop(self.report(error).await),
@@ -174,11 +170,11 @@ impl Reader {
         loop {
             let wanted = self.cursor.wanted();
             let error = match self.try_brokers(owner.take(), wanted).await {
-                Ok(Reply::Started(answer, source)) => {
+                Ok(Reply::Started(response, source)) => {
                     if !self.cursor.enter(source.incarnation) {
                         continue;
                     }
-                    let begun = self.cursor.started(&answer);
+                    let begun = self.cursor.started(&response);
                     if begun.restarted {
                         drop(self.report(WatchError::BeginsAnew { shard: self.shard }).await);
                     }
@@ -194,7 +190,7 @@ impl Reader {
                 Ok(Reply::Elsewhere(owner)) => self.place.leaders.redirect_failed(&owner),
                 Err(error) => error,
             };
-            if !patience.covers(&error, started.elapsed()) {
+            if !patience.covers(&error, started.elapsed(), &self.place.shared().identity.tokens) {
                 return Err(self.failed(error));
             }
             let wait = error.refusal().and_then(|refusal| refusal.retry_after).unwrap_or_default();
@@ -249,20 +245,20 @@ impl Reader {
             drop(stream.send.finish());
             stream.recv.next().await
         };
-        let answer = timeout(waited, exchange).await;
-        let answer = answer.map_err(|_| Error::TimedOut { what: "cache_watch", waited })??;
-        let Some(frame) = answer else { return Err(Error::lost("the broker ended the stream")) };
+        let response = timeout(waited, exchange).await;
+        let response = response.map_err(|_| Error::TimedOut { what: "cache_watch", waited })??;
+        let Some(frame) = response else { return Err(Error::lost("the broker ended the stream")) };
         match decode(&frame)? {
-            Message::CacheWatchStarted(answer) => {
-                if wanted.current && answer.retained_count.is_none() {
+            Message::CacheWatchStarted(response) => {
+                if wanted.current && response.retained_count.is_none() {
                     return Err(Error::protocol("the watch response lacks the count of current values"));
                 }
-                let recv = link.events(answer.subscription_id, &self.outlet.buffer).await?;
+                let recv = link.events(response.subscription_id, &self.outlet.buffer).await?;
                 let recv = ReadAhead::new(recv, self.outlet.buffer.read_ahead_bytes(self.path));
                 let incarnation = Message::incarnation(&frame.payload);
                 Ok(Reply::Started(
-                    answer,
-                    Box::new(Source { recv, incarnation, leader, _link: link.clone(), _seat: seat }),
+                    response,
+                    Box::new(Source { recv, incarnation, leader, link: link.clone(), _seat: seat }),
                 ))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
@@ -313,14 +309,14 @@ impl Reader {
                 Ok(None) => return End::Lost(Error::lost("the broker ended the watch")),
                 Err(error) => return End::Lost(error),
             };
-            if let Err(end) = source.recv.during(self.event(&frame)).await {
+            if let Err(end) = source.recv.during(self.event(&frame, &source.link)).await {
                 return end;
             }
         }
     }
 
     /// Delivers a change; any other frame ends the source.
-    async fn event(&mut self, frame: &Frame) -> Result<(), End> {
+    async fn event(&mut self, frame: &Frame, link: &Link) -> Result<(), End> {
         match decode(frame).map_err(End::Lost)? {
             Message::CacheEvent(event) => {
                 self.backoff.reset();
@@ -342,9 +338,8 @@ impl Reader {
                 if let Some(offset) = moved.resume_from {
                     self.cursor.resume_from(offset);
                 }
-                // Brokers also end the streams of an expired token with this message.
                 if moved.node_id.is_none()
-                    && let Some(error) = self.place.shared().identity.tokens.expired()
+                    && let Some(error) = Box::pin(link.void_token()).await
                 {
                     return Err(End::Lost(error));
                 }
@@ -387,7 +382,7 @@ impl Reader {
 
     fn failed(&self, error: Error) -> WatchError {
         if error.is_code(&ErrorCode::NotFound) {
-            return WatchError::UnknownCache;
+            return WatchError::unknown_cache(&self.place);
         }
         WatchError::Failed { shard: self.shard, error }
     }

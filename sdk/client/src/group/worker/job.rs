@@ -1,7 +1,11 @@
 //! What a worker passes to its handlers and its event callback. Scope: values.
 
+use std::fmt::Display;
+use std::sync::{Arc, OnceLock};
+
 use tokio::sync::watch;
 
+use super::Settle;
 use crate::debug::debug_fields;
 use crate::group::ids::{JobId, effect_id};
 use crate::group::{Claim, Delivery};
@@ -17,6 +21,8 @@ pub struct Job {
     pub record: Record,
     pub(super) id: JobId,
     pub(super) lost: watch::Receiver<bool>,
+    /// The reason from [`Job::reject`], which [`Settle`] has no field for.
+    pub(super) rejection: Arc<OnceLock<String>>,
 }
 
 debug_fields!(Job { delivery });
@@ -62,6 +68,26 @@ impl Job {
     #[must_use]
     pub fn forward(&self, effect: &str) -> Record {
         self.record.clone().forwarded().id(self.id_for(effect))
+    }
+
+    /// Returns [`Settle::DeadLetter`]. If the handler returns that, the first 512 bytes of `reason` become the dead letter's
+    /// [reason](crate::DeadLetter::reason). Only the first call's reason counts.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// use felix_sdk::{Job, Settle};
+    ///
+    /// async fn handle(job: Job) -> Result<Settle, std::io::Error> {
+    ///     if job.delivery.payload.is_empty() {
+    ///         return Ok(job.reject("the address is missing"));
+    ///     }
+    ///     Ok(Settle::Ack)
+    /// }
+    /// ```
+    #[must_use = "the record becomes a dead letter only if the handler returns this"]
+    pub fn reject(&self, reason: impl Display) -> Settle {
+        self.rejection.get_or_init(|| format!("{reason:#}"));
+        Settle::DeadLetter
     }
 
     /// Whether another worker may be running this record: the broker has ended the claim, or could not be reached for the

@@ -110,15 +110,28 @@ impl Group {
         Ok(settled)
     }
 
+    /// Takes one or more claims of one poll, and leaves out those that the broker knows did not crash a consumer. An older
+    /// broker vouches for none.
+    #[doc(hidden)]
+    pub async fn suspects(&self, claims: &[Claim]) -> Result<Vec<Claim>, RequestError> {
+        let updates = claims.iter().map(|&claim| Update { claim, action: ClaimAction::Hold }).collect();
+        let (shard, token) = (claims[0].shard, self.tokens.get(claims[0]));
+        let response = self.send_report(&Report { shard, updates, token, ..Report::default() }).await?;
+        let outcomes = claims.iter().zip(response.outcomes);
+        Ok(outcomes.filter(|(_, outcome)| *outcome != ClaimOutcome::Held).map(|(claim, _)| *claim).collect())
+    }
+
     pub(super) async fn report(&self, report: &Report) -> Response {
-        let sent =
-            if report.leave && report.updates.is_empty() && self.worker.iter().any(|own| own.is_stopping()) {
-                let sent = tokio::time::timeout(GROUP_LEAVE_PATIENCE, self.send_report(report)).await;
-                let Ok(sent) = sent else { return Response::default() };
-                sent
-            } else {
-                self.send_report(report).await
-            };
+        let sent = if report.leave
+            && report.updates.is_empty()
+            && self.worker.iter().any(|worker| worker.is_stopping())
+        {
+            let sent = tokio::time::timeout(GROUP_LEAVE_PATIENCE, self.send_report(report)).await;
+            let Ok(sent) = sent else { return Response::default() };
+            sent
+        } else {
+            self.send_report(report).await
+        };
         match sent {
             Ok(ClaimsResponse { outcomes, visible_ms, awaited, lacks_keys }) => Response {
                 outcomes: outcomes.into_iter().map(Some).collect(),
@@ -159,8 +172,8 @@ impl Group {
             },
         });
         let call = Call::new(claims::NAME, Features::QUEUES, report.shard, Repeat::Read);
-        let read = |answer: &Message<'_>| read_response(claims::NAME, answer);
-        self.place.answer(call, |id| body.named(claims::NAME, id), read).await
+        let read = |response: &Message<'_>| read_response(claims::NAME, response);
+        self.place.send(call, |id| body.named(claims::NAME, id), read).await
     }
 
     async fn report_each(&self, updates: &[Update]) -> Response {

@@ -174,7 +174,7 @@ impl Roster {
         let place = self
             .waiting
             .iter()
-            .position(|key| self.suspect.map_or_else(|| may_start(key), |own| own == *key))?;
+            .position(|key| self.suspect.map_or_else(|| may_start(key), |suspect| suspect == *key))?;
         let key = self.waiting[place];
         if entry(&key).check == Check::Suspect {
             self.suspect = Some(key);
@@ -195,7 +195,7 @@ impl Roster {
         // Until its settlement arrives, another job's crash would still dead-letter a suspect.
         let is_lost =
             self.shards.get(&key.shard).is_none_or(|shard| !shard.entries.contains_key(&key.serial));
-        self.suspect.take_if(|own| *own == key && is_lost);
+        self.suspect.take_if(|suspect| *suspect == key && is_lost);
         self.set(key, action);
     }
 
@@ -222,8 +222,8 @@ impl Roster {
     }
 
     fn stop_waiting(&mut self, key: Key) {
-        self.waiting.retain(|own| *own != key);
-        self.suspect.take_if(|own| *own == key);
+        self.waiting.retain(|waiting| *waiting != key);
+        self.suspect.take_if(|suspect| *suspect == key);
     }
 
     fn set(&mut self, key: Key, action: ClaimAction) {
@@ -242,7 +242,7 @@ impl Roster {
             self.stop_waiting(key);
         }
         if entry.is_finished() {
-            self.suspect.take_if(|own| *own == key);
+            self.suspect.take_if(|suspect| *suspect == key);
         } else {
             entry.lost.send_replace(true);
         }
@@ -259,7 +259,7 @@ impl Roster {
         self.shards.values().map(|shard| shard.heartbeat_at).min()
     }
 
-    /// The reports to send now. Pass each response to [`Self::answered`].
+    /// The reports to send now. Pass each response to [`Self::handle_response`].
     pub fn due(&mut self, now: Instant) -> Vec<Report> {
         let mut expired = Vec::new();
         for (&index, shard) in self.shards.iter_mut().filter(|(_, shard)| shard.heartbeat_at <= now) {
@@ -282,7 +282,7 @@ impl Roster {
     }
 
     /// Applies the response to a report.
-    pub fn answered(&mut self, report: &Report, response: &Response, now: Instant) {
+    pub fn handle_response(&mut self, report: &Report, response: &Response, now: Instant) {
         let Some(shard) = self.shards.get_mut(&report.shard) else { return };
         let Some(InFlight { serials, sent_at }) = shard.in_flight.take() else { return };
         if let Some(visibility) = response.visibility {
@@ -319,7 +319,7 @@ impl Roster {
             if entry.is_finished() && entry.update == *sent {
                 // The next heartbeat repeats the settlement. Meanwhile, other shards can use its handler.
                 entry.place = None;
-                self.suspect.take_if(|own| own.serial == serial);
+                self.suspect.take_if(|suspect| suspect.serial == serial);
                 let is_hopeless = outcome.is_some() || now - entry.confirmed >= shard.visibility;
                 ended.extend((is_fatal || self.closing && is_hopeless).then_some((serial, None)));
             }
@@ -378,12 +378,12 @@ mod tests {
     }
 
     /// Answers the one report that is due, and returns its actions.
-    fn answer(roster: &mut Roster, outcomes: &[ClaimOutcome], now: Instant) -> Vec<ClaimAction> {
+    fn respond(roster: &mut Roster, outcomes: &[ClaimOutcome], now: Instant) -> Vec<ClaimAction> {
         let report = roster.due(now).remove(0);
         assert!(roster.due(now).is_empty());
         let response =
             Response { outcomes: outcomes.iter().copied().map(Some).collect(), ..Response::default() };
-        roster.answered(&report, &response, now);
+        roster.handle_response(&report, &response, now);
         report.updates.iter().map(|update| update.action).collect()
     }
 
@@ -397,7 +397,7 @@ mod tests {
         assert_eq!(roster.take_ended()[0].outcome, Some(Lost));
         ack(&mut roster, &first);
         assert!(roster.start().is_some());
-        assert_eq!(answer(&mut roster, &[Extended], now), [Hold], "the lost claim is not settled");
+        assert_eq!(respond(&mut roster, &[Extended], now), [Hold], "the lost claim is not settled");
     }
 
     #[test]
@@ -406,17 +406,17 @@ mod tests {
         add(&mut roster, 0, 5, now);
         add(&mut roster, 1, 1, now);
         let neighbour = roster.start().unwrap();
-        answer(&mut roster, &[Suspect, Extended], now);
+        respond(&mut roster, &[Suspect, Extended], now);
         add(&mut roster, 2, 1, now);
         assert!(roster.start().is_none() && roster.due(now).is_empty());
         ack(&mut roster, &neighbour);
         assert!(roster.start().is_none());
-        assert_eq!(answer(&mut roster, &[Suspect, Settled], now), [Isolate, Ack]);
+        assert_eq!(respond(&mut roster, &[Suspect, Settled], now), [Isolate, Ack]);
         let suspect = roster.start().unwrap();
         assert!(roster.start().is_none());
         ack(&mut roster, &suspect);
         assert!(roster.start().is_none());
-        answer(&mut roster, &[Settled], now);
+        respond(&mut roster, &[Settled], now);
         assert_eq!(roster.start().unwrap().polled.delivery.claim.offset, Offset(2));
     }
 
@@ -425,14 +425,14 @@ mod tests {
         let (mut roster, now) = (Roster::default(), Instant::now());
         add(&mut roster, 0, 1, now);
         let started = roster.start().unwrap();
-        answer(&mut roster, &[], now + VISIBILITY / 2);
+        respond(&mut roster, &[], now + VISIBILITY / 2);
         assert!(!*started.lost.borrow());
-        answer(&mut roster, &[], now + VISIBILITY);
+        respond(&mut roster, &[], now + VISIBILITY);
         assert!(*started.lost.borrow());
         ack(&mut roster, &started);
-        assert_eq!(answer(&mut roster, &[], now + VISIBILITY), [Ack]);
-        assert_eq!(answer(&mut roster, &[Settled], now + VISIBILITY + HEARTBEAT), [Ack]);
-        assert_eq!(answer(&mut roster, &[], now + VISIBILITY + HEARTBEAT), []);
+        assert_eq!(respond(&mut roster, &[], now + VISIBILITY), [Ack]);
+        assert_eq!(respond(&mut roster, &[Settled], now + VISIBILITY + HEARTBEAT), [Ack]);
+        assert_eq!(respond(&mut roster, &[], now + VISIBILITY + HEARTBEAT), []);
         assert!(roster.is_empty());
     }
 
@@ -442,7 +442,7 @@ mod tests {
         add(&mut roster, 0, 1, now);
         let early = roster.due(now).remove(0);
         add(&mut roster, 1, 1, now);
-        roster.answered(&early, &Response { awaited: true, ..Response::default() }, now);
+        roster.handle_response(&early, &Response { awaited: true, ..Response::default() }, now);
         let next = roster.due(now).remove(0);
         assert_eq!((early.complete, next.complete, next.updates.len()), (false, true, 2));
         add(&mut roster, 2, 1, now);

@@ -4,6 +4,7 @@
 //! loop is dropped, its handlers are cancelled and their claims released in the background.
 //! Not here: polling (`deliveries`), what may start and what to report (`roster`).
 
+use std::any::Any;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,9 +21,16 @@ use crate::group::deliveries::{Deliveries, PollError};
 use crate::group::{Claim, Group, millis};
 use crate::limits::WORKER_GIVE_BACK;
 use crate::request::RequestError;
+use crate::spans::Spans;
 
 /// A handler's decision, or why it made none.
-pub(super) type Handled = Result<Settle, WorkerEvent>;
+pub(crate) type Handled = Result<Decision, WorkerEvent>;
+
+pub(crate) struct Decision {
+    pub settle: Settle,
+    /// The reason to store if `settle` makes the record a dead letter.
+    pub rejection: Option<String>,
+}
 
 /// The handlers and their claims.
 struct Work {
@@ -53,6 +61,7 @@ where
     let mut guard = Guard(Work::new(options.group.clone(), *report), Handle::current());
     let (work, group) = (&mut guard.0, &options.group);
     let is_shared = group.worker.iter().any(|worker| worker.reserves_handlers);
+    let spans = Spans::of_handlers(group.place.shared(), group.place.name(), &group.name);
     let (mut failed, mut polling, mut forced) = (None, true, false);
     // Set when stopping begins. No handler starts after that.
     let mut deadline: Option<Instant> = None;
@@ -67,7 +76,9 @@ where
         {
             let (handler, limit) = (handler.clone(), options.handler_timeout);
             let (key, claim) = (start.key, start.polled.delivery.claim);
-            let task = work.handlers.spawn(async move { within(limit, claim, handler(start)).await });
+            let span = spans.process(&start.polled);
+            let task =
+                work.handlers.spawn(span.run(async move { within(limit, claim, handler(start)).await }));
             work.jobs.insert(task.id(), (key, claim));
         }
         // On older brokers, surplus records stay in the buffer, where a rebalance can release them.
@@ -124,7 +135,7 @@ impl Work {
         }
         tokio::select! {
             Some(ended) = self.handlers.join_next_with_id() => self.handled(ended),
-            Some(Ok((report, response))) = self.requests.join_next() => self.answered(&report, response),
+            Some(Ok((report, response))) = self.requests.join_next() => self.handle_response(&report, response),
             () = wait_until(self.roster.next_timeout()) => {}
         }
         while let Some(ended) = self.handlers.try_join_next_with_id() {
@@ -140,18 +151,23 @@ impl Work {
         };
         let handled = match ended {
             Ok((_, handled)) => handled,
-            Err(error) if error.is_panic() => Err(WorkerEvent::HandlerPanicked(claim)),
+            Err(error) if error.is_panic() => {
+                self.roster.set_reason(key, &panic_reason(&*error.into_panic()));
+                Err(WorkerEvent::HandlerPanicked(claim))
+            }
             // The worker is stopping, which is not the record's fault.
             Err(_) => return self.roster.finished(key, claim, ClaimAction::Release),
         };
         match &handled {
             Err(WorkerEvent::HandlerFailed { error, .. }) => self.roster.set_reason(key, error),
-            Err(WorkerEvent::HandlerPanicked(_)) => self.roster.set_reason(key, "the handler panicked"),
             Err(WorkerEvent::HandlerTimedOut(_)) => self.roster.set_reason(key, "the handler timed out"),
-            Ok(Settle::DeadLetter) => self.roster.set_reason(key, "the handler rejected the record"),
+            Ok(Decision { settle: Settle::DeadLetter, rejection }) => {
+                self.roster
+                    .set_reason(key, rejection.as_deref().unwrap_or("the handler rejected the record"));
+            }
             _ => {}
         }
-        let settle = handled.unwrap_or_else(|event| {
+        let settle = handled.map(|decision| decision.settle).unwrap_or_else(|event| {
             self.report.panicked += u64::from(matches!(event, WorkerEvent::HandlerPanicked(_)));
             self.report.timed_out += u64::from(matches!(event, WorkerEvent::HandlerTimedOut(_)));
             self.group.emit(|| event);
@@ -165,8 +181,8 @@ impl Work {
         self.roster.finished(key, claim, action);
     }
 
-    fn answered(&mut self, report: &Report, response: Response) {
-        self.roster.answered(report, &response, Instant::now());
+    fn handle_response(&mut self, report: &Report, response: Response) {
+        self.roster.handle_response(report, &response, Instant::now());
         if response.lacks_keys && !std::mem::replace(&mut self.lacks_keys, true) {
             self.group.emit(|| WorkerEvent::MissingKeys);
         }
@@ -222,6 +238,13 @@ impl Drop for Guard {
             };
             timeout(WORKER_GIVE_BACK, release).await
         });
+    }
+}
+
+fn panic_reason(panic: &(dyn Any + Send)) -> String {
+    match panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied()) {
+        Some(message) => format!("the handler panicked: {message}"),
+        None => "the handler panicked".to_owned(),
     }
 }
 

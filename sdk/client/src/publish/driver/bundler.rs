@@ -1,9 +1,9 @@
-//! The task that sends the batches of many lanes as bundles on one stream. Scope: per publisher, route and connection.
-//! Owns: the stream, and the drivers of the lanes that have joined it. It returns a driver to the lane's own task for
+//! The task that sends the batches of many queues as bundles on one stream. Scope: per publisher, route and connection.
+//! Owns: the stream, and the drivers of the queues that have joined it. It returns a driver to the queue's own task for
 //! anything but sending and receiving.
-//! Invariants: the stream stays within the broker's window, so the broker reads it whatever a shard does; a lane leaves
+//! Invariants: the stream stays within the broker's window, so the broker reads it whatever a shard does; a queue leaves
 //! only when its flights have ended, or when they can no longer overtake a retry; a sealed stream takes no new batches.
-//! Not here: choosing a lane's path (`path`), the window and when a bundle is due (`window`).
+//! Not here: choosing a queue's path (`path`), the window and when a bundle is due (`window`).
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -19,24 +19,24 @@ use super::{Change, Driver, Leave, far_future};
 use crate::connection::{AuthedStream, Granted, Link, Seat};
 use crate::error::Error;
 use crate::limits::{ATTEMPT_MIN, GATHER_TIME, WRITE_AHEAD_BYTES};
-use crate::publish::answer::{Answered, read_answer};
 use crate::publish::burst::Burst;
 use crate::publish::encode::Encoder;
-use crate::publish::lane::{Answer, Load};
+use crate::publish::queue::{Load, Reply};
+use crate::publish::response::{Response, read_response};
 use crate::publish::table::Core;
 use crate::publish::window::{Window, share};
 use crate::topology::{ShardOwner, StreamShards};
 
-/// A request about the lane of one shard. The bundler ends once no lane can send it any.
+/// A request about the queue of one shard. The bundler ends once no queue can send it any.
 pub(crate) enum Call {
     Join(Box<Member>),
-    /// The lane's inbox has new items.
+    /// The queue's inbox has new items.
     Items(u32),
-    /// The lane's inbox has something that should not wait for the next bundle.
+    /// The queue's inbox has something that should not wait for the next bundle.
     Mail(u32),
-    /// The lane should leave once its flights have ended.
+    /// The queue should leave once its flights have ended.
     Change(u32, Change),
-    /// The lane's broker has been deposed, and may never respond.
+    /// The queue's broker has been deposed, and may never respond.
     Abandon(u32, Box<Error>),
 }
 
@@ -46,14 +46,14 @@ pub(super) enum State {
     Opening,
     Open(Granted),
     Failed(Error),
-    /// Lanes must use another stream.
+    /// Queues must use another stream.
     Sealed,
 }
 
-/// A lane that has joined.
+/// A queue that has joined.
 pub(crate) struct Member {
     driver: Box<Driver>,
-    /// Set if the lane follows its shard from core to core.
+    /// Set if the queue follows its shard from core to core.
     owner: Option<ShardOwner>,
     back: oneshot::Sender<(Box<Driver>, Leave)>,
     is_ready: bool,
@@ -73,7 +73,7 @@ struct Bundler {
     /// The shards that may have something to send, and when the first of them must.
     ready: VecDeque<u32>,
     due: Option<Instant>,
-    /// The ready lanes send as soon as there is room, even during a burst.
+    /// The ready queues send as soon as there is room, even during a burst.
     is_urgent: bool,
     burst: Burst,
     timers: BinaryHeap<Reverse<(Instant, u32)>>,
@@ -81,7 +81,7 @@ struct Bundler {
     share: Load,
     /// While the window is full, when to check next whether stalled shards hold it.
     clog_check: Instant,
-    /// After a lane has failed, the others have until then to get their responses.
+    /// After a queue has failed, the others have until then to get their responses.
     reset_at: Option<Instant>,
     encoder: Encoder,
 }
@@ -101,7 +101,7 @@ impl Member {
     }
 }
 
-/// Opens a stream on `link`, and serves the lanes that join until they have all left or the stream fails.
+/// Opens a stream on `link`, and serves the queues that join until they have all left or the stream fails.
 pub(super) async fn run(
     core: Arc<Core>,
     link: Arc<Link>,
@@ -214,7 +214,7 @@ impl Bundler {
             Call::Change(shard, change) => self.update(shard, now, |driver| driver.apply(change)),
             Call::Abandon(shard, error) => {
                 // A deposed broker refuses idempotent batches, but may forward others to its successor.
-                let is_safe = |member: &mut Box<Member>| member.driver.lane.is_idempotent();
+                let is_safe = |member: &mut Box<Member>| member.driver.queue.is_idempotent();
                 match self.members[shard as usize].take_if(is_safe) {
                     Some(member) => {
                         self.seal(now);
@@ -226,7 +226,7 @@ impl Bundler {
         }
     }
 
-    /// Changes a lane and takes its mail. It then leaves, or sends at once.
+    /// Changes a queue and takes its mail. It then leaves, or sends at once.
     fn update(&mut self, shard: u32, now: Instant, change: impl FnOnce(&mut Driver)) {
         let Some(member) = &mut self.members[shard as usize] else { return };
         change(&mut member.driver);
@@ -246,16 +246,16 @@ impl Bundler {
         self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
     }
 
-    /// Returns a lane to its task if it has a reason to leave, and otherwise sets its timer.
+    /// Returns a queue to its task if it has a reason to leave, and otherwise sets its timer.
     fn review(&mut self, shard: u32) {
         let slot = &mut self.members[shard as usize];
         let Some(member) = slot else { return };
         if let Some(why) = member.driver.reason_to_leave() {
             return slot.take().into_iter().for_each(|member| member.leave(why.clone()));
         }
-        // A lane that waits for its turn has no use for the time at which it could send.
+        // A queue that waits for its turn has no use for the time at which it could send.
         let due =
-            if member.is_ready { member.driver.lane.answer_due() } else { member.driver.next_timeout() };
+            if member.is_ready { member.driver.queue.reply_due() } else { member.driver.next_timeout() };
         if let Some(due) =
             due.filter(|due| member.failure.is_none() && member.timer.is_none_or(|set| *due < set))
         {
@@ -266,7 +266,7 @@ impl Bundler {
 
     /// Handles the timers that are due.
     ///
-    /// # Errors It is time to reset the stream, because a lane has failed.
+    /// # Errors It is time to reset the stream, because a queue has failed.
     fn expire(&mut self, now: Instant) -> Result<(), Error> {
         while let Some(&Reverse((at, shard))) = self.timers.peek().filter(|Reverse((at, _))| *at <= now) {
             self.timers.pop();
@@ -276,8 +276,8 @@ impl Bundler {
                 continue;
             };
             member.timer = None;
-            if member.driver.lane.is_overdue(now) {
-                let waited = member.driver.lane.ack_timeout();
+            if member.driver.queue.is_overdue(now) {
+                let waited = member.driver.queue.ack_timeout();
                 self.fail(shard, Error::TimedOut { what: "publish", waited }, now);
             } else {
                 self.update(shard, now, |_| {});
@@ -292,7 +292,7 @@ impl Bundler {
         }
     }
 
-    /// Gives up a lane's flights. Only a reset keeps them from overtaking its next batches, so the other lanes leave first.
+    /// Gives up a queue's flights. Only a reset keeps them from overtaking its next batches, so the others leave first.
     fn fail(&mut self, shard: u32, error: Error, now: Instant) {
         let Some(member) = &mut self.members[shard as usize] else { return };
         member.failure.get_or_insert(error);
@@ -300,7 +300,7 @@ impl Bundler {
         self.seal(now);
     }
 
-    /// Sends each lane to a new stream as soon as its flights have ended.
+    /// Sends each queue to a new stream as soon as its flights have ended.
     fn seal(&mut self, now: Instant) {
         if !std::mem::replace(&mut self.is_sealed, true) {
             self.state.send_replace(State::Sealed);
@@ -310,7 +310,7 @@ impl Bundler {
         }
     }
 
-    /// Encodes the ready lanes' batches if they are due, and returns when to call it again.
+    /// Encodes the ready queues' batches if they are due, and returns when to call it again.
     fn fill(&mut self, now: Instant) -> Result<Option<Instant>, Error> {
         if self.due.is_none_or(|due| now < due) {
             return Ok(self.due);
@@ -347,28 +347,28 @@ impl Bundler {
         Ok(Some(self.clog_check))
     }
 
-    /// Encodes what one lane may send. A lane that has outgrown its share leaves for a stream of its own instead.
+    /// Encodes what one queue may send. A queue that has outgrown its share leaves for a stream of its own instead.
     fn send(&mut self, shard: u32, now: Instant) -> Result<(), Error> {
         let Some(member) = &mut self.members[shard as usize] else { return Ok(()) };
         member.is_ready = false;
         let driver = &mut member.driver;
         driver.take_mail();
-        if driver.lane.load().exceeds(self.share) {
+        if driver.queue.load().exceeds(self.share) {
             (driver.is_switching, driver.bulk_at) = (true, Some(now));
         }
         if !driver.may_send() {
             return Ok(());
         }
         let codec = driver.codec();
-        // The lane's bytes fit, since it is within its share.
+        // The queue's bytes fit, since it is within its share.
         while self.window.has_room(0) {
-            let Some(frame) = driver.lane.start_frame(now) else { return Ok(()) };
+            let Some(frame) = driver.queue.start_frame(now) else { return Ok(()) };
             let (records, bytes) = frame.size();
             let id = self.window.send(shard, frame.request, records, bytes, now);
             self.encoder.bundle(frame, (shard, id), codec, self.share.bytes)?;
             // From here on it cannot be taken back.
-            driver.lane.frame_encoded(bytes);
-            driver.lane.bytes_written(bytes);
+            driver.queue.frame_encoded(bytes);
+            driver.queue.bytes_written(bytes);
             driver.traffic.iter().for_each(|traffic| traffic.add(bytes, now));
         }
         self.schedule(shard, now);
@@ -376,31 +376,36 @@ impl Bundler {
     }
 
     fn read(&mut self, frame: &Frame, now: Instant) -> Result<(), Error> {
-        let Some(acks) = bundle::acks(frame) else { return self.answer(read_answer(frame, 0)?, now) };
+        let Some(acks) = bundle::acks(frame) else {
+            return self.handle_response(read_response(frame, 0)?, now);
+        };
         for (request, offset) in acks.map_err(|e| Error::protocol(e.to_string()))? {
-            self.answer(Answered::new(request, Answer::Stored { offset }), now)?;
+            self.handle_response(Response::new(request, Reply::Stored { offset }), now)?;
         }
         Ok(())
     }
 
-    fn answer(&mut self, answered: Answered, now: Instant) -> Result<(), Error> {
+    fn handle_response(&mut self, response: Response, now: Instant) -> Result<(), Error> {
         // A new stream presents the current token, and finds out whether the broker still takes clients.
         let about_stream = [ErrorCode::Unauthenticated, ErrorCode::Revoked, ErrorCode::Draining];
-        if matches!(&answered.answer, Answer::Refused(refusal) if about_stream.iter().any(|code| refusal.is(code)))
+        if matches!(&response.reply, Reply::Refused(refusal) if about_stream.iter().any(|code| refusal.is(code)))
         {
             self.seal(now);
         }
-        let next = self.window.answer(answered, now).map_err(|broken| Error::protocol(broken.to_string()))?;
+        let next = self
+            .window
+            .handle_response(response, now)
+            .map_err(|broken| Error::protocol(broken.to_string()))?;
         let Some((shard, first)) = next else { return Ok(()) };
         let mut next = Some(first);
-        while let Some(answered) = next {
+        while let Some(response) = next {
             let member = self.members[shard as usize].as_mut();
-            if let Some(Err(error)) = member.map(|member| member.driver.answer(answered, now)) {
+            if let Some(Err(error)) = member.map(|member| member.driver.handle_response(response, now)) {
                 self.fail(shard, error, now);
             }
             next = self.window.take_early(shard, now);
         }
-        if self.members[shard as usize].as_ref().is_some_and(|member| member.driver.lane.has_waiting()) {
+        if self.members[shard as usize].as_ref().is_some_and(|member| member.driver.queue.has_waiting()) {
             self.schedule(shard, self.window.due(shard));
         }
         self.review(shard);

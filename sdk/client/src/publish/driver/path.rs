@@ -1,8 +1,8 @@
-//! Chooses the connection and the stream that carry a lane's batches. Scope: per publisher and route.
+//! Chooses the connection and the stream that carry a queue's batches. Scope: per publisher and route.
 //! Owns: the publisher's bundlers, and its traffic to each core.
-//! Invariants: a lane changes its path only while it has no flights, so its records stay in order.
+//! Invariants: a queue changes its path only while it has no flights, so its records stay in order.
 //!
-//! A lane uses the client's *home* connection to the broker, or one to the shard's own core if the traffic pays for it.
+//! A queue uses the client's *home* connection to the broker, or one to the shard's own core if the traffic pays for it.
 //! On either, it joins the publisher's bundler. It gets its own stream if it carries bulk, or if it has no acks, because
 //! then only flow control can slow it down. With a broker that reads no bundles, it gets its own stream to the shard's core.
 
@@ -22,15 +22,15 @@ use crate::connection::{AuthedStream, Granted, Link, Seat, Use};
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::path::Path;
-use crate::publish::lane::{Load, StreamGrant};
+use crate::publish::queue::{Load, StreamGrant};
 use crate::publish::traffic::Traffic;
 use crate::publish::window::share;
 use crate::topology::ShardOwner;
 
-/// A lane keeps its own stream for this long after it last carried bulk.
+/// A queue keeps its own stream for this long after it last carried bulk.
 const BULK_FOR: Duration = Duration::from_secs(10);
 
-/// What the lanes of one route share.
+/// What the queues of one route share.
 #[derive(Default)]
 pub(crate) struct Paths {
     bundlers: Mutex<Vec<Running>>,
@@ -46,23 +46,23 @@ struct Running {
     state: watch::Receiver<State>,
 }
 
-/// The connection that a lane uses.
-pub(super) struct LanePath {
+/// The connection that a queue uses.
+pub(super) struct QueuePath {
     pub(super) link: Arc<Link>,
-    /// The shard's leader. Its core is set only if the lane follows the shard from core to core.
+    /// The shard's leader. Its core is set only if the queue follows the shard from core to core.
     pub(super) owner: Option<ShardOwner>,
     /// The leader with its core, and whether the link was chosen for that core.
     target: Option<ShardOwner>,
     is_direct: bool,
 }
 
-/// The stream that a lane uses.
+/// The stream that a queue uses.
 pub(super) enum Carrier {
     Own(Box<AuthedStream>),
     Shared(mpsc::UnboundedSender<Call>, Granted),
 }
 
-/// Why a lane should leave its path.
+/// Why a queue should leave its path.
 #[derive(Clone, Copy)]
 pub(crate) enum Change {
     Relook,
@@ -70,7 +70,7 @@ pub(crate) enum Change {
 }
 
 impl Paths {
-    /// The traffic to the core of `owner`, if the broker has a choice of cores and the lane may stay at home.
+    /// The traffic to the core of `owner`, if the broker has a choice of cores and the queue may stay at home.
     fn traffic(&self, owner: Option<&ShardOwner>, link: &Link, is_heavy: bool) -> Option<Arc<Traffic>> {
         let granted = link.granted();
         let (owner, cores) =
@@ -91,8 +91,8 @@ impl Carrier {
     }
 }
 
-impl LanePath {
-    /// Completes once the lane should look for another path. `shards` is the shard count, unless the lane is retiring.
+impl QueuePath {
+    /// Completes once the queue should look for another path. `shards` is the shard count, unless the queue is retiring.
     pub(super) async fn outdated(
         &self,
         leaders: &Leaders,
@@ -103,8 +103,8 @@ impl LanePath {
         let pays_or_not = async {
             traffic?.until_heavy(!self.is_direct).await;
             if !self.is_direct {
-                // The lane keeps sending during the handshake.
-                drop(Box::pin(leaders.link_to(target, Use::Lane, Via::Leader)).await);
+                // The queue keeps sending during the handshake.
+                drop(Box::pin(leaders.link_to(target, Use::Publishes, Via::Leader)).await);
             }
             Some(())
         };
@@ -118,13 +118,13 @@ impl LanePath {
 }
 
 impl Driver {
-    /// Connects to `owner`, and returns the path, a seat for a stream on it, and whether the lane shares that stream.
+    /// Connects to `owner`, and returns the path, a seat for a stream on it, and whether the queue shares that stream.
     pub(super) async fn choose_path(
         &mut self,
         owner: Option<&ShardOwner>,
-    ) -> Result<(LanePath, Seat, bool), Error> {
+    ) -> Result<(QueuePath, Seat, bool), Error> {
         let leaders = self.core.leaders.clone();
-        let via = if self.lane.is_idempotent() { Via::Leader } else { Via::AnyBroker };
+        let via = if self.queue.is_idempotent() { Via::Leader } else { Via::AnyBroker };
         let (home, _) = leaders.link_by(owner, Use::Requests, via, Path::Home).await?;
         let window = home.granted().bundle_window;
         let is_heavy = self.paths.traffic(owner, &home, false).is_some_and(|traffic| traffic.is_heavy());
@@ -132,8 +132,8 @@ impl Driver {
         let shares =
             window.is_some_and(|window| self.core.options().acked() && !self.is_bulk(window, Instant::now()));
         let (link, seat) = match is_direct {
-            true => leaders.link_to(owner, Use::Lane, via).await?,
-            false => leaders.link_by(owner, Use::Lane, via, Path::Home).await?,
+            true => leaders.link_to(owner, Use::Publishes, via).await?,
+            false => leaders.link_by(owner, Use::Publishes, via, Path::Home).await?,
         };
         // Connecting may have revealed the shard's core.
         let known = leaders
@@ -147,16 +147,16 @@ impl Driver {
         });
         // After a fallback, the link may lead to an older broker.
         let shares = shares && link.granted().bundle_window.is_some();
-        Ok((LanePath { link, owner, target, is_direct }, seat, shares))
+        Ok((QueuePath { link, owner, target, is_direct }, seat, shares))
     }
 
-    /// Whether the lane has recently needed a good part of its share of `window`.
+    /// Whether the queue has recently needed a good part of its share of `window`.
     pub(super) fn is_bulk(&mut self, window: BundleWindow, now: Instant) -> bool {
         let mut limit = share(window);
         if self.bulk_at.is_some() {
             limit = Load { batches: limit.batches.div_ceil(2), bytes: limit.bytes / 4 };
         }
-        if self.lane.load().exceeds(limit) {
+        if self.queue.load().exceeds(limit) {
             self.bulk_at = Some(now);
         }
         self.bulk_at.take_if(|at| now >= *at + BULK_FOR);
@@ -175,7 +175,7 @@ impl Driver {
             }
             let full =
                 || Error::NoStream { message: "the connection has no room for another stream".to_owned() };
-            seat = link.seat(Use::Lane).ok_or_else(full)?;
+            seat = link.seat(Use::Publishes).ok_or_else(full)?;
         }
     }
 
@@ -203,13 +203,17 @@ impl Driver {
         mut self: Box<Self>,
         calls: mpsc::UnboundedSender<Call>,
         granted: &Granted,
-        path: &LanePath,
+        path: &QueuePath,
     ) -> Option<(Box<Self>, Leave)> {
         let window = self.core.options().in_flight_max.min(share(granted.bundle_window?).batches);
-        self.lane.stream_opened(StreamGrant { window, ordered: true, ..grant(granted, self.core.options()) });
+        self.queue.stream_opened(StreamGrant {
+            window,
+            ordered: true,
+            ..grant(granted, self.core.options())
+        });
         let (leaders, inbox, shard) = (self.core.leaders.clone(), self.inbox.clone(), self.shard);
         let (shards, traffic) = (self.retiring.is_none().then_some(self.shards.shards), self.traffic.clone());
-        let unrepeatable = (!self.lane.is_idempotent()).then_some(&*path.link);
+        let unrepeatable = (!self.queue.is_idempotent()).then_some(&*path.link);
         let (member, returned) = Member::new(self, path.owner.clone());
         inbox.redirect(Some((calls.clone(), shard)));
         // If the bundler is gone, this drops the member and so ends the wait below.

@@ -7,8 +7,8 @@ fn refusal(code: ErrorCode) -> Refusal {
     Refusal { code: Some(code), retry, message: "no".to_owned(), reason: None, retry_after: None }
 }
 
-fn none(error: Error, sent: bool) -> NoAnswer {
-    NoAnswer { error, sent }
+fn none(error: Error, sent: bool) -> NoReply {
+    NoReply { error, sent }
 }
 
 fn plan(repeat: Repeat) -> (Plan, Instant) {
@@ -28,7 +28,7 @@ fn unknown(next: &Next) -> bool {
 fn a_write_that_may_have_been_applied_is_repeated_only_when_that_changes_nothing() {
     for repeat in [Repeat::Read, Repeat::Same, Repeat::Twice] {
         let (mut plan, now) = plan(repeat);
-        let next = plan.unanswered(none(Error::lost("cut"), true), now, 0);
+        let next = plan.handle_no_reply(none(Error::lost("cut"), true), now, 0);
         assert_eq!(again(&next), repeat != Repeat::Twice, "{repeat:?}");
         assert_eq!(unknown(&next), repeat == Repeat::Twice, "{repeat:?}");
         assert_eq!(plan.maybe_applied(), repeat != Repeat::Read);
@@ -53,8 +53,8 @@ fn what_was_certainly_not_applied_is_tried_again_for_a_while() {
             assert_eq!(failed, Next::Fail(RequestError::Refused(refusal(code))));
         }
         let (mut plan, now) = plan(repeat);
-        assert!(again(&plan.unanswered(none(Error::lost("cut"), false), now, 0)));
-        let failed = plan.unanswered(none(Error::lost("cut"), false), now + Duration::from_secs(61), 0);
+        assert!(again(&plan.handle_no_reply(none(Error::lost("cut"), false), now, 0)));
+        let failed = plan.handle_no_reply(none(Error::lost("cut"), false), now + Duration::from_secs(61), 0);
         assert_eq!(failed, Next::Fail(RequestError::Unavailable(Error::lost("cut"))));
     }
 }
@@ -62,10 +62,10 @@ fn what_was_certainly_not_applied_is_tried_again_for_a_while() {
 #[test]
 fn after_a_copy_that_may_have_been_applied_a_refusal_is_no_certainty() {
     let (mut same, now) = plan(Repeat::Same);
-    assert!(again(&same.unanswered(none(Error::lost("cut"), true), now, 0)));
+    assert!(again(&same.handle_no_reply(none(Error::lost("cut"), true), now, 0)));
     assert!(unknown(&same.refused(refusal(ErrorCode::Forbidden), now, 0)));
     let (mut read, now) = plan(Repeat::Read);
-    assert!(again(&read.unanswered(none(Error::lost("cut"), true), now, 0)));
+    assert!(again(&read.handle_no_reply(none(Error::lost("cut"), true), now, 0)));
     let forbidden = refusal(ErrorCode::Forbidden);
     assert_eq!(read.refused(forbidden.clone(), now, 0), Next::Fail(RequestError::Refused(forbidden)));
 }
@@ -83,7 +83,7 @@ fn what_cannot_pass_fails_at_once_and_a_wait_beyond_the_patience_is_not_begun() 
     }
     for error in [Error::Closed, Error::NotServed { what: "x" }, Error::config("no")] {
         let (mut plan, now) = plan(Repeat::Read);
-        let next = plan.unanswered(none(error.clone(), false), now, 0);
+        let next = plan.handle_no_reply(none(error.clone(), false), now, 0);
         assert_eq!(next, Next::Fail(RequestError::Unavailable(error)));
     }
     let (mut plan, now) = plan(Repeat::Twice);
@@ -102,7 +102,7 @@ fn a_stream_whose_identity_ran_out_is_replaced_once() {
     assert_eq!(plan.refused(refused.clone(), now, 0), Next::Again { after: Duration::ZERO, look: false });
     assert_eq!(plan.refused(refused.clone(), now, 0), Next::Fail(RequestError::Refused(refused)));
     let error = Error::Auth(refusal(ErrorCode::Unauthenticated));
-    let next = plan.unanswered(none(error.clone(), false), now, 0);
+    let next = plan.handle_no_reply(none(error.clone(), false), now, 0);
     assert_eq!(next, Next::Fail(RequestError::Unavailable(error)));
 }
 
@@ -149,6 +149,6 @@ fn a_write_that_may_have_been_applied_is_rerouted_only_if_its_old_shard_lacks_it
     let lacking = Refusal { reason: Some(SHARDS_ADDED.to_owned()), ..outdated.clone() };
     let (mut plan, now) = plan(Repeat::Same);
     assert!(plan.may_reroute(&outdated) && !plan.may_reroute(&refusal(ErrorCode::Overloaded)));
-    assert!(again(&plan.unanswered(none(Error::lost("cut"), true), now, 0)));
+    assert!(again(&plan.handle_no_reply(none(Error::lost("cut"), true), now, 0)));
     assert!(plan.may_reroute(&lacking) && !plan.may_reroute(&outdated));
 }

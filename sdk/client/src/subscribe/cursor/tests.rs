@@ -4,7 +4,7 @@ use super::*;
 
 const SHARD: u32 = 2;
 
-fn answer(start: Option<u64>, boot: Option<u64>) -> Subscribed {
+fn response(start: Option<u64>, boot: Option<u64>) -> Subscribed {
     Subscribed {
         subscription_id: SubscriptionId(1),
         start_offset: start.map(Offset),
@@ -30,11 +30,11 @@ fn clean() -> Take {
 fn a_durable_subscription_goes_on_after_its_last_event() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
     assert_eq!(cursor.request(), StartPosition::Latest);
-    assert_eq!(cursor.subscribed(&answer(Some(5), None)), Joined::Read { gap: None });
+    assert_eq!(cursor.subscribed(&response(Some(5), None)), Joined::Read { gap: None });
     // Disconnected before any event: it resumes at the start offset.
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(5)));
-    cursor.subscribed(&answer(Some(5), None));
+    cursor.subscribed(&response(Some(5), None));
     assert_eq!(cursor.batch(at(5), 0, 3), clean());
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(8)));
@@ -44,10 +44,10 @@ fn a_durable_subscription_goes_on_after_its_last_event() {
 #[test]
 fn events_that_come_twice_are_handed_on_once() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Offset(Offset(10)));
-    cursor.subscribed(&answer(Some(10), None));
+    cursor.subscribed(&response(Some(10), None));
     cursor.batch(at(10), 0, 5);
     cursor.lost();
-    cursor.subscribed(&answer(Some(13), None));
+    cursor.subscribed(&response(Some(13), None));
     assert_eq!(cursor.batch(at(13), 0, 4), Take::Deliver { duplicates: 2, gap: None });
     assert_eq!(cursor.batch(at(11), 0, 2), Take::Deliver { duplicates: 2, gap: None });
     assert_eq!(cursor.position().unwrap().next, Offset(17));
@@ -56,7 +56,7 @@ fn events_that_come_twice_are_handed_on_once() {
 #[test]
 fn declared_empty_offsets_are_no_gap() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&answer(Some(0), None));
+    cursor.subscribed(&response(Some(0), None));
     cursor.batch(at(0), 0, 2);
     assert_eq!(cursor.batch(at(5), 3, 1), clean());
 }
@@ -64,11 +64,11 @@ fn declared_empty_offsets_are_no_gap() {
 #[test]
 fn a_jump_on_a_log_is_reread_and_reported_if_it_persists() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&answer(Some(0), None));
+    cursor.subscribed(&response(Some(0), None));
     cursor.batch(at(0), 0, 2);
     assert_eq!(cursor.batch(at(7), 0, 1), Take::ReadAgain);
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(2)));
-    cursor.subscribed(&answer(Some(2), None));
+    cursor.subscribed(&response(Some(2), None));
     assert_eq!(cursor.batch(at(4), 0, 1), Take::Deliver { duplicates: 0, gap: Some(gap(Some(2), Some(4))) });
     assert_eq!(cursor.batch(at(5), 0, 1), clean());
 }
@@ -76,7 +76,7 @@ fn a_jump_on_a_log_is_reread_and_reported_if_it_persists() {
 #[test]
 fn a_jump_in_memory_is_reported_at_once() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
-    cursor.subscribed(&answer(None, Some(9)));
+    cursor.subscribed(&response(None, Some(9)));
     assert_eq!(cursor.batch(at(100), 0, 1), clean());
     assert_eq!(
         cursor.batch(at(105), 0, 2),
@@ -87,17 +87,17 @@ fn a_jump_in_memory_is_reported_at_once() {
 #[test]
 fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&answer(Some(0), Some(1)));
+    cursor.subscribed(&response(Some(0), Some(1)));
     cursor.batch(at(0), 0, 10);
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(10)));
-    assert_eq!(cursor.subscribed(&answer(Some(10), Some(1))), Joined::Read { gap: None });
+    assert_eq!(cursor.subscribed(&response(Some(10), Some(1))), Joined::Read { gap: None });
     assert_eq!(cursor.batch(at(10), 0, 1), clean());
     cursor.lost();
     // The broker was restarted: its offset 11 is another record.
-    assert_eq!(cursor.subscribed(&answer(Some(11), Some(2))), Joined::Again { gap: gap(None, None) });
+    assert_eq!(cursor.subscribed(&response(Some(11), Some(2))), Joined::Again { gap: gap(None, None) });
     assert_eq!(cursor.request(), StartPosition::Earliest);
-    assert_eq!(cursor.subscribed(&answer(Some(0), Some(2))), Joined::Read { gap: None });
+    assert_eq!(cursor.subscribed(&response(Some(0), Some(2))), Joined::Read { gap: None });
     assert_eq!(cursor.batch(at(0), 0, 1), clean());
     assert_eq!(cursor.position(), Some(Position { next: Offset(1), boot: Some(2) }));
 }
@@ -105,7 +105,7 @@ fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
 #[test]
 fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
-    cursor.subscribed(&answer(Some(0), Some(1)));
+    cursor.subscribed(&response(Some(0), Some(1)));
     cursor.batch(at(0), 0, 10);
     cursor.lost();
     let too_old = SubscribeCursorError {
@@ -117,7 +117,7 @@ fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
     assert_eq!(cursor.missed(&too_old), Missed::Again);
     assert_eq!(cursor.missed_gap(requested_start), gap(Some(10), Some(50)));
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(50)));
-    cursor.subscribed(&answer(Some(50), Some(1)));
+    cursor.subscribed(&response(Some(50), Some(1)));
     cursor.lost();
     let requested_start = cursor.request();
     let ahead = SubscribeCursorError {
@@ -140,7 +140,7 @@ fn a_cursor_error_on_a_log_ends_the_shard() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Offset(Offset(1)));
     assert_eq!(cursor.missed(&error), Missed::Fail);
     let mut resumed = Cursor::new(SHARD, StartPosition::Earliest);
-    resumed.subscribed(&answer(Some(0), None));
+    resumed.subscribed(&response(Some(0), None));
     resumed.batch(at(0), 0, 1);
     assert_eq!(resumed.missed(&error), Missed::Fail);
 }
@@ -150,26 +150,26 @@ fn a_position_from_another_incarnation_is_not_reused() {
     let saved = Position { next: Offset(40), boot: Some(1) };
     let mut cursor = Cursor::at(SHARD, saved);
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(40)));
-    assert_eq!(cursor.subscribed(&answer(Some(40), Some(2))), Joined::Again { gap: gap(None, None) });
+    assert_eq!(cursor.subscribed(&response(Some(40), Some(2))), Joined::Again { gap: gap(None, None) });
     let mut same = Cursor::at(SHARD, saved);
-    assert_eq!(same.subscribed(&answer(Some(40), Some(1))), Joined::Read { gap: None });
+    assert_eq!(same.subscribed(&response(Some(40), Some(1))), Joined::Read { gap: None });
 }
 
 #[test]
 fn without_numbers_a_lost_connection_is_an_unknown_gap() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
-    assert_eq!(cursor.subscribed(&answer(None, None)), Joined::Read { gap: None });
+    assert_eq!(cursor.subscribed(&response(None, None)), Joined::Read { gap: None });
     assert_eq!(cursor.batch(None, 0, 3), clean());
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Latest);
-    assert_eq!(cursor.subscribed(&answer(None, None)), Joined::Read { gap: Some(gap(None, None)) });
+    assert_eq!(cursor.subscribed(&response(None, None)), Joined::Read { gap: Some(gap(None, None)) });
     assert_eq!(cursor.position(), None);
 }
 
 #[test]
 fn a_named_resume_offset_counts_only_while_none_is_known() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
-    cursor.subscribed(&answer(None, None));
+    cursor.subscribed(&response(None, None));
     cursor.resume_from(at(7));
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(7)));
     cursor.resume_from(at(99));

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use felix_runtime::clock::Tick;
-use felix_wire::control::{Action as Right, KafkaOffsets, KafkaStreamOffsets};
+use felix_wire::control::{Action as Right, KafkaStreamOffsets};
 use felix_wire::kafka::ResponseError;
 use felix_wire::kafka::messages::offset_commit_request::OffsetCommitRequestPartition;
 use felix_wire::kafka::messages::offset_commit_response::{
@@ -25,6 +25,7 @@ use felix_wire::kafka::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
     OffsetFetchResponse, TopicName,
 };
+use serde::{Deserialize, Serialize};
 
 use super::coordinator::RETENTION;
 use super::group::GroupAccess;
@@ -37,10 +38,28 @@ const BYTES_MAX: usize = 1 << 20;
 /// What an offset counts as, apart from its metadata.
 const OFFSET_BYTES: usize = 32;
 
+/// [`KafkaOffsets`](felix_wire::control::KafkaOffsets) with the leader epochs that clients have committed. Tools and older
+/// brokers drop the epochs when they rewrite the value, so an epoch never outlives its offset.
+#[derive(Default, Serialize, Deserialize)]
+struct Stored {
+    streams: BTreeMap<String, KafkaStreamOffsets>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    leader_epochs: BTreeMap<String, Epochs>,
+}
+
+/// By shard, where the epoch is not -1.
+type Epochs = BTreeMap<u32, i32>;
+
+impl Stored {
+    fn of(&self, key: &str) -> Option<(&KafkaStreamOffsets, Option<&Epochs>)> {
+        Some((self.streams.get(key)?, self.leader_epochs.get(key)))
+    }
+}
+
 /// One group's committed offsets, by stream and partition.
 #[derive(Default)]
 pub(super) struct Commits {
-    stored: KafkaOffsets,
+    stored: Stored,
     bytes: usize,
     has_changed: bool,
     /// Since when the routes have lacked each incarnation with offsets.
@@ -121,14 +140,14 @@ impl Commits {
         };
         let mut response = OffsetFetchResponse::default();
         let Some(topics) = &request.topics else {
-            for ((namespace, stream), stored) in self.streams().zip(self.stored.streams.values()) {
+            for ((namespace, stream), (key, stored)) in self.streams().zip(&self.stored.streams) {
                 let is_shown = group_access.may_use(namespace, stream)
                     && incarnation(namespace, stream) == Some(stored.incarnation);
                 if let Some(name) =
                     group_access.client.topic_name(namespace, stream, group_access.env).filter(|_| is_shown)
                 {
                     let indexes = stored.offsets.keys().map(|shard| shard.cast_signed());
-                    response.topics.push(fetched(TopicName(name.into()), indexes, Ok(Some(stored))));
+                    response.topics.push(fetched(TopicName(name.into()), indexes, Ok(self.stored.of(key))));
                 }
             }
             return response;
@@ -137,8 +156,9 @@ impl Commits {
         for topic in topics {
             let stored = match group_access.client.stream_name(&topic.name, group_access.env) {
                 Some((_, namespace, stream)) if group_access.may_use(namespace, stream) => {
-                    let stored = self.stored.streams.get(&format!("{namespace}/{stream}"));
-                    Ok(stored.filter(|stored| incarnation(namespace, stream) <= Some(stored.incarnation)))
+                    let stored = self.stored.of(&format!("{namespace}/{stream}"));
+                    Ok(stored
+                        .filter(|(stored, _)| incarnation(namespace, stream) <= Some(stored.incarnation)))
                 }
                 Some(_) => Err(ResponseError::TopicAuthorizationFailed),
                 None => Ok(None),
@@ -232,11 +252,17 @@ impl Commits {
         } else if bytes > BYTES_MAX.max(self.bytes) {
             return Err(ResponseError::InvalidCommitOffsetSize);
         }
-        let stored = self.stored.streams.entry(key).or_default();
+        let stored = self.stored.streams.entry(key.clone()).or_default();
         if stored.incarnation > incarnation {
             return Err(ResponseError::CoordinatorLoadInProgress);
         } else if stored.incarnation < incarnation {
             *stored = KafkaStreamOffsets { incarnation, ..KafkaStreamOffsets::default() };
+            self.stored.leader_epochs.remove(&key);
+        }
+        if partition.committed_leader_epoch >= 0 {
+            self.stored.leader_epochs.entry(key).or_default().insert(shard, partition.committed_leader_epoch);
+        } else if let Some(epochs) = self.stored.leader_epochs.get_mut(&key) {
+            epochs.remove(&shard);
         }
         stored.offsets.insert(shard, partition.committed_offset);
         stored.metadata.remove(&shard);
@@ -245,7 +271,14 @@ impl Commits {
         Ok(())
     }
 
+    /// Also drops the epochs of removed offsets.
     fn measure(&mut self) {
+        let Stored { streams, leader_epochs } = &mut self.stored;
+        leader_epochs.retain(|key, epochs| {
+            epochs
+                .retain(|shard, _| streams.get(key).is_some_and(|stored| stored.offsets.contains_key(shard)));
+            !epochs.is_empty()
+        });
         let bytes = |(key, stored): (&String, &KafkaStreamOffsets)| {
             key.len()
                 + stored.offsets.len() * OFFSET_BYTES
@@ -278,10 +311,10 @@ pub(super) fn commit_response(
 /// One group of a request of version 8 or later, in the older form.
 pub(super) fn single_fetch(group: &OffsetFetchRequestGroup) -> OffsetFetchRequest {
     OffsetFetchRequest::default().with_topics(group.topics.clone().map(|topics| {
-        Vec::from_iter(topics.into_iter().map(|own| {
+        Vec::from_iter(topics.into_iter().map(|topic| {
             OffsetFetchRequestTopic::default()
-                .with_name(own.name)
-                .with_partition_indexes(own.partition_indexes)
+                .with_name(topic.name)
+                .with_partition_indexes(topic.partition_indexes)
         }))
     }))
 }
@@ -291,18 +324,19 @@ pub(super) fn batched_topics(
     response: OffsetFetchResponse,
     bytes: &mut usize,
 ) -> Vec<OffsetFetchResponseTopics> {
-    let mut partition = |own: OffsetFetchResponsePartition| {
-        *bytes += size_of_val(&own) + own.metadata.as_deref().map_or(0, str::len);
+    let mut partition = |partition: OffsetFetchResponsePartition| {
+        *bytes += size_of_val(&partition) + partition.metadata.as_deref().map_or(0, str::len);
         OffsetFetchResponsePartitions::default()
-            .with_partition_index(own.partition_index)
-            .with_committed_offset(own.committed_offset)
-            .with_metadata(own.metadata)
-            .with_error_code(own.error_code)
+            .with_partition_index(partition.partition_index)
+            .with_committed_offset(partition.committed_offset)
+            .with_committed_leader_epoch(partition.committed_leader_epoch)
+            .with_metadata(partition.metadata)
+            .with_error_code(partition.error_code)
     };
-    Vec::from_iter(response.topics.into_iter().map(|own| {
+    Vec::from_iter(response.topics.into_iter().map(|topic| {
         OffsetFetchResponseTopics::default()
-            .with_name(own.name)
-            .with_partitions(own.partitions.into_iter().map(&mut partition).collect())
+            .with_name(topic.name)
+            .with_partitions(topic.partitions.into_iter().map(&mut partition).collect())
     }))
 }
 
@@ -317,14 +351,17 @@ pub(super) fn fetch_failure(request: &OffsetFetchRequest, error: ResponseError) 
 fn fetched(
     name: TopicName,
     indexes: impl Iterator<Item = i32>,
-    stored: Result<Option<&KafkaStreamOffsets>, ResponseError>,
+    stored: Result<Option<(&KafkaStreamOffsets, Option<&Epochs>)>, ResponseError>,
 ) -> OffsetFetchResponseTopic {
     let partition = |index: i32| {
-        let (shard, found) = (index.cast_unsigned(), stored.unwrap_or(None));
+        let (shard, (found, epochs)) = (index.cast_unsigned(), stored.unwrap_or(None).unzip());
         OffsetFetchResponsePartition::default()
             .with_partition_index(index)
             .with_error_code(code(&stored))
             .with_committed_offset(found.and_then(|found| found.offsets.get(&shard)).copied().unwrap_or(-1))
+            .with_committed_leader_epoch(
+                epochs.flatten().and_then(|all| all.get(&shard)).copied().unwrap_or(-1),
+            )
             .with_metadata(Some(text(
                 found.and_then(|found| found.metadata.get(&shard)).map_or("", String::as_str),
             )))

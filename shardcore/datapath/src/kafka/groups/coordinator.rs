@@ -123,7 +123,7 @@ impl Coordinators {
         let Some(coordinator) = self.shards.get_mut(&shard) else { return };
         let Some(slot) = coordinator.groups.get_mut(key) else { return };
         // Otherwise the call began before the group was last dropped.
-        let Some(at) = slot.calls.iter().position(|(own, _)| *own == call) else { return };
+        let Some(at) = slot.calls.iter().position(|(waiting, _)| *waiting == call) else { return };
         let (_, document) = slot.calls.swap_remove(at);
         match slot.take(document, outcome, cx) {
             Ok(()) => slot.save(&mut coordinator.bytes, cx),

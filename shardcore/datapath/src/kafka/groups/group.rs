@@ -142,8 +142,8 @@ impl Group {
         let all = || subscribed().chain(self.commits.streams());
         let is_allowed = match &*call.request {
             Request::JoinGroup(request) => {
-                let own = subscribed_topics(request)?;
-                let mut streams = group_access.streams(own.into_iter()).chain(subscribed());
+                let topics = subscribed_topics(request)?;
+                let mut streams = group_access.streams(topics.into_iter()).chain(subscribed());
                 streams.all(|(namespace, stream)| group_access.may(Right::GroupConsume, namespace, stream))
             }
             Request::SyncGroup(_) | Request::Heartbeat(_) => subscribed().all(consumes),

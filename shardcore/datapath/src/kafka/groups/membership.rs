@@ -229,7 +229,7 @@ impl Membership {
         let identity = Identity { id: &request.member_id, instance: request.group_instance_id.as_deref() };
         self.heartbeat(identity, request.generation_id, now)?;
         let kind = self.protocol_type();
-        let is_consistent = request.protocol_type.as_ref().is_none_or(|own| *own == kind)
+        let is_consistent = request.protocol_type.as_ref().is_none_or(|protocol| *protocol == kind)
             && request.protocol_name.as_deref().is_none_or(|name| name == self.protocol);
         if !is_consistent {
             return Err(ResponseError::InconsistentGroupProtocol);
@@ -469,7 +469,11 @@ impl Membership {
         let shared: Vec<&String> =
             names.filter(|name| self.members.values().all(|member| member.supports(name))).collect();
         let favorite = |member: &'_ Member, name: &String| {
-            member.protocols.iter().find(|(own, _)| shared.contains(&own)).is_some_and(|(own, _)| own == name)
+            member
+                .protocols
+                .iter()
+                .find(|(protocol, _)| shared.contains(&protocol))
+                .is_some_and(|(protocol, _)| protocol == name)
         };
         shared
             .iter()

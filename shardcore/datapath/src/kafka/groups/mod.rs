@@ -24,9 +24,9 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use super::login::Client;
 use super::request::{Step, Work};
 use super::{Action, CallToken, Cx, Outcome, dedup_by_key, metadata, text};
+use crate::admin_messages::{FromCore, StreamRoute};
 use crate::route::{Place, Placing, place};
 use crate::shard::request::{self as shard, KeysPlace, KeysRequest, Reply};
-use crate::snapshot::{FromCore, StreamRoute};
 pub(super) use coordinator::Coordinators;
 
 /// Group ids, instance ids and protocol names.
@@ -316,7 +316,11 @@ impl Several {
     fn list_keys(&mut self, from: Option<KeysPlace>, cx: &mut Cx<'_>) {
         if let Some(place) = self.shards.last() {
             let prefix = format!("{}/", login_namespace(&self.client)).into();
-            cx.ask(0, place, shard::Request::Keys(Box::new(KeysRequest { counters: false, prefix, from })));
+            cx.request(
+                0,
+                place,
+                shard::Request::Keys(Box::new(KeysRequest { counters: false, prefix, from })),
+            );
         }
     }
 

@@ -1,6 +1,6 @@
 //! Compacts the logs of a cache and its counters. Scope: part of [`CacheShard`].
 //! Invariants: no claimed write has overwritten a value that is copied; a page whose copies find no room is read again.
-//! Not here: choosing what to copy (`projection`), pacing (`host::compaction`).
+//! Not here: choosing what to copy (`projection`), pacing (`maintenance::state_compaction`).
 
 use felix_logstore::limits::BATCH_RECORDS_MAX;
 use felix_logstore::record::Batch;
@@ -9,12 +9,12 @@ use felix_wire::id::Offset;
 use super::CacheShard;
 use crate::id::LogRole;
 use crate::logging::log;
+use crate::logs::PageReader;
 use crate::projection::cache::compact::{CompactStep, LogShape};
 use crate::projection::counter::CounterStep;
 use crate::shard::ShardCx;
-use crate::shard::log::compact::{COPY_BATCH_BYTES, LOG_BYTES_MIN, ShortenFigures, Shortened};
+use crate::shard::log::compact::{COPY_BATCH_BYTES, CompactionMetrics, CompactionProgress, LOG_BYTES_MIN};
 use crate::shard::mail::PageLoss;
-use crate::store::PageReader;
 
 /// Log bytes per record in addition to its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
@@ -32,44 +32,44 @@ impl CacheShard {
     }
 
     /// Runs one compaction step.
-    pub fn shorten(&mut self, role: LogRole, cx: &mut ShardCx<'_>) -> Shortened {
+    pub fn compact(&mut self, role: LogRole, cx: &mut ShardCx<'_>) -> CompactionProgress {
         if self.broken().is_some() {
-            return Shortened::Done;
+            return CompactionProgress::Done;
         }
         if self.is_role_replaying(role) {
-            return Shortened::Waits;
+            return CompactionProgress::Waits;
         }
         let whole = role == LogRole::Counters;
-        let Some(log) = self.log_mut(role) else { return Shortened::Done };
-        let Some(shape) = log.shape(whole, cx) else { return Shortened::Waits };
+        let Some(log) = self.log_mut(role) else { return CompactionProgress::Done };
+        let Some(shape) = log.shape(whole, cx) else { return CompactionProgress::Waits };
         match role {
-            LogRole::Counters => self.shorten_counters(shape, cx),
-            LogRole::Cache | LogRole::Records | LogRole::Groups => self.shorten_cache(shape, cx),
+            LogRole::Counters => self.compact_counters(shape, cx),
+            LogRole::Cache | LogRole::Records | LogRole::Groups => self.compact_cache(shape, cx),
         }
     }
 
-    fn shorten_cache(&mut self, shape: LogShape, cx: &mut ShardCx<'_>) -> Shortened {
+    fn compact_cache(&mut self, shape: LogShape, cx: &mut ShardCx<'_>) -> CompactionProgress {
         let haste = shape.haste(self.cache.live_bytes(), LOG_BYTES_MIN);
         let step = self.cache.compact(shape, LOG_BYTES_MIN);
-        let Some([log, _]) = &mut self.logs else { return Shortened::Done };
+        let Some([log, _]) = &mut self.logs else { return CompactionProgress::Done };
         match step {
-            CompactStep::Idle => Shortened::Done,
-            CompactStep::Reading => Shortened::Waits,
+            CompactStep::Idle => CompactionProgress::Done,
+            CompactStep::Reading => CompactionProgress::Waits,
             CompactStep::WaitDurable(_) => {
                 log.hurry(haste, cx);
-                Shortened::Waits
+                CompactionProgress::Waits
             }
             CompactStep::Read { from, until, bytes_max } => {
                 log.read(PageReader::Compact, from..until, bytes_max, cx);
-                Shortened::Moved { bytes: bytes_max as u64 / haste }
+                CompactionProgress::Moved { bytes: bytes_max as u64 / haste }
             }
             // A backup of a large cache might otherwise never finish.
             CompactStep::Trim { start } if haste == 1 && self.cache.is_watched_below(start, cx.unix_ms) => {
-                Shortened::Waits
+                CompactionProgress::Waits
             }
             CompactStep::Trim { start } => {
                 log.trim(start, cx);
-                Shortened::Moved { bytes: 0 }
+                CompactionProgress::Moved { bytes: 0 }
             }
         }
     }
@@ -118,18 +118,18 @@ impl CacheShard {
         self.cache.copies_claimed(bytes);
     }
 
-    fn shorten_counters(&mut self, shape: LogShape, cx: &mut ShardCx<'_>) -> Shortened {
+    fn compact_counters(&mut self, shape: LogShape, cx: &mut ShardCx<'_>) -> CompactionProgress {
         let haste = shape.haste(self.counters.live_bytes(), LOG_BYTES_MIN);
-        let Some([_, log]) = &mut self.logs else { return Shortened::Done };
+        let Some([_, log]) = &mut self.logs else { return CompactionProgress::Done };
         if log.is_backed_up() {
-            return Shortened::Waits;
+            return CompactionProgress::Waits;
         }
         match self.counters.checkpoint(shape, LOG_BYTES_MIN) {
-            CounterStep::Idle => Shortened::Done,
-            CounterStep::Again => Shortened::Moved { bytes: 0 },
+            CounterStep::Idle => CompactionProgress::Done,
+            CounterStep::Again => CompactionProgress::Moved { bytes: 0 },
             CounterStep::WaitDurable(_) => {
                 log.hurry(haste, cx);
-                Shortened::Waits
+                CompactionProgress::Waits
             }
             CounterStep::Append(drafts) => {
                 let mut bytes = 0;
@@ -142,17 +142,17 @@ impl CacheShard {
                 let records: Vec<Vec<u8>> = drafts.iter().map(encode).collect();
                 let Some(base) = log.append_copies(&records, cx) else {
                     self.counters.checkpoints_put_off();
-                    return Shortened::Waits;
+                    return CompactionProgress::Waits;
                 };
                 drafts
                     .into_iter()
                     .zip(base.0..)
                     .for_each(|(draft, at)| self.counters.claimed(draft, Offset(at)));
-                Shortened::Moved { bytes: bytes / haste }
+                CompactionProgress::Moved { bytes: bytes / haste }
             }
             CounterStep::Trim { start } => {
                 log.trim(start, cx);
-                Shortened::Moved { bytes: 0 }
+                CompactionProgress::Moved { bytes: 0 }
             }
         }
     }
@@ -169,7 +169,7 @@ impl CacheShard {
     }
 
     /// A log's compaction totals since the last call.
-    pub fn take_shortened(&mut self, role: LogRole) -> ShortenFigures {
-        self.log_mut(role).map_or_else(ShortenFigures::default, |log| log.take_figures())
+    pub fn take_compaction_metrics(&mut self, role: LogRole) -> CompactionMetrics {
+        self.log_mut(role).map_or_else(CompactionMetrics::default, |log| log.take_compaction_metrics())
     }
 }

@@ -2,22 +2,21 @@
 //! Owns: the pages that are read but not yet applied.
 //! Invariants: only the next page is read while one is applied; a page is applied in steps, so that other work on the
 //! core does not wait for all of it; nothing is served until everything is applied.
-//! Not here: what a record does (`projection`), the read position (`log`).
+//! Not here: what a record does (`projection`), the read position and retries (`logs::loader`).
 
 use std::collections::VecDeque;
 
 use felix_logstore::engine::Snapshot;
 use felix_logstore::record::Batch;
-use felix_logstore::sidecar::Kind;
-use felix_wire::id::Offset;
 
 use super::{CacheShard, ShardLog};
 use crate::id::LogRole;
+use crate::logs::loader::{Part, Restored};
+use crate::logs::{PageFor, PageReader};
 use crate::projection::snapshot::Keyed;
 use crate::shard::ShardCx;
-use crate::shard::keyed::{Part, Restored, Savable};
+use crate::shard::keyed::Savable;
 use crate::shard::mail::PageLoss;
-use crate::store::{PageFor, PageReader};
 
 /// Bytes of batches applied in one step.
 const STEP_BYTES: usize = 512 << 10;
@@ -55,15 +54,7 @@ impl Replay {
 impl CacheShard {
     /// Starts reading each log that no standby has applied.
     pub fn load(&self, cx: &mut ShardCx<'_>) {
-        for (log, role) in self.logs.iter().flatten().zip([LogRole::Cache, LogRole::Counters]) {
-            match cx.store.as_deref_mut().filter(|_| log.is_replaying()) {
-                Some(store) if store.log(log.at()).is_some_and(|log| log.has_snapshot(Kind::State)) => {
-                    let page = self.instance.page(PageReader::Replay(role), Offset(0));
-                    store.load_snapshot(log.at(), page, Kind::State);
-                }
-                _ => log.read_on(cx),
-            }
-        }
+        self.logs.iter().flatten().for_each(|log| log.read_on(cx));
     }
 
     /// Takes a part of a snapshot, and continues with the next part or with the log.
@@ -71,16 +62,16 @@ impl CacheShard {
         let (PageReader::Replay(role), Some([cache, counters])) = (page.reader, &mut self.logs) else {
             return;
         };
-        let Some(store) = cx.store.as_deref_mut() else { return };
         let (log, projection): (_, &mut dyn Keyed) =
             if role == LogRole::Counters { (counters, &mut self.counters) } else { (cache, &mut self.cache) };
-        let start = log.start(store);
-        match (Part { at: log.at(), page, snapshot }).restore(projection, start, store) {
-            Restored::Partly => return,
-            Restored::Whole { from, .. } => log.replay_from(from),
+        let start = log.start(cx.logs());
+        let restored = Part { at: log.at(), page, snapshot }.restore(projection, start, cx.logs_mut());
+        match restored {
+            Restored::Partly | Restored::Whole { .. } => {}
             Restored::Unusable if role == LogRole::Counters => self.counters.reset(start),
             Restored::Unusable => self.cache.reset(start),
         }
+        log.part_restored(restored, start);
         log.read_on(cx);
     }
 

@@ -1,4 +1,4 @@
-//! Answers retried puts and deletes from their receipts. Scope: part of [`CacheShard`].
+//! Replies to retried puts and deletes from their receipts. Scope: part of [`CacheShard`].
 //! Invariants: once a client has the result of a write, no delayed attempt of that write is applied.
 
 use bytes::Bytes;
@@ -32,12 +32,12 @@ impl CacheShard {
             Request::CacheDelete { condition: Condition::Always, .. } => {
                 let value = known.filter(|(read, _)| *read == at).map(|(_, value)| value);
                 let value = value.or_else(|| self.cache.receipts.removed(at)).filter(|_| applied);
-                match self.logs.as_ref().zip(cx.store.as_deref()) {
+                match &self.logs {
                     _ if value.is_some() || !applied => Reply::Value { value, version: None },
-                    Some(([log, _], _)) if at >= log.committed_end() => {
+                    Some([log, _]) if at >= log.committed_end() => {
                         return self.instance.give_back(requester, request, cx.out);
                     }
-                    Some(([log, _], store)) if at >= log.start(store) => {
+                    Some([log, _]) if at >= log.start(cx.logs()) => {
                         return self
                             .read_value(Reading { requester, request, at, version: at, looks: 0 }, cx);
                     }

@@ -17,6 +17,7 @@ use felix_wire::id::Offset;
 
 use super::CacheShard;
 use crate::id::Recipient;
+use crate::logs::PageReader;
 use crate::projection::cache::event::KeyEvent;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
@@ -24,7 +25,6 @@ use crate::projection::hash::HashState;
 use crate::projection::record::BadRecord;
 use crate::shard::ShardCx;
 use crate::shard::mail::{Ending, PageLoss, ShardOutput};
-use crate::store::PageReader;
 
 /// The limits of a watch's queue while the core has enough memory.
 pub const QUEUE_LIMITS: WatchLimits = WatchLimits { events_max: 1_024, bytes_max: 256 << 10 };
@@ -37,11 +37,11 @@ const COLLECT_SLOTS: u32 = 4_096;
 /// A request about a watch, which the sender's token identifies.
 #[derive(Debug)]
 pub enum WatchRequest {
-    /// Answered once, by `Started`, `Refused` or `Back`.
+    /// Gets one reply: `Started`, `Refused` or `Back`.
     Begin { interest: Interest, from: WatchFrom },
-    /// Answered once, by `Events` or `Ended`, when either is available.
+    /// Gets one reply: `Events` or `Ended`, when either is available.
     Pull { bytes_max: usize },
-    /// The client is gone. Not answered.
+    /// The client is gone. Gets no reply.
     End,
 }
 
@@ -134,7 +134,7 @@ impl Watchers {
 }
 
 impl CacheShard {
-    /// Handles a watch request from `from`. Call `tell_watches` afterwards.
+    /// Handles a watch request from `from`. Call `notify_watches` afterwards.
     pub fn watch(&mut self, from: Recipient, request: WatchRequest, cx: &mut ShardCx<'_>) {
         match request {
             WatchRequest::Begin { interest, from: start } => self.begin_watch(from, interest, start, cx),
@@ -166,13 +166,13 @@ impl CacheShard {
         }
     }
 
-    /// Whether `tell_watches` has something to do.
+    /// Whether `notify_watches` has something to do.
     pub fn is_watch_ready(&self) -> bool {
         self.cache.is_watch_ready()
     }
 
     /// Serves the watches that have become ready.
-    pub fn tell_watches(&mut self, cx: &mut ShardCx<'_>) {
+    pub fn notify_watches(&mut self, cx: &mut ShardCx<'_>) {
         for watch in self.cache.take_ready() {
             self.serve_watch(watch, cx);
         }
@@ -183,7 +183,7 @@ impl CacheShard {
         self.cache.is_collecting()
     }
 
-    /// Runs one step of collecting current values. Call `tell_watches` afterwards.
+    /// Runs one step of collecting current values. Call `notify_watches` afterwards.
     pub fn collect(&mut self) {
         self.cache.collect(COLLECT_SLOTS);
     }
@@ -204,7 +204,7 @@ impl CacheShard {
     }
 
     /// Resumes log reads for watches. If undrained queues are blocking them, ends the largest watches with a resume
-    /// offset. Call `tell_watches` afterwards.
+    /// offset. Call `notify_watches` afterwards.
     pub fn relieve_watches(&mut self, cx: &mut ShardCx<'_>) {
         if self.watchers.line.is_empty() {
             return;
@@ -304,7 +304,7 @@ impl CacheShard {
         }
     }
 
-    /// Takes a page that a watch requested, read up to `until` or the end of its last batch. Call `tell_watches`
+    /// Takes a page that a watch requested, read up to `until` or the end of its last batch. Call `notify_watches`
     /// afterwards.
     pub fn watch_page(
         &mut self,
@@ -334,8 +334,8 @@ impl CacheShard {
     pub(super) fn end_watches(&mut self, why: Ending, cx: &mut ShardCx<'_>) {
         for (watch, watcher) in std::mem::take(&mut self.watchers.all) {
             self.cache.unwatch(watch);
-            let told = WatchReply::Ended(WatchEnd::Shard(why));
-            self.send_to_watch(watcher.to, told, cx);
+            let reply = WatchReply::Ended(WatchEnd::Shard(why));
+            self.send_to_watch(watcher.to, reply, cx);
         }
         self.watchers = Watchers::default();
     }
@@ -345,7 +345,7 @@ impl CacheShard {
         self.cache.unwatch(watch);
     }
 
-    fn send_to_watch(&self, to: Recipient, told: WatchReply, cx: &mut ShardCx<'_>) {
-        self.instance.send(to.core, ShardOutput::Watch { token: to.token, told }, cx.out);
+    fn send_to_watch(&self, to: Recipient, reply: WatchReply, cx: &mut ShardCx<'_>) {
+        self.instance.send(to.core, ShardOutput::Watch { token: to.token, told: reply }, cx.out);
     }
 }

@@ -1,18 +1,19 @@
 //! Read-ahead for polls: keeps pages that hold the next polls' records, and prefetches more. Scope: one per shard's
 //! groups.
 //! Owns: the most recently read batches, the read that brings the next ones, and the fetches that wait for it.
-//! Invariants: at most [`KEPT_BYTES_MAX`] are kept, and as much again, or the batches of one poll, in decompressed form;
-//! nothing is kept while there are no polls; at most one read-ahead is in flight, and its waiters continue when it ends, even if it fails.
+//! Invariants: at most [`KEPT_BYTES_MAX`] are kept, or [`READ_BYTES_MAX`] of one large batch, and as much again, or the batches
+//! of one poll, in decompressed form; nothing is kept while there are no polls; at most one read-ahead is in flight, and its
+//! waiters continue when it ends, even if it fails.
 //! Not here: which records a poll gets (`projection::group`), extracting them from a page (`fetch`).
 
-use felix_logstore::record::Batch;
+use felix_logstore::record::{Batch, RECORD_HEAD_BYTES};
 use felix_wire::id::Offset;
 
 /// Bytes per read, unless the wanted records need more.
 const READ_BYTES: usize = 512 << 10;
 /// The most bytes per read.
 const READ_BYTES_MAX: usize = 4 << 20;
-/// The most bytes kept; a larger page is not kept at all.
+/// The most bytes kept of pages that have no large batch, which is one above `READ_BYTES`. A larger page is not kept.
 const KEPT_BYTES_MAX: usize = 1 << 20;
 /// A poll for this many consecutive records is likely to be followed by more.
 const NEIGHBOURS: u64 = 8;
@@ -103,17 +104,44 @@ impl Ahead {
     /// Completes the read of a fetch, or a prefetch if `of` is `None`. `batches` is empty if it failed. Returns the
     /// fetches that waited for it.
     pub fn read(&mut self, of: Option<usize>, batches: &[Batch]) -> Vec<usize> {
-        if self.reading.is_none_or(|(reads, _)| reads != of) {
-            return Vec::new();
-        }
-        self.reading = None;
+        let Some((_, from)) = self.reading.take_if(|(reads, _)| *reads == of) else { return Vec::new() };
         let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
         let records: u64 = batches.iter().map(|batch| u64::from(batch.head().count)).sum();
         if records > 0 {
             self.record_bytes = bytes / usize::try_from(records).unwrap_or(usize::MAX);
         }
-        self.keep(batches, bytes);
+        match batches {
+            [batch] if bytes > READ_BYTES => {
+                self.keep_large(batch, from, of.is_some() || !self.waiting.is_empty())
+            }
+            _ => self.keep(batches, bytes),
+        }
         std::mem::take(&mut self.waiting)
+    }
+
+    /// Keeps a large batch alone, once a poll needs it. A prefetch would evict the batch that polls are using, and each
+    /// of them would then read and decompress that batch again.
+    fn keep_large(&mut self, batch: &Batch, from: Offset, is_needed: bool) {
+        (self.wants_next, self.half) = (false, Offset(u64::MAX));
+        if !is_needed {
+            return;
+        }
+        self.forget();
+        let kept = if batch.uncompressed_len() <= READ_BYTES_MAX {
+            batch.clone()
+        } else {
+            let mut bytes = 0;
+            let fitting =
+                batch.record_refs().skip_while(|record| record.offset < from).take_while(|record| {
+                    bytes += RECORD_HEAD_BYTES + record.payload.len();
+                    bytes <= READ_BYTES_MAX
+                });
+            let Some(last) = fitting.last() else { return };
+            batch.slice(from..Offset(last.offset.0 + 1))
+        };
+        (self.bytes, self.used) = (kept.bytes().len(), true);
+        self.has_compressed |= kept.compression().is_some();
+        self.batches.push(kept);
     }
 
     fn keep(&mut self, batches: &[Batch], bytes: usize) {
@@ -192,7 +220,7 @@ mod tests {
         assert!(ahead.batches(Offset(8)).is_some());
         assert_eq!(ahead.next(Offset(20)), None, "there is no more");
         assert_eq!(ahead.next(log.end), Some((Offset(20), READ_BYTES)));
-        assert_eq!(ahead.next(log.end), None, "it is under way");
+        assert_eq!(ahead.next(log.end), None, "it is in flight");
         assert!(ahead.batches(Offset(20)).is_none());
         assert_eq!(ahead.plan((Offset(20), Offset(24)), false, 8), Plan::Wait);
         assert!(ahead.read(Some(9), &[]).is_empty(), "another's");
@@ -215,8 +243,8 @@ mod tests {
         assert!(ahead.next(log.end).is_some());
         assert_eq!(ahead.plan((Offset(20), Offset(24)), false, 8), Plan::Wait);
         assert_eq!(ahead.read(None, &[]), [8]);
-        let own = ahead.plan((Offset(20), Offset(24)), false, 8);
-        assert!(matches!(own, Plan::Ahead { .. }), "it reads for itself: {own:?}");
+        let plan = ahead.plan((Offset(20), Offset(24)), false, 8);
+        assert!(matches!(plan, Plan::Ahead { .. }), "it reads for itself: {plan:?}");
         ahead.read(Some(8), &log.batches[6..8]);
         assert!(ahead.batches(Offset(19)).is_none() && ahead.batches(Offset(24)).is_some());
         ahead.rest();

@@ -49,7 +49,7 @@ impl Blocked {
     pub fn take(&mut self, offset: Offset) -> Option<Cached> {
         let young = self.young.remove(&offset);
         young
-            .inspect(|own| self.young_bytes -= own.entry.len() + OVERHEAD_BYTES)
+            .inspect(|cached| self.young_bytes -= cached.entry.len() + OVERHEAD_BYTES)
             .or_else(|| self.old.remove(&offset))
     }
 

@@ -1,13 +1,13 @@
 //! Compacts a shard's group log. Scope: part of [`GroupShard`].
 //! Invariants: a group's snapshot is written only when all its changes have offsets.
-//! Not here: choosing what to write (`projection::group`), pacing (`host::compaction`).
+//! Not here: choosing what to write (`projection::group`), pacing (`maintenance::state_compaction`).
 
 use felix_wire::id::Offset;
 
 use super::GroupShard;
 use crate::projection::group::GroupStep;
 use crate::shard::ShardCx;
-use crate::shard::log::compact::{LOG_BYTES_MIN, ShortenFigures, Shortened};
+use crate::shard::log::compact::{CompactionMetrics, CompactionProgress, LOG_BYTES_MIN};
 
 impl GroupShard {
     /// Whether the log may need compaction. Call it periodically.
@@ -16,21 +16,21 @@ impl GroupShard {
     }
 
     /// Runs one compaction step.
-    pub fn shorten(&mut self, cx: &mut ShardCx<'_>) -> Shortened {
+    pub fn compact(&mut self, cx: &mut ShardCx<'_>) -> CompactionProgress {
         if self.log.broken().is_some() {
-            return Shortened::Done;
+            return CompactionProgress::Done;
         }
         self.flush(cx);
         if !self.unsaved.is_empty() || self.log.is_backed_up() {
-            return Shortened::Waits;
+            return CompactionProgress::Waits;
         }
-        let Some(shape) = self.log.shape(true, cx) else { return Shortened::Waits };
+        let Some(shape) = self.log.shape(true, cx) else { return CompactionProgress::Waits };
         let haste = shape.haste(self.groups.kept_bytes(), LOG_BYTES_MIN);
         match self.groups.compact(shape, LOG_BYTES_MIN) {
-            GroupStep::Idle => Shortened::Done,
+            GroupStep::Idle => CompactionProgress::Done,
             GroupStep::WaitDurable(_) => {
                 self.log.hurry(haste, cx);
-                Shortened::Waits
+                CompactionProgress::Waits
             }
             GroupStep::Append(drafts) => {
                 let encode = |draft: &crate::projection::group::Draft| {
@@ -41,16 +41,16 @@ impl GroupShard {
                 let records: Vec<Vec<u8>> = drafts.iter().map(encode).collect();
                 let Some(base) = self.log.append_copies(&records, cx) else {
                     self.groups.compaction_put_off();
-                    return Shortened::Waits;
+                    return CompactionProgress::Waits;
                 };
                 self.groups.claimed(Offset(base.0 + records.len() as u64));
                 let bytes = records.iter().map(|record| record.len() as u64).sum::<u64>();
-                Shortened::Moved { bytes: bytes / haste }
+                CompactionProgress::Moved { bytes: bytes / haste }
             }
-            GroupStep::Trim { start } if !self.frees_ids_below(start) => Shortened::Waits,
+            GroupStep::Trim { start } if !self.frees_ids_below(start) => CompactionProgress::Waits,
             GroupStep::Trim { start } => {
                 self.log.trim(start, cx);
-                Shortened::Moved { bytes: 0 }
+                CompactionProgress::Moved { bytes: 0 }
             }
         }
     }
@@ -62,7 +62,7 @@ impl GroupShard {
     }
 
     /// The log's compaction totals since the last call.
-    pub fn take_shortened(&mut self) -> ShortenFigures {
-        self.log.take_figures()
+    pub fn take_compaction_metrics(&mut self) -> CompactionMetrics {
+        self.log.take_compaction_metrics()
     }
 }

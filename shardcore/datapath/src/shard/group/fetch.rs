@@ -16,12 +16,12 @@ use super::GroupShard;
 use super::ahead::Plan;
 use super::blocked::{Blocked, Cached};
 use crate::logging::log;
+use crate::logs::cursor::{Cursor, Page, PageLoss};
+use crate::logs::{Logs, PageReader};
 use crate::projection::commit::record::event_of;
 use crate::projection::group::{Fetch, PollId, SCOUT, Seen};
 use crate::shard::ShardCx;
-use crate::shard::mail::PageLoss;
 use crate::shard::request::{PolledRecord, Reply, RequestRefused};
-use crate::store::{PageReader, Store};
 
 /// The reasons of the dead letters that a read causes.
 const DAMAGED: &str = "the record is damaged";
@@ -56,8 +56,8 @@ pub(super) struct Fetching {
     at: usize,
     /// The upper bound of the page being read.
     until: Offset,
-    /// The start of the next known damage.
-    until_max: Offset,
+    /// It covers one run of consecutive offsets at a time.
+    cursor: Cursor,
     bytes: usize,
     /// Offsets without records that reach further than this poll.
     hole: Option<Range<u64>>,
@@ -94,7 +94,7 @@ impl Fetching {
             sorted,
             at: 0,
             until: Offset(0),
-            until_max: Offset(0),
+            cursor: Cursor::default(),
             bytes: 0,
             hole: None,
         }
@@ -129,10 +129,8 @@ impl Fetching {
         }
         let from = *self.wanted.get(self.at)?;
         let run = self.wanted[self.at..].iter().zip(from.0..).take_while(|(offset, next)| offset.0 == *next);
-        self.until = Offset(from.0 + run.count() as u64);
-        if self.until_max > from {
-            self.until = self.until.min(self.until_max);
-        }
+        self.cursor.seek(from..Offset(from.0 + run.count() as u64));
+        self.until = self.cursor.next_read().end;
         Some((from, self.until))
     }
 
@@ -182,8 +180,10 @@ impl Fetching {
                 continue;
             }
             // A later run of `wanted` gets its own call.
-            for record in
-                batch.record_refs().skip_while(|own| own.offset < from).take_while(|own| own.offset < until)
+            for record in batch
+                .record_refs()
+                .skip_while(|record| record.offset < from)
+                .take_while(|record| record.offset < until)
             {
                 let Some(place) = self.unknown(record.offset) else { continue };
                 let (timestamp_ms, annotated) = (record.timestamp_ms, batch.head().annotated);
@@ -297,36 +297,35 @@ impl GroupShard {
         loop {
             let Some(fetching) = self.fetches.get_mut(slot) else { return };
             let left = READ_ANSWER_BYTES_MAX.saturating_sub(fetching.bytes).max(1);
-            let (Some((from, until)), Some(store)) = (fetching.next(), cx.store.as_deref_mut()) else {
+            let Some((from, until)) = fetching.next() else {
                 self.fetched(slot, cx);
                 return self.read_ahead(cx);
             };
             if let Some(batches) = self.ahead.batches(from) {
-                // These are kept anyway, and the poll is answered soon.
+                // These are kept anyway, and the poll gets its reply soon.
                 fetching.take(batches, Payloads::Shared);
                 continue;
             }
             // Neither damage ahead nor the scout's position should replace the pages that polls use.
-            let is_apart = fetching.until_max > from || fetching.poll == SCOUT;
+            let is_apart = fetching.cursor.is_before_damage() || fetching.poll == SCOUT;
             let (until, bytes_max) = match self.ahead.plan((from, until), is_apart, slot) {
                 Plan::Wait => return,
                 Plan::Ahead { bytes } => (self.groups.records_end().max(until), bytes),
                 Plan::Apart { bytes } => (until, bytes.min(left)),
             };
             let page = self.instance.page(PageReader::Poll { slot: Some(slot) }, from);
-            let read = if left < READ_ANSWER_BYTES_MAX { Store::read_first } else { Store::read };
-            return read(store, self.records, page, until, bytes_max);
+            let read = if left < READ_ANSWER_BYTES_MAX { Logs::read_first } else { Logs::read };
+            return read(cx.logs_mut(), self.records, page, until, bytes_max);
         }
     }
 
     /// Prefetches the next page while the current one is consumed.
     fn read_ahead(&mut self, cx: &mut ShardCx<'_>) {
         let end = self.groups.records_end();
-        let Some(store) = cx.store.as_deref_mut() else { return };
         if let Some((from, bytes)) = self.ahead.next(end) {
             let reader = PageReader::Poll { slot: None };
             let page = self.instance.page(reader, from);
-            store.read(self.records, page, end, bytes);
+            cx.logs_mut().read(self.records, page, end, bytes);
         }
     }
 
@@ -349,28 +348,25 @@ impl GroupShard {
 
     fn take_page(&mut self, slot: usize, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
         let Some(fetching) = self.fetches.get_mut(slot) else { return };
-        let from = fetching.wanted.get(fetching.at).copied().unwrap_or(fetching.until);
-        match read {
-            Ok(batches) => fetching.take(batches, Payloads::Copied),
-            Err(PageLoss::TooOld(start)) => {
-                fetching.settle(Offset(0), (*start).max(Offset(from.0 + 1)), &Found::Gone);
-            }
-            // The records before the damage can still be read.
-            Err(PageLoss::Damaged { from: bad, .. }) if *bad > from => fetching.until_max = *bad,
-            Err(PageLoss::Damaged { next, .. }) => {
-                fetching.settle(from, (*next).max(Offset(from.0 + 1)), &Found::Dead);
-            }
-            Err(loss) => {
+        let from = fetching.cursor.position();
+        // A loss settles at least one offset, so that the poll always ends.
+        let past = |end: Offset| end.max(Offset(from.0 + 1));
+        match fetching.cursor.take(read.map_err(|loss| *loss)) {
+            Page::Batches(batches) => fetching.take(batches, Payloads::Copied),
+            Page::Retry => {}
+            Page::Removed { start } => fetching.settle(Offset(0), past(start), &Found::Gone),
+            Page::Damaged { next, .. } => fetching.settle(from, past(next), &Found::Dead),
+            Page::Failed(loss) => {
                 let poll = self.fetches.remove(slot).poll;
                 self.polls.get(&poll).inspect(|open| self.failed_reads.failed(&open.group, cx.now));
                 self.groups.cancel(poll, cx.now, &mut self.outputs);
-                return self.end_poll(poll, Reply::Refused((*loss).into()));
+                return self.end_poll(poll, Reply::Refused(loss.into()));
             }
         }
         self.fetch_on(slot, cx);
     }
 
-    /// Finishes a fetch: the poll is answered, or waits again.
+    /// Finishes a fetch: the poll gets its reply, or waits again.
     fn fetched(&mut self, slot: usize, cx: &mut ShardCx<'_>) {
         let fetching = self.fetches.remove(slot);
         let poll = fetching.poll;

@@ -72,8 +72,8 @@ impl GroupShard {
             writer.in_flight.push_back((Offset(base.0 + 1), next));
             writer.next = next;
         }
-        if let Some(store) = cx.store.as_deref_mut().filter(|_| !writer.in_flight.is_empty()) {
-            store.make_durable(self.log.at());
+        if !writer.in_flight.is_empty() {
+            cx.logs_mut().make_durable(self.log.at());
         }
         self.groups
             .set_id_bytes((window.count_below(writer.next.max(writer.saved_end)) * STORED_ID_BYTES) as u64);
@@ -97,7 +97,7 @@ impl GroupShard {
 
     /// Returns whether any record has become safe.
     fn confirm_ids(&mut self, cx: &ShardCx<'_>) -> bool {
-        let log = cx.store.as_deref().and_then(|store| store.log(self.log.at()));
+        let log = self.log.stored(cx);
         let safe_end = log.map_or(Offset(0), |log| log.durable_end().min(self.log.committed_end()));
         let (writer, mut has_progressed) = (&mut self.ids, false);
         while let Some((_, next)) = writer.in_flight.pop_front_if(|(end, _)| *end <= safe_end) {

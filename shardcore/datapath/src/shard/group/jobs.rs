@@ -45,7 +45,7 @@ impl GroupShard {
         }
     }
 
-    /// The figures of the first groups by name, for the control plane.
+    /// The metrics of the first groups by name, for the control plane.
     pub fn samples(&self, most: usize) -> Vec<GroupSample> {
         let samples = self.list(most).groups.into_iter().map(|(name, info)| GroupSample {
             counts: Some(self.groups.counts(&name)),

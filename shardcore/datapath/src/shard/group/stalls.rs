@@ -12,7 +12,7 @@ use super::GroupShard;
 use crate::projection::group::{STALLED_AFTER, Stall};
 
 /// A failed read is forgotten once no poll has repeated it for this long.
-const FAILURE_LIFE: Duration = Duration::from_secs(30);
+const FAILURE_TTL: Duration = Duration::from_secs(30);
 
 /// The groups whose last poll could not read its records, with the times of the first and the last such poll.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ impl FailedReads {
     }
 
     pub fn expire(&mut self, now: Tick) {
-        self.0.retain(|_, times| now < times.end + FAILURE_LIFE);
+        self.0.retain(|_, times| now < times.end + FAILURE_TTL);
     }
 
     fn lasting(&self) -> impl Iterator<Item = &str> {
@@ -59,7 +59,7 @@ mod tests {
         reads.succeeded("fixed");
         reads.expire(later);
         assert!(reads.lasting().eq(["stuck"]));
-        reads.expire(later + FAILURE_LIFE);
+        reads.expire(later + FAILURE_TTL);
         assert!(reads.0.is_empty());
     }
 }

@@ -9,12 +9,12 @@ use felix_wire::client::group::claims::ClaimOutcome;
 use felix_wire::client::group::jobs::JobsRequest;
 
 use super::GroupShard;
+use crate::logs::NotWritten;
 use crate::projection::group::Draft;
 use crate::shard::ShardCx;
 use crate::shard::log::{BatchInfo, Failure, NoClaim};
 use crate::shard::mail::{Ending, UnknownOutcome};
 use crate::shard::request::{GroupWhat, Reply, RequestRefused};
-use crate::store::NotWritten;
 
 /// How many changes (expired claims, counted attempts) may wait for disk space while delivery continues. Those
 /// unwritten when the process exits are lost, and happen again.
@@ -81,14 +81,13 @@ impl GroupShard {
     }
 
     pub(super) fn has_no_space(&self, cx: &mut ShardCx<'_>) -> bool {
-        let engine = cx.store.as_deref_mut().and_then(|store| store.engine(self.log.at()));
-        engine.is_some_and(|engine| !engine.has_space())
+        cx.logs_mut().engine(self.log.at()).is_some_and(|engine| !engine.has_space())
     }
 
     /// Makes an unreplicated log open a segment, by writing to it. A shard that starts to move closes at once, so it could
     /// not wait for a segment to save its claims.
     pub(super) fn prepare_for_claims(&mut self, group: &str, cx: &mut ShardCx<'_>) {
-        let log = cx.store.as_deref().and_then(|store| store.log(self.log.at()));
+        let log = self.log.stored(cx);
         let lacks_segment = log.is_some_and(|log| !log.is_replicated() && log.open().next().is_none());
         if lacks_segment && self.unsaved.is_empty() && !self.has_no_space(cx) {
             self.unsaved.drafts.extend(self.groups.empty_draft(group));
@@ -131,8 +130,8 @@ impl GroupShard {
             }
             Err(NoClaim::Full) => {}
             // The changes are written if the log accepts them later, and otherwise dropped with it.
-            Err(NoClaim::Gone) => self.fail_answers(Failure::Closed(Ending::Moved), cx),
-            Err(NoClaim::Refused(NotWritten::Stopped { .. })) => self.fail_answers(Failure::Stopped, cx),
+            Err(NoClaim::Gone) => self.fail_replies(Failure::Closed(Ending::Moved), cx),
+            Err(NoClaim::Refused(NotWritten::Stopped { .. })) => self.fail_replies(Failure::Stopped, cx),
             Err(NoClaim::Refused(_)) => {
                 self.unsaved.short = true;
                 return Saved::Short;
@@ -148,15 +147,15 @@ impl GroupShard {
             Reply::Claims(claims) => claims
                 .outcomes
                 .iter()
-                .any(|own| matches!(own, ClaimOutcome::Settled | ClaimOutcome::DeadLettered)),
+                .any(|outcome| matches!(outcome, ClaimOutcome::Settled | ClaimOutcome::DeadLettered)),
             _ => matches!(
                 reply,
                 Reply::Written | Reply::Position { .. } | Reply::Existed(_) | Reply::Configured(_)
             ),
         };
-        let answers = std::mem::take(&mut self.answers);
-        let (doubted, rest): (Vec<_>, Vec<_>) = answers.into_iter().partition(|(_, reply)| writes(reply));
-        self.answers = rest;
+        let replies = std::mem::take(&mut self.replies);
+        let (doubted, rest): (Vec<_>, Vec<_>) = replies.into_iter().partition(|(_, reply)| writes(reply));
+        self.replies = rest;
         for (requester, _) in doubted {
             self.instance.refuse(requester, RequestRefused::Unknown(UnknownOutcome::NoSpace), cx.out);
         }

@@ -2,7 +2,7 @@
 //! data. Scope: part of [`ShardLog`].
 //! Invariants: only whole segments are removed; requests that wait for room take priority over copies; one trim runs at
 //! a time.
-//! Not here: choosing what to copy (`projection`), pacing (`host::compaction`).
+//! Not here: choosing what to copy (`projection`), pacing (`maintenance::state_compaction`).
 
 use std::num::NonZeroU32;
 
@@ -14,6 +14,10 @@ use crate::id::LogRole;
 use crate::projection::cache::compact::{LogShape, may_have};
 use crate::shard::ShardCx;
 
+// Released names.
+#[doc(hidden)]
+pub use {CompactionMetrics as ShortenFigures, CompactionProgress as Shortened};
+
 /// A log up to this many bytes is not compacted.
 pub const LOG_BYTES_MIN: u64 = 1 << 20;
 /// A segment is sized to one part in this many of the log's live bytes, so that each removal is small.
@@ -23,7 +27,7 @@ pub const COPY_BATCH_BYTES: usize = 64 << 10;
 
 /// The result of a compaction step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Shortened {
+pub enum CompactionProgress {
     /// Nothing to do until the log grows.
     Done,
     /// Waiting for a page, a sync or room.
@@ -34,29 +38,29 @@ pub enum Shortened {
 
 /// Compaction totals since they were last taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ShortenFigures {
+pub struct CompactionMetrics {
     pub copied_bytes: u64,
     pub segments: u64,
 }
 
 /// A log's compaction state.
 #[derive(Debug, Default)]
-pub(super) struct Shortening {
+pub(super) struct Compaction {
     /// A new start is being made durable.
     moves_start: bool,
     /// A decaying maximum of the bytes appended between two calls of `look`.
     lately_bytes: u64,
-    figures: ShortenFigures,
+    totals: CompactionMetrics,
 }
 
 impl ShardLog {
     /// The log's shape, or `None` if it cannot be compacted now. With `whole`, all sealed segments are removed at once;
     /// otherwise only the oldest.
     pub fn shape(&self, whole: bool, cx: &ShardCx<'_>) -> Option<LogShape> {
-        if self.stopped || self.shortening.moves_start || self.is_replaying() {
+        if self.stopped || self.compaction.moves_start || self.is_replaying() {
             return None;
         }
-        let log = cx.store.as_deref()?.log(self.at)?;
+        let log = self.stored(cx)?;
         let start = log.start();
         let (mut bytes, mut sealed_end) = (log.open_bytes(), None);
         // A watch that has seen the last record of a segment resumes right after it, even if a hole follows.
@@ -74,14 +78,13 @@ impl ShardLog {
     /// periodically.
     pub fn look(&mut self, live_bytes: u64, cx: &mut ShardCx<'_>) -> bool {
         let appended = self.take_appended_bytes();
-        self.shortening.lately_bytes = appended.max(self.shortening.lately_bytes / 2);
+        self.compaction.lately_bytes = appended.max(self.compaction.lately_bytes / 2);
         let Some(shape) = self.shape(false, cx) else { return false };
-        let fits = (live_bytes / SEGMENTS_PER_LIVE).max(self.shortening.lately_bytes);
-        let Some(store) = cx.store.as_deref_mut() else { return false };
-        store.fit_segments(self.at, fits);
+        let fits = (live_bytes / SEGMENTS_PER_LIVE).max(self.compaction.lately_bytes);
+        cx.logs_mut().fit_segments(self.at, fits);
         let too_long = shape.bytes > may_have(live_bytes, LOG_BYTES_MIN);
         if too_long && shape.sealed_end.is_none() {
-            store.roll_large(self.at);
+            cx.logs_mut().roll_large(self.at);
         }
         too_long
     }
@@ -102,14 +105,14 @@ impl ShardLog {
         let records = records.iter().map(|record| (meta.timestamp_ms, &record[..]));
         let batch = engine.append(self.at.log, claim, meta, records);
         assert!(batch.is_some(), "a log that gave a claim is there for its append");
-        self.shortening.figures.copied_bytes += bytes as u64;
+        self.compaction.totals.copied_bytes += bytes as u64;
         Some(base)
     }
 
     /// Requests that settled records become durable. A periodically synced log is synced early only if it is far too
     /// long.
     pub fn hurry(&self, haste: u64, cx: &mut ShardCx<'_>) {
-        let Some(engine) = cx.store.as_deref_mut().and_then(|store| store.engine(self.at)) else { return };
+        let Some(engine) = cx.logs_mut().engine(self.at) else { return };
         let policy = engine.log(self.at.log).map(|log| log.config().policy);
         if haste > 1 || policy != Some(Fsync::Periodic) {
             engine.make_durable(self.at.log);
@@ -118,23 +121,21 @@ impl ShardLog {
 
     /// Starts trimming the log to `start`. [`Self::start_moved`] reports completion.
     pub fn trim(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
-        let Some(log) = cx.store.as_deref().and_then(|store| store.log(self.at)) else { return };
+        let Some(log) = self.stored(cx) else { return };
         let goes = (log.start().0 + 1)..(start.0 + 1);
         let segments = log.sealed().filter(|sealed| goes.contains(&sealed.end.offset.0)).count();
-        self.shortening.figures.segments += segments as u64;
-        self.shortening.moves_start = true;
-        if let Some(store) = cx.store.as_deref_mut() {
-            store.move_start(self.at, start);
-        }
+        self.compaction.totals.segments += segments as u64;
+        self.compaction.moves_start = true;
+        cx.logs_mut().move_start(self.at, start);
     }
 
     /// Records that the trim has completed.
     pub fn start_moved(&mut self) {
-        self.shortening.moves_start = false;
+        self.compaction.moves_start = false;
     }
 
     /// Compaction totals since the last call.
-    pub fn take_figures(&mut self) -> ShortenFigures {
-        std::mem::take(&mut self.shortening.figures)
+    pub fn take_compaction_metrics(&mut self) -> CompactionMetrics {
+        std::mem::take(&mut self.compaction.totals)
     }
 }

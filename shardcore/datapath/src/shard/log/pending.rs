@@ -13,11 +13,11 @@ use felix_wire::id::{CoreId, Offset};
 
 use super::{Committed, ShardLog};
 use crate::id::{JobToken, LogRole, Requester};
+use crate::logs::NotWritten;
 use crate::shard::instance::Instance;
 use crate::shard::mail::{Ending, ShardOutput, UnknownOutcome};
 use crate::shard::request::{Parked, Reply, Request, RequestRefused};
 use crate::shard::{Outputs, ShardCx};
-use crate::store::NotWritten;
 
 /// Requests that may wait without having been written, and their bytes.
 const PARKED_MAX: usize = 4_096;

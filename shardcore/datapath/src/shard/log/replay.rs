@@ -1,54 +1,54 @@
 //! Reads a log, from its start or after a snapshot, to rebuild a machine. Scope: part of [`ShardLog`].
 //! Invariants: a failed read is retried with backoff; damage ends the replay, and the machine is not served.
 
-use std::ops::Range;
 use std::sync::Arc;
-use std::time::Duration;
 
+use felix_logstore::log::Log;
 use felix_logstore::record::Batch;
+use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
-use super::ShardLog;
+use super::{Committed, ShardLog};
 use crate::id::LogRole;
 use crate::logging::log;
+use crate::logs::cursor::{Page, PageLoss};
+use crate::logs::loader::{Loader, OnDamage, PAGE_BYTES, Restored};
+use crate::logs::{PageReader, REPAIR_HINT};
 use crate::shard::ShardCx;
-use crate::shard::mail::PageLoss;
-use crate::store::{PageReader, REPAIR_HINT};
 
-const PAGE_BYTES: usize = 4 << 20;
-/// The first and the longest pause before a failed read is retried.
-const PAUSE: Duration = Duration::from_millis(250);
-const PAUSE_MAX: Duration = Duration::from_secs(10);
-
-#[derive(Debug)]
-pub(super) struct Replay {
-    left: Range<Offset>,
-    /// Consecutive failed reads.
-    failures: u32,
-    retry_at: Option<Tick>,
-}
-
-impl Replay {
-    pub(super) fn new(left: Range<Offset>) -> Option<Replay> {
-        (!left.is_empty()).then_some(Replay { left, failures: 0, retry_at: None })
+/// The loader of the machine that uses `log` in this role.
+pub(super) fn begin(role: LogRole, log: &Log, committed: Committed) -> Loader<()> {
+    let mut loader = Loader::new(OnDamage::Refuse);
+    loader.begin((), log.start()..committed.end);
+    match role {
+        // A stream serves its records without a replay. Its projections have loaders of their own.
+        LogRole::Records => loader.adopt(()),
+        LogRole::Cache | LogRole::Counters if log.has_snapshot(Kind::State) => {}
+        LogRole::Cache | LogRole::Counters | LogRole::Groups => loader.replay_from(log.start()),
     }
+    loader
 }
 
 impl ShardLog {
     /// Whether part of the log is still to be read.
     pub fn is_replaying(&self) -> bool {
-        self.replay.is_some()
+        !self.loader.is_ready()
     }
 
     /// Ends the replay before it starts, because a standby has applied the whole log.
     pub fn skip_replay(&mut self) {
-        self.replay = None;
+        self.loader.adopt(());
     }
 
     /// Starts the replay at `from`, because a snapshot covers the records before it.
     pub fn replay_from(&mut self, from: Offset) {
-        self.replay = self.replay.take().and_then(|replay| Replay::new(from..replay.left.end));
+        self.loader.replay_from(from);
+    }
+
+    /// Records the result of restoring a part of the snapshot. The log begins at `start`.
+    pub(crate) fn part_restored(&mut self, restored: Restored, start: Offset) {
+        self.loader.take_part(restored, start);
     }
 
     /// Why the machine cannot be served until the log is repaired.
@@ -58,7 +58,7 @@ impl ShardLog {
 
     /// Whether the log is broken or its replay is failing.
     pub fn is_unread(&self) -> bool {
-        self.broken.is_some() || self.replay.as_ref().is_some_and(|replay| replay.failures > 0)
+        self.broken.is_some() || self.loader.is_retrying()
     }
 
     /// Takes the machine out of service.
@@ -70,36 +70,36 @@ impl ShardLog {
         self.broken.get_or_insert(why.into());
     }
 
-    /// Requests the next page, unless the replay has ended or is backing off.
+    /// Requests the snapshot or the next page, unless the replay has ended or is backing off.
     pub fn read_on(&self, cx: &mut ShardCx<'_>) {
-        if let (Some(Replay { left, retry_at: None, .. }), None) = (&self.replay, &self.broken) {
-            self.read(PageReader::Replay(self.role), left.clone(), PAGE_BYTES, cx);
+        let reader = PageReader::Replay(self.role);
+        if self.broken.is_some() {
+            return;
+        }
+        if let Some(offsets) = self.loader.next_page() {
+            self.read(reader, offsets, PAGE_BYTES, cx);
+        } else if self.loader.awaits_part(Offset(0)) {
+            self.load_snapshot(reader, Kind::State, cx);
         }
     }
 
-    /// Records the result of [`Self::read_on`].
+    /// Records the page that [`Self::read_on`] requested.
     pub fn page_read(&mut self, read: Result<&[Batch], &PageLoss>, now: Tick) {
-        let Some(replay) = &mut self.replay else { return };
-        let next = match read {
-            Ok(batches) => batches.last().map_or(replay.left.end, |batch| batch.head().end()),
-            Err(PageLoss::TooOld(start)) => replay.left.start.max(*start),
-            Err(PageLoss::Damaged { from, next }) => {
+        match self.loader.take_page(read.map_err(|loss| *loss), now) {
+            Some(Page::Damaged { from, next }) => {
                 let log = if self.role == LogRole::Groups { "the groups' log" } else { "its log" };
-                return self
-                    .break_down(format!("offsets {from} to {next} of {log} are damaged; {REPAIR_HINT}"));
+                self.break_down(format!("offsets {from} to {next} of {log} are damaged; {REPAIR_HINT}"));
             }
-            Err(PageLoss::Unreadable | PageLoss::Offline | PageLoss::Repairing) => {
-                let pause = PAUSE.saturating_mul(1 << replay.failures.min(16)).min(PAUSE_MAX);
-                replay.failures += 1;
-                replay.retry_at = Some(now + pause);
-                return log!(ERROR, ?pause, log = self.role.word(), "cannot read a shard's log; retrying");
+            Some(Page::Failed(_)) => {
+                let pause = self.loader.pause();
+                log!(ERROR, ?pause, log = self.role.word(), "cannot read a shard's log; retrying");
             }
-        };
-        self.replay = Replay::new(next..replay.left.end);
+            _ => {}
+        }
     }
 
     pub(super) fn retry_read(&mut self, cx: &mut ShardCx<'_>) {
-        if self.replay.as_mut().is_some_and(|replay| replay.retry_at.take_if(|at| *at <= cx.now).is_some()) {
+        if self.loader.resume(cx.now) {
             self.read_on(cx);
         }
     }

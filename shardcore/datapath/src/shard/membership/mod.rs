@@ -2,7 +2,7 @@
 //! Scope: one [`Leases`] per core, for the groups of the streams whose shard 0 the core leads. None of it is durable.
 //! Owns: the groups that have members, and the numbers of leases and memberships.
 //! Invariants: numbers only increase, even across restarts, because they start from steady time; groups, members and
-//! bytes are bounded; a request is answered once.
+//! bytes are bounded; a request gets one reply.
 //! Not here: who may join (`session::lease`), fencing by leases (`projection::group`).
 //!
 //! To move a shard, the core asks the holder to release it and waits for at most the rest of the term. Clients count the term
@@ -29,6 +29,10 @@ use slab::Slab;
 use crate::id::{Requester, StreamUid};
 use crate::shard::request::{Reply, RequestRefused};
 use roster::{Roster, RosterReply};
+
+// Released names.
+#[doc(hidden)]
+pub use MemberReply as LeaseAnswer;
 
 /// The most members in one group.
 pub const MEMBERS_MAX: usize = 256;
@@ -198,9 +202,9 @@ impl Numbers {
 /// How far two cores' clocks may differ when they start issuing numbers.
 const NUMBERS_APART: Duration = Duration::from_secs(60);
 
-/// An answer, and the stream it is about.
+/// A reply, and the stream it is about.
 #[derive(Debug, PartialEq, Eq)]
-pub struct LeaseAnswer {
+pub struct MemberReply {
     pub stream: StreamUid,
     pub asker: Requester,
     pub reply: Reply,
@@ -280,14 +284,14 @@ impl Leases {
     }
 
     /// Handles a request about a stream's group. The reply goes to `out` at once, or later for a heartbeat that waits.
-    pub fn ask(
+    pub fn handle_request(
         &mut self,
         asker: Requester,
-        (stream, ask): (StreamUid, LeaseRequest),
+        (stream, request): (StreamUid, LeaseRequest),
         now: Tick,
-        out: &mut Vec<LeaseAnswer>,
+        out: &mut Vec<MemberReply>,
     ) {
-        let LeaseRequest { group, shards, what } = ask;
+        let LeaseRequest { group, shards, what } = request;
         let key = (stream, group);
         let done = match what {
             LeaseWhat::Join(join) => self.join((asker, join), (key, shards), now, out),
@@ -304,18 +308,18 @@ impl Leases {
                         roster.leave((&name, session), now, numbers, replies);
                     });
                 }
-                out.push(LeaseAnswer { stream, asker, reply: Reply::Written });
+                out.push(MemberReply { stream, asker, reply: Reply::Written });
                 Ok(())
             }
             LeaseWhat::Members => {
                 let at = self.keys.get(&key).copied();
                 let members = at.and_then(|at| self.rosters.get(at)).map(|kept| kept.roster.members(now));
-                out.push(LeaseAnswer { stream, asker, reply: Reply::Members(members.unwrap_or_default()) });
+                out.push(MemberReply { stream, asker, reply: Reply::Members(members.unwrap_or_default()) });
                 Ok(())
             }
         };
         if let Err(why) = done {
-            out.push(LeaseAnswer { stream, asker, reply: Reply::Refused(RequestRefused::Lease(why)) });
+            out.push(MemberReply { stream, asker, reply: Reply::Refused(RequestRefused::Lease(why)) });
         }
     }
 
@@ -324,7 +328,7 @@ impl Leases {
         (asker, join): (Requester, Join),
         (key, shards): (Key, u32),
         now: Tick,
-        out: &mut Vec<LeaseAnswer>,
+        out: &mut Vec<MemberReply>,
     ) -> Result<(), LeaseRefused> {
         let known = self.keys.get(&key).copied();
         let roster = known.and_then(|at| self.rosters.get(at)).map(|kept| &kept.roster);
@@ -357,7 +361,7 @@ impl Leases {
     fn with<T>(
         &mut self,
         at: usize,
-        out: &mut Vec<LeaseAnswer>,
+        out: &mut Vec<MemberReply>,
         work: impl FnOnce(&mut Roster, &mut Numbers, &mut Vec<RosterReply>) -> T,
     ) -> T {
         let Kept { key, roster, bytes, due } = &mut self.rosters[at];
@@ -380,7 +384,7 @@ impl Leases {
             Ok(view) => Reply::Leases(Box::new(view)),
             Err(why) => Reply::Refused(RequestRefused::Lease(why)),
         };
-        out.extend(replies.into_iter().map(|(asker, replies)| LeaseAnswer {
+        out.extend(replies.into_iter().map(|(asker, replies)| MemberReply {
             stream,
             asker,
             reply: reply(replies),
@@ -388,25 +392,25 @@ impl Leases {
         done
     }
 
-    /// Answers a waiting heartbeat at once, because its sender has cancelled it.
-    pub fn cancel(&mut self, asker: Requester, stream: StreamUid, now: Tick, out: &mut Vec<LeaseAnswer>) {
+    /// Replies to a waiting heartbeat at once, because its sender has cancelled it.
+    pub fn cancel(&mut self, asker: Requester, stream: StreamUid, now: Tick, out: &mut Vec<MemberReply>) {
         let of_stream = self.rosters.iter().filter(|(_, kept)| kept.key.0 == stream);
         let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(asker)?)));
         for (at, member) in waits.collect::<Vec<_>>() {
-            self.with(at, out, |roster, _, replies| roster.answer_waiting(Some(member), now, replies));
+            self.with(at, out, |roster, _, replies| roster.reply_to_waiting(Some(member), now, replies));
         }
     }
 
-    /// Answers all waiting heartbeats, because the broker is shutting down.
-    pub fn answer_all(&mut self, now: Tick, out: &mut Vec<LeaseAnswer>) {
+    /// Replies to all waiting heartbeats, because the broker is shutting down.
+    pub fn answer_all(&mut self, now: Tick, out: &mut Vec<MemberReply>) {
         let all: Vec<usize> = self.rosters.iter().map(|(at, _)| at).collect();
         for at in all {
-            self.with(at, out, |roster, _, replies| roster.answer_waiting(None, now, replies));
+            self.with(at, out, |roster, _, replies| roster.reply_to_waiting(None, now, replies));
         }
     }
 
     /// Drops all members of a stream's groups, because the core no longer leads its shard 0.
-    pub fn close(&mut self, stream: StreamUid, out: &mut Vec<LeaseAnswer>) {
+    pub fn close(&mut self, stream: StreamUid, out: &mut Vec<MemberReply>) {
         let groups = self.keys.range((stream, Box::default())..).take_while(|(key, _)| key.0 == stream);
         for at in groups.map(|(_, at)| *at).collect::<Vec<_>>() {
             self.with(at, out, |roster, _, replies| roster.close(replies));
@@ -443,7 +447,7 @@ impl Leases {
     }
 
     /// Ends the terms and waits that are due.
-    pub fn tick(&mut self, now: Tick, out: &mut Vec<LeaseAnswer>) {
+    pub fn tick(&mut self, now: Tick, out: &mut Vec<MemberReply>) {
         while let Some((_, at)) = self.due.first().copied().filter(|(due, _)| *due <= now) {
             self.with(at, out, |roster, numbers, replies| roster.advance(now, numbers, replies));
         }

@@ -153,7 +153,7 @@ impl Roster {
             member.term = term;
             Self::renew(&mut self.shards, member, session, now);
         }
-        self.deal(numbers, now);
+        self.rebalance(numbers, now);
         out.extend(self.view(session, now).map(|view| (requester, Ok(view))));
         self.wake(now, out);
         Ok(())
@@ -205,7 +205,7 @@ impl Roster {
         let Some(member) = self.members.get_mut(session) else { return Err(LeaseRefused::UnknownMember) };
         Self::renew(&mut self.shards, member, *session, now);
         let earlier = member.waiting.take();
-        self.deal(numbers, now);
+        self.rebalance(numbers, now);
         if let Some(earlier) = earlier {
             out.extend(self.view(*session, now).map(|view| (earlier.requester, Ok(view))));
         }
@@ -253,26 +253,26 @@ impl Roster {
             }
             self.remove(session);
         }
-        self.deal(numbers, now);
+        self.rebalance(numbers, now);
         self.wake(now, out);
     }
 
-    /// Expires members and leases, rebalances, and answers heartbeats whose wait is over.
+    /// Expires members and leases, rebalances, and replies to heartbeats whose wait is over.
     pub fn advance(&mut self, now: Tick, numbers: &mut Numbers, out: &mut Vec<RosterReply>) {
         self.expire(now, out);
-        self.deal(numbers, now);
+        self.rebalance(numbers, now);
         let late = |member: &Member| member.waiting.is_some_and(|waiting| waiting.until <= now);
         let late: Vec<MembershipId> =
             self.members.iter().filter(|(_, member)| late(member)).map(|(at, _)| *at).collect();
-        late.into_iter().for_each(|session| self.answer(session, now, out));
+        late.into_iter().for_each(|session| self.reply(session, now, out));
         self.wake(now, out);
     }
 
-    /// Answers the waiting heartbeat of the member `of`, or of all members if it is `None`.
-    pub fn answer_waiting(&mut self, of: Option<MembershipId>, now: Tick, out: &mut Vec<RosterReply>) {
+    /// Replies to the waiting heartbeat of the member `of`, or of all members if it is `None`.
+    pub fn reply_to_waiting(&mut self, of: Option<MembershipId>, now: Tick, out: &mut Vec<RosterReply>) {
         let all: Vec<MembershipId> =
             self.members.keys().copied().filter(|at| of.is_none_or(|of| of == *at)).collect();
-        all.into_iter().for_each(|session| self.answer(session, now, out));
+        all.into_iter().for_each(|session| self.reply(session, now, out));
     }
 
     /// Removes all members and fails their waiting heartbeats.
@@ -288,7 +288,7 @@ impl Roster {
         self.members.iter().find(|(_, member)| is(member)).map(|(at, _)| *at)
     }
 
-    fn answer(&mut self, session: MembershipId, now: Tick, out: &mut Vec<RosterReply>) {
+    fn reply(&mut self, session: MembershipId, now: Tick, out: &mut Vec<RosterReply>) {
         let Some(waiting) = self.members.get_mut(&session).and_then(|member| member.waiting.take()) else {
             return;
         };
@@ -329,7 +329,7 @@ impl Roster {
     }
 
     /// Rebalances with as few moves as possible. Free shards are leased, and shards that must move are recalled.
-    fn deal(&mut self, numbers: &mut Numbers, now: Tick) {
+    fn rebalance(&mut self, numbers: &mut Numbers, now: Tick) {
         if !std::mem::take(&mut self.undealt) {
             return;
         }
@@ -425,12 +425,12 @@ impl Roster {
         }
     }
 
-    /// Answers the waiting heartbeats of members whose leases have changed.
+    /// Replies to the waiting heartbeats of members whose leases have changed.
     fn wake(&mut self, now: Tick, out: &mut Vec<RosterReply>) {
         let changed = |member: &Member| member.waiting.is_some_and(|waiting| waiting.seen != member.version);
         let woken: Vec<MembershipId> =
             self.members.iter().filter(|(_, member)| changed(member)).map(|(at, _)| *at).collect();
-        woken.into_iter().for_each(|session| self.answer(session, now, out));
+        woken.into_iter().for_each(|session| self.reply(session, now, out));
     }
 
     fn leases_of(&self, session: MembershipId, now: Tick) -> Vec<LeaseView> {

@@ -11,9 +11,9 @@ use felix_wire::id::Offset;
 
 use super::{Reading, Step, What};
 use crate::id::Requester;
+use crate::logs::cursor::{Cursor, Page, PageLoss};
 use crate::shard::durable::page_of;
-use crate::shard::mail::PageLoss;
-use crate::shard::request::{Chunk, Fetch, Fetched, Reply, StreamRequest};
+use crate::shard::request::{Chunk, Fetch, Fetched, Reply, RequestRefused, StreamRequest};
 use crate::shard::{Shard, ShardCx};
 
 /// How long after a fetch the ring keeps new records, so that a consumer at the tail does not read the disk.
@@ -22,8 +22,7 @@ const RING_KEPT_FOR: Duration = Duration::from_secs(35);
 /// A fetch that reads the log.
 #[derive(Debug)]
 pub(super) struct FetchRead {
-    from: Offset,
-    until: Offset,
+    cursor: Cursor,
     bytes_max: usize,
     /// The reply, still without records.
     reply: Fetched,
@@ -33,32 +32,29 @@ pub(super) struct FetchRead {
 
 impl FetchRead {
     fn step(&self) -> Step {
-        Step::Read { from: self.from, until: self.until, bytes_max: self.bytes_max }
+        Step::Read { offsets: self.cursor.next_read(), bytes_max: self.bytes_max }
     }
 
     pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>) -> Step {
-        Step::Done(match read {
-            Ok(batches) => {
-                let next = batches.last().map_or(self.until, |batch| batch.head().end().min(self.until));
+        let Range { start: requested, end: until } = self.cursor.next_read();
+        Step::Done(match self.cursor.take(read) {
+            Page::Batches(batches) => {
+                let next = self.cursor.position().min(until);
                 let mut chunks = Vec::with_capacity(batches.len());
                 for batch in batches {
                     match batch.head().kind {
                         BatchKind::Data => chunks.push(Chunk::Stored(batch.clone())),
                         _ => chunks.extend(
-                            page_of(std::slice::from_ref(batch), self.from).slots.pop().map(Chunk::Run),
+                            page_of(std::slice::from_ref(batch), requested).slots.pop().map(Chunk::Run),
                         ),
                     }
                 }
                 Reply::Fetched(Box::new(Fetched { chunks, next, ..self.reply.clone() }))
             }
-            Err(PageLoss::Damaged { from, .. }) if from > self.from && from < self.until => {
-                self.until = from;
-                return self.step();
-            }
-            Err(PageLoss::TooOld(available)) => {
-                Reply::Cursor { too_old: true, requested: self.from, available }
-            }
-            Err(loss) => Reply::Refused(loss.into()),
+            Page::Retry => return self.step(),
+            Page::Removed { start } => Reply::Cursor { too_old: true, requested, available: start },
+            Page::Damaged { from, next } => Reply::Refused(RequestRefused::Damaged { from, next }),
+            Page::Failed(loss) => Reply::Refused(loss.into()),
         })
     }
 }
@@ -81,11 +77,12 @@ impl Shard {
             return;
         }
         let (from, bytes_max) = (self.after_gap(fetch.from).unwrap_or(fetch.from), fetch.bytes_max);
-        let local_start = self.local_start(cx.store.as_deref());
+        let local_start = self.locally_readable(cx).start;
         let mut fetched = Fetched { held, local_start, chunks: Vec::new(), next: fetch.from };
         if bytes_max > 0 && fetch.from < fetched.held.end {
             if from < self.ring.start() {
-                let read = FetchRead { from, until: end, bytes_max, reply: fetched, cancelled: false };
+                let cursor = Cursor::new(from..end);
+                let read = FetchRead { cursor, bytes_max, reply: fetched, cancelled: false };
                 return self.read_for_fetch(requester, fetch, read, cx);
             }
             let page = self.ring.page(from, bytes_max);
@@ -99,7 +96,7 @@ impl Shard {
         for (_, reading) in self.requests.iter_mut().flat_map(|requests| &mut requests.reads) {
             if let What::Fetch(earlier) = &mut reading.what
                 && earlier.cancelled
-                && earlier.from == read.from
+                && earlier.cursor.position() == read.cursor.position()
             {
                 (earlier.cancelled, earlier.reply) = (false, read.reply);
                 (reading.requester, reading.request) = (requester, request);
@@ -141,7 +138,7 @@ impl Shard {
     }
 
     fn held_records(&self, cx: &ShardCx<'_>) -> Range<Offset> {
-        let start = self.start(cx.store.as_deref());
+        let start = self.readable(cx).start;
         start..self.records_end().max(start)
     }
 }

@@ -19,60 +19,36 @@ use felix_wire::id::Offset;
 
 use super::Step;
 use crate::logging::log;
+use crate::logs::Logs;
+use crate::logs::cursor::{Page, PageLoss};
+use crate::logs::loader::{Loader, OnDamage, Part, Restored, Status};
 use crate::projection::commit::{Found, StateCore};
 use crate::projection::snapshot::Keyed;
-use crate::shard::keyed::{Part, Restored};
-use crate::shard::mail::PageLoss;
 use crate::shard::request::{Reply, RequestRefused};
-use crate::store::Store;
 
-/// Bytes of the log read at once.
-pub(super) const PAGE_BYTES: usize = 4 << 20;
 /// Values that a shard keeps in memory; the others are read from the log.
 const HOT_BYTES_MAX: usize = 1 << 20;
 /// State that is unused for this long is unloaded.
 const REST_AFTER: Duration = Duration::from_secs(600);
-/// How long to wait before retrying a failed load.
-const READ_AGAIN: Duration = Duration::from_secs(1);
 /// How long to wait before reloading state that was dropped for lack of memory.
 const ROOM_AGAIN: Duration = Duration::from_secs(30);
 
-#[derive(Debug, Default)]
-enum Known {
-    /// Not loaded.
-    #[default]
-    No,
-    /// Being restored from a snapshot, whose part with this number has been requested.
-    Restoring {
-        core: Box<StateCore>,
-        part: Offset,
-        /// The object store has no snapshot, so the local one is being tried.
-        is_fallback: bool,
-    },
-    /// Being read from the log; `page` has been requested.
-    Reading {
-        core: Box<StateCore>,
-        page: Range<Offset>,
-    },
-    Yes(Box<StateCore>),
-    /// The log could not be read, or there was no memory. Loading may be retried from `again` on.
-    Lost {
-        again: Tick,
-        why: RequestRefused,
-    },
-    /// The state is invalid or has too many keys.
-    Refused(RequestRefused),
-}
-
 /// A shard's commit state and the progress of loading it.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ShardState {
-    known: Known,
-    /// Every damaged range lies between these offsets.
-    damage: Option<(Offset, Offset)>,
+    loader: Loader<Box<StateCore>, RequestRefused>,
+    /// The object store has no snapshot, so this load tries the local one.
+    is_fallback: bool,
     /// The last commit or read.
     used: Tick,
     last_read: Option<Tick>,
+}
+
+impl Default for ShardState {
+    fn default() -> ShardState {
+        let loader = Loader::new(OnDamage::SkipAndRemember);
+        ShardState { loader, is_fallback: false, used: Tick::ZERO, last_read: None }
+    }
 }
 
 /// The result of a key lookup.
@@ -88,23 +64,24 @@ pub(super) enum Looked {
 }
 
 impl ShardState {
-    /// Looks up a key. `held` is the log's start and its settled end.
-    pub(super) fn get(&mut self, key: &Bytes, held: (Offset, Offset), now: Tick) -> Looked {
+    /// Looks up a key. `held` runs from the log's start to its settled end.
+    pub(super) fn get(&mut self, key: &Bytes, held: Range<Offset>, now: Tick) -> Looked {
         self.used = now;
         self.last_read = Some(now);
-        let core = match &mut self.known {
-            Known::Yes(core) => core,
-            Known::Restoring { .. } | Known::Reading { .. } => return Looked::Wait,
-            Known::Lost { again, why } if now < *again => return Looked::Done(Reply::Refused(why.clone())),
-            Known::Refused(why) => return Looked::Done(Reply::Refused(why.clone())),
-            Known::No | Known::Lost { .. } => {
-                return if self.begin_load(held) { Looked::Begin } else { self.get(key, held, now) };
+        match self.loader.status(now) {
+            Status::Unavailable(why) => return Looked::Done(Reply::Refused(why.clone())),
+            Status::Unloaded => {
+                if self.begin_load(held) {
+                    return Looked::Begin;
+                }
             }
-        };
-        let damage = self.damage;
-        let sure = |at: Offset| damage.is_none_or(|(_, next)| at >= next);
+            Status::Loading | Status::Ready => {}
+        }
+        let damage = self.loader.damage();
+        let Some(core) = self.loader.ready_mut() else { return Looked::Wait };
+        let sure = |at: Offset| damage.as_ref().is_none_or(|damage| at >= damage.end);
         let unsure = || {
-            let (from, next) = damage.unwrap_or_default();
+            let Range { start: from, end: next } = damage.clone().unwrap_or_default();
             Looked::Done(Reply::Refused(RequestRefused::Damaged { from, next }))
         };
         match core.get(key) {
@@ -121,84 +98,57 @@ impl ShardState {
     }
 
     /// Returns whether there is anything to read.
-    fn begin_load(&mut self, (start, end): (Offset, Offset)) -> bool {
-        let core = Box::new(StateCore::new(HOT_BYTES_MAX, start));
-        self.damage = None;
-        self.known = match start < end {
-            true => Known::Restoring { core, part: Offset(0), is_fallback: false },
-            false => Known::Yes(core),
-        };
-        start < end
+    fn begin_load(&mut self, held: Range<Offset>) -> bool {
+        self.is_fallback = false;
+        self.loader.begin(Box::new(StateCore::new(HOT_BYTES_MAX, held.start)), held)
     }
 
     /// A commit was claimed. Returns whether loading has to be started.
-    pub(super) fn track(&mut self, held: (Offset, Offset), now: Tick) -> bool {
+    pub(super) fn track(&mut self, held: Range<Offset>, now: Tick) -> bool {
         self.used = now;
-        matches!(self.known, Known::No) && self.begin_load(held)
+        self.loader.is_unloaded() && self.begin_load(held)
     }
 
     /// Takes a part of the snapshot. Returns whether the log is to be read next.
-    pub(super) fn restore(&mut self, mut loaded: Part<'_>, store: &mut Store) -> bool {
-        let Known::Restoring { core, part, is_fallback } = &mut self.known else { return false };
-        // This part belongs to an abandoned load.
-        if loaded.page.from != *part {
+    pub(super) fn restore(&mut self, mut part: Part<'_>, logs: &mut Logs) -> bool {
+        let is_awaited = self.loader.awaits_part(part.page.from);
+        let Some(core) = self.loader.projection_mut().filter(|_| is_awaited) else { return false };
+        let start = logs.start(part.at);
+        let is_offloaded = start < logs.local_start(part.at);
+        if is_offloaded && part.snapshot.is_none() && part.page.from == Offset(0) && !self.is_fallback {
+            self.is_fallback = true;
+            logs.load_local_snapshot(part.at, part.page, Kind::State);
             return false;
         }
-        let start = store.start(loaded.at);
-        let is_offloaded = start < store.local_start(loaded.at);
-        if is_offloaded
-            && loaded.snapshot.is_none()
-            && *part == Offset(0)
-            && !std::mem::replace(is_fallback, true)
-        {
-            store.load_local_snapshot(loaded.at, loaded.page, Kind::State);
-            return false;
+        part.snapshot.take_if(|snapshot| self.is_fallback && StateCore::is_whole_snapshot(&snapshot.body));
+        let restored = part.restore(&mut **core, start, logs);
+        if restored == Restored::Unusable {
+            if is_offloaded {
+                log!(
+                    WARN,
+                    "a tiered shard has no usable snapshot of its commit state; replaying its whole history"
+                );
+            }
+            **core = StateCore::new(HOT_BYTES_MAX, start);
         }
-        loaded.snapshot.take_if(|snapshot| *is_fallback && StateCore::is_whole_snapshot(&snapshot.body));
-        let mut core = std::mem::replace(core, Box::new(StateCore::new(HOT_BYTES_MAX, start)));
-        let from = match loaded.restore(&mut *core, start, store) {
-            Restored::Partly => {
-                self.known = Known::Restoring { core, part: Offset(part.0 + 1), is_fallback: *is_fallback };
-                return false;
-            }
-            Restored::Whole { from, .. } => from,
-            Restored::Unusable => {
-                if is_offloaded {
-                    log!(
-                        WARN,
-                        "a tiered shard has no usable snapshot of its commit state; replaying its whole history"
-                    );
-                }
-                *core = StateCore::new(HOT_BYTES_MAX, start);
-                start
-            }
-        };
-        self.known = Known::Reading { core, page: from..from };
-        true
+        self.loader.take_part(restored, start);
+        restored != Restored::Partly
     }
 
-    /// The next offsets to read, or `None` once the state is loaded. `unknown` finds those that may have commits.
+    /// The next offsets to read, or `None` once the state is loaded. `unknown` finds those that may have commits, which
+    /// include the commits that have settled during the load.
     pub(super) fn next_page(
         &mut self,
         unknown: impl FnOnce(Offset) -> Range<Offset>,
     ) -> Option<Range<Offset>> {
-        let Known::Reading { page, .. } = &mut self.known else { return None };
-        *page = unknown(page.start);
-        if !page.is_empty() {
-            return Some(page.clone());
-        }
-        if let Known::Reading { core, .. } = std::mem::take(&mut self.known) {
-            self.known = Known::Yes(core);
-        }
-        None
+        self.loader.follow(unknown(self.loader.position()));
+        self.loader.next_page()
     }
 
     /// The state, if it is complete and worth a snapshot.
     pub(super) fn savable(&mut self) -> Option<&mut StateCore> {
-        match &mut self.known {
-            Known::Yes(core) if self.damage.is_none() && core.has_commits() => Some(core),
-            _ => None,
-        }
+        let is_sound = self.loader.damage().is_none();
+        self.loader.ready_mut().map(Box::as_mut).filter(|core| is_sound && core.has_commits())
     }
 
     /// Whether a client has read it recently.
@@ -208,42 +158,24 @@ impl ShardState {
 
     /// Takes the result of the read at `from`. Returns whether loading continues.
     pub(super) fn take_page(&mut self, from: Offset, read: Result<&[Batch], PageLoss>, now: Tick) -> bool {
-        let Known::Reading { core, page: Range { start: at, end } } = &mut self.known else { return false };
-        // This page belongs to an abandoned load.
-        if from != *at {
+        if !self.loader.awaits_page(from) {
             return false;
         }
-        match read {
-            Ok(batches) => {
-                for batch in batches {
-                    if let Err(why) = take(core, batch) {
-                        self.refuse(why);
-                        return false;
-                    }
+        match (self.loader.take_page(read, now), self.loader.projection_mut()) {
+            (Some(Page::Batches(batches)), Some(core)) => {
+                if let Err(why) = batches.iter().try_for_each(|batch| replay(core, batch)) {
+                    self.refuse(why);
                 }
-                // An empty page means that only offsets without records remain before the end.
-                *at = batches.last().map_or(*end, |batch| batch.head().end()).max(*at);
             }
-            Err(PageLoss::TooOld(start)) => {
-                core.log_starts(start);
-                *at = start.max(*at);
-            }
-            Err(PageLoss::Damaged { from, next }) => {
-                let known = self.damage.unwrap_or((from, next));
-                self.damage = Some((known.0.min(from), known.1.max(next)));
-                *at = next.max(*at);
-            }
-            Err(loss) => {
-                self.known = Known::Lost { again: now + READ_AGAIN, why: loss.into() };
-                return false;
-            }
+            (Some(Page::Removed { start }), Some(core)) => core.log_starts(start),
+            _ => {}
         }
-        true
+        self.loader.projection().is_some()
     }
 
     /// Applies a settled commit. A load in progress reads it from the log instead.
     pub fn committed(&mut self, record: &Bytes, at: Offset) {
-        let Known::Yes(core) = &mut self.known else { return };
+        let Some(core) = self.loader.ready_mut() else { return };
         if !core.has_room(record.len()) {
             return self.refuse(too_many());
         }
@@ -255,32 +187,25 @@ impl ShardState {
 
     /// Records that the log now starts at `start`.
     pub fn log_starts(&mut self, start: Offset) {
-        self.damage = self.damage.filter(|(_, next)| *next > start);
-        if let Known::Yes(core) | Known::Restoring { core, .. } | Known::Reading { core, .. } =
-            &mut self.known
-        {
+        self.loader.forget_damage_below(start);
+        if let Some(core) = self.loader.projection_mut() {
             core.log_starts(start);
         }
     }
 
     /// Unloads the state if it has been unused for long.
     pub(super) fn rest(&mut self, now: Tick) {
-        if let Known::Yes(core) = &mut self.known
+        if let Some(core) = self.loader.ready_mut()
             && self.used + REST_AFTER <= now
             && !core.saved().is_outdated
         {
-            self.known = Known::No;
+            self.loader.unload();
         }
     }
 
     /// Bytes of memory that it takes.
     pub(super) fn memory_bytes(&self) -> usize {
-        match &self.known {
-            Known::Yes(core) | Known::Restoring { core, .. } | Known::Reading { core, .. } => {
-                core.memory_bytes()
-            }
-            Known::No | Known::Lost { .. } | Known::Refused(_) => 0,
-        }
+        self.loader.projection().map_or(0, |core| core.memory_bytes())
     }
 
     /// Unloads the state for lack of memory, and delays reloading it.
@@ -289,17 +214,17 @@ impl ShardState {
             "the shard's commit state exceeds its memory budget; raise key_memory_percent".into(),
         );
         // State that was loaded only for its snapshot must not delay the first reader.
-        let again = if self.is_read(now) { now + ROOM_AGAIN } else { now };
-        self.known = Known::Lost { again, why };
+        let retry_at = if self.is_read(now) { now + ROOM_AGAIN } else { now };
+        self.loader.fail(why, retry_at);
     }
 
     fn refuse(&mut self, why: RequestRefused) {
         log!(ERROR, ?why, "cannot serve a shard's commit state");
-        self.known = Known::Refused(why);
+        self.loader.break_down(why);
     }
 }
 
-fn take(core: &mut StateCore, batch: &Batch) -> Result<(), RequestRefused> {
+fn replay(core: &mut StateCore, batch: &Batch) -> Result<(), RequestRefused> {
     if !core.has_room(batch.bytes().len()) {
         return Err(too_many());
     }
@@ -320,7 +245,7 @@ pub(super) struct StateRead {
 
 impl StateRead {
     pub(super) fn step(&self) -> Step {
-        Step::Read { from: self.version, until: Offset(self.version.0 + 1), bytes_max: 1 }
+        Step::Read { offsets: self.version..Offset(self.version.0 + 1), bytes_max: 1 }
     }
 
     pub(super) fn take(&self, read: Result<&[Batch], PageLoss>, state: &mut ShardState) -> Step {
@@ -329,12 +254,12 @@ impl StateRead {
         let batches = match read {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(_)) => return Step::Done(gone),
-            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
+            Err(loss) => return Step::refuse(loss),
         };
         let mut records = batches.iter().flat_map(Batch::records);
         let record = records.find(|record| record.offset == version);
-        let value = match (&mut state.known, record) {
-            (Known::Yes(core), Some(record)) => core.read_back(&self.key, version, &record.payload).ok(),
+        let value = match (state.loader.ready_mut(), record) {
+            (Some(core), Some(record)) => core.read_back(&self.key, version, &record.payload).ok(),
             // The state was unloaded meanwhile, but the record alone gives the value.
             (_, Some(record)) => {
                 let mut core = StateCore::new(0, version);

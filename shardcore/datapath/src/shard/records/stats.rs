@@ -34,13 +34,13 @@ impl Shard {
         cx: &mut ShardCx<'_>,
     ) {
         let StreamRequest::Stats { from, end, records_max } = *request else { return };
-        let start = self.start(cx.store.as_deref());
+        let start = self.readable(cx).start;
         let tail = self.records_end().max(start);
-        let log = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.log(at));
+        let log = self.stored_log(cx);
         let bytes = if start == tail { 0 } else { log.map_or(self.ring.bytes() as u64, Log::used_bytes) };
         let from = self.after_gap(from.max(start)).unwrap_or(from.max(start));
-        let tiered = self.log().zip(cx.store.as_deref());
-        let remote = tiered.and_then(|(at, store)| store.history(at)?.summary);
+        let history = self.history(cx);
+        let remote = history.and_then(|history| history.summary);
         let stats = Stats {
             start,
             tail,
@@ -49,9 +49,9 @@ impl Shard {
                 .and_then(|log| if bytes == 0 { Some(0) } else { log.uncompressed_bytes() }),
             disk_bytes: log.map(Log::disk_bytes),
             remote_bytes: remote.map(|remote| remote.bytes),
-            upload_lag_bytes: tiered.and_then(|(at, store)| match store.history(at)?.stays_local {
+            upload_lag_bytes: history.zip(self.log()).and_then(|(history, at)| match history.stays_local {
                 true => Some(0),
-                false => store.upload_lag_bytes(at),
+                false => cx.logs().upload_lag_bytes(at),
             }),
             remaining: self.count_from(from, cx.store.as_deref()),
             records: 0,
@@ -67,14 +67,14 @@ impl Shard {
             return self.instance.reply(requester, Reply::Stats(Box::new(stats)), cx.out);
         }
         if log.is_some() && from < count.until && records_max > 0 {
-            let step = Step::Read { from, until: count.until, bytes_max: PAGE_BYTES };
+            let step = Step::Read { offsets: from..count.until, bytes_max: PAGE_BYTES };
             return self.begin_read(Reading { requester, request, what: What::Count(count) }, step, cx);
         }
         // In memory, every offset has a record.
         count.add(tail);
         let unmeasured = log.filter(|_| stats.uncompressed_bytes.is_none());
         if let Some(from) = unmeasured.map(|log| log.start().max(start)).filter(|from| *from < tail) {
-            let step = Step::Read { from, until: tail, bytes_max: SAMPLE_BYTES };
+            let step = Step::Read { offsets: from..tail, bytes_max: SAMPLE_BYTES };
             let what = What::Count(CountRead { is_sample: true, ..count });
             return self.begin_read(Reading { requester, request, what }, step, cx);
         }
@@ -105,7 +105,7 @@ impl CountRead {
                 }
             }
             Err(PageLoss::TooOld(start)) => (self.stats.start, self.stats.next) = (start, start),
-            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
+            Err(loss) => return Step::refuse(loss),
         }
         Step::Done(Reply::Stats(Box::new(self.stats)))
     }

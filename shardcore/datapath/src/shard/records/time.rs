@@ -11,11 +11,11 @@ use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
 
 use super::Step;
+use crate::logs::LogAt;
+use crate::logs::history::Filter;
 use crate::shard::ShardCx;
 use crate::shard::mail::PageLoss;
 use crate::shard::request::Reply;
-use crate::store::LogAt;
-use crate::store::history::Filter;
 
 /// A binary search of the log by append time.
 #[derive(Debug)]
@@ -74,11 +74,8 @@ impl TimeRead {
         let Some(((low, high), at)) = self.unindexed.zip(at).filter(|_| self.remote.is_empty()) else {
             return false;
         };
-        let engine = cx
-            .store
-            .as_deref_mut()
-            .filter(|store| store.local_start(at) <= low)
-            .and_then(|store| store.engine(at));
+        let logs = cx.logs_mut();
+        let engine = if logs.local_start(at) <= low { logs.engine(at) } else { None };
         let Some(range) = engine.and_then(|engine| engine.locate_time(at.log, low, self.at_ms)) else {
             return false;
         };
@@ -104,7 +101,7 @@ impl TimeRead {
         if self.low >= self.high {
             return Step::Done(Reply::TimeOf(self.found));
         }
-        Step::Read { from: self.probe, until: self.high, bytes_max: 1 }
+        Step::Read { offsets: self.probe..self.high, bytes_max: 1 }
     }
 
     /// Takes the result of a read; `end` is the current settled end.
@@ -114,7 +111,7 @@ impl TimeRead {
                 let remote = std::mem::take(&mut self.remote);
                 let mut records = batches.iter().flat_map(Batch::record_refs);
                 if let Some(record) =
-                    records.find(|own| own.offset >= remote.start && own.timestamp_ms >= self.at_ms)
+                    records.find(|record| record.offset >= remote.start && record.timestamp_ms >= self.at_ms)
                 {
                     return Step::Done(Reply::TimeOf(Some(record.offset)));
                 }
@@ -127,7 +124,7 @@ impl TimeRead {
                 self.found = self.found.filter(|found| *found >= start);
                 self.halve();
             }
-            Err(loss) => return Step::Done(Reply::Refused(loss.into())),
+            Err(loss) => return Step::refuse(loss),
         }
         if self.low >= self.high && self.found.is_none() && self.limit < end {
             // Not in that segment after all. `high` may lie before offsets without records, which were searched already.
@@ -186,8 +183,8 @@ mod tests {
             let mut search = TimeRead::within(at_ms, Offset(0), Offset(high));
             let mut step = search.step();
             for _ in 0..40 {
-                if let Step::Read { from, .. } = step {
-                    step = search.take(Ok(&log.page(from, 1).unwrap().0), log.end);
+                if let Step::Read { offsets, .. } = &step {
+                    step = search.take(Ok(&log.page(offsets.start, 1).unwrap().0), log.end);
                 }
             }
             let expected = Reply::TimeOf((at_ms..6).find(|offset| is_record(*offset)).map(Offset));

@@ -9,11 +9,11 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use crate::id::Requester;
+use crate::logs::NotWritten;
 use crate::shard::log::Timeouts;
 use crate::shard::mail::UnknownOutcome;
 use crate::shard::request::{Reply, RequestRefused};
 use crate::shard::{Shard, ShardCx};
-use crate::store::NotWritten;
 
 /// Trims that may wait at one shard.
 const TRIMS_MAX: usize = 64;
@@ -47,8 +47,8 @@ impl Shard {
             let why = NotWritten::Stopped { volume: log.at().volume };
             return self.instance.refuse(requester, RequestRefused::NotWritten(why), cx.out);
         }
-        let before = cx.store.as_deref().map_or(before, |store| store.holes(log.at()).records_end(before));
-        if self.has_read_only_history(cx) && self.start(cx.store.as_deref()) < before {
+        let before = cx.logs().holes(log.at()).records_end(before);
+        if self.has_read_only_history(cx) && self.readable(cx).start < before {
             return self.instance.refuse(requester, RequestRefused::Invalid(READ_ONLY.into()), cx.out);
         }
         let trims = &mut self.requests.get_or_insert_default().trims;
@@ -67,16 +67,15 @@ impl Shard {
 
     /// Whether a trim, rather than retention, put the start where it is.
     pub fn starts_at_trim(&self, cx: &ShardCx<'_>) -> bool {
-        self.trimmed_to >= self.start(cx.store.as_deref())
+        self.trimmed_to >= self.readable(cx).start
     }
 
     /// Replies to the trims that are complete or have timed out, and continues the others. `replicated` is the start that a
     /// majority has stored, if the shard has replicas.
     pub fn advance_trims(&mut self, replicated: Option<Offset>, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
-        let start = self.start(cx.store.as_deref());
-        let stored = replicated.unwrap_or(start).min(self.local_start(cx.store.as_deref()));
-        let tiered =
-            self.log().zip(cx.store.as_deref()).is_some_and(|(at, store)| store.history(at).is_some());
+        let start = self.readable(cx).start;
+        let stored = replicated.unwrap_or(start).min(self.locally_readable(cx).start);
+        let tiered = self.history(cx).is_some();
         let read_only = self.has_read_only_history(cx);
         let Some(requests) = &mut self.requests else { return };
         requests.trims.retain(|trim| {
@@ -93,22 +92,21 @@ impl Shard {
             }
             false
         });
-        // The store ignores a request while the records are not synced or another trim is in progress.
+        // `Logs` ignores a request while the records are not synced or another trim is in progress.
         if let Some(before) = requests.trims.iter().map(|trim| trim.before).max() {
             self.request_start(before, cx);
         }
     }
 
     fn has_read_only_history(&self, cx: &ShardCx<'_>) -> bool {
-        let history = self.log().zip(cx.store.as_deref()).and_then(|(at, store)| store.history(at));
-        history.is_some_and(|history| history.read_only)
+        self.history(cx).is_some_and(|history| history.read_only)
     }
 
     fn request_start(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
         if self.removable_end(start, cx.now) == start
-            && let Some((at, store)) = self.log().zip(cx.store.as_deref_mut())
+            && let Some(at) = self.log()
         {
-            store.trim(at, start);
+            cx.logs_mut().trim(at, start);
         }
     }
 }

@@ -5,12 +5,12 @@ use felix_runtime::quic::{ConnKey, Quic, QuicEvent, Transmits};
 use felix_wire::id::CoreId;
 
 use super::Core;
+use crate::admin_messages::{FromCore, LogOrder, ToCore};
 use crate::count::counters::Counter;
 use crate::kafka::{CallToken, Outcome};
 use crate::logging::log;
 use crate::session::Action;
 use crate::shard::mail::{FromShard, ShardOutput};
-use crate::snapshot::{FromCore, LogOrder, ToCore};
 use crate::turn::context::{Context, Datagram, Mail};
 use crate::turn::inquiries::Inquiries;
 
@@ -100,7 +100,7 @@ impl Core {
             }
             ToCore::Allowances(allowances) => {
                 let limits =
-                    allowances.iter().filter_map(|(tenant, own)| Some((tenant.clone(), own.state_bytes?)));
+                    allowances.iter().filter_map(|(id, quota)| Some((id.clone(), quota.state_bytes?)));
                 let limits = limits.collect();
                 clients.tenants().quotas.set(allowances);
                 self.cx.hosts.set_stored_max(limits);

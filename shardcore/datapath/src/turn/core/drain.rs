@@ -5,9 +5,9 @@ use std::time::Duration;
 use felix_runtime::clock::Tick;
 
 use super::Core;
+use crate::admin_messages::FromCore;
 use crate::kafka::Listener;
 use crate::session::Session;
-use crate::snapshot::FromCore;
 use crate::turn::context::Context;
 
 /// How long the last replies get to reach their clients and other brokers.

@@ -12,7 +12,7 @@ use crate::host::{Hosts, ReplicaStep};
 use crate::id::ShardId;
 use crate::session::{Action, Publish};
 use crate::shard::Shard;
-use crate::turn::lane::Lane;
+use crate::turn::publish_queue::PublishQueue;
 
 impl Core {
     /// The shards that this core serves.
@@ -51,8 +51,8 @@ impl Core {
         self.publishes.len()
     }
 
-    pub fn lane_count(&self) -> usize {
-        self.publishes.lanes().len()
+    pub fn publish_queue_count(&self) -> usize {
+        self.publishes.queues().len()
     }
 
     /// Publishes in flight to `core` on the credit that its shards share.
@@ -84,17 +84,17 @@ impl Core {
     pub fn held(&self, connections: bool) -> Vec<(&'static str, u64)> {
         let rings: usize = self.cx.hosts.streams().map(|s| s.ring_bytes()).sum();
         let sessions = || self.cx.clients.sessions();
-        let lanes = || self.publishes.lanes().values();
+        let queues = || self.publishes.queues().values();
         let mut held = vec![
             ("jobs", self.publishes.len()),
             ("groups at work", self.cx.hosts.groups().filter(|groups| !groups.is_idle()).count()),
             ("caches at work", self.cx.hosts.caches().filter(|cache| !cache.is_idle()).count()),
-            ("parked", lanes().map(Lane::queued).sum()),
+            ("parked", queues().map(PublishQueue::queued).sum()),
             ("credit", self.publishes.credits().iter().map(|c| c.outstanding() as usize).sum()),
             ("credit bytes", self.publishes.credits().iter().map(|c| c.outstanding_bytes() as usize).sum()),
             (
                 "lane credit",
-                lanes().filter_map(|l| l.own_credit.as_ref()).map(|c| c.outstanding() as usize).sum(),
+                queues().filter_map(|l| l.own_credit.as_ref()).map(|c| c.outstanding() as usize).sum(),
             ),
             ("starved", self.cx.hosts.streams().filter(|s| s.starved_bytes().is_some()).count()),
             ("forwards", usize::from(!self.cx.inbound.is_idle())),

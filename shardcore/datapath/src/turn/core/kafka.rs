@@ -1,4 +1,4 @@
-//! Connects the Kafka listener to the sockets, lanes, shards and mailboxes of its core. Scope: part of [`Core`].
+//! Connects the Kafka listener to the sockets, publish queues, shards and mailboxes of its core. Scope: part of [`Core`].
 
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::Streams;

@@ -14,9 +14,9 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::CoreId;
 
 use super::Core;
+use crate::admin_messages::{FromCore, MoveId, MoveOrder, MoveReport};
 use crate::host::{Packing, Parcel};
 use crate::route::Place;
-use crate::snapshot::{FromCore, MoveId, MoveOrder, MoveReport};
 use crate::turn::context::{Hold, Mail, MoveMail};
 
 /// How long a shard waits for the disk before it stays where it is.
@@ -152,7 +152,8 @@ impl Core {
     fn unpack(&mut self) -> bool {
         let (env, hosts) = (&self.cx.env, &self.cx.hosts);
         let is_ready = |arrival: &mut Arrival| {
-            let awaits_logs = arrival.parcel.as_ref().is_some_and(|parcel| !hosts.has_logs_of(parcel))
+            let lacks_logs = |parcel: &Parcel| !hosts.has_logs_of(parcel) && !parcel.is_obsolete(env);
+            let awaits_logs = arrival.parcel.as_deref().is_some_and(lacks_logs)
                 && env.routes.owner(arrival.id.shard).is_some()
                 && env.now < arrival.until;
             env.routes.version >= arrival.routes_version && !awaits_logs

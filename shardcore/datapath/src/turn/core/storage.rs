@@ -5,7 +5,7 @@ use felix_runtime::file::{BufPool, Done, Op, Token};
 
 use super::Core;
 use crate::host::tier::{FromTier, ToTier};
-use crate::store::{Store, StoreSettings, VolumeStart};
+use crate::logs::{Logs, StoreSettings, VolumeStart};
 
 impl Core {
     /// Opens the log engines. Call it once, before the first order about a log.
@@ -19,7 +19,7 @@ impl Core {
         pool: &BufPool,
         now: Tick,
     ) -> Result<(), &'static str> {
-        let mut store = Store::open(settings, self.cx.env.core, volumes, pool, now)?;
+        let mut store = Logs::open(settings, self.cx.env.core, volumes, pool, now)?;
         store.packs_batches = self.cx.env.routes.cluster.packed_batches;
         self.cx.hosts.open_store(store, now);
         Ok(())
@@ -73,6 +73,6 @@ impl Core {
 
     /// Whether all logs are closed.
     pub fn is_store_closed(&self) -> bool {
-        self.cx.hosts.store().is_none_or(Store::is_closed)
+        self.cx.hosts.store().is_none_or(Logs::is_closed)
     }
 }

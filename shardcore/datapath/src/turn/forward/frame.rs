@@ -9,11 +9,11 @@ use felix_wire::limits::BATCH_RECORDS_MAX;
 use felix_wire::peer::{Field, Malformed, Writer};
 use felix_wire::peer_layout;
 
+use crate::admin_messages::StreamName;
 use crate::projection::lineage::Question;
 use crate::projection::record::KEY_BYTES_MAX;
 use crate::session::refusal::Refusal;
 use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Once, OnceBy, Reply, Request};
-use crate::snapshot::StreamName;
 
 #[derive(Debug, PartialEq)]
 pub(super) enum ToOwner {
@@ -220,11 +220,11 @@ mod tests {
     use felix_wire::id::{ProducerId, Sequence};
 
     use super::*;
+    use crate::logs::{NotWritten, NumberRefusal};
     use crate::peer::tests::decoders::fuzz;
     use crate::projection::cache::Condition;
     use crate::projection::dedup::Fingerprint;
     use crate::projection::lineage::{Answer, KeyedRecord};
-    use crate::store::{NotWritten, NumberRefusal};
 
     #[test]
     fn forwards_survive_fuzzing() {

@@ -20,13 +20,13 @@ use felix_wire::peer::{Malformed, decode};
 use super::frame::{Binding, Forward, FromOwner, Response, ToOwner, Work, key_of};
 use super::{BINDING_BYTES_MAX, link_credit};
 use crate::access::{Granted, Principal, Verdict};
+use crate::admin_messages::StreamName;
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::peer::Peers;
 use crate::route::{ELSEWHERE, OTHER_REGION, Place, Placing, RouteError, place_or_forward};
 use crate::session::refusal::Refusal;
 use crate::shard::request::Request;
-use crate::snapshot::StreamName;
 use crate::turn::clients::Clients;
 use crate::turn::context::Context;
 

@@ -13,13 +13,13 @@ use slab::Slab;
 use super::frame::{Binding, Forward, FromOwner, Response, ToOwner, Work};
 use super::{BINDING_BYTES_MAX, FORWARD_BYTES_MAX, FORWARDS_MAX, link_credit};
 use crate::access::Principal;
+use crate::admin_messages::{Owner, StreamRoute};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::{JobToken, RequestToken, ShardId, StreamUid};
 use crate::peer::Peers;
 use crate::projection::hash::Map;
 use crate::session::refusal::Refusal;
-use crate::snapshot::{Owner, StreamRoute};
 use crate::turn::context::Context;
 
 /// One shard may take this fraction of a link's credit, so that a full shard does not stop the others.

@@ -11,6 +11,7 @@ use felix_wire::peer::{Field, Malformed};
 
 use super::frame::{Binding, Forward, FromOwner, ToOwner};
 use super::*;
+use crate::admin_messages::{Keys, Routes, StreamName};
 use crate::env::Env;
 use crate::fixtures::cores::conn_key;
 use crate::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
@@ -18,7 +19,6 @@ use crate::fixtures::peers::{env, node, parts};
 use crate::peer::tests::decoders::chunks;
 use crate::peer::{Peers, TestCa};
 use crate::shard::request::{KeysRequest, Request};
-use crate::snapshot::{Keys, Routes, StreamName};
 use crate::turn::clients::Clients;
 
 /// A broker that knows the tenant and no streams, so a permitted forward waits for routes.
@@ -77,7 +77,7 @@ fn a_token_that_a_link_has_used_stops_working_when_its_principal_is_revoked_or_i
         if tenant.is_some() {
             keys.tenants = owner.clients.keys().tenants.clone();
         }
-        let tenants = tenant.map(|own| (TENANT.to_owned(), own)).into_iter().collect();
+        let tenants = tenant.map(|settings| (TENANT.to_owned(), settings)).into_iter().collect();
         keys.auth = Arc::new(AuthSnapshot { version: 1, tenants, ..AuthSnapshot::default() });
         owner.clients.set_keys(Arc::new(keys));
         let read = Work::Request(Request::CacheGet { key: "k".into() });

@@ -7,10 +7,10 @@
 use felix_wire::limits::READ_ANSWER_BYTES_MAX;
 
 use super::{InFlight, PendingRequests};
+use crate::budgets::pool::Charge;
 use crate::id::RequestToken;
 use crate::session::memory::{ClientMemory, LARGE_BYTES, Reservation, Waiter};
 use crate::shard::request::{Reply, Request, StreamRequest};
-use crate::shares::pool::Charge;
 use crate::turn::context::{Context, Origin};
 
 /// A request whose reply is probably large.

@@ -1,5 +1,5 @@
 //! Publishes to and from other brokers. Scope: part of [`Publishes`].
-//! Invariants: forwards use the shard's ordinary lane, so a change of owner keeps their order.
+//! Invariants: forwards use the shard's ordinary queue, so a change of owner keeps their order.
 
 use std::sync::Arc;
 
@@ -8,6 +8,7 @@ use felix_wire::error_code::RetryClass;
 
 use super::{Acks, InFlight, Publishes, Receipt, Sent, routed_by};
 use crate::access::Granted;
+use crate::admin_messages::Owner;
 use crate::count::counters::Counter;
 use crate::count::tenants::TenantSlot;
 use crate::id::{JobToken, ShardId};
@@ -16,7 +17,6 @@ use crate::session::Part;
 use crate::session::acks::{AckSlot, Outcome};
 use crate::session::refusal::Refusal;
 use crate::shard::mail::{Ids, Job};
-use crate::snapshot::Owner;
 use crate::turn::context::{Context, Origin};
 use crate::turn::forward::{Forwarder, Response, Token, Work};
 
@@ -60,7 +60,7 @@ impl Publishes {
         self.enqueue(place.get(), Job { routed_by, ids, ..Job::new(token, records, None) }, cx);
     }
 
-    /// Takes the outcome of a forward, and resumes its lane.
+    /// Takes the outcome of a forward, and resumes its queue.
     pub fn finish_forward(&mut self, shard: ShardId, token: JobToken, response: Response, cx: &mut Context) {
         let moved = response == Response::Moved;
         match (response, cx.env.routes.owner(shard)) {
@@ -83,30 +83,30 @@ impl Publishes {
             }
             (Response::Reply(_), _) => self.doubt(token, Refusal::link_failed(), cx),
         }
-        let Some(lane) = self.lanes.get_mut(&shard) else { return };
-        lane.finish_forward(token, moved, cx.env.now);
-        // Otherwise `resume` follows, and shares the credit among the lanes.
-        if lane.queued() > 0 && (!cx.outbound.waiting || !lane.listed) {
-            self.run_lane(shard, cx);
+        let Some(queue) = self.queues.get_mut(&shard) else { return };
+        queue.finish_forward(token, moved, cx.env.now);
+        // Otherwise `resume` follows, and shares the credit among the queues.
+        if queue.queued() > 0 && (!cx.outbound.waiting || !queue.listed) {
+            self.run_queue(shard, cx);
         }
     }
 
-    /// Runs the lanes that hold publishes back, starting with a different lane each time.
+    /// Runs the queues that hold publishes back, starting with a different queue each time.
     pub fn resume(&mut self, cx: &mut Context) {
         for at in 0..self.blocked.len() {
-            self.run_lane(self.blocked[at], cx);
+            self.run_queue(self.blocked[at], cx);
         }
         if !self.blocked.is_empty() {
             self.blocked.rotate_left(1);
         }
     }
 
-    /// Forwards the next publish of a lane, or redirects it if it may not be forwarded.
+    /// Forwards the next publish of a queue, or redirects it if it may not be forwarded.
     pub(super) fn forward_one(&mut self, shard: ShardId, cx: &mut Context) -> Sent {
-        let Some(lane) = self.lanes.get_mut(&shard) else { return Sent::Nothing };
-        // Sending to a newer owner before the lane is rerouted could overtake the forwards in flight.
-        let current = matches!(cx.env.routes.owner(shard), Some(Owner::Node { generation, .. }) if *generation == lane.generation);
-        let Some(job) = lane.peek().filter(|_| current) else { return Sent::Nothing };
+        let Some(queue) = self.queues.get_mut(&shard) else { return Sent::Nothing };
+        // Sending to a newer owner before the queue is rerouted could overtake the forwards in flight.
+        let current = matches!(cx.env.routes.owner(shard), Some(Owner::Node { generation, .. }) if *generation == queue.generation);
+        let Some(job) = queue.peek().filter(|_| current) else { return Sent::Nothing };
         let InFlight { credential, acks, receipt, .. } = &self.in_flight[job.token.0 as usize];
         if let Some(credential) = credential {
             let (acked, records) = (!matches!(acks, Acks::None), job.records.clone());
@@ -118,14 +118,14 @@ impl Publishes {
             if !cx.forward(shard, Token::Publish(job.token), Some(credential), work, job.routed_by) {
                 return Sent::Nothing;
             }
-            lane.forward();
-        } else if let Some((_, job)) = lane.send() {
-            lane.published(cx.env.now);
+            queue.forward();
+        } else if let Some((_, job)) = queue.send() {
+            queue.published(cx.env.now);
             if matches!(receipt.origin, Origin::Peer(_)) {
-                self.moved_at.insert(shard, lane.generation);
+                self.moved_at.insert(shard, queue.generation);
                 // If the shard came back while later forwards were still queued, they would overtake this one.
                 let origin = |token: JobToken| self.in_flight[token.0 as usize].receipt.origin;
-                let later = lane.expire(|token| matches!(origin(token), Origin::Peer(_)));
+                let later = queue.expire(|token| matches!(origin(token), Origin::Peer(_)));
                 for job in std::iter::once(job).chain(later) {
                     self.hand_back(job.token, cx);
                 }
@@ -136,7 +136,7 @@ impl Publishes {
         Sent::One
     }
 
-    /// Returns a forward to its sender. Passing it on could deadlock, because the new owner's lane may be waiting for it.
+    /// Returns a forward to its sender. Passing it on could deadlock, because the new owner's queue may be waiting for it.
     fn hand_back(&mut self, token: JobToken, cx: &mut Context) {
         if let Origin::Peer(ticket) = self.in_flight.remove(token.0 as usize).receipt.origin {
             cx.respond(ticket, Response::Moved);
@@ -148,7 +148,7 @@ impl Publishes {
         let refusal = match cx.env.routes.owner(shard) {
             Some(Owner::Node { node, addr, generation }) if job.producer.is_some() => {
                 let (node, addr, generation) = (node.as_str(), addr.as_deref(), *generation);
-                Refusal::of_numbered(&RouteError::OtherNode { node, addr, generation })
+                Refusal::of_idempotent(&RouteError::OtherNode { node, addr, generation })
             }
             _ => Refusal::other_node(),
         };

@@ -2,7 +2,7 @@
 //! Invariants: a page is charged from its request until the client has acknowledged its last byte; only a subscription
 //! with nothing left to write waits for a turn; one whose client has stopped reading gives its pages up to those that wait,
 //! and reads them again later.
-//! Not here: whose turn it is (`shares::pool`), resuming within a frame (`projection::stream`).
+//! Not here: whose turn it is (`budgets::pool`), resuming within a frame (`projection::stream`).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,17 +14,19 @@ use felix_wire::id::Offset;
 
 use super::subscriptions::{FeedKey, Sub, page_limits};
 use super::{Outlet, RESET_LAGGED, Readers};
+use crate::budgets::pool::{Charge, attach};
 use crate::count::counters::Counter;
 use crate::id::SubToken;
-use crate::projection::stream::ring::Page;
+use crate::projection::stream::ring::{CompressedSlot, Page};
 use crate::session::memory::{ClientMemory, Reservation, STALL_MAX, Usage, Waiter};
 use crate::shard::mail::{Reader, ShardInput};
-use crate::shares::pool::{Charge, attach};
 use crate::turn::context::Context;
 
 /// The readers of a connection share its send window, so their pages share this size. Larger pages would only wait.
 const CONNECTION_PAGE_BYTES: usize = 4 << 20;
 const PAGE_BYTES_MIN: usize = 256 << 10;
+/// Batches that were decompressed for one replay are kept for others, up to this part (1/n) of the read memory.
+const SHARED_PART: usize = 8;
 /// A smaller chunk is a frame's header or a copy, which pins no page.
 const CHARGED_BYTES_MIN: usize = 512;
 /// While memory is short, a subscription is parked once its client has accepted nothing for this long.
@@ -63,11 +65,17 @@ impl Pages {
     /// Ties a chunk to the charge of its page. `frame_end` is the end of the frame that the chunk belongs to.
     #[inline]
     pub fn charge_chunk(&mut self, chunk: Bytes, frame_end: Offset) -> Bytes {
-        while self.held.pop_front_if(|(end, _)| *end < frame_end).is_some() {}
+        self.release_below(frame_end);
         match self.held.front().filter(|_| chunk.len() >= CHARGED_BYTES_MIN) {
             Some((_, charge)) => attach(chunk, Arc::clone(charge)),
             None => chunk,
         }
+    }
+
+    /// Gives up the pages that end before `offset`.
+    #[inline]
+    pub fn release_below(&mut self, offset: Offset) {
+        while self.held.pop_front_if(|(end, _)| *end < offset).is_some() {}
     }
 
     /// The transport has taken every frame, and holds the charges from now on.
@@ -137,9 +145,17 @@ impl Readers {
         feed_end: Offset,
         cx: &mut Context,
     ) -> bool {
-        let Some((_, Sub { cursor: Some(cursor), pages, .. })) = self.subs.get(token) else { return false };
+        let Some((outlet, Sub { cursor: Some(cursor), pages, .. })) = self.subs.get(token) else {
+            return false;
+        };
+        let (key, env) = (FeedKey::of(&outlet.place), &cx.env);
+        let is_shared = self.feeds.get(&key).is_some_and(|feed| feed.subscribers.len() > 1);
+        let mut decompress = |slot: &CompressedSlot| match is_shared {
+            true => self.decompressed.records(key, slot, env.limits.read_bytes_max / SHARED_PART, env.now),
+            false => slot.records(),
+        };
         let (before, memory) = (cursor.held_bytes(), &cx.clients.memory);
-        let is_live = cursor.take_page(page, feed_end, page_limits(&cx.env.limits));
+        let is_live = cursor.take_page_with(page, feed_end, page_limits(&env.limits), &mut decompress);
         let Some((reservation, requested_bytes)) = pages.take_request() else { return is_live };
         if cursor.is_ending() {
             return false;

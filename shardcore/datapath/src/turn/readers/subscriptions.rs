@@ -15,6 +15,7 @@ use felix_wire::id::{Generation, Offset};
 
 use super::pages::{PARK_AFTER, Pages};
 use super::{Outlet, Readers, Wrote, encode};
+use crate::admin_messages::{CoreLimits, Routes, StreamName};
 use crate::budgets::Budget;
 use crate::count::counters::Counter;
 use crate::count::tenants::{TenantCount, TenantSlot};
@@ -28,16 +29,18 @@ use crate::projection::stream::subscription::{
 };
 use crate::route::Place;
 use crate::session::SubscribeAction;
-use crate::session::answers::ReplyTo;
 use crate::session::inspect::{ListPlace, ListQuery};
 use crate::session::refusal::Refusal;
+use crate::session::replies::ReplyTo;
 use crate::shard::mail::{Ending, FromShard, PageLoss, Reader, ShardInput, ShardOutput};
-use crate::snapshot::{CoreLimits, Routes, StreamName};
 use crate::turn::context::Context;
 use crate::turn::listing::ListRow;
+use crate::turn::traced;
 
 /// The minimum capacity of a subscriber's queue.
 const QUEUE_BYTES_MIN: usize = 256 << 10;
+/// The memory of a filter's value, besides its bytes.
+const FILTER_VALUE_BYTES: usize = 96;
 
 /// A moved shard has two feeds until its old owner has closed it.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -61,6 +64,8 @@ pub(super) struct Sub {
     /// Set once the shard has confirmed.
     pub(super) cursor: Option<Subscription>,
     pub(super) pages: Pages,
+    /// It is in `Readers::scanning`.
+    pub(super) awaits_scan: bool,
     /// It ends only to be retried.
     returned: bool,
 }
@@ -99,12 +104,14 @@ impl Readers {
             (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
-        if let Some(limit) = self.limit_reached(*session.reading(identity), &tenant, &cx.env) {
+        let watched_bytes = request
+            .filter
+            .as_ref()
+            .map_or(0, |filter| filter.byte_count() + FILTER_VALUE_BYTES * filter.value_count());
+        if let Err(limit) = self.admit(session.reading(identity), &tenant, watched_bytes, &cx.env) {
             cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
         }
-        session.reading(identity).count += 1;
-        self.counts.add(&tenant, 1);
         let frames = request.queue_frames.filter(|n| *n > 0).unwrap_or(limits.subscriber_queue_frames);
         let queue = QueueLimits {
             frames_max: frames.min(limits.subscriber_queue_frames_max) as usize,
@@ -123,6 +130,7 @@ impl Readers {
                 unwritten: Bytes::new(),
                 wrote_at: cx.env.now,
                 written_bytes: 0,
+                watched_bytes,
                 reads_moved,
                 reads_codes,
             },
@@ -133,6 +141,7 @@ impl Readers {
                 queue,
                 cursor: None,
                 pages: Pages::default(),
+                awaits_scan: false,
                 returned: false,
             },
         ));
@@ -208,7 +217,9 @@ impl Readers {
     }
 
     pub(super) fn write_subscription(&mut self, token: SubToken, cx: &mut Context) {
-        let Some((outlet, Sub { cursor: Some(cursor), tenant, pages, .. })) = self.subs.get(token) else {
+        let Some((outlet, Sub { cursor: Some(cursor), tenant, pages, awaits_scan, .. })) =
+            self.subs.get(token)
+        else {
             return;
         };
         if cursor.is_broken() {
@@ -217,8 +228,16 @@ impl Readers {
         let (key, is_live) = (FeedKey::of(&outlet.place), cursor.is_live());
         let charge = |cursor: &Subscription, chunk| pages.charge_chunk(chunk, cursor.undelivered());
         let wrote = outlet.write(cursor, is_live, Subscription::chunk, charge, cx);
-        if wrote == Wrote::Everything {
+        if wrote == Wrote::Everything && cursor.needs_scan() {
+            pages.release_below(cursor.undelivered());
+            if !std::mem::replace(awaits_scan, true) {
+                self.scanning.push_back(token);
+            }
+        } else if wrote == Wrote::Everything {
             pages.all_written();
+        }
+        if let Some(sampled) = cursor.sampled.as_mut().filter(|sampled| !sampled.is_empty()) {
+            traced::sent(std::mem::take(sampled), key.shard, outlet.conn, outlet.identity, cx);
         }
         let delivered = cursor.take_delivered();
         cx.env.counters.add(Counter::EventFrames, delivered.frames);
@@ -249,6 +268,9 @@ impl Readers {
         if feed.subscribers.is_empty() {
             self.send(key, ShardInput::Unlink, cx);
             self.feeds.remove(&key);
+            if self.feeds.is_empty() {
+                self.decompressed.clear();
+            }
         } else {
             self.release(key, token, cx);
         }
@@ -289,7 +311,7 @@ impl Readers {
     /// Counts dropped records and keeps the queues within the core's budget. Returns whether they exceed it. Subscriptions
     /// that keep up with their feed share frames, so only the longest of those queues counts.
     pub(super) fn bound_queues(&mut self, env: &Env) -> bool {
-        let (mut shared, mut own, mut behind) = (0, 0, Vec::new());
+        let (mut shared, mut private, mut behind) = (0, 0, Vec::new());
         for feed in self.feeds.values() {
             let mut longest = 0;
             for token in &feed.subscribers {
@@ -297,7 +319,7 @@ impl Readers {
                     // The read memory pays for pages.
                     Some(Sub { pages, .. }) if !pages.is_empty() => {}
                     Some(Sub { cursor: Some(cursor), .. }) if cursor.is_behind(feed.end()) => {
-                        own += cursor.queue_bytes();
+                        private += cursor.queue_bytes();
                         behind.push(*token);
                     }
                     Some(Sub { cursor: Some(cursor), .. }) => longest = longest.max(cursor.queue_bytes()),
@@ -306,8 +328,8 @@ impl Readers {
             }
             shared += longest;
         }
-        let max = env.claim(Budget::SubscriberQueues, shared + own);
-        let are_full = shared + own > max;
+        let max = env.claim(Budget::SubscriberQueues, shared + private);
+        let are_full = shared + private > max;
         for token in behind.iter().filter(|_| are_full) {
             if let Some((outlet, Sub { cursor: Some(cursor), .. })) = self.subs.get(*token)
                 && env.now >= outlet.wrote_at + PARK_AFTER
@@ -358,8 +380,11 @@ impl Readers {
         else {
             return;
         };
-        sub.cursor = Some(Subscription::new(backlog.start, backlog.end, kind, hello));
+        let cursor = Subscription::new(backlog.start, backlog.end, kind, hello);
+        let cursor = sub.cursor.insert(cursor.filtered(sub.request.filter.clone()));
+        cursor.sampled = cx.clients.spans.as_ref().map(|_| Vec::new());
         if let Some(feed) = self.feeds.get_mut(&key) {
+            feed.is_traced = cursor.sampled.is_some();
             feed.confirmed(backlog.end);
         }
         self.pull(key, cx);

@@ -19,22 +19,17 @@ use crate::projection::cache::delivery::{Delivery, PULL_BYTES};
 use crate::projection::cache::versions::Versions;
 use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
 use crate::session::WatchAction;
-use crate::session::answers::ReplyTo;
 use crate::session::refusal::Refusal;
+use crate::session::replies::ReplyTo;
 use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchReply, WatchRequest};
 use crate::shard::mail::{Ending, PageLoss, ShardInput};
 use crate::turn::context::Context;
 
-/// Bytes of watched keys and prefixes, per connection and per core.
-const WATCHED_BYTES_PER_CONNECTION: usize = 4 << 20;
-pub(super) const WATCHED_BYTES_MAX: usize = 64 << 20;
-const OVER_BYTES: &str = "too many watches: their keys may take 4 MiB on a connection and 64 MiB on a core";
 /// The minimum bytes that a watch may request at once.
 const PULL_BYTES_MIN: usize = 4 << 10;
 
 #[derive(Debug)]
 pub(super) struct Watch {
-    watched_bytes: usize,
     requested: Offset,
     versions: Versions,
     /// While its shard is not served, it is retried until then.
@@ -51,20 +46,10 @@ impl Readers {
             (*place.get(), ReplyTo { stream, slot }, interest.bytes().len());
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
-        let reading = session.reading(identity);
-        let lacks_memory = reading.watched_bytes + watched_bytes > WATCHED_BYTES_PER_CONNECTION
-            || self.watched_bytes.total() as usize + watched_bytes > WATCHED_BYTES_MAX
-            || !self.watched_bytes.admits(&tenant, cx.env.capacity(WATCHED_BYTES_MAX));
-        if let Some(limit) =
-            self.limit_reached(*reading, &tenant, &cx.env).or(lacks_memory.then_some(OVER_BYTES))
-        {
+        if let Err(limit) = self.admit(session.reading(identity), &tenant, watched_bytes, &cx.env) {
             cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
         }
-        reading.count += 1;
-        reading.watched_bytes += watched_bytes;
-        self.watched_bytes.add(&tenant, watched_bytes as u64);
-        self.counts.add(&tenant, 1);
         let token = SubToken(WATCH_BIT | self.next_token(self.watches.0.vacant_key()).0);
         let requested = if let WatchFrom::Offset(offset) = from { offset } else { Offset(0) };
         let deadline = cx.env.now + cx.env.limits.publish_queue_wait;
@@ -79,14 +64,13 @@ impl Readers {
             unwritten: Bytes::new(),
             wrote_at: cx.env.now,
             written_bytes: 0,
+            watched_bytes,
             reads_moved,
             reads_codes,
         };
         let versions = cx.env.routes.cluster.versions(place.shard.stream);
         send(&outlet, WatchRequest::Begin { interest, from: versions.watch_from(from) }, cx);
-        self.watches
-            .0
-            .insert((outlet, Watch { watched_bytes, requested, versions, deadline, delivery: None }));
+        self.watches.0.insert((outlet, Watch { requested, versions, deadline, delivery: None }));
     }
 
     /// Takes a shard's output for a watch.
@@ -162,12 +146,8 @@ impl Readers {
     }
 
     pub(super) fn remove_watch(&mut self, token: SubToken, cx: &mut Context) -> Option<Outlet> {
-        let (outlet, watch) = self.watches.remove(token)?;
+        let (outlet, _) = self.watches.remove(token)?;
         send(&outlet, WatchRequest::End, cx);
-        self.watched_bytes.remove(&outlet.tenant, watch.watched_bytes as u64);
-        if let Some(session) = cx.clients.get(outlet.conn) {
-            session.reading(outlet.identity).watched_bytes -= watch.watched_bytes;
-        }
         Some(outlet)
     }
 

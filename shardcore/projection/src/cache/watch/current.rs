@@ -86,8 +86,10 @@ impl Watches {
     /// Records that a collection continues at `next`, or starts the watch if that is `None`.
     pub fn collected_to(&mut self, id: WatchId, next: Option<u32>) {
         let bytes = |watch: &Watch| watch.marks().map_or(0, Marks::memory_bytes);
-        let own = self.watches.get(&id).map_or(0, bytes);
-        if own > MARKS_BYTES_FREE && self.watches.values().map(bytes).sum::<usize>() - own > MARKS_BYTES_MAX {
+        let watch_bytes = self.watches.get(&id).map_or(0, bytes);
+        if watch_bytes > MARKS_BYTES_FREE
+            && self.watches.values().map(bytes).sum::<usize>() - watch_bytes > MARKS_BYTES_MAX
+        {
             return self.refuse(id);
         }
         let Some(watch) = self.watches.get_mut(&id) else { return };

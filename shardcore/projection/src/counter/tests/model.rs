@@ -71,7 +71,7 @@ impl History {
         }
     }
 
-    fn add_numbered(&mut self) {
+    fn add_idempotent(&mut self) {
         let producer = 1 + self.rng.below(3);
         let sent = self.sent.entry(producer).or_default();
         let back = self.rng.below(BATCHES_PER_PRODUCER_MAX as u64) as usize;
@@ -79,7 +79,7 @@ impl History {
         let last = sent.last().cloned();
         if let Some(Sent { sequence, key, delta, sum }) = earlier.filter(|_| self.rng.below(2) == 0) {
             self.counters.settle();
-            assert_eq!(self.counters.add_numbered((producer, sequence), &key, delta), Ok((sum, false)));
+            assert_eq!(self.counters.add_idempotent((producer, sequence), &key, delta), Ok((sum, false)));
             return self.meet("again");
         }
         let sequence = last.map_or(0, |last| last.sequence + 1);
@@ -154,7 +154,7 @@ impl History {
     fn step(&mut self) {
         match self.rng.below(20) {
             0..10 => self.add(),
-            10..14 => self.add_numbered(),
+            10..14 => self.add_idempotent(),
             14..17 => self.settle_and_get(),
             17 => self.compact(),
             18 => self.rebuild(),

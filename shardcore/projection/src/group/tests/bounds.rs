@@ -1,4 +1,4 @@
-//! Events that are not the consumer's fault: retention, a shortened log, rejoining.
+//! Events that are not the consumer's fault: retention, a truncated log, rejoining.
 
 use super::*;
 use crate::group::durable::Lost;
@@ -27,7 +27,7 @@ fn a_group_that_finished_nothing_counts_its_losses() {
 }
 
 #[test]
-fn a_shortened_log_clears_acks_attempts_and_dead_letters_past_its_end() {
+fn a_truncated_log_clears_acks_attempts_and_dead_letters_past_its_end() {
     let mut shard = Shard::new(8, GroupSettings::default());
     shard.poll(8);
     shard.ack_run(2, 4).unwrap();

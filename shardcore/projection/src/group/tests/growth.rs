@@ -116,7 +116,7 @@ impl Stream {
             }
             // A failed question is repeated after a pause.
             assert!(fails || !self.in_flight.is_empty(), "the poll waits for nothing");
-            std::mem::take(&mut self.in_flight).into_iter().for_each(|asked| self.answer(asked, fails));
+            std::mem::take(&mut self.in_flight).into_iter().for_each(|sent| self.answer(sent, fails));
         }
     }
 
@@ -183,10 +183,10 @@ impl Run {
                 self.settle(record);
             }
             42..90 if !stream.in_flight.is_empty() => {
-                let asked = stream.in_flight.swap_remove(pick % stream.in_flight.len());
-                let from = asked.0;
+                let sent = stream.in_flight.swap_remove(pick % stream.in_flight.len());
+                let from = sent.0;
                 stream.shards[from].core.set_full(self.lacks_memory && rng.below(4) > 0);
-                stream.answer(asked, rng.below(10) == 0);
+                stream.answer(sent, rng.below(10) == 0);
                 stream.shards[from].core.set_full(false);
             }
             99 => {
@@ -209,7 +209,7 @@ impl Run {
             std::mem::take(&mut self.claimed).into_iter().for_each(|record| self.settle(record));
             std::mem::take(&mut self.stream.in_flight)
                 .into_iter()
-                .for_each(|asked| self.stream.answer(asked, false));
+                .for_each(|sent| self.stream.answer(sent, false));
             for index in 0..self.stream.shards.len() {
                 self.stream.start_poll(index, 100);
                 self.stream
@@ -343,7 +343,7 @@ fn a_group_that_waits_for_an_older_shard_is_reported_until_that_shard_responds()
     let answer_all = |stream: &mut Stream| {
         for _ in 0..10 {
             stream.step(1, SECOND);
-            std::mem::take(&mut stream.in_flight).into_iter().for_each(|asked| stream.answer(asked, false));
+            std::mem::take(&mut stream.in_flight).into_iter().for_each(|sent| stream.answer(sent, false));
         }
     };
     for knows_settings in [false, true] {

@@ -343,6 +343,21 @@ fn a_crash_dead_letters_only_a_record_that_ran_alone() {
 }
 
 #[test]
+fn a_consumer_that_is_no_worker_can_ask_whether_its_claim_is_a_suspect() {
+    let mut shard = Shard::new(2, GroupSettings { attempts_max: 2, ..GroupSettings::default() });
+    assert_eq!(shard.poll(2), [(0, 1), (1, 1)]);
+    shard.nack(0, 1, Duration::ZERO).unwrap();
+    shard.pass(30 * SECOND);
+    let mut polled = [shard.poll(2), shard.poll(2)].concat();
+    polled.sort_unstable();
+    assert_eq!(polled, [(0, 2), (1, 2)]);
+    shard.pass(20 * SECOND);
+    assert_eq!(shard.report(0, &[(0, 2, Hold), (1, 2, Hold), (1, 1, Hold)]), [Held, Suspect, Lost]);
+    shard.pass(10 * SECOND);
+    assert_eq!(shard.dead(), [0, 1], "asking extends no claim");
+}
+
+#[test]
 fn creating_a_group_that_has_only_claims_or_delays_does_not_move_it() {
     for due in [None, Some(HOUR)] {
         let mut shard = Shard::new(3, GroupSettings::default());

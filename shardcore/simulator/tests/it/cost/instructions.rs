@@ -4,7 +4,7 @@
 //! everything that runs in a core, with QUIC and real TLS encryption of each packet, the allocator, and the simulated
 //! network. It excludes clients, the checkers, the kernel and the simulated disk. That disk allocates and copies every
 //! page written, including preallocated files, which costs seven times as much as a small durable publish itself.
-//! The test build has assertions and overflow checks, so a figure is comparable only with earlier values of itself.
+//! The test build has assertions and overflow checks, so a count is comparable only with earlier values of itself.
 //! Not here: what a run is (`super`).
 //!
 //! When a ceiling fails, profile the failing case under callgrind. `FELIX_COST_CASE` is its index in `CEILINGS`,
@@ -61,9 +61,9 @@ pub(super) fn collected<T>(work: impl FnOnce() -> T) -> T {
 
 /// The result of one process: its instructions, and the work that it reported.
 #[derive(Debug)]
-pub(crate) struct Counted<const FIGURES: usize> {
+pub(crate) struct Counted<const COUNTS: usize> {
     pub(crate) instructions: u64,
-    pub(crate) figures: [u64; FIGURES],
+    pub(crate) counts: [u64; COUNTS],
 }
 
 /// The case that this process is to run, if it is counted.
@@ -71,15 +71,15 @@ pub(crate) fn case() -> Option<usize> {
     std::env::var_os(CASE).map(|case| case.to_str().unwrap().parse().unwrap())
 }
 
-/// Prints the case's figures for the parent process.
-pub(crate) fn say(figures: &[u64]) {
-    let figures: Vec<String> = figures.iter().map(u64::to_string).collect();
+/// Prints the case's counts for the parent process.
+pub(crate) fn say(counts: &[u64]) {
+    let counts: Vec<String> = counts.iter().map(u64::to_string).collect();
     // The test's name is already on the current line.
-    println!("\n{SAYS} {}", figures.join(" "));
+    println!("\n{SAYS} {}", counts.join(" "));
 }
 
 /// Runs a case of the test with this name in a process under callgrind.
-pub(crate) fn count<const FIGURES: usize>(name: &str, case: usize) -> Counted<FIGURES> {
+pub(crate) fn count<const COUNTS: usize>(name: &str, case: usize) -> Counted<COUNTS> {
     // The last two run inside `collected`, so toggling turns the count off.
     count_in(
         &["*cost::instructions::collected*", "*SimDisk as *Disk>::submit", "*SimDisk::advance_to"],
@@ -89,11 +89,7 @@ pub(crate) fn count<const FIGURES: usize>(name: &str, case: usize) -> Counted<FI
 }
 
 /// Like `count`, with the count toggled at the start and the end of these functions.
-pub(super) fn count_in<const FIGURES: usize>(
-    functions: &[&str],
-    name: &str,
-    case: usize,
-) -> Counted<FIGURES> {
+pub(super) fn count_in<const COUNTS: usize>(functions: &[&str], name: &str, case: usize) -> Counted<COUNTS> {
     let folder = tempfile::tempdir().unwrap();
     let out = folder.path().join("callgrind.out");
     let ran = Command::new("valgrind")
@@ -111,10 +107,10 @@ pub(super) fn count_in<const FIGURES: usize>(
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let (says, complains) = (text(&ran.stdout), text(&ran.stderr));
     assert!(ran.status.success(), "{}\n{says}\n{complains}", ran.status);
-    let figures = says.lines().find_map(|line| line.strip_prefix(SAYS));
-    let figures = figures.unwrap_or_else(|| panic!("nothing was run: {says}\n{complains}"));
-    let figures: Vec<u64> = figures.split_whitespace().map(|figure| figure.parse().unwrap()).collect();
-    Counted { instructions: total(&out), figures: figures.try_into().unwrap() }
+    let counts = says.lines().find_map(|line| line.strip_prefix(SAYS));
+    let counts = counts.unwrap_or_else(|| panic!("nothing was run: {says}\n{complains}"));
+    let counts: Vec<u64> = counts.split_whitespace().map(|count| count.parse().unwrap()).collect();
+    Counted { instructions: total(&out), counts: counts.try_into().unwrap() }
 }
 
 /// The total in callgrind's output file.
@@ -156,7 +152,7 @@ mod slow {
         ];
         let functions = calls.map(|call| format!("felix_datapath::turn::core::*Core*::{call}"));
         let [few, many] = [0, 1].map(|case| {
-            let Counted { instructions, figures: [publishes] } =
+            let Counted { instructions, counts: [publishes] } =
                 count_in(&functions.each_ref().map(String::as_str), name, case);
             assert!(publishes > 200 && instructions > 5_000 * publishes, "{instructions} for {publishes}");
             instructions as f64 / publishes as f64
@@ -177,7 +173,7 @@ mod slow {
         let mut wrong = Vec::new();
         for (case, (batch_max, durable, publish_max, record_max)) in CEILINGS.into_iter().enumerate() {
             let name = "cost::instructions::slow::a_publish_takes_no_more_instructions_than_its_ceiling";
-            let Counted { instructions, figures: [publishes, records] } = count(name, case);
+            let Counted { instructions, counts: [publishes, records] } = count(name, case);
             assert!(publishes > 200, "{publishes} publishes say little");
             let per = |count: u64| instructions as f64 / count as f64;
             let what = format!("batches of up to {batch_max}, durable {durable}");

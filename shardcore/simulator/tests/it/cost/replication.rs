@@ -77,7 +77,7 @@ mod slow {
             world.scenarios[0].clients[0]
                 .publishers
                 .iter_mut()
-                .for_each(|own| own.plan.pace = Duration::ZERO);
+                .for_each(|publisher| publisher.plan.pace = Duration::ZERO);
             world.until(at).unwrap();
             let before = total(&world, Counter::PublishRecords);
             measured(&mut world, at + MS * 8);
@@ -85,8 +85,8 @@ mod slow {
         }
         let name = "cost::replication::slow::a_replicated_record_takes_no_more_instructions_than_its_ceiling";
         // The second one runs inside a turn, so toggling turns the count off.
-        let functions = ["felix_datapath::turn::core::Core::turn", "*Hosts*::record_step*"];
-        let Counted { instructions, figures: [records] } = count_in(&functions, name, 0);
+        let functions = ["felix_datapath::turn::core::Core::turn", "*Replicas*::record_step*"];
+        let Counted { instructions, counts: [records] } = count_in(&functions, name, 0);
         let each = instructions as f64 / records as f64;
         println!("{each:.0} instructions for each of {records} records");
         assert!(records > 500 && (INSTRUCTIONS_MAX * FLOOR..=INSTRUCTIONS_MAX).contains(&each));

@@ -99,9 +99,9 @@ fn outcome(pieces: &[Bytes]) -> ([Vec<Frame>; 2], Vec<Vec<Bytes>>) {
     for piece in pieces {
         pair.write(stream, piece);
     }
-    let mut answers = [Vec::new(), Vec::new()];
+    let mut replies = [Vec::new(), Vec::new()];
     while let Some(frame) = pair.next(stream) {
-        answers[usize::from(frame.flags == 0)].push(frame);
+        replies[usize::from(frame.flags == 0)].push(frame);
     }
     let reader = pair.publisher();
     let held = [0, 1].map(|shard| {
@@ -126,7 +126,7 @@ fn outcome(pieces: &[Bytes]) -> ([Vec<Frame>; 2], Vec<Vec<Bytes>>) {
         }
         records
     });
-    (answers, held.to_vec())
+    (replies, held.to_vec())
 }
 
 proptest! {

@@ -43,7 +43,7 @@ pub(super) fn encoded(message: &Message<'_>) -> BytesMut {
 }
 
 /// Summarizes each received response in one word.
-pub(super) fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
+pub(super) fn take_replies(pair: &mut Pair, stream: StreamId) -> Vec<String> {
     let mut found = Vec::new();
     while let Some(frame) = pair.next(stream) {
         found.push(match Message::decode(&frame.payload).expect("a message") {
@@ -91,7 +91,7 @@ fn requests_sent_at_once_are_answered_in_their_order_and_errors_keep_their_place
         sent.extend_from_slice(&part);
     }
     pair.write(stream, &sent);
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     assert_eq!(
         responses,
         ["ok 1", "NotFound", "3 a=x Some(0)", "4 b=none None", "5 a=x None", "6 a=none None"]
@@ -151,7 +151,7 @@ fn conditions_counters_widths_and_owners_are_answered() {
     ] {
         pair.write(stream, &part);
     }
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     let max = format!("5 Some({})", i64::MAX);
     let less = format!("7 Some({})", i64::MAX - 1);
     assert_eq!(
@@ -180,9 +180,9 @@ fn excess_requests_are_refused_and_an_unserved_shard_is_reported_in_time() {
     (1..=4).for_each(|request| sent.extend_from_slice(&put(request, "a", b"x")));
     pair.write(stream, &sent);
     pair.run(MS * 1_000);
-    assert_eq!(answers(&mut pair, stream), [] as [&str; 0], "answers keep their order");
+    assert_eq!(take_replies(&mut pair, stream), [] as [&str; 0], "answers keep their order");
     pair.run(MS * 1_500);
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     assert_eq!(responses, ["ShardUnavailable", "ShardUnavailable", "Overloaded", "Overloaded"]);
     assert!(pair.core.held(false).iter().all(|(_, held)| *held == 0), "{:?}", pair.core.held(false));
 }
@@ -196,7 +196,7 @@ fn a_stream_with_as_many_unanswered_as_it_may_have_is_read_on_when_they_are_answ
     (1..=50).for_each(|request| sent.extend_from_slice(&put(request, "a", b"x")));
     pair.write(stream, &sent);
     pair.run(MS * 100);
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     assert_eq!(responses, (1..=50).map(|request| format!("ok {request}")).collect::<Vec<_>>());
 }
 
@@ -243,9 +243,9 @@ fn a_broken_frame_and_a_subscription_are_answered_after_the_requests_before_them
     sent.extend_from_slice(b"this is no frame at all");
     pair.write(stream, &sent);
     pair.run(MS * 1_000);
-    assert_eq!(answers(&mut pair, stream), [] as [&str; 0], "nothing overtakes the first request");
+    assert_eq!(take_replies(&mut pair, stream), [] as [&str; 0], "nothing overtakes the first request");
     pair.run(MS * 1_500);
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     let expected =
         ["ShardUnavailable", "subscribed", "width 1", "InvalidRequest", "ShardUnavailable", "InvalidRequest"];
     assert_eq!(responses, expected);
@@ -282,7 +282,7 @@ fn a_repeated_add_gets_its_first_reply_and_a_bad_sequence_gets_its_reason() {
     }
     let gap = format!("4 {:?}", RefusalReason::SequenceGap { expected: Sequence(1) });
     let unknown = format!("5 {:?}", RefusalReason::UnknownProducer);
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     assert_eq!(
         responses,
         ["1 Some(5)", "2 Some(10)", "3 Some(5)", &gap, &unknown, "InvalidRequest", "7 Some(15)"]

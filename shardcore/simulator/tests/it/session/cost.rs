@@ -55,11 +55,11 @@ fn send_requests(pair: &mut Pair, stream: StreamId, puts: bool, times: u64) {
         }
         pair.write(stream, &out);
         for _ in 0..TOGETHER {
-            let answer = pair.next(stream).or_else(|| {
+            let reply = pair.next(stream).or_else(|| {
                 pair.run(MS * 20);
                 pair.next(stream)
             });
-            assert!(answer.is_some(), "every request is answered");
+            assert!(reply.is_some(), "every request is answered");
         }
     }
 }
@@ -128,7 +128,7 @@ mod slow {
         let mut wrong = Vec::new();
         for (case, (puts, _, max)) in CEILINGS.into_iter().enumerate() {
             let name = "session::cost::slow::a_request_takes_no_more_instructions_than_its_ceiling";
-            let Counted { instructions, figures: [requests] } = count(name, case);
+            let Counted { instructions, counts: [requests] } = count(name, case);
             let each = instructions as f64 / requests as f64;
             println!("puts {puts}: {each:.0} instructions for each of {requests} requests");
             if !(max * FLOOR..=max).contains(&each) {

@@ -30,8 +30,8 @@ pub fn stream_of(pair: &mut Pair, private: Features, actions: &[&str]) -> (Strea
     let token = token("c", actions);
     let stream = pair.open();
     pair.send(stream, &auth_with(&token, private));
-    let answer = pair.next(stream).expect("an answer to auth");
-    let Ok(Message::AuthOk(ok)) = Message::decode(&answer.payload) else { panic!("{answer:?}") };
+    let reply = pair.next(stream).expect("an answer to auth");
+    let Ok(Message::AuthOk(ok)) = Message::decode(&reply.payload) else { panic!("{reply:?}") };
     (stream, ok.features())
 }
 
@@ -90,7 +90,7 @@ fn encoded(requests: &[(Form, Message<'_>)]) -> BytesMut {
 }
 
 /// Summarizes each received response in one word, with its encoding.
-pub fn answers(pair: &mut Pair, stream: StreamId) -> Vec<String> {
+pub fn take_replies(pair: &mut Pair, stream: StreamId) -> Vec<String> {
     let mut found = Vec::new();
     while let Some(frame) = pair.next(stream) {
         let form = if frame.flags == Flags::BINARY_MESSAGE.bits() { "binary" } else { "json" };
@@ -144,7 +144,7 @@ fn each_request_is_answered_in_the_form_it_came_in_and_in_its_order() {
     pair.write(stream, &sent);
     // The large value takes several round trips, each way.
     pair.run(MS * 200);
-    let received = answers(&mut pair, stream);
+    let received = take_replies(&mut pair, stream);
     assert_eq!(
         received,
         [
@@ -170,7 +170,7 @@ fn a_frame_over_the_limit_is_refused_also_behind_those_that_are_taken_in_place()
     let (stream, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &BOTH_OF_CACHES);
     pair.write(stream, &encoded(&[(Form::Binary, get(1, "s"))]));
     pair.write(stream, &encoded(&[(Form::Binary, get(2, "s")), (Form::Binary, put(3, &[7; 2_100]))]));
-    let received = answers(&mut pair, stream);
+    let received = take_replies(&mut pair, stream);
     assert_eq!(received, ["binary 1 =none None", "binary 2 =none None", "binary LimitExceeded"]);
 }
 
@@ -189,7 +189,7 @@ fn refusals_that_come_late_have_the_form_of_their_own_request() {
     });
     pair.write(stream, &encoded(&[(Binary, put(1, b"x")), (Json, put(2, b"x")), (Json, owners)]));
     pair.run(MS * 2_500);
-    let received = answers(&mut pair, stream);
+    let received = take_replies(&mut pair, stream);
     assert_eq!(received, ["binary ShardUnavailable", "json ShardUnavailable", "json 1 owners"]);
 }
 
@@ -216,7 +216,7 @@ fn numbers_and_polls_are_refused_in_the_binary_form_too() {
     let requests = [add(1, None), add(2, Some(0)), add(3, Some(2)), poll];
     pair.write(stream, &encoded(&requests.map(|request| (Form::Binary, request))));
     let gap = format!("binary 3 {:?}", RefusalReason::SequenceGap { expected: Sequence(1) });
-    let received = answers(&mut pair, stream);
+    let received = take_replies(&mut pair, stream);
     assert_eq!(received, ["binary 1 Some(-3)", "binary 2 Some(-6)", &gap, "binary Forbidden"]);
 }
 
@@ -228,12 +228,12 @@ fn a_broken_binary_frame_costs_the_frame_and_one_that_nobody_negotiated_too() {
     broken[20..40].fill(0xff);
     broken.extend_from_slice(&encoded(&[(Form::Binary, put(2, b"x"))]));
     // A message that only brokers send is not a valid request.
-    let answer = Message::CacheOk(felix_wire::client::CacheOk { request_id: RequestId(3) });
-    broken.extend_from_slice(&encoded(&[(Form::Binary, answer), (Form::Binary, get(4, "s"))]));
+    let reply = Message::CacheOk(felix_wire::client::CacheOk { request_id: RequestId(3) });
+    broken.extend_from_slice(&encoded(&[(Form::Binary, reply), (Form::Binary, get(4, "s"))]));
     // Combining it with another flag is invalid.
     broken.extend_from_slice(&frame(0x8001, b"1234"));
     pair.write(stream, &broken);
-    let received = answers(&mut pair, stream);
+    let received = take_replies(&mut pair, stream);
     assert_eq!(
         received,
         [
@@ -246,5 +246,5 @@ fn a_broken_binary_frame_costs_the_frame_and_one_that_nobody_negotiated_too() {
     );
     let (other, _) = stream_of(&mut pair, Features::ORDERED_ANSWERS, &BOTH_OF_CACHES);
     pair.write(other, &encoded(&[(Form::Binary, get(1, "s")), (Form::Json, get(2, "s"))]));
-    assert_eq!(answers(&mut pair, other), ["json InvalidRequest", "json 2 a=1 bytes Some(0)"]);
+    assert_eq!(take_replies(&mut pair, other), ["json InvalidRequest", "json 2 a=1 bytes Some(0)"]);
 }

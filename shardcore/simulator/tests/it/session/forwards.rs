@@ -3,7 +3,7 @@
 use felix_runtime::sim::Delivery;
 use felix_wire::id::Offset;
 
-use super::caches::{answers, client, get, put};
+use super::caches::{client, get, put, take_replies};
 use super::*;
 use felix_datapath::fixtures::peers::{addr as peer_addr, cluster, node, parts};
 use felix_datapath::peer::TestCa;
@@ -202,7 +202,7 @@ fn a_failed_link_leaves_sent_forwards_unknown_and_unsent_ones_unwritten() {
         pair.publish_all(stream, request..request + 1);
         pair.run(MS * 2_200);
         assert_eq!(
-            answers(&mut pair, cache),
+            take_replies(&mut pair, cache),
             [expected.as_ref().map_or("ok 0".into(), |code| format!("{code:?}"))]
         );
         assert_eq!(pair.ack(stream), (request, expected));
@@ -229,7 +229,7 @@ fn requests_for_an_unreachable_or_draining_owner_go_to_the_next_one() {
         pair.write(cache, &[put(1, "k", b"a"), put(2, "k", b"b"), get(3, "s", "k")].concat());
         pair.assign(0..3, next, 2);
         pair.assert_in_order(stream, 300, next);
-        assert!(answers(&mut pair, cache).join(", ").starts_with("ok 1, ok 2, 3 k=b"));
+        assert!(take_replies(&mut pair, cache).join(", ").starts_with("ok 1, ok 2, 3 k=b"));
     }
 }
 
@@ -245,7 +245,7 @@ fn requests_beyond_the_credit_wait_without_holding_back_other_shards() {
     pair.assign(1..2, 1, 2);
     for cache in caches {
         assert_eq!(
-            answers(&mut pair, cache),
+            take_replies(&mut pair, cache),
             (0..250).map(|request| format!("ok {request}")).collect::<Vec<_>>()
         );
     }
@@ -260,7 +260,7 @@ fn counters_and_their_refusals_are_relayed() {
         pair.send_json(cache, &format!(r#"{add},"sequence":{sequence}"#));
     }
     assert_eq!(
-        answers(&mut pair, cache),
+        take_replies(&mut pair, cache),
         ["1 Some(3)", "1 Some(3)", "1 SequenceGap { expected: Sequence(1) }"]
     );
 }

@@ -8,7 +8,7 @@ use felix_wire::frame::HEADER_LEN;
 use felix_wire::id::ProducerId;
 use proptest::prelude::*;
 
-use super::forms::{answers, stream_of};
+use super::forms::{stream_of, take_replies};
 use super::*;
 
 /// What a client may put in a frame.
@@ -109,14 +109,14 @@ fn outcome(pieces: &[Bytes], actions: &[&str]) -> (Vec<String>, Vec<String>) {
         pair.write(stream, piece);
         pair.run(MS * 50);
     }
-    let responses = answers(&mut pair, stream);
+    let responses = take_replies(&mut pair, stream);
     let (reader, _) = stream_of(&mut pair, Features::BINARY_MESSAGES, &["cache.read", "cache.write"]);
     for key in ["open/a", "open/b", "shut/a", ""] {
         for sent in [Sent::Get, Sent::Sum] {
             pair.write(reader, &encode(1, &KeyOp { sent, form: Form::Binary, cache: "s", key }));
         }
     }
-    (responses, answers(&mut pair, reader))
+    (responses, take_replies(&mut pair, reader))
 }
 
 proptest! {
@@ -174,7 +174,7 @@ fn an_in_memory_cache_applies_a_tagged_write_once() {
         let tag = WriteTag { writer: NonZeroU64::new(writer).unwrap(), sequence: 0, is_retry: false };
         let tail = tag.encode(&message, &mut frame).unwrap();
         pair.write(stream, &[&frame[..], &tail].concat());
-        answers(pair, stream).concat().replace("binary ", "")
+        take_replies(pair, stream).concat().replace("binary ", "")
     };
     assert_eq!(send(&mut pair, 1, Some("a")), "ShardUnavailable", "the fleet feature is off");
     let mut routes = Routes::new(9, Pair::streams(), [Arc::from(TENANT)]);

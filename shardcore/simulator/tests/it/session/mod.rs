@@ -269,8 +269,8 @@ impl Pair {
     fn authed(&mut self, token: &str) -> StreamId {
         let stream = self.open();
         self.send(stream, &auth(token));
-        let answer = self.next(stream).expect("an answer to auth");
-        assert!(matches!(Message::decode(&answer.payload), Ok(Message::AuthOk(_))), "{answer:?}");
+        let reply = self.next(stream).expect("an answer to auth");
+        assert!(matches!(Message::decode(&reply.payload), Ok(Message::AuthOk(_))), "{reply:?}");
         stream
     }
 
@@ -469,8 +469,8 @@ fn before_the_catalog_is_read_nobody_is_refused_for_what_is_not_known_yet() {
     assert!(pair.next(early).is_none(), "a start must not look like a wrong token");
     pair.core.handle_admin(pair.now, ToCore::Keys(Credentials::get().keys(1, pair.now, true)));
     pair.run(MS * 20);
-    let answer = pair.next(early).expect("an answer");
-    assert!(matches!(Message::decode(&answer.payload), Ok(Message::AuthOk(_))), "{answer:?}");
+    let reply = pair.next(early).expect("an answer");
+    assert!(matches!(Message::decode(&reply.payload), Ok(Message::AuthOk(_))), "{reply:?}");
     pair.write(early, &publish(1, None, 10));
     assert_eq!(
         pair.ack(early),
@@ -492,12 +492,12 @@ fn a_stream_that_waits_for_keys_requests_them_once_and_costs_no_turns() {
     assert!(pair.core.poll_admin().is_none_or(|m| !matches!(m, FromCore::NeedKeys { .. })));
     pair.core.handle_admin(pair.now, ToCore::Keys(Credentials::get().keys(2, pair.now, true)));
     pair.run(MS * 10);
-    let answer = pair.next(stream).expect("an answer");
-    assert!(matches!(Message::decode(&answer.payload), Ok(Message::AuthOk(_))));
+    let reply = pair.next(stream).expect("an answer");
+    assert!(matches!(Message::decode(&reply.payload), Ok(Message::AuthOk(_))));
 }
 
 #[test]
-fn a_stream_that_waits_for_keys_is_decided_by_the_answer_to_its_own_question() {
+fn a_stream_that_waits_for_keys_is_decided_by_the_reply_to_its_own_request() {
     let mut pair = Pair::new(CoreLimits::default(), false);
     let stream = pair.open();
     pair.send(stream, &auth(&token("p", &BOTH)));
@@ -505,8 +505,8 @@ fn a_stream_that_waits_for_keys_is_decided_by_the_answer_to_its_own_question() {
     pair.core.handle_admin(pair.now, ToCore::Keys(Credentials::get().keys(2, pair.now, false)));
     pair.run(MS * 10);
     assert!(pair.next(stream).is_none(), "its key may exist");
-    let asked = std::iter::from_fn(|| pair.core.poll_admin());
-    assert_eq!(asked.filter(|m| matches!(m, FromCore::NeedKeys { .. })).count(), 1);
+    let events = std::iter::from_fn(|| pair.core.poll_admin());
+    assert_eq!(events.filter(|m| matches!(m, FromCore::NeedKeys { .. })).count(), 1);
     let now = pair.now;
     let none = |version, fetched_at| {
         let mut keys = Keys { version, ..Keys::default() };

@@ -48,13 +48,13 @@ impl Pair {
         self.quic.write(self.conn, stream, &mut bytes);
         assert!(bytes.is_empty(), "the window of the test is large enough");
         self.quic.finish(self.conn, stream);
-        let answer = (0..50).find_map(|_| {
+        let reply = (0..50).find_map(|_| {
             self.run(MS * 20);
             self.next(stream)
         });
-        let answer = answer.expect("an answer");
+        let reply = reply.expect("an answer");
         let opened = self.inbox.keys().copied().find(|id| id.dir() == Dir::Uni && !known.contains(id));
-        let word = match Message::decode(&answer.payload).unwrap() {
+        let word = match Message::decode(&reply.payload).unwrap() {
             Message::CacheWatchStarted(started) => {
                 if !self.deaf {
                     let hello = self.next(opened.expect("an event stream")).expect("its hello");

@@ -10,7 +10,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use felix_runtime::Clock;
-use felix_runtime::mailbox::{CoreReceiver, lane_to_core};
+use felix_runtime::mailbox::{CoreReceiver, channel_to_core};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::control::{AssignmentChange, AssignmentOp, Jwk, RegisterNode};
 use felix_wire::id::NodeId;
@@ -18,16 +18,16 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
+use crate::admin_messages::{Keys, Owner, Routes, ToCore};
 use crate::node::agent::{Agent, AgentSettings, ControlPlane, Credential};
 use crate::node::links::Links;
 use crate::node::status::NodeStatus;
-use crate::snapshot::{Keys, Owner, Routes, ToCore};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
-struct Plane {
+struct MockControlPlane {
     streams: Vec<Stream>,
     assignments: Vec<Assignment>,
     changes: Vec<AssignmentChange>,
@@ -40,10 +40,10 @@ struct Plane {
     token: String,
 }
 
-type Shared = Arc<Mutex<Plane>>;
-type Answer = Result<Json<Value>, StatusCode>;
+type Shared = Arc<Mutex<MockControlPlane>>;
+type Reply = Result<Json<Value>, StatusCode>;
 
-impl Plane {
+impl MockControlPlane {
     fn check(&self, headers: &HeaderMap) -> Result<(), StatusCode> {
         let bearer = headers.get("authorization").and_then(|h| h.to_str().ok()).unwrap_or_default();
         match (self.down, bearer == format!("Bearer {}", self.token)) {
@@ -66,7 +66,7 @@ impl Plane {
     }
 }
 
-async fn snapshot_of(State(plane): State<Shared>, Path(kind): Path<String>, headers: HeaderMap) -> Answer {
+async fn snapshot_of(State(plane): State<Shared>, Path(kind): Path<String>, headers: HeaderMap) -> Reply {
     let plane = plane.lock().unwrap();
     plane.check(&headers)?;
     Ok(Json(match kind.as_str() {
@@ -84,7 +84,7 @@ async fn changes_of(
     Path(kind): Path<String>,
     Query(query): Query<BTreeMap<String, u64>>,
     headers: HeaderMap,
-) -> Answer {
+) -> Reply {
     let plane = plane.lock().unwrap();
     plane.check(&headers)?;
     if kind != "shard-assignments" {
@@ -94,12 +94,12 @@ async fn changes_of(
     Ok(Json(json!({"items": items, "next_seq": 1 + plane.changes.len()})))
 }
 
-async fn nodes(State(plane): State<Shared>, headers: HeaderMap) -> Answer {
+async fn nodes(State(plane): State<Shared>, headers: HeaderMap) -> Reply {
     plane.lock().unwrap().check(&headers)?;
     Ok(Json(json!({"items": []})))
 }
 
-async fn register(State(plane): State<Shared>, headers: HeaderMap, Json(body): Json<RegisterNode>) -> Answer {
+async fn register(State(plane): State<Shared>, headers: HeaderMap, Json(body): Json<RegisterNode>) -> Reply {
     let mut plane = plane.lock().unwrap();
     plane.check(&headers)?;
     plane.registrations += 1;
@@ -114,7 +114,7 @@ async fn heartbeat(
     Path(id): Path<String>,
     headers: HeaderMap,
     Json(body): Json<Value>,
-) -> Answer {
+) -> Reply {
     let mut plane = plane.lock().unwrap();
     plane.check(&headers)?;
     if body["incarnation"] != plane.registrations {
@@ -126,7 +126,7 @@ async fn heartbeat(
     ))
 }
 
-async fn jwks(State(plane): State<Shared>, Path(_tenant): Path<String>) -> Answer {
+async fn jwks(State(plane): State<Shared>, Path(_tenant): Path<String>) -> Reply {
     let mut plane = plane.lock().unwrap();
     if plane.down {
         return Err(StatusCode::SERVICE_UNAVAILABLE);
@@ -137,11 +137,11 @@ async fn jwks(State(plane): State<Shared>, Path(_tenant): Path<String>) -> Answe
 }
 
 /// One core's view, an agent, and the control plane it talks to.
-struct World {
+struct TestAgent {
     plane: Shared,
     agent: Agent,
     links: Links,
-    logs: LogBook,
+    logs: LogRegistry,
     core: CoreReceiver<ToCore>,
     status: Arc<NodeStatus>,
     routes: Option<Arc<Routes>>,
@@ -149,14 +149,14 @@ struct World {
     server: tokio::task::JoinHandle<()>,
 }
 
-impl Drop for World {
+impl Drop for TestAgent {
     fn drop(&mut self) {
         self.server.abort();
     }
 }
 
-impl World {
-    async fn start(credential: Credential, plane: Plane) -> World {
+impl TestAgent {
+    async fn start(credential: Credential, plane: MockControlPlane) -> TestAgent {
         let plane: Shared = Arc::new(Mutex::new(plane));
         let app = Router::new()
             .route("/v1/{kind}/snapshot", get(snapshot_of))
@@ -185,12 +185,12 @@ impl World {
         };
         let api = ControlPlane::new(&url, None, credential).unwrap();
         let agent = Agent::new(settings, api, Clock::start(), Arc::clone(&status));
-        let (lane, core) = lane_to_core(16, &CoreWaker::new());
-        let logs = LogBook::for_volumes(Vec::new());
-        World {
+        let (channel, core) = channel_to_core(16, &CoreWaker::new());
+        let logs = LogRegistry::for_volumes(Vec::new());
+        TestAgent {
             plane,
             agent,
-            links: Links::new(vec![lane]),
+            links: Links::new(vec![channel]),
             logs,
             core,
             status,
@@ -201,11 +201,11 @@ impl World {
     }
 
     /// Runs the agent as the admin loop does until `wanted` holds.
-    async fn until(&mut self, what: &str, wanted: impl Fn(&World) -> bool) {
+    async fn until(&mut self, what: &str, wanted: impl Fn(&TestAgent) -> bool) {
         let run = async {
             loop {
-                self.agent.ask(&self.logs);
-                self.agent.tell(&mut self.links, &mut self.logs);
+                self.agent.start_calls(&self.logs);
+                self.agent.notify_cores(&mut self.links, &mut self.logs);
                 self.links.flush();
                 while let Some(message) = self.core.try_recv() {
                     match message {
@@ -241,8 +241,12 @@ impl World {
     }
 }
 
-fn plane(token: &str) -> Plane {
-    let mut plane = Plane { token: token.to_owned(), streams: vec![stream("s", 1, 1)], ..Plane::default() };
+fn plane(token: &str) -> MockControlPlane {
+    let mut plane = MockControlPlane {
+        token: token.to_owned(),
+        streams: vec![stream("s", 1, 1)],
+        ..MockControlPlane::default()
+    };
     plane.assign(assignment("s", 0, "me", 1, 1));
     plane
 }
@@ -253,64 +257,62 @@ fn fixed(token: &str) -> Credential {
 
 #[tokio::test]
 async fn a_node_registers_beats_and_serves_what_is_assigned_to_it() {
-    let mut world = World::start(fixed("a"), plane("a")).await;
-    world.until("serving and beating", |w| w.serves("s") && w.plane.lock().unwrap().heartbeats >= 2).await;
-    assert!(world.status.member_live.load(Relaxed));
+    let mut node = TestAgent::start(fixed("a"), plane("a")).await;
+    node.until("serving and beating", |w| w.serves("s") && w.plane.lock().unwrap().heartbeats >= 2).await;
+    assert!(node.status.member_live.load(Relaxed));
     let later = assignment("s", 0, "other", 2, 1);
-    world.plane.lock().unwrap().assign(later);
-    world.until("handed over", |w| !w.serves("s")).await;
+    node.plane.lock().unwrap().assign(later);
+    node.until("handed over", |w| !w.serves("s")).await;
 }
 
 #[tokio::test]
 async fn an_outage_leaves_everything_served_and_heartbeats_come_back_by_a_new_registration() {
-    let mut world = World::start(fixed("a"), plane("a")).await;
-    world.until("serving", |w| w.serves("s") && w.status.heartbeats.load(Relaxed) > 0).await;
-    let version = world.routes.as_ref().unwrap().version;
-    world.plane.lock().unwrap().down = true;
-    world.until("failures", |w| w.status.fetch_failures[3].load(Relaxed) >= 3).await;
-    assert!(world.serves("s"));
-    assert_eq!(world.routes.as_ref().unwrap().version, version);
+    let mut node = TestAgent::start(fixed("a"), plane("a")).await;
+    node.until("serving", |w| w.serves("s") && w.status.heartbeats.load(Relaxed) > 0).await;
+    let version = node.routes.as_ref().unwrap().version;
+    node.plane.lock().unwrap().down = true;
+    node.until("failures", |w| w.status.fetch_failures[3].load(Relaxed) >= 3).await;
+    assert!(node.serves("s"));
+    assert_eq!(node.routes.as_ref().unwrap().version, version);
     {
-        let mut plane = world.plane.lock().unwrap();
+        let mut plane = node.plane.lock().unwrap();
         plane.down = false;
         plane.registrations += 1;
         plane.heartbeats = 0;
     }
-    world.until("beating again", |w| w.plane.lock().unwrap().heartbeats > 0).await;
-    assert!(world.plane.lock().unwrap().registrations >= 3);
-    assert!(world.serves("s"));
+    node.until("beating again", |w| w.plane.lock().unwrap().heartbeats > 0).await;
+    assert!(node.plane.lock().unwrap().registrations >= 3);
+    assert!(node.serves("s"));
 }
 
 #[tokio::test]
 async fn an_unknown_key_is_fetched_once_and_unknown_tenants_cause_no_fetch() {
-    let mut world = World::start(fixed("a"), plane("a")).await;
-    world.until("synced", |w| w.serves("s")).await;
+    let mut node = TestAgent::start(fixed("a"), plane("a")).await;
+    node.until("synced", |w| w.serves("s")).await;
     let tenant: Arc<str> = "t".into();
     for _ in 0..100 {
-        world.agent.request_keys(&tenant, &"k1".into());
+        node.agent.request_keys(&tenant, &"k1".into());
     }
-    world
-        .until("keys", |w| {
-            w.keys.as_ref().is_some_and(|k| k.tenants.get("t").is_some_and(|t| t.keys.len() == 1))
-        })
-        .await;
-    assert_eq!(world.plane.lock().unwrap().key_fetches, 1);
-    let version = world.keys.as_ref().unwrap().version;
-    world.agent.request_keys(&"stranger".into(), &"k1".into());
-    world.until("an answer", |w| w.keys.as_ref().is_some_and(|k| k.version > version)).await;
-    assert_eq!(world.plane.lock().unwrap().key_fetches, 1);
+    node.until("keys", |w| {
+        w.keys.as_ref().is_some_and(|k| k.tenants.get("t").is_some_and(|t| t.keys.len() == 1))
+    })
+    .await;
+    assert_eq!(node.plane.lock().unwrap().key_fetches, 1);
+    let version = node.keys.as_ref().unwrap().version;
+    node.agent.request_keys(&"stranger".into(), &"k1".into());
+    node.until("an answer", |w| w.keys.as_ref().is_some_and(|k| k.version > version)).await;
+    assert_eq!(node.plane.lock().unwrap().key_fetches, 1);
 }
 
 #[tokio::test]
 async fn a_request_from_before_the_first_reading_is_answered_after_it() {
-    let mut world = World::start(fixed("a"), plane("a")).await;
-    world.agent.request_keys(&"t".into(), &"k1".into());
-    world
-        .until("keys", |w| {
-            w.keys.as_ref().is_some_and(|k| k.tenants.get("t").is_some_and(|t| t.keys.len() == 1))
-        })
-        .await;
-    assert!(world.serves("s"));
+    let mut node = TestAgent::start(fixed("a"), plane("a")).await;
+    node.agent.request_keys(&"t".into(), &"k1".into());
+    node.until("keys", |w| {
+        w.keys.as_ref().is_some_and(|k| k.tenants.get("t").is_some_and(|t| t.keys.len() == 1))
+    })
+    .await;
+    assert!(node.serves("s"));
 }
 
 #[tokio::test]
@@ -318,9 +320,9 @@ async fn a_renewed_token_file_is_taken_without_a_restart() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("token");
     std::fs::write(&path, "old").unwrap();
-    let mut world = World::start(Credential::File(path.clone()), plane("new")).await;
-    world.until("refusals", |w| w.status.heartbeat_failures[2].load(Relaxed) > 0).await;
-    assert!(!world.serves("s"));
+    let mut node = TestAgent::start(Credential::File(path.clone()), plane("new")).await;
+    node.until("refusals", |w| w.status.heartbeat_failures[2].load(Relaxed) > 0).await;
+    assert!(!node.serves("s"));
     std::fs::write(&path, "new").unwrap();
-    world.until("serving", |w| w.serves("s")).await;
+    node.until("serving", |w| w.serves("s")).await;
 }

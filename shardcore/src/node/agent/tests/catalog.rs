@@ -4,7 +4,7 @@ use felix_runtime::Tick;
 use felix_wire::control::{AssignmentChange, AssignmentOp, NodePage};
 
 use super::*;
-use crate::node::agent::catalog::{Answer, Catalog, FeedAnswer, Fetch, Kind, LONG_POLL};
+use crate::node::agent::catalog::{Catalog, FeedReply, Fetch, Kind, LONG_POLL, Reply};
 
 const SYNC: Duration = Duration::from_secs(2);
 
@@ -12,14 +12,14 @@ fn at(ms: u64) -> Tick {
     Tick::ZERO + Duration::from_millis(ms)
 }
 
-fn empty_snapshot(kind: Kind) -> Answer {
+fn empty_snapshot(kind: Kind) -> Reply {
     match kind {
-        Kind::Tenants => Answer::Tenants(FeedAnswer::Snapshot(snapshot(vec![], 1))),
-        Kind::Namespaces => Answer::Namespaces(FeedAnswer::Snapshot(snapshot(vec![], 1))),
-        Kind::Caches => Answer::Caches(FeedAnswer::Snapshot(snapshot(vec![], 1))),
-        Kind::Streams => Answer::Streams(FeedAnswer::Snapshot(snapshot(vec![], 1))),
-        Kind::Assignments => Answer::Assignments(FeedAnswer::Snapshot(snapshot(vec![], 1))),
-        Kind::Nodes => Answer::Nodes(Default::default()),
+        Kind::Tenants => Reply::Tenants(FeedReply::Snapshot(snapshot(vec![], 1))),
+        Kind::Namespaces => Reply::Namespaces(FeedReply::Snapshot(snapshot(vec![], 1))),
+        Kind::Caches => Reply::Caches(FeedReply::Snapshot(snapshot(vec![], 1))),
+        Kind::Streams => Reply::Streams(FeedReply::Snapshot(snapshot(vec![], 1))),
+        Kind::Assignments => Reply::Assignments(FeedReply::Snapshot(snapshot(vec![], 1))),
+        Kind::Nodes => Reply::Nodes(Default::default()),
     }
 }
 
@@ -31,11 +31,11 @@ fn synced() -> Catalog {
     let mut catalog = Catalog::new(SYNC);
     while !catalog.is_synced() {
         for fetch in due(&mut catalog, at(0)) {
-            catalog.answered(empty_snapshot(fetch.kind()), at(0));
+            catalog.handle_reply(empty_snapshot(fetch.kind()), at(0));
         }
     }
     for fetch in due(&mut catalog, at(0)) {
-        catalog.answered(empty_snapshot(fetch.kind()), at(0));
+        catalog.handle_reply(empty_snapshot(fetch.kind()), at(0));
     }
     catalog
 }
@@ -49,7 +49,7 @@ fn first_snapshots_come_one_after_the_other_in_order() {
         assert_eq!(fetches.len(), 1, "{fetches:?}");
         assert_eq!(fetches[0], Fetch::Snapshot(fetches[0].kind()));
         order.push(fetches[0].kind());
-        catalog.answered(empty_snapshot(fetches[0].kind()), at(0));
+        catalog.handle_reply(empty_snapshot(fetches[0].kind()), at(0));
     }
     assert_eq!(order, [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Assignments]);
 }
@@ -59,7 +59,7 @@ fn a_failure_is_tried_again_later_and_syncs_nothing() {
     let mut catalog = Catalog::new(SYNC);
     assert_eq!(due(&mut catalog, at(0)), [Fetch::Snapshot(Kind::Tenants)]);
     assert_eq!(catalog.next_due(), None);
-    catalog.answered(Answer::Failed(Kind::Tenants), at(0));
+    catalog.handle_reply(Reply::Failed(Kind::Tenants), at(0));
     assert!(due(&mut catalog, at(99)).is_empty());
     assert_eq!(catalog.next_due(), Some(at(100)));
     assert_eq!(due(&mut catalog, at(100)), [Fetch::Snapshot(Kind::Tenants)]);
@@ -90,8 +90,8 @@ fn a_new_assignment_makes_the_catalog_be_read_at_once() {
         generation: 1,
         incarnation: 1,
     };
-    let answer = FeedAnswer::Changes { since: 1, changes: changes(vec![change], 2) };
-    catalog.answered(Answer::Assignments(answer), at(300));
+    let reply = FeedReply::Changes { since: 1, changes: changes(vec![change], 2) };
+    catalog.handle_reply(Reply::Assignments(reply), at(300));
     let fetches: Vec<Kind> = due(&mut catalog, at(300)).iter().map(Fetch::kind).collect();
     assert_eq!(
         fetches,
@@ -100,7 +100,7 @@ fn a_new_assignment_makes_the_catalog_be_read_at_once() {
 }
 
 #[test]
-fn an_answer_that_was_under_way_when_an_assignment_came_is_not_trusted_to_be_new() {
+fn a_reply_that_was_in_flight_when_an_assignment_came_is_not_trusted_to_be_new() {
     let mut catalog = synced();
     assert_eq!(due(&mut catalog, at(2_000)).len(), 6);
     let change = AssignmentChange {
@@ -111,17 +111,17 @@ fn an_answer_that_was_under_way_when_an_assignment_came_is_not_trusted_to_be_new
         generation: 1,
         incarnation: 1,
     };
-    let answer = FeedAnswer::Changes { since: 1, changes: changes(vec![change], 2) };
-    catalog.answered(Answer::Assignments(answer), at(2_001));
-    let old = FeedAnswer::Changes { since: 1, changes: changes(vec![], 1) };
-    catalog.answered(Answer::Streams(old), at(2_002));
+    let reply = FeedReply::Changes { since: 1, changes: changes(vec![change], 2) };
+    catalog.handle_reply(Reply::Assignments(reply), at(2_001));
+    let old = FeedReply::Changes { since: 1, changes: changes(vec![], 1) };
+    catalog.handle_reply(Reply::Streams(old), at(2_002));
     let fetches: Vec<Kind> = due(&mut catalog, at(2_002)).iter().map(Fetch::kind).collect();
     assert_eq!(fetches, [Kind::Streams, Kind::Assignments]);
 }
 
 #[test]
 fn changed_assignments_count_once_the_streams_were_read_after_them_or_could_not_be() {
-    for answer in [None, Some(changes(vec![], 1))] {
+    for reply in [None, Some(changes(vec![], 1))] {
         let mut catalog = synced();
         catalog.take_changed();
         assert_eq!(due(&mut catalog, at(2_000)).len(), 6);
@@ -133,21 +133,21 @@ fn changed_assignments_count_once_the_streams_were_read_after_them_or_could_not_
             generation: 1,
             incarnation: 1,
         };
-        let change = FeedAnswer::Changes { since: 1, changes: changes(vec![gone], 2) };
-        catalog.answered(Answer::Assignments(change), at(2_001));
-        let old = FeedAnswer::Changes { since: 1, changes: changes(vec![], 1) };
-        catalog.answered(Answer::Streams(old), at(2_002));
+        let change = FeedReply::Changes { since: 1, changes: changes(vec![gone], 2) };
+        catalog.handle_reply(Reply::Assignments(change), at(2_001));
+        let old = FeedReply::Changes { since: 1, changes: changes(vec![], 1) };
+        catalog.handle_reply(Reply::Streams(old), at(2_002));
         assert!(!catalog.take_changed(), "that answer may be from before");
         assert!(due(&mut catalog, at(2_002)).iter().any(|fetch| fetch.kind() == Kind::Streams));
-        catalog.answered(
-            Answer::Tenants(FeedAnswer::Changes { since: 1, changes: changes(vec![], 1) }),
+        catalog.handle_reply(
+            Reply::Tenants(FeedReply::Changes { since: 1, changes: changes(vec![], 1) }),
             at(2_003),
         );
         assert!(!catalog.take_changed());
-        catalog.answered(
-            match answer {
-                Some(changes) => Answer::Streams(FeedAnswer::Changes { since: 1, changes }),
-                None => Answer::Failed(Kind::Streams),
+        catalog.handle_reply(
+            match reply {
+                Some(changes) => Reply::Streams(FeedReply::Changes { since: 1, changes }),
+                None => Reply::Failed(Kind::Streams),
             },
             at(2_004),
         );
@@ -155,10 +155,10 @@ fn changed_assignments_count_once_the_streams_were_read_after_them_or_could_not_
     }
 }
 
-fn no_changes(kind: Kind, since: u64, next_seq: u64) -> Answer {
+fn no_changes(kind: Kind, since: u64, next_seq: u64) -> Reply {
     match kind {
-        Kind::Streams => Answer::Streams(FeedAnswer::Changes { since, changes: changes(vec![], next_seq) }),
-        _ => Answer::Caches(FeedAnswer::Changes { since, changes: changes(vec![], next_seq) }),
+        Kind::Streams => Reply::Streams(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
+        _ => Reply::Caches(FeedReply::Changes { since, changes: changes(vec![], next_seq) }),
     }
 }
 
@@ -167,23 +167,23 @@ fn a_replaced_catalog_counts_once_both_streams_and_caches_come_from_it() {
     let mut catalog = synced();
     assert!(catalog.take_changed() && catalog.is_current());
     due(&mut catalog, at(2_000));
-    catalog.answered(no_changes(Kind::Caches, 1, 1), at(2_000));
+    catalog.handle_reply(no_changes(Kind::Caches, 1, 1), at(2_000));
     // The control plane is replaced here.
-    catalog.answered(no_changes(Kind::Streams, 1, 90), at(2_001));
+    catalog.handle_reply(no_changes(Kind::Streams, 1, 90), at(2_001));
     assert!(!catalog.is_current());
     assert_eq!(due(&mut catalog, at(2_001)), [Fetch::Snapshot(Kind::Streams)]);
     let restored = snapshot(vec![stream("s", 1, 1)], 90);
-    catalog.answered(Answer::Streams(FeedAnswer::Snapshot(restored)), at(2_002));
+    catalog.handle_reply(Reply::Streams(FeedReply::Snapshot(restored)), at(2_002));
     assert!(!catalog.take_changed() && !catalog.is_current(), "the caches are from the old catalog");
 
     let fetches: Vec<Kind> = due(&mut catalog, at(2_002)).iter().map(Fetch::kind).collect();
     assert_eq!(fetches, [Kind::Caches]);
-    catalog.answered(no_changes(Kind::Caches, 1, 90), at(2_003));
+    catalog.handle_reply(no_changes(Kind::Caches, 1, 90), at(2_003));
     assert!(!catalog.take_changed() && !catalog.is_current());
     assert_eq!(due(&mut catalog, at(2_003)), [Fetch::Snapshot(Kind::Caches)]);
-    catalog.answered(Answer::Caches(FeedAnswer::Snapshot(snapshot(vec![], 90))), at(2_004));
+    catalog.handle_reply(Reply::Caches(FeedReply::Snapshot(snapshot(vec![], 90))), at(2_004));
     assert_eq!(due(&mut catalog, at(2_004)).len(), 1);
-    catalog.answered(no_changes(Kind::Streams, 90, 90), at(2_005));
+    catalog.handle_reply(no_changes(Kind::Streams, 90, 90), at(2_005));
     assert!(!catalog.is_current(), "the routes lack the change");
     assert!(catalog.take_changed() && catalog.is_current());
 }
@@ -194,11 +194,11 @@ fn the_catalog_is_not_current_while_streams_or_caches_cannot_be_read() {
         let mut catalog = synced();
         assert!(catalog.take_changed());
         due(&mut catalog, at(2_000));
-        catalog.answered(Answer::Failed(failed), at(2_000));
-        catalog.answered(no_changes(other, 1, 1), at(2_000));
+        catalog.handle_reply(Reply::Failed(failed), at(2_000));
+        catalog.handle_reply(no_changes(other, 1, 1), at(2_000));
         assert!(!catalog.is_current());
         assert_eq!(due(&mut catalog, at(2_100)).len(), 1);
-        catalog.answered(no_changes(failed, 1, 1), at(2_100));
+        catalog.handle_reply(no_changes(failed, 1, 1), at(2_100));
         assert!(catalog.is_current());
     }
 }
@@ -211,7 +211,7 @@ fn an_outage_changes_nothing() {
     for _ in 0..50 {
         now = now.max(catalog.next_due().unwrap_or(now));
         for fetch in due(&mut catalog, now) {
-            catalog.answered(Answer::Failed(fetch.kind()), now);
+            catalog.handle_reply(Reply::Failed(fetch.kind()), now);
         }
     }
     assert!(catalog.is_synced() && !catalog.take_changed());
@@ -230,14 +230,14 @@ fn new_terms_and_restarted_brokers_wait_for_no_other_request_or_timer() {
         generation: 2,
         incarnation: 1,
     };
-    catalog.answered(
-        Answer::Assignments(FeedAnswer::Changes { since: 1, changes: changes(vec![change], 2) }),
+    catalog.handle_reply(
+        Reply::Assignments(FeedReply::Changes { since: 1, changes: changes(vec![change], 2) }),
         at(2_001),
     );
     assert!(catalog.take_changed());
     // First a change, then a long poll that timed out.
     for now in [at(2_002), at(22_002)] {
-        catalog.answered(Answer::Nodes(NodePage { version: Some(9), ..NodePage::default() }), now);
+        catalog.handle_reply(Reply::Nodes(NodePage { version: Some(9), ..NodePage::default() }), now);
         assert!(due(&mut catalog, now).contains(&Fetch::Nodes { since: 9 }));
     }
 }

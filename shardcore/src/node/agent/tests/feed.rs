@@ -52,7 +52,7 @@ fn every_sign_of_missing_changes_triggers_a_snapshot_and_removes_nothing() {
 }
 
 #[test]
-fn an_answer_to_an_older_question_is_ignored() {
+fn a_reply_to_an_older_request_is_ignored() {
     let mut feed = synced(&["a"], 5);
     feed.take_changes(5, changes(vec![created(5, "b")], 6));
     assert!(!feed.take_changes(5, changes(vec![deleted(5, "a")], 9)).changed);
@@ -169,15 +169,15 @@ fn whatever_the_network_does_the_feed_ends_equal_to_the_control_plane_and_remove
                     feed.take_snapshot(snapshot(items, model.next));
                 }
                 Some(since) => {
-                    let answer = model.changes(since, 1 + rng.below(3) as usize);
+                    let reply = model.changes(since, 1 + rng.below(3) as usize);
                     match rng.below(4) {
-                        0 if faults => late.push((since, answer)),
+                        0 if faults => late.push((since, reply)),
                         1 if faults && !late.is_empty() => {
-                            let (since, answer) = late.swap_remove(rng.below(late.len() as u64) as usize);
-                            feed.take_changes(since, answer);
+                            let (since, reply) = late.swap_remove(rng.below(late.len() as u64) as usize);
+                            feed.take_changes(since, reply);
                         }
                         _ => {
-                            feed.take_changes(since, answer);
+                            feed.take_changes(since, reply);
                         }
                     }
                 }

@@ -37,7 +37,7 @@ fn many_tokens_with_an_unknown_key_cost_one_question_in_five_seconds() {
     cache.fetched(&tenant, Some(&jwks(&["k"])), at(100));
     assert!(cache.take_changed());
     assert_eq!(kids(&mut cache, "t"), Some(vec!["k".to_owned()]));
-    assert_eq!(cache.request(&tenant, "made up", true, at(5_000)), Request::Answer);
+    assert_eq!(cache.request(&tenant, "made up", true, at(5_000)), Request::Reply);
     assert_eq!(cache.next_fetch(at(5_000)), None);
     assert_eq!(cache.request(&tenant, "rotated in", true, at(5_100)), Request::Wait);
     assert!(cache.next_fetch(at(5_100)).is_some());
@@ -54,7 +54,7 @@ fn a_failed_question_is_remembered_and_keeps_the_keys() {
     cache.next_fetch(at(6_000));
     cache.fetched(&tenant, None, at(6_000));
     assert_eq!(kids(&mut cache, "t"), Some(vec!["k".to_owned()]));
-    assert_eq!(cache.request(&tenant, "new", true, at(7_000)), Request::Answer);
+    assert_eq!(cache.request(&tenant, "new", true, at(7_000)), Request::Reply);
     assert_eq!(cache.request(&tenant, "new", true, at(11_000)), Request::Wait);
 }
 
@@ -72,7 +72,7 @@ fn a_tenant_whose_first_question_failed_is_in_the_snapshot_without_keys() {
 #[test]
 fn no_keys_are_fetched_for_a_tenant_that_the_catalog_lacks() {
     let mut cache = KeyCache::default();
-    assert_eq!(cache.request(&"stranger".into(), "k", false, at(0)), Request::Answer);
+    assert_eq!(cache.request(&"stranger".into(), "k", false, at(0)), Request::Reply);
     assert_eq!(cache.next_fetch(at(0)), None);
 }
 
@@ -126,7 +126,7 @@ fn tenants_that_were_deleted_are_forgotten() {
 }
 
 #[test]
-fn questions_are_bounded_and_every_request_is_answered_in_the_end() {
+fn fetches_are_bounded_and_every_request_gets_a_reply_in_the_end() {
     for seed in 0..100 {
         let mut rng = Rng(seed);
         let mut cache = KeyCache::default();

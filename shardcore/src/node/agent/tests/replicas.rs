@@ -9,13 +9,13 @@ use felix_runtime::Tick;
 use felix_wire::control::{NodePage, Quorum, RandomId, ReportAck, Voter};
 use felix_wire::id::{CoreId, Generation, Offset};
 
-use super::routes::{World, node, route};
+use super::routes::{TestRouter, node, route};
 use super::*;
-use crate::admin::logs::{CarriesOrders, LogBook};
+use crate::admin::logs::{CarriesOrders, LogRegistry};
+use crate::admin_messages::{LogOrder, Owner, RecoveredVolume, Routes};
 use crate::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
-use crate::node::agent::catalog::Answer;
+use crate::node::agent::catalog::Reply;
 use crate::node::agent::reports::Reporter;
-use crate::snapshot::{LogOrder, Owner, RecoveredVolume, Routes};
 
 #[derive(Default)]
 struct Orders(Vec<(CoreId, LogOrder)>);
@@ -27,9 +27,9 @@ impl CarriesOrders for Orders {
 }
 
 /// Three cores and two volumes.
-fn world() -> World {
-    let mut world = World::new(3);
-    world.logs = LogBook::for_volumes(vec!["/a".into(), "/b".into()]);
+fn router() -> TestRouter {
+    let mut router = TestRouter::new(3);
+    router.logs = LogRegistry::for_volumes(vec!["/a".into(), "/b".into()]);
     let empty = || RecoveredVolume {
         run: Run(1),
         boot: [0; 16],
@@ -39,10 +39,10 @@ fn world() -> World {
         moving: Vec::new(),
         moved_away: Vec::new(),
     };
-    world.logs.recovered(vec![empty(), empty()], 3, || 7);
+    router.logs.recovered(vec![empty(), empty()], 3, || 7);
     let nodes = NodePage { items: vec![node("other", "127.0.0.1:1")], ..NodePage::default() };
-    world.catalog.answered(Answer::Nodes(nodes), Tick::ZERO);
-    world
+    router.catalog.handle_reply(Reply::Nodes(nodes), Tick::ZERO);
+    router
 }
 
 fn quorum(term: u64) -> Quorum {
@@ -51,22 +51,22 @@ fn quorum(term: u64) -> Quorum {
 }
 
 /// Rewrites the rows of eight shards, at a new generation.
-fn assign(world: &mut World, [leader, follower]: [&str; 2], quorum: Option<Quorum>) -> Arc<Routes> {
+fn assign(router: &mut TestRouter, [leader, follower]: [&str; 2], quorum: Option<Quorum>) -> Arc<Routes> {
     let row = |shard| Assignment {
         replicas: vec![follower.into()],
         quorum: quorum.clone(),
-        ..assignment("q", shard, leader, 100 + world.seq, 1)
+        ..assignment("q", shard, leader, 100 + router.seq, 1)
     };
-    world.say(vec![Stream { durable: true, ..stream("q", 8, 1) }], (0..8).map(row).collect())
+    router.say(vec![Stream { durable: true, ..stream("q", 8, 1) }], (0..8).map(row).collect())
 }
 
 #[test]
 fn a_follower_gets_both_logs_on_one_core_and_volume_and_keeps_them_until_deletion() {
-    let (mut world, mut orders) = (world(), Orders::default());
-    let following = assign(&mut world, ["other", "me"], Some(quorum(5)));
-    world.logs.follow(&following, &mut orders);
-    let leading = assign(&mut world, ["me", "other"], Some(quorum(6)));
-    world.logs.follow(&leading, &mut orders);
+    let (mut router, mut orders) = (router(), Orders::default());
+    let following = assign(&mut router, ["other", "me"], Some(quorum(5)));
+    router.logs.follow(&following, &mut orders);
+    let leading = assign(&mut router, ["me", "other"], Some(quorum(6)));
+    router.logs.follow(&leading, &mut orders);
     assert_eq!(orders.0.len(), 16);
     let stream = route(&leading, "q");
     for (pair, owner) in orders.0.chunks(2).zip(&stream.owners) {
@@ -77,27 +77,27 @@ fn a_follower_gets_both_logs_on_one_core_and_volume_and_keeps_them_until_deletio
         assert_eq!((core, volume), (core_2, volume_2));
         assert_eq!(*owner, Owner::Here { core: *core, generation: Generation(6) });
     }
-    let same_term = assign(&mut world, ["me", "other"], Some(quorum(6)));
+    let same_term = assign(&mut router, ["me", "other"], Some(quorum(6)));
     assert_eq!(route(&same_term, "q"), stream);
-    world.logs.ended(stream.resource, &stream.name, (stream.incarnation, 8), &mut orders);
+    router.logs.ended(stream.resource, &stream.name, (stream.incarnation, 8), &mut orders);
     assert_eq!(orders.0.iter().filter(|(_, order)| matches!(order, LogOrder::Delete { .. })).count(), 16);
 }
 
 #[test]
 fn a_replica_is_never_served_without_its_voters() {
-    let mut world = world();
-    assert!(assign(&mut world, ["other", "me"], None).cluster.replicas.is_empty());
+    let mut router = router();
+    assert!(assign(&mut router, ["other", "me"], None).cluster.replicas.is_empty());
     let frozen = Quorum { frozen: true, ..quorum(5) };
     for (quorum, replicas) in [(Some(Quorum::default()), 8), (Some(frozen), 0), (None, 0)] {
-        let routes = assign(&mut world, ["me", "other"], quorum);
-        world.logs.follow(&routes, &mut Orders::default());
+        let routes = assign(&mut router, ["me", "other"], quorum);
+        router.logs.follow(&routes, &mut Orders::default());
         assert_eq!(routes.cluster.replicas.len(), replicas);
         assert!(matches!(route(&routes, "q").owners[0], Owner::Nobody { .. } | Owner::NoLog { .. }));
     }
 }
 
 fn reporter() -> (Reporter, Arc<Routes>) {
-    let routes = assign(&mut world(), ["me", "other"], Some(quorum(5)));
+    let routes = assign(&mut router(), ["me", "other"], Some(quorum(5)));
     let mut reporter = Reporter::new(1);
     reporter.set_routes(&routes);
     (reporter, routes)
@@ -106,7 +106,7 @@ fn reporter() -> (Reporter, Arc<Routes>) {
 #[test]
 fn roles_are_reported_at_once_progress_each_second_and_everything_after_a_restart() {
     let (mut reporter, routes) = reporter();
-    let mut turn = |ms, changed, phase, epoch: Option<u64>| {
+    let mut step = |ms, changed, phase, epoch: Option<u64>| {
         let report = |&shard| ReplicaReport {
             shard,
             replica: Some(ReplicaId(1)),
@@ -131,18 +131,19 @@ fn roles_are_reported_at_once_progress_each_second_and_everything_after_a_restar
         reporter.replicas_changed(routes.cluster.replicas.keys().take(changed).map(report).collect());
         let now = Tick::ZERO + Duration::from_millis(ms);
         let sent = reporter.next(now)?.replicas.len();
-        reporter.answered(epoch.map(|epoch| ReportAck { epoch: RandomId(epoch), handing_over: false }), now);
+        reporter
+            .handle_reply(epoch.map(|epoch| ReportAck { epoch: RandomId(epoch), handing_over: false }), now);
         Some(sent)
     };
-    assert_eq!(turn(0, 8, Phase::Serving, Some(1)), Some(8));
-    assert_eq!(turn(1, 3, Phase::Serving, Some(1)), None);
-    assert_eq!(turn(1_000, 0, Phase::Serving, Some(1)), Some(3));
-    assert_eq!(turn(1_001, 2, Phase::Resigned, None), Some(2));
-    assert_eq!(turn(1_002, 0, Phase::Resigned, None), None, "a failure is retried after a pause");
-    assert_eq!(turn(1_300, 0, Phase::Resigned, Some(1)), Some(0));
-    assert_eq!(turn(1_300, 0, Phase::Resigned, Some(1)), Some(2));
-    assert_eq!(turn(2_000, 0, Phase::Resigned, Some(2)), Some(0));
-    assert_eq!(turn(2_000, 0, Phase::Resigned, Some(2)), Some(8));
+    assert_eq!(step(0, 8, Phase::Serving, Some(1)), Some(8));
+    assert_eq!(step(1, 3, Phase::Serving, Some(1)), None);
+    assert_eq!(step(1_000, 0, Phase::Serving, Some(1)), Some(3));
+    assert_eq!(step(1_001, 2, Phase::Resigned, None), Some(2));
+    assert_eq!(step(1_002, 0, Phase::Resigned, None), None, "a failure is retried after a pause");
+    assert_eq!(step(1_300, 0, Phase::Resigned, Some(1)), Some(0));
+    assert_eq!(step(1_300, 0, Phase::Resigned, Some(1)), Some(2));
+    assert_eq!(step(2_000, 0, Phase::Resigned, Some(2)), Some(0));
+    assert_eq!(step(2_000, 0, Phase::Resigned, Some(2)), Some(8));
 }
 
 #[test]
@@ -156,7 +157,7 @@ fn a_peer_is_suspected_at_once_if_it_is_dead_or_no_core_hears_it() {
             health,
         });
         let report = reporter.next(Tick::ZERO)?;
-        reporter.answered(Some(ReportAck { epoch: RandomId(1), handing_over: false }), Tick::ZERO);
+        reporter.handle_reply(Some(ReportAck { epoch: RandomId(1), handing_over: false }), Tick::ZERO);
         Some(report.suspects.len())
     };
     assert_eq!(suspects(0, 0, Some(PeerHealth::Up)), Some(0));
@@ -168,10 +169,10 @@ fn a_peer_is_suspected_at_once_if_it_is_dead_or_no_core_hears_it() {
 
 #[test]
 fn only_a_kafka_broker_learns_the_replicas_of_shards_that_it_does_not_hold() {
-    let mut world = world();
-    assert!(assign(&mut world, ["other", "third"], Some(quorum(5))).cluster.replica_sets.is_empty());
-    world.maker.serves_kafka = true;
-    let routes = assign(&mut world, ["other", "third"], Some(quorum(5)));
+    let mut router = router();
+    assert!(assign(&mut router, ["other", "third"], Some(quorum(5))).cluster.replica_sets.is_empty());
+    router.maker.serves_kafka = true;
+    let routes = assign(&mut router, ["other", "third"], Some(quorum(5)));
     let sets = routes.cluster.replica_sets.values();
     let names: Vec<Vec<&str>> = sets.map(|set| set.iter().map(|node| node.as_str()).collect()).collect();
     assert_eq!(names, [["other", "third"]; 8]);
@@ -180,11 +181,13 @@ fn only_a_kafka_broker_learns_the_replicas_of_shards_that_it_does_not_hold() {
 #[test]
 fn publishers_are_recorded_by_setting_or_feature_but_never_without_record_metadata() {
     let flags = |setting: bool, features: &[&str]| {
-        let mut world = world();
-        world.maker.record_publishers = setting;
+        let mut router = router();
+        router.maker.record_publishers = setting;
         let fleet_features = features.iter().map(ToString::to_string).collect();
-        world.catalog.answered(Answer::Nodes(NodePage { fleet_features, ..NodePage::default() }), Tick::ZERO);
-        let cluster = &world.say(Vec::new(), Vec::new()).cluster;
+        router
+            .catalog
+            .handle_reply(Reply::Nodes(NodePage { fleet_features, ..NodePage::default() }), Tick::ZERO);
+        let cluster = &router.say(Vec::new(), Vec::new()).cluster;
         (cluster.record_metadata, cluster.record_publishers)
     };
     assert_eq!(flags(true, &[]), (false, false));

@@ -10,36 +10,36 @@ use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::*;
-use crate::admin::logs::LogBook;
+use crate::admin::logs::LogRegistry;
+use crate::admin_messages::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
 use crate::id::LogRole;
-use crate::node::agent::catalog::{Answer, Catalog, FeedAnswer};
+use crate::node::agent::catalog::{Catalog, FeedReply, Reply};
 use crate::node::agent::routes::RouteMaker;
-use crate::snapshot::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
 
-pub struct World {
+pub struct TestRouter {
     pub catalog: Catalog,
     pub maker: RouteMaker,
-    pub logs: LogBook,
+    pub logs: LogRegistry,
     pub seq: u64,
 }
 
-impl World {
-    pub fn new(cores: u16) -> World {
+impl TestRouter {
+    pub fn new(cores: u16) -> TestRouter {
         let catalog = Catalog::new(Duration::from_secs(2));
-        let logs = LogBook::for_volumes(Vec::new());
-        World { catalog, maker: RouteMaker::new(NodeId::new("me").unwrap(), cores, 0), logs, seq: 0 }
+        let logs = LogRegistry::for_volumes(Vec::new());
+        TestRouter { catalog, maker: RouteMaker::new(NodeId::new("me").unwrap(), cores, 0), logs, seq: 0 }
     }
 
     /// Replaces the control plane's state, with complete snapshots at a later sequence.
     pub fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Arc<Routes> {
         self.seq += 1;
-        let answers = [
-            Answer::Tenants(FeedAnswer::Snapshot(snapshot(vec![tenant("t"), tenant("bare")], self.seq))),
-            Answer::Streams(FeedAnswer::Snapshot(snapshot(streams, self.seq))),
-            Answer::Assignments(FeedAnswer::Snapshot(snapshot(assignments, self.seq))),
+        let replies = [
+            Reply::Tenants(FeedReply::Snapshot(snapshot(vec![tenant("t"), tenant("bare")], self.seq))),
+            Reply::Streams(FeedReply::Snapshot(snapshot(streams, self.seq))),
+            Reply::Assignments(FeedReply::Snapshot(snapshot(assignments, self.seq))),
         ];
-        for answer in answers {
-            self.catalog.answered(answer, Tick::ZERO);
+        for reply in replies {
+            self.catalog.handle_reply(reply, Tick::ZERO);
         }
         self.maker.make(&self.catalog, &self.logs)
     }
@@ -79,9 +79,9 @@ pub fn node(id: &str, addr: &str) -> NodeView {
 
 #[test]
 fn a_shard_is_here_elsewhere_or_nowhere_as_its_assignment_says() {
-    let mut world = World::new(2);
-    world.catalog.answered(
-        Answer::Nodes(NodePage { items: vec![node("other", "10.0.0.2:5000")], ..NodePage::default() }),
+    let mut router = TestRouter::new(2);
+    router.catalog.handle_reply(
+        Reply::Nodes(NodePage { items: vec![node("other", "10.0.0.2:5000")], ..NodePage::default() }),
         Tick::ZERO,
     );
     let mut moving = assignment("s", 2, "me", 4, 1);
@@ -92,7 +92,7 @@ fn a_shard_is_here_elsewhere_or_nowhere_as_its_assignment_says() {
         moving,
         assignment("s", 3, "stranger", 6, 1),
     ];
-    let routes = world.say(vec![stream("s", 5, 1)], assignments);
+    let routes = router.say(vec![stream("s", 5, 1)], assignments);
     let route = route(&routes, "s");
     assert!(matches!(route.owners[0], Owner::Here { generation: Generation(3), .. }));
     let Owner::Node { node, addr, generation } = &route.owners[1] else { panic!("{:?}", route.owners[1]) };
@@ -108,14 +108,14 @@ fn a_shard_is_here_elsewhere_or_nowhere_as_its_assignment_says() {
 
 #[test]
 fn an_assignment_of_another_incarnation_is_ignored() {
-    let mut world = World::new(1);
-    let routes = world.say(vec![stream("s", 1, 2)], vec![assignment("s", 0, "me", 9, 1)]);
+    let mut router = TestRouter::new(1);
+    let routes = router.say(vec![stream("s", 1, 2)], vec![assignment("s", 0, "me", 9, 1)]);
     assert_eq!(route(&routes, "s").owners, [Owner::Nobody { reason: "not_assigned" }]);
 }
 
 #[test]
 fn a_recreated_stream_has_a_number_of_its_own_and_an_unchanged_one_keeps_it() {
-    let mut world = World::new(1);
+    let mut router = TestRouter::new(1);
     let both = |incarnation, generation| {
         let streams = vec![stream("keeps", 1, 1), stream("again", 1, incarnation)];
         let assignments =
@@ -123,37 +123,37 @@ fn a_recreated_stream_has_a_number_of_its_own_and_an_unchanged_one_keeps_it() {
         (streams, assignments)
     };
     let (streams, assignments) = both(1, 1);
-    let first = world.say(streams, assignments);
+    let first = router.say(streams, assignments);
     let (streams, assignments) = both(2, 2);
-    let second = world.say(streams, assignments);
+    let second = router.say(streams, assignments);
     assert!(Arc::ptr_eq(&route(&first, "keeps"), &route(&second, "keeps")));
     assert_ne!(route(&first, "again").uid, route(&second, "again").uid);
     assert!(second.version > first.version);
-    let third = world.say(vec![stream("keeps", 1, 1)], vec![assignment("keeps", 0, "me", 1, 1)]);
+    let third = router.say(vec![stream("keeps", 1, 1)], vec![assignment("keeps", 0, "me", 1, 1)]);
     assert_eq!(third.iter().count(), 1);
 }
 
 #[test]
 fn a_new_generation_keeps_the_core_and_a_shard_that_went_away_may_come_back() {
-    let mut world = World::new(4);
+    let mut router = TestRouter::new(4);
     let core = |routes: &Routes| match route(routes, "s").owners[0] {
         Owner::Here { core, .. } => Some(core),
         Owner::Node { .. } | Owner::Nobody { .. } | Owner::NoLog { .. } => None,
     };
-    let first = core(&world.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "me", 1, 1)]));
-    let second = core(&world.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "me", 2, 1)]));
+    let first = core(&router.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "me", 1, 1)]));
+    let second = core(&router.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "me", 2, 1)]));
     assert!(first.is_some() && first == second);
-    assert_eq!(core(&world.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "other", 3, 1)])), None);
-    assert!(core(&world.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "me", 4, 1)])).is_some());
+    assert_eq!(core(&router.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "other", 3, 1)])), None);
+    assert!(core(&router.say(vec![stream("s", 1, 1)], vec![assignment("s", 0, "me", 4, 1)])).is_some());
 }
 
 #[test]
 fn four_thousand_shards_spread_over_all_cores_and_absurd_widths_get_no_route() {
-    let mut world = World::new(4);
+    let mut router = TestRouter::new(4);
     let mut wide = stream("wide", 4_096, 1);
     wide.routing = Some(KeyRouting::JumpHash);
     let assignments = (0..4_096).map(|shard| assignment("wide", shard, "me", 1, 1)).collect();
-    let routes = world.say(vec![wide, stream("absurd", u32::MAX, 1), stream("none", 0, 1)], assignments);
+    let routes = router.say(vec![wide, stream("absurd", u32::MAX, 1), stream("none", 0, 1)], assignments);
     assert_eq!(routes.iter().count(), 1);
     let route = route(&routes, "wide");
     assert_eq!((route.mapping, route.shards()), (KeyMapping::JumpHash, 4_096));
@@ -167,26 +167,26 @@ fn four_thousand_shards_spread_over_all_cores_and_absurd_widths_get_no_route() {
 
 #[test]
 fn a_durable_stream_is_not_served_from_memory() {
-    let mut world = World::new(1);
+    let mut router = TestRouter::new(1);
     let durable = Stream { durable: true, ..stream("d", 1, 1) };
-    let routes = world.say(vec![durable], vec![assignment("d", 0, "me", 1, 1)]);
+    let routes = router.say(vec![durable], vec![assignment("d", 0, "me", 1, 1)]);
     let owners = &route(&routes, "d").owners;
     assert!(matches!(&owners[..], [Owner::NoLog { why }] if why.contains("storage_dir")), "{owners:?}");
 }
 
 #[test]
 fn a_durable_shard_of_another_node_is_there_whatever_became_of_our_logs() {
-    let mut world = World::new(1);
+    let mut router = TestRouter::new(1);
     let durable = Stream { durable: true, ..stream("d", 1, 1) };
-    let routes = world.say(vec![durable], vec![assignment("d", 0, "other", 1, 1)]);
+    let routes = router.say(vec![durable], vec![assignment("d", 0, "other", 1, 1)]);
     let owners = &route(&routes, "d").owners;
     assert!(matches!(&owners[..], [Owner::Node { .. }]), "{owners:?}");
 }
 
 #[test]
 fn a_shard_whose_log_was_refused_says_so_and_what_is_wrong_with_it() {
-    let mut world = World::new(1);
-    world.logs = LogBook::for_volumes(vec!["/v".into()]);
+    let mut router = TestRouter::new(1);
+    router.logs = LogRegistry::for_volumes(vec!["/v".into()]);
     let name = StreamName { tenant: "t".into(), namespace: "n".into(), stream: "d".into() };
     let key = log_key(LogRole::Records, &name, Incarnation(1), ShardIndex(0));
     let found = RecoveredVolume {
@@ -198,10 +198,10 @@ fn a_shard_whose_log_was_refused_says_so_and_what_is_wrong_with_it() {
         moving: Vec::new(),
         moved_away: Vec::new(),
     };
-    world.logs.recovered(vec![found], 1, || 7);
+    router.logs.recovered(vec![found], 1, || 7);
     let durable = Stream { durable: true, ..stream("d", 2, 1) };
     let assignments = vec![assignment("d", 0, "me", 1, 1), assignment("d", 1, "me", 1, 1)];
-    let routes = world.say(vec![durable], assignments);
+    let routes = router.say(vec![durable], assignments);
     let owners = &route(&routes, "d").owners;
     assert!(
         matches!(

@@ -31,8 +31,8 @@ const RULES: Rules = Rules {
 type Table = BTreeMap<u64, (Vec<u8>, bool)>;
 
 /// A log of random updates. The store has the first [`STORED`] of them.
-async fn restored(rng: &mut SimRng) -> World {
-    let mut world = World::new(0, |n| n).await;
+async fn restored(rng: &mut SimRng) -> TestShard {
+    let mut shard = TestShard::new(0, |n| n).await;
     for base in (0..STORED + 60).step_by(4).map(Offset) {
         let head = BatchHead {
             kind: BatchKind::Data,
@@ -54,11 +54,11 @@ async fn restored(rng: &mut SimRng) -> World {
         let entries = [entry(), entry(), entry(), entry()];
         let mut encoder = Encoder::new(head, Epoch(7), entries.iter().map(Bytes::len).sum());
         entries.iter().for_each(|entry| encoder.push(1, entry));
-        world.log.batches.push(encoder.finish());
-        world.log.end = head.end();
+        shard.log.batches.push(encoder.finish());
+        shard.log.end = head.end();
     }
-    world.open().await.append(&world.source(), STORED).await.unwrap();
-    world
+    shard.open().await.append(&shard.source(), STORED).await.unwrap();
+    shard
 }
 
 fn table(batches: &[Batch], offsets: Range<u64>) -> Table {
@@ -82,29 +82,29 @@ async fn stored_table(archive: &Rc<Archive>) -> Table {
 }
 
 /// Runs every pass that is due at this time.
-async fn compact(world: &World, archive: &Archive, now_ms: u64) -> Result<()> {
+async fn compact(shard: &TestShard, archive: &Archive, now_ms: u64) -> Result<()> {
     let timeline = Timeline::new(Reading { wall_ms: NOW_MS, uptime_ms: 0 });
-    let (mut compactor, turns) = (Compactor::default(), Arc::new(Semaphore::new(1)));
+    let (mut compactor, permits) = (Compactor::default(), Arc::new(Semaphore::new(1)));
     loop {
         archive.clean().await?;
-        let own = archive.manifest().summary();
-        let (start, end) = (own.start.unwrap(), own.end);
+        let summary = archive.manifest().summary();
+        let (start, end) = (summary.start.unwrap(), summary.end);
         let history = History {
             start,
             end,
-            records: own.records,
-            bytes: own.bytes,
+            records: summary.records,
+            bytes: summary.bytes,
             newest_ms: 1,
-            cleaned: own.cleaned,
+            cleaned: summary.cleaned,
         };
-        let due = history.due(world.log.end, RULES, &timeline, now_ms);
+        let due = history.due(shard.log.end, RULES, &timeline, now_ms);
         let due = due.map(|plan| Compaction {
             plan,
             bytes_per_sec: u64::MAX,
             has_local_records: true,
             merges: true,
         });
-        if !compactor.step(archive, due, &turns, &world.source()).await? {
+        if !compactor.step(archive, due, &permits, &shard.source()).await? {
             return Ok(());
         }
     }
@@ -115,36 +115,36 @@ fn two_writers_that_are_killed_at_random_keep_the_latest_record_of_each_key_and_
     for seed in 0..12 {
         run(async {
             let mut rng = SimRng::new(seed);
-            let (world, start) = (restored(&mut rng).await, rng.next_u64() % 30);
-            world.open().await.trim(start).await.unwrap();
+            let (shard, start) = (restored(&mut rng).await, rng.next_u64() % 30);
+            shard.open().await.trim(start).await.unwrap();
             let rng = RefCell::new(rng);
             let writer = async || {
                 for _ in 0..8 {
                     let lifetime = OP * (rng.borrow_mut().next_u64() % 300) as u32;
                     let cache = Rc::new(Cache::new(1 << 20));
-                    if let Ok(Some(archive)) = Archive::open(&world.bucket, &cache, Path::from("0")).await {
-                        _ = timeout(lifetime, compact(&world, &archive, NOW_MS)).await;
+                    if let Ok(Some(archive)) = Archive::open(&shard.bucket, &cache, Path::from("0")).await {
+                        _ = timeout(lifetime, compact(&shard, &archive, NOW_MS)).await;
                     }
                 }
             };
             tokio::join!(writer(), writer());
 
-            let all = table(&world.log.batches, start..u64::MAX);
+            let all = table(&shard.log.batches, start..u64::MAX);
             let latest: BTreeMap<_, _> =
                 all.iter().map(|(offset, (key, _))| (key.clone(), *offset)).collect();
-            let mut expected = table(&world.log.batches, start..STORED);
+            let mut expected = table(&shard.log.batches, start..STORED);
             expected.retain(|offset, (key, _)| latest[key] == *offset);
-            let archive = world.open().await;
-            compact(&world, &archive, NOW_MS).await.unwrap();
-            assert_eq!(stored_table(&world.open().await).await, expected, "seed {seed}");
+            let archive = shard.open().await;
+            compact(&shard, &archive, NOW_MS).await.unwrap();
+            assert_eq!(stored_table(&shard.open().await).await, expected, "seed {seed}");
 
-            compact(&world, &archive, NOW_MS + 10 * RULES.tombstone_ms).await.unwrap();
+            compact(&shard, &archive, NOW_MS + 10 * RULES.tombstone_ms).await.unwrap();
             expected.retain(|_, (_, has_value)| *has_value);
-            assert_eq!(stored_table(&world.open().await).await, expected, "seed {seed}");
+            assert_eq!(stored_table(&shard.open().await).await, expected, "seed {seed}");
             let (manifest, mut listed) = (archive.manifest(), BTreeSet::new());
             assert_eq!(manifest.summary().records, expected.len() as u64);
             archive.collect_names(&manifest.extents, 0, &mut listed).await.unwrap();
-            assert_eq!(world.objects().await, listed, "seed {seed}");
+            assert_eq!(shard.objects().await, listed, "seed {seed}");
         });
     }
 }
@@ -152,13 +152,13 @@ fn two_writers_that_are_killed_at_random_keep_the_latest_record_of_each_key_and_
 #[test]
 fn only_a_backup_refuses_records_whose_tombstones_have_expired() {
     run(async {
-        let world = restored(&mut SimRng::new(1)).await;
-        let source = world.open().await;
+        let shard = restored(&mut SimRng::new(1)).await;
+        let source = shard.open().await;
         for now_ms in [NOW_MS, NOW_MS + 10 * RULES.tombstone_ms] {
-            compact(&world, &source, now_ms).await.unwrap();
+            compact(&shard, &source, now_ms).await.unwrap();
         }
         let read = async |offsets| source.read(offsets, 1, Filter::All).await;
-        let copy = World::new(0, |n| n).await.open().await;
+        let copy = TestShard::new(0, |n| n).await.open().await;
         assert!(matches!(copy.append_to_backup(&read, STORED).await, Err(Error::Conflict(_))));
         copy.append(&read, STORED).await.unwrap();
         assert_eq!(stored_table(&copy).await, stored_table(&source).await);
@@ -168,12 +168,12 @@ fn only_a_backup_refuses_records_whose_tombstones_have_expired() {
 #[test]
 fn a_move_copies_the_objects_that_were_replaced_after_its_first_pass() {
     run(async {
-        let world = restored(&mut SimRng::new(2)).await;
-        let new = World::over(StoreDefinition::default(), Some(Arc::new(InMemory::new())));
+        let shard = restored(&mut SimRng::new(2)).await;
+        let new = TestShard::over(StoreDefinition::default(), Some(Arc::new(InMemory::new())));
         let to = Destination { bucket: &new.bucket, dir: Path::from("0"), bytes: &Cell::new(0) };
-        let archive = world.open().await;
+        let archive = shard.open().await;
         archive.copy_objects(&to).await.unwrap();
-        compact(&world, &archive, NOW_MS).await.unwrap();
+        compact(&shard, &archive, NOW_MS).await.unwrap();
         archive.finish_copy(&to, "moved").await.unwrap();
         assert_eq!(stored_table(&new.open().await).await, stored_table(&archive).await);
     });

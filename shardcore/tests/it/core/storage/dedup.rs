@@ -10,21 +10,21 @@ use felix_shardcore::shard::mail::Ids;
 use felix_shardcore::shard::request::{OnceBy, Reply, Request, RequestRefused};
 use felix_wire::client::{Entry, Headers, RecordsBuilder, WriteTag};
 
-use super::caches::{answers, ask, delete, get, key, open, put, restart, send};
+use super::caches::{call, delete, get, key, open, put, restart, send, take_replies};
 use super::compaction::disk_use;
 use super::*;
 
 const POLICY: Fsync = Fsync::OnCommit;
 const MS: Duration = Duration::from_millis(1);
 
-fn stream() -> World {
-    let mut world = World::new(POLICY);
-    world.serve(0, LogSource::New);
-    world
+fn stream() -> TestBroker {
+    let mut broker = TestBroker::new(POLICY);
+    broker.serve(0, LogSource::New);
+    broker
 }
 
 /// Sends a record for each letter, which is its id. A dash has no id.
-fn submit(world: &mut World, ids: &str, sequence: Option<u64>) {
+fn submit(broker: &mut TestBroker, ids: &str, sequence: Option<u64>) {
     let mut records = RecordsBuilder::default();
     for id in ids.bytes() {
         let mut headers = Vec::new();
@@ -32,15 +32,15 @@ fn submit(world: &mut World, ids: &str, sequence: Option<u64>) {
         records.push_entry(&Entry { headers: Headers::decode(&headers).unwrap(), ..Entry::plain(b"value") });
     }
     let producer = sequence.map(|sequence| (ProducerId(7), Sequence(sequence)));
-    let job = Job::new(JobToken(world.at.seq.into()), records.finish_annotated(), producer);
-    world.send(0, Job { ids: Ids::Check, ..job });
+    let job = Job::new(JobToken(broker.at.seq.into()), records.finish_annotated(), producer);
+    broker.send(0, Job { ids: Ids::Check, ..job });
 }
 
 /// Describes the replies: the base offset, then `index=offset` for each duplicate.
-fn replies(world: &mut World) -> Vec<String> {
-    world.run(MS * 100);
+fn described_replies(broker: &mut TestBroker) -> Vec<String> {
+    broker.run(MS * 100);
     let show = |offset: Option<Offset>| offset.map_or("none".to_owned(), |offset| offset.to_string());
-    let describe = |answer| match answer {
+    let describe = |output| match output {
         ShardOutput::Published { base, .. } => base.to_string(),
         ShardOutput::Deduplicated { duplicates, .. } => duplicates
             .records
@@ -49,68 +49,68 @@ fn replies(world: &mut World) -> Vec<String> {
         ShardOutput::Refused { why, .. } => format!("{why:?}"),
         other => panic!("{other:?}"),
     };
-    world.answers.drain(..).map(describe).collect()
+    broker.outputs.drain(..).map(describe).collect()
 }
 
-pub(super) fn publish(world: &mut World, ids: &str, sequence: Option<u64>) -> String {
-    submit(world, ids, sequence);
-    replies(world).concat()
+pub(super) fn publish(broker: &mut TestBroker, ids: &str, sequence: Option<u64>) -> String {
+    submit(broker, ids, sequence);
+    described_replies(broker).concat()
 }
 
-pub(super) fn limit_ids(world: &mut World, count: usize) {
-    world.cores[0].env_mut().limits =
+pub(super) fn limit_ids(broker: &mut TestBroker, count: usize) {
+    broker.cores[0].env_mut().limits =
         Arc::new(CoreLimits { state_bytes_max: count * ID_BYTES, ..CoreLimits::default() });
-    world.run(MS * 200);
+    broker.run(MS * 200);
 }
 
 #[test]
 fn a_duplicate_is_reported_only_once_its_original_is_durable() {
-    let mut world = stream();
+    let mut broker = stream();
     for (ids, sequence) in [("aba", Some(0)), ("b", None), ("aba", Some(0))] {
-        submit(&mut world, ids, sequence);
-        world.turn();
+        submit(&mut broker, ids, sequence);
+        broker.turn();
     }
-    assert!(world.answers.is_empty(), "{:?}", world.answers);
-    assert_eq!(replies(&mut world), ["0 2=0", "none 0=1", "0 2=0"]);
+    assert!(broker.outputs.is_empty(), "{:?}", broker.outputs);
+    assert_eq!(described_replies(&mut broker), ["0 2=0", "none 0=1", "0 2=0"]);
 }
 
 #[test]
 fn a_retried_batch_with_duplicates_gets_its_first_reply_after_a_restart() {
-    let mut world = stream();
-    assert_eq!(publish(&mut world, "ab", None), "0");
-    assert_eq!(publish(&mut world, "ba", Some(0)), "none 0=1 1=0");
-    assert_eq!(publish(&mut world, "a", Some(1)), "none 0=0");
-    assert_eq!(publish(&mut world, "c", Some(2)), "Number(Unknown)", "duplicates use no sequence number");
+    let mut broker = stream();
+    assert_eq!(publish(&mut broker, "ab", None), "0");
+    assert_eq!(publish(&mut broker, "ba", Some(0)), "none 0=1 1=0");
+    assert_eq!(publish(&mut broker, "a", Some(1)), "none 0=0");
+    assert_eq!(publish(&mut broker, "c", Some(2)), "Number(Unknown)", "duplicates use no sequence number");
     for _ in 0..2 {
-        assert_eq!(publish(&mut world, "cb-cd", Some(0)), "2 1=1 3=2");
-        assert_eq!(publish(&mut world, "e", Some(1)), "5");
-        world = world.restart(POLICY);
+        assert_eq!(publish(&mut broker, "cb-cd", Some(0)), "2 1=1 3=2");
+        assert_eq!(publish(&mut broker, "e", Some(1)), "5");
+        broker = broker.restart(POLICY);
     }
-    assert_eq!(publish(&mut world, "x", Some(1)), "Number(Reused)");
-    limit_ids(&mut world, 3);
-    assert_eq!(publish(&mut world, "cb-cd", Some(0)), "2 1=none 3=2");
-    limit_ids(&mut world, 0);
-    assert_eq!(publish(&mut world, "cb-cd", Some(0)), "Number(Expired)");
-    assert_eq!(publish(&mut world, "e", Some(1)), "5");
+    assert_eq!(publish(&mut broker, "x", Some(1)), "Number(Reused)");
+    limit_ids(&mut broker, 3);
+    assert_eq!(publish(&mut broker, "cb-cd", Some(0)), "2 1=none 3=2");
+    limit_ids(&mut broker, 0);
+    assert_eq!(publish(&mut broker, "cb-cd", Some(0)), "Number(Expired)");
+    assert_eq!(publish(&mut broker, "e", Some(1)), "5");
 }
 
 #[test]
 fn ids_expire_and_early_eviction_is_reported() {
-    let mut world = stream();
-    let gauges = |world: &mut World| {
+    let mut broker = stream();
+    let gauges = |broker: &mut TestBroker| {
         [Counter::DedupIds, Counter::DedupWindowsShortened]
-            .map(|gauge| world.cores[0].env_mut().counters.get(gauge))
+            .map(|gauge| broker.cores[0].env_mut().counters.get(gauge))
     };
-    assert_eq!(publish(&mut world, "abc", None), "0");
-    assert_eq!(gauges(&mut world), [3, 0]);
-    limit_ids(&mut world, 2);
-    assert_eq!(publish(&mut world, "ac", None), "3 1=2");
+    assert_eq!(publish(&mut broker, "abc", None), "0");
+    assert_eq!(gauges(&mut broker), [3, 0]);
+    limit_ids(&mut broker, 2);
+    assert_eq!(publish(&mut broker, "ac", None), "3 1=2");
     for (unix_ms, expected) in [(601_000, [2, 1]), (601_001, [0, 0])] {
-        world.unix_ms = unix_ms;
-        world.run(MS * 200);
-        assert_eq!(gauges(&mut world), expected);
+        broker.unix_ms = unix_ms;
+        broker.run(MS * 200);
+        assert_eq!(gauges(&mut broker), expected);
     }
-    assert_eq!(publish(&mut world, "c", None), "4");
+    assert_eq!(publish(&mut broker, "c", None), "4");
 }
 
 fn tagged(write: Request, writer: u64, sequence: u64, is_retry: bool) -> Request {
@@ -122,21 +122,21 @@ fn put_if_absent(number: usize) -> Request {
 }
 
 /// Writes until compaction has removed the records below `end` from both logs, and restarts.
-fn compact_and_restart(mut world: World, end: [u64; 2]) -> World {
+fn compact_and_restart(mut broker: TestBroker, end: [u64; 2]) -> TestBroker {
     let large = bytes::Bytes::from(vec![b'.'; 50_000]);
     let passed = (0..1_000).any(|_| {
-        send(&mut world, 1, put(99, &large));
-        send(&mut world, 2, Request::CounterAdd { key: large.clone(), delta: 1, number: None });
-        world.run(MS * 50);
-        disk_use(&world).1.iter().zip(end).all(|(start, end)| *start > end)
+        send(&mut broker, 1, put(99, &large));
+        send(&mut broker, 2, Request::CounterAdd { key: large.clone(), delta: 1, number: None });
+        broker.run(MS * 50);
+        disk_use(&broker).1.iter().zip(end).all(|(start, end)| *start > end)
     });
-    assert!(passed, "the logs start at {:?}", disk_use(&world).1);
-    restart(world, POLICY)
+    assert!(passed, "the logs start at {:?}", disk_use(&broker).1);
+    restart(broker, POLICY)
 }
 
 #[test]
 fn repeated_adds_and_cache_writes_get_their_first_results_after_compaction() {
-    let mut world = open(POLICY);
+    let mut broker = open(POLICY);
     let add = |counter, number| {
         Request::CounterAdd { key: key(counter), delta: 5, number }
             .once(Some(OnceBy::Id(Fingerprint::of_add(&key(counter), b"job"))))
@@ -144,40 +144,43 @@ fn repeated_adds_and_cache_writes_get_their_first_results_after_compaction() {
     let number = Some((ProducerId(7), Sequence(0)));
     let delete_if = Request::CacheDelete { key: key(2), condition: Condition::Version(Offset(1)) };
     let writes = [put_if_absent(1), put(2, b"two"), put_if_absent(2), delete(1), delete_if, delete(1)];
-    let write_all = |world: &mut World| -> Vec<Reply> {
-        (1..).zip(&writes).map(|(writer, write)| ask(world, tagged(write.clone(), writer, 5, true))).collect()
+    let write_all = |broker: &mut TestBroker| -> Vec<Reply> {
+        (1..)
+            .zip(&writes)
+            .map(|(writer, write)| call(broker, tagged(write.clone(), writer, 5, true)))
+            .collect()
     };
-    let first = write_all(&mut world);
+    let first = write_all(&mut broker);
     assert_eq!(first[3], Reply::Value { value: Some("first".into()), version: None });
-    ask(&mut world, put(1, b"later"));
-    let values = [1, 2].map(|key| ask(&mut world, get(key)));
+    call(&mut broker, put(1, b"later"));
+    let values = [1, 2].map(|key| call(&mut broker, get(key)));
     for end in [0, 60, 120] {
-        assert_eq!(ask(&mut world, add(1, number)), Reply::Sum(Some(5)), "a retry is not a duplicate");
-        assert_eq!(write_all(&mut world), first);
-        world = if end == 0 { restart(world, POLICY) } else { compact_and_restart(world, [end; 2]) };
-        assert_eq!(ask(&mut world, add(1, None)), Reply::AddedBefore(5));
+        assert_eq!(call(&mut broker, add(1, number)), Reply::Sum(Some(5)), "a retry is not a duplicate");
+        assert_eq!(write_all(&mut broker), first);
+        broker = if end == 0 { restart(broker, POLICY) } else { compact_and_restart(broker, [end; 2]) };
+        assert_eq!(call(&mut broker, add(1, None)), Reply::AddedBefore(5));
     }
-    assert_eq!(write_all(&mut world), first);
-    assert!(matches!(ask(&mut world, tagged(put(1, b"stale"), 1, 4, false)), Reply::Refused(_)));
-    assert_eq!([1, 2].map(|key| ask(&mut world, get(key))), values);
-    assert_eq!(ask(&mut world, add(2, None)), Reply::Sum(Some(5)), "each counter has its own ids");
+    assert_eq!(write_all(&mut broker), first);
+    assert!(matches!(call(&mut broker, tagged(put(1, b"stale"), 1, 4, false)), Reply::Refused(_)));
+    assert_eq!([1, 2].map(|key| call(&mut broker, get(key))), values);
+    assert_eq!(call(&mut broker, add(2, None)), Reply::Sum(Some(5)), "each counter has its own ids");
 }
 
 #[test]
 fn a_retry_is_refused_if_its_receipt_may_have_been_evicted() {
-    let mut world = open(POLICY);
+    let mut broker = open(POLICY);
     for writer in 1..=WRITERS_MAX as u64 + 1 {
-        send(&mut world, writer, tagged(put(1, b"value"), writer, 0, false));
+        send(&mut broker, writer, tagged(put(1, b"value"), writer, 0, false));
         if writer % 1_000 == 1 {
-            world.unix_ms += 20;
-            world.run(MS * 20);
-            answers(&mut world);
+            broker.unix_ms += 20;
+            broker.run(MS * 20);
+            take_replies(&mut broker);
         }
     }
-    let mut world = compact_and_restart(world, [WRITERS_MAX as u64, 0]);
+    let mut broker = compact_and_restart(broker, [WRITERS_MAX as u64, 0]);
     assert!(matches!(
-        ask(&mut world, tagged(put(1, b"value"), 1, 0, true)),
+        call(&mut broker, tagged(put(1, b"value"), 1, 0, true)),
         Reply::Refused(RequestRefused::Limit(_))
     ));
-    assert_eq!(ask(&mut world, tagged(put(1, b"next"), 1, 1, false)), Reply::Written);
+    assert_eq!(call(&mut broker, tagged(put(1, b"next"), 1, 1, false)), Reply::Written);
 }

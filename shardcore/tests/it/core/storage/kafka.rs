@@ -3,6 +3,7 @@
 mod configs;
 mod fetches;
 mod groups;
+mod large;
 mod order;
 mod records;
 
@@ -19,7 +20,7 @@ use felix_shardcore::cluster::{Broker, Cluster};
 use felix_shardcore::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 
 const ALL: &[&str] = &["stream.publish", "stream.subscribe", "stream.manage"];
-/// The clocks of the world start at 1 s.
+/// The broker's clocks start at 1 s.
 const EXPIRES_S: u64 = 100_000;
 
 #[derive(Default)]
@@ -73,7 +74,7 @@ impl Streams for Pipes {
 }
 
 struct Rig {
-    world: World,
+    broker: TestBroker,
     pipes: Pipes,
     /// The topic's incarnation.
     incarnation: u64,
@@ -87,21 +88,21 @@ struct Rig {
 
 impl Rig {
     fn new() -> Rig {
-        Rig::over((World::new(Fsync::OnCommit), Vec::new()))
+        Rig::over((TestBroker::new(Fsync::OnCommit), Vec::new()))
     }
 
     fn restart(mut self) -> Rig {
-        self.world.disk.kill();
-        Rig::over(World::over(self.world.disk, Fsync::OnCommit, 1))
+        self.broker.disk.kill();
+        Rig::over(TestBroker::over(self.broker.disk, Fsync::OnCommit, 1))
     }
 
-    fn over((mut world, found): (World, Vec<LogState>)) -> Rig {
-        for core in &mut world.cores {
+    fn over((mut broker, found): (TestBroker, Vec<LogState>)) -> Rig {
+        for core in &mut broker.cores {
             core.enable_kafka();
-            core.handle_admin(world.now, ToCore::Keys(Credentials::get().keys(1, world.now, true)));
+            core.handle_admin(broker.now, ToCore::Keys(Credentials::get().keys(1, broker.now, true)));
         }
         let mut rig = Rig {
-            world,
+            broker,
             pipes: Pipes::default(),
             incarnation: 1,
             partitions: 2,
@@ -126,7 +127,7 @@ impl Rig {
             incarnation,
             name: name(NAMESPACE, "t"),
             owners: (0..self.partitions).map(|shard| here((shard == 1).into())).collect(),
-            ..(*self.world.route(here(0))).clone()
+            ..(*self.broker.route(here(0))).clone()
         };
         let groups = StreamRoute {
             name: name(KAFKA_NAMESPACE, KAFKA_GROUPS_CACHE),
@@ -140,8 +141,8 @@ impl Rig {
             let at = found.iter().position(|log| log.key == key);
             let source =
                 at.map_or(LogSource::New, |at| LogSource::Recovered(Box::new(found.swap_remove(at))));
-            self.world.cores[core].handle_admin(
-                self.world.now,
+            self.broker.cores[core].handle_admin(
+                self.broker.now,
                 ToCore::Logs([LogOrder::Open { key, volume: 0, source }].into()),
             );
         }
@@ -180,8 +181,8 @@ impl Rig {
         let mut routes = Routes::new(self.version, changed, [Arc::from(TENANT)]);
         routes.cluster = self.routes.cluster.clone();
         let routes = Arc::new(routes);
-        for core in &mut self.world.cores {
-            core.handle_admin(self.world.now, ToCore::Routes(Arc::clone(&routes)));
+        for core in &mut self.broker.cores {
+            core.handle_admin(self.broker.now, ToCore::Routes(Arc::clone(&routes)));
         }
         self.run(100);
     }
@@ -190,7 +191,7 @@ impl Rig {
     fn run(&mut self, ms: u64) {
         let step = (ms / 100).max(1);
         for _ in 0..ms / step {
-            let World { cores, now, unix_ms, .. } = &mut self.world;
+            let TestBroker { cores, now, unix_ms, .. } = &mut self.broker;
             *unix_ms += step;
             cores[0].receive_kafka(*now, &mut Pipes::default());
             cores[1].receive_kafka(*now, &mut self.pipes);
@@ -206,8 +207,8 @@ impl Rig {
                     cores[usize::from(to)].handle_mail(*now, CoreId(from as u16), mail);
                 }
             }
-            self.world.run(Duration::from_millis(step));
-            self.world.cores[1].send_kafka(&mut self.pipes);
+            self.broker.run(Duration::from_millis(step));
+            self.broker.cores[1].send_kafka(&mut self.pipes);
         }
     }
 
@@ -280,9 +281,9 @@ impl Rig {
         self.run(40_000);
         assert!(self.pipes.all.iter().all(|pipe| pipe.closed));
         assert!(
-            self.world.cores.iter().all(|core| core.held(true).iter().all(|(_, held)| *held == 0)),
+            self.broker.cores.iter().all(|core| core.held(true).iter().all(|(_, held)| *held == 0)),
             "{:?}",
-            self.world.cores[1].held(true)
+            self.broker.cores[1].held(true)
         );
     }
 }
@@ -428,7 +429,7 @@ fn samples() -> Vec<BytesMut> {
         frames.extend(
             api.versions
                 .clone()
-                .filter(|own| *own >= R::VERSIONS.min)
+                .filter(|version| *version >= R::VERSIONS.min)
                 .map(|version| frame(version, &request(version))),
         );
     }

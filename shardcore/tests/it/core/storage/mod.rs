@@ -40,7 +40,7 @@ use felix_shardcore::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubTo
 use felix_shardcore::projection::producer::ProducerIds;
 use felix_shardcore::session::refusal::Refusal;
 use felix_shardcore::shard::mail::{
-    Bounce, Job, LanePos, PageLoss, Reader, ShardInput, ShardOutput, Start, ToShard, UnknownOutcome,
+    Bounce, Job, PageLoss, QueuePosition, Reader, ShardInput, ShardOutput, Start, ToShard, UnknownOutcome,
 };
 use felix_shardcore::snapshot::{
     CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
@@ -78,40 +78,49 @@ fn settings(policy: Fsync) -> StoreSettings {
 }
 
 /// The cores of one broker, their shared disk, and what they have sent to `ELSEWHERE`.
-struct World {
+struct TestBroker {
     disk: SimDisk,
     cores: Vec<Core>,
     /// Maps each disk token to the core that submitted the operation, and that core's token.
-    asked: BTreeMap<Token, (usize, Token)>,
+    submitted: BTreeMap<Token, (usize, Token)>,
     next_token: u64,
     now: Tick,
     /// The wall time given to the cores, in milliseconds since 1970.
     unix_ms: u64,
-    /// The position of the lane from `ELSEWHERE`, and the publishes that were returned to it.
-    at: LanePos,
+    /// The position of the publish queue from `ELSEWHERE`, and the publishes that were returned to it.
+    at: QueuePosition,
     returned: VecDeque<Job>,
     incarnation: u64,
-    answers: Vec<ShardOutput>,
-    told: Vec<FromCore>,
+    outputs: Vec<ShardOutput>,
+    admin_events: Vec<FromCore>,
 }
 
-impl World {
+impl TestBroker {
     /// Stops compaction on all cores.
     fn keeps_logs(&mut self) {
         self.cores.iter_mut().for_each(|core| core.hosts_mut().stop_compaction());
     }
 
-    fn new(policy: Fsync) -> World {
-        World::over(SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100))), policy, 1).0
+    fn new(policy: Fsync) -> TestBroker {
+        TestBroker::over(
+            SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100))),
+            policy,
+            1,
+        )
+        .0
     }
 
     /// Recovers the disk and starts the cores. Also returns the recovered logs. `boot` counts the machine's boots.
-    fn over(disk: SimDisk, policy: Fsync, boot: u8) -> (World, Vec<LogState>) {
-        World::over_with(disk, &|| settings(policy), boot)
+    fn over(disk: SimDisk, policy: Fsync, boot: u8) -> (TestBroker, Vec<LogState>) {
+        TestBroker::over_with(disk, &|| settings(policy), boot)
     }
 
-    fn over_with(disk: SimDisk, settings: &dyn Fn() -> StoreSettings, boot: u8) -> (World, Vec<LogState>) {
-        World::with_rebalance_delay(disk, settings, boot, Duration::ZERO)
+    fn over_with(
+        disk: SimDisk,
+        settings: &dyn Fn() -> StoreSettings,
+        boot: u8,
+    ) -> (TestBroker, Vec<LogState>) {
+        TestBroker::with_rebalance_delay(disk, settings, boot, Duration::ZERO)
     }
 
     fn with_rebalance_delay(
@@ -119,7 +128,7 @@ impl World {
         settings: &dyn Fn() -> StoreSettings,
         boot: u8,
         initial_rebalance_delay: Duration,
-    ) -> (World, Vec<LogState>) {
+    ) -> (TestBroker, Vec<LogState>) {
         let (run, logs) = recover(&mut disk, boot);
         let pool = BufPool::new(96 << 20);
         let kafka =
@@ -134,49 +143,49 @@ impl World {
             core.open_store(settings(), &[start], &pool, now).expect("sound settings");
             core
         };
-        let world = World {
+        let broker = TestBroker {
             cores: vec![open(0), open(1)],
             disk,
-            asked: BTreeMap::new(),
+            submitted: BTreeMap::new(),
             next_token: 0,
             now,
             unix_ms: 1_000,
-            at: LanePos { epoch: 0, seq: 0 },
+            at: QueuePosition { epoch: 0, seq: 0 },
             returned: VecDeque::new(),
             incarnation: 1,
-            answers: Vec::new(),
-            told: Vec::new(),
+            outputs: Vec::new(),
+            admin_events: Vec::new(),
         };
-        (world, logs)
+        (broker, logs)
     }
 
     /// Kills the process and starts another on the same disk.
-    fn restart(mut self, policy: Fsync) -> World {
+    fn restart(mut self, policy: Fsync) -> TestBroker {
         self.disk.kill();
-        World::take_over(self.incarnation, World::over(self.disk, policy, 1))
+        TestBroker::take_over(self.incarnation, TestBroker::over(self.disk, policy, 1))
     }
 
     /// Cuts the power and starts a process after the reboot.
-    fn lose_power(mut self, policy: Fsync) -> World {
+    fn lose_power(mut self, policy: Fsync) -> TestBroker {
         self.disk.crash(&mut SimRng::new(1));
-        World::take_over(self.incarnation, World::over(self.disk, policy, 2))
+        TestBroker::take_over(self.incarnation, TestBroker::over(self.disk, policy, 2))
     }
 
-    fn take_over(incarnation: u64, (mut world, logs): (World, Vec<LogState>)) -> World {
+    fn take_over(incarnation: u64, (mut broker, logs): (TestBroker, Vec<LogState>)) -> TestBroker {
         let log =
             logs.into_iter().find(|log| log.key.incarnation.0 == incarnation).expect("the log is there");
-        world.incarnation = incarnation;
-        world.serve(0, LogSource::Recovered(Box::new(log)));
-        world
+        broker.incarnation = incarnation;
+        broker.serve(0, LogSource::Recovered(Box::new(log)));
+        broker
     }
 
-    /// Like [`World::restart`], but flips a payload bit in the batch at offset `hit` in between.
-    fn restart_damaged(self, policy: Fsync, hit: u64) -> World {
+    /// Like [`TestBroker::restart`], but flips a payload bit in the batch at offset `hit` in between.
+    fn restart_damaged(self, policy: Fsync, hit: u64) -> TestBroker {
         let incarnation = self.incarnation;
         // The first restart's recovery moves every batch to its segment.
-        let mut world = self.restart(policy);
-        world.disk.kill();
-        let mut image = world.disk.image();
+        let mut broker = self.restart(policy);
+        broker.disk.kill();
+        let mut image = broker.disk.image();
         let mut hits = 0;
         for (path, _) in image.files() {
             let bytes = image.read(&path).expect("it is listed");
@@ -193,21 +202,21 @@ impl World {
         }
         assert_eq!(hits, 1, "one batch at offset {hit}");
         let disk = SimDisk::from_image(1, image, DiskFaults::none(Duration::from_micros(100)));
-        World::take_over(incarnation, World::over(disk, policy, 1))
+        TestBroker::take_over(incarnation, TestBroker::over(disk, policy, 1))
     }
 
     /// Publishes a record that contains `token`, and returns the reply.
-    fn answer(&mut self, token: u64, producer: Option<(ProducerId, Sequence)>) -> ShardOutput {
+    fn publish_and_wait(&mut self, token: u64, producer: Option<(ProducerId, Sequence)>) -> ShardOutput {
         self.publish(0, token, producer);
         self.run(Duration::from_millis(20));
-        let answer = self.answers.pop().expect("an answer");
-        assert!(self.answers.is_empty(), "{:?} and {answer:?}", self.answers);
-        answer
+        let output = self.outputs.pop().expect("an answer");
+        assert!(self.outputs.is_empty(), "{:?} and {output:?}", self.outputs);
+        output
     }
 
     /// Publishes a record that contains `token`, and returns its offset.
     fn stored(&mut self, token: u64, producer: Option<(ProducerId, Sequence)>) -> u64 {
-        match self.answer(token, producer) {
+        match self.publish_and_wait(token, producer) {
             ShardOutput::Published { base, logged: true, .. } => base.0,
             other => panic!("not stored: {other:?}"),
         }
@@ -244,14 +253,14 @@ impl World {
         self.run(Duration::from_millis(20));
     }
 
-    fn ask(&mut self, core: usize, what: ShardInput) {
+    fn submit(&mut self, core: usize, what: ShardInput) {
         let shard = ShardId { stream: StreamUid(self.incarnation), ..SHARD };
         let to = ToShard { shard, generation: Generation(1), what };
         self.cores[core].set_time(self.unix_ms);
         self.cores[core].handle_mail(self.now, ELSEWHERE, Mail::ToShard(to));
     }
 
-    /// Publishes one record that contains `token`, on a lane that has never been broken.
+    /// Publishes one record that contains `token`, on a publish queue that has never been broken.
     fn publish(&mut self, core: usize, token: u64, producer: Option<(ProducerId, Sequence)>) {
         let records = Records::from_payloads([token.to_be_bytes()]);
         self.send(core, Job::new(JobToken(token), records, producer));
@@ -260,7 +269,7 @@ impl World {
     fn send(&mut self, core: usize, job: Job) {
         let at = self.at;
         self.at.seq += 1;
-        self.ask(core, ShardInput::Publish { at, job });
+        self.submit(core, ShardInput::Publish { at, job });
     }
 
     /// Runs turns until the cores are quiet, without completing any disk operation.
@@ -278,39 +287,39 @@ impl World {
         for from in 0..self.cores.len() {
             while self.cores[from].turn(self.now, self.unix_ms) {}
             while let Some((token, op)) = self.cores[from].poll_disk() {
-                let own = Token(self.next_token);
+                let disk_token = Token(self.next_token);
                 self.next_token += 1;
-                self.asked.insert(own, (from, token));
-                self.disk.submit(own, op).expect("room for every operation");
+                self.submitted.insert(disk_token, (from, token));
+                self.disk.submit(disk_token, op).expect("room for every operation");
             }
             while let Some(mail) = self.cores[from].poll_mail(ELSEWHERE) {
-                let Mail::FromShard(answer) = mail else { continue };
-                match answer.what {
+                let Mail::FromShard(output) = mail else { continue };
+                match output.what {
                     ShardOutput::Bounced { job, why: Bounce::Full } => self.returned.push_back(job),
-                    // Resend the returned publishes in order, as a lane does.
+                    // Resend the returned publishes in order, as a publish queue does.
                     ShardOutput::Room => {
-                        self.at = LanePos { epoch: self.at.epoch + 1, seq: 0 };
+                        self.at = QueuePosition { epoch: self.at.epoch + 1, seq: 0 };
                         for job in std::mem::take(&mut self.returned) {
                             self.send(from, job);
                         }
                     }
-                    other => self.answers.push(other),
+                    other => self.outputs.push(other),
                 }
             }
             while let Some(message) = self.cores[from].poll_admin() {
-                self.told.push(message);
+                self.admin_events.push(message);
             }
         }
     }
 
     /// Delivers the disk's completions, and returns whether there were any.
     fn complete(&mut self) -> bool {
-        let before = self.asked.len();
+        let before = self.submitted.len();
         while let Some(done) = self.disk.poll_done() {
-            let Some((core, token)) = self.asked.remove(&done.token) else { continue };
+            let Some((core, token)) = self.submitted.remove(&done.token) else { continue };
             self.cores[core].complete_disk(self.now, Done { token, result: done.result });
         }
-        self.asked.len() < before
+        self.submitted.len() < before
     }
 
     /// Runs the cores and the disk for `time`.
@@ -318,7 +327,7 @@ impl World {
         let until = self.now + time;
         loop {
             self.turn();
-            // The disk answers a close at once, without a due time.
+            // The disk completes a close at once, without a due time.
             if self.complete() {
                 continue;
             }
@@ -333,10 +342,10 @@ impl World {
         }
     }
 
-    /// Answers to publishes since the last call: token, and the offset if it was written.
+    /// Replies to publishes since the last call: token, and the offset if it was written.
     fn settled(&mut self) -> Vec<(u64, Option<u64>)> {
-        let answers = std::mem::take(&mut self.answers);
-        let settled = answers.into_iter().filter_map(|answer| match answer {
+        let outputs = std::mem::take(&mut self.outputs);
+        let settled = outputs.into_iter().filter_map(|output| match output {
             ShardOutput::Published { token, base, logged: true, .. } => Some((token.0, Some(base.0))),
             ShardOutput::Unknown { token, .. } => Some((token.0, None)),
             ShardOutput::Subscribed { .. } | ShardOutput::Page { .. } => None,
@@ -350,22 +359,22 @@ impl World {
         let token = SubToken(99);
         let mut at = from;
         let mut found = Vec::new();
-        self.ask(core, ShardInput::Subscribe { token, start: Start::At(Offset(from)), hold: false });
+        self.submit(core, ShardInput::Subscribe { token, start: Start::At(Offset(from)), hold: false });
         self.run(Duration::from_millis(10));
         let mut end = None;
-        for answer in std::mem::take(&mut self.answers) {
-            if let ShardOutput::Subscribed { end: told, .. } = answer {
-                end = Some(told.0);
+        for output in std::mem::take(&mut self.outputs) {
+            if let ShardOutput::Subscribed { end: log_end, .. } = output {
+                end = Some(log_end.0);
             }
         }
         let end = end.expect("a subscription from an offset that is held");
         while at < end {
             let pull =
                 ShardInput::Pull { reader: Reader::CatchUp(token), from: Offset(at), bytes_max: 4_096 };
-            self.ask(core, pull);
+            self.submit(core, pull);
             self.run(Duration::from_millis(10));
-            for answer in std::mem::take(&mut self.answers) {
-                let ShardOutput::Page { page, .. } = answer else { panic!("no page: {answer:?}") };
+            for output in std::mem::take(&mut self.outputs) {
+                let ShardOutput::Page { page, .. } = output else { panic!("no page: {output:?}") };
                 for slot in page.slots.iter().filter(|slot| slot.end().0 > at) {
                     let skip = at.saturating_sub(slot.base.0) as usize;
                     found.extend(slot.records.iter().skip(skip).map(number));
@@ -404,60 +413,60 @@ fn recover(disk: &mut SimDisk, boot: u8) -> (Run, Vec<LogState>) {
 }
 
 #[test]
-fn a_publish_is_answered_when_its_bytes_are_durable_and_not_before() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+fn a_publish_is_acked_when_its_bytes_are_durable_and_not_before() {
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     for token in 0..3 {
-        world.publish(0, token, None);
+        broker.publish(0, token, None);
     }
     for _ in 0..10 {
-        world.turn();
+        broker.turn();
     }
-    assert_eq!(world.settled(), [], "the disk has not answered");
-    assert_eq!(world.cores[0].stream(SHARD).unwrap().end(), Offset(0), "and nothing can be read");
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(0, Some(0)), (1, Some(1)), (2, Some(2))]);
-    assert_eq!(world.read(0, 1), [1, 2]);
+    assert_eq!(broker.settled(), [], "the disk has not answered");
+    assert_eq!(broker.cores[0].stream(SHARD).unwrap().end(), Offset(0), "and nothing can be read");
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(0, Some(0)), (1, Some(1)), (2, Some(2))]);
+    assert_eq!(broker.read(0, 1), [1, 2]);
 }
 
 #[test]
-fn what_was_answered_is_there_after_a_kill_and_offsets_go_on() {
+fn what_was_acked_is_there_after_a_kill_and_offsets_go_on() {
     for policy in [Fsync::OnCommit, Fsync::Periodic, Fsync::None] {
-        let mut world = World::new(policy);
-        world.serve(0, LogSource::New);
+        let mut broker = TestBroker::new(policy);
+        broker.serve(0, LogSource::New);
         for token in 0..200 {
-            world.publish(0, token, None);
-            world.run(Duration::from_millis(1));
+            broker.publish(0, token, None);
+            broker.run(Duration::from_millis(1));
         }
-        assert_eq!(world.settled().len(), 200);
-        let mut world = world.restart(policy);
+        assert_eq!(broker.settled().len(), 200);
+        let mut broker = broker.restart(policy);
         let base = {
-            world.publish(0, 200, None);
-            world.run(Duration::from_millis(400));
-            world.settled()[0].1.expect("written")
+            broker.publish(0, 200, None);
+            broker.run(Duration::from_millis(400));
+            broker.settled()[0].1.expect("written")
         };
         assert!(base >= 200, "{base}");
-        assert_eq!(world.read(0, 0), (0..=200).collect::<Vec<_>>());
+        assert_eq!(broker.read(0, 0), (0..=200).collect::<Vec<_>>());
     }
 }
 
 #[test]
 fn a_failed_write_leaves_the_outcome_unknown_and_the_log_refuses_until_the_next_start() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
-    world.publish(0, 0, None);
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(0, Some(0))]);
-    world.disk.choose_faults(|asked| {
-        let slot = asked.path.is_some_and(|path| path.as_str().contains("slots/"));
-        (slot && asked.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
+    broker.publish(0, 0, None);
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(0, Some(0))]);
+    broker.disk.choose_faults(|op| {
+        let slot = op.path.is_some_and(|path| path.as_str().contains("slots/"));
+        (slot && op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
-    world.publish(0, 1, None);
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(1, None)], "nobody can say whether it is there");
-    world.publish(0, 2, None);
-    world.run(Duration::from_millis(20));
-    let refused = std::mem::take(&mut world.answers);
+    broker.publish(0, 1, None);
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(1, None)], "nobody can say whether it is there");
+    broker.publish(0, 2, None);
+    broker.run(Duration::from_millis(20));
+    let refused = std::mem::take(&mut broker.outputs);
     assert!(
         matches!(
             refused[..],
@@ -465,200 +474,205 @@ fn a_failed_write_leaves_the_outcome_unknown_and_the_log_refuses_until_the_next_
         ),
         "{refused:?}"
     );
-    assert_eq!(world.read(0, 0), [0], "what was answered stays readable");
-    world.disk.choose_faults(|_| None);
-    let mut world = world.restart(Fsync::OnCommit);
-    world.publish(0, 3, None);
-    world.run(Duration::from_millis(20));
-    assert!(matches!(world.settled()[..], [(3, Some(_))]));
-    let read = world.read(0, 0);
+    assert_eq!(broker.read(0, 0), [0], "what was answered stays readable");
+    broker.disk.choose_faults(|_| None);
+    let mut broker = broker.restart(Fsync::OnCommit);
+    broker.publish(0, 3, None);
+    broker.run(Duration::from_millis(20));
+    assert!(matches!(broker.settled()[..], [(3, Some(_))]));
+    let read = broker.read(0, 0);
     assert!(read == [0, 3] || read == [0, 1, 3], "{read:?}");
 }
 
 /// Creating the log must be retried, or its shard would be unavailable until the broker restarts.
 #[test]
 fn log_creation_is_retried_when_the_disk_works_again() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.disk.choose_faults(|asked| {
-        (asked.kind == OpKind::MakeDir).then_some(Fault::Error(DiskError::Io { errno: 5 }))
-    });
-    world.serve(0, LogSource::New);
-    world.run(Duration::from_millis(20));
-    assert!(world.cores[0].stream(SHARD).is_none(), "there is no log");
-    world.disk.choose_faults(|_| None);
-    world.run(Duration::from_millis(500));
-    world.publish(0, 1, None);
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(1, Some(0))]);
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker
+        .disk
+        .choose_faults(|op| (op.kind == OpKind::MakeDir).then_some(Fault::Error(DiskError::Io { errno: 5 })));
+    broker.serve(0, LogSource::New);
+    broker.run(Duration::from_millis(20));
+    assert!(broker.cores[0].stream(SHARD).is_none(), "there is no log");
+    broker.disk.choose_faults(|_| None);
+    broker.run(Duration::from_millis(500));
+    broker.publish(0, 1, None);
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(1, Some(0))]);
 }
 
 #[test]
 fn a_reader_below_the_ring_is_served_from_the_log() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     for token in 0..300u64 {
         let mut payload = vec![0; 1_500];
         payload[..8].copy_from_slice(&token.to_be_bytes());
         let records = Records::from_payloads([payload]);
-        world.send(0, Job::new(JobToken(token), records, None));
-        world.run(Duration::from_micros(300));
+        broker.send(0, Job::new(JobToken(token), records, None));
+        broker.run(Duration::from_micros(300));
     }
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled().len(), 300);
-    assert!(world.cores[0].stream(SHARD).unwrap().ring_bytes() <= 64 << 10, "the ring holds the newest only");
-    assert_eq!(world.read(0, 0), (0..300).collect::<Vec<_>>());
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled().len(), 300);
+    assert!(
+        broker.cores[0].stream(SHARD).unwrap().ring_bytes() <= 64 << 10,
+        "the ring holds the newest only"
+    );
+    assert_eq!(broker.read(0, 0), (0..300).collect::<Vec<_>>());
 }
 
 #[test]
 fn a_resent_idempotent_publish_is_stored_once_even_after_a_kill() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     let idempotent = |sequence| Some((ProducerId(7), Sequence(sequence)));
-    world.publish(0, 10, idempotent(0));
-    world.turn();
+    broker.publish(0, 10, idempotent(0));
+    broker.turn();
     // Resend while the first attempt is in flight.
     let again = Records::from_payloads([10u64.to_be_bytes()]);
-    world.send(0, Job::new(JobToken(99), again, idempotent(0)));
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(10, Some(0)), (99, Some(0))]);
-    world.publish(0, 11, idempotent(1));
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(11, Some(1))]);
-    let mut world = world.restart(Fsync::OnCommit);
-    world.publish(0, 11, idempotent(1));
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(11, Some(1))], "after the log was read");
-    world.publish(0, 13, idempotent(3));
-    world.publish(0, 12, idempotent(2));
-    world.run(Duration::from_millis(20));
+    broker.send(0, Job::new(JobToken(99), again, idempotent(0)));
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(10, Some(0)), (99, Some(0))]);
+    broker.publish(0, 11, idempotent(1));
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(11, Some(1))]);
+    let mut broker = broker.restart(Fsync::OnCommit);
+    broker.publish(0, 11, idempotent(1));
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(11, Some(1))], "after the log was read");
+    broker.publish(0, 13, idempotent(3));
+    broker.publish(0, 12, idempotent(2));
+    broker.run(Duration::from_millis(20));
     let gap = NotWritten::Number(NumberRefusal::Gap { expected: Sequence(2) });
-    let answers = std::mem::take(&mut world.answers);
+    let outputs = std::mem::take(&mut broker.outputs);
     assert!(
-        matches!(&answers[..], [
+        matches!(&outputs[..], [
             ShardOutput::Refused { token: JobToken(13), why },
             ShardOutput::Published { token: JobToken(12), base: Offset(2), .. },
         ] if *why == gap),
-        "{answers:?}"
+        "{outputs:?}"
     );
-    assert_eq!(world.read(0, 0), [10, 11, 12]);
+    assert_eq!(broker.read(0, 0), [10, 11, 12]);
 }
 
 /// Loading producers must skip the offset gap after the last record, or the core's turn would never end.
 #[test]
 fn an_idempotent_publish_right_after_a_power_loss_is_decided() {
-    let mut world = World::new(Fsync::None);
-    world.serve(0, LogSource::New);
-    world.publish(0, 0, Some((ProducerId(7), Sequence(0))));
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(0, Some(0))]);
-    world.disk.choose_faults(|asked| {
-        (asked.kind == OpKind::Presize).then_some(Fault::Stall(Duration::from_millis(100)))
-    });
-    let mut world = world.lose_power(Fsync::None);
-    world.publish(0, 1, Some((ProducerId(8), Sequence(0))));
-    world.turn();
-    assert_eq!(world.settled(), [], "its segment is not there yet");
-    world.run(Duration::from_millis(500));
-    let settled = world.settled();
+    let mut broker = TestBroker::new(Fsync::None);
+    broker.serve(0, LogSource::New);
+    broker.publish(0, 0, Some((ProducerId(7), Sequence(0))));
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(0, Some(0))]);
+    broker
+        .disk
+        .choose_faults(|op| (op.kind == OpKind::Presize).then_some(Fault::Stall(Duration::from_millis(100))));
+    let mut broker = broker.lose_power(Fsync::None);
+    broker.publish(0, 1, Some((ProducerId(8), Sequence(0))));
+    broker.turn();
+    assert_eq!(broker.settled(), [], "its segment is not there yet");
+    broker.run(Duration::from_millis(500));
+    let settled = broker.settled();
     assert!(matches!(settled[..], [(1, Some(offset))] if offset > 1_000), "{settled:?}");
 }
 
 #[test]
 fn a_log_moves_to_another_core_with_all_it_holds() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     for token in 0..50 {
-        world.publish(0, token, None);
+        broker.publish(0, token, None);
     }
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled().len(), 50);
-    let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    world.cores[0].handle_admin(world.now, ToCore::Logs([LogOrder::Release { key }].into()));
-    world.run(Duration::from_millis(50));
-    let released = world.told.drain(..).find_map(|told| match told {
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled().len(), 50);
+    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
+    broker.cores[0].handle_admin(broker.now, ToCore::Logs([LogOrder::Release { key }].into()));
+    broker.run(Duration::from_millis(50));
+    let released = broker.admin_events.drain(..).find_map(|event| match event {
         FromCore::LogReleased { source, .. } => Some(source),
         _ => None,
     });
-    world.answers.clear();
-    world.serve(1, released.expect("the log was given away"));
-    world.publish(1, 50, None);
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(50, Some(50))]);
-    assert_eq!(world.read(1, 0), (0..=50).collect::<Vec<_>>());
+    broker.outputs.clear();
+    broker.serve(1, released.expect("the log was given away"));
+    broker.publish(1, 50, None);
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(50, Some(50))]);
+    assert_eq!(broker.read(1, 0), (0..=50).collect::<Vec<_>>());
 }
 
 /// A publish is in flight, and a second copy of it waits for the first, when the log is taken away.
-fn answers_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<ShardOutput> {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+fn outputs_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<ShardOutput> {
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     let idempotent = |sequence| Some((ProducerId(5), Sequence(sequence)));
-    world.publish(0, 0, idempotent(0));
-    world.run(Duration::from_millis(20));
-    assert_eq!(world.settled(), [(0, Some(0))]);
+    broker.publish(0, 0, idempotent(0));
+    broker.run(Duration::from_millis(20));
+    assert_eq!(broker.settled(), [(0, Some(0))]);
     for token in [1, 2] {
         let records = Records::from_payloads([b"the same"]);
-        world.send(0, Job::new(JobToken(token), records, idempotent(1)));
+        broker.send(0, Job::new(JobToken(token), records, idempotent(1)));
     }
-    world.turn();
-    let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    world.cores[0].handle_admin(world.now, ToCore::Logs([order(key)].into()));
-    world.run(Duration::from_millis(50));
-    std::mem::take(&mut world.answers)
+    broker.turn();
+    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
+    broker.cores[0].handle_admin(broker.now, ToCore::Logs([order(key)].into()));
+    broker.run(Duration::from_millis(50));
+    std::mem::take(&mut broker.outputs)
 }
 
 #[test]
 fn publishes_in_flight_learn_that_their_stream_was_deleted() {
-    let answers =
-        answers_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
+    let outputs =
+        outputs_when_the_log_goes(|key| LogOrder::Delete { key, volume: 0, source: LogSource::New });
     assert!(
         matches!(
-            answers[..],
+            outputs[..],
             [
                 ShardOutput::Refused { token: JobToken(1), why: NotWritten::Deleted },
                 ShardOutput::Refused { token: JobToken(2), why: NotWritten::Deleted }
             ]
         ),
-        "{answers:?}"
+        "{outputs:?}"
     );
-    let told = Refusal::not_written(NotWritten::Deleted);
-    assert_eq!((told.code, &*told.message), (ErrorCode::NotFound, "the stream was deleted"));
+    let refusal = Refusal::not_written(NotWritten::Deleted);
+    assert_eq!((refusal.code, &*refusal.message), (ErrorCode::NotFound, "the stream was deleted"));
 }
 
 #[test]
 fn what_was_on_its_way_when_its_shard_moved_has_an_unknown_outcome_and_no_log_failed() {
-    let answers = answers_when_the_log_goes(|key| LogOrder::Release { key });
+    let outputs = outputs_when_the_log_goes(|key| LogOrder::Release { key });
     assert!(
         matches!(
-            answers[..],
+            outputs[..],
             [
                 ShardOutput::Unknown { token: JobToken(1), why: UnknownOutcome::Moved },
                 ShardOutput::Unknown { token: JobToken(2), why: UnknownOutcome::Moved }
             ]
         ),
-        "{answers:?}"
+        "{outputs:?}"
     );
     assert_eq!(Refusal::outcome_unknown(UnknownOutcome::Moved).code, ErrorCode::LeadershipLost);
 }
 
 #[test]
 fn a_deleted_incarnation_is_gone_and_the_next_begins_empty() {
-    let mut world = World::new(Fsync::OnCommit);
+    let mut broker = TestBroker::new(Fsync::OnCommit);
     for incarnation in 1..=20 {
-        world.incarnation = incarnation;
-        world.serve(0, LogSource::New);
-        world.publish(0, incarnation, None);
-        world.run(Duration::from_millis(20));
-        assert_eq!(world.settled(), [(incarnation, Some(0))]);
-        assert_eq!(world.read(0, 0), [incarnation]);
-        let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
+        broker.incarnation = incarnation;
+        broker.serve(0, LogSource::New);
+        broker.publish(0, incarnation, None);
+        broker.run(Duration::from_millis(20));
+        assert_eq!(broker.settled(), [(incarnation, Some(0))]);
+        assert_eq!(broker.read(0, 0), [incarnation]);
+        let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
         let order = LogOrder::Delete { key, volume: 0, source: LogSource::New };
-        world.cores[0].handle_admin(world.now, ToCore::Logs([order].into()));
-        world.run(Duration::from_millis(50));
-        let deleted =
-            world.told.drain(..).any(|told| matches!(told, FromCore::LogDeleted { key: k } if k == key));
+        broker.cores[0].handle_admin(broker.now, ToCore::Logs([order].into()));
+        broker.run(Duration::from_millis(50));
+        let deleted = broker
+            .admin_events
+            .drain(..)
+            .any(|event| matches!(event, FromCore::LogDeleted { key: k } if k == key));
         assert!(deleted, "its files are gone");
-        world.answers.clear();
+        broker.outputs.clear();
     }
-    world.disk.kill();
-    assert!(recover(&mut world.disk, 1).1.is_empty(), "no life is left on the disk");
+    broker.disk.kill();
+    assert!(recover(&mut broker.disk, 1).1.is_empty(), "no life is left on the disk");
 }

@@ -24,22 +24,22 @@ impl Seen {
     }
 }
 
-impl World {
+impl TestBroker {
     /// A log of 10 MB, in which one batch is larger than any step.
-    fn filled() -> World {
-        let mut world = World::new(Fsync::OnCommit);
-        world.serve(0, LogSource::New);
+    fn filled() -> TestBroker {
+        let mut broker = TestBroker::new(Fsync::OnCommit);
+        broker.serve(0, LogSource::New);
         for token in 0..RECORDS {
             let records = vec![vec![token as u8; RECORD_BYTES]; if token == 7 { 12 } else { 1 }];
-            world.send(0, Job::new(JobToken(token), Records::from_payloads(records), None));
-            world.run(Duration::from_millis(20));
+            broker.send(0, Job::new(JobToken(token), Records::from_payloads(records), None));
+            broker.run(Duration::from_millis(20));
         }
-        assert_eq!(world.settled().len() as u64, RECORDS);
-        world
+        assert_eq!(broker.settled().len() as u64, RECORDS);
+        broker
     }
 
     /// Restarts with a rate that is far too low for the period.
-    fn restart_scrubbing(mut self, seen: &Seen) -> World {
+    fn restart_scrubbing(mut self, seen: &Seen) -> TestBroker {
         self.disk.kill();
         let settings = || StoreSettings {
             scrub_bytes_per_sec: 1,
@@ -47,9 +47,9 @@ impl World {
             scrub_marks: Arc::new(seen.marks.clone()),
             ..settings(Fsync::OnCommit)
         };
-        let (mut world, logs) = World::over_with(self.disk, &settings, 1);
-        world.unix_ms = self.unix_ms;
-        World::take_over(self.incarnation, (world, logs))
+        let (mut broker, logs) = TestBroker::over_with(self.disk, &settings, 1);
+        broker.unix_ms = self.unix_ms;
+        TestBroker::take_over(self.incarnation, (broker, logs))
     }
 
     /// Runs for `seconds`, with a publish and a measurement in each.
@@ -60,7 +60,7 @@ impl World {
             self.run(SECOND);
             self.cores[0].handle_admin(self.now, ToCore::Measure);
             self.turn();
-            for message in std::mem::take(&mut self.told) {
+            for message in std::mem::take(&mut self.admin_events) {
                 if let FromCore::Load(sample) = message {
                     seen.progress = sample.volumes[0].scrub.expect("the scrub is enabled");
                     seen.fault = sample.shards[0].sample.fault.map(|fault| fault.kind);
@@ -81,47 +81,48 @@ impl World {
 
 #[test]
 fn a_growing_log_is_verified_within_the_period_although_the_broker_keeps_restarting() {
-    let (mut world, mut seen) = (World::filled(), Seen::default());
-    world = world.restart_scrubbing(&seen);
-    world.watch(12, &mut seen);
+    let (mut broker, mut seen) = (TestBroker::filled(), Seen::default());
+    broker = broker.restart_scrubbing(&seen);
+    broker.watch(12, &mut seen);
     let first = seen.mark();
     assert!((1..RECORDS).contains(&first.next.0), "the pass is paced: {first:?}");
     assert!((1..seen.progress.total_bytes).contains(&seen.progress.remaining_bytes), "{:?}", seen.progress);
     for _ in 0..2 {
-        world = world.restart_scrubbing(&seen);
-        world.watch(13, &mut seen);
+        broker = broker.restart_scrubbing(&seen);
+        broker.watch(13, &mut seen);
     }
     assert!(seen.mark().verified_ms > first.verified_ms, "{:?}", seen.mark());
     for _ in 0..2 * PERIOD_SECONDS {
-        world.watch(1, &mut seen);
+        broker.watch(1, &mut seen);
         assert_eq!((seen.progress.overdue, seen.fault), (false, None));
     }
 }
 
 #[test]
 fn a_pass_is_overdue_after_a_long_outage_and_while_reads_fail() {
-    let (mut world, mut seen) = (World::filled().restart_scrubbing(&Seen::default()), Seen::default());
-    world.watch(1, &mut seen);
-    world.unix_ms += 1_000 * PERIOD_SECONDS;
-    world = world.restart_scrubbing(&seen);
-    world.disk.choose_faults(|asked| (asked.kind == OpKind::Read).then_some(Fault::Error(DiskError::Denied)));
-    world.watch(PERIOD_SECONDS, &mut seen);
+    let (mut broker, mut seen) = (TestBroker::filled().restart_scrubbing(&Seen::default()), Seen::default());
+    broker.watch(1, &mut seen);
+    broker.unix_ms += 1_000 * PERIOD_SECONDS;
+    broker = broker.restart_scrubbing(&seen);
+    broker.disk.choose_faults(|op| (op.kind == OpKind::Read).then_some(Fault::Error(DiskError::Denied)));
+    broker.watch(PERIOD_SECONDS, &mut seen);
     assert!(seen.progress.overdue && seen.progress.age_seconds >= 2 * PERIOD_SECONDS, "{:?}", seen.progress);
-    world.disk.choose_faults(|_| None);
-    world.watch(PERIOD_SECONDS / 2, &mut seen);
+    broker.disk.choose_faults(|_| None);
+    broker.watch(PERIOD_SECONDS / 2, &mut seen);
     assert!(!seen.progress.overdue, "{:?}", seen.progress);
 }
 
 #[test]
 fn damage_in_a_batch_or_a_header_is_reported_and_found_again_soon_after_a_restart() {
     for (at, restarts) in [(30_000, true), (60, false)] {
-        let (mut world, mut seen) = (World::filled().restart_scrubbing(&Seen::default()), Seen::default());
-        world.damage_segment(9, at);
-        world.watch(PERIOD_SECONDS, &mut seen);
+        let (mut broker, mut seen) =
+            (TestBroker::filled().restart_scrubbing(&Seen::default()), Seen::default());
+        broker.damage_segment(9, at);
+        broker.watch(PERIOD_SECONDS, &mut seen);
         assert_eq!(seen.fault, Some(StorageFault::Damaged), "byte {at}");
         if restarts {
-            world = world.restart_scrubbing(&seen);
-            world.watch(2, &mut seen);
+            broker = broker.restart_scrubbing(&seen);
+            broker.watch(2, &mut seen);
             assert_eq!(seen.fault, Some(StorageFault::Damaged));
         }
     }

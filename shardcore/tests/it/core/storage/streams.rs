@@ -9,13 +9,13 @@ use felix_shardcore::shard::request::{ExclusiveWriter, Reply, Request, RequestRe
 
 const MS: Duration = Duration::from_millis(1);
 
-fn world(records: u64) -> World {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+fn broker(records: u64) -> TestBroker {
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     for token in 0..records {
-        assert_eq!(world.stored(token, None), token);
+        assert_eq!(broker.stored(token, None), token);
     }
-    world
+    broker
 }
 
 pub(super) fn put<'a>(key: &'a str, value: &'a str) -> StateChange<'a> {
@@ -30,18 +30,18 @@ pub(super) fn commit(number: u64, changes: &[StateChange<'_>]) -> StreamRequest 
     StreamRequest::Commit { record, expected: None, number: None, routed_by: 1, entity_hash: None }
 }
 
-fn at(mut ask: StreamRequest, offset: u64) -> StreamRequest {
-    if let StreamRequest::Commit { expected, .. } = &mut ask {
+fn at(mut request: StreamRequest, offset: u64) -> StreamRequest {
+    if let StreamRequest::Commit { expected, .. } = &mut request {
         *expected = Some(Offset(offset));
     }
-    ask
+    request
 }
 
-fn idempotent(mut ask: StreamRequest, sequence: u64) -> StreamRequest {
-    if let StreamRequest::Commit { number, .. } = &mut ask {
+fn idempotent(mut request: StreamRequest, sequence: u64) -> StreamRequest {
+    if let StreamRequest::Commit { number, .. } = &mut request {
         *number = Some((ProducerId(9), Sequence(sequence)));
     }
-    ask
+    request
 }
 
 fn publish_if(number: u64, expected: u64) -> StreamRequest {
@@ -57,7 +57,7 @@ fn exclusive(writer: u64, numbers: &[u64], expected: u64) -> StreamRequest {
 
 #[test]
 fn an_exclusive_writer_appends_only_after_its_own_claim_or_batch() {
-    let mut world = world(1);
+    let mut broker = broker(1);
     let (placed, refused) = (|at| Reply::Placed(Offset(at)), |at| Reply::OffsetMismatch { tail: Offset(at) });
     for (request, reply) in [
         (exclusive(7, &[1], 1), refused(1)),
@@ -74,7 +74,7 @@ fn an_exclusive_writer_appends_only_after_its_own_claim_or_batch() {
         (exclusive(8, &[2, 3], 3), placed(3)),
         (exclusive(8, &[4], 5), placed(5)),
     ] {
-        assert_eq!(ask(&mut world, request.clone()), reply, "{request:?}");
+        assert_eq!(call(&mut broker, request.clone()), reply, "{request:?}");
     }
 }
 
@@ -88,13 +88,13 @@ fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> St
     }
 }
 
-fn send(world: &mut World, token: u64, ask: StreamRequest) {
-    let ask = Request::Stream(Box::new(ask));
-    world.ask(0, ShardInput::Ask { token: RequestToken(token), ask });
+fn send(broker: &mut TestBroker, token: u64, request: StreamRequest) {
+    let request = Request::Stream(Box::new(request));
+    broker.submit(0, ShardInput::Ask { token: RequestToken(token), ask: request });
 }
 
-fn answers(world: &mut World) -> Vec<(u64, Reply)> {
-    let replies = std::mem::take(&mut world.answers).into_iter().filter_map(|answer| match answer {
+fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Reply)> {
+    let replies = std::mem::take(&mut broker.outputs).into_iter().filter_map(|output| match output {
         ShardOutput::Answered { token, reply } => Some((token.0, reply)),
         ShardOutput::Published { .. } => None,
         other => panic!("another answer: {other:?}"),
@@ -103,21 +103,21 @@ fn answers(world: &mut World) -> Vec<(u64, Reply)> {
 }
 
 /// Sends a request as a core does, retrying while it is returned because the log is loading.
-pub(super) fn ask(world: &mut World, what: StreamRequest) -> Reply {
-    send(world, 1, what.clone());
-    world.run(MS * 30);
-    if matches!(world.answers[..], [ShardOutput::AskBack { .. }]) {
-        world.answers.clear();
-        send(world, 1, what);
-        world.run(MS * 30);
+pub(super) fn call(broker: &mut TestBroker, what: StreamRequest) -> Reply {
+    send(broker, 1, what.clone());
+    broker.run(MS * 30);
+    if matches!(broker.outputs[..], [ShardOutput::AskBack { .. }]) {
+        broker.outputs.clear();
+        send(broker, 1, what);
+        broker.run(MS * 30);
     }
-    let answers = answers(world);
-    let [(1, reply)] = &answers[..] else { panic!("not one answer: {answers:?}") };
+    let replies = take_replies(broker);
+    let [(1, reply)] = &replies[..] else { panic!("not one answer: {replies:?}") };
     reply.clone()
 }
 
-pub(super) fn state(world: &mut World, key: &str) -> (Option<String>, Option<u64>, Option<u64>) {
-    match ask(world, StreamRequest::State { key: Bytes::copy_from_slice(key.as_bytes()) }) {
+pub(super) fn state(broker: &mut TestBroker, key: &str) -> (Option<String>, Option<u64>, Option<u64>) {
+    match call(broker, StreamRequest::State { key: Bytes::copy_from_slice(key.as_bytes()) }) {
         Reply::State { value, version, as_of } => {
             let text = |value: Bytes| String::from_utf8(value.to_vec()).expect("text");
             (value.map(text), version.map(|at| at.0), as_of.map(|at| at.0))
@@ -131,8 +131,8 @@ pub(super) fn is(value: &str, version: u64, as_of: u64) -> (Option<String>, Opti
 }
 
 /// The offsets and numbers in a page, and the offset of the next page.
-fn read(world: &mut World, what: StreamRequest) -> (Vec<(u64, u64)>, u64) {
-    match ask(world, what) {
+fn read(broker: &mut TestBroker, what: StreamRequest) -> (Vec<(u64, u64)>, u64) {
+    match call(broker, what) {
         Reply::Records { records, next } => {
             (records.iter().map(|record| (record.offset.0, number(&record.payload))).collect(), next.0)
         }
@@ -145,65 +145,68 @@ fn refused(why: RequestRefused) -> Reply {
 }
 
 #[test]
-fn a_commit_is_answered_when_it_is_durable_and_its_state_is_read_only_then() {
-    let mut world = world(2);
-    assert_eq!(state(&mut world, "a"), (None, None, None));
-    send(&mut world, 7, commit(2, &[put("a", "1"), put("b", "2")]));
-    send(&mut world, 8, StreamRequest::State { key: Bytes::from_static(b"a") });
-    world.turn();
+fn a_commit_is_acked_when_it_is_durable_and_its_state_is_read_only_then() {
+    let mut broker = broker(2);
+    assert_eq!(state(&mut broker, "a"), (None, None, None));
+    send(&mut broker, 7, commit(2, &[put("a", "1"), put("b", "2")]));
+    send(&mut broker, 8, StreamRequest::State { key: Bytes::from_static(b"a") });
+    broker.turn();
     let unsettled = Reply::State { value: None, version: None, as_of: None };
-    assert_eq!(answers(&mut world), [(8, unsettled)], "the disk has not answered");
-    world.run(MS * 30);
-    assert_eq!(answers(&mut world), [(7, Reply::Placed(Offset(2)))]);
-    assert_eq!(state(&mut world, "a"), is("1", 2, 2));
-    assert_eq!(ask(&mut world, commit(3, &[StateChange::Delete { key: b"a" }])), Reply::Placed(Offset(3)));
-    assert_eq!(world.stored(4, None), 4);
-    assert_eq!(state(&mut world, "a"), (None, None, Some(3)));
-    assert_eq!(state(&mut world, "b"), is("2", 2, 3));
-    assert_eq!(world.read(0, 0), [0, 1, 2, 3, 4], "subscribers see the events");
+    assert_eq!(take_replies(&mut broker), [(8, unsettled)], "the disk has not answered");
+    broker.run(MS * 30);
+    assert_eq!(take_replies(&mut broker), [(7, Reply::Placed(Offset(2)))]);
+    assert_eq!(state(&mut broker, "a"), is("1", 2, 2));
+    assert_eq!(call(&mut broker, commit(3, &[StateChange::Delete { key: b"a" }])), Reply::Placed(Offset(3)));
+    assert_eq!(broker.stored(4, None), 4);
+    assert_eq!(state(&mut broker, "a"), (None, None, Some(3)));
+    assert_eq!(state(&mut broker, "b"), is("2", 2, 3));
+    assert_eq!(broker.read(0, 0), [0, 1, 2, 3, 4], "subscribers see the events");
 }
 
 #[test]
 fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
     for policy in [Fsync::OnCommit, Fsync::Periodic, Fsync::None] {
-        let mut world = World::new(policy);
-        world.serve(0, LogSource::New);
+        let mut broker = TestBroker::new(policy);
+        broker.serve(0, LogSource::New);
         for number in 0..300_u64 {
             let (key, value) = (format!("k{}", number % 100), "v".repeat(20_000));
             let value = format!("{number} {value}");
-            assert_eq!(ask(&mut world, commit(number, &[put(&key, &value)])), Reply::Placed(Offset(number)));
+            assert_eq!(
+                call(&mut broker, commit(number, &[put(&key, &value)])),
+                Reply::Placed(Offset(number))
+            );
         }
-        let mut world = world.restart(policy);
+        let mut broker = broker.restart(policy);
         for number in [200_u64, 250, 299] {
-            let (value, version, as_of) = state(&mut world, &format!("k{}", number % 100));
+            let (value, version, as_of) = state(&mut broker, &format!("k{}", number % 100));
             let value = value.expect("a value");
             assert!(value.starts_with(&format!("{number} v")) && value.len() > 20_000, "{}", value.len());
             assert_eq!((version, as_of), (Some(number), Some(299)), "more than is held in memory");
         }
-        let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        let store = world.cores[0].hosts_mut().store_mut().expect("logs");
+        let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
+        let store = broker.cores[0].hosts_mut().store_mut().expect("logs");
         store.engine(at).expect("there").move_start(at.log, Offset(250));
-        world.run(MS * 20);
-        assert_eq!(state(&mut world, "k49"), (None, None, Some(299)));
-        assert_eq!(state(&mut world, "k50").1, Some(250));
-        let mut world = world.restart(policy);
-        assert_eq!(state(&mut world, "k50").1, Some(250));
-        assert_eq!(state(&mut world, "k0").0, None);
+        broker.run(MS * 20);
+        assert_eq!(state(&mut broker, "k49"), (None, None, Some(299)));
+        assert_eq!(state(&mut broker, "k50").1, Some(250));
+        let mut broker = broker.restart(policy);
+        assert_eq!(state(&mut broker, "k50").1, Some(250));
+        assert_eq!(state(&mut broker, "k0").0, None);
     }
 }
 
 #[test]
 fn a_condition_sees_all_claimed_offsets_and_is_answered_once_they_settle() {
-    let mut world = world(1);
-    send(&mut world, 1, publish_if(10, 1));
-    send(&mut world, 2, publish_if(11, 1));
-    send(&mut world, 3, at(commit(12, &[put("k", "v")]), 2));
-    send(&mut world, 4, at(commit(13, &[put("k", "w")]), 2));
-    send(&mut world, 5, publish_if(14, 9));
-    world.turn();
-    assert_eq!(answers(&mut world), [], "what the others met is not settled");
-    world.run(MS * 30);
-    let mut replies = answers(&mut world);
+    let mut broker = broker(1);
+    send(&mut broker, 1, publish_if(10, 1));
+    send(&mut broker, 2, publish_if(11, 1));
+    send(&mut broker, 3, at(commit(12, &[put("k", "v")]), 2));
+    send(&mut broker, 4, at(commit(13, &[put("k", "w")]), 2));
+    send(&mut broker, 5, publish_if(14, 9));
+    broker.turn();
+    assert_eq!(take_replies(&mut broker), [], "what the others met is not settled");
+    broker.run(MS * 30);
+    let mut replies = take_replies(&mut broker);
     replies.sort_by_key(|(token, _)| *token);
     let mismatch = |tail| Reply::OffsetMismatch { tail: Offset(tail) };
     let due = [
@@ -214,94 +217,94 @@ fn a_condition_sees_all_claimed_offsets_and_is_answered_once_they_settle() {
         (5, mismatch(3)),
     ];
     assert_eq!(replies, due);
-    assert_eq!(world.read(0, 0), [0, 10, 12], "what was refused is not there");
-    assert_eq!(state(&mut world, "k"), is("v", 2, 2));
-    assert_eq!(ask(&mut world, publish_if(15, 0)), mismatch(3));
-    assert_eq!(ask(&mut world, publish_if(15, 3)), Reply::Placed(Offset(3)));
+    assert_eq!(broker.read(0, 0), [0, 10, 12], "what was refused is not there");
+    assert_eq!(state(&mut broker, "k"), is("v", 2, 2));
+    assert_eq!(call(&mut broker, publish_if(15, 0)), mismatch(3));
+    assert_eq!(call(&mut broker, publish_if(15, 3)), Reply::Placed(Offset(3)));
 }
 
 #[test]
 fn the_next_offset_of_a_log_that_skips_is_the_one_behind() {
-    let mut world = World::new(Fsync::Periodic);
-    world.serve(0, LogSource::New);
+    let mut broker = TestBroker::new(Fsync::Periodic);
+    broker.serve(0, LogSource::New);
     for token in 0..20 {
-        assert_eq!(world.stored(token, None), token);
+        assert_eq!(broker.stored(token, None), token);
     }
-    let mut world = world.lose_power(Fsync::Periodic);
-    let Reply::Ends { end, .. } = ask(&mut world, StreamRequest::Ends) else { panic!("no ends") };
-    let Reply::OffsetMismatch { tail } = ask(&mut world, publish_if(30, end.0)) else { panic!("at {end}") };
+    let mut broker = broker.lose_power(Fsync::Periodic);
+    let Reply::Ends { end, .. } = call(&mut broker, StreamRequest::Ends) else { panic!("no ends") };
+    let Reply::OffsetMismatch { tail } = call(&mut broker, publish_if(30, end.0)) else { panic!("at {end}") };
     assert!(tail > end, "{tail} {end}");
-    assert_eq!(read(&mut world, page(end.0, None, 0, 0)), (Vec::new(), tail.0), "reading goes there too");
-    assert_eq!(ask(&mut world, publish_if(30, tail.0)), Reply::Placed(tail));
-    assert_eq!(read(&mut world, page(end.0, None, 0, 0)), (vec![(tail.0, 30)], tail.0 + 1));
+    assert_eq!(read(&mut broker, page(end.0, None, 0, 0)), (Vec::new(), tail.0), "reading goes there too");
+    assert_eq!(call(&mut broker, publish_if(30, tail.0)), Reply::Placed(tail));
+    assert_eq!(read(&mut broker, page(end.0, None, 0, 0)), (vec![(tail.0, 30)], tail.0 + 1));
 }
 
 #[test]
 fn a_repeated_idempotent_commit_applies_once_even_after_a_kill() {
-    let mut world = world(3);
+    let mut broker = broker(3);
     let first = idempotent(commit(3, &[put("k", "1")]), 0);
-    send(&mut world, 1, first.clone());
-    send(&mut world, 2, first.clone());
-    world.run(MS * 60);
+    send(&mut broker, 1, first.clone());
+    send(&mut broker, 2, first.clone());
+    broker.run(MS * 60);
     // The log is read first, to load the producer's state.
-    assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
+    assert_eq!(take_replies(&mut broker), [(1, Reply::Placed(Offset(3))), (2, Reply::Placed(Offset(3)))]);
     let other = idempotent(commit(3, &[put("k", "2")]), 0);
     let number = |why| refused(RequestRefused::NotWritten(NotWritten::Number(why)));
-    assert_eq!(ask(&mut world, other), number(NumberRefusal::Reused));
-    let mut world = world.restart(Fsync::OnCommit);
-    send(&mut world, 1, first.clone());
-    world.run(MS * 60);
-    assert_eq!(answers(&mut world), [(1, Reply::Placed(Offset(3)))]);
+    assert_eq!(call(&mut broker, other), number(NumberRefusal::Reused));
+    let mut broker = broker.restart(Fsync::OnCommit);
+    send(&mut broker, 1, first.clone());
+    broker.run(MS * 60);
+    assert_eq!(take_replies(&mut broker), [(1, Reply::Placed(Offset(3)))]);
     let gap = NumberRefusal::Gap { expected: Sequence(1) };
-    assert_eq!(ask(&mut world, idempotent(commit(5, &[]), 2)), number(gap));
+    assert_eq!(call(&mut broker, idempotent(commit(5, &[]), 2)), number(gap));
     // A retry of an applied publish gets the original reply, whatever the next offset is.
-    assert_eq!(ask(&mut world, at(first, 3)), Reply::Placed(Offset(3)));
+    assert_eq!(call(&mut broker, at(first, 3)), Reply::Placed(Offset(3)));
     let second = idempotent(commit(4, &[put("k", "2")]), 1);
-    assert!(matches!(ask(&mut world, second), Reply::Placed(offset) if offset >= Offset(4)));
-    assert_eq!(state(&mut world, "k").0.as_deref(), Some("2"));
+    assert!(matches!(call(&mut broker, second), Reply::Placed(offset) if offset >= Offset(4)));
+    assert_eq!(state(&mut broker, "k").0.as_deref(), Some("2"));
 }
 
 #[test]
 fn pages_are_bounded_and_cursors_out_of_range_are_reported() {
-    let mut world = world(10);
-    assert_eq!(ask(&mut world, commit(10, &[put("k", "v")])), Reply::Placed(Offset(10)));
+    let mut broker = broker(10);
+    assert_eq!(call(&mut broker, commit(10, &[put("k", "v")])), Reply::Placed(Offset(10)));
     let all: Vec<_> = (0..=10).map(|at| (at, at)).collect();
-    assert_eq!(read(&mut world, page(0, None, 0, 0)), (all.clone(), 11));
-    assert_eq!(read(&mut world, page(4, None, 2, 0)), (vec![(4, 4), (5, 5)], 6));
-    assert_eq!(read(&mut world, page(4, None, 0, 17)), (vec![(4, 4), (5, 5)], 6));
-    assert_eq!(read(&mut world, page(4, None, 0, 1)), (vec![(4, 4)], 5), "one at least");
-    assert_eq!(read(&mut world, page(8, Some(10), 0, 0)), (vec![(8, 8), (9, 9)], 10));
-    assert_eq!(read(&mut world, page(11, None, 0, 0)), (Vec::new(), 11), "nothing waits at the end");
+    assert_eq!(read(&mut broker, page(0, None, 0, 0)), (all.clone(), 11));
+    assert_eq!(read(&mut broker, page(4, None, 2, 0)), (vec![(4, 4), (5, 5)], 6));
+    assert_eq!(read(&mut broker, page(4, None, 0, 17)), (vec![(4, 4), (5, 5)], 6));
+    assert_eq!(read(&mut broker, page(4, None, 0, 1)), (vec![(4, 4)], 5), "one at least");
+    assert_eq!(read(&mut broker, page(8, Some(10), 0, 0)), (vec![(8, 8), (9, 9)], 10));
+    assert_eq!(read(&mut broker, page(11, None, 0, 0)), (Vec::new(), 11), "nothing waits at the end");
     let cursor = |too_old, requested, available| {
         let (requested, available) = (Offset(requested), Offset(available));
         Reply::Cursor { too_old, requested, available }
     };
-    assert_eq!(ask(&mut world, page(12, None, 0, 0)), cursor(false, 12, 11));
-    let mut world = world.restart(Fsync::OnCommit);
-    let next = read(&mut world, page(0, None, 0, 0));
+    assert_eq!(call(&mut broker, page(12, None, 0, 0)), cursor(false, 12, 11));
+    let mut broker = broker.restart(Fsync::OnCommit);
+    let next = read(&mut broker, page(0, None, 0, 0));
     assert_eq!(next.0, all, "from the files");
-    let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
-    world.cores[0]
+    let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
+    broker.cores[0]
         .hosts_mut()
         .store_mut()
         .expect("logs")
         .engine(at)
         .expect("there")
         .move_start(at.log, Offset(5));
-    world.run(MS * 20);
-    assert_eq!(ask(&mut world, page(4, None, 0, 0)), cursor(true, 4, 5));
+    broker.run(MS * 20);
+    assert_eq!(call(&mut broker, page(4, None, 0, 0)), cursor(true, 4, 5));
 }
 
 #[test]
 fn a_page_of_many_records_in_one_batch_begins_and_ends_inside() {
-    let mut world = world(0);
+    let mut broker = broker(0);
     let records = Records::from_payloads((0..20_000_u64).map(u64::to_be_bytes));
-    world.send(0, Job::new(JobToken(1), records, None));
-    world.run(MS * 50);
-    assert_eq!(world.settled(), [(1, Some(0))]);
+    broker.send(0, Job::new(JobToken(1), records, None));
+    broker.run(MS * 50);
+    assert_eq!(broker.settled(), [(1, Some(0))]);
     let mut at = 0;
     while at < 20_000 {
-        let (found, next) = read(&mut world, page(at, None, 0, 0));
+        let (found, next) = read(&mut broker, page(at, None, 0, 0));
         let due: Vec<_> = (at..(at + 8_192).min(20_000)).map(|at| (at, at)).collect();
         assert_eq!((found.len(), next), (due.len(), at + due.len() as u64));
         assert_eq!(found, due);
@@ -311,54 +314,54 @@ fn a_page_of_many_records_in_one_batch_begins_and_ends_inside() {
 
 #[test]
 fn a_time_is_found_in_any_segment_and_between_any_records() {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     let payload = vec![7; 10_000];
     for step in 0..250_u64 {
-        world.unix_ms = 10_000 + 10 * (step / 2);
-        world.turn();
+        broker.unix_ms = 10_000 + 10 * (step / 2);
+        broker.turn();
         let records = Records::from_payloads([&payload, &payload]);
-        world.send(0, Job::new(JobToken(step), records, None));
-        world.run(MS * 5);
+        broker.send(0, Job::new(JobToken(step), records, None));
+        broker.run(MS * 5);
     }
-    assert_eq!(world.settled().len(), 250);
-    for world in [&mut world.restart(Fsync::OnCommit)] {
+    assert_eq!(broker.settled().len(), 250);
+    for broker in [&mut broker.restart(Fsync::OnCommit)] {
         for (at_ms, due) in
             [(0, 0), (10_000, 0), (10_001, 4), (10_010, 4), (10_500, 200), (11_239, 496), (11_240, 496)]
         {
             assert_eq!(
-                ask(world, StreamRequest::TimeOf { at_ms }),
+                call(broker, StreamRequest::TimeOf { at_ms }),
                 Reply::TimeOf(Some(Offset(due))),
                 "{at_ms}"
             );
         }
-        assert_eq!(ask(world, StreamRequest::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
-        let at = world.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        assert!(world.cores[0].hosts().store().expect("logs").log(at).expect("there").sealed().count() > 1);
+        assert_eq!(call(broker, StreamRequest::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
+        let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
+        assert!(broker.cores[0].hosts().store().expect("logs").log(at).expect("there").sealed().count() > 1);
     }
 }
 
 #[test]
 fn an_empty_log_has_no_time_and_no_records() {
-    let mut world = world(0);
-    assert_eq!(ask(&mut world, StreamRequest::TimeOf { at_ms: 0 }), Reply::TimeOf(None));
-    assert_eq!(read(&mut world, page(0, None, 0, 0)), (Vec::new(), 0));
-    assert_eq!(state(&mut world, "k"), (None, None, None));
+    let mut broker = broker(0);
+    assert_eq!(call(&mut broker, StreamRequest::TimeOf { at_ms: 0 }), Reply::TimeOf(None));
+    assert_eq!(read(&mut broker, page(0, None, 0, 0)), (Vec::new(), 0));
+    assert_eq!(state(&mut broker, "k"), (None, None, None));
 }
 
 #[test]
 fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
-    let mut world = world(0);
-    assert_eq!(ask(&mut world, commit(0, &[put("k", "1")])), Reply::Placed(Offset(0)));
-    assert_eq!(state(&mut world, "k"), is("1", 0, 0));
-    world.disk.choose_faults(|disk_op| {
+    let mut broker = broker(0);
+    assert_eq!(call(&mut broker, commit(0, &[put("k", "1")])), Reply::Placed(Offset(0)));
+    assert_eq!(state(&mut broker, "k"), is("1", 0, 0));
+    broker.disk.choose_faults(|disk_op| {
         let slot = disk_op.path.is_some_and(|path| path.as_str().contains("slots/"));
         (slot && disk_op.kind == OpKind::Write).then_some(Fault::Error(DiskError::Io { errno: 5 }))
     });
-    send(&mut world, 1, commit(1, &[put("k", "2")]));
-    send(&mut world, 2, publish_if(9, 0));
-    world.run(MS * 30);
-    let replies = answers(&mut world);
+    send(&mut broker, 1, commit(1, &[put("k", "2")]));
+    send(&mut broker, 2, publish_if(9, 0));
+    broker.run(MS * 30);
+    let replies = take_replies(&mut broker);
     let stopped = || refused(RequestRefused::NotWritten(NotWritten::Stopped { volume: 0 }));
     assert!(
         replies.contains(&(1, refused(RequestRefused::Unknown(UnknownOutcome::LogFailed)))),
@@ -368,47 +371,47 @@ fn a_log_that_fails_leaves_commits_unknown_and_the_state_that_was_settled() {
         replies.contains(&(2, stopped())),
         "it was not written, whatever became of the other: {replies:?}"
     );
-    assert_eq!(ask(&mut world, commit(2, &[])), stopped());
-    assert_eq!(ask(&mut world, publish_if(2, 0)), stopped());
-    assert_eq!(state(&mut world, "k"), is("1", 0, 0));
+    assert_eq!(call(&mut broker, commit(2, &[])), stopped());
+    assert_eq!(call(&mut broker, publish_if(2, 0)), stopped());
+    assert_eq!(state(&mut broker, "k"), is("1", 0, 0));
 }
 
 #[test]
 fn state_is_refused_where_damage_may_hide_a_newer_value() {
-    let mut world = world(0);
+    let mut broker = broker(0);
     for (number, key) in [(0, "old"), (1, "hit"), (2, "new")] {
-        let done = ask(&mut world, commit(number, &[put(key, "v")]));
+        let done = call(&mut broker, commit(number, &[put(key, "v")]));
         assert_eq!(done, Reply::Placed(Offset(number)));
     }
-    let mut world = world.restart_damaged(Fsync::OnCommit, 1);
+    let mut broker = broker.restart_damaged(Fsync::OnCommit, 1);
     let damaged = || refused(RequestRefused::Damaged { from: Offset(1), next: Offset(2) });
-    assert_eq!(state(&mut world, "new"), is("v", 2, 2), "it was put behind the damage");
+    assert_eq!(state(&mut broker, "new"), is("v", 2, 2), "it was put behind the damage");
     for key in [&b"old"[..], b"hit", b"never"] {
         let what = StreamRequest::State { key: Bytes::copy_from_slice(key) };
-        assert_eq!(ask(&mut world, what), damaged(), "{key:?}");
+        assert_eq!(call(&mut broker, what), damaged(), "{key:?}");
     }
-    assert_eq!(read(&mut world, page(0, None, 0, 0)), (vec![(0, 0)], 1));
-    assert_eq!(ask(&mut world, page(1, None, 0, 0)), damaged());
-    assert_eq!(read(&mut world, page(2, None, 0, 0)), (vec![(2, 2)], 3));
-    assert_eq!(ask(&mut world, commit(3, &[put("old", "w")])), Reply::Placed(Offset(3)));
-    assert_eq!(state(&mut world, "old"), is("w", 3, 3));
+    assert_eq!(read(&mut broker, page(0, None, 0, 0)), (vec![(0, 0)], 1));
+    assert_eq!(call(&mut broker, page(1, None, 0, 0)), damaged());
+    assert_eq!(read(&mut broker, page(2, None, 0, 0)), (vec![(2, 2)], 3));
+    assert_eq!(call(&mut broker, commit(3, &[put("old", "w")])), Reply::Placed(Offset(3)));
+    assert_eq!(state(&mut broker, "old"), is("w", 3, 3));
 }
 
 /// Returns the replies to a commit in flight, a conditional publish queued behind it, and a read, when the log is taken
 /// away.
 fn replies_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, Option<Reply>)> {
-    let mut world = world(3).restart(Fsync::OnCommit);
-    assert_eq!(ask(&mut world, commit(3, &[])), Reply::Placed(Offset(3)));
-    send(&mut world, 1, commit(4, &[put("k", "v")]));
-    send(&mut world, 2, publish_if(5, 0));
-    send(&mut world, 3, page(0, None, 0, 0));
-    world.turn();
-    let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    world.cores[0].handle_admin(world.now, ToCore::Logs([order(key)].into()));
-    world.run(MS * 50);
-    let mut replies: Vec<_> = std::mem::take(&mut world.answers)
+    let mut broker = broker(3).restart(Fsync::OnCommit);
+    assert_eq!(call(&mut broker, commit(3, &[])), Reply::Placed(Offset(3)));
+    send(&mut broker, 1, commit(4, &[put("k", "v")]));
+    send(&mut broker, 2, publish_if(5, 0));
+    send(&mut broker, 3, page(0, None, 0, 0));
+    broker.turn();
+    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
+    broker.cores[0].handle_admin(broker.now, ToCore::Logs([order(key)].into()));
+    broker.run(MS * 50);
+    let mut replies: Vec<_> = std::mem::take(&mut broker.outputs)
         .into_iter()
-        .map(|answer| match answer {
+        .map(|output| match output {
             ShardOutput::Answered { token, reply } => (token.0, Some(reply)),
             ShardOutput::AskBack { token, ask: Request::Stream(_) } => (token.0, None),
             other => panic!("another answer: {other:?}"),
@@ -431,24 +434,24 @@ fn requests_are_returned_when_a_shard_moves_and_refused_when_it_is_deleted() {
 
 #[test]
 fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long() {
-    let mut world = world(1);
-    world.disk.choose_faults(|disk_op| {
+    let mut broker = broker(1);
+    broker.disk.choose_faults(|disk_op| {
         (disk_op.kind == OpKind::Write).then_some(Fault::Stall(Duration::from_secs(20)))
     });
     let value = "v".repeat(1 << 19);
     for token in 0..100 {
         let changes = [put("k", &value)];
-        send(&mut world, token, commit(token, &changes));
+        send(&mut broker, token, commit(token, &changes));
     }
-    send(&mut world, 100, publish_if(7, 0));
-    world.run(CoreLimits::default().publish_queue_wait + MS * 200);
-    let replies = answers(&mut world);
+    send(&mut broker, 100, publish_if(7, 0));
+    broker.run(CoreLimits::default().publish_queue_wait + MS * 200);
+    let replies = take_replies(&mut broker);
     let overloaded =
         replies.iter().filter(|(_, reply)| *reply == refused(RequestRefused::Overloaded)).count();
     assert!(overloaded > 0 && overloaded == replies.len(), "{replies:?}");
-    world.disk.choose_faults(|_| None);
-    world.run(Duration::from_secs(30));
-    let placed = answers(&mut world);
+    broker.disk.choose_faults(|_| None);
+    broker.run(Duration::from_secs(30));
+    let placed = take_replies(&mut broker);
     let all: Vec<u64> = placed.iter().map(|(token, _)| *token).collect();
     assert_eq!(placed.len() + overloaded, 101, "each is answered once");
     assert!(all.is_sorted() && placed.iter().all(|(_, reply)| matches!(reply, Reply::Placed(_))));
@@ -456,40 +459,40 @@ fn a_write_that_finds_no_room_waits_and_is_refused_when_it_has_waited_too_long()
 
 #[test]
 fn state_for_which_there_is_no_memory_is_refused_and_read_again_when_there_is() {
-    let mut world = world(2);
+    let mut broker = broker(2);
     for number in 0..200 {
         let (key, value) = (format!("k{number}"), [7; 1_000]);
-        send(&mut world, 1, commit(number, &[StateChange::Put { key: key.as_bytes(), value: &value }]));
-        world.run(MS * 2);
+        send(&mut broker, 1, commit(number, &[StateChange::Put { key: key.as_bytes(), value: &value }]));
+        broker.run(MS * 2);
     }
-    world.run(MS * 30);
-    answers(&mut world);
-    assert_eq!(state(&mut world, "none"), (None, None, Some(201)));
-    let all = Arc::clone(&world.cores[0].env_mut().limits);
-    world.cores[0].env_mut().limits =
+    broker.run(MS * 30);
+    take_replies(&mut broker);
+    assert_eq!(state(&mut broker, "none"), (None, None, Some(201)));
+    let all = Arc::clone(&broker.cores[0].env_mut().limits);
+    broker.cores[0].env_mut().limits =
         Arc::new(CoreLimits { state_bytes_max: 100_000, ..CoreLimits::default() });
-    world.run(MS * 100);
+    broker.run(MS * 100);
     let read = || StreamRequest::State { key: Bytes::from_static(b"k1") };
-    assert!(matches!(ask(&mut world, read()), Reply::Refused(RequestRefused::Limit(_))));
-    world.cores[0].env_mut().limits = all;
-    world.run(Duration::from_secs(31));
-    assert!(matches!(ask(&mut world, read()), Reply::State { value: Some(_), .. }));
+    assert!(matches!(call(&mut broker, read()), Reply::Refused(RequestRefused::Limit(_))));
+    broker.cores[0].env_mut().limits = all;
+    broker.run(Duration::from_secs(31));
+    assert!(matches!(call(&mut broker, read()), Reply::State { value: Some(_), .. }));
 }
 
 #[test]
 fn small_publishes_of_one_turn_share_a_batch_and_keep_their_own_offsets() {
-    let mut world = world(1);
-    (1..=20).for_each(|token| world.publish(0, token, None));
-    world.run(MS * 20);
-    let acked = world.answers.drain(..).map(|answer| match answer {
+    let mut broker = broker(1);
+    (1..=20).for_each(|token| broker.publish(0, token, None));
+    broker.run(MS * 20);
+    let acked = broker.outputs.drain(..).map(|output| match output {
         ShardOutput::Published { token, base, .. } => (token.0, base.0),
         other => panic!("not stored: {other:?}"),
     });
     assert!(acked.eq((1..=20).map(|token| (token, token))));
 
-    let mut world = world.restart(Fsync::OnCommit);
-    assert_eq!(read(&mut world, page(7, Some(9), 10, 1 << 20)), (vec![(7, 7), (8, 8)], 9));
-    let image = world.disk.image();
+    let mut broker = broker.restart(Fsync::OnCommit);
+    assert_eq!(read(&mut broker, page(7, Some(9), 10, 1 << 20)), (vec![(7, 7), (8, 8)], 9));
+    let image = broker.disk.image();
     let segments = image.files().into_iter().filter(|(path, _)| path.as_str().starts_with("shards/"));
     let bytes: Vec<u8> = segments.flat_map(|(path, _)| image.read(&path).expect("it is listed")).collect();
     assert_eq!(bytes.windows(4).filter(|magic| magic == b"FLXB").count(), 2);
@@ -497,14 +500,14 @@ fn small_publishes_of_one_turn_share_a_batch_and_keep_their_own_offsets() {
 
 #[test]
 fn a_subscriber_that_arrives_during_a_write_gets_its_records_live() {
-    let mut world = world(1);
+    let mut broker = broker(1);
     let records = Records::from_payloads([b"one", b"two"]);
-    world.send(0, Job::new(JobToken(1), records.clone(), None));
-    world.turn();
-    world.ask(0, ShardInput::Subscribe { token: SubToken(1), hold: false, start: Start::Latest });
-    world.ask(0, ShardInput::Pull { reader: Reader::Live, from: Offset(1), bytes_max: 1 << 20 });
-    world.run(MS * 20);
-    let live = world.answers.iter().find_map(|answer| match answer {
+    broker.send(0, Job::new(JobToken(1), records.clone(), None));
+    broker.turn();
+    broker.submit(0, ShardInput::Subscribe { token: SubToken(1), hold: false, start: Start::Latest });
+    broker.submit(0, ShardInput::Pull { reader: Reader::Live, from: Offset(1), bytes_max: 1 << 20 });
+    broker.run(MS * 20);
+    let live = broker.outputs.iter().find_map(|output| match output {
         ShardOutput::Page { reader: Reader::Live, page } => page.slots.first(),
         _ => None,
     });
@@ -517,22 +520,22 @@ fn a_busy_core_applies_retention_before_its_interval_ends() {
     let settings =
         || StoreSettings { retention, retain_every: Duration::from_secs(60), ..settings(Fsync::OnCommit) };
     let disk = SimDisk::new(1, &[512 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let (mut world, _) = World::over_with(disk, &settings, 1);
-    world.serve(0, LogSource::New);
+    let (mut broker, _) = TestBroker::over_with(disk, &settings, 1);
+    broker.serve(0, LogSource::New);
     let records = Records::from_payloads([vec![0; 250_000]]);
     let mut retired_after = |batches| {
         for token in 0..batches {
-            world.send(0, Job::new(JobToken(token), records.clone(), None));
-            world.run(5 * MS);
+            broker.send(0, Job::new(JobToken(token), records.clone(), None));
+            broker.run(5 * MS);
         }
-        counts(&mut world).retired_bytes / MIB
+        counts(&mut broker).retired_bytes / MIB
     };
     assert_eq!(retired_after(500), 0);
     assert!((25..35).contains(&retired_after(100)));
 }
 
-fn counts(world: &mut World) -> felix_logstore::engine::Counts {
-    world.cores[0].hosts_mut().store().unwrap().engines().next().unwrap().counts()
+fn counts(broker: &mut TestBroker) -> felix_logstore::engine::Counts {
+    broker.cores[0].hosts_mut().store().unwrap().engines().next().unwrap().counts()
 }
 
 #[test]
@@ -543,26 +546,26 @@ fn large_batches_are_merged_only_when_more_wait_than_may_be_in_flight() {
         ..settings(Fsync::OnCommit)
     };
     let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
-    let (mut world, _) = World::over_with(disk, &settings, 1);
-    world.serve(0, LogSource::New);
+    let (mut broker, _) = TestBroker::over_with(disk, &settings, 1);
+    broker.serve(0, LogSource::New);
     let records = Records::from_payloads([vec![0; 250_000]]);
     let writes = [8, 20].map(|batches| {
-        let before = counts(&mut world).direct;
-        (0..batches).for_each(|token| world.send(0, Job::new(JobToken(token), records.clone(), None)));
-        world.run(50 * MS);
-        counts(&mut world).direct - before
+        let before = counts(&mut broker).direct;
+        (0..batches).for_each(|token| broker.send(0, Job::new(JobToken(token), records.clone(), None)));
+        broker.run(50 * MS);
+        counts(&mut broker).direct - before
     });
     assert_eq!(writes, [8, 3 + 8]);
 }
 
 #[test]
 fn joined_publishes_count_once_each_even_if_they_wait_for_room() {
-    let mut world = world(0);
-    world.send(
+    let mut broker = broker(0);
+    broker.send(
         0,
         Job { publishes: 3, ..Job::new(JobToken(0), Records::from_payloads(["a", "b", "c"]), None) },
     );
-    world.run(20 * MS);
-    assert_eq!(world.settled(), [(0, Some(0))]);
-    assert_eq!(world.cores[0].stream(SHARD).unwrap().appended.requests, 3);
+    broker.run(20 * MS);
+    assert_eq!(broker.settled(), [(0, Some(0))]);
+    assert_eq!(broker.cores[0].stream(SHARD).unwrap().appended.requests, 3);
 }

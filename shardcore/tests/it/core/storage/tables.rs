@@ -18,73 +18,73 @@ struct Work {
     written_bytes: u64,
 }
 
-fn table() -> World {
-    let mut world = World::new(Fsync::OnCommit);
-    world.serve(0, LogSource::New);
+fn table() -> TestBroker {
+    let mut broker = TestBroker::new(Fsync::OnCommit);
+    broker.serve(0, LogSource::New);
     let cleanup = Cleanup {
         policy: CleanupPolicy::Compact,
         tombstone_retention_ms: Some(60_000),
         min_lag_ms: None,
         max_lag_ms: Some(1_000),
     };
-    let route = world.route(Owner::Here { core: CoreId(0), generation: Generation(1) });
+    let route = broker.route(Owner::Here { core: CoreId(0), generation: Generation(1) });
     let mut routes = Routes::new(2, [route], [Arc::from("t")]);
     routes.cluster.topics.insert(SHARD.stream, TopicSettings { cleanup, ..TopicSettings::default() });
-    world.cores[0].handle_admin(world.now, ToCore::Routes(Arc::new(routes)));
-    world
+    broker.cores[0].handle_admin(broker.now, ToCore::Routes(Arc::new(routes)));
+    broker
 }
 
 /// Publishes a record for each key, and lets compaction finish.
-fn update(world: &mut World, keys: impl IntoIterator<Item = u64>, value: Option<&[u8]>) -> Work {
+fn update(broker: &mut TestBroker, keys: impl IntoIterator<Item = u64>, value: Option<&[u8]>) -> Work {
     for key in keys {
         let mut records = RecordsBuilder::default();
         records.push_entry(&Entry { key: Some(&key.to_be_bytes()), value, ..Entry::plain(b"") });
-        world.send(0, Job::new(JobToken(key), records.finish_annotated(), None));
-        world.run(Duration::from_millis(5));
+        broker.send(0, Job::new(JobToken(key), records.finish_annotated(), None));
+        broker.run(Duration::from_millis(5));
     }
-    assert!(world.settled().iter().all(|(_, offset)| offset.is_some()));
-    wait(world, 20)
+    assert!(broker.settled().iter().all(|(_, offset)| offset.is_some()));
+    wait(broker, 20)
 }
 
-fn wait(world: &mut World, seconds: u64) -> Work {
-    let counts = |world: &World| {
-        [Counter::LogReadBytes, Counter::LogCompactedBytes].map(|own| world.cores[0].count(own))
+fn wait(broker: &mut TestBroker, seconds: u64) -> Work {
+    let counts = |broker: &TestBroker| {
+        [Counter::LogReadBytes, Counter::LogCompactedBytes].map(|counter| broker.cores[0].count(counter))
     };
-    let before = counts(world);
+    let before = counts(broker);
     for _ in 0..seconds {
-        world.unix_ms += 1_000;
-        world.run(Duration::from_secs(1));
+        broker.unix_ms += 1_000;
+        broker.run(Duration::from_secs(1));
     }
-    let after = counts(world);
-    assert_eq!(world.cores[0].count(Counter::LogsCompacting), 0);
+    let after = counts(broker);
+    assert_eq!(broker.cores[0].count(Counter::LogsCompacting), 0);
     Work { read_bytes: after[0] - before[0], written_bytes: after[1] - before[1] }
 }
 
-fn removed(world: &World) -> u64 {
-    let store = world.cores[0].hosts().store().expect("there is a disk");
-    let key = world.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
+fn removed(broker: &TestBroker) -> u64 {
+    let store = broker.cores[0].hosts().store().expect("there is a disk");
+    let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
     store.find(key).and_then(|at| store.log(at)).expect("it is open").removed_from(Offset(0))
 }
 
 #[test]
 fn a_pass_reads_the_compacted_part_once_and_rewrites_only_segments_that_lose_a_record() {
-    let (mut world, value) = (table(), vec![7; VALUE_BYTES]);
-    update(&mut world, 0..KEYS, Some(&value));
-    let written_bytes = world.cores[0].count(Counter::LogCompactedBytes);
-    assert!(written_bytes < 5 * MIB && removed(&world) == 0, "{written_bytes}");
+    let (mut broker, value) = (table(), vec![7; VALUE_BYTES]);
+    update(&mut broker, 0..KEYS, Some(&value));
+    let written_bytes = broker.cores[0].count(Counter::LogCompactedBytes);
+    assert!(written_bytes < 5 * MIB && removed(&broker) == 0, "{written_bytes}");
 
-    let work = update(&mut world, [KEYS / 2], Some(&value));
-    assert_eq!(removed(&world), 1);
+    let work = update(&mut broker, [KEYS / 2], Some(&value));
+    assert_eq!(removed(&broker), 1);
     assert!(work.written_bytes < 3 * MIB, "{work:?}");
     assert!((10 * MIB..20 * MIB).contains(&work.read_bytes), "{work:?}");
 }
 
 #[test]
 fn a_tombstone_expires_from_a_segment_that_earlier_passes_left_alone() {
-    let (mut world, value) = (table(), vec![7; VALUE_BYTES]);
-    update(&mut world, [KEYS], None);
-    update(&mut world, 0..KEYS, Some(&value));
-    assert_eq!(removed(&world), 0);
-    wait(&mut world, 120);
-    assert_eq!(removed(&world), 1);
+    let (mut broker, value) = (table(), vec![7; VALUE_BYTES]);
+    update(&mut broker, [KEYS], None);
+    update(&mut broker, 0..KEYS, Some(&value));
+    assert_eq!(removed(&broker), 0);
+    wait(&mut broker, 120);
+    assert_eq!(removed(&broker), 1);
 }

@@ -84,7 +84,7 @@ pub async fn save(
     for shard in 0..cache.shards {
         let interrupted = |why: String| Failure::new(Kind::Unreachable, why);
         let mut watch = values.watch_prefix("").from(WatchStart::Current).shard(shard).open().await?;
-        let (mut own, mut left) = (pieces(), None);
+        let (mut writer, mut left) = (pieces(), None);
         while left != Some(0) {
             match tokio::time::timeout(
                 repository.patience.retry_for.max(Duration::from_secs(10)),
@@ -93,12 +93,12 @@ pub async fn save(
             .await
             {
                 Ok(Some(WatchItem::Notice(WatchNotice::Current { values, .. }))) => {
-                    (own, left) = (pieces(), Some(values))
+                    (writer, left) = (pieces(), Some(values))
                 }
                 Ok(Some(WatchItem::Change(change))) if change.current => {
                     left = left.map(|left| left - 1);
                     let Some(value) = change.value else { continue };
-                    own.push(&Entry::Value {
+                    writer.push(&Entry::Value {
                         key: change.key,
                         value,
                         expires_at_millis: change.expires_at.map_or(0, millis),
@@ -111,16 +111,16 @@ pub async fn save(
                 Ok(None) | Err(_) => return Err(interrupted(format!("shard {shard} does not respond"))),
             }
         }
-        own.finish(&mut all)?;
+        writer.finish(&mut all)?;
     }
-    let (mut own, mut listing) = (pieces(), client.counters(cache.cache.as_str())?.list(""));
+    let (mut writer, mut listing) = (pieces(), client.counters(cache.cache.as_str())?.list(""));
     // A listing fails if a shard restarts, and must then begin again.
     while let Some(counter) =
         listing.next().await.map_err(|error| Failure::new(Kind::Unreachable, error.to_string()))?
     {
-        own.push(&Entry::Counter { key: counter.key, sum: counter.sum })?;
+        writer.push(&Entry::Counter { key: counter.key, sum: counter.sum })?;
     }
-    own.finish(&mut all).map(|()| all)
+    writer.finish(&mut all).map(|()| all)
 }
 
 /// What a restore left out.

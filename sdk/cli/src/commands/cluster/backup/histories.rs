@@ -44,6 +44,6 @@ pub fn find(repository: &Repository<'_>, stores: &[String]) -> Outcome<Vec<Histo
             repository.retry(|| repository.api.get(&["v1", "stores", store, "histories"]))?;
         found.extend(paths.iter().filter_map(|path| History::parse(store, path, &repository.cluster)));
     }
-    found.sort_by_key(|own| own.incarnation);
+    found.sort_by_key(|history| history.incarnation);
     Ok(found)
 }

@@ -86,14 +86,16 @@ impl Progress<'_> {
 impl RestoreArgs {
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
         let store = super::choose_store(api, self.store.as_ref(), self.options.patience)?;
-        let own = Repository::own(api, &store, RandomId(0), self.options.patience)?;
-        let begun: ClusterRestore = own.retry(|| api.get(&PROGRESS)).map_err(too_old)?;
-        let (repository, snapshot, contents) = match self.read_backup(&own, &begun) {
-            Err(failure) if self.resumes(&begun) => return Err(self.end_without_backup(&own, begun, failure)),
+        let own_repository = Repository::own(api, &store, RandomId(0), self.options.patience)?;
+        let begun: ClusterRestore = own_repository.retry(|| api.get(&PROGRESS)).map_err(too_old)?;
+        let (repository, snapshot, contents) = match self.read_backup(&own_repository, &begun) {
+            Err(failure) if self.resumes(&begun) => {
+                return Err(self.end_without_backup(&own_repository, begun, failure));
+            }
             read => read?,
         };
         let repository = &repository;
-        holds::take(repository, &own.cluster, &snapshot.name())?;
+        holds::take(repository, &own_repository.cluster, &snapshot.name())?;
         let stores = histories::stores(repository)?;
         let histories = if self.no_newer { Vec::new() } else { histories::find(repository, &stores)? };
         let tenants = Tenants::new(&context.settings, repository);
@@ -143,7 +145,7 @@ impl RestoreArgs {
         }
         progress.record()?;
         if progress.state.is_finished() {
-            holds::release(repository, &own.cluster);
+            holds::release(repository, &own_repository.cluster);
         }
         let mut warnings = contents.problems.clone();
         warnings.extend(restorer.left_out().chain(progress.warnings()).chain(unset));
@@ -161,16 +163,16 @@ impl RestoreArgs {
 
     fn read_backup<'a>(
         &self,
-        own: &Repository<'a>,
+        own_repository: &Repository<'a>,
         begun: &ClusterRestore,
     ) -> Outcome<(Repository<'a>, Snapshot, Contents)> {
         if self.resumes(begun) {
-            let repository = own.of_cluster(&begun.cluster);
+            let repository = own_repository.of_cluster(&begun.cluster);
             let snapshot = repository.snapshot(&begun.snapshot)?;
             let contents = repository.contents(&snapshot)?;
             return Ok((repository, snapshot, contents));
         }
-        let repository = own.of_cluster(&self.choose_cluster(own, begun)?);
+        let repository = own_repository.of_cluster(&self.choose_cluster(own_repository, begun)?);
         let snapshot = self.choose_backup(&repository, begun)?;
         let contents = repository.contents(&snapshot).map_err(|failure| match is_damage(&failure) {
             true => Failure::new(failure.kind, format!("{failure}; choose an older one with --backup")),
@@ -180,24 +182,30 @@ impl RestoreArgs {
     }
 
     /// Ends a restore whose backup cannot be read, if `--finish` allows that. The command fails in either case.
-    fn end_without_backup(&self, own: &Repository<'_>, mut state: ClusterRestore, cause: Failure) -> Failure {
+    fn end_without_backup(
+        &self,
+        own_repository: &Repository<'_>,
+        mut state: ClusterRestore,
+        cause: Failure,
+    ) -> Failure {
         if !self.finish {
             let advice = "choose another one with --backup, or end the unfinished restore with --finish";
             return Failure::new(cause.kind, format!("{cause}; {advice}"));
         }
         let restored = state.done.len();
         state.done.insert(ClusterRestore::QUOTAS.to_owned(), vec![NO_QUOTAS.to_owned()]);
-        holds::release(&own.of_cluster(&state.cluster), &own.cluster);
-        Progress { repository: own, state, recorded_at: Instant::now() }.record().err().unwrap_or_else(|| {
+        holds::release(&own_repository.of_cluster(&state.cluster), &own_repository.cluster);
+        Progress { repository: own_repository, state, recorded_at: Instant::now() }.record().err().unwrap_or_else(|| {
             Failure::other(format!(
                 "{cause}. The restore has ended with {restored} stream(s) and cache(s) restored, and {NO_QUOTAS}"
             ))
         })
     }
 
-    fn choose_cluster(&self, own: &Repository<'_>, begun: &ClusterRestore) -> Outcome<String> {
-        let (all, store) = (own.list_clusters()?, own.store);
-        let others = Vec::from_iter(all.iter().filter(|id| **id != own.cluster).map(String::as_str));
+    fn choose_cluster(&self, own_repository: &Repository<'_>, begun: &ClusterRestore) -> Outcome<String> {
+        let (all, store) = (own_repository.list_clusters()?, own_repository.store);
+        let others =
+            Vec::from_iter(all.iter().filter(|id| **id != own_repository.cluster).map(String::as_str));
         let wanted = self.from.as_deref().or(others.iter().copied().find(|id| *id == begun.cluster));
         let matching =
             Vec::from_iter(all.iter().filter(|id| wanted.is_some_and(|wanted| id.starts_with(wanted))));
@@ -209,7 +217,7 @@ impl RestoreArgs {
             _ if all.is_empty() => {
                 Err(Failure::new(Kind::NotFound, format!("the store `{store}` has no cluster backup")))
             }
-            _ if others.is_empty() || wanted == Some(&own.cluster) => Err(Failure::usage(
+            _ if others.is_empty() || wanted == Some(&own_repository.cluster) => Err(Failure::usage(
                 "a cluster cannot restore its own backup; restore it into a new cluster, or use `felix stream restore`",
             )),
             (Some(_), _) => Err(Failure::new(
@@ -240,12 +248,12 @@ impl RestoreArgs {
 /// A stream that is newer than the backup may be in a tenant or namespace that is too.
 fn add_namespace(tenants: &mut Vec<TenantDefinition>, part: &Part<'_>) {
     let [tenant_id, namespace, _] = part.names().map(str::to_owned);
-    let at = tenants.iter().position(|own| own.tenant.tenant_id == tenant_id).unwrap_or_else(|| {
+    let at = tenants.iter().position(|saved| saved.tenant.tenant_id == tenant_id).unwrap_or_else(|| {
         let tenant = Tenant { tenant_id: tenant_id.clone(), display_name: tenant_id.clone() };
         tenants.push(TenantDefinition::bare(tenant));
         tenants.len() - 1
     });
-    if !tenants[at].namespaces.iter().any(|own| own.namespace == namespace) {
+    if !tenants[at].namespaces.iter().any(|known| known.namespace == namespace) {
         tenants[at].namespaces.push(Namespace { tenant_id, display_name: namespace.clone(), namespace });
     }
 }

@@ -26,8 +26,8 @@ struct Needed {
 
 impl Needed {
     fn add(&mut self, (Contents { streams, caches, .. }, Snapshot { contents, .. }): (Contents, Snapshot)) {
-        self.chunks.extend(caches.into_values().flat_map(|own| own.pieces).flatten().chain(contents));
-        self.stream_backups.extend(streams.values().map(|own| key(&own.backup)));
+        self.chunks.extend(caches.into_values().flat_map(|cache| cache.pieces).flatten().chain(contents));
+        self.stream_backups.extend(streams.values().map(|stream| key(&stream.backup)));
     }
 }
 
@@ -37,14 +37,13 @@ pub fn prune(settings: &Settings, repository: &Repository<'_>, keep: usize) -> O
     let held = holds::list(repository)?;
     let (mut dropped, mut unused) = (Vec::new(), BTreeMap::new());
     for name in repository.list_expired()? {
-        match repository.expired(&name).and_then(|own| Ok((repository.contents(&own)?, own))) {
+        match repository.expired(&name).and_then(|snapshot| Ok((repository.contents(&snapshot)?, snapshot))) {
             Ok(read) if held.contains_key(&read.1.name()) => {
                 needed.add(read);
                 continue;
             }
-            Ok((contents, _)) => {
-                unused.extend(contents.streams.into_values().map(|own| (key(&own.backup), own.backup)))
-            }
+            Ok((contents, _)) => unused
+                .extend(contents.streams.into_values().map(|stream| (key(&stream.backup), stream.backup))),
             Err(failure) if is_damage(&failure) => {}
             Err(failure) => return Err(failure),
         }
@@ -91,7 +90,8 @@ fn expire(repository: &Repository<'_>, keep: usize) -> Outcome<Needed> {
     let held = holds::list(repository)?;
     let (mut needed, mut older, mut has_complete) = (Needed::default(), Vec::new(), false);
     for (age, name) in repository.list_snapshots()?.into_iter().rev().enumerate() {
-        let read = repository.snapshot(&name).and_then(|own| Ok((repository.contents(&own)?, own)));
+        let read =
+            repository.snapshot(&name).and_then(|snapshot| Ok((repository.contents(&snapshot)?, snapshot)));
         let is_complete = read.as_ref().is_ok_and(|(contents, _)| contents.problems.is_empty());
         if age < keep || is_complete && !has_complete {
             needed.add(read?);

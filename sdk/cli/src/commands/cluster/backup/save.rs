@@ -76,17 +76,17 @@ pub fn save(context: &Context, repository: &Repository<'_>, full: bool) -> Outco
     definitions
         .tenants
         .iter_mut()
-        .for_each(|own| own.namespaces.retain(|own| own.namespace != KAFKA_NAMESPACE));
+        .for_each(|tenant| tenant.namespaces.retain(|listed| listed.namespace != KAFKA_NAMESPACE));
     let saver = Saver { repository, tenants: Tenants::new(&context.settings, repository), previous };
     let durable = Vec::from_iter(definitions.streams.iter().filter(|stream| stream.durable));
     let mut problems = Vec::new();
     let mut streams = BTreeMap::new();
     for (stream, outcome) in
-        durable.iter().zip(in_parallel(&durable, COPY_BAR, |own, bar| saver.stream(own, bar)))
+        durable.iter().zip(in_parallel(&durable, COPY_BAR, |stream, bar| saver.stream(stream, bar)))
     {
         let path = stream_path(stream);
-        let outcome = outcome.map(|own| {
-            own.map(|Copied { saved, warnings }| {
+        let outcome = outcome.map(|copied| {
+            copied.map(|Copied { saved, warnings }| {
                 problems.extend(warnings.iter().map(|warning| format!("stream {path}: {warning}")));
                 saved
             })
@@ -98,7 +98,7 @@ pub fn save(context: &Context, repository: &Repository<'_>, full: bool) -> Outco
     let copy = |cache: &Cache, bar: &ProgressBar| match cache
         .region
         .as_ref()
-        .filter(|own| definitions.barred_regions.contains(*own))
+        .filter(|region| definitions.barred_regions.contains(*region))
     {
         Some(region) => {
             Err(Failure::other(format!("data of the region `{region}` may not be kept in this store")))
@@ -119,8 +119,10 @@ pub fn save(context: &Context, repository: &Repository<'_>, full: bool) -> Outco
 
 fn finish(repository: &Repository<'_>, contents: &Contents, created_at_millis: u64) -> Outcome<Snapshot> {
     let Contents { streams, caches, problems, .. } = contents;
-    let sizes =
-        streams.values().map(|own| total_bytes(&own.backup)).chain(caches.values().map(|own| own.bytes));
+    let sizes = streams
+        .values()
+        .map(|stream| total_bytes(&stream.backup))
+        .chain(caches.values().map(|cache| cache.bytes));
     let more = problems.len().checked_sub(PROBLEMS_LISTED + 1).map(|more| format!("and {} more", more + 1));
     let snapshot = Snapshot {
         format: FORMAT,
@@ -190,8 +192,9 @@ impl Saver<'_> {
         bar: &ProgressBar,
     ) -> Outcome<SavedStream> {
         let previous = self.previous.stream(stream);
-        let mut generation =
-            previous.map_or(0, |own| own.generation + u32::from(is_mostly_obsolete(&own.backup, &starts)));
+        let mut generation = previous.map_or(0, |earlier| {
+            earlier.generation + u32::from(is_mostly_obsolete(&earlier.backup, &starts))
+        });
         let mut attempts = 1..=GENERATIONS_TRIED;
         loop {
             let name =
@@ -205,7 +208,7 @@ impl Saver<'_> {
                     if failure.kind == Kind::Conflict && attempts.next() < Some(GENERATIONS_TRIED) =>
                 {
                     match self.previous.is_uncertain
-                        || previous.is_some_and(|own| own.generation == generation)
+                        || previous.is_some_and(|earlier| earlier.generation == generation)
                     {
                         true => generation += 1,
                         // An interrupted run of this command began it, and no snapshot refers to it.

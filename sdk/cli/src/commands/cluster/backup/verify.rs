@@ -20,15 +20,18 @@ pub fn run(context: &Context, repository: &Repository<'_>) -> Outcome {
     let snapshot = repository.snapshot(&repository.list_snapshots()?.pop().ok_or(absent)?)?;
     let (contents, tenants) = (repository.contents(&snapshot)?, Tenants::new(&context.settings, repository));
     let stream = |SavedStream { backup, .. }: &SavedStream| {
-        let (own, name) = (&backup.stream, &backup.name);
-        let api = Api::of(&tenants.enter(&own.tenant_id, &own.namespace)?)?;
-        let backups =
-            Backups::new(&api, [&own.tenant_id, &own.namespace, &own.stream], Some(repository.store))?;
+        let (definition, name) = (&backup.stream, &backup.name);
+        let api = Api::of(&tenants.enter(&definition.tenant_id, &definition.namespace)?)?;
+        let backups = Backups::new(
+            &api,
+            [&definition.tenant_id, &definition.namespace, &definition.stream],
+            Some(repository.store),
+        )?;
         match verify::scan(&backups, backup, false, repository.patience)?.len() {
             0 => Ok(()),
             count => Err(Failure::other(format!(
                 "{count} damaged range(s); run `felix stream backup {} --store {} --name {name} --repair`",
-                own.stream, repository.store
+                definition.stream, repository.store
             ))),
         }
     };
@@ -39,7 +42,7 @@ pub fn run(context: &Context, repository: &Repository<'_>) -> Outcome {
     let streams = contents
         .streams
         .iter()
-        .filter_map(|(path, own)| Some(format!("stream {path}: {}", stream(own).err()?)));
+        .filter_map(|(path, saved)| Some(format!("stream {path}: {}", stream(saved).err()?)));
     let caches = in_parallel(&Vec::from_iter(&contents.caches), "", cache).into_iter().flatten();
     match Vec::from_iter(streams.chain(caches)).join("; ") {
         damage if !damage.is_empty() => Err(Failure::new(Kind::Conflict, damage)),

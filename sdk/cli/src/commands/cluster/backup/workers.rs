@@ -40,7 +40,7 @@ pub fn in_parallel<I: Sync, T: Send>(
         let workers = Vec::from_iter((0..WORKERS.min(items.len())).map(|_| scope.spawn(worker)));
         workers
             .into_iter()
-            .flat_map(|own| own.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+            .flat_map(|worker| worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
             .collect()
     });
     total.finish_and_clear();
@@ -63,15 +63,18 @@ impl<'a> Tenants<'a> {
         let mut entered = self.entered.lock().unwrap_or_else(PoisonError::into_inner);
         if !entered.contains_key(tenant) {
             let [token, controlplane_token] =
-                [Audience::Broker, Audience::ControlPlane].map(|own| self.token(tenant, own));
+                [Audience::Broker, Audience::ControlPlane].map(|audience| self.token(tenant, audience));
             entered.insert(tenant.to_owned(), self.operator.as_tenant(tenant, token?, controlplane_token?));
         }
         Ok(entered[tenant].clone().in_namespace(namespace))
     }
 
     fn token(&self, tenant: &str, audience: Audience) -> Outcome<String> {
-        let own = self.operator.controlplane_token().map(|secret| secret.read()).transpose()?;
-        let principal = own.as_deref().and_then(claims).map_or_else(|| "backup".to_owned(), |own| own.sub);
+        let operator_token = self.operator.controlplane_token().map(|secret| secret.read()).transpose()?;
+        let principal = operator_token
+            .as_deref()
+            .and_then(claims)
+            .map_or_else(|| "backup".to_owned(), |claims| claims.sub);
         let mut permissions = vec![format!("tenant.manage:tenant:{tenant}")];
         if audience == Audience::ControlPlane {
             permissions.extend(["tenant.manage:cluster:*", "node.view:cluster:*"].map(str::to_owned));

@@ -6,7 +6,7 @@ use felix_wire::id::SubscriptionId;
 
 use super::*;
 
-fn answer(live: u64, count: Option<u64>, resnapshot: bool) -> CacheWatchStarted {
+fn response(live: u64, count: Option<u64>, resnapshot: bool) -> CacheWatchStarted {
     let (subscription_id, resume_offset) = (SubscriptionId(1), Offset(live));
     CacheWatchStarted { subscription_id, resume_offset, resnapshot, retained_count: count }
 }
@@ -22,7 +22,7 @@ const CURRENT: Take = Take::Deliver { current: true };
 fn a_live_watch_goes_on_after_its_last_change_and_repeats_none() {
     let mut cursor = Cursor::new(WatchStart::Live);
     wants(&cursor, None, false);
-    assert_eq!(cursor.started(&answer(10, None, false)), Begun { restarted: false, values: None });
+    assert_eq!(cursor.started(&response(10, None, false)), Begun { restarted: false, values: None });
     // Disconnected before any change: the watch resumes where it was registered.
     wants(&cursor, Some(10), false);
     assert_eq!(
@@ -31,7 +31,7 @@ fn a_live_watch_goes_on_after_its_last_change_and_repeats_none() {
     );
     cursor.resume_from(Offset(20));
     wants(&cursor, Some(20), false);
-    assert_eq!(cursor.started(&answer(30, None, false)), Begun { restarted: false, values: None });
+    assert_eq!(cursor.started(&response(30, None, false)), Begun { restarted: false, values: None });
     assert_eq!((cursor.event(Offset(19)), cursor.event(Offset(21))), (Take::Drop, CHANGE));
 }
 
@@ -39,16 +39,16 @@ fn a_live_watch_goes_on_after_its_last_change_and_repeats_none() {
 fn current_values_are_counted_and_requested_again_until_complete() {
     let mut cursor = Cursor::new(WatchStart::Current);
     wants(&cursor, None, true);
-    assert_eq!(cursor.started(&answer(10, Some(2), false)), Begun { restarted: false, values: Some(2) });
+    assert_eq!(cursor.started(&response(10, Some(2), false)), Begun { restarted: false, values: Some(2) });
     assert_eq!(cursor.event(Offset(7)), CURRENT);
     cursor.resume_from(Offset(11));
     wants(&cursor, None, true);
-    assert_eq!(cursor.started(&answer(14, Some(2), false)), Begun { restarted: true, values: Some(2) });
+    assert_eq!(cursor.started(&response(14, Some(2), false)), Begun { restarted: true, values: Some(2) });
     assert_eq!((cursor.event(Offset(7)), cursor.event(Offset(3))), (CURRENT, CURRENT));
     wants(&cursor, Some(14), false);
     assert_eq!((cursor.event(Offset(13)), cursor.event(Offset(14))), (Take::Drop, CHANGE));
     let mut empty = Cursor::new(WatchStart::Current);
-    assert_eq!(empty.started(&answer(5, Some(0), false)), Begun { restarted: false, values: Some(0) });
+    assert_eq!(empty.started(&response(5, Some(0), false)), Begun { restarted: false, values: Some(0) });
     wants(&empty, Some(5), false);
 }
 
@@ -56,14 +56,14 @@ fn current_values_are_counted_and_requested_again_until_complete() {
 fn compacted_history_is_reported_and_values_precede_changes() {
     let mut cursor = Cursor::new(WatchStart::Offset(Offset(3)));
     wants(&cursor, Some(3), false);
-    assert_eq!(cursor.started(&answer(50, None, true)), Begun { restarted: true, values: None });
+    assert_eq!(cursor.started(&response(50, None, true)), Begun { restarted: true, values: None });
     assert_eq!((cursor.event(Offset(40)), cursor.event(Offset(31))), (CURRENT, CURRENT));
     // Disconnected partway through the values: all of them are requested again.
     wants(&cursor, None, true);
-    assert_eq!(cursor.started(&answer(60, Some(1), false)), Begun { restarted: true, values: Some(1) });
+    assert_eq!(cursor.started(&response(60, Some(1), false)), Begun { restarted: true, values: Some(1) });
     assert_eq!((cursor.event(Offset(40)), cursor.event(Offset(60))), (CURRENT, CHANGE));
     wants(&cursor, Some(61), false);
-    assert_eq!(cursor.started(&answer(70, None, true)), Begun { restarted: true, values: None });
+    assert_eq!(cursor.started(&response(70, None, true)), Begun { restarted: true, values: None });
     assert_eq!((cursor.event(Offset(65)), cursor.event(Offset(70))), (CURRENT, CHANGE));
     wants(&cursor, Some(71), false);
 }
@@ -72,12 +72,12 @@ fn compacted_history_is_reported_and_values_precede_changes() {
 fn a_new_in_memory_incarnation_restarts_and_a_wrong_offset_fails() {
     let mut cursor = Cursor::new(WatchStart::Offset(Offset(3)));
     assert_eq!(cursor.missed(CursorErrorReason::InFuture), Missed::Fail);
-    cursor.started(&answer(50, None, false));
+    cursor.started(&response(50, None, false));
     cursor.event(Offset(50));
     assert_eq!(cursor.missed(CursorErrorReason::TooOld), Missed::Fail);
     assert_eq!(cursor.missed(CursorErrorReason::InFuture), Missed::Again);
     wants(&cursor, None, true);
-    assert_eq!(cursor.started(&answer(2, Some(1), false)), Begun { restarted: true, values: Some(1) });
+    assert_eq!(cursor.started(&response(2, Some(1), false)), Begun { restarted: true, values: Some(1) });
 }
 
 /// A small log of one shard: keys 0 to 4, `None` deletes.
@@ -115,7 +115,7 @@ impl Log {
         let count = wanted.current.then_some(events.len() as u64);
         let first = if snapshot { live } else { from.unwrap_or(live) };
         events.extend(self.writes.iter().enumerate().skip(first).map(|(o, (k, v))| (o as u64, *k, *v)));
-        (answer(live as u64, count, resnapshot), events)
+        (response(live as u64, count, resnapshot), events)
     }
 }
 

@@ -7,7 +7,7 @@ use super::*;
 const SHARDS: u32 = 12;
 const MEMBERS: u64 = 6;
 
-/// A member's own view: its leases end one term after it sent the request that was answered.
+/// A member's own view: its leases end one term after it sent the request that got a reply.
 #[derive(Debug, Default)]
 struct Client {
     name: String,
@@ -31,7 +31,7 @@ enum Sent {
 
 struct Model {
     rng: SimRng,
-    world: World,
+    core: TestLeases,
     clients: Vec<Client>,
     under_way: Vec<(Tick, Sent)>,
     /// The client and number of each request at the broker.
@@ -48,7 +48,7 @@ impl Model {
         let clients = (0..MEMBERS).map(|at| Client { name: format!("m{at}"), ..Client::default() });
         Model {
             rng: SimRng::new(seed),
-            world: World::new(SHARDS),
+            core: TestLeases::new(SHARDS),
             clients: clients.collect(),
             under_way: Vec::new(),
             at_broker: BTreeMap::new(),
@@ -69,12 +69,12 @@ impl Model {
         }
         let late = if self.chance(20) { TERM * 2 } else { SECOND / 5 };
         let after = Duration::from_millis(self.rng.below(late.as_millis() as u64) + 1);
-        self.under_way.push((self.world.now + after, sent));
+        self.under_way.push((self.core.now + after, sent));
     }
 
     /// A client sends its next request.
     fn speak(&mut self, at: usize) {
-        let now = self.world.now;
+        let now = self.core.now;
         self.numbers += 1;
         let number = self.numbers;
         let client = &mut self.clients[at];
@@ -103,7 +103,7 @@ impl Model {
     }
 
     fn heard(&mut self, at: usize, number: u64, reply: Reply) {
-        let now = self.world.now;
+        let now = self.core.now;
         let pause = Duration::from_millis(self.rng.below(if self.calm { 100 } else { 6_000 }));
         let client = &mut self.clients[at];
         if !client.alive || client.requested.as_ref().is_none_or(|(requested, ..)| *requested != number) {
@@ -150,7 +150,7 @@ impl Model {
 
     fn churn(&mut self) {
         let at = self.rng.below(MEMBERS) as usize;
-        let now = self.world.now;
+        let now = self.core.now;
         let client = &mut self.clients[at];
         let name = client.name.clone();
         match (client.alive, self.rng.below(3)) {
@@ -174,8 +174,8 @@ impl Model {
     }
 
     fn step(&mut self) {
-        self.world.pass(Duration::from_millis(10));
-        let now = self.world.now;
+        self.core.pass(Duration::from_millis(10));
+        let now = self.core.now;
         if self.chance(150) {
             self.churn();
         }
@@ -184,14 +184,14 @@ impl Model {
         for sent in due {
             match sent {
                 Sent::Request { client, number, what } => {
-                    let token = self.world.send(what);
+                    let token = self.core.send(what);
                     self.at_broker.insert(token, (client, number));
                 }
                 Sent::Answer { client, number, reply } => self.heard(client, number, reply),
             }
         }
-        for (token, reply) in std::mem::take(&mut self.world.answers) {
-            let (client, number) = self.at_broker.remove(&token).expect("somebody asked");
+        for (token, reply) in std::mem::take(&mut self.core.replies) {
+            let (client, number) = self.at_broker.remove(&token).expect("a request was sent");
             self.post(Sent::Answer { client, number, reply });
         }
         for at in 0..self.clients.len() {
@@ -228,7 +228,7 @@ impl Model {
     fn settle(&mut self) {
         self.calm = true;
         // Drop the messages with long delays.
-        self.under_way.retain(|(at, _)| *at <= self.world.now + SECOND);
+        self.under_way.retain(|(at, _)| *at <= self.core.now + SECOND);
         for _ in 0..(TERM + 3 * SECOND).as_millis() / 10 {
             self.step();
         }
@@ -236,7 +236,7 @@ impl Model {
         let counts: Vec<usize> = alive.iter().map(|client| client.holds.len()).collect();
         if alive.is_empty() {
             self.calm = false;
-            return assert_eq!(self.world.leases.counts(), (0, 0));
+            return assert_eq!(self.core.leases.counts(), (0, 0));
         }
         assert_eq!(counts.iter().sum::<usize>(), SHARDS as usize, "every shard is held");
         let (most, fewest) = (counts.iter().max(), counts.iter().min());

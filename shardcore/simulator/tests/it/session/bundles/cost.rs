@@ -93,7 +93,7 @@ mod slow {
             "session::bundles::cost::slow::a_bundled_batch_takes_no_more_instructions_than_its_ceiling";
         let mut wrong = Vec::new();
         for (case, (shard, _, max)) in CEILINGS.into_iter().enumerate() {
-            let Counted { instructions, figures: [batches] } = count(name, case);
+            let Counted { instructions, counts: [batches] } = count(name, case);
             let each = instructions as f64 / batches as f64;
             println!("shard {shard}: {each:.0} instructions for each of {batches} batches");
             if !(max * FLOOR..=max).contains(&each) {

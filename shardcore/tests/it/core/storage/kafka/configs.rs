@@ -5,7 +5,7 @@ use felix_wire::client::{Entry, Headers};
 use felix_wire::control::CleanupPolicy;
 use felix_wire::kafka::BatchWriter;
 
-use super::fetches::compressed_batch;
+use super::fetches::{batches, compressed_batch};
 use super::records::{batch, fetch, list_offsets, outcome, produce, stored};
 use super::*;
 
@@ -113,7 +113,7 @@ fn a_refusal_lists_exactly_the_invalid_records_or_none() {
 fn timestamps_must_lie_within_the_bounds_of_their_topic() {
     let mut rig = Rig::new();
     rig.run(50_000);
-    let (client, now) = (rig.client(ALL), rig.world.unix_ms);
+    let (client, now) = (rig.client(ALL), rig.broker.unix_ms);
     let times = [now - 30_000, now - 10_000, now, now + 10_000, now + 30_000];
     let sent = batch_of(times.map(|ms| Entry { event_time_ms: Some(ms), ..Entry::default() }));
     let before = ("message.timestamp.before.max.ms", "20000");
@@ -140,6 +140,47 @@ fn the_size_limit_applies_to_a_batch_as_it_was_sent() {
     for (limit, expected) in [(sent.len() - 1, Err(ResponseError::MessageTooLarge)), (sent.len(), Ok(0))] {
         configure(&mut rig, CleanupPolicy::Delete, &[("max.message.bytes", &limit.to_string())]);
         assert_eq!(stored(&mut rig, client, 0, sent.clone()), expected);
+    }
+    rig.finish();
+}
+
+#[test]
+fn the_size_limit_applies_again_in_the_codec_of_the_topic() {
+    let mut rig = Rig::new();
+    let (client, plain) = (rig.client(ALL), batch(&[&[7; 50][..]; 100], None).len());
+    let too_large = Err(ResponseError::MessageTooLarge);
+    for (codec, limit, expected) in [
+        ("uncompressed", plain - 1, too_large),
+        ("uncompressed", plain, Ok(0)),
+        ("snappy", compressed_batch().len(), too_large),
+        ("snappy", plain / 2, Ok(100)),
+    ] {
+        let limit = limit.to_string();
+        configure(
+            &mut rig,
+            CleanupPolicy::Delete,
+            &[("max.message.bytes", &limit), ("compression.type", codec)],
+        );
+        assert_eq!(stored(&mut rig, client, 0, compressed_batch()), expected, "{codec}, {limit}");
+    }
+    rig.finish();
+}
+
+#[test]
+fn a_topic_that_names_a_codec_converts_to_it_and_serves_no_other() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    rig.call(client, 3, &ApiVersionsRequest::default().with_client_software_name(name("librdkafka")));
+    for (earlier, codec) in (0..).zip(["gzip", "snappy", "LZ4", "zstd"]) {
+        configure(&mut rig, CleanupPolicy::Delete, &[("compression.type", codec)]);
+        for sent in [batch(&[&[7; 50][..]; 100], None), compressed_batch()] {
+            stored(&mut rig, client, 0, sent).unwrap();
+        }
+        let response = rig.call(client, 12, &fetch(&[(0, 0)], 0).with_min_bytes(1 << 20));
+        let (base, number) = (200 * u64::from(earlier), earlier + 1);
+        let plain = (earlier > 0).then_some((0, 0, base as u32));
+        let expected = plain.into_iter().chain([(base, number, 100), (base + 100, number, 100)]);
+        assert_eq!(batches(&response), Vec::from_iter(expected), "{codec}");
     }
     rig.finish();
 }

@@ -10,7 +10,11 @@ const ZSTD: u8 = 4;
 
 /// 100 records under zstd.
 pub fn compressed_batch() -> Bytes {
-    let plain = batch(&[&[7; 50][..]; 100], None);
+    compress(&batch(&[&[7; 50][..]; 100], None))
+}
+
+/// The same batch under zstd.
+pub fn compress(plain: &[u8]) -> Bytes {
     let mut batch = [&plain[..61], &Compressed::new(Codec::Zstd, &plain[61..]).unwrap().bytes].concat();
     batch[22] = ZSTD;
     let (len, checksum) = (batch.len() as u32 - 12, felix_logstore::checksum::extend(0, &batch[21..]));
@@ -20,7 +24,7 @@ pub fn compressed_batch() -> Bytes {
 }
 
 /// The first offset, the codec and the record count of each batch of the first partition.
-fn batches(response: &FetchResponse) -> Vec<(u64, u8, u32)> {
+pub fn batches(response: &FetchResponse) -> Vec<(u64, u8, u32)> {
     let mut rest = response.responses[0].partitions[0].records.clone().unwrap();
     let next = || {
         let base = rest.try_get_u64().ok()?;
@@ -79,8 +83,12 @@ fn a_lone_record_costs_three_shard_requests_however_many_partitions_are_idle() {
     (rig.incarnation, rig.partitions) = (2, 40);
     rig.route(Vec::new());
     let (reader, writer) = (rig.client(ALL), rig.client(ALL));
-    let request =
-        |from| fetch(&Vec::from_iter((0..40).map(|own| (own, if own == 0 { from } else { 0 }))), 500);
+    let request = |from| {
+        fetch(
+            &Vec::from_iter((0..40).map(|partition| (partition, if partition == 0 { from } else { 0 }))),
+            500,
+        )
+    };
     for offset in 0..20 {
         let before = rig.shard_requests;
         rig.send(reader, 12, &request(offset));
@@ -103,7 +111,7 @@ fn a_standing_poll_hides_no_record_seek_or_error_and_ends_when_its_client_stops_
     let (reader, writer) = (rig.client(ALL), rig.client(ALL));
     let read = |rig: &mut Rig, from: &[(i32, i64)]| rig.call(reader, 12, &fetch(from, 50));
     let calls =
-        |rig: &Rig| rig.world.cores[1].held(true).iter().find(|own| own.0 == "kafka calls").unwrap().1;
+        |rig: &Rig| rig.broker.cores[1].held(true).iter().find(|held| held.0 == "kafka calls").unwrap().1;
     assert_eq!(offsets(&read(&mut rig, &[(0, 0), (1, 0)])), [[0; 0]; 2]);
     assert_eq!(calls(&rig), 2);
     stored(&mut rig, writer, 0, batch(&[b"a"], None)).unwrap();

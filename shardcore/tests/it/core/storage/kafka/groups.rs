@@ -93,9 +93,9 @@ fn cache(rig: &mut Rig, key: &'static str, value: Option<&'static str>) -> Reply
         },
         None => request::Request::CacheGet { key },
     };
-    caches::send(&mut rig.world, 1, request);
+    caches::send(&mut rig.broker, 1, request);
     rig.run(20);
-    let Some(ShardOutput::Answered { reply, .. }) = rig.world.answers.pop() else { panic!("no reply") };
+    let Some(ShardOutput::Answered { reply, .. }) = rig.broker.outputs.pop() else { panic!("no reply") };
     reply
 }
 
@@ -186,7 +186,7 @@ fn a_static_leader_learns_that_it_still_leads_if_it_can_skip_the_assignment() {
 fn an_empty_group_waits_for_further_members_but_not_beyond_the_rebalance_timeout() {
     let disk = SimDisk::new(1, &[256 * MIB], DiskFaults::none(Duration::from_micros(100)));
     let delay = Duration::from_secs(3);
-    let mut rig = Rig::over(World::with_rebalance_delay(disk, &|| settings(Fsync::OnCommit), 1, delay));
+    let mut rig = Rig::over(TestBroker::with_rebalance_delay(disk, &|| settings(Fsync::OnCommit), 1, delay));
     for (count, wait_ms) in [(1, 3_000), (3, 7_000), (10, 20_000)] {
         let clients = Vec::from_iter((0..count).map(|_| rig.client(ALL)));
         for &client in &clients {
@@ -233,7 +233,7 @@ fn offsets_go_with_their_deleted_topic_but_outlast_one_that_is_only_missing() {
         // Joining reloads the group, which restarts the count. The member keeps it loaded while the time passes.
         join_alone(&mut rig, client, &join("", &["t"]));
         assert_eq!(position(&mut rig, client), 5);
-        rig.world.now += Duration::from_secs(hours * 3_600);
+        rig.broker.now += Duration::from_secs(hours * 3_600);
         client = rig.client(ALL);
         assert_eq!(kept(&mut rig, client), [false, is_kept]);
     }
@@ -296,8 +296,8 @@ fn the_offsets_of_an_idle_group_expire_after_seven_days() {
     let client = rig.client(ALL);
     assert_eq!(try_commit(&mut rig, client, &commit("", -1, 5)), None);
     for (hours, kept) in [(7 * 24 - 1, true), (2, false)] {
-        rig.world.now += Duration::from_secs(hours * 3_600);
-        rig.world.unix_ms += hours * 3_600_000;
+        rig.broker.now += Duration::from_secs(hours * 3_600);
+        rig.broker.unix_ms += hours * 3_600_000;
         rig.run(100);
         let reply = cache(&mut rig, "sim/offsets/g", None);
         assert!(matches!(&reply, Reply::Value { value, .. } if value.is_some() == kept), "{reply:?}");
@@ -374,4 +374,37 @@ fn random_members_always_settle_in_one_generation() {
         assert_eq!(join_alone(&mut rig, client, &join("", &["t"])).members.len(), 1, "seed {seed}");
         rig.finish();
     }
+}
+
+#[test]
+fn a_committed_leader_epoch_is_returned_with_its_offset_only() {
+    let commit_epoch = |rig: &mut Rig, client, epoch| {
+        let mut request = commit("", -1, 7);
+        request.topics[0].partitions[0].committed_leader_epoch = epoch;
+        assert_eq!(try_commit(rig, client, &request), None);
+    };
+    let epochs = |rig: &mut Rig, client| {
+        let group = offset_fetch_request::OffsetFetchRequestGroup::default().with_group_id(name("g"));
+        let batched = OffsetFetchRequest::default().with_groups(vec![group.with_topics(None)]);
+        assert_eq!(rig.call(client, 4, &committed()).topics[0].partitions[0].committed_offset, 7);
+        [
+            rig.call(client, 7, &committed()).topics[0].partitions[0].committed_leader_epoch,
+            rig.call(client, 9, &batched).groups[0].topics[0].partitions[0].committed_leader_epoch,
+        ]
+    };
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    commit_epoch(&mut rig, client, 5);
+    assert_eq!(epochs(&mut rig, client), [5; 2]);
+    let Reply::Value { value: Some(value), .. } = cache(&mut rig, "sim/offsets/g", None) else { panic!() };
+    let golden =
+        r#"{"streams":{"sim/t":{"incarnation":1,"offsets":{"0":7}}},"leader_epochs":{"sim/t":{"0":5}}}"#;
+    assert_eq!(value, golden);
+    let released: felix_wire::control::KafkaOffsets = serde_json::from_str(golden).unwrap();
+    assert_eq!(released.streams["sim/t"].offsets[&0], 7);
+    let mut rig = rig.restart();
+    let client = rig.client(ALL);
+    assert_eq!(epochs(&mut rig, client), [5; 2]);
+    commit_epoch(&mut rig, client, -1);
+    assert_eq!(epochs(&mut rig, client), [-1; 2]);
 }

@@ -7,7 +7,7 @@ use kafka_protocol::records::RecordBatchDecoder;
 use super::records::{batch, fetch, list_offsets, outcome, produce, stored};
 use super::*;
 
-/// Pipelines numbered batches. Like librdkafka, it resends failed batches behind those that are already in flight.
+/// Pipelines idempotent batches. Like librdkafka, it resends failed batches behind those that are already in flight.
 struct Producer {
     client: usize,
     partition: i32,
@@ -73,9 +73,9 @@ impl Producer {
 
 fn stall_disk(rig: &mut Rig, seconds: u64) {
     let stall = Duration::from_secs(seconds);
-    rig.world.disk.choose_faults(move |op| (op.kind == OpKind::Write).then_some(Fault::Stall(stall)));
+    rig.broker.disk.choose_faults(move |op| (op.kind == OpKind::Write).then_some(Fault::Stall(stall)));
     rig.run(100);
-    rig.world.disk.choose_faults(|_| None);
+    rig.broker.disk.choose_faults(|_| None);
 }
 
 /// Makes partition 1 a new shard that still waits for partition 0.

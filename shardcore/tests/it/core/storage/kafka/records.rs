@@ -196,13 +196,13 @@ fn clients_that_hold_memory_without_progress_are_closed_when_others_need_it() {
     }
     rig.run(1_000);
     let held =
-        rig.world.cores[1].held(true).into_iter().find(|(name, _)| *name == "kafka buffers").unwrap().1;
+        rig.broker.cores[1].held(true).into_iter().find(|(name, _)| *name == "kafka buffers").unwrap().1;
     assert!((4 * MIB..12 * MIB).contains(&held), "{held}");
     assert_eq!(rig.call(client, 3, &ApiVersionsRequest::default()).error_code, 0);
     rig.send(client, 9, &produce(0, large));
     (0..60).for_each(|_| rig.run(1_000));
     assert_eq!(outcome(&rig.receive(client, 9)), Ok(8));
-    assert!(rig.world.cores[1].count(Counter::KafkaClosed) > 0);
+    assert!(rig.broker.cores[1].count(Counter::KafkaClosed) > 0);
     rig.finish();
 }
 
@@ -217,14 +217,15 @@ fn a_request_far_above_the_memory_budget_is_stored_while_others_continue() {
     for (offset, part) in (0..).zip(frame(9, &request).chunks(3 << 20)) {
         rig.send_bytes(client, part);
         assert_eq!(stored(&mut rig, other, 1, batch(&[&[0; 20_000]], None)), Ok(offset));
-        let held = rig.world.cores[1].held(true);
+        let held = rig.broker.cores[1].held(true);
         assert!(held.iter().all(|(_, bytes)| *bytes < 5 * MIB), "{held:?}");
     }
     let results = &rig.receive::<ProduceResponse>(client, 9).responses[0].partition_responses;
-    assert!(results.iter().map(|own| own.base_offset).eq((0..22).chain([-1, 22])), "{results:?}");
+    assert!(results.iter().map(|result| result.base_offset).eq((0..22).chain([-1, 22])), "{results:?}");
     assert_eq!(results[22].error_code, ResponseError::MessageTooLarge.code());
     let directories = rig.call(client, 4, &DescribeLogDirsRequest::default().with_topics(None));
-    let first = directories.results[0].topics[0].partitions.iter().find(|own| own.partition_index == 0);
+    let first =
+        directories.results[0].topics[0].partitions.iter().find(|partition| partition.partition_index == 0);
     assert!((9_200_000..9_400_000).contains(&first.unwrap().partition_size), "{first:?}");
     rig.finish();
 }

@@ -32,9 +32,9 @@ impl Part<'_> {
     /// The tenant, the namespace and its own name.
     pub fn names(&self) -> [&str; 3] {
         match self {
-            Part::Stream(own) => [&own.tenant_id, &own.namespace, &own.stream],
+            Part::Stream(stream) => [&stream.tenant_id, &stream.namespace, &stream.stream],
             Part::Newer(History { key, .. }) => [&key.tenant_id, &key.namespace, &key.stream],
-            Part::Cache(own) => [&own.tenant_id, &own.namespace, &own.cache],
+            Part::Cache(cache) => [&cache.tenant_id, &cache.namespace, &cache.cache],
         }
     }
 }
@@ -71,27 +71,33 @@ impl Restorer<'_> {
     /// A warning for each newer stream that is left out, because the backup has an earlier one of its name.
     pub fn left_out(&self) -> impl Iterator<Item = String> {
         let is_taken =
-            |own: &&History| self.contents.definitions.streams.iter().any(|old| old.key() == own.key);
-        self.newer().filter(is_taken).map(|own @ History { store, name, .. }| {
+            |history: &&History| self.contents.definitions.streams.iter().any(|old| old.key() == history.key);
+        self.newer().filter(is_taken).map(|history @ History { store, name, .. }| {
             format!(
                 "{}: it was deleted and created again after the backup, perhaps with its tenant; the earlier one is restored, \
                  and the later one is `{name}` in the store `{store}`, for `felix stream restore --name --as`",
-                Part::Newer(own)
+                Part::Newer(history)
             )
         })
     }
 
     /// The histories of streams that were created after the backup, oldest first.
     fn newer(&self) -> impl Iterator<Item = &History> {
-        self.histories.iter().filter(|own| own.incarnation >= self.contents.definitions.next_incarnation)
+        self.histories
+            .iter()
+            .filter(|history| history.incarnation >= self.contents.definitions.next_incarnation)
     }
 
     /// Whether the backup's tenant of this name may have been deleted before the stream was created.
     fn is_of_later_tenant(&self, stream: &Stream) -> bool {
         let tier = stream.tier.as_ref().filter(|tier| tier.id.is_some());
-        let mut tenants =
-            self.contents.definitions.tenants.iter().filter(|own| own.tenant.tenant_id == stream.tenant_id);
-        tenants.any(|own| tier.is_none_or(|tier| tier.tenant_since_millis != own.since_millis))
+        let mut tenants = self
+            .contents
+            .definitions
+            .tenants
+            .iter()
+            .filter(|tenant| tenant.tenant.tenant_id == stream.tenant_id);
+        tenants.any(|tenant| tier.is_none_or(|tier| tier.tenant_since_millis != tenant.since_millis))
     }
 
     /// Whether this cluster has a stream or cache of that name.
@@ -120,11 +126,15 @@ impl Restorer<'_> {
         let saved = stream.and_then(|stream| self.contents.streams.get(&stream_path(stream)));
         let found = self.histories(&api, part, incarnation)?;
         let (sound, damaged): (Vec<&Found<'_>>, Vec<_>) =
-            found.iter().partition(|own| own.backup.problem.is_none());
-        let histories = sound.iter().map(|own| Origin { backups: &own.backups, backup: &own.backup });
+            found.iter().partition(|history| history.backup.problem.is_none());
+        let histories =
+            sound.iter().map(|history| Origin { backups: &history.backups, backup: &history.backup });
         let backups = &Backups::new(&api, part.names(), Some(self.repository.store))?;
         let mut warnings = Vec::from_iter(
-            damaged.iter().filter_map(|own| readable(own.backup.clone()).err()).map(|own| own.message),
+            damaged
+                .iter()
+                .filter_map(|history| readable(history.backup.clone()).err())
+                .map(|failure| failure.message),
         );
         if !warnings.is_empty() && !self.options.accept_gaps {
             return Err(Failure::new(
@@ -133,9 +143,9 @@ impl Restorer<'_> {
             ));
         }
         let newest = || {
-            histories
-                .clone()
-                .max_by_key(|own| own.backup.shards.iter().map(|shard| u128::from(shard.end)).sum::<u128>())
+            histories.clone().max_by_key(|history| {
+                history.backup.shards.iter().map(|shard| u128::from(shard.end)).sum::<u128>()
+            })
         };
         let (origin, history) = match (saved, newest(), stream) {
             (Some(SavedStream { backup, .. }), ..) => {
@@ -196,7 +206,7 @@ impl Restorer<'_> {
             let existing = find(origin.backups.api, &path)?;
             if existing
                 .as_ref()
-                .is_some_and(|own| own.tier.as_ref().is_none_or(|tier| tier.restore.is_none()))
+                .is_some_and(|current| current.tier.as_ref().is_none_or(|tier| tier.restore.is_none()))
             {
                 return Err(Failure::new(
                     Kind::Conflict,
@@ -215,10 +225,13 @@ impl Restorer<'_> {
 
     fn histories<'b>(&self, api: &'b Api, part: &'b Part<'_>, incarnation: u64) -> Outcome<Vec<Found<'b>>> {
         let mut found = Vec::new();
-        for history in self.histories.iter().filter(|own| own.incarnation == incarnation) {
+        for history in self.histories.iter().filter(|candidate| candidate.incarnation == incarnation) {
             let backups = Backups::new(api, part.names(), Some(&history.store))?;
-            let listed =
-                self.repository.retry(|| backups.list())?.into_iter().find(|own| own.name == history.name);
+            let listed = self
+                .repository
+                .retry(|| backups.list())?
+                .into_iter()
+                .find(|backup| backup.name == history.name);
             found.extend(listed.map(|backup| Found { backups, backup }));
         }
         Ok(found)

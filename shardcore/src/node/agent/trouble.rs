@@ -1,0 +1,31 @@
+//! Keeps repeated failures of a call to the control plane out of the log. Scope: one per kind of call.
+
+use std::mem::{Discriminant, discriminant};
+
+use super::ApiError;
+
+/// Logs when a series of failures begins, changes its cause or ends.
+pub struct Trouble {
+    what: &'static str,
+    cause: Option<Discriminant<ApiError>>,
+}
+
+impl Trouble {
+    pub fn new(what: &'static str) -> Trouble {
+        Trouble { what, cause: None }
+    }
+
+    pub fn note(&mut self, error: &ApiError) {
+        if self.cause.replace(discriminant(error)) == Some(discriminant(error)) {
+            tracing::debug!(%error, "{} failed again", self.what);
+        } else {
+            tracing::warn!(%error, "{} failed", self.what);
+        }
+    }
+
+    pub fn over(&mut self) {
+        if self.cause.take().is_some() {
+            tracing::info!("{} works again", self.what);
+        }
+    }
+}

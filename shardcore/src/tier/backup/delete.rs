@@ -1,0 +1,132 @@
+//! Deletes a stream's backup. Scope: functions, on the tier thread.
+//! Invariants: the descriptor goes first; a shard's manifests go before its other objects, so that a later backup under this
+//! name never builds on deleted objects; an attempt continues where the last one stopped.
+
+use std::rc::Rc;
+use std::time::Duration;
+
+use felix_wire::control::{DELETION_UNFINISHED, StreamKey};
+use object_store::path::Path;
+use tokio::time::Instant;
+
+use super::maker;
+use crate::tier::bucket::Bucket;
+use crate::tier::error::{Error, Result};
+use crate::tier::{Tier, layout};
+
+/// An attempt starts no further page after this long, so that it reports its progress before its task's deadline.
+const ATTEMPT_FOR: Duration = Duration::from_secs(10);
+
+pub async fn delete(
+    tier: &Tier,
+    bucket: &Rc<Bucket>,
+    key: &StreamKey,
+    name: &str,
+    made_by: Option<&str>,
+) -> Result<()> {
+    let (dir, names) = (layout::backup(key, name)?, bucket.directories(&layout::backups(key)?).await?);
+    if !names.iter().any(|other| other == name) {
+        return Err(Error::NotFound(format!(
+            "store `{}` has no backup `{name}` of this stream; complete or not, it has [{}]",
+            bucket.name,
+            names.join(", ")
+        )));
+    }
+    let cluster = tier.routes.borrow().cluster.id.clone();
+    if let Some(maker) = maker(tier, bucket, &dir).await?.filter(|maker| maker != made_by.unwrap_or(&cluster))
+    {
+        return Err(Error::Conflict(format!(
+            "the cluster {maker} made this backup, and may still need it; to delete it anyway, pass `--made-by {maker}`"
+        )));
+    }
+    bucket.delete(vec![dir.clone().join(layout::BACKUP_FILE)]).await?;
+    delete_shards(bucket, &dir).await
+}
+
+/// Deletes the objects of many shards with each listing.
+async fn delete_shards(bucket: &Bucket, dir: &Path) -> Result<()> {
+    let manifests_of = |path: &Path| Some(dir.clone().join(path.prefix_match(dir)?.next()?).join("manifest"));
+    let (began, mut deleted) = (Instant::now(), 0);
+    loop {
+        let page = bucket.first_objects(dir).await?;
+        let Some(last) = page.last().and_then(manifests_of) else {
+            return bucket.delete_all(dir).await.map(drop);
+        };
+        if deleted > 0 && began.elapsed() >= ATTEMPT_FOR {
+            return Err(Error::Unavailable(format!(
+                "{DELETION_UNFINISHED}: {deleted} more objects are deleted; repeat it to continue"
+            )));
+        }
+        deleted += page.len();
+        let is_manifest =
+            |path: &Path| manifests_of(path).is_some_and(|manifests| path.prefix_matches(&manifests));
+        let (mut manifests, others): (Vec<Path>, Vec<Path>) = page.into_iter().partition(is_manifest);
+        // The page may end before the manifests of its last shard. A stray file has no such directory.
+        if !others.iter().any(|path| last.prefix_matches(path)) {
+            manifests.extend(bucket.list(&last, "").await?.into_iter().map(|name| last.clone().join(name)));
+        }
+        bucket.delete(manifests).await?;
+        bucket.delete(others).await?;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::sync::Arc;
+
+    use felix_wire::control::{StoreDefinition, StoreInfo};
+    use futures::TryStreamExt;
+    use object_store::memory::InMemory;
+    use object_store::throttle::{ThrottleConfig, ThrottledStore};
+    use object_store::{ObjectStore, ObjectStoreExt};
+
+    use super::*;
+    use crate::tier::UploadSettings;
+    use crate::tier::config::StoreConfig;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_deletion_that_is_interrupted_leaves_no_manifest_without_its_objects() {
+        let (memory, dir) = (Arc::new(InMemory::new()), Path::from("backup"));
+        // The seven objects of a shard do not divide a page.
+        let objects = ["data/a", "data/b", "data/c", "data/d", "manifest/1", "manifest/2", "state/a"];
+        for path in (0..600).flat_map(|shard| objects.map(|object| format!("backup/{shard}/{object}"))) {
+            memory.put(&Path::from(path), "".into()).await.unwrap();
+        }
+        let config = ThrottleConfig { wait_delete_per_call: Duration::from_millis(12), ..Default::default() };
+        let client = Some(Arc::new(ThrottledStore::new(Arc::clone(&memory), config)) as _);
+        let info = StoreInfo { name: "s".into(), region: "r".into(), location: "here".into() };
+        let store = StoreConfig { info, definition: StoreDefinition::default(), client };
+        let bucket = Bucket::new(store, UploadSettings::default());
+        let check = async {
+            loop {
+                tokio::time::sleep(Duration::from_millis(700)).await;
+                let left: BTreeSet<String> = memory
+                    .list(None)
+                    .map_ok(|object| object.location.to_string())
+                    .try_collect()
+                    .await
+                    .unwrap();
+                for shard in left.iter().filter_map(|path| Some(path.split_once("/manifest/")?.0)) {
+                    assert!(
+                        ["data/a", "state/a"].iter().all(|rest| left.contains(&format!("{shard}/{rest}"))),
+                        "{shard}"
+                    );
+                }
+            }
+        };
+        let attempts = async {
+            let mut unfinished = 0;
+            while let Err(error) = delete_shards(&bucket, &dir).await {
+                assert!(error.to_string().starts_with(DELETION_UNFINISHED), "{error}");
+                unfinished += 1;
+            }
+            unfinished
+        };
+        tokio::select! {
+            unfinished = attempts => assert_eq!(unfinished, 4),
+            () = check => {}
+        }
+        assert_eq!(bucket.first_objects(&dir).await, Ok(Vec::new()));
+    }
+}
