@@ -15,7 +15,7 @@ nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/p
 PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider --durations 20 -n 4 --dist loadfile bench/tests/python
 
 .PHONY: demo deb build build-demo build-servers check test test-slow test-fallback test-long test-upgrade soak
-.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-platforms long-install
+.PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-advisories long-platforms long-install
 
 .DEFAULT_GOAL := demo
 ifeq ($(origin BIN),file)
@@ -53,12 +53,12 @@ check:
 	$(JS)/node_modules/.bin/tsc --noEmit --strict --checkJs --target es2022 --module es2022 ctrl/src/api/console/console.js sdk/js/felix.js
 	$(CARGO) clippy -q --profile ci $(ALL) --all-targets -- -D warnings
 
-# Building the tests also builds the binaries and examples that they start.
+# Building the tests also builds the binaries and examples that they start. Many tests wait for timeouts, so seven run at once.
 test:
 	.ci/tools
-	$(call nextest,not $(SLOW) and not $(LONG))
+	$(call nextest,not $(SLOW) and not $(LONG)) --test-threads 7
 	$(CARGO) test -q --doc --profile ci $(ALL)
-	$(PYTEST) -m 'not slow and not long'
+	$(PYTEST) -n 7 -m 'not slow and not long'
 
 test-slow:
 	.ci/tools
@@ -71,7 +71,7 @@ test-slow:
 test-fallback:
 	FELIX_KILLS=10 .ci/without_io_uring.py $(call nextest,(test(/^(files|real|slow::kill_durable)::/) and not $(LONG)))
 
-test-long: long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-platforms long-install
+test-long: long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-advisories long-platforms long-install
 # It raises the number of seeds, kills and cases in tests of every tier.
 long-%: export FELIX_TEST_LONG := 1
 long-%: export NEXTEST_PROFILE := long
@@ -116,7 +116,12 @@ FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
 long-compat: long-tools test-upgrade
 	PATH=$$PATH:$(CURDIR)/target/cargo-deny/bin $(CARGO) deny check licenses bans
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
-	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl $(PYTEST) -m 'long and install'
+	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_RELEASED_BIN_DIR=$(abspath $(firstword $(RELEASED_BIN))) \
+	  $(PYTEST) -m 'long and install'
+
+long-advisories:
+	.ci/tools --long
+	.ci/advisories
 
 long-platforms: long-tools
 	.ci/cross-check

@@ -48,7 +48,7 @@ fn respell_json(words: &mut Vec<OsString>) {
     {
         words.splice(at..at + 2, ["--json".into()]);
     }
-    for word in words.iter_mut().filter(|word| ["-ojson", "--output=json"].iter().any(|own| *word == own)) {
+    for word in words.iter_mut().filter(|word| ["-ojson", "--output=json"].iter().any(|flag| *word == flag)) {
         *word = "--json".into();
     }
 }

@@ -1,6 +1,6 @@
 //! Compares two runs. Scope: two results.
 //! Owns: the test for a significant difference, and the wording of the verdict.
-//! Invariants: a figure is called better or worse only if the two runs' trials do not overlap and the difference
+//! Invariants: a metric is called better or worse only if the two runs' trials do not overlap and the difference
 //! exceeds the spread within each run; cells are compared only if they had the same load; a run that is not clean is
 //! not compared.
 //! Not here: reading runs (`campaign::folder`).
@@ -19,7 +19,7 @@ const SPREAD_PERCENT_MAX: f64 = 25.0;
 /// With fewer trials a side has no range.
 const TRIALS_MIN: usize = 3;
 
-/// The verdict on one figure.
+/// The verdict on one metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
@@ -42,7 +42,7 @@ impl Verdict {
     }
 }
 
-/// One figure of one cell in both runs.
+/// One metric of one cell in both runs.
 #[derive(Debug, Clone, Serialize)]
 pub struct Line {
     pub cell: String,
@@ -67,7 +67,7 @@ pub struct Judgement {
 }
 
 impl Judgement {
-    /// Some figure is worse.
+    /// Some metric is worse.
     #[must_use]
     pub fn is_worse(&self) -> bool {
         self.lines.iter().any(|line| line.verdict == Verdict::Worse)
@@ -80,27 +80,27 @@ impl Judgement {
     }
 }
 
-/// A figure of a trial, and whether higher is better.
-struct Figure {
+/// A metric of a trial, and whether higher is better.
+struct Metric {
     name: &'static str,
     more_is_better: bool,
     of: fn(&Trial) -> Option<f64>,
 }
 
-const FIGURES: [Figure; 5] = [
-    Figure { name: "throughput, MB/s", more_is_better: true, of: |trial| Some(trial.mb_per_s) },
-    Figure { name: "server s/GB", more_is_better: false, of: |trial| trial.server_s_per_gb },
-    Figure {
+const METRICS: [Metric; 5] = [
+    Metric { name: "throughput, MB/s", more_is_better: true, of: |trial| Some(trial.mb_per_s) },
+    Metric { name: "server s/GB", more_is_better: false, of: |trial| trial.server_s_per_gb },
+    Metric {
         name: "ack p50, us",
         more_is_better: false,
         of: |trial| (trial.ack.count > 0).then_some(trial.ack.p50_us),
     },
-    Figure {
+    Metric {
         name: "ack p99, us",
         more_is_better: false,
         of: |trial| (trial.ack.count > 0).then_some(trial.ack.p99_us),
     },
-    Figure {
+    Metric {
         name: "delivery p99, us",
         more_is_better: false,
         of: |trial| (trial.delivery.count > 0).then_some(trial.delivery.p99_us),
@@ -150,7 +150,7 @@ fn doubts(a: &RunResult, b: &RunResult) -> Vec<String> {
 fn comparable(a: &CellResult, b: &CellResult) -> Result<(), &'static str> {
     let load = |cell: &CellResult| {
         let mut shape = cell.cell.shape.clone();
-        // The duration of a measurement does not affect its figures.
+        // The duration of a measurement does not affect its metrics.
         (shape.warmup_s, shape.duration_s) = (0.0, 1.0);
         (cell.cell.system, cell.cell.kind, cell.cell.topology, cell.cell.broker_cores, shape)
     };
@@ -167,22 +167,22 @@ fn comparable(a: &CellResult, b: &CellResult) -> Result<(), &'static str> {
 }
 
 fn lines(a: &CellResult, b: &CellResult, floor_percent: f64) -> Vec<Line> {
-    let line = |figure: &Figure| {
-        let (first, second) = (a.spread(figure.of)?, b.spread(figure.of)?);
+    let line = |metric: &Metric| {
+        let (first, second) = (a.spread(metric.of)?, b.spread(metric.of)?);
         let noise_percent = floor_percent.max(first.percent()).max(second.percent());
         let change_percent =
             if first.median == 0.0 { 0.0 } else { 100.0 * (second.median / first.median - 1.0) };
         Some(Line {
             cell: a.cell.name.clone(),
-            figure: figure.name,
+            figure: metric.name,
             a: first.median,
             b: second.median,
             change_percent,
             noise_percent,
-            verdict: decide(&first, &second, noise_percent, figure.more_is_better),
+            verdict: decide(&first, &second, noise_percent, metric.more_is_better),
         })
     };
-    FIGURES.iter().filter_map(line).collect()
+    METRICS.iter().filter_map(line).collect()
 }
 
 fn decide(a: &Spread, b: &Spread, noise_percent: f64, more_is_better: bool) -> Verdict {

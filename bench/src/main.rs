@@ -125,9 +125,9 @@ fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
     let (sink, broker);
     let target = if args.to == To::Sink {
         let value_bytes = |kind| if kind == RequestKind::CacheGet { shape.record_bytes } else { 0 };
-        let answers = args.requests.kind().map(|kind| format!("--value-bytes={}", value_bytes(kind)));
+        let value_flag = args.requests.kind().map(|kind| format!("--value-bytes={}", value_bytes(kind)));
         let flags: Vec<&str> =
-            ["--framing", args.framing.name()].into_iter().chain(answers.as_deref()).collect();
+            ["--framing", args.framing.name()].into_iter().chain(value_flag.as_deref()).collect();
         sink = rig.sink(shape.mtu, &flags)?;
         Target::from_ready(sink.ready(), &args.stream)?
     } else if let Some(file) = &args.dev {

@@ -10,11 +10,11 @@ use std::path::{Path, PathBuf};
 #[must_use]
 pub fn folder(pid: u32) -> PathBuf {
     let named = Path::new("/proc").join(pid.to_string());
-    let own = std::process::id();
-    if pid == own {
+    let this_pid = std::process::id();
+    if pid == this_pid {
         return PathBuf::from("/proc/self");
     }
-    if fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&own.to_string())) {
+    if fs::read_link("/proc/self").is_ok_and(|link| link == Path::new(&this_pid.to_string())) {
         return named;
     }
     // This `/proc` belongs to another namespace. It names processes by that namespace's pids, and lists ours alongside.

@@ -26,7 +26,7 @@ const POOL_BYTES: usize = 64 << 20;
 /// The limit on operations in flight.
 const DEPTH_MAX: usize = 128;
 /// How long an operation may take before the disk counts as dead.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(60);
+const COMPLETION_DEADLINE: Duration = Duration::from_secs(60);
 /// The file is filled in pieces of this size.
 const FILL_BYTES: usize = 1 << 20;
 
@@ -87,7 +87,7 @@ pub enum RawError {
     Disk { what: &'static str, error: DiskError },
     #[error("{0}")]
     Plan(&'static str),
-    #[error("the disk did not respond within {} s", ANSWER_DEADLINE.as_secs())]
+    #[error("the disk did not respond within {} s", COMPLETION_DEADLINE.as_secs())]
     NoAnswer,
 }
 
@@ -221,7 +221,7 @@ impl<'io> RawCore<'io> {
     }
 
     fn done(&mut self) -> Result<Done, RawError> {
-        let until = self.io.now() + ANSWER_DEADLINE;
+        let until = self.io.now() + COMPLETION_DEADLINE;
         loop {
             if let Some(done) = self.files.poll_done() {
                 return Ok(done);
@@ -292,13 +292,13 @@ impl Round<'_> {
                     self.submit_next(core)?;
                 }
                 for _ in 0..self.plan.depth {
-                    bytes += self.answer(core)?;
+                    bytes += self.next_completion(core)?;
                     operations += 1;
                 }
                 core.one("a sync", Op::Sync { file: self.file })?;
                 self.latency.record(core.io.now().saturating_since(submitted_at));
             } else {
-                bytes += self.answer(core)?;
+                bytes += self.next_completion(core)?;
                 operations += 1;
                 self.submit_next(core)?;
             }
@@ -307,7 +307,7 @@ impl Round<'_> {
         let used = cpu().since(&before, length);
         let core_busy_percent = 100.0 * used.seconds / length.as_secs_f64();
         while core.files.in_flight() > 0 {
-            self.answer(core)?;
+            self.next_completion(core)?;
         }
         Ok(RawRate {
             seconds: length.as_secs_f64(),
@@ -339,7 +339,7 @@ impl Round<'_> {
     }
 
     /// Waits for the next completion and returns its byte count.
-    fn answer(&mut self, core: &mut RawCore<'_>) -> Result<u64, RawError> {
+    fn next_completion(&mut self, core: &mut RawCore<'_>) -> Result<u64, RawError> {
         let done = core.done()?;
         let submitted_at = self.submitted_at.remove(&done.token.0);
         if let (Some(submitted_at), true) = (submitted_at, self.plan.kind != RawKind::GroupSynced) {

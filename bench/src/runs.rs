@@ -14,6 +14,7 @@ use felix_bench::judge::judge;
 use felix_bench::machine::raise_priority;
 use felix_bench::peers::programs::NATS_SERVER;
 use felix_bench::preflight::{Preflight, PreflightPlan};
+use felix_bench::report::summary;
 use felix_bench::shape::Shape;
 use felix_bench::sweep::{self, Knob};
 
@@ -210,6 +211,8 @@ fn kept(campaign: &Campaign, shared: &SharedArgs, nats: Option<PathBuf>) -> Resu
         let range =
             if spread.trials > 1 { format!(" (± {:.1} %)", spread.percent()) } else { String::new() };
         println!("{}: {:.1} MB/s{range}{cost}{clean}", cell.cell.name, spread.median);
+        // Scripts expect one line for each cell on standard output.
+        eprintln!("    {}", summary::details(cell));
     }
     println!("{}", folder.report().display());
     Ok(status(&result))

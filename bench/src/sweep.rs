@@ -176,7 +176,8 @@ pub fn best(cells: &[CellResult]) -> Result<usize, SweepError> {
     let rated = cells.iter().filter_map(|cell| Some((cell, throughput(cell)?)));
     let (fastest, highest) =
         rated.max_by(|a, b| a.1.median.total_cmp(&b.1.median)).ok_or(SweepError::NothingClean)?;
-    let wins = |cell| throughput(cell).is_some_and(|own| is_equal(&own, &highest)) && doubts(cell).is_empty();
+    let wins =
+        |cell| throughput(cell).is_some_and(|spread| is_equal(&spread, &highest)) && doubts(cell).is_empty();
     let untrustworthy =
         SweepError::Untrustworthy { cell: fastest.cell.name.clone(), doubts: doubts(fastest) };
     cells.iter().position(wins).ok_or(untrustworthy)
@@ -249,8 +250,9 @@ mod tests {
     fn a_sweep_keeps_a_shapes_clients_and_may_try_more_cores_than_cpus() {
         for (name, load) in [("clients", (64, 0, 48)), ("subscribers", (1, 100, 1))] {
             let first = Cell { broker_cores: Some(8), ..Cell::new(Shape::named(name).unwrap()) };
-            let cells =
-                Vec::from_iter(tries(Knob::Cores, &first, &[2, 3]).unwrap().into_iter().map(|own| own.cell));
+            let cells = Vec::from_iter(
+                tries(Knob::Cores, &first, &[2, 3]).unwrap().into_iter().map(|attempt| attempt.cell),
+            );
             let cores = Vec::from_iter(cells.iter().map(|cell| (&*cell.server_cores, cell.broker_cores)));
             assert_eq!(cores, [("2", None), ("2,3", None), ("2,3", Some(4)), ("2,3", Some(8))]);
             for Cell { shape, .. } in &cells {

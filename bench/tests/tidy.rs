@@ -37,19 +37,26 @@ const DATAPATH: &str = "shardcore/datapath/src/";
 const MODULE_ORDER: &[(&str, &str)] = &[
     (
         DATAPATH,
-        "projection logging id shares budgets quota count store cluster growth snapshot admin env access route shard host session kafka peer turn fixtures lib",
+        "projection logging id budgets count logs cluster growth admin_messages admin env spans access route shard maintenance replication host session kafka peer turn fixtures released lib",
     ),
     ("shardcore/src/", "tier node bin lib"),
 ];
 
 /// Code that makes a decision, and the only file of the data path that may contain it.
 const DECISIONS: &[(&str, &str)] = &[
-    ("Committed { end", "host/commit.rs"),
-    (".settled_end()", "host/commit.rs"),
-    ("::settled_end", "host/commit.rs"),
+    ("Committed { end", "logs/commit.rs"),
+    (".settled_end()", "logs/commit.rs"),
+    ("::settled_end", "logs/commit.rs"),
     ("Admission::", "host/serve.rs"),
     ("tracing::event!", "logging.rs"),
 ];
+
+/// The files of `host/` with methods of `Hosts`. Those can change everything on a core, so a new feature gets its own type.
+const HOSTS_FILES: &str = "mod serve lifecycle core_move logs replicate jobs timers load inspect";
+/// The modules of `maintenance/` that are not jobs.
+const NOT_JOBS: &str = "mod job leases pace scheduler tests";
+/// Directories of the data path in which no function hides why it stopped, by returning `Option<()>`.
+const OWNERS: &[&str] = &["budgets/", "logs/", "maintenance/", "replication/", "host/"];
 
 /// Parts of the broker that get time and bytes as arguments, except for the event loop and its disks.
 const SANS_IO: &[&str] = &["shardcore/projection/src/", DATAPATH];
@@ -81,6 +88,7 @@ enum Rule {
     Edge,
     ModuleOrder,
     Decision,
+    Owner,
     SansIo,
     LeftOver,
     Name,
@@ -381,6 +389,30 @@ fn commits_and_admission_are_each_decided_in_one_file() {
         found.extend(banned.iter().map(|code| (source.path.clone(), format!("contains `{code}`"))));
     }
     settle(Rule::Decision, found);
+}
+
+#[test]
+fn the_state_of_a_core_stays_with_its_owners() {
+    let mut found = Vec::new();
+    for source in OWNERS.iter().flat_map(|owner| sources_in(&format!("{DATAPATH}{owner}"))) {
+        let is_listed = HOSTS_FILES.split(' ').any(|file| source.path == format!("{DATAPATH}host/{file}.rs"));
+        let banned = ["-> Option<()>"].into_iter().chain((!is_listed).then_some("Hosts"));
+        let present = banned.filter(|code| !lines_with(source.shipped(), code).is_empty());
+        found.extend(present.map(|code| (source.path.clone(), format!("contains `{code}`"))));
+    }
+    let prefix = format!("{DATAPATH}maintenance/");
+    let job_of = |source: &Source| {
+        let module = source.path[prefix.len()..].split(['/', '.']).next()?;
+        NOT_JOBS.split(' ').all(|other| other != module).then(|| module.to_owned())
+    };
+    let sources = sources_in(&prefix);
+    let jobs: BTreeSet<String> = sources.iter().filter_map(job_of).collect();
+    for (source, job) in sources.iter().filter_map(|source| Some((source, job_of(source)?))) {
+        let named =
+            jobs.iter().filter(|other| **other != job && !lines_with(source.shipped(), other).is_empty());
+        found.extend(named.map(|other| (source.path.clone(), format!("names the job {other}"))));
+    }
+    settle(Rule::Owner, found);
 }
 
 #[test]

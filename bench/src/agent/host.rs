@@ -20,7 +20,7 @@ use rustix::process::{Signal, kill_current_process_group, setpgid};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::talk::{self, Answer, Ask};
+use super::protocol::{self, Reply};
 use crate::campaign::result::HostFacts;
 use crate::cluster::{Process, binary};
 use crate::machine::Machine;
@@ -102,7 +102,7 @@ pub fn serve() -> io::Result<()> {
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let ((send, requests), (alive, heartbeats)) = (mpsc::channel(), mpsc::channel());
     std::thread::spawn(move || {
-        while let Ok(request) = talk::receive(&mut io::stdin()) {
+        while let Ok(request) = protocol::receive(&mut io::stdin()) {
             let _ = (alive.send(()), send.send(request));
         }
     });
@@ -112,12 +112,12 @@ pub fn serve() -> io::Result<()> {
     });
     let (mut host, cpu) = (Host::default(), allowed_cpus().pop().unwrap_or(0));
     requests.iter().try_for_each(|request| match request {
-        Ask::Host { request } => match host.handle(request) {
-            Ok(value) => talk::send(&mut output, &Answer::Host { value }),
-            Err(error) => talk::send(&mut output, &Answer::Failed { why: error.to_string() }),
+        protocol::Request::Host { request } => match host.handle(request) {
+            Ok(value) => protocol::send(&mut output, &Reply::Host { value }),
+            Err(error) => protocol::send(&mut output, &Reply::Failed { why: error.to_string() }),
         },
-        Ask::RunEach { jobs } => super::send_loads(&mut output, super::run_each(jobs)),
-        other => super::answer(&mut output, other, cpu),
+        protocol::Request::RunEach { jobs } => super::send_loads(&mut output, super::run_each(jobs)),
+        other => super::handle(&mut output, other, cpu),
     })
 }
 

@@ -6,9 +6,9 @@
 //! Not here: generating (`load`), agents that the driver starts itself (`host`, `ssh`), the driver's side (`remote`).
 
 pub mod host;
+pub mod protocol;
 pub mod remote;
 pub mod ssh;
-pub mod talk;
 mod workers;
 
 use std::io::{self, Write};
@@ -28,9 +28,10 @@ use crate::machine::pin_thread;
 use crate::measure::unix_s;
 use crate::peers::pipeline;
 use crate::preflight::{Host, probe_path, spin};
+pub use crate::released::talk;
 use crate::target::{Target, parse_roots};
+use protocol::{Found, Job, Load, Reply, Request, VERSION};
 use remote::{Remote, in_parallel};
-use talk::{Answer, Ask, Found, Job, Load, VERSION};
 
 /// The timeout for the first message and for writing responses.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -127,40 +128,40 @@ impl Agent {
         stream.set_read_timeout(Some(HELLO_DEADLINE))?;
         stream.set_write_timeout(Some(HELLO_DEADLINE))?;
         if let Err(why) = self.admit(&mut stream) {
-            talk::send(&mut stream, &Answer::Failed { why: why.clone() })?;
+            protocol::send(&mut stream, &Reply::Failed { why: why.clone() })?;
             return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
         }
-        talk::send(&mut stream, &Answer::Welcome { version: VERSION })?;
+        protocol::send(&mut stream, &Reply::Welcome { version: VERSION })?;
         stream.set_read_timeout(Some(IDLE_DEADLINE))?;
         loop {
-            let request = match talk::receive(&mut stream) {
+            let request = match protocol::receive(&mut stream) {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
                 received => received?,
             };
             match request {
-                Ask::Run(job) if job.shape.warmup_s + job.shape.duration_s > LOAD_S_MAX => {
+                Request::Run(job) if job.shape.warmup_s + job.shape.duration_s > LOAD_S_MAX => {
                     send_loads(&mut stream, Err(format!("a load may last at most {LOAD_S_MAX} s")))?;
                 }
-                Ask::Run(mut job) => {
+                Request::Run(mut job) => {
                     job.cpu.get_or_insert(self.cpu);
                     match check(&job).and_then(|()| Remote::local().map_err(|error| error.why)) {
                         Ok(child) => supervise(&mut stream, &child, *job)?,
                         Err(why) => send_loads(&mut stream, Err(why))?,
                     }
                 }
-                request => answer(&mut stream, request, self.cpu)?,
+                request => handle(&mut stream, request, self.cpu)?,
             }
         }
     }
 
     fn admit(&self, stream: &mut TcpStream) -> Result<(), String> {
-        match talk::receive(stream) {
-            Ok(Ask::Hello { version: VERSION, token }) => {
+        match protocol::receive(stream) {
+            Ok(Request::Hello { version: VERSION, token }) => {
                 let (known, said) = (self.token.as_bytes(), token.as_bytes());
                 aws_lc_rs::constant_time::verify_slices_are_equal(known, said)
                     .map_err(|_| "wrong secret; give the driver and the agent the same token file".to_owned())
             }
-            Ok(Ask::Hello { version, .. }) => Err(format!(
+            Ok(Request::Hello { version, .. }) => Err(format!(
                 "the driver speaks version {version} and this agent {VERSION}; use the same build"
             )),
             Ok(_) => Err("the first message must be a hello".to_owned()),
@@ -196,36 +197,39 @@ fn is_connected(stream: &TcpStream) -> bool {
 }
 
 /// Handles the requests that every agent takes.
-fn answer(output: &mut impl Write, request: Ask, cpu: usize) -> io::Result<()> {
-    let answer = match request {
-        Ask::Heartbeat => return Ok(()),
-        Ask::Run(job) => return send_loads(output, run(*job, cpu).map(|load| vec![load])),
-        Ask::Clock => Answer::Clock { unix_s: unix_s() },
-        Ask::Preflight { mtu, spin_ms, echo } => {
+fn handle(output: &mut impl Write, request: Request, cpu: usize) -> io::Result<()> {
+    let reply = match request {
+        Request::Heartbeat => return Ok(()),
+        Request::Run(job) => return send_loads(output, run(*job, cpu).map(|load| vec![load])),
+        Request::Clock => Reply::Clock { unix_s: unix_s() },
+        Request::Preflight { mtu, spin_ms, echo } => {
             let any =
                 if echo.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
             match probe_path(any, echo, mtu) {
-                Ok(path) => Answer::Preflight(Box::new(Found {
+                Ok(path) => Reply::Preflight(Box::new(Found {
                     host: Host::look(&Facts::read(BufferSizes::default())),
                     noise: spin(cpu, Duration::from_millis(spin_ms).min(SPIN_MAX)),
                     path,
                 })),
-                Err(error) => Answer::Failed { why: error.to_string() },
+                Err(error) => Reply::Failed { why: error.to_string() },
             }
         }
-        Ask::Hello { .. } | Ask::RunEach { .. } | Ask::Host { .. } => {
-            Answer::Failed { why: "unexpected request".to_owned() }
+        Request::Hello { .. } | Request::RunEach { .. } | Request::Host { .. } => {
+            Reply::Failed { why: "unexpected request".to_owned() }
         }
     };
-    talk::send(output, &answer)
+    protocol::send(output, &reply)
 }
 
 fn send_loads(output: &mut impl Write, loads: Result<Vec<Load>, String>) -> io::Result<()> {
     match loads {
-        Err(why) => talk::send(output, &Answer::Failed { why }),
+        Err(why) => protocol::send(output, &Reply::Failed { why }),
         Ok(loads) => loads.into_iter().try_for_each(|Load { outcome, histograms }| {
-            talk::send(output, &Answer::Done(Box::new(outcome)))?;
-            histograms.named().iter().try_for_each(|(_, latency)| talk::send_bytes(output, &latency.encode()))
+            protocol::send(output, &Reply::Done(Box::new(outcome)))?;
+            histograms
+                .named()
+                .iter()
+                .try_for_each(|(_, latency)| protocol::send_bytes(output, &latency.encode()))
         }),
     }
 }
@@ -284,59 +288,59 @@ mod tests {
     const WORDS: &str = "words for a test of agents";
 
     /// An agent's responses to these requests, sent on one connection.
-    fn talk_with(requests: &[Ask]) -> Vec<Answer> {
+    fn talk_with(requests: &[Request]) -> Vec<Reply> {
         let agent = Agent::bind(([127, 0, 0, 1], 0).into(), WORDS.to_owned(), 0).unwrap();
         let address = agent.address().unwrap();
         let serving =
             std::thread::spawn(move || agent.listener.accept().map(|(stream, _)| agent.talk(stream)));
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for request in requests {
-            talk::send(&mut stream, request).unwrap();
-            let Ok(answer) = talk::receive(&mut stream) else { break };
-            answers.push(answer);
+            protocol::send(&mut stream, request).unwrap();
+            let Ok(reply) = protocol::receive(&mut stream) else { break };
+            replies.push(reply);
         }
         drop(stream);
         let _ = serving.join().unwrap();
-        answers
+        replies
     }
 
-    fn hello() -> Ask {
-        Ask::Hello { version: VERSION, token: WORDS.to_owned() }
+    fn hello() -> Request {
+        Request::Hello { version: VERSION, token: WORDS.to_owned() }
     }
 
-    fn job(change: impl FnOnce(&mut Job)) -> Ask {
+    fn job(change: impl FnOnce(&mut Job)) -> Request {
         let mut job = Job::new(([127, 0, 0, 1], 9).into(), Shape::canonical());
         job.start_unix_s = unix_s() + 30.0;
         change(&mut job);
-        Ask::Run(Box::new(job))
+        Request::Run(Box::new(job))
     }
 
     #[test]
     fn strangers_are_sent_away() {
-        let wrong = Ask::Hello { version: VERSION, token: "other words for a test".to_owned() };
-        let old = Ask::Hello { version: VERSION + 1, token: WORDS.to_owned() };
-        for first in [wrong, old, Ask::Clock, job(|_| {})] {
-            let answers = talk_with(&[first, Ask::Clock]);
-            assert!(matches!(&answers[..], [Answer::Failed { .. }]), "{answers:?}");
+        let wrong = Request::Hello { version: VERSION, token: "other words for a test".to_owned() };
+        let old = Request::Hello { version: VERSION + 1, token: WORDS.to_owned() };
+        for first in [wrong, old, Request::Clock, job(|_| {})] {
+            let replies = talk_with(&[first, Request::Clock]);
+            assert!(matches!(&replies[..], [Reply::Failed { .. }]), "{replies:?}");
         }
     }
 
     #[test]
     fn loads_that_cannot_be_are_refused_and_the_driver_may_go_on() {
-        let answers = talk_with(&[
+        let replies = talk_with(&[
             hello(),
             job(|job| job.shape.inflight = 0),
             job(|job| job.start_unix_s = 5.0),
             job(|job| job.shape.duration_s = 80_000.0),
             job(|_| {}),
-            Ask::Host { request: host::Request::Describe },
-            Ask::Clock,
+            Request::Host { request: host::Request::Describe },
+            Request::Clock,
         ]);
-        let reasons: Vec<String> = answers
+        let reasons: Vec<String> = replies
             .iter()
-            .filter_map(|answer| if let Answer::Failed { why } = answer { Some(why.clone()) } else { None })
+            .filter_map(|reply| if let Reply::Failed { why } = reply { Some(why.clone()) } else { None })
             .collect();
         for (reason, part) in
             reasons.iter().zip(["inflight", "ahead", "at most", "no certificate", "unexpected"])
@@ -344,7 +348,7 @@ mod tests {
             assert!(reason.contains(part), "{reason} does not say {part}");
         }
         assert_eq!(reasons.len(), 5);
-        assert!(matches!(answers.last(), Some(Answer::Clock { .. })));
+        assert!(matches!(replies.last(), Some(Reply::Clock { .. })));
     }
 
     #[test]

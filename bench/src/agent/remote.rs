@@ -17,8 +17,8 @@ use felix_wire::input::escape;
 use serde::de::DeserializeOwned;
 use socket2::Socket;
 
-use super::host::Request;
-use super::talk::{self, Answer, Ask, Found, Job, Load, VERSION};
+use super::host;
+use super::protocol::{self, Found, Job, Load, Reply, Request, VERSION};
 use crate::measure::{Histograms, Latency, unix_s};
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
@@ -76,7 +76,7 @@ impl Remote {
             stream.set_nodelay(true)?;
             Ok(stream.into())
         })?;
-        remote.exchange(&Ask::Hello { version: VERSION, token: token.to_owned() })?;
+        remote.exchange(&Request::Hello { version: VERSION, token: token.to_owned() })?;
         Ok(remote)
     }
 
@@ -108,7 +108,7 @@ impl Remote {
 
     pub(super) fn with_heartbeat(self) -> Remote {
         let writer = Arc::downgrade(&self.writer);
-        let beat = move || talk::send(&mut *lock(&*writer.upgrade()?), &Ask::Heartbeat).ok();
+        let beat = move || protocol::send(&mut *lock(&*writer.upgrade()?), &Request::Heartbeat).ok();
         std::thread::spawn(move || std::iter::from_fn(beat).for_each(|()| std::thread::sleep(HEARTBEAT)));
         self
     }
@@ -117,8 +117,8 @@ impl Remote {
         lock(&self.reader)
     }
 
-    pub fn call<T: DeserializeOwned>(&self, request: Request) -> Result<T, RemoteError> {
-        let Answer::Host { value } = self.exchange(&Ask::Host { request })? else {
+    pub fn call<T: DeserializeOwned>(&self, request: host::Request) -> Result<T, RemoteError> {
+        let Reply::Host { value } = self.exchange(&Request::Host { request })? else {
             return Err(self.unexpected());
         };
         serde_json::from_value(value).map_err(|error| self.failure(error))
@@ -126,8 +126,8 @@ impl Remote {
 
     /// Checks the agent's machine, and its path to a UDP echo.
     pub fn probe(&self, echo: SocketAddr, mtu: u16) -> Result<Found, RemoteError> {
-        match self.exchange(&Ask::Preflight { mtu, spin_ms: 300, echo })? {
-            Answer::Preflight(found) => Ok(*found),
+        match self.exchange(&Request::Preflight { mtu, spin_ms: 300, echo })? {
+            Reply::Preflight(found) => Ok(*found),
             _ => Err(self.unexpected()),
         }
     }
@@ -136,7 +136,9 @@ impl Remote {
         let mut best = Offset { ahead_s: 0.0, round_trip_s: f64::INFINITY };
         for _ in 0..CLOCK_ROUNDS {
             let (sent_at, begun) = (unix_s(), Instant::now());
-            let Answer::Clock { unix_s } = self.exchange(&Ask::Clock)? else { return Err(self.unexpected()) };
+            let Reply::Clock { unix_s } = self.exchange(&Request::Clock)? else {
+                return Err(self.unexpected());
+            };
             let round_trip_s = begun.elapsed().as_secs_f64();
             if round_trip_s < best.round_trip_s {
                 best = Offset { ahead_s: unix_s - sent_at - round_trip_s / 2.0, round_trip_s };
@@ -152,14 +154,18 @@ impl Remote {
         let deadline = shape.warmup() + shape.duration() + RESPONSE_DEADLINE;
         socket.set_read_timeout(Some(deadline)).map_err(|error| self.lost(&error))?;
         jobs.iter_mut().for_each(|job| job.start_unix_s += ahead_s);
-        self.send(&if count == 1 { Ask::Run(Box::new(jobs.remove(0))) } else { Ask::RunEach { jobs } })?;
+        self.send(&if count == 1 {
+            Request::Run(Box::new(jobs.remove(0)))
+        } else {
+            Request::RunEach { jobs }
+        })?;
         let load = |_| {
-            let Answer::Done(mut outcome) = self.receive(&mut socket)? else { return Err(self.unexpected()) };
+            let Reply::Done(mut outcome) = self.receive(&mut socket)? else { return Err(self.unexpected()) };
             outcome.generator.clone_from(&self.name);
             outcome.window_unix_s.0 -= ahead_s;
             outcome.window_unix_s.1 -= ahead_s;
             let mut next = || {
-                let bytes = talk::receive_bytes(&mut *socket);
+                let bytes = protocol::receive_bytes(&mut *socket);
                 let latency = bytes.and_then(|bytes| Latency::decode(&bytes).map_err(io::Error::other));
                 latency.map_err(|error| self.lost(&error))
             };
@@ -170,21 +176,21 @@ impl Remote {
         (0..count).map(load).collect()
     }
 
-    fn exchange(&self, request: &Ask) -> Result<Answer, RemoteError> {
+    fn exchange(&self, request: &Request) -> Result<Reply, RemoteError> {
         let mut socket = self.socket();
         self.send(request)?;
         self.receive(&mut socket)
     }
 
-    fn send(&self, request: &Ask) -> Result<(), RemoteError> {
-        let sent = talk::send(&mut *lock(&self.writer), request);
+    fn send(&self, request: &Request) -> Result<(), RemoteError> {
+        let sent = protocol::send(&mut *lock(&self.writer), request);
         sent.map_err(|error| self.lost(&error))
     }
 
-    fn receive(&self, socket: &mut Socket) -> Result<Answer, RemoteError> {
-        match talk::receive(socket).map_err(|error| self.lost(&error))? {
-            Answer::Failed { why } => Err(self.failure(why)),
-            answer => Ok(answer),
+    fn receive(&self, socket: &mut Socket) -> Result<Reply, RemoteError> {
+        match protocol::receive(socket).map_err(|error| self.lost(&error))? {
+            Reply::Failed { why } => Err(self.failure(why)),
+            reply => Ok(reply),
         }
     }
 

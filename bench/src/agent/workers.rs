@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use felix_sdk::{Bytes, Cache, Client, Publisher, shard_for};
 use tokio::task::JoinSet;
 
-use super::talk::Load;
+use super::protocol::Load;
 use crate::campaign::Kind;
 use crate::campaign::result::Outcome;
 use crate::load::sdk::{self, Run};

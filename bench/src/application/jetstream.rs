@@ -5,15 +5,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use async_nats::ConnectOptions;
-use async_nats::jetstream::Context;
-use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::consumer::PullConsumer;
+use async_nats::jetstream::consumer::pull::{self, MessagesErrorKind};
 use async_nats::jetstream::context::ContextBuilder;
 use async_nats::jetstream::message::PublishMessage;
 use async_nats::jetstream::stream::Config;
+use async_nats::jetstream::{Context, Message};
 use felix_runtime::quic::client_tls;
-use futures::StreamExt;
 use futures::future::try_join_all;
-use futures::stream::{SelectAll, select_all};
+use futures::stream::{SelectAll, iter, once, select_all};
+use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
 
 use super::{Ack, Client, ENDED, Result, Run};
@@ -69,6 +70,22 @@ async fn connect(run: &Run<'_>) -> Result<Context> {
     Ok(ContextBuilder::new().timeout(DEADLINE).ack_timeout(DEADLINE).build(client))
 }
 
+/// A replicated consumer may not respond just after it was created, and the library does not repeat that pull.
+async fn messages(consumer: PullConsumer) -> Result<impl Stream<Item = Result<Message>>> {
+    let began = Instant::now();
+    loop {
+        let mut messages = consumer.messages().await?;
+        match messages.next().await {
+            Some(Err(error))
+                if error.kind() == MessagesErrorKind::NoResponders && began.elapsed() < DEADLINE =>
+            {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+            first => return Ok(iter(first).chain(messages).err_into()),
+        }
+    }
+}
+
 impl Client for JetStream<'_> {
     type Subscription = SelectAll<pull::Ordered>;
 
@@ -114,7 +131,8 @@ impl Client for JetStream<'_> {
         let context = &connect(self.run).await?;
         let consumers = self.streams().map(|stream| async move {
             let config = pull::Config { durable_name: Some(group.to_owned()), ..Default::default() };
-            Result::<_>::Ok(context.create_consumer_on_stream(config, stream).await?.messages().await?)
+            let consumer = context.create_consumer_on_stream(config, stream).await?;
+            Result::<_>::Ok(Box::pin(once(messages(consumer)).try_flatten()))
         });
         let acks = select_all(try_join_all(consumers).await?).map(async |message| -> Result<_> {
             let message = message?;

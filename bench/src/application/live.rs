@@ -12,7 +12,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, sleep_until};
 
 use super::{Ack, Client, Result, Run, WRONG_RECORD};
-use crate::agent::talk::Load;
+use crate::agent::protocol::Load;
 use crate::load::DRAIN_DEADLINE;
 use crate::load::window::Window;
 use crate::measure::ReadReport;

@@ -17,22 +17,27 @@ use futures::TryStreamExt;
 use futures::future::{LocalBoxFuture, try_join_all};
 use futures::stream::FuturesUnordered;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, sleep_until};
+use tokio::sync::Notify;
+use tokio::time::{sleep, sleep_until, timeout};
 
 pub use self::live::Pauses;
 use self::records::Records;
 pub use self::records::read_payloads;
-use crate::agent::talk::Load;
+use crate::agent::protocol::Load;
 use crate::campaign::result::Outcome;
 use crate::campaign::{Kind, System};
 use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, LoadPlan, sdk};
 
-/// A stream that will be read is filled with this many bytes, or for twice as long as the trial's load lasts.
+/// A stream that will be read is filled with this many bytes, or for `FILL_FACTOR` times as long as the trial's load lasts.
 const STORED_BYTES: usize = 256 << 20;
+/// Each lap over the records creates new consumers. A system that writes slowly must not spend the window on that.
+const FILL_FACTOR: u32 = 5;
 const FILL_TIME_MAX: Duration = Duration::from_secs(20);
+const FIRST_RECORD_MAX: Duration = Duration::from_secs(60);
 const FILL_IN_FLIGHT: usize = 8_192;
 const WRONG_RECORD: &str = "a subscriber got a record that is damaged, or is not the next of its key";
+const NO_RECORD: &str = "no reader got a record within a minute";
 const ENDED: &str = "the server ended a subscription or consumer";
 
 type Result<T, E = Box<dyn std::error::Error + Send + Sync>> = std::result::Result<T, E>;
@@ -131,20 +136,28 @@ impl Run<'_> {
             return live::measure(self, &client).await;
         }
         let stored = self.fill(&client).await?;
-        let window = self.new_window();
+        let (window, has_read) = (self.new_window(), Notify::new());
         let readers =
             if self.kind == Kind::Replay { self.plan.shape.subscribers.max(1) } else { self.settings.groups };
+        // The warm-up begins with the first record, because creating replicated consumers can outlast it.
+        let timed = async {
+            timeout(FIRST_RECORD_MAX, has_read.notified()).await.map_err(|_| NO_RECORD)?;
+            window.swap(&self.new_window());
+            self.time(&window).await;
+            Result::<()>::Ok(())
+        };
+        let reads = (0..readers).map(|reader| self.reread(&client, reader, stored, &window, &has_read));
         tokio::select! {
-            () = self.time(&window) => {}
-            read = try_join_all((0..readers).map(|reader| self.reread(&client, reader, stored, &window))) => drop(read?),
+            timed = timed => timed?,
+            read = try_join_all(reads) => drop(read?),
         }
         self.result(&window.borrow(), stored)
     }
 
     /// Returns the number of records that it stored.
     async fn fill(&self, client: &impl Client) -> Result<u64> {
-        let deadline =
-            Instant::now() + (2 * (self.plan.shape.warmup() + self.plan.shape.duration())).min(FILL_TIME_MAX);
+        let deadline = Instant::now()
+            + (FILL_FACTOR * (self.plan.shape.warmup() + self.plan.shape.duration())).min(FILL_TIME_MAX);
         let (mut stored, mut bytes, mut acks) = (0, 0, FuturesUnordered::new());
         while bytes < STORED_BYTES && Instant::now() < deadline {
             acks.push(client.send(stored).await?);
@@ -164,6 +177,7 @@ impl Run<'_> {
         reader: u32,
         stored: u64,
         window: &RefCell<Window>,
+        has_read: &Notify,
     ) -> Result<()> {
         for lap in 0..u64::MAX {
             let mut seen = 0;
@@ -172,6 +186,9 @@ impl Run<'_> {
                 if window.is_open() {
                     window.batches += 1;
                     window.payload_bytes += bytes as u64;
+                }
+                if seen == 0 {
+                    has_read.notify_one();
                 }
                 seen += 1;
                 seen < stored
@@ -191,7 +208,7 @@ impl Run<'_> {
 
     fn new_window(&self) -> RefCell<Window> {
         let LoadPlan { shape, target, .. } = self.plan;
-        RefCell::new(Window::new(self.clock.now(), shape.warmup(), shape.duration(), target.server_pid))
+        RefCell::new(Window::new(self.clock.now(), shape, target.server_pid))
     }
 
     /// Opens the window, and returns once it has closed.

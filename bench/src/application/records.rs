@@ -31,13 +31,13 @@ const WORDS: [&str; 16] = [
 pub struct Records {
     keys: Vec<Bytes>,
     /// A random sequence of keys, which repeats.
-    turns: Vec<Turn>,
+    key_uses: Vec<KeyUse>,
     /// The first record of each key.
     first_numbers: Vec<u64>,
     payloads: Vec<Bytes>,
 }
 
-struct Turn {
+struct KeyUse {
     key: u32,
     /// How many records later the key comes again.
     distance: u32,
@@ -48,24 +48,24 @@ impl Records {
     pub fn new(lines: Vec<String>, mean_bytes: u32, keys: u32) -> Records {
         let lines = if lines.is_empty() { generate(mean_bytes as usize) } else { lines };
         let (mut below, period) = (random(), (4 * keys as usize).max(1 << 16));
-        let mut turns =
-            Vec::from_iter((0..period).map(|_| Turn { key: below(keys as usize) as u32, distance: 0 }));
+        let mut key_uses =
+            Vec::from_iter((0..period).map(|_| KeyUse { key: below(keys as usize) as u32, distance: 0 }));
         let mut first_numbers = vec![2 * period as u64; keys as usize];
         for number in (0..2 * period).rev() {
-            let turn = &mut turns[number % period];
-            turn.distance = (std::mem::replace(&mut first_numbers[turn.key as usize], number as u64)
+            let key_use = &mut key_uses[number % period];
+            key_use.distance = (std::mem::replace(&mut first_numbers[key_use.key as usize], number as u64)
                 - number as u64) as u32;
         }
         let keys = (0..keys).map(|key| key.to_string().into()).collect();
-        Records { keys, turns, first_numbers, payloads: lines.into_iter().map(Bytes::from).collect() }
+        Records { keys, key_uses, first_numbers, payloads: lines.into_iter().map(Bytes::from).collect() }
     }
 
     pub fn key_index(&self, number: u64) -> usize {
-        self.turn(number).key as usize
+        self.key_use(number).key as usize
     }
 
-    fn turn(&self, number: u64) -> &Turn {
-        &self.turns[(number % self.turns.len() as u64) as usize]
+    fn key_use(&self, number: u64) -> &KeyUse {
+        &self.key_uses[(number % self.key_uses.len() as u64) as usize]
     }
 
     pub fn key(&self, number: u64) -> &Bytes {
@@ -81,7 +81,7 @@ impl Records {
         let mut next_numbers = self.first_numbers.clone();
         move |key, payload| {
             let next = next_numbers.get_mut(str::from_utf8(key).ok()?.parse::<usize>().ok()?)?;
-            let number = std::mem::replace(next, *next + u64::from(self.turn(*next).distance));
+            let number = std::mem::replace(next, *next + u64::from(self.key_use(*next).distance));
             (self.payload(number) == payload).then_some(number)
         }
     }

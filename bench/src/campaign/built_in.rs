@@ -56,7 +56,7 @@ fn all() -> Option<String> {
             cells.push(Value::Table(table));
         }
         let published = file["reference"]["cells"].as_table()?.iter();
-        figures.extend(published.map(|(cell, own)| (format!("{name}.{cell}"), own.clone())));
+        figures.extend(published.map(|(cell, values)| (format!("{name}.{cell}"), values.clone())));
     }
     let mut all: Table = REFERENCE[0].1.parse().ok()?;
     (all["name"], all["cells"], all["reference"]["cells"]) = ("all".into(), cells.into(), figures.into());

@@ -201,8 +201,9 @@ impl Cell {
                 return Err(CellError::SinkCores { cell: cell(), cores: text.clone() });
             }
         }
-        let own = ["fsync", "cores", "data_dir", "storage_dir", "quic_bind", "peer_bind", "metrics_bind"];
-        if let Some(setting) = own.into_iter().find(|name| self.broker.contains_key(*name)) {
+        let reserved =
+            ["fsync", "cores", "data_dir", "storage_dir", "quic_bind", "peer_bind", "metrics_bind"];
+        if let Some(setting) = reserved.into_iter().find(|name| self.broker.contains_key(*name)) {
             return Err(CellError::Setting { cell: cell(), setting: setting.to_owned() });
         }
         self.conflict().map_or(Ok(()), |rule| Err(CellError::Shape { cell: cell(), rule: rule.to_owned() }))
@@ -404,8 +405,9 @@ mod tests {
         assert!(matches!(nowhere.check(), Err(CellError::Cores { .. })));
         let empty = Cell { shape: shape(|s| s.inflight = 0), ..cell() };
         assert!(matches!(empty.check(), Err(CellError::Shape { rule, .. }) if rule.contains("inflight")));
-        let own = Cell { broker: BTreeMap::from([("fsync".to_owned(), "none".to_owned())]), ..cell() };
-        assert!(matches!(own.check(), Err(CellError::Setting { .. })));
+        let conflicting =
+            Cell { broker: BTreeMap::from([("fsync".to_owned(), "none".to_owned())]), ..cell() };
+        assert!(matches!(conflicting.check(), Err(CellError::Setting { .. })));
         for name in ["", "../up", "A", "a/b", "-x", &"a".repeat(NAME_MAX + 1)] {
             assert!(matches!(check_name(name), Err(CellError::Name(_))), "{name}");
         }

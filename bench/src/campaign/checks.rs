@@ -14,8 +14,8 @@ use super::server::{exec, mismatch};
 use super::site::{Host, Hosts, Seat, Site};
 use super::{Campaign, CampaignError, Cell};
 use crate::agent::host::Request;
+use crate::agent::protocol::Found;
 use crate::agent::remote::{Remote, in_parallel};
-use crate::agent::talk::Found;
 use crate::cluster::binary;
 use crate::measure::{GB, MB};
 use crate::preflight::{Echo, Preflight, PreflightPlan, Qualification};
@@ -90,7 +90,7 @@ impl Site {
         let (brokers, mut agents) = (&self.brokers[..self.brokers.len().min(seats.len())], Vec::new());
         for (index, to) in brokers.iter().enumerate() {
             let (name, pair) =
-                (&to.facts.name, |port: u16| [port, port + 1].map(|own| SocketAddr::new(to.ip, own)));
+                (&to.facts.name, |port: u16| [port, port + 1].map(|port| SocketAddr::new(to.ip, port)));
             let udp =
                 Vec::from_iter(self.seats_on(to, widest).iter().flat_map(|seat| pair(seat.address.port())));
             let tcp = if index == 0 { pair(self.port).to_vec() } else { Vec::new() };

@@ -143,10 +143,10 @@ impl RunFolder {
     /// There is none, or one is unreadable.
     pub fn unfinished(parent: &Path, name: &str) -> Result<Vec<(RunFolder, RunResult)>, FolderError> {
         let entries = fs::read_dir(parent).into_iter().flatten().flatten();
-        let named =
-            entries.filter(|own| own.file_name().to_string_lossy().rsplit_once('-').unzip().0 == Some(name));
+        let named = entries
+            .filter(|entry| entry.file_name().to_string_lossy().rsplit_once('-').unzip().0 == Some(name));
         let mut paths =
-            Vec::from_iter(named.map(|own| own.path()).filter(|path| path.join(PARTIAL).exists()));
+            Vec::from_iter(named.map(|entry| entry.path()).filter(|path| path.join(PARTIAL).exists()));
         if paths.is_empty() {
             return Err(FolderError::NothingToResume { parent: parent.to_owned(), name: name.to_owned() });
         }

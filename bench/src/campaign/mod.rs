@@ -1,4 +1,4 @@
-//! A matrix of runs saved with the context needed to trust their figures. Scope: one campaign per call.
+//! A matrix of runs saved with the context needed to trust their metrics. Scope: one campaign per call.
 //! Owns: campaigns (`file`, `built_in`, `cell`), the machines (`site`, `checks`), their servers (`server`, `running`), the
 //! order of trials (`run`), one trial (`trial`), the result (`result`) and its directory (`folder`).
 //! Invariants: trials of different cells alternate, so drift in the machine affects all cells alike; each trial has a

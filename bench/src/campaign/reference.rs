@@ -74,7 +74,8 @@ impl Reference {
     pub fn compare(&self, cell: &CellResult) -> Vec<Comparison> {
         let (mut all, cores) = (Vec::new(), if cell.cell.topology.nodes > 1 { 12.0 } else { 8.0 });
         for (figure, measure) in FIGURES {
-            let Some(&reference) = self.cells.get(&cell.cell.name).and_then(|own| own.get(figure)) else {
+            let Some(&reference) = self.cells.get(&cell.cell.name).and_then(|figures| figures.get(figure))
+            else {
                 continue;
             };
             let words =

@@ -1,5 +1,5 @@
 //! The stored result of a run. Scope: plain values.
-//! Owns: the format of `result.json`, the figures derived from counts.
+//! Owns: the format of `result.json`, the metrics derived from counts.
 //! Invariants: a result holds its preflight; throughput says where it was counted; a trial's ledger accounts for every
 //! record that was sent.
 //! Not here: measuring (`trial`), files (`folder`), charts (`report`).
@@ -159,7 +159,7 @@ pub struct Trial {
     pub compression: Compression,
 }
 
-/// Figures from the brokers' counters, which a noisy machine hardly changes.
+/// Metrics from the brokers' counters, which a noisy machine hardly changes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct Counts {
     /// Counting publishes and group requests.
@@ -348,16 +348,16 @@ impl CellResult {
         CellResult { cell, trials: Vec::new(), broker_settings: BTreeMap::new(), error: None }
     }
 
-    /// The median of one figure.
+    /// The median of one metric.
     #[must_use]
-    pub fn median(&self, figure: impl Fn(&Trial) -> Option<f64>) -> Option<f64> {
-        self.spread(figure).map(|spread| spread.median)
+    pub fn median(&self, metric: impl Fn(&Trial) -> Option<f64>) -> Option<f64> {
+        self.spread(metric).map(|spread| spread.median)
     }
 
-    /// One figure over the trials that have it.
+    /// One metric over the trials that have it.
     #[must_use]
-    pub fn spread(&self, figure: impl Fn(&Trial) -> Option<f64>) -> Option<Spread> {
-        Spread::of(self.trials.iter().filter_map(figure))
+    pub fn spread(&self, metric: impl Fn(&Trial) -> Option<f64>) -> Option<Spread> {
+        Spread::of(self.trials.iter().filter_map(metric))
     }
 
     /// Payload throughput, MB/s.
@@ -402,7 +402,7 @@ impl RunResult {
             found.entry(format!("{:?}: {}", remark.weight, remark.line())).or_default().push(host);
         };
         for HostFacts { name, preflight, .. } in &self.broker_hosts {
-            preflight.iter().flat_map(|own| &own.remarks).for_each(|remark| add(remark, name));
+            preflight.iter().flat_map(|preflight| &preflight.remarks).for_each(|remark| add(remark, name));
         }
         let mtu = self.cells.iter().map(|cell| cell.cell.shape.mtu).max().unwrap_or(0);
         for agent in &self.agents {

@@ -14,7 +14,7 @@ use aws_lc_rs::digest;
 use super::result::{CellResult, HostFacts, Ledger, Program, RESULT_VERSION, RunResult, Trial};
 use super::{Campaign, CampaignError, Cell, RunFolder, Site, trial};
 use crate::machine::commit_of;
-use crate::measure::unix_s;
+use crate::measure::{round_order, unix_s};
 use crate::report::{self, counted};
 
 /// Seconds that a trial takes in addition to its windows, until that has been measured.
@@ -148,11 +148,11 @@ fn open(
 /// What keeps the trials of two runs from being combined.
 fn difference(a: &RunResult, b: &RunResult) -> Option<&'static str> {
     let cells = |run: &RunResult| {
-        Vec::from_iter(run.cells.iter().map(|own| Cell { sets_cores: false, ..own.cell.clone() }))
+        Vec::from_iter(run.cells.iter().map(|saved| Cell { sets_cores: false, ..saved.cell.clone() }))
     };
     let hosts =
-        |hosts: &[HostFacts]| Vec::from_iter(hosts.iter().map(|own| (own.name.clone(), own.cpus.clone())));
-    let digests = |run: &RunResult| Vec::from_iter(run.programs.iter().map(|own| own.sha256.clone()));
+        |hosts: &[HostFacts]| Vec::from_iter(hosts.iter().map(|host| (host.name.clone(), host.cpus.clone())));
+    let digests = |run: &RunResult| Vec::from_iter(run.programs.iter().map(|program| program.sha256.clone()));
     [
         (a.trials == b.trials && cells(a) == cells(b), "cells or settings"),
         (
@@ -169,11 +169,7 @@ fn difference(a: &RunResult, b: &RunResult) -> Option<&'static str> {
 
 /// Trial and cell, in the order they run.
 fn order(trials: u32, cells: usize) -> Vec<(u32, usize)> {
-    let round = |trial: u32| -> Vec<(u32, usize)> {
-        let forth = (0..cells).map(|cell| (trial, cell));
-        if trial.is_multiple_of(2) { forth.rev().collect() } else { forth.collect() }
-    };
-    (1..=trials).flat_map(round).collect()
+    (1..=trials).flat_map(|trial| round_order(trial, (0..cells).map(|cell| (trial, cell)))).collect()
 }
 
 fn line(trial: &Trial) -> String {
@@ -191,7 +187,7 @@ fn line(trial: &Trial) -> String {
         let (p50, p99) = (trial.delivery.p50_us, trial.delivery.p99_us);
         format!(", delivery p50 {p50:.0} us p99 {p99:.0} us, paused for {:.0} ms", pauses.total_ms)
     });
-    let error = trial.generators.iter().find_map(|own| Some(format!(": {}", own.error.as_ref()?)));
+    let error = trial.generators.iter().find_map(|outcome| Some(format!(": {}", outcome.error.as_ref()?)));
     let unclean = format!(", NOT CLEAN ({}){}", faults(trial.ledger), error.unwrap_or_default());
     let clean = if trial.ledger.is_clean() { "" } else { &unclean };
     format!(

@@ -15,7 +15,7 @@ use felix_wire::input;
 use super::cell::parse_cores;
 use super::server::{merge_settings, mismatch};
 use super::{Campaign, CampaignError, Cell, Distributed, Kind};
-use crate::agent::talk::Job;
+use crate::agent::protocol::Job;
 use crate::cluster::{catalog_cli, catalog_command};
 use crate::target::{self, Ready};
 use crate::{proc, scrape};

@@ -15,8 +15,8 @@ use super::running::Running;
 use super::site::{BASELINE_BROKER, Host, Seat, Site};
 use super::{Campaign, CampaignError, Cell, System};
 use crate::agent::host::Request;
+use crate::agent::protocol::Job;
 use crate::agent::remote::{RemoteError, in_parallel};
-use crate::agent::talk::Job;
 use crate::application::Workload;
 use crate::measure::unix_s;
 use crate::peers::nats;
@@ -282,8 +282,11 @@ impl<'s> Server<'s> {
 /// A value on which the brokers disagree lists each broker's, separated by ` / `.
 pub fn merge_settings(each: &[BTreeMap<String, String>]) -> BTreeMap<String, String> {
     let merge = |(key, first): (&String, &String)| {
-        let values = Vec::from_iter(each.iter().filter_map(|own| own.get(key).cloned()));
-        (key.clone(), if values.iter().all(|own| own == first) { first.clone() } else { values.join(" / ") })
+        let values = Vec::from_iter(each.iter().filter_map(|settings| settings.get(key).cloned()));
+        (
+            key.clone(),
+            if values.iter().all(|value| value == first) { first.clone() } else { values.join(" / ") },
+        )
     };
     each.iter().flatten().map(merge).collect()
 }

@@ -10,10 +10,10 @@ use std::sync::Arc;
 use super::result::HostFacts;
 use super::{Campaign, CampaignError, Cell, System};
 use crate::agent::host::Request;
+use crate::agent::protocol::Job;
 use crate::agent::read_token;
 use crate::agent::remote::{Remote, in_parallel};
 use crate::agent::ssh::{Binary, Destination, Login};
-use crate::agent::talk::Job;
 use crate::cluster::binary;
 use crate::shape::Keys;
 
@@ -110,8 +110,8 @@ impl Site {
                 let agents = in_parallel(&distributed.agents, |address| {
                     let facts =
                         HostFacts { name: address.to_string(), cpus: vec![0], ..HostFacts::default() };
-                    Remote::connect(*address, &token).map(|own| Host {
-                        remote: own.into(),
+                    Remote::connect(*address, &token).map(|remote| Host {
+                        remote: remote.into(),
                         facts,
                         ip: address.ip(),
                     })
@@ -128,7 +128,9 @@ impl Site {
             }
         };
         for hosts in [&brokers, &loads].into_iter().filter(|_| !is_manual) {
-            if let Some(at) = (0..hosts.len()).find(|at| hosts[..*at].iter().any(|own| own.is(&hosts[*at]))) {
+            if let Some(at) =
+                (0..hosts.len()).find(|at| hosts[..*at].iter().any(|earlier| earlier.is(&hosts[*at])))
+            {
                 return Err(hosts[at].remote.failure("this host is listed twice; remove one entry").into());
             }
         }
@@ -184,7 +186,7 @@ impl Site {
     pub fn jobs(&self, cell: &Cell, template: &Job) -> Vec<Vec<Job>> {
         let (shape, generators) = (&cell.shape, self.generators(cell));
         let hosts = self.loads.iter().enumerate();
-        let cpus = hosts.flat_map(|(host, own)| (0..own.facts.cpus.len()).map(move |rank| (rank, host)));
+        let cpus = hosts.flat_map(|(index, host)| (0..host.facts.cpus.len()).map(move |rank| (rank, index)));
         let cpus = std::collections::BTreeSet::from_iter(cpus);
         let divisible = !self.is_manual
             && !cell.kind.is_application()

@@ -1,5 +1,5 @@
-//! One run of one cell. Scope: from a new server to its figures.
-//! Owns: the order of its steps, and how counts become figures.
+//! One run of one cell. Scope: from a new server to its metrics.
+//! Owns: the order of its steps, and how counts become metrics.
 //! Invariants: throughput and CPU cost come from the same samples of the server; with several generators, only the
 //! overlap of their steady windows counts; the broker's counters are polled until they stop changing.
 //! Not here: starting servers (`server`), generating load (`agent`).
@@ -12,8 +12,8 @@ use super::result::{CountedAt, Counts, Law, Ledger, Outcome, SharedCpus, Trial, 
 use super::server::Server;
 use super::{Campaign, CampaignError, Cell, Kind, Site, System};
 use crate::agent::host::Request;
+use crate::agent::protocol::{Job, Load};
 use crate::agent::remote::in_parallel;
-use crate::agent::talk::{Job, Load};
 use crate::load::LoadError;
 use crate::machine::load_average;
 use crate::measure::{GB, Histograms, MB, unix_s};
@@ -234,8 +234,8 @@ fn count(
         }
         None => {
             let (server, seconds) =
-                outcomes.first().map_or((None, 0.0), |own| (own.server.clone(), own.seconds));
-            (server, sum(|own| own.batches as f64), seconds)
+                outcomes.first().map_or((None, 0.0), |outcome| (outcome.server.clone(), outcome.seconds));
+            (server, sum(|outcome| outcome.batches as f64), seconds)
         }
     };
     let deliveries = deliveries_per_s.unwrap_or(0.0) * seconds;
@@ -256,7 +256,10 @@ fn count(
         mb_per_s: batches_per_s * batch_bytes / MB,
         server_s_per_gb: cost(batch_bytes / GB),
         server_s_per_million: cost(records / 1e6),
-        client_s_per_gb: per(sum(|own| own.client_seconds), sum(|own| own.payload_bytes as f64 / GB)),
+        client_s_per_gb: per(
+            sum(|outcome| outcome.client_seconds),
+            sum(|outcome| outcome.payload_bytes as f64 / GB),
+        ),
         deliveries_per_s,
         server_us_per_delivery: server.as_ref().and_then(|server| per(1e6 * server.seconds, deliveries)),
         server,

@@ -74,8 +74,8 @@ impl CompareEcho {
             0 => rig.ping(rig.echo(shape.mtu, mode)?.ready(), &shape),
             _ => rig.publish(rig.broker_for(&settings, STREAM, &shape)?.ready(), STREAM, &shape),
         })?;
-        let [echo_p50, broker_p50] = [&echo, &broker].map(|trials| trials.series(|f| f.p50_us));
-        let [echo_p99, broker_p99] = [&echo, &broker].map(|trials| trials.series(|f| f.p99_us));
+        let [echo_p50, broker_p50] = [&echo, &broker].map(|trials| trials.series(|m| m.p50_us));
+        let [echo_p99, broker_p99] = [&echo, &broker].map(|trials| trials.series(|m| m.p99_us));
         let (p50, p99) = (broker_p50.over(&echo_p50), broker_p99.over(&echo_p99));
         let [p50_range, p99_range] =
             [&p50, &p99].map(|ratio| format!("{:.2}-{:.2}", ratio.min(), ratio.max()));
@@ -104,15 +104,15 @@ impl CompareEcho {
 }
 
 fn is_clean(trials: &Trials) -> bool {
-    trials.is_clean() && trials.series(|f| f.batches_per_s).min() > 0.0
+    trials.is_clean() && trials.series(|m| m.batches_per_s).min() > 0.0
 }
 
 fn times(trials: &Trials) -> Value {
     json!({
-        "p50_us": trials.series(|f| f.p50_us),
-        "p99_us": trials.series(|f| f.p99_us),
-        "p999_us": trials.series(|f| f.p999_us),
-        "core_waited_percent": trials.series(|f| f.core_waited_percent),
+        "p50_us": trials.series(|m| m.p50_us),
+        "p99_us": trials.series(|m| m.p99_us),
+        "p999_us": trials.series(|m| m.p999_us),
+        "core_waited_percent": trials.series(|m| m.core_waited_percent),
         "clean": is_clean(trials),
     })
 }

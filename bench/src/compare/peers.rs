@@ -1,13 +1,13 @@
 //! `peers`: the broker against NATS, Redis and the sink.
 //! Invariants: each trial starts its own server. A peer is compared with the broker whose ack promises at least as much.
-//! A system that is missing, failed or was not clean has a reason instead of figures.
+//! A system that is missing, failed or was not clean has a reason instead of metrics.
 //!
 //! Before a peer's trial the benchmark writes to up to 1 GiB of memory and frees it, because a hypervisor may have taken idle
 //! pages back, which would slow a peer that writes to the page cache.
 
 use serde_json::{Value, json};
 
-use crate::engine::{Error, Figures, Output, Report, Rig, Rounds, Trials};
+use crate::engine::{Error, Metrics, Output, Report, Rig, Rounds, Trials};
 use crate::peers::system::{System, select};
 use crate::shape::{Acks, Shape, ShapeArgs};
 
@@ -66,26 +66,26 @@ fn check(shape: &Shape) -> Result<(), Error> {
     Ok(())
 }
 
-fn usable(figures: Figures) -> Result<Figures, Error> {
-    match figures.s_per_million {
-        Some(_) => Ok(figures),
-        None if figures.batches_per_s == 0.0 => Err(Error::Unclean("a round received no acks".to_owned())),
+fn usable(metrics: Metrics) -> Result<Metrics, Error> {
+    match metrics.s_per_million {
+        Some(_) => Ok(metrics),
+        None if metrics.batches_per_s == 0.0 => Err(Error::Unclean("a round received no acks".to_owned())),
         None => Err(Error::Unclean("cannot read the server's CPU time".to_owned())),
     }
 }
 
-/// A JSON field, its figure, and its width, precision and suffix in the table.
-type Column = (&'static str, fn(&Figures) -> f64, usize, usize, &'static str);
+/// A JSON field, its metric, and its width, precision and suffix in the table.
+type Column = (&'static str, fn(&Metrics) -> f64, usize, usize, &'static str);
 
 const COLUMNS: [Column; 8] = [
-    ("records_per_s", |f| f.records_per_s, 10, 0, ""),
-    ("mb_per_s", |f| f.mb_per_s, 8, 1, ""),
-    ("server_s_per_million", |f| f.s_per_million.unwrap_or(0.0), 8, 3, ""),
-    ("server_s_per_gb", |f| f.s_per_gb.unwrap_or(0.0), 7, 3, ""),
-    ("server_busy_percent", |f| f.server_busy_percent, 4, 0, " %"),
-    ("client_busy_percent", |f| f.load_busy_percent, 4, 0, " %"),
-    ("p50_us", |f| f.p50_us, 9, 0, ""),
-    ("p99_us", |f| f.p99_us, 9, 0, ""),
+    ("records_per_s", |m| m.records_per_s, 10, 0, ""),
+    ("mb_per_s", |m| m.mb_per_s, 8, 1, ""),
+    ("server_s_per_million", |m| m.s_per_million.unwrap_or(0.0), 8, 3, ""),
+    ("server_s_per_gb", |m| m.s_per_gb.unwrap_or(0.0), 7, 3, ""),
+    ("server_busy_percent", |m| m.server_busy_percent, 4, 0, " %"),
+    ("client_busy_percent", |m| m.load_busy_percent, 4, 0, " %"),
+    ("p50_us", |m| m.p50_us, 9, 0, ""),
+    ("p99_us", |m| m.p99_us, 9, 0, ""),
 ];
 
 /// The report is clean if something ran and nothing failed; a missing system does not count against it.
@@ -110,25 +110,25 @@ fn tabulate(rounds: &Rounds<System>, report: &mut Report) {
 fn row(system: System, trials: &Trials, rounds: &Rounds<System>, report: &mut Report) -> Value {
     let (name, promise) = (system.to_string(), system.about.promise.name());
     let mut line = format!("{name:<30} {promise:<8}");
-    let (mut figures, mut beside, mut refused) = (Value::Null, Value::Null, Value::Null);
+    let (mut metrics, mut beside, mut refused) = (Value::Null, Value::Null, Value::Null);
     if let Some(error) = &trials.error {
         let (field, word) = if error.is_missing() { ("missing", "missing") } else { ("failed", "refused") };
         report.clean &= error.is_missing();
         line += &format!(" {word}: {error}");
         refused = json!({ field: error.to_string() });
     } else {
-        for (field, figure, width, digits, suffix) in COLUMNS {
-            let series = trials.series(figure);
+        for (field, metric, width, digits, suffix) in COLUMNS {
+            let series = trials.series(metric);
             line += &format!(" {:>width$.digits$}{suffix}", series.median);
-            figures[field] = json!(series);
+            metrics[field] = json!(series);
         }
         if let Some(broker) = system.counterpart()
             && let Some(ours) = rounds.trials(&broker).filter(|ours| ours.error.is_none())
         {
             let ratio =
-                |figure: fn(&Figures) -> Option<f64>| ours.series(figure).over(&trials.series(figure));
+                |metric: fn(&Metrics) -> Option<f64>| ours.series(metric).over(&trials.series(metric));
             let (rate, cost, p50) =
-                (ratio(|f| Some(f.records_per_s)), ratio(|f| f.s_per_million), ratio(|f| Some(f.p50_us)));
+                (ratio(|m| Some(m.records_per_s)), ratio(|m| m.s_per_million), ratio(|m| Some(m.p50_us)));
             line += &format!("  {broker} {:.2}x, {:.2}x, {:.2}x", rate.median, cost.median, p50.median);
             beside = json!({ "broker": broker.to_string(), "rate_ratio": rate, "cost_ratio": cost, "p50_ratio": p50 });
         }
@@ -139,7 +139,7 @@ fn row(system: System, trials: &Trials, rounds: &Rounds<System>, report: &mut Re
         "promise": promise,
         "says": system.about.says,
         "differs": system.differs(),
-        "figures": figures,
+        "figures": metrics,
         "beside": beside,
         "refused": refused,
     })
@@ -150,12 +150,12 @@ mod tests {
     use super::*;
     use crate::engine::Cpus;
 
-    fn figures(records_per_s: f64) -> Figures {
-        Figures {
+    fn metrics(records_per_s: f64) -> Metrics {
+        Metrics {
             records_per_s,
             s_per_million: Some(1e6 / records_per_s),
             p50_us: 10.0,
-            ..Figures::default()
+            ..Metrics::default()
         }
     }
 
@@ -164,7 +164,7 @@ mod tests {
         let names = ["felix-memory", "felix-on-commit", "redis-xadd", "nats-always-tls", "nats-core"];
         let (mut rounds, mut rates) =
             (Rounds::new(names.map(System::named)), [4e3, 1e3, 2e3, 10.0].into_iter());
-        rounds.run_all(1, |_| false, |_| rates.next().map(figures).ok_or_else(error)).unwrap();
+        rounds.run_all(1, |_| false, |_| rates.next().map(metrics).ok_or_else(error)).unwrap();
         let mut report = Report::new("peers", Cpus { client: 1, server: 0 }, Output::Both);
         tabulate(&rounds, &mut report);
         report
@@ -191,10 +191,10 @@ mod tests {
     #[test]
     fn a_run_without_acks_or_cpu_time_has_no_figures_and_is_not_clean() {
         assert!(
-            usable(Figures { batches_per_s: 1.0, ..Figures::default() }).is_err()
-                && usable(figures(1.0)).is_ok()
+            usable(Metrics { batches_per_s: 1.0, ..Metrics::default() }).is_err()
+                && usable(metrics(1.0)).is_ok()
         );
-        let report = report(|| usable(Figures::default()).unwrap_err());
+        let report = report(|| usable(Metrics::default()).unwrap_err());
         let row = &report.json["rows"][4];
         assert!(!report.clean && row["figures"].is_null() && row["beside"].is_null());
         assert_eq!(row["refused"]["failed"], "a round received no acks");

@@ -5,7 +5,7 @@
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::engine::{EchoMode, Error, Figures, Output, Report, Rig, Settings, Timing, alternate};
+use crate::engine::{EchoMode, Error, Metrics, Output, Report, Rig, Settings, Timing, alternate};
 use crate::requests::{self, FormArg, PAGE_RECORDS, RequestKind, RequestPlan};
 use crate::shape::{Shape, Storage};
 use crate::target::{Ready, Target};
@@ -98,10 +98,10 @@ impl CompareRequests {
             }
             let sink = self.rig.sink(self.timing.mtu, &["--value-bytes", &value_bytes])?;
             let plan = self.plan(sink.ready(), kind, self.inflight)?;
-            self.rig.on_client("sink", || requests::run_unprepared(&plan)).map(Figures::from)
+            self.rig.on_client("sink", || requests::run_unprepared(&plan)).map(Metrics::from)
         })?;
-        let [sink_us, broker_us] = [&sink, &broker].map(|trials| trials.series(|f| f.s_per_million));
-        let [sink_per_s, broker_per_s] = [&sink, &broker].map(|trials| trials.series(|f| f.batches_per_s));
+        let [sink_us, broker_us] = [&sink, &broker].map(|trials| trials.series(|m| m.s_per_million));
+        let [sink_per_s, broker_per_s] = [&sink, &broker].map(|trials| trials.series(|m| m.batches_per_s));
         let ratio = broker_us.over(&sink_us);
         report.clean &= sink.is_clean() && broker.is_clean();
         // Counters have no bound; they are measured for comparison with caches.
@@ -129,8 +129,8 @@ impl CompareRequests {
             0 => self.rig.ping(self.rig.echo(self.timing.mtu, EchoMode::Parked)?.ready(), &self.shape(1)),
             _ => self.request(ready, kind, 1),
         })?;
-        let [echo_p50, p50] = [&echo, &broker].map(|trials| trials.series(|f| f.p50_us));
-        let (p99, ratio) = (broker.series(|f| f.p99_us), p50.over(&echo_p50));
+        let [echo_p50, p50] = [&echo, &broker].map(|trials| trials.series(|m| m.p50_us));
+        let (p99, ratio) = (broker.series(|m| m.p99_us), p50.over(&echo_p50));
         report.clean &= echo.is_clean() && broker.is_clean();
         report.passed &= ratio.median <= TIME_RATIO_MAX;
         report.line(format!(
@@ -151,11 +151,11 @@ impl CompareRequests {
     fn group(&self, ready: &Ready, report: &mut Report) -> Result<Value, Error> {
         let [subscription, group] =
             alternate(self.timing.rounds, ["subscription", "group"], |arm| match arm {
-                0 => Ok(Figures::of_replay(&self.rig.replay(ready, STREAM, &self.shape(1))?, self.size)),
+                0 => Ok(Metrics::of_replay(&self.rig.replay(ready, STREAM, &self.shape(1))?, self.size)),
                 _ => self.request(ready, RequestKind::GroupPage, 4 * PAGE_RECORDS),
             })?;
-        let [plain, polled] = [&subscription, &group].map(|trials| trials.series(|f| f.records_per_s));
-        let (us, ratio) = (group.series(|f| f.s_per_million), polled.over(&plain));
+        let [plain, polled] = [&subscription, &group].map(|trials| trials.series(|m| m.records_per_s));
+        let (us, ratio) = (group.series(|m| m.s_per_million), polled.over(&plain));
         report.clean &= group.is_clean();
         report.passed &= ratio.median >= GROUP_RATIO_MIN;
         report.line(format!(
@@ -174,8 +174,8 @@ impl CompareRequests {
         Ok(RequestPlan::new(target, kind, self.shape(inflight)))
     }
 
-    fn request(&self, ready: &Ready, kind: RequestKind, inflight: u32) -> Result<Figures, Error> {
+    fn request(&self, ready: &Ready, kind: RequestKind, inflight: u32) -> Result<Metrics, Error> {
         let plan = RequestPlan { form: self.form.into(), ..self.plan(ready, kind, inflight)? };
-        self.rig.on_client("broker", || requests::run(&plan)).map(Figures::from)
+        self.rig.on_client("broker", || requests::run(&plan)).map(Metrics::from)
     }
 }

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use serde_json::json;
 
-use crate::engine::{Cpus, Error, Figures, Output, Report, Rig, alternate};
+use crate::engine::{Cpus, Error, Metrics, Output, Report, Rig, alternate};
 use crate::shape::{Shape, ShapeArgs};
 use crate::sink::Framing;
 use crate::target::Ready;
@@ -39,7 +39,7 @@ impl CompareSink {
                         rig.publish(rig.sink(shape.mtu, &["--framing", framing])?.ready(), stream, &shape)
                     }
                     (_, Some(file)) => rig.publish(&Ready::read(file)?, stream, &shape),
-                    (_, None) => rig.publish_fresh(stream, &shape).map(Figures::from),
+                    (_, None) => rig.publish_fresh(stream, &shape).map(Metrics::from),
                 }
             })?;
         report.add(json!({
@@ -104,18 +104,18 @@ impl Costs {
         names: [&str; 2],
         subject: usize,
         max_ratio: Option<f64>,
-        trial: impl FnMut(usize) -> Result<Figures, Error>,
+        trial: impl FnMut(usize) -> Result<Metrics, Error>,
     ) -> Result<Report, Error> {
         let (mut report, mut medians) = (Report::new(kind, self.cpus, Output::Both), Vec::new());
         for (name, trials) in names.into_iter().zip(alternate(self.rounds, names, trial)?) {
-            let (cost, clean) = (trials.series(|f| f.s_per_gb), trials.is_clean());
+            let (cost, clean) = (trials.series(|m| m.s_per_gb), trials.is_clean());
             if cost.min() == 0.0 {
                 return Err(Error::Unclean(format!(
                     "{name}: nothing was published, or its CPU time cannot be read"
                 )));
             }
             let (rate, busy) =
-                (trials.series(|f| f.mb_per_s).median, trials.series(|f| f.core_busy_percent).min());
+                (trials.series(|m| m.mb_per_s).median, trials.series(|m| m.core_busy_percent).min());
             let rounds: Vec<String> = cost.rounds.iter().map(|cost| format!("{cost:.3}")).collect();
             report.line(format!(
                 "{name:<7} {:.3} s/GB (rounds {}), {rate:.0} MB/s, core at least {busy:.0} % busy{}",

@@ -1,11 +1,11 @@
-//! The engine behind every comparison. A command is a preset: it names its arms, and turns their figures into a report.
+//! The engine behind every comparison. A command is a preset: it names its arms, and turns their metrics into a report.
 //! Scope: one command.
-//! Owns: servers and loads (`rig`), alternating rounds (`rounds`), figures and ratios (`figures`), bounds (`verdict`),
+//! Owns: servers and loads (`rig`), alternating rounds (`rounds`), metrics and ratios (`metrics`), bounds (`verdict`),
 //! output and exit status (`report`).
 //! Invariants: servers share one CPU and loads another. Whatever a comparison starts or creates ends with it.
 //! Not here: the presets (`compare`, `gate`).
 
-mod figures;
+mod metrics;
 mod report;
 mod rig;
 mod rounds;
@@ -14,7 +14,8 @@ mod verdict;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use figures::{Figures, Series, ratio};
+pub use crate::released::engine::*;
+pub use metrics::{Metrics, Series, ratio};
 pub use report::{Output, Report};
 pub use rig::{Cpus, EchoMode, Rig, Settings, Timing, concurrently};
 pub use rounds::{Rounds, Trials, alternate};
@@ -63,7 +64,7 @@ pub enum Error {
     Unknown { what: &'static str, name: String, known: String },
     #[error("timed out waiting for {0}")]
     TimedOut(&'static str),
-    /// The run finished, but its figures cannot be used.
+    /// The run finished, but its metrics cannot be used.
     #[error("{0}")]
     Unclean(String),
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use serde::Serialize;
 
-use super::{Error, Figures};
+use super::{Error, Metrics};
 use crate::cluster::{DevBroker, SinkProcess};
 use crate::load::{self, HistoryReport, LoadError, LoadPlan};
 use crate::machine::pin_thread;
@@ -223,8 +223,8 @@ impl Rig {
     }
 
     /// Like `load`, as a trial.
-    pub fn publish(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<Figures, Error> {
-        self.load(ready, stream, shape).map(Figures::from)
+    pub fn publish(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<Metrics, Error> {
+        self.load(ready, stream, shape).map(Metrics::from)
     }
 
     /// Publishes to a new broker that has the storage and MTU of `shape`.
@@ -237,9 +237,9 @@ impl Rig {
     }
 
     /// Sends one request at a time to an echo.
-    pub fn ping(&self, echo: &Ready, shape: &Shape) -> Result<Figures, Error> {
+    pub fn ping(&self, echo: &Ready, shape: &Shape) -> Result<Metrics, Error> {
         let target = Target::from_ready(echo, "")?;
-        self.on_client("echo", || echo::run("echo", &target, shape)).map(Figures::from)
+        self.on_client("echo", || echo::run("echo", &target, shape)).map(Metrics::from)
     }
 
     /// Replays shard 0 over and over, with the windows and MTU of `shape`.

@@ -1,33 +1,32 @@
-//! Runs arms in alternating rounds and keeps their figures. Scope: one comparison.
-//! Invariants: every second round runs backwards, so that a drifting machine favours no arm. An arm that has failed does
-//! not run again. Each trial is logged to standard error.
+//! Runs arms in alternating rounds and keeps their metrics. Scope: one comparison.
+//! Invariants: an arm that has failed does not run again. Each trial is logged to standard error.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::time::{Duration, Instant};
 
-use super::{Error, Figures, Series};
-use crate::measure::StolenSample;
+use super::{Error, Metrics, Series};
+use crate::measure::{StolenSample, round_order};
 
 /// The trials of one arm.
 #[derive(Debug, Default)]
 pub struct Trials {
     /// By round, from 1.
-    pub rounds: BTreeMap<u32, Figures>,
+    pub rounds: BTreeMap<u32, Metrics>,
     pub error: Option<Error>,
     /// How long the last trial took.
     pub took: Duration,
 }
 
 impl Trials {
-    /// One figure of every round. A trial that lacks it counts as 0.
-    pub fn series<T: Into<Option<f64>>>(&self, figure: impl Fn(&Figures) -> T) -> Series {
-        Series::of(self.rounds.values().map(|figures| figure(figures).into().unwrap_or(0.0)))
+    /// One metric of every round. A trial that lacks it counts as 0.
+    pub fn series<T: Into<Option<f64>>>(&self, metric: impl Fn(&Metrics) -> T) -> Series {
+        Series::of(self.rounds.values().map(|metrics| metric(metrics).into().unwrap_or(0.0)))
     }
 
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.rounds.values().all(|figures| figures.clean)
+        self.rounds.values().all(|metrics| metrics.clean)
     }
 }
 
@@ -52,19 +51,16 @@ impl<A: Display + PartialEq> Rounds<A> {
     }
 
     /// Runs round `number`. `trial` returns `None` to skip an arm.
-    pub fn run(&mut self, number: u32, mut trial: impl FnMut(&A, &Trials) -> Option<Result<Figures, Error>>) {
-        let mut arms: Vec<_> = self.0.iter_mut().filter(|(_, trials)| trials.error.is_none()).collect();
-        if number.is_multiple_of(2) {
-            arms.reverse();
-        }
-        for (arm, trials) in arms {
+    pub fn run(&mut self, number: u32, mut trial: impl FnMut(&A, &Trials) -> Option<Result<Metrics, Error>>) {
+        let arms = self.0.iter_mut().filter(|(_, trials)| trials.error.is_none());
+        for (arm, trials) in round_order(number, arms) {
             let (begun, before) = (Instant::now(), StolenSample::now());
             match trial(arm, trials) {
-                Some(Ok(figures)) => {
-                    let figures =
-                        Figures { stolen_percent: StolenSample::now().percent_since(&before), ..figures };
-                    eprintln!("round {number}, {arm}: {figures}");
-                    trials.rounds.insert(number, figures);
+                Some(Ok(metrics)) => {
+                    let metrics =
+                        Metrics { stolen_percent: StolenSample::now().percent_since(&before), ..metrics };
+                    eprintln!("round {number}, {arm}: {metrics}");
+                    trials.rounds.insert(number, metrics);
                 }
                 Some(Err(error)) => {
                     eprintln!("round {number}, {arm}: {error}");
@@ -84,7 +80,7 @@ impl<A: Display + PartialEq> Rounds<A> {
         &mut self,
         count: u32,
         is_fatal: impl Fn(&Error) -> bool,
-        mut trial: impl FnMut(&A) -> Result<Figures, Error>,
+        mut trial: impl FnMut(&A) -> Result<Metrics, Error>,
     ) -> Result<(), Error> {
         let mut fatal = None;
         for number in 1..=count {
@@ -107,7 +103,7 @@ impl<A: Display + PartialEq> Rounds<A> {
 pub fn alternate<const N: usize>(
     count: u32,
     names: [&str; N],
-    mut trial: impl FnMut(usize) -> Result<Figures, Error>,
+    mut trial: impl FnMut(usize) -> Result<Metrics, Error>,
 ) -> Result<[Trials; N], Error> {
     let mut rounds = Rounds::new(names);
     rounds.run_all(count, |_| true, |arm| trial(names.iter().take_while(|name| *name != arm).count()))?;
@@ -124,7 +120,7 @@ mod tests {
             let (mut rounds, mut order) = (Rounds::new(['a', 'b', 'a', 'c']), String::new());
             let trial = |arm: &char| {
                 order.push(*arm);
-                if order.len() == 5 { Err(Error::NoTls) } else { Ok(Figures::default()) }
+                if order.len() == 5 { Err(Error::NoTls) } else { Ok(Metrics::default()) }
             };
             assert_eq!(rounds.run_all(3, |_| fatal, trial).is_err(), fatal);
             assert_eq!((order.as_str(), rounds.0[1].1.error.is_some()), (expected, !fatal));

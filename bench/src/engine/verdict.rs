@@ -1,11 +1,11 @@
-//! Bounds, and the outcome of comparing a figure with one. Scope: plain values.
-//! Not here: how rounds are reduced to the figure, which each preset decides.
+//! Bounds, and the outcome of comparing a value with one. Scope: plain values.
+//! Not here: how rounds are reduced to that value, which each preset decides.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// The bound that a ratio or an absolute figure must meet.
+/// The bound that a ratio or an absolute value must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Bound {
@@ -53,7 +53,7 @@ impl fmt::Display for Bound {
 pub enum Outcome {
     Holds,
     FallsShort,
-    /// The figures are inconclusive.
+    /// The metrics are inconclusive.
     #[default]
     NotJudged,
     /// The row is informational: it has a goal but no bound.

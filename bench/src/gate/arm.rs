@@ -1,13 +1,11 @@
 //! One side of a row: a server, or a stand-in for one, with a load. Scope: plain values.
-//! Owns: the arms, and the figures that rows compare.
+//! Owns: the arms, and the metrics that rows compare.
 //! Invariants: two rows that name the same arm share its trials.
 //! Not here: running one (`trial`).
 
 use std::fmt;
 
-use serde::Serialize;
-
-use crate::engine::{EchoMode, Figures};
+use crate::engine::{EchoMode, Metrics};
 use crate::peers::system::System;
 use crate::shape::{Acks, Keys, Landing, Shape};
 
@@ -120,10 +118,9 @@ fn words(shape: &Shape) -> String {
     out
 }
 
-/// The figure of a row.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Figure {
+/// The metric of a row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Metric {
     CostPerByte,
     CostPerRecord,
     CostPerDeliveredByte,
@@ -139,54 +136,54 @@ pub enum Figure {
     IdleConnectionBytes,
 }
 
-impl Figure {
-    /// This figure from one trial, if the trial has it.
+impl Metric {
+    /// This metric from one trial, if the trial has it.
     #[must_use]
-    pub fn of(self, figures: &Figures) -> Option<f64> {
+    pub fn of(self, metrics: &Metrics) -> Option<f64> {
         let value = match self {
-            Figure::CostPerByte => figures.s_per_gb?,
-            Figure::CostPerRecord => figures.s_per_million?,
-            Figure::CostPerDeliveredByte => figures.s_per_delivered_gb?,
-            Figure::RecordsPerSecond => figures.records_per_s,
-            Figure::BytesPerSecond | Figure::ClientBytesPerSecond => figures.mb_per_s,
-            Figure::P50 => figures.p50_us,
-            Figure::P99 => figures.p99_us,
-            Figure::P999 => figures.p999_us,
-            Figure::Tail => figures.p999_us / figures.p50_us,
-            Figure::IdleConnectionBytes => figures.idle_connection_bytes?,
+            Metric::CostPerByte => metrics.s_per_gb?,
+            Metric::CostPerRecord => metrics.s_per_million?,
+            Metric::CostPerDeliveredByte => metrics.s_per_delivered_gb?,
+            Metric::RecordsPerSecond => metrics.records_per_s,
+            Metric::BytesPerSecond | Metric::ClientBytesPerSecond => metrics.mb_per_s,
+            Metric::P50 => metrics.p50_us,
+            Metric::P99 => metrics.p99_us,
+            Metric::P999 => metrics.p999_us,
+            Metric::Tail => metrics.p999_us / metrics.p50_us,
+            Metric::IdleConnectionBytes => metrics.idle_connection_bytes?,
         };
         (value.is_finite() && value > 0.0).then_some(value)
     }
 
-    /// Whether higher is better, so that a saturated load generator caps the figure.
+    /// Whether higher is better, so that a saturated load generator caps the metric.
     #[must_use]
     pub fn is_rate(self) -> bool {
-        matches!(self, Figure::RecordsPerSecond | Figure::BytesPerSecond)
+        matches!(self, Metric::RecordsPerSecond | Metric::BytesPerSecond)
     }
 
-    /// Whether the figure gets worse when the machine is paused.
+    /// Whether the metric gets worse when the machine is paused.
     #[must_use]
     pub fn is_of_time(self) -> bool {
         self.is_rate()
             || matches!(
                 self,
-                Figure::ClientBytesPerSecond | Figure::P50 | Figure::P99 | Figure::P999 | Figure::Tail
+                Metric::ClientBytesPerSecond | Metric::P50 | Metric::P99 | Metric::P999 | Metric::Tail
             )
     }
 
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Figure::CostPerByte => "CPU per byte",
-            Figure::CostPerRecord => "CPU per message",
-            Figure::CostPerDeliveredByte => "CPU per delivered byte",
-            Figure::RecordsPerSecond => "messages/s",
-            Figure::BytesPerSecond | Figure::ClientBytesPerSecond => "payload MB/s",
-            Figure::P50 => "ack p50",
-            Figure::P99 => "ack p99",
-            Figure::P999 => "ack p99.9",
-            Figure::Tail => "ack p99.9 over p50",
-            Figure::IdleConnectionBytes => "bytes per idle connection",
+            Metric::CostPerByte => "CPU per byte",
+            Metric::CostPerRecord => "CPU per message",
+            Metric::CostPerDeliveredByte => "CPU per delivered byte",
+            Metric::RecordsPerSecond => "messages/s",
+            Metric::BytesPerSecond | Metric::ClientBytesPerSecond => "payload MB/s",
+            Metric::P50 => "ack p50",
+            Metric::P99 => "ack p99",
+            Metric::P999 => "ack p99.9",
+            Metric::Tail => "ack p99.9 over p50",
+            Metric::IdleConnectionBytes => "bytes per idle connection",
         }
     }
 }
@@ -210,8 +207,8 @@ mod tests {
 
     #[test]
     fn a_figure_that_is_nothing_is_none() {
-        let figures = Figures { p50_us: 12.0, s_per_gb: Some(0.5), ..Figures::default() };
-        assert_eq!((Figure::P50.of(&figures), Figure::CostPerByte.of(&figures)), (Some(12.0), Some(0.5)));
-        assert_eq!((Figure::P99.of(&figures), Figure::CostPerRecord.of(&figures)), (None, None));
+        let metrics = Metrics { p50_us: 12.0, s_per_gb: Some(0.5), ..Metrics::default() };
+        assert_eq!((Metric::P50.of(&metrics), Metric::CostPerByte.of(&metrics)), (Some(12.0), Some(0.5)));
+        assert_eq!((Metric::P99.of(&metrics), Metric::CostPerRecord.of(&metrics)), (None, None));
     }
 }

@@ -2,7 +2,7 @@
 //! Owns: the rows (`rows`), what they are measured on (`arm`), the servers of the run (`servers`), the order of trials
 //! (`run`), the judgement (`verdict`), how it is shown (`report`).
 //! Invariants: a row is a ratio of two arms measured in the same rounds; every row of the table is in the result, with
-//! its figure or with the reason why there is none; a run ends within its time limit.
+//! its value or with the reason why there is none; a run ends within its time limit.
 //! Not here: one load (`load`), the drift over minutes (`compare::drift`).
 
 mod arm;

@@ -10,13 +10,13 @@ use super::arm::Arm;
 use super::memory::PeakMemory;
 use super::rows::Row;
 use super::verdict::{Judged, Round};
-use crate::engine::{Bound, Figures, Outcome, Report};
+use crate::engine::{Bound, Metrics, Outcome, Report};
 
-/// An arm with its figures, one for each round that counts.
+/// An arm with its metrics, one for each round that counts.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Side {
     pub arm: String,
-    pub trials: Vec<Figures>,
+    pub trials: Vec<Metrics>,
 }
 
 /// One row.
@@ -38,13 +38,13 @@ pub struct RowReport {
 impl RowReport {
     pub fn new(row: &Row, rounds: &[Round], judged: Judged) -> RowReport {
         let bound = |bound: Option<Bound>| bound.map_or("-".to_owned(), |bound| bound.to_string());
-        let side = |arm: Option<&Arm>, of: fn(&Round) -> Option<Figures>| {
+        let side = |arm: Option<&Arm>, of: fn(&Round) -> Option<Metrics>| {
             arm.map(|arm| Side { arm: arm.to_string(), trials: rounds.iter().filter_map(of).collect() })
         };
         RowReport {
             name: row.name,
             about: row.about,
-            figure: row.criteria.figure.name(),
+            figure: row.criteria.metric.name(),
             must: bound(row.criteria.must),
             aim: bound(row.criteria.aim),
             of: side(Some(&row.of), |round| Some(round.of)),
@@ -75,12 +75,12 @@ impl fmt::Display for RowReport {
         let judged = &self.judged;
         let show =
             |value: f64| if value.abs() >= 1_000.0 { format!("{value:.0}") } else { format!("{value:.3}") };
-        let figure = judged.median.map_or("-".to_owned(), show);
+        let median = judged.median.map_or("-".to_owned(), show);
         let interval =
             judged.interval.map_or("-".to_owned(), |(low, high)| format!("[{}, {}]", show(low), show(high)));
         write!(
             f,
-            "{:<24} {figure:>8} {interval:>16}  must {:<10} aim {:<9} {}",
+            "{:<24} {median:>8} {interval:>16}  must {:<10} aim {:<9} {}",
             self.name,
             self.must,
             self.aim,

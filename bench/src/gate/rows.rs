@@ -10,8 +10,8 @@
 //! A host that throttles a virtual machine pauses all of it, which dominates `commit-tail`. To avoid that, give `--cpu` and
 //! `--server-cpu` the same CPU.
 
-use super::arm::Figure::{BytesPerSecond, CostPerByte, CostPerRecord, P50, P99, RecordsPerSecond};
-use super::arm::{Arm, Figure, Server};
+use super::arm::Metric::{BytesPerSecond, CostPerByte, CostPerRecord, P50, P99, RecordsPerSecond};
+use super::arm::{Arm, Metric, Server};
 use super::verdict::Criteria;
 use crate::engine::Bound::{AtLeast, AtMost, Within};
 use crate::engine::{Bound, EchoMode};
@@ -41,7 +41,7 @@ pub struct Row {
     pub about: &'static str,
     pub criteria: Criteria,
     pub of: Arm,
-    /// The baseline arm. Without one, the figure itself is judged.
+    /// The baseline arm. Without one, the metric itself is judged.
     pub against: Option<Arm>,
     /// The same shape in memory, to compare the CPU per byte with.
     pub in_memory: Option<Arm>,
@@ -55,12 +55,12 @@ impl Row {
     fn new(
         name: &'static str,
         about: &'static str,
-        figure: Figure,
+        metric: Metric,
         of: Arm,
         against: impl Into<Option<Arm>>,
     ) -> Row {
         let against = against.into();
-        let criteria = Criteria { figure, difference: false, must: None, aim: None, confidence: CONFIDENCE };
+        let criteria = Criteria { metric, difference: false, must: None, aim: None, confidence: CONFIDENCE };
         Row { name, about, criteria, of, against, in_memory: None, quick: true, sustained: false }
     }
 
@@ -167,8 +167,8 @@ pub fn table() -> Vec<Row> {
     rows
 }
 
-fn against_sink(name: &'static str, about: &'static str, figure: Figure, shape: &Shape) -> Row {
-    Row::new(name, about, figure, broker(shape), sink(shape))
+fn against_sink(name: &'static str, about: &'static str, metric: Metric, shape: &Shape) -> Row {
+    Row::new(name, about, metric, broker(shape), sink(shape))
 }
 
 /// Each connection has the full depth.
@@ -207,9 +207,9 @@ fn sinks() -> Vec<Row> {
 }
 
 fn latencies() -> Vec<Row> {
-    let row = |name, about, figure, server, mode| {
+    let row = |name, about, metric, server, mode| {
         let of = Arm::Load { server, shape: small(1) };
-        Row::new(name, about, figure, of, Arm::Echo(mode))
+        Row::new(name, about, metric, of, Arm::Echo(mode))
     };
     let (spinning, parked) = (Server::MemorySpinning, Server::Memory);
     let about = "one in flight, 256 B, in memory, against echo, both spinning";
@@ -225,7 +225,7 @@ fn latencies() -> Vec<Row> {
 /// The clients that users run, against the load generator. Readers share the publisher's thread on both sides.
 fn clients() -> Vec<Row> {
     let row = |name, about, of, shape: &Shape| {
-        Row::new(name, about, Figure::ClientBytesPerSecond, of, broker(shape)).not_quick()
+        Row::new(name, about, Metric::ClientBytesPerSecond, of, broker(shape)).not_quick()
     };
     let sdk = |name, about, shape: Shape| row(name, about, Arm::Sdk(shape.clone()), &shape).least(0.9, 1.0);
     let read = |shape| Shape { subscribers: 1, ..shape };
@@ -280,7 +280,7 @@ fn storing() -> Vec<Row> {
         Row { in_memory, ..row.aim(AtLeast(1.0)) }
     };
     let tail =
-        Row::new("commit-tail", "4 KiB x 64, 8 in flight, on_commit", Figure::Tail, commit(bulk(8)), None);
+        Row::new("commit-tail", "4 KiB x 64, 8 in flight, on_commit", Metric::Tail, commit(bulk(8)), None);
     vec![
         cost("commit-cost", "4 KiB x 64, 8 in flight: on_commit against in memory", bulk(8), 1.35),
         cost(
@@ -341,7 +341,7 @@ fn periodic() -> Vec<Row> {
         Row::new(name, about, P50, periodic(small(1)), peer(system, small(1))).must(AtMost(most)).not_quick()
     };
     let about = "4 KiB x 64, 8 in flight: periodic against on_commit";
-    let synced = |name, figure| Row::new(name, about, figure, periodic(bulk(8)), commit(bulk(8)));
+    let synced = |name, metric| Row::new(name, about, metric, periodic(bulk(8)), commit(bulk(8)));
     vec![
         latency("periodic-nats", "one in flight, 256 B, periodic, against JetStream file", "nats-file", 0.9),
         latency(
@@ -357,8 +357,8 @@ fn periodic() -> Vec<Row> {
 
 /// QUIC against TCP, and ordinary datagrams against large ones.
 fn transport() -> Vec<Row> {
-    let row = |name, about, figure, of: Shape, against| {
-        Row::new(name, about, figure, broker(&of), against).not_quick()
+    let row = |name, about, metric, of: Shape, against| {
+        Row::new(name, about, metric, broker(&of), against).not_quick()
     };
     let nats = |name, about, system| row(name, about, BytesPerSecond, bulk(8), peer(system, bulk(8)));
     let ethernet = Shape { mtu: 1_452, ..bulk(8) };
@@ -405,7 +405,7 @@ fn readers() -> Vec<Row> {
         Arm::Load { server, shape: Shape { subscribers: READERS, subscriptions, rate, ..bulk(8) } }
     };
     let ours = |subscriptions| arm(Server::Memory, subscriptions);
-    let row = |name, about, of, to| Row::new(name, about, Figure::CostPerDeliveredByte, of, to);
+    let row = |name, about, of, to| Row::new(name, about, Metric::CostPerDeliveredByte, of, to);
     let more = |name, about, of, to| row(name, about, ours(of), ours(to));
     let send =
         |name, about, count| row(name, about, ours(count), arm(Server::Relay, count)).must(AtMost(1.2));
@@ -452,7 +452,7 @@ fn idle() -> Vec<Row> {
     let about = "4 KiB x 64 with 1,000 idle connections against none";
     let cost = Row::new("idle", about, CostPerByte, loaded.clone(), broker(&bulk(8))).must(AtMost(1.05));
     let about = "resident memory of the broker for an idle connection, bytes";
-    let memory = Row::new("idle-memory", about, Figure::IdleConnectionBytes, loaded, None);
+    let memory = Row::new("idle-memory", about, Metric::IdleConnectionBytes, loaded, None);
     vec![cost, memory.aim(AtMost(IDLE_BYTES))]
 }
 
@@ -460,7 +460,7 @@ fn idle() -> Vec<Row> {
 fn beside() -> Row {
     let about =
         "one in flight, 256 B, with 4 KiB x 64 to another shard using half the core, against the sink";
-    Row::new("latency-beside", about, Figure::P999, Arm::Beside(Server::Memory), Arm::Beside(Server::Sink))
+    Row::new("latency-beside", about, Metric::P999, Arm::Beside(Server::Memory), Arm::Beside(Server::Sink))
         .most(2.0, 1.3)
 }
 

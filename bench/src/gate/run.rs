@@ -192,13 +192,13 @@ struct Settings<'g> {
     peers: bool,
 }
 
-/// The rounds in which every arm of the row has figures.
+/// The rounds in which every arm of the row has metrics.
 fn paired<'r>(arms: &Rounds<&'r Arm>, row: &'r Row) -> Vec<Round> {
     let pair = |number: &u32| {
-        let figures = |arm: &'r Arm| arms.trials(&arm)?.rounds.get(number).copied();
-        let optional = |arm: &'r Option<Arm>| arm.as_ref().map_or(Some(None), |arm| figures(arm).map(Some));
+        let metrics = |arm: &'r Arm| arms.trials(&arm)?.rounds.get(number).copied();
+        let optional = |arm: &'r Option<Arm>| arm.as_ref().map_or(Some(None), |arm| metrics(arm).map(Some));
         Some(Round {
-            of: figures(&row.of)?,
+            of: metrics(&row.of)?,
             against: optional(&row.against)?,
             in_memory: optional(&row.in_memory)?,
         })
@@ -217,7 +217,7 @@ fn needs_round(arms: &Rounds<&Arm>, row: &Row) -> bool {
 #[cfg(test)]
 mod exclusive {
     use super::*;
-    use crate::engine::{Cpus, Figures};
+    use crate::engine::{Cpus, Metrics};
 
     fn plan(only: &[&str], quick: bool) -> Gate {
         let (rows, rig) = (
@@ -236,7 +236,7 @@ mod exclusive {
         known.rounds = (1..)
             .zip(costs)
             .map(|(round, cost)| {
-                (round, Figures { s_per_gb: Some(*cost), clean: true, ..Figures::default() })
+                (round, Metrics { s_per_gb: Some(*cost), clean: true, ..Metrics::default() })
             })
             .collect();
     }

@@ -1,4 +1,4 @@
-//! One trial of one arm. Scope: from a target to figures.
+//! One trial of one arm. Scope: from a target to metrics.
 //! Invariants: the load runs on a thread of the load's CPU; its windows are those of the plan, whatever the arm.
 //! Not here: starting servers (`servers`), the order of trials (`run`).
 
@@ -12,7 +12,7 @@ use super::rows::{bulk, small};
 use super::servers::Servers;
 use crate::cluster::binary;
 use crate::compare::disk::logged_bytes;
-use crate::engine::{Error, Figures, concurrently};
+use crate::engine::{Error, Metrics, concurrently};
 use crate::load::{self, LoadError, LoadPlan};
 use crate::measure::MB;
 use crate::raw_disk::{RawKind, RawPlan};
@@ -34,7 +34,7 @@ const PUB_FILE_BYTES: usize = 32 << 20;
 const PUB_FILES_PER_S: f64 = 32.0;
 
 /// Runs one trial of `arm`.
-pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figures, Error> {
+pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Metrics, Error> {
     let rig = &gate.rig;
     match arm {
         Arm::Load { server, shape } => {
@@ -47,13 +47,13 @@ pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figures,
         Arm::Sdk(shape) => {
             let target = Target::from_ready(&servers.ready(Server::Memory, STREAM, 1)?, STREAM)?;
             let plan = LoadPlan { name: "gate".to_owned(), target, shape: gate.timed(shape) };
-            rig.on_client("SDK", || load::run_sdk(&plan)).map(Figures::from)
+            rig.on_client("SDK", || load::run_sdk(&plan)).map(Metrics::from)
         }
         Arm::Pub(shape) => felix_pub(gate, servers, shape),
         Arm::Get(shape) => {
             let target = Target::from_ready(&servers.ready_cache(CACHE)?, CACHE)?;
             let plan = RequestPlan::new(target, RequestKind::CacheGet, gate.timed(shape));
-            rig.on_client("cache gets", || requests::run(&plan)).map(Figures::from)
+            rig.on_client("cache gets", || requests::run(&plan)).map(Metrics::from)
         }
         Arm::Echo(mode) => rig.ping(&servers.ready(Server::Echo(*mode), STREAM, 1)?, &gate.timed(&small(1))),
         Arm::Raw(shape) => {
@@ -67,15 +67,15 @@ pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Figures,
             Ok(servers.raw()?.run(&plan)?.into())
         }
         Arm::Peer { system, shape } => {
-            let figures = Figures::from(system.run(rig, &gate.timed(shape))?);
+            let metrics = Metrics::from(system.run(rig, &gate.timed(shape))?);
             // All of a peer's threads share the server's CPU, so its busiest thread would understate the load on it.
-            Ok(Figures { core_busy_percent: figures.server_busy_percent, ..figures })
+            Ok(Metrics { core_busy_percent: metrics.server_busy_percent, ..metrics })
         }
         Arm::Beside(server) => beside(gate, servers, *server),
     }
 }
 
-fn loaded(gate: &Gate, servers: &mut Servers<'_>, server: Server, shape: &Shape) -> Result<Figures, Error> {
+fn loaded(gate: &Gate, servers: &mut Servers<'_>, server: Server, shape: &Shape) -> Result<Metrics, Error> {
     let stream = format!("gate-{}", shape.shards);
     let ready = servers.ready(server, &stream, shape.shards)?;
     // Only the broker's counters show that it dropped an unacked publish.
@@ -85,9 +85,9 @@ fn loaded(gate: &Gate, servers: &mut Servers<'_>, server: Server, shape: &Shape)
             .filter(|_| shape.acks == Acks::None)
             .and_then(|address| Page::read(address).ok())
     };
-    let (before, mut figures) = (counters(), gate.rig.publish(&ready, &stream, &gate.timed(shape))?);
-    figures.clean &= !before.zip(counters()).is_some_and(|(before, after)| thrown_away(&before, &after));
-    Ok(figures)
+    let (before, mut metrics) = (counters(), gate.rig.publish(&ready, &stream, &gate.timed(shape))?);
+    metrics.clean &= !before.zip(counters()).is_some_and(|(before, after)| thrown_away(&before, &after));
+    Ok(metrics)
 }
 
 /// The broker refused, shed or dropped publishes between two readings.
@@ -97,7 +97,7 @@ fn thrown_away(before: &Page, after: &Page) -> bool {
 }
 
 /// Publishes a cached file over and over in one command, and takes the rate from the command's summary.
-fn felix_pub(gate: &Gate, servers: &mut Servers<'_>, shape: &Shape) -> Result<Figures, Error> {
+fn felix_pub(gate: &Gate, servers: &mut Servers<'_>, shape: &Shape) -> Result<Metrics, Error> {
     #[derive(serde::Deserialize)]
     struct Summary {
         acknowledged: f64,
@@ -116,17 +116,17 @@ fn felix_pub(gate: &Gate, servers: &mut Servers<'_>, shape: &Shape) -> Result<Fi
         let output = command.output()?;
         let summary: Summary = serde_json::from_slice(&output.stdout)
             .map_err(|_| LoadError::Closed(String::from_utf8_lossy(&output.stderr).into_owned()))?;
-        Ok(Figures {
+        Ok(Metrics {
             records_per_s: summary.acknowledged / summary.seconds,
             mb_per_s: summary.bytes / MB / summary.seconds,
             clean: output.status.success(),
-            ..Figures::default()
+            ..Metrics::default()
         })
     })
 }
 
 /// One request in flight, while a bulk load keeps the broker's core half busy.
-fn beside(gate: &Gate, servers: &mut Servers<'_>, server: Server) -> Result<Figures, Error> {
+fn beside(gate: &Gate, servers: &mut Servers<'_>, server: Server) -> Result<Metrics, Error> {
     let (rate, probe) = (Some(half_rate(gate, servers)?), gate.timed(&small(1)));
     let all = probe.warmup() + probe.duration() + 2 * BESIDE_LEAD;
     let load = Shape { rate, warmup_s: 0.1, duration_s: all.as_secs_f64(), ..bulk(8) };
@@ -138,7 +138,7 @@ fn beside(gate: &Gate, servers: &mut Servers<'_>, server: Server) -> Result<Figu
     };
     let (background, probed) = concurrently(|| gate.rig.publish(&ready, BESIDE, &load), probing);
     let (background, probed) = (background?, probed?);
-    Ok(Figures { clean: probed.clean && background.clean, ..probed })
+    Ok(Metrics { clean: probed.clean && background.clean, ..probed })
 }
 
 /// Measured once, by scaling the rate of a closed loop to a core that is 50% busy.

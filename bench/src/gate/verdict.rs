@@ -2,12 +2,12 @@
 //! Owns: the judgement.
 //! Invariants: a row passes or fails only when the confidence interval of its median ratio is wholly on one side of its
 //! bound. A row that measured the load generator or the hypervisor is inconclusive. An unclean run fails.
-//! Not here: where the figures come from (`run`).
+//! Not here: where the metrics come from (`run`).
 
 use serde::Serialize;
 
-use super::arm::{Arm, Figure};
-use crate::engine::{Bound, Error, Figures, Outcome};
+use super::arm::{Arm, Metric};
+use crate::engine::{Bound, Error, Metrics, Outcome};
 use crate::measure::{Spread, median, median_interval};
 
 /// A core that is busier than this, in percent, is saturated.
@@ -18,9 +18,9 @@ pub const BUSY_PERCENT: f64 = 95.0;
 const STOLEN_PERCENT: f64 = 3.0;
 
 /// The criteria of a row.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Criteria {
-    pub figure: Figure,
+    pub metric: Metric,
     /// Judge the difference between the arm and its baseline instead of their ratio.
     pub difference: bool,
     pub must: Option<Bound>,
@@ -32,17 +32,17 @@ pub struct Criteria {
 /// One round of a row.
 #[derive(Debug, Clone, Copy)]
 pub struct Round {
-    pub of: Figures,
-    pub against: Option<Figures>,
+    pub of: Metrics,
+    pub against: Option<Metrics>,
     /// The same shape in memory, for `cpu_ratio`.
-    pub in_memory: Option<Figures>,
+    pub in_memory: Option<Metrics>,
 }
 
 /// The judgement of a row.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub struct Judged {
     pub outcome: Outcome,
-    /// Ratios of the rounds, or the figure itself where there is nothing to compare with.
+    /// Ratios of the rounds, or the metric itself where there is nothing to compare with.
     pub rounds: Vec<f64>,
     pub median: Option<f64>,
     /// The confidence interval of the median.
@@ -59,21 +59,21 @@ pub struct Judged {
 }
 
 impl Judged {
-    /// A row without figures.
+    /// A row without metrics.
     #[must_use]
     pub fn without(outcome: Outcome, why: String) -> Judged {
         Judged { outcome, why: Some(why), ..Judged::default() }
     }
 }
 
-/// The ratio or the difference of each round, as far as both sides have the figure.
+/// The ratio or the difference of each round, as far as both sides have the metric.
 #[must_use]
 pub fn ratios(criteria: &Criteria, rounds: &[Round]) -> Vec<f64> {
-    let figure = criteria.figure;
+    let metric = criteria.metric;
     let ratio = |Round { of, against, .. }: &Round| match against {
-        Some(against) if criteria.difference => Some(figure.of(of)? - figure.of(against)?),
-        Some(against) => Some(figure.of(of)? / figure.of(against)?),
-        None => figure.of(of),
+        Some(against) if criteria.difference => Some(metric.of(of)? - metric.of(against)?),
+        Some(against) => Some(metric.of(of)? / metric.of(against)?),
+        None => metric.of(of),
     };
     rounds.iter().filter_map(ratio).collect()
 }
@@ -139,7 +139,7 @@ fn outcome(criteria: &Criteria, rounds: &[Round], measured: usize) -> (Outcome, 
     } else {
         load_bound(rounds.iter().map(|Round { of, .. }| of))
     };
-    if let Some(core) = bounded.filter(|_| criteria.figure.is_rate()) {
+    if let Some(core) = bounded.filter(|_| criteria.metric.is_rate()) {
         let side = if holds { "of the baseline" } else { "of the broker" };
         return not_judged(format!(
             "core not busy enough: the load generator was saturated and the core {side} was {core:.0} % busy"
@@ -167,9 +167,9 @@ fn cpu_ratios(rounds: &[Round]) -> impl Iterator<Item = f64> {
 }
 
 /// How busy the server's core was, if the load generator's CPU was saturated.
-fn load_bound<'f>(figures: impl Iterator<Item = &'f Figures> + Clone) -> Option<f64> {
-    let load = medians(figures.clone().map(|figures| figures.load_busy_percent))?;
-    let core = medians(figures.map(|figures| figures.core_busy_percent))?;
+fn load_bound<'f>(metrics: impl Iterator<Item = &'f Metrics> + Clone) -> Option<f64> {
+    let load = medians(metrics.clone().map(|metrics| metrics.load_busy_percent))?;
+    let core = medians(metrics.map(|metrics| metrics.core_busy_percent))?;
     (load > BUSY_PERCENT && core < BUSY_PERCENT).then_some(core)
 }
 
@@ -179,11 +179,11 @@ fn taken_by_host(criteria: &Criteria, rounds: &[Round], holds: bool) -> Option<S
     let Some(against) =
         medians(rounds.iter().filter_map(|Round { against, .. }| Some(against.as_ref()?.stolen_percent)))
     else {
-        let bent = criteria.figure.is_of_time() && !holds && of > STOLEN_PERCENT;
+        let bent = criteria.metric.is_of_time() && !holds && of > STOLEN_PERCENT;
         return bent.then(|| format!("the host took {of:.0} % of the CPUs"));
     };
     let (more, less, side) = if holds { (against, of, "the baseline") } else { (of, against, "the broker") };
-    let bent = criteria.figure.is_of_time() && more - less > STOLEN_PERCENT;
+    let bent = criteria.metric.is_of_time() && more - less > STOLEN_PERCENT;
     bent.then(|| format!("the host took {more:.0} % of the CPUs from {side}, {less:.0} % from the other"))
 }
 
@@ -202,18 +202,18 @@ pub fn is_unsettled(criteria: &Criteria, rounds: &[Round]) -> bool {
 mod tests {
     use super::*;
 
-    fn cost(s_per_gb: f64) -> Figures {
-        Figures { s_per_gb: Some(s_per_gb), core_busy_percent: 97.0, clean: true, ..Figures::default() }
+    fn cost(s_per_gb: f64) -> Metrics {
+        Metrics { s_per_gb: Some(s_per_gb), core_busy_percent: 97.0, clean: true, ..Metrics::default() }
     }
 
-    fn rate(mb_per_s: f64, core_busy_percent: f64, load_busy_percent: f64) -> Figures {
-        let busy = Figures { core_busy_percent, load_busy_percent, ..cost(0.5) };
-        Figures { mb_per_s, ..busy }
+    fn rate(mb_per_s: f64, core_busy_percent: f64, load_busy_percent: f64) -> Metrics {
+        let busy = Metrics { core_busy_percent, load_busy_percent, ..cost(0.5) };
+        Metrics { mb_per_s, ..busy }
     }
 
     fn criteria(must: Bound) -> Criteria {
         Criteria {
-            figure: Figure::CostPerByte,
+            metric: Metric::CostPerByte,
             difference: false,
             must: Some(must),
             aim: Some(Bound::AtMost(1.05)),
@@ -222,10 +222,10 @@ mod tests {
     }
 
     fn rates(must: Bound) -> Criteria {
-        Criteria { figure: Figure::BytesPerSecond, aim: None, ..criteria(must) }
+        Criteria { metric: Metric::BytesPerSecond, aim: None, ..criteria(must) }
     }
 
-    fn pair(of: Figures, against: Figures) -> Round {
+    fn pair(of: Metrics, against: Metrics) -> Round {
         Round { of, against: Some(against), in_memory: None }
     }
 
@@ -290,7 +290,7 @@ mod tests {
 
     #[test]
     fn a_rate_that_the_load_bounds_flatters_nobody() {
-        let rounds = |of: Figures, against: Figures| vec![pair(of, against); 6];
+        let rounds = |of: Metrics, against: Metrics| vec![pair(of, against); 6];
         let must = rates(Bound::AtLeast(0.85));
         // The sink was not saturated, so matching it proves nothing.
         let judged = judge(&must, &rounds(rate(90.0, 98.0, 80.0), rate(100.0, 70.0, 99.0)), None);
@@ -308,7 +308,7 @@ mod tests {
 
     #[test]
     fn a_rate_is_not_judged_when_the_host_took_the_cpus_from_the_side_that_looks_worse() {
-        let of = |mb_per_s, stolen_percent| Figures { stolen_percent, ..rate(mb_per_s, 90.0, 80.0) };
+        let of = |mb_per_s, stolen_percent| Metrics { stolen_percent, ..rate(mb_per_s, 90.0, 80.0) };
         let must = rates(Bound::AtLeast(0.85));
         let outcome = |of, against| judge(&must, &[pair(of, against); 6], None).outcome;
         assert_eq!(outcome(of(50.0, 18.0), of(100.0, 1.0)), Outcome::NotJudged);
@@ -326,9 +326,9 @@ mod tests {
 
     #[test]
     fn a_long_tail_is_inconclusive_only_if_the_host_paused_the_machine() {
-        let must = Criteria { figure: Figure::Tail, ..criteria(Bound::AtMost(3.0)) };
+        let must = Criteria { metric: Metric::Tail, ..criteria(Bound::AtMost(3.0)) };
         let outcome = |p999_us, stolen_percent| {
-            let of = Figures { p50_us: 1.0, p999_us, stolen_percent, ..rate(50.0, 70.0, 70.0) };
+            let of = Metrics { p50_us: 1.0, p999_us, stolen_percent, ..rate(50.0, 70.0, 70.0) };
             judge(&must, &[Round { against: None, ..pair(of, of) }; 6], None).outcome
         };
         assert_eq!(outcome(8.0, 10.0), Outcome::NotJudged);
@@ -338,8 +338,8 @@ mod tests {
 
     #[test]
     fn a_row_against_the_disk_also_states_its_cost() {
-        let disk = Figures { mb_per_s: 5_000.0, clean: true, ..Figures::default() };
-        let of = Figures { s_per_gb: Some(0.625), ..rate(2_000.0, 97.0, 60.0) };
+        let disk = Metrics { mb_per_s: 5_000.0, clean: true, ..Metrics::default() };
+        let of = Metrics { s_per_gb: Some(0.625), ..rate(2_000.0, 97.0, 60.0) };
         let rounds = [Round { in_memory: Some(cost(0.5)), ..pair(of, disk) }; 6];
         let judged = judge(&rates(Bound::AtLeast(0.65)), &rounds, None);
         assert_eq!((judged.outcome, judged.cpu_ratio), (Outcome::FallsShort, Some(1.25)));
@@ -348,21 +348,21 @@ mod tests {
     #[test]
     fn a_figure_alone_is_stated_against_its_aim() {
         let row = Criteria {
-            figure: Figure::IdleConnectionBytes,
+            metric: Metric::IdleConnectionBytes,
             must: None,
             aim: Some(Bound::AtMost(65_536.0)),
             ..criteria(Bound::AtMost(1.0))
         };
-        let figures = Figures { idle_connection_bytes: Some(50_000.0), clean: true, ..Figures::default() };
-        let judged = judge(&row, &[Round { of: figures, against: None, in_memory: None }; 6], None);
+        let metrics = Metrics { idle_connection_bytes: Some(50_000.0), clean: true, ..Metrics::default() };
+        let judged = judge(&row, &[Round { of: metrics, against: None, in_memory: None }; 6], None);
         assert_eq!((judged.outcome, judged.aim_reached), (Outcome::Stated, Some(true)));
         assert_eq!((judged.median, judged.core_busy_percent.1), (Some(50_000.0), None));
     }
 
     #[test]
     fn a_difference_is_what_the_arm_has_more() {
-        let more = Criteria { figure: Figure::P50, difference: true, ..criteria(Bound::AtMost(10.0)) };
-        let of = |p50_us| Figures { p50_us, clean: true, ..Figures::default() };
+        let more = Criteria { metric: Metric::P50, difference: true, ..criteria(Bound::AtMost(10.0)) };
+        let of = |p50_us| Metrics { p50_us, clean: true, ..Metrics::default() };
         let judged = judge(&more, &[pair(of(109.0), of(100.0)); 6], None);
         assert_eq!((judged.outcome, judged.median), (Outcome::Holds, Some(9.0)));
     }

@@ -18,7 +18,7 @@ use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use super::dialog::Dialog;
 use super::reader::READ_BYTES;
 use super::window::Window;
-use super::{LoadError, ask, auth_frame, subscribe_frame};
+use super::{LoadError, auth_frame, layout, subscribe_frame};
 use crate::endpoint::Endpoint;
 use crate::measure::CpuUse;
 use crate::shape::Shape;
@@ -52,7 +52,7 @@ pub struct HistoryReport {
 /// The server cannot be reached, refuses, breaks the protocol, has no history in that shard, or stops sending it.
 pub fn read_history(target: &Target, shape: &Shape) -> Result<HistoryReport, LoadError> {
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
-    let core = ask::layout(&mut endpoint, target)?.core_of(0);
+    let core = layout::query(&mut endpoint, target)?.core_of(0);
     let (mut report, mut window) = (HistoryReport::default(), None);
     loop {
         let key = endpoint.connect(target, target.address, core)?;
@@ -63,8 +63,7 @@ pub fn read_history(target: &Target, shape: &Shape) -> Result<HistoryReport, Loa
         dialog.endpoint.quic.finish(key, dialog.channel.stream);
         report.records = progress.remaining();
         let now = dialog.endpoint.now();
-        let window = window
-            .get_or_insert_with(|| Window::new(now, shape.warmup(), shape.duration(), target.server_pid));
+        let window = window.get_or_insert_with(|| Window::new(now, shape, target.server_pid));
         dialog.patience = SILENCE_DEADLINE;
         read_lap(&mut dialog, progress, window, &mut report)?;
         dialog.close();
@@ -131,8 +130,8 @@ struct Came {
 }
 
 impl Progress {
-    fn new(answer: &Subscribed) -> Result<Progress, LoadError> {
-        let (Some(start), Some(end)) = (answer.start_offset, answer.live_offset) else {
+    fn new(subscribed: &Subscribed) -> Result<Progress, LoadError> {
+        let (Some(start), Some(end)) = (subscribed.start_offset, subscribed.live_offset) else {
             return Err(LoadError::Protocol("no offsets: the stream is not durable".to_owned()));
         };
         if start >= end {
@@ -181,14 +180,14 @@ mod tests {
 
     /// The progress of a pass that has learned where its history begins and ends.
     fn subscribed_progress(start: u64, end: u64) -> Result<Progress, LoadError> {
-        let answer = Subscribed {
+        let subscribed = Subscribed {
             subscription_id: SubscriptionId(1),
             start_offset: Some(Offset(start)),
             live_offset: Some(Offset(end)),
             queue_capacity: None,
             boot: None,
         };
-        let progress = Progress::new(&answer)?;
+        let progress = Progress::new(&subscribed)?;
         assert_eq!(progress.remaining(), end - start);
         Ok(progress)
     }

@@ -162,8 +162,8 @@ impl<'s> Lane<'s> {
             if written >= PUMP_BYTES {
                 return Ok(true);
             }
-            let Some((due, answered)) = self.next_batch(now) else { return Ok(false) };
-            self.begin_batch(due, answered, now);
+            let Some((due, wants_ack)) = self.next_batch(now) else { return Ok(false) };
+            self.begin_batch(due, wants_ack, now);
             written += self.writing.iter().map(Bytes::len).sum::<usize>();
         }
     }
@@ -185,8 +185,8 @@ impl<'s> Lane<'s> {
         }
     }
 
-    fn begin_batch(&mut self, due: Tick, answered: bool, now: Tick) {
-        let request = answered.then(|| {
+    fn begin_batch(&mut self, due: Tick, wants_ack: bool, now: Tick) {
+        let request = wants_ack.then(|| {
             self.requests += 1;
             RequestId(self.requests)
         });
@@ -224,10 +224,10 @@ impl<'s> Lane<'s> {
             return Err(LoadError::Protocol(format!("flags {:#06x} on a publishing stream", frame.flags)));
         }
         let ack = PublishAck::decode(frame.flags, &frame.payload)?;
-        self.answered(&ack, now, window)
+        self.handle_ack(&ack, now, window)
     }
 
-    fn answered(&mut self, ack: &PublishAck<'_>, now: Tick, window: &mut Window) -> Result<(), LoadError> {
+    fn handle_ack(&mut self, ack: &PublishAck<'_>, now: Tick, window: &mut Window) -> Result<(), LoadError> {
         let at = self.unanswered.iter().position(|waiting| waiting.request == ack.request_id);
         let Some(waiting) = at.and_then(|at| self.unanswered.remove(at)) else {
             return Err(LoadError::Protocol(format!("unexpected response to request {}", ack.request_id)));

@@ -3,7 +3,6 @@
 //! Invariants: every wait has a deadline, so a run always ends; a batch counts as acknowledged only if it was.
 //! Not here: starting the server (`cluster`, `sink`), results (`measure`).
 
-mod ask;
 mod channel;
 pub(crate) mod dialog;
 #[cfg(test)]
@@ -11,6 +10,7 @@ pub(crate) mod exclusive;
 mod frames;
 mod history;
 mod lane;
+mod layout;
 mod pace;
 mod reader;
 mod run;

@@ -92,7 +92,7 @@ impl Reader {
     ///
     /// # Errors
     /// A subscription was refused.
-    pub fn read_answers(
+    pub fn read_replies(
         &mut self,
         stream: StreamId,
         quic: &mut Quic,
@@ -210,9 +210,8 @@ impl ReaderCounts {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use super::*;
+    use crate::shape::Shape;
 
     fn stamped(lane: u32, number: u64) -> Vec<u8> {
         Stamp { lane, number, due: Tick(7) }.bytes().to_vec()
@@ -220,7 +219,7 @@ mod tests {
 
     #[test]
     fn gaps_and_repetitions_are_counted_by_number() {
-        let mut window = Window::new(Tick::ZERO, Duration::ZERO, Duration::from_secs(1), None);
+        let mut window = Window::new(Tick::ZERO, &Shape::canonical(), None);
         let (mut next, mut counts) = (vec![0; 2], ReaderCounts::default());
         for (lane, numbers) in [(0, &[0, 1, 2][..]), (1, &[0]), (0, &[5, 6]), (0, &[6, 7]), (1, &[1])] {
             for number in numbers {
@@ -233,7 +232,7 @@ mod tests {
 
     #[test]
     fn a_record_of_somebody_else_fails_the_run() {
-        let mut window = Window::new(Tick::ZERO, Duration::ZERO, Duration::from_secs(1), None);
+        let mut window = Window::new(Tick::ZERO, &Shape::canonical(), None);
         let mut counts = ReaderCounts::default();
         assert!(counts.count(&stamped(2, 0), &mut [0, 0], Tick(9), &mut window).is_err());
     }

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use felix_runtime::Tick;
 use felix_runtime::quic::{ConnKey, Dir, QuicEvent, StreamId};
 
-use super::ask::{self, Layout};
 use super::channel::{Channel, auth_ok};
 use super::frames::Frames;
 use super::lane::Lane;
+use super::layout::{self, Layout};
 use super::pace::Schedule;
 use super::reader::{Reader, ReaderCounts};
 use super::window::{Sent, Window};
@@ -100,7 +100,7 @@ impl<'p> Run<'p> {
             return Err(shape.breaks("this command has only the load generator; remove `client`").into());
         }
         let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
-        let layout = ask::layout(&mut endpoint, target)?;
+        let layout = layout::query(&mut endpoint, target)?;
         layout.require(&target.stream, shape.shards)?;
         let now = endpoint.now();
         let start = start.map(|at| now + at.duration_since(SystemTime::now()).unwrap_or_default());
@@ -118,7 +118,7 @@ impl<'p> Run<'p> {
             memory_bytes: (None, None),
             ready: VecDeque::new(),
             queued: vec![false; shape.lanes() as usize],
-            window: Window::new(now, shape.warmup(), shape.duration(), target.server_pid),
+            window: Window::new(now, shape, target.server_pid),
             schedule: None,
             phase: Phase::SettingUp { until: now + SETUP_DEADLINE },
         };
@@ -219,7 +219,7 @@ impl<'p> Run<'p> {
             },
             QuicEvent::Readable { stream } => match conn {
                 Conn::Reader(index) if stream.dir() == Dir::Bi => {
-                    self.readers[*index].read_answers(stream, quic, &self.plan.target, &self.auth)?;
+                    self.readers[*index].read_replies(stream, quic, &self.plan.target, &self.auth)?;
                 }
                 Conn::Reader(index) => {
                     self.readers[*index].read_events(stream, quic, now, &mut self.window, &mut self.read)?;
@@ -331,7 +331,7 @@ impl<'p> Run<'p> {
     fn start_publishing(&mut self, now: Tick) {
         let shape = &self.plan.shape;
         self.memory_bytes.1 = self.server_memory();
-        self.window = Window::new(now, shape.warmup(), shape.duration(), self.plan.target.server_pid);
+        self.window = Window::new(now, shape, self.plan.target.server_pid);
         self.schedule = shape.rate.map(|rate| Schedule::new(now, rate));
         self.phase = Phase::Publishing;
         for index in 0..self.lanes.len() {

@@ -15,8 +15,8 @@ use futures::{FutureExt, StreamExt};
 use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::ask::Layout;
 use super::frames::{Stamp, turn};
+use super::layout::Layout;
 use super::pace::Schedule;
 use super::reader::ReaderCounts;
 use super::run::{READ_PATIENCE, SETTLE_DEADLINE, keys_of};
@@ -203,7 +203,7 @@ impl Run {
     /// Starts the warm-up.
     pub fn start(LoadPlan { shape, target, .. }: &LoadPlan) -> Rc<Run> {
         let clock = Clock::start();
-        let window = Window::new(clock.now(), shape.warmup(), shape.duration(), target.server_pid);
+        let window = Window::new(clock.now(), shape, target.server_pid);
         let tally = Tally { window, sent: Sent::default(), read: ReaderCounts::default(), error: None };
         Rc::new(Run { shape: shape.clone(), clock, tally: RefCell::new(tally) })
     }

@@ -69,12 +69,12 @@ pub struct Measured {
 }
 
 impl Window {
-    /// A window of `duration` that begins `warmup` after `now`.
+    /// The window of `shape`, whose warm-up begins `now`.
     #[must_use]
-    pub fn new(now: Tick, warmup: Duration, duration: Duration, server_pid: Option<u32>) -> Window {
+    pub fn new(now: Tick, shape: &Shape, server_pid: Option<u32>) -> Window {
         Window {
-            state: State::Before { begins: now + warmup },
-            duration,
+            state: State::Before { begins: now + shape.warmup() },
+            duration: shape.duration(),
             server_pid,
             opened: now,
             first: Samples::default(),
@@ -124,7 +124,7 @@ impl Window {
         matches!(self.state, State::Open { .. })
     }
 
-    /// The figures, once the window is over.
+    /// The metrics, once the window is over.
     #[must_use]
     pub fn measured(&self) -> Option<&Measured> {
         self.result.as_ref()
@@ -140,7 +140,7 @@ impl Window {
         }
     }
 
-    /// The run's report, without datagram and subscriber figures. Fails unless the window is over.
+    /// The run's report, without datagram and subscriber metrics. Fails unless the window is over.
     pub fn report(&self, name: &str, shape: &Shape, sent: Sent) -> Result<LoadReport, LoadError> {
         let measured = self.measured().ok_or(LoadError::NO_WINDOW)?;
         let seconds = measured.length.as_secs_f64();
@@ -173,7 +173,8 @@ mod tests {
     #[test]
     fn a_window_opens_after_the_warm_up_and_ends_once() {
         let second = Duration::from_secs(1);
-        let mut window = Window::new(Tick::ZERO, second, second * 2, None);
+        let shape = Shape { warmup_s: 1.0, duration_s: 2.0, ..Shape::canonical() };
+        let mut window = Window::new(Tick::ZERO, &shape, None);
         assert!(!window.advance(Tick::ZERO) && !window.is_open());
         let opened = Tick::ZERO + second;
         assert!(!window.advance(opened) && window.is_open());

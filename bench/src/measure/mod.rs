@@ -50,6 +50,12 @@ pub fn median_interval(values: &[f64], confidence: f64) -> Option<(f64, f64)> {
     interval
 }
 
+/// The order of `items` in round `number`, counted from 1. Every second round runs backwards, so that a drifting
+/// machine favours no item.
+pub(crate) fn round_order<T>(number: u32, items: impl DoubleEndedIterator<Item = T>) -> Vec<T> {
+    if number.is_multiple_of(2) { items.rev().collect() } else { items.collect() }
+}
+
 /// Seconds since 1970 by this machine's clock.
 #[must_use]
 pub fn unix_s() -> f64 {

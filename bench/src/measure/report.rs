@@ -150,7 +150,7 @@ impl LoadReport {
         )))
     }
 
-    /// One line of JSON with the derived figures as well as the counted ones.
+    /// One line of JSON with the derived metrics as well as the counted ones.
     #[must_use]
     pub fn json(&self) -> serde_json::Value {
         let mut value = serde_json::to_value(self).unwrap_or_default();

@@ -1,10 +1,10 @@
-//! One figure over several trials. Scope: plain values.
+//! One metric over several trials. Scope: plain values.
 //! Invariants: there is at least one trial, and all values are finite.
 //! Not here: comparing two spreads (`judge`).
 
 use super::median;
 
-/// The median and range of one figure over several trials.
+/// The median and range of one metric over several trials.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Spread {
     pub trials: usize,

@@ -22,7 +22,7 @@ const SIZES: [u16; 5] = [1_200, 1_452, 3_872, 8_900, 65_507];
 /// What a probe begins with.
 const MARK: &[u8; 16] = b"felix-path-probe";
 /// The timeout for one probe's reply, and the number of attempts.
-const ANSWER: Duration = Duration::from_millis(100);
+const REPLY_DEADLINE: Duration = Duration::from_millis(100);
 const TRIES: usize = 3;
 /// How often the echo wakes up to check whether it should stop.
 const LOOK: Duration = Duration::from_millis(20);
@@ -87,15 +87,15 @@ impl Echo {
         let seen = Arc::clone(&ending);
         let thread = std::thread::spawn(move || {
             while !seen.load(Ordering::Relaxed) {
-                let mut answers = Vec::new();
+                let mut replies = Vec::new();
                 let got = udp.recv(1 << 20, |datagram| {
                     if datagram.data.starts_with(MARK) {
-                        answers.push((datagram.remote, datagram.data));
+                        replies.push((datagram.remote, datagram.data));
                     }
                 });
-                let transmits = answers.iter().map(|(remote, data)| whole(*remote, data));
+                let transmits = replies.iter().map(|(remote, data)| whole(*remote, data));
                 udp.send(transmits);
-                if got.is_err() || answers.is_empty() {
+                if got.is_err() || replies.is_empty() {
                     wait(&udp, LOOK);
                 }
             }
@@ -166,7 +166,7 @@ fn arrives(udp: &mut UdpIo, echo: SocketAddr, bytes: u16) -> bool {
         if udp.send([whole(echo, &contents)]).failed > 0 {
             return false;
         }
-        let until = Instant::now() + ANSWER;
+        let until = Instant::now() + REPLY_DEADLINE;
         while Instant::now() < until {
             let mut arrived = false;
             let got = udp.recv(1 << 20, |datagram| arrived |= datagram.data == contents);
@@ -188,7 +188,7 @@ fn offloads(ip: IpAddr) -> io::Result<(bool, bool)> {
     let contents = vec![7; TRAIN * TRAIN_DATAGRAM_BYTES];
     let train = Transmit { segment_size: Some(TRAIN_DATAGRAM_BYTES), ..whole(to.local_addr(), &contents) };
     from.send([train]);
-    let until = Instant::now() + ANSWER * TRIES as u32;
+    let until = Instant::now() + REPLY_DEADLINE * TRIES as u32;
     while to.counts().recv_datagrams < TRAIN as u64 && Instant::now() < until {
         to.recv(1 << 20, |_| {})?;
         wait(&to, LOOK);

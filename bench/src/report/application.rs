@@ -5,8 +5,9 @@ use crate::campaign::{CellResult, RunResult, Trial};
 
 const COSTS: &str = "Medians of the trials. CPU time and memory are those of all servers together, and the client's CPU \
     time includes generating and checking records. Stored bytes are those of one replica, and peer bytes all that the \
-    brokers sent each other. Read amplification is the bytes read from disk for each byte sent to subscribers. JetStream \
-    syncs each record, and Felix shares syncs. Only cells that name a codec in brackets are compressed.";
+    brokers sent each other. Read amplification is the bytes read from disk for each byte sent to subscribers. If a cell \
+    syncs before each ack, JetStream syncs each record, and Felix shares syncs. Only cells that name a codec in brackets \
+    are compressed.";
 const LATENCY: &str = "From publishing a record to its delivery. A pause is a time in which the load could not run, as \
     when the host stops the VM. It adds to the latency, whatever the server does.";
 const DELIVERIES: &str = "A delivery is one record that reached one subscriber in the window. CPU time is all that \
@@ -22,8 +23,8 @@ struct Column(&'static str, fn(&Trial) -> Option<f64>);
 const RATE: Column = Column("records/s", |trial| Some(trial.messages_per_s));
 const CPU: Column = Column("CPU us per record", |trial| trial.server_s_per_million);
 const CLIENT_CPU: Column = Column("client CPU us per record", |trial| {
-    let records: u64 = trial.generators.iter().map(|own| own.batches).sum();
-    let seconds: f64 = trial.generators.iter().map(|own| own.client_seconds).sum();
+    let records: u64 = trial.generators.iter().map(|outcome| outcome.batches).sum();
+    let seconds: f64 = trial.generators.iter().map(|outcome| outcome.client_seconds).sum();
     (records > 0).then(|| 1e6 * seconds / records as f64)
 });
 const STORED: Column = Column("stored B per record", |trial| trial.counts.stored_bytes_per_record);
@@ -113,10 +114,10 @@ fn label(cell: &CellResult, result: &RunResult) -> String {
     let codec = |cell: &CellResult| cell.trials.first()?.compression.codec();
     let name = &cell.cell.name;
     match codec(cell) {
-        Some(own) if baseline_of(cell, result).is_some_and(|baseline| codec(baseline).is_none()) => {
-            format!("{name} ({own}; baseline uncompressed)")
+        Some(used) if baseline_of(cell, result).is_some_and(|baseline| codec(baseline).is_none()) => {
+            format!("{name} ({used}; baseline uncompressed)")
         }
-        Some(own) => format!("{name} ({own})"),
+        Some(used) => format!("{name} ({used})"),
         None if cell.cell.application.compression.codec().is_some() => format!("{name} (uncompressed)"),
         None => name.clone(),
     }

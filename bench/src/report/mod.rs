@@ -252,8 +252,8 @@ fn beside_sink(result: &RunResult, cell: &CellResult) -> Option<f64> {
     };
     let sink = result.cells.iter().find(same).filter(|_| cell.cell.system == System::Broker)?;
     let cost = |cell: &CellResult| cell.spread(|trial| trial.server_s_per_gb).map(|spread| spread.median);
-    let (own, least) = (cost(cell)?, cost(sink).filter(|cost| *cost > 0.0)?);
-    Some(own / least)
+    let (broker, least) = (cost(cell)?, cost(sink).filter(|cost| *cost > 0.0)?);
+    Some(broker / least)
 }
 
 fn cell_row(result: &RunResult, cell: &CellResult) -> [String; 14] {

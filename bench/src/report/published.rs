@@ -33,43 +33,43 @@ fn each(values: impl Iterator<Item = impl ToString>) -> String {
 
 /// Rows of condition, this run's value and the published one, for the cells with one broker or with several.
 fn conditions(result: &RunResult, cluster: bool) -> Vec<[String; 3]> {
-    let cells = || result.cells.iter().filter(|own| (own.cell.topology.nodes > 1) == cluster);
-    let Some(nodes) = cells().map(|own| own.cell.topology.nodes as usize).max() else { return Vec::new() };
+    let cells = || result.cells.iter().filter(|cell| (cell.cell.topology.nodes > 1) == cluster);
+    let Some(nodes) = cells().map(|cell| cell.cell.topology.nodes as usize).max() else { return Vec::new() };
     let (brokers, loads) = (&result.broker_hosts[..result.broker_hosts.len().min(nodes)], &result.load_hosts);
     let of = |value: fn(&HostFacts) -> Option<String>| each(brokers.iter().filter_map(value));
     let cpus = |hosts: &[HostFacts]| {
-        format!("{} × {} CPUs", hosts.len(), each(hosts.iter().map(|own| own.cpus.len())))
+        format!("{} × {} CPUs", hosts.len(), each(hosts.iter().map(|host| host.cpus.len())))
     };
-    let shared = loads.iter().any(|load| brokers.iter().any(|own| own.name == load.name));
-    let mtu = cells().map(|own| own.cell.shape.mtu).max();
+    let shared = loads.iter().any(|load| brokers.iter().any(|broker| broker.name == load.name));
+    let mtu = cells().map(|cell| cell.cell.shape.mtu).max();
     let path = result.agents.iter().filter_map(|agent| agent.largest_datagram()).chain(mtu).min();
-    let loaded = || cells().filter(|own| own.cell.generators != Some(1) && !own.cell.is_best_case());
+    let loaded = || cells().filter(|cell| cell.cell.generators != Some(1) && !cell.cell.is_best_case());
     let window =
-        |kind| each(loaded().filter(|own| own.cell.kind == kind).map(|own| own.cell.shape.duration_s));
-    let buffer = each(cells().filter_map(|own| own.broker_settings.get("udp_recv_buffer")));
+        |kind| each(loaded().filter(|cell| cell.cell.kind == kind).map(|cell| cell.cell.shape.duration_s));
+    let buffer = each(cells().filter_map(|cell| cell.broker_settings.get("udp_recv_buffer")));
     let granted = result.preflight.host.udp_recv_bytes.filter(|bytes| *bytes < 8 << 20);
-    let nats = result.programs.iter().filter_map(|own| own.version.strip_prefix("nats-server: v"));
+    let nats = result.programs.iter().filter_map(|program| program.version.strip_prefix("nats-server: v"));
     let pick = |one, three| if cluster { three } else { one };
     [
         ("Network", if shared { "loopback" } else { "between machines" }.to_owned(), "between machines"),
         ("MTU, as bytes of UDP payload", each(path.iter()), "3872"),
         ("Broker machines", cpus(brokers), pick("1 × 8 CPUs", "3 × 4 CPUs")),
         ("Load machines", cpus(loads), "4 × 4 CPUs"),
-        ("Broker CPU", of(|own| Some(own.machine.cpu.clone())), pick("Azure L8as_v4", "Azure L4as_v4")),
-        ("Load CPU", each(loads.iter().map(|own| &own.machine.cpu)), "Azure D4as_v5"),
+        ("Broker CPU", of(|host| Some(host.machine.cpu.clone())), pick("Azure L8as_v4", "Azure L4as_v4")),
+        ("Load CPU", each(loads.iter().map(|host| &host.machine.cpu)), "Azure D4as_v5"),
         (
             "Broker memory, GiB",
-            of(|own| Some(own.memory_bytes.div_ceil(1 << 30).to_string())),
+            of(|host| Some(host.memory_bytes.div_ceil(1 << 30).to_string())),
             pick("64", "32"),
         ),
-        ("Synced writes, MB/s", of(|own| own.disk_mb_per_s.map(figure)), pick("1,414 to 1,480", "730")),
+        ("Synced writes, MB/s", of(|host| host.disk_mb_per_s.map(figure)), pick("1,414 to 1,480", "730")),
         (
             "File system",
-            of(|own| Some(own.preflight.as_ref()?.disk.as_ref()?.file_system.kind.clone())),
+            of(|host| Some(host.preflight.as_ref()?.disk.as_ref()?.file_system.kind.clone())),
             "ext4",
         ),
         ("Volumes", result.storage_dirs.len().to_string(), "1"),
-        ("Kernel", of(|own| Some(own.machine.kernel.clone())), "7.0.0-1017-azure"),
+        ("Kernel", of(|host| Some(host.machine.kernel.clone())), "7.0.0-1017-azure"),
         ("UDP receive buffer", granted.map_or(buffer, |bytes| show_size(bytes as u64)), "24MiB"),
         ("Window, seconds", window(Kind::Publish), "72"),
         ("Failover window, seconds", window(Kind::Failover), "150"),
@@ -103,17 +103,20 @@ pub fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
     let says = "Each entry is this run's figure, then the published one and their ratio. Figures per core are divided by \
                 the CPUs that the servers were given.";
     heading(page, true, "This run and the published figures", &format!("{} {says}", reference.source));
-    let rows = result.cells.iter().map(|own| Row { name: &own.cell.name, figures: reference.compare(own) });
+    let rows =
+        result.cells.iter().map(|cell| Row { name: &cell.cell.name, figures: reference.compare(cell) });
     let rows = Vec::from_iter(rows.filter(|row| !row.figures.is_empty()));
     let campaign = |row: &Row<'_>| row.name.split_once('.').map(|(name, _)| name.to_owned());
     for group in rows.chunk_by(|a, b| campaign(a) == campaign(b) && a.figures[0].label == b.figures[0].label)
     {
         let mut seen = BTreeSet::new();
-        let labels = group.iter().flat_map(|row| &row.figures).map(|own| &*own.label);
+        let labels = group.iter().flat_map(|row| &row.figures).map(|comparison| &*comparison.label);
         let columns = Vec::from_iter(["cell"].into_iter().chain(labels.filter(|label| seen.insert(*label))));
-        let find = |row: &Row<'_>, label: &str| row.figures.iter().find(|own| own.label == label).cloned();
+        let find = |row: &Row<'_>, label: &str| {
+            row.figures.iter().find(|comparison| comparison.label == label).cloned()
+        };
         let entry = |Comparison { measured, reference, .. }| {
-            let ratio = measured.map_or(String::new(), |own| format!(" ({}×)", figure(own / reference)));
+            let ratio = measured.map_or(String::new(), |value| format!(" ({}×)", figure(value / reference)));
             format!("{} / {}{ratio}", shown(measured), figure(reference))
         };
         let line = |row: &Row<'_>| {
@@ -141,13 +144,13 @@ pub fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
 pub fn pairs(page: &mut String, result: &RunResult) {
     let row = |nats: &CellResult| {
         let name = nats.cell.name.strip_suffix("-nats").filter(|_| nats.cell.system == System::Nats)?;
-        let (felix, shape) = (result.cells.iter().find(|own| own.cell.name == name)?, &nats.cell.shape);
+        let (felix, shape) = (result.cells.iter().find(|cell| cell.cell.name == name)?, &nats.cell.shape);
         let lone = felix.cell.shape.inflight == 1;
         let (key, unit) = if lone { ("ack_p50_us", "us") } else { ("mb_per_s", "MB/s") };
-        let ours =
-            [felix, nats].map(|own| own.median(|own| Some(if lone { own.ack.p50_us } else { own.mb_per_s })));
-        let published =
-            [felix, nats].map(|own| result.reference.as_ref()?.cells.get(&own.cell.name)?.get(key).copied());
+        let ours = [felix, nats]
+            .map(|cell| cell.median(|trial| Some(if lone { trial.ack.p50_us } else { trial.mb_per_s })));
+        let published = [felix, nats]
+            .map(|cell| result.reference.as_ref()?.cells.get(&cell.cell.name)?.get(key).copied());
         let ratio =
             |[felix, nats]: [Option<f64>; 2]| Some(if lone { nats? / felix? } else { felix? / nats? });
         let differs = match (Mode::of(shape), shape.storage) {
@@ -165,7 +168,8 @@ pub fn pairs(page: &mut String, result: &RunResult) {
                 "NATS syncs every 2 minutes and has at most 1,024 messages in flight; Felix syncs every 250 ms"
             }
         };
-        let [a, b] = ours.map(|value| value.map_or("-".to_owned(), |own| format!("{} {unit}", figure(own))));
+        let [a, b] =
+            ours.map(|value| value.map_or("-".to_owned(), |value| format!("{} {unit}", figure(value))));
         Some([name.to_owned(), a, b, shown(ratio(ours)), shown(ratio(published)), differs.to_owned()])
     };
     let rows =

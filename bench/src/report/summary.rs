@@ -108,8 +108,13 @@ fn headline(cell: &CellResult) -> String {
     if cell.trials.is_empty() || cell.error.is_some() {
         return cell.error.as_ref().map_or("not run yet".to_owned(), |error| format!("failed: {error}"));
     }
-    let messages = median(cell.spread(|trial| Some(trial.messages_per_s)));
-    let mut text = format!("{} MB/s, {messages} messages/s", median(cell.throughput()));
+    format!("{} MB/s, {}", median(cell.throughput()), details(cell))
+}
+
+/// A cell's main figures, other than its MB/s.
+#[must_use]
+pub fn details(cell: &CellResult) -> String {
+    let mut text = format!("{} messages/s", median(cell.spread(|trial| Some(trial.messages_per_s))));
     if let Some(each) =
         cell.median(|trial| Some(trial.mb_per_s / trial.usage.cores.filter(|cores| *cores > 1.0)?))
     {
@@ -164,9 +169,10 @@ fn seeks_maximum(Cell { kind, shape, .. }: &Cell) -> bool {
 fn limit(cell: &CellResult) -> String {
     let (resources, shape) = (resources(cell), &cell.cell.shape);
     let saturated =
-        Vec::from_iter(resources.iter().filter(|own| own.saturated).map(|own| own.name)).join(" and ");
+        Vec::from_iter(resources.iter().filter(|resource| resource.saturated).map(|resource| resource.name))
+            .join(" and ");
     let wanted =
-        cell.median(|trial| trial.server.as_ref().map(|own| own.core_busy_percent + own.core_waited_percent));
+        cell.median(|trial| trial.server.as_ref().map(|cpu| cpu.core_busy_percent + cpu.core_waited_percent));
     let limit = match () {
         () if resources.is_empty() => return "-".to_owned(),
         // A core that polls looks busy.
@@ -178,7 +184,7 @@ fn limit(cell: &CellResult) -> String {
         () if shape.rate.is_some() => "offered rate",
         () => "requests in flight",
     };
-    let uses = resources.iter().map(|own| format!("{} {:.0} %", own.name, own.percent));
+    let uses = resources.iter().map(|resource| format!("{} {:.0} %", resource.name, resource.percent));
     format!("{limit} ({})", Vec::from_iter(uses).join(", "))
 }
 
@@ -186,15 +192,16 @@ fn limit(cell: &CellResult) -> String {
 #[must_use]
 pub fn doubts(cell: &CellResult) -> Vec<&'static str> {
     let (generator, others): (Vec<_>, Vec<_>) =
-        resources(cell).into_iter().partition(|own| own.name == GENERATOR);
-    let has_headroom = others.iter().any(|own| own.name == "core") && !others.iter().any(|own| own.saturated);
+        resources(cell).into_iter().partition(|resource| resource.name == GENERATOR);
+    let has_headroom = others.iter().any(|resource| resource.name == "core")
+        && !others.iter().any(|resource| resource.saturated);
     let Cell { kind, shape, .. } = &cell.cell;
     let fans_out = *kind == Kind::Live && shape.rate.is_none() && shape.subscribers > FEW_SUBSCRIBERS;
     [
         (!cell.is_clean() && !cell.trials.is_empty(), "not clean"),
         (cell.trials.len() < TRIALS_MIN, "fewer than 3 trials"),
         (cell.throughput().is_some_and(|spread| spread.percent() > SPREAD_PERCENT_MAX), "spread over 5 %"),
-        (generator.iter().any(|own| own.saturated), "a load generator was saturated"),
+        (generator.iter().any(|resource| resource.saturated), "a load generator was saturated"),
         (seeks_maximum(&cell.cell) && has_headroom, "the server was not saturated"),
         (fans_out && shape.warmup_s < FAN_OUT_WARMUP_S, "fan-out needs 6 s of warm-up"),
         (cell.shared_cpus().is_some(), "more cores than CPUs"),

@@ -34,7 +34,7 @@ fn every_request_of_a_run_is_answered_once_by_its_number() {
 }
 
 #[test]
-fn an_answer_of_another_length_or_kind_fails_the_run() {
+fn a_reply_of_another_length_or_kind_fails_the_run() {
     for (kind, value_bytes) in
         [(RequestKind::CacheGet, 255), (RequestKind::CacheGet, 0), (RequestKind::CachePut, 256)]
     {

@@ -162,7 +162,7 @@ impl Work for Pages {
         true
     }
 
-    fn answered(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)> {
+    fn handle_reply(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)> {
         match message {
             Message::GroupRecords(page) => {
                 if page.records.iter().any(|record| record.payload.len() != self.record_bytes) {
@@ -172,9 +172,9 @@ impl Work for Pages {
                 if self.holder.is_none() {
                     page.records.iter().for_each(|record| self.claim(record.offset));
                 } else if !page.records.is_empty() {
-                    let ack = |own: &GroupRecord<'_>| ClaimUpdate {
-                        offset: own.offset,
-                        attempts: own.attempts,
+                    let ack = |record: &GroupRecord<'_>| ClaimUpdate {
+                        offset: record.offset,
+                        attempts: record.attempts,
                         action: ClaimAction::Ack,
                     };
                     self.reports.push_back(page.records.iter().map(ack).collect());

@@ -81,7 +81,7 @@ impl Work for Keyed<'_> {
         true
     }
 
-    fn answered(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)> {
+    fn handle_reply(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)> {
         let bytes = self.value.len() as u64;
         match message {
             Message::CacheOk(ok) if self.unfilled > 0 => {

@@ -19,7 +19,7 @@ use super::talk::{Work, authenticate};
 use super::{RequestKind, RequestPlan, usual_shape};
 use crate::cluster::DevBroker;
 use crate::endpoint::Endpoint;
-use crate::engine::{Error, Figures, Output, Report, Rig, Settings, alternate};
+use crate::engine::{Error, Metrics, Output, Report, Rig, Settings, alternate};
 use crate::load::LoadError;
 use crate::load::dialog::Dialog;
 use crate::measure::Latency;
@@ -89,7 +89,7 @@ impl CompareQueues {
                 queue.consume(count, 0)?;
                 let records_per_s = count as f64 / began.elapsed().as_secs_f64();
                 let mb_per_s = records_per_s * f64::from(queue.plan.shape.record_bytes) / 1e6;
-                Ok(Figures { records_per_s, mb_per_s, clean: true, ..Figures::default() })
+                Ok(Metrics { records_per_s, mb_per_s, clean: true, ..Metrics::default() })
             })
         })?;
         let late_ms =
@@ -104,7 +104,7 @@ impl CompareQueues {
             json!({ "delayed_records": self.delayed, "memory_mib": memory_mib, "late_p99_ms": late_ms }),
         );
         report.add(json!({ "records": self.records, "polls": self.polls, "worker": self.worker }));
-        let [delayed, unordered, ordered, blocked] = trials.map(|own| own.series(|f| f.records_per_s));
+        let [delayed, unordered, ordered, blocked] = trials.map(|side| side.series(|m| m.records_per_s));
         for (side, rate, baseline, least) in [
             ("delayed", &delayed, &unordered, 0.9),
             ("ordered", &ordered, &unordered, 0.7),
@@ -233,7 +233,7 @@ impl Queue<'_> {
             let now = self.dialog.turn("a record", heard, None)?;
             while let Some(frame) = self.dialog.next_frame()? {
                 let reply = Message::decode_frame(&frame)?;
-                pages.answered(&reply).ok_or_else(|| LoadError::unexpected("a poll or ack", &reply))?;
+                pages.handle_reply(&reply).ok_or_else(|| LoadError::unexpected("a poll or ack", &reply))?;
                 in_flight -= 1;
                 let Message::GroupRecords(page) = reply else { continue };
                 for due_ms in page.records.iter().filter_map(|record| record.payload.first_chunk()) {

@@ -76,13 +76,13 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     let file_bytes = bytes_below(folder.path());
     let began = Instant::now();
     let mut broker = start(plan, folder.path())?;
-    let after_stop_s = answers(&broker, plan.keys, began)?;
+    let after_stop_s = seconds_until_readable(&broker, plan.keys, began)?;
     let resident_after_stop = resident(&broker);
     eprintln!("ready {after_stop_s:.2} s after a graceful restart");
     let stopped = gets(plan, &broker, super::run_unprepared)?;
     let began = Instant::now();
     end_by_id(broker.ready().pids.broker, "felix-");
-    let after_kill_s = answers(&broker, plan.keys, began)?;
+    let after_kill_s = seconds_until_readable(&broker, plan.keys, began)?;
     broker.reread()?;
     let resident_after_kill = resident(&broker);
     eprintln!("ready {after_kill_s:.2} s after a kill");
@@ -161,7 +161,7 @@ fn gets(plan: &Restart, broker: &DevBroker, load: Load) -> Result<LoadReport, Er
 }
 
 /// Waits until the last key can be read as a user would read it. Returns the seconds since `began`.
-fn answers(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
+fn seconds_until_readable(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
     let mut key = String::new();
     super::keyed::set_key(&mut key, keys.saturating_sub(1) as usize);
     loop {

@@ -43,7 +43,7 @@ pub trait Work {
 
     /// Interprets a workload-specific response, and returns its request id and effect. `None` if it does not answer the
     /// request.
-    fn answered(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)>;
+    fn handle_reply(&mut self, message: &Message<'_>) -> Option<(RequestId, Done)>;
 
     /// Whether setup is complete.
     fn is_prepared(&self) -> bool;
@@ -110,10 +110,8 @@ impl<W: Work> Talk<'_, W> {
     }
 
     fn advance(&mut self, now: Tick) {
-        let shape = &self.plan.shape;
         if self.window.is_none() && self.work.is_prepared() {
-            let pid = self.plan.target.server_pid;
-            self.window = Some(Window::new(now, shape.warmup(), shape.duration(), pid));
+            self.window = Some(Window::new(now, &self.plan.shape, self.plan.target.server_pid));
         }
         self.stopping |= self.window.as_mut().is_some_and(|window| window.advance(now));
     }
@@ -159,7 +157,7 @@ impl<W: Work> Talk<'_, W> {
             self.refused += 1;
             return Ok(());
         }
-        match self.work.answered(&message) {
+        match self.work.handle_reply(&message) {
             Some((named, done)) if named == expected_id => {
                 if let (Done::Counted { times, bytes }, Some(window)) = (done, &mut self.window) {
                     let took = now.saturating_since(at);

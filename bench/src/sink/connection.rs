@@ -44,7 +44,7 @@ pub struct SinkStream {
 
 impl SinkStream {
     #[must_use]
-    pub fn new(framing: Framing, answer: Option<Answer>) -> SinkStream {
+    pub fn new(framing: Framing, reply: Option<ReplyTemplate>) -> SinkStream {
         let frames = match framing {
             Framing::Stream => Frames::Stream(Splitter::default()),
             Framing::Whole => {
@@ -53,7 +53,7 @@ impl SinkStream {
                 Frames::Whole(reader)
             }
         };
-        SinkStream { frames, session: Session { answer, ..Session::default() } }
+        SinkStream { frames, session: Session { reply, ..Session::default() } }
     }
 
     /// Consumes the next bytes. True when the stream has just authenticated.
@@ -101,7 +101,7 @@ impl SinkStream {
 /// The responses on one stream of a sink or a relay.
 #[derive(Debug, Default)]
 pub struct Session {
-    answer: Option<Answer>,
+    reply: Option<ReplyTemplate>,
     /// Requests that were answered.
     requests: u64,
     pub authenticated: bool,
@@ -120,7 +120,7 @@ impl Session {
     /// The frame is not allowed now. The stream is then unusable.
     #[inline]
     pub fn serve(&mut self, ended: Ended, counts: &mut SinkCounts) -> Result<(), DecodeError> {
-        match (ended, &self.answer) {
+        match (ended, &self.reply) {
             (Ended::Publish(request), _) if self.authenticated => {
                 counts.publishes += 1;
                 if let Some(request) = request {
@@ -128,10 +128,10 @@ impl Session {
                     encode_ok(request, None, &mut self.outbox.out);
                 }
             }
-            (Ended::Request, Some(answer)) if self.authenticated => {
+            (Ended::Request, Some(reply)) if self.authenticated => {
                 self.requests += 1;
                 counts.requests += 1;
-                answer.write(RequestId(self.requests), &mut self.outbox.out);
+                reply.write(RequestId(self.requests), &mut self.outbox.out);
             }
             (Ended::Json(text), _) => self.authenticate(&Message::decode(&text)?)?,
             _ => return Err(NOT_SERVED),
@@ -145,7 +145,7 @@ impl Session {
             return Err(NOT_SERVED);
         }
         self.authenticated = true;
-        let features = if self.answer.is_some() { FEATURES.union(WITH_REQUESTS) } else { FEATURES };
+        let features = if self.reply.is_some() { FEATURES.union(WITH_REQUESTS) } else { FEATURES };
         let (lo, hi) = features.words(true);
         Message::AuthOk(AuthOk {
             server_flags: FLAGS,
@@ -161,16 +161,16 @@ impl Session {
 
 /// The response template for all requests. Its request id is the request's position on the stream, from 1.
 #[derive(Debug, Clone)]
-pub struct Answer {
+pub struct ReplyTemplate {
     frame: Bytes,
     /// The position of the request id.
     number_at: usize,
 }
 
-impl Answer {
+impl ReplyTemplate {
     /// A response with a value of `value_bytes` bytes or, for 0, a plain success.
     #[must_use]
-    pub fn new(value_bytes: u32) -> Answer {
+    pub fn new(value_bytes: u32) -> ReplyTemplate {
         // A placeholder id that can be located in the encoded bytes.
         let marker = RequestId(0xf1e2_d3c4_b5a6_9788);
         let message = match value_bytes {
@@ -189,8 +189,8 @@ impl Answer {
         message.encode_frame_as(Form::Binary, &mut frame);
         let bytes = marker.0.to_le_bytes();
         let number_at = frame.windows(bytes.len()).position(|window| window == bytes);
-        let number_at = number_at.expect("the test `an_answer_has_the_number_it_is_given`");
-        Answer { frame: frame.freeze(), number_at }
+        let number_at = number_at.expect("the test `a_reply_has_the_number_it_is_given`");
+        ReplyTemplate { frame: frame.freeze(), number_at }
     }
 
     fn write(&self, RequestId(number): RequestId, out: &mut BytesMut) {
@@ -205,12 +205,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_the_number_it_is_given() {
+    fn a_reply_has_the_number_it_is_given() {
         for value_bytes in [0, 1, 256, 100_000] {
-            let answer = Answer::new(value_bytes);
+            let reply = ReplyTemplate::new(value_bytes);
             let mut out = BytesMut::new();
-            answer.write(RequestId(7), &mut out);
-            answer.write(RequestId(u64::MAX), &mut out);
+            reply.write(RequestId(7), &mut out);
+            reply.write(RequestId(u64::MAX), &mut out);
             let mut reader = FrameReader::new(FRAME_PAYLOAD_MAX);
             reader.take_binary_messages();
             reader.push(out.freeze());

@@ -130,12 +130,12 @@ impl Sink {
     /// The socket, thread or certificate cannot be created.
     pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
         let (framing, relays) = (options.framing, options.relay);
-        let answer = options.value_bytes.map(connection::Answer::new);
+        let reply = options.value_bytes.map(connection::ReplyTemplate::new);
         Sink::on_core("felix-sink", options, move |io, quic, ending| {
             if relays {
                 serve::run(io, quic, &mut relay::Relay::default(), ending)
             } else {
-                serve::run(io, quic, &mut serve::Server::new(framing, answer), ending)
+                serve::run(io, quic, &mut serve::Server::new(framing, reply), ending)
             }
         })
     }

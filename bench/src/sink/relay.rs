@@ -122,7 +122,7 @@ impl Relay {
         frames.push(chunk);
         while let Some(frame) = frames.next()? {
             if frame.flags == 0 {
-                self.answer(quic, at.0, session, &frame)?;
+                self.reply(quic, at.0, session, &frame)?;
                 continue;
             }
             let publish =
@@ -138,7 +138,7 @@ impl Relay {
         Ok(())
     }
 
-    fn answer(
+    fn reply(
         &mut self,
         quic: &mut Quic,
         key: ConnKey,

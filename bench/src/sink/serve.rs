@@ -11,7 +11,7 @@ use felix_runtime::executor::CoreIo;
 use felix_runtime::overlap::Overlap;
 use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, ReadOutcome, StreamId, Transmits, VarInt};
 
-use super::connection::{Answer, SinkStream};
+use super::connection::{ReplyTemplate, SinkStream};
 use super::split::Discard;
 use super::{Framing, SinkError};
 use crate::endpoint::transmit;
@@ -154,7 +154,7 @@ pub fn run<S>(
 #[derive(Default)]
 pub struct Server {
     framing: Framing,
-    answer: Option<Answer>,
+    reply: Option<ReplyTemplate>,
     overlap: Overlap,
     /// Streams that are paused until the client reads their responses.
     held: VecDeque<StreamKey>,
@@ -163,7 +163,7 @@ pub struct Server {
 
 impl Serves<SinkStream> for Server {
     fn accept(&self) -> SinkStream {
-        SinkStream::new(self.framing, self.answer.clone())
+        SinkStream::new(self.framing, self.reply.clone())
     }
 
     fn handle(&mut self, clients: &mut Clients<SinkStream>, key: ConnKey, event: QuicEvent) {
@@ -196,8 +196,8 @@ impl Serves<SinkStream> for Server {
 }
 
 impl Server {
-    pub fn new(framing: Framing, answer: Option<Answer>) -> Server {
-        Server { framing, answer, ..Server::default() }
+    pub fn new(framing: Framing, reply: Option<ReplyTemplate>) -> Server {
+        Server { framing, reply, ..Server::default() }
     }
 
     /// Reads one stream up to its share or `limit`, and writes its pending responses.

@@ -123,7 +123,7 @@ pub struct Verdict {
     pub outcome: Outcome,
 }
 
-/// Figures of one sample, by name.
+/// Metrics of one sample, by name.
 type Named<T> = BTreeMap<String, T>;
 
 /// Judges all rules, in the order of the table.
@@ -184,8 +184,8 @@ fn not_judged(rule: &str, why: &str) -> Verdict {
     Verdict { rule: rule.to_owned(), measured: why.to_owned(), bound: String::new(), outcome }
 }
 
-/// The reference cycles, and the last two cycles after them. One cycle's figure can be an accident of timing (whatever
-/// was parked when it was sampled), but a figure that two cycles share is not.
+/// The reference cycles, and the last two cycles after them. One cycle's value can be an accident of timing (whatever
+/// was parked when it was sampled), but a value that two cycles share is not.
 fn early_and_late(cycles: &[Cycle]) -> Option<(&[Cycle], &[Cycle])> {
     let late = cycles.get(REFERENCE..).filter(|late| !late.is_empty())?;
     Some((&cycles[..REFERENCE], &late[late.len().saturating_sub(2)..]))
@@ -290,17 +290,17 @@ fn same<T: PartialEq + Display>(
     unless(rule, &words, summary(&last), "as before each cycle")
 }
 
-/// A data file is open at most twice, for synced and for plain writes, and not at all once it is deleted.
+/// A data file is open at most three times, for synced writes, plain writes and reads, and not at all once it is deleted.
 fn data_files(run: &Run) -> Verdict {
     const RULE: &str = "open data files";
     let Some(last) = run.cycles.last() else { return not_judged(RULE, "no cycle") };
     let deleted: u64 = run.cycles.iter().map(|cycle| cycle.after.open.data_deleted).sum();
-    let again = run.cycles.iter().all(|cycle| cycle.after.open.data_again <= cycle.after.open.data_files);
+    let again = run.cycles.iter().all(|cycle| cycle.after.open.data_each_max <= 3);
     let open = &last.after.open;
     verdict(
         RULE,
         format!("{} open, {} of them again, {deleted} deleted", open.data_files, open.data_again),
-        "each twice at most, none deleted",
+        "each three times at most, none deleted",
         deleted == 0 && again,
     )
 }
@@ -315,14 +315,14 @@ fn counted(part: Part, whole: &Ledger) -> Verdict {
         measured += &format!(", {count} {word}");
     }
     let lost = tally.missing + tally.repeated + tally.wrong;
-    let told = match part {
+    let delivered = match part {
         Part::Cache | Part::Counter | Part::Churn | Part::Flood | Part::IdleProducer | Part::ClockSteps => {
             true
         }
         _ => tally.told > 0,
     };
     let rule = format!("{}: nothing lost", part.name());
-    let kept = lost == 0 && tally.balances() && tally.done > 0 && told;
+    let kept = lost == 0 && tally.balances() && tally.done > 0 && delivered;
     let bound = if part == Part::RestartGroup { "each at least once, none dead" } else { "each once" };
     verdict(&rule, measured, bound, kept)
 }

@@ -192,7 +192,7 @@ async fn subscribe(mut events: Subscription, mut progress: Progress) -> Result<L
     let mut checked = Checked::new(Part::RestartStream, 0);
     let end = loop {
         tokio::select! {
-            Some(item) = events.next() => checked.told(item),
+            Some(item) = events.next() => checked.handle_event(item),
             end = finished(&mut progress) => break end,
         }
         pause_sometimes(checked.count(), &mut progress).await;

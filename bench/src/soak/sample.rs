@@ -57,6 +57,8 @@ pub struct OpenFiles {
     pub data_files: u64,
     /// Additional descriptors of files that are already open.
     pub data_again: u64,
+    /// The most descriptors of one file.
+    pub data_each_max: u64,
     /// Descriptors of deleted files.
     pub data_deleted: u64,
 }
@@ -139,7 +141,7 @@ impl OpenFiles {
 
     fn sorted(links: impl Iterator<Item = String>, data: &Path) -> OpenFiles {
         let mut found = OpenFiles::default();
-        let mut seen = BTreeSet::new();
+        let mut seen = BTreeMap::<String, u64>::new();
         for link in links {
             if !Path::new(&link).starts_with(data) {
                 // Strip the inode from `socket:[1234]`, since it differs every time.
@@ -148,11 +150,13 @@ impl OpenFiles {
                 *found.by_kind.entry(kind.unwrap_or(&link).to_owned()).or_default() += 1;
             } else if link.ends_with(" (deleted)") {
                 found.data_deleted += 1;
-            } else if !seen.insert(link) {
-                found.data_again += 1;
+            } else {
+                *seen.entry(link).or_default() += 1;
             }
         }
         found.data_files = seen.len() as u64;
+        found.data_again = seen.values().sum::<u64>() - found.data_files;
+        found.data_each_max = seen.into_values().max().unwrap_or(0);
         found
     }
 }
@@ -206,6 +210,7 @@ mod tests {
         ];
         let found = OpenFiles::sorted(links.into_iter().map(str::to_owned), Path::new("/d/data"));
         assert_eq!((found.data_files, found.data_again, found.data_deleted), (2, 1, 1));
+        assert_eq!(found.data_each_max, 2);
         let kinds: Vec<(&str, u64)> =
             found.by_kind.iter().map(|(kind, count)| (kind.as_str(), *count)).collect();
         assert_eq!(kinds, [("/dev/null", 1), ("anon_inode:[io_uring]", 1), ("socket", 2)]);

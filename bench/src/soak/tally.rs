@@ -200,7 +200,7 @@ pub struct Sequence {
 
 impl Sequence {
     /// Records that the reader received `number`. Each skipped number costs one entry.
-    pub fn told(&mut self, number: u64) {
+    pub fn receive(&mut self, number: u64) {
         if number < self.next {
             self.repeated += 1;
             self.absent.remove(&number);
@@ -266,21 +266,21 @@ mod tests {
     fn what_is_skipped_is_missing_unless_it_was_never_done() {
         let mut sequence = Sequence::default();
         for number in [0, 1, 4, 5] {
-            sequence.told(number);
+            sequence.receive(number);
         }
         assert_eq!((sequence.count(), sequence.next(), sequence.repeated), (4, 6, 0));
         assert_eq!(sequence.missing(6, &BTreeSet::new()), 2);
         assert_eq!(sequence.missing(6, &BTreeSet::from([2])), 1);
-        assert_eq!(sequence.missing(8, &BTreeSet::from([2, 3, 6])), 1, "the last one was not told");
+        assert_eq!(sequence.missing(8, &BTreeSet::from([2, 3, 6])), 1, "the last one was not received");
         assert_eq!(sequence.missing(2, &BTreeSet::new()), 0);
     }
 
     #[test]
     fn a_duplicate_or_late_number_counts_as_repeated() {
         let mut sequence = Sequence::default();
-        [0, 1, 1].into_iter().for_each(|number| sequence.told(number));
+        [0, 1, 1].into_iter().for_each(|number| sequence.receive(number));
         assert_eq!((sequence.repeated, sequence.count()), (1, 2));
-        [3, 2].into_iter().for_each(|number| sequence.told(number));
+        [3, 2].into_iter().for_each(|number| sequence.receive(number));
         assert_eq!((sequence.repeated, sequence.count(), sequence.missing(4, &BTreeSet::new())), (2, 4, 0));
     }
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use felix_wire::features::Features;
 use serde_json::{Value, json};
 
-use crate::support::plane::call;
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::control_plane::call;
 use crate::support::raw::{Line, Raw, auth, frame};
-use crate::support::world::{NAMESPACE, TENANT, World};
 use crate::support::{DEADLINE, until, within};
 
 /// Requests that any valid token may send. `subscriptions_list` returns only the rows that the token may see.
@@ -55,8 +55,13 @@ fn auth_as_caller(tenant: &str, token: &str) -> Value {
 }
 
 /// The outcome of a request on a connection of its own, which must be the same on the `shared` one.
-async fn outcome(world: &World, shared: &Raw, credential: Option<(&str, &str)>, name: &str) -> String {
-    let client = world.client().await;
+async fn outcome(
+    cluster: &TestCluster,
+    shared: &Raw,
+    credential: Option<(&str, &str)>,
+    name: &str,
+) -> String {
+    let client = cluster.client().await;
     let alone = outcome_on(&client, credential.map(|(tenant, token)| auth(tenant, token)), name).await;
     client.conn.close(0_u32.into(), b"");
     let sharing =
@@ -83,41 +88,43 @@ async fn outcome_on(client: &Raw, auth: Option<Value>, name: &str) -> String {
     response["code"].as_str().or(response["type"].as_str()).unwrap().to_owned()
 }
 
-fn administer(world: &World, method: &str, path: &str, body: Option<&Value>) -> Value {
-    let url = format!("{}/v1/tenants/{path}", world.plane.url);
-    let (status, response) = call(method, &url, Some(&world.plane.operator_token), body);
+fn administer(cluster: &TestCluster, method: &str, path: &str, body: Option<&Value>) -> Value {
+    let url = format!("{}/v1/tenants/{path}", cluster.control_plane.url);
+    let (status, response) = call(method, &url, Some(&cluster.control_plane.operator_token), body);
     assert!(status < 300, "{method} {path}: {status} {response}");
     response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_connection_is_served_nothing_once_its_key_principal_or_tenant_is_gone() {
-    let world = World::start(&[]);
+    let cluster = TestCluster::start(&[]);
     let (keys, signing) = (format!("{TENANT}/service-keys"), format!("{TENANT}/signing-keys"));
-    let post = |path: &str, body: Value| administer(&world, "POST", path, Some(&body));
+    let post = |path: &str, body: Value| administer(&cluster, "POST", path, Some(&body));
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     for gone in ["service key", "principal", "signing key", "tenant"] {
         let permissions = [format!("tenant.manage:tenant:{TENANT}")];
         let key = post(&keys, json!({"principal": gone, "permissions": permissions}));
         let issued = post(&format!("{TENANT}/token/refresh"), json!({"refresh_token": key["key"]}));
-        let (client, token) = (world.client().await, text(&issued["felix_token"]));
+        let (client, token) = (cluster.client().await, text(&issued["felix_token"]));
         let mut lines = Vec::new();
         for name in RESTRICTED.split(' ') {
             lines.push((name, client.authed(TENANT, &token).await));
         }
         match gone {
-            "service key" => _ = administer(&world, "DELETE", &format!("{keys}/{}", text(&key["id"])), None),
+            "service key" => {
+                _ = administer(&cluster, "DELETE", &format!("{keys}/{}", text(&key["id"])), None)
+            }
             "principal" => {
                 _ = post(&format!("{TENANT}/refresh-tokens/revoke"), json!({"principal_id": gone}))
             }
             "signing key" => {
                 let ids = post(&signing, json!({}));
                 post(&format!("{signing}/{}/activate", text(&ids["staged"][0])), json!({}));
-                administer(&world, "DELETE", &format!("{signing}/{}", text(&ids["current"])), None);
+                administer(&cluster, "DELETE", &format!("{signing}/{}", text(&ids["current"])), None);
             }
             _ => {
-                administer(&world, "DELETE", TENANT, None);
-                world.plane.tenant(TENANT, NAMESPACE);
+                administer(&cluster, "DELETE", TENANT, None);
+                cluster.control_plane.tenant(TENANT, NAMESPACE);
             }
         }
         let (deadline, mut probe) = (Instant::now() + DEADLINE, lines.swap_remove(0));
@@ -142,7 +149,7 @@ async fn is_served(line: &mut Line, name: &str) -> bool {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_operation_needs_a_valid_token_and_its_permission() {
     let data = tempfile::tempdir().unwrap();
-    let world = World::start(&["--data-dir", data.path().to_str().unwrap(), "--disk-low", "1MiB"]);
+    let cluster = TestCluster::start(&["--data-dir", data.path().to_str().unwrap(), "--disk-low", "1MiB"]);
     let token = |tenant: &str, subject: &str, ttl_s| {
         let actions = [
             "tenant.manage:tenant",
@@ -151,26 +158,33 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
             "cache.read:cache",
             "cache.write:cache",
         ];
-        let all =
-            actions.map(|own| format!("{own}:{tenant}{}", if own.ends_with("tenant") { "" } else { "/*/*" }));
+        let all = actions.map(|action| {
+            format!("{action}:{tenant}{}", if action.ends_with("tenant") { "" } else { "/*/*" })
+        });
         let all = all.iter().map(String::as_str).chain((tenant == TENANT).then_some("node.view:cluster:*"));
-        world.plane.token(tenant, subject, &Vec::from_iter(all), ttl_s, "felix-broker")
+        cluster.control_plane.token(tenant, subject, &Vec::from_iter(all), ttl_s, "felix-broker")
     };
-    world.plane.tenant("other", NAMESPACE);
+    cluster.control_plane.tenant("other", NAMESPACE);
     let (good, other) = (token(TENANT, "app", 3_600), token("other", "app", 3_600));
     let (expired, revoked) = (token(TENANT, "brief", 1), token(TENANT, "gone", 3_600));
     let unrelated = format!("stream.publish:stream:{TENANT}/{NAMESPACE}/s");
     // With the same subject and an earlier expiry, it would get the permissions of `good` if callers were not kept apart.
-    let narrow = world.plane.token(TENANT, "app", &[&unrelated], 3_000, "felix-broker");
+    let narrow = cluster.control_plane.token(TENANT, "app", &[&unrelated], 3_000, "felix-broker");
     let forged = format!("{}.{}", good.rsplit_once('.').unwrap().0, other.rsplit_once('.').unwrap().1);
-    world.client_of("good").await.authed(TENANT, &revoked).await;
-    let shared = world.client().await;
+    cluster.client_of("good").await.authed(TENANT, &revoked).await;
+    let shared = cluster.client().await;
     for token in [&good, &revoked] {
-        assert_eq!(outcome(&world, &shared, Some((TENANT, token)), "topology").await, "topology_view");
+        assert_eq!(outcome(&cluster, &shared, Some((TENANT, token)), "topology").await, "topology_view");
     }
-    let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", world.plane.url);
+    let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", cluster.control_plane.url);
     assert_eq!(
-        call("POST", &url, Some(&world.plane.operator_token), Some(&json!({"principal_id": "gone"}))).0,
+        call(
+            "POST",
+            &url,
+            Some(&cluster.control_plane.operator_token),
+            Some(&json!({"principal_id": "gone"}))
+        )
+        .0,
         200
     );
     for token in [&expired, &revoked] {
@@ -178,14 +192,15 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
             outcome_on(client, Some(auth_as_caller(TENANT, token)), "topology").await == "unauthenticated"
         };
         until("the token stops working", async || {
-            is_refused(&shared).await && is_refused(&world.client().await).await
+            is_refused(&shared).await && is_refused(&cluster.client().await).await
         })
         .await;
     }
 
-    let outcome =
-        async |credential: Option<(&str, &str)>, name: &str| outcome(&world, &shared, credential, name).await;
-    let restricted = |name: &str| RESTRICTED.split(' ').any(|own| own == name);
+    let outcome = async |credential: Option<(&str, &str)>, name: &str| {
+        outcome(&cluster, &shared, credential, name).await
+    };
+    let restricted = |name: &str| RESTRICTED.split(' ').any(|restricted| restricted == name);
     assert_eq!(message_types().filter(|name| restricted(name)).count(), RESTRICTED.split(' ').count());
     // `publish_width` only annotates later publishes, and has no response.
     for name in message_types().filter(|name| !["auth", "publish_width"].contains(name)) {
@@ -212,14 +227,14 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_reports_claims_and_reads_settings_but_cannot_change_them() {
-    let world = World::start(&[]);
-    let client = world.client_of("good").await;
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client_of("good").await;
     let target =
         json!({"tenant_id": TENANT, "namespace": NAMESPACE, "stream": "good", "shard": 0, "group": "g"});
     let report = json!({"holder": 1, "visibility_ms": 0, "complete": false, "leave": false, "claims": []});
     for action in ["stream.subscribe", "stream.publish"] {
         let permission = format!("{action}:stream:{TENANT}/{NAMESPACE}/good");
-        let token = world.plane.token(TENANT, action, &[&permission], 3_600, "felix-broker");
+        let token = cluster.control_plane.token(TENANT, action, &[&permission], 3_600, "felix-broker");
         let mut line = client.authed(TENANT, &token).await;
         for (name, body) in [
             ("group_claims", json!({"target": target, "report": report})),

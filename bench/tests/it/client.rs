@@ -87,7 +87,7 @@ async fn every_way_to_publish_arrives_once_and_in_order_for_readers_from_either_
     assert_eq!(first.events, second.events);
     for (round, published) in [("batch", batch), ("message", message)] {
         for (number, published) in published.iter().enumerate() {
-            let at = published.offset.expect("told").get() as usize;
+            let at = published.offset.expect("an offset").get() as usize;
             assert_eq!(first.events[&published.shard][at].payload, record(round, number));
         }
     }

@@ -73,6 +73,16 @@ async fn publish_and_read(codec: Compression) -> Queue {
     queue
 }
 
+/// The workspace enables every codec, so no other test would notice a missing one.
+#[test]
+fn the_sdk_has_every_codec_by_default() {
+    let manifest: toml::Table = include_str!("../../../sdk/Cargo.toml").parse().unwrap();
+    let default = manifest["features"]["default"].as_array().unwrap();
+    for codec in felix_wire::compression::Codec::ALL {
+        assert!(default.contains(&codec.name().into()), "{codec}");
+    }
+}
+
 #[tokio::test]
 async fn lz4_batches_are_stored_compressed_and_every_reader_gets_their_records() {
     let mut queue = publish_and_read(Compression::Lz4).await;

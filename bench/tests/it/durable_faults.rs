@@ -24,7 +24,7 @@ use rand::{Rng, SeedableRng};
 const LOOK: Duration = Duration::from_millis(5);
 
 fn health(stage: &Stage) -> Health {
-    Health { url: stage.plane.url.clone(), token: stage.plane.operator_token.clone() }
+    Health { url: stage.control_plane.url.clone(), token: stage.control_plane.operator_token.clone() }
 }
 
 /// A publisher that never retries, and so reports the first response. It waits until the stream's shards are assigned,
@@ -222,14 +222,14 @@ async fn a_flipped_bit_in_a_stopped_brokers_files_is_refused_or_harmless() {
     broker.stop();
     let good = damage.stage.path("good");
     copy(&damage.log(), &good);
-    let mut own = Vec::new();
-    files(&damage.log().join("shards").join(&folder), &mut own);
-    own.sort();
+    let mut segments = Vec::new();
+    files(&damage.log().join("shards").join(&folder), &mut segments);
+    segments.sort();
     // Damage a record in the newest segment, which recovery reads, and then any record. The last segment may still be
     // empty.
     let in_use = |path: &&PathBuf| fs::read(path).unwrap()[4_096..].starts_with(b"FLXB");
-    let newest = own.iter().rfind(in_use).unwrap().clone();
-    let mut all = own;
+    let newest = segments.iter().rfind(in_use).unwrap().clone();
+    let mut all = segments;
     files(&damage.log().join("slots"), &mut all);
     let mut refusals = 0;
     for number in 0..10 {
@@ -259,10 +259,10 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
     let mut whole = publish_in(&client, "hurt", small, records("hurt", 4_000)).await;
     client.close().await;
     broker.stop();
-    let mut own = Vec::new();
-    files(&stage.path("data/log/shards"), &mut own);
-    own.sort();
-    let oldest = &own[0];
+    let mut segments = Vec::new();
+    files(&stage.path("data/log/shards"), &mut segments);
+    segments.sort();
+    let oldest = &segments[0];
     let mut bytes = fs::read(oldest).unwrap();
     let begins = (4_096..bytes.len() - 4).step_by(8).filter(|at| bytes[*at..].starts_with(b"FLXB"));
     let at = begins.take(100).last().unwrap();
@@ -272,7 +272,7 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
 
     broker = stage.start_well();
     let client = stage.client().await;
-    let damaged = read_until_damage(&client, "hurt", 0, &whole).await.expect("it is told");
+    let damaged = read_until_damage(&client, "hurt", 0, &whole).await.expect("the damage is reported");
     assert_eq!(damaged, base..base + 1, "exactly the batch that is damaged");
     assert!(base > 50, "{base}: there is much before it");
     assert_eq!(read_until_damage(&client, "hurt", damaged.end, &whole).await, None);
@@ -464,21 +464,29 @@ mod slow {
                 let end = ends.entry(published.shard).or_default();
                 *end = (*end).max(published.offset.unwrap().get() + 1);
             }
-            assert_eq!(ends.values().sum::<u64>(), 60, "life {incarnation} begins at offset 0: {ends:?}");
+            assert_eq!(
+                ends.values().sum::<u64>(),
+                60,
+                "incarnation {incarnation} begins at offset 0: {ends:?}"
+            );
             read_incarnation(&fresh, &mark, &ends).await;
             let mut folders = stage.log_folders();
-            assert_eq!(folders.len(), 4, "life {incarnation}: {folders:?}");
+            assert_eq!(folders.len(), 4, "incarnation {incarnation}: {folders:?}");
             folders.retain(|folder| !folders_before.contains(folder));
             folders_before = stage.log_folders();
             assert!(
                 incarnation == 0 || folders.len() == 2,
-                "life {incarnation} has folders of its own: {folders:?}"
+                "incarnation {incarnation} has folders of its own: {folders:?}"
             );
             let loading = tokio::spawn(load(fresh.clone(), "again"));
             stage.delete("again");
             let end = Instant::now() + DEADLINE;
             while stage.log_folders().len() > 2 {
-                assert!(Instant::now() < end, "life {incarnation}: {:?} are left", stage.log_folders());
+                assert!(
+                    Instant::now() < end,
+                    "incarnation {incarnation}: {:?} are left",
+                    stage.log_folders()
+                );
                 tokio::time::sleep(LOOK).await;
             }
             loading.abort();

@@ -184,7 +184,8 @@ async fn a_restarted_member_takes_over_at_once_and_the_old_one_is_notified() {
     let before = group.members().await.unwrap();
     let new = dev.client().await.group(STREAM, "g").unwrap().member("m").unwrap();
     let mut deliveries = new.deliveries().term(term).open().await.unwrap();
-    let ended = tokio::time::timeout(DEADLINE, old.next()).await.expect("it is told").unwrap().unwrap_err();
+    let ended =
+        tokio::time::timeout(DEADLINE, old.next()).await.expect("it is notified").unwrap().unwrap_err();
     assert_eq!(ended.error.code(), Some(&ErrorCode::StaleClaim));
     assert_eq!(ended.error.refusal().unwrap().reason.as_deref(), Some("member_replaced"));
     assert_eq!(tokio::time::timeout(DEADLINE, old.next()).await.expect("and it ends"), None);

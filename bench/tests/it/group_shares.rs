@@ -3,10 +3,10 @@
 use felix_wire::control::StreamCreate;
 use serde_json::json;
 
-use crate::support::plane::{call, stream_row};
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::control_plane::{call, stream_row};
 use crate::support::raw::Line;
 use crate::support::until;
-use crate::support::world::{NAMESPACE, TENANT, World};
 
 /// The groups with members that a core allows.
 const GROUPS_MAX: usize = 1_024;
@@ -22,19 +22,19 @@ async fn join(line: &mut Line, tenant: &str, group: usize) -> bool {
 
 #[tokio::test]
 async fn a_tenant_leaves_room_for_the_members_of_another_and_alone_gets_all() {
-    let world = World::start(&["--cores=0", "--commit-slot-bytes=1MiB", "--disk-low=64MiB"]);
+    let cluster = TestCluster::start(&["--cores=0", "--commit-slot-bytes=1MiB", "--disk-low=64MiB"]);
     let jobs = StreamCreate { durable: true, ..stream_row("jobs", 1) };
-    let token = world.plane.tenant("small", NAMESPACE);
-    let client = world.client().await;
-    for (tenant, token) in [(TENANT, &world.token), ("small", &token)] {
-        world.plane.try_stream_of(tenant, NAMESPACE, &jobs);
-        client.until_served(&world.broker, tenant, token, NAMESPACE, "jobs").await;
+    let token = cluster.control_plane.tenant("small", NAMESPACE);
+    let client = cluster.client().await;
+    for (tenant, token) in [(TENANT, &cluster.token), ("small", &token)] {
+        cluster.control_plane.try_stream_of(tenant, NAMESPACE, &jobs);
+        client.until_served(&cluster.broker, tenant, token, NAMESPACE, "jobs").await;
     }
     let (mut greedy, mut small) =
-        (client.authed(TENANT, &world.token).await, client.authed("small", &token).await);
+        (client.authed(TENANT, &cluster.token).await, client.authed("small", &token).await);
     let is_reported = async || {
-        let url = format!("{}/v1/cluster/health", world.plane.url);
-        let health = call("GET", &url, Some(&world.plane.operator_token), None).1.to_string();
+        let url = format!("{}/v1/cluster/health", cluster.control_plane.url);
+        let health = call("GET", &url, Some(&cluster.control_plane.operator_token), None).1.to_string();
         health.contains("gets no more memory for group members")
     };
 
@@ -46,7 +46,7 @@ async fn a_tenant_leaves_room_for_the_members_of_another_and_alone_gets_all() {
     until("a finding", async || is_reported().await.then_some(())).await;
     assert!(join(&mut small, "small", 0).await);
 
-    world.plane.delete_stream("small", NAMESPACE, "jobs");
+    cluster.control_plane.delete_stream("small", NAMESPACE, "jobs");
     until("no finding", async || (!is_reported().await).then_some(())).await;
     while join(&mut greedy, TENANT, groups).await {
         groups += 1;

@@ -110,8 +110,9 @@ async fn running_jobs_keep_their_claims_through_a_rebalance_and_a_broker_kill() 
         if kills {
             queue.dev.restart_broker();
         }
-        let is_shared =
-            |members: &Vec<felix_sdk::GroupMember>| members.iter().map(|own| own.leases.len()).eq([1, 1]);
+        let is_shared = |members: &Vec<felix_sdk::GroupMember>| {
+            members.iter().map(|member| member.leases.len()).eq([1, 1])
+        };
         until("the rebalance", async || queue.group.members().await.ok().filter(is_shared)).await;
         for shard in 0..2 {
             let publisher =
@@ -146,7 +147,7 @@ async fn a_job_that_crashes_its_worker_is_the_only_dead_letter() {
         queue.until_in_flight(0, 4).await;
         assert!(worker.started.is_empty());
         // Concurrent handlers start in any order.
-        assert!(running.iter().any(|own| own.job.delivery.payload == "0"));
+        assert!(running.iter().any(|started| started.job.delivery.payload == "0"));
         client.close().await;
         queue.until_in_flight(0, 0).await;
     }
@@ -178,6 +179,39 @@ async fn errors_back_off_and_timeouts_dead_letters_and_failed_polls_are_reported
         .await;
     let report = worker.stop().await;
     assert_eq!((report.nacked, report.timed_out, report.dead_lettered), (2, 1, 1));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_dead_letter_keeps_the_reason_of_a_rejection_an_error_or_a_panic() {
+    let queue = Queue::start(1, &[]).await;
+    queue.group.configure(GroupSettings::default().max_attempts(1)).await.unwrap();
+    queue.fill(0, 6, 0).await;
+    let handler = async |job: Job| match job.delivery.claim.offset.0 {
+        0 => Ok(tokio::task::spawn_blocking(move || job.reject("no such address")).await?),
+        1 => Ok(Settle::DeadLetter),
+        2 => Err(anyhow::anyhow!("card declined").context("charging the order")),
+        3 => panic!("out of ink"),
+        4 => panic!("order {} has no lines", job.delivery.claim.offset),
+        _ => {
+            let _unused = job.reject("a change of mind");
+            Ok(Settle::Ack)
+        }
+    };
+    let finished = until("every job", async || {
+        queue.group.describe(0).await.ok().filter(|info| info.committed == Some(Offset(6)))
+    });
+    queue.group.worker().run_jobs(handler, async { _ = finished.await }).await.unwrap();
+    let dead = queue.group.dead_letter_details(0, Offset(0), 10).await.unwrap();
+    assert_eq!(
+        Vec::from_iter(dead.into_iter().map(|dead| dead.reason.unwrap())),
+        [
+            "no such address",
+            "the handler rejected the record",
+            "charging the order: card declined",
+            "the handler panicked: out of ink",
+            "the handler panicked: order 4 has no lines",
+        ]
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
 use crate::support::raw::{application_close, auth, frame, publish};
-use crate::support::world::{NAMESPACE, TENANT, World};
 use crate::support::{until, within};
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -14,15 +14,15 @@ const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "s");
 /// Close code for too many violations.
 const CLOSE_PROTOCOL: u64 = 2;
 
-fn code(answer: &Value) -> &str {
-    answer["code"].as_str().unwrap_or_default()
+fn code(reply: &Value) -> &str {
+    reply["code"].as_str().unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
-    let world = World::start(&[]);
-    let good = Good::start(&world, "good").await;
-    let client = world.client().await;
+    let cluster = TestCluster::start(&[]);
+    let good = Good::start(&cluster, "good").await;
+    let client = cluster.client().await;
     let bad_magic = {
         let mut f = frame(0, b"{}");
         f[0] = b'X';
@@ -41,10 +41,10 @@ async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
     for (bytes, expected) in
         [(&bad_magic, "invalid_request"), (&bad_version, "invalid_request"), (&huge, "limit_exceeded")]
     {
-        let mut line = client.authed(TENANT, &world.token).await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         line.write(bytes).await;
-        let answer = line.json().await;
-        assert_eq!((answer["type"].as_str(), code(&answer)), (Some("error"), expected), "{answer}");
+        let reply = line.json().await;
+        assert_eq!((reply["type"].as_str(), code(&reply)), (Some("error"), expected), "{reply}");
         line.ends().await;
     }
     // The header alone is enough before authentication too, and there 64 KiB is the limit.
@@ -52,45 +52,49 @@ async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
     let header = felix_wire::frame::FrameHeader { flags: 0, length: 65_537 }.encode();
     line.write(&header).await;
     line.ends_after_error().await;
-    let mut still = client.authed(TENANT, &world.token).await;
+    let mut still = client.authed(TENANT, &cluster.token).await;
     assert_eq!(still.publish(NAME, 1, &[b"x"]).await.code, None, "the connection lives");
     good.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_flags_cost_the_frame_and_are_silent_on_a_publish_stream() {
-    let world = World::start(&[]);
-    let client = world.client_of("s").await;
-    let mut control = client.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client_of("s").await;
+    let mut control = client.authed(TENANT, &cluster.token).await;
     control.write(&frame(0x8000, &[7; 5_000])).await;
-    let answer = control.json().await;
-    assert_eq!(code(&answer), "invalid_request");
+    let reply = control.json().await;
+    assert_eq!(code(&reply), "invalid_request");
     control.send(&json!({"type": "topology"})).await;
     assert_eq!(control.json().await["type"], "topology_view", "the stream goes on behind the body");
-    let mut lane = client.authed(TENANT, &world.token).await;
-    assert_eq!(lane.publish(NAME, 1, &[b"a"]).await.request_id, 1);
-    lane.write(&frame(0x8000, &[7; 300])).await;
-    assert_eq!(lane.publish(NAME, 2, &[b"b"]).await.request_id, 2, "the next answer is the next publish's");
+    let mut publisher = client.authed(TENANT, &cluster.token).await;
+    assert_eq!(publisher.publish(NAME, 1, &[b"a"]).await.request_id, 1);
+    publisher.write(&frame(0x8000, &[7; 300])).await;
+    assert_eq!(
+        publisher.publish(NAME, 2, &[b"b"]).await.request_id,
+        2,
+        "the next reply is the next publish's"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_in_the_wrong_state_is_answered_with_its_code() {
-    let world = World::start(&[]);
-    let client = world.client_of("s").await;
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client_of("s").await;
     let mut early = client.open().await;
     early.write(&publish(NAME, None, Some(1), &[b"x"])).await;
-    let answer = early.json().await;
-    assert_eq!(answer["type"], "error");
+    let reply = early.json().await;
+    assert_eq!(reply["type"], "error");
     early.ends().await;
     let mut request = client.open().await;
     request.send(&json!({"type": "topology"})).await;
-    let answer = request.json().await;
-    assert_eq!(answer["type"], "error");
+    let reply = request.json().await;
+    assert_eq!(reply["type"], "error");
     request.ends().await;
-    let mut twice = client.authed(TENANT, &world.token).await;
-    twice.send(&auth(TENANT, &world.token)).await;
+    let mut twice = client.authed(TENANT, &cluster.token).await;
+    twice.send(&auth(TENANT, &cluster.token)).await;
     assert_eq!(code(&twice.json().await), "invalid_request");
-    let mut events = client.authed(TENANT, &world.token).await;
+    let mut events = client.authed(TENANT, &cluster.token).await;
     events.write(&frame(0x0004, &[0, 0, 0, 0])).await;
     assert_eq!(code(&events.json().await), "invalid_request", "an event frame from a client");
     events.send(&json!({"type": "topology"})).await;
@@ -99,7 +103,7 @@ async fn a_frame_in_the_wrong_state_is_answered_with_its_code() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn json_that_breaks_a_rule_is_refused_and_never_echoed() {
-    let world = World::start(&[]);
+    let cluster = TestCluster::start(&[]);
     let deep = format!("{{\"type\":\"topology\",\"x\":{}1{}}}", "[".repeat(20_000), "]".repeat(20_000));
     let mut bad: Vec<Vec<u8>> = vec![
         deep.into_bytes(),
@@ -112,13 +116,13 @@ async fn json_that_breaks_a_rule_is_refused_and_never_echoed() {
     bad.push(
         br#"{"type":"stream_shards","tenant_id":"t","namespace":"n","stream":"s","request_id":-1}"#.to_vec(),
     );
-    let client = world.client().await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    let client = cluster.client().await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     for payload in bad {
         line.write(&frame(0, &payload)).await;
-        let answer = line.json().await;
-        assert_eq!((answer["type"].as_str(), code(&answer)), (Some("error"), "invalid_request"), "{answer}");
-        assert!(!answer.to_string().contains("marker"), "{answer}");
+        let reply = line.json().await;
+        assert_eq!((reply["type"].as_str(), code(&reply)), (Some("error"), "invalid_request"), "{reply}");
+        assert!(!reply.to_string().contains("marker"), "{reply}");
     }
     line.send(&json!({"type": "topology"})).await;
     assert_eq!(line.json().await["type"], "topology_view", "seven violations leave the connection");
@@ -126,10 +130,10 @@ async fn json_that_breaks_a_rule_is_refused_and_never_echoed() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn eight_violations_close_the_connection_and_no_other() {
-    let world = World::start(&[]);
-    let good = Good::start(&world, "good").await;
-    let client = world.client().await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&[]);
+    let good = Good::start(&cluster, "good").await;
+    let client = cluster.client().await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     for _ in 0..8 {
         line.write(&frame(0x8000, b"")).await;
     }
@@ -141,13 +145,13 @@ async fn eight_violations_close_the_connection_and_no_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
-    let world = World::start(&[]);
-    let good = Good::start(&world, "good").await;
-    let before = world.broker.memory_mib();
+    let cluster = TestCluster::start(&[]);
+    let good = Good::start(&cluster, "good").await;
+    let before = cluster.broker.memory_mib();
     for round in 0..40_u32 {
-        let client = world.client().await;
+        let client = cluster.client().await;
         for way in 0..6_u32 {
-            let mut line = client.authed(TENANT, &world.token).await;
+            let mut line = client.authed(TENANT, &cluster.token).await;
             let whole = publish(NAME, None, Some(1), &[&[7; 20_000]]);
             match (way + round) % 6 {
                 0 => {
@@ -172,7 +176,7 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
                 4 => {
                     // Subscribes, and stops the event stream at once.
                     let (_, events) = client
-                        .subscribe((TENANT, &world.token), (NAMESPACE, "s"), 1, json!("earliest"))
+                        .subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 1, json!("earliest"))
                         .await;
                     events.unwrap().frames.recv.stop(9_u32.into()).unwrap();
                 }
@@ -184,11 +188,12 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
         }
         drop(client);
     }
-    until("connections gone", async || (world.broker.metric("felix_connections")? <= 2).then_some(())).await;
-    let subscriptions = world.broker.metric("felix_sub_active");
+    until("connections gone", async || (cluster.broker.metric("felix_connections")? <= 2).then_some(()))
+        .await;
+    let subscriptions = cluster.broker.metric("felix_sub_active");
     assert_eq!(subscriptions, Some(1), "only the good client's");
     good.stop().await;
-    let after = world.broker.memory_mib();
+    let after = cluster.broker.memory_mib();
     assert!(after < before + 64, "memory {before} -> {after} MiB");
 }
 
@@ -196,26 +201,26 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
 async fn a_hundred_thousand_random_frames_disturb_nobody() {
     let seed = std::env::var("SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(20_260_711_u64);
     eprintln!("SEED={seed}");
-    let mut world = World::start(&[]);
-    let good = Good::start(&world, "good").await;
-    let before = world.broker.memory_mib();
+    let mut cluster = TestCluster::start(&[]);
+    let good = Good::start(&cluster, "good").await;
+    let before = cluster.broker.memory_mib();
     let mut rng = StdRng::seed_from_u64(seed);
-    let read = || world.broker.metric("felix_broker_frames_total").unwrap();
+    let read = || cluster.broker.metric("felix_broker_frames_total").unwrap();
     let began = Instant::now();
     let mut connections = 0_u32;
     while read() < 100_000 {
         assert!(began.elapsed() < Duration::from_secs(60), "{} frames read, SEED={seed}", read());
-        let client = world.client().await;
+        let client = cluster.client().await;
         connections += 1;
         // Each connection lasts until the broker closes it, or for a limited time.
         for _ in 0..20 {
             let Ok((mut send, recv)) = client.conn.open_bi().await else { break };
             let mut bytes = Vec::new();
             if rng.random_range(0..20) != 0 {
-                bytes.extend(frame(0, &serde_json::to_vec(&auth(TENANT, &world.token)).unwrap()));
+                bytes.extend(frame(0, &serde_json::to_vec(&auth(TENANT, &cluster.token)).unwrap()));
             }
             for _ in 0..rng.random_range(50..400) {
-                bytes.extend(random_frame(&mut rng, &world.token));
+                bytes.extend(random_frame(&mut rng, &cluster.token));
             }
             if within("a write", send.write_all(&bytes)).await.is_ok() && rng.random() {
                 let _ = send.finish();
@@ -226,10 +231,11 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
         }
     }
     let read = read();
-    world.broker.assert_well();
+    cluster.broker.assert_well();
     good.stop().await;
-    until("connections gone", async || (world.broker.metric("felix_connections")? == 0).then_some(())).await;
-    let after = world.broker.memory_mib();
+    until("connections gone", async || (cluster.broker.metric("felix_connections")? == 0).then_some(()))
+        .await;
+    let after = cluster.broker.memory_mib();
     eprintln!("{connections} connections, {read} frames read, memory {before} -> {after} MiB");
     assert!(after < before + 96, "memory {before} -> {after} MiB");
 }
@@ -312,13 +318,13 @@ fn random_message(rng: &mut StdRng, token: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_that_trickles_in_ends_its_stream() {
-    let world = World::start(&[]);
-    let client = world.client().await;
-    let mut slow = client.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client().await;
+    let mut slow = client.authed(TENANT, &cluster.token).await;
     let whole = publish(NAME, None, Some(1), &[&[1; 30_000]]);
     slow.write(&whole[..100]).await;
     // Kept alive by another stream; a byte now and then does not help the slow one.
-    let mut busy = client.authed(TENANT, &world.token).await;
+    let mut busy = client.authed(TENANT, &cluster.token).await;
     let mut sent = 100;
     let ended = async {
         let mut frames = slow.frames;
@@ -326,9 +332,9 @@ async fn a_frame_that_trickles_in_ends_its_stream() {
     };
     tokio::pin!(ended);
     let began = Instant::now();
-    let answer = loop {
+    let reply = loop {
         tokio::select! {
-            answer = &mut ended => break answer,
+            reply = &mut ended => break reply,
             () = tokio::time::sleep(Duration::from_millis(500)) => {
                 let _ = slow.send.write_all(&whole[sent..=sent]).await;
                 sent += 1;
@@ -339,8 +345,8 @@ async fn a_frame_that_trickles_in_ends_its_stream() {
         assert!(began.elapsed() < Duration::from_secs(20), "the stream was never closed");
     };
     assert!(began.elapsed() >= Duration::from_secs(9), "not before its grace: {:?}", began.elapsed());
-    let answer: Value = serde_json::from_slice(&answer.expect("an error").payload).unwrap();
-    assert_eq!(answer["type"], "error", "{answer}");
+    let reply: Value = serde_json::from_slice(&reply.expect("an error").payload).unwrap();
+    assert_eq!(reply["type"], "error", "{reply}");
     busy.send(&json!({"type": "topology"})).await;
     assert_eq!(busy.json().await["type"], "topology_view", "the connection lives");
 }

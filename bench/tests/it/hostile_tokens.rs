@@ -3,10 +3,10 @@
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use crate::support::cluster::{NAMESPACE, TENANT};
 use crate::support::issuer::{Issuer, Signer, claims, now_s};
 use crate::support::raw::{Event, Line, Raw, application_close, auth};
 use crate::support::within;
-use crate::support::world::{NAMESPACE, TENANT};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_wire::control::Claims;
@@ -20,14 +20,14 @@ const FORBIDDEN: u16 = 2;
 /// Leeway of the broker, seconds.
 const LEEWAY_S: u64 = 5;
 
-async fn answer_to(client: &Raw, tenant: &str, token: &str) -> Value {
+async fn reply_to(client: &Raw, tenant: &str, token: &str) -> Value {
     let mut line = client.open().await;
     line.send(&auth(tenant, token)).await;
-    let answer = line.json().await;
-    if answer["type"] == "error" {
+    let reply = line.json().await;
+    if reply["type"] == "error" {
         line.ends().await;
     }
-    answer
+    reply
 }
 
 fn unsigned(claims: &Claims) -> String {
@@ -37,7 +37,7 @@ fn unsigned(claims: &Claims) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_bad_token_gets_the_same_answer() {
+async fn every_bad_token_gets_the_same_reply() {
     let issuer = Issuer::start().await;
     let good = claims("app");
     let with = |change: fn(&mut Claims)| {
@@ -70,24 +70,24 @@ async fn every_bad_token_gets_the_same_answer() {
         ("of another tenant", with(|c| c.tid = "other".to_owned())),
         ("endless", "x".repeat(61 << 10)),
     ];
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     for (what, token) in &bad {
         let client = issuer.client().await;
-        let answer = answer_to(&client, TENANT, token).await;
+        let reply = reply_to(&client, TENANT, token).await;
         assert_eq!(
-            (answer["type"].as_str(), answer["code"].as_str()),
+            (reply["type"].as_str(), reply["code"].as_str()),
             (Some("error"), Some("unauthenticated")),
             "{what}"
         );
-        answers.push((*what, answer));
+        replies.push((*what, reply));
         // The connection is not at fault: a valid token is accepted.
         client.authed(TENANT, &valid).await;
     }
     let client = issuer.client().await;
-    answers.push(("for a tenant nobody knows", answer_to(&client, "nobody", &valid).await));
-    let first = answers[0].1.clone();
-    for (what, answer) in answers {
-        assert_eq!(answer, first, "{what}");
+    replies.push(("for a tenant nobody knows", reply_to(&client, "nobody", &valid).await));
+    let first = replies[0].1.clone();
+    for (what, reply) in replies {
+        assert_eq!(reply, first, "{what}");
     }
 }
 
@@ -129,17 +129,17 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
         let mut line = client.authed(TENANT, &token).await;
         line.send(&json!({"type": "subscribe", "tenant_id": tenant, "namespace": name.0, "stream": name.1}))
             .await;
-        let answer = line.json().await;
-        assert_eq!(answer["code"], "forbidden", "subscribe to {tenant}/{stream}: {answer}");
-        texts.push(answer["message"].as_str().unwrap().to_owned());
+        let reply = line.json().await;
+        assert_eq!(reply["code"], "forbidden", "subscribe to {tenant}/{stream}: {reply}");
+        texts.push(reply["message"].as_str().unwrap().to_owned());
         line.send(
             &json!({"type": "stream_shards", "tenant_id": tenant, "namespace": name.0, "stream": name.1,
             "request_id": 3}),
         )
         .await;
-        let answer = line.json().await;
-        assert_eq!(answer["code"], "forbidden", "stream_shards of {tenant}/{stream}: {answer}");
-        texts.push(answer["message"].as_str().unwrap().to_owned());
+        let reply = line.json().await;
+        assert_eq!(reply["code"], "forbidden", "stream_shards of {tenant}/{stream}: {reply}");
+        texts.push(reply["message"].as_str().unwrap().to_owned());
         // The error names the requested stream.
         let named = format!(" on stream:{tenant}/{NAMESPACE}/{stream}");
         assert!(
@@ -229,8 +229,8 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
     let again = issuer.client().await;
     let token = issuer.signer.sign(&claims("short"));
     let start = json!({"offset": delivered});
-    let (answer, events) = again.subscribe((TENANT, &token), (NAMESPACE, "s"), 0, start).await;
-    assert_eq!(answer["start_offset"], delivered);
+    let (reply, events) = again.subscribe((TENANT, &token), (NAMESPACE, "s"), 0, start).await;
+    assert_eq!(reply["start_offset"], delivered);
     events.unwrap().records(delivered, (acked + 5 - delivered) as usize).await;
     assert_eq!(steady.publish(NAME, 6, &[b"x"]).await.code, None, "the other identity is not touched");
 }

@@ -1,5 +1,6 @@
 //! The integration tests of this crate, linked as one binary to keep builds short.
 
+mod applications;
 mod authorization;
 mod client;
 mod compression;
@@ -9,6 +10,7 @@ mod durable;
 mod durable_faults;
 mod evidence;
 mod examples;
+mod filters;
 mod group_jobs;
 mod group_leases;
 mod group_safety;

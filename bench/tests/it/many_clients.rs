@@ -86,6 +86,19 @@ async fn a_light_client_has_one_connection() {
     assert_eq!(client.connection_count(), 1);
 }
 
+/// From now on, the runtime's clock advances only while the runtime is idle, as if its CPU were infinitely fast.
+fn count_only_idle_time() {
+    const TICK: Duration = Duration::from_millis(1);
+    // A paused clock jumps to the next timer whenever no task is ready. The ticks keep it from outrunning the broker.
+    tokio::time::pause();
+    tokio::spawn(async {
+        loop {
+            tokio::time::sleep(TICK).await;
+            std::thread::sleep(TICK);
+        }
+    });
+}
+
 /// One task takes the clients in turn, so each gets its records one at a time.
 #[tokio::test]
 async fn publishers_under_load_send_at_most_one_frame_for_twenty_records() {
@@ -99,6 +112,8 @@ async fn publishers_under_load_send_at_most_one_frame_for_twenty_records() {
         ["broker_frames", "publish_records"]
             .map(|name| by_core(&dev, &format!("felix_{name}_total")).iter().sum())
     };
+    // No record waits for its frame for more than 20 ms, so on the real clock the count would depend on the CPU's speed.
+    count_only_idle_time();
     let mut before: [usize; 2] = [0; 2];
     for number in 0..8 * IN_FLIGHT {
         if number == 3 * IN_FLIGHT {
@@ -347,7 +362,7 @@ mod slow {
             // The broker must first report the new shard.
             let run = || felix_bench::cluster::noun_command("shard", dev.broker.ready_file(), &pin);
             until("the shard is pinned", async || run().is_ok()).await;
-            let expected = Vec::from_iter((0..4).map(|own| usize::from(own == core)));
+            let expected = Vec::from_iter((0..4).map(|index| usize::from(index == core)));
             until("the replay is on the shard's core", async || {
                 read_next().await.expect("the replay is not over");
                 by_core(&dev, "felix_sub_active") == expected

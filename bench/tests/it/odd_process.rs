@@ -7,11 +7,11 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use crate::support::cluster::{Broker, NAMESPACE, NODE, TENANT, TestCluster, broker_command};
+use crate::support::control_plane::ControlPlane;
 use crate::support::good::Good;
-use crate::support::plane::Plane;
 use crate::support::raw::{Event, Raw, application_close, publish};
 use crate::support::until;
-use crate::support::world::{Broker, NAMESPACE, NODE, TENANT, World, broker_command};
 use felix_harness::Signal;
 use rcgen::{CertificateParams, ExtendedKeyUsagePurpose, IsCa, KeyPair};
 use serde_json::json;
@@ -32,8 +32,8 @@ fn write_certificate(cert: &Path, key: &Path) -> String {
     generated.pem()
 }
 
-/// A world whose broker listens on `bind` with its own certificate. Also returns the certificate and its directory.
-fn with_certificate(bind: &str) -> (World, tempfile::TempDir, String) {
+/// A cluster whose broker listens on `bind` with its own certificate. Also returns the certificate and its directory.
+fn with_certificate(bind: &str) -> (TestCluster, tempfile::TempDir, String) {
     let folder = tempfile::tempdir().unwrap();
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
     let pem = write_certificate(&cert, &key);
@@ -42,17 +42,17 @@ fn with_certificate(bind: &str) -> (World, tempfile::TempDir, String) {
         format!("--tls-key={}", key.display()),
         format!("--quic-bind={bind}"),
     ];
-    let world = World::start(&[&flags[0], &flags[1], &flags[2]]);
-    std::fs::write(world.folder.path().join("broker.pem"), &pem).unwrap();
-    (world, folder, pem)
+    let cluster = TestCluster::start(&[&flags[0], &flags[1], &flags[2]]);
+    std::fs::write(cluster.folder.path().join("broker.pem"), &pem).unwrap();
+    (cluster, folder, pem)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
     // A reader that is slow for a moment holds publishers up, and misses nothing.
-    let mut world = World::start(&["--shutdown-drain-timeout-ms=20000", "--sub-queue-policy=block"]);
-    let reader = world.client_of("s").await;
-    let (_, events) = reader.subscribe((TENANT, &world.token), (NAMESPACE, "s"), 0, json!("latest")).await;
+    let mut cluster = TestCluster::start(&["--shutdown-drain-timeout-ms=20000", "--sub-queue-policy=block"]);
+    let reader = cluster.client_of("s").await;
+    let (_, events) = reader.subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 0, json!("latest")).await;
     let mut events = events.unwrap();
     let reading = tokio::spawn(async move {
         let mut seen = 0_u64;
@@ -64,8 +64,8 @@ async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
     });
     let mut writers = Vec::new();
     for _ in 0..3 {
-        let client = world.client().await;
-        let mut line = client.authed(TENANT, &world.token).await;
+        let client = cluster.client().await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         writers.push(tokio::spawn(async move {
             // Sixteen in flight until nothing is answered any more.
             let (mut sent, mut acked) = (0, 0_u64);
@@ -89,11 +89,11 @@ async fn a_drain_under_load_ends_in_time_and_delivers_what_was_acked() {
             }
         }));
     }
-    let written = || world.broker.metric("felix_publish_written_total").unwrap();
+    let written = || cluster.broker.metric("felix_publish_written_total").unwrap();
     until("load", async || (written() > 3_000).then_some(())).await;
-    world.broker.signal(Signal::TERM);
-    let status = world.broker.ended();
-    assert!(status.success(), "{status:?}: {}", world.broker.log());
+    cluster.broker.signal(Signal::TERM);
+    let status = cluster.broker.ended();
+    assert!(status.success(), "{status:?}: {}", cluster.broker.log());
     let mut acked = 0;
     for writer in writers {
         let (count, closed) = support::within("a writer", writer).await.unwrap();
@@ -115,23 +115,23 @@ async fn a_drain_does_not_wait_for_clients_that_never_read() {
         // Longer than the test waits for the broker to exit.
         "--publish-queue-wait-ms=60000",
     ];
-    let mut world = World::start(&flags);
+    let mut cluster = TestCluster::start(&flags);
     let mut transport = support::raw::usual_transport();
     transport.stream_receive_window(2_048_u32.into()).receive_window(4_096_u32.into());
-    let config = support::raw::client_config(&world.broker.certificate(), transport);
-    let deaf = Raw::connect_with(world.broker.addr, config).await.unwrap();
-    deaf.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
-    let (_, _events) = deaf.subscribe((TENANT, &world.token), (NAMESPACE, "s"), 0, json!("latest")).await;
+    let config = support::raw::client_config(&cluster.broker.certificate(), transport);
+    let deaf = Raw::connect_with(cluster.broker.addr, config).await.unwrap();
+    deaf.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
+    let (_, _events) = deaf.subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 0, json!("latest")).await;
     // Publishes pile up behind the subscriber, acked ones and others.
-    let client = world.client().await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    let client = cluster.client().await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     let frame = publish(name("s"), None, Some(1), &[&[1; 20_000]]);
     let writing = tokio::spawn(async move { while line.send.write_all(&frame).await.is_ok() {} });
-    let parked = || world.broker.metric("felix_broker_ingress_queue_depth");
+    let parked = || cluster.broker.metric("felix_broker_ingress_queue_depth");
     until("parked publishes", async || (parked()? > 20).then_some(())).await;
-    world.broker.signal(Signal::TERM);
-    let status = world.broker.ended();
-    assert!(status.success(), "{status:?}: {}", world.broker.log());
+    cluster.broker.signal(Signal::TERM);
+    let status = cluster.broker.ended();
+    assert!(status.success(), "{status:?}: {}", cluster.broker.log());
     writing.abort();
 }
 
@@ -139,58 +139,63 @@ async fn a_drain_does_not_wait_for_clients_that_never_read() {
 async fn a_killed_broker_comes_back_on_its_port_and_old_connections_learn_of_it() {
     let port = crate::support::port::Port::udp(0).unwrap();
     let bind = format!("--quic-bind={}", port.address());
-    let mut world = World::start(&[&bind]);
-    let client = world.client_of("s").await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    let mut cluster = TestCluster::start(&[&bind]);
+    let client = cluster.client_of("s").await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     assert_eq!(line.publish(name("s"), 1, &[b"x"]).await.code, None);
-    world.broker.signal(Signal::KILL);
-    world.broker.ended();
-    let again = Broker::start(&world.folder, &world.plane.url, &world.plane.node_token(NODE), &[&bind]);
-    assert_eq!(again.addr, world.broker.addr);
-    world.broker = again;
+    cluster.broker.signal(Signal::KILL);
+    cluster.broker.ended();
+    let again = Broker::start(
+        &cluster.folder,
+        &cluster.control_plane.url,
+        &cluster.control_plane.node_token(NODE),
+        &[&bind],
+    );
+    assert_eq!(again.addr, cluster.broker.addr);
+    cluster.broker = again;
     // A packet of the old connection is answered by a stateless reset, sooner than the idle timeout would end it.
     let sent_at = Instant::now();
     line.write(&publish(name("s"), None, Some(2), &[b"y"])).await;
     let closed = client.closed().await;
     assert!(matches!(closed, quinn::ConnectionError::Reset), "{closed:?} after {:?}", sent_at.elapsed());
-    let client = world.client_of("s").await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    let client = cluster.client_of("s").await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     assert_eq!(line.publish(name("s"), 3, &[b"z"]).await.code, None);
-    let (answer, _) =
-        client.subscribe((TENANT, &world.token), (NAMESPACE, "s"), 0, json!({"offset": 0})).await;
-    assert_eq!(answer["type"], "subscribed", "offsets begin again: {answer}");
+    let (reply, _) =
+        client.subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 0, json!({"offset": 0})).await;
+    assert_eq!(reply["type"], "subscribed", "offsets begin again: {reply}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_replaced_during_publishes_drops_no_connection() {
-    let (world, folder, old) = with_certificate("127.0.0.1:0");
-    let good = Good::start(&world, "good").await;
+    let (cluster, folder, old) = with_certificate("127.0.0.1:0");
+    let good = Good::start(&cluster, "good").await;
     let (cert, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
     let new = write_certificate(&cert, &key);
-    let addr = world.broker.addr;
+    let addr = cluster.broker.addr;
     until("the new certificate", async || Raw::connect(addr, &new).await.ok().map(drop)).await;
     assert!(Raw::connect(addr, &old).await.is_err(), "the old one is not shown any more");
     // A certificate that does not match its key is not loaded.
     std::fs::write(&key, KeyPair::generate().unwrap().serialize_pem()).unwrap();
-    until("a complaint", async || world.broker.log().contains("the old one stays").then_some(())).await;
+    until("a complaint", async || cluster.broker.log().contains("the old one stays").then_some(())).await;
     Raw::connect(addr, &new).await.expect("the last good one stays");
     assert!(good.stop().await > 100);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_port_serves_ipv6_and_ipv4() {
-    let (world, _folder, pem) = with_certificate("[::]:0");
-    let port = world.broker.addr.port();
+    let (cluster, _folder, pem) = with_certificate("[::]:0");
+    let port = cluster.broker.addr.port();
     let v4 = Raw::connect(SocketAddr::from((Ipv4Addr::LOCALHOST, port)), &pem).await.expect("IPv4");
     let v6 = Raw::connect(SocketAddr::from((Ipv6Addr::LOCALHOST, port)), &pem).await.expect("IPv6");
-    v4.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
-    let who = (TENANT, world.token.as_str());
+    v4.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
+    let who = (TENANT, cluster.token.as_str());
     let (response, events) = v6.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
     let mut by_v6 = events.unwrap_or_else(|| panic!("{response}"));
     let (_, events) = v4.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
     let mut by_v4 = events.unwrap();
     for (id, client) in [&v4, &v6, &v4].into_iter().enumerate() {
-        let mut line = client.authed(TENANT, &world.token).await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         assert_eq!(line.publish(name("s"), 1, &[&[id as u8; 5_000]]).await.code, None);
         assert_eq!(by_v6.records(id as u64, 1).await, by_v4.records(id as u64, 1).await);
     }
@@ -337,6 +342,6 @@ fn a_taken_port_is_named() {
 #[test]
 fn a_control_plane_exits_when_signalled() {
     let folder = tempfile::tempdir().unwrap();
-    let plane = Plane::start(folder.path());
-    assert_eq!(plane.end(), Some(0));
+    let control_plane = ControlPlane::start(folder.path());
+    assert_eq!(control_plane.end(), Some(0));
 }

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
 use crate::support::raw::{Event, Events, Raw, client_config, publish, usual_transport};
-use crate::support::world::{NAMESPACE, TENANT, World};
 use crate::support::{until, within};
 use quinn::VarInt;
 use serde_json::json;
@@ -16,24 +16,26 @@ fn name(stream: &str) -> (&str, &str, &str) {
 }
 
 /// A client with small receive windows.
-async fn narrow(world: &World, bytes: u32) -> Raw {
+async fn narrow(cluster: &TestCluster, bytes: u32) -> Raw {
     let mut transport = usual_transport();
     transport.stream_receive_window(VarInt::from_u32(bytes)).receive_window(VarInt::from_u32(4 * bytes));
-    Raw::connect_with(world.broker.addr, client_config(&world.broker.certificate(), transport)).await.unwrap()
+    Raw::connect_with(cluster.broker.addr, client_config(&cluster.broker.certificate(), transport))
+        .await
+        .unwrap()
 }
 
-async fn reader_of(world: &World, client: &Raw, stream: &str) -> Events {
-    client.subscribe((TENANT, &world.token), (NAMESPACE, stream), 0, json!("latest")).await.1.unwrap()
+async fn reader_of(cluster: &TestCluster, client: &Raw, stream: &str) -> Events {
+    client.subscribe((TENANT, &cluster.token), (NAMESPACE, stream), 0, json!("latest")).await.1.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscriber_that_never_reads_disturbs_no_other() {
-    let world = World::start(&[]);
-    let fast_client = world.client_of("s").await;
-    let mut fast = reader_of(&world, &fast_client, "s").await;
-    let dead_client = narrow(&world, 4_096).await;
-    let _dead = reader_of(&world, &dead_client, "s").await;
-    let mut line = fast_client.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&[]);
+    let fast_client = cluster.client_of("s").await;
+    let mut fast = reader_of(&cluster, &fast_client, "s").await;
+    let dead_client = narrow(&cluster, 4_096).await;
+    let _dead = reader_of(&cluster, &dead_client, "s").await;
+    let mut line = fast_client.authed(TENANT, &cluster.token).await;
     let record = vec![3; 16 << 10];
     for id in 0..2_000 {
         assert_eq!(line.publish(name("s"), id + 1, &[&record]).await.code, None);
@@ -43,10 +45,10 @@ async fn a_subscriber_that_never_reads_disturbs_no_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
-    let world = World::start(&[]);
-    let client = narrow(&world, 2_048).await;
-    client.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
-    let mut mute = client.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&[]);
+    let client = narrow(&cluster, 2_048).await;
+    client.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
+    let mut mute = client.authed(TENANT, &cluster.token).await;
     let writing = tokio::spawn(async move {
         for id in 0.. {
             if mute.send.write_all(&publish(name("s"), None, Some(id), &[&[1; 900]])).await.is_err() {
@@ -55,7 +57,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
         }
     });
     // The publisher stalls once the broker has buffered as many acks as it may.
-    let written = || world.broker.metric("felix_publish_written_total").unwrap();
+    let written = || cluster.broker.metric("felix_publish_written_total").unwrap();
     let mut last = 0;
     let mut since = Instant::now();
     until("it stops", async || {
@@ -67,7 +69,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     })
     .await;
     assert!(!writing.is_finished());
-    let mut line = client.authed(TENANT, &world.token).await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     for id in 1..=200 {
         assert_eq!(line.publish(name("good"), id, &[b"x"]).await.code, None);
     }
@@ -75,13 +77,13 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     writing.abort();
 }
 
-/// Starts a world in which the subscriber of stream `s` blocks its shard, and stalls it. Returns the subscriber's
+/// Starts a cluster in which the subscriber of stream `s` blocks its shard, and stalls it. Returns the subscriber's
 /// client and events, and the number of acked records.
-async fn stalled(world: &World, publisher: &Raw) -> (Raw, Events, u64) {
-    let slow = narrow(world, 8_192).await;
-    slow.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
-    let events = reader_of(world, &slow, "s").await;
-    let mut line = publisher.authed(TENANT, &world.token).await;
+async fn stalled(cluster: &TestCluster, publisher: &Raw) -> (Raw, Events, u64) {
+    let slow = narrow(cluster, 8_192).await;
+    slow.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
+    let events = reader_of(cluster, &slow, "s").await;
+    let mut line = publisher.authed(TENANT, &cluster.token).await;
     let record = vec![7; 32 << 10];
     let mut acked = 0_u64;
     loop {
@@ -116,16 +118,16 @@ const BLOCK: [&str; 5] = [
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_stalled_behind_a_blocking_subscriber_holds_back_no_other() {
-    let world = World::start(&BLOCK);
-    let publisher = world.client().await;
-    let (_slow, mut events, acked) = stalled(&world, &publisher).await;
+    let cluster = TestCluster::start(&BLOCK);
+    let publisher = cluster.client().await;
+    let (_slow, mut events, acked) = stalled(&cluster, &publisher).await;
     // Unacked records wait; they are not dropped.
-    let mut waiting = publisher.authed(TENANT, &world.token).await;
+    let mut waiting = publisher.authed(TENANT, &cluster.token).await;
     for i in 0..10_u64 {
         waiting.write(&publish(name("s"), None, None, &[&(1_000_000 + i).to_be_bytes()])).await;
     }
     // Other streams of the same connection move, on both cores.
-    let mut line = publisher.authed(TENANT, &world.token).await;
+    let mut line = publisher.authed(TENANT, &cluster.token).await;
     for id in 1..=100 {
         assert_eq!(line.publish(name("good"), id, &[b"x"]).await.code, None);
     }
@@ -146,12 +148,12 @@ async fn a_stream_stalled_behind_a_blocking_subscriber_holds_back_no_other() {
 async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
     let mut flags = BLOCK.to_vec();
     flags.push("--shed");
-    let world = World::start(&flags);
-    let publisher = world.client().await;
-    let (_slow, mut events, acked) = stalled(&world, &publisher).await;
-    let mut waiting = publisher.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&flags);
+    let publisher = cluster.client().await;
+    let (_slow, mut events, acked) = stalled(&cluster, &publisher).await;
+    let mut waiting = publisher.authed(TENANT, &cluster.token).await;
     // The first publishes wait at the head of the queue, and all later ones are shed.
-    let shed = || world.broker.metric("felix_publish_shed_total").unwrap_or(0);
+    let shed = || cluster.broker.metric("felix_publish_shed_total").unwrap_or(0);
     let waiting = &mut waiting;
     until("shed", async || {
         waiting.write(&publish(name("s"), None, None, &[&[9; 32 << 10]])).await;
@@ -165,18 +167,19 @@ async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
 /// Publishes while the subscriber is stalled, then reads everything. Returns the offsets received, the number published
 /// and the number counted as dropped.
 async fn dropping(policy: &str) -> (Vec<u64>, u64, u64) {
-    let world = World::start(&[&format!("--sub-queue-policy={policy}"), "--subscriber-queue-capacity=8"]);
-    let publisher = world.client().await;
-    let slow = narrow(&world, 8_192).await;
-    slow.until_served(&world.broker, TENANT, &world.token, NAMESPACE, "s").await;
-    let mut events = reader_of(&world, &slow, "s").await;
-    let mut line = publisher.authed(TENANT, &world.token).await;
+    let cluster =
+        TestCluster::start(&[&format!("--sub-queue-policy={policy}"), "--subscriber-queue-capacity=8"]);
+    let publisher = cluster.client().await;
+    let slow = narrow(&cluster, 8_192).await;
+    slow.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
+    let mut events = reader_of(&cluster, &slow, "s").await;
+    let mut line = publisher.authed(TENANT, &cluster.token).await;
     let published = 400;
     for id in 0..published {
         assert_eq!(line.publish(name("s"), id + 1, &[&[1; 20_000]]).await.code, None);
     }
     // The counter shows the drops while the subscription is still open.
-    let counted = || world.broker.metric("felix_subscribe_dropped_total").unwrap_or(0);
+    let counted = || cluster.broker.metric("felix_subscribe_dropped_total").unwrap_or(0);
     until("drops counted", async || (counted() > 0).then_some(())).await;
     let mut offsets = Vec::new();
     until("every record is delivered or counted", async || {
@@ -220,12 +223,12 @@ async fn drop_old_keeps_the_newest_and_counts_every_record_it_skips() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_subscribers_of_different_speed_each_get_their_own() {
-    let world = World::start(&["--subscriber-queue-capacity=2000", "--subscriber-queue-max=4096"]);
-    let publisher = world.client_of("s").await;
-    let mut fast = reader_of(&world, &publisher, "s").await;
-    let slow_client = narrow(&world, 64 << 10).await;
-    let mut slow = reader_of(&world, &slow_client, "s").await;
-    let mut line = publisher.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&["--subscriber-queue-capacity=2000", "--subscriber-queue-max=4096"]);
+    let publisher = cluster.client_of("s").await;
+    let mut fast = reader_of(&cluster, &publisher, "s").await;
+    let slow_client = narrow(&cluster, 64 << 10).await;
+    let mut slow = reader_of(&cluster, &slow_client, "s").await;
+    let mut line = publisher.authed(TENANT, &cluster.token).await;
     let slow_task = tokio::spawn(async move {
         let _client = slow_client;
         for i in 0..1_000 {
@@ -238,20 +241,20 @@ async fn two_subscribers_of_different_speed_each_get_their_own() {
         fast.records(id, 1).await;
     }
     within("the slow one", slow_task).await.expect("the slow one gets every record");
-    assert_eq!(world.broker.metric("felix_subscribe_dropped_total").unwrap_or(0), 0);
+    assert_eq!(cluster.broker.metric("felix_subscribe_dropped_total").unwrap_or(0), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_that_floods_leaves_the_other_its_share() {
-    let world = World::start(&[]);
-    let flooder = world.plane.tenant("flood", "default");
-    let (status, body) = world.plane.try_stream("flood", "default", "f", 2);
+    let cluster = TestCluster::start(&[]);
+    let flooder = cluster.control_plane.tenant("flood", "default");
+    let (status, body) = cluster.control_plane.try_stream("flood", "default", "f", 2);
     assert!(status < 300, "{body}");
-    let good = Good::start(&world, "good").await;
+    let good = Good::start(&cluster, "good").await;
     let mut floods = Vec::new();
     for i in 0..4 {
-        let client = world.client().await;
-        client.until_served(&world.broker, "flood", &flooder, "default", "f").await;
+        let client = cluster.client().await;
+        client.until_served(&cluster.broker, "flood", &flooder, "default", "f").await;
         let token = flooder.clone();
         floods.push(tokio::spawn(async move {
             let mut line = client.authed("flood", &token).await;
@@ -264,7 +267,7 @@ async fn a_tenant_that_floods_leaves_the_other_its_share() {
             }
         }));
     }
-    let written = || world.broker.metric("felix_publish_written_total").unwrap();
+    let written = || cluster.broker.metric("felix_publish_written_total").unwrap();
     until("a flood", async || (written() > 5_000).then_some(())).await;
     good.stop().await;
     for flood in floods {

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
 use crate::support::raw::{Event, Raw, publish};
-use crate::support::world::{NAMESPACE, TENANT, World};
 use crate::support::{until, within};
 use bytes::Bytes;
 use felix_wire::routing::{KeyMapping, shard_for};
@@ -28,16 +28,16 @@ async fn shape(client: &Raw, token: &str, stream: &str) -> (u32, KeyMapping) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
-    let world = World::start(&[]);
-    let client = world.client_of("s").await;
-    let who = (TENANT, world.token.as_str());
-    let (width, mapping) = shape(&client, &world.token, "s").await;
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client_of("s").await;
+    let who = (TENANT, cluster.token.as_str());
+    let (width, mapping) = shape(&client, &cluster.token, "s").await;
     let mut readers = Vec::new();
     for shard in 0..width {
         readers.push(client.subscribe(who, (NAMESPACE, "s"), shard, json!("latest")).await.1.unwrap());
     }
     let name = (TENANT, NAMESPACE, "s");
-    let mut line = client.authed(TENANT, &world.token).await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     let mut expected: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
     let keys: [Option<&[u8]>; 5] = [None, Some(b""), Some(b"k0"), Some(&[0; 300]), Some(b"\xff")];
     for (i, key) in keys.into_iter().enumerate() {
@@ -55,11 +55,11 @@ async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
             request["key"] = json!(key);
         }
         line.send(&request).await;
-        let answer = line.json().await;
+        let reply = line.json().await;
         assert_eq!(
-            (answer["type"].as_str(), answer["request_id"].as_u64()),
+            (reply["type"].as_str(), reply["request_id"].as_u64()),
             (Some("publish_ok"), Some(id)),
-            "{answer}"
+            "{reply}"
         );
         let shard = shard_for(key.map(str::as_bytes), width, mapping).0;
         expected.entry(shard).or_default().push(Bytes::new());
@@ -72,15 +72,15 @@ async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_may_be_249_bytes_long_and_no_longer() {
-    let world = World::start(&[]);
+    let cluster = TestCluster::start(&[]);
     let (longest, too_long) = ("n".repeat(249), "n".repeat(250));
-    world.stream(&longest, 1);
-    let (status, body) = world.plane.try_stream(TENANT, NAMESPACE, &too_long, 1);
+    cluster.stream(&longest, 1);
+    let (status, body) = cluster.control_plane.try_stream(TENANT, NAMESPACE, &too_long, 1);
     assert_eq!(status, 400, "{body}");
-    let client = world.client_of(&longest).await;
+    let client = cluster.client_of(&longest).await;
     let (_, events) =
-        client.subscribe((TENANT, &world.token), (NAMESPACE, &longest), 0, json!("earliest")).await;
-    let mut line = client.authed(TENANT, &world.token).await;
+        client.subscribe((TENANT, &cluster.token), (NAMESPACE, &longest), 0, json!("earliest")).await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     assert_eq!(line.publish((TENANT, NAMESPACE, &longest), 1, &[b"x"]).await.code, None);
     assert_eq!(&events.unwrap().records(0, 1).await[0][..], b"x");
     for stream in [too_long.as_str(), "", "no/slash", &"n".repeat(60_000)] {
@@ -93,14 +93,14 @@ async fn names_may_be_249_bytes_long_and_no_longer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_of_4096_shards_takes_and_gives_records_on_all_of_them() {
-    let world = World::start(&[]);
-    world.stream("wide", 4_096);
-    let client = world.client_of("wide").await;
-    let who = (TENANT, world.token.as_str());
-    let (width, mapping) = shape(&client, &world.token, "wide").await;
+    let cluster = TestCluster::start(&[]);
+    cluster.stream("wide", 4_096);
+    let client = cluster.client_of("wide").await;
+    let who = (TENANT, cluster.token.as_str());
+    let (width, mapping) = shape(&client, &cluster.token, "wide").await;
     assert_eq!(width, 4_096);
     let name = (TENANT, NAMESPACE, "wide");
-    let mut line = client.authed(TENANT, &world.token).await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     let mut by_shard: BTreeMap<u32, Vec<Bytes>> = BTreeMap::new();
     for i in 0..2_000_u64 {
         let key = format!("key-{i}");
@@ -124,25 +124,25 @@ async fn a_stream_of_4096_shards_takes_and_gives_records_on_all_of_them() {
         let (_, events) = client.subscribe(who, (NAMESPACE, "wide"), shard, json!("earliest")).await;
         assert_eq!(events.unwrap().records(0, records.len()).await, records, "shard {shard}");
     }
-    let (answer, _) = client.subscribe(who, (NAMESPACE, "wide"), 4_096, json!("latest")).await;
-    assert_eq!(answer["code"], "invalid_request", "{answer}");
+    let (reply, _) = client.subscribe(who, (NAMESPACE, "wide"), 4_096, json!("latest")).await;
+    assert_eq!(reply["code"], "invalid_request", "{reply}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_connections_at_once_are_all_served() {
-    let world = World::start(&[]);
-    let good = Good::start(&world, "good").await;
-    let certificate = world.broker.certificate();
+    let cluster = TestCluster::start(&[]);
+    let good = Good::start(&cluster, "good").await;
+    let certificate = cluster.broker.certificate();
     let mut tasks = Vec::new();
     let gate = std::sync::Arc::new(tokio::sync::Semaphore::new(64));
     for i in 0..1_000_u64 {
-        let (addr, certificate, token) = (world.broker.addr, certificate.clone(), world.token.clone());
+        let (addr, certificate, token) = (cluster.broker.addr, certificate.clone(), cluster.token.clone());
         let gate = std::sync::Arc::clone(&gate);
         tasks.push(tokio::spawn(async move {
-            let turn = gate.acquire().await.unwrap();
+            let permit = gate.acquire().await.unwrap();
             let client = Raw::connect(addr, &certificate).await.expect("a connection");
             let mut line = client.authed(TENANT, &token).await;
-            drop(turn);
+            drop(permit);
             let ack = line.publish((TENANT, NAMESPACE, "s"), i, &[&i.to_be_bytes()]).await;
             assert_eq!((ack.code, ack.request_id), (None, i));
             (client, line)
@@ -153,7 +153,7 @@ async fn a_thousand_connections_at_once_are_all_served() {
         held.push(within("a client", task).await.unwrap());
     }
     until("a thousand connections", async || {
-        (world.broker.metric("felix_connections")? >= 1_000).then_some(())
+        (cluster.broker.metric("felix_connections")? >= 1_000).then_some(())
     })
     .await;
     // All still work while all are open.
@@ -161,8 +161,9 @@ async fn a_thousand_connections_at_once_are_all_served() {
         assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 10_000 + i as u64, &[b"x"]).await.code, None);
     }
     good.stop().await;
-    let reader = world.client().await;
-    let (_, events) = reader.subscribe((TENANT, &world.token), (NAMESPACE, "s"), 0, json!("earliest")).await;
+    let reader = cluster.client().await;
+    let (_, events) =
+        reader.subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 0, json!("earliest")).await;
     let mut events = events.unwrap();
     let mut seen = 0;
     while seen < 1_000 {
@@ -175,7 +176,8 @@ async fn a_thousand_connections_at_once_are_all_served() {
         }
     }
     held.clear();
-    until("connections gone", async || (world.broker.metric("felix_connections")? <= 1).then_some(())).await;
+    until("connections gone", async || (cluster.broker.metric("felix_connections")? <= 1).then_some(()))
+        .await;
 }
 
 mod slow {
@@ -183,13 +185,13 @@ mod slow {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_thousand_streams_are_served_by_one_connection() {
-        let world = World::start(&[]);
+        let cluster = TestCluster::start(&[]);
         let names: Vec<String> = (0..1_000).map(|i| format!("many-{i}")).collect();
         for name in &names {
-            assert!(world.plane.try_stream(TENANT, NAMESPACE, name, 1).0 < 300);
+            assert!(cluster.control_plane.try_stream(TENANT, NAMESPACE, name, 1).0 < 300);
         }
-        let client = world.client_of(names.last().unwrap()).await;
-        let mut line = client.authed(TENANT, &world.token).await;
+        let client = cluster.client_of(names.last().unwrap()).await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         for (i, name) in names.iter().enumerate() {
             // The broker reads the catalog in several pages, so it may learn of later streams a moment later.
             let mut id = (i as u64 + 1) * 1_000;
@@ -201,7 +203,7 @@ mod slow {
             })
             .await;
         }
-        let who = (TENANT, world.token.as_str());
+        let who = (TENANT, cluster.token.as_str());
         let mut readers = Vec::new();
         for name in &names {
             let (_, events) = client.subscribe(who, (NAMESPACE, name), 0, json!("earliest")).await;

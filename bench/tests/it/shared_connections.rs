@@ -1,43 +1,49 @@
 //! Identities of one `SharedClient`: they share connections, and nothing else.
 
-use felix_sdk::{AckMode, Client, Error, SharedClient, SubscribeError, Subscription};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use felix_sdk::{
+    AckMode, Client, ConnectionEvent, ConnectionState, Error, Item, Notice, Refusal, SharedClient,
+    SubscribeError, Subscription,
+};
 use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::client::fill;
-use crate::support::plane::call;
-use crate::support::world::{NAMESPACE, TENANT, World};
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::control_plane::call;
 use crate::support::{until, within};
 
 const BOTH: [&str; 2] = ["stream.publish", "stream.subscribe"];
 
 /// A broker with one core, so that a second connection has only one possible cause.
 struct Users {
-    world: World,
+    cluster: TestCluster,
     client: SharedClient,
 }
 
 impl Users {
     fn start(args: &[&str]) -> Users {
-        let world = World::start(&[&["--cores=0"], args].concat());
+        let cluster = TestCluster::start(&[&["--cores=0"], args].concat());
         let builder =
-            Client::builder().broker(world.broker.addr.to_string()).ca_pem(world.broker.certificate());
+            Client::builder().broker(cluster.broker.addr.to_string()).ca_pem(cluster.broker.certificate());
         // No more than the home connection has, so that a busy reader stays there with the others.
         let builder = builder.stream_window(256 << 10);
-        Users { client: builder.tenant(TENANT).namespace(NAMESPACE).share_connections(), world }
+        Users { client: builder.tenant(TENANT).namespace(NAMESPACE).share_connections(), cluster }
     }
 
     fn token(&self, subject: &str, actions: &[&str], ttl_s: u64) -> String {
         let permissions =
             Vec::from_iter(actions.iter().map(|action| format!("{action}:stream:{TENANT}/*/*")));
         let permissions = Vec::from_iter(permissions.iter().map(String::as_str));
-        self.world.plane.token(TENANT, subject, &permissions, ttl_s, "felix-broker")
+        self.cluster.control_plane.token(TENANT, subject, &permissions, ttl_s, "felix-broker")
     }
 
     fn revoke(&self, subject: &str) {
-        let (plane, body) = (&self.world.plane, json!({"principal_id": subject}));
-        let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", plane.url);
-        assert_eq!(call("POST", &url, Some(&plane.operator_token), Some(&body)).0, 200);
+        let (control_plane, body) = (&self.cluster.control_plane, json!({"principal_id": subject}));
+        let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", control_plane.url);
+        assert_eq!(call("POST", &url, Some(&control_plane.operator_token), Some(&body)).0, 200);
     }
 
     async fn connect(&self, token: &str) -> Client {
@@ -88,7 +94,7 @@ async fn identities_keep_their_own_permissions_whether_or_not_the_broker_lets_th
         assert!(refused.to_string().contains("permission denied"), "{refused}");
         assert_eq!(users.client.connection_count(), shared);
 
-        let token = users.world.plane.tenant("other", NAMESPACE);
+        let token = users.cluster.control_plane.tenant("other", NAMESPACE);
         let _other = users.client.identity().tenant("other").token(token).connect().await.unwrap();
         assert_eq!(users.client.connection_count(), 2 * shared, "tenants never share");
         let own_ca = users.client.identity().token("x").ca_pem("x").connect().await;
@@ -100,14 +106,7 @@ async fn identities_keep_their_own_permissions_whether_or_not_the_broker_lets_th
 async fn a_revoked_expired_closed_or_malformed_identity_ends_alone() {
     let users = Users::start(&[]);
     let impatient = async |token| {
-        users
-            .client
-            .identity()
-            .token(token)
-            .identity_patience(std::time::Duration::ZERO)
-            .connect()
-            .await
-            .unwrap()
+        users.client.identity().token(token).identity_patience(Duration::ZERO).connect().await.unwrap()
     };
     // The connection and its notices must outlive the identity that opened them.
     let (revoked, expired) =
@@ -128,13 +127,46 @@ async fn a_revoked_expired_closed_or_malformed_identity_ends_alone() {
     for client in [&revoked, &expired] {
         assert!(matches!(client.topology().await, Err(Error::Auth(_))));
     }
-    until("only one subscription is left", async || users.world.broker.metric("felix_sub_active") == Some(1))
-        .await;
+    until("only one subscription is left", async || {
+        users.cluster.broker.metric("felix_sub_active") == Some(1)
+    })
+    .await;
     round_trip(&good, &mut events).await;
     assert_eq!(users.client.connection_count(), 1);
     good.close().await;
     drop((revoked, expired, ending));
     until("the last identity closes the connection", async || users.client.connection_count() == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_revoked_identity_is_told_why_and_is_disconnected_until_it_has_a_new_token() {
+    let users = Users::start(&[]);
+    let _keeps_the_connection = users.user("good").await;
+    let token = Arc::new(Mutex::new(users.token("gone", &BOTH, 3_600)));
+    let (source, (report, mut reported)) = (token.clone(), tokio::sync::mpsc::unbounded_channel());
+    let builder = users.client.identity().on_connection_event(move |event| _ = report.send(event.clone()));
+    let builder = builder.token_provider(move || std::future::ready(Ok(source.lock().unwrap().clone())));
+    // Only knowing of the revocation ends the wait for another token.
+    let client = builder.identity_patience(Duration::from_secs(3_600)).connect().await.unwrap();
+    let (mut events, publisher) =
+        (follow(&client, "good").await, client.publisher("good").open().await.unwrap());
+    let is_revoked = |error: &Error| error.refusal().is_some_and(Refusal::is_token_revoked);
+
+    users.revoke("gone");
+    let item = within("the notice", events.next_item()).await.unwrap();
+    assert!(matches!(&item, Item::Notice(Notice::Away { error, .. }) if is_revoked(error)), "{item:?}");
+    let failure = failure(&mut events).await;
+    assert!(matches!(&failure, SubscribeError::Failed { error, .. } if is_revoked(error)), "{failure}");
+    let refused = publisher.send("no", None).await.unwrap().await.unwrap_err();
+    assert!(refused.to_string().contains("the token was revoked"), "{refused}");
+    assert_eq!(client.connection_state(), ConnectionState::Disconnected);
+    assert_eq!(reported.recv().await, Some(ConnectionEvent::Connected));
+    let event = within("the event", reported.recv()).await.unwrap();
+    assert!(matches!(&event, ConnectionEvent::Disconnected(error) if is_revoked(error)), "{event:?}");
+
+    *token.lock().unwrap() = users.token("successor", &BOTH, 3_600);
+    assert_eq!(within("the recovery", reported.recv()).await, Some(ConnectionEvent::Connected));
+    round_trip(&client, &mut follow(&client, "good").await).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -157,7 +189,7 @@ async fn a_slow_or_greedy_identity_holds_up_no_other() {
     assert_eq!(users.client.connection_count(), 1);
 
     // It then takes more streams of each kind than a connection has.
-    users.world.stream("idle", 1);
+    users.cluster.stream("idle", 1);
     let mut opening = JoinSet::new();
     for _ in 0..1_100 {
         let slow = slow.clone();

@@ -42,7 +42,9 @@ async fn a_replay_sends_large_chunks_and_reads_each_byte_once() {
     for (shards, records, bytes, batch) in
         [(48, 10_000, 870, batched), (8, 4_000, 8_700, batched), (1, 10_000, 30, singly)]
     {
-        let mut queue = Queue::start(shards, &[]).await;
+        // Records come from memory until their commit slot is freed, so large slots can hide most of the reads.
+        let settings = if shards == 8 { &["commit_slot_bytes=4MiB"][..] } else { &[] };
+        let mut queue = Queue::start(shards, settings).await;
         queue.publish_keyed(records, bytes, batch).await;
         if shards == 1 {
             // Each run of records that is still in the commit file is a page of its own, and their number depends on timing.

@@ -4,7 +4,9 @@ import contextlib
 import itertools
 import json
 import pathlib
+import re
 import subprocess
+import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
@@ -91,6 +93,14 @@ class Bridge:
             promoted: list[dict[str, Any]] = self("promote", f"--wait={WAIT_S}s")
         self("verify")
         return promoted
+
+
+def copied(address: str) -> float:
+    """The records that the agent whose metrics are at `address` has copied."""
+    with contextlib.suppress(OSError):
+        metrics = urllib.request.urlopen(f"http://{address}/metrics").read().decode()
+        return float(re.findall(r"felix_bridge_records_total\S+ (\S+)", metrics)[0])
+    return 0
 
 
 def lines(items):

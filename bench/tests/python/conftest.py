@@ -11,6 +11,8 @@ from doctors import shim  # A fixture.
 from everyday import three  # A fixture.
 from faces import FACES
 from health_watch import health_agrees
+from javascript import application  # A fixture.
+from machines import debian, package, scratch  # Fixtures.
 from needs import need_root
 from processes import NAMESPACE, TENANT, Broker, ControlPlane
 

@@ -15,14 +15,14 @@ from processes import Server, end, program, start
 class Dev:
     """A running `felix dev`, and the `felix` commands against it."""
 
-    def __init__(self, folder, *options, **more):
+    def __init__(self, folder, *options, cores="0,1,2,3", **more):
         self.folder = pathlib.Path(folder)
         self._commands = itertools.count()
         self.environment = {
             "FELIX_CONTEXT_DIR": str(self.folder / "context"),
             "FELIX_BIN_DIR": os.path.dirname(program("felix")),
         }
-        arguments = [program("felix"), "dev", f"--data-dir={self.folder / 'data'}", "--cores=0,1,2,3", "--port=0"]
+        arguments = [program("felix"), "dev", f"--data-dir={self.folder / 'data'}", f"--cores={cores}", "--port=0"]
         arguments += ["--set=pin=false", "--set=spin_us=0", *options]
         server = Server(self.folder, "dev", arguments, self.environment).spawn(**more).wait()
         self.process, self.log, self.ready_file = server.process, server.log, server.ready_file

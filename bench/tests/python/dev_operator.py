@@ -26,15 +26,17 @@ class Operator(Dev):
         header, *rows = (line.split() for line in self.felix(command).stdout.splitlines())
         return [dict(zip(header, row, strict=True)) for row in rows]
 
+    def codes(self, subject):
+        """The codes of health's findings about the subject, or `None` if there is no response."""
+        health = self.felix("cluster health -o json", check=False).stdout
+        if not health:
+            return None
+        findings = [found for found in json.loads(health)["findings"] if found["code"] not in RISKS]
+        return tuple(found["code"] for found in findings if found["subject"].endswith(subject))
+
     def wait_for(self, subject, *codes):
         """Waits until health has exactly these findings about the subject."""
-
-        def look():
-            health = self.felix("cluster health -o json", check=False).stdout
-            findings = [own for own in json.loads(health)["findings"] if own["code"] not in RISKS] if health else []
-            return health and tuple(found["code"] for found in findings if found["subject"].endswith(subject)) == codes
-
-        until(f"health shows {codes}", look, within=60)
+        until(f"health shows {codes}", lambda: self.codes(subject) == codes, within=60)
 
     def pid_of(self, node_id):
         return next(node["pid"] for node in self.ready["nodes"] if node["node_id"] == node_id)

@@ -39,9 +39,14 @@ exec setpriv --reuid 65534 --regid 65534 --clear-groups "$@"
 SYSTEMCTL = """#!/bin/bash
 alive() { pid=$(cat /root/$1.pid) && [ -e /proc/$pid/exe ]; } 2> /dev/null
 stop() { ! alive $1 || kill $pid; while alive $1; do sleep 0.05; done; }
+drop_ins() { cat /etc/systemd/system/$1.service.d/*.conf 2> /dev/null; }
 start() {
   local name=${1#felix-}
   ! alive $1 || return 0
+  if [ $name = backup ]; then
+    setsid felix cluster backup $(drop_ins $1 | grep -oP 'OPTIONS=\\K[^"]*') < /dev/null &>> /root/backup.log &
+    echo $! > /root/$1.pid; return
+  fi
   rm -f /var/lib/felix/$name.json
   setsid setpriv --reuid 65534 --regid 65534 --clear-groups $1 --config /etc/felix/$name.toml \\
     --ready-file /var/lib/felix/$name.json < /dev/null &>> /root/$name.log &
@@ -52,6 +57,7 @@ start() {
 units=$(printf '%s\\n' "$@" | grep ^felix-)
 case $1 in stop | restart | disable) for unit in $(sort <<< $units); do stop $unit; done ;; esac
 case $1 in start | restart | enable) for unit in $units; do start $unit; done ;; esac
+case $1 in show) printf 'ProtectSystem=strict\\nStateDirectory=felix/broker\\n'; drop_ins $units ;; esac
 case $1 in kill) for unit in $units; do alive $unit && kill -s $3 $pid; done ;; esac
 """
 

@@ -83,12 +83,12 @@ class Clients:
 class KafkaDev(Dev, Clients):
     user = "demo/default"
 
-    def __init__(self, folder, *options, delays_groups=False):
+    def __init__(self, folder, *options, delays_groups=False, **more):
         if not delays_groups:
             options = ("--set=kafka_initial_rebalance_delay_ms=0", *options)
         self.output = pathlib.Path(folder) / "dev.out"
         with open(self.output, "wb") as output:
-            super().__init__(folder, "--kafka", "--token-ttl=1h", *options, stdout=output)
+            super().__init__(folder, "--kafka", "--token-ttl=1h", *options, stdout=output, **more)
         self.servers, self.ca_file = self.ready["kafka_addr"], self.ready["ca_file"]
 
     @property

@@ -6,11 +6,11 @@ import sys
 
 from processes import ROOT
 
-# A guide is named by its stem. Its reference page has the same stem, so reference pages are named `reference/STEM`.
+# A page is named by its stem, or by `reference/STEM` if it is in docs/reference.
 PAGES = {
     f"reference/{path.stem}" if path.parent.name == "reference" else path.stem: path
-    for path in [ROOT / "README.md", *ROOT.glob("docs/**/*.md")]
-}
+    for path in [ROOT / "README.md", *ROOT.glob("docs/*/**/*.md")]
+} | {"index": ROOT / "docs/README.md"}
 BLOCK = re.compile(r"^```(sh|python)\n(.*?)\n```(?:\n\n```text\n(.*?)\n```)?", re.M | re.S)
 COLUMN_OR_FIELD = re.compile(r"\b(?:[A-Z][A-Z0-9_/]{2,}|[a-z]+(?:_[a-z0-9]+)+)\b")
 
@@ -24,7 +24,12 @@ def checked(code, sample):
     if names := sorted(set(COLUMN_OR_FIELD.findall(sample))):
         *earlier, last = code.split("\n")
         check = f'for name in {shlex.join(names)}; do [[ $printed = *"$name"* ]]; done'
-        code = "\n".join([*earlier, f"printed=$({{ {re.sub(r' +# .*', '', last)}; }} 2>&1); {check}"])
+        run = f"printed=$({{ {re.sub(r' +# .*', '', last)}; }} 2>&1)"
+        if "--max-time" in last:
+            # The flag ends an event stream, whose first event can come later on a busy machine.
+            found = " && ".join(f"[[ $printed = *{name}* ]]" for name in names)
+            run = f"for _ in $(seq 20); do {run}; if {found}; then break; fi; done"
+        code = "\n".join([*earlier, f"{run}; {check}"])
     return re.sub(r"^(.*?) +# prints: (.*)$", comparison, code, flags=re.M)
 
 

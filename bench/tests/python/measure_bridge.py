@@ -11,20 +11,12 @@ import statistics
 import subprocess
 import tempfile
 import time
-import urllib.request
 
-from bridged import Bridge, Region
+from bridged import Bridge, Region, copied
 from ports import free_block
 from processes import end, program, start
 
 ROUNDS, LONE_RECORDS, TIMEOUT_S = 3, 300, 600
-
-
-def copied(address: str) -> float:
-    with contextlib.suppress(OSError):
-        metrics = urllib.request.urlopen(f"http://{address}/metrics").read().decode()
-        return float(re.findall(r"felix_bridge_records_total\S+ (\S+)", metrics)[0])
-    return 0
 
 
 def peak_mib(agent: "subprocess.Popen[bytes]") -> float:

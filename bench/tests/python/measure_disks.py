@@ -15,9 +15,10 @@ import threading
 import time
 from collections.abc import Callable
 
+from clouds import MockS3
 from drives import Drives
 from measure_tiering import load, p99_us, plain_gets, started, timed
-from object_stores import Bucket, Directory, LimitedS3, SeaweedFS
+from object_stores import Bucket, Directory, SeaweedFS
 from processes import ControlPlane
 from tenants import POOLS, Shared
 from tiered import MIB, Stream
@@ -63,7 +64,7 @@ def throttled(endpoint: str) -> str:
     return f"http://127.0.0.1:{listener.getsockname()[1]}"
 
 
-def upload(folder: pathlib.Path, label: str, store: Bucket | LimitedS3) -> None:
+def upload(folder: pathlib.Path, label: str, store: Bucket | MockS3) -> None:
     """The rate of one request after the other, and that of a shard's backlog after its first quarter."""
     store.definition["endpoint"] = throttled(store.definition["endpoint"])
     with started(folder, store) as broker:
@@ -101,10 +102,7 @@ def seaweedfs(root: pathlib.Path) -> None:
 
 def memory(root: pathlib.Path) -> None:
     """A server that hashes and stores nothing on disk, and so leaves the CPUs to the broker."""
-    LimitedS3.request_queue_size = 256
-    server = LimitedS3()
-    server.fences, server.definition["bulk_delete"] = True, False
-    upload(root / "broker", "a server in memory", server)
+    upload(root / "broker", "a server in memory", MockS3())
 
 
 def moves(root: pathlib.Path) -> None:

@@ -4,13 +4,10 @@ Both kinds have the same methods. Paths are relative to the store.
 """
 
 import contextlib
-import http.server
 import json
 import pathlib
 import shutil
-import threading
 import urllib.error
-import urllib.parse
 import urllib.request
 
 from certificates import write_authority_and_leaf
@@ -154,53 +151,3 @@ class SeaweedFS:
         # No flag moves these sockets.
         for name, port in self._ports.items():
             pathlib.Path(f"/tmp/seaweedfs-{name.replace('.port.', '-')}-{port}.sock").unlink(missing_ok=True)
-
-
-class LimitedS3(http.server.ThreadingHTTPServer):
-    """An S3 server in memory. It rejects bulk deletes, and ignores `If-None-Match` until `fences` is set."""
-
-    def __init__(self) -> None:
-        super().__init__(("127.0.0.1", 0), _LimitedS3Handler)
-        self.stored: dict[str, bytes] = {}
-        self.fences = False
-        self.key_id = KEY
-        self.definition = {"url": "s3://felix", "endpoint": f"http://127.0.0.1:{self.server_port}"}
-        self.definition |= {"access_key_id": KEY, "secret_access_key": SECRET}
-        threading.Thread(target=self.serve_forever, daemon=True).start()
-
-    def objects(self, prefix: str) -> dict[str, int]:
-        return {path: len(body) for path, body in sorted(self.stored.copy().items()) if path.startswith(prefix)}
-
-
-class _LimitedS3Handler(http.server.BaseHTTPRequestHandler):
-    server: LimitedS3
-
-    def respond(self) -> None:
-        url, stored = urllib.parse.urlsplit(self.path), self.server.stored
-        path, query = url.path.removeprefix("/felix").lstrip("/"), dict(urllib.parse.parse_qsl(url.query))
-        sent, status, body = self.rfile.read(int(self.headers.get("content-length", 0))), 200, b""
-        if f"Credential={self.server.key_id}/" not in self.headers.get("authorization", ""):
-            status = 403
-        elif self.command == "POST":
-            status = 400
-        elif self.command == "DELETE":
-            stored.pop(path, None)
-        elif self.command == "PUT" and self.server.fences and "if-none-match" in self.headers and path in stored:
-            status = 412
-        elif self.command == "PUT":
-            stored[path] = sent
-        elif "list-type" in query:
-            item = "<Contents><Key>{}</Key><Size>{}</Size><LastModified>2026-01-01T00:00:00Z</LastModified></Contents>"
-            found = self.server.objects(query.get("prefix", "")).items()
-            items = "".join(item.format(*entry) for entry in found if entry[0] > query.get("start-after", ""))
-            body = f"<ListBucketResult>{items}</ListBucketResult>".encode()
-        else:
-            status, body = 200 if path in stored else 404, stored.get(path, b"")
-        self.send_response_only(status)
-        self.send_header("etag", '"0"')
-        self.send_header("last-modified", "Thu, 01 Jan 2026 00:00:00 GMT")
-        self.send_header("content-length", str(len(body)))
-        self.end_headers()
-        self.wfile.write(body)
-
-    do_GET = do_PUT = do_POST = do_DELETE = respond  # noqa: N815

@@ -35,6 +35,7 @@ class Production(Instances, Clients):
         self.history, self.nodes = self.files / "history", {}
         # Whether the brokers that are started from now on have the store.
         self.offloads = True
+        self.has_kafka = True
         self.cores, self.settings = cores, SETTINGS
 
     def expiry(self, age: str) -> list[str]:
@@ -59,7 +60,7 @@ class Production(Instances, Clients):
             own = [f"--config={self.files / 'broker.toml'}", f"--client-advertise-addr=127.0.0.1:{port}"]
         elif not token.exists():
             token.write_text(self.run("node", "invite", name).stdout)
-        listeners = ["quic-bind", "peer-bind", "metrics-bind", "kafka-listen"]
+        listeners = ["quic-bind", "peer-bind", "metrics-bind", *(["kafka-listen"] if self.has_kafka else [])]
         own += [f"--{listener}=127.0.0.1:{port + at}" for at, listener in enumerate(listeners)]
         own += [f"--{key}={value}" for key, value in (self.settings | {"cores": self.cores}).items()]
         own += [f"--offload-dir={self.history}"] if self.offloads else []

@@ -37,6 +37,8 @@ SHAPES = {
     "volume_size_bytes": "gauge volume",
     "publish_stage_seconds": "histogram stage",
     "log_sync_seconds": "histogram",
+    "trace_spans_exported": "counter",
+    "trace_spans_dropped": "counter reason",
     "tier_local_bytes": "gauge",
     "tier_written_bytes": "counter",
     "gateway_responses": "counter route result",

@@ -81,8 +81,8 @@ class Secured(Deployment):
         with self.subscriber(stream, flag) as victim:
             began = time.monotonic()
             self.run(*command, "--yes")
-            # A subscription that the broker has ended is reported as moved, and then as rejected.
-            assert in_time(lambda: any("moved" in line for line in victim.stderr), 60)
+            # The subscription is reported as interrupted, and then fails.
+            assert in_time(lambda: any("authentication" in line for line in victim.stderr), 60)
             print(f"{command[:2]} took effect after {time.monotonic() - began:.2f} s")
             self.run("pub", stream, stdin="secret\n")
             self.refused("authentication", "sub", stream, flag)

@@ -73,19 +73,56 @@ def test_a_discovered_address_follows_its_machine_and_a_stale_one_is_reported_an
 
 
 def test_the_runbook_renumbers_one_machine_and_then_all():
-    with Fleet(3) as fleet:
+    with Fleet(4) as fleet:
         set_up(fleet)
         until_three_vote(fleet)
+        fleet.run(1, f"felix invite broker-4 | ssh 10.0.0.4 {JOIN.replace('/mnt/token', '-')}; {HEALTHY}")
+        for arguments, cause in [
+            ("10.0.0.3 10.0.0.3:5000", "without a port"),
+            ("10.0.0.33 10.0.0.13", "no setting in /etc/felix names 10.0.0.33"),
+            ("10.0.0.3 10.0.0.2", "cannot reach itself at 10.0.0.2"),
+            ("10.0.0.3 10.0.0.3 --recover", "still has a majority"),
+            ("10.0.0.3 10.0.0.3 --token-file /etc/felix/ctrl.token", "not for this broker"),
+        ]:
+            refused = fleet.attempt(3, f"felix renumber /etc/felix {arguments}")
+            assert refused.returncode == 2 and cause in refused.stderr, refused.stderr
+        assert fleet.json(1, "felix cluster health")["healthy"], "a refusal stops nothing"
+
         fleet.renumber(3, "10.0.0.13")
-        fleet.run(1, "\n".join(commands("addresses", "Renumber one machine")))
+        (one_machine,) = commands("addresses", "Renumber one machine")
+        chain = "chain input { type filter hook input priority 0; tcp dport 8444 drop; }"
+        fleet.run(3, f"nft 'table inet test {{ {chain}; }}'")
+        assert "admit that TCP port" in fleet.attempt(1, one_machine, 180).stderr
+        fleet.run(3, "nft delete table inet test")
+        fleet.run(1, one_machine)
+        until_three_vote(fleet)
+        members = {member["id"] for member in fleet.json(1, "felix cluster members")}
+        assert len(members) == 3
+        fleet.run(1, one_machine)
+        assert {member["id"] for member in fleet.json(3, "felix cluster members")} == members, "it can be repeated"
         until_three_vote(fleet)
         assert addresses(fleet, "broker-3") == ("10.0.0.13:5000", "10.0.0.13:5001")
 
-        for number, address in [(1, "10.1.0.1"), (2, "10.1.0.2"), (3, "10.1.0.13")]:
+        for number, address in [(1, "10.1.0.1"), (2, "10.1.0.2"), (3, "10.1.0.13"), (4, "10.1.0.4")]:
             fleet.renumber(number, address)
         fleet.run(1, "\n".join(commands("addresses", "Renumber every machine")), 240)
         until_three_vote(fleet)
+        assert addresses(fleet, "broker-4") == ("10.1.0.4:5000", "10.1.0.4:5001")
+        for number in [1, 2, 3]:
+            assert fleet.run(number, "felix sub orders --from earliest --count 1") == "hello\n"
+
+
+def test_a_single_machine_without_the_package_moves_from_loopback_to_the_network():
+    with Fleet(1) as fleet:
+        fleet.run(1, "felix init prod --start; felix stream create orders --durable; echo hello | felix pub orders")
+        renumber = "felix renumber prod 127.0.0.1 10.0.0.1"
+        assert "felix-ctrl is still running" in fleet.attempt(1, renumber).stderr
+        fleet.run(1, "for id in $(cat prod/*.pid); do kill $id; while [ -e /proc/$id/exe ]; do sleep 0.1; done; done")
+        fleet.run(1, f"sed -i '1i # Mine.' prod/ctrl.toml; {renumber}; {HEALTHY}")
+        assert addresses(fleet, "broker-1") == ("10.0.0.1:5000", "10.0.0.1:5001")
         assert fleet.run(1, "felix sub orders --from earliest --count 1") == "hello\n"
+        kept = fleet.run(1, "grep -h '127.0.0.1\\|#' prod/ctrl.toml prod/broker.toml").splitlines()
+        assert kept == ["# Mine.", 'metrics_bind = "127.0.0.1:8445"', 'metrics_bind = "127.0.0.1:5002"']
 
 
 def test_health_reports_no_outage_while_a_new_instance_waits_for_reports():

@@ -10,7 +10,7 @@ import urllib.request
 import pytest
 from confluent_kafka import TopicPartition
 
-from bridged import SMALL, WAIT_S, Bridge, Region, lines
+from bridged import SMALL, WAIT_S, Bridge, Region, copied, lines
 from kafka_dev import take, values
 from monitoring import FILES, prometheus_program
 from object_stores import Directory
@@ -195,6 +195,23 @@ def test_groups_continue_at_translated_positions_without_the_source(eu, us):
     assert bridge("promote")[0]["missing_records"] == 1
     assert us.out("group", "poll", stream, "jobs", "--ack", "--count=1") == "6"
     eu.refused("was promoted", "bridge", "resume", bridge.file, "--yes")
+
+
+@pytest.mark.slow
+def test_an_agent_that_starts_on_a_backlog_repeats_the_writes_that_overtook_others(tmp_path):
+    """The first writes race while their connections open, so it takes several starts to see each order."""
+    records, file = 20_000, tmp_path / "records"
+    file.write_text(lines(["x" * 1024] * records))
+    with Region(tmp_path, "eu") as eu, Region(tmp_path, "us") as us:
+        eu.run("stream", "create", "bulk", "--durable")
+        eu.run("pub", "bulk", file)
+        for copy in (f"copy-{number}" for number in range(25)):
+            us.run("stream", "create", copy, "--durable")
+            address = f"127.0.0.1:{free_block(1)}"
+            with Bridge(eu, us, [["bulk", copy]], listen=address, audit_stream="audit").agent():
+                until("everything is copied", lambda address=address: copied(address) == records, WAIT_S)
+            assert us.json("stream", "stats", copy)["shards"][0]["tail"] == records
+            us.run("stream", "rm", copy, "--yes")
 
 
 def test_a_promotion_fences_an_agent_whose_writes_are_in_flight(eu, us):

@@ -1,5 +1,6 @@
 """Compacted streams on three brokers, for Kafka clients and the CLI."""
 
+import contextlib
 import json
 import pathlib
 import random
@@ -11,7 +12,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from instances import WAIT_S
 from kafka_dev import fails_with, result, take
 from production import Production
-from waiting import DEADLINE_S, until
+from waiting import DEADLINE_S, move_leader, until
 
 SOON = ["--compact", "--compact-max-lag=200ms", "--tombstone-retention=200ms"]
 
@@ -47,6 +48,14 @@ def until_compacted(cluster, stream, written):
     live = [record for record in latest(written) if record[2] is not None]
     until(f"{stream} holds only its live keys", lambda: records(cluster, stream) == live, WAIT_S)
     return live
+
+
+def manifests(cluster, stream):
+    for path in cluster.paths():
+        if f"/{stream}/" in path and path.endswith(".json"):
+            # A newer version may have replaced it.
+            with contextlib.suppress(FileNotFoundError):
+                yield pathlib.Path(path).read_bytes()
 
 
 def leader(cluster, stream):
@@ -128,12 +137,9 @@ def test_turning_compaction_off_sets_no_retention_limit(cluster):
     cluster.run("stream", "create", "former", "--compact")
     cluster.run("stream", "set", "former", "--no-compact")
     admin = AdminClient(cluster.config())
-
-    def configs():
-        found = result(admin.describe_configs([ConfigResource("topic", "former")]))
-        return [found[name].value for name in ("cleanup.policy", "retention.bytes", "retention.ms")]
-
-    until("Kafka clients see no limit", lambda: configs() == ["delete", "-1", "-1"])
+    found = result(admin.describe_configs([ConfigResource("topic", "former")]))
+    configs = [found[name].value for name in ("cleanup.policy", "retention.bytes", "retention.ms")]
+    assert configs == ["delete", "-1", "-1"]
 
 
 @pytest.mark.slow
@@ -149,8 +155,7 @@ def test_a_replica_that_was_down_brings_no_deleted_key_back(cluster):
     cluster.nodes[name].spawn().wait()
     live = until_compacted(cluster, "users", written)
     until("every replica is in sync", lambda: cluster.run("cluster", "health", check=False).returncode == 0, WAIT_S)
-    cluster.run("shard", "move", "users", "0", f"--to={name}")
-    until("the replica leads", lambda: leader(cluster, "users") == name, WAIT_S)
+    move_leader(cluster, "users", name)
     assert until_compacted(cluster, "users", written) == live
 
 
@@ -223,6 +228,8 @@ def test_tombstones_stay_on_every_replica_while_the_store_has_the_deleted_values
     written = write(cluster, "guarded", [("deleted", "old"), ("kept", "old")])
     cluster.run("stream", "backup", "guarded")
     cluster.run("stream", "restore", "guarded", "--as=guarded-copy")
+    # After the first pass, the next one fails only in its last step.
+    until("the first pass", lambda: any(b'"cleaned"' in body for body in manifests(cluster, "guarded-copy")), WAIT_S)
     (stored,) = (pathlib.Path(own) for own in cluster.paths() if "/guarded-copy/" in own and own.endswith(".batches"))
     hidden = stored.rename(cluster.files / "hidden")
     # The next leader has not cached the object.

@@ -31,7 +31,7 @@ from ports import free_block
 from processes import ROOT, end, program
 from production import Production
 from recordings import LINES, clock_of, differences, flags, kind, metrics, observe, stable
-from waiting import in_time, until
+from waiting import in_time, move_leader, until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"
 # A Raft member keeps its address, so each stored cluster has one that no other test uses.
@@ -116,20 +116,10 @@ def is_settled(cluster):
     return health["healthy"] and health["max_lag"] == 0
 
 
-def move_leader(cluster, stream):
-    def leader():
-        return cluster.json("shard", "ls", "--name", stream)[0]["leader"]
-
-    target = min(set(cluster.nodes) - {leader()})
-
-    def is_accepted():
-        # A quorum does not need the target, so its last report may be behind the latest write.
-        done = cluster.run("shard", "move", stream, "0", f"--to={target}", check=False)
-        assert done.returncode == 0 or "not in sync yet" in done.stderr, done.stderr
-        return done.returncode == 0
-
-    until("the move is accepted", is_accepted, WAIT_S)
-    return until("the shard has moved", lambda: leader() == target, WAIT_S)
+def change_leader(cluster, stream):
+    leader = cluster.json("shard", "ls", "--name", stream)[0]["leader"]
+    move_leader(cluster, stream, min(set(cluster.nodes) - {leader}))
+    return True
 
 
 def run_bridge(cluster, source, destination, group):
@@ -181,7 +171,7 @@ class Script:
                 records = [{"key": codec, "value": f"{codec} {number} " * 20} for number in range(3)]
                 return cluster.produce(topic, records, {"compression.type": codec, "linger.ms": 10_000})
             case ["MOVE", stream]:
-                return move_leader(cluster, stream)
+                return change_leader(cluster, stream)
             case ["REPEAT", count, *words]:
                 return [self.step(f"{' '.join(words)} <<< {data}") for _ in range(int(count))][-1]
             case ["BRIDGE", *arguments]:

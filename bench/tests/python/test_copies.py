@@ -56,7 +56,7 @@ def test_a_size_limit_removes_from_the_copy_only_what_the_source_has_removed(pla
             bridge.until_copied()
         until("both hold the same", lambda: len(plain.replay("sized-copy")) == len(plain.replay("sized")) < 75_000)
     (promoted,) = bridge.migrate()
-    assert "--retention-bytes 2MB" in promoted["warnings"][0]
+    assert "--retention-bytes 2MB" in promoted["warnings"][0] and "origin headers" in promoted["warnings"][0]
     held = plain.json("stream", "stats", "sized-copy")["total"]["bytes"]
     assert held <= retention(plain, "sized-copy")["max_size_bytes"] < 2 * held
     plain.run("stream", "purge", "sized-copy", "--yes")
@@ -78,6 +78,46 @@ def test_a_copy_is_compressed_like_its_source_and_so_is_a_restored_stream(tiered
     tiered.run("stream", "backup", "packed")
     tiered.run("stream", "restore", "packed", "--as=packed-again")
     assert tiered.json("stream", "show", "packed-again")["compression"] == "lz4"
+
+
+def test_a_copy_is_compressed_if_the_producers_of_its_source_compress(plain):
+    stream, event = "gzipped", b"an event that is much like the others " * 10
+    plain.run("stream", "create", stream, "--durable")
+    bridge = Bridge(plain, plain, [[stream, "shrunk"]])
+    with bridge.agent():
+        bridge.until_copied()
+        plain.produce(stream, [b"%d" % number + event for number in range(5_000)], {"compression.type": "gzip"})
+        bridge.until_copied()
+    source, copied = (plain.json("stream", "stats", own)["total"] for own in [stream, "shrunk"])
+    assert copied["records"] == 5_000 and copied["bytes"] < 2 * source["bytes"]
+    assert bridge("verify")[0]["passed"]
+
+
+def test_a_promotion_blames_origin_headers_only_for_what_they_add(plain):
+    plain.run("stream", "create", "wide", "--durable", "--retention-bytes=1GB")
+    plain.run("pub", "wide", stdin=lines(["x" * 10_000] * 150))
+    bridge = copy(Bridge(plain, plain, [["wide", "wide-copy"]]))
+    plain.run("stream", "set", "wide", "--retention-bytes=1400kB")
+    (warning,) = bridge("promote")[0]["warnings"]
+    assert "a shard of the copy holds 1" in warning and "origin headers" not in warning
+
+
+def test_a_delayed_job_keeps_its_due_time_when_it_is_copied_or_recovered(plain):
+    def headers(stream):
+        records = map(json.loads, plain.replay(stream, "-o", "json"))
+        return [{header["name"]: header["value"] for header in record["headers"]} for record in records]
+
+    stream, published = "delayed", []
+    plain.run("stream", "create", stream, "--durable")
+    bridge = Bridge(plain, plain, [[stream, "due"]])
+    for delay_s, cross in (1, copy), (3_600, Bridge.migrate), (2, lambda bridge: bridge("recover")):
+        began = time.time()
+        plain.run("pub", stream, f"--delay={delay_s}s", stdin=f"{delay_s}\n")
+        published.append((began + delay_s - 0.001, time.time() + delay_s + 0.001))
+        cross(bridge)
+    for (earliest, latest), own in zip(published, headers("due"), strict=True):
+        assert "felix-delay" not in own and earliest <= int(own["felix-deliver-at"]) / 1000 <= latest
+    assert plain.out("group", "poll", "due", "workers", "--ack", "--count=2", "--wait=60s").split()[0] == "1"
 
 
 def test_later_changes_follow_and_a_promotion_needs_no_source_to_apply_them(plain, tiered):

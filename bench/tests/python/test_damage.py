@@ -12,7 +12,7 @@ from instances import WAIT_S
 from ports import free_block
 from processes import program
 from production import NAMES
-from waiting import in_time, until
+from waiting import in_time, move_leader, until
 
 pytestmark = pytest.mark.slow
 # No batch holds two of these records.
@@ -214,8 +214,7 @@ def test_a_shard_whose_logs_are_all_refused_is_promoted_after_an_offline_repair(
 def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
     site.fill("file", lines, "--replication-factor=3")
     survivor, *wiped = NAMES
-    site.run("shard", "move", "file", "0", "--to", wiped[0], check=False)
-    until("a broker that will be wiped leads", lambda: site.roles("file")[0] == wiped[0], WAIT_S)
+    move_leader(site, "file", wiped[0])
     site.until_findings()
     site.nodes[survivor].stop()
     site.ruin_log(survivor, lines[10])

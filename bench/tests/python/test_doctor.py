@@ -29,6 +29,8 @@ def test_a_new_cluster_passes_before_and_after_its_first_start(tmp_path):
         # These addresses are reserved for documentation, and the doctor sends nothing.
         assert statuses(config, "--node-advertise-addr=203.0.113.9:5001")["address"] == "warning"
         assert statuses(config, "--metrics-bind=203.0.113.9:5002")["address"] == "error"
+        mistyped = checks(config, f"--storage-dir={tmp_path}/lgo")["storage"]["message"]
+        assert mistyped.startswith(f"{tmp_path}/lgo does not exist yet; {tmp_path} has "), mistyped
         assert statuses(config, "--disk-low=1000TiB")["storage"] == "error"
         assert statuses(config, f"--data-dir={tmp_path}/new", "--join-token-file=/missing")["identity"] == "error"
 

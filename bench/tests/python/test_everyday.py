@@ -112,6 +112,17 @@ def test_a_trim_outlives_its_leader_on_a_replica_that_missed_it(three):
     roles = sorted(row["role"] for row in three.json("shard inspect held")["shards"])
     assert roles == ["follower", "follower", "leader"]
     first = leader("held")
+    followers = sorted(set(NODES) - {first})
+
+    def progress():
+        rows = three.json("shard inspect held")["shards"]
+        assert {(row["assignment"]["leader"], *sorted(row["assignment"]["replicas"])) for row in rows} == {
+            (first, *followers)
+        }
+        (view,) = (row for row in rows if row["serving"])
+        return sorted((own["node_id"], own["next_offset"], own["lag"], own["state"]) for own in view["replicas"])
+
+    until("both followers have caught up", lambda: progress() == [(node, 100, 0, "in_sync") for node in followers])
     late = min(set(NODES) - {first, leader("missed")})
     (witness,) = set(NODES) - {first, late}
 

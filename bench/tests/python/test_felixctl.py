@@ -62,7 +62,7 @@ rbac policy ls | role:reader
 rbac grouping ls | p:alice
 rbac grouping rm p:alice role:reader --yes |
 rbac policy rm role:reader stream:main/default/orders stream.subscribe --yes |
-inspect shard orders | orders
+inspect shard orders | broker-
 inspect subs |
 bench latency orders --total 50 --warmup 5 | P50
 bench cache sessions --total 50 --warmup 5 | P50

@@ -6,10 +6,12 @@ import itertools
 import json
 import pathlib
 import re
+import signal
 import socket
 import ssl
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -20,7 +22,7 @@ from monitoring import FILES, prometheus_program
 from processes import ROOT, program
 from releases import RELEASED, released_version
 from secured import PUBLISH, SUBSCRIBE, Secured, granting
-from waiting import suspend, until
+from waiting import Job, suspend, until
 
 ORIGIN = "https://app.example.com"
 STREAM, GROUP, CACHE = "stream:main/default/s", "group:main/default/s/g", "cache:main/default/c"
@@ -180,6 +182,30 @@ def test_pages_and_events_resume_at_any_gateway(cluster, one, two, flags):
     assert one.ok(f"GET {path}?cursor={last}")["records"] == []
 
 
+@pytest.mark.parametrize("flags", [["--durable"], []], ids=["durable", "memory"])
+def test_a_filter_selects_records_and_its_cursor_passes_the_others(cluster, one, flags):
+    path = f"streams/{new_stream(cluster, '--shards=3', *flags)}/records"
+    records = [{"payload": f"{n}", "key": f"k {n % 12}", "headers": {"even": f"={n % 2 == 0}"}} for n in range(48)]
+    one.ok(f"POST {path}", {"records": [*records, {"payload": "binary", "key_base64": "/w=="}]})
+    for query, wanted in {
+        "key=k+1&key=k%202": "1 2 13 14 25 26 37 38",
+        "key_prefix=k+1&header=even==True": "10 22 34 46",
+        "key=%ff&all_shards=true": "binary",
+        "header=even=": "",
+    }.items():
+        pages = [one.ok(f"GET {path}?{query}&limit=3")]
+        while pages[-1]["more"]:
+            pages.append(one.ok(f"GET {path}?{query}&limit=3&cursor={pages[-1]['cursor']}"))
+        assert sorted(payload for page in pages for payload in payloads(page)) == sorted(wanted.split())
+        assert all(record["appended_at_ms"] > 0 for page in pages for record in page["records"])
+    end = one.ok(f"GET {path}")["cursor"]
+    with one.events(f"{path}?from=earliest&key_prefix=absent") as events:
+        before_end = itertools.takewhile(lambda event: event["id"] != end, events)
+        assert {event["event"] for event in before_end} <= {"start", "position"}
+    for query in "header=even", "header==a", "keys=a", "&".join(f"key={n}" for n in range(33)):
+        assert one.call(f"GET {path}?{query}").problem == (400, "invalid_request", "not_written")
+
+
 def test_nothing_from_before_a_purge_or_a_recreation_is_taken_for_current(cluster, one):
     name = new_stream(cluster, "--durable")
     path, group = f"streams/{name}/records", f"POST streams/{name}/groups/g"
@@ -194,7 +220,7 @@ def test_nothing_from_before_a_purge_or_a_recreation_is_taken_for_current(cluste
     assert one.call(f"GET {path}?cursor={cursor}").status == 410
     one.ok(f"POST {path}", batch("cdef"))
     assert one.call(f"GET {path}?cursor={cursor}").status == 410
-    jobs = [job for _ in range(2) for job in one.ok(f"{group}/poll?max=9")["records"]]
+    jobs = [job for _ in range(2) for job in one.ok(f"{group}/poll?max=9&wait_ms=20000")["records"]]
     assert sorted(own["payload"] for own in jobs) == list("cdef")
     assert one.call(f"{group}/ack", {"claims": [job["claim"]]}).problem == (409, "stale_claim", "not_written")
 
@@ -330,6 +356,43 @@ def test_a_polled_group_keeps_its_settings_or_fails_when_its_stream_is_recreated
     assert refused.status == 409 and "settings" in refused.json["message"]
 
 
+def test_a_polled_group_keeps_its_settings_while_its_stream_is_missing(cluster, one):
+    name = new_stream(cluster, "--durable")
+    poll = f"POST streams/{name}/groups/g/poll"
+    cluster.run("group", "create", name, "g", "--ordered")
+    one.ok(f"{poll}?wait_ms=500")
+    cluster.run("stream", "rm", name, "--yes")
+    until("the stream is missing", lambda: one.call(poll).status == 404)
+    cluster.run("stream", "create", name, "--durable", "--shards=2")
+    one.ok(f"POST streams/{name}/records", batch("ab", key="same"))
+    assert payloads(one.ok(f"{poll}?max=9&wait_ms=20000")) == ["a"]
+    assert payloads(one.ok(f"{poll}?max=9")) == []
+
+
+def test_only_a_last_attempt_after_an_expired_claim_runs_alone(cluster, one, two):
+    name = new_stream(cluster, "--durable")
+    group = f"POST streams/{name}/groups/g"
+    cluster.run("group", "create", name, "g", "--max-attempts=2")
+    for expires in False, True:
+        one.ok(f"POST streams/{name}/records", b"job")
+        (first,) = one.ok(f"{group}/poll?wait_ms=20000" + "&visibility_ms=100" * expires)["records"]
+        if not expires:
+            one.ok(f"{group}/nack", {"claims": [first["claim"]], "delay_ms": 0})
+        (last,) = two.ok(f"{group}/poll?wait_ms=20000")["records"]
+        assert ("run_alone" in first, last["last_attempt"], last["run_alone"]) == (False, True, expires)
+        one.ok(f"{group}/ack", {"claims": [last["claim"]]})
+
+
+def test_a_watch_starts_with_the_number_of_its_current_values(cluster, one):
+    cluster.run("cache", "create", name := next(_NAMES), "--shards=4")
+    for key in "a1", "a2", "a3", "a4", "a5", "b":
+        one.ok(f"PUT caches/{name}/keys/{key}", b"value")
+    for path, count in ("keys", 6), ("keys?prefix=a", 5), ("keys?prefix=c", 0), ("keys/b", 1), ("keys/c", 0):
+        with one.events(f"caches/{name}/{path}") as events:
+            assert next(events)["data"] == {"current_values": count}
+            assert all(next(events)["data"]["current"] for _ in range(count))
+
+
 def test_values_have_versions_ttls_and_watches(one, two):
     key, page = "caches/c/keys/site/index.html", b"<script>alert(1)</script>\xff"
     etag = one.call(f"PUT {key}", page, if_none_match="*", content_type="text/html").headers["etag"]
@@ -410,6 +473,15 @@ def test_counters_are_exact(one, two):
     assert one.ok(f"POST {counter}", {"delta": -1})["value"] == str(2**63 - 2)
 
 
+def test_a_counter_takes_any_id_in_its_body(one):
+    add = "POST caches/c/counters/ids"
+    for own in "green tea", "café", "plain":
+        assert [one.ok(add, {"delta": 1, "id": own})["duplicate"] for _ in range(2)] == [False, True]
+    assert one.ok(add, {"delta": 1}, idempotency_key="plain") == {"value": "3", "duplicate": True}
+    for own, headers in ("", {}), ("x" * 129, {}), ("a", {"idempotency_key": "b"}):
+        assert one.call(add, {"delta": 1, "id": own}, **headers).status == 400
+
+
 def test_mistakes_are_named_and_write_nothing(cluster, one):
     name = new_stream(cluster, "--durable")
     path, group = f"streams/{name}/records", f"streams/{name}/groups/g"
@@ -469,7 +541,7 @@ def test_the_authorization_matrix_covers_every_route(cluster, one):
     permissions |= {f"{action}:stream:main/default/other" for action in ["stream.publish", "stream.subscribe"]}
     tokens = {own: cluster.token("matrix", own) for own in permissions | {f"group.consume:{GROUP}2"}}
     one.ok("POST streams/s/records", b"job")
-    connections = broker_connections(cluster.servers[1])
+    connections = until("the broker reports the connection", lambda: broker_connections(cluster.servers[1]))
     claims = {"claims": [own["claim"] for own in one.ok("POST streams/s/groups/g/poll")["records"]]}
     valid = cluster.admin_token("felix-broker")
     forged = valid[:-8] + valid[-8:][::-1]
@@ -584,6 +656,22 @@ def test_a_reader_that_stops_is_disconnected(cluster):
         next(events)
         assert gateway.used("body_bytes") < 1 << 20
         until("the reader is disconnected", lambda: gateway.used("requests") == 0, 2 * WAIT_S)
+
+
+def test_a_slow_broker_does_not_reorder_the_jobs_of_one_shard(cluster, one):
+    stream = f"streams/{new_stream(cluster, '--durable')}"
+    one.ok(f"POST {stream}/records", batch("abcd"))
+
+    def poll():
+        return payloads(one.ok(f"POST {stream}/groups/g/poll?max=1&wait_ms=20000"))
+
+    assert poll() == ["a"]
+    suspend(cluster.node.process.pid)
+    delayed = Job(poll)
+    # Longer than the gateway waits for one shard before it tries the next.
+    time.sleep(0.6)
+    cluster.node.process.send_signal(signal.SIGCONT)
+    assert delayed.result() + poll() + poll() == ["b", "c", "d"]
 
 
 @pytest.mark.slow

@@ -14,7 +14,7 @@ from needs import find_tool
 from processes import ROOT as REPOSITORY
 from processes import end, program, start
 from production import Production
-from waiting import Job, until
+from waiting import Job, move_leader, until
 
 KEYS, DAY_MS, DELAY_MS = 12, 24 * 3_600_000, 700
 # These keys wait for a day. There are several, so that some move to an added shard.
@@ -128,7 +128,7 @@ def faults(cluster, gateways):
 
     yield cluster.run("stream", "set", "jobs", "--shards=3")
     yield from kill(*gateways)
-    yield cluster.run("shard", "move", "jobs", "0", f"--to={min(set(cluster.nodes) - {leader(0)})}")
+    yield move_leader(cluster, "jobs", min(set(cluster.nodes) - {leader(0)}))
     yield from kill(cluster.nodes[leader(0)])
     yield cluster.run("stream", "set", "jobs", "--shards=6")
     for turn in range(12 if "FELIX_TEST_LONG" in os.environ else 1):

@@ -3,6 +3,8 @@
 import concurrent.futures
 import contextlib
 import itertools
+import os
+import signal
 import threading
 
 import pytest
@@ -10,7 +12,7 @@ import pytest
 from gateways import WAIT_S, Gateway
 from measure_gateway import peak_mib
 from secured import Secured
-from waiting import until
+from waiting import Job, until
 
 RECORD = "x" * 100_000
 
@@ -19,7 +21,7 @@ RECORD = "x" * 100_000
 def cluster(tmp_path_factory):
     with Secured(tmp_path_factory.mktemp("gateway-reads")) as cluster:
         cluster.ctrl()
-        cluster.broker("--commit-slot-bytes=4MiB")
+        cluster.node = cluster.broker("--commit-slot-bytes=4MiB")
         yield cluster
 
 
@@ -69,6 +71,44 @@ def test_clients_that_do_not_read_give_way_and_miss_nothing(cluster):
         assert list(pool.map(lambda events: take(events, expected), stalled)) == [expected] * 6
     pools = "window_bytes", "arriving_bytes", "queued_bytes"
     until("all memory is free", lambda: not any(map(gateway.used, pools)))
+
+
+@contextlib.contextmanager
+def crawling(pid):
+    """Lets a process run for only a moment, five times a second."""
+    done = threading.Event()
+
+    def throttle():
+        while not done.wait(0.002):
+            os.kill(pid, signal.SIGSTOP)
+            done.wait(0.2)
+            os.kill(pid, signal.SIGCONT)
+
+    job = Job(throttle)
+    try:
+        yield
+    finally:
+        done.set()
+        job.result()
+
+
+def test_a_page_from_a_slow_broker_ends_early_while_others_wait(cluster):
+    gateway, path, readers = Gateway(cluster, "--read-memory=16MiB"), "streams/wide/records", 5
+    cluster.run("stream", "create", "wide", "--durable", "--shards=32")
+    records = [{"payload": "x", "key": str(key)} for key in range(90)]
+    stored = gateway.ok(f"POST {path}", {"records": records})["results"]
+    assert len(gateway.ok(f"GET {path}")["records"]) == len(stored)
+
+    def short_page():
+        replies = pool.map(gateway.call, [f"GET {path}"] * readers)
+        return next((reply.json for reply in replies if reply.status == 200 and reply.json["more"]), None)
+
+    with concurrent.futures.ThreadPoolExecutor(readers) as pool, crawling(cluster.node.process.pid):
+        first = until("a page ends early", short_page, within=WAIT_S)
+    rest = gateway.ok(f"GET {path}?cursor={first['cursor']}")
+    assert first["records"] and not rest["more"]
+    read = [(record["shard"], record["offset"]) for record in first["records"] + rest["records"]]
+    assert read == sorted((record["shard"], record["offset"]) for record in stored)
 
 
 @pytest.mark.slow

@@ -1,15 +1,12 @@
 """The JavaScript client: installed from its package in Node, and in Chromium behind nginx."""
 
-import os
-import pathlib
-import shutil
 import socket
-import subprocess
 
 import pytest
 from playwright.sync_api import expect
 
 from gateways import Gateway
+from javascript import HERE, node_env, run
 from needs import find_tool
 from ports import free_block
 from processes import ROOT, end, start
@@ -17,7 +14,6 @@ from secured import PUBLISH, SUBSCRIBE, Secured, granting
 from viewers import WAIT_S, chromium
 from waiting import until
 
-HERE = pathlib.Path(__file__).parent
 MARKUP = '<img src=x onerror="alert(1)">'
 NGINX = """
 daemon off;
@@ -46,24 +42,6 @@ def cluster(tmp_path_factory):
         yield cluster
 
 
-def run(directory, *command, **env):
-    env = os.environ | {"npm_config_cache": str(directory / "cache"), "npm_config_update_notifier": "false"} | env
-    done = subprocess.run(command, cwd=directory, env=env, capture_output=True, text=True, timeout=5 * WAIT_S)
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout.strip()
-
-
-@pytest.fixture(scope="module")
-def application(tmp_path_factory):
-    """A project that has installed the package."""
-    directory, npm = tmp_path_factory.mktemp("application"), find_tool("npm")
-    shutil.copytree(HERE / "js", directory, dirs_exist_ok=True)
-    (directory / "package.json").write_text('{"type": "module"}')
-    package = run(directory, npm, "pack", "--silent", ROOT / "sdk/js")
-    run(directory, npm, "install", "--offline", "--no-audit", "--no-fund", f"./{package}")
-    return directory
-
-
 def test_the_package_has_types_and_no_dependencies(application):
     assert [path.name for path in application.glob("node_modules/[!.]*")] == ["felix-sdk"]
     tsc = HERE / "oidc/node_modules/.bin/tsc"
@@ -72,7 +50,7 @@ def test_the_package_has_types_and_no_dependencies(application):
 
 @pytest.mark.slow
 def test_the_client_publishes_follows_and_works(cluster, application):
-    for name in "bytes", "once", "empty", "long", "failing", "last", "lost":
+    for name in "bytes", "once", "empty", "long", "failing", "last", "lost", "outage":
         cluster.run("stream", "create", name, "--durable", "--no-wait")
     cluster.run("stream", "create", "shards", "--durable", "--shards=4", "--no-wait")
     cluster.run("stream", "create", "memory", "--no-wait")
@@ -83,6 +61,16 @@ def test_the_client_publishes_follows_and_works(cluster, application):
     run(application, "node", "client.mjs", NODE_EXTRA_CA_CERTS=str(gateway.ca_file), **env)
     with pytest.raises(AssertionError, match="NODE_EXTRA_CA_CERTS"):
         run(application, "node", ROOT / "docs/examples/follow.mjs", "once", **env)
+
+
+def test_the_client_has_workers_caches_and_helpers_for_applications(cluster, application):
+    for name in "thrown", "effects", "reasons", "patience", "recreated", "gone", "helpers", "named":
+        cluster.run("stream", "create", name, "--durable", "--no-wait")
+    cluster.run("cache", "create", "apps", "--shards=4")
+    cluster.run("group", "create", "thrown", "g", "--max-attempts=2")
+    cluster.run("group", "create", "reasons", "g", "--max-attempts=1")
+    cluster.run("group", "create", "recreated", "g", "--ordered")
+    run(application, "node", "applications.mjs", **node_env(cluster, Gateway(cluster)))
 
 
 @pytest.fixture

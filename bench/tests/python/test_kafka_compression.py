@@ -10,13 +10,13 @@ import random
 import subprocess
 
 import pytest
-from confluent_kafka import Producer, TopicPartition
+from confluent_kafka import KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from cluster import NODES
 from conftest import Scoped, connect
 from faces import SyncFace
-from kafka_dev import kafka_dev, result, take, values  # noqa: F401
+from kafka_dev import fails_with, kafka_dev, result, take, values  # noqa: F401
 from object_stores import Directory
 from processes import Broker, program
 from releases import RELEASED
@@ -138,6 +138,31 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
     until("Kafka clients see the setting", lambda: described() == "lz4")
     alter(None, AlterConfigOpType.DELETE)
     assert (described(), setting(), is_stored_compressed()) == ("producer", None, True)
+
+
+@pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
+def test_a_topic_converts_batches_to_its_codec(dev, lines, codec):
+    topic, some, traffic = f"only-{codec}", lines[:500], Traffic()
+    admin = AdminClient(dev.config())
+    result(admin.create_topics([NewTopic(topic, 1, config={"compression.type": codec})]))
+    for sent in "none", "lz4" if codec == "snappy" else "snappy":
+        dev.produce(topic, some, {"compression.type": sent, "linger.ms": 1000})
+    with dev.consumer("unused", {"enable.auto.commit": False, "check.crcs": True} | traffic.settings) as consumer:
+        consumer.assign([TopicPartition(topic, 0, 0)])
+        assert values(take(consumer, 1_000)) == some * 2
+        assert max(traffic.bytes(consumer, "rx", 1_000), stored_bytes(dev, topic)) < 0.7 * 2 * sum(map(len, some))
+
+
+@pytest.mark.parametrize(("count", "size"), [(80_000, 1), (20, 1_000_000)])
+def test_one_batch_may_exceed_the_limits_of_a_log(dev, count, size):
+    topic, sent = dev.topic(), [bytes([number % 256]) * size for number in range(count)]
+    settings = {"compression.type": "zstd", "enable.idempotence": True, "linger.ms": 5000}
+    settings |= {"batch.num.messages": 100_000, "batch.size": 50_000_000, "message.max.bytes": 50_000_000}
+    assert dev.produce(topic, sent, settings) == list(range(count))
+    assert values(dev.read(topic, count)) == sent
+    assert stored_bytes(dev, topic) < 1_000_000
+    with fails_with(KafkaError.MSG_SIZE_TOO_LARGE):
+        dev.produce(topic, [bytes(20_000_000)], settings)
 
 
 def publish_in_every_way(stream, lines):

@@ -20,6 +20,9 @@ SCENARIOS = [
     "everyTopicConfigIsKnown",
     "onlyInvalidRecordsAreReportedAsInvalid",
     "producerContinuesAfterARecordThatIsTooLarge",
+    "batchOfManyRecords",
+    "highestZstdLevel",
+    "codecOfTheTopic",
     "appendTime",
     "transactionsAreRefused",
 ]

@@ -40,7 +40,9 @@ def test_unlimited_retention_overrides_a_default_that_is_added_later(tmp_path):
         assert end(dev.process, within=30) == 0
     dev = KafkaDev(tmp_path, "--set=retention_seconds=1", "--set=retention_check_ms=300")
     try:
-        until("the default applies", lambda: dev.felix("sub plain --from earliest --until-end") == "")
+        # A read would fail if the record expired while it ran.
+        until("the default applies", lambda: not json.loads(dev.felix("stream stats plain -ojson"))["total"]["records"])
+        assert dev.felix("sub plain --from earliest --until-end") == ""
         assert [dev.felix(f"sub {topic} --from earliest --until-end") for topic in kept] == ["v\n"] * 3
     finally:
         assert dev.stop() == 0

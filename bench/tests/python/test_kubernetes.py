@@ -60,7 +60,7 @@ def image():
         sandbox += ["--ro-bind", "/etc/hosts", "/etc/hosts", "--ro-bind", "/etc/resolv.conf", "/etc/resolv.conf"]
         for line in re.findall(r"^RUN (.*)", stage, re.M):
             sh(*sandbox, "sh", "-c", line, env=os.environ | ENV)
-        assert re.search(r"^USER (.*)", stage, re.M)[1] == sh("stat", "-c%u:%g", root / "var/lib/felix").strip()
+        assert re.search(r"^USER (\d+)", stage, re.M)[1] + ":0\n" == sh("stat", "-c%u:%g", root / "var/lib/felix")
         hosts = [f"{ADDRESSES[pod]} {host(pod)}" for pod in INSTANCES + BROKERS]
         hosts += [f"{ADDRESSES[pod]} felix-ctrl.default.svc.cluster.local" for pod in INSTANCES]
         (root / "etc/hosts").write_text("\n".join(["10.0.0.1 kubernetes.test", *hosts, ""]))
@@ -264,6 +264,26 @@ def test_the_schema_rejects_mistakes():
             sh(HELM, "template", CHART, "--set", wrong)
     with pytest.raises(AssertionError, match="tlsSecret"):
         sh(HELM, "template", CHART, "--set", "gateway.replicas=1")
+
+
+def test_values_give_the_brokers_a_cloud_identity():
+    need(HELM)
+    variable = {"name": "AWS_REGION", "valueFrom": {"secretKeyRef": {"name": "store", "key": "region"}}}
+    values = {
+        "serviceAccountAnnotations": {"azure.workload.identity/client-id": "id"},
+        "podLabels": {"azure.workload.identity/use": True, "app.kubernetes.io/name": "other"},
+        "env": [variable],
+        "envFrom": [{"secretRef": {"name": "store"}}],
+    }
+    rendered = sh(HELM, "template", "felix", CHART, "-f", "-", input=json.dumps({"broker": values}))
+    found = {(each["kind"], each["metadata"]["name"]): each for each in yaml.safe_load_all(rendered) if each}
+    assert found["ServiceAccount", "felix-broker"]["metadata"]["annotations"] == values["serviceAccountAnnotations"]
+    assert "annotations" not in found["ServiceAccount", "felix-ctrl"]["metadata"]
+    spec = found["StatefulSet", "felix-broker"]["spec"]
+    labels = spec["selector"]["matchLabels"] | {"azure.workload.identity/use": "true"}
+    assert spec["template"]["metadata"]["labels"] == labels
+    (broker,) = spec["template"]["spec"]["containers"]
+    assert variable in broker["env"] and broker["envFrom"] == values["envFrom"]
 
 
 def test_the_chart_installs_unattended_and_replaces_lost_volumes(kube):

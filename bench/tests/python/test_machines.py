@@ -217,4 +217,6 @@ def test_one_command_restores_a_cluster_whose_machines_are_all_lost():
         assert "oidc_proxy, which is not restored" in report and "local>us" in fleet.run(3, "felix cluster settings")
         assert fleet.run(3, STATE) == before
         assert [own["copies"] for own in fleet.json(1, "felix stream ls") if own["durable"]] == [3, 3, 3]
+        metrics = "".join(fleet.run(number, "curl -s 127.0.0.1:8445/metrics") for number in fleet.namespaces)
+        assert re.search(r'felix_backup_age_seconds{store="default"} \d{10}', metrics), "it has no backup of its own"
         fleet.run(1, f"{HEALTHY}; felix cluster backup")

@@ -25,6 +25,7 @@ DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "dedu
 CONTROL_PLANE = ["Create certificates", "Start the control plane", "Mint tokens"]
 ONE_BROKER = [*CONTROL_PLANE, "Start one broker", "Connect"]
 PRODUCTION = ["One machine", "Check the cluster", "Add a broker", "Connect an application"]
+STREAM_BACKUPS = ["Back up a stream", "Verify and repair a backup", "Restore a stream"]
 ADDRESS = re.compile(r"(localhost|127\.0\.0\.1):(\d+)")
 PORT_FLAG = re.compile(r"(--port|--broker-port) (\d+)")
 # Runs for several lifetimes of tokens and certificates, then uses the SDK's admin example.
@@ -218,32 +219,27 @@ def test_the_kafka_guide_runs_against_felix_dev(terminal):
     run_against_dev(commands("kafka"), terminal)
 
 
-def test_the_tiering_guide_runs_against_felix_dev(terminal):
-    run_against_dev(commands("tiering"), terminal)
+def test_the_tiering_guide_and_stream_backups_run_against_felix_dev(terminal):
+    run_against_dev([*commands("tiering"), *commands("backups", *STREAM_BACKUPS)], terminal)
 
 
-def follow_the_tuning_guide(terminal, flags):
-    """Returns the cores' loads after balancing."""
+@pytest.mark.slow
+@pytest.mark.exclusive
+def test_the_tuning_guide_evens_out_the_cores(terminal):
+    """Other tests would starve the publishers, and the balancer ignores a core that is nearly idle."""
     dev, load, plan, balance, *rest = commands("tuning")
-    load = load.replace("--key $key", f"--key $key {flags}")
     save = "felix shard balance --cores --dry-run --output json > {}.json".format
-    run_against_dev([dev, load, plan, save("before"), balance, save("after"), *rest], terminal)
+    # Otherwise the control plane could make the moves first.
+    manual = "felix placement auto-balance off"
+    # The kernel can give one publisher three times the CPU of another, and no plan splits such shards evenly.
+    # With one source for all of them, they send at the same rate.
+    keys, source = re.search(r"for key in (.*); do\n +(yes .*?) \|", load).groups()
+    load = f"mkfifo {keys}\n{source} | tee {keys} > /dev/null &\n" + load.replace(f"{source} |", "< $key")
+    run_against_dev([dev, manual, load, plan, save("before"), balance, save("after"), *rest], terminal)
     plans = [json.loads((terminal["cwd"] / f"{name}.json").read_text()) for name in ("before", "after")]
     before, after = ([core["before_percent"] for core in plan["cores"]] for plan in plans)
     assert before[0] > 10 * before[1]
-    return after
-
-
-def test_the_tuning_guide_evens_out_the_cores(terminal):
-    # Saturating both CPUs would starve the other tests, but the balancer ignores a core that is nearly idle.
-    follow_the_tuning_guide(terminal, "--rate 2000")
-
-
-@pytest.mark.long
-@pytest.mark.exclusive
-def test_the_tuning_guide_at_full_speed_leaves_the_cores_within_a_fifth(terminal):
-    loads = follow_the_tuning_guide(terminal, "")
-    assert min(loads) >= 0.8 * max(loads)
+    assert min(after) > (0.8 if "FELIX_TEST_LONG" in os.environ else 0.1) * max(after)
 
 
 def test_three_brokers_can_be_started_by_hand(terminal):
@@ -295,6 +291,8 @@ def test_every_page_with_commands_is_run():
     # No test runs these pages whole, so a block in any other section would never run.
     on_machines = ["Three machines", "With drives, zones and a store"]
     assert commands("cluster") == commands("cluster", *on_machines, *PRODUCTION, "Try a failover on one machine")
+    of_the_cluster = ["Back up the cluster", "Restore a lost cluster"]
+    assert commands("backups") == commands("backups", *of_the_cluster, *STREAM_BACKUPS, "Back up the catalog alone")
     assert commands("manual-setup") == commands("manual-setup", *ONE_BROKER, "Start three brokers", "Stop")
     assert commands("reference/benchmarking") == commands("reference/benchmarking", "Run a load")
 
@@ -318,3 +316,9 @@ def test_a_sample_of_output_must_have_the_columns_and_fields_that_its_command_pr
 
 def test_every_link_has_a_target():
     assert dead_links(PAGES.values()) == []
+
+
+def test_the_index_lists_every_page():
+    index = PAGES["index"]
+    listed = {index.parent / name for name in re.findall(r"\]\(([^)#]+\.md)\)", index.read_text())}
+    assert listed == set(PAGES.values()) - {index, PAGES["README"]}

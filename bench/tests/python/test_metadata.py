@@ -29,9 +29,10 @@ def felix(dev, command, text=""):
 
 
 def records(dev, command):
-    """The JSON records that a command prints, without their positions."""
+    """The JSON records that a command prints, without their positions and append times."""
     documents = map(json.loads, felix(dev, f"{command} --output json").splitlines())
-    return [{name: value for name, value in one.items() if name not in ("shard", "offset")} for one in documents]
+    assigned = "shard", "offset", "appended_at_ms"
+    return [{name: value for name, value in one.items() if name not in assigned} for one in documents]
 
 
 @pytest.mark.parametrize(

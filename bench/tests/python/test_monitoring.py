@@ -36,6 +36,7 @@ VIEW = "node.view:cluster:*"
 def cluster(tmp_path_factory):
     with Tuned(tmp_path_factory.mktemp("monitored")) as cluster:
         cluster.start(3)
+        cluster.run("cluster", "set", f"backup_dir={tmp_path_factory.mktemp('backups')}")
         cluster.run("stream", "create", "orders", "--durable")
         cluster.run("stream", "create", "clicks", "--shards=6")
         for stream in "orders", "clicks":
@@ -90,6 +91,15 @@ def test_promtool_accepts_the_configuration_and_the_rules():
     subprocess.run([prometheus_program("promtool"), "check", "config", FILES / "prometheus.yml"], check=True)
 
 
+def check_alerts(directory, series, label, time, samples):
+    """Checks which alerts with this label fire at that time, given a sample of each series every minute."""
+    expression = f'count by (alertname, {label}) (ALERTS{{alertstate="firing",{label}!=""}})'
+    check = {"expr": expression, "eval_time": time, "exp_samples": samples}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
+    (directory / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]}))
+    subprocess.run([prometheus_program("promtool"), "test", "rules", directory / "test.yml"], check=True)
+
+
 def test_only_ready_records_fire_the_alerts_of_a_group(tmp_path):
     groups = {
         "scheduled": {"lag": 12_000, "ready": 0, "oldest_ready_age_seconds": 0},
@@ -104,11 +114,27 @@ def test_only_ready_records_fire_the_alerts_of_a_group(tmp_path):
     ]
     fired = {"abandoned": "FelixJobsWaiting", "flooded": "FelixGroupLagging", "on-older-brokers": "FelixGroupLagging"}
     samples = [{"labels": f'{{alertname="{alert}",group="{group}"}}', "value": 1} for group, alert in fired.items()]
-    expression = 'count by (alertname, group) (ALERTS{alertstate="firing",group!=""})'
-    check = {"expr": expression, "eval_time": "15m", "exp_samples": samples}
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": [check]}
-    (tmp_path / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]}))
-    subprocess.run([prometheus_program("promtool"), "test", "rules", tmp_path / "test.yml"], check=True)
+    check_alerts(tmp_path, series, "group", "15m", samples)
+
+
+def test_the_alerts_of_backups_keep_firing_through_a_failover(tmp_path):
+    # Each job is a cluster, whose second instance takes over two minutes before the check.
+    figures = [
+        ("sound", "backup", {"backup_age_seconds": 60, "backup_overdue": 0, "store_unusable_brokers": 0}),
+        ("sound", "retired", {"backup_age_seconds": 10**7, "backup_overdue": 0}),
+        ("stopped", "backup", {"backup_age_seconds": 9_000, "backup_overdue": 1}),
+        ("never", "backup", {"backup_age_seconds": 10**9, "backup_overdue": 0}),
+        ("unmounted", "archive", {"store_unusable_brokers": 1}),
+    ]
+    series = [
+        {"series": f'felix_{name}{{job="{job}",store="{store}",instance="{instance}"}}', "values": values.format(value)}
+        for job, store, metrics in figures
+        for name, value in metrics.items()
+        for instance, values in [("first", "{}x67 stale"), ("second", "_x68 {}x5")]
+    ]
+    fired = {"stopped": "FelixBackupOverdue", "never": "FelixNoRecentBackup", "unmounted": "FelixStoreUnusable"}
+    samples = [{"labels": f'{{alertname="{alert}",job="{job}"}}', "value": 1} for job, alert in fired.items()]
+    check_alerts(tmp_path, series, "job", "70m", samples)
 
 
 def test_every_dashboard_query_returns_a_number(cluster, query):

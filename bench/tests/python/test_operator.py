@@ -91,9 +91,10 @@ def test_a_restored_catalog_recovers_the_voters_from_the_brokers(cluster):
     replacement = start([program("felix-ctrl"), *arguments], log)
     try:
         until("the voters are recovered", lambda: "voters_recovered" in cluster.felix("cluster events", False).stdout)
-        cluster.felix("cluster recovery confirm --settings catalog --yes")
+        cluster.felix(confirm := "cluster recovery confirm --settings catalog --yes")
         until("there are three again", lambda: cluster.table("shard ls --name c")[0]["IN_SYNC"].count(",") == 2)
-        cluster.wait_for("")
+        # A broker that reports its newer setting only after the confirmation opens another recovery.
+        until("the cluster is healthy", lambda: cluster.felix(confirm) and cluster.codes("") == (), within=60)
         assert cluster.felix("cache get c key").stdout == "newer"
     finally:
         replacement.kill()

@@ -3,13 +3,11 @@
 import contextlib
 import json
 import os
-import pathlib
 import queue
 import re
 import shutil
 import socket
 import subprocess
-import tempfile
 import threading
 import time
 
@@ -17,7 +15,7 @@ import pytest
 
 from certificates import write_authority_and_leaf
 from deployment import Deployment
-from machines import ENV, Machine, build_package, debian_root, network, sh
+from machines import ENV, Machine, network, sh
 from manual import PAGES, commands, dead_links
 from needs import need
 from processes import program
@@ -36,26 +34,6 @@ systemctl enable --now felix-gateway
 felix key create web --permission 'stream.subscribe:stream:main/default/*'
 """
 pytestmark = pytest.mark.install
-
-
-@pytest.fixture
-def scratch():
-    """Unlike `tmp_path`, it is deleted at once, and other users can enter it."""
-    with tempfile.TemporaryDirectory() as directory:
-        os.chmod(directory, 0o755)
-        yield pathlib.Path(directory)
-
-
-@pytest.fixture(scope="module")
-def package():
-    with tempfile.TemporaryDirectory() as directory:
-        yield build_package(directory)
-
-
-@pytest.fixture(scope="module")
-def debian():
-    with tempfile.TemporaryDirectory() as directory:
-        yield debian_root(directory)
 
 
 def test_the_package_has_binaries_units_man_pages_and_completions(package, scratch):
@@ -93,8 +71,9 @@ def test_the_package_has_binaries_units_man_pages_and_completions(package, scrat
 def test_the_package_has_the_whole_manual_without_dead_links(package, scratch):
     sh("dpkg-deb", "--extract", package, scratch)
     manual = scratch / "usr/share/doc/felix"
-    pages = [manual / "README.md", *manual.glob("*/*.md")]
-    assert sorted(page.name for page in pages) == sorted(page.name for page in PAGES.values())
+    pages = [*manual.glob("*.md"), *manual.glob("*/*.md")]
+    assert sorted(page.stem for page in pages) == sorted(name.rpartition("/")[2] for name in PAGES)
+    assert "](index.md)" in (manual / "README.md").read_text()
     assert dead_links(pages) == []
 
 
@@ -201,10 +180,7 @@ def test_the_install_guide_gives_a_cluster_under_systemd(package, debian, scratc
         install, expose, monitor = commands("install")
         (scratch / "store").mkdir()
         for machine in machines:
-            sh("cp", "-a", debian, machine.root)
-            shutil.copy(package, machine.root / "root")
-            # The machines cannot reach a mirror.
-            (machine.root / "etc/apt/apt.conf").write_text('APT::Install-Recommends "false";')
+            machine.create(debian, package)
             machine.boot(f"--bind={scratch}/store:/mnt/store")
             machine.run(f"{install}\nchown felix /mnt/store")
         first.run("runuser -u nobody -- env HOME=/var/tmp felix dev --demo --data-dir /var/tmp/demo")

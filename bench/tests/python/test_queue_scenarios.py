@@ -10,7 +10,7 @@ from gateways import WAIT_S, Gateway
 from processes import end, program, start
 from queue_clients import GROUP, CliClient, HttpClient, PythonClient, Refused, SdkClient
 from tuned import Tuned
-from waiting import until
+from waiting import move_leader, until
 
 CLIENTS = {"sdk": SdkClient, "cli": CliClient, "http": HttpClient, "python": PythonClient}
 HOUR_MS = 3_600_000
@@ -139,8 +139,7 @@ def a_claim_survives_a_planned_move(queue, client):
     queue.publish("before")
     job = queue.take("before")
     (other,) = {"broker-1", "broker-2"} - {leader()}
-    queue.cluster.run("shard", "move", queue.stream, "0", f"--to={other}")
-    until("the shard has moved", lambda: leader() == other, WAIT_S)
+    move_leader(queue.cluster, queue.stream, other)
     queue.publish("after")
     assert [job.payload for job in queue.claim(10)] == ["after"]
     if "extend" not in client.lacks:

@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections import Counter
 
 from formats import FORMAT_PAGES, generated
 from reference import METRICS_PAGE, ROOT, metrics_page, source
@@ -31,6 +32,20 @@ def arms(text, function):
     body = text.split(f"fn {function}")[1].partition("\n    }\n")[0]
     matches = re.findall(r'((?:\w+::\w+[\s|]+)+)=> \{?\s*"?([\w:]+)', body)
     return {variant: value for variants, value in matches for variant in re.findall(r"::(\w+)", variants)}
+
+
+def test_no_topic_has_two_pages():
+    topics = Counter(path.stem for path in ROOT.glob("docs/*/*.md"))
+    assert topics and [topic for topic, pages in topics.items() if pages > 1] == []
+
+
+def test_only_the_upgrade_page_names_older_releases():
+    upgrading = ROOT / "docs/operate/upgrading.md"
+    releases = found(upgrading.read_text(), r"\n## From ([\d.]+)\n")
+    # The boundaries keep addresses such as 10.0.1.2 from matching.
+    older = rf"(?<![\d.])(?:{'|'.join(map(re.escape, releases))})(?!\.?\d)"
+    others = {ROOT / "README.md", *ROOT.glob("docs/**/*.md")} - {upgrading}
+    assert releases and [path.name for path in others if re.search(older, path.read_text())] == []
 
 
 def test_the_metrics_page_is_current():
@@ -81,8 +96,9 @@ def test_every_broker_error_is_documented_with_its_number_and_class():
 def test_every_reason_for_a_refusal_is_documented():
     refusals = source("shardcore/datapath/src/session/refusal.rs")
     broker = source("shardcore/datapath/src/**/*.rs", "shardcore/src/node/agent/routes.rs")
-    constants = r'(?:OTHER_REGION|SHARDS_ADDED|STREAM_RECREATED): &str = "(\w+)"'
-    reasons = found(refusals, r'[Ss]ome\("(\w+)"\)') | found(broker + source("wire/src/client/**/*.rs"), constants)
+    constants = r'(?:OTHER_REGION|SHARDS_ADDED|STREAM_RECREATED|TOKEN_REVOKED): &str = "(\w+)"'
+    wire = source("wire/src/client/**/*.rs", "wire/src/error_code.rs")
+    reasons = found(refusals, r'[Ss]ome\("(\w+)"\)') | found(broker + wire, constants)
     reasons |= found(broker, r'Refusal::unavailable\("(\w+)"', r'Nobody \{ reason: "(\w+)"')
     assert names("Broker reasons") == reasons
     variants = source("wire/src/client/*.rs").split("pub enum RefusalReason")[1].partition("\n}")[0]

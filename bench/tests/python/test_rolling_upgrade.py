@@ -157,7 +157,8 @@ def upgrade_each(cluster, first):
     groups = [cluster.instances, list(cluster.nodes.values())]
     for number, server in enumerate(itertools.chain(*(groups if first == "control plane" else groups[::-1]))):
         until("it is healthy", lambda: cluster.get("/v1/cluster/health")["healthy"], WAIT_S)
-        assert server.stop() == 0
+        # A broker under load may take up to 48 s to drain, which is longer than `stop` waits.
+        assert end(server.process, WAIT_S) == 0
         server.arguments[0] = program(pathlib.Path(server.arguments[0]).name)
         server.start()
         cluster.settle()

@@ -6,7 +6,7 @@ import pytest
 
 from instances import STREAMS, WAIT_S
 from production import NAMES, Production
-from waiting import until
+from waiting import move_leader, until
 
 RECORDS = 4_000
 LINES = "".join(json.dumps({"id": number, "text": "x" * 1_000}) + "\n" for number in range(RECORDS))
@@ -28,9 +28,7 @@ def leader(cluster, name, shard=0):
 
 
 def move(cluster, name, node, shard=0):
-    if leader(cluster, name, shard) != node:
-        cluster.run("shard", "move", name, str(shard), f"--to={node}")
-    until("the shard has moved", lambda: leader(cluster, name, shard) == node, WAIT_S)
+    move_leader(cluster, name, node, shard)
     cluster.until_findings()
 
 
@@ -131,8 +129,13 @@ def test_health_names_a_group_that_waits_for_an_older_shard(cluster):
     publish_keys(cluster, "jobs", range(20))
     cluster.nodes[older].kill()
     assert poll() == ""
-    finding = until("health names the group", lambda: cluster.findings().get("group_stalled"), WAIT_S)
-    assert finding["problem"].startswith("group `g` on shard 1 (waiting for shard 0): an older shard does not respond")
+
+    def names_the_cause():
+        # The scan of the older shard began before the kill, so health may first blame that shard's backlog.
+        problem = cluster.findings().get("group_stalled", {}).get("problem", "")
+        return problem.startswith("group `g` on shard 1 (waiting for shard 0): an older shard does not respond")
+
+    until("health names the group and the cause", names_the_cause, WAIT_S)
     cluster.nodes[older].start()
     cluster.until_findings()
     until("the jobs are delivered", poll, WAIT_S)

@@ -1,10 +1,12 @@
-"""`wait_ms` delays the response to a create until every broker serves the new stream or cache."""
+"""`wait_ms` delays the response to a create or a change until every broker serves the stream or cache that way."""
 
 import signal
 
 import felix
 import pytest
+from confluent_kafka.admin import AdminClient, ConfigResource
 
+from kafka_dev import result
 from processes import stream_definition
 from production import NAMES, Production
 from waiting import suspend
@@ -45,3 +47,26 @@ def test_a_wait_that_runs_out_still_creates_the_stream_and_a_mistyped_one_does_n
     assert (status, stream["served"]) == (201, False)
     assert cluster.http("GET", f"{PATH}/streams/late?wait_ms=15000", token=admin)[1]["served"]
     assert "served" not in cluster.http("GET", f"{PATH}/streams/late", token=admin)[1]
+
+
+def test_every_broker_applies_a_streams_settings_once_the_command_returns(cluster):
+    cluster.run("stream", "create", "changed", "--durable", "--shards=3")
+    admin = AdminClient(cluster.config())
+    for hours in (1, 2, 3):
+        cluster.run("stream", "set", "changed", f"--retention-age={hours}h", "--yes")
+        configs = result(admin.describe_configs([ConfigResource("topic", "changed")]))
+        assert configs["retention.ms"].value == str(hours * 3_600_000)
+
+
+@pytest.mark.parametrize("kind", ["stream", "cache"])
+def test_a_change_is_not_reported_as_served_while_one_broker_lacks_it(cluster, kind):
+    cluster.run(kind, "create", f"paused-{kind}")
+    admin, path, change = cluster.admin_token(), f"{PATH}/{kind}s/paused-{kind}", {"dedup_window_seconds": 60}
+    assert cluster.http("PATCH", f"{path}?wait_ms=5s", change, admin)[0] == 400
+    assert cluster.http("GET", path, token=admin)[1].get("dedup_window_seconds") != 60
+    paused = cluster.nodes[NAMES[0]].process
+    suspend(paused.pid)
+    status, changed = cluster.http("PATCH", f"{path}?wait_ms=100", change, admin)
+    paused.send_signal(signal.SIGCONT)
+    assert (status, changed["served"], changed["dedup_window_seconds"]) == (200, False, 60)
+    assert cluster.http("PATCH", f"{path}?wait_ms=15000", change, admin)[1]["served"]

@@ -5,10 +5,11 @@ import re
 
 import pytest
 
+from clouds import MockS3
 from deployment import Deployment
 from fleet import Fleet
 from manual import commands
-from object_stores import SECRET, LimitedS3
+from object_stores import SECRET
 from ports import free_block
 from test_machines import HEALTHY, JOIN, until_three_vote
 from waiting import until
@@ -131,7 +132,7 @@ def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
     file = tmp_path / "stores.toml"
 
     def define(key_id):
-        definition = bucket.definition | {"access_key_id": key_id, "bulk_delete": False}
+        definition = bucket.definition | {"access_key_id": key_id}
         file.write_text("\n".join(["[far]", *(f"{key} = {json.dumps(value)}" for key, value in definition.items())]))
         return f"offload_stores={file}"
 
@@ -139,8 +140,7 @@ def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
         cluster.run("pub", "clicks", stdin=record)
         until("it is uploaded", lambda: any(record.encode() in body for body in bucket.stored.copy().values()), 60)
 
-    with LimitedS3() as bucket, Deployment(tmp_path, f"--set={define(bucket.key_id)}") as cluster:
-        bucket.fences = True
+    with MockS3() as bucket, Deployment(tmp_path, f"--set={define(bucket.key_id)}") as cluster:
         file.unlink()
         cluster.ctrl()
         cluster.broker("--offload-after-ms=100")
@@ -151,7 +151,6 @@ def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
         upload("with the new key")
         files = [path for path in cluster.files.rglob("*") if path.is_file() and "log" not in path.parts]
         assert [path for path in files if SECRET.encode() in path.read_bytes()] == []
-        bucket.shutdown()
 
 
 def test_a_join_warns_of_what_a_new_machine_does_not_get(tmp_path):

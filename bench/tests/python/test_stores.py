@@ -439,3 +439,36 @@ def test_wrong_settings_are_explained(tmp_path, postgres):
         assert "does not exist" in refusal(cluster.instance(f"--postgres-url={postgres.url('missing')}"))
         unsafe = f"--postgres-url={url}&options=-c%20synchronous_commit%3Doff"
         assert "synchronous_commit is off" in refusal(cluster.instance(unsafe))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("level", ["repeatable read", "serializable"])
+def test_no_write_fails_at_a_stricter_isolation_level(tmp_path, postgres, level):
+    url = postgres.new_database()
+    database = postgres.sql(url, "SELECT current_database()")
+    postgres.sql(url, f"ALTER DATABASE {database} SET default_transaction_isolation = '{level}'")
+    with Instances(tmp_path, url) as cluster:
+        cluster.start(1)
+        # Each update of the head is slow, so commits and renewals of the lease overlap.
+        pause = "'BEGIN PERFORM pg_sleep(0.05); RETURN NEW; END'"
+        postgres.sql(url, f"CREATE FUNCTION pause() RETURNS trigger AS {pause} LANGUAGE plpgsql")
+        postgres.sql(url, "CREATE TRIGGER pause AFTER UPDATE ON felix_head FOR EACH ROW EXECUTE FUNCTION pause()")
+        statuses = [cluster.call("POST", NAMESPACES, {"namespace": f"n{n}", "display_name": "n"})[0] for n in range(60)]
+        assert statuses == [201] * 60
+        assert "serialize" not in cluster.instances[0].log.read_text()
+
+
+@pytest.mark.slow
+@only("postgres")
+def test_a_renumbered_postgres_instance_replaces_its_old_address(cluster):
+    old = url_of(cluster.instances[0])
+    cluster.instances[0].stop()
+    try:
+        cluster.run("renumber", cluster.files, "127.0.0.1", "127.0.0.2", env={"FELIX_CORES": "0"})
+        expected = {old.replace("127.0.0.1", "127.0.0.2"), *cluster.urls()}
+        assert {member["url"] for member in cluster.members()} == expected
+    finally:
+        for path in cluster.files.glob("*.pid"):
+            pid = int(path.read_text())
+            os.kill(pid, signal.SIGKILL)
+            until("it has exited", lambda pid=pid: not os.path.exists(f"/proc/{pid}/exe"))

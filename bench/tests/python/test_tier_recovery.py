@@ -8,7 +8,8 @@ import subprocess
 import pytest
 
 from catalogs import NUMBERS, beside
-from object_stores import Directory, LimitedS3
+from clouds import MockS3
+from object_stores import Directory
 from processes import program
 from production import NAMES, Production
 from tier_checks import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
@@ -386,7 +387,7 @@ def test_an_added_shard_starts_no_history_in_an_empty_mount_point(make_folder):
 
 
 def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
-    with LimitedS3() as store, running(make_folder, TieredBroker, store) as broker:
+    with MockS3(fences=False, bulk_deletes=False) as store, running(make_folder, TieredBroker, store) as broker:
         stream = Stream.create(broker, "probed")
         stream.publish(100)
         for fault in ["ignores conditional writes", "bulk_delete = false"]:
@@ -397,4 +398,3 @@ def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
         stream.until_uploaded()
         broker.run("stream purge probed --yes")
         until("the object is deleted", lambda: not stream.objects(), RECOVERY_S)
-        store.shutdown()

@@ -30,6 +30,25 @@ def until(what, look, within=DEADLINE_S, progress=lambda: 0):
         time.sleep(min(max((now - began) / 10, _POLL_S), _POLL_MAX_S))
 
 
+def move_leader(cluster, stream, target, shard=0, within=60):
+    """Moves a shard to the broker `target`, and waits until that broker leads it.
+
+    The control plane refuses the move while the leader's last report shows `target` as behind, even if health passes.
+    """
+
+    def is_accepted():
+        done = cluster.run("shard", "move", stream, str(shard), f"--to={target}", check=False)
+        assert done.returncode == 0 or "not in sync yet" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    def leader():
+        return cluster.json("shard", "ls", f"--name={stream}")[shard]["leader"]
+
+    if leader() != target:
+        until("the move is accepted", is_accepted, within)
+    until(f"{target} leads", lambda: leader() == target, within)
+
+
 def suspend(pid):
     """Sends SIGSTOP and waits until it has taken effect. Threads stop one by one, so the last may still serve a request."""
 

@@ -31,7 +31,7 @@ use crate::engine::{Error, Output, Report, Rig};
 use crate::shape::Shape;
 use report::{Sample, Table};
 
-/// Limits every wait. It is far above any target, so a slow cluster gets a figure instead of an error.
+/// Limits every wait. It is far above any target, so a slow cluster gets a result instead of an error.
 const DEADLINE: Duration = Duration::from_secs(60);
 const DIR_HELP: &str =
     "Directory on the disk under test; up to 10 GiB of temporary files are removed afterwards";

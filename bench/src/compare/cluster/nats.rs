@@ -8,7 +8,7 @@ use crate::peers::nats::NatsCluster;
 
 const SMALL_IN_FLIGHT: u32 = 64;
 
-struct Figures {
+struct Metrics {
     small_per_s: f64,
     bulk_mb_per_s: f64,
     pause_s: f64,
@@ -23,22 +23,22 @@ pub fn compare(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     ])
 }
 
-fn nats(plan: &CompareCluster) -> Result<Figures, Error> {
+fn nats(plan: &CompareCluster) -> Result<Metrics, Error> {
     let start = || NatsCluster::start(&plan.rig);
     let pause_s = start()?.failover_pause(plan.step())?.as_secs_f64();
     let cluster = start()?;
-    Ok(Figures {
+    Ok(Metrics {
         small_per_s: cluster.load(plan.small(SMALL_IN_FLIGHT))?.require_clean()?.batches_per_s(),
         bulk_mb_per_s: cluster.load(plan.bulk())?.require_clean()?.mb_per_s(),
         pause_s,
     })
 }
 
-fn felix(plan: &CompareCluster) -> Result<Figures, Error> {
+fn felix(plan: &CompareCluster) -> Result<Metrics, Error> {
     let pause_s = felix_pause(plan)?;
     let brokers = Brokers::start(plan, Layout::QUORUM)?;
     let leader = brokers.leader()?;
-    Ok(Figures {
+    Ok(Metrics {
         small_per_s: brokers.load(leader, plan.small(SMALL_IN_FLIGHT))?.batches_per_s(),
         bulk_mb_per_s: brokers.load(leader, plan.bulk())?.mb_per_s(),
         pause_s,

@@ -31,7 +31,7 @@ impl Sample {
         Sample { row, target: None, unit, measured, baseline: None }
     }
 
-    /// Turns the figure into a ratio.
+    /// Turns the measurement into a ratio.
     pub fn over(self, baseline: f64) -> Sample {
         Sample { baseline: Some(baseline), ..self }
     }
@@ -60,7 +60,7 @@ impl fmt::Display for Sample {
 struct Row {
     name: &'static str,
     target: Option<Bound>,
-    /// The figure that is compared with the target.
+    /// The value that is compared with the target.
     result: Option<f64>,
     outcome: Outcome,
     rounds: Vec<Sample>,

@@ -7,7 +7,7 @@
 use serde_json::json;
 
 use super::{CompareDisk, conclude};
-use crate::engine::{Error, Figures, Report, Trials, alternate, concurrently, ratio};
+use crate::engine::{Error, Metrics, Report, Trials, alternate, concurrently, ratio};
 use crate::measure::MB;
 use crate::raw_disk::{RawFile, RawKind, RawPlan};
 use crate::shape::Shape;
@@ -19,7 +19,7 @@ const RAW_DEPTH: usize = 4;
 /// The publisher begins this long before anything is counted, for the reader to get going.
 const WARMUP_S: f64 = 1.0;
 
-/// What the replays measured, besides the reader's own figures.
+/// What the replays measured, besides the reader's own metrics.
 #[derive(Default)]
 struct Replays {
     publisher: Trials,
@@ -52,7 +52,7 @@ fn measure(args: &CompareDisk, live: &Shape) -> Result<([Trials; 3], Replays), E
             rounds.insert(rounds.len() as u32 + 1, published?);
             replays.history_bytes = replay.records * u64::from(live.record_bytes);
             replays.laps += replay.laps;
-            Ok(Figures::of_replay(&replay, live.record_bytes))
+            Ok(Metrics::of_replay(&replay, live.record_bytes))
         }
     })?;
     Ok((trials, replays))
@@ -62,12 +62,12 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
     let name = "4 KiB x 64, live".to_owned();
     let live = Shape { name, rate: Some(args.live_rate), warmup_s: WARMUP_S, ..args.bulk() };
     let ([raw, alone, reader], Replays { publisher, history_bytes, laps }) = measure(args, &live)?;
-    let [raw_reads, history] = [&raw, &reader].map(|trials| trials.series(|f| f.mb_per_s));
-    let [live_alone, live_during] = [&alone, &publisher].map(|trials| trials.series(|f| f.batches_per_s));
-    let [p99_alone, p99_during] = [&alone, &publisher].map(|trials| trials.series(|f| f.p99_us));
-    let (busy, waited) = (reader.series(|f| f.core_busy_percent), reader.series(|f| f.core_waited_percent));
+    let [raw_reads, history] = [&raw, &reader].map(|trials| trials.series(|m| m.mb_per_s));
+    let [live_alone, live_during] = [&alone, &publisher].map(|trials| trials.series(|m| m.batches_per_s));
+    let [p99_alone, p99_during] = [&alone, &publisher].map(|trials| trials.series(|m| m.p99_us));
+    let (busy, waited) = (reader.series(|m| m.core_busy_percent), reader.series(|m| m.core_waited_percent));
     // The broker's CPU time for both clients, per GB replayed.
-    let cost = reader.series(|f| f.s_per_gb);
+    let cost = reader.series(|m| m.s_per_gb);
     report.line(format!(
         "history: {:.0} MB of one shard from the earliest record, while publishing {:.0} batches/s of {}, MB/s",
         history_bytes as f64 / MB,
@@ -88,7 +88,7 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
     ));
     let (of_raw, of_live) =
         (ratio(history.median, raw_reads.median), ratio(live_during.median, live_alone.median));
-    let figures = json!({
+    let metrics = json!({
         "history_bytes": history_bytes,
         "live_shape": live,
         "raw_reads": raw_reads,
@@ -105,6 +105,6 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
         "live_ratio": of_live,
     });
     let clean = [&alone, &publisher, &reader].into_iter().all(Trials::is_clean);
-    conclude(report, "history", figures, &args.bounds.of_history(history.median, of_raw, of_live), clean);
+    conclude(report, "history", metrics, &args.bounds.of_history(history.median, of_raw, of_live), clean);
     Ok(())
 }

@@ -128,10 +128,10 @@ impl CompareDisk {
 
 /// How busy the broker and the client were, as text and as JSON.
 fn busy(trials: &Trials) -> (String, Value) {
-    let (core, waited) = (trials.series(|f| f.core_busy_percent), trials.series(|f| f.core_waited_percent));
+    let (core, waited) = (trials.series(|m| m.core_busy_percent), trials.series(|m| m.core_waited_percent));
     // This includes the kernel threads that do the broker's writes.
-    let broker = trials.series(|f| f.server_busy_percent);
-    let client = trials.series(|f| f.load_busy_percent);
+    let broker = trials.series(|m| m.server_busy_percent);
+    let client = trials.series(|m| m.load_busy_percent);
     let text = format!(
         "core {:.0} % busy and {:.0} % waiting for its CPU, broker {:.0} %, client {:.0} %",
         core.median, waited.median, broker.median, client.median
@@ -139,12 +139,12 @@ fn busy(trials: &Trials) -> (String, Value) {
     (text, json!({ "broker_core": core, "broker_core_waited": waited, "broker": broker, "client": client }))
 }
 
-/// Ends case `name` with its verdict, and adds its figures to the JSON.
-fn conclude(report: &mut Report, name: &str, mut figures: Value, verdict: &Verdict, clean: bool) {
+/// Ends case `name` with its verdict, and adds its metrics to the JSON.
+fn conclude(report: &mut Report, name: &str, mut metrics: Value, verdict: &Verdict, clean: bool) {
     let word = if verdict.passed { "passed" } else { "NOT REACHED" };
     report.line(format!("  {word}: {}{}", verdict.because, if clean { "" } else { "; NOT CLEAN" }));
     report.clean &= clean;
     report.passed &= verdict.passed;
-    (figures["verdict"], figures["clean"]) = (json!(verdict), json!(clean));
-    report.add(json!({ name: figures }));
+    (metrics["verdict"], metrics["clean"]) = (json!(verdict), json!(clean));
+    report.add(json!({ name: metrics }));
 }

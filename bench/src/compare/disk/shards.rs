@@ -34,21 +34,21 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
     report.line(format!(
         "shards: 256 B x 64 acked after the sync, {SHARDS} streams with {inflight} in flight each, batches/s"
     ));
-    let ratio = ratio(many.series(|f| f.batches_per_s).median, one.series(|f| f.batches_per_s).median);
-    let figures = json!({
+    let ratio = ratio(many.series(|m| m.batches_per_s).median, one.series(|m| m.batches_per_s).median);
+    let metrics = json!({
         "shape": shapes[1],
         "one": side(1, &one, &counters[0], report),
         "many": side(SHARDS, &many, &counters[1], report),
         "ratio": ratio,
     });
-    conclude(report, "shards", figures, &args.bounds.of_shards(ratio), one.is_clean() && many.is_clean());
+    conclude(report, "shards", metrics, &args.bounds.of_shards(ratio), one.is_clean() && many.is_clean());
     Ok(())
 }
 
 fn side(shards: u32, trials: &Trials, counter: &SyncCounter, report: &mut Report) -> Value {
-    let (batches, mb) = (trials.series(|f| f.batches_per_s), trials.series(|f| f.mb_per_s));
+    let (batches, mb) = (trials.series(|m| m.batches_per_s), trials.series(|m| m.mb_per_s));
     let (p50, p99, (busy_text, busy)) =
-        (trials.series(|f| f.p50_us), trials.series(|f| f.p99_us), busy(trials));
+        (trials.series(|m| m.p50_us), trials.series(|m| m.p99_us), busy(trials));
     report.line(format!(
         "  over {shards:<3} {batches}, {:.0} MB/s, {busy_text}, ack p50 {:.0} us, p99 {:.0} us",
         mb.median, p50.median, p99.median

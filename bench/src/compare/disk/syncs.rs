@@ -1,11 +1,11 @@
 //! Counts a broker's syncs from its metrics. Scope: the loads of one arm.
-//! Invariants: a broker that lacks these metrics gives no figures instead of zeros.
+//! Invariants: a broker that lacks these metrics gives no sync counts instead of zeros.
 
 use std::fmt;
 
 use serde::Serialize;
 
-use crate::engine::{Error, Figures, Rig, ratio};
+use crate::engine::{Error, Metrics, Rig, ratio};
 use crate::scrape::{self, Page};
 use crate::shape::Shape;
 use crate::target::Ready;
@@ -54,7 +54,7 @@ impl SyncCounter {
         ready: &Ready,
         stream: &str,
         shape: &Shape,
-    ) -> Result<Figures, Error> {
+    ) -> Result<Metrics, Error> {
         let read = || scrape::address(ready).and_then(Page::read).unwrap_or_default();
         let (before, load) = (read(), rig.load(ready, stream, shape)?);
         self.add(&before, &read(), load.sent_batches);

@@ -1,5 +1,5 @@
 //! The pass criteria of `compare-disk`. Scope: plain values.
-//! Not here: where the figures come from.
+//! Not here: where the metrics come from.
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
@@ -52,7 +52,7 @@ impl clap::Args for HistoryRatioGiven {
     }
 }
 
-/// Whether a case met its bounds, and the figure that decided it.
+/// Whether a case met its bounds, and the metric that decided it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Verdict {
     pub passed: bool,

@@ -43,10 +43,10 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
         2 => raw(RawKind::EachSynced, 1, args.duration().min(Duration::from_secs(1))),
         _ => counter.publish(rig, server.ready(), STREAM, &shape),
     })?;
-    let [group, each, single, broker] = trials.each_ref().map(|trials| trials.series(|f| f.mb_per_s));
+    let [group, each, single, broker] = trials.each_ref().map(|trials| trials.series(|m| m.mb_per_s));
     let (loads, syncs) = (&trials[3], counter.syncs());
     let (cost, p50, p99) =
-        (loads.series(|f| f.s_per_gb), loads.series(|f| f.p50_us), loads.series(|f| f.p99_us));
+        (loads.series(|m| m.s_per_gb), loads.series(|m| m.p50_us), loads.series(|m| m.p99_us));
     let (busy_text, busy) = busy(loads);
     report.line(format!("write: {} acked after the sync, {depth} in flight, MB/s", shape.name));
     report.line(format!("  raw, {depth} writes of {raw_bytes} B and one sync  {group}"));
@@ -62,7 +62,7 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
     }
     let (to_group, to_each) = (ratio(broker.median, group.median), ratio(broker.median, each.median));
     let to_faster = to_group.min(to_each);
-    let figures = json!({
+    let metrics = json!({
         "shape": shape,
         "raw_bytes": raw_bytes,
         "raw_group": group,
@@ -78,8 +78,8 @@ pub(super) fn run(args: &CompareDisk, report: &mut Report) -> Result<(), Error> 
         "ratio_to_each": to_each,
         "ratio": to_faster,
     });
-    let verdict = args.bounds.of_write(to_faster, loads.series(|f| f.core_busy_percent).median);
-    conclude(report, "write", figures, &verdict, loads.is_clean());
+    let verdict = args.bounds.of_write(to_faster, loads.series(|m| m.core_busy_percent).median);
+    conclude(report, "write", metrics, &verdict, loads.is_clean());
     Ok(())
 }
 

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use crate::cluster::DevBroker;
 use crate::engine::{
-    Bound, Error, Figures, Output, Report, Rig, Settings, Timing, Trials, alternate, concurrently, ratio,
+    Bound, Error, Metrics, Output, Report, Rig, Settings, Timing, Trials, alternate, concurrently, ratio,
 };
 use crate::measure::cpu::CpuSample;
 use crate::measure::latency::Latency;
@@ -59,11 +59,11 @@ impl CompareKafka {
             }
             let written = self.write(&broker, &streams, &shape)?;
             let read = alternate(self.timing.rounds, ["native replay", "Kafka fetch"], |arm| match arm {
-                0 => Ok(Figures::of_replay(&self.rig.replay(broker.ready(), &streams[0], &shape)?, size)),
+                0 => Ok(Metrics::of_replay(&self.rig.replay(broker.ready(), &streams[0], &shape)?, size)),
                 _ => self.drive(&broker, &streams[1], &shape, fetch),
             })?;
             for (name, trials) in [("produce", written), ("fetch", read)] {
-                let cost = |figures: &Figures| figures.s_per_gb.unwrap_or(0.0);
+                let cost = |metrics: &Metrics| metrics.s_per_gb.unwrap_or(0.0);
                 compare(
                     &format!("{name}_{size}_s_per_gb"),
                     &trials,
@@ -75,7 +75,7 @@ impl CompareKafka {
         }
         let trials =
             self.write(&broker, &["native-256", "kafka-256"].map(str::to_owned), &self.shape(256, 1))?;
-        compare("ack_p50_us", &trials, |figures| figures.p50_us, Bound::AtMost(ACK_RATIO_MAX), &mut report);
+        compare("ack_p50_us", &trials, |metrics| metrics.p50_us, Bound::AtMost(ACK_RATIO_MAX), &mut report);
         Ok(report)
     }
 
@@ -102,7 +102,7 @@ impl CompareKafka {
         compare(
             "idle_listener_records_per_s",
             &trials,
-            |figures| figures.records_per_s,
+            |metrics| metrics.records_per_s,
             Bound::AtLeast(IDLE_RATIO_MIN),
             report,
         );
@@ -129,7 +129,7 @@ impl CompareKafka {
     }
 
     /// Runs `load` on the client's CPU, once to warm up and once to measure.
-    fn drive(&self, broker: &DevBroker, stream: &str, shape: &Shape, load: Load) -> Result<Figures, Error> {
+    fn drive(&self, broker: &DevBroker, stream: &str, shape: &Shape, load: Load) -> Result<Metrics, Error> {
         let (mut client, pid) = (connect(broker, stream)?, broker.ready().pids.broker);
         let measure = || {
             machine::pin_thread(self.rig.cpus.client);
@@ -139,7 +139,7 @@ impl CompareKafka {
             let (elapsed, bytes, latency) =
                 (began.elapsed(), records * f64::from(shape.record_bytes), latency.summary());
             let used = CpuSample::of(pid)?.since(&before, elapsed);
-            Ok(Figures {
+            Ok(Metrics {
                 records_per_s: records / elapsed.as_secs_f64(),
                 mb_per_s: bytes / MB / elapsed.as_secs_f64(),
                 s_per_gb: Some(ratio(used.seconds, bytes / GB)),
@@ -147,7 +147,7 @@ impl CompareKafka {
                 p50_us: latency.p50_us,
                 p99_us: latency.p99_us,
                 clean: records > 0.0,
-                ..Figures::default()
+                ..Metrics::default()
             })
         };
         concurrently(measure, || ()).0
@@ -191,9 +191,9 @@ fn connect(broker: &DevBroker, stream: &str) -> Result<Client, Error> {
     Ok(Client::connect(addr, &Target::from_ready(broker.ready(), stream)?)?)
 }
 
-/// Reports a figure of the second arm over that of the first.
-fn compare(name: &str, trials: &[Trials; 2], figure: fn(&Figures) -> f64, bound: Bound, report: &mut Report) {
-    let [baseline, kafka] = trials.each_ref().map(|trials| trials.series(figure));
+/// Reports a metric of the second arm over that of the first.
+fn compare(name: &str, trials: &[Trials; 2], metric: fn(&Metrics) -> f64, bound: Bound, report: &mut Report) {
+    let [baseline, kafka] = trials.each_ref().map(|trials| trials.series(metric));
     let ratio = kafka.over(&baseline);
     report.clean &= trials.iter().all(Trials::is_clean);
     report.passed &= bound.holds(ratio.median);

@@ -35,7 +35,7 @@ fn every_request_is_answered_once_by_its_number() {
 }
 
 #[test]
-fn with_a_folder_each_answer_follows_a_write() {
+fn with_a_folder_each_reply_follows_a_write() {
     let folder = tempfile::tempdir().unwrap();
     let (report, echo) = clean(run_load(Duration::ZERO, Some(folder.path().to_owned()), &shape(256)));
     assert_eq!((echo.answered, echo.committed), (report.sent_batches, report.sent_batches));

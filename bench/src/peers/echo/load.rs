@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::requests::{Answers, REQUEST_BYTES_MAX};
+use super::requests::{REQUEST_BYTES_MAX, Replies};
 use crate::endpoint::Endpoint;
 use crate::load::dialog::Dialog;
 use crate::load::window::{Sent, Window};
@@ -39,15 +39,15 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
     let mut dialog = Dialog::open(&mut endpoint, key, DEADLINE)?;
     let length = shape.record_bytes;
     let request = Bytes::from([&length.to_be_bytes()[..], &noise(length as usize)].concat());
-    let (mut now, mut answers, mut sent) = (dialog.endpoint.now(), Answers::default(), Sent::default());
-    let mut window = Window::new(now, shape.warmup(), shape.duration(), target.server_pid);
+    let (mut now, mut replies, mut sent) = (dialog.endpoint.now(), Replies::default(), Sent::default());
+    let mut window = Window::new(now, shape, target.server_pid);
     while !window.advance(now) {
-        let (begun, mut unsent, mut answered) = (dialog.endpoint.now(), request.clone(), false);
+        let (begun, mut unsent, mut replied) = (dialog.endpoint.now(), request.clone(), false);
         sent.batches += 1;
-        while !answered {
+        while !replied {
             dialog.write(&mut unsent)?;
             now = dialog.turn("a response", begun, None)?;
-            answered = read(&mut dialog, &mut answers, sent.batches)?;
+            replied = read(&mut dialog, &mut replies, sent.batches)?;
         }
         window.count(length.into(), now.saturating_since(begun));
     }
@@ -56,16 +56,16 @@ pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, Loa
 }
 
 /// Returns true if the response to request number `expected` has arrived.
-fn read(dialog: &mut Dialog<'_>, answers: &mut Answers, expected: u64) -> Result<bool, LoadError> {
-    let mut answered = false;
+fn read(dialog: &mut Dialog<'_>, replies: &mut Replies, expected: u64) -> Result<bool, LoadError> {
+    let mut replied = false;
     while let Some(chunk) = dialog.channel.next_chunk(&mut dialog.endpoint.quic)? {
         let mut bytes = &chunk[..];
-        while let Some(number) = answers.next(&mut bytes) {
-            if answered || number != expected {
+        while let Some(number) = replies.next(&mut bytes) {
+            if replied || number != expected {
                 return Err(LoadError::Protocol(format!("got response {number} to request {expected}")));
             }
-            answered = true;
+            replied = true;
         }
     }
-    Ok(answered)
+    Ok(replied)
 }

@@ -11,7 +11,7 @@ const HEAD_BYTES: usize = 4;
 /// The largest request, without its length.
 pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// The size of a response.
-pub const ANSWER_BYTES: usize = 8;
+pub const REPLY_BYTES: usize = 8;
 
 /// A request length above the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -58,16 +58,16 @@ impl Requests {
 
 /// Reads responses.
 #[derive(Debug, Default)]
-pub struct Answers {
-    bytes: [u8; ANSWER_BYTES],
+pub struct Replies {
+    bytes: [u8; REPLY_BYTES],
     have: usize,
 }
 
-impl Answers {
+impl Replies {
     /// Consumes bytes up to the end of the next response, and returns the response if it is complete.
     pub fn next(&mut self, bytes: &mut &[u8]) -> Option<u64> {
         fill(&mut self.bytes, &mut self.have, bytes);
-        if self.have < ANSWER_BYTES {
+        if self.have < REPLY_BYTES {
             return None;
         }
         self.have = 0;
@@ -102,12 +102,12 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_read_across_pieces() {
+    fn replies_are_read_across_pieces() {
         let stream: Vec<u8> = [1_u64, 2, 3].into_iter().flat_map(u64::to_be_bytes).collect();
         for piece in [1, 3, 8, 11, 24] {
-            let (mut answers, mut found) = (Answers::default(), Vec::new());
+            let (mut replies, mut found) = (Replies::default(), Vec::new());
             for mut chunk in stream.chunks(piece) {
-                while let Some(number) = answers.next(&mut chunk) {
+                while let Some(number) = replies.next(&mut chunk) {
                     found.push(number);
                 }
                 assert!(chunk.is_empty());

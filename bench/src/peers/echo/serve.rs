@@ -43,7 +43,7 @@ impl EchoStream {
         self.finished && self.owed == 0 && self.outbox.waiting_bytes() == 0
     }
 
-    fn answer(&mut self, counts: &mut SinkCounts) {
+    fn reply(&mut self, counts: &mut SinkCounts) {
         self.answered += 1;
         counts.answered += 1;
         self.outbox.out.put_u64(self.answered);
@@ -102,7 +102,7 @@ impl Serves<EchoStream> for Server {
             clients.counts.committed += 1;
             if let Some(stream) = clients.streams.get_mut(&stream_key) {
                 stream.owed -= 1;
-                stream.answer(&mut clients.counts);
+                stream.reply(&mut clients.counts);
                 clients.ready.push_back(stream_key);
             }
         }
@@ -134,7 +134,7 @@ impl Server {
                         stream.owed += ended;
                         self.unsubmitted.extend((0..ended).map(|_| stream_key));
                     }
-                    Ok(ended) => (0..ended).for_each(|_| stream.answer(&mut clients.counts)),
+                    Ok(ended) => (0..ended).for_each(|_| stream.reply(&mut clients.counts)),
                     Err(_) => return clients.give_up(stream_key),
                 },
                 ReadOutcome::Blocked => break,

@@ -48,7 +48,7 @@ pub fn run(
         let clients = connect(server, shape, keeps, replicas).await?;
         let clock = Clock::start();
         let shared = Rc::new(Shared {
-            window: RefCell::new(Window::new(clock.now(), shape.warmup(), shape.duration(), server.pid)),
+            window: RefCell::new(Window::new(clock.now(), shape, server.pid)),
             ends: Cell::new(false),
             sent: Cell::new(Sent::default()),
             shape: shape.clone(),
@@ -89,12 +89,12 @@ fn joined(ended: Result<Result<(), LoadError>, tokio::task::JoinError>) -> Resul
     ended.map_err(|error| LoadError::Closed(format!("a load task failed: {error}")))?
 }
 
-/// Waits for `answer`, which has a deadline.
+/// Waits for `reply`, which has a deadline.
 async fn due<T, E: std::fmt::Display>(
     what: &'static str,
-    answer: impl Future<Output = Result<T, E>>,
+    reply: impl Future<Output = Result<T, E>>,
 ) -> Result<T, LoadError> {
-    match timeout(DEADLINE, answer).await {
+    match timeout(DEADLINE, reply).await {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => Err(LoadError::Refused { what, message: error.to_string() }),
         Err(_) => Err(LoadError::TimedOut { what, waited_s: DEADLINE.as_secs() }),

@@ -111,7 +111,7 @@ pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Resul
 #[derive(Debug)]
 struct Batch {
     begun: Tick,
-    answers_left: u32,
+    replies_left: u32,
     refused: bool,
 }
 
@@ -259,7 +259,7 @@ impl Run<'_> {
         pid: Option<u32>,
     ) -> Result<LoadReport, LoadError> {
         let (clock, sent, buffer) = (Clock::start(), Sent::default(), vec![0; IO_BYTES]);
-        let window = Window::new(clock.now(), shape.warmup(), shape.duration(), pid);
+        let window = Window::new(clock.now(), shape, pid);
         let mut run = Run { shape, what, lanes, clock, window, sent, buffer, undelivered: VecDeque::new() };
         run.finish()?;
         run.sent.unanswered = run.lanes.iter().map(|lane| lane.waiting.len() as u64).sum();
@@ -307,9 +307,9 @@ impl Run<'_> {
         let delivers = self.has_subscriber();
         for lane in self.lanes.iter_mut().filter(|lane| !lane.subscribes) {
             while lane.waiting.len() < self.shape.inflight as usize {
-                let answers_left =
+                let replies_left =
                     if self.what == Command::NatsPublish { 1 } else { self.shape.batch_records };
-                lane.waiting.push_back(Batch { begun: now, answers_left, refused: false });
+                lane.waiting.push_back(Batch { begun: now, replies_left, refused: false });
                 lane.queue(self.shape.batch_records);
                 self.undelivered.extend(delivers.then_some(now));
                 self.sent.batches += 1;
@@ -365,17 +365,17 @@ impl Run<'_> {
                 }
                 continue;
             }
-            let (answers, succeeded) = match (self.what, &reply) {
+            let (records, succeeded) = match (self.what, &reply) {
                 (Command::JetStream, Reply::Value(_)) => {
                     (jetstream::acknowledged(&lane.replies.value, lane.fast.as_mut())?, true)
                 }
                 _ => (1, self.what.check(&reply, self.shape.record_bytes)?),
             };
-            for _ in 0..answers {
+            for _ in 0..records {
                 let batch = lane.waiting.front_mut().ok_or_else(unsolicited)?;
                 batch.refused |= !succeeded;
-                batch.answers_left -= 1;
-                if batch.answers_left > 0 {
+                batch.replies_left -= 1;
+                if batch.replies_left > 0 {
                     continue;
                 }
                 if batch.refused {
@@ -409,8 +409,8 @@ mod tests {
         }
     }
 
-    /// A server that replies to commands by cycling through `answers`, and counts its replies.
-    fn server(answers: &'static [&'static str]) -> (SocketAddr, Arc<AtomicU64>) {
+    /// A server that replies to commands by cycling through `replies`, and counts its replies.
+    fn server(replies: &'static [&'static str]) -> (SocketAddr, Arc<AtomicU64>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let answered = Arc::new(AtomicU64::new(0));
@@ -418,14 +418,14 @@ mod tests {
         std::thread::spawn(move || {
             for socket in listener.incoming() {
                 let count = Arc::clone(&count);
-                std::thread::spawn(move || answer(socket.unwrap(), answers, &count));
+                std::thread::spawn(move || serve(socket.unwrap(), replies, &count));
             }
         });
         (address, answered)
     }
 
     /// In these tests all commands have the same length once their key has been filled.
-    fn answer(mut socket: TcpStream, answers: &[&str], count: &AtomicU64) {
+    fn serve(mut socket: TcpStream, replies: &[&str], count: &AtomicU64) {
         let length = Command::Xadd.encode("bench:0", &noise(shape().record_bytes as usize)).len();
         let (mut buffer, mut have) = (vec![0; 64 << 10], 0);
         while let Ok(read @ 1..) = socket.read(&mut buffer) {
@@ -434,7 +434,7 @@ mod tests {
             while have >= length {
                 have -= length;
                 let number = count.fetch_add(1, Ordering::SeqCst) as usize;
-                out.push_str(answers[number % answers.len()]);
+                out.push_str(replies[number % replies.len()]);
             }
             if socket.write_all(out.as_bytes()).is_err() {
                 return;
@@ -442,8 +442,8 @@ mod tests {
         }
     }
 
-    fn loaded(answers: &'static [&'static str]) -> (Result<LoadReport, LoadError>, u64) {
-        let (address, answered) = server(answers);
+    fn loaded(replies: &'static [&'static str]) -> (Result<LoadReport, LoadError>, u64) {
+        let (address, answered) = server(replies);
         let outcome = run("redis", &Listener { address, pid: None, ca_file: None }, &shape(), Command::Xadd);
         (outcome, answered.load(Ordering::SeqCst))
     }
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_to_nothing_fails_the_run() {
+    fn an_unsolicited_reply_fails_the_run() {
         let (outcome, _) = loaded(&["$3\r\n1-0\r\n+OK\r\n"]);
         assert!(matches!(outcome.unwrap_err(), LoadError::Protocol(_)));
     }

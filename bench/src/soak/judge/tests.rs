@@ -145,11 +145,12 @@ fn a_descriptor_that_stays_is_a_leak() {
 }
 
 #[test]
-fn a_data_file_is_open_twice_at_most_and_not_when_it_is_gone() {
+fn a_data_file_is_open_three_times_at_most_and_not_when_it_is_gone() {
     breaks("open data files", |run| run.cycles[1].after.open.data_deleted = 1);
-    breaks("open data files", |run| run.cycles[4].after.open.data_again = 21);
+    breaks("open data files", |run| run.cycles[4].after.open.data_each_max = 4);
     let mut run = sound();
     (run.cycles[4].after.open.data_files, run.cycles[4].after.open.data_again) = (25, 25);
+    run.cycles[4].after.open.data_each_max = 3;
     assert_eq!(broken(&run), [], "logs have a segment more or less");
 }
 

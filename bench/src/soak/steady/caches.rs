@@ -100,12 +100,12 @@ pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger,
     let (watching, client) = (site.client().await?, site.client().await?);
     let mut watch = watching.cache(site::CACHE)?.watch_prefix(PREFIX).open().await?;
     keys.0.resize_with(WRITERS, Writer::default);
-    let mut told = WatchChecker::default();
+    let mut checker = WatchChecker::default();
     let mut working = JoinSet::new();
     for (number, mut writer) in std::mem::take(&mut keys.0).into_iter().enumerate() {
         writer.number = number;
         writer.excused.clear();
-        told.begins(&writer);
+        checker.begins(&writer);
         let cache = client.cache(site::CACHE)?;
         working.spawn(async move {
             let ledger = writer.work(&cache, until).await;
@@ -115,7 +115,7 @@ pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger,
     let mut whole = Ledger::default();
     while keys.0.len() < WRITERS {
         tokio::select! {
-            Some(item) = watch.next_item() => told.told(item),
+            Some(item) = watch.next_item() => checker.handle_event(item),
             Some(worked) = working.join_next() => {
                 let (writer, ledger) = worked?;
                 whole.add(ledger);
@@ -124,7 +124,7 @@ pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger,
         }
     }
     keys.0.sort_by_key(|writer| writer.number);
-    whole.add(told.finish(&mut watch, &keys.0).await);
+    whole.add(checker.finish(&mut watch, &keys.0).await);
     drop(watch);
     client.close().await;
     watching.close().await;
@@ -250,7 +250,7 @@ impl WatchChecker {
         }
     }
 
-    fn told(&mut self, item: WatchItem) {
+    fn handle_event(&mut self, item: WatchItem) {
         let change = match item {
             WatchItem::Change(change) => change,
             WatchItem::Notice(notice) => return self.ledger.say(Part::Watch, || format!("{notice:?}")),
@@ -267,7 +267,7 @@ impl WatchChecker {
         // A delete carries no change number, so assume the next one.
         let number = change.value.map_or(Some(sequence.next()), |value| number(&value).checked_sub(before));
         match number {
-            Some(number) if number < u64::MAX - before => sequence.told(number),
+            Some(number) if number < u64::MAX - before => sequence.receive(number),
             _ => self
                 .ledger
                 .wrong(Part::Watch, || "a watch reported a change that was never written".to_owned()),
@@ -298,7 +298,7 @@ impl WatchChecker {
         let mut missing = self.missing(writers);
         while missing > 0 {
             match tokio::time::timeout_at(deadline, watch.next_item()).await {
-                Ok(Some(item)) => self.told(item),
+                Ok(Some(item)) => self.handle_event(item),
                 Ok(None) | Err(_) => break,
             }
             missing = self.missing(writers);
@@ -353,16 +353,16 @@ mod tests {
                 current: false,
             })
         };
-        let mut told = WatchChecker::default();
-        told.begins(&writer(10));
-        told.told(change(Some(value(10))));
-        told.told(change(None));
-        told.told(change(Some(value(12))));
-        assert_eq!(told.missing(&[writer(13)]), 0);
-        assert_eq!(told.missing(&[writer(15)]), 2);
-        told.told(change(Some(value(14))));
-        assert_eq!(told.missing(&[writer(15)]), 1);
-        told.told(change(Some(value(9))));
-        assert_eq!(told.ledger.part(Part::Watch).wrong, 1, "a change of before the watch");
+        let mut checker = WatchChecker::default();
+        checker.begins(&writer(10));
+        checker.handle_event(change(Some(value(10))));
+        checker.handle_event(change(None));
+        checker.handle_event(change(Some(value(12))));
+        assert_eq!(checker.missing(&[writer(13)]), 0);
+        assert_eq!(checker.missing(&[writer(15)]), 2);
+        checker.handle_event(change(Some(value(14))));
+        assert_eq!(checker.missing(&[writer(15)]), 1);
+        checker.handle_event(change(Some(value(9))));
+        assert_eq!(checker.ledger.part(Part::Watch).wrong, 1, "a change of before the watch");
     }
 }

@@ -96,14 +96,14 @@ impl Checked {
     }
 
     /// Checks an item that the reader received. Records of earlier cycles are not counted.
-    pub fn told(&mut self, item: Result<Event, SubscribeError>) {
+    pub fn handle_event(&mut self, item: Result<Event, SubscribeError>) {
         let event = match item {
             Ok(event) => event,
             Err(error) => return self.ledger.say(self.part, || error.to_string()),
         };
         match read(&event.payload) {
             Some((cycle, writer, number)) if cycle == self.cycle => {
-                self.writers.entry(writer).or_default().told(number);
+                self.writers.entry(writer).or_default().receive(number);
             }
             Some((cycle, ..)) if cycle < self.cycle => {}
             _ => self.ledger.wrong(self.part, || {
@@ -126,9 +126,9 @@ impl Checked {
 
     /// Counts the received and the repeated records.
     fn close(mut self, missing: u64) -> Ledger {
-        let (told, repeated) = (self.count(), self.writers.values().map(|one| one.repeated).sum::<u64>());
+        let (received, repeated) = (self.count(), self.writers.values().map(|one| one.repeated).sum::<u64>());
         let tally = self.ledger.part(self.part);
-        tally.told += told;
+        tally.told += received;
         tally.missing += missing;
         tally.repeated += repeated;
         self.ledger
@@ -144,7 +144,7 @@ impl Checked {
                 return self.close(0);
             }
             match tokio::time::timeout_at(deadline, from.next()).await {
-                Ok(Some(item)) => self.told(item),
+                Ok(Some(item)) => self.handle_event(item),
                 Ok(None) => {
                     self.ledger.say(self.part, || "the subscription ended".to_owned());
                     return self.close(missing);
@@ -177,7 +177,7 @@ pub async fn run(
     let mut expected = Vec::new();
     while expected.len() < WRITERS as usize {
         tokio::select! {
-            Some(item) = events.next() => checked.told(item),
+            Some(item) = events.next() => checked.handle_event(item),
             Some(written) = writers.join_next() => {
                 let written = written??;
                 expected.push((written.writer, written.end, written.excused));
@@ -245,11 +245,11 @@ mod tests {
     fn a_record_of_another_cycle_or_of_nobody_is_not_counted() {
         let mut checked = Checked::new(Part::Durable, 2);
         for (cycle, number) in [(2, 0), (1, 9), (2, 1), (3, 2)] {
-            checked.told(event(record(cycle, 0, number, 100)));
+            checked.handle_event(event(record(cycle, 0, number, 100)));
         }
-        checked.told(event(Bytes::from_static(b"else")));
+        checked.handle_event(event(Bytes::from_static(b"else")));
         assert_eq!((checked.count(), checked.missing(0, 3, &BTreeSet::new())), (2, 1));
-        assert_eq!(checked.missing(7, 3, &BTreeSet::from([1])), 2, "a writer that was never told of");
+        assert_eq!(checked.missing(7, 3, &BTreeSet::from([1])), 2, "a writer that never appeared");
         let mut ledger = checked.close(1);
         let tally = ledger.part(Part::Durable);
         assert_eq!((tally.told, tally.missing, tally.wrong), (2, 1, 2));

@@ -64,14 +64,16 @@ impl Dev {
 
 /// A client of a `felix dev` that starts from the broker at `seed`.
 pub async fn client_of(ready: &Ready, seed: SocketAddr) -> Result<Client, felix_sdk::Error> {
+    builder_of(ready, seed).connect().await
+}
+
+pub fn builder_of(ready: &Ready, seed: SocketAddr) -> felix_sdk::ClientBuilder {
     Client::builder()
         .broker(seed.to_string())
         .ca_file(&ready.ca_file)
         .token_file(&ready.token_file)
         .tenant(ready.tenant.clone())
         .namespace(ready.namespace.clone())
-        .connect()
-        .await
 }
 
 /// The items that a subscription has delivered.
@@ -110,7 +112,7 @@ impl Read {
     /// Asserts that offsets are consecutive in every shard.
     pub fn assert_dense(&self) {
         for (shard, events) in &self.events {
-            let offsets: Vec<u64> = events.iter().map(|e| e.offset.expect("numbered").get()).collect();
+            let offsets: Vec<u64> = events.iter().map(|e| e.offset.expect("an offset").get()).collect();
             assert!(offsets.windows(2).all(|w| w[1] == w[0] + 1), "shard {shard}: {offsets:?}");
         }
     }

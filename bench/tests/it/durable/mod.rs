@@ -19,9 +19,9 @@ use felix_wire::control::{Retention, StreamCreate};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use tempfile::TempDir;
 
-use crate::support::plane::{Plane, stream_row};
+use crate::support::cluster::{NAMESPACE, NODE, TENANT, broker_command};
+use crate::support::control_plane::{ControlPlane, stream_row};
 use crate::support::port::Port;
-use crate::support::world::{NAMESPACE, NODE, TENANT, broker_command};
 
 /// The pause of readers and writers between attempts.
 const LOOK: Duration = Duration::from_millis(2);
@@ -43,7 +43,7 @@ pub const SMALL_FILES: [&str; 7] = [
 
 /// A control plane and a data directory, on which a test starts and kills brokers.
 pub struct Stage {
-    pub plane: Plane,
+    pub control_plane: ControlPlane,
     /// The hard limit on open files for brokers started from now on.
     pub descriptor_limit: Option<u32>,
     folder: TempDir,
@@ -58,13 +58,13 @@ impl Stage {
         let generated = rcgen::generate_simple_self_signed(["localhost".to_owned()]).unwrap();
         std::fs::write(folder.path().join("leaf.pem"), generated.cert.pem()).unwrap();
         std::fs::write(folder.path().join("leaf.key"), generated.signing_key.serialize_pem()).unwrap();
-        let plane = Plane::start(folder.path());
-        plane.tenant(TENANT, NAMESPACE);
+        let control_plane = ControlPlane::start(folder.path());
+        control_plane.tenant(TENANT, NAMESPACE);
         let mut args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
         for (flag, name) in [("--tls-cert", "leaf.pem"), ("--tls-key", "leaf.key")] {
             args.push(format!("{flag}={}", folder.path().join(name).display()));
         }
-        Stage { plane, descriptor_limit: None, folder, args, port: Port::udp(0).unwrap() }
+        Stage { control_plane, descriptor_limit: None, folder, args, port: Port::udp(0).unwrap() }
     }
 
     /// Starts the broker and waits until it serves. `failpoint` is its `FELIX_FAILPOINT`. The kernel may hold a killed
@@ -87,7 +87,12 @@ impl Stage {
     fn start_once(&mut self, failpoint: Option<&str>) -> Result<Server, ExitStatus> {
         let bind = format!("--quic-bind={}", self.port.address());
         let args: Vec<&str> = self.args.iter().map(String::as_str).chain([bind.as_str()]).collect();
-        let mut command = broker_command(&self.folder, &self.plane.url, &self.plane.node_token(NODE), &args);
+        let mut command = broker_command(
+            &self.folder,
+            &self.control_plane.url,
+            &self.control_plane.node_token(NODE),
+            &args,
+        );
         if let Some(limit) = self.descriptor_limit {
             let broker = std::mem::replace(&mut command, Command::new("/bin/sh"));
             command.env_clear().args(["-c", &format!("ulimit -n {limit} && exec \"$@\""), "sh"]);
@@ -108,7 +113,7 @@ impl Stage {
     /// Creates a durable stream.
     pub fn stream(&self, name: &str, shards: u32) {
         let row = StreamCreate { durable: true, ..stream_row(name, shards) };
-        let (status, body) = self.plane.try_stream_of(TENANT, NAMESPACE, &row);
+        let (status, body) = self.control_plane.try_stream_of(TENANT, NAMESPACE, &row);
         assert!(status < 300, "{status} {body}");
     }
 
@@ -116,20 +121,20 @@ impl Stage {
     pub fn stream_of_bytes(&self, name: &str, shards: u32, bytes: u64) {
         let retention = Retention { max_size_bytes: Some(bytes), max_age_seconds: None };
         let row = StreamCreate { durable: true, retention, ..stream_row(name, shards) };
-        let (status, body) = self.plane.try_stream_of(TENANT, NAMESPACE, &row);
+        let (status, body) = self.control_plane.try_stream_of(TENANT, NAMESPACE, &row);
         assert!(status < 300, "{status} {body}");
     }
 
     /// Deletes a stream.
     pub fn delete(&self, name: &str) {
-        let (status, body) = self.plane.delete_stream(TENANT, NAMESPACE, name);
+        let (status, body) = self.control_plane.delete_stream(TENANT, NAMESPACE, name);
         assert!(status < 300, "{status} {body}");
     }
 
     /// Sets a stream's retention in bytes per shard.
     pub fn keep_bytes(&self, name: &str, bytes: u64) {
         let retention = serde_json::json!({"retention": {"max_size_bytes": bytes}});
-        let (status, body) = self.plane.patch_stream(TENANT, NAMESPACE, name, &retention);
+        let (status, body) = self.control_plane.patch_stream(TENANT, NAMESPACE, name, &retention);
         assert!(status < 300, "{status} {body}");
     }
 
@@ -137,7 +142,7 @@ impl Stage {
     pub async fn client(&self) -> Client {
         let all = format!("stream:{TENANT}/*/*");
         let rights = [format!("stream.publish:{all}"), format!("stream.subscribe:{all}")];
-        let token = self.plane.token(TENANT, "app", &[&rights[0], &rights[1]], 3_600, "felix-broker");
+        let token = self.control_plane.token(TENANT, "app", &[&rights[0], &rights[1]], 3_600, "felix-broker");
         let end = Instant::now() + DEADLINE;
         loop {
             let connected = Client::builder()

@@ -31,7 +31,8 @@ async fn a_refused_log_and_a_dead_broker_are_reported_and_the_suggested_repair_w
     broker.stop();
     let mut segments = Vec::new();
     files(&stage.path("data/log/shards"), &mut segments);
-    let segment = segments.iter().filter(|path| path.extension().is_some_and(|own| own == "seg")).min();
+    let segment =
+        segments.iter().filter(|path| path.extension().is_some_and(|extension| extension == "seg")).min();
     std::fs::File::options().write(true).open(segment.unwrap()).unwrap().write_all_at(&[7; 16], 8).unwrap();
 
     broker = stage.start_well();

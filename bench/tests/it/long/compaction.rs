@@ -65,17 +65,17 @@ struct Wrote {
 /// Writes this writer's share, retrying each put until it is acknowledged, since puts are idempotent.
 async fn write(client: Client, writer: usize, done: Arc<AtomicUsize>) -> Wrote {
     let (cache, counters) = (client.cache("c").unwrap(), client.counters("c").unwrap());
-    let own: Vec<usize> = (writer..KEYS).step_by(WRITERS).collect();
+    let keys: Vec<usize> = (writer..KEYS).step_by(WRITERS).collect();
     let mut wrote =
-        Wrote { newest: vec![(0, 0); own.len()], adds: own.iter().map(|key| (*key, 0, 0)).collect() };
+        Wrote { newest: vec![(0, 0); keys.len()], adds: keys.iter().map(|key| (*key, 0, 0)).collect() };
     for number in 0..WRITES / WRITERS {
-        let at = number % own.len();
+        let at = number % keys.len();
         let since = Instant::now();
-        while let Err(error) = cache.put(&key(own[at]), value(own[at], number), None).await {
+        while let Err(error) = cache.put(&key(keys[at]), value(keys[at], number), None).await {
             assert!(since.elapsed() < DEADLINE, "{error}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        wrote.newest[at] = (own[at], number);
+        wrote.newest[at] = (keys[at], number);
         if number % ADDS_EVERY == 0 {
             let (key_of, counted, unknown) = &mut wrote.adds[at];
             match counters.add(&key(*key_of), 1).await {

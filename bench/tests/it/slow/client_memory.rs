@@ -7,9 +7,9 @@ use futures::future::join_all;
 use serde_json::json;
 
 use super::hostile_memory::{SLACK_MIB, deaf, peak_memory};
-use crate::support::plane::stream_row;
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::control_plane::stream_row;
 use crate::support::raw::{Raw, publish};
-use crate::support::world::{NAMESPACE, TENANT, World};
 
 const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "log");
 const CLIENT_MIB: u64 = 32;
@@ -23,36 +23,38 @@ fn record(number: u64) -> Bytes {
 }
 
 /// A broker of one core, with `RECORDS` in a durable stream.
-async fn small_world() -> World {
-    let world = World::start(&["--cores=0", "--memory=64MiB", "--log-memory=32MiB", "--disk-low=64MiB"]);
+async fn small_cluster() -> TestCluster {
+    let cluster =
+        TestCluster::start(&["--cores=0", "--memory=64MiB", "--log-memory=32MiB", "--disk-low=64MiB"]);
     let row = StreamCreate { durable: true, ..stream_row(NAME.2, 1) };
-    assert!(world.plane.try_stream_of(TENANT, NAMESPACE, &row).0 < 300);
-    world.plane.until_served(TENANT, NAMESPACE, NAME.2);
-    let client = world.client_of(NAME.2).await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    assert!(cluster.control_plane.try_stream_of(TENANT, NAMESPACE, &row).0 < 300);
+    cluster.control_plane.until_served(TENANT, NAMESPACE, NAME.2);
+    let client = cluster.client_of(NAME.2).await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     for number in 0..RECORDS {
         assert_eq!(line.publish(NAME, number + 1, &[&record(number)]).await.code, None);
     }
-    world
+    cluster
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_replays_give_up_their_pages_and_miss_nothing() {
-    let world = small_world().await;
+    let cluster = small_cluster().await;
     let replay = async |client: &Raw| {
-        let subscribed = client.subscribe((TENANT, &world.token), (NAMESPACE, NAME.2), 0, json!("earliest"));
+        let subscribed =
+            client.subscribe((TENANT, &cluster.token), (NAMESPACE, NAME.2), 0, json!("earliest"));
         subscribed.await.1.unwrap()
     };
-    let (before, mut stalled) = (world.broker.memory_mib(), Vec::new());
+    let (before, mut stalled) = (cluster.broker.memory_mib(), Vec::new());
     for _ in 0..100 {
-        let client = deaf(&world).await;
+        let client = deaf(&cluster).await;
         stalled.push((replay(&client).await, client));
     }
-    let (client, expected) = (world.client().await, Vec::from_iter((0..RECORDS).map(record)));
+    let (client, expected) = (cluster.client().await, Vec::from_iter((0..RECORDS).map(record)));
     assert!(replay(&client).await.records(0, RECORDS as usize).await == expected);
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     assert!(peak < before + CLIENT_MIB + SLACK_MIB, "memory {before} -> {peak} MiB");
-    assert!(world.broker.metric("felix_subscriptions_parked_total") > Some(50));
+    assert!(cluster.broker.metric("felix_subscriptions_parked_total") > Some(50));
     // They stopped in the middle of their first frames.
     for (events, _) in stalled.iter_mut().step_by(20) {
         assert!(events.records(0, 3).await == expected[..3]);
@@ -61,10 +63,10 @@ async fn stalled_replays_give_up_their_pages_and_miss_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_of_many_readers_wait_their_turn() {
-    let world = small_world().await;
+    let cluster = small_cluster().await;
     let read_all = async || {
-        let client = world.client().await;
-        let mut line = client.authed(TENANT, &world.token).await;
+        let client = cluster.client().await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         let mut count = 0;
         while count < 5 {
             let request = json!({"type": "stream_read", "tenant_id": TENANT, "namespace": NAMESPACE,
@@ -76,16 +78,16 @@ async fn pages_of_many_readers_wait_their_turn() {
         count
     };
     assert_eq!(join_all((0..60).map(|_| read_all())).await, [5; 60]);
-    assert_eq!(world.broker.metric("felix_requests_refused_total"), Some(0));
+    assert_eq!(cluster.broker.metric("felix_requests_refused_total"), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publishers_of_large_frames_wait_their_turn() {
     const STREAMS: usize = 8;
-    let world = small_world().await;
-    let (before, payload) = (world.broker.memory_mib(), record(0));
+    let cluster = small_cluster().await;
+    let (before, payload) = (cluster.broker.memory_mib(), record(0));
     let send = async |client: &Raw| {
-        let mut line = client.authed(TENANT, &world.token).await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         for id in 1..=2 {
             line.write(&publish(NAME, None, Some(id), &[&payload])).await;
         }
@@ -93,11 +95,11 @@ async fn publishers_of_large_frames_wait_their_turn() {
         assert!(acks.iter().all(|ack| ack.code.is_none()), "{acks:?}");
     };
     let publisher = async || {
-        let client = world.client().await;
+        let client = cluster.client().await;
         join_all((0..STREAMS).map(|_| send(&client))).await;
     };
     join_all((0..60).map(|_| publisher())).await;
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     assert!(peak < before + CLIENT_MIB + LOG_MIB + SLACK_MIB, "memory {before} -> {peak} MiB");
-    assert_eq!(world.broker.metric("felix_frames_given_up_total"), Some(0));
+    assert_eq!(cluster.broker.metric("felix_frames_given_up_total"), Some(0));
 }

@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
 use crate::support::raw::{Line, Raw, auth, client_config, frame, publish, usual_transport};
-use crate::support::world::{NAMESPACE, TENANT, World};
 use crate::support::{until, within};
 use felix_harness::Observation;
 use quinn::congestion::{Controller, ControllerFactory};
@@ -129,15 +129,16 @@ const LOG_BUFFERS_MIB: u64 = 2 * 2 * (32 + 32);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_thousand_strangers_that_leave_a_hole_at_offset_zero_stay_inside_their_windows() {
-    let world = World::start(&["--memory=1GiB", "--auth-timeout-ms=60000", "--max-idle-timeout-ms=60000"]);
-    let good = Good::start(&world, "good").await;
-    let before = world.broker.memory_mib();
-    let certificate = world.broker.certificate();
+    let cluster =
+        TestCluster::start(&["--memory=1GiB", "--auth-timeout-ms=60000", "--max-idle-timeout-ms=60000"]);
+    let good = Good::start(&cluster, "good").await;
+    let before = cluster.broker.memory_mib();
+    let certificate = cluster.broker.certificate();
     let mut strangers = Vec::new();
     for _ in 0..STRANGERS {
-        strangers.push(leaky(world.broker.addr, &certificate).await);
+        strangers.push(leaky(cluster.broker.addr, &certificate).await);
     }
-    let connected = world.broker.memory_mib();
+    let connected = cluster.broker.memory_mib();
     let mut held = Vec::new();
     for (conn, endpoint, socket) in strangers {
         let (mut send, recv) = within("a stream", conn.open_bi()).await.unwrap();
@@ -148,7 +149,7 @@ async fn a_thousand_strangers_that_leave_a_hole_at_offset_zero_stay_inside_their
             .await;
         held.push((conn, endpoint, recv, writing));
     }
-    let during = world.broker.memory_mib();
+    let during = cluster.broker.memory_mib();
     eprintln!("memory {before} -> {connected} -> {during} MiB");
     assert!(connected < before + STRANGERS * 120 / 1_024, "memory of strangers {before} -> {connected} MiB");
     assert!(during > connected + 100, "the attack does not work: {connected} -> {during} MiB");
@@ -157,25 +158,25 @@ async fn a_thousand_strangers_that_leave_a_hole_at_offset_zero_stay_inside_their
         "memory {connected} -> {during} MiB"
     );
     good.stop().await;
-    world.client().await.authed(TENANT, &world.token).await;
+    cluster.client().await.authed(TENANT, &cluster.token).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn strangers_with_half_a_frame_on_every_stream_hold_one_frame_each() {
     const CONNECTIONS: u64 = 200;
-    let world = World::start(&["--auth-timeout-ms=60000"]);
-    let before = world.broker.memory_mib();
+    let cluster = TestCluster::start(&["--auth-timeout-ms=60000"]);
+    let before = cluster.broker.memory_mib();
     let mut held = Vec::new();
     let almost = frame(0, &vec![b' '; 64 << 10]);
     for _ in 0..CONNECTIONS {
-        let client = world.client().await;
+        let client = cluster.client().await;
         for _ in 0..16 {
             let line = client.open().await;
             let bytes = almost[..almost.len() - 1].to_vec();
             held.push((client.clone(), tokio::spawn(write_and_hold(line, bytes))));
         }
     }
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     eprintln!("memory {before} -> {peak} MiB");
     // Each connection may hold its own state, its window, a partial frame and the last chunk read.
     assert!(
@@ -195,11 +196,11 @@ async fn write_and_hold(mut line: Line, bytes: Vec<u8>) {
 }
 
 /// The broker's peak memory, once it has not grown for a second.
-pub(super) async fn peak_memory(world: &World) -> u64 {
-    let mut peak = world.broker.memory_mib();
+pub(super) async fn peak_memory(cluster: &TestCluster) -> u64 {
+    let mut peak = cluster.broker.memory_mib();
     let mut since = Instant::now();
     until("a steady state", async || {
-        let now = world.broker.memory_mib();
+        let now = cluster.broker.memory_mib();
         if now > peak + 1 {
             (peak, since) = (now, Instant::now());
         }
@@ -210,37 +211,37 @@ pub(super) async fn peak_memory(world: &World) -> u64 {
 }
 
 /// A client that accepts almost none of the data sent to it.
-pub(super) async fn deaf(world: &World) -> Raw {
+pub(super) async fn deaf(cluster: &TestCluster) -> Raw {
     let mut transport = usual_transport();
     transport.stream_receive_window(VarInt::from_u32(2_048)).receive_window(VarInt::from_u32(4_096));
-    let config = client_config(&world.broker.certificate(), transport);
-    Raw::connect_with(world.broker.addr, config).await.unwrap()
+    let config = client_config(&cluster.broker.certificate(), transport);
+    Raw::connect_with(cluster.broker.addr, config).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_reads_do_not_pile_up() {
-    unread_answers(false).await;
+async fn replies_that_nobody_reads_do_not_pile_up() {
+    unread_replies(false).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn answers_that_nobody_wants_are_not_kept() {
-    unread_answers(true).await;
+async fn replies_that_nobody_wants_are_not_kept() {
+    unread_replies(true).await;
 }
 
 /// One connection requests a hundred megabytes of responses, and either never reads them or stops its streams.
-async fn unread_answers(stopped: bool) {
-    let world = World::start(&[]);
-    world.stream("wide", 4_096);
-    world.client_of("wide").await;
-    let good = Good::start(&world, "good").await;
-    let before = world.broker.memory_mib();
-    let client = deaf(&world).await;
-    let hello = frame(0, &serde_json::to_vec(&auth(TENANT, &world.token)).unwrap());
+async fn unread_replies(stopped: bool) {
+    let cluster = TestCluster::start(&[]);
+    cluster.stream("wide", 4_096);
+    cluster.client_of("wide").await;
+    let good = Good::start(&cluster, "good").await;
+    let before = cluster.broker.memory_mib();
+    let client = deaf(&cluster).await;
+    let hello = frame(0, &serde_json::to_vec(&auth(TENANT, &cluster.token)).unwrap());
     let request = json!({"type": "shard_owners", "tenant_id": TENANT, "namespace": NAMESPACE, "name": "wide",
         "kind": "stream", "request_id": 1});
     let request = frame(0, &serde_json::to_vec(&request).unwrap());
     // The first stream authenticates the connection; the others send auth and many requests, and read nothing.
-    client.authed(TENANT, &world.token).await;
+    client.authed(TENANT, &cluster.token).await;
     let mut held = Vec::new();
     for _ in 0..600 {
         let mut line = client.open().await;
@@ -253,7 +254,7 @@ async fn unread_answers(stopped: bool) {
         }
         held.push(tokio::spawn(write_and_hold(line, bytes)));
     }
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     eprintln!("memory {before} -> {peak} MiB");
     assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
     good.stop().await;
@@ -264,25 +265,25 @@ async fn unread_answers(stopped: bool) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_that_never_read_share_what_they_hold() {
-    let world = World::start(&[]);
-    let who = (TENANT, world.token.as_str());
-    let reader = world.client_of("s").await;
+    let cluster = TestCluster::start(&[]);
+    let who = (TENANT, cluster.token.as_str());
+    let reader = cluster.client_of("s").await;
     let (_, events) = reader.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
     let mut events = events.unwrap();
-    let before = world.broker.memory_mib();
+    let before = cluster.broker.memory_mib();
     let mut held = Vec::new();
     for _ in 0..40 {
-        let client = deaf(&world).await;
+        let client = deaf(&cluster).await;
         let (_, events) = client.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
         held.push((client, events.unwrap()));
     }
-    let mut line = reader.authed(TENANT, &world.token).await;
+    let mut line = reader.authed(TENANT, &cluster.token).await;
     let record = vec![5; 64 << 10];
     for id in 0..1_000 {
         assert_eq!(line.publish((TENANT, NAMESPACE, "s"), id + 1, &[&record]).await.code, None);
         events.records(id, 1).await;
     }
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     eprintln!("memory {before} -> {peak} MiB");
     // The ring, the newest frames that the queues share, and each connection's data in flight.
     assert!(peak < before + 64 + 32 + 40 + SLACK_MIB, "memory {before} -> {peak} MiB");
@@ -290,13 +291,13 @@ async fn subscribers_that_never_read_share_what_they_hold() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn names_that_cannot_exist_are_not_remembered() {
-    let world = World::start(&[]);
-    let before = world.broker.memory_mib();
-    let client = world.client().await;
-    client.authed(TENANT, &world.token).await;
+    let cluster = TestCluster::start(&[]);
+    let before = cluster.broker.memory_mib();
+    let client = cluster.client().await;
+    client.authed(TENANT, &cluster.token).await;
     let mut held = Vec::new();
     for _ in 0..300 {
-        let mut line = client.authed(TENANT, &world.token).await;
+        let mut line = client.authed(TENANT, &cluster.token).await;
         let width = json!({"type": "publish_width", "tenant_id": TENANT, "namespace": NAMESPACE,
             "stream": "n".repeat(1 << 20), "shards": 4});
         line.send(&width).await;
@@ -308,17 +309,17 @@ async fn names_that_cannot_exist_are_not_remembered() {
         assert_eq!(line.json().await["code"], "not_found");
         held.push(line);
     }
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn streams_opened_and_abandoned_without_end_leave_nothing() {
-    let world = World::start(&[]);
-    let good = Good::start(&world, "good").await;
-    let client = world.client().await;
-    client.authed(TENANT, &world.token).await;
-    let before = world.broker.memory_mib();
+    let cluster = TestCluster::start(&[]);
+    let good = Good::start(&cluster, "good").await;
+    let client = cluster.client().await;
+    client.authed(TENANT, &cluster.token).await;
+    let before = cluster.broker.memory_mib();
     for i in 0..20_000_u32 {
         let (mut send, mut recv) = within("a stream", client.conn.open_bi()).await.unwrap();
         let _ = send.write_all(b"FLX1").await;
@@ -331,31 +332,31 @@ async fn streams_opened_and_abandoned_without_end_leave_nothing() {
             let _ = send.reset(1_u32.into());
         }
     }
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     assert!(peak < before + SLACK_MIB, "memory {before} -> {peak} MiB");
     good.stop().await;
-    client.authed(TENANT, &world.token).await;
+    client.authed(TENANT, &cluster.token).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_frames_of_many_connections_stay_inside_the_budget() {
-    let world = World::start(&["--memory=512MiB"]);
-    let good = Good::start(&world, "good").await;
-    let before = world.broker.memory_mib();
+    let cluster = TestCluster::start(&["--memory=512MiB"]);
+    let good = Good::start(&cluster, "good").await;
+    let before = cluster.broker.memory_mib();
     let mut almost = publish((TENANT, NAMESPACE, "s"), None, Some(1), &[&vec![7; 15 << 20]]).to_vec();
     almost.pop();
     let mut held = Vec::new();
     for _ in 0..60 {
-        let client = world.client().await;
-        let line = client.authed(TENANT, &world.token).await;
+        let client = cluster.client().await;
+        let line = client.authed(TENANT, &cluster.token).await;
         held.push((client, tokio::spawn(write_and_hold(line, almost.clone()))));
     }
-    let peak = peak_memory(&world).await;
+    let peak = peak_memory(&cluster).await;
     eprintln!("memory {before} -> {peak} MiB");
     assert!(peak < 512 + LOG_BUFFERS_MIB, "memory {before} -> {peak} MiB");
     // A large frame that does arrive is still accepted.
-    let client = world.client_of("s").await;
-    let mut line = client.authed(TENANT, &world.token).await;
+    let client = cluster.client_of("s").await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
     let ack = line.publish((TENANT, NAMESPACE, "s"), 1, &[&vec![7; 10 << 20]]).await;
     assert_eq!(ack.code, None, "{ack:?}");
     good.stop().await;
@@ -370,22 +371,22 @@ mod long {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn queues_of_subscribers_on_many_streams_stay_inside_the_budget() {
         const STREAMS: usize = 60;
-        let world = World::start(&["--memory=512MiB"]);
+        let cluster = TestCluster::start(&["--memory=512MiB"]);
         let names: Vec<String> = (0..STREAMS).map(|i| format!("deaf-{i}")).collect();
         for name in &names {
-            world.stream(name, 1);
+            cluster.stream(name, 1);
         }
-        let who = (TENANT, world.token.as_str());
+        let who = (TENANT, cluster.token.as_str());
         let mut held = Vec::new();
         for name in &names {
-            let client = deaf(&world).await;
-            client.until_served(&world.broker, TENANT, &world.token, NAMESPACE, name).await;
+            let client = deaf(&cluster).await;
+            client.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, name).await;
             held.push((client.subscribe(who, (NAMESPACE, name), 0, json!("latest")).await.1, client));
         }
-        let publisher = world.client_of("s").await;
+        let publisher = cluster.client_of("s").await;
         let mut events = publisher.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await.1.unwrap();
-        let before = world.broker.memory_mib();
-        let mut line = publisher.authed(TENANT, &world.token).await;
+        let before = cluster.broker.memory_mib();
+        let mut line = publisher.authed(TENANT, &cluster.token).await;
         let record = vec![5; 128 << 10];
         let mut peak = before;
         for round in 0..160 {
@@ -395,7 +396,7 @@ mod long {
             // A client that reads is served throughout.
             assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 1, &[&record]).await.code, None);
             events.records(round, 1).await;
-            peak = peak.max(world.broker.memory_mib());
+            peak = peak.max(cluster.broker.memory_mib());
         }
         eprintln!("memory {before} -> {peak} MiB");
         assert!(peak < 512 + LOG_BUFFERS_MIB, "memory {before} -> {peak} MiB");

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use serde_json::json;
 use tokio::task::JoinHandle;
 
+use super::cluster::{NAMESPACE, TENANT, TestCluster};
 use super::raw::Event;
-use super::world::{NAMESPACE, TENANT, World};
 use super::{until, within};
 
 /// Between two publishes.
@@ -30,13 +30,13 @@ pub struct Good {
 
 impl Good {
     /// Begins to publish one acked record after the other to shard 0 of `stream`, and to read them.
-    pub async fn start(world: &World, stream: &str) -> Good {
-        let who = (TENANT, world.token.as_str());
-        let reader = world.client_of(stream).await;
+    pub async fn start(cluster: &TestCluster, stream: &str) -> Good {
+        let who = (TENANT, cluster.token.as_str());
+        let reader = cluster.client_of(stream).await;
         let (_, events) = reader.subscribe(who, (NAMESPACE, stream), 0, json!("latest")).await;
         let mut events = events.expect("a subscription");
-        let writer = world.client().await;
-        let mut line = writer.authed(TENANT, &world.token).await;
+        let writer = cluster.client().await;
+        let mut line = writer.authed(TENANT, &cluster.token).await;
         let stop = Arc::new(AtomicBool::new(false));
         let acked = Arc::new(AtomicU64::new(0));
         let (name, stopped, count) = (stream.to_owned(), Arc::clone(&stop), Arc::clone(&acked));

@@ -19,8 +19,8 @@ use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
+use super::cluster::{Broker, NAMESPACE, NODE, TENANT};
 use super::raw::Raw;
-use super::world::{Broker, NAMESPACE, NODE, TENANT};
 
 /// A key pair that signs tokens.
 pub struct Signer {

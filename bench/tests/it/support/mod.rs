@@ -1,14 +1,14 @@
 //! Fixtures for the whole-system tests: a control plane and a broker as processes, and clients that speak raw frames.
-//! Scope: one `World` per test. Owns: the processes it started; they end with it.
+//! Scope: one `TestCluster` per test. Owns: the processes it started; they end with it.
 //! Invariants: everything listens on loopback; a broker that died or panicked fails the test that ran it.
 //! Not here: what is asserted.
 
+pub mod cluster;
+pub mod control_plane;
 pub mod good;
 pub mod issuer;
-pub mod plane;
 #[path = "../../../../sdk/cli/src/dev/port.rs"]
 pub mod port;
 pub mod raw;
-pub mod world;
 
 pub use felix_harness::{DEADLINE, until, within};

@@ -15,7 +15,7 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use super::world::Broker;
+use super::cluster::Broker;
 use super::{until, within};
 
 /// The capabilities that the client announces: those of the published client, plus positions.
@@ -86,8 +86,8 @@ impl Raw {
     pub async fn authed(&self, tenant: &str, token: &str) -> Line {
         let mut line = self.open().await;
         line.send(&auth(tenant, token)).await;
-        let answer = line.json().await;
-        assert_eq!(answer["type"], "auth_ok", "{answer}");
+        let reply = line.json().await;
+        assert_eq!(reply["type"], "auth_ok", "{reply}");
         line
     }
 
@@ -114,7 +114,7 @@ impl Raw {
         until("served", async || served().await).await;
         // Only this connection's core is known to have the routes. The thread that sends them to each core in turn also
         // serves the metrics, so it has reached every core by the time it responds.
-        super::plane::call("GET", &format!("{}/metrics", broker.metrics_url), None, None);
+        super::control_plane::call("GET", &format!("{}/metrics", broker.metrics_url), None, None);
     }
 
     /// Subscribes to one shard. Returns the broker's response, and the event stream if there is one.
@@ -129,19 +129,19 @@ impl Raw {
         let request = json!({"type": "subscribe", "tenant_id": who.0, "namespace": name.0, "stream": name.1,
             "start": start, "shard": shard});
         line.send(&request).await;
-        let answer = line.json().await;
+        let reply = line.json().await;
         line.finish();
-        if answer["type"] != "subscribed" {
-            return (answer, None);
+        if reply["type"] != "subscribed" {
+            return (reply, None);
         }
         let recv = within("an event stream", self.conn.accept_uni()).await.unwrap();
         let mut events = Events { frames: Frames::new(recv) };
         let hello = events.frames.json().await;
         assert_eq!(
             (&hello["type"], &hello["subscription_id"]),
-            (&json!("event_stream_hello"), &answer["subscription_id"])
+            (&json!("event_stream_hello"), &reply["subscription_id"])
         );
-        (answer, Some(events))
+        (reply, Some(events))
     }
 
     /// Why the connection ended, once it has.
@@ -219,7 +219,7 @@ impl Frames {
 
     /// The next frame, which must come in time and be JSON.
     pub async fn json(&mut self) -> Value {
-        let frame = within("an answer", self.next()).await.expect("an answer, not the end of the stream");
+        let frame = within("a reply", self.next()).await.expect("a reply, not the end of the stream");
         assert_eq!(frame.flags, 0, "{frame:?}");
         serde_json::from_slice(&frame.payload).unwrap()
     }
@@ -269,8 +269,8 @@ impl Line {
 
     /// Expects an error, then the end of the stream.
     pub async fn ends_after_error(&mut self) {
-        let answer = self.json().await;
-        assert_eq!(answer["type"], "error", "{answer}");
+        let reply = self.json().await;
+        assert_eq!(reply["type"], "error", "{reply}");
         self.ends().await;
     }
 

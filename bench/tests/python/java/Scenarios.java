@@ -162,6 +162,38 @@ public class Scenarios {
         }
     }
 
+    static void batchOfManyRecords() throws Exception {
+        create(1, Map.of());
+        var records = Collections.nCopies(150_000, new ProducerRecord<String, String>(topic, "7"));
+        var acks = send(Map.of("compression.type", "lz4", "batch.size", 1_000_000), records);
+        for (int index = 0; index < acks.size(); index++) {
+            same((long) index, acks.get(index).get().offset());
+        }
+        try (var consumer = consumer(Map.of())) {
+            take(consumer, records.size());
+        }
+    }
+
+    static void highestZstdLevel() throws Exception {
+        create(1, Map.of());
+        var records = Collections.nCopies(100, record("key", 1));
+        send(Map.of("compression.type", "zstd", "compression.zstd.level", 22), records).get(0).get();
+        try (var consumer = consumer(Map.of())) {
+            take(consumer, records.size());
+        }
+    }
+
+    static void codecOfTheTopic() throws Exception {
+        for (String codec : List.of("gzip", "lz4", "zstd")) {
+            topic = "codecOfTheTopic-" + codec;
+            create(1, Map.of("compression.type", codec));
+            send(Map.of(), Collections.nCopies(500, record("key", 1))).get(0).get();
+            try (var consumer = consumer(Map.of())) {
+                same("value", take(consumer, 500).get(0).value());
+            }
+        }
+    }
+
     static void appendTime() throws Exception {
         create(1, Map.of("message.timestamp.type", "LogAppendTime"));
         long began = System.currentTimeMillis();

@@ -2,41 +2,9 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { afterEach, test } from "node:test";
+import { test } from "node:test";
 import { Felix, JobError } from "felix-sdk";
-
-const options = { url: process.env.FELIX_URL, token: process.env.FELIX_KEY, onError() {} };
-const felix = new Felix(options);
-const realFetch = fetch;
-afterEach(() => (globalThis.fetch = realFetch));
-
-/** Lets `change` replace the gateway's responses on a route, as the network might. */
-function intercept(route, change) {
-  globalThis.fetch = async (request, init) => {
-    const response = await realFetch(request, init);
-    return request.url.includes(route) ? ((await change(response)) ?? response) : response;
-  };
-}
-
-function loseResponses(route, count) {
-  intercept(route, () => (count-- > 0 ? new Response("<html>", { status: 502 }) : undefined));
-}
-
-async function take(follower, count) {
-  const records = [];
-  for await (const record of follower) if (records.push(record) === count) break;
-  return records;
-}
-
-async function payloads(stream) {
-  return (await felix.request("GET", `streams/${stream}/records`)).records.map((record) => record.payload);
-}
-
-/** Works until the handler calls its second argument. */
-function work(stream, handler, more, client = felix) {
-  const stop = new AbortController();
-  return client.work(stream, "g", (job) => handler(job, () => stop.abort()), { ...more, signal: stop.signal });
-}
+import { aborted, felix, intercept, loseResponses, options, payloads, take, work } from "./fixtures.mjs";
 
 test("records keep their bytes and metadata", async () => {
   const [bytes, eventTime] = [new Uint8Array(300_000).fill(255), new Date(7)];
@@ -142,18 +110,27 @@ test("a failed job is retried, and can be given up with a reason", async () => {
   assert.deepEqual([attempts, dead.reason], [[1, 2, 3], "no such user"]);
 });
 
-test("a job's last retry runs alone", async () => {
-  await felix.publish("last", ["failing", "slow"].map((payload) => ({ payload, key: "k" })));
+test("a job whose claim has expired runs its last attempt alone", async () => {
+  await felix.publish("last", ["crashing", "slow"].map((payload) => ({ payload, key: "k" })));
+  await felix.request("POST", "streams/last/groups/g/poll?visibility_ms=2000&wait_ms=20000");
   const [retried, finished] = [new AbortController(), []];
   intercept("/poll", async (response) => {
     if ((await response.clone().json()).records.some((job) => job.attempt === 2)) retried.abort();
   });
   await work("last", async (job, stop) => {
-    if (job.text() === "slow") await once(retried.signal, "abort").then(() => payloads("last"));
-    else if (job.attempt === 1) throw new JobError("busy", { delayMs: 0 });
+    if (job.text() === "slow") await aborted(retried.signal).then(() => payloads("last"));
     if (finished.push(job.text()) === 2) stop();
   });
-  assert.deepEqual(finished, ["slow", "failing"]);
+  assert.deepEqual(finished, ["slow", "crashing"]);
+});
+
+test("a worker that stops during an outage gives up on its settlements", async () => {
+  await felix.publish("outage", { payload: "a" });
+  const errors = [];
+  const client = new Felix({ ...options, retryMs: 3_600_000, onError: (error) => errors.push(error.code) });
+  loseResponses("/ack", Infinity);
+  await work("outage", (job, stop) => stop(), {}, client);
+  assert.deepEqual([errors, client.stats().unsettled], [["stopped"], 1]);
 });
 
 test("a handler learns that its claim is lost, and its job is not acknowledged", async () => {

@@ -18,6 +18,23 @@ await felix.work("orders", "packers", async (job) => {
   }
 });
 
+await felix.work("orders", "packers", (job) => job.json<{ total: number }>().total + job.keyText().length, {
+  stopPatienceMs: 5_000,
+});
+await felix.add("totals", "paid", 1).catch((error) => error instanceof FelixError && error.retryAfterMs > 0);
+
+const entry = await felix.get("config", "limits");
+const put = await felix.putIf("config", "limits", { json: entry?.json<number[]>() ?? [] }, entry?.etag ?? "absent");
+if (put.applied) await felix.deleteIf("config", "limits", put.etag);
+for await (const event of felix.watch("config", { prefix: "a/" })) {
+  if (event.type === "put") console.log(event.key.length, event.bytes().length, felix.stats().changes);
+}
+for await (const record of felix.follow("orders", { filter: { keyPrefix: "a", headers: { region: "eu" } } })) {
+  console.log(record.header("region")?.length, record.appendedAt?.getTime());
+}
+
+// @ts-expect-error: without a type argument, parsed JSON is unknown.
+console.log(entry?.json().total);
 // @ts-expect-error: the field is `delayMs`.
 await felix.publish("orders", { payload: "a", delay: 5 });
 // @ts-expect-error: an object goes in `json`.

@@ -110,15 +110,17 @@ mod privileged {
         let load = Load::start(&cluster).await;
         for partition in ["two-way", "outbound", "inbound", "one link", "clients too"] {
             let leader = cluster.leader(STREAMS[0]);
-            let (own, next) = (host(leader), host(leader + 1));
+            let (leader_ip, next_ip) = (host(leader), host(leader + 1));
             let [outbound, inbound] =
-                [format!("ip saddr {own} ip daddr != {ROUTER}"), format!("ip daddr {own}")];
+                [format!("ip saddr {leader_ip} ip daddr != {ROUTER}"), format!("ip daddr {leader_ip}")];
             network.drop_packets(&match partition {
                 "two-way" => vec![outbound, inbound],
                 "outbound" => vec![outbound],
                 "inbound" => vec![inbound],
-                "one link" => vec![format!("ip saddr {{ {own}, {next} }} ip daddr {{ {own}, {next} }}")],
-                _ => vec![format!("ip saddr {own} meta l4proto udp"), inbound],
+                "one link" => vec![format!(
+                    "ip saddr {{ {leader_ip}, {next_ip} }} ip daddr {{ {leader_ip}, {next_ip} }}"
+                )],
+                _ => vec![format!("ip saddr {leader_ip} meta l4proto udp"), inbound],
             });
             load.advance(partition).await;
             assert!(partition == "one link" || cluster.leader(STREAMS[0]) != leader, "{partition}");
@@ -148,11 +150,11 @@ mod privileged {
         assert!(old.is_string());
 
         // It loses the control plane and its peers, but not its clients.
-        let own = host(leader);
+        let leader_ip = host(leader);
         network.drop_packets(&[
-            format!("ip saddr {own} meta l4proto tcp"),
-            format!("ip saddr {own} ip daddr != {ROUTER}"),
-            format!("ip daddr {own}"),
+            format!("ip saddr {leader_ip} meta l4proto tcp"),
+            format!("ip saddr {leader_ip} ip daddr != {ROUTER}"),
+            format!("ip daddr {leader_ip}"),
         ]);
         until("a put to the new leader", async || cache.put(key, "new", None).await.is_ok()).await;
         line.send(&get).await;

@@ -234,7 +234,7 @@ mod long {
                     .iter()
                     .map(|node| node["load"][count].as_u64().unwrap())
                     .collect();
-                counts.iter().all(|own| (own * 5).abs_diff(counts.iter().sum()) <= 10)
+                counts.iter().all(|count| (count * 5).abs_diff(counts.iter().sum()) <= 10)
             })
         };
         until("an even load", async || is_even()).await;

@@ -41,7 +41,9 @@ impl Health {
 
     /// Waits for a finding with this code that names the shard.
     pub async fn reports(&self, name: &str, shard: u32, code: &str) -> Finding {
-        let find = |health: &ClusterHealth| naming(health, name, shard).find(|own| own.code == code).cloned();
+        let find = |health: &ClusterHealth| {
+            naming(health, name, shard).find(|finding| finding.code == code).cloned()
+        };
         self.until(&format!("{code} in shard {shard} of {name}"), find).await
     }
 
@@ -85,7 +87,7 @@ fn naming<'a>(health: &'a ClusterHealth, name: &'a str, shard: u32) -> impl Iter
         !health.healthy
             && finding.severity != "info"
             && finding.subject.rsplit('/').next() == Some(name)
-            && listed.is_some_and(|listed| listed.split(", ").any(|own| own == shard.to_string()))
+            && listed.is_some_and(|listed| listed.split(", ").any(|entry| entry == shard.to_string()))
             && !cause.is_empty()
             && !finding.action.is_empty()
     })

@@ -45,16 +45,16 @@ async fn work(journal: PathBuf) {
     std::thread::spawn(|| std::process::exit(std::io::stdin().lines().count() as i32));
     let client = Client::from_env().await.unwrap();
     let counters = client.counters(CACHE).unwrap();
-    let handler = move |own: Job| {
+    let handler = move |claimed: Job| {
         let (journal, counters) = (journal.clone(), counters.clone());
         async move {
             let (job, attempts) = (
-                str::from_utf8(&own.delivery.payload).unwrap().parse().unwrap(),
-                own.delivery.claim.attempts,
+                str::from_utf8(&claimed.delivery.payload).unwrap().parse().unwrap(),
+                claimed.delivery.claim.attempts,
             );
             Line::Start { job, pid: std::process::id(), ms: ms_after(Duration::ZERO), attempts }
                 .write(&journal);
-            counters.add_once("jobs", 1, own.id()).await?;
+            counters.add_once("jobs", 1, claimed.id()).await?;
             // Some jobs outlast a failover.
             tokio::time::sleep(Duration::from_millis(if job % 100 == 7 { 3_000 } else { 5 })).await;
             if job % 50 == 3 && attempts == 1 {
@@ -100,7 +100,7 @@ fn check(journal: &str, jobs: u64) {
                 running.remove(&(job % KEYS));
                 done[job as usize] = true;
             }
-            Line::Killed { pid } => running.retain(|_, own| *own != pid),
+            Line::Killed { pid } => running.retain(|_, holder| *holder != pid),
         }
     }
     assert_eq!(done.iter().position(|done| !done), None);

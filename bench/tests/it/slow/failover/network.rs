@@ -30,16 +30,16 @@ pub fn cloud(options: &str) -> Option<Network> {
 }
 
 fn rerun(mut test: Command) -> Option<Network> {
-    let own = std::fs::read_link("/proc/self/ns/net").unwrap();
+    let namespace = std::fs::read_link("/proc/self/ns/net").unwrap();
     if let Some(parent) = std::env::var_os(PARENT) {
-        assert_ne!(own, parent);
+        assert_ne!(namespace, parent);
         run("ip", &["link", "set", "lo", "up"]);
         let chain = "add chain inet felix faults { type filter hook prerouting priority 0; }";
         run("nft", &[&format!("add table inet felix; {chain}")]);
         return Some(Network(()));
     }
     test.arg(std::env::current_exe().unwrap()).args(["--exact", std::thread::current().name().unwrap()]);
-    let output = test.env(PARENT, own).output().unwrap();
+    let output = test.env(PARENT, namespace).output().unwrap();
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success() && report.contains("1 passed"), "{report}");
     None

@@ -146,7 +146,7 @@ mod privileged {
             health
                 .findings
                 .iter()
-                .find(|own| own.subject.ends_with("/orders") && names_all(&own.problem))
+                .find(|finding| finding.subject.ends_with("/orders") && names_all(&finding.problem))
                 .cloned()
         };
         let finding = cluster.health().until("a lost majority and its reason", explained).await;
@@ -179,7 +179,9 @@ mod privileged {
 
         // `felix dev` refuses writes below 256 MiB.
         host.mount(&volume, "remount,size=500m");
-        let low = |health: &ClusterHealth| health.findings.iter().find(|own| own.code == "disk_low").cloned();
+        let low = |health: &ClusterHealth| {
+            health.findings.iter().find(|finding| finding.code == "disk_low").cloned()
+        };
         assert_eq!(cluster.health().until("a warning", low).await.subject, format!("dev-{node}"));
         host.mount(&volume, "remount,size=200m");
         let finding = cluster.health().reports(CACHE, 0, "disk_full").await;
@@ -191,9 +193,13 @@ mod privileged {
         let key = &super::super::keys::one_per_shard("full")[0];
         until("a handover", async || cluster.leader(CACHE) != node).await;
         until("a write", async || cluster.felix(&format!("cache put {CACHE} {key} value")).is_ok()).await;
-        let shards = cluster.felix("shard ls").unwrap();
+        // Each core checks the free space on its own timer, so the other shards may follow a little later.
         let in_sync = |line: &str| line.split_whitespace().nth(9).unwrap().contains(&format!("dev-{node}"));
-        assert!(!shards.contains("read_only") && !shards.lines().any(in_sync), "{shards}");
+        until("no shard read-only, or in sync on the full volume", async || {
+            let shards = cluster.felix("shard ls").unwrap();
+            !shards.contains("read_only") && !shards.lines().any(in_sync)
+        })
+        .await;
         host.mount(&volume, "remount,size=4g");
         cluster.heal().await;
         cluster.felix(&format!("cache put {CACHE} {key} value")).unwrap();

@@ -140,7 +140,9 @@ mod privileged_mount {
 
         let full = drives.busiest(&cluster, 0).await;
         let filler = drives.path(0, full) + "/filler";
-        let free = drives.row(&cluster, 0, full)["free_bytes"].as_u64().unwrap();
+        // The broker's own figure can be 2 s old.
+        let space = rustix::fs::statvfs(drives.path(0, full)).unwrap();
+        let free = space.f_bavail * space.f_frsize;
         run("fallocate", &[&format!("--length={}", free - (6 << 20)), &filler]);
         drives.until_state(&cluster, 0, full, "full", "leaders").await;
         load.advance("a full volume").await;

@@ -44,6 +44,10 @@ fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
     let created: Vec<PathBuf> = std::fs::read_dir(&out).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(created.len(), 1);
     let (_, result) = RunFolder::open(&created[0]).unwrap();
+    for cell in &result.cells {
+        let details = format!("\n    {}\n", felix_bench::report::summary::details(cell));
+        assert!(said(&output).contains(&details), "{}", said(&output));
+    }
     (created[0].clone(), result)
 }
 

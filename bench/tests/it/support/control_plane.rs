@@ -1,4 +1,4 @@
-//! `felix-ctrl` as a process, and the few calls the tests make to it. Scope: one per world.
+//! `felix-ctrl` as a process, and the few calls the tests make to it. Scope: one per cluster.
 
 use std::path::Path;
 use std::process::Command;
@@ -16,7 +16,7 @@ use super::port::Port;
 pub const OPERATOR: &str = "operator";
 
 /// A running `felix-ctrl`.
-pub struct Plane {
+pub struct ControlPlane {
     process: Server,
     pub port: Arc<Port>,
     pub url: String,
@@ -24,14 +24,14 @@ pub struct Plane {
     pub operator_token: String,
 }
 
-impl Plane {
+impl ControlPlane {
     /// Starts a control plane with an in-memory store, and creates the operator's tenant.
-    pub fn start(folder: &Path) -> Plane {
-        Plane::start_at(folder, Arc::new(Port::tcp(0).unwrap()))
+    pub fn start(folder: &Path) -> ControlPlane {
+        ControlPlane::start_at(folder, Arc::new(Port::tcp(0).unwrap()))
     }
 
     /// The same, with the API at `port`.
-    pub fn start_at(folder: &Path, port: Arc<Port>) -> Plane {
+    pub fn start_at(folder: &Path, port: Arc<Port>) -> ControlPlane {
         let ready = folder.join("plane.json");
         let mut command = Command::new(binary("felix-ctrl").unwrap());
         command.env_clear().env("FELIX_BOOTSTRAP_TOKEN", BOOTSTRAP_TOKEN);
@@ -49,15 +49,15 @@ impl Plane {
         command.arg("--ready-file").arg(&ready);
         let process = Server::start(&mut command, &ready, &folder.join("plane.log"));
         let text = |name: &str| process.field(name).to_owned();
-        let mut plane = Plane {
+        let mut control_plane = ControlPlane {
             port,
             url: text("controlplane_url"),
             bootstrap: text("bootstrap_url"),
             operator_token: String::new(),
             process,
         };
-        plane.initialize(OPERATOR);
-        plane.operator_token = plane.token(
+        control_plane.initialize(OPERATOR);
+        control_plane.operator_token = control_plane.token(
             OPERATOR,
             "root",
             &[
@@ -69,7 +69,7 @@ impl Plane {
             3_600,
             "felix-controlplane",
         );
-        plane
+        control_plane
     }
 
     fn initialize(&self, tenant: &str) {

@@ -1,4 +1,4 @@
-//! The figures of one trial, and one figure over all rounds. Scope: plain values.
+//! The metrics of one trial, and one metric over all rounds. Scope: plain values.
 
 use std::fmt;
 
@@ -8,9 +8,9 @@ use crate::load::HistoryReport;
 use crate::measure::{GB, LoadReport, MB, median};
 use crate::raw_disk::RawRate;
 
-/// The figures of one trial of an arm. Those that do not apply are 0 or absent.
+/// The metrics of one trial of an arm. Those that do not apply are 0 or absent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Figures {
+pub struct Metrics {
     pub records_per_s: f64,
     pub batches_per_s: f64,
     /// Payload in 10^6 bytes a second; for the raw disk, all bytes written.
@@ -38,14 +38,14 @@ pub struct Figures {
     pub clean: bool,
 }
 
-impl From<LoadReport> for Figures {
-    fn from(report: LoadReport) -> Figures {
+impl From<LoadReport> for Metrics {
+    fn from(report: LoadReport) -> Metrics {
         let shape = &report.shape;
         let records = report.batches as f64 * f64::from(shape.batch_records);
         let server = report.server.as_ref();
         let readers = f64::from(shape.subscribers) * f64::from(shape.subscriptions);
         let s_per_gb = report.server_s_per_gb().filter(|cost| *cost > 0.0);
-        Figures {
+        Metrics {
             records_per_s: records / report.seconds,
             batches_per_s: report.batches_per_s(),
             mb_per_s: report.mb_per_s(),
@@ -68,39 +68,39 @@ impl From<LoadReport> for Figures {
     }
 }
 
-impl Figures {
-    /// The figures of replaying records of `record_bytes` each.
+impl Metrics {
+    /// The metrics of replaying records of `record_bytes` each.
     #[must_use]
-    pub fn of_replay(replay: &HistoryReport, record_bytes: u32) -> Figures {
+    pub fn of_replay(replay: &HistoryReport, record_bytes: u32) -> Metrics {
         let (server, bytes) = (replay.server.clone().unwrap_or_default(), replay.payload_bytes as f64);
-        Figures {
+        Metrics {
             records_per_s: bytes / f64::from(record_bytes.max(1)) / replay.seconds,
             mb_per_s: bytes / MB / replay.seconds,
             s_per_gb: Some(ratio(server.seconds, bytes / GB)),
             core_busy_percent: server.core_busy_percent,
             core_waited_percent: server.core_waited_percent,
             clean: replay.missing_records == 0,
-            ..Figures::default()
+            ..Metrics::default()
         }
     }
 }
 
-impl From<RawRate> for Figures {
-    fn from(rate: RawRate) -> Figures {
-        Figures {
+impl From<RawRate> for Metrics {
+    fn from(rate: RawRate) -> Metrics {
+        Metrics {
             mb_per_s: rate.mb_per_s(),
             p50_us: rate.latency.p50_us,
             p99_us: rate.latency.p99_us,
             core_busy_percent: rate.core_busy_percent,
             clean: rate.operations > 0,
-            ..Figures::default()
+            ..Metrics::default()
         }
     }
 }
 
-impl fmt::Display for Figures {
+impl fmt::Display for Metrics {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Figures { mb_per_s, records_per_s, p50_us, p99_us, .. } = self;
+        let Metrics { mb_per_s, records_per_s, p50_us, p99_us, .. } = self;
         let (core, load, stolen) = (self.core_busy_percent, self.load_busy_percent, self.stolen_percent);
         let cost = self.s_per_gb.map_or(String::new(), |cost| format!(", {cost:.3} s/GB"));
         let clean = if self.clean { "" } else { ", NOT CLEAN" };
@@ -118,7 +118,7 @@ pub fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { part / whole } else { 0.0 }
 }
 
-/// One figure over all rounds.
+/// One metric over all rounds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Series {
     pub rounds: Vec<f64>,

@@ -1,5 +1,5 @@
 //! A control plane, a broker and what clients need to reach it. Scope: one per test.
-//! Invariants: when the world is dropped, the broker must still be healthy, unless the test stopped it.
+//! Invariants: when the cluster is dropped, the broker must still be healthy, unless the test stopped it.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -9,7 +9,7 @@ use felix_bench::cluster::binary;
 use felix_harness::{Server, Signal};
 use tempfile::TempDir;
 
-use super::plane::Plane;
+use super::control_plane::ControlPlane;
 use super::raw::Raw;
 
 pub const NODE: &str = "b";
@@ -17,33 +17,33 @@ pub const TENANT: &str = "demo";
 pub const NAMESPACE: &str = "default";
 
 /// A control plane and a broker, with a tenant and a token for it.
-pub struct World {
-    pub plane: Plane,
+pub struct TestCluster {
+    pub control_plane: ControlPlane,
     pub broker: Broker,
     /// May publish to and subscribe to every stream of `TENANT`.
     pub token: String,
     pub folder: TempDir,
 }
 
-impl World {
+impl TestCluster {
     /// Starts a broker with `args` in addition to the usual ones, and creates the tenant, a stream `s` of four shards
     /// and a stream `good` of one.
-    pub fn start(args: &[&str]) -> World {
+    pub fn start(args: &[&str]) -> TestCluster {
         let folder = tempfile::tempdir().unwrap();
-        let plane = Plane::start(folder.path());
-        let token = plane.tenant(TENANT, NAMESPACE);
-        let broker = Broker::start(&folder, &plane.url, &plane.node_token(NODE), args);
-        let world = World { plane, broker, token, folder };
-        world.stream("s", 4);
-        world.stream("good", 1);
-        world
+        let control_plane = ControlPlane::start(folder.path());
+        let token = control_plane.tenant(TENANT, NAMESPACE);
+        let broker = Broker::start(&folder, &control_plane.url, &control_plane.node_token(NODE), args);
+        let cluster = TestCluster { control_plane, broker, token, folder };
+        cluster.stream("s", 4);
+        cluster.stream("good", 1);
+        cluster
     }
 
     /// Creates a stream of the tenant, and waits until it is served.
     pub fn stream(&self, name: &str, shards: u32) {
-        let (status, body) = self.plane.try_stream(TENANT, NAMESPACE, name, shards);
+        let (status, body) = self.control_plane.try_stream(TENANT, NAMESPACE, name, shards);
         assert!(status < 300, "{status} {body}");
-        self.plane.until_served(TENANT, NAMESPACE, name);
+        self.control_plane.until_served(TENANT, NAMESPACE, name);
     }
 
     /// A client with one connection.
@@ -71,9 +71,9 @@ pub struct Broker {
 
 impl Broker {
     /// Starts it and waits until it serves.
-    pub fn start(folder: &TempDir, plane_url: &str, node_token: &str, args: &[&str]) -> Broker {
+    pub fn start(folder: &TempDir, control_plane_url: &str, node_token: &str, args: &[&str]) -> Broker {
         let path = |name: &str| folder.path().join(name);
-        let mut command = broker_command(folder, plane_url, node_token, args);
+        let mut command = broker_command(folder, control_plane_url, node_token, args);
         let server = Server::start(&mut command, &path("broker.json"), &path("broker.log"));
         Broker {
             addr: server.field("broker_addr").parse().unwrap(),
@@ -136,7 +136,7 @@ impl Drop for Broker {
 }
 
 /// The command for a test's broker. The caller sets its standard error.
-pub fn broker_command(folder: &TempDir, plane_url: &str, node_token: &str, args: &[&str]) -> Command {
+pub fn broker_command(folder: &TempDir, control_plane_url: &str, node_token: &str, args: &[&str]) -> Command {
     let path = |name: &str| folder.path().join(name);
     std::fs::write(path("node.token"), node_token).unwrap();
     let mut command = Command::new(binary("felix-broker").unwrap());
@@ -159,7 +159,7 @@ pub fn broker_command(folder: &TempDir, plane_url: &str, node_token: &str, args:
     if !has("--data-dir") {
         command.arg("--data-dir").arg(path("data"));
     }
-    command.arg("--node-id").arg(NODE).arg("--controlplane-url").arg(plane_url);
+    command.arg("--node-id").arg(NODE).arg("--controlplane-url").arg(control_plane_url);
     command.arg("--node-token-file").arg(path("node.token")).arg("--ready-file").arg(path("broker.json"));
     command.args(args);
     command

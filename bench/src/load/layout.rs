@@ -71,14 +71,14 @@ impl Layout {
         routing.brokers.iter().position(|(known, _)| known == id)
     }
 
-    /// The broker for the `turn`th connection that uses `shard`. `None` if the leader is not among the brokers.
-    pub fn broker_for(&self, routing: &Routing, route: Route, shard: u32, turn: u32) -> Option<SocketAddr> {
+    /// The broker for the `nth` connection that uses `shard`. `None` if the leader is not among the brokers.
+    pub fn broker_for(&self, routing: &Routing, route: Route, shard: u32, nth: u32) -> Option<SocketAddr> {
         let (leader, count) = (self.leader(routing, shard)?, routing.brokers.len());
         let step = match route {
             Route::Leader => 0,
-            Route::Forwarded => 1 + turn as usize % (count - 1).max(1),
+            Route::Forwarded => 1 + nth as usize % (count - 1).max(1),
             // Counting from the leader makes the forwarded share independent of placement.
-            Route::Any => turn as usize,
+            Route::Any => nth as usize,
         };
         Some(routing.brokers[(leader + step) % count].1)
     }
@@ -108,7 +108,7 @@ impl Layout {
 ///
 /// # Errors
 /// The server is unreachable, rejects the token, or does not know the stream.
-pub fn layout(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadError> {
+pub fn query(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadError> {
     let mut layout = layout_at(endpoint, target, target.address)?;
     for (id, address) in &target.routing.brokers {
         let view = layout_at(endpoint, target, *address)?;
@@ -192,7 +192,7 @@ mod tests {
         let routing = Routing { brokers, ..Routing::default() };
         let leaders = vec![Some("n1".to_owned()), Some("unlisted".to_owned())];
         let layout = Layout { width: 2, mapping: KeyMapping::Modulo, cores: Vec::new(), leaders };
-        let ports = |route| [0, 1, 2].map(|turn| layout.broker_for(&routing, route, 0, turn).unwrap().port());
+        let ports = |route| [0, 1, 2].map(|nth| layout.broker_for(&routing, route, 0, nth).unwrap().port());
         assert_eq!(
             [Route::Leader, Route::Forwarded, Route::Any].map(ports),
             [[1, 1, 1], [2, 0, 2], [1, 2, 0]]

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::host::Request;
+use super::host;
 use crate::application::Workload;
 use crate::campaign::result::Outcome;
 use crate::campaign::{Kind, System};
@@ -27,7 +27,7 @@ const FRAME_MAX: u32 = 16 << 20;
 /// A request from the driver.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
-pub enum Ask {
+pub enum Request {
     /// The first message.
     Hello {
         version: u32,
@@ -48,9 +48,9 @@ pub enum Ask {
         jobs: Vec<Job>,
     },
     Host {
-        request: Request,
+        request: host::Request,
     },
-    /// It has no response.
+    /// It has no reply.
     Heartbeat,
 }
 
@@ -110,10 +110,10 @@ pub struct Load {
     pub histograms: Histograms,
 }
 
-/// A response from the agent.
+/// A reply from the agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
-pub enum Answer {
+pub enum Reply {
     Welcome {
         version: u32,
     },
@@ -197,12 +197,12 @@ mod tests {
     #[test]
     fn a_message_comes_back_and_a_cut_one_does_not() {
         let mut wire = Vec::new();
-        send(&mut wire, &Ask::Preflight { mtu: 1_452, spin_ms: 3, echo: ([127, 0, 0, 1], 9).into() })
+        send(&mut wire, &Request::Preflight { mtu: 1_452, spin_ms: 3, echo: ([127, 0, 0, 1], 9).into() })
             .unwrap();
-        let back: Ask = receive(&mut &wire[..]).unwrap();
-        assert!(matches!(back, Ask::Preflight { mtu: 1_452, spin_ms: 3, .. }));
+        let back: Request = receive(&mut &wire[..]).unwrap();
+        assert!(matches!(back, Request::Preflight { mtu: 1_452, spin_ms: 3, .. }));
         for end in 0..wire.len() {
-            assert!(receive::<Ask>(&mut &wire[..end]).is_err(), "{end} bytes");
+            assert!(receive::<Request>(&mut &wire[..end]).is_err(), "{end} bytes");
         }
     }
 
