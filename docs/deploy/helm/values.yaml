@@ -15,6 +15,11 @@ ctrl:
   settings: {}
   nodeSelector: {}
   tolerations: []
+  # As for the brokers.
+  serviceAccountAnnotations: {}
+  podLabels: {}
+  env: []
+  envFrom: []
 
 broker:
   replicas: 3
@@ -30,6 +35,16 @@ broker:
   settings: {}
   nodeSelector: {}
   tolerations: []
+  # For a cloud's workload identity.
+  serviceAccountAnnotations: {}
+  podLabels: {}
+  # More variables, as in a container's spec; for example, `envFrom: [{secretRef: {name: store-keys}}]`.
+  env: []
+  envFrom: []
+  # How long cluster DNS caches a pod's address. A restarted broker gets no leaders and is not ready until 5 s after that.
+  dnsCacheSeconds: 30
+  # The longest that a deleted pod keeps serving while a shard would lose its majority without it.
+  stopWaitSeconds: 600
   # The default profiles block io_uring. Copy docs/deploy/seccomp.json to /var/lib/kubelet/seccomp/felix.json on each node.
   seccompProfile:
     type: Localhost
@@ -47,3 +62,7 @@ gateway:
   settings: {}
   nodeSelector: {}
   tolerations: []
+  # As for the brokers.
+  podLabels: {}
+  env: []
+  envFrom: []

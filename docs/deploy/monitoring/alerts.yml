@@ -103,6 +103,29 @@ groups:
         annotations:
           summary: "The p99 fsync latency of {{ $labels.instance }} is {{ $value | humanizeDuration }}"
           description: Check the drive, and what else uses it.
+  # These drop the instance label, so that they keep firing when another control-plane instance takes over.
+  - name: felix-backups
+    rules:
+      - alert: FelixBackupOverdue
+        expr: max without (instance) (max_over_time(felix_backup_overdue[1m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "The schedule has missed two backups to the store {{ $labels.store }}"
+          description: Run `felix cluster health`, and read `journalctl -u felix-backup`.
+      - alert: FelixNoRecentBackup
+        expr: min without (instance, store) (last_over_time(felix_backup_age_seconds[1m])) > 8 * 86400
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has no complete backup from the last eight days"
+          description: Run `felix cluster backup`, and schedule it with `systemctl enable --now felix-backup`.
+      - alert: FelixStoreUnusable
+        expr: max without (instance) (max_over_time(felix_store_unusable_brokers[1m])) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} broker(s) cannot use the store {{ $labels.store }}"
+          description: Run `felix cluster health`, or see the brokers' logs.
   - name: felix-load
     rules:
       - alert: FelixGroupLagging

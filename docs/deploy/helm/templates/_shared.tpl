@@ -6,6 +6,23 @@ app.kubernetes.io/instance: {{ .root.Release.Name | quote }}
 app.kubernetes.io/component: {{ .role }}
 {{- end }}
 
+{{/* The selectors' labels win over the user's. */}}
+{{- define "felix.podLabels" -}}
+{{- $labels := include "felix.labels" . | fromYaml -}}
+{{- range $key, $value := merge $labels ((get .root.Values .role).podLabels | default dict) }}
+{{ quote $key }}: {{ quote $value }}
+{{- end }}
+{{- end }}
+
+{{/* Longer than the 30 s for which cluster DNS may return a replaced pod's old address. */}}
+{{- define "felix.dnsSeconds" -}}
+{{ dig "dnsCacheSeconds" 30 .root.Values.broker | int | add 5 }}
+{{- end }}
+
+{{- define "felix.stopWaitSeconds" -}}
+{{ eq .role "broker" | ternary (dig "stopWaitSeconds" 600 .root.Values.broker) 0 | int }}
+{{- end }}
+
 {{- define "felix.host" -}}
 {{ .root.Release.Name }}-{{ .role }}.{{ .root.Release.Namespace }}.svc.{{ .root.Values.clusterDomain }}
 {{- end }}
@@ -44,7 +61,7 @@ done
 enableServiceLinks: false
 serviceAccountName: {{ .root.Release.Name }}-{{ .role }}
 automountServiceAccountToken: {{ eq .role "ctrl" }}
-terminationGracePeriodSeconds: 90
+terminationGracePeriodSeconds: {{ include "felix.stopWaitSeconds" . | add 90 }}
 imagePullSecrets: {{ toJson .root.Values.imagePullSecrets }}
 nodeSelector: {{ toJson $values.nodeSelector }}
 tolerations: {{ toJson $values.tolerations }}
@@ -83,6 +100,16 @@ env:
   - name: POD
     valueFrom:
       fieldRef: {fieldPath: metadata.name}
+  {{- if eq .role "ctrl" }}
+  # A variable, because an older image would reject the flag.
+  - {name: FELIX_BALANCE_DELAY_MS, value: "{{ include "felix.dnsSeconds" . }}000"}
+  {{- end }}
+  {{- range (get .root.Values .role).env }}
+  - {{ toJson . }}
+  {{- end }}
+{{- with (get .root.Values .role).envFrom }}
+envFrom: {{ toJson . }}
+{{- end }}
 resources: {{ toJson (get .root.Values .role).resources }}
 securityContext:
   allowPrivilegeEscalation: false
@@ -92,7 +119,17 @@ securityContext:
 
 {{- define "felix.probes" -}}
 readinessProbe:
+  {{- if eq .role "gateway" }}
   httpGet: {path: /ready, port: metrics}
+  {{- else }}
+  # Paces rollouts and evictions. It cuts off no client, because the services also list pods that are not ready.
+  httpGet: {path: "/ready?in_sync", port: metrics}
+  timeoutSeconds: 6
+  {{- end }}
+  {{- if eq .role "broker" }}
+  # The next broker to stop hands its shards to this one, so clients must know its address by then.
+  initialDelaySeconds: {{ include "felix.dnsSeconds" . }}
+  {{- end }}
   periodSeconds: 2
 # A broker opens this port only once it has certificates, which may mean waiting for the control plane.
 startupProbe:

@@ -15,6 +15,12 @@ kind: ServiceAccount
 metadata:
   name: {{ $.Release.Name }}-{{ . }}
   labels: {{- include "felix.labels" (dict "root" $ "role" .) | nindent 4 }}
+  {{- with (get $.Values .).serviceAccountAnnotations }}
+  annotations:
+    {{- range $key, $value := . }}
+    {{ quote $key }}: {{ quote $value }}
+    {{- end }}
+  {{- end }}
 {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1

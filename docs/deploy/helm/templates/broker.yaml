@@ -34,13 +34,13 @@ spec:
   serviceName: {{ .Release.Name }}-broker
   replicas: {{ include "felix.replicas" $this }}
   podManagementPolicy: Parallel
-  # Gives a restarted broker time to catch up before the next one stops.
+  # An older image is ready before it has caught up.
   minReadySeconds: 30
   selector:
     matchLabels: {{- include "felix.labels" $this | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "felix.labels" $this | nindent 8 }}
+      labels: {{- include "felix.podLabels" $this | trim | nindent 8 }}
     spec:
       {{- include "felix.pod" $this | nindent 6 }}
       initContainers:
@@ -63,6 +63,18 @@ spec:
         - name: broker
           {{- include "felix.container" $this | nindent 10 }}
           {{- include "felix.probes" $this | nindent 10 }}
+          # Unlike an eviction, a rollout deletes a pod even while another is not ready.
+          lifecycle:
+            preStop:
+              exec:
+                command:
+                  - bash
+                  - -c
+                  - |
+                    while [ $SECONDS -lt {{ include "felix.stopWaitSeconds" $this }} ] && exec 3<>/dev/tcp/127.0.0.1/5002 &&
+                      printf 'GET /can-stop HTTP/1.0\r\n\r\n' >&3 && read -rt 15 _ status _ <&3 && [ "$status" = 503 ]; do
+                      sleep 1
+                    done
           command:
             - felix-broker
             - --config=/var/lib/felix/cluster/broker.toml

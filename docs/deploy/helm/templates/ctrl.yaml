@@ -33,7 +33,7 @@ spec:
     matchLabels: {{- include "felix.labels" $this | nindent 6 }}
   template:
     metadata:
-      labels: {{- include "felix.labels" $this | nindent 8 }}
+      labels: {{- include "felix.podLabels" $this | trim | nindent 8 }}
     spec:
       {{- include "felix.pod" $this | nindent 6 }}
       initContainers:
