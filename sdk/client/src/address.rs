@@ -6,6 +6,9 @@
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::lookup_host;
 
 use crate::error::Error;
 
@@ -35,11 +38,12 @@ impl HostPort {
     /// Resolves the host to all its current addresses.
     ///
     /// # Errors
-    /// [`Error::Unreachable`] when the name does not resolve.
-    pub(crate) async fn resolve(&self) -> Result<Vec<SocketAddr>, Error> {
+    /// [`Error::Unreachable`] when the name does not resolve within `timeout`.
+    pub(crate) async fn resolve(&self, timeout: Duration) -> Result<Vec<SocketAddr>, Error> {
         let failed = |message: String| Error::Unreachable { broker: self.to_string(), message };
-        let found: Vec<SocketAddr> = tokio::net::lookup_host((&*self.host, self.port))
+        let found: Vec<SocketAddr> = tokio::time::timeout(timeout, lookup_host((&*self.host, self.port)))
             .await
+            .map_err(|_| failed(format!("the DNS lookup got no response within {timeout:?}")))?
             .map_err(|e| failed(e.to_string()))?
             .collect();
         if found.is_empty() {
@@ -70,6 +74,24 @@ mod tests {
         }
         assert_eq!(HostPort::parse("[::1]:9").unwrap().dns_name(), None);
         assert_eq!(HostPort::parse("a.b:9").unwrap().dns_name(), Some("a.b"));
+    }
+
+    #[test]
+    fn a_lookup_that_hangs_is_reported_as_a_dns_timeout() {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .max_blocking_threads(1)
+            .build()
+            .unwrap();
+        // Lookups run on the blocking pool, so this one cannot start until `_release` is dropped.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv_timeout(Duration::from_secs(60)));
+        let address = HostPort::parse("localhost:5000").unwrap();
+        let error = runtime.block_on(address.resolve(Duration::from_millis(10))).unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            "cannot reach localhost:5000: the DNS lookup got no response within 10ms"
+        );
     }
 
     #[test]

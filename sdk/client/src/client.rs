@@ -450,7 +450,7 @@ impl Shared {
         if let Some(known) = self.find(|broker| broker.address() == address) {
             return known;
         }
-        let resolved = address.resolve().await.ok()?;
+        let resolved = address.resolve(self.identity.deadlines.connect).await.ok()?;
         let same = |broker: &Broker| broker.remote().is_some_and(|remote| resolved.contains(&remote));
         if let Some(known) = self.find(same) {
             return known;

@@ -11,6 +11,7 @@ use quinn::{ClientConfig, Connection};
 use rustls_pki_types::ServerName;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use crate::address::HostPort;
 use crate::connection::Identity;
@@ -38,14 +39,11 @@ pub(super) async fn dial(
 ) -> Result<Dialled, Error> {
     let timeout = identity.deadlines.connect;
     let unreachable = |message: String| Error::Unreachable { broker: broker.to_string(), message };
-    let race = async {
-        let addresses = broker.resolve().await?;
-        race(addresses, expected_name(broker, server_name), config, &identity.cluster_changed)
-            .await
-            .map_err(unreachable)
-    };
-    match tokio::time::timeout(timeout, race).await {
-        Ok(outcome) => outcome,
+    let began = Instant::now();
+    let addresses = broker.resolve(timeout).await?;
+    let race = race(addresses, expected_name(broker, server_name), config, &identity.cluster_changed);
+    match tokio::time::timeout(timeout.saturating_sub(began.elapsed()), race).await {
+        Ok(outcome) => outcome.map_err(unreachable),
         Err(_) => Err(unreachable(format!("no handshake within {timeout:?}"))),
     }
 }
