@@ -26,6 +26,13 @@ ADMIN = "kubectl exec -i felix-ctrl-0 -c ctrl -- felix"
 BROKERS = [f"felix-broker-{at}" for at in range(3)]
 # Without kube-proxy, these service addresses are on loopback.
 API, DNS = "10.1.0.1", "10.1.0.10"
+# With netavark 1.4, Podman's bridge takes the lowest MAC address of its ports. When the container of that port is
+# removed, the others cannot reach the DNS server on the bridge until their ARP entries expire.
+PIN_BRIDGE_ADDRESS = """
+mac=02:00:00:00:00:02
+ip -oneline monitor link | grep --line-buffered ': podman1:' | grep --line-buffered -v $mac |
+  while read -r _; do ip link set podman1 address $mac || true; done
+"""
 FILES = {
     "users.csv": "secret,admin,admin,system:masters\n",
     "containerd.toml": """
@@ -105,6 +112,7 @@ def test_the_image_runs_the_demo(host, user):
 def test_the_compose_file_starts_a_cluster_that_survives_a_broker_and_keeps_its_data(host):
     need(COMPOSE, "/usr/lib/podman/aardvark-dns")
     host.serve("podman", "podman system service --time 0 unix:///run/podman.sock")
+    host.serve("bridge", PIN_BRIDGE_ADDRESS)
     wait(host, "test -S /run/podman.sock")
     shell = f'export DOCKER_HOST=unix:///run/podman.sock FELIX_IMAGE={IMAGE}; docker() {{ {COMPOSE} "${{@:2}}"; }}\n'
     compose = f"{shell} cd docs/deploy; docker compose"
