@@ -15,6 +15,8 @@ const CONCURRENCY_USUAL: usize = 4;
 pub const CONCURRENCY_MAX: usize = 64;
 /// An upload that takes longer reduces the bytes in flight. Several such uploads must fit in one step of a backup.
 pub const SLOW_AFTER: Duration = Duration::from_secs(8);
+/// A link counts as slow for this long after its objects had to shrink, unless they regain their full size.
+const SLOW_LINK_FOR: Duration = Duration::from_secs(600);
 /// The size of the first objects, and the least that a slow link reduces it to. Smaller objects cost more requests.
 const OBJECT_BYTES_FIRST: usize = 1 << 20;
 const OBJECT_BYTES_MIN: usize = 256 << 10;
@@ -51,17 +53,29 @@ struct Window {
     /// The time of an upload while the store is not congested.
     baseline: Option<Duration>,
     slowed_at: Option<Instant>,
+    shrunk_at: Option<Instant>,
 }
 
 impl Window {
     fn new(object_bytes_max: usize) -> Window {
         let object_bytes = object_bytes_max.min(OBJECT_BYTES_FIRST);
-        Window { limit: CONCURRENCY_USUAL, object_bytes, object_bytes_max, baseline: None, slowed_at: None }
+        Window {
+            limit: CONCURRENCY_USUAL,
+            object_bytes,
+            object_bytes_max,
+            baseline: None,
+            slowed_at: None,
+            shrunk_at: None,
+        }
     }
 
     /// One step for each upload, so the limit doubles in a round of them.
-    fn completed(&mut self, bytes: usize, took: Duration, saturated: bool) {
-        let has_room = 2 * took < SLOW_AFTER;
+    fn completed(&mut self, bytes: usize, took: Duration, saturated: bool, now: Instant) {
+        let is_slow_link = self.object_bytes < self.object_bytes_max
+            && self.shrunk_at.is_some_and(|at| now < at + SLOW_LINK_FOR);
+        // On a slow link, an upload may have been quick only because it did not share the link with the others.
+        let sharers = if is_slow_link { self.limit as u32 } else { 1 };
+        let has_room = 2 * sharers * took < SLOW_AFTER;
         if self.limit < CONCURRENCY_USUAL {
             self.limit += usize::from(has_room);
         } else if bytes >= self.object_bytes && has_room && self.object_bytes < self.object_bytes_max {
@@ -72,7 +86,7 @@ impl Window {
             let baseline = *self.baseline.insert(known.map_or(took, |known| known.min(took)));
             if took > 4 * baseline {
                 self.limit = CONCURRENCY_USUAL.max(self.limit - 1);
-            } else if took < SLOW_AFTER.min(2 * baseline) && saturated {
+            } else if took < SLOW_AFTER.min(2 * baseline) && saturated && !is_slow_link {
                 self.limit = CONCURRENCY_MAX.min(self.limit + 1);
             }
         }
@@ -92,6 +106,7 @@ impl Window {
             self.limit = CONCURRENCY_USUAL.max(self.limit / 2);
         } else if self.object_bytes > OBJECT_BYTES_MIN {
             self.resize(self.object_bytes / 2);
+            self.shrunk_at = Some(now);
         } else {
             self.failed();
         }
@@ -172,7 +187,12 @@ impl Uploads {
     }
 
     pub fn completed(&self, slot: &Slot, bytes: usize, took: Duration) {
-        self.window.borrow_mut().completed(bytes, took, self.saturations.get() > slot.saturations);
+        self.window.borrow_mut().completed(
+            bytes,
+            took,
+            self.saturations.get() > slot.saturations,
+            Instant::now(),
+        );
         let missing = self.limit().saturating_sub(self.permits.get());
         self.permits.update(|permits| permits + missing);
         self.requests.add_permits(missing);
@@ -200,7 +220,12 @@ mod tests {
     /// The limit after a busy while with a store that serves `capacity` uploads at full speed.
     fn settle(window: &mut Window, capacity: usize) -> usize {
         for _ in 0..500 {
-            window.completed(OBJECT_BYTES, TOOK * window.limit.max(capacity) as u32 / capacity as u32, true);
+            window.completed(
+                OBJECT_BYTES,
+                TOOK * window.limit.max(capacity) as u32 / capacity as u32,
+                true,
+                Instant::now(),
+            );
         }
         window.limit
     }
@@ -218,7 +243,7 @@ mod tests {
     #[test]
     fn concurrency_stays_low_without_a_backlog() {
         let mut window = Window::new(OBJECT_BYTES);
-        (0..100).for_each(|_| window.completed(OBJECT_BYTES, TOOK, false));
+        (0..100).for_each(|_| window.completed(OBJECT_BYTES, TOOK, false, Instant::now()));
         assert_eq!(window.limit, CONCURRENCY_USUAL);
     }
 
@@ -232,7 +257,7 @@ mod tests {
                 (0..count).for_each(|_| window.slowed(*now + period));
             }
             *now += took;
-            (0..count).for_each(|_| window.completed(bytes, took, true));
+            (0..count).for_each(|_| window.completed(bytes, took, true, *now));
         }
         took
     }
@@ -249,11 +274,25 @@ mod tests {
     }
 
     #[test]
+    fn uploads_that_have_a_slow_link_to_themselves_do_not_widen_the_window() {
+        let (mut window, mut now) = (Window::new(4 << 20), Instant::now());
+        let round = share(&mut window, &mut now, 250_000);
+        let settled = (window.limit, window.object_bytes);
+        for sharers in 1..=CONCURRENCY_USUAL as u32 {
+            window.completed(settled.1, round * sharers / CONCURRENCY_USUAL as u32, true, now);
+            assert_eq!((window.limit, window.object_bytes), settled);
+        }
+        // The store may only have a long latency, so the window is tried again later.
+        window.completed(settled.1, round / 2, true, now + SLOW_LINK_FOR);
+        assert_eq!(window.object_bytes, 2 * settled.1);
+    }
+
+    #[test]
     fn small_uploads_restore_the_concurrency_after_an_outage() {
         let mut window = Window::new(OBJECT_BYTES);
         (0..5).for_each(|_| window.failed());
         assert_eq!(window.limit, 1);
-        (0..10).for_each(|_| window.completed(100, TOOK, true));
+        (0..10).for_each(|_| window.completed(100, TOOK, true, Instant::now()));
         assert_eq!(window.limit, CONCURRENCY_USUAL);
     }
 
