@@ -30,7 +30,7 @@ use felix_wire::id::Offset;
 use object_store::PutMode;
 use object_store::path::Path;
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 use super::bucket::{Bucket, from_document, to_document};
 use super::cache::Cache;
@@ -147,15 +147,16 @@ impl Archive {
 
     /// Copies batches from the end of the archive towards `until` for a few seconds, and commits them.
     pub async fn append(&self, source: &impl Source, until: u64) -> Result<()> {
-        self.append_since(u64::MAX, source, until).await
+        self.append_since(None, source, until).await
     }
 
     /// [`Archive::append`] for a backup. It fails if compaction has removed tombstones for values that the backup has.
     pub async fn append_to_backup(&self, source: &impl Source, until: u64) -> Result<()> {
-        self.append_since(self.manifest().began_ms, source, until).await
+        self.append_since(Some(self.manifest().began_ms), source, until).await
     }
 
-    async fn append_since(&self, began_ms: u64, source: &impl Source, until: u64) -> Result<()> {
+    /// `backup_ms` is when the backup began, if the archive is one.
+    async fn append_since(&self, backup_ms: Option<u64>, source: &impl Source, until: u64) -> Result<()> {
         self.bucket.check_writes().await?;
         let base = self.manifest();
         let was_tidy = self.tidy.replace(false);
@@ -165,12 +166,18 @@ impl Archive {
         let duration = || (APPEND_ROUNDS * limits.latency()).clamp(*APPEND_FOR.start(), *APPEND_FOR.end());
         let mut object = Packed::at(base.end, base.records_end);
         while object.extent.end < until && (objects.is_empty() || began.elapsed() < duration()) {
-            let slot = limits.slot().await;
+            // A backup's step has a deadline, so it passes a backlog for one object and does not wait long for more.
+            let slot = match backup_ms {
+                None => Some(limits.slot().await),
+                Some(_) if objects.is_empty() => Some(limits.urgent_slot().await),
+                Some(_) => timeout_at(began + duration(), limits.slot()).await.ok(),
+            };
+            let Some(slot) = slot else { break };
             failed.extend(std::iter::from_fn(|| uploads.try_join_next()).filter_map(failure_of));
             if !failed.is_empty() {
                 break;
             }
-            object.continues_ms = (object.extent.end > base.start).then_some(began_ms);
+            object.continues_ms = (object.extent.end > base.start).then_some(backup_ms.unwrap_or(u64::MAX));
             // What was read before a failure is still worth committing.
             unreadable = object.fill(source, until, slot.settings).await.err();
             if object.extent.end > object.extent.base {

@@ -1,13 +1,14 @@
 //! How many uploads one store gets at once, their size and their memory. Scope: one per store, on the tier thread.
 //! Invariants: the limit rises above the usual only when it has been reached and the store is not slowing down; on a slow
-//! link, objects shrink until an upload takes a few seconds; waiting uploads start in order.
+//! link, objects shrink until an upload takes a few seconds; waiting uploads start in order, except that an urgent one passes
+//! all but the first.
 //! Not here: the requests (`bucket`).
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Mutex, MutexGuard, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 /// The limit at the start. Only failures and a very slow link lower it.
@@ -139,6 +140,8 @@ impl Slot {
 pub struct Uploads {
     pub settings: UploadSettings,
     window: RefCell<Window>,
+    /// Uploads that are not urgent wait here, so that at most one of them waits for `requests`.
+    queue: Mutex<()>,
     requests: Arc<Semaphore>,
     /// The permits of `requests`. It exceeds the limit until enough of them have been returned.
     permits: Cell<usize>,
@@ -153,6 +156,7 @@ impl Uploads {
         Uploads {
             settings,
             window: RefCell::new(Window::new(settings.object_bytes)),
+            queue: Mutex::new(()),
             requests: Arc::new(Semaphore::new(CONCURRENCY_USUAL)),
             permits: Cell::new(CONCURRENCY_USUAL),
             buffers: Arc::new(Semaphore::new(buffers)),
@@ -171,9 +175,19 @@ impl Uploads {
 
     /// Waits for a free slot.
     pub async fn slot(&self) -> Slot {
+        self.take_slot(Some(self.queue.lock().await)).await
+    }
+
+    /// Waits for a free slot, ahead of a backlog.
+    pub async fn urgent_slot(&self) -> Slot {
+        self.take_slot(None).await
+    }
+
+    async fn take_slot(&self, head_of_queue: Option<MutexGuard<'_, ()>>) -> Slot {
         loop {
             let request = Arc::clone(&self.requests).acquire_owned().await.expect("it is never closed");
             if self.permits.get() <= self.limit() {
+                drop(head_of_queue);
                 let saturations = self.saturations.get();
                 self.saturations.set(saturations + u64::from(self.requests.available_permits() == 0));
                 let buffer = Arc::clone(&self.buffers).acquire_owned().await.ok();

@@ -19,7 +19,7 @@ use crate::projection::commit::record::{CommitRecord, StateChange};
 use crate::projection::commit::{Found, StateCore};
 use crate::projection::test_log::TestLog;
 use crate::tier::config::StoreConfig;
-use crate::tier::uploads::OBJECT_BYTES;
+use crate::tier::uploads::{OBJECT_BYTES, SLOW_AFTER};
 
 /// Each operation of the test store takes at least this long, so a timeout interrupts a writer between any two.
 const OP: Duration = Duration::from_millis(1);
@@ -239,6 +239,25 @@ fn the_objects_before_a_failed_upload_are_committed() {
         let mut listed = BTreeSet::new();
         archive.collect_names(&archive.manifest().extents, 0, &mut listed).await.unwrap();
         assert_eq!((shard.objects().await, shard.assert_readable().await.manifest().end), (listed, 120));
+    });
+}
+
+#[test]
+fn a_backups_step_commits_in_time_behind_a_long_queue_of_uploads() {
+    run(async {
+        let shard = TestShard::new(40, |n| n).await;
+        let (archive, source) = (shard.open().await, shard.source());
+        for _ in 0..100 {
+            let bucket = Rc::clone(&shard.bucket);
+            tokio::task::spawn_local(async move {
+                let _slot = bucket.uploads.slot().await;
+                tokio::time::sleep(SLOW_AFTER).await;
+            });
+        }
+        tokio::time::sleep(OP).await;
+        let step = tokio::time::timeout(2 * SLOW_AFTER, archive.append_to_backup(&source, 120)).await;
+        step.expect("the step waited for the whole queue").unwrap();
+        assert!(shard.assert_readable().await.manifest().end > 0);
     });
 }
 
