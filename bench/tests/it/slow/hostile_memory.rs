@@ -234,7 +234,8 @@ async fn unread_replies(stopped: bool) {
     cluster.stream("wide", 4_096);
     cluster.client_of("wide").await;
     let good = Good::start(&cluster, "good").await;
-    let before = cluster.broker.memory_mib();
+    // The broker is still allocating memory for the new shards when the first of them is served.
+    let before = peak_memory(&cluster).await;
     let client = deaf(&cluster).await;
     let hello = frame(0, &serde_json::to_vec(&auth(TENANT, &cluster.token)).unwrap());
     let request = json!({"type": "shard_owners", "tenant_id": TENANT, "namespace": NAMESPACE, "name": "wide",
