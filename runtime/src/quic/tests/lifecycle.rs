@@ -1,4 +1,4 @@
-//! How connections end: closes, silence, reused slots.
+//! How connections end or survive: closes, silence, new addresses, reused slots.
 
 use super::*;
 
@@ -201,4 +201,30 @@ fn a_close_reaches_the_peer_when_the_congestion_window_is_full() {
     pair.client.quic.close(now, ours, code, Bytes::new());
     let (_, reason) = pair.wait(60 * SECOND, |pair| pair.server.closed());
     assert_eq!(reason, CloseReason::Peer { code, reason: Bytes::new() });
+}
+
+#[test]
+fn a_connection_survives_a_new_client_address_while_a_probe_is_due() {
+    let mut pair = Pair::new();
+    let (ours, theirs) = pair.connected();
+    pair.run_for(SECOND);
+    pair.client.addr = SocketAddr::from(([10, 0, 0, 13], 40_000));
+    let down = pair.server.quic.open_uni(theirs).unwrap();
+    pair.server.quic.write(theirs, down, &mut Bytes::from_static(b"lost at first"));
+    let up = pair.client.quic.open_uni(ours).unwrap();
+    pair.client.quic.write(ours, up, &mut Bytes::from_static(b"moved"));
+    pair.settle();
+    // The server sees the new address before it handles the timer for its packet to the old one.
+    let late = pair.now() + SECOND / 2;
+    pair.clock.advance_to(late);
+    while let Some(delivery) = pair.net.poll(late) {
+        if delivery.to == pair.server.addr {
+            pair.server.quic.handle_datagram(late, delivery.from, None, None, delivery.bytes);
+        }
+    }
+    pair.run_for(5 * SECOND);
+    let (mut at_client, mut at_server) = (Vec::new(), Vec::new());
+    pair.client.read_all(ours, down, &mut at_client);
+    pair.server.read_all(theirs, up, &mut at_server);
+    assert_eq!((&at_client[..], &at_server[..]), (&b"lost at first"[..], &b"moved"[..]));
 }
