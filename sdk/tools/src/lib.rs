@@ -19,3 +19,4 @@ pub mod runtime;
 pub mod saved;
 pub mod served;
 pub mod settings;
+pub mod shard_size;

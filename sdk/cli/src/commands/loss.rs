@@ -10,6 +10,7 @@ use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
 use felix_sdk_tools::settings::{Settings, spare_pipe};
+use felix_sdk_tools::shard_size::total_bytes;
 use felix_wire::control::{ClusterLoad, ResourceKind, StreamLoad};
 
 use super::{Api, Failure, Outcome, confirm, remark};
@@ -91,17 +92,11 @@ pub(super) fn reported(api: &Api, path: &[&str], kind: Option<ResourceKind>) -> 
 }
 
 /// About how many of a shard's records lie outside its newest `kept_bytes`, if all have the same size.
-pub(super) fn records_beyond(stats: &ShardStats, kept_bytes: u64) -> u64 {
-    let size = stream_bytes(stats);
+/// `None` if the size of its history is unknown.
+pub(super) fn records_beyond(stats: &ShardStats, kept_bytes: u64) -> Option<u64> {
+    let size = total_bytes(stats)?;
     let records = u128::from(stats.records) * u128::from(size.saturating_sub(kept_bytes));
-    u64::try_from(records.div_ceil(u128::from(size.max(1)))).unwrap_or(u64::MAX)
-}
-
-/// The size of a shard, including its offloaded history.
-pub(super) fn stream_bytes(stats: &ShardStats) -> u64 {
-    stats
-        .remote_bytes
-        .map_or(stats.bytes, |remote| stats.bytes.max(remote + stats.upload_lag_bytes.unwrap_or(0)))
+    Some(u64::try_from(records.div_ceil(u128::from(size.max(1)))).unwrap_or(u64::MAX))
 }
 
 fn total(loads: &[StreamLoad]) -> String {

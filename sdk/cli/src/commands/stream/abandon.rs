@@ -88,7 +88,8 @@ impl AbandonArgs {
                 loss::unknown("a leader has not been able to read the history")
             }
             Ok(shards) => {
-                let remote: u64 = shards.iter().map(|stats| loss::records_beyond(stats, stats.bytes)).sum();
+                let remote: u64 =
+                    shards.iter().filter_map(|stats| loss::records_beyond(stats, stats.bytes)).sum();
                 let total: u64 = shards.iter().map(|stats| stats.records).sum();
                 format!("about {remote} of {total} record(s), estimated from their size")
             }

@@ -10,10 +10,12 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
+use felix_sdk_tools::shard_size::{total_bytes, wait_for_history};
 use felix_wire::control::{Retention, StreamPatch, StreamView};
 use felix_wire::input::show_seconds;
+use tokio::time::Instant;
 
-use super::stats::COUNTED_BYTES_MAX;
+use super::stats::{COUNTED_BYTES_MAX, HISTORY_WAIT};
 use crate::commands::Context;
 use crate::commands::loss::{self, confirm_loss};
 
@@ -85,15 +87,15 @@ fn lowered(held: &StreamView, patch: &StreamPatch) -> Retention {
 }
 
 async fn measure(log: &Log, shards: u32, limits: Retention) -> Outcome<Excess> {
+    let deadline = Instant::now() + HISTORY_WAIT;
     let all = each_shard(0..shards, async |shard| {
-        let stats = log.stats(shard).await?;
-        let size = loss::stream_bytes(&stats);
+        let stats = wait_for_history(log, shard, log.stats(shard).await?, deadline).await;
         let limit = limits.max_size_bytes.unwrap_or(u64::MAX);
-        let mut excess = Excess {
-            records: 0,
-            bytes: size.saturating_sub(limit),
-            records_by_size: loss::records_beyond(&stats, limit),
+        let Some((size, records_by_size)) = total_bytes(&stats).zip(loss::records_beyond(&stats, limit))
+        else {
+            return Err(Failure::other("a leader has not been able to read the history"));
         };
+        let mut excess = Excess { records: 0, bytes: size.saturating_sub(limit), records_by_size };
         let age = limits.max_age_seconds.map(Duration::from_secs);
         if let Some(since) =
             age.and_then(|age| SystemTime::now().checked_sub(age)).filter(|at| *at > UNIX_EPOCH)
@@ -104,7 +106,7 @@ async fn measure(log: &Log, shards: u32, limits: Retention) -> Outcome<Excess> {
                 false => (old.end.get() - old.start.get()).min(stats.records),
             };
         }
-        Ok::<_, Failure>(excess)
+        Ok(excess)
     });
     all.await.into_iter().try_fold(Excess::default(), |sum, of_shard| {
         of_shard.map(|excess| Excess {

@@ -8,9 +8,11 @@ use felix_sdk_client::{Log, ShardStats};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::each_shard;
+use felix_sdk_tools::shard_size::{total_bytes, wait_for_history};
 use felix_wire::error_code::RetryClass;
 use serde::Serialize;
 use serde_json::json;
+use tokio::time::Instant;
 
 use super::with_log;
 use crate::commands::{Context, Format, OutputArgs, remark};
@@ -19,6 +21,8 @@ use crate::commands::{Context, Format, OutputArgs, remark};
 pub(super) const COUNTED_BYTES_MAX: u64 = 64 << 20;
 /// How long a shard may take to respond. This outlasts a failover.
 const RESPONSE_WAIT: Duration = Duration::from_secs(5);
+/// How long a new leader may take to read the store. During an outage of the store, this delays the command.
+pub(super) const HISTORY_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Debug, Args)]
 pub struct StatsArgs {
@@ -108,11 +112,13 @@ impl StatsArgs {
             }
         });
         let all = all.await.into_iter().collect::<Outcome<Vec<_>>>()?;
-        // The size of a history that the leader has not reached yet is unknown.
-        let size = |stats: &ShardStats| match stats.upload_lag_bytes {
-            Some(_) => stats.remote_bytes.unwrap_or(u64::MAX).max(stats.bytes),
-            None => stats.bytes,
-        };
+        let deadline = Instant::now() + HISTORY_WAIT;
+        let all = each_shard(shards.clone(), async |shard| match &all[shard as usize] {
+            Ok(stats) => Ok(wait_for_history(log, shard, *stats, deadline).await),
+            Err(why) => Err(why.clone()),
+        });
+        let all = all.await;
+        let size = |stats: &ShardStats| total_bytes(stats).unwrap_or(u64::MAX);
         let count =
             self.count || all.iter().flatten().map(size).fold(0, u64::saturating_add) <= COUNTED_BYTES_MAX;
         let rows = each_shard(shards, async |shard| match &all[shard as usize] {
