@@ -10,6 +10,7 @@ from confluent_kafka import TopicPartition
 import jobs
 from bridged import SMALL, WAIT_S, Bridge, Region, lines
 from kafka_dev import take
+from object_stores import Directory
 from waiting import Job, until
 
 FLAGS, DAY_S = [*SMALL, "--retention-check-ms=100"], 86_400
@@ -100,6 +101,34 @@ def test_a_promotion_blames_origin_headers_only_for_what_they_add(plain):
     plain.run("stream", "set", "wide", "--retention-bytes=1400kB")
     (warning,) = bridge("promote")[0]["warnings"]
     assert "a shard of the copy holds 1" in warning and "origin headers" not in warning
+
+
+@pytest.mark.slow
+def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(tmp_path):
+    def is_offloaded():
+        total = region.json("stream", "stats", "copy")["total"]
+        return total.get("upload_lag_bytes") == 0 and total["bytes"] < 3_000_000
+
+    with Region(tmp_path, "eu", *FLAGS, f"--offload-dir={tmp_path / 'store'}", "--offload-after-ms=100") as region:
+        until("the store is known", lambda: region.json("store", "ls"))
+        limits = ["--retention-bytes=1MiB", "--tier-retention-bytes=6MB"]
+        region.run("stream", "create", "source", "--durable", "--tier=default", *limits)
+        fill(region, "source", 100_000)
+        copy(Bridge(region, region, [["source", "copy"]]))
+        until("most of the copy is only in the store", is_offloaded, WAIT_S)
+        failover = Bridge(region, region, [["source", "copy"]], source={"context": "gone"})
+        region.node.stop()
+        with Directory(tmp_path / "store").outage():
+            region.node.start()
+            until("the copy is served", lambda: region.works("stream", "stats", "copy"), WAIT_S)
+            (promoted,) = failover("promote")
+            assert retention(region, "copy")["max_size_bytes"] != 6_000_000, "that would delete copied records"
+            assert "run the command again" in promoted["warnings"][0] and "its store" in promoted["warnings"][0]
+            warning = region.run("stream", "set", "source", "--tier-retention-bytes=3MB").stderr
+            assert "no broker reported how much that is" in warning
+        until("the store is back", lambda: "remote_bytes" in region.json("stream", "stats", "copy")["total"], WAIT_S)
+        assert "the size limit is raised" in failover("promote")[0]["warnings"][0]
+        assert len(region.replay("copy")) == 100_000
 
 
 def test_a_delayed_job_keeps_its_due_time_when_it_is_copied_or_recovered(plain):

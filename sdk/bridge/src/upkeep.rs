@@ -1,11 +1,12 @@
 //! Gives a copy the settings that `settings` decides, and enforces its size limit until its promotion. Scope: per pair.
 //! Invariants: settings are saved before the copy is changed, so the bridge never takes its own change for an operator's; a
-//! trim removes only records that the source has removed.
+//! trim removes only records that the source has removed; no size limit is applied to a copy of unknown size.
 
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use felix_sdk_client::ShardStats;
+use felix_sdk_tools::shard_size::{total_bytes, wait_for_history};
 use felix_wire::control::{DEFAULT_STORE, StoreView, Stream, StreamCreate, StreamPatch};
 use felix_wire::id::Offset;
 use felix_wire::input::show_size;
@@ -20,12 +21,14 @@ use super::monitor::Live;
 use super::settings::{Limits, NEW_COPY_BYTES, Saved, Settings, UNLIMITED};
 use super::side::{Cluster, DESTINATION, cannot};
 use super::state::{State, Store};
-use super::{Bridge, Kind, Outcome, STEP_TIMEOUT, each, losses, step, stopped};
+use super::{Bridge, Failure, Kind, Outcome, STEP_TIMEOUT, each, losses, step, stopped};
 
 /// The least pause between two rounds.
 const INTERVAL: Duration = Duration::from_secs(1);
 /// Longer than the default interval at which brokers poll the catalog.
 const CATALOG_DELAY: Duration = Duration::from_secs(3);
+/// How long a promotion waits for the destination's leaders to read their store.
+const HISTORY_WAIT: Duration = Duration::from_secs(3);
 /// At least what an origin header adds to a record besides its name and the source's id: the offset, lengths and flags.
 const ORIGIN_FRAMING_BYTES: usize = 32;
 
@@ -129,7 +132,8 @@ pub async fn require_limits(link: &Link, store: &Store) -> Outcome {
         updated => return updated.map(drop),
     };
     let (source, copy) = tokio::try_join!(link.source.limits(), link.destination.limits())?;
-    let is_overfull = all_stats(&link.destination).await?.iter().any(|stats| log_bytes(stats) > copy.bytes);
+    let may_exceed = |stats: &ShardStats| total_bytes(stats).unwrap_or(NEW_COPY_BYTES) > copy.bytes;
+    let is_overfull = all_stats(&link.destination).await?.iter().any(may_exceed);
     if is_overfull || copy.age_seconds < source.age_seconds { Err(refusal) } else { Ok(()) }
 }
 
@@ -166,16 +170,17 @@ pub async fn hand_over(destination: &End, store: &Store, state: &State) -> Outco
         Saved::next(Some(&before), destination.id.clone(), before.source.clone(), Settings::of(&view));
     let mut limits = saved.limits();
     let header_bytes = (ORIGIN_HEADER.len() + state.source_id.len() + ORIGIN_FRAMING_BYTES) as u64;
-    let shards = all_stats(destination).await?;
+    let shards = if limits.bytes == UNLIMITED { Vec::new() } else { sizes(destination).await? };
     // A shard that is nearly full keeps all its records, and at least the room that the source had left.
-    let needed = shards.iter().filter(|stats| log_bytes(stats) > limits.bytes / 2).map(|stats| {
-        (limits.bytes + stats.records * header_bytes).max(log_bytes(stats)).next_multiple_of(1_000_000)
-    });
+    let needed = shards
+        .iter()
+        .filter(|size| size.bytes > limits.bytes / 2)
+        .map(|size| (limits.bytes + size.records * header_bytes).max(size.bytes).next_multiple_of(1_000_000));
     let needed = needed.max();
     // The source can exceed its limit by a segment too, so the headers need only explain half of the excess.
     let unexplained =
-        shards.iter().filter(|stats| log_bytes(stats) > limits.bytes + 2 * stats.records * header_bytes);
-    let cause = match unexplained.map(log_bytes).max() {
+        shards.iter().filter(|size| size.bytes > limits.bytes + 2 * size.records * header_bytes);
+    let cause = match unexplained.map(|size| size.bytes).max() {
         Some(bytes) => format!(
             "a shard of the copy holds {}, as its records are less compressed than the source's or were removed later",
             show_size(bytes.next_multiple_of(1_000))
@@ -225,12 +230,10 @@ async fn trim(link: &Link, state: &State, limit: u64) -> Outcome {
     let shards = if limit == UNLIMITED { 0 } else { link.shared_shards() };
     let trimmed = each(0..shards, async |shard| {
         let held = destination.stats(shard, 0).await?;
-        if log_bytes(&held) <= limit {
-            return Ok(());
-        }
+        let Some(bytes) = total_bytes(&held).filter(|bytes| *bytes > limit) else { return Ok(()) };
         let offsets = u128::from(held.tail.0.saturating_sub(held.start.0));
         // Rounding up keeps the last record, which says where to continue.
-        let fitting = (offsets * u128::from(limit)).div_ceil(log_bytes(&held).into()) as u64;
+        let fitting = (offsets * u128::from(limit)).div_ceil(bytes.into()) as u64;
         let source_start = source.stats(shard, 0).await?.start.0;
         let before = locate(destination, state, shard, source_start).await?.offset.min(held.tail.0 - fitting);
         if before > held.start.0 {
@@ -242,12 +245,26 @@ async fn trim(link: &Link, state: &State, limit: u64) -> Outcome {
 }
 
 async fn all_stats(end: &End) -> Outcome<Vec<ShardStats>> {
-    each(0..end.stream.open_shards(), async |shard| end.stats(shard, 0).await).await
+    let deadline = tokio::time::Instant::now() + HISTORY_WAIT;
+    let of_shard =
+        async |shard| Ok(wait_for_history(&end.log, shard, end.stats(shard, 0).await?, deadline).await);
+    each(0..end.stream.open_shards(), of_shard).await
 }
 
-/// The size of a shard's whole log, including its tier.
-fn log_bytes(stats: &ShardStats) -> u64 {
-    stats.bytes.max(stats.remote_bytes.unwrap_or(0) + stats.upload_lag_bytes.unwrap_or(0))
+/// A shard's whole log, including its tier.
+struct Size {
+    bytes: u64,
+    records: u64,
+}
+
+/// # Errors
+/// `Conflict` if a size is unknown. A promotion only warns of that, because a failover must not depend on the store.
+async fn sizes(copy: &End) -> Outcome<Vec<Size>> {
+    let size = |stats: &ShardStats| Some(Size { bytes: total_bytes(stats)?, records: stats.records });
+    all_stats(copy).await?.iter().map(size).collect::<Option<_>>().ok_or_else(|| {
+        let message = "the size of the copy is unknown, because a leader cannot read its store; see `felix cluster health`";
+        Failure::new(Kind::Conflict, message)
+    })
 }
 
 async fn patch(End { cluster, stream, .. }: &End, patch: StreamPatch) -> Outcome {
