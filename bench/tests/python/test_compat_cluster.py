@@ -207,6 +207,11 @@ def lines_of(release, name):
             yield line
 
 
+def if_complete(stats):
+    """Returns the result of `stream stats`, unless it lacks the size of a tiered shard's history."""
+    return all("remote_bytes" in shard for shard in stats["shards"] if "upload_lag_bytes" in shard) and stats
+
+
 def play(cluster, release, name):
     script = Script(cluster)
 
@@ -214,6 +219,9 @@ def play(cluster, release, name):
         if line.startswith("stream set events --shards"):
             # Its result includes the default tier, which a broker adds to the catalog in the background.
             until("the stream is tiered", lambda: cluster.json("stream", "info", "events").get("tier", {}).get("id"))
+        if line.startswith("stream stats"):
+            # The restarted cluster rebalances its leaders meanwhile, and a new leader must read the store first.
+            return until("the leaders have read the store", lambda: if_complete(script.step(line)), WAIT_S)
         return script.step(line)
 
     return {f"{n}: {line}": step(line) for n, line in enumerate(lines_of(release, name))}
