@@ -4,6 +4,7 @@
 //   NAME.test           the addresses of that host name; other names under .test do not resolve
 //   dns-late            the first lookup fails
 //   no-fallocate        fallocate is not supported
+//   slow-fallocate      fallocate takes 300 ms
 //   large-sectors       direct writes of 4 KiB are rejected
 //   file-system         the magic number that fstatfs reports, in hexadecimal
 //   clock               seconds to add to the time of day
@@ -71,6 +72,7 @@ int rename(const char *from, const char *to) { return REAL(rename)(from, to) ? -
 int fsync(int fd) { return REAL(fsync)(fd) ? -1 : record_descriptor("synced", fd); }
 
 int fallocate(int fd, int mode, off_t at, off_t length) {
+    if (is_set("slow-fallocate")) usleep(300000);
     return is_set("no-fallocate") ? fail(EOPNOTSUPP) : REAL(fallocate)(fd, mode, at, length);
 }
 

@@ -238,10 +238,13 @@ impl Hosts {
             self.shared
                 .stream(shard, env, |shard, cx| shard.abandon_parts(Failure::Closed(Ending::Moved), cx));
         }
-        let groups = host.and_then(Host::groups).filter(|groups| groups.is_handing_over() != paused);
-        let Some(groups) = groups else { return false };
-        self.shared.groups(groups, env, |groups, cx| groups.set_handing_over(paused, cx));
-        true
+        let Some(groups) = host.and_then(Host::groups) else { return false };
+        let has_changed = groups.is_handing_over() != paused;
+        if has_changed {
+            self.shared.groups(groups, env, |groups, cx| groups.set_handing_over(paused, cx));
+        }
+        self.replicas.set_saving_claims(slot, groups.is_saving_claims());
+        has_changed
     }
 
     /// Names the cause in the replies of a machine that has just closed, and logs it.

@@ -193,6 +193,11 @@ impl Replicas {
         self.wake(slot);
     }
 
+    /// Keeps a paused leader from reporting that its successor can take over, while its claims are not in the log.
+    pub fn set_saving_claims(&mut self, slot: usize, saving: bool) {
+        self.all[slot].saving_claims = saving;
+    }
+
     /// The next message for another broker.
     pub fn poll_peer(&mut self) -> Option<Envelope> {
         self.outbox.pop_front()

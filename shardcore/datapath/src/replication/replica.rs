@@ -48,6 +48,8 @@ pub(crate) struct LocalReplica {
     pub(super) early: Option<(NodeId, Message)>,
     /// The shard's machine is open.
     pub(super) serving: bool,
+    /// That machine has claims for the successor which the protocol has not seen yet.
+    pub(super) saving_claims: bool,
     /// It is about to move to another core, and ignores its peers.
     pub(super) leaving: bool,
     pub(super) standbys: [Option<Standby>; LOGS + 1],
@@ -114,6 +116,7 @@ impl LocalReplica {
             salvage: None,
             early: None,
             serving: false,
+            saving_claims: false,
             leaving: false,
             standbys: Default::default(),
             trims: [None; LOGS],
@@ -160,7 +163,7 @@ impl LocalReplica {
 
     /// Notes that the shard's machine has closed.
     pub fn stop_serving(&mut self) {
-        (self.serving, self.trims) = Default::default();
+        (self.serving, self.saving_claims, self.trims) = Default::default();
     }
 
     pub fn resign(&mut self) {
@@ -295,6 +298,7 @@ impl LocalReplica {
     pub(super) fn phase(&self) -> Option<Phase> {
         match self.protocol.as_ref().map(Replica::phase) {
             Some(Phase::Serving | Phase::HandingOver) if !self.serving => Some(Phase::Recovering),
+            Some(Phase::HandingOver) if self.saving_claims => Some(Phase::Serving),
             None if self.failed => Some(Phase::Halted(Halt::DiskFailed)),
             phase => phase,
         }

@@ -82,7 +82,7 @@ pub struct GroupShard {
     unsaved: Unsaved,
     ids: IdWriter,
     failed_reads: FailedReads,
-    handing_over: bool,
+    handover: Option<jobs::Handover>,
     /// Set when the leader resumes after saving its claims.
     forget_claims_at: Option<Tick>,
     /// Replies not yet handed to the log.
@@ -113,7 +113,7 @@ impl GroupShard {
             unsaved: Unsaved::default(),
             ids: IdWriter::default(),
             failed_reads: FailedReads::default(),
-            handing_over: false,
+            handover: None,
             forget_claims_at: None,
             replies: Vec::new(),
             outputs: Vec::new(),
@@ -221,7 +221,7 @@ impl GroupShard {
     }
 
     fn carry_out(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        if self.handing_over {
+        if self.is_handing_over() {
             return self.instance.give_back(requester, request, cx.out);
         }
         let Request::Group(request) = request else { return };
@@ -399,6 +399,8 @@ impl GroupShard {
         self.log.read_on(cx);
         if !self.log.is_replaying() {
             self.groups.replayed();
+            // Adopting claims takes them out of the log. During a handover, the same batch must put them back.
+            self.save_due_claims(cx);
             self.flush(cx);
         }
     }
@@ -417,6 +419,7 @@ impl GroupShard {
     /// Retries the changes and requests that were waiting for room.
     fn go_on(&mut self, cx: &mut ShardCx<'_>) {
         self.flush(cx);
+        self.save_due_claims(cx);
         while !self.unsaved.holds_up()
             && let Some(Parked { asker: requester, ask: request, .. }) = self.log.unpark()
         {

@@ -16,21 +16,50 @@ use crate::shard::request::{GroupRequest, GroupWhat, Reply};
 /// The control plane can complete a handover just after the leader has resumed, so its saved claims stay for this long.
 const LATE_HANDOVER: Duration = Duration::from_secs(3);
 
+/// The state of the claims while the leader pauses for a handover.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Handover {
+    /// They wait for the replay, or for earlier changes to reach the log.
+    Due,
+    /// They are in the log, or wait for room in it.
+    Saved,
+    /// The disk is full, so they end with this leader.
+    Skipped,
+}
+
 impl GroupShard {
-    /// Whether its claims are saved for the next leader.
+    /// Whether its leader has paused for a handover.
     pub fn is_handing_over(&self) -> bool {
-        self.handing_over
+        self.handover.is_some()
+    }
+
+    /// Whether the successor must wait, because the log has no room for the claims yet. It need not wait for a replay:
+    /// until that ends, the log still has the claims that the previous leader saved.
+    pub fn is_saving_claims(&self) -> bool {
+        matches!(self.handover, Some(Handover::Due | Handover::Saved))
+            && self.unsaved.waits_for_room()
+            && self.broken().is_none()
     }
 
     /// Saves the claims when the leader pauses for a handover, and takes that back some time after it resumes.
     pub fn set_handing_over(&mut self, handing_over: bool, cx: &mut ShardCx<'_>) {
-        self.handing_over = handing_over;
+        self.handover = handing_over.then_some(Handover::Due);
         self.forget_claims_at = (!handing_over).then(|| cx.now + LATE_HANDOVER);
-        if !handing_over || self.is_replaying() || self.broken().is_some() {
+        if handing_over && !self.is_replaying() && self.broken().is_none() {
+            self.cancel_all(cx);
+            self.save_due_claims(cx);
+        }
+    }
+
+    /// Saves the claims for the next leader, if a handover waits for that and nothing else has to come first.
+    pub(super) fn save_due_claims(&mut self, cx: &mut ShardCx<'_>) {
+        if self.handover != Some(Handover::Due) || self.is_replaying() || self.broken().is_some() {
             return;
         }
-        self.cancel_all(cx);
-        if !self.has_no_space(cx) && self.unsaved.is_empty() {
+        if self.has_no_space(cx) {
+            self.handover = Some(Handover::Skipped);
+        } else if self.unsaved.is_empty() {
+            self.handover = Some(Handover::Saved);
             self.groups.forget_saved_claims(cx.now, &mut self.outputs);
             self.groups.save_claims(cx.now, &mut self.outputs);
             self.flush(cx);

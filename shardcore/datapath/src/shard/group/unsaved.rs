@@ -33,6 +33,11 @@ impl Unsaved {
         !(self.drafts.is_empty() || self.short && self.drafts.len() < UNSAVED_MAX)
     }
 
+    /// Whether changes wait for a segment or for memory, rather than for disk space.
+    pub fn waits_for_room(&self) -> bool {
+        !self.drafts.is_empty() && !self.short
+    }
+
     pub fn is_empty(&self) -> bool {
         self.drafts.is_empty()
     }
