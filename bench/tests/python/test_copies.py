@@ -1,5 +1,6 @@
 """A bridged or restored stream keeps its source's records, settings and unfinished jobs."""
 
+import contextlib
 import json
 import random
 import time
@@ -103,8 +104,10 @@ def test_a_promotion_blames_origin_headers_only_for_what_they_add(plain):
     assert "a shard of the copy holds 1" in warning and "origin headers" not in warning
 
 
-@pytest.mark.slow
-def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(tmp_path):
+@pytest.fixture
+def offloaded(tmp_path):
+    """A region whose stream `copy` has the 100,000 records of `source`, most of them only in the store."""
+
     def is_offloaded():
         total = region.json("stream", "stats", "copy")["total"]
         return total.get("upload_lag_bytes") == 0 and total["bytes"] < 3_000_000
@@ -116,19 +119,46 @@ def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(tmp_path):
         fill(region, "source", 100_000)
         copy(Bridge(region, region, [["source", "copy"]]))
         until("most of the copy is only in the store", is_offloaded, WAIT_S)
-        failover = Bridge(region, region, [["source", "copy"]], source={"context": "gone"})
-        region.node.stop()
-        with Directory(tmp_path / "store").outage():
-            region.node.start()
-            until("the copy is served", lambda: region.works("stream", "stats", "copy"), WAIT_S)
-            (promoted,) = failover("promote")
-            assert retention(region, "copy")["max_size_bytes"] != 6_000_000, "that would delete copied records"
-            assert "run the command again" in promoted["warnings"][0] and "its store" in promoted["warnings"][0]
-            warning = region.run("stream", "set", "source", "--tier-retention-bytes=3MB").stderr
-            assert "no broker reported how much that is" in warning
-        until("the store is back", lambda: "remote_bytes" in region.json("stream", "stats", "copy")["total"], WAIT_S)
-        assert "the size limit is raised" in failover("promote")[0]["warnings"][0]
-        assert len(region.replay("copy")) == 100_000
+        region.store = tmp_path / "store"
+        yield region
+
+
+@contextlib.contextmanager
+def restarted_without_its_store(region):
+    def have(field):
+        stats = (region.run("stream", "stats", stream, "--output=json", check=False) for stream in ["source", "copy"])
+        return all(done.returncode == 0 and field in json.loads(done.stdout)["total"] for done in stats)
+
+    region.node.stop()
+    with Directory(region.store).outage():
+        region.node.start()
+        until("the streams are served", lambda: have("bytes"), WAIT_S)
+        yield
+    until("the leaders have read the store", lambda: have("remote_bytes"), WAIT_S)
+
+
+@pytest.mark.slow
+def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(offloaded):
+    failover = Bridge(offloaded, offloaded, [["source", "copy"]], source={"context": "gone"})
+    with restarted_without_its_store(offloaded):
+        (promoted,) = failover("promote")
+        assert retention(offloaded, "copy")["max_size_bytes"] != 6_000_000, "that would delete copied records"
+        assert "run the command again" in promoted["warnings"][0] and "its store" in promoted["warnings"][0]
+        warning = offloaded.run("stream", "set", "source", "--tier-retention-bytes=3MB").stderr
+        assert "no broker reported how much that is" in warning
+        assert "not been able to read the store" in offloaded.run("stream", "stats", "copy").stderr
+    assert "the size limit is raised" in failover("promote")[0]["warnings"][0]
+    assert len(offloaded.replay("copy")) == 100_000
+
+
+@pytest.mark.slow
+def test_a_promotion_without_the_store_hides_no_earlier_loss(offloaded):
+    bridge = Bridge(offloaded, offloaded, [["source", "copy"]])
+    offloaded.run("stream", "trim", "copy", "--before=5000", "--yes")
+    with restarted_without_its_store(offloaded):
+        Bridge(offloaded, offloaded, [["source", "copy"]], source={"context": "gone"})("promote")
+        offloaded.refused("the streams are not compared", "bridge", "promote", bridge.file, "--wait=0s")
+    offloaded.refused("5000 records of the source are missing", "bridge", "promote", bridge.file, "--wait=0s")
 
 
 def test_a_delayed_job_keeps_its_due_time_when_it_is_copied_or_recovered(plain):

@@ -6,6 +6,7 @@ use std::ops::Range;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_sdk_client::ShardStats;
+use felix_sdk_tools::shard_size::total_bytes;
 use felix_wire::id::Offset;
 
 use super::checkpoint::origin;
@@ -71,8 +72,10 @@ async fn oldest_copy(destination: &End, state: &State, shard: u32) -> Outcome<u6
     {
         return Ok(promotion.oldest_copies.get(shard as usize).copied().unwrap_or(0));
     }
-    let (start, end) = (destination.stats(shard, 0).await?.start.0, state.checkpoint(shard));
-    if start == 0 {
+    let (stats, end) = (destination.stats(shard, 0).await?, state.checkpoint(shard));
+    let start = stats.start.0;
+    // A leader that has not read its store reports 0 as the start, so only a read can confirm that.
+    if start == 0 && total_bytes(&stats).is_some() {
         return Ok(0);
     }
     // The first record is a copy, unless an operator has accepted foreign records.

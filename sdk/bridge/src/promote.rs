@@ -148,11 +148,22 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         warnings.push(format!("the source's latest settings are not copied: {failure}"));
     }
     let (destination, mut state) = fence(bridge, pair, &store).await?;
+    let has_link = link.is_some();
     let link = match link {
         Some(link) => compare(&link, &mut state).await.map(|()| link),
         None => Err(Failure::new(Kind::Unreachable, "the source is gone")),
     };
     let is_finished = state.promotion.as_ref().is_some_and(|promotion| promotion.finished);
+    if has_link && let Err(failure) = &link {
+        if lossless && is_finished {
+            return Err(Failure::new(
+                failure.kind,
+                format!("promoted, but the streams are not compared: {failure}"),
+            ));
+        }
+        warnings
+            .push(format!("more records may be missing, because the streams are not compared: {failure}"));
+    }
     if !is_finished {
         if lossless && let Err(failure) = link {
             return Err(failure.while_doing(

@@ -88,7 +88,12 @@ impl StatsArgs {
             let sums = total.map_or_else(|| vec!["unknown".to_owned()], |total| total.cells(is_compressed));
             lines.push([vec!["total".to_owned(), String::new(), String::new()], sums].concat());
             context.format.rows(&lines, &headers, Vec::clone)?;
-            if total.is_some_and(|total| !total.records_exact) {
+            if rows.iter().filter_map(|row| row.metrics).any(|metrics| metrics.size.lacks_history()) {
+                remark(
+                    "warning: a leader has not been able to read the store, so START may be too low and ~ is an upper \
+                     bound; see `felix cluster health`",
+                );
+            } else if total.is_some_and(|total| !total.records_exact) {
                 remark(
                     "~ is an upper bound from the brokers' indexes; pass --count to read the log for exact numbers",
                 );
@@ -156,6 +161,10 @@ async fn metrics(log: &Log, shard: u32, stats: ShardStats, count: bool) -> Metri
 impl Size {
     fn is_tiered(self) -> bool {
         self.remote_bytes.or(self.upload_lag_bytes).is_some()
+    }
+
+    fn lacks_history(self) -> bool {
+        self.is_tiered() && self.remote_bytes.is_none()
     }
 
     fn is_compressed(self) -> bool {
