@@ -264,8 +264,10 @@ async fn fence(bridge: &Bridge, pair: &Pair, store: &Store) -> Outcome<(End, Sta
         promotion.ends = each(0..destination.stream.open_shards(), claim).await?;
         state.scan_checkpoints(&destination).await?;
         // The oldest records may be in a store that is down, which must not hold up a failover.
-        let oldest_copies = losses::oldest_copies(&destination, &state).await.unwrap_or_default();
-        state.promotion.get_or_insert_default().oldest_copies = oldest_copies;
+        if upkeep::sizes(&destination).await.is_ok() {
+            let oldest_copies = losses::oldest_copies(&destination, &state).await.unwrap_or_default();
+            state.promotion.get_or_insert_default().oldest_copies = oldest_copies;
+        }
         save(store, &mut state).await?;
     }
     Ok((destination, state))

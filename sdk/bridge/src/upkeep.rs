@@ -252,14 +252,16 @@ async fn all_stats(end: &End) -> Outcome<Vec<ShardStats>> {
 }
 
 /// A shard's whole log, including its tier.
-struct Size {
+pub struct Size {
     bytes: u64,
     records: u64,
 }
 
+/// The size of each shard.
+///
 /// # Errors
 /// `Conflict` if a size is unknown. A promotion only warns of that, because a failover must not depend on the store.
-async fn sizes(copy: &End) -> Outcome<Vec<Size>> {
+pub async fn sizes(copy: &End) -> Outcome<Vec<Size>> {
     let size = |stats: &ShardStats| Some(Size { bytes: total_bytes(stats)?, records: stats.records });
     all_stats(copy).await?.iter().map(size).collect::<Option<_>>().ok_or_else(|| {
         let message = "the size of the copy is unknown, because a leader cannot read its store; see `felix cluster health`";
