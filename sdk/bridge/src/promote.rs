@@ -154,22 +154,19 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
         None => Err(Failure::new(Kind::Unreachable, "the source is gone")),
     };
     let is_finished = state.promotion.as_ref().is_some_and(|promotion| promotion.finished);
-    if has_link && let Err(failure) = &link {
-        if lossless && is_finished {
-            return Err(Failure::new(
-                failure.kind,
-                format!("promoted, but the streams are not compared: {failure}"),
-            ));
-        }
-        warnings
-            .push(format!("more records may be missing, because the streams are not compared: {failure}"));
-    }
-    if !is_finished {
-        if lossless && let Err(failure) = link {
+    match link {
+        Err(failure) if lossless && !is_finished => {
             return Err(failure.while_doing(
                 "the agents are fenced, but the streams are not compared (run the command again, or leave out --wait)",
             ));
         }
+        Err(failure) if lossless && has_link => {
+            return Err(failure.while_doing("promoted, but the streams are not compared"));
+        }
+        Err(ref failure) if has_link => warnings.push(format!("the streams are not compared: {failure}")),
+        _ => {}
+    }
+    if !is_finished {
         finish(bridge, link.as_ref().ok(), &destination, &store, &mut state, lossless).await?;
     }
     if bridge.copies_settings {
