@@ -74,6 +74,14 @@ impl StatsArgs {
         let rows = with_log(context, &self.stream, async |log| self.collect(log).await)?;
         let sizes: Option<Vec<Size>> = rows.iter().map(|row| Some(row.metrics?.size)).collect();
         let total = sizes.and_then(|sizes| sizes.into_iter().reduce(Size::plus));
+        let lacks_history =
+            rows.iter().filter_map(|row| row.metrics).any(|metrics| metrics.size.lacks_history());
+        if lacks_history {
+            remark(
+                "warning: a leader has not been able to read the store, so its start may be too low and its count too \
+                 high; see `felix cluster health`",
+            );
+        }
         if context.format == Format::Json {
             context.format.one(&json!({ "stream": self.stream, "shards": rows, "total": total }))?;
         } else {
@@ -88,12 +96,7 @@ impl StatsArgs {
             let sums = total.map_or_else(|| vec!["unknown".to_owned()], |total| total.cells(is_compressed));
             lines.push([vec!["total".to_owned(), String::new(), String::new()], sums].concat());
             context.format.rows(&lines, &headers, Vec::clone)?;
-            if rows.iter().filter_map(|row| row.metrics).any(|metrics| metrics.size.lacks_history()) {
-                remark(
-                    "warning: a leader has not been able to read the store, so START may be too low and ~ is an upper \
-                     bound; see `felix cluster health`",
-                );
-            } else if total.is_some_and(|total| !total.records_exact) {
+            if !lacks_history && total.is_some_and(|total| !total.records_exact) {
                 remark(
                     "~ is an upper bound from the brokers' indexes; pass --count to read the log for exact numbers",
                 );
