@@ -146,9 +146,10 @@ def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(offloaded):
         assert "run the command again" in promoted["warnings"][0] and "its store" in promoted["warnings"][0]
         warning = offloaded.run("stream", "set", "source", "--tier-retention-bytes=3MB").stderr
         assert "no broker reported how much that is" in warning
-        assert "not been able to read the store" in offloaded.run("stream", "stats", "copy").stderr
+        assert "not been able to read the store" in offloaded.run("stream", "stats", "copy", "-ojson").stderr
     assert "the size limit is raised" in failover("promote")[0]["warnings"][0]
     assert len(offloaded.replay("copy")) == 100_000
+    offloaded.refused("the streams are not compared", "bridge", "promote", failover.file, "--wait=0s")
 
 
 @pytest.mark.slow

@@ -160,7 +160,7 @@ async fn promote_pair(bridge: &Bridge, pair: &Pair, has_source: bool, lossless: 
                 "the agents are fenced, but the streams are not compared (run the command again, or leave out --wait)",
             ));
         }
-        Err(failure) if lossless && has_link => {
+        Err(failure) if lossless => {
             return Err(failure.while_doing("promoted, but the streams are not compared"));
         }
         Err(ref failure) if has_link => warnings.push(format!("the streams are not compared: {failure}")),
