@@ -1,4 +1,4 @@
-# Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.1.3 .
+# Build from the repository's root: docker build -f docs/deploy/Dockerfile -t felix:0.2.0 .
 FROM rust:1.95-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3
 WORKDIR /src

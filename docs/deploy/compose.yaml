@@ -2,7 +2,7 @@
 name: felix
 
 x-felix: &felix
-  image: ${FELIX_IMAGE:-felix:0.1.3}
+  image: ${FELIX_IMAGE:-felix:0.2.0}
   # The default profile blocks io_uring. For full speed under Docker, enable this line; Podman's API rejects it.
   # security_opt: ["seccomp=./seccomp.json"]
   cap_drop: [ALL]

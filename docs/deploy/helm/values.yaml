@@ -1,5 +1,5 @@
 # Built from docs/deploy/Dockerfile. There is no public image.
-image: felix:0.1.3
+image: felix:0.2.0
 imagePullSecrets: []
 clusterDomain: cluster.local
 # Empty selects the cluster's default class.
