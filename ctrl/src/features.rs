@@ -3,10 +3,10 @@
 //! No row has voters before `replication` is enabled.
 
 use felix_wire::control::{
-    BATCH_REPAIR_FEATURE, CACHE_VERSIONS_FEATURE, COMPACTION_FEATURE, FeatureView, FleetFeatures,
-    HISTORY_COMPACTION_FEATURE, JOB_STATE_FEATURE, KEY_HANDOVER_FEATURE, Node, PACKED_BATCHES_FEATURE,
-    PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
-    SAVED_IDS_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
+    BATCH_REPAIR_FEATURE, CACHE_VERSIONS_FEATURE, COMPACTION_FEATURE, FORMATS_0_2_FEATURE, FeatureView,
+    FleetFeatures, HISTORY_COMPACTION_FEATURE, JOB_STATE_FEATURE, KEY_HANDOVER_FEATURE, Node,
+    PACKED_BATCHES_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE,
+    REPLICATION_FEATURE, SAVED_IDS_FEATURE, SHARD_SCALING_FEATURE, TIERING_FEATURE,
 };
 use felix_wire::storage::{COUNTER_DELETE_FEATURE, STORAGE_MOVES_FEATURE};
 
@@ -48,6 +48,8 @@ pub enum Feature {
     SavedIds,
     /// A new cluster enables it when its first broker registers.
     HistoryCompaction,
+    /// A new cluster enables it when its first broker registers.
+    Formats02,
     /// Only an operator enables it, by name.
     PublisherPrincipal,
 }
@@ -67,7 +69,7 @@ pub enum FeatureState {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 16] = [
+    pub const ALL: [Feature; 17] = [
         Feature::Replication,
         Feature::RecordMetadata,
         Feature::Tiering,
@@ -84,6 +86,7 @@ impl Feature {
         Feature::CacheVersions,
         Feature::SavedIds,
         Feature::HistoryCompaction,
+        Feature::Formats02,
     ];
 
     pub fn name(self) -> &'static str {
@@ -103,6 +106,7 @@ impl Feature {
             Feature::CacheVersions => CACHE_VERSIONS_FEATURE,
             Feature::SavedIds => SAVED_IDS_FEATURE,
             Feature::HistoryCompaction => HISTORY_COMPACTION_FEATURE,
+            Feature::Formats02 => FORMATS_0_2_FEATURE,
             Feature::PublisherPrincipal => PUBLISHER_PRINCIPAL_FEATURE,
         }
     }
@@ -163,6 +167,7 @@ impl Feature {
             Feature::CacheVersions | Feature::SavedIds | Feature::HistoryCompaction => {
                 row::automatic_0_1_3_features()
             }
+            Feature::Formats02 => row::automatic_0_2_features(),
             _ => row::automatic_features(),
         }
     }

@@ -79,6 +79,7 @@ impl Ledger {
             tx.put(row::automatic_storage_features(), &true);
             tx.put(row::automatic_repair_features(), &true);
             tx.put(row::automatic_0_1_3_features(), &true);
+            tx.put(row::automatic_0_2_features(), &true);
         }
         for key in Feed::ALL.map(feed::seq_key) {
             if tx.get::<u64>(&key)?.is_none() {

@@ -115,7 +115,7 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 11] = [
+const FIRST_FEATURES: [Feature; 12] = [
     Feature::RecordMetadata,
     Feature::CounterDelete,
     Feature::Queues,
@@ -127,6 +127,7 @@ const FIRST_FEATURES: [Feature; 11] = [
     Feature::CacheVersions,
     Feature::SavedIds,
     Feature::HistoryCompaction,
+    Feature::Formats02,
 ];
 
 /// Marks a serving node as draining.

@@ -403,6 +403,11 @@ pub fn automatic_0_1_3_features() -> Key {
     key(&["cluster", "automatic-0.1.3-features"])
 }
 
+/// The same for the feature of 0.2.0.
+pub fn automatic_0_2_features() -> Key {
+    key(&["cluster", "automatic-0.2-features"])
+}
+
 /// Whether an operator has paused drains and balancing.
 pub fn placement_paused() -> Key {
     key(&["cluster", "placement-paused"])

@@ -79,6 +79,8 @@ pub struct Cluster {
     pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
     /// Every broker can move and clean a history whose objects compaction has replaced.
     pub history_compaction: bool,
+    /// Every broker reads the stored formats and peer messages that 0.2.0 adds.
+    pub formats_0_2: bool,
     /// This broker tiers every durable stream that has no tier of its own.
     pub default_store: bool,
     /// Which regions may have the data of which others.

@@ -290,6 +290,7 @@ impl View {
             job_state: true,
             cache_versions: true,
             saved_ids: true,
+            formats_0_2: true,
             ..Cluster::default()
         };
         for route in routes {

@@ -41,6 +41,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             felix_wire::control::PACKED_BATCHES_FEATURE,
             felix_wire::control::KEY_HANDOVER_FEATURE,
             felix_wire::control::HISTORY_COMPACTION_FEATURE,
+            felix_wire::control::FORMATS_0_2_FEATURE,
             felix_wire::control::ROUTES_REPORT_FEATURE,
             felix_wire::control::VERIFICATION_FEATURE,
             felix_wire::control::CLUSTER_STORES_FEATURE,

@@ -95,6 +95,8 @@ pub const JOB_STATE_FEATURE: &str = "job_state";
 pub const CACHE_VERSIONS_FEATURE: &str = "cache_versions";
 /// The fleet feature of brokers whose group logs store the deduplication ids of removed records.
 pub const SAVED_IDS_FEATURE: &str = "saved_ids";
+/// The fleet feature for every stored format and peer message that 0.2.0 adds.
+pub const FORMATS_0_2_FEATURE: &str = "formats_0_2";
 /// The fleet feature that makes every broker store the subject of the publisher's token with each record.
 pub const PUBLISHER_PRINCIPAL_FEATURE: &str = "publisher_principal";
 

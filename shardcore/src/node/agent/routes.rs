@@ -242,6 +242,7 @@ impl RouteMaker {
             id: Arc::clone(&self.cluster_id),
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
             history_compaction: catalog.has_feature(control::HISTORY_COMPACTION_FEATURE),
+            formats_0_2: catalog.has_feature(control::FORMATS_0_2_FEATURE),
             default_store: self.default_store,
             bridges: catalog.bridges().clone(),
             ..Cluster::default()
