@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use felix_wire::control::{Audience, Claims, Permission, ServiceKey, expand_implied};
+use felix_wire::unverified::{HEADER_BYTES_MAX, is_token_bounded};
 use serde::{Deserialize, Serialize};
 
 use crate::ledger::Tx;
@@ -254,6 +255,7 @@ pub struct Presented {
 impl Presented {
     /// Does not check the signature.
     pub fn read(token: &str) -> Option<Presented> {
+        let token = Some(token).filter(|token| is_token_bounded(token, HEADER_BYTES_MAX))?;
         let token = jsonwebtoken::dangerous::insecure_decode::<Claims>(token).ok()?;
         Some(Presented { key_id: token.header.kid?, claims: token.claims })
     }

@@ -42,7 +42,7 @@ pub const TOKEN_PERMISSIONS_MAX: usize = 256;
 /// The longest lifetime of a minted token.
 pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3_600);
 /// The longest token read from a request; hyper's own limit on request headers is larger.
-pub const TOKEN_BYTES_MAX: usize = 64 << 10;
+pub const TOKEN_BYTES_MAX: usize = felix_wire::unverified::TOKEN_BYTES_MAX;
 /// Largest request body. A batch of 256 resources is far below.
 pub const BODY_BYTES_MAX: usize = 1 << 20;
 /// Items of one batch creation.

@@ -10,10 +10,13 @@ use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
 use felix_wire::control::{Audience, Claims, Grants, Jwk, Jwks, SigningKeyIds, TOKEN_ISSUER};
+use felix_wire::unverified::{
+    HEADER_BYTES_MAX, PROVIDER_HEADER_BYTES_MAX, is_token_bounded, unverified_claims,
+};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey, Header, Validation};
 use serde::{Deserialize, Serialize};
 
-use crate::limits::{SIGNING_KEYS_MAX, TOKEN_BYTES_MAX};
+use crate::limits::SIGNING_KEYS_MAX;
 use crate::vault::{Vault, VaultError};
 
 /// How far a verifier's clock may be off.
@@ -204,7 +207,7 @@ impl SigningKeys {
         audience: Audience,
         now: u64,
     ) -> Result<(Claims, Grants), TokenError> {
-        let header = header_of(token)?;
+        let header = header_of(token, HEADER_BYTES_MAX)?;
         if header.alg != Algorithm::EdDSA {
             return Err(TokenError::Algorithm);
         }
@@ -235,15 +238,13 @@ pub fn unverified_tenant(token: &str) -> Result<String, TokenError> {
 
 /// A text claim of any JWT.
 pub(crate) fn unverified_claim(token: &str, name: &str) -> Result<String, TokenError> {
-    header_of(token)?;
-    let payload = token.split('.').nth(1).ok_or(TokenError::Malformed)?;
-    let payload = URL_SAFE_NO_PAD.decode(payload).map_err(|_| TokenError::Malformed)?;
-    let claims: serde_json::Value = serde_json::from_slice(&payload).map_err(|_| TokenError::Malformed)?;
+    header_of(token, PROVIDER_HEADER_BYTES_MAX)?;
+    let claims: serde_json::Value = unverified_claims(token).ok_or(TokenError::Malformed)?;
     claims.get(name).and_then(|value| value.as_str()).map(str::to_owned).ok_or(TokenError::Malformed)
 }
 
-fn header_of(token: &str) -> Result<Header, TokenError> {
-    if token.len() > TOKEN_BYTES_MAX {
+fn header_of(token: &str, header_bytes_max: usize) -> Result<Header, TokenError> {
+    if !is_token_bounded(token, header_bytes_max) {
         return Err(TokenError::Malformed);
     }
     jsonwebtoken::decode_header(token).map_err(|_| TokenError::Malformed)

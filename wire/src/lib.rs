@@ -31,6 +31,8 @@ pub mod storage;
 #[cfg(feature = "peer")]
 #[doc(hidden)]
 pub mod trace;
+#[doc(hidden)]
+pub mod unverified;
 
 pub use error_code::{ErrorCode, ErrorDetail, RetryClass};
 pub use features::Features;

@@ -58,6 +58,25 @@ async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deep_nesting_in_the_first_message_is_refused() {
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client().await;
+    let arrays = format!("{}{}", "[".repeat(30_000), "]".repeat(30_000));
+    let objects = format!("{}0{}", r#"{"a":"#.repeat(10_000), "}".repeat(10_000));
+    for (field, value) in
+        [("unknown", &arrays), ("unknown", &objects), ("identity", &arrays), ("type", &objects)]
+    {
+        let message = format!(r#"{{"{field}":{value},"type":"auth","tenant_id":"{TENANT}","token":"x"}}"#);
+        let mut line = client.open().await;
+        line.write(&frame(0, message.as_bytes())).await;
+        assert_eq!(line.json().await["type"], "error", "{field}");
+    }
+    let client = cluster.client_of("s").await;
+    let mut line = client.authed(TENANT, &cluster.token).await;
+    assert_eq!(line.publish(NAME, 1, &[b"x"]).await.code, None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_flags_cost_the_frame_and_are_silent_on_a_publish_stream() {
     let cluster = TestCluster::start(&[]);
     let client = cluster.client_of("s").await;

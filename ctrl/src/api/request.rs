@@ -14,6 +14,7 @@ use axum::response::{IntoResponse, Response};
 use felix_wire::control::{ADDRESSES_HEADER, CLUSTER_HEADER, ErrorBody};
 use felix_wire::input::excerpt;
 use felix_wire::trace::{self, Span};
+use felix_wire::unverified::is_nested_too_deep;
 use serde::de::DeserializeOwned;
 use serde_path_to_error::Track;
 use tokio::time::Instant;
@@ -28,8 +29,6 @@ use crate::plane::ControlPlane;
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// After a read that took longer, such as a long poll, the token is checked again.
 const LONG_READ: Duration = Duration::from_secs(1);
-/// Deepest nesting of a body.
-const NESTING_MAX: usize = 32;
 /// The longest request id accepted from a caller.
 const REQUEST_ID_BYTES_MAX: usize = 128;
 
@@ -216,25 +215,6 @@ impl<S: Send + Sync> FromRequest<S> for RawDocument {
     }
 }
 
-/// Whether brackets outside strings nest deeper than [`NESTING_MAX`], even inside fields that would be ignored.
-fn is_nested_too_deep(json: &[u8]) -> bool {
-    let (mut depth, mut in_string, mut escaped) = (0_usize, false, false);
-    for byte in json {
-        match byte {
-            _ if escaped => escaped = false,
-            b'\\' if in_string => escaped = true,
-            b'"' => in_string = !in_string,
-            b'[' | b'{' if !in_string => depth += 1,
-            b']' | b'}' if !in_string => depth = depth.saturating_sub(1),
-            _ => {}
-        }
-        if depth > NESTING_MAX {
-            return true;
-        }
-    }
-    false
-}
-
 /// What is wrong with a body, without repeating any of it.
 fn describe(error: &serde_json::Error) -> String {
     let text = error.to_string();
@@ -268,17 +248,6 @@ mod tests {
         assert!(wrong.contains("u32") && !wrong.contains("Sekret"), "{wrong}");
         let wrong = describe_stream(r#"{"stream":Sekret"#);
         assert!(!wrong.contains("Sekret") && wrong.contains("line 1"), "{wrong}");
-    }
-
-    #[test]
-    fn nesting_is_counted_outside_strings_only() {
-        let nested = |depth: usize| format!("{}{}", "[".repeat(depth), "]".repeat(depth));
-        assert!(!is_nested_too_deep(nested(32).as_bytes()));
-        assert!(is_nested_too_deep(nested(33).as_bytes()));
-        let text = format!(r#"{{"a\"{}":"{}"}}"#, "[".repeat(50), "{".repeat(50));
-        assert!(!is_nested_too_deep(text.as_bytes()));
-        assert!(is_nested_too_deep(format!(r#"{{"a\\":{}}}"#, nested(40)).as_bytes()));
-        assert!(!is_nested_too_deep("[],".repeat(100).as_bytes()));
     }
 
     #[test]

@@ -132,7 +132,7 @@ fn a_token_of_another_key_or_with_changed_bytes_is_refused() {
 #[test]
 fn garbage_is_malformed() {
     let keys = SigningKeys::generate().unwrap();
-    let long = format!("{}.e30.", "A".repeat(TOKEN_BYTES_MAX));
+    let long = format!("{}.e30.", "A".repeat(crate::limits::TOKEN_BYTES_MAX));
     for garbage in ["", ".", "..", "a.b", "a.b.c", "e30.e30.e30", "\u{1f600}.x.y", &long] {
         assert_eq!(verdict(&keys, garbage, NOW), Err(TokenError::Malformed), "{garbage:.20}");
         assert!(unverified_tenant(garbage).is_err(), "{garbage:.20}");

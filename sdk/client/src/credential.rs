@@ -8,10 +8,9 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_wire::control::{Audience, Claims, ExchangeRequest, IssuedToken, RefreshRequest, TOKEN_ISSUER};
 use felix_wire::input::{read_text, read_token, write_private};
+use felix_wire::unverified::unverified_claims;
 use ureq::http::Method;
 
 use crate::client::ClientBuilder;
@@ -243,15 +242,13 @@ impl Credential {
 
 /// Whether this is a JWT that Felix has not issued.
 fn is_identity_token(text: &str) -> bool {
-    let payload = text.split('.').nth(1).and_then(|payload| URL_SAFE_NO_PAD.decode(payload).ok());
-    let claims = payload.and_then(|json| serde_json::from_slice::<serde_json::Value>(&json).ok());
+    let claims = unverified_claims::<serde_json::Value>(text);
     claims.is_some_and(|claims| claims["iss"].as_str().is_some_and(|issuer| issuer != TOKEN_ISSUER))
 }
 
 /// The remaining fraction of a token's lifetime.
 fn lifetime_left(token: &str) -> Option<f64> {
-    let claims: Claims =
-        serde_json::from_slice(&URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?).ok()?;
+    let claims: Claims = unverified_claims(token)?;
     let left = claims.exp as f64 - UNIX_EPOCH.elapsed().ok()?.as_secs_f64();
     Some(left / claims.exp.saturating_sub(claims.iat).max(1) as f64)
 }

@@ -11,9 +11,8 @@ use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_wire::error_code::{ErrorCode, RetryClass};
+use felix_wire::unverified::unverified_claims;
 use tokio::sync::watch;
 
 use crate::error::{Error, Refusal};
@@ -318,8 +317,7 @@ fn pause_ms() -> u64 {
 
 /// A JWT's `exp` claim in milliseconds. It is unverified, and used only to schedule a refresh or explain a refusal.
 fn expiry_ms(token: &str) -> Option<u64> {
-    let claims = URL_SAFE_NO_PAD.decode(token.split('.').nth(1)?).ok()?;
-    let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
+    let claims: serde_json::Value = unverified_claims(token)?;
     claims.get("exp")?.as_u64()?.checked_mul(1_000)
 }
 

@@ -1,16 +1,14 @@
 //! Decodes a token's claims without verifying them, for display only. Scope: pure functions.
 
-use base64::Engine as _;
-use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_wire::control::Claims;
+use felix_wire::unverified::unverified_claims;
 
 use crate::date;
 use crate::failure::Failure;
 
 /// The claims, or `None` for a malformed token.
 pub fn claims(token: &str) -> Option<Claims> {
-    let bytes = URL_SAFE_NO_PAD.decode(token.trim().split('.').nth(1)?).ok()?;
-    serde_json::from_slice(&bytes).ok()
+    unverified_claims(token.trim())
 }
 
 /// Adds the reason to the `failure` of a refused token if the token has expired, since servers give none.
@@ -26,6 +24,9 @@ pub fn explain(failure: Failure, token: &str) -> Failure {
 
 #[cfg(test)]
 mod tests {
+    use base64::Engine as _;
+    use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+
     use super::*;
 
     #[test]

@@ -16,6 +16,7 @@ use aws_lc_rs::digest::{SHA256, digest};
 use felix_wire::control::{
     Action, Audience, Claims, Grants, KAFKA_NAMESPACE, Object, Permission, TOKEN_ISSUER,
 };
+use felix_wire::unverified::{HEADER_BYTES_MAX, is_token_bounded};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 
 use crate::admin_messages::Keys;
@@ -381,6 +382,9 @@ fn verify(tenant: &str, token: &str, clock: TokenClock, keys: &Keys, final_try: 
     let refused = |why| Verdict::Refused { why };
     if token.len() > TOKEN_BYTES_MAX {
         return refused("too long");
+    }
+    if !is_token_bounded(token, HEADER_BYTES_MAX) {
+        return refused("malformed");
     }
     let Ok(header) = jsonwebtoken::decode_header(token.as_bytes()) else { return refused("malformed") };
     if header.alg != Algorithm::EdDSA {

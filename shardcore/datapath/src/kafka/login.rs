@@ -13,6 +13,7 @@ use felix_wire::kafka::messages::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
 use felix_wire::kafka::{Request, Response, ResponseError};
+use felix_wire::unverified::unverified_claims;
 use rustls_pki_types::CertificateDer;
 
 use super::request::Step;
@@ -362,7 +363,7 @@ fn parse(mechanism: Mechanism, message: &[u8]) -> Option<Credentials<'_>> {
             let (scheme, token) = value("auth=")?.split_once(' ')?;
             let token = scheme.eq_ignore_ascii_case("bearer").then_some(token.trim())?;
             // The tenant only selects the keys that the token is then checked with.
-            let claims: Claims = jsonwebtoken::dangerous::insecure_decode_claims(token).ok()?;
+            let claims: Claims = unverified_claims(token)?;
             Credentials { tenant: claims.tid, namespace: value("namespace="), token }
         }
     };
