@@ -55,13 +55,7 @@ impl Tracker {
         cluster: &Resolved,
         now: Duration,
     ) -> Result<&mut Supervisor, StoreError> {
-        let nodes_version = Some(*ledger.watch_nodes().borrow());
-        if self.nodes_version != nodes_version {
-            self.supervisor.set_nodes(ledger.list(&row::nodes())?, now);
-            self.supervisor.policy.replication =
-                ledger.view(|tx| Feature::Replication.state(tx))?.is_usable();
-            self.nodes_version = nodes_version;
-        }
+        self.load_nodes(ledger, now)?;
         let policy = &mut self.supervisor.policy;
         policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
         if policy.bridges != cluster.bridges {
@@ -72,6 +66,7 @@ impl Tracker {
         policy.unconfirmed = ledger.view(Hold::read)?.is_some_and(|hold| !hold.is_drill());
         policy.balanced_by_load = ledger.get(row::balanced_by_load())?.unwrap_or(false);
         self.load_specs(ledger, cluster, now)?;
+        let seen = self.next_seq;
         if !self.apply_changes(ledger, now)? {
             let snapshot = feed::snapshot::<Assignment>(ledger, Feed::Assignments)?;
             let mut deleted: BTreeSet<ShardRef> = self.supervisor.rows().map(Assignment::shard_ref).collect();
@@ -82,14 +77,30 @@ impl Tracker {
             deleted.into_iter().for_each(|shard| self.supervisor.remove_row(shard));
             self.next_seq = Some(snapshot.next_seq);
         }
+        if self.next_seq != seen {
+            // The new rows may refer to a node, stream or cache that was written after the reads above.
+            self.load_nodes(ledger, now)?;
+            self.load_specs(ledger, cluster, now)?;
+        }
         if let Some(inherited) = self.inherited.take() {
             self.supervisor.recall(inherited);
         }
         Ok(&mut self.supervisor)
     }
 
+    fn load_nodes(&mut self, ledger: &Ledger, now: Duration) -> Result<(), StoreError> {
+        let nodes_version = ledger.settled_nodes_version();
+        if nodes_version.is_none() || self.nodes_version != nodes_version {
+            self.supervisor.set_nodes(ledger.list(&row::nodes())?, now);
+            self.supervisor.policy.replication =
+                ledger.view(|tx| Feature::Replication.state(tx))?.is_usable();
+            self.nodes_version = nodes_version;
+        }
+        Ok(())
+    }
+
     fn load_specs(&mut self, ledger: &Ledger, cluster: &Resolved, now: Duration) -> Result<(), StoreError> {
-        let [streams, caches] = [Feed::Streams, Feed::Caches].map(|feed| *ledger.watch(feed).borrow());
+        let (streams, caches) = (ledger.next_seq(Feed::Streams)?, ledger.next_seq(Feed::Caches)?);
         let version = Some([streams, caches, cluster.values.stores_revision]);
         if self.specs_version == version {
             return Ok(());

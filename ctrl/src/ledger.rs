@@ -1,11 +1,13 @@
 //! Reading and writing typed rows. Scope: one per process.
 //! Owns: the write lock (one writer at a time), the monotonic counters, and change notifications.
 //! Invariants: a batch is applied only if the rows that its decision read are unchanged; feed entries are written in
-//! the same batch as the rows they describe; waiters are woken only after that batch is durable.
+//! the same batch as the rows they describe; waiters are woken only after that batch is durable. A batch is readable
+//! before the watches change, so a reader takes sequences from the store, and caches rows only by a settled version.
 //! Not here: what a write means (`catalog`, `registry`, `assignment`), how rows are kept (`store`).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use serde::Serialize;
@@ -62,11 +64,40 @@ pub struct Ledger {
     /// Next sequence of each feed, in the order of [`Feed::ALL`].
     next_seqs: [watch::Sender<u64>; Feed::ALL.len()],
     /// Changes with every write of a node, a fleet feature or the cluster's settings.
-    nodes_version: watch::Sender<u64>,
+    nodes_version: Version,
     /// Changes with every write that the auth feed depends on.
-    auth_version: watch::Sender<u64>,
+    auth_version: Version,
     /// Entries a feed keeps.
     retention_rows: u64,
+}
+
+/// Counts the writes to some kinds of row. The count is not stored.
+struct Version {
+    number: watch::Sender<u64>,
+    /// A write that `number` does not count yet may be readable.
+    is_changing: AtomicBool,
+}
+
+impl Version {
+    fn new(first: u64) -> Version {
+        Version { number: watch::Sender::new(first), is_changing: AtomicBool::new(false) }
+    }
+
+    fn begin(&self, is_changing: bool) {
+        self.is_changing.store(is_changing, Ordering::SeqCst);
+    }
+
+    /// Also counts a write that failed, because it may have been applied. A conflict writes nothing.
+    fn end(&self, committed: &Result<(), CommitError>) {
+        if self.is_changing.load(Ordering::SeqCst) && !matches!(committed, Err(CommitError::Conflict)) {
+            self.number.send_modify(|number| *number += 1);
+        }
+        self.is_changing.store(false, Ordering::SeqCst);
+    }
+
+    fn settled(&self) -> Option<u64> {
+        (!self.is_changing.load(Ordering::SeqCst)).then(|| *self.number.borrow())
+    }
 }
 
 impl Ledger {
@@ -112,14 +143,13 @@ impl Ledger {
                 sender.send_replace(parse(row)?);
             }
         }
-        let nodes_version = watch::Sender::new(birth);
         Ok(Ledger {
             cluster_id,
             store,
             write_lock: Arc::new(Mutex::new(())),
             next_seqs,
-            nodes_version,
-            auth_version: watch::Sender::new(birth),
+            nodes_version: Version::new(birth),
+            auth_version: Version::new(birth),
             retention_rows,
         })
     }
@@ -180,20 +210,15 @@ impl Ledger {
             if batch.writes.is_empty() {
                 return Ok(decided);
             }
-            match self.store.commit(&batch) {
+            let keys = || batch.writes.iter().map(|(key, _)| key);
+            let watched = [row::nodes(), row::features(), row::settings()];
+            self.auth_version.begin(keys().any(|key| row::is_auth(key)));
+            self.nodes_version.begin(keys().any(|key| watched.iter().any(|prefix| key.starts_with(prefix))));
+            let committed = self.store.commit(&batch);
+            self.auth_version.end(&committed);
+            self.nodes_version.end(&committed);
+            match committed {
                 Ok(()) => {
-                    // First, because a request that the nodes wake reads the settings as of this version.
-                    if batch.writes.iter().any(|(key, _)| row::is_auth(key)) {
-                        self.auth_version.send_modify(|version| *version += 1);
-                    }
-                    let watched = [row::nodes(), row::features(), row::settings()];
-                    if batch
-                        .writes
-                        .iter()
-                        .any(|(key, _)| watched.iter().any(|prefix| key.starts_with(prefix)))
-                    {
-                        self.nodes_version.send_modify(|version| *version += 1);
-                    }
                     for (sender, next) in self.next_seqs.iter().zip(next_seqs) {
                         if let Some(next) = next {
                             sender.send_replace(next);
@@ -215,15 +240,30 @@ impl Ledger {
 
     /// A number that changes whenever a node, a fleet feature or a cluster-wide setting does, and at every start.
     pub fn watch_nodes(&self) -> watch::Receiver<u64> {
-        self.nodes_version.subscribe()
+        self.nodes_version.number.subscribe()
     }
 
     /// The same for keys, revocations, quotas, the CAs, the list of instances and the cluster-wide settings.
     pub fn watch_auth(&self) -> watch::Receiver<u64> {
-        self.auth_version.subscribe()
+        self.auth_version.number.subscribe()
     }
 
-    /// Watches a feed's next sequence.
+    /// The number of [`Ledger::watch_nodes`], or `None` while the store may be ahead of it.
+    pub(crate) fn settled_nodes_version(&self) -> Option<u64> {
+        self.nodes_version.settled()
+    }
+
+    /// The number of [`Ledger::watch_auth`], or `None` while the store may be ahead of it.
+    pub(crate) fn settled_auth_version(&self) -> Option<u64> {
+        self.auth_version.settled()
+    }
+
+    /// A feed's next sequence. It is past every change that has been read from the store.
+    pub(crate) fn next_seq(&self, feed: Feed) -> Result<u64, StoreError> {
+        Ok(self.get(feed::seq_key(feed))?.expect("opening the store sets every sequence"))
+    }
+
+    /// Watches a feed's next sequence. It can trail the store, so use it only to wait.
     pub fn watch(&self, feed: Feed) -> watch::Receiver<u64> {
         self.next_seqs[feed as usize].subscribe()
     }

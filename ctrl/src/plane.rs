@@ -208,12 +208,14 @@ impl ControlPlane {
     /// The cluster-wide settings, with this instance's overrides.
     pub fn cluster_settings(&self) -> Result<Arc<Resolved>, StoreError> {
         let mut cached = self.cluster_settings.lock().unwrap_or_else(PoisonError::into_inner);
-        let version = *self.ledger.watch_auth().borrow();
-        if let Some((_, resolved)) = cached.as_ref().filter(|(at, _)| *at == version) {
+        let version = self.ledger.settled_auth_version();
+        if let Some((_, resolved)) = cached.as_ref().filter(|(at, _)| Some(*at) == version) {
             return Ok(Arc::clone(resolved));
         }
         let values = self.ledger.view(|tx| Values::read(tx, &self.settings))?;
-        Ok(Arc::clone(&cached.insert((version, Arc::new(Resolved::new(values, &self.settings)))).1))
+        let resolved = Arc::new(Resolved::new(values, &self.settings));
+        *cached = version.map(|version| (version, Arc::clone(&resolved)));
+        Ok(resolved)
     }
 
     pub fn leases(&self) -> MutexGuard<'_, Leases> {

@@ -36,8 +36,10 @@ impl Wait {
             let is_pending =
                 |index: &u32| !supervisor.is_serving(ShardRef { incarnation, index: *index }, now);
             serving = (serving..shards).find(is_pending).unwrap_or(shards);
-            let next_seq = || *plane.ledger.watch(Feed::Assignments).borrow();
-            serving == shards && supervisor.is_routed(*awaited_seq.get_or_insert_with(next_seq), now)
+            if serving == shards && awaited_seq.is_none() {
+                awaited_seq = plane.ledger.next_seq(Feed::Assignments).ok();
+            }
+            awaited_seq.is_some_and(|next_seq| supervisor.is_routed(next_seq, now))
         })
         .await
     }
@@ -48,8 +50,9 @@ impl Wait {
             ResourceKind::Stream => Feed::Streams,
             ResourceKind::Cache => Feed::Caches,
         };
-        let next_seq = *plane.ledger.watch(feed).borrow();
-        self.until(plane, |supervisor, now| supervisor.is_applied(kind, next_seq, now)).await
+        let next_seq = plane.ledger.next_seq(feed).ok();
+        self.until(plane, |supervisor, now| next_seq.is_some_and(|seq| supervisor.is_applied(kind, seq, now)))
+            .await
     }
 
     async fn until(
@@ -79,3 +82,6 @@ pub async fn report(
     plane.supervise(|supervisor, _| supervisor.report_routes(&node_id, report))?;
     Ok(Json(report))
 }
+
+#[cfg(test)]
+mod tests;
