@@ -1,4 +1,4 @@
-//! The offsets of a log that have no record: generation starts and skips. Scope: values.
+//! The offsets of a log that have no record: generation starts, skips and state batches. Scope: values.
 //! Invariants: ranges are sorted, not empty, and do not touch. An offset that is listed has no record; one that is missing
 //! only makes a count too high.
 
@@ -29,7 +29,7 @@ impl Holes {
     /// Adds the offsets of a batch, unless it has records.
     #[inline]
     pub fn note(&mut self, head: &BatchHead) {
-        if matches!(head.kind, BatchKind::Skip | BatchKind::GenerationStart) {
+        if matches!(head.kind, BatchKind::Skip | BatchKind::GenerationStart | BatchKind::State) {
             self.insert(head.base..head.end());
         }
     }

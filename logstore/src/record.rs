@@ -10,7 +10,7 @@
 //! byte  size  field
 //!    0     4  FLXB
 //!    4     1  version: 1 bare payloads, 2 payloads with metadata, 3 sparse, 4 packed
-//!    5     1  kind: 0 data, 1 skip, 2 generation start, 3 commit
+//!    5     1  kind: 0 data, 1 skip, 2 generation start, 3 commit, 4 state
 //!    6     2  flags: bit 2 producer; version 4 has more
 //!    8     4  total length, with padding
 //!   12     4  uncompressed length of the records
@@ -30,7 +30,8 @@
 //!
 //! Before version 4, which `packed` describes, records start at byte 96. Each has a payload length (4), a checksum of its
 //! other fields (4), a signed time delta (4) and the payload. A skip has no records; it retires offsets that clients may have seen before a power loss.
-//! A generation start opens a term of a replicated log; it has one empty record and the time 0.
+//! A generation start opens a term of a replicated log; it has one empty record and the time 0. A state batch has
+//! one record, with commit state that outlasts its commits, and the time 0. Readers see neither.
 //!
 //! A Kafka producer's sequence field has bit 63 set, the producer epoch in bits 32 to 47, and the sequence number of the
 //! batch's first record in bits 0 to 31.
@@ -93,15 +94,24 @@ pub enum BatchKind {
     GenerationStart,
     /// Client records that each hold an event and changes to the shard's state, applied atomically.
     Commit,
+    /// Commit state that outlasts its commits. Its offset has no client record.
+    State,
 }
 
 impl BatchKind {
+    /// Whether such a batch is part of a shard's commit state.
+    #[must_use]
+    pub fn has_state(self) -> bool {
+        matches!(self, BatchKind::Commit | BatchKind::State)
+    }
+
     fn code(self) -> u8 {
         match self {
             BatchKind::Data => 0,
             BatchKind::Skip => 1,
             BatchKind::GenerationStart => 2,
             BatchKind::Commit => 3,
+            BatchKind::State => 4,
         }
     }
 
@@ -111,6 +121,7 @@ impl BatchKind {
             1 => Some(BatchKind::Skip),
             2 => Some(BatchKind::GenerationStart),
             3 => Some(BatchKind::Commit),
+            4 => Some(BatchKind::State),
             _ => None,
         }
     }

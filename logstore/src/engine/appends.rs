@@ -44,6 +44,7 @@ impl Engine {
     pub fn claim_freeing(
         &mut self,
         log: LogId,
+        kind: BatchKind,
         count: NonZeroU32,
         payload_bytes: usize,
     ) -> Result<Claim, ClaimError> {
@@ -54,7 +55,7 @@ impl Engine {
             return Err(ClaimError::NoSpace);
         }
         entry.retry_allocation();
-        let claim = self.claim_if(true, log, BatchKind::Data, (count, payload_bytes));
+        let claim = self.claim_if(true, log, kind, (count, payload_bytes));
         if let Some(entry) = self.logs.get_mut(&log) {
             entry.space.frees = short && matches!(claim, Err(ClaimError::NoRoom));
         }
@@ -142,7 +143,7 @@ impl Engine {
             self.commit.allow_packed();
         }
         self.logs.get_mut(&log).ok_or(ClaimError::Unknown)?.space.copy_waits = Some(match head.kind {
-            BatchKind::Data | BatchKind::Commit => Reserve::Copy,
+            BatchKind::Data | BatchKind::Commit | BatchKind::State => Reserve::Copy,
             BatchKind::Skip | BatchKind::GenerationStart => Reserve::Term,
         });
         let claim = self.claim_if(true, log, kind, (count, payload_bytes));

@@ -49,13 +49,13 @@ impl Engine {
         if self.logs.log(log).is_some_and(Log::is_replicated) {
             return false;
         }
-        let Some(start) = self.retention_start(timeline, log, now_ms, below) else { return false };
+        let Some(start) = self.retention_start(timeline, log, now_ms, below, 0) else { return false };
         self.move_start(log, start);
         true
     }
 
     /// Where retention would move the start of a log, if anywhere. Timestamps are corrected for the clock steps in
-    /// `timeline`, and `now_ms` is steady time.
+    /// `timeline`, and `now_ms` is steady time. `exempt_bytes` do not count toward the size limit.
     #[must_use]
     pub fn retention_start(
         &self,
@@ -63,6 +63,7 @@ impl Engine {
         log: LogId,
         now_ms: u64,
         below: Offset,
+        exempt_bytes: u64,
     ) -> Option<Offset> {
         let entry = self.logs.get(&log)?;
         let mut ends: Vec<SegmentEnd> = entry.log.sealed().map(|sealed| sealed.end).collect();
@@ -72,7 +73,9 @@ impl Engine {
             timeline.date_segments(ends.iter_mut().rev().map(|end| &mut end.newest_ms), span_ms, now_ms);
         }
         let active = entry.log.open_bytes();
-        let found = retention::new_start(&ends, active, entry.log.config().retention, now_ms, below);
+        let mut limits = entry.log.config().retention;
+        limits.bytes = limits.bytes.map(|bytes| bytes.saturating_add(exempt_bytes));
+        let found = retention::new_start(&ends, active, limits, now_ms, below);
         found.filter(|start| *start > entry.log.start())
     }
 

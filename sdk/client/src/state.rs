@@ -90,7 +90,7 @@ impl Client {
 
 impl State {
     /// Builds an atomic commit of one event and its state changes. `entity_key` only selects the shard: all entities
-    /// on a shard share one key space. A value disappears when retention removes the commit that wrote it.
+    /// on a shard share one key space. A value stays until a commit deletes it, or the shard is purged.
     ///
     /// ```no_run
     /// # async fn example(state: felix_sdk_client::State) -> Result<(), Box<dyn std::error::Error>> {

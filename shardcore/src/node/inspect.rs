@@ -174,6 +174,7 @@ fn kind_name(kind: BatchKind) -> &'static str {
         BatchKind::Skip => "skip",
         BatchKind::GenerationStart => "generation_start",
         BatchKind::Commit => "commit",
+        BatchKind::State => "state",
     }
 }
 

@@ -186,7 +186,10 @@ impl Leader {
             return Err(earlier_stream());
         }
         let manifest = archive.manifest();
-        if manifest.version == 0 || manifest.extents.is_empty() && manifest.start < held.start {
+        let is_overtaken = manifest.version > 0 && manifest.extents.is_empty() && manifest.start < held.start;
+        // The commit state of the removed records was appended again, after the end that the first step chose.
+        let until = until.filter(|_| !is_overtaken);
+        if manifest.version == 0 || is_overtaken {
             archive.trim(held.start).await?;
         }
         // Each key needs its latest record, even if that was appended after the backup began.

@@ -116,7 +116,7 @@ impl Manifest {
     }
 
     pub fn summary(&self) -> Summary {
-        let Extent { bytes, records, newest_ms, .. } = Extent::over(&self.extents);
+        let Extent { bytes, records, newest_ms, commits, .. } = Extent::over(&self.extents);
         Summary {
             start: (self.version > 0).then_some(Offset(self.start)),
             end: Offset(self.end),
@@ -127,6 +127,8 @@ impl Manifest {
             newest_ms,
             is_sparse: self.needs_end > 0,
             cleaned: self.cleaned.map(Into::into).unwrap_or_default(),
+            has_state: commits,
+            expired_end: Offset(0),
         }
     }
 
@@ -261,7 +263,7 @@ impl Extent {
             }
         }
         self.bytes += batch.bytes().len() as u64;
-        self.commits |= head.kind == BatchKind::Commit;
+        self.commits |= head.kind.has_state();
         self.end = self.end.max(head.end().0);
     }
 }

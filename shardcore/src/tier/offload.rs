@@ -72,6 +72,8 @@ pub struct Offload {
     /// The shard's end when it opened, or the end of a later pass. If the manifest is compacted beyond it, the log has lost
     /// records, and their offsets may get other keys.
     surveyed_max: Cell<Offset>,
+    /// See [`Summary::expired_end`].
+    expired_end: Cell<Offset>,
 }
 
 /// What the worker remembers between rounds.
@@ -103,6 +105,7 @@ impl Offload {
             audited: Cell::new((0, Instant::now(), Instant::now())),
             doubted: Cell::new(false),
             surveyed_max: Cell::new(status.end),
+            expired_end: Cell::default(),
         }
     }
 
@@ -112,7 +115,8 @@ impl Offload {
                 let all = archive.manifest().summary();
                 let cleaned =
                     Some(all.cleaned).filter(|cleaned| cleaned.cleaned.end() <= self.surveyed_max.get());
-                Summary { doubted: self.doubted.get(), cleaned: cleaned.unwrap_or_default(), ..all }
+                let (doubted, expired_end) = (self.doubted.get(), self.expired_end.get());
+                Summary { doubted, expired_end, cleaned: cleaned.unwrap_or_default(), ..all }
             }
             Load::Forked(archive, end) => {
                 let (all, end) = (archive.manifest().summary(), *end);
@@ -239,12 +243,8 @@ impl Offload {
             return if route.tier.moving.is_some() { Ok(false) } else { Err(moved_away()) };
         }
         let source = async |offsets| tier.read_shard(self.core, self.shard, offsets).await;
-        // Right after an upload, the status still counts the uploaded bytes as lag.
-        let lag_bytes = if status.lag_from.0 == manifest.end { status.lag_bytes } else { 0 };
-        // A compacted stream's history has superseded records, which must not push live keys over the size limit.
-        let mut limits = route.tier.retention;
-        limits.max_size_bytes.take_if(|limit| route.stream.cleanup.policy.compacts() && lag_bytes < *limit);
-        let start = archive.retention_start(limits, lag_bytes, status.retention_ms).await;
+        let start = self.retention_start(route, &archive, status).await;
+        self.announce(progress, tier).await;
         let wanted = status.trim_to.0.max(*start.as_ref().unwrap_or(&0));
         if manifest.version == 0 {
             archive.trim(status.local_start.0).await?;
@@ -275,6 +275,23 @@ impl Offload {
             return Ok(self.compact(&archive, progress, tier).await? || start.map(|_| false)?);
         }
         Ok(true)
+    }
+
+    /// Where retention may move the start now.
+    async fn retention_start(&self, route: &TierRoute, archive: &Archive, status: Status) -> Result<u64> {
+        let manifest = archive.manifest();
+        // Right after an upload, the status still counts the uploaded bytes as lag.
+        let lag_bytes = if status.lag_from.0 == manifest.end { status.lag_bytes } else { 0 };
+        let mut limits = route.tier.retention.effective(Retention::default());
+        // A compacted stream's history has superseded records, which must not push live keys over the size limit.
+        limits.max_size_bytes.take_if(|limit| route.stream.cleanup.policy.compacts() && lag_bytes < *limit);
+        limits.max_size_bytes = limits.max_size_bytes.map(|limit| limit.saturating_add(status.exempt_bytes));
+        let start = archive.retention_start(limits, lag_bytes, status.retention_ms).await?;
+        if !manifest.extents.iter().any(|extent| extent.commits) {
+            return Ok(start);
+        }
+        self.expired_end.set(Offset(start));
+        Ok(start.min(status.state_start.0))
     }
 
     /// Runs the next step of history compaction. Returns false if there is nothing to do.

@@ -7,7 +7,8 @@
 //!
 //! `stream_trim` needs permission to manage. `stream_trimmed` is sent when a majority has synced a start with no record
 //! left below `before`. The start stays below `before` if only unused offsets lie between them. An offset past the end
-//! gets `invalid_request`. A trim whose outcome is unknown can be repeated.
+//! gets `invalid_request`. A trim whose outcome is unknown can be repeated. Without `keep_state`, it also deletes the
+//! values that the commits below `before` have put.
 
 use std::borrow::Cow;
 
@@ -91,6 +92,9 @@ pub struct StreamTrim<'a> {
     pub shard: ShardIndex,
     /// Remove every record below this offset.
     pub before: Offset,
+    /// Keep the commit state that those records have put.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub keep_state: bool,
     /// The request id, echoed in the response.
     pub request_id: RequestId,
 }

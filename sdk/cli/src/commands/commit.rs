@@ -14,7 +14,7 @@ use crate::named::Named;
 
 /// Help for users who expect each entity to have its own key space.
 const SHARED_KEYS: &str = "The entity only selects the shard. All entities on a shard share one key space, so include the entity in the \
- key (customer-1/balance). A value disappears when retention removes the commit that wrote it.";
+ key (customer-1/balance). A value outlasts retention and trims, until a commit deletes it or the stream is purged.";
 
 #[derive(Clone, Debug, Args)]
 #[command(after_help = SHARED_KEYS)]

@@ -120,6 +120,7 @@ impl Log {
     /// Permanently removes a shard's records below `before`, and returns its new start: one past the last removed record,
     /// which is lower than `before` if unused offsets follow. Offsets do not change. On a durable stream it returns once a
     /// majority of the replicas has synced the new start. Needs permission to manage the stream.
+    /// The values that commits have put stay.
     ///
     /// ```no_run
     /// # async fn example(log: felix_sdk_client::Log) -> Result<(), Box<dyn std::error::Error>> {
@@ -134,11 +135,23 @@ impl Log {
     /// # Cancellation
     /// If the future is dropped, the records may still be removed.
     pub async fn trim(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
+        self.remove(shard, before, true).await
+    }
+
+    async fn remove(&self, shard: u32, before: Offset, keep_state: bool) -> Result<Offset, RequestError> {
         let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
-            Message::StreamTrim(StreamTrim { tenant_id, namespace, stream, shard, before, request_id })
+            Message::StreamTrim(StreamTrim {
+                tenant_id,
+                namespace,
+                stream,
+                shard,
+                before,
+                keep_state,
+                request_id,
+            })
         };
         let read = |response: &Message<'_>| match response {
             Message::StreamTrimmed(trimmed) => Some((Some(trimmed.request_id), trimmed.start)),
@@ -147,7 +160,7 @@ impl Log {
         self.place.send(call, message, read).await
     }
 
-    /// Removes all records that a shard holds now, and returns its new start. See [`Log::trim`].
+    /// Removes all records and commit state that a shard holds now, and returns its new start. See [`Log::trim`].
     ///
     /// # Errors
     /// As [`Log::trim`].
@@ -155,7 +168,18 @@ impl Log {
     /// # Cancellation
     /// As [`Log::trim`].
     pub async fn purge(&self, shard: u32) -> Result<Offset, RequestError> {
-        self.trim(shard, self.stats(shard).await?.tail).await
+        self.purge_before(shard, self.stats(shard).await?.tail).await
+    }
+
+    /// Like [`Log::trim`], but also deletes the values that the commits below `before` have put.
+    ///
+    /// # Errors
+    /// As [`Log::trim`].
+    ///
+    /// # Cancellation
+    /// As [`Log::trim`].
+    pub async fn purge_before(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
+        self.remove(shard, before, false).await
     }
 
     /// Counts up to `max` records, and returns the count and the offset after them.

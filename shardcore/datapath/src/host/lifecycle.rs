@@ -36,6 +36,7 @@ impl Hosts {
     pub fn apply_routes(&mut self, env: &Env) {
         if let Some(store) = self.store_mut() {
             store.packs_batches = env.routes.cluster.packed_batches;
+            store.keeps_state = env.routes.cluster.formats_0_2;
         }
         let stays = |host: &Host| {
             env.routes.owner(host.id) == Some(&Owner::Here { core: env.core, generation: host.generation })
@@ -311,6 +312,7 @@ impl Host {
         let mut shard = Shard::open_logged(log, store, ring, OwnIds::new(env.boot, env.cores))?;
         warm.into_iter().for_each(|projection| shard.adopt(projection));
         shared.stream(&mut shard, env, Shard::load);
+        shard.find_tail(&mut shared.cx(env));
         Some(shard)
     }
 

@@ -231,6 +231,7 @@ impl Hosts {
         let replica = self.replicas.get(slot);
         let paused = replica.is_paused();
         let mut host = if replica.is_serving() { self.all.get_mut(&replica.id()) } else { None };
+        host.as_deref_mut().and_then(Host::stream).into_iter().for_each(|shard| shard.pause_keeping(paused));
         if paused
             && let Some(shard) =
                 host.as_deref_mut().and_then(Host::stream).filter(|shard| shard.is_splitting())

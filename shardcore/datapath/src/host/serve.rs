@@ -187,6 +187,7 @@ impl Hosts {
             );
         }
         host.take_if(|host| host.tiered.as_ref().is_some_and(|tiered| tiered.holds_back(&input)));
+        host.take_if(|host| host.stream().is_some_and(|shard| shard.holds_back(&input)));
         match (admit(host, generation, needs, shared, env), input) {
             (Admission::Stream(shard), ShardInput::Publish { at, job }) => {
                 shared.stream(shard, env, |shard, cx| shard.publish(from, at, job, cx));

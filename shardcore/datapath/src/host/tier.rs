@@ -76,6 +76,10 @@ pub struct Status {
     pub lag_from: Offset,
     /// The time of the last retention check, set back so that no step of the clock expires a record early.
     pub retention_ms: u64,
+    /// The commit state needs no record below this offset.
+    pub state_start: Offset,
+    /// Kept commit state raises the size limit by this much.
+    pub exempt_bytes: u64,
     /// The pass that the history of a compacted stream needs.
     pub compaction: Option<Compaction>,
 }
@@ -350,7 +354,7 @@ impl Host {
 
     /// Sends the status if it has changed.
     fn report(&mut self, route: &TierRoute, protocol: Option<&Replica>, shared: &mut Shared, env: &Env) {
-        let (Machine::Stream { records, .. }, Some(tiered)) = (&self.machine, &mut self.tiered) else {
+        let (Machine::Stream { records, .. }, Some(tiered)) = (&mut self.machine, &mut self.tiered) else {
             return;
         };
         let Some((at, store)) = records.log().zip(shared.store.as_mut()) else { return };
@@ -366,7 +370,8 @@ impl Host {
             });
         let safe = committed.min(log.durable_end());
         let sealed = log.sealed().next_back().map_or(Offset(0), |sealed| sealed.end.offset);
-        let uploaded = history.summary.unwrap_or_default().end;
+        let Summary { end: uploaded, expired_end, .. } = history.summary.unwrap_or_default();
+        tiered.flush_to = tiered.flush_to.max(records.awaited_upload());
         // A compacted stream uploads nothing. Its local records expire after its history, by a trim of the manifest.
         let is_compacted = route.stream.cleanup.policy.compacts();
         let upload_to = if is_compacted { Offset(0) } else { safe.min(sealed.max(tiered.flush_to)) };
@@ -374,7 +379,10 @@ impl Host {
         let expired = history
             .summary
             .filter(is_emptied)
-            .and_then(|_| store.expired_end(at, &env.timeline, shared.retention_ms, safe));
+            .and_then(|_| {
+                store.expired_end(at, &env.timeline, shared.retention_ms, safe, records.exempt_bytes())
+            })
+            .map(|end| records.state_kept_below(end, store));
         if is_compacted
             || committed <= upload_to.max(uploaded)
             || before.is_some_and(|before| before.upload_to < upload_to)
@@ -392,10 +400,9 @@ impl Host {
             local_bytes: log.disk_bytes(),
             lag_bytes: store.upload_lag_bytes(at).unwrap_or(0),
             lag_from: uploaded,
-            retention_ms: route.tier.retention.max_age_seconds.map_or(0, |seconds| {
-                let age_ms = seconds.saturating_mul(1_000);
-                env.timeline.cutoff_ms(age_ms, shared.retention_ms).saturating_add(age_ms)
-            }),
+            retention_ms: retention_time_ms(route, shared.retention_ms, env),
+            state_start: records.state_kept_below(expired_end, store),
+            exempt_bytes: records.exempt_bytes(),
             compaction: compaction(self.id, route, (at, store), records.records_end().min(safe), safe, env),
         };
         if log.durable_end() < tiered.flush_to.max(history.trim_to) {
@@ -433,6 +440,14 @@ fn compaction(
         bytes_per_sec: settings.compact_bytes_per_sec,
         has_local_records: records_end > end,
         merges: route.tier.retention.effective(Retention::default()).max_age_seconds.is_none(),
+    })
+}
+
+/// See [`Status::retention_ms`].
+fn retention_time_ms(route: &TierRoute, checked_ms: u64, env: &Env) -> u64 {
+    route.tier.retention.max_age_seconds.map_or(0, |seconds| {
+        let age_ms = seconds.saturating_mul(1_000);
+        env.timeline.cutoff_ms(age_ms, checked_ms).saturating_add(age_ms)
     })
 }
 

@@ -160,7 +160,7 @@ impl Hosts {
             if !due(log) && !shard.has_delayed_start(store) {
                 continue;
             }
-            let start_below = |limit| store.retention_start(at, &env.timeline, env.steady_ms, limit);
+            let start_below = |limit| store.retention_start(at, &env.timeline, env.steady_ms, limit, 0);
             let wanted = start_below(if log.is_replicated() { shard.end() } else { committed_in(log).end });
             let start = wanted.and_then(|wanted| match shard.removable_end(wanted, env.now) {
                 limit if limit < wanted => start_below(limit),

@@ -122,7 +122,11 @@ impl Work for Deletion {
                 if before > end.max(start) {
                     result.error_code = ResponseError::OffsetOutOfRange.code();
                 } else {
-                    cx.request(part, &place, Request::Stream(Box::new(StreamRequest::Trim { before })));
+                    cx.request(
+                        part,
+                        &place,
+                        Request::Stream(Box::new(StreamRequest::Trim { before, keeps_state: true })),
+                    );
                 }
             }
             Outcome::Reply(Reply::Trimmed(start)) => {

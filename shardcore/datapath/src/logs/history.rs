@@ -41,6 +41,10 @@ pub struct Summary {
     /// Compaction has removed records, so it has fewer than its holes suggest.
     pub is_sparse: bool,
     pub cleaned: HistoryCleaned,
+    /// It has commits or state batches.
+    pub has_state: bool,
+    /// The start that retention wants, if that must wait for commit state to be kept.
+    pub expired_end: Offset,
 }
 
 /// The remote part of one log, while its shard is served.
@@ -271,7 +275,7 @@ impl Logs {
         // Producers expire with the local log, so that publishing never depends on the store.
         let local = matches!(
             wanted.page.reader,
-            PageReader::Numbers | PageReader::Standby(_) | PageReader::Scrub { .. }
+            PageReader::Numbers | PageReader::Tail | PageReader::Standby(_) | PageReader::Scrub { .. }
         );
         (!local).then_some(*wanted)
     }

@@ -213,6 +213,8 @@ pub struct Logs {
     pub trims: Vec<(LogAt, Offset)>,
     /// Streams may append packed batches.
     pub packs_batches: bool,
+    /// Every broker reads state batches.
+    pub keeps_state: bool,
     /// The totals of the counters `PublishCopiedBytes` and `PublishHashedBytes`.
     pub copied_bytes: u64,
     pub hashed_bytes: u64,
@@ -266,6 +268,7 @@ impl Logs {
         Ok(Logs {
             settings,
             packs_batches: false,
+            keeps_state: false,
             copied_bytes: 0,
             hashed_bytes: 0,
             troubles: vec![None; engines.len()],
@@ -543,7 +546,7 @@ impl Logs {
     pub fn retain(&mut self, timeline: &Timeline, now_ms: u64, limit: impl Fn(&Log) -> Option<Offset>) {
         let start_of = |at: &LogAt| {
             let end = self.log(*at).filter(|log| !log.is_replicated()).and_then(&limit)?;
-            Some((*at, self.retention_start(*at, timeline, now_ms, end)?))
+            Some((*at, self.retention_start(*at, timeline, now_ms, end, 0)?))
         };
         for (at, start) in self.serving.keys().filter_map(start_of).collect::<Vec<_>>() {
             self.move_start(at, start);
@@ -551,20 +554,30 @@ impl Logs {
     }
 
     /// Where retention would move the start of a log, at most to `limit`. [`Logs::retain`] skips replicated logs.
+    /// `exempt_bytes` raise the size limit of the whole log.
     pub fn retention_start(
         &self,
         at: LogAt,
         timeline: &Timeline,
         now_ms: u64,
         limit: Offset,
+        exempt_bytes: u64,
     ) -> Option<Offset> {
-        self.expired_end(at, timeline, now_ms, limit.min(self.offloaded_end(at)))
+        let exempt_bytes = if self.history(at).is_some() { 0 } else { exempt_bytes };
+        self.expired_end(at, timeline, now_ms, limit.min(self.offloaded_end(at)), exempt_bytes)
     }
 
     /// Like [`Logs::retention_start`], but it does not wait for uploads.
-    pub fn expired_end(&self, at: LogAt, timeline: &Timeline, now_ms: u64, limit: Offset) -> Option<Offset> {
+    pub fn expired_end(
+        &self,
+        at: LogAt,
+        timeline: &Timeline,
+        now_ms: u64,
+        limit: Offset,
+        exempt_bytes: u64,
+    ) -> Option<Offset> {
         let (engine, log) = (self.engines.get(usize::from(at.volume))?, self.log(at)?);
-        let start = engine.retention_start(timeline, at.log, now_ms, limit)?;
+        let start = engine.retention_start(timeline, at.log, now_ms, limit, exempt_bytes)?;
         // Readers of a tiered log see the start of its manifest instead.
         let start = if self.history(at).is_some() { start } else { log.holes().records_end(start) };
         (start > log.start()).then_some(start)

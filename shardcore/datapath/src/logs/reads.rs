@@ -42,6 +42,10 @@ pub enum PageReader {
     Asked { slot: usize },
     /// The commit state, which is being rebuilt from the log.
     State,
+    /// The shard, for the values of commit state that it must keep.
+    Values,
+    /// The shard, to learn where its records end.
+    Tail,
     /// A follower's projection of this log.
     Standby(LogAt),
     /// The search for damage.

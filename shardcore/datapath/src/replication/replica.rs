@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use felix_logstore::record::{Batch, BatchKind};
+use felix_logstore::record::Batch;
 use felix_replica::{DiskOp, Halt, LOGS, Message, Replica};
 use felix_runtime::clock::Tick;
 use felix_wire::control::{RandomId, Salvage, Traffic};
@@ -372,7 +372,7 @@ impl LocalReplica {
         else {
             return;
         };
-        if batch.head().kind == BatchKind::Commit && self.standbys[STATE].is_none() {
+        if batch.head().kind.has_state() && self.standbys[STATE].is_none() {
             self.standbys[STATE] = Some(Standby::open(
                 next_instance(self.id, instances),
                 files.logs[0],

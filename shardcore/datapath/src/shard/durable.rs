@@ -48,7 +48,8 @@ pub struct Claimed {
     offsets: Range<Offset>,
     appended_ms: u64,
     kept: Kept,
-    commit: Option<Bytes>,
+    /// The record of a commit or a state batch.
+    pub(super) commit: Option<Bytes>,
 }
 
 /// The records of a batch, for the subscribers that the shard has when it is committed.
@@ -58,9 +59,11 @@ enum Kept {
     /// Only the log's copy is kept, if subscribers can share it or if there are none. The next frame then reuses any other
     /// memory of this frame while it is still in the CPU cache.
     Stored(Batch),
+    /// A state batch has no records.
+    State,
 }
 
-/// Offsets that recovery skipped and that no record will ever have.
+/// The latest offsets that no record will ever have: those that recovery skipped, and those of state batches.
 #[derive(Debug)]
 pub(super) struct Gap {
     pub offsets: Range<Offset>,
@@ -101,6 +104,21 @@ impl Shard {
     /// One past the last offset that was appended, committed or not.
     pub(super) fn appended_end(&self) -> Offset {
         self.claimed.back().map_or(self.ring.end(), |claimed| claimed.offsets.end)
+    }
+
+    /// One past the last record that was appended, committed or not.
+    pub(super) fn appended_records_end(&self) -> Offset {
+        let last = self.claimed.iter().rfind(|claimed| !matches!(claimed.kept, Kept::State));
+        last.map_or(self.records_end(), |claimed| claimed.offsets.end)
+    }
+
+    /// Appends a state batch and returns its end, unless the log has no room.
+    pub(super) fn append_state(&mut self, record: Bytes, cx: &mut ShardCx<'_>) -> Option<Offset> {
+        let base = self.log.as_mut().filter(|_| self.splitting.is_none())?.append_state(&record, cx)?;
+        let (offsets, end) = (base..Offset(base.0 + 1), Offset(base.0 + 1));
+        self.plain.appended(offsets.clone());
+        self.claimed.push_back(Claimed { offsets, appended_ms: 0, kept: Kept::State, commit: Some(record) });
+        Some(end)
     }
 
     /// Where reading continues if `from` lies in the gap.
@@ -210,28 +228,21 @@ impl Shard {
 
     /// Makes the committed batches readable and acknowledges them.
     pub fn committed(&mut self, committed: Committed, cx: &mut ShardCx<'_>) {
-        let bytes_max = cx.free_bytes + self.ring.bytes();
+        let (bytes_max, mut has_kept_state) = (cx.free_bytes + self.ring.bytes(), false);
         while let Some(Claimed { offsets, appended_ms, kept, commit }) =
             self.claimed.pop_front_if(|claimed| claimed.offsets.end <= committed.end)
         {
             let Some(count) = NonZeroU32::new((offsets.end.0 - offsets.start.0) as u32) else { continue };
-            // Later subscribers, and those that miss an evicted batch, read the log.
-            let base = if !self.has_readers(cx) {
-                self.ring.pass(count)
-            } else {
-                let records = match kept {
-                    Kept::Sent(records) => records,
-                    Kept::Stored(batch) => batch.run().unwrap_or_else(|| joined(&[batch]).records),
-                };
-                let (bytes, pin) = (records.encoded_len(), self.pin());
-                self.ring.make_room(bytes, pin);
-                while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
-                let claim = self.ring.claim(count);
-                // Only the byte limits evict what a feed has not been sent, or each subscriber would read it from the log.
-                let unsent = self.first_unsent();
-                let base = self.ring.append(claim, records, unsent).base();
-                self.ring.stamp(appended_ms);
-                base
+            has_kept_state |= matches!(kept, Kept::State);
+            let base = match kept {
+                Kept::State => self.skip_offset(),
+                // Later subscribers, and those that miss an evicted batch, read the log.
+                _ if !self.has_readers(cx) => self.ring.pass(count),
+                Kept::Sent(records) => self.append_to_ring(records, count, appended_ms, bytes_max),
+                Kept::Stored(batch) => {
+                    let records = batch.run().unwrap_or_else(|| joined(&[batch]).records);
+                    self.append_to_ring(records, count, appended_ms, bytes_max)
+                }
             };
             assert_eq!(base, offsets.start, "the ring follows the log");
             if let Some((commit, requests)) = commit.as_ref().zip(self.requests.as_mut()) {
@@ -242,6 +253,36 @@ impl Shard {
             log.commit(committed, cx.out);
         }
         self.wake_fetches(cx);
+        if has_kept_state {
+            self.keep_state(cx);
+        }
+    }
+
+    fn append_to_ring(
+        &mut self,
+        records: Records,
+        count: NonZeroU32,
+        appended_ms: u64,
+        bytes_max: usize,
+    ) -> Offset {
+        let (bytes, pin) = (records.encoded_len(), self.pin());
+        self.ring.make_room(bytes, pin);
+        while self.ring.bytes() + bytes > bytes_max && self.ring.evict_oldest(pin) > 0 {}
+        let claim = self.ring.claim(count);
+        // Only the byte limits evict what a feed has not been sent, or each subscriber would read it from the log.
+        let unsent = self.first_unsent();
+        let base = self.ring.append(claim, records, unsent).base();
+        self.ring.stamp(appended_ms);
+        base
+    }
+
+    /// Passes the offset of a state batch, and returns it.
+    fn skip_offset(&mut self) -> Offset {
+        let (records_end, base) = (self.records_end(), self.ring.skip());
+        let before = self.gap.as_ref().filter(|gap| gap.offsets.end == base);
+        let offsets = before.map_or(base, |gap| gap.offsets.start)..self.ring.end();
+        self.gap = Some(Gap { offsets, records_end });
+        base
     }
 
     fn has_readers(&self, cx: &ShardCx<'_>) -> bool {
@@ -262,6 +303,8 @@ impl Shard {
                 self.instance.send(to, output, cx.out);
             }
             PageReader::Numbers => self.producers_page(page.from, read, cx),
+            PageReader::Values => self.values_page(page.from, read, cx),
+            PageReader::Tail => self.tail_page(page.from, read),
             _ => self.request_page(page, read, cx),
         }
     }

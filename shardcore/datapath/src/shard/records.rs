@@ -7,6 +7,7 @@
 
 mod event_time;
 mod fetch;
+mod keep;
 mod page;
 mod state;
 mod stats;
@@ -40,6 +41,7 @@ use crate::projection::dedup::{Fingerprint, Sifted};
 use crate::projection::hash::Map;
 use event_time::EventTimeRead;
 use fetch::FetchRead;
+use keep::StateKeeper;
 use page::PageRead;
 use state::{Looked, ShardState, StateRead};
 use stats::CountRead;
@@ -100,6 +102,7 @@ pub(super) struct Requests {
     /// Fetches that wait for a record.
     polls: Map<Requester, Fetch>,
     pub state: ShardState,
+    keeper: StateKeeper,
     /// It is not stored, so a writer must claim the shard again from each new leader.
     claim: Option<WriterClaim>,
 }
@@ -156,7 +159,7 @@ impl Shard {
             }
             StreamRequest::Inspect => self.instance.give_back(requester, Request::Stream(request), cx.out),
             StreamRequest::Stats { .. } => self.report_stats(requester, request, cx),
-            StreamRequest::Trim { before } => self.trim(requester, *before, cx),
+            StreamRequest::Trim { before, keeps_state } => self.trim(requester, *before, *keeps_state, cx),
             _ if self.log.is_none() => {
                 let why = Arc::from("this request needs a durable stream");
                 self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);
@@ -322,7 +325,7 @@ impl Shard {
         }
     }
 
-    /// Fails writes that have waited too long, and unloads state that is not in use.
+    /// Fails writes that have waited too long, keeps the state that a removal waits for, and unloads unused state.
     pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         if let Some(log) = &mut self.log {
             log.handle_timeout(timeouts, cx);
@@ -330,6 +333,7 @@ impl Shard {
         if self.splitting.as_ref().is_some_and(|splitting| cx.now >= splitting.since + timeouts.commit) {
             self.abandon_parts(Failure::TimedOut, cx);
         }
+        self.keep_state(cx);
         if let Some(requests) = &mut self.requests {
             requests.state.rest(cx.now);
         }

@@ -125,8 +125,8 @@ pub enum StreamRequest {
     Inspect,
     /// The shard's offsets and size, and a count of the records in `from..end`.
     Stats { from: Offset, end: Offset, records_max: u64 },
-    /// Removes the records below `before`.
-    Trim { before: Offset },
+    /// Removes the records below `before` and, unless it keeps the state, the values that their commits have put.
+    Trim { before: Offset, keeps_state: bool },
     /// Records for a Kafka client.
     Fetch(Fetch),
     /// For an added shard: which of these ids belong to writes below an offset.

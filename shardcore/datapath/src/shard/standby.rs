@@ -86,7 +86,7 @@ impl Projection {
         match self {
             Projection::Producers { producers, ids, records_end, plain } => {
                 replay(producers, ids, batch);
-                if batch.head().kind == BatchKind::Commit {
+                if batch.head().kind.has_state() {
                     plain.appended(batch.head().base..batch.head().end());
                 }
                 if matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit) {

@@ -1,11 +1,12 @@
 //! The commit state projection: the keys and values that atomic commits have put. Sans-io.
 //! Scope: one [`StateCore`] per shard of a durable stream that has commits, on the core that owns it.
-//! Owns: for each key the commit that put its value, values held in memory, commits in flight.
-//! Invariants: a commit changes all of its keys or none, and its offset is the version of each; a value whose commit
+//! Owns: for each key the record that has its value, values held in memory, commits in flight.
+//! Invariants: a commit changes all of its keys or none, and its offset is the version of each; a value whose record
 //! has left the log is absent; the settled state is the same whether it was claimed here or replayed (`tests.rs`).
 //! Not here: the event (an ordinary record, see [`record::event_of`]); expected offsets and producer sequence numbers
 //! (both in `shard`, where a commit's digest is that of its record).
 
+pub mod kept;
 pub mod record;
 mod snapshot;
 pub mod spans;
@@ -15,7 +16,7 @@ mod tests;
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use felix_logstore::record::{Batch, BatchKind};
+use felix_logstore::record::Batch;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 
@@ -23,6 +24,7 @@ use crate::cache::values::{VALUE_OVERHEAD_BYTES, ValueId, Values};
 use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::record::{BadRecord, RecordFault};
 use crate::snapshot::Saved;
+use kept::{KeptRecord, Search, values_of};
 use record::CommitRecord;
 
 /// Memory per key in addition to its bytes.
@@ -34,7 +36,18 @@ const SWEEP_PER_COMMIT: u32 = 8;
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     at: Offset,
+    /// The offset of the commit that put the value. It is below `at` if a kept record has the value.
+    version: Offset,
+    /// What the value takes in that kept record, or 0.
+    kept_bytes: u32,
     held: ValueId,
+}
+
+impl Entry {
+    /// A value in the commit at `at`.
+    fn committed(at: Offset) -> Entry {
+        Entry { at, version: at, kept_bytes: 0, held: ValueId::NONE }
+    }
 }
 
 /// The result of a get. `as_of` is the last commit that the result reflects.
@@ -48,9 +61,9 @@ pub enum Found<'a> {
         version: Offset,
         as_of: Option<Offset>,
     },
-    /// Read the record at `version` and pass it to [`StateCore::read_back`]. If the log no longer has it, the key has
-    /// no value.
+    /// Read the record at `at` and pass it to [`StateCore::read_back`]. If the log no longer has it, look again.
     InLog {
+        at: Offset,
         version: Offset,
         as_of: Option<Offset>,
     },
@@ -71,6 +84,8 @@ pub struct StateCore {
     newest: Option<Offset>,
     sweep_at: u32,
     saved: Saved,
+    kept_bytes: u64,
+    search: Option<Search>,
 }
 
 impl StateCore {
@@ -86,6 +101,8 @@ impl StateCore {
             newest: None,
             sweep_at: 0,
             saved: Saved::default(),
+            kept_bytes: 0,
+            search: None,
         }
     }
 
@@ -152,7 +169,7 @@ impl StateCore {
     /// # Errors
     /// The first record that cannot be decoded. The records before it were applied.
     pub fn replay(&mut self, batch: &Batch) -> Result<(), BadRecord> {
-        if batch.head().kind == BatchKind::Commit {
+        if batch.head().kind.has_state() {
             let known_end = self.settled_end;
             for record in batch.records().filter(|record| record.offset >= known_end) {
                 self.apply(&record.payload, record.offset)?;
@@ -163,7 +180,11 @@ impl StateCore {
     }
 
     fn apply(&mut self, payload: &[u8], at: Offset) -> Result<(), BadRecord> {
-        let commit = CommitRecord::decode(payload).map_err(|fault| BadRecord { offset: at, fault })?;
+        let bad = |fault| BadRecord { offset: at, fault };
+        if KeptRecord::matches(payload) {
+            return KeptRecord::decode(payload).map(|record| self.apply_kept(&record, at)).map_err(bad);
+        }
+        let commit = CommitRecord::decode(payload).map_err(bad)?;
         let taken = if planted::is(Defect::CommitHalf) { 1 } else { usize::MAX };
         for change in commit.changes.iter().take(taken) {
             let known = self.table.find(change.key());
@@ -172,7 +193,7 @@ impl StateCore {
                 (None, None) => {}
                 (Some(value), known) => {
                     known.into_iter().for_each(|slot| self.forget(slot));
-                    let slot = self.table.insert(change.key().into(), Entry { at, held: ValueId::NONE });
+                    let slot = self.table.insert(change.key().into(), Entry::committed(at));
                     self.hold(slot, value);
                 }
             }
@@ -186,14 +207,14 @@ impl StateCore {
     pub fn get(&mut self, key: &[u8]) -> Found<'_> {
         let as_of = self.newest;
         let Some(slot) = self.table.find(key) else { return Found::Absent { as_of } };
-        let Entry { at, held } = *self.table.value(slot);
+        let Entry { at, version, held, .. } = *self.table.value(slot);
         if at < self.log_start {
             self.forget(slot);
             return Found::Absent { as_of };
         }
         match self.values.read(held) {
-            Some(value) => Found::Here { value, version: at, as_of },
-            None => Found::InLog { version: at, as_of },
+            Some(value) => Found::Here { value, version, as_of },
+            None => Found::InLog { at, version, as_of },
         }
     }
 
@@ -201,26 +222,23 @@ impl StateCore {
     /// still the current one.
     ///
     /// # Errors
-    /// The record is not a commit that puts `key`.
+    /// The record has no value for `key`.
     pub fn read_back(&mut self, key: &[u8], at: Offset, payload: &Bytes) -> Result<Bytes, BadRecord> {
         let bad = |fault| BadRecord { offset: at, fault };
-        let commit = CommitRecord::decode(payload).map_err(bad)?;
-        // The last change of a key is the one that counts.
-        let change = commit.changes.iter().rev().find(|change| change.key() == key);
-        let value = change.and_then(|change| change.value());
-        let value = value.ok_or(bad(RecordFault::Malformed("a commit without the key")))?;
+        let found = values_of(payload, at).map_err(bad)?.into_iter().find(|found| found.key == key);
+        let value = found.ok_or(bad(RecordFault::Malformed("a commit without the key")))?.value;
         if let Some(slot) = self.table.find(key).filter(|slot| self.table.value(*slot).at == at) {
             self.hold(slot, value);
         }
         Ok(payload.slice_ref(value))
     }
 
-    /// Records that the log now starts at `start`: values put below it are gone.
+    /// Records that the log now starts at `start`: values that only records below it have are gone.
     pub fn log_starts(&mut self, start: Offset) {
         self.log_start = self.log_start.max(start);
     }
 
-    /// Checks `slots` keys and removes those whose commit has left the log.
+    /// Checks `slots` keys and removes those whose record has left the log.
     pub fn sweep(&mut self, slots: u32) {
         for _ in 0..slots.min(self.table.slots()) {
             if self.sweep_at >= self.table.slots() {
@@ -237,6 +255,16 @@ impl StateCore {
     fn forget(&mut self, slot: Slot) {
         let (_, entry) = self.table.remove(slot);
         self.values.remove(entry.held);
+        self.kept_bytes -= u64::from(entry.kept_bytes);
+    }
+
+    /// Adds a key, or moves its value.
+    fn set(&mut self, key: &[u8], entry: Entry) {
+        self.kept_bytes += u64::from(entry.kept_bytes);
+        if let (_, Some(old)) = self.table.put(key, entry) {
+            self.values.remove(old.held);
+            self.kept_bytes -= u64::from(old.kept_bytes);
+        }
     }
 
     fn hold(&mut self, slot: Slot, value: &[u8]) {

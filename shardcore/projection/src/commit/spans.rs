@@ -1,10 +1,10 @@
 //! The spans of a stream's log that are known to have no commit, so that loading its state can skip them. Sans-io.
 //! Scope: one per stream shard and per follower; saved with the producers, as the start (8) and end (8) of each span.
-//! Invariants: a span never holds a commit; a span that is forgotten or was never known only costs a read.
+//! Invariants: a span never holds a commit or a state batch; a span that is forgotten or was never known only costs a read.
 
 use std::ops::Range;
 
-use felix_logstore::record::{Batch, BatchKind};
+use felix_logstore::record::Batch;
 use felix_wire::id::Offset;
 
 /// The most spans. The one that is forgotten is the shortest in proportion to its age.
@@ -42,7 +42,7 @@ impl PlainSpans {
 
     /// Learns from a page that was read at `from`.
     pub fn replayed(&mut self, mut from: Offset, batches: &[Batch]) {
-        for head in batches.iter().map(Batch::head).filter(|head| head.kind == BatchKind::Commit) {
+        for head in batches.iter().map(Batch::head).filter(|head| head.kind.has_state()) {
             self.insert(from..head.base);
             from = head.end();
         }

@@ -1,7 +1,9 @@
 use std::collections::BTreeMap;
 
+use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
 
+use super::kept::Oldest;
 use super::record::{CommitRefused, StateChange, event_of};
 use super::*;
 use crate::record::KEY_BYTES_MAX;
@@ -37,13 +39,13 @@ impl Logged {
     }
 
     fn get(&mut self, key: &[u8]) -> Option<(Bytes, Offset)> {
-        let version = match self.core.get(key) {
+        let (at, version) = match self.core.get(key) {
             Found::Absent { .. } => return None,
             Found::Here { value, version, .. } => return Some((value.clone(), version)),
-            Found::InLog { version, .. } => version,
+            Found::InLog { at, version, .. } => (at, version),
         };
-        let payload = self.log.record(version).expect("the log holds it");
-        Some((self.core.read_back(key, version, &payload).unwrap(), version))
+        let payload = self.log.record(at).expect("the log holds it");
+        Some((self.core.read_back(key, at, &payload).unwrap(), version))
     }
 
     fn rebuilt(&self, log: TestLog) -> Logged {
@@ -96,7 +98,7 @@ fn limits_are_reported_before_anything_is_claimed() {
 }
 
 #[test]
-fn state_goes_with_the_records_that_retention_takes() {
+fn values_that_were_not_kept_go_with_their_records() {
     let mut state = Logged::new(1 << 20);
     state.commit(b"", &[put(b"old", b"1"), put(b"both", b"1")]);
     let kept = state.commit(b"", &[put(b"both", b"2")]);
@@ -108,6 +110,33 @@ fn state_goes_with_the_records_that_retention_takes() {
         state.commit(b"", &[put(&number.to_le_bytes(), b"v")]);
     }
     assert!(state.core.len() < 200, "{} keys of which two live", state.core.len());
+}
+
+#[test]
+fn a_search_finds_each_live_value_once_unless_a_commit_in_flight_changes_it() {
+    let (mut state, large) = (Logged::new(0), vec![7; 700 << 10]);
+    let first = state.commit(b"", &[put(b"twice", b"old"), put(b"replaced", b"1"), put(b"twice", b"new")]);
+    state.commit(b"", &[put(b"large", &large), put(b"deleted", b"1"), put(b"changing", b"1")]);
+    state.commit(b"", &[put(b"larger", &large), StateChange::Delete { key: b"deleted" }]);
+    state.commit(b"", &[put(b"last", b"1")]);
+    let end = state.commit(b"", &[put(b"replaced", b"2")]);
+    let unsettled = CommitRecord { event: b"", changes: vec![put(b"changing", b"2")], id: None };
+    let (unsettled, mut records) = (unsettled.encode(MAX).unwrap(), Vec::new());
+    while state.core.oldest_value(end) != Oldest::NoneBelow(end) {
+        let batches = state.log.batches.clone();
+        let (values, more) = state.core.live_values(&batches, std::iter::once(&unsettled[..]));
+        records.push(values.iter().map(|value| value.key.to_vec()).collect::<Vec<_>>());
+        let record = KeptRecord { values, ..KeptRecord::default() }.encode();
+        let at = state.log.append_as(BatchKind::State, &[record.to_vec()], 0, None);
+        state.core.claimed(record, at);
+        state.core.settle(state.log.end).unwrap();
+        state.core.pass_values(more.unwrap_or(end));
+    }
+    assert_eq!(records, [vec![&b"twice"[..], b"large", b"larger"], vec![&b"last"[..]]]);
+    state.log.trim(end);
+    let mut rebuilt = state.rebuilt(state.log.clone());
+    assert_eq!(rebuilt.get(b"twice"), Some((Bytes::from_static(b"new"), first)));
+    assert_eq!((rebuilt.core.len(), rebuilt.core.kept_bytes()), (5, state.core.kept_bytes()));
 }
 
 #[test]

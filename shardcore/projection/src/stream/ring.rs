@@ -106,7 +106,7 @@ pub struct RingLimits {
     pub bytes_max: usize,
 }
 
-/// Consecutive slots starting with the one that holds `from`, and where to continue.
+/// The slots starting with the one that holds `from`, and where to continue.
 #[derive(Debug, Default)]
 pub struct Page {
     pub slots: Vec<Slot>,
@@ -174,7 +174,7 @@ impl Ring {
     pub fn append(&mut self, claim: Claim, records: Records, pin: Offset) -> Appended {
         assert_eq!(claim.count.get(), records.count(), "a claim is for exactly the records appended");
         let tail = self.slots.back().map_or(claim.base, Slot::end);
-        assert_eq!(tail, claim.base, "appends happen in claim order");
+        assert!(tail <= claim.base, "appends happen in claim order");
         let records =
             if records.encoded_len() < COPY_BELOW_BYTES { records.into_detached() } else { records };
         let slot = Slot::new(claim.base, 0, records);
@@ -206,6 +206,11 @@ impl Ring {
         base
     }
 
+    /// Skips an offset that has no record, and returns it. The earlier records stay.
+    pub fn skip(&mut self) -> Offset {
+        self.claim(NonZeroU32::MIN).base
+    }
+
     /// Evicts the oldest slot if it lies wholly below `pin`. Returns the bytes freed, or 0.
     pub fn evict_oldest(&mut self, pin: Offset) -> usize {
         match self.slots.front() {
@@ -229,14 +234,14 @@ impl Ring {
     /// Slots from the one that holds `from` (or the oldest, when `from` is gone) up to `bytes_max` bytes, at least one.
     pub fn page(&self, from: Offset, bytes_max: usize) -> Page {
         let first = self.slots.partition_point(|s| s.end() <= from);
-        let mut page = Page { next: from.max(self.start()).min(self.end), ..Page::default() };
+        let mut page = Page { next: self.end, ..Page::default() };
         let mut bytes = 0;
         for slot in self.slots.iter().skip(first) {
             if bytes > 0 && bytes + slot.cost() > bytes_max {
+                page.next = slot.base;
                 break;
             }
             bytes += slot.cost();
-            page.next = slot.end();
             page.slots.push(slot.clone());
         }
         page

@@ -50,6 +50,8 @@ pub struct PurgeArgs {
 enum Keep {
     From(Point),
     Last(u64),
+    /// Not even the commit state.
+    Nothing,
 }
 
 #[derive(Serialize)]
@@ -75,7 +77,7 @@ impl PurgeArgs {
     /// # Errors
     /// The first shard's failure. The other shards are still trimmed, unless it failed before the prompt.
     pub fn run(self, context: &Context) -> Outcome {
-        self.trim(context, Keep::Last(0))
+        self.trim(context, Keep::Nothing)
     }
 
     fn trim(&self, context: &Context, keep: Keep) -> Outcome {
@@ -95,7 +97,11 @@ impl PurgeArgs {
             }
             let starts = each_shard(shards.clone(), async |shard| {
                 let (_, start) = plans[(shard - shards.start) as usize];
-                if self.dry_run { Ok(start) } else { log.trim(shard, start).await }
+                match keep {
+                    _ if self.dry_run => Ok(start),
+                    Keep::Nothing => log.purge_before(shard, start).await,
+                    Keep::From(_) | Keep::Last(_) => log.trim(shard, start).await,
+                }
             });
             let starts = starts.await;
             let rows = shards.zip(&plans).zip(&starts).map(|((shard, (stats, _)), start)| Row {
@@ -125,11 +131,12 @@ impl PurgeArgs {
             .map(|(stats, start)| (start.get() - stats.start.get()).min(stats.records.saturating_sub(kept)));
         let records: u64 = removed.sum();
         let shard = self.shard.map(|shard| format!("shard {shard} of ")).unwrap_or_default();
-        let age = match keep {
+        let detail = match keep {
             Keep::From(Point::Time(at)) => format!(" older than {},", moment::show(at)),
+            Keep::Nothing => " and any commit state".to_owned(),
             _ => String::new(),
         };
-        format!("permanently remove up to {records} record(s){age} from {shard}`{}`", self.stream)
+        format!("permanently remove up to {records} record(s){detail} from {shard}`{}`", self.stream)
     }
 }
 
@@ -149,6 +156,7 @@ async fn plan(log: &Log, shard: u32, keep: Keep) -> Outcome<(ShardStats, Offset)
         Keep::From(Point::Offset(offset)) => offset,
         Keep::From(Point::Time(at)) => log.offset_since(shard, at).await?,
         Keep::Last(records) => log.offset_of_last(shard, records).await?,
+        Keep::Nothing => stats.tail,
     };
     Ok((stats, start.min(stats.tail).max(stats.start)))
 }

@@ -29,7 +29,7 @@ pub(super) fn term_of(head: &BatchHead, first_term: Generation) -> Generation {
 pub fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
     let head = batch.head();
     let content = match head.kind {
-        BatchKind::Data | BatchKind::Commit => Content::Records(batch.bytes().clone()),
+        BatchKind::Data | BatchKind::Commit | BatchKind::State => Content::Records(batch.bytes().clone()),
         BatchKind::GenerationStart => Content::Start,
         BatchKind::Skip => Content::Skip,
     };
@@ -46,7 +46,7 @@ pub fn to_stored(batch: &Batch, first_term: Generation) -> Result<record::Batch,
             let stored = record::Batch::from_replica(bytes)?;
             let head = stored.head();
             let same = (term_of(head, first_term), head.base, head.count) == (term, base, count);
-            let records = matches!(head.kind, BatchKind::Data | BatchKind::Commit);
+            let records = matches!(head.kind, BatchKind::Data | BatchKind::Commit | BatchKind::State);
             return if same && records { Ok(stored) } else { Err(mismatch) };
         }
         Content::Start if count == 1 => BatchKind::GenerationStart,

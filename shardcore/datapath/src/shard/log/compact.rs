@@ -7,6 +7,8 @@
 use std::num::NonZeroU32;
 
 use felix_logstore::id::Fsync;
+use felix_logstore::log::AppendMeta;
+use felix_logstore::record::BatchKind;
 use felix_wire::id::Offset;
 
 use super::ShardLog;
@@ -99,7 +101,7 @@ impl ShardLog {
         let engine = self.engine(cx).ok()?;
         let bytes = records.iter().map(Vec::len).sum();
         let count = u32::try_from(records.len()).ok().and_then(NonZeroU32::new)?;
-        let claim = engine.claim_freeing(self.at.log, count, bytes).ok()?;
+        let claim = engine.claim_freeing(self.at.log, BatchKind::Data, count, bytes).ok()?;
         let base = claim.base();
 
         let records = records.iter().map(|record| (meta.timestamp_ms, &record[..]));
@@ -107,6 +109,17 @@ impl ShardLog {
         assert!(batch.is_some(), "a log that gave a claim is there for its append");
         self.compaction.totals.copied_bytes += bytes as u64;
         Some(base)
+    }
+
+    /// Appends a state batch, even if the disk is nearly full, and returns its offset. Without a time, it does not delay
+    /// retention.
+    pub fn append_state(&mut self, record: &[u8], cx: &mut ShardCx<'_>) -> Option<Offset> {
+        let (log, meta) = (self.at.log, AppendMeta { timestamp_ms: 0, ..self.meta(None, cx) });
+        let engine = self.engine(cx).ok()?;
+        let claim = engine.claim_freeing(log, BatchKind::State, NonZeroU32::MIN, record.len()).ok()?;
+        let batch = engine.append(log, claim, meta, std::iter::once((0, record)))?;
+        self.count_appended(batch.bytes().len(), cx);
+        Some(batch.head().base)
     }
 
     /// Requests that settled records become durable. A periodically synced log is synced early only if it is far too

@@ -93,7 +93,9 @@ impl ShardState {
                 let (value, version) = (Some(value.clone()), Some(version));
                 Looked::Done(Reply::State { value, version, as_of })
             }
-            Found::InLog { version, as_of } => Looked::InLog(StateRead { key: key.clone(), version, as_of }),
+            Found::InLog { at, version, as_of } => {
+                Looked::InLog(StateRead { key: key.clone(), at, version, as_of })
+            }
         }
     }
 
@@ -107,6 +109,28 @@ impl ShardState {
     pub(super) fn track(&mut self, held: Range<Offset>, now: Tick) -> bool {
         self.used = now;
         self.loader.is_unloaded() && self.begin_load(held)
+    }
+
+    /// Like [`ShardState::track`], but also after a failure whose pause is over.
+    pub(super) fn load(&mut self, held: Range<Offset>, now: Tick) -> bool {
+        self.used = now;
+        matches!(self.loader.status(now), Status::Unloaded) && self.begin_load(held)
+    }
+
+    /// The state, if it is loaded. It then stays loaded for a while.
+    pub(super) fn in_use(&mut self, now: Tick) -> Option<&mut StateCore> {
+        self.used = now;
+        self.loader.ready_mut().map(Box::as_mut)
+    }
+
+    /// Whether the last load has failed, or the state was unloaded for lack of memory.
+    pub(super) fn has_failed(&self) -> bool {
+        !self.loader.is_unloaded() && self.loader.projection().is_none()
+    }
+
+    /// Values in records below this offset may have been replaced by a damaged commit.
+    pub(super) fn sure_from(&self) -> Offset {
+        self.loader.damage().unwrap_or_default().end
     }
 
     /// Takes a part of the snapshot. Returns whether the log is to be read next.
@@ -239,31 +263,31 @@ fn too_many() -> RequestRefused {
 #[derive(Debug)]
 pub(super) struct StateRead {
     key: Bytes,
+    at: Offset,
     version: Offset,
     as_of: Option<Offset>,
 }
 
 impl StateRead {
     pub(super) fn step(&self) -> Step {
-        Step::Read { offsets: self.version..Offset(self.version.0 + 1), bytes_max: 1 }
+        Step::Read { offsets: self.at..Offset(self.at.0 + 1), bytes_max: 1 }
     }
 
-    pub(super) fn take(&self, read: Result<&[Batch], PageLoss>, state: &mut ShardState) -> Step {
-        let (version, as_of) = (self.version, self.as_of);
-        let gone = Reply::State { value: None, version: None, as_of };
+    pub(super) fn take(&mut self, read: Result<&[Batch], PageLoss>, state: &mut ShardState) -> Step {
+        let (at, version, as_of) = (self.at, self.version, self.as_of);
         let batches = match read {
             Ok(batches) => batches,
-            Err(PageLoss::TooOld(_)) => return Step::Done(gone),
+            Err(PageLoss::TooOld(_)) => return self.follow(state),
             Err(loss) => return Step::refuse(loss),
         };
         let mut records = batches.iter().flat_map(Batch::records);
-        let record = records.find(|record| record.offset == version);
+        let record = records.find(|record| record.offset == at);
         let value = match (state.loader.ready_mut(), record) {
-            (Some(core), Some(record)) => core.read_back(&self.key, version, &record.payload).ok(),
+            (Some(core), Some(record)) => core.read_back(&self.key, at, &record.payload).ok(),
             // The state was unloaded meanwhile, but the record alone gives the value.
             (_, Some(record)) => {
-                let mut core = StateCore::new(0, version);
-                core.read_back(&self.key, version, &record.payload).ok()
+                let mut core = StateCore::new(0, at);
+                core.read_back(&self.key, at, &record.payload).ok()
             }
             (_, None) => None,
         };
@@ -275,5 +299,22 @@ impl StateRead {
             }
             None => Reply::Refused(RequestRefused::Unreadable),
         })
+    }
+
+    /// Looks the key up again, because its record has left the log and a later record may have its value.
+    fn follow(&mut self, state: &mut ShardState) -> Step {
+        let Some(core) = state.loader.ready_mut() else { return Step::refuse(RequestRefused::Overloaded) };
+        match core.get(&self.key) {
+            Found::InLog { at, version, as_of } if at > self.at => {
+                (self.at, self.version, self.as_of) = (at, version, as_of);
+                self.step()
+            }
+            Found::Here { value, version, as_of } => {
+                Step::Done(Reply::State { value: Some(value.clone()), version: Some(version), as_of })
+            }
+            Found::InLog { as_of, .. } | Found::Absent { as_of } => {
+                Step::Done(Reply::State { value: None, version: None, as_of })
+            }
+        }
     }
 }

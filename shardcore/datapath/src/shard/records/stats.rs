@@ -98,7 +98,7 @@ impl CountRead {
                     match head.kind {
                         BatchKind::Data if head.kept.is_some() => self.add_sparse(batch),
                         BatchKind::Data | BatchKind::Commit => self.add(head.end()),
-                        BatchKind::Skip | BatchKind::GenerationStart => {
+                        BatchKind::Skip | BatchKind::GenerationStart | BatchKind::State => {
                             self.stats.next = head.end().min(self.until);
                         }
                     }

@@ -27,11 +27,20 @@ const READ_ONLY: &str = "the stream's history is read-only, because the catalog 
 pub(super) struct PendingTrim {
     pub requester: Requester,
     before: Offset,
+    keeps_state: bool,
+    /// The values of the commits below `before` have been kept or purged.
+    is_cleared: bool,
     since: Tick,
 }
 
 impl Shard {
-    pub(super) fn trim(&mut self, requester: Requester, before: Offset, cx: &mut ShardCx<'_>) {
+    pub(super) fn trim(
+        &mut self,
+        requester: Requester,
+        before: Offset,
+        keeps_state: bool,
+        cx: &mut ShardCx<'_>,
+    ) {
         let end = self.ring.end();
         if before > end {
             let why = format!("offset {before} is past the end; the next offset is {end}");
@@ -47,7 +56,7 @@ impl Shard {
             let why = NotWritten::Stopped { volume: log.at().volume };
             return self.instance.refuse(requester, RequestRefused::NotWritten(why), cx.out);
         }
-        let before = cx.logs().holes(log.at()).records_end(before);
+        let before = cx.logs().holes(log.at()).records_end(before).min(self.records_end());
         if self.has_read_only_history(cx) && self.readable(cx).start < before {
             return self.instance.refuse(requester, RequestRefused::Invalid(READ_ONLY.into()), cx.out);
         }
@@ -55,9 +64,9 @@ impl Shard {
         if trims.len() >= TRIMS_MAX {
             return self.instance.refuse(requester, RequestRefused::Overloaded, cx.out);
         }
-        trims.push(PendingTrim { requester, before, since: cx.now });
+        trims.push(PendingTrim { requester, before, keeps_state, is_cleared: false, since: cx.now });
         self.trimmed_to = self.trimmed_to.max(before);
-        self.request_start(before, cx);
+        self.request_start(cx);
     }
 
     /// Whether [`Shard::advance_trims`] has work to do.
@@ -83,7 +92,7 @@ impl Shard {
                 true => (timeouts.commit.min(STORE_WAIT), UnknownOutcome::StoreUnconfirmed),
                 false => (timeouts.commit, UnknownOutcome::Unconfirmed),
             };
-            if trim.before <= start.min(stored) {
+            if trim.is_cleared && trim.before <= start.min(stored) {
                 self.instance.reply(trim.requester, Reply::Trimmed(start), cx.out);
             } else if cx.now.saturating_since(trim.since) >= wait || read_only && start < trim.before {
                 self.instance.refuse(trim.requester, RequestRefused::Unknown(why), cx.out);
@@ -93,17 +102,25 @@ impl Shard {
             false
         });
         // `Logs` ignores a request while the records are not synced or another trim is in progress.
-        if let Some(before) = requests.trims.iter().map(|trim| trim.before).max() {
-            self.request_start(before, cx);
-        }
+        self.request_start(cx);
     }
 
     fn has_read_only_history(&self, cx: &ShardCx<'_>) -> bool {
         self.history(cx).is_some_and(|history| history.read_only)
     }
 
-    fn request_start(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
-        if self.removable_end(start, cx.now) == start
+    fn request_start(&mut self, cx: &mut ShardCx<'_>) {
+        let mut trims = std::mem::take(&mut self.requests.get_or_insert_default().trims);
+        for trim in trims.iter_mut().filter(|trim| !trim.is_cleared) {
+            trim.is_cleared = match trim.keeps_state {
+                true => self.state_kept_below(trim.before, cx.logs()) >= trim.before,
+                false => self.purge_state(trim.before, cx),
+            };
+        }
+        let start = trims.iter().filter(|trim| trim.is_cleared).map(|trim| trim.before).max();
+        self.requests.get_or_insert_default().trims = trims;
+        if let Some(start) = start
+            && self.removable_end(start, cx.now) == start
             && let Some(at) = self.log()
         {
             cx.logs_mut().trim(at, start);
