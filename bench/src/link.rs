@@ -37,9 +37,6 @@ pub struct Link {
 }
 
 fn round_trip(text: &str) -> Result<Duration, String> {
-    if text.parse::<f64>().is_ok_and(|number| number != 0.0) {
-        return Err(format!("add a unit, as in {text}ms"));
-    }
     let time = felix_wire::input::duration(text).map_err(|error| error.to_string())?;
     if time <= Duration::from_secs(60) { Ok(time) } else { Err("expected at most 60s".to_owned()) }
 }

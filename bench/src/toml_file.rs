@@ -40,7 +40,7 @@ fn canonical(key: &str, text: &str) -> Result<Value, String> {
         "record_bytes" | "mtu" => {
             i64::try_from(input::size(text)?).map_err(|error| error.to_string())?.into()
         }
-        "warmup_s" | "duration_s" | "lead_s" => input::duration(text)?.as_secs_f64().into(),
+        "warmup_s" | "duration_s" | "lead_s" => crate::values::duration(text.trim())?.into(),
         "agents" => input::socket_addr(text)?.to_string().into(),
         "with_sink" | "with_nats" | "ordered" | "unbatched" | "ids" => input::boolean(text)?.into(),
         "acks" | "client" | "storage" | "keys" | "landing" | "route" | "kind" | "system" => {

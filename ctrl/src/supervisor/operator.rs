@@ -384,7 +384,7 @@ impl Supervisor {
                     Some(lag) => format!("{}, {lag} records behind", view.step),
                     None => view.step,
                 };
-            } else if !item.is_stuck() && self.spec(shard).is_some_and(|spec| !spec.has_log) {
+            } else if self.spec(shard).is_some_and(|spec| !spec.has_log) {
                 item.reason = format!("{}; loses {}", item.reason, memory_loss(shard));
             }
             items.push(item);

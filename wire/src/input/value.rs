@@ -72,12 +72,16 @@ impl TimeUnit {
     }
 }
 
-/// Parses a duration: `250ms`, `1h30m`, `1.5h`, `2 weeks`, `0`. A bare number is seconds.
+/// Parses a duration: `250ms`, `1h30m`, `1.5h`, `2 weeks`, `0`.
 ///
 /// # Errors
-/// Anything else, including `M`, which may mean minutes or months.
+/// Anything else, including another number without a unit, and `M`, which may mean minutes or months.
 pub fn duration(text: &str) -> Result<Duration, String> {
-    duration_or(text, "s")
+    let (time, bare) = (duration_or(text, "s")?, text.trim());
+    match time.is_zero() || text.contains(char::is_alphabetic) {
+        true => Ok(time),
+        false => Err(format!("add a unit, as in {0}ms, {0}s or {0}d", excerpt(bare))),
+    }
 }
 
 /// Parses a duration of at least one millisecond.

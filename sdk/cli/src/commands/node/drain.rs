@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
-use felix_sdk_tools::output::{Format, OutputArgs, remark};
+use felix_sdk_tools::output::{Format, OutputArgs, confirm, remark};
 use felix_wire::control::{DrainStatus, Node};
 use ureq::http::Method;
 
@@ -16,6 +16,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a drain may stay blocked, or the control plane silent. A broker or felix-ctrl restarts well within it.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// The most shards that a drain's status lists.
+const CHECKED_MAX: usize = 1_000;
 
 #[derive(Clone, Debug, Args)]
 pub struct DrainArgs {
@@ -30,6 +32,9 @@ pub struct DrainArgs {
     /// Start even if some shards cannot move or would span fewer zones
     #[arg(long)]
     force: bool,
+    /// Skip the confirmation prompt of --force, or of in-memory shards, which lose their records
+    #[arg(long)]
+    yes: bool,
     #[command(flatten)]
     pub output: OutputArgs,
 }
@@ -38,18 +43,7 @@ pub struct DrainArgs {
 pub fn warn_of_memory_loss(api: &Api, node_id: &str) {
     let node_id = node_id.to_owned();
     match loss::read_briefly(api, move |api| api.get::<DrainStatus>(&["v1", "nodes", &node_id, "drain"])) {
-        Ok(status) => {
-            for item in status.items.iter().filter(|item| item.reason.contains("restarts empty")) {
-                remark(&format!("warning: {}: {}", item.key, item.reason));
-            }
-            if status.remaining > status.items.len() && !status.draining {
-                remark(&format!(
-                    "only {} of {} shards were checked for records in memory",
-                    status.items.len(),
-                    status.remaining
-                ));
-            }
-        }
+        Ok(status) => _ = list_memory_loss(&status),
         Err(failure) if failure.kind == Kind::NotFound => {}
         Err(failure) => {
             remark(&format!(
@@ -60,10 +54,27 @@ pub fn warn_of_memory_loss(api: &Api, node_id: &str) {
     }
 }
 
+/// Returns whether any shard loses its records, or may do so.
+fn list_memory_loss(status: &DrainStatus) -> bool {
+    let losing = Vec::from_iter(status.items.iter().filter(|item| item.reason.contains("restarts empty")));
+    losing.iter().for_each(|item| remark(&format!("warning: {}: {}", item.key, item.reason)));
+    let is_partial = status.items.len() >= CHECKED_MAX && status.remaining > status.items.len();
+    if is_partial {
+        remark(&format!(
+            "only {CHECKED_MAX} of {} shards were checked for records in memory",
+            status.remaining
+        ));
+    }
+    is_partial || !losing.is_empty()
+}
+
 impl DrainArgs {
     pub fn run(&self, format: Format, api: &Api) -> Outcome {
         let route = ["v1", "nodes", &self.node_id, "drain"];
-        warn_of_memory_loss(api, &self.node_id);
+        let status: DrainStatus = api.get(&route)?;
+        if (list_memory_loss(&status) || self.force) && !status.draining {
+            confirm(&format!("drain `{}`, whose in-memory shards restart empty", self.node_id), self.yes)?;
+        }
         let node: Node =
             api.write(&Method::POST, &route, &format!("strict={}&force={}", self.wait, self.force))?;
         if self.wait {

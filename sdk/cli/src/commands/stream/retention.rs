@@ -1,17 +1,16 @@
-//! Says what a lower retention limit will remove, and asks first on a terminal.
+//! Says what a lower retention limit will remove, and asks first.
 
-use std::io::{IsTerminal, stderr, stdin};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_sdk_tools::output::remark;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
+use felix_sdk_tools::settings::Settings;
 use felix_sdk_tools::shard_size::{total_bytes, wait_for_history};
-use felix_wire::control::{Retention, StreamPatch, StreamView};
+use felix_wire::control::{Cleanup, Retention, Stream, StreamPatch, StreamView};
 use felix_wire::input::show_seconds;
 use tokio::time::Instant;
 
@@ -31,37 +30,60 @@ struct Excess {
     records_by_size: u64,
 }
 
-/// Warns if `patch` turns compaction on, or lowers a limit that deletes records. On a terminal it also asks, unless `yes`.
+/// Asks for confirmation, unless `yes`, if `patch` makes compaction or retention delete more records.
 pub fn review(context: &Context, api: &Api, held: &StreamView, patch: &StreamPatch, yes: bool) -> Outcome {
     let (name, lower) = (held.stream.stream.as_str(), lowered(held, patch));
     if patch.cleanup.is_some_and(|new| new.policy.compacts()) && !held.stream.cleanup.policy.compacts() {
         let summary = "permanently remove every record that a later one with the same key supersedes";
         let total = loss::in_stream(&context.settings, api, name);
         let count = format!("only compaction can count those; in the whole stream, {total}");
-        warn(&format!("{summary} from `{name}`, even if it is delayed or unread ({count})"), yes)?;
+        confirm_loss(&format!("{summary} from `{name}`, even if it is delayed or unread ({count})"), yes)?;
     }
-    if patch.retention.is_some() && held.stream.compacted_tier().is_some() {
-        remark(
-            "warning: a restored compacted stream is limited only by --tier-retention-age and --tier-retention-bytes",
-        );
+    if patch.cleanup.is_some_and(|new| compacts_sooner(held.stream.cleanup, new)) {
+        confirm_loss(&format!("remove the superseded records or the tombstones of `{name}` sooner"), yes)?;
     }
     if lower == Retention::default() {
         return Ok(());
     }
-    let excess = on_runtime(async {
-        let measured = tokio::time::timeout(MEASURE_WAIT, async {
-            let client = connect(&context.settings).await?;
-            let excess = measure(&client.log(name)?, held.stream.shards, lower).await;
+    confirm_loss(&summary(name, lower, excess(&context.settings, &held.stream, lower, MEASURE_WAIT)?), yes)
+}
+
+/// What `limits` would remove from `stream` now, unless that is certainly nothing.
+pub(super) fn removal(
+    settings: &Settings,
+    stream: &Stream,
+    limits: Retention,
+    wait: Duration,
+) -> Outcome<Option<String>> {
+    let excess = excess(settings, stream, limits, wait)?;
+    let removes = excess.is_none_or(|excess| excess.records > 0 || excess.bytes > 0);
+    Ok(removes.then(|| summary(&stream.stream, limits, excess)))
+}
+
+/// `None` if the brokers do not report it within `wait`.
+fn excess(
+    settings: &Settings,
+    stream: &Stream,
+    limits: Retention,
+    wait: Duration,
+) -> Outcome<Option<Excess>> {
+    on_runtime(async {
+        let measured = tokio::time::timeout(wait, async {
+            let client = connect(settings).await?;
+            let excess = measure(&client.log(stream.stream.as_str())?, stream.shards, limits).await;
             client.close().await;
             excess
         });
         Ok(measured.await.ok().and_then(Result::ok))
-    })?;
-    warn(&summary(name, lower, excess), yes)
+    })
 }
 
-fn warn(summary: &str, yes: bool) -> Outcome {
-    confirm_loss(summary, yes || !stdin().is_terminal() || !stderr().is_terminal())
+/// Whether a time for which a compacted stream promises to keep records falls.
+fn compacts_sooner(old: Cleanup, new: Cleanup) -> bool {
+    let times =
+        |of: Cleanup| (of.tombstone_retention_ms.unwrap_or(Cleanup::DAY_MS), of.min_lag_ms.unwrap_or(0));
+    let (old_times, new_times) = (times(old), times(new));
+    old.policy.compacts() && new.policy.compacts() && (new_times.0 < old_times.0 || new_times.1 < old_times.1)
 }
 
 /// The limits that fall. With a tier, local limits only move records to the store.
@@ -75,8 +97,8 @@ fn lowered(held: &StreamView, patch: &StreamPatch) -> Retention {
         }
         (Some(_), None) => return Retention::default(),
         (old, Some(new)) => {
-            let old = old.map_or(held.stream.retention.effective(defaults), |tier| tier.retention);
-            (old.effective(Retention::default()), new.retention)
+            let old = old.map_or(held.stream.active_retention().effective(defaults), |tier| tier.retention);
+            (old.finite(), new.retention.finite())
         }
     };
     let falls = |old: Option<u64>, new: Option<u64>| new.filter(|new| old.is_none_or(|old| *new < old));
@@ -171,6 +193,7 @@ mod tests {
         assert_eq!(lowered_age(with_default, json!({"retention": {}})), Some(9));
         let tiered = json!({"retention": age(60), "tier": tier(600)});
         assert_eq!(lowered_age(tiered.clone(), json!({"retention": age(7)})), None);
+        assert_eq!(lowered_age(json!({"retention": {}}), json!({"tier": tier(Retention::UNLIMITED)})), None);
         assert_eq!(lowered_age(tiered, json!({"tier": tier(70)})), Some(70));
         assert_eq!(lowered_age(json!({"retention": age(60)}), json!({"tier": tier(600)})), None);
     }
