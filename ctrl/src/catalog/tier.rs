@@ -29,7 +29,7 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
         return Ok(None);
     }
     if stream.tier.is_none() {
-        stream.take_default_tier();
+        super::limits::take_default_tier(tx, &mut stream)?;
         if let Some(tier) = stream.tier.as_mut().filter(|tier| tier.stopped) {
             if !Feature::StorageMoves.enable_if_usable(tx)? {
                 return Ok(None);
@@ -182,6 +182,7 @@ fn change_history(
         joined.join_retention();
         (stream.retention, tier.retention) = (joined.retention, joined.tier.unwrap_or_default().retention);
     }
+    super::limits::follow_tiering(tx, &mut stream, &before)?;
     super::stream::drop_outdated_configs(&mut stream, &before);
     check(&stream)?;
     super::cleanup::check(tx, &stream)?;
@@ -256,7 +257,8 @@ pub(super) fn requested(tier: &Tier) -> Tier {
 
 /// Whether a repeated creation asks for the tier that the stream has, apart from what the control plane added.
 pub(super) fn is_same(wanted: Option<&Tier>, found: Option<&Tier>) -> bool {
-    found.map(requested) == wanted.map(requested)
+    let finite = |tier: &Tier| Tier { retention: tier.retention.finite(), ..requested(tier) };
+    found.map(finite) == wanted.map(finite)
 }
 
 pub(super) fn patched(stream: &Stream, patch: Option<&Tier>) -> Result<Option<Tier>, CatalogError> {

@@ -114,20 +114,19 @@ fn lifted_retention(tx: &mut Tx<'_>, streams: &[Stream]) -> Result<Option<String
     for (_, node) in tx.list::<Node>(&row::nodes())? {
         defaults.extend(tx.get::<Retention>(&row::node_retention(&node.node_id))?);
     }
-    let expires = |stream: &&Stream| {
-        let mut tiered = (*stream).clone();
-        tiered.take_default_tier();
+    let mut limited = Vec::new();
+    for stream in streams.iter().filter(|stream| takes_default_tier(stream)) {
+        let mut tiered = stream.clone();
+        crate::catalog::take_default_tier(tx, &mut tiered)?;
         let kept = tiered.topic_retention().effective(Retention::default());
-        takes_default_tier(stream)
-            && tiered.active_tier().is_some()
-            && defaults.iter().any(|default| stream.retention.effective(*default) != kept)
-    };
-    let mut limited = streams.iter().filter(expires);
-    Ok(limited.next().map(|first| {
+        let is_lifted = defaults.iter().any(|default| stream.retention.effective(*default) != kept);
+        limited.extend((is_lifted && tiered.active_tier().is_some()).then_some(stream));
+    }
+    Ok(limited.first().map(|first| {
         format!(
             "a default store tiers every durable stream, so the records of {} stream(s) with a retention limit, such as \
              {}, would no longer expire. For backups, set backup_dir instead; to go ahead, pass --force",
-            1 + limited.count(),
+            limited.len(),
             path(first)
         )
     }))

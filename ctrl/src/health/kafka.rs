@@ -42,7 +42,7 @@ pub(super) fn check(resource: &Definition, findings: &mut Vec<Finding>) {
         let applied = limit.get(stream.topic_retention()).unwrap_or(Retention::UNLIMITED);
         if let Some(wanted) = limit.configured(stream).filter(|wanted| *wanted < applied) {
             configs.push(format!("{}={}", limit.whole, stream.kafka_configs[limit.whole]));
-            flags += &format!(" --tier-retention-{flag} {wanted}{unit}");
+            flags += &format!(" --retention-{flag} {wanted}{unit}");
         }
     }
     if !configs.is_empty() && stream.cleanup.policy != CleanupPolicy::Compact {

@@ -127,21 +127,24 @@ fn shown(definition: &Definition) -> Vec<(&'static str, String)> {
             ..
         }) => {
             let time = |ms: Option<u64>| ms.map_or("default".to_owned(), |ms| format!("{ms}ms"));
-            let remote = tier.as_ref().map(|tier| tier.retention).unwrap_or_default();
+            let (whole, absent, local) = match tier.as_ref().filter(|tier| !tier.stopped) {
+                Some(tier) => (tier.retention, "none", *retention),
+                None => (*retention, "default", Retention::default()),
+            };
             all.extend([
                 ("shards", shards.to_string()),
                 ("durable", durable.to_string()),
                 ("delivery", format!("{delivery:?}")),
-                ("retention-age", limit(retention.max_age_seconds, show_seconds, "default")),
-                ("retention-bytes", limit(retention.max_size_bytes, show_size, "default")),
+                ("retention-age", limit(whole.max_age_seconds, show_seconds, absent)),
+                ("retention-bytes", limit(whole.max_size_bytes, show_size, absent)),
                 ("compact", cleanup.policy.as_kafka().to_owned()),
                 ("tombstone-retention", time(cleanup.tombstone_retention_ms)),
                 ("compact-min-lag", time(cleanup.min_lag_ms)),
                 ("compact-max-lag", time(cleanup.max_lag_ms)),
                 ("compression", Compression::of(*compression).to_string()),
                 ("tier", tier.as_ref().map_or("none", |tier| &tier.store).to_owned()),
-                ("tier-retention-age", limit(remote.max_age_seconds, show_seconds, "none")),
-                ("tier-retention-bytes", limit(remote.max_size_bytes, show_size, "none")),
+                ("local-retention-age", limit(local.max_age_seconds, show_seconds, "default")),
+                ("local-retention-bytes", limit(local.max_size_bytes, show_size, "default")),
             ]);
         }
     }

@@ -113,6 +113,7 @@ impl Http {
     fn over(urls: Vec<String>, roots: RootCerts) -> Http {
         let provider = Arc::new(crate::tls::default_provider());
         let agent = Agent::config_builder()
+            .user_agent(concat!("felix/", env!("CARGO_PKG_VERSION")))
             .http_status_as_error(false)
             .proxy(None)
             // ureq would follow a redirect with a GET, and a login page would then pass for success.

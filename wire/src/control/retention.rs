@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Retention, StoreFailure, Stream};
+use super::{Retention, StoreFailure, Stream, Tier};
 
 impl Retention {
     /// A limit that is never reached, which overrides the broker's default. It is the largest integer that every JSON
@@ -27,6 +27,58 @@ impl Retention {
             max_age_seconds: limit(self.max_age_seconds, defaults.max_age_seconds),
             max_size_bytes: limit(self.max_size_bytes, defaults.max_size_bytes),
         }
+    }
+
+    /// The same limits, with `None` for "unlimited".
+    #[must_use]
+    pub fn finite(self) -> Retention {
+        Retention::each(self, self, self, |limit, _, _| finite(limit))
+    }
+
+    /// Whether it has a limit of its own.
+    #[must_use]
+    pub fn is_limited(self) -> bool {
+        self.finite() != Retention::default()
+    }
+
+    /// A tiered stream's local limits, once those of its whole log change from `old` to `new`. A local limit follows unless
+    /// it was set apart.
+    #[must_use]
+    pub fn following(self, old: Retention, new: Retention) -> Retention {
+        let follows = |local, old, new| finite(local) == finite(old) && finite(old) != finite(new);
+        Retention::each(self, old, new, |local, old, new| if follows(local, old, new) { new } else { local })
+    }
+
+    /// What replaces these local limits when a stream stops tiering, so that only `whole` deletes records.
+    #[must_use]
+    pub fn without_tier(self, whole: Retention) -> Retention {
+        Retention::each(self, whole, whole, |local, whole, _| whole.or(local.and(Some(Self::UNLIMITED))))
+    }
+
+    /// Applies `choose` to the three ages, and to the three sizes.
+    fn each(
+        a: Retention,
+        b: Retention,
+        c: Retention,
+        choose: impl Fn(Option<u64>, Option<u64>, Option<u64>) -> Option<u64>,
+    ) -> Retention {
+        Retention {
+            max_age_seconds: choose(a.max_age_seconds, b.max_age_seconds, c.max_age_seconds),
+            max_size_bytes: choose(a.max_size_bytes, b.max_size_bytes, c.max_size_bytes),
+        }
+    }
+}
+
+fn finite(limit: Option<u64>) -> Option<u64> {
+    limit.filter(|limit| *limit < Retention::UNLIMITED)
+}
+
+impl Tier {
+    /// The tier of a request whose `retention` limits only the local records. It names a limit even if there is none.
+    pub fn limited(store: impl Into<String>, whole: Retention) -> Tier {
+        let unlimited = Retention { max_age_seconds: Some(Retention::UNLIMITED), max_size_bytes: None };
+        let retention = if whole.is_limited() { whole.finite() } else { unlimited };
+        Tier { store: store.into(), retention, ..Tier::default() }
     }
 }
 
