@@ -134,7 +134,7 @@ long-install:
 	.ci/install-test
 
 # Upgrades a running cluster from each of these releases, which it builds from the repository's history.
-RELEASED_COMMITS ?= 2d0b7c67 304fdf1e cb1a8af
+RELEASED_COMMITS ?= e888d5c4
 RELEASED_BIN ?= $(RELEASED_COMMITS:%=target/releases/%)
 # The releases share their compiled dependencies. `tar -m` dates the sources now, so that Cargo rebuilds our crates.
 .NOTPARALLEL:

@@ -35,7 +35,8 @@ from waiting import in_time, move_leader, until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"
 # A Raft member keeps its address, so each stored cluster has one that no other test uses.
-HOSTS, PORT = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2", "2d0b7c67": "127.0.18.3"}, 9443
+HOSTS = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2", "2d0b7c67": "127.0.18.3", "e888d5c4": "127.0.18.4"}
+PORT = 9443
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export.
 IGNORE_DATES = 0x200000
 # These are prose, or depend on elections, timing or the directory, even where several runs happen to agree.
@@ -295,9 +296,9 @@ def test_a_released_catalog_backup_serves_the_released_history_in_a_drill(releas
 
 
 @pytest.mark.parametrize("binary", ["felix", "felix-broker", "felix-ctrl", "felix-bench"])
-def test_the_version_is_compatible_with_the_released_one_and_names_its_commit(binary):
+def test_the_version_names_its_commit(binary):
     printed = subprocess.run([program(binary), "--version"], capture_output=True, text=True, check=True).stdout
-    found = re.fullmatch(rf"{binary} 0\.1\.[1-9]\d*(?: \(commit (\w+)\))?\n", printed)
+    found = re.fullmatch(rf"{binary} 0\.2\.\d+(?: \(commit (\w+)\))?\n", printed)
     assert found, printed
     if (ROOT / ".git").exists():
         subprocess.run(["git", "-C", ROOT, "cat-file", "-e", f"{found[1]}^{{commit}}"], check=True)
