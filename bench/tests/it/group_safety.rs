@@ -171,7 +171,7 @@ async fn records_lost_to_retention_are_counted_and_shown() {
     queue.fill(0, 100, 0).await;
     queue.run("group poll q g --ack --count 5");
     queue.group.dead_letter(0, poll_one(&queue.group).await.claim.offset).await.unwrap();
-    queue.run("stream set q --retention-age 1s");
+    queue.run("stream set q --retention-age 1s --yes");
     let counts = || [queue.metric("group_records_lost"), queue.metric("group_dead_letters_lost")];
     until("the metrics", async || (counts() == [94, 1]).then_some(())).await;
     let log = queue.dev.broker.ready_file().with_file_name("data/log/broker.log");

@@ -249,7 +249,7 @@ async fn delays_and_key_order_survive_a_kill_and_show_in_describe() {
         (&row["delayed"], &row["blocking_keys"]),
         (&json!(2), &json!([{"key": "a", "offset": 0, "blocked": 1}]))
     );
-    queue.run("stream set q --retention-age 1h");
+    queue.run("stream set q --retention-age 1h --yes");
     let refusal = async || {
         let stderr = queue.command("group nack q g 0/9 --delay 2h").output().unwrap().stderr;
         String::from_utf8(stderr).unwrap().find("retention age of 3600 s")

@@ -52,7 +52,7 @@ def measure(region: Region, updates: pathlib.Path) -> None:
         time.sleep(1)
         normal = statistics.quantiles(waits_ms(producer), n=100)[-1]
         before = size(region)
-        region.run("stream", "set", "table", "--compact")
+        region.run("stream", "set", "table", "--compact", "--yes")
         busy = statistics.quantiles(waits_ms(producer), n=100)[-1]
         until("the pass has ended", lambda before=before: size(region) < before / 2, 120)
         ratios.append(busy / normal)

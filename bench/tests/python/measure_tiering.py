@@ -151,11 +151,11 @@ def started(folder, store, **settings):
 
 
 def measure_traffic(broker, mib):
-    history = fill(broker, "remote", "--tier archive --retention-bytes 16MiB", mib)
+    history = fill(broker, "remote", "--tier archive --local-retention-bytes 16MiB", mib)
     fill(broker, "local", "", mib)
     Stream.create(broker, "probe", "--retention-bytes 64MiB")
     Stream.create(broker, "plain", "--retention-bytes 64MiB")
-    Stream.create(broker, "offloaded", "--retention-bytes 64MiB --tier archive --tier-retention-bytes 256MiB")
+    Stream.create(broker, "offloaded", "--local-retention-bytes 64MiB --tier archive --retention-bytes 256MiB")
     objects = history.objects()
 
     def while_writing(stream):
@@ -190,7 +190,7 @@ def measure_traffic(broker, mib):
 
 def measure_memory(broker, mib):
     """Prints how much the peak memory grows with four readers, which start a quarter of the history apart."""
-    (shard,) = fill(broker, "history", "--tier archive --retention-bytes 1MiB", mib).stats()
+    (shard,) = fill(broker, "history", "--tier archive --local-retention-bytes 1MiB", mib).stats()
     broker.restart()
     broker.run("sub history --last 1 --count 1 -o json")
     proc = pathlib.Path(f"/proc/{broker.process.pid}")
@@ -210,7 +210,7 @@ def measure_restarts(small, large, mib):
         broker.run("sub history --from earliest --count 1 -o json")
 
     for broker, size in [(small, mib / 100), (large, mib)]:
-        fill(broker, "history", "--tier archive --retention-bytes 2MiB", size)
+        fill(broker, "history", "--tier archive --local-retention-bytes 2MiB", size)
     arms = {"1x history": small, "100x history": large}
     compare("ms to the oldest record", {name: lambda b=b: 1e3 * timed(lambda: restart(b)) for name, b in arms.items()})
 

@@ -38,10 +38,6 @@ class Production(Instances, Clients):
         self.has_kafka = True
         self.cores, self.settings = cores, SETTINGS
 
-    def expiry(self, age: str) -> list[str]:
-        """The flags that a stream needs besides `--retention-age` for its records to be deleted."""
-        return ["--tier=default", f"--tier-retention-age={age}"] if self.offloads else []
-
     @property
     def ca_file(self) -> str:
         return str(self.files / "ca.pem")

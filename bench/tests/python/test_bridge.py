@@ -288,7 +288,7 @@ def test_the_copy_of_a_tiered_stream_keeps_as_much_as_the_tier(us, tmp_path):
     assert kept == {"max_age_seconds": 30 * 86_400, "max_size_bytes": None}
 
 
-def test_the_copy_of_a_stream_that_awaits_the_default_tier_keeps_everything(us, tmp_path):
+def test_the_copy_of_a_stream_that_awaits_the_default_tier_has_its_limit(us, tmp_path):
     store = Directory(tmp_path / "store")
     with Region(tmp_path, "eu", *SMALL, f"--offload-dir={store.root}") as home:
         until("the store is ready", lambda: store.get("felix-store-id") and home.json("store", "ls"))
@@ -297,14 +297,14 @@ def test_the_copy_of_a_stream_that_awaits_the_default_tier_keeps_everything(us, 
             bridge = Bridge(home, us, ["awaiting"])
             with bridge.agent():
                 bridge.until_copied()
-    assert us.json("stream", "show", "awaiting")["effective_retention"]["max_age_seconds"] is None
+    assert us.json("stream", "show", "awaiting")["effective_retention"]["max_age_seconds"] == 3_600
 
 
 @pytest.mark.slow
 def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
     def keep_tombstones(time, *streams):
         for stream in streams:
-            eu.run("stream", "set", stream, f"--tombstone-retention={time}")
+            eu.run("stream", "set", stream, f"--tombstone-retention={time}", "--yes")
 
     def caught_up(stream):
         return json.loads(us.out("cache", "get", "felix-bridge", f"{stream}/state"))["caught_up"]
@@ -356,7 +356,7 @@ def test_a_pair_stops_if_tombstones_had_a_shorter_retention_while_no_agent_ran(e
     for stream, steps in changes.items():
         eu.run("pub", stream, "--key=k", "--null", stdin="k\n")
         for flags in steps:
-            eu.run("stream", "set", stream, *flags)
+            eu.run("stream", "set", stream, *flags, "--yes")
     assert ["deleted keys" in own["reason"] for own in bridge("status")] == [True, True, False]
 
 

@@ -99,7 +99,7 @@ def test_a_promotion_blames_origin_headers_only_for_what_they_add(plain):
     plain.run("stream", "create", "wide", "--durable", "--retention-bytes=1GB")
     plain.run("pub", "wide", stdin=lines(["x" * 10_000] * 150))
     bridge = copy(Bridge(plain, plain, [["wide", "wide-copy"]]))
-    plain.run("stream", "set", "wide", "--retention-bytes=1400kB")
+    plain.run("stream", "set", "wide", "--retention-bytes=1400kB", "--yes")
     (warning,) = bridge("promote")[0]["warnings"]
     assert "a shard of the copy holds 1" in warning and "origin headers" not in warning
 
@@ -144,7 +144,7 @@ def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(offloaded):
         (promoted,) = failover("promote")
         assert retention(offloaded, "copy")["max_size_bytes"] != 6_000_000, "that would delete copied records"
         assert "run the command again" in promoted["warnings"][0] and "its store" in promoted["warnings"][0]
-        warning = offloaded.run("stream", "set", "source", "--tier-retention-bytes=3MB").stderr
+        warning = offloaded.run("stream", "set", "source", "--retention-bytes=3MB", "--yes").stderr
         assert "no broker reported how much that is" in warning
         assert "not been able to read the store" in offloaded.run("stream", "stats", "copy", "-ojson").stderr
     assert "the size limit is raised" in failover("promote")[0]["warnings"][0]
@@ -187,14 +187,15 @@ def test_later_changes_follow_and_a_promotion_needs_no_source_to_apply_them(plai
         bridge.until_copied()
         assert retention(tiered, stream)["max_age_seconds"] == 7 * DAY_S
         for age in 30 * DAY_S, DAY_S:
-            plain.run("stream", "set", stream, f"--retention-age={age}s", "--retention-bytes=1GB", "--dedup-window=1h")
+            limits = [f"--retention-age={age}s", "--retention-bytes=1GB", "--yes"]
+            plain.run("stream", "set", stream, *limits, "--dedup-window=1h")
             until("the age follows", lambda age=age: retention(tiered, stream)["max_age_seconds"] == age)
     plain.run("stream", "set", stream, "--retention-age=2d")
     assert "current settings" in bridge("status")[0]["warnings"][0]
     assert Bridge(plain, tiered, [stream], source={"context": "gone"})("promote")[0]["warnings"] == []
     assert retention(tiered, stream) == {"max_age_seconds": DAY_S, "max_size_bytes": 10**9}
     assert tiered.json("stream", "show", stream)["dedup_window_seconds"] == 3_600
-    tiered.run("stream", "set", stream, "--tier-retention-age=1h")
+    tiered.run("stream", "set", stream, "--retention-age=1h", "--yes")
     bridge("promote")
     assert retention(tiered, stream)["max_age_seconds"] == 3_600
 

@@ -257,7 +257,7 @@ def test_a_gap_that_a_drain_finds_stays_in_health(site, lines):
     drained = site.roles("file")[0]
     site.damage(drained, lines[50])
     site.run("placement", "resume")
-    site.run("node", "drain", drained, "--wait")
+    site.run("node", "drain", drained, "--wait", "--yes")
     assert "records_lost" in site.findings()
 
 

@@ -98,7 +98,7 @@ def without_leader(cluster, stream):
 
 @pytest.mark.slow
 def test_filters_are_exact_through_a_failover_added_shards_compression_and_a_tier(cluster, application):
-    flags = ["--durable", "--shards=2", "--compression=zstd", "--tier=default", "--retention-bytes=1MiB"]
+    flags = ["--durable", "--shards=2", "--compression=zstd", "--tier=default", "--local-retention-bytes=1MiB"]
     cluster.run("stream", "create", "history", *flags)
     with Readers(cluster, application, "history") as live:
         for seed in range(3):

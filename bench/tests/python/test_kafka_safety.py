@@ -59,7 +59,7 @@ def test_configs_are_described_as_they_were_set_until_they_change(dev):
         assert explicit_configs(admin, topic) == config
     alter(admin, "rounded", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
     alter(admin, "rounded", "retention.bytes", None, AlterConfigOpType.DELETE)
-    stream = json.loads(dev.felix("stream set rounded --retention-age 1h -o json"))
+    stream = json.loads(dev.felix("stream set rounded --retention-age 1h --yes -o json"))
     assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
     changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
     until("the changes show", lambda: explicit_configs(admin, "rounded") == changed)

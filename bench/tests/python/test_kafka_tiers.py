@@ -100,7 +100,7 @@ def test_each_config_changes_its_own_limit(cluster):
     alter(cluster, "altered", DAY | {"retention.bytes": "9000000", "local.retention.bytes": "2000000"})
     assert limits(cluster, "altered") == (DAY_S, DAY_S)
     assert limits(cluster, "altered", "max_size_bytes") == (2_000_000, 9_000_000)
-    cluster.run("stream", "set", "altered", "--retention-age=1h")
+    cluster.run("stream", "set", "altered", "--local-retention-age=1h")
     alter(cluster, "altered", {"retention.ms": "7200000"})
     assert describe(cluster, "altered") == ["7200000", "3600000", "true"]
 

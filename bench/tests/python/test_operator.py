@@ -41,8 +41,9 @@ def test_a_cache_created_during_an_outage_gets_all_its_replicas(cluster, watch_h
     cluster.wait_for("")
     for shard in cluster.table("shard ls --name c"):
         assert sorted(shard["IN_SYNC"].split(",")) == ["dev-0", "dev-1", "dev-2"]
-    assert "add a broker" in cluster.felix(f"node drain {drained}", check=False).stderr
-    cluster.felix(f"node drain {drained} --force")
+    assert "add a broker" in cluster.felix(f"node drain {drained} --yes", check=False).stderr
+    assert "--yes" in cluster.felix(f"node drain {drained} --force", check=False).stderr
+    cluster.felix(f"node drain {drained} --force --yes")
     cluster.wait_for(drained, "drain_stalled")
     suspend(cluster.pid_of(follower))
     try:

@@ -83,7 +83,7 @@ def test_positions_survive_retention_and_trims_across_leader_changes(cluster):
     for stream in streams:
         change_leader(cluster, stream)
     for stream, flag in limits.items():
-        cluster.run(f"stream set {stream} {flag} 1s")
+        cluster.run(f"stream set {stream} {flag} 1s --yes")
     # The leaders forget everything but what is on disk.
     restart(cluster)
     for stream, flag in limits.items():
@@ -137,7 +137,7 @@ def test_lag_and_losses_count_records(cluster):
 
 
 def test_a_hanging_store_does_not_delay_other_partitions(cluster):
-    cold = Stream.create(cluster, "cold", "--tier archive --retention-bytes 1MiB --replication-factor 1")
+    cold = Stream.create(cluster, "cold", "--tier archive --local-retention-bytes 1MiB --replication-factor 1")
     cold.offload(4 * MIB)
     cold.until_evicted()
     # Opening a FIFO blocks until somebody writes to it.

@@ -40,7 +40,7 @@ def until_removed(cluster, name):
 
 
 def create(cluster, name, replicas, *flags):
-    limits = [f"--replication-factor={replicas}", "--retention-bytes=1MB", "--dedup-window=1h"]
+    limits = [f"--replication-factor={replicas}", "--local-retention-bytes=1MB", "--dedup-window=1h"]
     cluster.run("stream", "create", name, "--durable", "--shards=1", *limits, *flags)
     cluster.until_findings()
 

@@ -110,9 +110,8 @@ def test_a_store_is_checked_when_it_is_set_and_keeps_its_place_while_it_has_a_hi
             directory.mkdir()
             cluster.run("cluster", "set", f"offload_dir={directory}")
 
-        created = cluster.run("stream", "create", "pii", "--durable", "--retention-age=10s")
-        assert re.search(r"effective_retention +unlimited\n.*local_retention +10s", created.stdout, re.S)
-        assert "no record of `pii` expires" in created.stderr
+        created = cluster.run("stream", "create", "pii", "--retention-age=1h")
+        assert re.search(r"effective_retention +1h\n.*local_retention +1h", created.stdout, re.S)
         cluster.run("pub", "pii", stdin="kept\n")
         until("it is uploaded", lambda: cluster.json("stream", "stats", "pii")["total"].get("remote_bytes"), 60)
         assert list(first.rglob("pii")) and not list(second.rglob("pii"))

@@ -207,14 +207,15 @@ def test_a_corrupt_descriptor_blocks_no_other_backup(broker):
     broker.run("stream backup daily --store archive --name mon --verify")
 
 
-@pytest.mark.parametrize("flags", ["--retention-age 30d", "--tier archive --tier-retention-age 30d"])
-def test_a_restore_reports_the_retention_that_it_lifts_or_keeps_it(broker, flags):
+@pytest.mark.parametrize("flags", ["--retention-age 30d", "--tier archive --retention-age 30d"])
+def test_a_restore_keeps_the_retention_unless_it_is_told_to_lift_it(broker, flags):
     name = f"limited{len(flags)}"
     Stream.create(broker, name, flags).publish(100)
     broker.run(f"stream backup {name} --store archive")
     restore = f"stream restore {name} --store archive --as {name}"
-    broker.run(re.search(r"run `felix (stream set [^`]+)`", broker.run(f"{restore}-set").stderr)[1])
-    assert "lifted" not in broker.run(f"{restore}-kept --keep-retention").stderr
+    lifted = broker.run(f"{restore}-set --lift-retention").stderr
+    broker.run(re.search(r"run `felix (stream set [^`]+)`", lifted)[1] + " --yes")
+    assert "lifted" not in broker.run(f"{restore}-kept").stderr
     for copy in ["set", "kept"]:
         assert broker.json(f"stream show {name}-{copy}")["tier"]["retention"]["max_age_seconds"] == 30 * 86_400
 
@@ -250,7 +251,7 @@ def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(br
     segment = max((sorted(log.glob("*.seg")) for log in logs), key=len)[0]
     flip(Directory(segment.parent), segment.name)
     broker.start()
-    broker.run("stream set rotten --tier archive --retention-bytes 1MiB")
+    broker.run("stream set rotten --tier archive --local-retention-bytes 1MiB")
     finding = until_problem(stream, "offload_blocked")
     assert f"{segment.parent.name}/{segment.name}" in finding and "felix-broker repair log" in finding
 

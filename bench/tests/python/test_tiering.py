@@ -345,7 +345,7 @@ def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder,
 def test_tier_retention_by_age_removes_local_and_remote_records(broker):
     stream = Stream.create(broker, "aged")
     stream.offload(MIB // 4)
-    broker.run("stream set aged --tier-retention-age 1s")
+    broker.run("stream set aged --retention-age 1s --yes")
     until("the records have expired", lambda: stream.stats()[0]["start"] == len(stream.sent[0]), RECOVERY_S)
     until("the objects are deleted", lambda: not stream.objects(), RECOVERY_S)
     until("the segments are deleted", lambda: stream.stats()[0]["disk_bytes"] < MIB // 4, RECOVERY_S)
@@ -422,7 +422,7 @@ def test_a_shard_that_lost_its_volume_continues_after_its_history(spare):
 
 @pytest.mark.long
 def test_a_new_replica_copies_only_the_local_range(cluster):
-    stream = Stream.create(cluster, "grown", "--tier archive --retention-bytes 1MiB --replication-factor 1")
+    stream = Stream.create(cluster, "grown", "--tier archive --local-retention-bytes 1MiB --replication-factor 1")
     stream.offload(10 * MIB)
     stream.until_evicted()
 
@@ -433,7 +433,7 @@ def test_a_new_replica_copies_only_the_local_range(cluster):
         return [replica["state"] for replica in shard()["status"]["replicas"]] == ["in_sync"] * 3
 
     # Without a limit, the replicas keep whatever they copy.
-    cluster.run("stream set grown --retention-bytes none --replication-factor 3 --consistency quorum")
+    cluster.run("stream set grown --local-retention-bytes none --replication-factor 3 --consistency quorum")
     until("three replicas are in sync", is_copied, RECOVERY_S)
     assert all(0 < segment_bytes(member) < 6 * MIB for member in cluster.members)
     Broker.kill(cluster.members[NODES.index(shard()["leader"])])
@@ -629,7 +629,7 @@ def test_kills_while_a_stream_gets_its_tier(cluster, failpoint):
     stream.publish(4 * MIB)
 
     def add_tier():
-        cluster.run("stream set late --tier archive --retention-bytes 1MiB")
+        cluster.run("stream set late --tier archive --local-retention-bytes 1MiB")
         stream.until_evicted()
         stream.check()
 
@@ -648,7 +648,7 @@ def test_kills_during_deletions_keep_the_rest(cluster, cause, failpoint):
 
     def delete():
         if cause == "retention":
-            cluster.run("stream set expiring --tier-retention-bytes 4MiB")
+            cluster.run("stream set expiring --retention-bytes 4MiB --yes")
         else:
             # A trim whose broker dies has an unknown outcome.
             trim = f"stream trim expiring --before {old + 1} --yes"
@@ -716,7 +716,7 @@ def test_kills_during_a_restore_lose_and_repeat_nothing(cluster, failpoint):
 
 
 def test_delays_are_limited_by_the_age_of_the_tier_and_not_by_the_local_age(broker):
-    for name, flag, is_kept in [("lasting", "--retention-age", True), ("expiring", "--tier-retention-age", False)]:
+    for name, flag, is_kept in [("lasting", "--local-retention-age", True), ("expiring", "--retention-age", False)]:
         Stream.create(broker, name, f"--tier archive {flag} 1h")
         broker.run(f"pub {name}", stdin="job\n")
         broker.run(f"group poll {name} workers --wait 20s --visibility 5m")

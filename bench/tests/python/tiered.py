@@ -85,7 +85,7 @@ class Stream:
         self.broker, self.name, self.sent = broker, name, [list(payloads) for payloads in sent]
 
     @classmethod
-    def create(cls, broker, name, flags="--tier archive --retention-bytes 1MiB", shards=1):
+    def create(cls, broker, name, flags="--tier archive --local-retention-bytes 1MiB", shards=1):
         broker.run(f"stream create {name} --durable --shards {shards} {flags}")
         return cls(broker, name, [[]] * shards)
 

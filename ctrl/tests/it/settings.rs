@@ -165,7 +165,7 @@ async fn a_store_with_a_history_changes_its_place_only_while_no_broker_uses_it()
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_default_store_lifts_retention_only_by_force_and_a_new_stream_shows_its_tier() {
+async fn a_default_store_lifts_an_older_streams_retention_only_by_force_and_a_new_stream_shows_its_tier() {
     let api = TestApi::new().await;
     let limited = |name| {
         let mut body = stream(name);
@@ -173,10 +173,19 @@ async fn a_default_store_lifts_retention_only_by_force_and_a_new_stream_shows_it
         body
     };
     assert_eq!(api.set(json!({"backup_dir": "/b"})).await.status, 200);
-    assert_eq!(api.create_stream(limited("pii")).await.json()["tier"], Value::Null);
-    assert_refused(&api.set(json!({"offload_dir": "/d"})).await, 409, "`t/n/pii`, would no longer expire");
+    assert_eq!(api.create_stream(limited("new")).await.json()["tier"], Value::Null);
+    assert_eq!(
+        api.send_as_older_cli("POST", "/v1/tenants/t/namespaces/n/streams", limited("pii")).await.status,
+        201
+    );
+    assert_refused(
+        &api.set(json!({"offload_dir": "/d"})).await,
+        409,
+        "1 stream(s) with a retention limit, such as `t/n/pii`",
+    );
     assert_eq!(api.patch(PATH, json!({"settings": {"offload_dir": "/d"}, "force": true})).await.status, 200);
-    assert_eq!(api.create_stream(limited("later")).await.json()["tier"]["store"], "default");
+    let tier = &api.create_stream(limited("later")).await.json()["tier"];
+    assert_eq!((&tier["store"], &tier["retention"]["max_age_seconds"]), (&json!("default"), &json!(10)));
 }
 
 #[tokio::test(start_paused = true)]

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 
 use crate::harness::{Reply, TestApi, stream};
 
+const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 const S: &str = "/v1/tenants/t/namespaces/n/streams/s";
 
 fn merged(mut base: Value, extra: &Value) -> Value {
@@ -125,6 +126,63 @@ async fn a_prepared_directory_fixes_the_store_and_creation_stays_idempotent() {
         .await
         .json()["tier"];
     assert_eq!((&tier["id"], &tier["retention"]["max_age_seconds"]), (&far["id"], &json!(9)));
+}
+
+impl TestApi {
+    /// Sends a request as the CLI and the SDK did before 0.2.0.
+    pub(crate) async fn send_as_older_cli(&self, method: &str, path: &str, body: Value) -> Reply {
+        let request =
+            axum::http::Request::builder().method(method).uri(path).header("user-agent", "ureq/3.1.4");
+        let request = request.header("authorization", format!("Bearer {}", self.admin));
+        crate::harness::call(&self.public, request.body(body.to_string().into()).unwrap()).await
+    }
+
+    /// The local age limit of a stream, and that of its whole log.
+    async fn ages(&self, name: &str) -> Value {
+        let stream = self.get(&format!("{STREAMS}/{name}")).await.json();
+        json!([stream["retention"]["max_age_seconds"], stream["tier"]["retention"]["max_age_seconds"]])
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn retention_limits_the_whole_log_unless_the_stream_or_the_client_is_older() {
+    let api = TestApi::new().await;
+    let features = ["tiering", "storage_moves", "formats_0_2"];
+    api.post("/v1/nodes", json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features}))
+        .await;
+    api.poll("a", json!({})).await;
+    let age = |seconds: u64| json!({"retention": {"max_age_seconds": seconds}});
+    let limited = |name| merged(stream(name), &age(10));
+    let new = api.create_stream(limited("s")).await.json();
+    let old = api.send_as_older_cli("POST", STREAMS, limited("old")).await.json();
+    api.create_stream(merged(limited("named"), &json!({"tier": {"store": "far"}}))).await;
+    api.poll("a", json!({"prepared": [api.directory(&new, "default"), api.directory(&old, "default")]}))
+        .await;
+    let ages = [api.ages("s").await, api.ages("named").await, api.ages("old").await];
+    assert_eq!(ages, [json!([10, 10]), json!([10, 10]), json!([10, null])]);
+    for name in ["s", "old"] {
+        assert_eq!(api.create_stream(limited(name)).await.status, 200);
+        api.patch(&format!("{STREAMS}/{name}"), age(20)).await;
+    }
+    assert_eq!([api.ages("s").await, api.ages("old").await], [json!([20, 20]), json!([20, null])]);
+    api.send_as_older_cli("PATCH", S, age(5)).await;
+    api.patch(S, age(30)).await;
+    assert_eq!(api.ages("s").await, json!([5, 30]));
+    assert_eq!(api.post(&format!("{S}/history/abandon?stop=true"), json!({})).await.status, 200);
+    assert_eq!(api.ages("s").await[0], 30);
+
+    let actions = async || {
+        let health = api.get("/v1/cluster/health").await.json();
+        let own =
+            health["findings"].as_array().unwrap().iter().filter(|own| own["code"] == "retention_local_only");
+        Vec::from_iter(own.map(|own| own["action"].as_str().unwrap().to_owned()))
+    };
+    let found = actions().await;
+    let command = "`felix stream set old --tenant t --namespace n --retention-age 20s`";
+    assert!(matches!(&found[..], [action] if action.contains(command)), "{found:?}");
+    let unlimited = merged(json!({"store": "default"}), &age((1 << 53) - 1));
+    api.patch(&format!("{STREAMS}/old"), json!({"tier": unlimited})).await;
+    assert!(actions().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]

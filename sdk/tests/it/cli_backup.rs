@@ -58,7 +58,7 @@ fn error(status: u16, code: &str) -> (u16, Value) {
 fn tier_flags_change_only_what_they_name() {
     let held = stream(&json!({"store": "far", "id": "c-1", "retention": {"max_age_seconds": 5}}));
     let (done, requests) =
-        scripted("set s --tier-retention-bytes 1KiB", vec![(200, held.clone()), (200, held)]);
+        scripted("set s --retention-bytes 1KiB --yes", vec![(200, held.clone()), (200, held)]);
     done.ok();
     let retention = json!({"max_age_seconds": 5, "max_size_bytes": 1_024});
     assert_eq!(requests[1].1, json!({"tier": {"store": "far", "retention": retention}}));

@@ -58,7 +58,7 @@ fn invalid_ids_and_delays_are_refused_with_the_limit() {
     publish("--header felix-delay=1800000000000").fails(4, "not a time since 1970");
     // A bridge's copy.
     publish("--header felix-deliver-at=1800000000 --header felix-origin=a/1/0").ok();
-    assert!(publish("--delay 1500").stderr.contains("for milliseconds, write 1500ms"));
+    publish("--delay 1500").fails(2, "add a unit, as in 1500ms");
     publish("--header felix-delay=soon").fails(4, "decimal");
     publish(&format!("--id {}", "x".repeat(129))).fails(2, "1 to 128 bytes");
     publish("--id-field n").fails(2, "record 1: a deduplication id must have 1 to 128 bytes");

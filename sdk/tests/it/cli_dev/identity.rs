@@ -12,7 +12,7 @@ use crate::cli::{Dev, Place, Process, signal, wait_for};
 /// A cluster with one record in `orders`, whose retention is set, and one key in the cache `c`.
 fn filled(place: &Place) -> Dev<'_> {
     let dev = place.start(&[]);
-    place.run(&["stream", "set", "orders", "--retention-age", "9h"]).ok();
+    place.run(&["stream", "set", "orders", "--retention-age", "9h", "--yes"]).ok();
     place.run_with_input(&["pub", "orders"], b"kept\n").ok();
     place.run(&["cache", "create", "c"]).ok();
     place.run(&["cache", "put", "c", "key", "value"]).ok();

@@ -222,7 +222,7 @@ mod long {
     async fn a_cluster_grows_to_five_brokers_and_shrinks_to_three_others() {
         let cluster = Cluster::start_with(5, "quorum").await;
         let load = Load::start(&cluster).await;
-        let refusal = cluster.felix("node drain dev-0 --wait").unwrap_err();
+        let refusal = cluster.felix("node drain dev-0 --wait --yes").unwrap_err();
         assert!(refusal.contains("was not drained") && refusal.contains("add a broker"), "{refusal}");
         for node in [3, 4] {
             cluster.wipe(node).await;
@@ -241,7 +241,7 @@ mod long {
         cluster.settle().await;
         load.advance("the growth").await;
         for node in [0, 1] {
-            cluster.felix(&format!("node drain dev-{node} --wait")).unwrap();
+            cluster.felix(&format!("node drain dev-{node} --wait --yes")).unwrap();
             load.advance(&format!("the drain of broker {node}")).await;
             until("the deletion of its logs", async || logs(&cluster.node(node).data_dir).is_empty()).await;
         }
