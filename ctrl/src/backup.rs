@@ -98,6 +98,6 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
         return Err(std::io::Error::other("the file is larger than 512 MiB"));
     }
     let mut bytes = Vec::new();
-    file.take(BACKUP_BYTES_MAX).read_to_end(&mut bytes)?;
+    felix_wire::input::decoded(file).take(BACKUP_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

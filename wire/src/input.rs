@@ -25,9 +25,14 @@ mod text;
 mod value;
 
 pub use address::{host_port, socket_addr};
+#[cfg(feature = "text")]
+pub use file::decoded;
 #[cfg(unix)]
 pub use file::mount_point;
-pub use file::{FILE_BYTES_MAX, read_pem, read_text, read_text_from, read_token, sync_parent, write_private};
+pub use file::{
+    FILE_BYTES_MAX, read_pem, read_pem_from, read_text, read_text_from, read_token, sync_parent,
+    write_private,
+};
 pub use text::{escape, excerpt, scaled, shell_quote, show_bytes};
 #[cfg(feature = "input")]
 pub use value::{

@@ -120,14 +120,14 @@ pub fn read_payloads(path: &Path) -> Result<Vec<String>, String> {
     let failed = |why: &dyn std::fmt::Display| format!("--payloads {}: {why}", path.display());
     let mut bytes = Vec::new();
     File::open(path)
-        .and_then(|file| file.take(SAMPLE_BYTES as u64).read_to_end(&mut bytes))
+        .and_then(|file| felix_wire::input::decoded(file).take(SAMPLE_BYTES as u64).read_to_end(&mut bytes))
         .map_err(|error| failed(&error))?;
     if bytes.len() == SAMPLE_BYTES {
         bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or(0));
     }
     let text = str::from_utf8(&bytes).ok().filter(|text| !text.contains('\0'));
     let text = text.ok_or_else(|| failed(&"expected UTF-8 text, with one record per line"))?;
-    let lines = text.trim_start_matches('\u{feff}').lines().filter(|line| !line.trim().is_empty());
+    let lines = text.lines().filter(|line| !line.trim().is_empty());
     let lines = Vec::from_iter(lines.map(str::to_owned));
     if lines.is_empty() { Err(failed(&"found no complete record in the first 2 MiB")) } else { Ok(lines) }
 }
@@ -159,7 +159,7 @@ mod tests {
         assert_eq!(read(b"\xef\xbb\xbfa\r\n\r\nb").unwrap(), ["a", "b"]);
         assert!(read("é\n".repeat(SAMPLE_BYTES).as_bytes()).unwrap().iter().all(|line| line == "é"));
         assert!(
-            [&b""[..], b"\xff\xfea", b"a\0", &vec![b'x'; SAMPLE_BYTES + 1]]
+            [&b""[..], b"caf\xe9", b"a\0", &vec![b'x'; SAMPLE_BYTES + 1]]
                 .iter()
                 .all(|bytes| read(bytes).is_err())
         );

@@ -82,7 +82,6 @@ pub(super) fn apply_commit(rows: &MemoryStore, line: &str) -> Result<bool, Store
 
 /// Decodes a file. A bad last line is a commit torn by a crash and is ignored; any other bad line is damage.
 pub(super) fn decode(bytes: &[u8]) -> Result<Image, StoreError> {
-    let bytes = bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes);
     let mut lines = serde_json::Deserializer::from_slice(bytes).into_iter::<Line>();
     let mut image: Option<Image> = None;
     loop {

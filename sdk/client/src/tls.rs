@@ -59,7 +59,11 @@ impl Trust {
                     .map_err(|e| Error::config(format!("CA file {}: {e}", path.display())))?;
                 roots(&pem)?
             }
-            Self::Pem(pem) => roots(pem.strip_prefix("\u{feff}".as_bytes()).unwrap_or(pem))?,
+            Self::Pem(pem) => {
+                let pem = felix_wire::input::read_pem_from(&pem[..])
+                    .map_err(|e| Error::config(format!("CA certificates: {e}")))?;
+                roots(&pem)?
+            }
         };
         let verifier = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider).build();
         Ok(verifier.map_err(|e| Error::config(format!("CA certificates: {e}")))?)

@@ -11,7 +11,14 @@ pub const FILE_BYTES_MAX: u64 = 4 << 20;
 const TOKEN_BYTES_MAX: usize = 64 << 10;
 const BOM: char = '\u{feff}';
 
-/// Reads a UTF-8 file, or a UTF-16 file that has a byte order mark. The mark is removed.
+/// Removes a byte order mark, and converts UTF-16, which Windows PowerShell writes, to UTF-8. Other bytes pass unchanged,
+/// so the caller still has to check that they are UTF-8.
+#[cfg(feature = "text")]
+pub fn decoded(source: impl Read) -> impl Read {
+    encoding_rs_io::DecodeReaderBytesBuilder::new().utf8_passthru(true).strip_bom(true).build(source)
+}
+
+/// Reads a UTF-8 file without its byte order mark. With the feature `text`, it may be UTF-16 too.
 ///
 /// # Errors
 /// The file is unreadable, larger than [`FILE_BYTES_MAX`], or in another encoding.
@@ -38,7 +45,15 @@ pub fn read_text_from(source: impl Read) -> io::Result<String> {
 /// # Errors
 /// The file is unreadable or larger than [`FILE_BYTES_MAX`].
 pub fn read_pem(path: impl AsRef<Path>) -> io::Result<Vec<u8>> {
-    let bytes = read_bytes(File::open(path)?)?;
+    read_pem_from(File::open(path)?)
+}
+
+/// [`read_pem`] for any reader.
+///
+/// # Errors
+/// As [`read_pem`].
+pub fn read_pem_from(source: impl Read) -> io::Result<Vec<u8>> {
+    let bytes = read_bytes(source)?;
     let mut pem = Vec::with_capacity(bytes.len());
     for line in String::from_utf8_lossy(&bytes).split(['\r', '\n']).filter(|line| !line.is_empty()) {
         pem.extend_from_slice(line.trim_start_matches(BOM).trim().as_bytes());
@@ -108,8 +123,10 @@ pub fn sync_parent(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Reads up to the limit and converts UTF-16, which Windows PowerShell writes by default, to UTF-8.
+/// Reads up to the limit.
 fn read_bytes(source: impl Read) -> io::Result<Vec<u8>> {
+    #[cfg(feature = "text")]
+    let source = decoded(source);
     let mut bytes = Vec::new();
     source.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
     if bytes.len() as u64 > FILE_BYTES_MAX {
@@ -118,16 +135,7 @@ fn read_bytes(source: impl Read) -> io::Result<Vec<u8>> {
             FILE_BYTES_MAX >> 20
         )));
     }
-    let decode = match bytes[..] {
-        [0xff, 0xfe, ..] => u16::from_le_bytes,
-        [0xfe, 0xff, ..] => u16::from_be_bytes,
-        _ => return Ok(bytes),
-    };
-    let (pairs, rest) = bytes.as_chunks();
-    match char::decode_utf16(pairs.iter().copied().map(decode)).collect::<Result<String, _>>() {
-        Ok(text) if rest.is_empty() => Ok(text.into_bytes()),
-        _ => Err(invalid("the file is not valid UTF-16; save it as UTF-8")),
-    }
+    Ok(bytes)
 }
 
 fn invalid(message: impl Into<String>) -> io::Error {

@@ -80,7 +80,8 @@ fn files_are_decoded_and_bounded() {
         assert_eq!(read_text_from(bytes).unwrap(), "aé");
     }
     assert!(read_text_from(&b"a\n\xe9"[..]).unwrap_err().to_string().contains("line 2 is not UTF-8"));
-    assert!(read_text_from(&b"\xff\xfea"[..]).is_err());
+    assert!(read_text_from(&b"\xef\xbb\xbf\xe9"[..]).is_err());
+    assert_eq!(read_text_from(&b"\xff\xfea\0b"[..]).unwrap(), "a\u{fffd}");
     assert!(read_text_from(io::repeat(b'x')).unwrap_err().to_string().contains("too large"));
 
     let file = tempfile::NamedTempFile::new().unwrap();

@@ -31,7 +31,7 @@ impl FromStr for Positions {
     type Err = Error;
 
     fn from_str(text: &str) -> Result<Self, Error> {
-        let text = text.trim_start_matches('\u{feff}').trim();
+        let text = text.trim();
         let mut positions = Self::default();
         if text == NONE {
             return Ok(positions);
@@ -88,7 +88,7 @@ mod tests {
     #[test]
     fn positions_round_trip_through_text() {
         assert_eq!(sample().to_string(), "0/12,3/7@99");
-        for text in ["0/12,3/7@99", "\u{feff}3/7@99\r\n0/12\r\n", " 0 / 12 ; 3/7 @ 99,"] {
+        for text in ["0/12,3/7@99", "3/7@99\r\n0/12\r\n", " 0 / 12 ; 3/7 @ 99,"] {
             assert_eq!(text.parse(), Ok(sample()), "{text:?}");
         }
         assert_eq!(Positions::default().to_string().parse(), Ok(Positions::default()));
