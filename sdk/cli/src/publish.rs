@@ -136,6 +136,9 @@ struct Summary {
 impl PubArgs {
     /// # Errors The failure that kept records from being acknowledged.
     pub async fn run(self, settings: &Settings) -> Outcome {
+        if matches!(self.ack, AckArg::None) && self.inflight.is_some() {
+            return Err(Failure::usage("--inflight has no effect with --ack none"));
+        }
         let layout = self.layout.clone().layout(&self.metadata)?;
         self.metadata.warn_of_bare_delay();
         let client =
@@ -228,7 +231,7 @@ impl PubArgs {
         let mut pace = self.rate.map(Pace::new);
         // One send for many records saves a receipt and a thread wakeup for each.
         let joins = self.metadata.is_empty() && pace.is_none() && self.batch.is_none() && !self.spread;
-        let mut records = source::read(self.files.clone(), layout, progress.clone());
+        let mut records = source::read(self.files.clone(), layout);
         loop {
             let chunk = tokio::select! {
                 chunk = records.recv() => chunk,

@@ -28,11 +28,17 @@ async fn publish(flags: &str, input: &[u8], key: &str, expected: &[&str]) -> Don
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_key_stays_on_one_shard_however_the_file_was_saved() {
     let cases: &[(&str, &str, &str, &[&str])] = &[
-        ("--key-column 2", "1\ta\r\n2\ta", "a", &["1\ta\r", "2\ta"]),
-        ("--key-column 1", "\u{feff}a\t1\na\t2\n", "a", &["\u{feff}a\t1", "a\t2"]),
+        ("--key-column 2", "1\ta\r\n2\ta", "a", &["1\ta", "2\ta"]),
+        ("--key-column 1", "\u{feff}a\t1\ra\t2\r", "a", &["a\t1", "a\t2"]),
         ("--key-column 2", "1\ta\n\n \r\n2\ta\n", "a", &["1\ta", "2\ta"]),
-        ("--key-column 2 --skip-header", "\nn\tkey\n1\t\tx\n", "", &["1\t\tx"]),
-        ("--key a --linger 0", "\u{feff}x\r\n\n", "a", &["\u{feff}x\r", ""]),
+        ("--key-column 2 --skip-header", "\nn\tkey\n1\ta\n", "a", &["1\ta"]),
+        ("--key-column 1", "a,Ann\n\"a\",Bob\n", "a", &["a,Ann", "\"a\",Bob"]),
+        ("--key-column 1", "a\t{\"x\":1,\"y\":2}\n", "a", &["a\t{\"x\":1,\"y\":2}"]),
+        ("--key-column 1", "\"Doe, J\"\n", "Doe, J", &["\"Doe, J\""]),
+        ("--key-column 3 --key-separator ,", "c1,\"Doe, J\",a\n", "a", &["c1,\"Doe, J\",a"]),
+        ("--key a", "\u{feff}[INFO] x\r\n\n y\rz", "a", &["[INFO] x", "", " y", "z"]),
+        ("--key a --framing line", "\u{feff}x\r\n\n{\0", "a", &["\u{feff}x\r", "", "{\0"]),
+        ("--key-column 1 --framing line", "\"a\t\"\r\n\"a\n", "\"a", &["\"a\t\"\r", "\"a"]),
         ("--framing CSV --key-column 1", "\u{feff}\"a\",1\na,2\n", "a", &["\"a\",1", "a,2"]),
         ("--framing csv --key-column 2", "\"Doe, J\",a\nz, a \n", "a", &["\"Doe, J\",a", "z, a "]),
         ("--framing csv --key a --skip-header", "h\n\"x\ny\"", "a", &["\"x\ny\""]),
@@ -63,23 +69,10 @@ async fn one_key_stays_on_one_shard_however_the_file_was_saved() {
         let done = publish(flags, input.as_bytes(), key, expected).await;
         assert!(done.status == 0 && !done.stderr.contains("warning"), "{input:?}: {done:?}");
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn doubtful_keys_get_one_warning() {
-    let rig = Rig::start(1).await;
-    for (flags, input, warning) in [
-        ("--key-column 1 --key-separator ,", &b"\"a\",1\na,2\n"[..], "use --framing csv"),
-        ("--key-column 2 --key-separator ,", b"\"Doe, J\",a\nz,a\n", "use --framing csv"),
-        ("--key-column 1", b"a,1\na,2\n", "the separator does not occur"),
-        ("--key-column 1", b"a\t1\ra\t2\n", "carriage return"),
-        ("", b"one\rtwo\n", "carriage return"),
-        ("--key-column id", b"id,n\n,1\n,2\n", "the key is empty"),
-        ("--key-column id", b"id,n\n\xe9,1\n", "not UTF-8"),
-        ("--key-column id", b"id,n\n# end\n", "fewer columns"),
-    ] {
-        let done = rig.run_with_input(&words(&format!("pub s {flags}")), input).await;
-        assert_eq!((done.status, done.stderr.matches(warning).count()), (0, 1), "{done:?}");
+    for (flags, line) in [("--key é", "x"), ("--key-column 2", "1;é"), ("--key-field k", "{\"k\":\"é\"}")]
+    {
+        let utf_16 = Vec::from_iter(format!("\u{feff}{line}\r\n").encode_utf16().flat_map(u16::to_le_bytes));
+        publish(flags, &utf_16, "é", &[line]).await.ok();
     }
 }
 
@@ -98,12 +91,17 @@ async fn ambiguous_input_stops_at_the_bad_line_and_names_the_cause() {
         ("--key-column id", b"n,id\nDoe, J,a\n", "line 2: found 3 columns", &[]),
         ("--key-column id", b"Report\nid,n\n", "no column `id`, only `Report`", &[]),
         ("--key-column id", b"id,id\n", "columns 1 and 2 are both", &[]),
-        ("--key-column id", b"\xff\xfei\0d\0", "UTF-16", &[]),
-        ("", b"\xff\xfea\0\r\0\n\0b\0", "UTF-16", &[]),
-        ("", b"\xfe\xff\0a\0\n\0b", "UTF-16", &[]),
-        ("", b"one\rtwo\r", "carriage return (CR) alone", &[]),
-        ("--key-column 1", b"a\t1\ra\t2\r", "carriage return (CR) alone", &[]),
-        ("--framing jsonl", b"{}\r{}", "carriage return (CR) alone", &[]),
+        ("--key-column 1", b"a,1\n,2\n", "line 2: the key is empty", &["a,1"]),
+        ("--key-field id", b"{\"id\":\"\"}", "line 1: the key is empty", &[]),
+        ("--key-column 1 --framing line", b"\t1", "line 1: the key is empty", &[]),
+        ("--key-column 1 --framing tsv", b"a,1\n", "the whole row would be the key", &[]),
+        ("--key-column id", b"id,n\n# end\n", "line 2: found 1 columns", &[]),
+        ("--key-column id", b"id,n\n\xe9,1\n", "line 2: this is not UTF-8", &[]),
+        ("--key-column 1", b"a,1\n\xef\xbb\xbfa,2\n", "line 2: a byte order mark", &["a,1"]),
+        ("--key a", b"one\ncaf\xe9\n", "line 2: this is not UTF-8", &["one"]),
+        ("", b"a\0\n\0", "--framing line for raw bytes", &[]),
+        ("", b"\x1f\x8b\x08\0", "zcat", &[]),
+        ("", b"{\n  \"id\": 1\n}\n", "line 1: the JSON value does not end", &[]),
         ("--key-column id", b"PK\x03\x04", "export it as CSV", &[]),
         ("--key-column id", &huge, "line 2: the row is longer", &[]),
         ("--framing csv --key-column 1", b"a;1,5\n", "could be `,` or `;`", &[]),

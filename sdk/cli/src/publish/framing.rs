@@ -1,7 +1,7 @@
 //! Splits bytes into records: lines, whole files, or length-prefixed records. Scope: per source.
 //! Owns: the bytes of the record that is not complete yet.
-//! Invariants: what `felix sub` writes as `text` or `raw` comes out as the same records; never more than one record
-//! plus one read is held.
+//! Invariants: `Line` and `Length` turn what `felix sub` writes as `text` and `raw` into the same records; never more
+//! than one record plus one read is held.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing))]
 
 use std::io::{self, Read};
@@ -15,7 +15,9 @@ const LENGTH_BYTES: usize = 4;
 /// Where a record ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
-    /// One record per line, without the newline
+    /// One record per line, which ends with LF, CRLF or CR
+    Text,
+    /// One record per line, which ends with LF
     Line,
     /// One record per file
     Whole,
@@ -30,11 +32,6 @@ pub enum FramingError {
     TooLong { record: u64 },
     #[error("the input ends inside record {record}")]
     Truncated { record: u64 },
-    #[error(
-        "the lines end with a carriage return (CR) alone; pipe the input through `tr '\\r' '\\n'`, or pass --framing whole \
-         if it is one record"
-    )]
-    CarriageReturns,
 }
 
 /// Splits one source into records.
@@ -46,13 +43,22 @@ pub struct Framer {
     room: BytesMut,
     /// Bytes of `held` that hold no newline.
     searched: usize,
+    /// The last line ended with CR, so an LF may follow that belongs to it.
+    after_cr: bool,
     /// Number of the next record, from 1.
     record: u64,
 }
 
 impl Framer {
     pub fn new(framing: Framing) -> Framer {
-        Framer { framing, held: BytesMut::new(), room: BytesMut::new(), searched: 0, record: 1 }
+        Framer {
+            framing,
+            held: BytesMut::new(),
+            room: BytesMut::new(),
+            searched: 0,
+            after_cr: false,
+            record: 1,
+        }
     }
 
     /// Reads once, up to `bytes_max`, into the memory that the records will share. Returns 0 at the end of the source.
@@ -78,13 +84,12 @@ impl Framer {
     /// [`FramingError::TooLong`]; nothing after it can be found.
     pub fn next_record(&mut self) -> Result<Option<Bytes>, FramingError> {
         let found = match self.framing {
-            Framing::Line => self.next_line(),
+            Framing::Text | Framing::Line => self.next_line(),
             Framing::Whole => None,
             Framing::Length => self.next_counted()?,
         };
         let longest = found.as_ref().map_or(self.held.len().saturating_sub(LENGTH_BYTES), Bytes::len);
         if longest > RECORD_LEN_MAX {
-            self.check_line_ends()?;
             return Err(FramingError::TooLong { record: self.record });
         }
         self.record += u64::from(found.is_some());
@@ -94,33 +99,34 @@ impl Framer {
     /// The final record, if the end of the source completes one. Call this once `next_record` returns `None`.
     ///
     /// # Errors
-    /// [`FramingError::Truncated`] when the source ends inside a record, or [`FramingError::CarriageReturns`].
+    /// [`FramingError::Truncated`] when the source ends inside a record.
     pub fn finish(mut self) -> Result<Option<Bytes>, FramingError> {
-        self.check_line_ends()?;
         let rest = self.held.split().freeze();
         match self.framing {
-            Framing::Line => Ok((!rest.is_empty()).then_some(rest)),
+            Framing::Text | Framing::Line => Ok((!rest.is_empty()).then_some(rest)),
             Framing::Whole => Ok(Some(rest)),
             Framing::Length if rest.is_empty() => Ok(None),
             Framing::Length => Err(FramingError::Truncated { record: self.record }),
         }
     }
 
-    /// Text without any newline would otherwise become one record.
-    fn check_line_ends(&self) -> Result<(), FramingError> {
-        let has_no_newline =
-            self.framing == Framing::Line && self.record == 1 && self.searched == self.held.len();
-        if has_no_newline && has_cr_lines(&self.held) { Err(FramingError::CarriageReturns) } else { Ok(()) }
-    }
-
     fn next_line(&mut self) -> Option<Bytes> {
+        if self.after_cr {
+            let is_lf = *self.held.first()? == b'\n';
+            self.held.advance(usize::from(is_lf));
+            self.after_cr = false;
+        }
         let unsearched = self.held.get(self.searched..)?;
-        let Some(ahead) = memchr::memchr(b'\n', unsearched) else {
+        let end = match self.framing {
+            Framing::Text => memchr::memchr2(b'\n', b'\r', unsearched),
+            _ => memchr::memchr(b'\n', unsearched),
+        };
+        let Some(ahead) = end else {
             self.searched = self.held.len();
             return None;
         };
         let line = self.held.split_to(self.searched + ahead).freeze();
-        self.held.advance(1);
+        self.after_cr = self.held.get_u8() == b'\r';
         self.searched = 0;
         Some(line)
     }
@@ -137,13 +143,6 @@ impl Framer {
         self.held.advance(LENGTH_BYTES);
         Ok(Some(self.held.split_to(length).freeze()))
     }
-}
-
-/// Whether this is text with a carriage return between two of its parts.
-pub fn has_cr_lines(bytes: &[u8]) -> bool {
-    // Old editors end a file with Ctrl-Z.
-    let is_binary = |byte: &u8| byte.is_ascii_control() && !b"\t\r\x0c\x1a".contains(byte);
-    bytes.trim_ascii().contains(&b'\r') && !bytes.iter().any(is_binary)
 }
 
 #[cfg(test)]
@@ -170,21 +169,11 @@ mod tests {
         for step in 1..=input.len() {
             let records = cut(Framing::Line, input, step).unwrap();
             assert_eq!(records, [&b"one"[..], b"", b"three\r", b"last"], "step {step}");
+            let records = cut(Framing::Text, b"one\r\n\ntwo\r\rthree\n\r\n", step).unwrap();
+            assert_eq!(records, [&b"one"[..], b"", b"two", b"", b"three", b""], "step {step}");
         }
         assert_eq!(cut(Framing::Line, b"one\n", 9).unwrap(), [b"one"]);
         assert!(cut(Framing::Line, b"", 1).unwrap().is_empty());
-    }
-
-    #[test]
-    fn text_whose_lines_all_end_with_a_carriage_return_is_refused() {
-        for input in [&b"one\rtwo\r"[..], b"caf\xe9\rtwo", &b"a line\r".repeat(RECORD_LEN_MAX / 6)] {
-            assert_eq!(cut(Framing::Line, input, 1 << 20), Err(FramingError::CarriageReturns));
-        }
-        for input in [&b"one\r"[..], b"\0binary\rdata"] {
-            assert_eq!(cut(Framing::Line, input, 2).unwrap(), [input]);
-        }
-        assert_eq!(cut(Framing::Line, b"1%\r99%\na\rb", 2).unwrap(), [&b"1%\r99%"[..], b"a\rb"]);
-        assert_eq!(cut(Framing::Whole, b"one\rtwo", 2).unwrap(), [b"one\rtwo"]);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Extracts the key from a delimited or JSON record.
+//! Extracts the key from a raw or JSON record. Tables are parsed in `table`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,8 +14,8 @@ use serde_json::value::RawValue;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeySource {
     None,
-    /// The field at `index`, counted from 0. Quotes have no special meaning.
-    Column {
+    /// The exact bytes between two separators of a raw record, counted from 0.
+    Raw {
         index: usize,
         separator: u8,
     },
@@ -27,38 +27,37 @@ pub enum KeySource {
 
 impl KeySource {
     /// # Errors
-    /// Why the record has no key. An empty column is a valid key.
+    /// Why the record has no key.
     pub fn of(&self, record: &Bytes) -> Result<Option<Bytes>, String> {
         match self {
             KeySource::None => Ok(None),
-            KeySource::Column { index, separator } => {
+            KeySource::Raw { index, separator } => {
                 let columns = || record.split(|byte| byte == separator);
                 let field = columns()
                     .nth(*index)
                     .ok_or_else(|| too_few_columns(columns().count(), *index, *separator))?;
-                Ok(Some(record.slice_ref(field)))
+                non_empty(record.slice_ref(field))
             }
             KeySource::Json { field: None } => parse(record).map(|_| None),
-            KeySource::Json { field: Some(path) } => json_key(record, path, "key").map(Some),
+            KeySource::Json { field: Some(path) } => json_key(record, path, "key").and_then(non_empty),
         }
-    }
-
-    /// A warning if the record suggests that the columns are not split as the user intends.
-    pub fn warning(&self, record: &[u8]) -> Option<&'static str> {
-        let KeySource::Column { index, separator } = self else { return None };
-        if !record.contains(separator) {
-            return Some(NO_SEPARATOR);
-        }
-        let quoted =
-            record.split(|byte| byte == separator).take(index + 1).any(|field| field.starts_with(b"\""));
-        quoted.then_some(
-            "quotes are read as plain text, which can split one key across shards; use --framing csv",
-        )
     }
 }
 
-pub const NO_SEPARATOR: &str =
-    "the separator does not occur, so the whole record is the key; set --key-separator if it has columns";
+/// A missing cell would otherwise make unrelated records share one key, of which a compacted stream keeps only the last.
+pub fn non_empty(key: Bytes) -> Result<Option<Bytes>, String> {
+    if key.is_empty() {
+        Err("the key is empty; fill it in, or remove the line".to_owned())
+    } else {
+        Ok(Some(key))
+    }
+}
+
+/// Whether a line opens a JSON object or array that it does not close.
+pub fn opens_json(line: &[u8]) -> bool {
+    matches!(line.trim_ascii_start(), [b'{' | b'[', ..])
+        && serde_json::from_slice::<IgnoredAny>(line).is_err_and(|error| error.is_eof())
+}
 
 pub fn too_few_columns(columns: usize, index: usize, separator: u8) -> String {
     format!(
@@ -75,7 +74,7 @@ fn invalid_json(record: &[u8], error: &serde_json::Error) -> String {
             "invalid JSON: the value does not end on this line; `jq -c {filter}` writes one value per line"
         );
     }
-    // Starting one byte early shows a trailing comma or a stray carriage return.
+    // Starting one byte early shows a trailing comma.
     let context = String::from_utf8_lossy(record.get(error.column().saturating_sub(2)..).unwrap_or_default());
     let hint = if record.starts_with(b"{") { "" } else { "; for a table, use --key-column or --id-column" };
     format!(

@@ -10,7 +10,9 @@ use super::metadata::MetadataArgs;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum FramingArg {
-    /// One record per line, without the newline
+    /// One record per line of UTF-8 or UTF-16 text, stored as UTF-8 without its line ending
+    Text,
+    /// Raw bytes up to each LF, unchanged and unchecked
     #[value(alias = "lines")]
     Line,
     /// One record per file
@@ -28,7 +30,7 @@ enum FramingArg {
 
 #[derive(Clone, Debug, Args)]
 pub struct LayoutArgs {
-    /// How to split the input into records. A column name or --id-column implies csv, and a field jsonl [default: line]
+    /// How to split the input into records. A column implies csv or tsv, and a field jsonl [default: text]
     #[arg(long, value_enum, alias = "format")]
     framing: Option<FramingArg>,
     /// Key for every record. Keys are stored, and records with the same key stay in order
@@ -40,7 +42,7 @@ pub struct LayoutArgs {
     /// Take each key from this JSON field, such as `id` or `user.id`
     #[arg(long, value_name = "FIELD")]
     key_field: Option<String>,
-    /// Column separator, one byte. Detected from the first row for csv [default: "\t"]
+    /// Column separator, one byte. [default: detected from the first row; a tab for tsv and raw records]
     #[arg(long, value_name = "BYTE", value_parser = separator, visible_alias = "separator")]
     key_separator: Option<u8>,
     /// Do not publish the first row of each file. A column name implies this
@@ -67,27 +69,36 @@ pub struct Layout {
 #[derive(Clone, Debug)]
 pub enum Syntax {
     Framed { framing: Framing, key: KeySource },
-    Csv { separator: Option<u8>, column: Option<Column>, id_column: Option<Column> },
+    Csv { separator: Separator, column: Option<Column>, id_column: Option<Column> },
+}
+
+#[derive(Clone, Copy, Debug)]
+pub enum Separator {
+    Given(u8),
+    Detected,
+    /// A tab if the first row has one, since the other columns are often JSON or prose.
+    TabOrDetected,
 }
 
 impl LayoutArgs {
     /// # Errors
     /// `Usage` for flags that contradict each other.
     pub fn layout(self, metadata: &MetadataArgs) -> Outcome<Layout> {
-        use FramingArg::{Csv, Jsonl, Length, Line, Tsv, Whole};
+        use FramingArg::{Csv, Jsonl, Length, Line, Text, Tsv, Whole};
         let (id_column, has_id_field) = (metadata.id_column.clone(), metadata.id_field.is_some());
         let named =
             [&self.key_column, &id_column].iter().any(|column| matches!(column, Some(Column::Name(_))));
         let format = match self.framing {
+            None | Some(Text) if named || id_column.is_some() => Csv,
             Some(format) => format,
-            None if named || id_column.is_some() => Csv,
             None if self.key_field.is_some() || has_id_field => Jsonl,
-            None => Line,
+            None => Text,
         };
         let framing = match format {
             Whole => Framing::Whole,
             Length => Framing::Length,
-            Line | Csv | Tsv | Jsonl => Framing::Line,
+            Line => Framing::Line,
+            Text | Csv | Tsv | Jsonl => Framing::Text,
         };
         let usage = |message| Err(Failure::usage(message));
         if self.key_field.is_some() && format != Jsonl {
@@ -101,19 +112,25 @@ impl LayoutArgs {
             }
             _ => {}
         }
-        if self.skip_header && !matches!(format, Line | Csv | Tsv) {
-            return usage("--skip-header needs --framing line, csv or tsv");
+        if self.skip_header && !matches!(format, Text | Line | Csv | Tsv) {
+            return usage("--skip-header needs --framing text, line, csv or tsv");
         }
         let separator = self.key_separator.unwrap_or(b'\t');
+        let table = |column, default| Syntax::Csv {
+            separator: self.key_separator.map_or(default, Separator::Given),
+            column,
+            id_column,
+        };
         let syntax = match (format, self.key_column) {
-            (Csv, column) => Syntax::Csv { separator: self.key_separator, column, id_column },
-            (Tsv, column) => Syntax::Csv { separator: Some(separator), column, id_column },
+            (Csv, column) => table(column, Separator::Detected),
+            (Tsv, column) => table(column, Separator::Given(b'\t')),
+            (Text, column @ Some(_)) => table(column, Separator::TabOrDetected),
             (_, None) if self.key_separator.is_some() => return usage("--key-separator needs --key-column"),
             (Jsonl, Some(_)) => return usage("JSON has no columns; use --key-field"),
             (_, Some(Column::Name(_))) => return usage("a column name needs --framing csv or tsv"),
             (Jsonl, None) => Syntax::Framed { framing, key: KeySource::Json { field: self.key_field } },
             (_, Some(Column::Index(index))) => {
-                Syntax::Framed { framing, key: KeySource::Column { index, separator } }
+                Syntax::Framed { framing, key: KeySource::Raw { index, separator } }
             }
             (_, None) => Syntax::Framed { framing, key: KeySource::None },
         };

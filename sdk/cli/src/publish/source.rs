@@ -11,13 +11,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use felix_sdk_client::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_sdk_tools::output::remark;
 use felix_wire::client::RECORD_PREFIX_LEN;
-use indicatif::ProgressBar;
+use felix_wire::input::decoded;
 use tokio::sync::mpsc;
 
-use super::framing::{Framer, Framing, FramingError, has_cr_lines};
-use super::key::KeySource;
+use super::framing::{Framer, Framing, FramingError};
+use super::key::{KeySource, opens_json};
 use super::layout::{Layout, Syntax};
 use super::table;
 
@@ -25,10 +24,8 @@ pub const READ_BYTES: usize = 128 << 10;
 /// Chunks of records read ahead of the publisher.
 const CHUNKS_AHEAD: usize = 2;
 const RETRY: Duration = Duration::from_millis(2);
-pub const BOM: &[u8] = b"\xef\xbb\xbf";
-const UTF_16: &str = "the input is UTF-16; save it as UTF-8 or pipe it through `iconv -f UTF-16 -t UTF-8`";
-const LONE_CR: &str =
-    "a carriage return alone does not end a line; if it should, pipe the input through `tr '\\r' '\\n'`";
+const INDENTED_JSON: &str = "the JSON value does not end on this line; `jq -c` writes one value per line, --framing whole \
+     publishes the file as one record, and --framing line publishes its lines";
 
 pub struct Record {
     pub payload: Bytes,
@@ -53,7 +50,7 @@ pub enum InputError {
 }
 
 /// Starts reading. No files, or `-`, means standard input.
-pub fn read(files: Vec<PathBuf>, layout: Layout, progress: ProgressBar) -> Records {
+pub fn read(files: Vec<PathBuf>, layout: Layout) -> Records {
     let (records, out) = mpsc::channel(CHUNKS_AHEAD);
     // A runtime thread would block the exit while it waits for a terminal.
     std::thread::spawn(move || {
@@ -62,16 +59,10 @@ pub fn read(files: Vec<PathBuf>, layout: Layout, progress: ProgressBar) -> Recor
         let missing = files.iter().filter(|path| !path.exists()).try_for_each(|path| open(path).map(drop));
         let read = |path: &PathBuf| {
             let (name, reader) = open(path)?;
-            Source {
-                name,
-                reader,
-                layout: &layout,
-                records: &records,
-                progress: &progress,
-                pending: Vec::new(),
-                warned: Vec::new(),
-            }
-            .run()
+            let reader = Box::new(Blocking(reader));
+            Source { reader, layout: &layout, records: &records, pending: Vec::new() }
+                .run()
+                .map_err(|error| Failure::usage(format!("{name}: {error}")))
         };
         if let Err(failure) = missing.and_then(|()| files.iter().try_for_each(read)) {
             // A publisher that has already stopped reports its own error.
@@ -120,13 +111,10 @@ fn open(path: &Path) -> Outcome<(String, Box<dyn Read>)> {
 
 /// One input file, and the records parsed from it since the last read.
 pub struct Source<'a> {
-    name: String,
     reader: Box<dyn Read>,
     pub layout: &'a Layout,
     records: &'a mpsc::Sender<Outcome<Vec<Record>>>,
-    progress: &'a ProgressBar,
     pending: Vec<Record>,
-    warned: Vec<&'static str>,
 }
 
 impl Source<'_> {
@@ -134,68 +122,82 @@ impl Source<'_> {
         self.pending.push(Record { payload, key: key.or_else(|| self.layout.key.clone()), id });
     }
 
-    /// Prints each distinct warning once per file.
-    pub fn warn(&mut self, line: u64, warning: &'static str) {
-        if !self.warned.contains(&warning) {
-            self.warned.push(warning);
-            self.progress.suspend(|| remark(&format!("warning: {}: line {line}: {warning}", self.name)));
-        }
-    }
-
     /// Returns the input up to the end of its first non-blank line, without consuming it.
     ///
     /// # Errors
-    /// A read fails, or the file's signature shows that it is not UTF-8 text.
-    pub fn peek_text(&mut self) -> io::Result<Vec<u8>> {
-        let mut rest = BufReader::new(std::mem::replace(&mut self.reader, Box::new(io::empty())));
+    /// A read fails.
+    pub fn peek_line(&mut self) -> io::Result<Vec<u8>> {
+        let mut rest = self.take_reader();
         let mut limited = (&mut rest).take(READ_BYTES as u64);
         let (mut head, mut start) = (Vec::new(), 0);
-        while without_bom(&head[start..]).trim_ascii().is_empty() {
+        while head[start..].trim_ascii().is_empty() {
             start = head.len();
             if limited.read_until(b'\n', &mut head)? == 0 {
                 break;
             }
         }
         self.reader = Box::new(io::Cursor::new(head.clone()).chain(rest));
-        Err(io::Error::other(match head[..] {
-            [0xff, 0xfe, ..] | [0xfe, 0xff, ..] => UTF_16,
-            [b'P', b'K', 3, 4, ..] => "the input is a spreadsheet or zip archive; export it as CSV",
-            [0x1f, 0x8b, 8, ..] => "the input is gzip-compressed; pipe it through `zcat`",
-            _ => return Ok(head),
-        }))
+        Ok(head)
     }
 
-    fn run(mut self) -> Outcome {
+    fn run(mut self) -> Result<(), InputError> {
+        if matches!(self.layout.syntax, Syntax::Csv { .. } | Syntax::Framed { framing: Framing::Text, .. }) {
+            self.decode()?;
+        }
         let parsed = match &self.layout.syntax {
             Syntax::Framed { framing, key } => self.read_framed(*framing, key),
             Syntax::Csv { separator, column, id_column } => {
                 table::read(&mut self, *separator, column.as_ref(), id_column.as_ref())
             }
         };
-        let flushed = self.flush().map_err(InputError::from);
-        parsed.and(flushed).map_err(|error| Failure::usage(format!("{}: {error}", self.name)))
+        parsed.and(self.flush().map_err(InputError::from))
     }
 
-    fn read_framed(&mut self, framing: Framing, key: &KeySource) -> Result<(), InputError> {
-        // Without a key to find, lines are opaque bytes and blank ones are records too.
-        let is_text = framing == Framing::Line && *key != KeySource::None;
-        if is_text {
-            self.peek_text()?;
-        }
-        let (mut number, mut skip_header) = (0, self.layout.skip_header);
+    /// Reads the input as text from now on.
+    fn decode(&mut self) -> io::Result<()> {
+        let mut reader = self.take_reader();
+        self.reader = match *reader.fill_buf()? {
+            [b'P', b'K', 3, 4, ..] => {
+                return Err(io::Error::other("the input is a spreadsheet or zip archive; export it as CSV"));
+            }
+            [0x1f, 0x8b, ..] => {
+                return Err(io::Error::other("the input is gzip-compressed; pipe it through `zcat`"));
+            }
+            [] => return Ok(()),
+            // The decoder waits for three bytes, which would hold back a shorter first line of a pipe.
+            [0..0x80, ..] => Box::new(reader),
+            _ => Box::new(decoded(reader)),
+        };
+        Ok(())
+    }
+
+    fn take_reader(&mut self) -> BufReader<Box<dyn Read>> {
+        BufReader::with_capacity(READ_BYTES, std::mem::replace(&mut self.reader, Box::new(io::empty())))
+    }
+
+    fn read_framed(&mut self, framing: Framing, keys: &KeySource) -> Result<(), InputError> {
+        let (mut number, mut is_first, skip_header) = (0, true, self.layout.skip_header);
         let mut accept = |source: &mut Self, record: Bytes| {
             number += 1;
-            if number == 1 && framing == Framing::Line && !is_text {
-                source.check_first_line(&record)?;
+            let invalid = |why| match framing {
+                Framing::Text | Framing::Line => InputError::Line(number, why),
+                Framing::Whole | Framing::Length => InputError::Record(number, why),
+            };
+            if framing == Framing::Text {
+                check_text(&record).map_err(invalid)?;
+                let is_blank = record.trim_ascii().is_empty();
+                if *keys != KeySource::None {
+                    if is_blank {
+                        return Ok(());
+                    }
+                } else if !is_blank && std::mem::take(&mut is_first) && opens_json(&record) {
+                    return Err(invalid(INDENTED_JSON.to_owned()));
+                }
             }
-            if (is_text && without_bom(&record).trim_ascii().is_empty()) || std::mem::take(&mut skip_header) {
-                return Ok(());
+            if !(skip_header && number == 1) {
+                let key = keys.of(&record).map_err(invalid)?;
+                source.emit(record, key, None);
             }
-            if is_text {
-                return source.emit_line(record, number, key);
-            }
-            let key = key.of(&record).map_err(|why| InputError::Record(number, why))?;
-            source.emit(record, key, None);
             Ok(())
         };
         let mut framer = Framer::new(framing);
@@ -205,28 +207,6 @@ impl Source<'_> {
             }
         }
         framer.finish()?.map_or(Ok(()), |record| accept(self, record))
-    }
-
-    /// Lines may be binary, so this objects only to what is evidently text in another form.
-    fn check_first_line(&mut self, line: &[u8]) -> io::Result<()> {
-        if has_cr_lines(line) {
-            self.warn(1, LONE_CR);
-        }
-        if is_utf16_text(line) { Err(io::Error::other(UTF_16)) } else { Ok(()) }
-    }
-
-    fn emit_line(&mut self, line: Bytes, number: u64, keys: &KeySource) -> Result<(), InputError> {
-        let text = line.slice_ref(without_line_ends(without_bom(&line)));
-        let key = keys.of(&text).map_err(|why| InputError::Line(number, why))?;
-        if let Some(warning) = keys.warning(&text) {
-            self.warn(number, warning);
-        }
-        if memchr::memchr(b'\r', &text).is_some() {
-            self.warn(number, LONE_CR);
-        }
-        // Plain lines are published byte for byte. JSON parsers would reject a byte order mark.
-        self.emit(if matches!(keys, KeySource::Json { .. }) { text } else { line }, key, None);
-        Ok(())
     }
 
     fn flush(&mut self) -> io::Result<()> {
@@ -242,10 +222,18 @@ impl Source<'_> {
 impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         self.flush()?;
+        self.reader.read(buffer)
+    }
+}
+
+/// Waits for input even if the parent process has left standard input non-blocking.
+struct Blocking<R>(R);
+
+impl<R: Read> Read for Blocking<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         loop {
-            match self.reader.read(buffer) {
+            match self.0.read(buffer) {
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // The parent process may have left standard input non-blocking.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => std::thread::sleep(RETRY),
                 result => return result,
             }
@@ -253,28 +241,18 @@ impl Read for Source<'_> {
     }
 }
 
-/// Whether a byte order mark of UTF-16 precedes text that has an ASCII character and no control characters.
-fn is_utf16_text(line: &[u8]) -> bool {
-    let (decode, text): (fn([u8; 2]) -> u16, _) = match line {
-        [0xff, 0xfe, text @ ..] => (u16::from_le_bytes, text),
-        [0xfe, 0xff, text @ ..] => (u16::from_be_bytes, text),
-        _ => return false,
-    };
-    let units = Vec::from_iter(text.as_chunks().0.iter().copied().map(decode));
-    String::from_utf16(&units).is_ok_and(|text| {
-        text.contains(|c: char| c.is_ascii()) && text.chars().all(|c| !c.is_control() || c.is_whitespace())
-    })
-}
-
-pub fn without_bom(bytes: &[u8]) -> &[u8] {
-    bytes.strip_prefix(BOM).unwrap_or(bytes)
-}
-
-pub fn without_line_ends(mut bytes: &[u8]) -> &[u8] {
-    while let [b'\r' | b'\n', rest @ ..] | [rest @ .., b'\r' | b'\n'] = bytes {
-        bytes = rest;
+/// # Errors
+/// Why a line or row is not text.
+pub fn check_text(line: &[u8]) -> Result<(), String> {
+    match str::from_utf8(line) {
+        Ok(text) if text.starts_with('\u{feff}') => {
+            Err("a byte order mark starts another file here; pass the files as separate arguments".to_owned())
+        }
+        Ok(_) if memchr::memchr(0, line).is_none() => Ok(()),
+        _ => Err("this is not UTF-8 text; decompress the input or convert it, as with `iconv -f WINDOWS-1252 -t UTF-8`, \
+             or pass --framing line for raw bytes"
+            .to_owned()),
     }
-    bytes
 }
 
 #[cfg(test)]
@@ -300,7 +278,7 @@ mod tests {
     #[test]
     fn a_missing_file_is_reported_before_anything_is_published() {
         let files = [concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml"), "no such file"].map(PathBuf::from);
-        assert!(read(files.into(), lines(), ProgressBar::hidden()).blocking_recv().unwrap().is_err());
+        assert!(read(files.into(), lines()).blocking_recv().unwrap().is_err());
     }
 
     #[test]
@@ -311,17 +289,6 @@ mod tests {
                 if std::mem::take(&mut self.0) { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(0) }
             }
         }
-        let (records, mut out) = mpsc::channel(1);
-        let source = Source {
-            name: String::new(),
-            reader: Box::new(Late(true).chain(&b"x\n"[..])),
-            layout: &lines(),
-            records: &records,
-            progress: &ProgressBar::hidden(),
-            pending: Vec::new(),
-            warned: Vec::new(),
-        };
-        assert!(source.run().is_ok());
-        assert!(out.try_recv().unwrap().is_ok_and(|records| records[0].payload == "x"));
+        assert_eq!(io::read_to_string(Blocking(Late(true).chain(&b"x\n"[..]))).unwrap(), "x\n");
     }
 }

@@ -9,12 +9,14 @@ use felix_sdk_client::internal::check_id;
 use felix_wire::input::excerpt;
 use felix_wire::limits::RECORD_LEN_MAX;
 
-use super::key::{NO_SEPARATOR, too_few_columns};
-use super::layout::Column;
-use super::source::{BOM, InputError, READ_BYTES, Source, without_bom, without_line_ends};
+use super::key::{non_empty, too_few_columns};
+use super::layout::{Column, Separator};
+use super::source::{InputError, READ_BYTES, Source, check_text};
 
 const SEPARATORS: &[u8] = b",;\t|";
 const TITLE_HINT: &str = "remove any title rows, for example with `tail -n +2`";
+const RAW_HINT: &str =
+    "if the input is not a table, --framing line splits at every separator and checks nothing else";
 
 /// Emits every row of `source`.
 ///
@@ -22,16 +24,17 @@ const TITLE_HINT: &str = "remove any title rows, for example with `tail -n +2`";
 /// The first row that is malformed or lacks its key or id.
 pub fn read(
     source: &mut Source<'_>,
-    separator: Option<u8>,
+    separator: Separator,
     column: Option<&Column>,
     id_column: Option<&Column>,
 ) -> Result<(), InputError> {
-    let head = source.peek_text()?;
-    let mut lines = without_bom(&head).split(|byte| b"\r\n".contains(byte));
+    let head = source.peek_line()?;
+    let mut lines = head.split(|byte| b"\r\n".contains(byte));
     let first = lines.find(|line| !line.trim_ascii().is_empty()).unwrap_or_default();
-    let separator = match separator.or(declared_separator(first)) {
-        Some(separator) => separator,
-        None => detect_separator(first, [column, id_column]).map_err(|why| InputError::Line(1, why))?,
+    let separator = match (separator, declared_separator(first)) {
+        (Separator::Given(separator), _) | (_, Some(separator)) => separator,
+        (Separator::TabOrDetected, None) if occurs(b'\t', first) => b'\t',
+        _ => detect_separator(first, [column, id_column]).map_err(|why| InputError::Line(1, why))?,
     };
     let mut reader = builder(separator).from_reader(Recorder { source, unparsed: BytesMut::new() });
     let mut table = Table { separator, column, id_column, width: 0, key_index: None, id_index: None };
@@ -45,11 +48,11 @@ pub fn read(
         line = reader.position().line();
         let Recorder { source, unparsed } = reader.get_mut();
         let consumed = unparsed.split_to(length as usize).freeze();
-        let text = if start == 0 { without_bom(&consumed) } else { &consumed };
-        let skipped = text.iter().take_while(|byte| b"\r\n".contains(byte)).filter(|byte| **byte == b'\n');
+        let skipped =
+            consumed.iter().take_while(|byte| b"\r\n".contains(byte)).filter(|byte| **byte == b'\n');
         let row = Row {
             line: line_before + skipped.count() as u64,
-            text: consumed.slice_ref(without_line_ends(text)),
+            text: consumed.slice_ref(without_line_ends(&consumed)),
             fields: &fields,
         };
         table.accept(&row, source).map_err(|why| InputError::Line(row.line, why))?;
@@ -75,15 +78,11 @@ struct Table<'a> {
 impl Table<'_> {
     fn accept(&mut self, row: &Row<'_>, source: &mut Source<'_>) -> Result<(), String> {
         let is_blank = |field: &[u8]| field.trim_ascii().is_empty();
+        check_text(&row.text)?;
         check_quotes(row)?;
         // Spreadsheets export an empty row as a run of separators.
         if row.fields.iter().all(is_blank) || (self.width == 0 && declared_separator(&row.text).is_some()) {
             return Ok(());
-        }
-        if row.text.starts_with(BOM) {
-            return Err(
-                "a byte order mark starts another file here; pass the files as separate arguments".into()
-            );
         }
         if self.width == 0 {
             self.width = row.fields.len();
@@ -93,33 +92,42 @@ impl Table<'_> {
                 return Ok(());
             }
         }
+        let key = self.key_index.map_or(Ok(None), |index| self.key_of(row, index))?;
+        let id = self.id_index.map(|index| id_of(row, index)).transpose()?;
         let columns = row.fields.len();
-        if self.key_index.or(self.id_index).is_some() && !row.fields.iter().skip(self.width).all(is_blank) {
+        let is_ragged = columns < self.width || !row.fields.iter().skip(self.width).all(is_blank);
+        if is_ragged && self.key_index.or(self.id_index).is_some() {
             return Err(format!(
-                "found {columns} columns, but the first row has {}; quote fields that contain `{}`, and {TITLE_HINT}",
+                "found {columns} columns, but the first row has {}; quote fields that contain `{}`, and remove any title \
+                 or footer rows; {RAW_HINT}",
                 self.width,
                 self.separator.escape_ascii()
             ));
         }
-        let id = self.id_index.map(|index| id_of(row, index)).transpose()?;
-        let Some(index) = self.key_index else {
-            source.emit(row.text.clone(), None, id);
-            return Ok(());
-        };
-        let key = row.fields.get(index).ok_or_else(|| too_few_columns(columns, index, self.separator))?;
-        if is_blank(key) {
-            source.warn(row.line, "the key is empty; all such rows go to the same shard");
-        } else if str::from_utf8(key).is_err() {
-            source
-                .warn(row.line, "the key is not UTF-8, so it will not match the same key from a UTF-8 file");
-        } else if columns == 1 && key.iter().any(|byte| SEPARATORS.contains(byte)) {
-            source.warn(row.line, NO_SEPARATOR);
-        } else if columns < self.width {
-            source.warn(row.line, "this row has fewer columns than the first row");
-        }
-        source.emit(row.text.clone(), Some(Bytes::copy_from_slice(key.trim_ascii())), id);
+        source.emit(row.text.clone(), key, id);
         Ok(())
     }
+
+    fn key_of(&self, row: &Row<'_>, index: usize) -> Result<Option<Bytes>, String> {
+        let columns = row.fields.len();
+        let key = row.fields.get(index).ok_or_else(|| too_few_columns(columns, index, self.separator))?;
+        if columns == 1 && SEPARATORS.iter().any(|separator| occurs(*separator, &row.text)) {
+            return Err(format!(
+                "the separator `{}` does not occur, so the whole row would be the key; check --key-separator, and \
+                 {TITLE_HINT}; {RAW_HINT}",
+                self.separator.escape_ascii()
+            ));
+        }
+        non_empty(Bytes::copy_from_slice(key.trim_ascii()))
+    }
+}
+
+/// The `csv` crate counts the blank lines before a row, and its terminator, as part of the row.
+fn without_line_ends(mut bytes: &[u8]) -> &[u8] {
+    while let [b'\r' | b'\n', rest @ ..] | [rest @ .., b'\r' | b'\n'] = bytes {
+        bytes = rest;
+    }
+    bytes
 }
 
 fn id_of(row: &Row<'_>, index: usize) -> Result<Bytes, String> {
@@ -163,11 +171,14 @@ fn declared_separator(line: &[u8]) -> Option<u8> {
     }
 }
 
+/// Whether a separator occurs outside quotes.
+fn occurs(separator: u8, line: &[u8]) -> bool {
+    line.split(|byte| *byte == b'"').step_by(2).any(|text| text.contains(&separator))
+}
+
 /// Picks the separator that occurs outside quotes. If several do, the columns' names may decide.
 fn detect_separator(line: &[u8], columns: [Option<&Column>; 2]) -> Result<u8, String> {
-    let occurs =
-        |separator: &u8| line.split(|byte| *byte == b'"').step_by(2).any(|text| text.contains(separator));
-    let found: Vec<u8> = SEPARATORS.iter().copied().filter(occurs).collect();
+    let found: Vec<u8> = SEPARATORS.iter().copied().filter(|separator| occurs(*separator, line)).collect();
     let has_column = |separator: &u8| {
         let header = builder(*separator).from_reader(line).into_byte_records().flatten().next();
         header.is_none_or(|header| {
@@ -230,11 +241,13 @@ fn check_quotes(row: &Row<'_>) -> Result<(), String> {
             length = expected.clone().count();
             if !expected.eq(rest.iter().take(length)) {
                 return Err(format!(
-                    "column {number} has an unclosed quote, or text after its closing quote; write a literal quote as \"\", or use --framing line"
+                    "column {number} has an unclosed quote, or text after its closing quote; write a literal quote as \"\"; {RAW_HINT}"
                 ));
             }
         } else if field.trim_ascii_start().starts_with(b"\"") {
-            return Err(format!("column {number} has a space before its opening quote; remove the space"));
+            return Err(format!(
+                "column {number} has a space before its opening quote; remove the space; {RAW_HINT}"
+            ));
         }
         rest = rest.get(length + 1..).unwrap_or_default();
     }
