@@ -57,6 +57,11 @@ fn the_groups_of_a_stream_are_listed_to_whoever_manages_them() {
     let rows = Vec::from_iter(rows[1..].iter().map(|row| [&row[..7], &row[8..]].concat().join(" ")));
     assert_eq!(rows, ["all 0-3 4 0 0 0 4 0 0", "one 0 3 0 1 1 1 1 0"]);
     place.run(&["group", "ls", "nowhere"]).fails(5, "there is no stream `nowhere`");
+    for flag in ["--name", "--leader", "--namespace"] {
+        place.run(&["shard", "ls", flag, "nowhere"]).fails(5, "`nowhere`");
+    }
+    place.run(&["subscription", "ls", "orders", "--shard", "4"]).fails(2, "there is no shard 4");
+    place.run(&["pub", "orders", "--ack", "none", "--inflight", "1"]).fails(2, "no effect");
     place.run(&["group", "ls", "events"]).fails(4, "durable");
     let of_one = ["group.manage:group:demo/default/orders/one", "stream.manage:stream:demo/default/*"];
     assert_eq!(without_ages(run_as(&place, &dev, &of_one, &ls).json()), json!([one]));

@@ -149,7 +149,8 @@ impl SubscriptionVerb {
             let name = args.stream.as_deref().map(|name| resolve(&client, name.into())).transpose()?;
             if let Some(stream) = &args.stream {
                 let exists = async { Ok(client.log(stream.as_str())?.shard_count().await?) };
-                Named::stream(stream, settings).run_request(&client, exists).await?;
+                let shards = Named::stream(stream, settings).run_request(&client, exists).await?;
+                selected_shards(shards, args.shard, false)?;
             }
             let filter = SubscriptionFilter {
                 tenant_id: Some(client.tenant().into()),

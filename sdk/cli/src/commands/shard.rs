@@ -6,7 +6,7 @@ use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{show_bytes, show_roughly};
 use felix_sdk_tools::runtime::on_runtime;
-use felix_sdk_tools::settings::Settings;
+use felix_sdk_tools::settings::{DEFAULT_NAMESPACE, Settings};
 use felix_wire::client::ShardKind;
 use felix_wire::control::{Assignment, CopyEstimate, ResourceKind, ShardView};
 use serde::Serialize;
@@ -15,6 +15,7 @@ use super::advise::AdviseArgs;
 use super::cores::{BalanceArgs, percent, pin, shard_loads};
 use super::placement::{MoveArgs, PromoteArgs, ShardArgs};
 use super::{Api, Context, Failure, Kind, Outcome, OutputArgs, joined};
+use crate::named::absent;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -111,13 +112,21 @@ impl Verb {
             Verb::Promote(args) => args.run(context, &api),
             Verb::Discard { shard, yes, .. } => shard.accept_loss(context, &api, "discard", yes),
             Verb::Ls { name, leader, all, cores, .. } => {
-                let query = leader.map(|leader| format!("leader={}", encode(&leader))).unwrap_or_default();
+                let query = leader.as_ref().map(|leader| format!("leader={}", encode(leader)));
                 let mut shown = Vec::new();
-                for item in list(&query)? {
+                for item in list(&query.unwrap_or_default())? {
                     let named = name.as_ref().is_none_or(|name| *name == item.assignment.key.stream);
                     if named && (all || here(&item.assignment)?) {
                         shown.push(item);
                     }
+                }
+                if shown.is_empty() {
+                    check_names(
+                        &api,
+                        (!all).then_some(&context.settings),
+                        name.as_deref(),
+                        leader.as_deref(),
+                    )?;
                 }
                 let mut rows: Vec<_> =
                     shown.into_iter().map(|view| Row { view, core: None, busy_percent: None }).collect();
@@ -139,6 +148,29 @@ impl Verb {
                 ))
             }
         }
+    }
+}
+
+/// Tells a misspelt filter from one that matches no shard now. `here` is `None` for all namespaces.
+fn check_names(api: &Api, here: Option<&Settings>, name: Option<&str>, leader: Option<&str>) -> Outcome {
+    // The token need not be allowed to read these.
+    let is_absent = |path: &[&str]| {
+        api.get::<serde_json::Value>(path).is_err_and(|failure| failure.kind == Kind::NotFound)
+    };
+    if let Some(leader) = leader.filter(|leader| is_absent(&["v1", "nodes", leader])) {
+        return Err(absent("node", leader));
+    }
+    let Some(settings) = here else { return Ok(()) };
+    let (tenant, namespace) = (settings.tenant()?, settings.namespace());
+    let lacks =
+        |rest: &[&str]| is_absent(&[&["v1", "tenants", tenant, "namespaces", namespace][..], rest].concat());
+    match name {
+        Some(name) if lacks(&["streams", name]) && lacks(&["caches", name]) => Err(Failure::new(
+            Kind::NotFound,
+            format!("there is no stream or cache `{name}` in the namespace `{namespace}`"),
+        )),
+        None if namespace != DEFAULT_NAMESPACE && lacks(&["streams"]) => Err(absent("namespace", namespace)),
+        _ => Ok(()),
     }
 }
 

@@ -69,7 +69,7 @@ struct Metrics {
 
 impl StatsArgs {
     /// # Errors
-    /// `Unreachable`, after the output, if a shard did not respond.
+    /// `Unreachable`, after the output, if a shard did not respond; `Other` if `--count` could not count one.
     pub fn run(self, context: &Context) -> Outcome {
         let rows = with_log(context, &self.stream, async |log| self.collect(log).await)?;
         let sizes: Option<Vec<Size>> = rows.iter().map(|row| Some(row.metrics?.size)).collect();
@@ -96,7 +96,7 @@ impl StatsArgs {
             let sums = total.map_or_else(|| vec!["unknown".to_owned()], |total| total.cells(is_compressed));
             lines.push([vec!["total".to_owned(), String::new(), String::new()], sums].concat());
             context.format.rows(&lines, &headers, Vec::clone)?;
-            if !lacks_history && total.is_some_and(|total| !total.records_exact) {
+            if !lacks_history && !self.count && total.is_some_and(|total| !total.records_exact) {
                 remark(
                     "~ is an upper bound from the brokers' indexes; pass --count to read the log for exact numbers",
                 );
@@ -104,7 +104,14 @@ impl StatsArgs {
         }
         let failed: Vec<_> =
             rows.iter().filter_map(|row| Some((row.shard, row.unreachable.as_ref()?))).collect();
-        let Some((shard, why)) = failed.first() else { return Ok(()) };
+        let Some((shard, why)) = failed.first() else {
+            return match self.count && total.is_some_and(|total| !total.records_exact) {
+                true => Err(Failure::other(
+                    "--count: some shards could not be read, so their counts are upper bounds",
+                )),
+                false => Ok(()),
+            };
+        };
         let message =
             format!("{} of {} shard(s) are unreachable; shard {shard}: {why}", failed.len(), rows.len());
         Err(Failure::new(Kind::Unreachable, message))
