@@ -46,6 +46,13 @@ impl<'a> Entry<'a> {
         Entry { value: Some(value), ..Entry::default() }
     }
 
+    /// A record whose only metadata is its key. With an empty value, it encodes to what precedes any other value.
+    #[must_use]
+    #[inline]
+    pub fn keyed(key: &'a [u8], value: &'a [u8]) -> Entry<'a> {
+        Entry { key: Some(key), ..Entry::plain(value) }
+    }
+
     /// A record of a run or batch that has been validated.
     #[must_use]
     #[inline]
@@ -125,7 +132,7 @@ impl<'a> Entry<'a> {
         if attributes & KEY != 0 {
             take_field(&mut rest)?;
         }
-        Headers(take_field(&mut rest)??).iter().filter(|(other, _)| *other == name.as_bytes()).last()?.1
+        Headers(take_field(&mut rest)??).value(name.as_bytes())
     }
 
     /// Whether an encoded entry names its publisher.
@@ -200,6 +207,13 @@ impl<'a> Headers<'a> {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
+    }
+
+    /// The value of the last header with this name. `None` if that is missing or null.
+    #[must_use]
+    #[inline]
+    pub fn value(&self, name: &[u8]) -> Option<&'a [u8]> {
+        self.iter().filter(|(other, _)| *other == name).last()?.1
     }
 
     /// The names and values in order. A value may be null.

@@ -5,8 +5,8 @@
 //!
 //! A `subscribe` may have the member `filter`, with any of `keys`, `key_prefixes` and `headers`. The first two are lists of
 //! values, and each header is an object with a `name` and a list of `values`. Names and values are in base64. A record
-//! matches if it has one of the values of every list. An unknown member, an empty list of header values, or more than 32
-//! values or 64 KiB in all gets `invalid_request`.
+//! matches if it has one of the values of every list. If it repeats a header name, only the last value counts. An unknown
+//! member, an empty list of header values, or more than 32 values or 64 KiB in all gets `invalid_request`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use bytes::{Bytes, BytesMut};
@@ -81,7 +81,7 @@ impl Filter {
         self.values().chain(self.headers.iter().map(|header| &header.name)).map(|value| value.0.len()).sum()
     }
 
-    /// Whether a record passes. A missing key and a null header value match nothing.
+    /// Whether a record passes. A missing key and a null header value match nothing, and the last header of a name counts.
     #[must_use]
     #[inline]
     pub fn matches(&self, entry: &Entry<'_>) -> bool {
@@ -89,9 +89,8 @@ impl Filter {
             values.is_empty() || entry.key.is_some_and(|key| values.iter().any(|value| test(key, &value.0)))
         };
         let has = |wanted: &Header| {
-            let mut values =
-                entry.headers.iter().filter(|(name, _)| wanted.name.0 == name).filter_map(|(_, value)| value);
-            values.any(|value| wanted.values.iter().any(|wanted| wanted.0 == value))
+            let value = entry.headers.value(&wanted.name.0);
+            value.is_some_and(|value| wanted.values.iter().any(|wanted| wanted.0 == value))
         };
         key_is(&self.keys, <[u8]>::eq)
             && key_is(&self.key_prefixes, <[u8]>::starts_with)
@@ -181,8 +180,15 @@ mod tests {
         assert!(matches(
             &filter,
             Some("a"),
-            &[("zone", Some("us")), ("zone", Some("x")), ("kind", Some(""))]
+            &[("zone", Some("x")), ("zone", Some("us")), ("kind", Some(""))]
         ));
+        for last in [Some("x"), None] {
+            assert!(!matches(
+                &filter,
+                Some("a"),
+                &[("zone", Some("us")), ("kind", Some("")), ("zone", last)]
+            ));
+        }
         assert!(!matches(&filter, Some("a"), &[("zone", Some("us")), ("kind", None)]));
         assert!(!matches(&filter, Some("a"), &[("Zone", Some("us")), ("kind", Some(""))]));
     }

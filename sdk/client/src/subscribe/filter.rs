@@ -53,7 +53,8 @@ impl Filter {
         self
     }
 
-    /// Matches records that have a header with this name and value. Both are compared byte for byte.
+    /// Matches records that have a header with this name and value. Both are compared byte for byte. If a record repeats
+    /// the name, only its last value counts, as in [`Record::header_value`](crate::Record::header_value).
     pub fn header(mut self, name: impl Into<Bytes>, value: impl Into<Bytes>) -> Self {
         self.conditions.add_header(name.into(), value.into());
         self
