@@ -7,7 +7,8 @@
 //! unchanged. A broker annotates only batches and pages that contain metadata.
 //!
 //! A malformed entry, an entry with a publisher, or any annotated publish before the cluster has enabled metadata gets
-//! `invalid_request`. The routing key of a publish frame only selects the shard; it is never stored.
+//! `invalid_request`. If a client offers `RECORD_METADATA` or `CORE_HINTS`, the routing key of its frames only selects
+//! the shard. For any other client, the broker also stores that key with each record of the frame.
 //!
 //! Other clients receive only values, with null as empty. They also get the publisher on events if they offered the flag
 //! `0x2000`, on group records if they offered `GROUP_PUBLISHER`, and on `stream_records` if they offered either. A broker

@@ -70,6 +70,13 @@ impl<'a> RecordRun<'a> {
         self.bytes.len() - self.count as usize * RECORD_PREFIX_LEN
     }
 
+    /// Bytes of the run once each record has this key.
+    #[must_use]
+    #[inline]
+    pub fn keyed_len(self, key: &[u8]) -> usize {
+        self.bytes.len() + self.count as usize * Entry::keyed(key, &[]).encoded_len()
+    }
+
     /// Converts the run into `Records` that share the memory of `within`.
     ///
     /// # Panics
@@ -204,6 +211,23 @@ impl Records {
             bytes.extend_from_slice(run.bytes);
         }
         Self::new(Marks::detached(count), bytes.into())
+    }
+
+    /// Like `joined`, but each value becomes an entry with the key of its run.
+    #[must_use]
+    pub fn joined_with_keys<'a>(runs: impl Iterator<Item = (RecordRun<'a>, &'a [u8])> + Clone) -> Self {
+        let len = runs.clone().map(|(run, key)| run.keyed_len(key)).sum();
+        let (mut count, mut bytes) = (0, Vec::with_capacity(len));
+        for (run, key) in runs {
+            count += run.count;
+            for entry in
+                (RecordsIter { rest: run.bytes, left: run.count }).map(|value| Entry::keyed(key, value))
+            {
+                bytes.put_u32(entry.encoded_len() as u32);
+                entry.encode(&mut bytes);
+            }
+        }
+        Self::new(Marks(Marks::detached(count).0 | Marks::ANNOTATED), bytes.into())
     }
 
     /// Copies the payloads into a new run. At most `u32::MAX` payloads of at most `u32::MAX` bytes.

@@ -172,15 +172,21 @@ fn hand_on(
         return Err(Refusal::limit("the batch exceeds the frame limit when uncompressed"));
     }
     let mut request = understood(message, stream.features, placed.routed_by)?;
-    if let StreamRequest::PublishIf { records, writer, .. } = &mut request
-        && metadata::admit(records, &principal.subject, route, stream.features, cx)? != Ids::None
-    {
-        let why = "a conditional publish cannot have ids; its offset already rules out a repeat";
-        writer.as_mut().ok_or(Refusal::invalid(why))?.has_ids = true;
-    }
-    let written = match (&request, message) {
+    let written = match (&mut request, message) {
         (StreamRequest::Commit { record, .. }, _) => Some(record.len()),
-        (_, Message::PublishIf(m)) => Some(m.payloads.payload_bytes()),
+        (StreamRequest::PublishIf { records, writer, .. }, Message::PublishIf(m)) => {
+            if let Some(key) = &m.key
+                && metadata::stores_routing_key(stream.features, false, &cx.routes.cluster)
+            {
+                *records = metadata::with_key(records, key)?;
+            }
+            let sent_bytes = records.payload_bytes();
+            if metadata::admit(records, &principal.subject, route, stream.features, cx)? != Ids::None {
+                let why = "a conditional publish cannot have ids; its offset already rules out a repeat";
+                writer.as_mut().ok_or(Refusal::invalid(why))?.has_ids = true;
+            }
+            Some(sent_bytes)
+        }
         _ => None,
     };
     let shard_request = Request::Stream(Box::new(request));

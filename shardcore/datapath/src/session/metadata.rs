@@ -36,6 +36,27 @@ fn lacks_keys(records: &Records) -> bool {
     records.entries().any(|entry| entry.key.is_none())
 }
 
+/// Whether the broker stores the routing key of this client's publishes. A client with private features stores keys itself,
+/// and may send records of several keys under one routing key.
+///
+/// A broker of 0.1 would take the retry of an idempotent batch for another batch if the first attempt had its key stored.
+#[inline]
+pub(super) fn stores_routing_key(features: Features, is_idempotent: bool, cluster: &Cluster) -> bool {
+    features.intersection(Features::RECORD_METADATA | Features::CORE_HINTS) == Features::NONE
+        && cluster.record_metadata
+        && (cluster.formats_0_2 || !is_idempotent)
+}
+
+/// Gives `key` to each record that has none.
+///
+/// # Errors
+/// The records would be too large.
+pub(super) fn with_key(records: &Records, key: &[u8]) -> Result<Records, Refusal> {
+    let entries = records.entries().map(|entry| Entry { key: entry.key.or(Some(key)), ..entry });
+    rewritten(records, entries)
+        .ok_or_else(|| Refusal::limit("the batch is too large with the key added to each record"))
+}
+
 /// Checks a client's records, and adds `subject` as their publisher if the cluster records publishers.
 ///
 /// # Errors
@@ -185,14 +206,20 @@ fn with_publisher(records: &Records, subject: &str) -> Result<Records, Refusal> 
         ));
     }
     let entries = records.entries().map(|entry| Entry { publisher: Some(subject.as_bytes()), ..entry });
+    rewritten(records, entries)
+        .ok_or_else(|| Refusal::limit("the batch is too large with the publisher added to each record"))
+}
+
+/// The entries that replace `records`, unless they exceed a frame.
+fn rewritten<'a>(records: &Records, entries: impl Iterator<Item = Entry<'a>> + Clone) -> Option<Records> {
     let (bytes, largest) = (entries.clone().map(|entry| entry.encoded_len()))
         .fold((0, 0), |(bytes, largest), len| (bytes + 4 + len, len.max(largest)));
     if bytes > FRAME_PAYLOAD_MAX as usize || largest > RECORD_LEN_MAX {
-        return Err(Refusal::limit("the batch is too large with the publisher added to each record"));
+        return None;
     }
     let mut run = RecordsBuilder::with_capacity(bytes);
     entries.for_each(|entry| run.push_entry(&entry));
-    Ok(run.finish_annotated().compressed_like(records))
+    Some(run.finish_annotated().compressed_like(records))
 }
 
 /// What a client reads. `publishers` says whether it negotiated them for this kind of request.

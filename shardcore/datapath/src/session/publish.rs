@@ -10,8 +10,8 @@ use bytes::{Buf, Bytes};
 use felix_runtime::Tick;
 use felix_runtime::quic::{Dir, StreamId};
 use felix_wire::client::{
-    AckRequest, BinaryPublish, Form, PublishAgain, PublishDecodeError, PublishWidth, RecordRun, Records,
-    encode_names,
+    AckRequest, BinaryPublish, Form, PublishAgain, PublishDecodeError, PublishWidth, RECORD_PREFIX_LEN,
+    RecordRun, Records, encode_names,
 };
 use felix_wire::control::{Action as Right, STREAM_NAME_BYTES_MAX};
 use felix_wire::error_code::RetryClass;
@@ -36,6 +36,8 @@ use crate::shard::mail::Ids;
 const OWNER_REVISIT_MAX: Duration = Duration::from_secs(60);
 /// Frames with larger payloads are not copied out of the piece they arrived in.
 const IN_PLACE_BYTES_MAX: usize = 2 << 10;
+/// Nor are frames whose records grow beyond this when their key is stored.
+const KEYED_IN_PLACE_BYTES_MAX: usize = 2 * IN_PLACE_BYTES_MAX;
 
 /// A publish in either encoding.
 pub(super) struct Incoming<'a> {
@@ -103,8 +105,8 @@ impl Session {
         mut incoming: Incoming<'_>,
         cx: &mut Cx<'_>,
     ) {
-        let sent_bytes = incoming.records.payload_bytes();
-        let decided = self.decide(id, identity, &mut incoming, cx);
+        let mut sent_bytes = incoming.records.payload_bytes();
+        let decided = self.decide(id, identity, &mut incoming, &mut sent_bytes, cx);
         let tenant = self.tenant_slot(identity);
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let Incoming { records, producer, ack, .. } = incoming;
@@ -163,11 +165,13 @@ impl Session {
         });
     }
 
+    /// `sent_bytes` grows by the keys that are stored, which count towards quotas.
     fn decide(
         &mut self,
         id: StreamId,
         identity: usize,
         incoming: &mut Incoming<'_>,
+        sent_bytes: &mut usize,
         cx: &mut Cx<'_>,
     ) -> Result<(Granted<Place>, Ids), Refusal> {
         let Some((identity, stream)) = self.identities.get(identity).zip(self.streams.get_mut(&id)) else {
@@ -179,6 +183,12 @@ impl Session {
         check_count(incoming.records.count())?;
         publish_route(&mut stream.memo, &identity.principal, incoming.name, cx)?;
         let Some(memo) = &stream.memo else { return Err(Refusal::unauthenticated()) };
+        if let Some(key) = &incoming.key
+            && metadata::stores_routing_key(stream.features, incoming.producer.is_some(), &cx.routes.cluster)
+        {
+            incoming.records = metadata::with_key(&incoming.records, key)?;
+            *sent_bytes = incoming.records.payload_bytes();
+        }
         let ids = metadata::admit(
             &mut incoming.records,
             &identity.principal.subject,
@@ -275,7 +285,9 @@ pub(super) fn take_in_place(
     };
     let (tenant, max) = (identity.tenant, stream.reader.max_payload().min(IN_PLACE_BYTES_MAX));
     let logged_from = memo.granted.get().is_durable().then_some(&*piece);
-    let mut run = Run { stream: stream.id, tenant, logged_from, place: None, parts: SmallVec::new() };
+    let stores_keys = metadata::stores_routing_key(stream.features, false, &cx.routes.cluster);
+    let (parts, keys) = (SmallVec::new(), SmallVec::new());
+    let mut run = Run { stream: stream.id, tenant, logged_from, place: None, parts, keys };
     let (mut rest, mut taken): (&[u8], u64) = (piece, 0);
     while !is_full(stream, cx.limits)
         && let Some((flags, payload)) = whole_frame(rest, max)
@@ -284,14 +296,23 @@ pub(super) fn take_in_place(
         && check_count(publish.count).is_ok()
         && let Ok(place) = place_publish(stream, &memo, None, publish.key, cx)
     {
+        let key = publish.key.filter(|_| stores_keys);
+        let run_len = key.map_or(records.encoded_len(), |key| records.keyed_len(key));
+        if run_len > KEYED_IN_PLACE_BYTES_MAX {
+            break;
+        }
+        let payload_bytes = run_len - RECORD_PREFIX_LEN * publish.count as usize;
         let ack = publish.request_id.map(|request_id| (request_id, AckForm::Binary));
-        let ack = receive(stream, ack, publish.count, records.payload_bytes(), cx);
-        stream.begin_publish(records.encoded_len());
-        stream.paused = cx.tenants.quotas.charge(&identity.principal.tenant, records.payload_bytes());
-        if run.place.is_some_and(|last| last.get() != place.get()) {
+        let ack = receive(stream, ack, publish.count, payload_bytes, cx);
+        stream.begin_publish(run_len);
+        stream.paused = cx.tenants.quotas.charge(&identity.principal.tenant, payload_bytes);
+        if run.place.is_some_and(|last| last.get() != place.get() || run.keys.is_empty() != key.is_none()) {
             run.hand_on(cx.actions);
         }
         run.place = Some(place);
+        if let Some(key) = key {
+            run.keys.push(key);
+        }
         run.parts.push((records, ack));
         rest = &rest[HEADER_LEN + payload.len()..];
         taken += 1;
@@ -315,6 +336,8 @@ struct Run<'p> {
     logged_from: Option<&'p Bytes>,
     place: Option<Granted<Place>>,
     parts: SmallVec<[(RecordRun<'p>, Option<AckSlot>); 24]>,
+    /// The key to store with each part. It is empty if the parts stay bare values.
+    keys: SmallVec<[&'p [u8]; 24]>,
 }
 
 impl Run<'_> {
@@ -323,6 +346,9 @@ impl Run<'_> {
         let (stream, tenant) = (self.stream, self.tenant);
         let Some(place) = self.place.take() else { return };
         let records = match (&self.parts[..], self.logged_from) {
+            (parts, _) if !self.keys.is_empty() => Records::joined_with_keys(
+                parts.iter().map(|(records, _)| *records).zip(self.keys.iter().copied()),
+            ),
             // A log copies what it takes, so it keeps no receive buffer alive.
             ([(records, _)], Some(piece)) if place.get().core != ELSEWHERE => records.shared(piece),
             (parts, _) => Records::joined(parts.iter().map(|(records, _)| *records)),
@@ -344,6 +370,7 @@ impl Run<'_> {
             }
         });
         self.parts.clear();
+        self.keys.clear();
     }
 }
 

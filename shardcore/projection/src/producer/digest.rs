@@ -64,11 +64,13 @@ impl Digest {
         let is_run = |records: &Records| self == Digest::of_run(records, None);
         // A broker may have added the publisher to the retry alone, which also turns bare values into entries.
         let sent = || retry.entries().map(|entry| Entry { publisher: None, ..entry });
+        // Likewise the key, if the first attempt reached a broker that did not store it.
+        let is_bare = || sent().all(|entry| Entry { key: None, ..entry }.is_plain());
+        let values = || sent().map(|entry| entry.payload());
         is_run(retry)
             || self == Digest::of_entries(retry.entries())
             || is_run(&Records::from_entries(sent()))
-            || sent().all(|entry| entry.is_plain())
-                && is_run(&Records::from_payloads(sent().map(|entry| entry.payload())))
+            || is_bare() && (self == Digest::of(values()) || is_run(&Records::from_payloads(values())))
     }
 }
 

@@ -291,8 +291,13 @@ fn a_retry_matches_either_kind_of_digest_whichever_attempt_names_its_publisher()
             .map(|publisher| Records::from_entries([Entry { key, publisher, ..Entry::plain(value) }]));
         Vec::from_iter(entries.into_iter().chain(key.is_none().then(|| Records::from_payloads([value]))))
     };
-    let batches =
-        [attempts(None, b"x"), attempts(None, b"y"), attempts(None, b"\0x"), attempts(Some(b"k"), b"x")];
+    let batches = [
+        attempts(None, b"x"),
+        attempts(None, b"y"),
+        attempts(None, b"\0x"),
+        attempts(Some(b"k"), b"z"),
+        attempts(Some(b"l"), b"z"),
+    ];
     for is_packed in [false, true] {
         for attempts in &batches {
             for first in attempts {
@@ -304,6 +309,15 @@ fn a_retry_matches_either_kind_of_digest_whichever_attempt_names_its_publisher()
                 );
             }
         }
+    }
+}
+
+#[test]
+fn a_retry_with_a_key_matches_a_first_attempt_whose_key_was_not_stored() {
+    let first = Records::from_payloads(["x"]);
+    let retry = |value| Records::from_entries([Entry::keyed(b"k", value)]);
+    for digest in [Digest::of_run(&first, None), Digest::of_entries(first.entries())] {
+        assert!(digest.matches(&retry(b"x")) && !digest.matches(&retry(b"y")));
     }
 }
 

@@ -3,6 +3,7 @@
 use felix_wire::client::{Entry, EventBatch, Records, annotated, encode_publish_head};
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, ProducerId, Sequence};
+use felix_wire::routing::{KeyMapping, shard_for};
 
 use super::*;
 
@@ -131,6 +132,49 @@ fn live_and_late_subscribers_see_only_what_they_negotiated() {
             |(name, entry): (&str, Entry<'_>)| Entry { publisher: Some(name.as_bytes()), ..entry }.to_bytes();
         assert_eq!(payloads(&entries), stored.map(with_name));
     }
+}
+
+#[test]
+fn the_routing_key_is_stored_unless_the_client_stores_keys_itself() {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    pair.enable(2, true, false);
+    let shards = Pair::streams()[0].shards();
+    let mut keys =
+        (0_u8..).map(|byte| [byte]).filter(|key| shard_for(Some(key), shards, KeyMapping::JumpHash).0 == 0);
+    let (a, b) = (keys.next().unwrap(), keys.next().unwrap());
+    let sent = [Some(&a[..]), Some(&b[..]), Some(&a[..]), None, Some(&b[..])];
+    // All but the first frame of each stream take the fast path.
+    let frames = Vec::from_iter((1..).zip(sent).map(|(request, key)| publish(request, key, 1))).concat();
+    for features in [Features::NONE, Features::CORE_HINTS] {
+        let writer = pair.negotiate(&token("w", &BOTH), Flags::JSON, features);
+        pair.write(writer, &frames);
+    }
+    let entries = pair.subscribe_with(Flags::JSON, READS_ENTRIES);
+    let stored = pair.batches(entries).into_iter().flat_map(|batch| {
+        Vec::from_iter(
+            batch.iter().map(|event| Entry::stored(&event.payload, batch.annotated).key.map(<[u8]>::to_vec)),
+        )
+    });
+    let expected = sent.into_iter().chain([None; 5]).map(|key| key.map(<[u8]>::to_vec));
+    assert_eq!(Vec::from_iter(stored), Vec::from_iter(expected));
+    let values = pair.subscribe_with(Flags::JSON, Features::NONE);
+    assert_eq!(payloads(&pair.batches(values)), [&[7_u8][..]; 10]);
+
+    // A small frame must not become more than a frame of keys.
+    let (writer, key, mut frame) = (pair.authed(&token("w", &BOTH)), vec![0; 60_000], BytesMut::new());
+    let acked = Some((RequestId(1), AckMode::PerBatch));
+    let head = PublishHead {
+        tenant: TENANT,
+        namespace: NAMESPACE,
+        stream: "s",
+        key: Some(&key),
+        acked,
+        producer: None,
+    };
+    encode_publish(&head, [&b""[..]; 300], &mut frame).unwrap();
+    pair.write(writer, &frame);
+    pair.run(MS * 200);
+    assert_eq!(pair.ack(writer), (1, Some(ErrorCode::LimitExceeded)));
 }
 
 #[test]
