@@ -150,6 +150,9 @@ pub struct Shape {
     /// Every record has a deduplication id. This needs the SDK as the client.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ids: bool,
+    /// The SDK uses keys only to select shards, as the load generator does.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_store_keys: bool,
     /// Batches in flight per stream.
     pub inflight: u32,
     pub connections: u32,

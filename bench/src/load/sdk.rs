@@ -156,6 +156,7 @@ async fn open_lanes(plan: &LoadPlan, clients: &[Client], budget: u32) -> Result<
     for number in 0..shape.lanes() {
         let connection = number / shape.streams;
         let builder = clients[connection as usize].publisher(stream).ack(ack).budget_bytes(budget);
+        let builder = if shape.no_store_keys { builder.store_keys(false) } else { builder };
         lanes.push(Lane {
             number,
             publisher: builder.open().await.map_err(refused)?,

@@ -23,6 +23,9 @@ pub struct ShapeArgs {
     /// Give every record a deduplication id. Needs `--client sdk` and a durable stream.
     #[arg(long)]
     ids: bool,
+    /// Use keys only to select shards, as the load generator does, instead of storing them. For `--client sdk`.
+    #[arg(long)]
+    no_store_keys: bool,
     /// Batches in flight per stream.
     #[arg(long, value_name = "BATCHES")]
     inflight: Option<u32>,
@@ -77,6 +80,7 @@ impl ShapeArgs {
             duration_s: self.duration.unwrap_or(named.duration_s),
             mtu: self.mtu.unwrap_or(named.mtu),
             ids: self.ids || named.ids,
+            no_store_keys: self.no_store_keys || named.no_store_keys,
             ..named.clone()
         };
         if shape != named {

@@ -38,9 +38,19 @@ async fn overlapping_publishes_store_each_id_once_across_a_broker_kill() {
         let id = str::from_utf8(record.headers[0].1.as_ref().unwrap()).unwrap().parse().unwrap();
         assert_eq!(places.remove(&id), Some((event.shard, event.offset.unwrap())));
     }
-    let publisher = client.publisher("jobs").store_keys(true).open().await.unwrap();
-    publisher.send("last", Bytes::from("key")).await.unwrap().await.unwrap();
-    assert_eq!(records.next_record().await.unwrap().unwrap().1, Record::new("last").key("key"));
+    // The large value is not copied, and takes a frame instead of a bundle.
+    let (key, values) = (Bytes::from("key"), vec![Bytes::from("small"), vec![7; 1 << 20].into()]);
+    for stores in [true, false] {
+        let builder = client.publisher("jobs");
+        let publisher = if stores { builder } else { builder.store_keys(false) }.open().await.unwrap();
+        publisher.send(values[0].clone(), key.clone()).await.unwrap().await.unwrap();
+        publisher.send_batch(values.clone(), key.clone()).await.unwrap().await.unwrap();
+        for value in [&values[0], &values[0], &values[1]] {
+            let (_, record) = records.next_record().await.unwrap().unwrap();
+            assert_eq!(record.key, stores.then(|| key.clone()));
+            assert!(record.value.as_ref() == Some(value));
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -272,7 +272,8 @@ impl Log {
         self.publish_traced_if(target, Records::from_payloads(records), expected).await
     }
 
-    /// Like [`Log::publish_if`], for records with metadata. `target` selects the shard, whatever their keys are.
+    /// Like [`Log::publish_if`], for records with metadata. `target` selects the shard, whatever their keys are. Its key
+    /// is stored only with the records that have none.
     ///
     /// # Errors
     /// As [`Log::publish_if`]. It fails if the broker is too old for metadata or the cluster has not enabled it.
@@ -339,10 +340,19 @@ impl Log {
     async fn publish_traced_if(
         &self,
         target: Target,
-        run: Records,
+        mut run: Records,
         expected: Offset,
     ) -> Result<Published, ConditionError> {
         let client = self.place.shared();
+        // Without a connection the answer is unknown, and a refusal is better than a lost key.
+        if let Target::Key(key) = &target
+            && (client.stores_headers() || client.live_links().is_empty())
+        {
+            check(key.len())?;
+            run = Records::from_entries(
+                run.entries().map(|entry| Entry { key: entry.key.or(Some(&key[..])), ..entry }),
+            );
+        }
         let (run, mut span) = Spans::of_sends(client, self.place.name()).send_run(client, run);
         let result = self.publish_run_if(target, run, expected, None).await;
         match &result {

@@ -113,7 +113,8 @@ pub enum Unkeyed {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
-    store_keys: bool,
+    /// `None` stores them if the cluster can.
+    store_keys: Option<bool>,
     unkeyed: Unkeyed,
     ack: AckMode,
     budget_bytes: u32,
@@ -156,7 +157,7 @@ debug_fields!(PublisherBuilder { stream });
 impl PublisherBuilder {
     pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
         let options = Options {
-            store_keys: false,
+            store_keys: None,
             unkeyed: Unkeyed::Shard(0),
             ack: AckMode::default(),
             budget_bytes: limits::PUBLISH_BUDGET_BYTES,
@@ -182,10 +183,12 @@ impl PublisherBuilder {
         self
     }
 
-    /// Sets whether [`Publisher::send`] and the other sends of bare payloads store their key with each record. By default
-    /// the key only selects the shard. Ordered groups need stored keys.
+    /// Sets whether [`Publisher::send`] and the other sends of bare payloads store their key with each record, as they do
+    /// by default. With `false`, the key only selects the shard, so ordered groups, filters and compaction do not see it.
+    ///
+    /// A cluster that has not enabled record metadata stores no keys. With `true`, keyed sends fail there.
     pub fn store_keys(mut self, store: bool) -> Self {
-        self.options.store_keys = store;
+        self.options.store_keys = Some(store);
         self
     }
 
@@ -259,6 +262,8 @@ impl PublisherBuilder {
         let name = self.shared.resolve(self.stream).map_err(PublishError::Unavailable)?;
         let core = Core::open(self.shared, name, self.options).await?;
         core.shared().work.add_publisher(&core)?;
+        // Reads the answer while a connection is certain to be open.
+        core.shared().stores_headers();
         let budget = Arc::new(Semaphore::new(core.options().budget_bytes as usize));
         let handle = Arc::new(CloseOnDrop(core.clone()));
         let spans = Arc::new(Spans::of_sends(core.shared(), core.name()));
@@ -290,8 +295,8 @@ pub struct Publisher {
 debug_fields!(Publisher { core });
 
 impl Publisher {
-    /// Queues one record for the shard of `key`, or as [`PublisherBuilder::unkeyed`] says without a key. It waits for room
-    /// in the byte budget. Await the receipt for the result.
+    /// Queues one record for the shard of `key`, or as [`PublisherBuilder::unkeyed`] says without a key. The key is
+    /// stored with the record. It waits for room in the byte budget. Await the receipt for the result.
     ///
     /// ```no_run
     /// # async fn example(publisher: felix_sdk_client::Publisher) -> Result<(), Box<dyn std::error::Error>> {
@@ -521,18 +526,27 @@ impl Publisher {
         record.routing_key().map_err(Error::config)
     }
 
-    /// Adds the key and the trace context where they belong, and checks the limits.
+    /// Decides whether to store the key, adds the trace context, and checks the limits.
     #[inline]
-    fn prepare(&self, payloads: Payloads, key: Option<&Bytes>) -> Result<(Payloads, SendSpan), PublishError> {
-        let payloads = payloads.with_key(key.filter(|_| self.core.options().store_keys));
-        let (payloads, mut span) = self.spans.send(self.core.shared(), payloads);
-        payloads.check(key, self.core.names_len()).inspect_err(|error| span.failed(None, error))?;
-        Ok((payloads, span))
+    fn prepare(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Prepared, PublishError> {
+        let (shared, options) = (self.core.shared(), self.core.options());
+        let stored_key = key.as_deref().filter(|_| {
+            !payloads.is_annotated() && options.store_keys.unwrap_or_else(|| shared.stores_headers())
+        });
+        let (payloads, mut span) = self.spans.send(shared, payloads, stored_key);
+        let added_key = stored_key.filter(|_| !payloads.is_annotated());
+        let adds_key = added_key.is_some();
+        payloads
+            .check(key.as_deref(), adds_key, self.core.names_len())
+            .inspect_err(|error| span.failed(None, error))?;
+        let bytes = payloads.run_len(added_key) + limits::PUBLISH_ITEM_OVERHEAD_BYTES;
+        let charge = u32::try_from(bytes).unwrap_or(u32::MAX).min(options.budget_bytes);
+        Ok(Prepared { payloads, key, adds_key, charge, span })
     }
 
     async fn send_payloads(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Receipt, PublishError> {
-        let (payloads, span) = self.prepare(payloads, key.as_ref())?;
-        let charge = self.charge(&payloads);
+        let send = self.prepare(payloads, key)?;
+        let charge = send.charge;
         let permit = match self.budget.clone().try_acquire_many_owned(charge) {
             Ok(permit) => permit,
             Err(TryAcquireError::Closed) => return Err(PublishError::Closed),
@@ -543,43 +557,49 @@ impl Publisher {
             }
         };
         self.core.set_full(false);
-        self.accept(payloads, key, permit, span)
+        self.accept(send, permit)
     }
 
     fn try_payloads(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Receipt, TryPublishError> {
-        let (payloads, mut span) = self.prepare(payloads, key.as_ref())?;
-        match self.budget.clone().try_acquire_many_owned(self.charge(&payloads)) {
+        let mut send = self.prepare(payloads, key)?;
+        match self.budget.clone().try_acquire_many_owned(send.charge) {
             Ok(permit) => {
                 self.core.set_full(false);
-                Ok(self.accept(payloads, key, permit, span)?)
+                Ok(self.accept(send, permit)?)
             }
             Err(TryAcquireError::NoPermits) => {
                 self.core.set_full(true);
-                span.failed(None, &TryPublishError::Full);
+                send.span.failed(None, &TryPublishError::Full);
                 Err(TryPublishError::Full)
             }
             Err(TryAcquireError::Closed) => Err(PublishError::Closed.into()),
         }
     }
 
-    /// A send larger than the budget takes all of it, so it waits until nothing else is queued.
-    fn charge(&self, payloads: &Payloads) -> u32 {
-        let bytes = payloads.run_len() + limits::PUBLISH_ITEM_OVERHEAD_BYTES;
-        u32::try_from(bytes).unwrap_or(u32::MAX).min(self.core.options().budget_bytes)
-    }
-
     fn accept(
         &self,
-        payloads: Payloads,
-        key: Option<Bytes>,
+        send: Prepared,
         permit: tokio::sync::OwnedSemaphorePermit,
-        span: SendSpan,
     ) -> Result<Receipt, PublishError> {
+        let Prepared { payloads, key, adds_key, span, .. } = send;
         let unreported = self.core.options().acked().then(|| self.core.unreported.clone());
         let (mut item, receipt) = Item::new(key, payloads, unreported, Instant::now(), Some(permit));
         item.span = span;
+        if adds_key {
+            item.add_key();
+        }
         self.core.push(item).map(|()| receipt)
     }
+}
+
+/// A send that is within the limits, and needs its share of the budget.
+struct Prepared {
+    payloads: Payloads,
+    key: Option<Bytes>,
+    adds_key: bool,
+    /// A send larger than the budget takes all of it, so it waits until nothing else is queued.
+    charge: u32,
+    span: SendSpan,
 }
 
 /// Ends the queues when the last publisher handle is gone.

@@ -89,10 +89,16 @@ impl Spans {
         Spans { name: format!("{operation} {}", stream.stream()), attributes }
     }
 
-    /// Starts the span of a send in the current context, and gives its context to the records that have none.
-    pub(crate) fn send(&self, client: &Shared, payloads: Payloads) -> (Payloads, SendSpan) {
+    /// Starts the span of a send in the current context, and gives its context to the records that have none. If that
+    /// turns bare values into entries, they get `key` too.
+    pub(crate) fn send(
+        &self,
+        client: &Shared,
+        payloads: Payloads,
+        key: Option<&[u8]>,
+    ) -> (Payloads, SendSpan) {
         let records = payloads.as_slice().iter().map(|record| &record[..]);
-        match self.start_send(client, records, payloads.is_annotated()) {
+        match self.start_send(client, records, payloads.is_annotated(), key) {
             (Some(entries), span) => (Payloads::Entries(entries), span),
             (None, span) => (payloads, span),
         }
@@ -100,7 +106,7 @@ impl Spans {
 
     /// Like `send`, for a conditional publish.
     pub(crate) fn send_run(&self, client: &Shared, run: Records) -> (Records, SendSpan) {
-        let (entries, span) = self.start_send(client, run.iter(), run.is_annotated());
+        let (entries, span) = self.start_send(client, run.iter(), run.is_annotated(), None);
         (entries.and_then(|entries| Records::from_payloads(entries).into_annotated()).unwrap_or(run), span)
     }
 
@@ -110,6 +116,7 @@ impl Spans {
         client: &Shared,
         records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
         annotated: bool,
+        key: Option<&[u8]>,
     ) -> (Option<Vec<Bytes>>, SendSpan) {
         let has_context = |record: &[u8]| {
             annotated && Entry::header_of(record, PARENT_HEADER).and_then(TraceParent::parse).is_some()
@@ -131,7 +138,8 @@ impl Spans {
             let added = encode(span.span_context());
             let convert = |record: &[u8]| match has_context(record) {
                 true => Bytes::copy_from_slice(record),
-                false => with_headers(Entry::stored(record, annotated), &added),
+                false if annotated => with_headers(Entry::stored(record, true), &added),
+                false => with_headers(Entry { key, ..Entry::plain(record) }, &added),
             };
             Vec::from_iter(records.map(convert))
         });

@@ -22,6 +22,7 @@ use quinn::Written;
 use crate::error::Error;
 use crate::limits::ZERO_COPY_BYTES;
 use crate::name::StreamName;
+use crate::publish::item::Item;
 use crate::publish::queue::NewFrame;
 use crate::topology::StreamShards;
 
@@ -87,7 +88,6 @@ impl Encoder {
             self.declare_width();
         }
         let (_, run_len) = frame.size();
-        let records = items.iter().flat_map(|item| item.payloads.as_slice());
         if let Some(codec) = self.usable(codec, run_len) {
             let run = compress(&mut frame, codec);
             let body = frame.compressed.as_ref();
@@ -95,16 +95,16 @@ impl Encoder {
             self.push(&body.map_or_else(|| run.into(), |body| body.bytes.clone()));
             return Ok(self.pending_bytes() - before);
         }
-        let shared: usize = records.clone().map(Bytes::len).filter(|len| *len >= ZERO_COPY_BYTES).sum();
+        let shared: usize =
+            records(items).map(|(_, record)| record.len()).filter(|len| *len >= ZERO_COPY_BYTES).sum();
         if run_len - shared >= ZERO_COPY_BYTES {
             // Growing the buffer would copy this frame, and those before it, several times.
             self.close_open();
             self.open.reserve(HEAD_ROOM + run_len - shared);
         }
         self.head(&frame, key, run_len, None)?;
-        for record in records {
-            // A record's length was checked to fit a frame, whose length has 32 bits.
-            self.open.put_u32(record.len() as u32);
+        for (item, record) in records(items) {
+            item.put_head(record, &mut self.open);
             self.push(record);
         }
         Ok(self.pending_bytes() - before)
@@ -130,7 +130,7 @@ impl Encoder {
             shard: ShardIndex(shard),
             routed: shard > 0 || first.is_some_and(|item| item.key.is_some()),
             producer: frame.producer,
-            annotated: first.is_some_and(|item| item.payloads.is_annotated()),
+            annotated: first.is_some_and(Item::is_annotated),
             count,
             // A bundled batch is within its shard's share of the window, whose size has 32 bits.
             run_len: run_len as u32,
@@ -229,7 +229,7 @@ impl Encoder {
             out[at..at + 4].copy_from_slice(&length.to_be_bytes());
             Ok(())
         };
-        let is_annotated = frame.items.first().is_some_and(|item| item.payloads.is_annotated());
+        let is_annotated = frame.items.first().is_some_and(Item::is_annotated);
         match body {
             Some(body) => compressed::wrap_head(&mut self.open, body, is_annotated, write),
             None if is_annotated => annotated::wrap(&mut self.open, run_len, write),
@@ -268,8 +268,12 @@ fn compress(frame: &mut NewFrame<'_>, codec: Codec) -> Vec<u8> {
 }
 
 fn put_run(out: &mut impl BufMut, frame: &NewFrame<'_>) {
-    for record in frame.items.iter().flat_map(|item| item.payloads.as_slice()) {
-        out.put_u32(record.len() as u32);
+    for (item, record) in records(frame.items) {
+        item.put_head(record, out);
         out.put_slice(record);
     }
+}
+
+fn records(items: &[Item]) -> impl Iterator<Item = (&Item, &Bytes)> {
+    items.iter().flat_map(|item| item.payloads.as_slice().iter().map(move |record| (item, record)))
 }

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
+use bytes::{BufMut, Bytes};
 use felix_wire::client::annotated::ENVELOPE_LEN;
 use felix_wire::client::{Duplicate, Entry};
 use felix_wire::id::Offset;
@@ -52,39 +52,30 @@ impl Payloads {
             && self.as_slice().iter().any(|record| Entry::stored(record, true).has_directives())
     }
 
-    /// Stores `key` with bare payloads.
-    pub(crate) fn with_key(self, key: Option<&Bytes>) -> Self {
-        let Some(key) = key else { return self };
-        let entry = |value: Bytes| Entry { key: Some(key), ..Entry::plain(&value) }.to_bytes();
-        match self {
-            Self::One(value) => Self::Entry(entry(value)),
-            Self::Many(values) => Self::Entries(values.into_iter().map(entry).collect()),
-            annotated => annotated,
-        }
-    }
-
-    /// Bytes of the encoded record run.
-    pub(crate) fn run_len(&self) -> usize {
-        self.as_slice().iter().map(|record| RECORD_PREFIX + record.len()).sum()
+    /// Bytes of the encoded record run, if `added_key` is stored with each record.
+    pub(crate) fn run_len(&self, added_key: Option<&[u8]>) -> usize {
+        let head_len = RECORD_PREFIX + key_head_len(added_key);
+        self.as_slice().iter().map(|record| head_len + record.len()).sum()
     }
 
     /// # Errors Fails for a send that no broker could accept. `names` is the total length of tenant, namespace and
     /// stream.
-    pub(crate) fn check(&self, key: Option<&Bytes>, names: usize) -> Result<(), PublishError> {
-        let records = self.as_slice();
+    pub(crate) fn check(&self, key: Option<&[u8]>, adds_key: bool, names: usize) -> Result<(), PublishError> {
+        let (records, added_key) = (self.as_slice(), key.filter(|_| adds_key));
         let limit = BATCH_RECORDS_MAX as usize;
         if records.is_empty() || records.len() > limit {
             return Err(PublishError::RecordCount { records: records.len(), limit });
         }
-        let key_len = key.map_or(0, Bytes::len);
+        let key_len = key.map_or(0, <[u8]>::len);
         if key_len > KEY_LEN_MAX {
             return Err(PublishError::KeyTooLong { bytes: key_len });
         }
-        if let Some(record) = records.iter().find(|record| record.len() > RECORD_LEN_MAX) {
-            return Err(PublishError::TooLarge { bytes: record.len(), limit: RECORD_LEN_MAX });
+        let mut lengths = records.iter().map(|record| key_head_len(added_key) + record.len());
+        if let Some(bytes) = lengths.find(|bytes| *bytes > RECORD_LEN_MAX) {
+            return Err(PublishError::TooLarge { bytes, limit: RECORD_LEN_MAX });
         }
-        let envelope = if self.is_annotated() { ENVELOPE_LEN } else { 0 };
-        let frame = envelope + FRAME_OVERHEAD + names + key_len + self.run_len();
+        let envelope = if self.is_annotated() || adds_key { ENVELOPE_LEN } else { 0 };
+        let frame = envelope + FRAME_OVERHEAD + names + key_len + self.run_len(added_key);
         let limit = FRAME_PAYLOAD_MAX as usize;
         if frame > limit {
             return Err(PublishError::TooLarge { bytes: frame, limit });
@@ -93,10 +84,17 @@ impl Payloads {
     }
 }
 
+/// The bytes that storing a key puts before a bare value.
+fn key_head_len(key: Option<&[u8]>) -> usize {
+    key.map_or(0, |key| Entry::keyed(key, &[]).encoded_len())
+}
+
 /// One accepted send.
 #[derive(Debug)]
 pub(crate) struct Item {
     pub(crate) key: Option<Bytes>,
+    /// The payloads are bare values, and become entries with `key` when their frame is encoded. That saves a copy of each.
+    adds_key: bool,
     pub(crate) payloads: Payloads,
     /// Bytes of the encoded record run.
     pub(crate) run_len: usize,
@@ -154,9 +152,10 @@ impl Item {
         } else {
             (None, Receipt::accepted())
         };
-        let run_len = payloads.run_len();
+        let run_len = payloads.run_len(None);
         let item = Self {
             key,
+            adds_key: false,
             payloads,
             run_len,
             accepted,
@@ -171,6 +170,27 @@ impl Item {
 
     pub(crate) fn records(&self) -> usize {
         self.payloads.as_slice().len()
+    }
+
+    /// Stores the key with each of its bare values.
+    pub(crate) fn add_key(&mut self) {
+        (self.adds_key, self.run_len) = (true, self.payloads.run_len(self.key.as_deref()));
+    }
+
+    /// Whether its records are sent as entries.
+    pub(crate) fn is_annotated(&self) -> bool {
+        self.adds_key || self.payloads.is_annotated()
+    }
+
+    /// Writes what precedes one of its payloads in a run.
+    #[inline]
+    pub(crate) fn put_head(&self, payload: &[u8], out: &mut impl BufMut) {
+        let key = self.key.as_deref().filter(|_| self.adds_key);
+        // A record's length was checked to fit a frame, whose length has 32 bits.
+        out.put_u32((key_head_len(key) + payload.len()) as u32);
+        if let Some(key) = key {
+            Entry::keyed(key, &[]).encode(out);
+        }
     }
 
     /// Completes the receipt.

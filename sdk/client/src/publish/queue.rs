@@ -651,10 +651,8 @@ impl PublishQueue {
     }
 
     fn take_batch(&mut self) -> Option<Items> {
-        if !self.grant.metadata && self.waiting.front()?.payloads.is_annotated() {
-            self.fail_waiting(&Error::NotServed { what: METADATA }.into(), |item| {
-                item.payloads.is_annotated()
-            });
+        if !self.grant.metadata && self.waiting.front()?.is_annotated() {
+            self.fail_waiting(&Error::NotServed { what: METADATA }.into(), Item::is_annotated);
         }
         if !self.grant.directives && self.waiting.front()?.payloads.has_directives() {
             let error = Error::NotServed { what: "deduplication ids and delays" }.into();
@@ -687,7 +685,7 @@ impl PublishQueue {
         fits && !first.isolated
             && !next.isolated
             && (merges || next.key == first.key)
-            && next.payloads.is_annotated() == first.payloads.is_annotated()
+            && next.is_annotated() == first.is_annotated()
             && (can_split || next.payloads.has_directives() == first.payloads.has_directives())
     }
 

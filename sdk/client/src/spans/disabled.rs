@@ -26,7 +26,7 @@ impl Spans {
     }
 
     #[inline]
-    pub(crate) fn send(&self, _: &Shared, payloads: Payloads) -> (Payloads, SendSpan) {
+    pub(crate) fn send(&self, _: &Shared, payloads: Payloads, _: Option<&[u8]>) -> (Payloads, SendSpan) {
         (payloads, SendSpan(()))
     }
 

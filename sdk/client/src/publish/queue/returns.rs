@@ -143,7 +143,7 @@ impl PublishQueue {
     fn split(&mut self, batch: &mut Batch) -> bool {
         let Some((sequencer, number)) = self.producer.sequencer_mut().zip(batch.number) else { return false };
         let items = batch.items.as_mut_slice();
-        if batch.maybe_written || !matches!(items, [first, _, ..] if first.payloads.is_annotated()) {
+        if batch.maybe_written || !matches!(items, [first, _, ..] if first.is_annotated()) {
             return false;
         }
         items.iter_mut().for_each(|item| item.isolated = true);
