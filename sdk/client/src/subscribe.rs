@@ -411,7 +411,8 @@ impl Subscription {
         poll_fn(|cx| self.poll_result(cx)).await
     }
 
-    /// Like [`Subscription::next`], but also returns notices, such as a lost connection.
+    /// Like [`Subscription::next`], but also returns notices, such as a lost connection. [`Subscription::record_of`]
+    /// returns an event's key and headers.
     ///
     /// ```no_run
     /// # use felix_sdk_client as felix_sdk;
@@ -463,8 +464,24 @@ impl Subscription {
         UNIX_EPOCH.checked_add(Duration::from_millis(self.appended_ms)).filter(|_| self.appended_ms > 0)
     }
 
-    /// The metadata of `event`, which must be the one that was returned last.
-    #[doc(hidden)]
+    /// The key, headers and other metadata of `event`, which must be the one that was returned last. Use it with
+    /// [`Subscription::next_item`], as a filtered reader does to save its positions while nothing matches.
+    ///
+    /// ```no_run
+    /// # use felix_sdk_client as felix_sdk;
+    /// # async fn example(mut events: felix_sdk::Subscription) -> Result<(), Box<dyn std::error::Error>> {
+    /// use felix_sdk::Item;
+    ///
+    /// while let Some(item) = events.next_item().await {
+    ///     match item {
+    ///         Item::Event(event) => println!("{:?}", events.record_of(&event).key),
+    ///         Item::Notice(_) => {}
+    ///         Item::Error(error) => return Err(error.into()),
+    ///     }
+    ///     std::fs::write("positions", events.positions().to_string())?;
+    /// }
+    /// # Ok(()) }
+    /// ```
     pub fn record_of(&self, event: &Event) -> Record {
         Record::received(&event.payload, self.entry.as_ref())
     }
