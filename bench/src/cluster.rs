@@ -219,7 +219,7 @@ impl DevBroker {
     /// # Errors
     /// The command fails; the error includes its output.
     pub fn create_stream(&self, name: &str, shards: u32) -> Result<(), ClusterError> {
-        self.create(name, shards, &[])
+        self.create(name, shards, &["--memory"])
     }
 
     /// The same for a durable stream.
@@ -232,7 +232,11 @@ impl DevBroker {
 
     /// Creates a stream with the shards and storage of `shape`.
     pub fn create_stream_for(&self, name: &str, shape: &Shape) -> Result<(), ClusterError> {
-        self.create(name, shape.shards, if shape.storage.is_durable() { &["--durable"] } else { &[] })
+        self.create(
+            name,
+            shape.shards,
+            if shape.storage.is_durable() { &["--durable"] } else { &["--memory"] },
+        )
     }
 
     /// Creates a durable cache of `shards` shards.

@@ -70,8 +70,8 @@ impl Try {
         let value = &self.value;
         match self.knob {
             Knob::Layout | Knob::Shards => {
-                let durable = if self.cell.shape.storage.is_durable() { " --durable" } else { "" };
-                format!("felix stream create my-stream --shards {value}{durable}")
+                let memory = if self.cell.shape.storage.is_durable() { "" } else { " --memory" };
+                format!("felix stream create my-stream --shards {value}{memory}")
             }
             Knob::Cores => format!("felix dev --cores {value}"),
             Knob::Mtu => format!("felix dev --set mtu_upper_bound={value}"),

@@ -205,7 +205,7 @@ impl<'s> Server<'s> {
             let line =
                 format!("felix {noun} create {name} --shards={shards} --replication-factor={replicas}");
             let mut args = Vec::from_iter(line.split(' '));
-            args.extend((noun == "stream" && cell.shape.storage.is_durable()).then_some("--durable"));
+            args.extend((noun == "stream" && !cell.shape.storage.is_durable()).then_some("--memory"));
             args.extend((replicas > 1).then_some("--consistency=quorum"));
             args.extend(self.compression.codec().iter().flat_map(|codec| ["--compression", codec.name()]));
             if let Some(running) = &mut self.running {

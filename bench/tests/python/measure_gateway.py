@@ -141,7 +141,7 @@ def users(cluster: Secured, count: int = 5_000, brokers: int = 1) -> None:
 def connections(cluster: Secured) -> None:
     """Each client has one connection, and publishes and receives batches. The first ones also get a socket each."""
     broker = cluster.broker()
-    cluster.run("stream", "create", "memory")
+    cluster.run("stream", "create", "memory", "--memory")
 
     def peak(pairs: int) -> float:
         command = [*sdk_load(cluster, broker, "memory"), f"--connections={pairs}", f"--subscribers={pairs}"]
@@ -161,7 +161,7 @@ def speed(cluster: Secured) -> None:
     os.sched_setaffinity(0, {0})
     broker = cluster.broker()
     os.sched_setaffinity(0, {1})
-    cluster.run("stream", "create", "memory")
+    cluster.run("stream", "create", "memory", "--memory")
     cluster.run("stream", "create", "durable", "--durable", "--retention-bytes=1GB")
     comparison = Comparison(cluster, broker, Gateway(cluster))
     for stream in "durable", "memory":

@@ -46,7 +46,7 @@ def main() -> None:
             flags = [f"--listen={relay}", f"--to={broker}", f"--rtt={rtt_ms}ms", f"--loss={loss}"]
             link = start([program("felix-bench"), "link", *flags], cluster.directory / "link.log")
             try:
-                cluster.run("stream", "create", "bulk")
+                cluster.run("stream", "create", "bulk", "--memory")
                 rounds = [{name: rate(cluster, name) for name in CONTROLLERS} for _ in range(ROUNDS)]
             finally:
                 end(link)

@@ -38,7 +38,7 @@ def main(streams="100", shards="100"):
     with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
         cluster.start(3)
         for number in range(int(streams)):
-            cluster.run("stream", "create", f"s{number}", f"--shards={shards}")
+            cluster.run("stream", "create", f"s{number}", f"--shards={shards}", "--memory")
 
         def is_reported():
             time.sleep(1)

@@ -242,7 +242,7 @@ def test_a_kafka_group_that_was_just_in_use_starts_from_its_restored_offsets(clu
 def test_an_in_memory_shard_is_emptied_only_by_a_confirmed_move(cluster):
     cluster.offloads = False
     cluster.node(NAMES[0]).start()
-    cluster.run("stream", "create", "ticks", "--shards=4")
+    cluster.run("stream", "create", "ticks", "--shards=4", "--memory")
     cluster.run("pub", "ticks", stdin="tick\n")
     cluster.node(NAMES[1]).start()
     cluster.until_findings()

@@ -106,7 +106,7 @@ def test_a_group_finishes_a_stream_whose_claimed_records_are_compacted_away(clus
 def test_what_compaction_cannot_honor_is_refused(cluster):
     cluster.run("stream", "create", "table", "--compact")
     cluster.run("stream", "create", "tiered", "--durable", "--tier=default")
-    cluster.run("stream", "create", "memory")
+    cluster.run("stream", "create", "memory", "--memory")
     for command, reason in [
         ("stream create both --compact --tier=default", "tier"),
         ("stream set table --tier=default", "tier"),

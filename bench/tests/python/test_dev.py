@@ -45,7 +45,7 @@ def test_the_ready_file_is_all_a_client_needs(dev, face):
 
 @pytest.mark.slow
 def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_complete_and_in_order(dev, tmp_path):
-    dev.run("stream", "create", "million", "--shards", "4")
+    dev.run("stream", "create", "million", "--shards", "4", "--memory")
     expected = write_text(tmp_path / "lines", LINES)
     reading = subscribe_to_file(dev, "million", LINES, tmp_path / "got")
     # The unoptimized binaries share two CPUs with six other tests.
@@ -57,7 +57,7 @@ def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_comple
 
 
 def test_the_python_client_beside_it_loses_nothing_while_it_keeps_up(dev, tmp_path):
-    dev.run("stream", "create", "paced", "--shards", "4")
+    dev.run("stream", "create", "paced", "--shards", "4", "--memory")
     expected = write_text(tmp_path / "lines", PACED_LINES)
     reading = subscribe_to_file(dev, "paced", PACED_LINES, tmp_path / "got")
     subscription = dev.connect().subscribe_sharded("paced")
@@ -77,7 +77,7 @@ def test_the_python_client_beside_it_loses_nothing_while_it_keeps_up(dev, tmp_pa
 
 
 def test_what_the_python_client_publishes_arrives_at_felix_sub(dev, tmp_path):
-    dev.run("stream", "create", "from-python", "--shards", "4")
+    dev.run("stream", "create", "from-python", "--shards", "4", "--memory")
     expected = write_text(tmp_path / "lines", 4_000)
     reading = subscribe_to_file(dev, "from-python", 4_000, tmp_path / "got")
     client = dev.connect()

@@ -161,7 +161,7 @@ def test_an_idempotency_key_makes_a_repeat_at_another_gateway_harmless(cluster, 
     assert sorted(payloads(one.ok(f"GET {path}"))) == ["a", "b", "c", "raw"]
 
 
-@pytest.mark.parametrize("flags", [["--durable"], []], ids=["durable", "memory"])
+@pytest.mark.parametrize("flags", [["--durable"], ["--memory"]], ids=["durable", "memory"])
 def test_pages_and_events_resume_at_any_gateway(cluster, one, two, flags):
     path, sent = f"streams/{new_stream(cluster, '--shards=3', *flags)}/records", [str(n) for n in range(25)]
     with one.events(path) as events:
@@ -182,7 +182,7 @@ def test_pages_and_events_resume_at_any_gateway(cluster, one, two, flags):
     assert one.ok(f"GET {path}?cursor={last}")["records"] == []
 
 
-@pytest.mark.parametrize("flags", [["--durable"], []], ids=["durable", "memory"])
+@pytest.mark.parametrize("flags", [["--durable"], ["--memory"]], ids=["durable", "memory"])
 def test_a_filter_selects_records_and_its_cursor_passes_the_others(cluster, one, flags):
     path = f"streams/{new_stream(cluster, '--shards=3', *flags)}/records"
     records = [{"payload": f"{n}", "key": f"k {n % 12}", "headers": {"even": f"={n % 2 == 0}"}} for n in range(48)]
@@ -291,7 +291,7 @@ def test_empty_shards_add_few_requests_to_a_poll_and_do_not_starve(cluster, one)
 
 
 def test_a_forwarded_job_has_an_id_for_each_effect_and_loses_its_delay(cluster, one):
-    name, memory = new_stream(cluster, "--durable"), new_stream(cluster)
+    name, memory = new_stream(cluster, "--durable"), new_stream(cluster, "--memory")
     path, trace = f"streams/{name}/records", {"name": "trace", "value": "4bf9"}
     one.ok(f"POST {path}", batch("a", id="original", delay_ms=1, deliver_at_ms=1, headers=[trace]))
     (job,) = one.ok(f"POST streams/{name}/groups/g/poll?wait_ms=20000")["records"]
@@ -430,7 +430,7 @@ def test_an_etag_does_not_match_a_value_of_a_recreated_cache(cluster, one):
 
 
 @pytest.mark.parametrize(
-    ("flags", "invalid"), [(["--durable", "--retention-age=1h"], {"delay_ms": 7_200_000}), ([], {"id": "a"})]
+    ("flags", "invalid"), [(["--durable", "--retention-age=1h"], {"delay_ms": 7_200_000}), (["--memory"], {"id": "a"})]
 )
 def test_an_invalid_record_fails_only_its_own_request(cluster, one, flags, invalid):
     path = f"POST streams/{new_stream(cluster, *flags)}/records"
@@ -680,7 +680,7 @@ def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_writt
         cluster.ctrl()
         broker, gateway = cluster.broker("--commit-slot-bytes=1MiB"), Gateway(cluster)
         gateway.ok(route := f"POST streams/{cluster.stream()}/records", b"a")
-        cluster.run("stream", "create", "memory")
+        cluster.run("stream", "create", "memory", "--memory")
         cursor = gateway.ok("GET streams/memory/records")["cursor"]
         gateway.ok("POST streams/memory/records", b"lost")
         suspend(broker.process.pid)

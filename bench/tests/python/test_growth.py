@@ -198,9 +198,9 @@ def test_released_publishers_keep_their_order_whenever_a_server_is_killed(cluste
     grow_with_kills(cluster, programs, victims, pause)
 
 
-@pytest.mark.parametrize("kind", [[], ["--durable", "--replication-factor=1"]], ids=["memory", "unreplicated"])
+@pytest.mark.parametrize("kind", [["--memory"], ["--replication-factor=1"]], ids=["memory", "unreplicated"])
 def test_every_kind_of_stream_grows_and_replays_each_key_in_order(shared, kind):
-    name = f"kind-{len(kind)}"
+    name = f"kind-{len(kind[0])}"
     shared.run("stream", "create", name, "--shards=1", *kind)
     for step, shards in enumerate([2, 7, None]):
         publish(shared, name, records(200 * step, 200 * step + 200))
@@ -235,7 +235,7 @@ def test_growth_that_would_lose_or_reorder_something_is_refused(shared):
         assert done.returncode != 0
         return done.stderr
 
-    shared.run("stream", "create", "modulo", "--shards=2", "--routing=modulo")
+    shared.run("stream", "create", "modulo", "--shards=2", "--routing=modulo", "--memory")
     assert "modulo" in refusal("modulo", "--shards=4")
     shared.run("stream", "create", "entities", "--durable", "--shards=2")
     assert "2" in refusal("entities", "--shards=1") and refusal("entities", "--shards=4000000000")

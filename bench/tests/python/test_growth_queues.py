@@ -159,7 +159,7 @@ def test_consumers_wait_for_whole_shards_until_the_upgrade_is_finished(tmp_path,
     with deployment.Deployment(tmp_path) as old:
         servers = [old.ctrl(), old.broker()]
         monkeypatch.undo()
-        old.run("stream", "create", "jobs", "--durable", "--shards=1")
+        old.run("stream", "create", "jobs", "--durable", "--replication-factor=1", "--consistency=leader")
         old.run("group", "create", "jobs", "g", "--ordered")
         old.run("pub", "jobs", "--delay=24h", stdin="no key\n")
         publish(old, "jobs", KEYS, 0)

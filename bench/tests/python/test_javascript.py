@@ -53,7 +53,7 @@ def test_the_client_publishes_follows_and_works(cluster, application):
     for name in "bytes", "once", "empty", "long", "failing", "last", "lost", "outage":
         cluster.run("stream", "create", name, "--durable", "--no-wait")
     cluster.run("stream", "create", "shards", "--durable", "--shards=4", "--no-wait")
-    cluster.run("stream", "create", "memory", "--no-wait")
+    cluster.run("stream", "create", "memory", "--no-wait", "--memory")
     cluster.run("cache", "create", "c")
     cluster.run("group", "create", "last", "g", "--max-attempts=2")
     gateway = Gateway(cluster)

@@ -32,7 +32,7 @@ def publish(cluster, stream, records):
 
 def test_deletions_and_moves_count_their_records(cluster):
     cluster.felix("namespace create shop")
-    for create in ["stream create memory", "stream create same --durable --shards 2", "cache create same"]:
+    for create in ["stream create memory --memory", "stream create same --durable --shards 2", "cache create same"]:
         cluster.felix(f"{create} -n shop")
     publish(cluster, "memory -n shop", 3)
     publish(cluster, "same -n shop", 5)

@@ -172,7 +172,7 @@ def test_a_join_that_cannot_work_names_the_cause_and_leaves_nothing(shim):
 # `poll --ack` may prefetch and release further records. They would count as owed, which a backup does not save.
 FILL = """
 felix tenant create acme; felix key create boss --tenant acme --permission tenant.manage:tenant:acme > /mnt/boss.key
-felix stream create jobs --durable --shards 2; felix stream create volatile
+felix stream create jobs --durable --shards 2; felix stream create volatile --memory
 felix cache create sessions --shards 3
 seq 200 | felix pub jobs --key-column 1
 felix group ack jobs workers $(felix group poll jobs workers --shard 0 --max 10 | cut -f1)

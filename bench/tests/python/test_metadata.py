@@ -36,10 +36,10 @@ def records(dev, command):
 
 
 @pytest.mark.parametrize(
-    "options", ["", "--durable --replication-factor=3 --consistency=quorum"], ids=["memory", "log"]
+    "options", ["--memory", "--durable --replication-factor=3 --consistency=quorum"], ids=["memory", "log"]
 )
 def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options):
-    name = "log" if options else "memory"
+    name = "memory" if options == "--memory" else "log"
     felix(dev, f"stream create {name} --shards=1 {options}")
     felix(dev, f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", "one\n")
     felix(dev, f"pub {name} --key-column 1 --null", "gone\tignored\n")
@@ -58,7 +58,7 @@ def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options
     values = [b"one", b"", b"old"]
     subscription = client.subscribe(name, start="earliest")
     assert [subscription.next_event(10).payload for _ in values] == values
-    if not options:
+    if name == "memory":
         return
     polled = client.group_poll("demo", "default", name, 0, "old", wait=1)
     assert [record.payload for record in polled] == values

@@ -38,7 +38,7 @@ def cluster(tmp_path_factory):
         cluster.start(3)
         cluster.run("cluster", "set", f"backup_dir={tmp_path_factory.mktemp('backups')}")
         cluster.run("stream", "create", "orders", "--durable")
-        cluster.run("stream", "create", "clicks", "--shards=6")
+        cluster.run("stream", "create", "clicks", "--shards=6", "--memory")
         for stream in "orders", "clicks":
             cluster.run("pub", stream, stdin="record\n" * RECORDS)
         cluster.run("stream", "create", "local", "--durable", "--shards=3", "--replication-factor=1")
@@ -245,7 +245,7 @@ def test_the_console_follows_the_permissions_and_expiry_of_a_token(cluster, brow
     key = cluster.out("key", "create", "boss", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
     as_boss = ["--tenant=acme", f"--credential-file={cluster.file(key)}"]
     cluster.run("namespace", "create", "default", *as_boss)
-    cluster.run("stream", "create", "invoices", *as_boss)
+    cluster.run("stream", "create", "invoices", "--memory", *as_boss)
     with Console(browser, cluster.url) as console:
         for secret, notice in [
             ("no token", "not a token"),
@@ -313,7 +313,7 @@ def test_both_renew_their_tokens_and_the_console_works_through_a_standby(tmp_pat
             with console.page.expect_response("**/token/refresh?*", timeout=WAIT_S * 1000):
                 pass
             with console.page.expect_response(lambda own: own.url.endswith("/health") and own.ok):
-                cluster.run("stream", "create", "later")
+                cluster.run("stream", "create", "later", "--memory")
             console.shows("#findings", "later")
             top.shows("later")
 

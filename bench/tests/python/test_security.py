@@ -170,16 +170,16 @@ def test_quotas_limit_streams_shards_and_reserved_bytes(d):
     small = tenant(d, "small")
     d.run("tenant", "quota", "small", "--streams=2", "--shards=4", "--stored-bytes=100MiB")
     create = "stream", "create", *small
-    d.refused("5 shards", *create, "a", "--shards=5")
+    d.refused("5 shards", *create, "a", "--memory", "--shards=5")
     d.refused("max_size_bytes", *create, "a", "--durable")
     d.refused("stored bytes", *create, "a", "--durable", "--shards=2", "--retention-bytes=51MiB")
     d.run(*create, "a", "--durable", "--shards=2", "--retention-bytes=50MiB")
     d.refused("stored bytes", "stream", "set", "a", "--retention-bytes=51MiB", *small)
     d.run("cache", "create", "b", *small)
-    d.refused("3 streams", *create, "c")
+    d.refused("3 streams", *create, "c", "--memory")
     assert d.json("tenant", "quota", *small)["used"]["stored_bytes"] == 100 << 20
     d.run("tenant", "quota", "small", "--streams=unlimited")
-    d.run(*create, "c")
+    d.run(*create, "c", "--memory")
 
 
 def test_a_quota_does_not_lower_the_default_replication_factor(tmp_path):

@@ -55,7 +55,7 @@ def test_a_moving_stream_loses_and_reorders_nothing(three, kind):
 
 
 def test_a_bulk_publisher_follows_a_move_when_its_first_broker_has_no_replica(three):
-    three.run("stream", "create", "followed", "--shards=1")
+    three.run("stream", "create", "followed", "--shards=1", "--memory")
     three.run("pub", "followed", stdin="first\n")
     shard = three.shard("followed")
     at = int(shard["node_id"].removeprefix("broker-")) - 1
@@ -159,7 +159,7 @@ def start_hot_publishers(cluster, stack, keys):
 @pytest.mark.long
 @pytest.mark.exclusive
 def test_the_advice_for_a_saturated_shard_works_as_printed(one):
-    one.start(1).run("stream", "create", "hot", "--shards=1")
+    one.start(1).run("stream", "create", "hot", "--shards=1", "--memory")
     with contextlib.ExitStack() as stack:
         start_hot_publishers(one, stack, ["a", "b"])
         # A shard's figure is an average, which takes a few seconds longer than its core's to show a new load.
@@ -173,7 +173,7 @@ def test_the_advice_for_a_saturated_shard_works_as_printed(one):
 @pytest.mark.long
 @pytest.mark.exclusive
 def test_a_lasting_imbalance_is_evened_out_without_an_operator(one):
-    one.start(1).run("stream", "create", "hot", "--shards=8")
+    one.start(1).run("stream", "create", "hot", "--shards=8", "--memory")
     by_core = {0: {}, 1: {}}
     for key in map(str, range(40)):
         shard = shard_of(one, key)

@@ -132,7 +132,7 @@ def test_the_replicas_of_a_volume_that_stays_stalled_are_rebuilt_on_another(tmp_
 def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_can_be_trimmed(tmp_path, crowded):
     with Drives(tmp_path) as cluster:
         cluster.start_on("tmpfs").run("stream", "create", "greedy", "--durable", "--shards=1")
-        add_tenant(cluster, "--shards=1")
+        add_tenant(cluster, "--memory", "--shards=1")
         cluster.publish("greedy")
         followers = cluster.json("shard", "ls", "--name=greedy")[0]["replicas"]
         for node, volume in itertools.product(followers[:crowded], VOLUMES):

@@ -9,7 +9,7 @@ import felix
 from secured import Secured
 from waiting import Job, until
 
-KINDS = {"memory": [], "durable": ["--durable", "--replication-factor=1"], "replicated": ["--durable"]}
+KINDS = {"memory": ["--memory"], "durable": ["--durable", "--replication-factor=1"], "replicated": ["--durable"]}
 S = ("main", "default")
 
 

@@ -119,7 +119,7 @@ fn a_stream_is_served_when_its_creation_returns() {
     for number in 0..10 {
         let name = format!("made-{number}");
         let shards = (1 + number * 7).to_string();
-        place.run(&["stream", "create", &name, "--shards", &shards]).ok();
+        place.run(&["stream", "create", &name, "--shards", &shards, "--memory"]).ok();
         // A single query, without retries.
         let shown = place.run(&["shard", "ls", "--name", &name, "--cores", "--output", "json"]).json();
         let shown = shown.as_array().unwrap();
@@ -129,7 +129,7 @@ fn a_stream_is_served_when_its_creation_returns() {
     // If the broker does not respond, the stream is still created, and the command reports what it could not confirm.
     let broker = dev.pid("broker");
     cli::signal(broker, Signal::STOP);
-    let create = ["stream", "create", "later"];
+    let create = ["stream", "create", "later", "--memory"];
     let done = place.run(&create);
     let quick = place.run(&[&create[..], &["--no-wait"]].concat());
     cli::signal(broker, Signal::CONT);
@@ -173,7 +173,7 @@ fn records_go_through_in_every_framing_and_rendering() {
 fn keyed_lines_over_four_shards_arrive_complete_and_in_order_per_key() {
     let place = Place::new();
     let dev = place.start(&[]);
-    place.run(&["stream", "create", "parcels", "--shards", "4"]).ok();
+    place.run(&["stream", "create", "parcels", "--shards", "4", "--memory"]).ok();
     let lines = keyed(0..20_000);
     let count = lines.len().to_string();
     let reader = place.subscribe(&["parcels", "--count", &count]);
@@ -188,7 +188,7 @@ fn a_second_start_finds_its_catalog_and_its_authority_again() {
     let place = Place::new();
     let dev = place.start(&[]);
     let authority = std::fs::read(dev.file()["ca_file"].as_str().unwrap()).unwrap();
-    place.run(&["stream", "create", "parcels", "--shards", "3"]).ok();
+    place.run(&["stream", "create", "parcels", "--shards", "3", "--memory"]).ok();
     dev.stop();
     let dev = place.start(&[]);
     assert_eq!(std::fs::read(dev.file()["ca_file"].as_str().unwrap()).unwrap(), authority);
@@ -363,12 +363,12 @@ fn the_demonstration_checks_every_byte_and_leaves_nothing_running() {
 fn nouns_and_verbs_have_the_statuses_that_scripts_expect() {
     let place = Place::new();
     let dev = place.start(&[]);
-    let create = ["stream", "create", "parcels", "--shards", "2"];
+    let create = ["stream", "create", "parcels", "--shards", "2", "--memory"];
     let made = place.run(&create);
     assert!(made.stderr.contains("created"), "{made:?}");
     let again = place.run(&create);
     assert!(again.status == 0 && again.stderr.contains("already exists"), "{again:?}");
-    place.run(&["stream", "create", "parcels", "--shards", "3"]).fails(4, "different settings");
+    place.run(&["stream", "create", "parcels", "--shards", "3", "--memory"]).fails(4, "different settings");
     place.run(&["stream", "create", "or ders"]).fails(4, "");
     place.run(&["stream", "info", "nothing"]).fails(5, "there is no stream `nothing`");
     place.run(&["namespace", "info", "nothing"]).fails(5, "nothing");

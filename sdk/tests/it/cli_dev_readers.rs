@@ -29,7 +29,7 @@ async fn soon<T>(next: impl Future<Output = Option<T>>) -> T {
 async fn a_paused_subscriber_and_watch_get_every_record_of_mixed_sizes() {
     let place = Place::new();
     let dev = place.start(&["--memory"]);
-    place.run(&["stream", "create", "s", "--shards", "1"]).ok();
+    place.run(&["stream", "create", "s", "--shards", "1", "--memory"]).ok();
     place.run(&["cache", "create", "c"]).ok();
     let connect = async || builder(&dev).connect().await.unwrap();
     let (writer, subscriber, watcher) = (connect().await, connect().await, connect().await);
@@ -205,7 +205,7 @@ async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
 async fn a_stream_of_records_resumes_from_saved_text() {
     let place = Place::new();
     let dev = place.start(&["--memory"]);
-    place.run(&["stream", "create", "s", "--shards", "1"]).ok();
+    place.run(&["stream", "create", "s", "--shards", "1", "--memory"]).ok();
     let client = builder(&dev).connect().await.unwrap();
     let mut records = client.subscribe("s").open().await.unwrap().records();
     let sent = ["created", "paid"].map(|value| Record::new(value).key("order-7").header("step", value));
