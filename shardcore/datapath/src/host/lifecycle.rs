@@ -39,7 +39,10 @@ impl Hosts {
             store.keeps_state = env.routes.cluster.formats_0_2;
         }
         let stays = |host: &Host| {
+            // A stream that has become durable must not acknowledge from memory, so it reopens over a log.
+            let is_durable = env.routes.route(host.id.stream).is_some_and(|route| route.is_durable());
             env.routes.owner(host.id) == Some(&Owner::Here { core: env.core, generation: host.generation })
+                && (host.route.is_durable() || !is_durable)
         };
         let leaving: Vec<ShardId> =
             self.all.values().filter(|host| !stays(host)).map(|host| host.id).collect();
