@@ -6,6 +6,7 @@
 
 mod cache;
 mod cleanup;
+mod defaults;
 mod growth;
 mod orphan;
 mod stream;
@@ -13,6 +14,7 @@ mod tier;
 pub(crate) mod topic;
 
 pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
+pub use defaults::{DEFAULT_REPLICAS, Safety, WeakSettings, default_factor};
 pub use growth::{advance_growth, check_growth};
 pub use orphan::{adopt_orphan, adopt_shards, check_definition, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};

@@ -15,7 +15,7 @@ mod tiers;
 
 pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
-pub(crate) use risks::{check_backups, check_restore, check_risks};
+pub(crate) use risks::{check_backups, check_control_plane, check_restore, check_safety};
 pub(crate) use settings::check_instances;
 pub(crate) use stalls::check_stalls;
 pub(crate) use tiers::check_tiers;

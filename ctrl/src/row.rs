@@ -362,7 +362,7 @@ pub fn describe(key: &[u8]) -> Option<String> {
     let hidden = matches!(
         family,
         "change" | "counter" | "event" | "credential" | "invitation" | "once-durable" | "rules-imported"
-    ) || family == "revision"
+    ) || matches!(family, "revision" | "weak-settings")
         || family.starts_with("tombstone")
         || family.starts_with("node-")
         || family == "source-revocation"
@@ -477,6 +477,11 @@ pub fn tombstone_horizon(incarnation: u64) -> Key {
 /// Marks a stream in which a broker has seen an atomic commit.
 pub fn has_commits(incarnation: u64) -> Key {
     key(&["has-commits", &incarnation.to_string()])
+}
+
+/// The weak settings of a stream or cache that were requested by name.
+pub fn weak_settings(incarnation: u64) -> Key {
+    key(&["weak-settings", &incarnation.to_string()])
 }
 
 pub fn counter(name: &str) -> Key {

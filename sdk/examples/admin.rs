@@ -6,7 +6,7 @@ use felix_sdk::admin::{Admin, NewCache, NewStream};
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let admin = Admin::from_env()?;
-    admin.create_stream(NewStream::new("invoices").durable(true).shards(4)).await?;
+    admin.create_stream(NewStream::new("invoices").shards(4)).await?;
     admin.create_cache(NewCache::new("customers")).await?;
     for resource in [admin.streams().await?, admin.caches().await?].concat() {
         println!("{} has {} shards", resource.name, resource.shards);

@@ -1,6 +1,6 @@
 //! An outbox publisher and an ordered worker whose effects happen exactly once, although both repeat their work.
 //!
-//! With `felix dev` running: `felix stream create payments --durable`, the same for `notices`,
+//! With `felix dev` running: `felix stream create payments`, the same for `notices`,
 //! `felix cache create balances`, then `cargo run -p felix-sdk --example outbox`
 
 use std::time::Duration;

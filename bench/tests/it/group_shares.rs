@@ -23,7 +23,7 @@ async fn join(line: &mut Line, tenant: &str, group: usize) -> bool {
 #[tokio::test]
 async fn a_tenant_leaves_room_for_the_members_of_another_and_alone_gets_all() {
     let cluster = TestCluster::start(&["--cores=0", "--commit-slot-bytes=1MiB", "--disk-low=64MiB"]);
-    let jobs = StreamCreate { durable: true, ..stream_row("jobs", 1) };
+    let jobs = StreamCreate { durable: Some(true), ..stream_row("jobs", 1) };
     let token = cluster.control_plane.tenant("small", NAMESPACE);
     let client = cluster.client().await;
     for (tenant, token) in [(TENANT, &cluster.token), ("small", &token)] {

@@ -45,7 +45,7 @@ async fn accepts(cluster: &TestCluster, token: &str) -> bool {
 #[tokio::test]
 async fn a_running_broker_follows_a_new_control_plane_only_while_it_has_no_logs() {
     let cluster = swap_control_plane(TestCluster::start(&["--commit-slot-bytes=1MiB", "--disk-low=64MiB"]));
-    let orders = StreamCreate { durable: true, ..stream_row("orders", 1) };
+    let orders = StreamCreate { durable: Some(true), ..stream_row("orders", 1) };
     cluster.control_plane.try_stream_of(TENANT, NAMESPACE, &orders);
     until(&cluster.broker, |broker| broker.metric("felix_shards") == Some(1));
     cluster.client_of("orders").await;

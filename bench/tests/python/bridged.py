@@ -24,11 +24,11 @@ _NUMBERS = itertools.count()
 class Region(Secured, Clients):
     user = "main/default"
 
-    def __init__(self, directory: pathlib.Path, name: str, *flags: str) -> None:
+    def __init__(self, directory: pathlib.Path, name: str, *flags: str, kafka_admin: bool = False) -> None:
         (directory / name).mkdir()
         super().__init__(directory / name, f"--set=region_id={name}")
         self.kafka, self.ca_file = f"127.0.0.1:{free_block(1)}", str(self.files / "ca.pem")
-        self.plane = self.ctrl("--region-bridges=eu>us")
+        self.plane = self.ctrl("--region-bridges=eu>us", *["--kafka-admin"] * kafka_admin)
         self.node = self.broker(f"--kafka-listen={self.kafka}", *flags)
 
     def config(self, settings: dict[str, Any] | None = None) -> dict[str, Any]:

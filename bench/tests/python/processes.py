@@ -86,6 +86,7 @@ def stream_definition(name, shards=1, durable=False, retention_bytes=None):
         "kind": "Stream",
         "shards": shards,
         "retention": {} if retention_bytes is None else {"max_size_bytes": retention_bytes},
+        "replication_factor": 1,
         "consistency": "Leader",
         "delivery": "AtLeastOnce",
         "durable": durable,

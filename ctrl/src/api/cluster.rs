@@ -101,7 +101,7 @@ async fn health(
     let cluster = plane.cluster_settings()?;
     let mismatches =
         health::check_instances(&super::settings::of_instances(&plane, &members).await, &cluster.values);
-    let (mut health, risks) = plane
+    let (mut health, facts) = plane
         .with_loads(move |loads, supervisor, now| {
             let mut health = health::check(supervisor, &facts, now);
             health.findings.extend(health::check_cores(supervisor, loads, now));
@@ -115,8 +115,7 @@ async fn health(
                 (now, clock::wall_millis()),
                 &mut health,
             );
-            let risks = health::check_risks(&facts, &health, voters);
-            (health, risks)
+            (health, facts)
         })
         .await?;
     health::check_recovery(&super::recovery::view(&plane)?, &mut health);
@@ -126,7 +125,8 @@ async fn health(
     health.healthy &= warnings.is_empty();
     // Otherwise a rolling restart that changes a setting would wait forever for health.
     warnings.extend(mismatches);
-    warnings.extend(risks.into_iter().filter(|_| !plane.settings.dev));
+    warnings.extend(health::check_control_plane(&health, voters).filter(|_| !plane.settings.dev));
+    warnings.extend(plane.ledger.view(|tx| health::check_safety(tx, &facts.resources, health.brokers))?);
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");
     health.findings.splice(after_critical..after_critical, warnings);
     Ok(Json(health))

@@ -9,9 +9,9 @@ use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::compression::Codec;
 use felix_wire::control::{
-    Action, Audience, Cache, Cleanup, Compression, Consistency, Delivery, Grants, IssuedToken,
-    KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaGroupsRequest, KeyLogin, Node, Object, Retention, Stream,
-    StreamCreate, StreamKind, StreamPatch, TopicChange, TopicChanged, TopicRequest,
+    Action, Audience, Cache, Cleanup, Compression, Grants, IssuedToken, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
+    KafkaGroupsRequest, KeyLogin, Object, Retention, Stream, StreamCreate, StreamPatch, TopicChange,
+    TopicChanged, TopicRequest,
 };
 
 use super::auth::{self, Caller, TenantCaller};
@@ -23,7 +23,6 @@ use super::tiers::{Stores, has_default_store};
 use crate::catalog::{self, CatalogError, Creation, topic};
 use crate::features::Feature;
 use crate::ledger::Tx;
-use crate::limits::KAFKA_REPLICAS;
 use crate::plane::ControlPlane;
 use crate::{quota, row};
 
@@ -220,9 +219,6 @@ fn create(
     replication_factor: Option<u32>,
     retention: Retention,
 ) -> Result<Stream, ApiError> {
-    let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
-    // Two replicas would be less available than one.
-    let replicated = brokers >= KAFKA_REPLICAS as usize && Feature::Replication.state(tx)?.is_usable();
     let (mut cleanup, mut kafka_configs) = (Cleanup::default(), BTreeMap::new());
     if !body.apply_configs(&mut cleanup, &mut kafka_configs) {
         return Err(ApiError::invalid("a config has an invalid value"));
@@ -231,19 +227,10 @@ fn create(
         cleanup,
         kafka_configs,
         compression: compression(tx, body, None)?,
-        stream: body.stream.clone(),
-        kind: StreamKind::Stream,
         shards,
-        replication_factor: replication_factor.unwrap_or(if replicated { KAFKA_REPLICAS } else { 1 }),
+        replication_factor,
         retention,
-        consistency: Consistency::Quorum,
-        delivery: Delivery::AtLeastOnce,
-        durable: true,
-        region: None,
-        routing: None,
-        tier: None,
-        growth: Vec::new(),
-        dedup_window_seconds: None,
+        ..StreamCreate::new(&body.stream)
     };
     match catalog::create_stream(tx, &body.tenant_id, &body.namespace, &stream) {
         Ok(Creation::Created(stream) | Creation::Unchanged(stream)) => Ok(stream),

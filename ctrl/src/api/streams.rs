@@ -56,10 +56,17 @@ pub async fn create(
     let wait = Wait::of(&params)?;
     let stores =
         Stores::for_tiers(&plane, &caller, [&tenant, &namespace], std::slice::from_ref(&body)).await?;
+    let names_storage = body.durable.is_some();
     let creation =
         caller.author.write(&plane, move |tx| create_in(tx, &stores, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
+    if !resource.durable && !names_storage {
+        let name = &resource.stream;
+        warnings.add(format!(
+            "`{name}` already exists in memory; `felix stream set {name} --durable` changes that"
+        ));
+    }
     let (status, stream) = match creation {
         Creation::Created(stream) => {
             plane.wake_placement();

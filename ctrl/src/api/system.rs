@@ -15,20 +15,17 @@ use crate::load::view::Selection;
 use crate::plane::ControlPlane;
 use crate::store::StoreError;
 use crate::supervisor::Supervisor;
-use crate::{clock, health, row};
+use crate::{catalog, clock, health, row};
 
 pub async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemInfo>, ApiError> {
-    // Brokers that are down count, so that an outage never weakens the default.
-    let replicates = |supervisor: &mut Supervisor, _| {
-        supervisor.policy.replication && supervisor.nodes().filter(|node| node.replicates()).count() >= 3
-    };
     let regions = |supervisor: &mut Supervisor, _| {
         BTreeSet::from_iter(supervisor.nodes().map(|node| node.spec.region.clone()))
     };
     let cluster = plane.cluster_settings()?;
     Ok(Json(SystemInfo {
         broker_regions: plane.supervise(regions)?.into_iter().collect(),
-        suggested_replication_factor: plane.supervise(replicates)?.then_some(3),
+        suggested_replication_factor: Some(plane.ledger.view(catalog::default_factor)?)
+            .filter(|factor| *factor > 1),
         region_id: plane.settings.region_id.clone(),
         // Every copied record carries it, so it is short.
         origin_id: Some(plane.ledger.cluster_id().chars().take(12).collect()),

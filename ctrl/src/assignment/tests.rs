@@ -26,24 +26,7 @@ async fn test_ledger() -> Arc<Ledger> {
 
 /// Creates the stream and returns its incarnation.
 async fn create(ledger: &Arc<Ledger>) -> u64 {
-    let body = StreamCreate {
-        stream: "s".into(),
-        kind: StreamKind::Stream,
-        shards: 1,
-        replication_factor: 1,
-        retention: Retention::default(),
-        consistency: Consistency::Leader,
-        delivery: Delivery::AtLeastOnce,
-        durable: false,
-        region: None,
-        routing: None,
-        tier: None,
-        growth: Vec::new(),
-        dedup_window_seconds: None,
-        cleanup: Default::default(),
-        kafka_configs: Default::default(),
-        compression: None,
-    };
+    let body = StreamCreate { durable: Some(false), ..StreamCreate::new("s") };
     ledger.write(move |tx| create_stream(tx, "t", "n", &body)).await.unwrap();
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation
 }

@@ -1,10 +1,11 @@
 //! Creating, changing and deleting one cache.
 
 use felix_wire::control::{
-    Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, Consistency, KAFKA_GROUP_SHARDS,
-    KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameKind, ResourceKind, Revision, check_name, incarnation_id,
+    Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE,
+    KAFKA_NAMESPACE, NameKind, ResourceKind, Revision, check_name, incarnation_id,
 };
 
+use super::defaults::{DEFAULT_REPLICAS, Requested, Safety};
 use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, next_incarnation,
     release_shards, require_namespace,
@@ -12,7 +13,6 @@ use super::{
 use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::Tx;
-use crate::limits::KAFKA_REPLICAS;
 use crate::store::Key;
 use crate::vault::fingerprint;
 use crate::{clock, recovery, row, tombstones};
@@ -29,21 +29,22 @@ pub fn create_cache(
     body: &CacheCreate,
 ) -> Result<Creation<Cache>, CatalogError> {
     check_name(NameKind::Cache, &body.cache)?;
-    check_shape(body.shards, body.replication_factor)?;
+    check_shape(body.shards, body.replication_factor.unwrap_or(1))?;
     check_text(&body.display_name)?;
     check_region(body.region.as_deref())?;
     check_dedup_window(tx, body.dedup_window_seconds)?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::cache(tenant, namespace, &body.cache);
     if let Some(found) = tx.get::<Cache>(&key)? {
-        let wanted = cache_of(tenant, namespace, body, found.incarnation);
+        let safety = Requested::from(body).repeat(tx, found.incarnation, Safety::from(&found))?;
+        let wanted = cache_of(tenant, namespace, body, found.incarnation, safety);
         return match (Cache { first_version: found.first_version, ..wanted }) == found {
             true => Ok(Creation::Unchanged(found)),
             false => Err(CatalogError::Differs("the cache")),
         };
     }
     let first_version = first_version(tx, [tenant, namespace, &body.cache])?;
-    let cache = Cache { first_version, ..cache_of(tenant, namespace, body, next_incarnation(tx)?) };
+    let cache = Cache { first_version, ..new_cache(tx, tenant, namespace, body)? };
     tx.put(key, &cache);
     announce(tx, CatalogOp::Created, &cache)?;
     Ok(Creation::Created(cache))
@@ -81,18 +82,19 @@ pub fn ensure_kafka_groups(tx: &mut Tx<'_>, tenant: &str) -> Result<Cache, Catal
         cache: KAFKA_GROUPS_CACHE.to_owned(),
         display_name: "Kafka consumer groups".to_owned(),
         shards: KAFKA_GROUP_SHARDS,
-        replication_factor: KAFKA_REPLICAS,
-        consistency: Consistency::Quorum,
+        // Users cannot raise it later, so it gains replicas as brokers join.
+        replication_factor: Some(DEFAULT_REPLICAS),
+        consistency: None,
         region: None,
         dedup_window_seconds: None,
     };
-    let cache = cache_of(tenant, KAFKA_NAMESPACE, &body, next_incarnation(tx)?);
+    let cache = new_cache(tx, tenant, KAFKA_NAMESPACE, &body)?;
     tx.put(key, &cache);
     announce(tx, CatalogOp::Created, &cache)?;
     Ok(cache)
 }
 
-/// Changes what the request names and leaves the rest.
+/// Changes what the request names, and what follows from that by default.
 pub fn patch_cache(
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -103,10 +105,11 @@ pub fn patch_cache(
     check_dedup_window(tx, patch.dedup_window_seconds)?;
     let key = row::cache(tenant, namespace, name);
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
+    let safety = Requested::from(patch).change(tx, found.incarnation, Safety::from(&found))?;
     let cache = Cache {
         display_name: patch.display_name.clone().unwrap_or_else(|| found.display_name.clone()),
-        replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
-        consistency: patch.consistency.unwrap_or(found.consistency),
+        replication_factor: safety.factor,
+        consistency: safety.consistency,
         dedup_window_seconds: patch.dedup_window_seconds.or(found.dedup_window_seconds),
         ..found.clone()
     };
@@ -124,6 +127,7 @@ pub fn delete_cache(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str) 
     let key = row::cache(tenant, namespace, name);
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
     tx.delete(key);
+    tx.delete(row::weak_settings(found.incarnation));
     tx.put(deletion_mark([tenant, namespace, name]), &true);
     release_shards(tx, tenant, namespace, ResourceKind::Cache, name)?;
     let id = incarnation_id(ResourceKind::Cache, [tenant, namespace, name], found.incarnation);
@@ -162,15 +166,25 @@ fn announce(tx: &mut Tx<'_>, op: CatalogOp, cache: &Cache) -> Result<(), Catalog
     Ok(())
 }
 
-fn cache_of(tenant: &str, namespace: &str, body: &CacheCreate, incarnation: u64) -> Cache {
+fn new_cache(
+    tx: &mut Tx<'_>,
+    tenant: &str,
+    namespace: &str,
+    body: &CacheCreate,
+) -> Result<Cache, CatalogError> {
+    let incarnation = next_incarnation(tx)?;
+    Ok(cache_of(tenant, namespace, body, incarnation, Requested::from(body).create(tx, incarnation)?))
+}
+
+fn cache_of(tenant: &str, namespace: &str, body: &CacheCreate, incarnation: u64, safety: Safety) -> Cache {
     Cache {
         tenant_id: tenant.to_owned(),
         namespace: namespace.to_owned(),
         cache: body.cache.clone(),
         display_name: body.display_name.clone(),
         shards: body.shards,
-        replication_factor: body.replication_factor,
-        consistency: body.consistency,
+        replication_factor: safety.factor,
+        consistency: safety.consistency,
         region: body.region.clone(),
         incarnation,
         first_version: 0,

@@ -6,6 +6,7 @@ use felix_wire::control::{
     incarnation_id,
 };
 
+use super::defaults::{Requested, Safety};
 use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, cleanup, growth,
     next_incarnation, release_shards, require_namespace, tier,
@@ -24,7 +25,7 @@ pub fn create_stream(
     body: &StreamCreate,
 ) -> Result<Creation<Stream>, CatalogError> {
     check_name(NameKind::Stream, &body.stream)?;
-    check_shape(body.shards, body.replication_factor)?;
+    check_shape(body.shards, body.replication_factor.unwrap_or(1))?;
     check_retention(body.retention)?;
     check_region(body.region.as_deref())?;
     check_dedup_window(tx, body.dedup_window_seconds)?;
@@ -32,7 +33,8 @@ pub fn create_stream(
     let key = row::stream(tenant, namespace, &body.stream);
     if let Some(found) = tx.get::<Stream>(&key)? {
         let routing = body.routing.map_or(found.routing, stored_routing);
-        let mut wanted = stream_of(tenant, namespace, body, routing, found.incarnation);
+        let safety = Requested::from(body).repeat(tx, found.incarnation, Safety::from(&found))?;
+        let mut wanted = stream_of(tenant, namespace, body, routing, found.incarnation, safety);
         tier::check(&wanted)?;
         if wanted.tier.is_none() && found.tier.is_some() {
             wanted.take_default_tier();
@@ -46,7 +48,9 @@ pub fn create_stream(
         };
     }
     let routing = stored_routing(body.routing.unwrap_or(KeyRouting::JumpHash));
-    let stream = stream_of(tenant, namespace, body, routing, next_incarnation(tx)?);
+    let incarnation = next_incarnation(tx)?;
+    let safety = Requested::from(body).create(tx, incarnation)?;
+    let stream = stream_of(tenant, namespace, body, routing, incarnation, safety);
     tier::check(&stream)?;
     growth::check(&stream)?;
     cleanup::check(tx, &stream)?;
@@ -61,7 +65,7 @@ pub fn create_stream(
     Ok(Creation::Created(stream))
 }
 
-/// Changes what the request names and leaves the rest.
+/// Changes what the request names, and what follows from that by default.
 pub fn patch_stream(
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -75,12 +79,13 @@ pub fn patch_stream(
     check_dedup_window(tx, patch.dedup_window_seconds)?;
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
+    let safety = Requested::from(patch).change(tx, found.incarnation, Safety::from(&found))?;
     let mut patched = Stream {
         retention: patch.retention.unwrap_or(found.retention),
-        consistency: patch.consistency.unwrap_or(found.consistency),
+        consistency: safety.consistency,
         delivery: patch.delivery.unwrap_or(found.delivery),
-        durable: patch.durable.unwrap_or(found.durable),
-        replication_factor: patch.replication_factor.unwrap_or(found.replication_factor),
+        durable: safety.durable,
+        replication_factor: safety.factor,
         tier: tier::patched(&found, patch.tier.as_ref())?,
         dedup_window_seconds: patch.dedup_window_seconds.or(found.dedup_window_seconds),
         cleanup: patch.cleanup.unwrap_or(found.cleanup),
@@ -144,7 +149,7 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     tx.delete(key);
-    [row::once_durable, row::routed_shards, row::has_commits, row::tombstone_horizon]
+    [row::once_durable, row::routed_shards, row::has_commits, row::tombstone_horizon, row::weak_settings]
         .into_iter()
         .for_each(|key| tx.delete(key(found.incarnation)));
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;
@@ -205,6 +210,7 @@ fn stream_of(
     body: &StreamCreate,
     routing: Option<KeyRouting>,
     incarnation: u64,
+    safety: Safety,
 ) -> Stream {
     Stream {
         tenant_id: tenant.to_owned(),
@@ -212,11 +218,11 @@ fn stream_of(
         stream: body.stream.clone(),
         kind: body.kind,
         shards: body.shards,
-        replication_factor: body.replication_factor,
+        replication_factor: safety.factor,
         retention: body.retention,
-        consistency: body.consistency,
+        consistency: safety.consistency,
         delivery: body.delivery,
-        durable: body.durable,
+        durable: safety.durable,
         region: body.region.clone(),
         routing,
         incarnation,

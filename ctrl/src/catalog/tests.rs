@@ -42,24 +42,7 @@ fn namespace(name: &str) -> NamespaceCreate {
 }
 
 fn stream(name: &str) -> StreamCreate {
-    StreamCreate {
-        stream: name.into(),
-        kind: StreamKind::Stream,
-        shards: 2,
-        replication_factor: 1,
-        retention: Retention::default(),
-        consistency: Consistency::Leader,
-        delivery: Delivery::AtLeastOnce,
-        durable: true,
-        region: None,
-        routing: None,
-        tier: None,
-        growth: Vec::new(),
-        dedup_window_seconds: None,
-        cleanup: Default::default(),
-        kafka_configs: Default::default(),
-        compression: None,
-    }
+    StreamCreate { shards: 2, ..StreamCreate::new(name) }
 }
 
 fn cache(name: &str) -> CacheCreate {
@@ -67,8 +50,8 @@ fn cache(name: &str) -> CacheCreate {
         cache: name.into(),
         display_name: String::new(),
         shards: 1,
-        replication_factor: 1,
-        consistency: Consistency::Leader,
+        replication_factor: None,
+        consistency: None,
         region: None,
         dedup_window_seconds: None,
     }
@@ -91,7 +74,7 @@ async fn a_repeated_creation_finds_the_same_stream_and_a_differing_one_is_refuse
     assert_eq!(catalog.create(named).await.unwrap(), Creation::Unchanged(first));
     for differing in [
         StreamCreate { shards: 3, ..stream("s") },
-        StreamCreate { durable: false, ..stream("s") },
+        StreamCreate { durable: Some(false), ..stream("s") },
         StreamCreate { routing: Some(KeyRouting::Modulo), ..stream("s") },
         StreamCreate { region: Some("eu".into()), ..stream("s") },
     ] {
@@ -110,8 +93,8 @@ async fn values_out_of_range_are_refused() {
     for bad in [
         StreamCreate { shards: 0, ..stream("s") },
         StreamCreate { shards: SHARDS_MAX + 1, ..stream("s") },
-        StreamCreate { replication_factor: 0, ..stream("s") },
-        StreamCreate { replication_factor: REPLICATION_MAX + 1, ..stream("s") },
+        StreamCreate { replication_factor: Some(0), ..stream("s") },
+        StreamCreate { replication_factor: Some(REPLICATION_MAX + 1), ..stream("s") },
         StreamCreate { retention: zero_age, ..stream("s") },
         StreamCreate { retention: zero_size, ..stream("s") },
         StreamCreate { region: Some(String::new()), ..stream("s") },

@@ -1,17 +1,14 @@
 //! Findings about what the cluster would not survive.
+//! Invariants: a risk leaves the cluster healthy, because nothing has failed yet and a rolling upgrade waits for health.
 
-use felix_wire::control::{ClusterHealth, ClusterRestore, Definition, Finding, KAFKA_NAMESPACE};
+use felix_wire::control::{ClusterHealth, ClusterRestore, Consistency, Definition, Finding, KAFKA_NAMESPACE};
 use felix_wire::input::show_seconds;
 
-use super::{Facts, Kind, WARNING};
+use super::{Kind, WARNING};
 use crate::backup_runs::BackupRuns;
+use crate::catalog::{DEFAULT_REPLICAS, Safety, WeakSettings};
 use crate::ledger::Tx;
 use crate::store::StoreError;
-
-/// From this many brokers on, the CLI replicates new durable streams.
-const REPLICATING_BROKERS: usize = 3;
-/// The streams that the finding lists by name.
-const LISTED_MAX: usize = 8;
 
 const SINGLE_CONTROL_PLANE: Kind = Kind {
     severity: WARNING,
@@ -19,11 +16,24 @@ const SINGLE_CONTROL_PLANE: Kind = Kind {
     problem: "the control plane has one voting instance; without its machine, no shard fails over and no token is renewed",
     action: "add machines with `felix invite NAME`, or instances with `felix cluster invite`, until there are three",
 };
+// In these three actions, `{nodes}` stands for the command that changes the stream or cache.
+const IN_MEMORY: Kind = Kind {
+    severity: WARNING,
+    code: "in_memory",
+    problem: "the stream keeps only its newest records, and loses them when its broker restarts",
+    action: "run `{nodes} --durable`, which discards its current records; to keep it in memory, pass --memory instead",
+};
 const SINGLE_COPY: Kind = Kind {
     severity: WARNING,
     code: "single_copy",
-    problem: "durable streams or caches with one copy, which a lost drive would take with it: {nodes}",
-    action: "run `felix stream set NAME --replication-factor 3 --consistency quorum`, or `felix cache set`, for those that matter",
+    problem: "there is only one copy, which a lost drive would take with it",
+    action: "run `{nodes} --replication-factor 3`; if one copy is enough, pass 1 instead",
+};
+const LEADER_ACKS: Kind = Kind {
+    severity: WARNING,
+    code: "leader_acks",
+    problem: "the leader acknowledges writes before other replicas have them, so a failover can lose some",
+    action: "run `{nodes} --consistency quorum`; if that loss is acceptable, pass leader instead",
 };
 const BACKUP_OVERDUE: Kind = Kind {
     severity: WARNING,
@@ -39,24 +49,36 @@ const RESTORE_UNFINISHED: Kind = Kind {
     action: "wait for `felix cluster restore`, or run it again; --finish does without the parts that fail",
 };
 
-/// Nothing has failed yet, so these findings leave the cluster healthy.
-pub fn check_risks(facts: &Facts, health: &ClusterHealth, instances: usize) -> Vec<Finding> {
-    let is_alone = instances == 1 && health.replicated_shards > 0;
-    let mut findings = Vec::from_iter(is_alone.then(|| SINGLE_CONTROL_PLANE.finding("cluster", "", "")));
-    let is_single = |resource: &&Definition| match resource {
-        Definition::Stream(stream) => stream.durable && stream.replication_factor == 1,
-        Definition::Cache(cache) => cache.namespace != KAFKA_NAMESPACE && cache.replication_factor == 1,
-    };
-    let mut names =
-        Vec::from_iter(facts.resources.iter().filter(is_single).map(|resource| resource.path().join("/")));
-    if names.len() > LISTED_MAX {
-        let more = names.split_off(LISTED_MAX).len();
-        names.push(format!("and {more} more"));
+/// A finding if shards are replicated but the control plane is not.
+pub fn check_control_plane(health: &ClusterHealth, instances: usize) -> Option<Finding> {
+    (instances == 1 && health.replicated_shards > 0).then(|| SINGLE_CONTROL_PLANE.finding("cluster", "", ""))
+}
+
+/// One finding for each stream or cache that can lose acknowledged writes through a setting that nobody named.
+pub fn check_safety(
+    tx: &mut Tx<'_>,
+    resources: &[Definition],
+    brokers: usize,
+) -> Result<Vec<Finding>, StoreError> {
+    let mut findings = Vec::new();
+    for resource in resources {
+        let [tenant, namespace, name] = resource.path();
+        let (noun, Safety { durable, factor, consistency }) = match resource {
+            Definition::Stream(stream) => ("stream", Safety::from(stream)),
+            Definition::Cache(_) if namespace == KAFKA_NAMESPACE => continue,
+            Definition::Cache(cache) => ("cache", Safety::from(cache)),
+        };
+        let named = WeakSettings::read(tx, resource.incarnation())?;
+        let kind = match (durable, factor) {
+            (false, _) if !named.memory => IN_MEMORY,
+            (true, 1) if !named.single_copy && brokers >= DEFAULT_REPLICAS as usize => SINGLE_COPY,
+            (true, 2..) if !named.leader && consistency == Consistency::Leader => LEADER_ACKS,
+            _ => continue,
+        };
+        let command = format!("felix {noun} set {name} --tenant {tenant} --namespace {namespace}");
+        findings.push(kind.finding(&format!("{noun}:{tenant}/{namespace}/{name}"), "", &command));
     }
-    if health.brokers >= REPLICATING_BROKERS && !names.is_empty() {
-        findings.push(SINGLE_COPY.finding("cluster", "", &names.join(", ")));
-    }
-    findings
+    Ok(findings)
 }
 
 /// One finding for each store whose scheduled backups have stopped, or keep failing.

@@ -3,6 +3,7 @@
 mod backup;
 mod bootstrap;
 mod cluster;
+mod defaults;
 mod harness;
 mod identity;
 mod kafka;

@@ -47,7 +47,7 @@ async fn a_repeated_create_is_200_and_a_differing_one_409() {
     assert_eq!(first.outcome().0, 201);
     let defaults = first.json();
     assert_eq!((&defaults["shards"], &defaults["replication_factor"]), (&json!(1), &json!(1)));
-    assert_eq!(defaults["consistency"], "Leader");
+    assert_eq!(defaults["consistency"], "Quorum");
     assert_eq!(api.post(CACHES, cache).await.outcome().0, 200);
     let differing = json!({"cache": "c", "display_name": "D"});
     assert_eq!(api.post(CACHES, differing).await.outcome(), (409, "conflict".into()));
@@ -100,7 +100,7 @@ async fn what_is_missing_is_404_and_what_is_wrong_400() {
         body[member] = value;
         bad.push(body);
     }
-    bad.push(json!({"stream": "s"}));
+    bad.push(json!({"shards": 1}));
     bad.push(json!([]));
     for body in bad {
         assert_eq!(
@@ -314,25 +314,25 @@ async fn a_request_id_is_taken_over_and_comes_back() {
 }
 
 #[tokio::test]
-async fn unknown_fields_are_accepted_with_a_warning() {
+async fn an_unknown_field_is_refused_by_name_and_changes_nothing() {
     let api = TestApi::new().await;
-    let mut body = stream("s");
-    body["retention"] = json!({"max_age": 60});
-    let created = api.create_stream(body).await;
+    let before = api.create_stream(stream("s")).await.json();
     let path = format!("{STREAMS}/s");
-    let patched = api.patch(&path, json!({"retention": {"max_age": 60}})).await;
-    let warning = "unknown field `retention.max_age` was ignored";
-    for (response, status) in [(created, 201), (patched, 200)] {
-        assert_eq!(response.status, status);
-        assert_eq!(response.headers["warning"], format!("299 - \"{warning}\""));
-        assert_eq!(response.json()["warnings"], json!([warning]));
+    let shard = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "destination": "a", "dryrun": true});
+    for (method, path, body, field) in [
+        ("POST", STREAMS, json!({"stream": "new", "replicas": 3}), "replicas"),
+        ("POST", CACHES, json!({"cache": "new", "replicas": 3}), "replicas"),
+        ("PATCH", &path, json!({"durable": false, "retention": {"max_age": 60}}), "retention.max_age"),
+        ("PATCH", "/v1/nodes/a", json!({"zoen": "a"}), "zoen"),
+        ("POST", "/v1/shard-moves", shard, "dryrun"),
+    ] {
+        let refused = api.send(method, path, Some(&api.admin), Some(body)).await;
+        assert_eq!(refused.outcome(), (400, "validation_error".into()), "{method} {path}");
+        assert_eq!(refused.json()["message"], format!("invalid body: unknown field `{field}`"));
     }
-    let clean = api.create_stream(stream("s")).await;
-    assert!(!clean.headers.contains_key("warning") && clean.json().get("warnings").is_none());
+    assert_eq!(api.get(STREAMS).await.json()["items"], json!([before]));
     let many: Value = (0..100).map(|n| (format!("{n}\r\n\"é{}", "x".repeat(500)), 1)).collect();
-    let bounded = api.patch(&path, many).await;
-    assert_eq!(bounded.headers.get_all("warning").iter().count(), 16);
-    assert!(bounded.bytes.len() < 4_096);
+    assert!(api.patch(&path, many).await.bytes.len() < 1_024);
 }
 
 #[tokio::test]
@@ -346,6 +346,12 @@ async fn a_registration_warns_about_exactly_its_unknown_fields() {
     for field in ["zoen", "capacity.shards", "identity.pid"] {
         assert!(warnings.contains(&json!(format!("unknown field `{field}` was ignored"))), "{warnings:?}");
     }
+    // A newer broker's reports keep working too.
+    let mut many: Value = (0..100).map(|n| (format!("{n}\r\n\"é{}", "x".repeat(500)), 1)).collect();
+    many["incarnation"] = response["node"]["status"]["incarnation"].clone();
+    let bounded = api.post("/v1/nodes/b/heartbeat", many).await;
+    assert_eq!((bounded.status.as_u16(), bounded.headers.get_all("warning").iter().count()), (200, 16));
+    assert!(bounded.bytes.len() < 4_096);
 }
 
 #[tokio::test]

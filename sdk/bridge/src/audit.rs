@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
 use felix_sdk_client::{ConditionError, Target};
+use felix_wire::control::StreamCreate;
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
@@ -267,7 +268,7 @@ impl Writer {
     async fn open(&self) -> Outcome<End> {
         let cluster = self.side.open().await?;
         if cluster.find(&self.name).await?.is_none() {
-            cluster.create(&self.name, cluster.new_stream(&self.name, None).await?).await?;
+            cluster.create(&self.name, StreamCreate::new(self.name.stream())).await?;
         }
         let end = End::open(&self.side, &self.name).await?;
         require_quorum(&end.stream, "audit")?;

@@ -11,7 +11,7 @@ use felix_sdk_tools::claims::claims;
 use felix_sdk_tools::connect::{connect, connect_with};
 use felix_sdk_tools::failure::NO_CLUSTER;
 use felix_sdk_tools::settings::{DEFAULT_NAMESPACE, Settings, variable};
-use felix_wire::control::{Consistency, Delivery, Retention, Stream, StreamCreate, StreamKind, SystemInfo};
+use felix_wire::control::{Stream, StreamCreate, SystemInfo};
 use serde_json::Value;
 use tokio::sync::Mutex;
 
@@ -106,6 +106,19 @@ impl Side {
     }
 }
 
+/// A stream that can hold a copy of `model`. It is not compacted, because `verify` needs every record that was copied.
+pub fn stream_like(name: &Name, model: &Stream) -> StreamCreate {
+    StreamCreate {
+        kind: model.kind,
+        shards: model.growth.first().map_or(model.shards, |first| first.from),
+        retention: model.active_retention(),
+        compression: model.compression,
+        dedup_window_seconds: model.dedup_window_seconds,
+        routing: Some(super::link::routing(model)),
+        ..StreamCreate::new(name.stream())
+    }
+}
+
 impl Cluster {
     async fn connect(
         role: &'static str,
@@ -153,29 +166,6 @@ impl Cluster {
             Err(failure) if failure.kind == Kind::NotFound => Ok(None),
             found => found.map(Some),
         }
-    }
-
-    /// A quorum stream that can hold a copy of `model`, or else has one shard.
-    pub async fn new_stream(&self, name: &Name, model: Option<&Stream>) -> Outcome<StreamCreate> {
-        Ok(StreamCreate {
-            stream: name.stream().to_owned(),
-            kind: model.map_or(StreamKind::Stream, |model| model.kind),
-            shards: model.map_or(1, |model| model.growth.first().map_or(model.shards, |first| first.from)),
-            replication_factor: self.info().await?.suggested_replication_factor.unwrap_or(1),
-            retention: model.map_or(Retention::default(), Stream::active_retention),
-            // `verify` needs every record that was copied.
-            cleanup: Default::default(),
-            kafka_configs: Default::default(),
-            compression: model.and_then(|model| model.compression),
-            consistency: Consistency::Quorum,
-            delivery: Delivery::AtLeastOnce,
-            durable: true,
-            region: None,
-            dedup_window_seconds: model.and_then(|model| model.dedup_window_seconds),
-            routing: model.map(super::link::routing),
-            tier: None,
-            growth: Vec::new(),
-        })
     }
 
     pub async fn create(&self, name: &Name, body: StreamCreate) -> Outcome<Stream> {

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use felix_sdk_client::{Cache, Condition};
 use felix_sdk_tools::positions::Captured;
 use felix_wire::client::ShardKind;
-use felix_wire::control::Consistency;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -163,9 +162,7 @@ impl Store {
         if self.exists().await? {
             return Ok(());
         }
-        let replicas = self.cluster.info().await?.suggested_replication_factor.unwrap_or(1);
-        let body =
-            json!({ "cache": CACHE, "replication_factor": replicas, "consistency": Consistency::Quorum });
+        let body = json!({ "cache": CACHE, "replication_factor": null, "consistency": null });
         let route = ["namespaces", self.name.namespace(), "caches"];
         let created = self.cluster.call(&route, move |api, path| api.post::<Value>(path, &body)).await;
         created.map(drop).map_err(|failure| cannot(&format!("create the cache `{CACHE}`"), failure))

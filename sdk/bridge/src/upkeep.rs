@@ -42,7 +42,7 @@ pub struct Plan {
 /// Creates a pair's destination in a cluster whose servers are in `regions`.
 pub async fn create(bridge: &Bridge, pair: &Pair, source: &End, regions: &[String]) -> Outcome<Stream> {
     let (cluster, name) = (bridge.destination.open().await?, &pair.destination);
-    let body = cluster.new_stream(name, Some(&source.stream)).await?;
+    let body = super::side::stream_like(name, &source.stream);
     if !bridge.copies_settings {
         return cluster.create(name, body).await;
     }

@@ -18,7 +18,6 @@ pub mod node;
 pub mod placement;
 mod quota;
 pub mod rbac;
-mod redundancy;
 pub mod shard;
 pub mod signing_key;
 pub mod store;

@@ -6,7 +6,7 @@
 //! use felix_sdk::admin::{Admin, NewStream};
 //!
 //! let admin = Admin::from_env()?;
-//! admin.create_stream(NewStream::new("orders").durable(true).shards(4)).await?;
+//! admin.create_stream(NewStream::new("orders").shards(4)).await?;
 //! for stream in admin.streams().await? {
 //!     println!("{} has {} shards", stream.name, stream.shards);
 //! }
@@ -18,9 +18,7 @@ mod change;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_wire::control::{
-    self as wire, Audience, Compression, Consistency, Page, Retention, SystemInfo, percent_encode,
-};
+use felix_wire::control::{self as wire, Audience, Compression, Page, Retention, percent_encode};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -75,12 +73,12 @@ pub struct Resource {
     pub max_bytes: Option<u64>,
 }
 
-/// The settings of a new stream: one shard, in memory, unless changed.
+/// The settings of a new stream: one shard, durable, unless changed.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct NewStream {
     common: NewCache,
-    durable: bool,
+    durable: Option<bool>,
     retention: Retention,
     tier: Option<wire::Tier>,
     /// The retention of tombstones, if it is compacted.
@@ -102,7 +100,7 @@ impl NewStream {
     pub fn new(name: impl Into<String>) -> NewStream {
         NewStream {
             common: NewCache::new(name),
-            durable: false,
+            durable: None,
             retention: Retention::default(),
             tier: None,
             compaction: None,
@@ -110,8 +108,9 @@ impl NewStream {
         }
     }
 
+    /// With `false`, the stream keeps only its newest records, in memory, and loses them when its broker restarts.
     pub fn durable(self, durable: bool) -> NewStream {
-        NewStream { durable, ..self }
+        NewStream { durable: Some(durable), ..self }
     }
 
     pub fn shards(self, shards: u32) -> NewStream {
@@ -142,7 +141,7 @@ impl NewStream {
     /// Makes the stream durable, and keeps only the latest record of each key. A null value deletes its key, and is itself
     /// removed `tombstone_retention` after the key's older records. Only the limits that you set apply, and it cannot have a tier.
     pub fn compact(self, tombstone_retention: Duration) -> NewStream {
-        NewStream { durable: true, compaction: Some(tombstone_retention), ..self }
+        NewStream { durable: Some(true), compaction: Some(tombstone_retention), ..self }
     }
 
     /// Sets how publishers compress its records, unless they choose for themselves.
@@ -274,7 +273,7 @@ impl Admin {
     /// use felix_sdk::admin::NewStream;
     ///
     /// let week = Duration::from_secs(7 * 24 * 3_600);
-    /// admin.create_stream(NewStream::new("orders").durable(true).shards(4).max_age(week)).await?;
+    /// admin.create_stream(NewStream::new("orders").shards(4).max_age(week)).await?;
     /// # Ok(()) }
     /// ```
     ///
@@ -283,7 +282,7 @@ impl Admin {
     pub async fn create_stream(&self, stream: NewStream) -> Result<Resource, AdminError> {
         let NewStream { common, durable, mut retention, tier, compaction, compression } = stream;
         let cleanup = compaction.map(|tombstones| compaction_of(tombstones, &mut retention));
-        let mut body = json!({"stream": common.name, "kind": "Stream", "delivery": "AtLeastOnce", "durable": durable, "retention": retention});
+        let mut body = json!({"stream": common.name, "durable": durable, "retention": retention});
         if let Some(tier) = tier {
             body["tier"] = json!(tier);
         }
@@ -293,7 +292,6 @@ impl Admin {
         if let Some(codec) = compression.codec() {
             body["compression"] = json!(codec);
         }
-        let common = NewCache { replicas: common.replicas.or((!durable).then_some(1)), ..common };
         let window = common.dedup_window_seconds;
         let created: wire::Stream = self.create("streams", body, common).await?;
         change::check_window(window, created.dedup_window_seconds)?;
@@ -390,16 +388,9 @@ impl Admin {
         mut body: Value,
         shape: NewCache,
     ) -> Result<T, AdminError> {
-        let replicas = match shape.replicas {
-            Some(replicas) => replicas,
-            None => self
-                .call::<SystemInfo>(Method::GET, "/v1/system/info".to_owned(), None)
-                .await?
-                .suggested_replication_factor
-                .unwrap_or(1),
-        };
-        (body["shards"], body["replication_factor"]) = (shape.shards.into(), replicas.into());
-        body["consistency"] = json!(if replicas > 1 { Consistency::Quorum } else { Consistency::Leader });
+        (body["shards"], body["replication_factor"]) = (shape.shards.into(), shape.replicas.into());
+        // Null selects the default. A control plane before 0.2.0 refuses it, instead of choosing `Leader`.
+        body["consistency"] = Value::Null;
         if let Some(seconds) = shape.dedup_window_seconds {
             body["dedup_window_seconds"] = seconds.into();
         }

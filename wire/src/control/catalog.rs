@@ -38,9 +38,10 @@ pub struct NamespaceCreate {
 }
 
 /// Recorded, not enforced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum StreamKind {
+    #[default]
     Stream,
     Queue,
     Cache,
@@ -55,10 +56,11 @@ pub enum Consistency {
 }
 
 /// Recorded, not enforced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub enum Delivery {
     AtMostOnce,
+    #[default]
     AtLeastOnce,
 }
 
@@ -140,19 +142,30 @@ impl Stream {
     }
 }
 
+// An unset `replication_factor`, `consistency` or `durable` is sent as null, here and in `CacheCreate`. A control plane
+// before 0.2.0 then refuses the request, instead of applying its unsafe defaults.
 /// Body of `POST .../streams`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamCreate {
     pub stream: String,
+    #[serde(default)]
     pub kind: StreamKind,
-    pub shards: u32,
     #[serde(default = "one")]
-    pub replication_factor: u32,
+    pub shards: u32,
+    /// The default is 3 if the stream is durable and the cluster has three brokers that can hold replicas, and otherwise 1.
+    #[serde(default)]
+    pub replication_factor: Option<u32>,
+    #[serde(default)]
     pub retention: Retention,
-    pub consistency: Consistency,
+    /// The default is `Quorum`.
+    #[serde(default)]
+    pub consistency: Option<Consistency>,
+    #[serde(default)]
     pub delivery: Delivery,
-    pub durable: bool,
+    /// The default is true.
+    #[serde(default)]
+    pub durable: Option<bool>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
     /// How long deduplication ids are remembered. The default is 600.
@@ -177,6 +190,30 @@ pub struct StreamCreate {
     pub growth: Vec<Growth>,
 }
 
+impl StreamCreate {
+    /// A request that leaves every setting to the control plane.
+    pub fn new(stream: impl Into<String>) -> StreamCreate {
+        StreamCreate {
+            stream: stream.into(),
+            kind: StreamKind::default(),
+            shards: 1,
+            replication_factor: None,
+            retention: Retention::default(),
+            consistency: None,
+            delivery: Delivery::default(),
+            durable: None,
+            region: None,
+            dedup_window_seconds: None,
+            routing: None,
+            tier: None,
+            cleanup: Cleanup::default(),
+            kafka_configs: BTreeMap::new(),
+            compression: None,
+            growth: Vec::new(),
+        }
+    }
+}
+
 /// Body of `PATCH .../streams/{s}`; an absent member stays as it is.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -187,8 +224,10 @@ pub struct StreamPatch {
     pub consistency: Option<Consistency>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub delivery: Option<Delivery>,
+    /// An in-memory stream that becomes durable restarts empty, with the default replicas.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub durable: Option<bool>,
+    /// More than one also selects `Quorum`, unless this or an earlier request named `Leader`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<u32>,
     /// How long deduplication ids are remembered. The default is 600.
@@ -264,10 +303,12 @@ pub struct CacheCreate {
     pub display_name: String,
     #[serde(default = "one")]
     pub shards: u32,
-    #[serde(default = "one")]
-    pub replication_factor: u32,
+    /// The default is 3 if the cluster has three brokers that can hold replicas, and otherwise 1.
     #[serde(default)]
-    pub consistency: Consistency,
+    pub replication_factor: Option<u32>,
+    /// The default is `Quorum`.
+    #[serde(default)]
+    pub consistency: Option<Consistency>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
     /// How long deduplication ids are remembered. The default is 600.
@@ -281,6 +322,7 @@ pub struct CacheCreate {
 pub struct CachePatch {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub display_name: Option<String>,
+    /// More than one also selects `Quorum`, unless this or an earlier request named `Leader`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replication_factor: Option<u32>,
     /// How long deduplication ids are remembered. The default is 600.

@@ -44,7 +44,8 @@ pub struct ReplicaView {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
-    /// No finding is critical, or a warning other than `single_control_plane`, `single_copy` and `setting_mismatch`.
+    /// No finding is critical, or a warning other than `setting_mismatch` and the risks `single_control_plane`,
+    /// `single_copy`, `leader_acks` and `in_memory`.
     pub healthy: bool,
     pub brokers: usize,
     pub shards: usize,

@@ -112,7 +112,7 @@ impl Stage {
 
     /// Creates a durable stream.
     pub fn stream(&self, name: &str, shards: u32) {
-        let row = StreamCreate { durable: true, ..stream_row(name, shards) };
+        let row = StreamCreate { durable: Some(true), ..stream_row(name, shards) };
         let (status, body) = self.control_plane.try_stream_of(TENANT, NAMESPACE, &row);
         assert!(status < 300, "{status} {body}");
     }
@@ -120,7 +120,7 @@ impl Stage {
     /// Creates a durable stream that retains at most `bytes` per shard.
     pub fn stream_of_bytes(&self, name: &str, shards: u32, bytes: u64) {
         let retention = Retention { max_size_bytes: Some(bytes), max_age_seconds: None };
-        let row = StreamCreate { durable: true, retention, ..stream_row(name, shards) };
+        let row = StreamCreate { durable: Some(true), retention, ..stream_row(name, shards) };
         let (status, body) = self.control_plane.try_stream_of(TENANT, NAMESPACE, &row);
         assert!(status < 300, "{status} {body}");
     }

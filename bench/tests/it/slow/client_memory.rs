@@ -26,7 +26,7 @@ fn record(number: u64) -> Bytes {
 async fn small_cluster() -> TestCluster {
     let cluster =
         TestCluster::start(&["--cores=0", "--memory=64MiB", "--log-memory=32MiB", "--disk-low=64MiB"]);
-    let row = StreamCreate { durable: true, ..stream_row(NAME.2, 1) };
+    let row = StreamCreate { durable: Some(true), ..stream_row(NAME.2, 1) };
     assert!(cluster.control_plane.try_stream_of(TENANT, NAMESPACE, &row).0 < 300);
     cluster.control_plane.until_served(TENANT, NAMESPACE, NAME.2);
     let client = cluster.client_of(NAME.2).await;

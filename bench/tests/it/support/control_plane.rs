@@ -7,7 +7,7 @@ use std::sync::Arc;
 use felix_bench::cluster::binary;
 pub use felix_harness::call;
 use felix_harness::{BOOTSTRAP_TOKEN, Server, Signal, UNTIL_SERVED};
-use felix_wire::control::{Consistency, Delivery, Retention, StreamCreate, StreamKind};
+use felix_wire::control::StreamCreate;
 use serde_json::{Value, json};
 
 use super::port::Port;
@@ -159,22 +159,5 @@ impl ControlPlane {
 
 /// The request body that creates an in-memory stream.
 pub fn stream_row(stream: &str, shards: u32) -> StreamCreate {
-    StreamCreate {
-        stream: stream.to_owned(),
-        kind: StreamKind::Stream,
-        shards,
-        replication_factor: 1,
-        retention: Retention::default(),
-        consistency: Consistency::Leader,
-        delivery: Delivery::AtLeastOnce,
-        durable: false,
-        region: None,
-        routing: None,
-        tier: None,
-        growth: Vec::new(),
-        dedup_window_seconds: None,
-        cleanup: Default::default(),
-        kafka_configs: Default::default(),
-        compression: None,
-    }
+    StreamCreate { shards, replication_factor: Some(1), durable: Some(false), ..StreamCreate::new(stream) }
 }

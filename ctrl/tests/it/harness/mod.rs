@@ -168,5 +168,5 @@ pub async fn eventually<T>(probe: impl AsyncFnMut() -> Option<T>) -> T {
 /// A stream as felixctl would create it.
 pub fn stream(name: &str) -> Value {
     json!({"stream": name, "kind": "Stream", "shards": 1, "retention": {}, "consistency": "Leader",
-        "delivery": "AtLeastOnce", "durable": true})
+        "replication_factor": 1, "delivery": "AtLeastOnce", "durable": true})
 }

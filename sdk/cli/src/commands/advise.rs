@@ -235,8 +235,8 @@ fn widen(stream: &Stream, shards: u32) -> String {
     if stream.routing.is_some() {
         return format!("stream set {} --shards {shards}", shell_quote(&stream.stream));
     }
-    let durable = if stream.durable { " --durable" } else { "" };
-    format!("stream create {} --shards {shards}{durable}", shell_quote(&format!("{}-2", stream.stream)))
+    let memory = if stream.durable { "" } else { " --memory" };
+    format!("stream create {} --shards {shards}{memory}", shell_quote(&format!("{}-2", stream.stream)))
 }
 
 /// The connection options among `args`, each after a space.
@@ -290,13 +290,7 @@ mod tests {
         expect(&[(0, 30.0), (1, 30.0)], idle, jump, Action::None, "");
         expect(&[(0, 0.1)], [90.0, 0.0, 0.0, 0.0], jump, Action::None, "");
         expect(&[(0, 90.0), (1, 80.0)], idle, jump, Action::AddShards, "felix stream set s --shards 6");
-        expect(
-            &[(0, 90.0)],
-            idle,
-            "modulo",
-            Action::AddShards,
-            "felix stream create s-2 --shards 3 --durable",
-        );
+        expect(&[(0, 90.0)], idle, "modulo", Action::AddShards, "felix stream create s-2 --shards 3");
         expect(&[(0, 45.0), (0, 45.0)], idle, jump, Action::Rebalance, "felix shard balance --cores");
         expect(
             &[(0, 45.0), (0, 45.0)],

@@ -12,8 +12,7 @@ use felix_wire::control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use serde::Serialize;
 
 use super::loss::{self, confirm_loss};
-use super::redundancy::Requested;
-use super::stream::{ConsistencyArg, copies, warn_if_unsupported};
+use super::stream::{ConsistencyArg, copies, if_too_old, warn_if_unsupported};
 use super::{Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark, show_created};
 use crate::argument;
 use crate::keys::KeysArgs;
@@ -38,7 +37,7 @@ pub enum Verb {
     Set {
         /// Cache name
         cache: String,
-        /// Replicas of each shard, including the leader
+        /// Replicas of each shard, including the leader. Several use `quorum`, unless you have chosen `leader`
         #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
         replication_factor: Option<u32>,
         /// Which replicas must store a write before it is acknowledged
@@ -105,8 +104,7 @@ pub struct CreateArgs {
     /// Replicas of each shard, including the leader [default: 3 on three or more brokers, else 1]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: Option<u32>,
-    /// Which replicas must store a write before it is acknowledged. On three or more brokers, a replicated cache gets
-    /// `quorum` instead of the default [default: leader]
+    /// Which replicas must store a write before it is acknowledged [default: quorum]
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
     /// How long deduplication ids are remembered, such as 1h [default: 10m]
@@ -265,21 +263,16 @@ impl Verb {
 
 impl CreateArgs {
     fn create(&self, api: &Api, route: &[&str]) -> Outcome<Answer<CacheView>> {
-        let CreateArgs { replication_factor, consistency, .. } = *self;
-        let requested =
-            Requested { replication_factor, consistency: consistency.map(Into::into), durable: true };
-        requested.create(api, &[route, &[&self.cache]].concat(), |replication_factor, consistency| {
-            let body = CacheCreate {
-                cache: self.cache.clone(),
-                display_name: self.cache.clone(),
-                shards: self.shards,
-                replication_factor,
-                consistency,
-                region: self.region.clone(),
-                dedup_window_seconds: self.dedup_window,
-            };
-            api.post(route, &body)
-        })
+        let body = CacheCreate {
+            cache: self.cache.clone(),
+            display_name: self.cache.clone(),
+            shards: self.shards,
+            replication_factor: self.replication_factor,
+            consistency: self.consistency.map(Into::into),
+            region: self.region.clone(),
+            dedup_window_seconds: self.dedup_window,
+        };
+        api.post(route, &body).map_err(if_too_old)
     }
 }
 

@@ -23,14 +23,13 @@ use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
 use felix_wire::control::{
     Cleanup, CleanupPolicy, ClusterLoad, Compression, Consistency, DEFAULT_STORE, Delivery, KeyRouting,
-    ResourceKind, Retention, Stream, StreamCreate, StreamKind, StreamLoad, StreamPatch, StreamView, Tier,
+    ResourceKind, Retention, Stream, StreamCreate, StreamLoad, StreamPatch, StreamView, Tier,
 };
 use felix_wire::input::{self, TimeUnit};
 use serde_json::{Value, json};
 
 use self::compaction::CompactionArgs;
 use super::loss::{self, confirm_loss};
-use super::redundancy::Requested;
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, remark, show_created};
 use crate::argument;
 use crate::named::{Named, absent, absent_in};
@@ -123,9 +122,6 @@ pub struct CreateArgs {
     /// Number of shards. `stream set --shards` can raise it later
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
-    /// Keep records on disk
-    #[arg(long)]
-    durable: bool,
     /// Keep the stream on brokers of this region, or of regions bridged from it
     #[arg(long)]
     region: Option<String>,
@@ -157,7 +153,7 @@ pub struct SetArgs {
     /// Stop compacting the stream. It then keeps every record, unless you give a retention limit
     #[arg(long, conflicts_with = "compact")]
     no_compact: bool,
-    /// Skip the confirmation prompt of a lower retention limit, or of --compact
+    /// Skip the confirmation prompt of a lower retention limit, --compact or --durable
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
@@ -169,6 +165,12 @@ pub struct SetArgs {
 /// What can be changed later.
 #[derive(Clone, Debug, Args)]
 struct MutableArgs {
+    /// Keep records on disk, which is the default. An in-memory stream restarts empty
+    #[arg(long)]
+    durable: bool,
+    /// Keep only the newest records, in memory, and lose them when the broker restarts
+    #[arg(long, conflicts_with_all = ["durable", "compact"])]
+    memory: bool,
     /// Delete records older than this, such as 7d. `none` or 0 lifts the limit; `default` uses the broker's. With a
     /// tier, it limits only the local records
     #[arg(long, visible_alias = "retention-seconds", value_name = "TIME", allow_negative_numbers = true)]
@@ -194,8 +196,7 @@ struct MutableArgs {
     /// brokers, else 1
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
     replication_factor: Option<u32>,
-    /// Which replicas must store a record before it is acknowledged. A new replicated stream gets `quorum` if the
-    /// cluster has three brokers
+    /// Which replicas must store a record before it is acknowledged. Replicas use `quorum` unless you choose `leader`
     #[arg(long, value_enum)]
     consistency: Option<ConsistencyArg>,
     /// How publishers compress their batches. Stored records stay as they are [default: none]
@@ -204,8 +205,8 @@ struct MutableArgs {
     /// How long deduplication ids are remembered, such as 1h [default: 10m]
     #[arg(long, value_name = "TIME", value_parser = argument::window_seconds)]
     dedup_window: Option<u32>,
-    /// Delivery guarantee (recorded, not enforced)
-    #[arg(long, value_enum)]
+    /// Groups always deliver at least once, so no other value is accepted
+    #[arg(long, value_enum, hide = true)]
     delivery: Option<DeliveryArg>,
     #[command(flatten)]
     compaction: CompactionArgs,
@@ -238,8 +239,6 @@ pub enum ConsistencyArg {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum DeliveryArg {
-    #[value(aliases = ["at_most_once", "AtMostOnce"])]
-    AtMostOnce,
     #[value(aliases = ["at_least_once", "AtLeastOnce"])]
     AtLeastOnce,
 }
@@ -263,7 +262,6 @@ impl From<ConsistencyArg> for Consistency {
 impl From<DeliveryArg> for Delivery {
     fn from(arg: DeliveryArg) -> Delivery {
         match arg {
-            DeliveryArg::AtMostOnce => Delivery::AtMostOnce,
             DeliveryArg::AtLeastOnce => Delivery::AtLeastOnce,
         }
     }
@@ -279,6 +277,10 @@ impl From<RoutingArg> for KeyRouting {
 }
 
 impl MutableArgs {
+    fn durable(&self) -> Option<bool> {
+        (self.durable || self.memory).then_some(self.durable)
+    }
+
     /// The requested retention, with unset limits taken from `held`.
     fn retention(&self, held: Retention) -> Retention {
         Retention {
@@ -359,12 +361,12 @@ impl MutableArgs {
     /// # Errors `Usage` for flags that an in-memory stream cannot honor.
     fn check_retention(&self, durable: bool) -> Outcome {
         if !durable && self.tier(None).is_some() {
-            return Err(Failure::usage("a tier applies only to streams created with --durable"));
+            return Err(Failure::usage("a tier applies only to durable streams; see --durable"));
         }
         if durable || !self.names_retention() {
             return Ok(());
         }
-        Err(Failure::usage("retention limits apply only to streams created with --durable"))
+        Err(Failure::usage("retention limits apply only to durable streams; see --durable"))
     }
 }
 
@@ -410,21 +412,14 @@ impl Verb {
                 let path = [&all[..], &[&stream]].concat();
                 show(context, &api, &api.get(&path).map_err(no_stream(&stream))?)
             }
-            Verb::Create(mut args) => {
-                args.durable |= args.mutable.compaction.compact;
+            Verb::Create(args) => {
                 let cleanup = args.mutable.cleanup(Cleanup::default(), false)?;
-                args.mutable.check_retention(args.durable)?;
+                args.mutable.check_retention(!args.mutable.memory)?;
                 args.mutable.warn_of_bare_ages();
-                let requested = Requested {
-                    replication_factor: args.mutable.replication_factor,
-                    consistency: args.mutable.consistency.map(Into::into),
-                    durable: args.durable,
-                };
-                let create = |factor, consistency| {
-                    api.post::<StreamView>(&all, &args.body(factor, consistency, cleanup))
-                };
-                let path = [&all[..], &[&args.stream]].concat();
-                let response = requested.create(&api, &path, create).map_err(no_namespace)?;
+                let response = api
+                    .post::<StreamView>(&all, &args.body(cleanup))
+                    .map_err(if_too_old)
+                    .map_err(no_namespace)?;
                 compaction::check_applied(&response.document.stream, cleanup)?;
                 args.mutable.check_compression(&response.document.stream)?;
                 args.mutable.warn_if_only_local(&response.document.stream);
@@ -462,9 +457,10 @@ impl Verb {
 
 impl SetArgs {
     fn run(&self, context: &Context, api: &Api, path: &[&str], held: &StreamView) -> Outcome {
-        self.mutable.check_retention(held.stream.durable)?;
+        self.mutable.check_retention(held.stream.durable || self.mutable.durable)?;
         self.mutable.warn_of_bare_ages();
         let patch = self.body(&held.stream)?;
+        self.review_storage(context, api, &held.stream)?;
         retention::review(context, api, held, &patch, self.yes)?;
         let mut view: StreamView = patch_and_wait(api, path, &patch, self.no_wait)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
@@ -475,6 +471,24 @@ impl SetArgs {
             grow::extend_groups(&context.settings, &held.stream, &view.stream);
         }
         context.format.one(&details(context.format, &view))
+    }
+
+    /// `--memory` only confirms that a stream is meant to be in memory, and `--durable` discards such a stream's records.
+    fn review_storage(&self, context: &Context, api: &Api, held: &Stream) -> Outcome {
+        let name = &held.stream;
+        match (held.durable, self.mutable.durable()) {
+            (true, Some(false)) => Err(Failure::usage(format!(
+                "`{name}` is durable, and cannot move to memory; create another stream with --memory"
+            ))),
+            (false, Some(true)) => {
+                let count = loss::in_stream(&context.settings, api, name);
+                confirm_loss(
+                    &format!("restart `{name}` on disk, without its current records ({count})"),
+                    self.yes,
+                )
+            }
+            _ => Ok(()),
+        }
     }
 }
 
@@ -582,6 +596,14 @@ pub(super) fn copies(actual: Option<u32>, requested: u32) -> String {
     if actual == requested { actual.to_string() } else { format!("{actual}/{requested}") }
 }
 
+/// Explains why a control plane cannot parse a request to create a stream or cache.
+pub(super) fn if_too_old(failure: Failure) -> Failure {
+    match failure.message.contains("invalid body") {
+        true => failure.while_doing("the control plane is older than this felix; upgrade it first"),
+        false => failure,
+    }
+}
+
 /// Newer control planes return their own warnings.
 pub(super) fn warn_if_unsupported(copies: Option<u32>, requested: u32) {
     if copies.is_none() && requested > 1 {
@@ -633,24 +655,20 @@ fn details(format: Format, view: &StreamView) -> Value {
 }
 
 impl CreateArgs {
-    fn body(&self, replication_factor: u32, consistency: Consistency, cleanup: Cleanup) -> StreamCreate {
+    fn body(&self, cleanup: Cleanup) -> StreamCreate {
         StreamCreate {
-            stream: self.stream.clone(),
-            kind: StreamKind::Stream,
             shards: self.shards,
-            replication_factor,
+            replication_factor: self.mutable.replication_factor,
             retention: self.mutable.retention(compaction::kept_limits(None, cleanup)),
             cleanup,
-            kafka_configs: BTreeMap::new(),
             compression: self.mutable.compression.and_then(Compression::codec),
-            consistency,
-            delivery: self.mutable.delivery.map_or(Delivery::AtLeastOnce, Into::into),
-            durable: self.durable,
+            consistency: self.mutable.consistency.map(Into::into),
+            durable: self.mutable.durable(),
             region: self.region.clone(),
             routing: self.routing.map(Into::into),
             tier: self.mutable.tier(None),
-            growth: Vec::new(),
             dedup_window_seconds: self.mutable.dedup_window,
+            ..StreamCreate::new(&self.stream)
         }
     }
 }
@@ -680,7 +698,7 @@ impl SetArgs {
             compression: self.mutable.compression,
             consistency: self.mutable.consistency.map(Into::into),
             delivery: self.mutable.delivery.map(Into::into),
-            durable: None,
+            durable: self.mutable.durable(),
             shards: self.shards,
             accept_state_loss: self.accept_state_loss,
             replication_factor: self.mutable.replication_factor,
@@ -700,6 +718,8 @@ mod tests {
     #[test]
     fn retention_is_for_streams_on_disk() {
         let none = MutableArgs {
+            durable: false,
+            memory: false,
             compaction: CompactionArgs::default(),
             compression: None,
             dedup_window: None,

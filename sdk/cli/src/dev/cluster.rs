@@ -225,7 +225,7 @@ impl Cluster {
             if adopt && let Err(failure) = orphans::adopt(&api, Vec::new(), false) {
                 remark(&failure.to_string());
             }
-            seed::catalog(&api, first, nodes)
+            seed::catalog(&api, first)
         })
         .await
     }

@@ -48,7 +48,7 @@ pub fn run(path: &Path, file: &DevFile, killer: &BrokerKiller) -> Outcome {
     let client = runtime.block_on(connect(file, &file.broker_addr))?;
     let nodes = file.nodes.len();
     if nodes == 1 {
-        seed::stream(&api, Seed { name: STREAM, shards: SHARDS, durable: false }, nodes)?;
+        seed::stream(&api, Seed { name: STREAM, shards: SHARDS, durable: false })?;
         print(&runtime.block_on(in_memory(&client, path, &content))?);
     } else {
         print(&format!("{}: {} bytes, on a cluster of {nodes} brokers", path.display(), content.len()));
@@ -56,7 +56,7 @@ pub fn run(path: &Path, file: &DevFile, killer: &BrokerKiller) -> Outcome {
     if seed::delete(&api, durable::STREAM)? {
         runtime.block_on(durable::gone(&client))?;
     }
-    seed::stream(&api, Seed { name: durable::STREAM, shards: SHARDS, durable: true }, nodes)?;
+    seed::stream(&api, Seed { name: durable::STREAM, shards: SHARDS, durable: true })?;
     print(&runtime.block_on(durable::run(&client, &content, &file.nodes, killer))?.to_string());
     runtime.block_on(client.close());
     remark(

@@ -5,8 +5,7 @@ use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Kind, Outcome};
 use felix_sdk_tools::output::remark;
 use felix_wire::control::{
-    BootstrapAnswer, BootstrapRequest, Consistency, Delivery, Namespace, NamespaceCreate, Retention, Stream,
-    StreamCreate, StreamKind,
+    BootstrapAnswer, BootstrapRequest, Namespace, NamespaceCreate, Stream, StreamCreate,
 };
 
 use super::{NAMESPACE, TENANT};
@@ -43,24 +42,23 @@ pub fn tenant(bootstrap: &Api) -> Outcome {
 /// Creates the namespace and the first streams if they are missing.
 ///
 /// # Errors The control plane's error.
-pub fn catalog(api: &Api, first_streams: &[Seed<'_>], nodes: usize) -> Outcome {
+pub fn catalog(api: &Api, first_streams: &[Seed<'_>]) -> Outcome {
     let namespaces = ["v1", "tenants", TENANT, "namespaces"];
     let held = api.list::<Namespace>(&namespaces, "")?;
     if held.iter().all(|item| item.namespace != NAMESPACE) {
         let body = NamespaceCreate { namespace: NAMESPACE.to_owned(), display_name: String::new() };
         api.post::<Namespace>(&namespaces, &body)?;
     }
-    first_streams.iter().try_for_each(|seed| stream(api, *seed, nodes))
+    first_streams.iter().try_for_each(|seed| stream(api, *seed))
 }
 
 /// The path of all streams.
 const STREAMS: [&str; 6] = ["v1", "tenants", TENANT, "namespaces", NAMESPACE, "streams"];
 
-/// Creates a stream if it is missing. A durable stream is replicated if `nodes` brokers can form a majority without one
-/// of them.
+/// Creates a stream if it is missing.
 ///
 /// # Errors The control plane's error.
-pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
+pub fn stream(api: &Api, seed: Seed<'_>) -> Outcome {
     match api.get::<Stream>(&[&STREAMS[..], &[seed.name]].concat()) {
         Ok(held) => {
             if held.durable != seed.durable {
@@ -72,25 +70,8 @@ pub fn stream(api: &Api, seed: Seed<'_>, nodes: usize) -> Outcome {
         Err(failure) if failure.kind != Kind::NotFound => return Err(failure),
         Err(_) => {}
     }
-    let replicated = seed.durable && nodes >= REPLICAS.into();
-    let body = StreamCreate {
-        stream: seed.name.to_owned(),
-        kind: StreamKind::Stream,
-        shards: seed.shards,
-        replication_factor: if replicated { REPLICAS.into() } else { 1 },
-        retention: Retention::default(),
-        consistency: if replicated { Consistency::Quorum } else { Consistency::Leader },
-        delivery: Delivery::AtLeastOnce,
-        durable: seed.durable,
-        region: None,
-        routing: None,
-        tier: None,
-        growth: Vec::new(),
-        dedup_window_seconds: None,
-        cleanup: Default::default(),
-        kafka_configs: Default::default(),
-        compression: None,
-    };
+    let body =
+        StreamCreate { shards: seed.shards, durable: Some(seed.durable), ..StreamCreate::new(seed.name) };
     api.post::<Stream>(&STREAMS, &body).map(drop)
 }
 

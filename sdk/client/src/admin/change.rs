@@ -67,7 +67,7 @@ impl StreamUpdate {
 
     /// See [`CacheUpdate::replicas`]. Only a durable stream is replicated.
     pub fn replicas(mut self, replicas: u32) -> StreamUpdate {
-        (self.patch.replication_factor, self.patch.consistency) = (Some(replicas), quorum_of(replicas));
+        self.patch.replication_factor = Some(replicas);
         self
     }
 
@@ -115,10 +115,10 @@ impl CacheUpdate {
         self
     }
 
-    /// Sets the replica count, and `quorum` consistency for several replicas. The brokers copy the shards in the
-    /// background.
+    /// Sets the replica count. Several replicas use `quorum` consistency, unless `leader` was chosen by name. The brokers
+    /// copy the shards in the background.
     pub fn replicas(mut self, replicas: u32) -> CacheUpdate {
-        (self.0.replication_factor, self.0.consistency) = (Some(replicas), quorum_of(replicas));
+        self.0.replication_factor = Some(replicas);
         self
     }
 }
@@ -238,10 +238,6 @@ impl Admin {
 
 fn limit(amount: Option<u64>) -> Option<u64> {
     Some(amount.unwrap_or(u64::MAX).min(Retention::UNLIMITED))
-}
-
-fn quorum_of(replicas: u32) -> Option<wire::Consistency> {
-    (replicas > 1).then_some(wire::Consistency::Quorum)
 }
 
 /// An older control plane ignores the fields that it does not know.

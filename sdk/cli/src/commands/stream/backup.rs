@@ -326,7 +326,7 @@ impl BackupArgs {
         let source = find(api, &backups.path)?;
         let source = source.ok_or_else(|| absent_in(context.settings.namespace(), "stream", stream))?;
         if !source.durable {
-            return Err(Failure::usage("only streams created with --durable can be backed up"));
+            return Err(Failure::usage("only durable streams can be backed up"));
         }
         if source.is_restoring() {
             return Err(Failure::new(Kind::Conflict, format!("`{stream}` is still being restored")));

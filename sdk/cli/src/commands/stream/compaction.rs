@@ -9,7 +9,7 @@ use super::{Failure, Outcome};
 
 #[derive(Clone, Debug, Default, Args)]
 pub(super) struct CompactionArgs {
-    /// Keep only the latest record of each key. Implies --durable. Retention then applies only if you set a limit
+    /// Keep only the latest record of each key. Retention then applies only if you set a limit
     #[arg(long)]
     pub compact: bool,
     /// How long a null value outlives the older records of its key [default: 1d]

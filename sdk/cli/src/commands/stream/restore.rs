@@ -23,7 +23,6 @@ use super::backup::{
     Backups, CLUSTER_PREFIX, DEFAULT_NAME, Patience, find, kind_of, progress_bar, readable, total_bytes,
 };
 use super::{ConsistencyArg, verify};
-use crate::commands::redundancy::Requested;
 use crate::commands::{Context, Format, OutputArgs, remark};
 use crate::named::absent;
 
@@ -257,8 +256,7 @@ impl RestoreArgs {
                 }
                 stream
             }
-            None => self
-                .create(api, &path[..6], self.body(from, origin, history)?)
+            None => Self::create(api, &path[..6], self.body(from, origin, history)?)
                 .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?,
         };
         let grace = if existing.is_some() { STALE_PROBLEM_MAX } else { Duration::ZERO };
@@ -409,10 +407,9 @@ impl RestoreArgs {
         })
     }
 
-    /// The new stream, apart from its redundancy.
     fn body(&self, from: &str, origin: Origin<'_>, history: Option<Origin<'_>>) -> Outcome<StreamCreate> {
         let (Origin { backups, backup }, name) = (origin, self.new_name());
-        let Stream { kind, consistency, delivery, routing, ref region, .. } = backup.stream;
+        let Stream { kind, delivery, routing, ref region, .. } = backup.stream;
         let newest = history.unwrap_or(origin).backup;
         let Stream { shards, ref growth, .. } = newest.stream;
         let restore = RestoreSource {
@@ -433,14 +430,14 @@ impl RestoreArgs {
             stream: name.to_owned(),
             kind,
             shards,
-            replication_factor: 1,
+            replication_factor: self.replication_factor,
             retention: backup.stream.retention,
             cleanup: backup.stream.cleanup,
             kafka_configs: backup.stream.kafka_configs.clone(),
             compression: backup.stream.compression,
-            consistency,
+            consistency: self.consistency.map(Into::into),
             delivery,
-            durable: true,
+            durable: Some(true),
             region: self.region.clone().or(region.clone()),
             routing: routing.or(Some(KeyRouting::Modulo)),
             tier: Some(Tier { store, restore: Some(restore), ..Tier::default() }),
@@ -449,21 +446,16 @@ impl RestoreArgs {
         })
     }
 
-    fn create(&self, api: &Api, streams: &[&str], body: StreamCreate) -> Outcome<Stream> {
-        let (replication_factor, consistency) = (self.replication_factor, self.consistency.map(Into::into));
-        let create = |replication_factor, consistency| {
-            let body = StreamCreate { replication_factor, consistency, ..body.clone() };
-            match api.post(streams, &body) {
-                // An older cluster cannot compact a restored stream.
-                Err(failure) if body.cleanup != Cleanup::default() && failure.message.contains("compact") => {
-                    let retention = body.cleanup.active(body.retention);
-                    api.post(streams, &StreamCreate { retention, cleanup: Cleanup::default(), ..body })
-                }
-                created => created,
+    fn create(api: &Api, streams: &[&str], body: StreamCreate) -> Outcome<Stream> {
+        let created = match api.post(streams, &body) {
+            // An older cluster cannot compact a restored stream.
+            Err(failure) if body.cleanup != Cleanup::default() && failure.message.contains("compact") => {
+                let retention = body.cleanup.active(body.retention);
+                api.post(streams, &StreamCreate { retention, cleanup: Cleanup::default(), ..body })
             }
+            created => created,
         };
-        let path = [streams, &[&body.stream]].concat();
-        Ok(Requested { replication_factor, consistency, durable: true }.create(api, &path, create)?.document)
+        Ok(created?.document)
     }
 
     /// Waits until a broker has copied and verified the records. It ignores reports of damage for the time of `grace`.
