@@ -57,8 +57,6 @@ pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a request, from its headers to its response. Longer than the longest wait for a change.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
 const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::feed::WAIT_MAX.as_secs());
-/// Replicas of the cache for Kafka groups, and of a new topic by default.
-pub const KAFKA_REPLICAS: u32 = 3;
 /// Backup steps in flight, in all and of one tenant. Most hold a request open.
 pub const STORE_TASKS_MAX: usize = 128;
 pub const STORE_TASKS_PER_TENANT_MAX: usize = 32;

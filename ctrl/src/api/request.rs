@@ -8,7 +8,7 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::{DefaultBodyLimit, FromRequest, MatchedPath, Request, State};
 use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
-use axum::http::{HeaderMap, HeaderName, StatusCode};
+use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::{ADDRESSES_HEADER, CLUSTER_HEADER, ErrorBody};
@@ -16,12 +16,12 @@ use felix_wire::input::excerpt;
 use felix_wire::trace::{self, Span};
 use felix_wire::unverified::is_nested_too_deep;
 use serde::de::DeserializeOwned;
-use serde_path_to_error::Track;
+use serde_path_to_error::{Deserializer, Track};
 use tokio::time::Instant;
 
 use super::auth;
 use super::error::ApiError;
-use super::warnings::{self, Warnings};
+use super::warnings::{self, WARNINGS_MAX, Warnings};
 use crate::limits::REQUEST_TIMEOUT;
 use crate::metrics::StatusLabel;
 use crate::plane::ControlPlane;
@@ -180,20 +180,36 @@ impl<T, S: Send + Sync> FromRequest<S> for Deferred<T> {
 /// A JSON body that is within the limits but not parsed yet.
 pub struct RawDocument {
     bytes: Bytes,
-    fields: Warnings,
+    /// Where unknown fields are reported. Without it, they are refused.
+    warnings: Option<Warnings>,
 }
 
 impl RawDocument {
-    /// Parses the body and warns about fields that are neither in `T` nor `known`.
+    /// Parses the body, which may start with a byte order mark. A field that is neither in `T` nor `known` is unknown.
     pub fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
-        let mut track = Track::new();
-        self.fields.parse(&self.bytes, known, &mut track).map_err(|error| {
+        let json = self.bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&self.bytes);
+        let (mut parser, mut track, mut unknown) =
+            (serde_json::Deserializer::from_slice(json), Track::new(), Vec::new());
+        let parsed = serde_ignored::deserialize(Deserializer::new(&mut parser, &mut track), |path| {
+            if unknown.len() < WARNINGS_MAX && !known.contains(&path.to_string().as_str()) {
+                // The path has a `?` segment for each `Option`.
+                unknown.push(format!("unknown field `{}`", excerpt(&path.to_string().replace("?.", ""))));
+            }
+        });
+        let document = parsed.and_then(|document| parser.end().map(|()| document)).map_err(|error| {
             let field = match track.path() {
                 path if path.iter().next().is_none() || error.is_eof() => String::new(),
                 path => format!(" (field `{}`)", excerpt(&path.to_string())),
             };
             ApiError::invalid(describe(&error) + &field)
-        })
+        })?;
+        for field in unknown {
+            let Some(warnings) = &self.warnings else {
+                return Err(ApiError::invalid(format!("invalid body: {field}")));
+            };
+            warnings.add(format!("{field} was ignored"));
+        }
+        Ok(document)
     }
 }
 
@@ -201,7 +217,7 @@ impl<S: Send + Sync> FromRequest<S> for RawDocument {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, state: &S) -> Result<RawDocument, ApiError> {
-        let fields = request.extensions().get::<Warnings>().cloned().unwrap_or_default();
+        let warnings = request.extensions().get::<Warnings>().filter(|_| is_from_server(&request)).cloned();
         let bytes = Bytes::from_request(request, state).await.map_err(|rejection| {
             match rejection.into_response().status() {
                 StatusCode::PAYLOAD_TOO_LARGE => ApiError::too_large(),
@@ -211,8 +227,16 @@ impl<S: Send + Sync> FromRequest<S> for RawDocument {
         if is_nested_too_deep(&bytes) {
             return Err(ApiError::invalid("invalid body: nested deeper than 32"));
         }
-        Ok(RawDocument { bytes, fields })
+        Ok(RawDocument { bytes, warnings })
     }
+}
+
+/// Whether brokers and joining machines call this route. They may be newer than this instance, as after a rollback, and
+/// must keep working although they send fields that it does not know.
+fn is_from_server(request: &Request) -> bool {
+    let path = request.uri().path();
+    request.method() == Method::POST
+        && ["/v1/nodes", "/v1/join", "/v1/cluster/members"].iter().any(|prefix| path.starts_with(prefix))
 }
 
 /// What is wrong with a body, without repeating any of it.

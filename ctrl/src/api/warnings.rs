@@ -1,5 +1,4 @@
-//! Warns about parts of a request that have no effect: replicas that cannot be placed, and unknown fields. The latter are
-//! not rejected, because a newer client may send them.
+//! Warns about parts of a request that have no effect, such as replicas that cannot be placed.
 //!
 //! Each warning appears in a `Warning` header, as in Kubernetes, and in a `warnings` array in the response body.
 
@@ -15,12 +14,9 @@ use crate::store::StoreError;
 use axum::http::header::{CONTENT_LENGTH, WARNING};
 use axum::middleware::Next;
 use axum::response::Response;
-use felix_wire::input::excerpt;
-use serde::de::DeserializeOwned;
 use serde_json::Value;
-use serde_path_to_error::{Deserializer, Track};
 
-const WARNINGS_MAX: usize = 16;
+pub(super) const WARNINGS_MAX: usize = 16;
 
 /// A request extension that carries warnings from a handler back to [`report`].
 #[derive(Clone, Default)]
@@ -44,37 +40,15 @@ impl Warnings {
         warnings.push(warning);
         warnings.truncate(WARNINGS_MAX);
     }
-
-    /// Parses a JSON body, which may start with a byte order mark, and records the fields that `T` ignores,
-    /// except the `known` ones. After an error, `track` has the path of the bad field.
-    pub fn parse<T: DeserializeOwned>(
-        &self,
-        json: &[u8],
-        known: &[&str],
-        track: &mut Track,
-    ) -> serde_json::Result<T> {
-        let mut parser =
-            serde_json::Deserializer::from_slice(json.strip_prefix(b"\xef\xbb\xbf").unwrap_or(json));
-        let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let document = serde_ignored::deserialize(Deserializer::new(&mut parser, track), |path| {
-            if warnings.len() < WARNINGS_MAX && !known.contains(&path.to_string().as_str()) {
-                // The path has a `?` segment for each `Option`.
-                let path = path.to_string().replace("?.", "");
-                warnings.push(format!("unknown field `{}` was ignored", excerpt(&path)));
-            }
-        })?;
-        parser.end()?;
-        Ok(document)
-    }
 }
 
 /// Runs the handler and adds the warnings to a successful response.
 pub async fn report(mut request: Request, next: Next) -> Response {
-    let fields = Warnings::default();
-    request.extensions_mut().insert(fields.clone());
+    let added = Warnings::default();
+    request.extensions_mut().insert(added.clone());
     let uri = request.uri().clone();
     let response = next.run(request).await;
-    let warnings = std::mem::take(&mut *fields.0.lock().unwrap_or_else(PoisonError::into_inner));
+    let warnings = std::mem::take(&mut *added.0.lock().unwrap_or_else(PoisonError::into_inner));
     if warnings.is_empty() || !response.status().is_success() {
         return response;
     }

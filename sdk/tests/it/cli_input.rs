@@ -152,7 +152,7 @@ fn retention_can_be_lifted_and_listings_show_what_is_enforced() {
     };
     run("stream create s --durable --replication-factor 3 --retention-bytes 10GB --delivery at_least_once")
         .ok();
-    assert_eq!(row(), "s 1 1/3 Leader AtLeastOnce true 1s(default),10GB");
+    assert_eq!(row(), "s 1 1/3 Quorum AtLeastOnce true 1s(default),10GB");
     for (age, size, seconds, bytes) in [
         ("1h30m", "10Gi", Some(5_400), Some(10_u64 << 30)),
         ("1.5h", "1.5GiB", Some(5_400), Some(3 << 29)),
