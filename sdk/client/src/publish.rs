@@ -27,7 +27,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_wire::client::directive::ID_HEADER;
+use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
 use felix_wire::control::Compression;
 use felix_wire::id::Offset;
 use felix_wire::limits::BATCH_RECORDS_MAX;
@@ -518,10 +518,13 @@ impl Publisher {
     fn routing_key<'r>(&self, record: &'r Record) -> Result<Option<&'r Bytes>, Error> {
         // Without acks, the broker's refusal would go unnoticed.
         if !self.core.options().acked()
-            && record.headers.iter().any(|(name, _)| name == ID_HEADER)
+            && record
+                .headers
+                .iter()
+                .any(|(name, _)| name == ID_HEADER || name == DELAY_HEADER || name == DELIVER_AT_HEADER)
             && self.core.durable() == Some(false)
         {
-            return Err(Error::config("deduplication ids need a durable stream"));
+            return Err(Error::config("deduplication ids and delays need a durable stream"));
         }
         record.routing_key().map_err(Error::config)
     }

@@ -76,7 +76,9 @@ fn invalid_ids_and_delays_are_refused_with_the_limit() {
     }
     run(&place, "pub jobs --id a", "one\ntwo\n").fails(2, "--id is for one record");
     run(&place, "pub jobs --header felix-id=a", "one\ntwo\n").fails(2, "felix-id is for one record");
-    run(&place, "pub events --id a", "x").fails(4, "durable");
-    run(&place, "pub events --id a --ack none", "x").fails(2, "durable");
+    for flag in ["--id a", "--delay 1h", "--deliver-at 2200-01-01"] {
+        run(&place, &format!("pub events {flag}"), "x").fails(4, "durable");
+        run(&place, &format!("pub events {flag} --ack none"), "x").fails(2, "durable");
+    }
     dev.stop();
 }

@@ -11,6 +11,7 @@ use felix_wire::kafka::{ResponseError, StrBytes};
 
 use super::topics::Failure;
 use super::{configs, text};
+use crate::admin_messages::StreamRoute;
 use crate::env::Env;
 use crate::id::StreamUid;
 use crate::session::metadata::{NEEDS_KEYS, age_limit_ms, check_directive};
@@ -34,7 +35,7 @@ struct Rules<'a> {
 }
 
 struct Directives<'a> {
-    stream: StreamUid,
+    route: &'a StreamRoute,
     age_ms: Option<u64>,
     env: &'a Env,
 }
@@ -64,7 +65,7 @@ pub(super) fn check_records(
         needs_key: cluster.is_compacted(stream),
         times_ms: allowed_times(stream, env),
         directives: route.map(|route| Directives {
-            stream,
+            route,
             age_ms: age_limit_ms(route, cluster, env.limits.kafka.retention.age_ms),
             env,
         }),
@@ -104,8 +105,8 @@ impl Rules<'_> {
             let message = if ms < *self.times_ms.start() { TOO_OLD } else { TOO_NEW };
             return Err((ResponseError::InvalidTimestamp, StrBytes::from(message)));
         }
-        let Some(Directives { stream, age_ms, env }) = self.directives else { return Ok(()) };
-        check_directive(entry, stream, age_ms, env)
+        let Some(Directives { route, age_ms, env }) = self.directives else { return Ok(()) };
+        check_directive(entry, route, age_ms, env)
             .map(drop)
             .map_err(|refusal| (ResponseError::InvalidRecord, text(&refusal.message)))
     }

@@ -16,7 +16,6 @@ use super::refusal::Refusal;
 use crate::admin_messages::StreamRoute;
 use crate::cluster::Cluster;
 use crate::env::Env;
-use crate::id::StreamUid;
 use crate::logs::Logs;
 use crate::projection::stream::frame::View;
 use crate::shard::mail::Ids;
@@ -26,6 +25,7 @@ const NOT_ENABLED: &str =
 const MALFORMED_DELAY: &str =
     "the headers felix-delay and felix-deliver-at must be decimal numbers of milliseconds";
 
+const DELAYS_NEED_GROUPS: &str = "delays need a durable stream, because only consumer groups wait for them";
 const NO_DELAYS: &str =
     "a compacted stream takes no delays, because compaction could remove a record before it is due";
 
@@ -100,7 +100,7 @@ pub fn check_directives(
     }
     let age_ms = retention_age_ms(route, cluster, store);
     for entry in records.entries() {
-        has_ids |= check_directive(&entry, route.uid, age_ms, env)?;
+        has_ids |= check_directive(&entry, route, age_ms, env)?;
     }
     match (has_ids, route.is_durable(), negotiated) {
         (true, true, true) => Ok(Ids::Check),
@@ -116,7 +116,7 @@ pub fn check_directives(
 /// As for [`check_directives`].
 pub fn check_directive(
     entry: &Entry<'_>,
-    stream: StreamUid,
+    route: &StreamRoute,
     age_ms: Option<u64>,
     env: &Env,
 ) -> Result<bool, Refusal> {
@@ -128,7 +128,8 @@ pub fn check_directive(
     }
     match (due_ms, age_ms) {
         (Some(_), _) if !cluster.queues => Err(Refusal::invalid(NOT_ENABLED)),
-        (Some(_), _) if cluster.is_compacted(stream) => Err(Refusal::invalid(NO_DELAYS)),
+        (Some(_), _) if !route.is_durable() => Err(Refusal::invalid(DELAYS_NEED_GROUPS)),
+        (Some(_), _) if cluster.is_compacted(route.uid) => Err(Refusal::invalid(NO_DELAYS)),
         // `due_ms` rounds up by a millisecond.
         (Some(due_ms), Some(age_ms)) if due_ms.saturating_sub(env.unix_ms + 1) > age_ms => {
             Err(delay_too_long(age_ms))

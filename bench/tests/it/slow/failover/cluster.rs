@@ -64,7 +64,8 @@ impl Cluster {
         );
         let (ended, paused) = Default::default();
         let mut cluster = Cluster { dev: dev.unwrap(), directory, ended, paused, watch: None };
-        (NODES..nodes).for_each(|node| _ = cluster.felix(&format!("node drain dev-{node} --wait --yes")).unwrap());
+        (NODES..nodes)
+            .for_each(|node| _ = cluster.felix(&format!("node drain dev-{node} --wait --yes")).unwrap());
         let quorum = format!("--shards {SHARDS} --replication-factor 3 --consistency {consistency}");
         let streams = STREAMS
             .iter()
