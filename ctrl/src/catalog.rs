@@ -8,6 +8,7 @@ mod cache;
 mod cleanup;
 mod defaults;
 mod growth;
+mod limits;
 mod orphan;
 mod stream;
 mod tier;
@@ -16,6 +17,7 @@ pub(crate) mod topic;
 pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
 pub use defaults::{DEFAULT_REPLICAS, Safety, WeakSettings, default_factor};
 pub use growth::{advance_growth, check_growth};
+pub use limits::{create_limited_stream, limits_whole_log, stored_limits, take_default_tier};
 pub use orphan::{adopt_orphan, adopt_shards, check_definition, discard_orphan, is_orphan};
 pub use stream::{create_stream, delete_stream, patch_stream};
 pub use tier::{

@@ -6,6 +6,7 @@ mod pools;
 mod readiness;
 mod recovery;
 mod removals;
+mod retention;
 mod risks;
 mod settings;
 mod shards;
@@ -15,6 +16,7 @@ mod tiers;
 
 pub(crate) use pools::check_pools;
 pub(crate) use recovery::check_recovery;
+pub(crate) use retention::check_retention;
 pub(crate) use risks::{check_backups, check_control_plane, check_restore, check_safety};
 pub(crate) use settings::check_instances;
 pub(crate) use stalls::check_stalls;

@@ -362,7 +362,7 @@ pub fn describe(key: &[u8]) -> Option<String> {
     let hidden = matches!(
         family,
         "change" | "counter" | "event" | "credential" | "invitation" | "once-durable" | "rules-imported"
-    ) || matches!(family, "revision" | "weak-settings")
+    ) || matches!(family, "revision" | "weak-settings" | "limits-whole-log")
         || family.starts_with("tombstone")
         || family.starts_with("node-")
         || family == "source-revocation"
@@ -482,6 +482,11 @@ pub fn has_commits(incarnation: u64) -> Key {
 /// The weak settings of a stream or cache that were requested by name.
 pub fn weak_settings(incarnation: u64) -> Key {
     key(&["weak-settings", &incarnation.to_string()])
+}
+
+/// Marks a stream whose `retention` limits its whole log, even once it has a tier.
+pub fn limits_whole_log(incarnation: u64) -> Key {
+    key(&["limits-whole-log", &incarnation.to_string()])
 }
 
 pub fn counter(name: &str) -> Key {

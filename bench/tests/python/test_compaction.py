@@ -89,7 +89,7 @@ def test_a_group_finishes_a_stream_whose_claimed_records_are_compacted_away(clus
     written = write(cluster, "jobs", [(f"k{number % 5}", str(number)) for number in range(3_000)])
     cluster.run("group", "create", "jobs", "workers")
     cluster.run("group", "poll", "jobs", "workers", "--max=3", "--visibility=1s")
-    assert "warning" not in cluster.run("stream", "set", "jobs", *SOON).stderr
+    assert "even if it is delayed" not in cluster.run("stream", "set", "jobs", *SOON, "--yes").stderr
     # Repeating a setting is not an error.
     cluster.run("stream", "set", "jobs", SOON[1])
     live = until_compacted(cluster, "jobs", written)
@@ -110,8 +110,8 @@ def test_what_compaction_cannot_honor_is_refused(cluster):
     for command, reason in [
         ("stream create both --compact --tier=default", "tier"),
         ("stream set table --tier=default", "tier"),
-        ("stream set tiered --compact", "tier"),
-        ("stream set memory --compact", "durable"),
+        ("stream set tiered --compact --yes", "tier"),
+        ("stream set memory --compact --yes", "durable"),
         ("stream set table --shards=2", "--accept-state-loss"),
         ("stream create lagging --durable --compact-min-lag=1h", "--compact"),
         ("stream set table --tombstone-retention=5", "unit"),
@@ -127,9 +127,11 @@ def test_turning_compaction_on_warns_and_keeps_the_retention_limit(cluster):
     cluster.run("stream", "create", "events", "--durable", "--retention-age=7d")
     # The brokers give every durable stream the default tier, which must end first.
     until("the stream has a history", lambda: (cluster.json("stream", "info", "events").get("tier") or {}).get("id"))
-    assert "abandon-history --stop" in cluster.run("stream", "set", "events", "--compact", check=False).stderr
+    compact = ["stream", "set", "events", "--compact"]
+    assert "abandon-history --stop" in cluster.run(*compact, "--yes", check=False).stderr
     cluster.run("stream", "abandon-history", "events", "--stop", "--yes")
-    assert "permanently remove" in cluster.run("stream", "set", "events", "--compact").stderr
+    assert cluster.run(*compact, check=False).returncode == 2
+    assert "permanently remove" in cluster.run(*compact, "--yes").stderr
     assert "compact,7d" in cluster.run("stream", "ls").stdout
 
 
@@ -170,7 +172,7 @@ def test_health_reports_a_compaction_that_keeps_failing(cluster):
     for path in obstacles:
         until("no pass is writing", lambda path=path: not path.exists())
         path.mkdir()
-    cluster.run("stream", "set", "stuck", *SOON)
+    cluster.run("stream", "set", "stuck", *SOON, "--yes")
     until("health reports it", lambda: "compaction_failing" in codes(), WAIT_S)
     assert "failed" not in cluster.run("shard", "ls", "--name=stuck").stdout
     written += write(cluster, "stuck", [("k0", "still writable")])
@@ -219,7 +221,7 @@ def test_a_restored_stream_is_compacted_and_its_deleted_keys_stay_deleted(cluste
     cluster.run("stream", "backup", "restored")
     cluster.run("stream", "restore", "restored", "--as=restored-twice")
     assert latest(until("it is served", lambda: records(cluster, "restored-twice"))) == latest(expected)
-    cluster.run("stream", "set", "restored", "--tier-retention-age=1s", "--yes")
+    cluster.run("stream", "set", "restored", "--retention-age=1s", "--yes")
     until("restored and new records expire", lambda: records(cluster, "restored") == [], WAIT_S)
 
 

@@ -127,6 +127,7 @@ async fn health(
     warnings.extend(mismatches);
     warnings.extend(health::check_control_plane(&health, voters).filter(|_| !plane.settings.dev));
     warnings.extend(plane.ledger.view(|tx| health::check_safety(tx, &facts.resources, health.brokers))?);
+    warnings.extend(plane.ledger.view(|tx| health::check_retention(tx, &facts.resources))?);
     let after_critical = health.findings.partition_point(|finding| finding.severity == "critical");
     health.findings.splice(after_critical..after_critical, warnings);
     Ok(Json(health))

@@ -91,8 +91,9 @@ fn create_all(
     namespace: &str,
     body: &Resources,
 ) -> Result<Outcomes, ApiError> {
-    let streams =
-        body.streams.iter().map(|s| streams::create_in(tx, stores, tenant, namespace, s).map(outcome));
+    let streams = body.streams.iter().map(|s| {
+        streams::create_in(tx, stores, tenant, namespace, s, streams::Limits::WholeLog).map(outcome)
+    });
     let streams = streams.collect::<Result<_, _>>()?;
     let caches = body.caches.iter().map(|c| catalog::create_cache(tx, tenant, namespace, c).map(outcome));
     Ok(Outcomes { streams, caches: caches.collect::<Result<_, _>>()? })

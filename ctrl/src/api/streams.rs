@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{FromRequestParts, Path, State};
 use axum::http::StatusCode;
+use axum::http::header::USER_AGENT;
+use axum::http::request::Parts;
 use axum::{Extension, Json};
 use felix_wire::control::{
     Action, Namespace, Object, ObjectKind, Page, ResourceKind, Retention, Stream, StreamCreate, StreamPatch,
@@ -27,6 +29,27 @@ use crate::{clock, row};
 
 type StreamPath = Path<(String, String, String)>;
 
+/// What `retention` limits in a request for a stream that has or gets a tier.
+#[derive(Clone, Copy)]
+pub enum Limits {
+    WholeLog,
+    /// The CLI and the SDK before 0.2.0 tell their users that it deletes nothing from a tier. They send their HTTP library's
+    /// name as the user agent.
+    LocalRecords,
+}
+
+impl super::openapi::Part for (Params, Limits) {}
+
+impl<S: Send + Sync> FromRequestParts<S> for Limits {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Limits, ApiError> {
+        let is_older =
+            parts.headers.get(USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"ureq/"));
+        Ok(if is_older { Limits::LocalRecords } else { Limits::WholeLog })
+    }
+}
+
 pub async fn list(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
@@ -49,7 +72,7 @@ pub async fn create(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
-    params: Params,
+    (params, limits): (Params, Limits),
     Document(body): Document<StreamCreate>,
 ) -> Result<(StatusCode, Json<StreamView>), ApiError> {
     may_manage(&caller, &tenant, &namespace, &body.stream)?;
@@ -57,8 +80,10 @@ pub async fn create(
     let stores =
         Stores::for_tiers(&plane, &caller, [&tenant, &namespace], std::slice::from_ref(&body)).await?;
     let names_storage = body.durable.is_some();
-    let creation =
-        caller.author.write(&plane, move |tx| create_in(tx, &stores, &tenant, &namespace, &body)).await?;
+    let creation = caller
+        .author
+        .write(&plane, move |tx| create_in(tx, &stores, &tenant, &namespace, &body, limits))
+        .await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
     if !resource.durable && !names_storage {
@@ -84,8 +109,12 @@ pub fn create_in(
     tenant: &str,
     namespace: &str,
     body: &StreamCreate,
+    limits: Limits,
 ) -> Result<Creation<Stream>, ApiError> {
-    let creation = catalog::create_stream(tx, tenant, namespace, body)?;
+    let creation = match limits {
+        Limits::WholeLog => catalog::create_limited_stream(tx, tenant, namespace, body)?,
+        Limits::LocalRecords => catalog::create_stream(tx, tenant, namespace, body)?,
+    };
     if let Creation::Created(stream) = &creation {
         stores.admit(tx, stream)?;
     }
@@ -202,10 +231,10 @@ fn readable(
     with_default_tier(plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
 }
 
-/// Adds the tier that the stream is about to get, without which its retention would seem to apply to the whole log.
+/// Adds the tier that the stream is about to get, with the limits of its whole log.
 fn with_default_tier(plane: &ControlPlane, mut stream: Stream) -> Result<Stream, ApiError> {
     if takes_default_tier(&stream) && super::tiers::has_default_store(plane)? {
-        stream.take_default_tier();
+        plane.ledger.view(|tx| catalog::take_default_tier(tx, &mut stream))?;
     }
     Ok(stream)
 }
@@ -215,7 +244,7 @@ pub async fn patch(
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
     Extension(warnings): Extension<Warnings>,
-    params: Params,
+    (params, limits): (Params, Limits),
     Document(body): Document<StreamPatch>,
 ) -> Result<Json<StreamView>, ApiError> {
     may_manage(&caller, &tenant, &namespace, &name)?;
@@ -227,6 +256,10 @@ pub async fn patch(
     let stores = Stores::read(&plane, body.tier.as_ref().map(|tier| tier.store.as_str()).as_slice()).await?;
     let written = caller.author.write(&plane, move |tx| {
         let before = tx.get::<Stream>(&row::stream(&tenant, &namespace, &name))?;
+        let body = match (&before, limits) {
+            (Some(found), Limits::WholeLog) => catalog::stored_limits(tx, found, body.clone())?,
+            _ => body.clone(),
+        };
         let patched = catalog::patch_stream(tx, &tenant, &namespace, &name, &body)?;
         if before.is_some_and(|before| before.stores().ne(patched.stores())) {
             stores.admit(tx, &patched)?;

@@ -36,8 +36,8 @@ pub fn create_stream(
         let safety = Requested::from(body).repeat(tx, found.incarnation, Safety::from(&found))?;
         let mut wanted = stream_of(tenant, namespace, body, routing, found.incarnation, safety);
         tier::check(&wanted)?;
-        if wanted.tier.is_none() && found.tier.is_some() {
-            wanted.take_default_tier();
+        if let Some(tier) = found.tier.as_ref().filter(|_| wanted.tier.is_none()) {
+            super::limits::repeat_default_tier(tx, &mut wanted, tier)?;
         }
         let same_tier = tier::is_same(wanted.tier.as_ref(), found.tier.as_ref());
         return match same_tier
@@ -149,9 +149,16 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     tx.delete(key);
-    [row::once_durable, row::routed_shards, row::has_commits, row::tombstone_horizon, row::weak_settings]
-        .into_iter()
-        .for_each(|key| tx.delete(key(found.incarnation)));
+    [
+        row::once_durable,
+        row::routed_shards,
+        row::has_commits,
+        row::tombstone_horizon,
+        row::weak_settings,
+        row::limits_whole_log,
+    ]
+    .into_iter()
+    .for_each(|key| tx.delete(key(found.incarnation)));
     release_shards(tx, tenant, namespace, ResourceKind::Stream, name)?;
     let id = incarnation_id(ResourceKind::Stream, [tenant, namespace, name], found.incarnation);
     tombstones::record(tx, found.incarnation, id)?;

@@ -73,7 +73,7 @@ impl Limits {
     }
 
     pub fn in_store(self, store: String) -> Tier {
-        Tier { store, retention: self.explicit().effective(Retention::default()), ..Tier::default() }
+        Tier::limited(store, self.explicit())
     }
 }
 
@@ -182,12 +182,14 @@ impl Saved {
     fn patch(&self, limits: Limits, store: Option<String>) -> StreamPatch {
         let Saved { source, copy, .. } = self;
         let differs = limits != copy.limits || store != copy.store;
+        let retention = match store {
+            Some(_) => changed(self.local(), &copy.retention),
+            None => differs.then(|| limits.explicit()),
+        };
         StreamPatch {
-            retention: match store {
-                Some(_) => changed(self.local(), &copy.retention),
-                None => differs.then(|| limits.explicit()),
-            },
-            tier: store.filter(|_| differs).map(|store| limits.in_store(store)),
+            retention,
+            // Without the tier's limits, `retention` would stand for the whole log.
+            tier: store.filter(|_| differs || retention.is_some()).map(|store| limits.in_store(store)),
             dedup_window_seconds: changed(source.dedup_window_seconds, &copy.dedup_window_seconds).flatten(),
             ..StreamPatch::default()
         }

@@ -198,10 +198,9 @@ pub async fn hand_over(destination: &End, store: &Store, state: &State) -> Outco
 fn differences(saved: &Saved, applied: Limits, cause: &str, stream: &Stream) -> Vec<String> {
     let (Saved { source, copy, .. }, mut notes) = (saved, Vec::new());
     if applied != saved.limits() {
-        let flag = if copy.store.is_some() { "--tier-retention-bytes" } else { "--retention-bytes" };
         notes.push(format!(
             "the size limit is raised to {}, because {cause}; when you no longer need the copied records, \
-             run `felix stream set {} --namespace {} {flag} {}`",
+             run `felix stream set {} --namespace {} --retention-bytes {}`",
             show_size(applied.bytes),
             stream.stream,
             stream.namespace,

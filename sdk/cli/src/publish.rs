@@ -140,7 +140,6 @@ impl PubArgs {
             return Err(Failure::usage("--inflight has no effect with --ack none"));
         }
         let layout = self.layout.clone().layout(&self.metadata)?;
-        self.metadata.warn_of_bare_delay();
         let client =
             connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
         let publisher =

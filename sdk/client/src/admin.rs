@@ -67,9 +67,9 @@ pub struct Resource {
     pub compression: Compression,
     /// How long deduplication ids are remembered. `None` is the default of 10 minutes.
     pub dedup_window: Option<Duration>,
-    /// The stream's own age limit. `None` if it has none, or uses the brokers' default.
+    /// The age limit of the stream's whole log. `None` if it has none, or uses the brokers' default.
     pub max_age: Option<Duration>,
-    /// The stream's own size limit for each shard, likewise.
+    /// The size limit of each shard's whole log, likewise.
     pub max_bytes: Option<u64>,
 }
 
@@ -80,6 +80,7 @@ pub struct NewStream {
     common: NewCache,
     durable: Option<bool>,
     retention: Retention,
+    local_retention: Retention,
     tier: Option<wire::Tier>,
     /// The retention of tombstones, if it is compacted.
     compaction: Option<Duration>,
@@ -102,6 +103,7 @@ impl NewStream {
             common: NewCache::new(name),
             durable: None,
             retention: Retention::default(),
+            local_retention: Retention::default(),
             tier: None,
             compaction: None,
             compression: Compression::None,
@@ -127,12 +129,13 @@ impl NewStream {
         NewStream { common: self.common.dedup_window(window), ..self }
     }
 
+    /// The age limit of the whole log, including its history in a tier.
     pub fn max_age(mut self, age: Duration) -> NewStream {
         self.retention.max_age_seconds = Some(age.as_secs().max(1));
         self
     }
 
-    /// The size limit of each shard.
+    /// The size limit of each shard's whole log.
     pub fn max_bytes(mut self, bytes: u64) -> NewStream {
         self.retention.max_size_bytes = Some(bytes);
         self
@@ -149,14 +152,28 @@ impl NewStream {
         NewStream { compression, ..self }
     }
 
-    /// Keeps a durable stream's history in an object store. [`NewStream::max_age`] and [`NewStream::max_bytes`] then
-    /// limit only the local part.
+    /// Keeps a durable stream's history in an object store.
     pub fn tier(mut self, store: impl Into<String>) -> NewStream {
         self.tier_mut().store = store.into();
         self
     }
 
-    /// The age limit of the whole history. Without [`NewStream::tier`], it selects the store `default`.
+    /// How long records stay on the brokers' disks. Without [`NewStream::tier`], it selects the store `default`.
+    pub fn local_max_age(mut self, age: Duration) -> NewStream {
+        self.tier_mut();
+        self.local_retention.max_age_seconds = Some(age.as_secs().max(1));
+        self
+    }
+
+    /// How much of each shard stays on the brokers' disks. See [`NewStream::local_max_age`].
+    pub fn local_max_bytes(mut self, bytes: u64) -> NewStream {
+        self.tier_mut();
+        self.local_retention.max_size_bytes = Some(bytes);
+        self
+    }
+
+    /// The age limit of the whole history. With it, [`NewStream::max_age`] and [`NewStream::max_bytes`] limit only the local
+    /// records. Without [`NewStream::tier`], it selects the store `default`.
     pub fn tier_max_age(mut self, age: Duration) -> NewStream {
         self.tier_mut().retention.max_age_seconds = Some(age.as_secs().max(1));
         self
@@ -280,8 +297,14 @@ impl Admin {
     /// # Errors
     /// [`AdminError::Refused`] with `conflict` if it exists with other settings.
     pub async fn create_stream(&self, stream: NewStream) -> Result<Resource, AdminError> {
-        let NewStream { common, durable, mut retention, tier, compaction, compression } = stream;
+        let NewStream { common, durable, mut retention, local_retention, mut tier, compaction, compression } =
+            stream;
         let cleanup = compaction.map(|tombstones| compaction_of(tombstones, &mut retention));
+        if let Some(tier) = &mut tier {
+            let whole = if tier.retention == Retention::default() { retention } else { tier.retention };
+            *tier = wire::Tier::limited(&tier.store, whole);
+            retention = change::over(local_retention, retention);
+        }
         let mut body = json!({"stream": common.name, "durable": durable, "retention": retention});
         if let Some(tier) = tier {
             body["tier"] = json!(tier);
@@ -490,7 +513,7 @@ fn whole_seconds(time: Duration) -> u32 {
 }
 
 fn of_stream(stream: wire::Stream) -> Resource {
-    let limits = stream.active_retention().effective(Retention::default());
+    let limits = stream.active_tier().map_or(stream.active_retention(), |tier| tier.retention).finite();
     Resource {
         name: stream.stream,
         shards: stream.shards,

@@ -377,7 +377,8 @@ fn nouns_and_verbs_have_the_statuses_that_scripts_expect() {
     place.run(&["sub", "parcels", "--shard", "9"]).fails(5, "no shard 9");
     place.run(&["sub", "parcels", "--from", "12"]).fails(4, "offset 12");
     place.run(&["stream", "set", "parcels", "--retention-age", "1h"]).fails(2, "--durable");
-    let set = place.run(&["stream", "set", "orders", "--retention-age", "1h", "--output", "json"]).json();
+    let set =
+        place.run(&["stream", "set", "orders", "--retention-age", "1h", "--yes", "--output", "json"]).json();
     assert_eq!(set["retention"]["max_age_seconds"], 3_600);
     place.run(&["stream", "set", "parcels"]).fails(2, "nothing to set");
     let names = |noun: &str, member: &str| -> Vec<String> {

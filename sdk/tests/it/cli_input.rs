@@ -169,6 +169,7 @@ fn retention_can_be_lifted_and_listings_show_what_is_enforced() {
             age,
             "--retention-bytes",
             size,
+            "--yes",
             "-o",
             "JSON",
         ]);

@@ -156,6 +156,7 @@ pub struct StreamCreate {
     /// The default is 3 if the stream is durable and the cluster has three brokers that can hold replicas, and otherwise 1.
     #[serde(default)]
     pub replication_factor: Option<u32>,
+    /// Limits the whole log. If `tier.retention` names a limit, this limits only the records on the brokers' disks.
     #[serde(default)]
     pub retention: Retention,
     /// The default is `Quorum`.
@@ -218,6 +219,7 @@ impl StreamCreate {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct StreamPatch {
+    /// As in a creation. For a tiered stream that was created before 0.2.0, it always limits only the local records.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention: Option<Retention>,
     #[serde(default, skip_serializing_if = "Option::is_none")]

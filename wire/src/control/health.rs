@@ -45,7 +45,7 @@ pub struct ReplicaView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
     /// No finding is critical, or a warning other than `setting_mismatch` and the risks `single_control_plane`,
-    /// `single_copy`, `leader_acks` and `in_memory`.
+    /// `single_copy`, `leader_acks`, `in_memory` and `retention_local_only`.
     pub healthy: bool,
     pub brokers: usize,
     pub shards: usize,

@@ -33,15 +33,17 @@ fn sizes_take_binary_and_decimal_units() {
 fn durations_take_fractions_and_several_units() {
     for (millis, texts) in [
         (0, &["0", "0s"][..]),
-        (250, &["250ms", "0.25", ".25s", "250000us", "250MS"]),
-        (5_400_000, &["5400", "+5400s", "90m", "1h30m", "1h 30min", "1.5h", "1.5H", "90 Minutes"]),
+        (250, &["250ms", ".25s", "250000us", "250MS"]),
+        (5_400_000, &["+5400s", "90m", "1h30m", "1h 30min", "1.5h", "1.5H", "90 Minutes"]),
         (1_209_600_000, &["14d", "2w", "2 weeks"]),
     ] {
         for text in texts {
             assert_eq!(duration(text).map(|time| time.as_millis()), Ok(millis), "{text}");
         }
     }
-    for text in ["", "s", "-1s", "1h30", "1,5h", "18446744073709551615", "18446744073709551615s 1000ms"] {
+    for text in
+        ["", "7", "0.25", "s", "-1s", "1h30", "1,5h", "18446744073709551615", "18446744073709551615s 1000ms"]
+    {
         assert!(duration(text).is_err(), "{text}");
     }
     assert!(duration("5M").unwrap_err().contains("ambiguous"));

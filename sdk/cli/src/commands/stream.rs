@@ -4,6 +4,7 @@ mod abandon;
 pub(super) mod backup;
 mod compaction;
 mod grow;
+mod limits;
 mod relocate;
 pub(super) mod restore;
 mod retention;
@@ -22,13 +23,14 @@ use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
 use felix_wire::control::{
-    Cleanup, CleanupPolicy, ClusterLoad, Compression, Consistency, DEFAULT_STORE, Delivery, KeyRouting,
-    ResourceKind, Retention, Stream, StreamCreate, StreamLoad, StreamPatch, StreamView, Tier,
+    Cleanup, CleanupPolicy, ClusterLoad, Compression, Consistency, Delivery, KeyRouting, ResourceKind,
+    Retention, Stream, StreamCreate, StreamLoad, StreamPatch, StreamView, Tier,
 };
-use felix_wire::input::{self, TimeUnit};
+use felix_wire::input;
 use serde_json::{Value, json};
 
 use self::compaction::CompactionArgs;
+use self::limits::LimitArgs;
 use super::loss::{self, confirm_loss};
 use super::{Api, Context, Failure, Format, Outcome, OutputArgs, remark, show_created};
 use crate::argument;
@@ -78,11 +80,11 @@ pub enum Verb {
     Create(CreateArgs),
     /// Change a stream
     ///
-    /// A lower retention limit shows what it will remove. On a terminal it asks first; in a script it only warns.
+    /// A change that can delete records shows what it will remove, and needs a confirmation or --yes.
     Set(SetArgs),
-    /// Remove a stream's oldest records
+    /// Remove a stream's oldest records. Commit state stays
     Trim(trim::TrimArgs),
-    /// Remove all records but keep the stream, its offsets and its groups
+    /// Remove all records and commit state, but keep the stream, its offsets and its groups
     Purge(trim::PurgeArgs),
     /// Copy a stream and its group positions to an object store; or verify, repair or delete such a backup
     ///
@@ -171,27 +173,8 @@ struct MutableArgs {
     /// Keep only the newest records, in memory, and lose them when the broker restarts
     #[arg(long, conflicts_with_all = ["durable", "compact"])]
     memory: bool,
-    /// Delete records older than this, such as 7d. `none` or 0 lifts the limit; `default` uses the broker's. With a
-    /// tier, it limits only the local records
-    #[arg(long, visible_alias = "retention-seconds", value_name = "TIME", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
-    retention_age: Option<Limit>,
-    /// Delete the oldest records when a shard exceeds this size, such as 10GB. Also takes `none` and `default`.
-    /// With a tier, it limits only the local records
-    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
-    retention_bytes: Option<Limit>,
-    /// Keep the history in this object store; see `felix store ls`. Once in use, it changes only with `move-history`
-    #[arg(long, value_name = "STORE")]
-    tier: Option<String>,
-    /// Delete records older than this from the tier too. `none` or 0 lifts the limit [default: none]
-    #[arg(long, value_name = "TIME", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| Limit::parse(text, |text| TimeUnit::Seconds.count(text)))]
-    tier_retention_age: Option<Limit>,
-    /// Limit each shard's whole history to this size. `none` or 0 lifts the limit [default: none]
-    #[arg(long, value_name = "SIZE", allow_negative_numbers = true)]
-    #[arg(value_parser = |text: &str| Limit::parse(text, input::size))]
-    tier_retention_bytes: Option<Limit>,
+    #[command(flatten)]
+    limits: LimitArgs,
     /// Replicas of each shard, including the leader. A new stream gets 3 if it is durable and the cluster has three
     /// brokers, else 1
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
@@ -210,25 +193,6 @@ struct MutableArgs {
     delivery: Option<DeliveryArg>,
     #[command(flatten)]
     compaction: CompactionArgs,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Limit {
-    /// As the control plane stores it: `None` selects the broker's default.
-    amount: Option<u64>,
-    /// It was typed as a positive number without a unit.
-    is_bare: bool,
-}
-
-impl Limit {
-    fn parse(text: &str, amount: fn(&str) -> Result<u64, String>) -> Result<Limit, String> {
-        if text.trim().eq_ignore_ascii_case("default") {
-            return Ok(Limit { amount: None, is_bare: false });
-        }
-        let amount = if input::is_unlimited(text) { 0 } else { amount(text)? };
-        let is_bare = amount > 0 && !text.contains(char::is_alphabetic);
-        Ok(Limit { amount: Some(if amount == 0 { Retention::UNLIMITED } else { amount }), is_bare })
-    }
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -281,65 +245,8 @@ impl MutableArgs {
         (self.durable || self.memory).then_some(self.durable)
     }
 
-    /// The requested retention, with unset limits taken from `held`.
-    fn retention(&self, held: Retention) -> Retention {
-        Retention {
-            max_age_seconds: self.retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
-            max_size_bytes: self.retention_bytes.map_or(held.max_size_bytes, |limit| limit.amount),
-        }
-    }
-
-    /// The requested tier, with unset fields taken from `held`. `None` without any tier flag.
-    fn tier(&self, held: Option<&Tier>) -> Option<Tier> {
-        if self.tier.is_none() && self.tier_retention_age.is_none() && self.tier_retention_bytes.is_none() {
-            return None;
-        }
-        let store = self.tier.as_ref().or(held.map(|tier| &tier.store)).map_or(DEFAULT_STORE, String::as_str);
-        let held = held.map(|tier| tier.retention).unwrap_or_default();
-        let retention = Retention {
-            max_age_seconds: self.tier_retention_age.map_or(held.max_age_seconds, |limit| limit.amount),
-            max_size_bytes: self.tier_retention_bytes.map_or(held.max_size_bytes, |limit| limit.amount),
-        };
-        Some(Tier {
-            store: store.to_owned(),
-            retention: retention.effective(Retention::default()),
-            ..Tier::default()
-        })
-    }
-
-    /// A default store tiers a stream although no flag asks for that.
-    fn warn_if_only_local(&self, stream: &Stream) {
-        let is_limited = |limits: Retention| limits.effective(Retention::default()) != Retention::default();
-        let Some(tier) = stream.tier.as_ref().filter(|tier| !tier.stopped && !is_limited(tier.retention))
-        else {
-            return;
-        };
-        if is_limited(self.retention(Retention::default()))
-            && self.tier(None).is_none()
-            && !stream.cleanup.policy.compacts()
-        {
-            remark(&format!(
-                "warning: no record of `{}` expires, because the store `{}` keeps its history, and the retention limits only \
-                 the brokers' disks; set --tier-retention-age or --tier-retention-bytes",
-                stream.stream, tier.store
-            ));
-        }
-    }
-
-    /// Scripts rely on bare numbers, but `7` is often meant as days.
-    fn warn_of_bare_ages(&self) {
-        let names_unit =
-            std::env::args_os().any(|word| word.as_encoded_bytes().starts_with(b"--retention-seconds"));
-        let ages = self.retention_age.filter(|_| !names_unit).into_iter().chain(self.tier_retention_age);
-        for seconds in ages.filter(|age| age.is_bare).filter_map(|age| age.amount) {
-            remark(&format!(
-                "warning: `{seconds}` has no unit, so it means {seconds}s; for days, write {seconds}d"
-            ));
-        }
-    }
-
     fn cleanup(&self, held: Cleanup, stops: bool) -> Outcome<Cleanup> {
-        self.compaction.cleanup(held, self.names_retention(), stops)
+        self.compaction.cleanup(held, self.limits.names_retention(), stops)
     }
 
     /// # Errors An older control plane has ignored `--compression`.
@@ -352,21 +259,6 @@ impl MutableArgs {
             return Err(Failure::new(Kind::Conflict, message));
         }
         Ok(())
-    }
-
-    fn names_retention(&self) -> bool {
-        self.retention_age.is_some() || self.retention_bytes.is_some()
-    }
-
-    /// # Errors `Usage` for flags that an in-memory stream cannot honor.
-    fn check_retention(&self, durable: bool) -> Outcome {
-        if !durable && self.tier(None).is_some() {
-            return Err(Failure::usage("a tier applies only to durable streams; see --durable"));
-        }
-        if durable || !self.names_retention() {
-            return Ok(());
-        }
-        Err(Failure::usage("retention limits apply only to durable streams; see --durable"))
     }
 }
 
@@ -414,15 +306,14 @@ impl Verb {
             }
             Verb::Create(args) => {
                 let cleanup = args.mutable.cleanup(Cleanup::default(), false)?;
-                args.mutable.check_retention(!args.mutable.memory)?;
-                args.mutable.warn_of_bare_ages();
+                args.mutable.limits.check(!args.mutable.memory)?;
                 let response = api
                     .post::<StreamView>(&all, &args.body(cleanup))
                     .map_err(if_too_old)
                     .map_err(no_namespace)?;
                 compaction::check_applied(&response.document.stream, cleanup)?;
                 args.mutable.check_compression(&response.document.stream)?;
-                args.mutable.warn_if_only_local(&response.document.stream);
+                args.mutable.limits.warn_if_only_local(&response.document.stream);
                 warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
@@ -457,15 +348,14 @@ impl Verb {
 
 impl SetArgs {
     fn run(&self, context: &Context, api: &Api, path: &[&str], held: &StreamView) -> Outcome {
-        self.mutable.check_retention(held.stream.durable || self.mutable.durable)?;
-        self.mutable.warn_of_bare_ages();
+        self.mutable.limits.check(held.stream.durable || self.mutable.durable)?;
+        self.mutable.limits.check_change(&held.stream)?;
         let patch = self.body(&held.stream)?;
         self.review_storage(context, api, &held.stream)?;
         retention::review(context, api, held, &patch, self.yes)?;
         let mut view: StreamView = patch_and_wait(api, path, &patch, self.no_wait)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
         self.mutable.check_compression(&view.stream)?;
-        self.mutable.warn_if_only_local(&view.stream);
         if let Some(shards) = self.shards {
             view = grow::follow(api, path, view, shards, self.no_wait)?;
             grow::extend_groups(&context.settings, &held.stream, &view.stream);
@@ -656,17 +546,18 @@ fn details(format: Format, view: &StreamView) -> Value {
 
 impl CreateArgs {
     fn body(&self, cleanup: Cleanup) -> StreamCreate {
+        let (retention, tier) = self.mutable.limits.apply(compaction::kept_limits(None, cleanup), None);
         StreamCreate {
             shards: self.shards,
             replication_factor: self.mutable.replication_factor,
-            retention: self.mutable.retention(compaction::kept_limits(None, cleanup)),
+            retention,
             cleanup,
             compression: self.mutable.compression.and_then(Compression::codec),
             consistency: self.mutable.consistency.map(Into::into),
             durable: self.mutable.durable(),
             region: self.region.clone(),
             routing: self.routing.map(Into::into),
-            tier: self.mutable.tier(None),
+            tier,
             dedup_window_seconds: self.mutable.dedup_window,
             ..StreamCreate::new(&self.stream)
         }
@@ -675,12 +566,9 @@ impl CreateArgs {
 
 impl SetArgs {
     fn body(&self, held: &Stream) -> Outcome<StreamPatch> {
-        let tier = self.mutable.tier(held.tier.as_ref());
-        if tier.is_some() && self.mutable.tier.is_none() && held.stores().next().is_none() {
-            return Err(Failure::usage("the stream has no tier; choose a store with --tier"));
-        }
+        let flags = &self.mutable.limits;
         let mut cleanup = self.mutable.cleanup(held.cleanup, self.no_compact)?;
-        let limits = self.mutable.retention(compaction::kept_limits(Some(held), cleanup));
+        let (limits, tier) = flags.apply(compaction::kept_limits(Some(held), cleanup), held.tier.as_ref());
         if cleanup.policy == CleanupPolicy::Compact
             && held.cleanup.policy == CleanupPolicy::Delete
             && limits.effective(Retention::default()) != Retention::default()
@@ -689,10 +577,11 @@ impl SetArgs {
             cleanup.policy = CleanupPolicy::CompactDelete;
         }
         let names_cleanup = cleanup != held.cleanup || self.mutable.compaction.is_given() || self.no_compact;
+        let names_limits =
+            flags.names_retention() || flags.names_tier() || cleanup.policy != held.cleanup.policy;
         let patch = StreamPatch {
-            tier,
-            retention: (self.mutable.names_retention() || cleanup.policy != held.cleanup.policy)
-                .then_some(limits),
+            retention: (names_limits && (tier.is_none() || limits != held.retention)).then_some(limits),
+            tier: tier.filter(|_| names_limits),
             cleanup: names_cleanup.then_some(cleanup),
             kafka_configs: None,
             compression: self.mutable.compression,
@@ -714,29 +603,6 @@ impl SetArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn retention_is_for_streams_on_disk() {
-        let none = MutableArgs {
-            durable: false,
-            memory: false,
-            compaction: CompactionArgs::default(),
-            compression: None,
-            dedup_window: None,
-            retention_age: None,
-            retention_bytes: None,
-            tier: None,
-            tier_retention_age: None,
-            tier_retention_bytes: None,
-            replication_factor: None,
-            consistency: None,
-            delivery: None,
-        };
-        let bytes =
-            MutableArgs { retention_bytes: Some(Limit { amount: Some(1), is_bare: true }), ..none.clone() };
-        assert_eq!(bytes.check_retention(false).unwrap_err().kind.status(), 2);
-        assert!(bytes.check_retention(true).is_ok() && none.check_retention(false).is_ok());
-    }
 
     #[test]
     fn retention_is_shown_as_it_is_typed() {

@@ -8,7 +8,6 @@ use felix_sdk_client::internal::entry_link;
 use felix_sdk_client::{Client, Record};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::moment;
-use felix_sdk_tools::output::remark;
 use felix_wire::client::directive::ID_HEADER;
 use felix_wire::features::Features;
 use felix_wire::input;
@@ -40,31 +39,14 @@ pub struct MetadataArgs {
     #[arg(conflicts_with_all = ["id_field", "key_field", "shard", "spread"])]
     pub id_column: Option<Column>,
     /// Hide each record from consumer groups for this long, such as 10m
-    #[arg(long, value_name = "TIME", value_parser = delay, conflicts_with = "deliver_at")]
-    delay: Option<Delay>,
+    #[arg(long, value_name = "TIME", value_parser = input::duration, conflicts_with = "deliver_at")]
+    delay: Option<Duration>,
     /// Hide each record from consumer groups until this time: 2026-03-01 or RFC 3339 (UTC without a zone)
     #[arg(long, value_name = "TIME", value_parser = deliver_at)]
     deliver_at: Option<SystemTime>,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Delay {
-    time: Duration,
-    has_unit: bool,
-}
-
 impl MetadataArgs {
-    /// Scripts rely on bare numbers, but the header and the gateway count in milliseconds.
-    pub fn warn_of_bare_delay(&self) {
-        if let Some(seconds @ 1_000..) =
-            self.delay.filter(|delay| !delay.has_unit).map(|delay| delay.time.as_secs())
-        {
-            remark(&format!(
-                "warning: --delay has no unit, so it means {seconds}s; for milliseconds, write {seconds}ms"
-            ));
-        }
-    }
-
     pub fn is_empty(&self) -> bool {
         self.headers.is_empty() && self.event_time.is_none() && !self.null && !self.has_directives()
     }
@@ -116,7 +98,7 @@ impl MetadataArgs {
             let mut record = Record::null();
             (record.headers, record.event_time) = (headers, event_time);
             return Ok(Some(match (self.delay, self.deliver_at) {
-                (Some(delay), _) => record.delay(delay.time),
+                (Some(delay), _) => record.delay(delay),
                 (None, Some(at)) => record.deliver_at(at),
                 (None, None) => record,
             }));
@@ -136,10 +118,6 @@ pub fn header(text: &str) -> Result<(Bytes, Option<Bytes>), &'static str> {
     let (name, value) =
         text.split_once('=').filter(|(name, _)| !name.is_empty()).ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned().into(), Some(value.to_owned().into())))
-}
-
-fn delay(text: &str) -> Result<Delay, String> {
-    Ok(Delay { time: input::duration(text)?, has_unit: text.contains(char::is_alphabetic) })
 }
 
 /// Other flags read `10m` as ten minutes ago, which would deliver the record at once.

@@ -22,6 +22,7 @@ pub struct StreamUpdate {
     patch: StreamPatch,
     /// The limits that were named.
     limits: Retention,
+    local_limits: Retention,
     tier_limits: Retention,
 }
 
@@ -35,25 +36,38 @@ impl StreamUpdate {
         StreamUpdate::default()
     }
 
-    /// Sets the age limit of a durable stream; `None` lifts it. Lowering it permanently removes older records.
+    /// Sets the age limit of a durable stream's whole log; `None` lifts it. Lowering it permanently removes older records.
     pub fn max_age(mut self, age: impl Into<Option<Duration>>) -> StreamUpdate {
         self.limits.max_age_seconds = limit(age.into().map(|age| age.as_secs().max(1)));
         self
     }
 
-    /// Sets the size limit of each shard of a durable stream; `None` lifts it. Lowering it permanently removes records.
+    /// Sets the size limit of each shard's whole log; `None` lifts it. Lowering it permanently removes records.
     pub fn max_bytes(mut self, bytes: impl Into<Option<u64>>) -> StreamUpdate {
         self.limits.max_size_bytes = limit(bytes.into());
         self
     }
 
-    /// Like [`StreamUpdate::max_age`], for the whole history of a stream that has a tier.
+    /// Sets how long the records of a stream that has a tier stay on the brokers' disks; `None` lifts that limit.
+    pub fn local_max_age(mut self, age: impl Into<Option<Duration>>) -> StreamUpdate {
+        self.local_limits.max_age_seconds = limit(age.into().map(|age| age.as_secs().max(1)));
+        self
+    }
+
+    /// Like [`StreamUpdate::local_max_age`], for the size of each shard.
+    pub fn local_max_bytes(mut self, bytes: impl Into<Option<u64>>) -> StreamUpdate {
+        self.local_limits.max_size_bytes = limit(bytes.into());
+        self
+    }
+
+    /// Sets the age limit of the whole history of a stream that has a tier. With it, [`StreamUpdate::max_age`] and
+    /// [`StreamUpdate::max_bytes`] limit only the local records.
     pub fn tier_max_age(mut self, age: impl Into<Option<Duration>>) -> StreamUpdate {
         self.tier_limits.max_age_seconds = limit(age.into().map(|age| age.as_secs().max(1)));
         self
     }
 
-    /// Like [`StreamUpdate::max_bytes`], for the whole history of a stream that has a tier.
+    /// Like [`StreamUpdate::tier_max_age`], for the size of each shard.
     pub fn tier_max_bytes(mut self, bytes: impl Into<Option<u64>>) -> StreamUpdate {
         self.tier_limits.max_size_bytes = limit(bytes.into());
         self
@@ -80,27 +94,44 @@ impl StreamUpdate {
     /// The control plane replaces both limits at once, so the one that was not named is copied from `held`.
     fn into_patch(self, held: &wire::Stream) -> Result<StreamPatch, AdminError> {
         let (mut patch, name) = (self.patch, &held.stream);
-        let over = |named: Retention, held: Retention| Retention {
-            max_age_seconds: named.max_age_seconds.or(held.max_age_seconds),
-            max_size_bytes: named.max_size_bytes.or(held.max_size_bytes),
-        };
-        if self.limits != Retention::default() {
-            if !held.durable {
-                return Err(AdminError::Config(format!(
-                    "`{name}` is not durable, so it has no retention limits"
-                )));
-            }
-            patch.retention = Some(over(self.limits, held.active_retention()));
-            patch.cleanup = (held.cleanup.policy == CleanupPolicy::Compact)
-                .then_some(Cleanup { policy: CleanupPolicy::CompactDelete, ..held.cleanup });
+        let [has_limits, has_local, has_tier_limits] =
+            [self.limits, self.local_limits, self.tier_limits].map(|named| named != Retention::default());
+        if has_limits && !held.durable {
+            return Err(AdminError::Config(format!(
+                "`{name}` is not durable, so it has no retention limits"
+            )));
         }
-        if self.tier_limits != Retention::default() {
-            let tier = held.tier.as_ref().filter(|tier| !tier.stopped);
-            let tier = tier.ok_or_else(|| AdminError::Config(format!("`{name}` has no tier")))?;
-            let retention = over(self.tier_limits, tier.retention).effective(Retention::default());
-            patch.tier = Some(wire::Tier { store: tier.store.clone(), retention, ..wire::Tier::default() });
+        patch.cleanup = (has_limits && held.cleanup.policy == CleanupPolicy::Compact)
+            .then_some(Cleanup { policy: CleanupPolicy::CompactDelete, ..held.cleanup });
+        let own = held.active_retention();
+        match held.active_tier() {
+            None if has_local || has_tier_limits => {
+                return Err(AdminError::Config(format!("`{name}` has no tier")));
+            }
+            None => patch.retention = has_limits.then(|| over(self.limits, own)),
+            Some(tier) if has_limits || has_local || has_tier_limits => {
+                let whole =
+                    over(if has_tier_limits { self.tier_limits } else { self.limits }, tier.retention);
+                let local = if has_tier_limits {
+                    over(self.limits, own)
+                } else {
+                    own.following(tier.retention, whole)
+                };
+                patch.retention =
+                    Some(over(self.local_limits, local)).filter(|local| *local != held.retention);
+                patch.tier = Some(wire::Tier::limited(&tier.store, whole));
+            }
+            Some(_) => {}
         }
         Ok(patch)
+    }
+}
+
+/// The limits that are `named`, and otherwise those that are `held`.
+pub(super) fn over(named: Retention, held: Retention) -> Retention {
+    Retention {
+        max_age_seconds: named.max_age_seconds.or(held.max_age_seconds),
+        max_size_bytes: named.max_size_bytes.or(held.max_size_bytes),
     }
 }
 
@@ -277,8 +308,14 @@ mod tests {
         assert_eq!(compacted.cleanup.unwrap().policy, CleanupPolicy::CompactDelete);
 
         let tier = json!({"tier": {"store": "x", "retention": {"max_age_seconds": 60}}});
-        let tiered = patch(StreamUpdate::new().tier_max_bytes(9), tier).unwrap();
-        assert_eq!((tiered.retention, tiered.tier.unwrap().retention), (None, limits(Some(60), Some(9))));
+        for (update, local, whole) in [
+            (update(), None, Some(9)),
+            (StreamUpdate::new().tier_max_bytes(9), None, Some(9)),
+            (StreamUpdate::new().local_max_bytes(9), Some(limits(Some(5), Some(9))), None),
+        ] {
+            let tiered = patch(update, tier.clone()).unwrap();
+            assert_eq!((tiered.retention, tiered.tier.unwrap().retention), (local, limits(Some(60), whole)));
+        }
     }
 
     #[test]

@@ -24,11 +24,7 @@ pub(super) struct CompactionArgs {
 }
 
 fn milliseconds(text: &str) -> Result<u64, String> {
-    match text.trim() {
-        "0" => Ok(0),
-        bare if bare.parse::<f64>().is_ok() => Err(format!("give a unit, as in {bare}s or {bare}d")),
-        _ => TimeUnit::Milliseconds.count(text),
-    }
+    input::duration(text).and_then(|_| TimeUnit::Milliseconds.count(text))
 }
 
 impl CompactionArgs {

@@ -22,7 +22,7 @@ use serde_json::json;
 use super::backup::{
     Backups, CLUSTER_PREFIX, DEFAULT_NAME, Patience, find, kind_of, progress_bar, readable, total_bytes,
 };
-use super::{ConsistencyArg, verify};
+use super::{ConsistencyArg, retention, verify};
 use crate::commands::{Context, Format, OutputArgs, remark};
 use crate::named::absent;
 
@@ -31,6 +31,8 @@ const POLL_PAUSE: Duration = Duration::from_millis(100);
 const STALL_MAX: Duration = Duration::from_secs(600);
 /// How long brokers may still report damage that has been repaired or accepted.
 const STALE_PROBLEM_MAX: Duration = Duration::from_secs(12);
+/// How long the brokers may take to count the records that the old retention would delete.
+const MEASURE_WAIT: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Debug, Args)]
 pub struct RestoreArgs {
@@ -78,9 +80,12 @@ pub struct RestoreOptions {
     /// Verify the backup first, and leave out whatever is damaged
     #[arg(long)]
     pub accept_gaps: bool,
-    /// Apply the backed-up stream's retention to the restored records, which may delete old ones at once
+    /// Apply the backed-up stream's retention, even if it deletes restored records at once
     #[arg(long)]
     keep_retention: bool,
+    /// Restore without the backed-up stream's retention, so that no record expires
+    #[arg(long, conflicts_with = "keep_retention")]
+    lift_retention: bool,
     #[command(flatten)]
     pub patience: Patience,
 }
@@ -302,9 +307,11 @@ impl RestoreArgs {
         };
         let (tier, mut lifted) =
             (stream.tier.clone().unwrap_or_default(), lifted_retention(origin.backup, view));
-        if let Some(retention) = lifted.take_if(|_| self.options.keep_retention) {
-            let tier = Some(Tier { store: tier.store, retention, ..Tier::default() });
+        if let Some(limits) = lifted {
+            let applied = self.choose_retention(settings, stream, limits)?;
+            let tier = Some(Tier::limited(tier.store, applied));
             api.patch::<Stream>(path, &StreamPatch { tier, ..StreamPatch::default() })?;
+            lifted.take_if(|_| applied.is_limited());
         }
         let mut notes = Vec::from_iter(lifted.map(retention_flags).map(|flags| {
             format!(
@@ -329,6 +336,30 @@ impl RestoreArgs {
             ));
         }
         Ok(Report { positions, newer_offsets: 0, gaps, lifted, losses, notes })
+    }
+
+    /// The limits that the restored stream gets, given the original's.
+    ///
+    /// # Errors `Usage` if those would delete records, and no flag says what to do.
+    fn choose_retention(
+        &self,
+        settings: &Settings,
+        stream: &Stream,
+        limits: Retention,
+    ) -> Outcome<Retention> {
+        if self.options.lift_retention {
+            return Ok(Retention::default());
+        }
+        if !self.options.keep_retention
+            && let Some(removal) = retention::removal(settings, stream, limits, MEASURE_WAIT)?
+        {
+            return Err(Failure::usage(format!(
+                "`{}` has its records, but no retention limit yet, because the original's would {removal}; repeat the \
+                 command with --keep-retention or --lift-retention",
+                stream.stream
+            )));
+        }
+        Ok(limits)
     }
 
     /// The damaged offsets that the restore may leave out.
@@ -426,6 +457,13 @@ impl RestoreArgs {
             }),
         };
         let store = self.tier.as_deref().unwrap_or(&backups.store).to_owned();
+        // If the original limited only its local records, there is no limit to apply later.
+        let tier = match backup.stream.active_tier().filter(|tier| !tier.retention.is_limited()) {
+            Some(_) if backup.stream.active_retention().is_limited() => {
+                Tier::limited(store, Retention::default())
+            }
+            _ => Tier { store, ..Tier::default() },
+        };
         Ok(StreamCreate {
             stream: name.to_owned(),
             kind,
@@ -440,7 +478,7 @@ impl RestoreArgs {
             durable: Some(true),
             region: self.region.clone().or(region.clone()),
             routing: routing.or(Some(KeyRouting::Modulo)),
-            tier: Some(Tier { store, restore: Some(restore), ..Tier::default() }),
+            tier: Some(Tier { restore: Some(restore), ..tier }),
             growth: growth.clone(),
             dedup_window_seconds: backup.stream.dedup_window_seconds,
         })
@@ -506,7 +544,7 @@ impl RestoreArgs {
     }
 }
 
-/// The limits that applied to the whole log of the backed-up stream, if the restored one has none.
+/// The limits that applied to the whole log of the backed-up stream, if nobody has chosen those of the restored one.
 fn lifted_retention(backup: &Backup, restored: &StreamView) -> Option<Retention> {
     let none = Retention::default();
     let limits = match backup.stream.tier.as_ref().filter(|tier| !tier.stopped) {
@@ -514,13 +552,12 @@ fn lifted_retention(backup: &Backup, restored: &StreamView) -> Option<Retention>
         // The restored stream has the same limits, but only for its local records.
         None => backup.stream.cleanup.active(restored.effective_retention.unwrap_or(backup.stream.retention)),
     };
-    let unlimited = restored.stream.tier.as_ref()?.retention.effective(none) == none;
-    Some(limits.effective(none)).filter(|limits| unlimited && *limits != none)
+    let is_unset = restored.stream.tier.as_ref()?.retention == none;
+    Some(limits.effective(none)).filter(|limits| is_unset && *limits != none)
 }
 
 fn retention_flags(limits: Retention) -> String {
-    let age = limits.max_age_seconds.map(|age| format!(" --tier-retention-age {}", input::show_seconds(age)));
-    let size =
-        limits.max_size_bytes.map(|size| format!(" --tier-retention-bytes {}", input::show_size(size)));
+    let age = limits.max_age_seconds.map(|age| format!(" --retention-age {}", input::show_seconds(age)));
+    let size = limits.max_size_bytes.map(|size| format!(" --retention-bytes {size}B"));
     age.into_iter().chain(size).collect()
 }

@@ -250,6 +250,10 @@ impl Restorer<'_> {
             ..
         } = *stream;
         let tier = stream.tier.as_ref().filter(|tier| !tier.stopped && self.stores.contains(&tier.store));
+        let retention = match stream.active_tier().filter(|_| tier.is_none()) {
+            Some(dropped) => retention.without_tier(dropped.retention),
+            None => retention,
+        };
         let body = StreamCreate {
             stream: stream.stream.clone(),
             kind,
@@ -262,11 +266,7 @@ impl Restorer<'_> {
             region: stream.region.clone(),
             growth: Vec::new(),
             routing: routing.or(Some(felix_wire::control::KeyRouting::Modulo)),
-            tier: tier.map(|tier| felix_wire::control::Tier {
-                store: tier.store.clone(),
-                retention: tier.retention,
-                ..Default::default()
-            }),
+            tier: tier.map(|tier| felix_wire::control::Tier::limited(&tier.store, tier.retention)),
             dedup_window_seconds: stream.dedup_window_seconds,
             cleanup: stream.cleanup,
             kafka_configs: stream.kafka_configs.clone(),
