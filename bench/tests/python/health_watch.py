@@ -43,7 +43,7 @@ def _is_troubled(env: dict[str, str], stream: str) -> bool:
     if any(replica["state"] != "in_sync" for replica in replicas):
         return True
     is_cache = shards[0].get("kind") == "cache"
-    probe = _felix(env, f"cache get {stream} probe" if is_cache else f"sub {stream} --from latest --until-end")
+    probe = _felix(env, f"cache get {stream} probe" if is_cache else f"sub {stream} --count 0")
     return not probe or probe.returncode not in (0, NO_SUCH_KEY if is_cache else 0)
 
 

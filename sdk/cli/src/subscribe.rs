@@ -34,8 +34,8 @@ const WRITE_BYTES: usize = 256 << 10;
 pub struct SubArgs {
     /// Stream to read
     stream: String,
-    /// Where to start: latest, earliest or an offset
-    #[arg(long, default_value = "latest", value_parser = start)]
+    /// Where to start: latest, earliest or an offset. With --until-end, the default is earliest
+    #[arg(long, default_value = "latest", default_value_if("until_end", "true", "earliest"), value_parser = start)]
     from: Start,
     /// Start at a time: 10m (ago), 2026-03-01 or RFC 3339 (UTC without a zone). Needs a durable stream
     #[arg(long, value_name = "TIME", value_parser = moment::past, conflicts_with_all = ["from", "last"])]
@@ -100,6 +100,12 @@ impl SubArgs {
                 "--show-offsets applies only to text output; json always includes offsets",
             ));
         }
+        if self.until_end && matches!(self.from, Start::Latest) {
+            return Err(Failure::usage(
+                "--from latest with --until-end would read nothing; leave one of them out",
+            ));
+        }
+        let has_end = self.until_end || self.count.is_some();
         self.filter().check().map_err(|error| Failure::usage(error.to_string()))?;
         if self.last.is_some() && !self.filter().is_empty() {
             remark("--last also counts the records that the filter leaves out, so fewer may be shown");
@@ -120,14 +126,14 @@ impl SubArgs {
         };
         let (mut subscription, client) = tokio::select! {
             opened = opened => opened?,
-            () = interrupted.wait() => return Ok(()),
+            () = interrupted.wait() => return stopped(has_end),
         };
         let since = self.since.map(|at| format!(", since {}", moment::show(at))).unwrap_or_default();
         remark(&format!("reading `{}`, {} shard(s){since}", self.stream, subscription.live_shards()));
         let mut out = Output::new(&self, watches_brokers(&client));
         let read = tokio::select! {
             read = out.read(&mut subscription) => read,
-            () = interrupted.wait() => Ok(()),
+            () = interrupted.wait() => stopped(has_end),
         };
         let flushed = out.writer.flush().map_err(|error| output_failed(&error));
         drop(subscription);
@@ -135,6 +141,11 @@ impl SubArgs {
         read.and(flushed)?;
         if out.remarks.missing { Err(Failure::new(Kind::Other, "records were missing")) } else { Ok(()) }
     }
+}
+
+/// The outcome of a reader that got a signal. That is the normal way to stop one that has no end.
+pub fn stopped(has_end: bool) -> Outcome {
+    if has_end { Err(Failure::other("interrupted before the end")) } else { Ok(()) }
 }
 
 /// Standard output, and how much is still to be printed.

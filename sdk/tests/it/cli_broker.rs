@@ -118,7 +118,8 @@ async fn sub_reports_an_outage_and_neither_repeats_nor_loses_records() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sub_ends_with_the_last_record_that_was_there_and_shows_offsets() {
     let rig = Rig::start(2).await;
-    let until_end = ["sub", "s", "--from", "earliest", "--until-end", "--show-offsets"];
+    let until_end = ["sub", "s", "--until-end", "--show-offsets"];
+    rig.run(&["sub", "s", "--until-end", "--from", "latest"]).await.fails(2, "would read nothing");
     let empty = ended(rig.felix(&until_end)).await;
     assert_eq!(empty.ok(), "", "nothing was there");
     rig.put(0..40);
@@ -152,4 +153,15 @@ async fn the_first_refusal_of_a_retried_publish_is_printed_once() {
     rig.broker.state.change(|s| s.refuse_next.extend(vec![felix_sdk::ErrorCode::Overloaded; 3]));
     let done = rig.publish(&[], "a\n").await;
     assert_eq!((done.status, done.stderr.matches("felix: publish: refused: ").count()), (0, 1), "{done:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_signal_is_a_failure_only_for_a_reader_that_has_an_end() {
+    let rig = Rig::start(1).await;
+    for (command, status) in [("sub s", 0), ("sub s --count 1", 1)] {
+        let mut child = Process(rig.felix(&Vec::from_iter(command.split(' '))));
+        let (_messages, _started) = line(BufReader::new(child.0.stderr.take().unwrap())).await;
+        assert!(std::process::Command::new("kill").arg(child.0.id().to_string()).status().unwrap().success());
+        assert_eq!(child.status(), status, "{command}");
+    }
 }
