@@ -22,6 +22,11 @@ const RESTRICTED: &str = "stream_shards cache_shards shard_owners publish publis
     group_leave group_members group_list key_list offset_for_time stream_read shard_inspect \
     shard_stats stream_trim";
 
+/// What `stream.read` allows on some keys: requests that return no record. This client's events cannot leave records out.
+const WITH_SOME_KEYS: [&str; 4] = ["stream_shards", "shard_owners", "offset_for_time", "shard_stats"];
+/// What it also allows on a whole stream.
+const WITH_ALL_KEYS: [&str; 3] = ["subscribe", "stream_read", "state_get"];
+
 /// Every message type, so that a new request cannot be left out.
 fn message_types() -> impl Iterator<Item = &'static str> {
     let table = include_str!("../../../wire/src/client/mod.rs").split_once("\nmessages! {").unwrap().1;
@@ -221,6 +226,21 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
             [(TENANT, narrow.as_str()), ("other", &other)].into_iter().filter(|_| restricted(name))
         {
             assert_eq!(outcome(Some(credential), name).await, "forbidden", "{name} as {}", credential.0);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stream_read_allows_only_reads_and_on_some_keys_only_those_that_can_be_limited() {
+    let cluster = TestCluster::start(&[]);
+    let client = cluster.client_of("good").await;
+    for (keys, also) in [("", &WITH_ALL_KEYS[..]), ("/A*", &[])] {
+        let permission = format!("stream.read:stream:{TENANT}/{NAMESPACE}/good{keys}");
+        let token = cluster.control_plane.token(TENANT, "page", &[&permission], 3_600, "felix-broker");
+        for name in RESTRICTED.split(' ') {
+            let outcome = outcome_on(&client, Some(auth_as_caller(TENANT, &token)), name).await;
+            let allowed = WITH_SOME_KEYS.contains(&name) || also.contains(&name);
+            assert_eq!(outcome != "forbidden", allowed, "{permission}, {name}: {outcome}");
         }
     }
 }

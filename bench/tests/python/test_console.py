@@ -134,7 +134,7 @@ def test_brokers_members_and_events_open(dev, browser):
 def test_records_need_a_credential_of_the_streams_own_tenant(dev, browser):
     permissions = [
         "--permission=stream.manage:stream:demo/*/*",
-        "--permission=stream.subscribe:stream:demo/default/jobs",
+        "--permission=stream.read:stream:demo/default/jobs",
     ]
     with console_of(dev, browser, "#/streams/demo/default/jobs") as console:
         console.sign_in(dev.token)

@@ -10,7 +10,7 @@ from javascript import HERE, node_env, run
 from needs import find_tool
 from ports import free_block
 from processes import ROOT, end, start
-from secured import PUBLISH, SUBSCRIBE, Secured, granting
+from secured import PUBLISH, Secured, granting
 from viewers import WAIT_S, chromium
 from waiting import until
 
@@ -97,7 +97,7 @@ def test_the_browser_example_survives_a_gateway_restart_and_an_expired_token(clu
     cluster.run("stream", "create", "chat", "--durable", "--shards=2")
 
     def issue(route):
-        flags = ["--principal=a", f"--ttl={ttl}", *granting(PUBLISH, SUBSCRIBE)]
+        flags = ["--principal=a", f"--ttl={ttl}", *granting(PUBLISH, "stream.read:stream:main/default/chat/chat")]
         route.fulfill(body=cluster.out("token", "create", *flags))
 
     def say(text):

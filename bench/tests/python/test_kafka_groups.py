@@ -130,6 +130,21 @@ def test_a_token_for_one_group_cannot_join_another(dev):
         take(consumer, 1)
 
 
+def test_stream_read_fetches_only_a_whole_topic_and_joins_no_group(dev):
+    topic = dev.topic()
+    dev.produce(topic, [b"v"])
+    whole, limited = (
+        {"sasl.password": dev.felix(f"token create --permission stream.read:stream:demo/default/{own}").strip()}
+        for own in (topic, f"{topic}/k")
+    )
+    fetch = ["-C", "-t", topic, "-o", "beginning", "-e", "-q"]
+    assert dev.kcat(*fetch, settings=whole) == "v\n"
+    assert "Topic authorization failed" in dev.kcat(*fetch, settings=limited, fails=True)
+    with dev.consumer("readers", whole) as consumer, fails_with(KafkaError.GROUP_AUTHORIZATION_FAILED):
+        consumer.subscribe([topic])
+        take(consumer, 1)
+
+
 def test_felix_group_list_shows_both_kinds_with_their_lag(dev):
     topic = dev.topic()
 

@@ -216,7 +216,7 @@ pub async fn settings(
     }))
 }
 
-/// Finds a stream that the caller may manage or subscribe to.
+/// Finds a stream that the caller may manage or read.
 fn readable(
     plane: &ControlPlane,
     caller: &Caller,
@@ -225,8 +225,7 @@ fn readable(
     name: &str,
 ) -> Result<Stream, ApiError> {
     let object = Object::Stream { tenant, namespace, stream: name };
-    may_manage(caller, tenant, namespace, name)
-        .or_else(|_| caller.require(Action::StreamSubscribe, object))?;
+    may_manage(caller, tenant, namespace, name).or_else(|_| caller.require(Action::StreamRead, object))?;
     let found: Option<Stream> = plane.ledger.get(row::stream(tenant, namespace, name))?;
     with_default_tier(plane, found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?)
 }

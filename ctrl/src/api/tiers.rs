@@ -87,7 +87,7 @@ impl Stores {
             caller.require(Action::StreamManage, object)?;
             // Under another name, other permissions guard the records.
             if source.namespace != namespace || source.stream != stream.stream {
-                caller.require(Action::StreamSubscribe, object)?;
+                caller.require(Action::StreamRead, object)?;
             }
             super::stream_backups::require_own(plane, caller, tenant, source).await?;
         }

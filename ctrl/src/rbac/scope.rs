@@ -15,12 +15,13 @@ pub struct Filter {
 impl Filter {
     /// Narrows permissions whose implied permissions are already listed.
     pub fn apply(&self, all: &[Permission]) -> Vec<Permission> {
+        let reads = Vec::from_iter(all.iter().filter_map(reading));
         let wanted = |permission: &&Permission| {
             self.actions
                 .as_ref()
                 .is_none_or(|actions| actions.iter().any(|name| name == permission.action.as_str()))
         };
-        let mut kept: Vec<Permission> = all.iter().filter(wanted).cloned().collect();
+        let mut kept: Vec<Permission> = all.iter().chain(&reads).filter(wanted).cloned().collect();
         if let Some(resources) = &self.resources {
             let resources = resources.iter().filter_map(|text| ObjectPattern::parse(text).ok());
             kept = resources
@@ -34,6 +35,9 @@ impl Filter {
             };
             kept = pairs.iter().filter_map(|text| Permission::parse(text).ok()).flat_map(matching).collect();
         }
+        // `stream.subscribe` includes reading, so a token that has it needs no `stream.read`.
+        let included = Vec::from_iter(kept.iter().filter_map(reading));
+        kept.retain(|permission| !covers(&included, permission));
         let restrictions = restrictions(all, &kept);
         kept.extend(restrictions);
         kept.sort_by_cached_key(ToString::to_string);
@@ -58,7 +62,9 @@ pub fn restrictions(all: &[Permission], kept: &[Permission]) -> Vec<Permission> 
 /// Whether `held` allows everything that `wanted` allows.
 pub fn covers(held: &[Permission], wanted: &Permission) -> bool {
     let action = |permission: &Permission| {
-        permission.action == wanted.action || on_groups(permission.action) == wanted.action
+        permission.action == wanted.action
+            || on_groups(permission.action) == wanted.action
+            || (permission.action, wanted.action) == (Action::StreamSubscribe, Action::StreamRead)
     };
     let kind = |permission: &Permission| {
         let (held_kind, wanted_kind) = (permission.object.kind(), wanted.object.kind());
@@ -81,7 +87,9 @@ pub fn contains(outer: &ObjectPattern, inner: &ObjectPattern) -> bool {
         Some(prefix) => theirs.starts_with(prefix),
         None => ours == theirs,
     };
+    // The fourth segment of a stream is a key, and that of a group is its name.
     is_ancestor(outer.kind(), inner.kind())
+        && (ours.len() < 4 || outer.kind() == inner.kind())
         && ours.len() <= theirs.len()
         && ours.iter().zip(&theirs).all(covers)
 }
@@ -98,6 +106,12 @@ fn narrow(permission: &Permission, to: &ObjectPattern) -> Option<Permission> {
     let kind = permission.object.to_string().split_once(':')?.0.to_owned();
     let object = ObjectPattern::parse(&format!("{kind}:{}", path.join("/"))).ok()?;
     contains(to, &object).then_some(Permission { action: permission.action, object })
+}
+
+/// The `stream.read` that a `stream.subscribe` includes.
+fn reading(permission: &Permission) -> Option<Permission> {
+    (permission.action == Action::StreamSubscribe)
+        .then(|| Permission { action: Action::StreamRead, object: permission.object.clone() })
 }
 
 /// These actions apply to everything inside their object.
@@ -126,7 +140,7 @@ fn is_ancestor(outer: ObjectKind, inner: ObjectKind) -> bool {
         )
 }
 
-/// The last one may be a cache key with slashes in it.
+/// The last one may be a key with slashes in it.
 fn segments(object: &ObjectPattern) -> Vec<String> {
     let text = object.to_string();
     text.split_once(':').map_or("", |(_, path)| path).splitn(4, '/').map(str::to_owned).collect()
@@ -134,19 +148,21 @@ fn segments(object: &ObjectPattern) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::{Grants, expand_implied};
+    use felix_wire::control::{Grants, Object, expand_implied};
     use proptest::prelude::*;
     use proptest::sample::{select, subsequence};
 
     use super::*;
 
-    const OBJECTS: [&str; 15] = [
+    const OBJECTS: [&str; 17] = [
         "tenant:t",
         "namespace:t/*",
         "namespace:t/a",
         "stream:t/*/*",
         "stream:t/a/*",
         "stream:t/a/x",
+        "stream:t/a/x/k*",
+        "stream:t/a/x/k/1",
         "stream:t/b/x",
         "group:t/*/*/*",
         "group:t/a/x/g",
@@ -166,13 +182,19 @@ mod tests {
             all.extend(
                 ["k", "k/1", "z"].map(|key| grants.allows_cache_key(action, "t", ns, "x", key.as_bytes())),
             );
+            all.extend(["k", "k/1", "z"].map(|key| {
+                grants.allows(
+                    action,
+                    Object::StreamKey { tenant: "t", namespace: ns, stream: "x", key: key.as_bytes() },
+                )
+            }));
             all.extend(["x", "y"].map(|stream| grants.allows_stream(action, "t", ns, stream)));
         }
         all
     }
 
     fn permissions() -> impl Strategy<Value = Vec<Permission>> {
-        let text = (select(&Action::ALL[3..13]), select(&OBJECTS[..]))
+        let text = (select(&Action::ALL[3..14]), select(&OBJECTS[..]))
             .prop_map(|(action, on)| format!("{action}:{on}"));
         prop::collection::vec(text, 0..12)
             .prop_map(|texts| texts.iter().filter_map(|text| Permission::parse(text).ok()).collect())
@@ -214,5 +236,26 @@ mod tests {
         assert_eq!(kept("cache:t/a/x/k*"), ["cache.read:cache:t/a/x/k*"]);
         assert_eq!(kept("namespace:u/a"), [""; 0]);
         assert_eq!(kept("cluster:*"), [""; 0]);
+    }
+
+    #[test]
+    fn subscribing_narrows_to_reading_only_on_request() {
+        let texts = ["group.consume:group:t/a/x/k", "stream.subscribe:stream:t/a/*"];
+        let held = texts.map(|text| Permission::parse(text).unwrap());
+        let kept = |filter: Filter| Vec::from_iter(filter.apply(&held).iter().map(ToString::to_string));
+        let (one, keys) = (|text: &str| Some(vec![text.to_owned()]), "stream.read:stream:t/a/x/k*");
+        assert_eq!(kept(Filter::default()), texts);
+        assert_eq!(
+            kept(Filter { actions: one("stream.read"), ..Filter::default() }),
+            ["stream.read:stream:t/a/*"]
+        );
+        assert_eq!(kept(Filter { resources: one("stream:t/a/x/k*"), ..Filter::default() }), [keys]);
+        assert_eq!(kept(Filter { permissions: one(keys), ..Filter::default() }), [keys]);
+        let keys = [Permission::parse(keys).unwrap()];
+        assert!(covers(&held, &keys[0]));
+        for wider in ["stream.read:stream:t/a/x", "stream.read:stream:t/a/x/z", "group.consume:group:t/a/x/k"]
+        {
+            assert!(!covers(&keys, &Permission::parse(wider).unwrap()), "{wider}");
+        }
     }
 }

@@ -567,9 +567,11 @@ impl Subscription {
             let progress = self.progress.get_mut(&parcel.shard);
             match parcel.content {
                 Content::Batch(batch) => {
+                    // A broker also leaves out the keys that the token may not read.
+                    let is_filtered = self.filter.is_some() || batch.received.timeline.is_some();
                     let current =
                         self.current.insert(Current::new(parcel.shard, batch, self.filter.as_deref()));
-                    if self.filter.is_some() && current.events.as_slice().is_empty() {
+                    if is_filtered && current.events.as_slice().is_empty() {
                         self.next_of_current();
                         return Poll::Ready(Some(Item::Notice(Notice::Passed { shard: parcel.shard })));
                     }

@@ -5,6 +5,7 @@
 //! Not here: where a granted request goes (`route`), when an identity ends (`session`).
 
 pub mod certificate;
+mod reads;
 #[cfg(test)]
 mod tests;
 
@@ -107,7 +108,7 @@ impl Principal {
 
     /// Whether it may open every subscription and watch that `earlier` could.
     pub(crate) fn reads_as_much_as(&self, earlier: &Principal) -> bool {
-        [Action::StreamSubscribe, Action::CacheRead]
+        [Action::StreamSubscribe, Action::StreamRead, Action::CacheRead]
             .into_iter()
             .all(|action| self.grants.keeps(action, &earlier.grants))
     }
@@ -156,6 +157,9 @@ pub struct Forbidden<'n> {
 impl fmt::Display for Forbidden<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.action {
+            Some(Action::StreamRead) if matches!(self.object, Object::Stream { .. }) => {
+                write!(f, "stream.read or stream.subscribe on {}", self.object)
+            }
             Some(action) => write!(f, "{action} on {}", self.object),
             None => write!(f, "any permission on {}", self.object),
         }
@@ -321,17 +325,18 @@ impl Principal {
         self.granted(seen, tenant, (None, Object::Cache { tenant, namespace, cache }), what)
     }
 
-    /// Authorizes seeing that a stream exists (stream_shards, shard_owners). Any permission on it or on one of its
-    /// groups will do.
+    /// Authorizes seeing that a stream exists (stream_shards, shard_owners). Any permission on it, on some of
+    /// its keys or on one of its groups will do.
     pub fn sees_stream<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
         what: T,
     ) -> Result<Granted<T>, Forbidden<'n>> {
-        let any = [Action::StreamPublish, Action::StreamSubscribe, Action::StreamManage];
+        let any = [Action::StreamPublish, Action::StreamRead, Action::StreamManage];
         let (tenant, namespace, stream) = name;
         let seen = any.iter().any(|a| self.grants.allows_stream(*a, tenant, namespace, stream))
-            || self.grants.names_a_group_of(tenant, namespace, stream);
+            || self.grants.names_a_group_of(tenant, namespace, stream)
+            || self.grants.readable_keys(tenant, namespace, stream).next().is_some();
         self.granted(seen, tenant, (None, Object::Stream { tenant, namespace, stream }), what)
     }
 

@@ -1,8 +1,13 @@
 //! What one token allows, compiled once and queried often. Scope: one per accepted token.
-//! Owns: the rules of the token. Invariants: deny by default; a look-up allocates nothing.
+//! Owns: the rules of the token. Invariants: deny by default; a check allocates nothing.
 
-use super::permission::{Action, ActionSet, Object, ObjectKind, ObjectPattern, Permission, PermissionError};
+use bytes::Bytes;
+
+use super::permission::{
+    Action, ActionSet, KeyPattern, Object, ObjectKind, ObjectPattern, Permission, PermissionError,
+};
 use super::token::Claims;
+use crate::client::filter::Filter;
 
 /// The rules of one token, merged by object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -37,14 +42,33 @@ impl Grants {
         Grants { rules }
     }
 
-    /// Whether some rule allows the action on the object. For groups use [`Grants::allows_group`].
+    /// Whether some rule allows the action on the object. `stream.subscribe` counts as `stream.read`. For groups use
+    /// [`Grants::allows_group`].
     pub fn allows(&self, action: Action, object: Object<'_>) -> bool {
-        self.any(ActionSet::of(action), object)
+        match action {
+            Action::StreamRead => self.any(ActionSet::of(action).with(Action::StreamSubscribe), object),
+            _ => self.any(ActionSet::of(action), object),
+        }
     }
 
-    /// `stream.publish`, `stream.subscribe` or `stream.manage` on one stream.
+    /// A stream action on the whole stream; a grant on some of its keys is not enough.
     pub fn allows_stream(&self, action: Action, tenant: &str, namespace: &str, stream: &str) -> bool {
         self.allows(action, Object::Stream { tenant, namespace, stream })
+    }
+
+    /// One filter for each `stream.read` rule on some keys of the stream.
+    pub fn readable_keys(&self, tenant: &str, namespace: &str, stream: &str) -> impl Iterator<Item = Filter> {
+        let rules = self.rules.iter().filter(|(set, _)| set.meets(ActionSet::of(Action::StreamRead)));
+        rules.filter_map(move |(_, object)| {
+            let mut filter = Filter::default();
+            match object.keys_of(tenant, namespace, stream)? {
+                KeyPattern::Exact(key) => filter.add_key(Bytes::copy_from_slice(key.as_bytes())),
+                KeyPattern::Prefix(prefix) => {
+                    filter.add_key_prefix(Bytes::copy_from_slice(prefix.as_bytes()))
+                }
+            }
+            Some(filter)
+        })
     }
 
     /// A cache action on the whole cache; a grant on some of its keys is not enough.

@@ -1,5 +1,5 @@
 //! The permission language: `action:object`, allow rules only.
-//! Matching is byte-wise and case-sensitive; a `*` stands for one whole trailing segment, or for the rest of a cache key.
+//! Matching is byte-wise and case-sensitive; a `*` stands for one whole trailing segment, or for the rest of a key.
 
 use std::fmt;
 
@@ -15,6 +15,7 @@ pub enum Action {
     CacheManage,
     StreamPublish,
     StreamSubscribe,
+    StreamRead,
     CacheRead,
     CacheWrite,
     GroupConsume,
@@ -26,7 +27,7 @@ pub enum Action {
 
 impl Action {
     /// Every action.
-    pub const ALL: [Action; 16] = [
+    pub const ALL: [Action; 17] = [
         Action::RbacView,
         Action::RbacPolicyManage,
         Action::RbacAssignmentManage,
@@ -36,6 +37,7 @@ impl Action {
         Action::CacheManage,
         Action::StreamPublish,
         Action::StreamSubscribe,
+        Action::StreamRead,
         Action::CacheRead,
         Action::CacheWrite,
         Action::GroupConsume,
@@ -57,6 +59,7 @@ impl Action {
             Action::CacheManage => "cache.manage",
             Action::StreamPublish => "stream.publish",
             Action::StreamSubscribe => "stream.subscribe",
+            Action::StreamRead => "stream.read",
             Action::CacheRead => "cache.read",
             Action::CacheWrite => "cache.write",
             Action::GroupConsume => "group.consume",
@@ -161,6 +164,7 @@ pub(super) enum Pattern {
     Tenant { tenant: Box<str> },
     Namespace { tenant: Box<str>, namespace: Segment },
     Stream { tenant: Box<str>, namespace: Segment, stream: Segment },
+    StreamKey { tenant: Box<str>, namespace: Box<str>, stream: Box<str>, key: KeyPattern },
     Cache { tenant: Box<str>, namespace: Segment, cache: Segment },
     CacheKey { tenant: Box<str>, namespace: Box<str>, cache: Box<str>, key: KeyPattern },
     Group { tenant: Box<str>, namespace: Segment, stream: Segment, group: Segment },
@@ -168,14 +172,14 @@ pub(super) enum Pattern {
     Cluster,
 }
 
-/// The key part of a grant on cache keys. A prefix is a plain byte prefix and never empty.
+/// The key part of a grant on some keys of a cache or stream. A prefix is a plain byte prefix and never empty.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) enum KeyPattern {
     Exact(Box<str>),
     Prefix(Box<str>),
 }
 
-/// Which family an object belongs to. A cache key is of the family of its cache.
+/// Which family an object belongs to. A key is of the family of its cache or stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ObjectKind {
     Tenant,
@@ -193,6 +197,7 @@ pub enum Object<'a> {
     Tenant { tenant: &'a str },
     Namespace { tenant: &'a str, namespace: &'a str },
     Stream { tenant: &'a str, namespace: &'a str, stream: &'a str },
+    StreamKey { tenant: &'a str, namespace: &'a str, stream: &'a str, key: &'a [u8] },
     Cache { tenant: &'a str, namespace: &'a str, cache: &'a str },
     CacheKey { tenant: &'a str, namespace: &'a str, cache: &'a str, key: &'a [u8] },
     Keys { tenant: &'a str, namespace: &'a str, cache: &'a str, prefix: &'a [u8] },
@@ -208,6 +213,9 @@ impl fmt::Display for Object<'_> {
             Object::Tenant { tenant } => write!(f, "tenant:{tenant}"),
             Object::Namespace { tenant, namespace } => write!(f, "namespace:{tenant}/{namespace}"),
             Object::Stream { tenant, namespace, stream } => write!(f, "stream:{tenant}/{namespace}/{stream}"),
+            Object::StreamKey { tenant, namespace, stream, key } => {
+                write!(f, "stream:{tenant}/{namespace}/{stream}/{}", String::from_utf8_lossy(key))
+            }
             Object::Cache { tenant, namespace, cache } => write!(f, "cache:{tenant}/{namespace}/{cache}"),
             Object::CacheKey { tenant, namespace, cache, key } => {
                 write!(f, "cache:{tenant}/{namespace}/{cache}/{}", String::from_utf8_lossy(key))
@@ -237,13 +245,18 @@ impl ObjectPattern {
                 let [tenant, namespace] = segments(rest)?;
                 Pattern::Namespace { tenant: named(tenant)?, namespace: Segment::parse(namespace)? }
             }
-            "stream" => {
-                let [tenant, namespace, stream] = segments(rest)?;
-                let (namespace, stream) = (Segment::parse(namespace)?, Segment::parse(stream)?);
-                stars_trail(&[&namespace, &stream])?;
-                Pattern::Stream { tenant: named(tenant)?, namespace, stream }
-            }
-            "cache" => parse_cache(rest)?,
+            "stream" => match Path::parse(rest)? {
+                Path::Whole(tenant, namespace, stream) => Pattern::Stream { tenant, namespace, stream },
+                Path::Keys([tenant, namespace, stream], key) => {
+                    Pattern::StreamKey { tenant, namespace, stream, key }
+                }
+            },
+            "cache" => match Path::parse(rest)? {
+                Path::Whole(tenant, namespace, cache) => Pattern::Cache { tenant, namespace, cache },
+                Path::Keys([tenant, namespace, cache], key) => {
+                    Pattern::CacheKey { tenant, namespace, cache, key }
+                }
+            },
             "group" => {
                 let [tenant, namespace, stream, group] = segments(rest)?;
                 let (namespace, stream) = (Segment::parse(namespace)?, Segment::parse(stream)?);
@@ -265,6 +278,7 @@ impl ObjectPattern {
             Pattern::Tenant { tenant }
             | Pattern::Namespace { tenant, .. }
             | Pattern::Stream { tenant, .. }
+            | Pattern::StreamKey { tenant, .. }
             | Pattern::Cache { tenant, .. }
             | Pattern::CacheKey { tenant, .. }
             | Pattern::Group { tenant, .. } => Some(tenant),
@@ -277,7 +291,7 @@ impl ObjectPattern {
         match &self.0 {
             Pattern::Tenant { .. } => ObjectKind::Tenant,
             Pattern::Namespace { .. } => ObjectKind::Namespace,
-            Pattern::Stream { .. } => ObjectKind::Stream,
+            Pattern::Stream { .. } | Pattern::StreamKey { .. } => ObjectKind::Stream,
             Pattern::Cache { .. } | Pattern::CacheKey { .. } => ObjectKind::Cache,
             Pattern::Group { .. } => ObjectKind::Group,
             Pattern::Node { .. } => ObjectKind::Node,
@@ -285,7 +299,7 @@ impl ObjectPattern {
         }
     }
 
-    /// Whether the pattern covers the object. A cache covers its keys; nothing else crosses families.
+    /// Whether the pattern covers the object. A cache or stream covers its keys; nothing else crosses families.
     pub fn matches(&self, object: Object<'_>) -> bool {
         match (&self.0, object) {
             (Pattern::Tenant { tenant }, Object::Tenant { tenant: t }) => **tenant == *t,
@@ -294,8 +308,12 @@ impl ObjectPattern {
             }
             (
                 Pattern::Stream { tenant, namespace, stream },
-                Object::Stream { tenant: t, namespace: n, stream: s },
+                Object::Stream { tenant: t, namespace: n, stream: s }
+                | Object::StreamKey { tenant: t, namespace: n, stream: s, .. },
             ) => **tenant == *t && namespace.matches(n) && stream.matches(s),
+            (Pattern::StreamKey { .. }, Object::StreamKey { tenant, namespace, stream, key }) => {
+                self.keys_of(tenant, namespace, stream).is_some_and(|keys| keys.matches(key))
+            }
             (
                 Pattern::Cache { tenant, namespace, cache },
                 Object::Cache { tenant: t, namespace: n, cache: c }
@@ -330,6 +348,12 @@ impl ObjectPattern {
         }
     }
 
+    /// The keys that it covers, if it is a pattern of some keys of this stream.
+    pub(super) fn keys_of(&self, tenant: &str, namespace: &str, stream: &str) -> Option<&KeyPattern> {
+        let Pattern::StreamKey { tenant: t, namespace: n, stream: s, key } = &self.0 else { return None };
+        (**t == *tenant && **n == *namespace && **s == *stream).then_some(key)
+    }
+
     /// Whether it is a group pattern that covers some group of the stream.
     pub(super) fn covers_a_group_of(&self, tenant: &str, namespace: &str, stream: &str) -> bool {
         match &self.0 {
@@ -358,6 +382,15 @@ impl KeyPattern {
     }
 }
 
+impl fmt::Display for KeyPattern {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            KeyPattern::Exact(key) => f.write_str(key),
+            KeyPattern::Prefix(prefix) => write!(f, "{prefix}*"),
+        }
+    }
+}
+
 impl fmt::Display for ObjectPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
@@ -366,13 +399,12 @@ impl fmt::Display for ObjectPattern {
             Pattern::Stream { tenant, namespace, stream } => {
                 write!(f, "stream:{tenant}/{namespace}/{stream}")
             }
+            Pattern::StreamKey { tenant, namespace, stream, key } => {
+                write!(f, "stream:{tenant}/{namespace}/{stream}/{key}")
+            }
             Pattern::Cache { tenant, namespace, cache } => write!(f, "cache:{tenant}/{namespace}/{cache}"),
             Pattern::CacheKey { tenant, namespace, cache, key } => {
-                write!(f, "cache:{tenant}/{namespace}/{cache}/")?;
-                match key {
-                    KeyPattern::Exact(key) => f.write_str(key),
-                    KeyPattern::Prefix(prefix) => write!(f, "{prefix}*"),
-                }
+                write!(f, "cache:{tenant}/{namespace}/{cache}/{key}")
             }
             Pattern::Group { tenant, namespace, stream, group } => {
                 write!(f, "group:{tenant}/{namespace}/{stream}/{group}")
@@ -397,13 +429,17 @@ impl Permission {
         Permission::new(Action::parse(action)?, ObjectPattern::parse(object)?)
     }
 
-    /// Combines an action and an object. A cache key accepts only `cache.read` and `cache.write`.
+    /// Combines an action and an object. Keys accept only the actions that can be limited to them.
     pub fn new(action: Action, object: ObjectPattern) -> Result<Permission, PermissionError> {
-        let of_keys = matches!(object.0, Pattern::CacheKey { .. });
-        if of_keys && !matches!(action, Action::CacheRead | Action::CacheWrite) {
-            return Err(PermissionError::Object("only cache.read and cache.write can apply to a key"));
+        match object.0 {
+            Pattern::CacheKey { .. } if !matches!(action, Action::CacheRead | Action::CacheWrite) => {
+                Err(PermissionError::Object("only cache.read and cache.write can apply to a key"))
+            }
+            Pattern::StreamKey { .. } if action != Action::StreamRead => {
+                Err(PermissionError::Object("only stream.read can apply to the keys of a stream"))
+            }
+            _ => Ok(Permission { action, object }),
         }
-        Ok(Permission { action, object })
     }
 
     /// Whether this rule alone allows it, without what the action implies.
@@ -483,32 +519,40 @@ fn stars_trail(segments: &[&Segment]) -> Result<(), PermissionError> {
     }
 }
 
-/// `{t}/{ns}/{c}`, or with everything after the third slash as the key, which may hold any character.
-fn parse_cache(rest: &str) -> Result<Pattern, PermissionError> {
-    let mut parts = rest.splitn(4, '/');
-    let missing = PermissionError::Object("it has too few segments");
-    let tenant = named(parts.next().ok_or(missing)?)?;
-    let namespace = Segment::parse(parts.next().ok_or(missing)?)?;
-    let cache = Segment::parse(parts.next().ok_or(missing)?)?;
-    stars_trail(&[&namespace, &cache])?;
-    let Some(key) = parts.next() else { return Ok(Pattern::Cache { tenant, namespace, cache }) };
-    let (Segment::Name(namespace), Segment::Name(cache)) = (namespace, cache) else {
-        return Err(PermissionError::Object("a key needs an explicit namespace and cache"));
-    };
-    let (stem, starred) = match key.strip_suffix('*') {
-        Some(stem) => (stem, true),
-        None => (key, false),
-    };
-    let key = match (stem, starred) {
-        ("", true) => return Err(PermissionError::Object("to match every key, omit the key segment")),
-        ("", false) => return Err(PermissionError::Object("the key is empty")),
-        (stem, _) if stem.contains('*') => {
-            return Err(PermissionError::Object("`*` is allowed only at the end of a key"));
-        }
-        (stem, true) => KeyPattern::Prefix(stem.into()),
-        (stem, false) => KeyPattern::Exact(stem.into()),
-    };
-    Ok(Pattern::CacheKey { tenant, namespace, cache, key })
+/// What follows `stream:` or `cache:`.
+enum Path {
+    Whole(Box<str>, Segment, Segment),
+    Keys([Box<str>; 3], KeyPattern),
+}
+
+impl Path {
+    /// `{t}/{ns}/{name}`, or with everything after the third slash as the key, which may hold any character.
+    fn parse(rest: &str) -> Result<Path, PermissionError> {
+        let mut parts = rest.splitn(4, '/');
+        let missing = PermissionError::Object("it has too few segments");
+        let tenant = named(parts.next().ok_or(missing)?)?;
+        let namespace = Segment::parse(parts.next().ok_or(missing)?)?;
+        let name = Segment::parse(parts.next().ok_or(missing)?)?;
+        stars_trail(&[&namespace, &name])?;
+        let Some(key) = parts.next() else { return Ok(Path::Whole(tenant, namespace, name)) };
+        let (Segment::Name(namespace), Segment::Name(name)) = (namespace, name) else {
+            return Err(PermissionError::Object("a key needs an explicit namespace and cache or stream"));
+        };
+        let (stem, starred) = match key.strip_suffix('*') {
+            Some(stem) => (stem, true),
+            None => (key, false),
+        };
+        let key = match (stem, starred) {
+            ("", true) => return Err(PermissionError::Object("to match every key, omit the key segment")),
+            ("", false) => return Err(PermissionError::Object("the key is empty")),
+            (stem, _) if stem.contains('*') => {
+                return Err(PermissionError::Object("`*` is allowed only at the end of a key"));
+            }
+            (stem, true) => KeyPattern::Prefix(stem.into()),
+            (stem, false) => KeyPattern::Exact(stem.into()),
+        };
+        Ok(Path::Keys([tenant, namespace, name], key))
+    }
 }
 
 #[cfg(test)]

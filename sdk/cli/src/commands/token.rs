@@ -42,7 +42,8 @@ A permission is ACTION:OBJECT. A * matches a whole name and everything below it.
 
 For brokers:
   stream.publish    stream:TENANT/NAMESPACE/STREAM   publish, commit
-  stream.subscribe  stream:TENANT/NAMESPACE/STREAM   subscribe, read, consume in its groups
+  stream.read       stream:TENANT/NAMESPACE/STREAM, or stream:TENANT/NAMESPACE/STREAM/KEY, where KEY may end in a star
+  stream.subscribe  stream:TENANT/NAMESPACE/STREAM   read, and consume in its groups
   group.consume     group:TENANT/NAMESPACE/STREAM/GROUP   poll and acknowledge records of a group
   group.manage      group:TENANT/NAMESPACE/STREAM/GROUP   create, seek, describe and delete a group
   cache.read        cache:TENANT/NAMESPACE/CACHE, or cache:TENANT/NAMESPACE/CACHE/KEY, where KEY may end in a star

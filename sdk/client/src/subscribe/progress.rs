@@ -61,8 +61,8 @@ pub enum Notice {
         /// The shard.
         shard: u32,
     },
-    /// The shard's position has advanced past records that the [`Filter`](crate::Filter) leaves out. While nothing matches,
-    /// this arrives about once a second, and more often during a replay.
+    /// The shard's position has advanced past records that the [`Filter`](crate::Filter) leaves out, or that the token
+    /// may not read. While nothing matches, this arrives about once a second, and more often during a replay.
     Passed {
         /// The shard.
         shard: u32,

@@ -140,7 +140,7 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
     let is_patient = request.max_wait_ms > 0 && request.min_bytes > 0;
     let mut standing = cx.shared.polls.take(cx.current.connection);
     for (t, topic) in request.topics.into_iter().enumerate() {
-        let route = client.topic(&topic.topic, Some(Right::StreamSubscribe), cx);
+        let route = client.topic(&topic.topic, Some(Right::StreamRead), cx);
         let stream = route.as_ref().ok().map(|route| route.get().uid);
         let consumer = stream.and_then(|stream| consumer.under(configs::compression(stream, cx)));
         let uses_append_time = stream.is_some_and(|stream| configs::uses_append_time(stream, cx.core.env));

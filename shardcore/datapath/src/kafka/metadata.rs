@@ -250,7 +250,7 @@ fn partitions(route: &StreamRoute, cluster: &Cluster) -> Vec<MetadataResponsePar
 fn operations(topic: &str, client: &Client, cx: &Cx<'_>) -> i32 {
     let Some(name) = client.stream_name(topic, cx.core.env) else { return 0 };
     let rights = [
-        (Right::StreamSubscribe, READ),
+        (Right::StreamRead, READ),
         (Right::StreamPublish, WRITE),
         (Right::StreamManage, CREATE | DELETE | ALTER | ALTER_CONFIGS),
     ];

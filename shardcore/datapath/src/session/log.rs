@@ -1,6 +1,6 @@
 //! Requests about a stream's records other than plain publishes, and their responses.
 //! Scope: functions of a session.
-//! Invariants: the permission for a stream is checked before any lookup (publish for writes, subscribe for reads); a
+//! Invariants: the permission for a stream is checked before any lookup (`stream.publish` or `stream.read`); a
 //! write is never forwarded to another node.
 //! Not here: what a request does (`shard::records`), where it goes (`turn::pending`).
 
@@ -114,15 +114,15 @@ fn wanted<'m>(message: &'m Message<'_>, stream: &Stream) -> Option<Wanted<'m>> {
     match message {
         Message::Commit(m) => of!(m, StreamPublish, Commit, keyed(m.shard, Some(&m.entity_key[..]))),
         Message::PublishIf(m) => of!(m, StreamPublish, Publish, keyed(m.shard, m.key.as_deref())),
-        Message::StateGet(m) => of!(m, StreamSubscribe, State, keyed(m.shard, Some(&m.entity_key[..]))),
+        Message::StateGet(m) => of!(m, StreamRead, State, keyed(m.shard, Some(&m.entity_key[..]))),
         Message::StreamRead(m) => {
             let publishers = stream.features.contains(Features::GROUP_PUBLISHER)
                 || stream.dialect.flags.contains(Flags::EVENT_PUBLISHER);
             let view = metadata::view(stream.features, publishers);
-            of!(m, StreamSubscribe, Records(view), Placing::Shard(m.shard))
+            of!(m, StreamRead, Records(view), Placing::Shard(m.shard))
         }
-        Message::OffsetForTime(m) => of!(m, StreamSubscribe, Time, Placing::Shard(m.shard)),
-        Message::ShardStats(m) => of!(m, StreamSubscribe, Stats, Placing::Shard(m.shard)),
+        Message::OffsetForTime(m) => of!(m, StreamRead, Time, Placing::Shard(m.shard)),
+        Message::ShardStats(m) => of!(m, StreamRead, Stats, Placing::Shard(m.shard)),
         Message::StreamTrim(m) => of!(m, StreamManage, Trim, Placing::Shard(m.shard)),
         _ => None,
     }
@@ -135,11 +135,10 @@ fn hand_on(
     cx: &mut Cx<'_>,
 ) -> Result<(), Refusal> {
     let Wanted { right, name, by, request_id, of } = *wanted;
-    let granted = principal.stream(right, name, ()).or_else(|missing| match of {
-        // These reveal no records, and an operator needs them to choose where to trim.
-        RequestKind::Time | RequestKind::Stats => principal.inspects(name, false, ()).map_err(|_| missing),
-        _ => Err(missing),
-    });
+    let granted = match of {
+        RequestKind::Time | RequestKind::Stats => principal.measures(name),
+        _ => principal.stream(right, name, ()),
+    };
     let granted = granted.map_err(Refusal::forbidden)?;
     let route = cx.routes.stream(name, cx.scratch).ok_or_else(|| Refusal::no_stream(cx.routes))?;
     if !route.is_durable() && !matches!(of, RequestKind::Stats | RequestKind::Trim) {

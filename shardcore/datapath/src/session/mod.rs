@@ -206,6 +206,8 @@ pub struct SubscribeAction {
     pub skips: bool,
     pub view: View,
     pub filter: Option<Arc<felix_wire::client::filter::Filter>>,
+    /// If the token may read only some keys, each record must also match one of these.
+    pub permitted: Option<Arc<[felix_wire::client::filter::Filter]>>,
     pub features: Features,
     pub queue_frames: Option<u32>,
     pub identity: usize,

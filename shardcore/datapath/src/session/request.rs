@@ -180,16 +180,24 @@ fn subscribe(
 ) {
     let name = (&*m.tenant_id, &*m.namespace, &*m.stream);
     let (principal, identity) = who;
-    let right = match principal.stream(Right::StreamSubscribe, name, ()) {
+    // To other clients, `filter` is an unknown member.
+    let filter = match stream.features.contains(Features::TIMED_EVENTS).then(|| Filter::of_subscribe(payload))
+    {
+        Some(Err(why)) => return write_error(stream, &Refusal::invalid(why)),
+        Some(Ok(filter)) => filter.map(Arc::new),
+        None => None,
+    };
+    let right = match principal.subscription(name, filter.iter().flat_map(|filter| filter.keys())) {
         Ok(right) => right,
         Err(missing) => return write_error(stream, &Refusal::forbidden(missing)),
     };
+    let permitted = right.get().clone();
     let Some(route) = cx.routes.stream(name, cx.scratch).map(Arc::clone) else {
         return write_error(stream, &Refusal::no_stream(cx.routes));
     };
     let placed = place(&route, Placing::Shard(m.shard.unwrap_or(ShardIndex(0))));
     let place = match placed {
-        Ok(place) => right.map(|()| place),
+        Ok(place) => right.map(|_| place),
         Err(RouteError::OtherNode { node, addr, generation })
             if stream.features.contains(Features::REDIRECT) =>
         {
@@ -203,27 +211,16 @@ fn subscribe(
         StartPosition::Earliest => Start::Earliest,
         StartPosition::Offset(offset) => Start::At(offset),
     };
-    let flags = stream.dialect.flags;
-    let offsets = match route.is_durable() {
-        true => flags.contains(Flags::EVENT_OFFSETS),
-        // In-memory offsets go only to clients that negotiated them, and so know their weaker guarantees.
-        false => stream.features.contains(Features::POSITIONS),
-    };
-    let skips = flags.contains(Flags::EVENT_SKIPPED);
-    let view = match metadata::view(stream.features, flags.contains(Flags::EVENT_PUBLISHER)) {
-        View::Entries if offsets && skips && stream.features.contains(Features::TIMED_EVENTS) => View::Timed,
-        view => view,
-    };
-    // To other clients, `filter` is an unknown member.
-    let filter = match stream.features.contains(Features::TIMED_EVENTS).then(|| Filter::of_subscribe(payload))
-    {
-        Some(Err(why)) => return write_error(stream, &Refusal::invalid(why)),
-        Some(Ok(Some(_))) if view != View::Timed => {
+    let (offsets, skips, view) = event_form(stream, route.is_durable());
+    if view != View::Timed {
+        // This client's frames cannot leave records out.
+        if let Err(missing) = principal.stream(Right::StreamRead, name, ()) {
+            return write_error(stream, &Refusal::forbidden(missing));
+        }
+        if filter.is_some() {
             return write_error(stream, &Refusal::invalid("a filter needs offsets and record metadata"));
         }
-        Some(Ok(filter)) => filter.map(Arc::new),
-        None => None,
-    };
+    }
     stream.awaiting += 1;
     let slot = stream.asked.open();
     cx.actions.push(Action::Subscribe(Box::new(SubscribeAction {
@@ -235,6 +232,7 @@ fn subscribe(
         skips,
         view,
         filter,
+        permitted,
         features: stream.features,
         queue_frames: m.queue_capacity,
         identity,
@@ -244,4 +242,20 @@ fn subscribe(
         reads_lagged: stream.features.contains(Features::SUBSCRIPTION_LAGGED),
         reads_codes: stream.features.contains(Features::ERROR_CODES),
     })));
+}
+
+/// Whether a subscription's events have offsets, whether they report unused offsets, and their view.
+fn event_form(stream: &Stream, is_durable: bool) -> (bool, bool, View) {
+    let flags = stream.dialect.flags;
+    let offsets = match is_durable {
+        true => flags.contains(Flags::EVENT_OFFSETS),
+        // In-memory offsets go only to clients that negotiated them, and so know their weaker guarantees.
+        false => stream.features.contains(Features::POSITIONS),
+    };
+    let skips = flags.contains(Flags::EVENT_SKIPPED);
+    let view = match metadata::view(stream.features, flags.contains(Flags::EVENT_PUBLISHER)) {
+        View::Entries if offsets && skips && stream.features.contains(Features::TIMED_EVENTS) => View::Timed,
+        view => view,
+    };
+    (offsets, skips, view)
 }

@@ -33,6 +33,8 @@ const FREE_WORK: usize = 128 * COMPARISON_WORK;
 #[derive(Debug)]
 pub(super) struct Selector {
     filter: Arc<Filter>,
+    /// If set, a record must also match one of these.
+    permitted: Option<Arc<[Filter]>>,
     record_work: usize,
     /// The first offset that no frame has covered.
     unreported: Offset,
@@ -62,6 +64,7 @@ impl Selector {
         Selector {
             record_work: COMPARISON_WORK * filter.value_count(),
             filter,
+            permitted: None,
             unreported: start,
             scanned: start,
             must_report: false,
@@ -71,6 +74,11 @@ impl Selector {
             copies: RecordsBuilder::default(),
             large: None,
         }
+    }
+
+    pub fn limited_to(self, permitted: Arc<[Filter]>) -> Selector {
+        let record_work = self.record_work + COMPARISON_WORK * permitted.len();
+        Selector { permitted: Some(permitted), record_work, ..self }
     }
 
     /// Replaces the work that it may do.
@@ -152,7 +160,7 @@ impl Selector {
     /// Picks the matching records until its frame is complete. Returns how many records it has dealt with.
     fn pick(&mut self, frame: &Frame) -> u32 {
         for (index, record) in (0..).zip(frame.run()) {
-            if !self.filter.matches(&Entry::stored(record, true)) {
+            if !self.matches(&Entry::stored(record, true)) {
                 continue;
             }
             let offset = Offset(frame.base.0 + u64::from(index));
@@ -169,6 +177,11 @@ impl Selector {
             }
         }
         frame.count
+    }
+
+    fn matches(&self, entry: &Entry<'_>) -> bool {
+        self.filter.matches(entry)
+            && self.permitted.as_ref().is_none_or(|filters| filters.iter().any(|keys| keys.matches(entry)))
     }
 
     fn add(&mut self, record: Run) {

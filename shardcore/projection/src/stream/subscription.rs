@@ -172,6 +172,14 @@ impl Subscription {
         Subscription { selector: filter.map(|filter| Box::new(Selector::new(filter, self.next))), ..self }
     }
 
+    /// Makes a new subscription send only the records that also match one of `permitted`. Call it after `filtered`.
+    pub fn limited_to(self, permitted: Option<Arc<[Filter]>>) -> Subscription {
+        let Some(permitted) = permitted else { return self };
+        let mut this = if self.selector.is_some() { self } else { self.filtered(Some(Arc::default())) };
+        this.selector = this.selector.map(|selector| Box::new(selector.limited_to(permitted)));
+        this
+    }
+
     /// Whether its filter has frames to scan. If `chunk` then returns nothing, the caller should call `allow_scan`.
     #[inline]
     pub fn needs_scan(&self) -> bool {

@@ -186,3 +186,27 @@ fn rules_on_one_object_are_merged() {
     assert!(merged.allows_stream(Action::StreamPublish, "t", "n", "s"));
     assert!(merged.allows_stream(Action::StreamSubscribe, "t", "n", "s"));
 }
+
+#[test]
+fn stream_read_only_reads_and_only_its_keys() {
+    let reads = |grants: &Grants| grants.allows_stream(Action::StreamRead, "t", "n", "s");
+    let reader = grants(&["stream.read:stream:t/n/s"]);
+    assert!(reads(&reader) && reads(&grants(&["stream.subscribe:stream:t/*/*"])));
+    assert!(!reader.allows_stream(Action::StreamSubscribe, "t", "n", "s"));
+    assert!(!reader.allows_group(Action::GroupConsume, "t", "n", "s", "g"));
+
+    let limited = grants(&[
+        "stream.read:stream:t/n/s/a/*",
+        "stream.read:stream:t/n/s/b",
+        "stream.read:stream:t/n/other/c*",
+    ]);
+    assert!(!reads(&limited));
+    for (key, allowed) in
+        [("a/", true), ("a/1", true), ("b", true), ("a", false), ("b1", false), ("c", false)]
+    {
+        let object = Object::StreamKey { tenant: "t", namespace: "n", stream: "s", key: key.as_bytes() };
+        assert_eq!(limited.allows(Action::StreamRead, object), allowed, "{key}");
+        let entry = crate::client::Entry { key: Some(key.as_bytes()), ..Default::default() };
+        assert_eq!(limited.readable_keys("t", "n", "s").any(|keys| keys.matches(&entry)), allowed, "{key}");
+    }
+}

@@ -104,10 +104,10 @@ impl Readers {
             (*request.place.get(), ReplyTo { stream: request.stream, slot: request.slot }, &cx.env.limits);
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
-        let watched_bytes = request
-            .filter
-            .as_ref()
-            .map_or(0, |filter| filter.byte_count() + FILTER_VALUE_BYTES * filter.value_count());
+        let filters =
+            request.filter.as_deref().into_iter().chain(request.permitted.as_deref().unwrap_or_default());
+        let watched_bytes: usize =
+            filters.map(|filter| filter.byte_count() + FILTER_VALUE_BYTES * filter.value_count()).sum();
         if let Err(limit) = self.admit(session.reading(identity), &tenant, watched_bytes, &cx.env) {
             cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
@@ -381,7 +381,8 @@ impl Readers {
             return;
         };
         let cursor = Subscription::new(backlog.start, backlog.end, kind, hello);
-        let cursor = sub.cursor.insert(cursor.filtered(sub.request.filter.clone()));
+        let cursor = cursor.filtered(sub.request.filter.clone()).limited_to(sub.request.permitted.clone());
+        let cursor = sub.cursor.insert(cursor);
         cursor.sampled = cx.clients.spans.as_ref().map(|_| Vec::new());
         if let Some(feed) = self.feeds.get_mut(&key) {
             feed.is_traced = cursor.sampled.is_some();
