@@ -30,7 +30,7 @@ CONSUME = [f"stream.subscribe:{STREAM}", f"group.consume:{GROUP}"]
 # Each operation's body, and the permissions of which any one allows it.
 MATRIX = {
     "publish": ({"records": [{"payload": "x"}]}, [f"stream.publish:{STREAM}"]),
-    "read": (None, [f"stream.subscribe:{STREAM}"]),
+    "read": (None, [f"stream.subscribe:{STREAM}", f"stream.read:{STREAM}", f"stream.read:{STREAM}/k*"]),
     "group": (None, CONSUME),
     "poll": (None, CONSUME),
     "ack": ({}, CONSUME),
@@ -158,7 +158,10 @@ def test_an_idempotency_key_makes_a_repeat_at_another_gateway_harmless(cluster, 
     for key, body in [("raw", b"raw"), ("batch", {"records": [{"payload": own} for own in "abc"]})]:
         first, second = (own.ok(f"POST {path}", body, idempotency_key=key)["results"] for own in (one, two))
         assert second == [own | {"duplicate": True} for own in first] != first
-    assert sorted(payloads(one.ok(f"GET {path}"))) == ["a", "b", "c", "raw"]
+    assert payloads(one.ok(f"GET {path}?shard=0")) == ["raw", "a", "b", "c"]
+    own = batch("d", headers={"felix-id": "own"})
+    first, second = (one.ok(f"POST {path}", own, idempotency_key=key)["results"][0] for key in "12")
+    assert second == first | {"duplicate": True} != first
 
 
 @pytest.mark.parametrize("flags", [["--durable"], ["--memory"]], ids=["durable", "memory"])
@@ -198,9 +201,11 @@ def test_a_filter_selects_records_and_its_cursor_passes_the_others(cluster, one,
             pages.append(one.ok(f"GET {path}?{query}&limit=3&cursor={pages[-1]['cursor']}"))
         assert sorted(payload for page in pages for payload in payloads(page)) == sorted(wanted.split())
         assert all(record["appended_at_ms"] > 0 for page in pages for record in page["records"])
-    end = one.ok(f"GET {path}")["cursor"]
+    end, cursor = (one.ok(f"GET {path}?{query}")["cursor"] for query in ("", "key=a&key=b"))
+    resumed = ["key=b&key=%61", "key=a", "key=a&key=b&shard=0", "key=a&key=b&all_shards=true", "limit=1"]
+    assert [one.call(f"GET {path}?{query}&cursor={cursor}").status for query in resumed] == [200, 400, 400, 400, 400]
     with one.events(f"{path}?from=earliest&key_prefix=absent") as events:
-        before_end = itertools.takewhile(lambda event: event["id"] != end, events)
+        before_end = itertools.takewhile(lambda event: not event["id"].startswith(end), events)
         assert {event["event"] for event in before_end} <= {"start", "position"}
     for query in "header=even", "header==a", "keys=a", "&".join(f"key={n}" for n in range(33)):
         assert one.call(f"GET {path}?{query}").problem == (400, "invalid_request", "not_written")

@@ -369,6 +369,13 @@ impl Publisher {
         self.send_payloads(payloads, self.routing_key(record)?.cloned()).await
     }
 
+    /// Like [`Publisher::send_record`], but the record's id never selects its shard.
+    #[doc(hidden)]
+    pub async fn send_by_key(&self, record: &Record) -> Result<Receipt, PublishError> {
+        self.routing_key(record)?;
+        self.send_payloads(Payloads::Entry(record.encode(true)), record.key.clone()).await
+    }
+
     /// Queues 1 to 65,536 records with the same key as one atomic batch. Use [`Publisher::send_record`] for different
     /// keys; the publisher still merges them into frames. Records that repeat an id are left out of the batch.
     ///

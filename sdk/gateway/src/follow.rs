@@ -27,6 +27,8 @@ pub struct Follower {
     pub name: StreamName,
     pub shards: Shards,
     pub filter: Filter,
+    /// See [`super::filter::selection`].
+    pub selection: Option<u64>,
     /// A record's event has only its own shard's position as its id.
     pub has_shard_ids: bool,
 }
@@ -118,7 +120,7 @@ impl Follower {
         }
         let id = |shard| match self.has_shard_ids {
             true => shard_id(subscription, shard),
-            false => Some(cursor(subscription.incarnation(), &subscription.positions())),
+            false => Some(cursor(subscription.incarnation(), subscription.positions(), self.selection)),
         };
         Some(match step {
             Ok(Step::Record(record)) => Ok(event(None, id(record.shard).as_deref(), &record)),

@@ -1,5 +1,6 @@
 //! `POST streams/{name}/records`. Scope: per request.
-//! Invariants: a batch is validated before any of it is sent; each record gets its own result.
+//! Invariants: a batch is validated before any of it is sent; each record gets its own result; `Idempotency-Key`
+//! does not change the order of records.
 
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,7 +10,7 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use felix_sdk_client::internal::{effect_id, stores_headers};
 use felix_sdk_client::limits::BATCH_RECORDS_MAX;
-use felix_sdk_client::{BatchLimits, Publisher, Record};
+use felix_sdk_client::{BatchLimits, Publisher, Record, Unkeyed};
 use felix_wire::client::directive::{
     DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER, check_delay, check_delivery_time,
 };
@@ -37,6 +38,9 @@ pub struct PublishQuery {
     key: Option<String>,
     /// How long groups wait before they deliver a raw body.
     delay_ms: Option<u64>,
+    /// Spread records without a key over all shards. They then have no order.
+    #[serde(default)]
+    spread: bool,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -106,8 +110,14 @@ struct Place {
 }
 
 pub async fn publish(call: Call, query: PublishQuery) -> Reply {
-    let is_batch = call.is_json() && !query.raw;
+    let (is_batch, spread) = (call.is_json() && !query.raw, query.spread);
     let mut records = if is_batch { batch(&call, &query)? } else { vec![raw(&call, query)?] };
+    // With `spread`, the id selects the shard, so that a repeat finds the first record.
+    let keeps_order =
+        Vec::from_iter(records.iter().map(|record| !spread && !has_header(record, &[ID_HEADER])));
+    if let Some(key) = call.idempotency_key()? {
+        add_ids(&mut records, key, is_batch);
+    }
     let caller = &call.seat.caller;
     let context = trace::context(&call.headers);
     let each = size_of::<Record>() + size_of_val(&context[..]);
@@ -117,19 +127,27 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     let is_delayed = records.iter().any(|record| has_header(record, &[DELAY_HEADER, DELIVER_AT_HEADER]));
     let open = async || {
         let limits = if is_delayed { BatchLimits::one_send_per_frame() } else { BatchLimits::default() };
-        Ok(caller.client.publisher(&call.name).batch(limits).retry_idempotent(PUBLISH_RETRY).open().await?)
+        let builder = caller.client.publisher(&call.name).batch(limits).retry_idempotent(PUBLISH_RETRY);
+        Ok(builder.unkeyed(if spread { Unkeyed::Spread } else { Unkeyed::Shard(0) }).open().await?)
     };
-    let publisher: Publisher =
-        caller.handle(&call.name, if is_delayed { "delayed" } else { "" }.into(), open).await?;
+    let publisher: Publisher = caller.handle(&call.name, format!("{is_delayed} {spread}"), open).await?;
     if !context.is_empty() && stores_headers(&caller.client) {
         trace::add(&context, &mut records);
     }
-    let results = send(&publisher, &records).await;
+    let results = send(&publisher, &records, &keeps_order).await;
     let results = if is_batch { Problem::collect(results) } else { results.into_iter().collect() }?;
     call.reply(&Published { results })
 }
 
-fn raw(call: &Call, PublishQuery { raw, key, delay_ms }: PublishQuery) -> Result<Record, Problem> {
+/// Gives an id from the request's `Idempotency-Key` to each record that has none.
+fn add_ids(records: &mut [Record], key: &str, is_batch: bool) {
+    for (index, record) in records.iter_mut().enumerate().filter(|(_, own)| !has_header(own, &[ID_HEADER])) {
+        let id = if is_batch { format!("{key} {index}") } else { key.to_owned() };
+        record.headers.push((ID_HEADER.into(), Some(id.into())));
+    }
+}
+
+fn raw(call: &Call, PublishQuery { raw, key, delay_ms, .. }: PublishQuery) -> Result<Record, Problem> {
     let fields = call.body.trim_ascii_start().strip_prefix(b"{").unwrap_or_default();
     if !raw && fields.trim_ascii_start().starts_with(RECORDS_FIELD) {
         return Err(Problem::invalid(
@@ -141,9 +159,9 @@ fn raw(call: &Call, PublishQuery { raw, key, delay_ms }: PublishQuery) -> Result
             |_| Problem::invalid(format!("the header {name} must be a whole number of milliseconds"));
         call.header(name)?.map(|text| text.parse::<u64>().map_err(invalid)).transpose()
     };
+    either("Felix-Id and Idempotency-Key", call.header(ID_HEADER)?, call.idempotency_key()?)?;
     let new = NewRecord {
-        id: either("Felix-Id and Idempotency-Key", call.header(ID_HEADER)?, call.idempotency_key()?)?
-            .map(|id| Scalar(id.into())),
+        id: call.header(ID_HEADER)?.map(|id| Scalar(id.into())),
         delay_ms: either("Felix-Delay and delay_ms", millis(DELAY_HEADER)?, delay_ms)?.map(Millis),
         deliver_at_ms: millis(DELIVER_AT_HEADER)?.map(Millis),
         ..NewRecord::default()
@@ -181,9 +199,7 @@ fn batch(call: &Call, query: &PublishQuery) -> Result<Vec<Record>, Problem> {
     if records.is_empty() {
         return Err(Problem::invalid("a batch needs at least one record"));
     }
-    let key = call.idempotency_key()?;
-    let convert = |(index, mut new): (usize, NewRecord)| {
-        new.id = new.id.or_else(|| key.map(|key| Scalar(format!("{key} {index}").into())));
+    let convert = |(index, new): (usize, NewRecord)| {
         new.into_record(&call.body).map_err(|why| Problem::invalid(format!("records[{index}]: {why}")))
     };
     records.into_iter().enumerate().map(convert).collect()
@@ -281,13 +297,23 @@ fn has_header(record: &Record, names: &[&str]) -> bool {
     record.headers.iter().any(|(name, _)| names.iter().any(|listed| name == listed))
 }
 
-async fn send(publisher: &Publisher, records: &[Record]) -> Vec<Result<Place, Problem>> {
+/// `keeps_order` marks the records whose id, if they have one, must not select their shard.
+async fn send(
+    publisher: &Publisher,
+    records: &[Record],
+    keeps_order: &[bool],
+) -> Vec<Result<Place, Problem>> {
     // The records of one send get consecutive offsets, unless some are duplicates.
     let has_id = |record: &Record| has_header(record, &[ID_HEADER]);
     let runs = records.chunk_by(|a, b| a.key == b.key && !has_id(a) && !has_id(b));
-    let mut receipts = Vec::new();
+    let (mut receipts, mut sent) = (Vec::new(), 0);
     for run in runs.flat_map(|run| run.chunks(BATCH_RECORDS_MAX)) {
-        receipts.push((run.len() as u64, publisher.send_records(run).await));
+        let receipt = match run {
+            [record] if keeps_order[sent] && has_id(record) => publisher.send_by_key(record).await,
+            _ => publisher.send_records(run).await,
+        };
+        receipts.push((run.len() as u64, receipt));
+        sent += run.len();
     }
     let mut results = Vec::with_capacity(records.len());
     for (count, receipt) in receipts {

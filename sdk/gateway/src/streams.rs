@@ -1,9 +1,10 @@
 //! `GET streams/{name}/records`: pages and event streams. Scope: per request.
 //! Invariants: a cursor names the stream's incarnation and the next offset of each shard, so resuming neither skips nor
-//! repeats a record, or else fails.
+//! repeats a record, or else fails. If the read left records out, the cursor continues only the same selection.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use felix_sdk_client::{
@@ -30,6 +31,8 @@ const PAGE_WAIT: Duration = Duration::from_secs(2);
 /// With this parameter in `Accept`, a record's event has only its own shard's position, and the client keeps the others.
 /// `EventSource` keeps nothing but the last id, so by default that must be a whole cursor.
 const SHARD_IDS: &str = "ids=shard";
+/// A cursor has its selection in the entry of this shard, which no stream has. So clients keep it like any other entry.
+const SELECTION_ENTRY: u32 = u32::MAX;
 
 // The fields that start with `_` only describe the parameters that `filter` parses.
 #[derive(Deserialize, JsonSchema)]
@@ -102,12 +105,19 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
     let resumed = call.header("last-event-id")?.filter(|id| !id.is_empty()).or(query.cursor.as_deref());
     let resumed = resumed.map(Cursor::parse).transpose()?;
     let filter = super::filter::parse(&call, query.all_shards)?;
+    let selection = super::filter::selection(&call, query.shard, query.all_shards);
+    if resumed.as_ref().is_some_and(|own| own.selection.is_some() && own.selection != selection) {
+        return Err(Problem::invalid(
+            "the cursor is from a read with another filter or shard; pass the same ones, or start without the cursor",
+        ));
+    }
     let open = || open(&call, &query, &filter, resumed.as_ref(), follows);
     let mut subscription = open().await?;
     if follows {
-        let id = cursor(subscription.incarnation(), &subscription.positions());
+        let id = cursor(subscription.incarnation(), subscription.positions(), selection);
         let (seat, has_shard_ids) = (call.seat.clone(), call.accepts(SHARD_IDS));
-        let follower = Follower { seat, name: call.name, shards: query.shards(), filter, has_shard_ids };
+        let follower =
+            Follower { seat, name: call.name, shards: query.shards(), filter, selection, has_shard_ids };
         return Ok(events::respond(
             call.seat,
             Some(&id),
@@ -115,26 +125,32 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
             follower.events(subscription),
         ));
     }
-    let (page, _memory) = if subscription.incarnation().is_some() && filter.is_empty() {
-        read_log(&call, subscription, limit).await?
-    } else {
-        let shards = Vec::from_iter(subscription.progress().copied());
-        let memory = match memory_for(&call, &shards).now_or_never() {
-            Some(memory) => memory?,
-            None => {
-                // Its frames could take the memory that the pages before this one need.
-                drop(subscription);
-                let memory = memory_for(&call, &shards).await?;
-                subscription = open().await?;
-                memory
-            }
-        };
-        if resumed.as_ref().is_some_and(|own| !own.is_start_of(&subscription)) {
-            return Err(Problem::gone("the records after the cursor are no longer in memory"));
+    if subscription.incarnation().is_some() && filter.is_empty() {
+        match read_log(&call, subscription, limit, selection).await {
+            // The token may read only some keys, which needs a subscription.
+            Err(problem) if problem.status == StatusCode::FORBIDDEN => subscription = open().await?,
+            read => return read.and_then(|(page, _memory)| respond(&call, &page)),
         }
-        (read_subscription(subscription, limit).await?, memory)
+    }
+    let shards = Vec::from_iter(subscription.progress().copied());
+    let _memory = match memory_for(&call, &shards).now_or_never() {
+        Some(memory) => memory?,
+        None => {
+            // Its frames could take the memory that the pages before this one need.
+            drop(subscription);
+            let memory = memory_for(&call, &shards).await?;
+            subscription = open().await?;
+            memory
+        }
     };
-    let body = call.seat.charge_to(&call.seat.gateway.read_memory.pages, encode(&page));
+    if resumed.as_ref().is_some_and(|own| !own.is_start_of(&subscription)) {
+        return Err(Problem::gone("the records after the cursor are no longer in memory"));
+    }
+    respond(&call, &read_subscription(subscription, limit, selection).await?)
+}
+
+fn respond(call: &Call, page: &Page) -> Reply {
+    let body = call.seat.charge_to(&call.seat.gateway.read_memory.pages, encode(page));
     Ok(([(CONTENT_TYPE, JSON)], body).into_response())
 }
 
@@ -170,7 +186,7 @@ fn start(
 ) -> Result<SubscribeBuilder, Problem> {
     let builder = call.seat.caller.client.subscribe(&call.name).shards(query.shards());
     let builder = builder.shared_memory(call.seat.reader_memory());
-    if let Some(Cursor { incarnation, positions }) = resumed {
+    if let Some(Cursor { incarnation, positions, .. }) = resumed {
         return Ok(builder.from(Start::Positions(positions.clone())).incarnation(*incarnation));
     }
     Ok(match (query.from.as_deref(), query.last) {
@@ -193,13 +209,16 @@ fn start(
 struct Cursor {
     incarnation: Option<u64>,
     positions: Positions,
+    selection: Option<u64>,
 }
 
 impl Cursor {
     fn parse(text: &str) -> Result<Cursor, Problem> {
         let parsed = text.split_once(':').and_then(|(incarnation, positions)| {
             let incarnation = if incarnation.is_empty() { None } else { Some(incarnation.parse().ok()?) };
-            Some(Cursor { incarnation, positions: positions.parse().ok()? })
+            let mut positions: Positions = positions.parse().ok()?;
+            let selection = positions.0.remove(&SELECTION_ENTRY).map(|entry| entry.next.get());
+            Some(Cursor { incarnation, positions, selection })
         });
         parsed.ok_or_else(|| Problem::invalid("the cursor is not from a page or an event of a gateway"))
     }
@@ -212,7 +231,8 @@ impl Cursor {
     }
 }
 
-pub fn cursor(incarnation: Option<u64>, positions: &Positions) -> String {
+pub fn cursor(incarnation: Option<u64>, mut positions: Positions, selection: Option<u64>) -> String {
+    positions.0.extend(selection.map(|hash| (SELECTION_ENTRY, Position { next: Offset(hash), boot: None })));
     format!("{}:{positions}", incarnation.map(|own| own.to_string()).unwrap_or_default())
 }
 
@@ -246,6 +266,7 @@ async fn read_log(
     call: &Call,
     subscription: Subscription,
     limit: usize,
+    selection: Option<u64>,
 ) -> Result<(Page, Option<Share>), Problem> {
     let (incarnation, mut positions) = (subscription.incarnation(), subscription.positions());
     let shards = Vec::from_iter(subscription.progress().copied());
@@ -276,11 +297,15 @@ async fn read_log(
             }
         }
     }
-    Ok((Page { records, cursor: cursor(incarnation, &positions), more }, memory))
+    Ok((Page { records, cursor: cursor(incarnation, positions, selection), more }, memory))
 }
 
 /// Only subscriptions have filters, and can read in-memory streams.
-async fn read_subscription(mut subscription: Subscription, limit: usize) -> Result<Page, Problem> {
+async fn read_subscription(
+    mut subscription: Subscription,
+    limit: usize,
+    selection: Option<u64>,
+) -> Result<Page, Problem> {
     let is_behind = |own: &Subscription| own.progress().any(|shard| shard.is_caught_up() == Some(false));
     let (mut records, mut bytes, deadline) = (Vec::new(), 0, Instant::now() + PAGE_WAIT);
     while is_behind(&subscription) && records.len() < limit && bytes < PAGE_BYTES && Instant::now() < deadline
@@ -293,7 +318,7 @@ async fn read_subscription(mut subscription: Subscription, limit: usize) -> Resu
             records.push(stored);
         }
     }
-    let cursor = cursor(subscription.incarnation(), &subscription.positions());
+    let cursor = cursor(subscription.incarnation(), subscription.positions(), selection);
     Ok(Page { records, cursor, more: is_behind(&subscription) })
 }
 
