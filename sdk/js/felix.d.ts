@@ -1,3 +1,5 @@
+// An unknown option or field of a record is a TypeError. An option that is null is not set.
+
 /** Text is sent as UTF-8. Received bytes are a string if they are valid UTF-8. */
 export type Data = string | Uint8Array;
 export type Header = [name: Data, value: Data | null];
@@ -30,16 +32,24 @@ export interface NewRecord {
   payload?: Data | null;
   /** A value to store as JSON. */
   json?: unknown;
-  /** Only records with the same key stay in order. */
+  /** Records with the same key stay in order. So do records that have neither a key nor an `id`, in shard 0. */
   key?: Data;
   headers?: Record<string, Data | null> | Header[];
-  /** The deduplication id. By default, each call makes its own. */
+  /**
+   * The deduplication id, which selects the shard of a record without a key. By default it is the header `felix-id`, or
+   * else each call makes its own.
+   */
   id?: string;
   /** Hides the record from groups for this long. */
   delayMs?: number;
   /** Hides the record from groups until this time. A number is milliseconds since 1970. */
   deliverAt?: Date | number;
   eventTime?: Date | number;
+}
+
+export interface PublishOptions extends Abortable {
+  /** Spreads records without a key over all shards. They then have no order. */
+  spread?: boolean;
 }
 
 export interface Published {
@@ -54,7 +64,7 @@ export interface Published {
 export interface Views {
   text(): string;
   bytes(): Uint8Array;
-  /** Parses the text. Nothing checks that the result is a `T`. */
+  /** Parses the text, or returns null for a null value. Nothing checks that the result is a `T`. */
   json<T = unknown>(): T;
 }
 
@@ -75,11 +85,14 @@ export interface Received extends Views {
   header(name: string): string | undefined;
 }
 
-/** A record must meet every condition. A list gives alternatives. An empty list or `undefined` is an error. */
+/**
+ * A record must meet every condition. A list gives alternatives. A key or value that is null, undefined or an empty list
+ * is an error.
+ */
 export interface Filter {
   key?: Data | Data[];
   keyPrefix?: Data | Data[];
-  /** The record has each of these headers, with exactly this value. */
+  /** The record has each of these headers, with exactly this value. If a name is repeated, its last value counts. */
   headers?: Record<string, Data | Data[]>;
   /** Looks for `key` in every shard, in case publishers chose the shards themselves. */
   allShards?: boolean;
@@ -90,7 +103,7 @@ export interface FollowOptions extends Abortable {
   from?: string | number | Date;
   /** Starts with this many of each shard's last records. */
   last?: number;
-  /** A saved {@link Follower.cursor}. It overrides `from` and `last`. */
+  /** A saved {@link Follower.cursor}. It overrides `from` and `last`, and needs the same `filter` and `shard`. */
   cursor?: string;
   /** Reads only this shard. */
   shard?: number;
@@ -98,6 +111,11 @@ export interface FollowOptions extends Abortable {
   filter?: Filter;
   /** Called whenever a connection has been established. */
   onConnect?: () => void;
+  /**
+   * Called and awaited whenever the cursor has advanced and the loop has handled every record before it. That includes
+   * records that the filter leaves out, so save the cursor here.
+   */
+  onCursor?: (cursor: string) => unknown;
 }
 
 export interface Follower extends AsyncIterable<Received> {
@@ -193,11 +211,11 @@ export class Felix {
   constructor(options: Options);
 
   /**
-   * Stores records in order. A durable stream stores each once, however often the request is retried. For an in-memory
-   * stream, only a request that certainly wrote nothing is retried. A batch is not atomic.
+   * Stores records, in order within each shard. A durable stream stores each once, however often the request is retried.
+   * For an in-memory stream, only a request that certainly wrote nothing is retried. A batch is not atomic.
    */
-  publish(stream: string, record: NewRecord, options?: Abortable): Promise<Published>;
-  publish(stream: string, records: NewRecord[], options?: Abortable): Promise<Published[]>;
+  publish(stream: string, record: NewRecord, options?: PublishOptions): Promise<Published>;
+  publish(stream: string, records: NewRecord[], options?: PublishOptions): Promise<Published[]>;
 
   /** Adds to a counter once, and returns the sum. */
   add(cache: string, key: string, delta: number | bigint, options?: Abortable & { id?: string }): Promise<bigint>;

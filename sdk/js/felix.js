@@ -1,5 +1,6 @@
 // A client for Felix's HTTP gateway, for Node and browsers. felix.d.ts documents its interface.
-// Invariants: a request that may have been applied is repeated only if that is harmless; every wait can be aborted.
+// Invariants: a request that may have been applied is repeated only if that is harmless; every wait can be aborted;
+// every object of options goes through `known`, so an unknown option is an error and null means not set.
 
 /** @import * as Api from "./felix.js" */
 /** With `raw`, the body and the response are bytes instead of JSON.
@@ -26,6 +27,7 @@ const BACKOFF_MAX_MS = 5_000;
 /** Longer names are hashed, as in the Rust SDK. */
 const EFFECT_BYTES_MAX = 64;
 const BINARY = "application/octet-stream";
+const ID_HEADER = "felix-id";
 
 export class FelixError extends Error {
   name = "FelixError";
@@ -45,7 +47,8 @@ export class JobError extends Error {
   name = "JobError";
 
   /** @param {string} reason @param {{ delayMs?: number, deadLetter?: boolean, cause?: unknown }} [options] */
-  constructor(reason, { delayMs, deadLetter = false, cause } = {}) {
+  constructor(reason, options) {
+    const { delayMs, deadLetter = false, cause } = known("a JobError", options, "delayMs", "deadLetter", "cause");
     super(reason, cause ? { cause } : {});
     this.delayMs = millis("delayMs", delayMs);
     this.deadLetter = deadLetter;
@@ -67,22 +70,25 @@ export class Felix {
   };
 
   /** @param {Api.Options} options */
-  constructor({ url, token, namespace = "default", tenant, retryMs = 60_000, onError = console.warn }) {
+  constructor(options) {
+    const given = known("Felix", options, "url", "token", "namespace", "tenant", "retryMs", "onError");
+    const { url, token, namespace = "default", tenant, retryMs = 60_000, onError = console.warn } = given;
     if (!url || !token) throw new TypeError("Felix needs a `url` and a `token`");
     const { href, protocol } = new URL(url, globalThis.location?.href);
     if (!protocol.startsWith("http")) throw new TypeError("the url must start with https:// or http://");
     this.#base = `${href.replace(/\/+$/, "")}/${pathOf("v1", "namespaces", namespace)}/`;
-    this.#options = { token, tenant, retryMs, onError };
+    this.#options = { token, tenant, retryMs: retryMs === Infinity ? retryMs : Number(millis("retryMs", retryMs)), onError };
   }
 
   /** @param {string} stream @param {Api.NewRecord | Api.NewRecord[]} input
-   * @param {Api.Abortable} [options] @returns {Promise<any>} */
-  async publish(stream, input, { signal } = {}) {
+   * @param {Api.PublishOptions} [options] @returns {Promise<any>} */
+  async publish(stream, input, options) {
+    const { spread, signal } = known("publish", options, "spread", "signal");
     const records = [input].flat().map(encodeRecord);
     if (records.length === 0) return [];
     const haveIds = records.every((record) => record.id !== undefined);
     const addsIds = !haveIds && !this.#withoutIds.has(stream);
-    const [path, body] = [pathOf("streams", stream, "records"), JSON.stringify({ records })];
+    const [path, body] = [pathOf("streams", stream, "records") + (spread ? "?spread=true" : ""), JSON.stringify({ records })];
     const [call, headers] = [{ method: "POST", path, body, signal }, addsIds ? { "idempotency-key": randomId() } : {}];
     const { results } = await this.#send({ ...call, headers }, haveIds || addsIds).catch(async (error) => {
       if (!addsIds || error.status !== 400 || error.outcome !== "not_written") throw error;
@@ -97,7 +103,8 @@ export class Felix {
   }
 
   /** @type {Api.Felix["add"]} */
-  async add(cache, key, delta, { id: given, signal } = {}) {
+  async add(cache, key, delta, options) {
+    const { id: given, signal } = known("add", options, "id", "signal");
     const id = wellFormed(`${given ?? randomId()}`);
     // An older gateway takes the id only as a header.
     const [inHeaders, inBody] = /^[!-~]{1,120}$/.test(id) ? [{ "idempotency-key": id }, {}] : [{}, { id }];
@@ -107,13 +114,15 @@ export class Felix {
   }
 
   /** @type {Api.Felix["counter"]} */
-  async counter(cache, key, { signal } = {}) {
+  async counter(cache, key, options) {
+    const { signal } = known("counter", options, "signal");
     const path = pathOf("caches", cache, "counters", key);
     return BigInt((await this.#send({ method: "GET", path, signal }, true)).value);
   }
 
   /** @type {Api.Felix["get"]} */
-  async get(cache, key, { signal } = {}) {
+  async get(cache, key, options) {
+    const { signal } = known("get", options, "signal");
     try {
       const path = pathOf("caches", cache, "keys", key);
       const { bytes, etag } = await this.#send({ method: "GET", path, signal, raw: true }, true);
@@ -138,13 +147,14 @@ export class Felix {
   }
 
   /** @type {Api.Felix["delete"]} */
-  async delete(cache, key, { signal, ...others } = {}) {
-    rejectOptions("delete", others);
+  async delete(cache, key, options) {
+    const { signal } = known("delete", options, "signal");
     await this.#send({ method: "DELETE", path: pathOf("caches", cache, "keys", key), signal }, false);
   }
 
   /** @type {Api.Felix["deleteIf"]} */
-  async deleteIf(cache, key, etag, { signal } = {}) {
+  async deleteIf(cache, key, etag, options) {
+    const { signal } = known("deleteIf", options, "signal");
     const path = pathOf("caches", cache, "keys", key);
     return { applied: Boolean(await this.#sendIf({ method: "DELETE", path, headers: ifMatch(etag), signal })) };
   }
@@ -157,13 +167,11 @@ export class Felix {
   }
 
   /** @param {string} cache @param {Api.WatchOptions} [options] @returns {AsyncGenerator<Api.WatchEvent>} */
-  async *watch(cache, options = {}) {
-    if (typeof options !== "object") throw new TypeError("a watch's options are an object, such as { prefix }");
-    const { key, prefix, signal, ...others } = options;
-    rejectOptions("watch", others);
-    // A value that is undefined by mistake must not select every key.
-    if (("key" in options || "prefix" in options) && (key ?? prefix) == null) {
-      throw new TypeError("a watch's `key` or `prefix` is undefined");
+  async *watch(cache, options) {
+    const { key, prefix, signal } = known("watch", options, "key", "prefix", "signal");
+    // A value that is missing by mistake must not select every key.
+    if (options && ("key" in options || "prefix" in options) && (key ?? prefix) === undefined) {
+      throw new TypeError("a watch's `key` or `prefix` is null or undefined");
     }
     if (key !== undefined && prefix !== undefined) throw new TypeError("give only one of `key` and `prefix`");
     const query = prefix === undefined ? "" : `?prefix=${encodeURIComponent(prefix)}`;
@@ -186,8 +194,9 @@ export class Felix {
   }
 
   /** @type {Api.Felix["request"]} */
-  async request(method, path, body, { signal } = {}) {
-    return this.#send({ method, path, body: JSON.stringify(body), signal }, method === "GET");
+  async request(method, path, body, options) {
+    const { signal } = known("request", options, "signal");
+    return this.#send({ method, path, body: JSON.stringify(body ?? undefined), signal }, method === "GET");
   }
 
   stats() {
@@ -195,10 +204,10 @@ export class Felix {
   }
 
   /** @type {Api.Felix["follow"]} */
-  follow(stream, { from, last, shard, cursor: saved, filter: conditions, ...options } = {}) {
-    // Ignoring a condition would return every record.
-    const misplaced = Object.keys(options).find((name) => /^(keys?|key_?prefix|prefix|headers?|allShards|filters)$/i.test(name));
-    if (misplaced) throw new TypeError(`\`${misplaced}\` is not an option; use filter: { key, keyPrefix, headers }`);
+  follow(stream, given) {
+    const options = known("follow", given, "from", "last", "shard", "cursor", "filter", "signal", "onConnect", "onCursor");
+    const { from, last, shard, cursor: saved, filter: conditions } = options;
+    if (from !== undefined && last !== undefined) throw new TypeError("give only one of `from` and `last`");
     const [cursor, filter] = [new Cursor(saved), new Filter(conditions)];
     const query = Object.entries({ from: from instanceof Date ? from.toISOString() : from, last, shard });
     const search = new URLSearchParams();
@@ -213,7 +222,7 @@ export class Felix {
   }
 
   /** @param {string} path @param {Cursor} cursor @param {Filter} filter @param {Api.FollowOptions} options */
-  async *#records(path, cursor, filter, { signal, onConnect }) {
+  async *#records(path, cursor, filter, { signal, onConnect, onCursor }) {
     const open = () => {
       const headers = { accept: "text/event-stream; ids=shard", "last-event-id": cursor.text() ?? "" };
       return this.#filtered({ method: "GET", path, headers, signal }, filter.query());
@@ -227,6 +236,8 @@ export class Felix {
         yield record;
       }
       if (event === "start") onConnect?.();
+      // The loop has asked for its next record by now, so it has handled every record before the cursor.
+      if (id) await onCursor?.(/** @type {string} */ (cursor.text()));
       if (event === "gap") {
         this.#stats.gaps++;
         this.#options.onError(gapError(data));
@@ -272,7 +283,9 @@ export class Felix {
   }
 
   /** @type {Api.Felix["work"]} */
-  async work(stream, group, handler, { concurrency = 16, visibilityMs = 30_000, stopPatienceMs, signal } = {}) {
+  async work(stream, group, handler, options) {
+    const given = known("work", options, "concurrency", "visibilityMs", "stopPatienceMs", "signal");
+    const { concurrency = 16, visibilityMs = 30_000, stopPatienceMs, signal } = given;
     if (typeof handler !== "function") throw new TypeError("the handler must be a function");
     if (!Number.isInteger(concurrency) || concurrency < 1) throw new RangeError("concurrency must be a whole number, 1 or more");
     millis("visibilityMs", visibilityMs);
@@ -548,16 +561,16 @@ class Outage {
 class Filter {
   /** @param {Api.Filter} [conditions] */
   constructor(conditions = {}) {
-    if (typeof conditions !== "object" || !conditions) throw new TypeError("a filter is an object, such as { key }");
-    const { key, keyPrefix, headers = {}, allShards = false, ...others } = conditions;
-    rejectOptions("a filter", others);
-    // A value that is undefined or an empty list by mistake must not select every record.
+    const given = known("a filter", conditions, "key", "keyPrefix", "headers", "allShards");
+    const { key, keyPrefix, headers = {}, allShards = false } = given;
+    if (allShards && key === undefined) throw new TypeError("a filter's `allShards` needs a `key`");
+    // A value that is missing or an empty list by mistake must not select every record.
     /** @param {string} name @param {unknown} values */
     const list = (name, values) => {
       if (Array.isArray(values) && values.length === 0) throw new TypeError(`a filter's ${name} has no values`);
       return [values].flat().map((value) => toBytes(value, `filter's ${name}`));
     };
-    if (typeof headers !== "object" || !headers || Symbol.iterator in headers) {
+    if (typeof headers !== "object" || Symbol.iterator in headers) {
       throw new TypeError("a filter's headers are an object of names and values");
     }
     this.allShards = allShards;
@@ -586,9 +599,7 @@ class Filter {
     return (
       (this.keys?.some((wanted) => equals(key, wanted)) ?? true) &&
       (this.prefixes?.some(startsKey) ?? true) &&
-      this.headers.every(({ name, values }) =>
-        headers.some(([own, value]) => own === name && values.some((wanted) => equals(value, wanted))),
-      )
+      this.headers.every(({ name, values }) => values.some((wanted) => equals(lastValue(headers, name), wanted)))
     );
   }
 }
@@ -614,14 +625,20 @@ async function* parseEvents(chunks) {
   }
 }
 
-/** Unknown fields are passed on, so that the gateway rejects a misspelt one. @param {Api.NewRecord} record */
+/** @param {Api.NewRecord} record */
 function encodeRecord(record) {
-  if ((record?.payload === undefined) === (record?.json === undefined)) {
+  // Null is a value in these two fields, unless the other one is set.
+  const isSet = (/** @type {unknown} */ own, /** @type {unknown} */ other) =>
+    own !== undefined && (own !== null || other === undefined);
+  const hasJson = isSet(record?.json, record?.payload);
+  if (hasJson === isSet(record?.payload, record?.json)) {
     throw new TypeError("a record must be an object with either `payload` or `json`");
   }
-  const { json, payload = JSON.stringify(json), key, headers = [], ...metadata } = record;
-  const { id, delayMs, deliverAt, eventTime, ...others } = metadata;
+  const given = known("a record", record, "payload", "json", "key", "headers", "id", "delayMs", "deliverAt", "eventTime");
+  const { key, headers = [], id, delayMs, deliverAt, eventTime } = given;
+  const payload = hasJson ? JSON.stringify(record.json) : (given.payload ?? null);
   const pairs = Symbol.iterator in headers ? [...headers] : Object.entries(headers);
+  const ownId = lastValue(pairs, ID_HEADER);
   return {
     ...(payload === null ? { null: true } : encodeData("payload", payload)),
     ...(key !== undefined && encodeData("key", key)),
@@ -629,11 +646,10 @@ function encodeRecord(record) {
       ...encodeData("name", name),
       ...(value !== null && encodeData("value", value)),
     })),
-    id: id ?? undefined,
+    id: id ?? (typeof ownId === "string" ? wellFormed(ownId) : undefined),
     delay_ms: millis("delayMs", delayMs),
-    deliver_at_ms: millis("deliverAt", deliverAt),
-    event_time_ms: millis("eventTime", eventTime),
-    ...others,
+    deliver_at_ms: millis("deliverAt", deliverAt instanceof Date ? +deliverAt : deliverAt),
+    event_time_ms: millis("eventTime", eventTime instanceof Date ? +eventTime : eventTime),
   };
 }
 
@@ -664,6 +680,11 @@ function toText(data) {
   return data instanceof Uint8Array ? new TextDecoder().decode(data) : (data ?? "");
 }
 
+/** The last header of a name overrides the others. @param {Api.Header[]} headers @param {string} name */
+function lastValue(headers, name) {
+  return headers.filter(([own]) => own === name).at(-1)?.[1] ?? undefined;
+}
+
 /** @param {Uint8Array} bytes @returns {Api.Data} */
 function textOrBytes(bytes) {
   try {
@@ -688,8 +709,7 @@ function concat(chunks) {
 
 /** @param {Api.Data | null} data @returns {Api.Views} */
 function views(data) {
-  // Editors on Windows start a file with a byte order mark, which JSON.parse rejects.
-  const json = () => JSON.parse(toText(data).replace(/^\ufeff/, ""));
+  const json = () => (data === null ? null : JSON.parse(toText(toBytes(data))));
   return { text: () => toText(data), bytes: () => toBytes(data ?? ""), json };
 }
 
@@ -704,7 +724,7 @@ function decodeRecord(fields) {
   const headers = Array.from(fields.headers ?? [], (own) => [decodeData(own, "name"), decodeData(own, "value")]);
   /** @param {string} name */
   const header = (name) => {
-    const value = headers.filter(([own]) => own === name).at(-1)?.[1] ?? undefined;
+    const value = lastValue(headers, name);
     return value === undefined ? undefined : toText(value);
   };
   return {
@@ -777,11 +797,10 @@ function decodeChange(fields) {
 
 /** @param {string} cache @param {string} key @param {Api.NewValue} value
  * @param {Api.PutOptions} [options] @returns {Call} */
-function putCall(cache, key, value, options = {}) {
-  if (typeof options !== "object") throw new TypeError("a put's options are an object, such as { ttlMs }");
-  const { ttlMs, signal, ...others } = options;
-  rejectOptions("a put", others);
+function putCall(cache, key, value, options) {
+  const { ttlMs, signal } = known("a put", options, "ttlMs", "signal");
   const isJson = typeof value === "object" && value && "json" in value;
+  if (isJson) known("a value", value, "json");
   const body = toBytes(isJson ? JSON.stringify(value.json) : value, "value that is not { json }");
   const query = ttlMs === undefined ? "" : `?ttl_ms=${millis("ttlMs", ttlMs)}`;
   return { method: "PUT", path: pathOf("caches", cache, "keys", key) + query, body, signal, raw: true };
@@ -793,15 +812,23 @@ function ifMatch(etag) {
   throw new TypeError(`the condition must be an etag, or "absent" for a put, but is ${etag}`);
 }
 
-/** For the options that would do harm if a misspelt one were ignored. @param {string} owner @param {object} unknown */
-function rejectOptions(owner, unknown) {
-  for (const name of Object.keys(unknown)) throw new TypeError(`${owner} has no option \`${name}\``);
+/** The options that are not null. An option that is not among `names` is an error, because it would be ignored.
+ * @template {object} T @param {string} owner @param {T | null | undefined} options @param {(keyof T & string)[]} names
+ * @returns {Partial<T>} */
+function known(owner, options, ...names) {
+  const given = options ?? /** @type {T} */ ({});
+  if (Object.prototype.toString.call(given) !== "[object Object]") {
+    throw new TypeError(`${owner} takes an object with any of ${names.join(", ")}`);
+  }
+  const unknown = Object.keys(given).find((name) => !names.some((own) => own === name));
+  if (unknown !== undefined) throw new TypeError(`${owner} has no option \`${unknown}\`; it takes ${names.join(", ")}`);
+  return /** @type {Partial<T>} */ (Object.fromEntries(names.map((name) => [name, given[name] ?? undefined])));
 }
 
-/** JSON would turn NaN into null, and so into no delay. @param {string} name @param {Date | number} [time] */
+/** JSON would turn NaN into null, and `+` would turn "" and false into 0. @param {string} name @param {number} [time] */
 function millis(name, time) {
   if (time === undefined) return undefined;
-  if (Number.isFinite(+time) && +time >= 0) return Math.ceil(+time);
+  if (parseFloat(`${time}`) === +time && Number.isFinite(+time) && +time >= 0) return Math.ceil(+time);
   throw new RangeError(`${name} must be in milliseconds and not negative, but is ${time}`);
 }
 

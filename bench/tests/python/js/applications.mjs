@@ -180,11 +180,85 @@ test("a watch reports when its copy is complete, and starts again after a lost c
 });
 
 test("a mistyped option is an error, instead of selecting everything or never expiring", async () => {
-  assert.throws(() => felix.follow("named", { filters: { key: "k" } }), /use filter/);
+  assert.throws(() => felix.follow("named", { filters: { key: "k" } }), /no option `filters`.* filter/);
   await assert.rejects(felix.put("apps", "k", "a", 100), /ttlMs/);
   for (const watched of ["w/", { key: undefined }]) await assert.rejects(take(felix.watch("apps", watched), 1), TypeError);
   await assert.rejects(work("named", () => {}, { visibilityMs: "30s" }), /visibilityMs.*30s/);
   await assert.rejects(felix.put("apps", "k".repeat(70_000), "a"), /too long/);
+});
+
+test("every method refuses an option that it would ignore", async () => {
+  const record = { payload: "a" };
+  for (const call of [
+    () => new Felix({ ...options, retry: 1 }),
+    () => new JobError("busy", { delay: 1 }),
+    () => felix.publish("named", record, { key: "k", id: "a" }),
+    () => felix.publish("named", { ...record, delay_ms: 1 }),
+    () => felix.add("apps", "n", 1, { ttlMs: 1 }),
+    () => felix.counter("apps", "n", { fresh: true }),
+    () => felix.get("apps", "k", new AbortController().signal),
+    () => felix.put("apps", "k", { json: 1, ttlMs: 1 }),
+    () => felix.deleteIf("apps", "k", '"0-0"', { force: true }),
+    () => felix.request("GET", "streams/named/records", undefined, { headers: {} }),
+    () => felix.follow("named", { since: "10m" }),
+    () => felix.follow("named", { from: "earliest", last: 1 }),
+    () => felix.follow("named", { filter: { keyPrefix: "k", allShards: true } }),
+    () => felix.follow("named", { filter: { key: null } }),
+    () => felix.work("named", "g", () => {}, { filter: { key: "k" }, signal: AbortSignal.abort() }),
+  ]) {
+    await assert.rejects(async () => call(), TypeError, `${call}`);
+  }
+  for (const ttlMs of ["", false, new Date()]) await assert.rejects(felix.put("apps", "k", "a", { ttlMs }), RangeError);
+});
+
+test("null means that an option is not set", async () => {
+  const lock = async () => (await felix.putIf("apps", "held", "a", "absent", { ttlMs: null })).applied;
+  assert.deepEqual([await lock(), await lock()], [true, false]);
+  assert.equal(new JobError("busy", { delayMs: null }).delayMs, undefined);
+  await cli("stream create nulls --durable");
+  const unset = { key: null, headers: null, id: null, delayMs: null, deliverAt: null, eventTime: null };
+  const records = [{ payload: "1", json: null }, { payload: null, json: 2 }, { json: null }, { payload: null }];
+  await new Felix({ ...options, namespace: null }).publish("nulls", records.map((own) => ({ ...own, ...unset })), null);
+  const read = await take(felix.follow("nulls", { from: "earliest", last: null, cursor: null, filter: null }), 4);
+  assert.deepEqual(read.map((own) => [own.payload, own.json()]), [["1", 1], ["2", 2], ["null", null], [null, null]]);
+  assert.ok(read.every((own) => own.key === undefined && own.eventTime === undefined && own.headers.length === 1));
+});
+
+test("records without a key stay in order, unless they are spread", async () => {
+  await cli("stream create ordered --durable --shards 4");
+  const records = Array.from({ length: 40 }, (_, number) => ({ payload: `${number}` }));
+  loseResponses("/records", 1);
+  const stored = [...(await felix.publish("ordered", records)), await felix.publish("ordered", { payload: "40" })];
+  assert.deepEqual(stored.map(({ shard, offset }) => [shard, offset]), stored.map((_, number) => [0, number]));
+  loseResponses("/records", 1);
+  const spread = await felix.publish("ordered", records, { spread: true });
+  assert.ok(spread.every((own) => own.duplicate) && spread.some((own) => own.shard > 0));
+});
+
+test("the header felix-id is a record's id", async () => {
+  const record = { payload: "a", headers: [["felix-id", "overridden"], ["felix-id", "own"]] };
+  const [first] = await felix.publish("ordered", [record, { payload: "b" }]);
+  assert.deepEqual(await felix.publish("ordered", { payload: "a", id: "own" }), { ...first, duplicate: true });
+});
+
+test("a filtered reader saves its position while nothing matches, and resumes only with that filter", async () => {
+  await cli("stream create rare --durable");
+  const overridden = { payload: "other", headers: [["status", "new"], ["status", "paid"]] };
+  await felix.publish("rare", [{ payload: "match", headers: { status: "new" } }, ...Array(50).fill(overridden)]);
+  const [stop, seen, filter] = [new AbortController(), [], { headers: { status: "new" } }];
+  let cursor;
+  const onCursor = (own) => /:0\/51\b/.test((cursor = own)) && stop.abort();
+  for await (const record of felix.follow("rare", { from: "earliest", filter, onCursor, signal: stop.signal })) {
+    assert.match(cursor, /:0\/0\b/, "a record is handled before its cursor is saved");
+    seen.push(record.text());
+  }
+  assert.deepEqual(seen, ["match"]);
+  await cli("stream trim rare --before 51 --yes");
+  await felix.publish("rare", { payload: "later", headers: { status: "new" } });
+  assert.equal((await take(felix.follow("rare", { cursor, filter }), 1))[0].text(), "later");
+  for (const other of [{ headers: { status: ["new", "paid"] } }, undefined]) {
+    await assert.rejects(take(felix.follow("rare", { cursor, filter: other }), 1), /another filter/);
+  }
 });
 
 test("a watch refuses a gateway that does not count its values", async () => {

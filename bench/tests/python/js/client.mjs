@@ -67,7 +67,7 @@ test("mistakes fail at once and write nothing", async () => {
   for (const [record, message] of [
     ["text", /either `payload` or `json`/],
     [{ payload: { a: 1 } }, /string or a Uint8Array/],
-    [{ payload: "a", delay: 5 }, /unknown field `delay`/],
+    [{ payload: "a", delay: 5 }, /no option `delay`/],
     [{ payload: "a", deliverAt: new Date("soon") }, /deliverAt must be/],
     [{ payload: "a", deliverAt: Date.now() / 1_000 }, /not seconds/],
     [{ payload: "a", delayMs: Date.now() }, /not a time since 1970/],

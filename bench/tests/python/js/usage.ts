@@ -4,10 +4,11 @@ import { Felix, FelixError, JobError, type Published } from "felix-sdk";
 
 const felix = new Felix({ url: "https://felix.example.com", token: async () => "token" });
 const one: Published = await felix.publish("orders", { key: "a", json: { paid: true }, deliverAt: new Date() });
-const many: Published[] = await felix.publish("orders", [{ payload: new Uint8Array(1), headers: { a: "b" } }]);
+const batch = [{ payload: new Uint8Array(1), headers: { a: "b" } }];
+const many: Published[] = await felix.publish("orders", batch, { spread: true });
 const sum: bigint = await felix.add("totals", "paid", one.shard + many.length);
 
-const follower = felix.follow("orders", { from: "earliest" });
+const follower = felix.follow("orders", { from: "earliest", onCursor: async (cursor) => cursor.length });
 for await (const record of follower) console.log(record.text().length, follower.cursor?.length, sum);
 
 await felix.work("orders", "packers", async (job) => {
