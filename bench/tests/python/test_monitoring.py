@@ -262,7 +262,7 @@ def test_the_console_follows_the_permissions_and_expiry_of_a_token(cluster, brow
         console.page.get_by_role("button", name="Sign out").click()
         console.sign_in(token(VIEW, "--principal=leaver"))
         console.shows("#streams", "orders")
-        cluster.run("token", "revoke", "leaver", "--yes")
+        cluster.run("token", "revoke", "leaver", "--yes", "--allow-unknown")
         console.shows("#notice", "expired")
         assert "orders" not in console.page.content()
 

@@ -123,7 +123,7 @@ def test_a_recreated_tenant_inherits_no_credentials(d):
 
 def test_revocation_ends_open_connections_of_that_principal_only(d, orders):
     with d.subscriber(orders) as bystander:
-        d.cuts_off(d.stream(), f"--token={d.token('thief', SUBSCRIBE)}", "token", "revoke", "thief")
+        d.cuts_off(d.stream(), f"--token={d.token('thief', SUBSCRIBE)}", "token", "revoke", "thief", "--allow-unknown")
         d.delivers(orders, bystander)
     key = d.out("key", "create", "thief", *granting(SUBSCRIBE))
     assert d.json("token", "revoke", "thief", "--yes") == {"revoked": 1} and d.refresh(key)[0] == 403
@@ -133,7 +133,8 @@ def test_revocation_ends_open_connections_of_that_principal_only(d, orders):
 
 def test_a_revocation_outlives_both_servers(d, orders):
     token = f"--token={d.token('leaver', SUBSCRIBE)}"
-    d.run("token", "revoke", "leaver", "--yes")
+    # The control plane cannot tell this principal from a misspelt one, but voids its token.
+    assert d.run("token", "revoke", "leaver", "--yes", check=False).returncode == 5
     for server in d.servers:
         server.stop()
         server.start()

@@ -17,7 +17,7 @@ use felix_wire::control::{
 };
 use felix_wire::input;
 
-use super::{Api, Context, Failure, Format, Outcome, OutputArgs, confirm};
+use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm};
 
 /// Who a token is for.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -122,6 +122,9 @@ pub enum Verb {
     Revoke {
         /// The `sub` claim of its tokens
         principal: String,
+        /// Succeed even if it has no key or refresh token, as when it only got tokens from `felix token create`
+        #[arg(long)]
+        allow_unknown: bool,
         /// Skip the confirmation prompt
         #[arg(long)]
         yes: bool,
@@ -205,9 +208,9 @@ impl Verb {
                 let delegated: DelegatedToken = Api::of(settings)?.post(&path, &request)?.document;
                 show(context, &delegated, &delegated.access_token)
             }
-            Verb::Revoke { principal, yes, .. } => {
+            Verb::Revoke { principal, allow_unknown, yes, .. } => {
                 confirm(&format!("void every credential of `{principal}`"), yes)?;
-                context.format.one(&revoke(settings, principal)?)
+                context.format.one(&revoke(settings, &principal, allow_unknown)?)
             }
             Verb::Certificate(args) => args.run(settings),
             Verb::Info { file, .. } => {
@@ -250,11 +253,17 @@ pub fn read(file: Option<&Path>) -> Outcome<String> {
     text.and_then(|text| Ok(one_token(&text)?.to_owned())).map_err(Failure::usage)
 }
 
-fn revoke(settings: &Settings, principal_id: String) -> Outcome<Revoked> {
+/// The control plane keeps no list of the tokens that it has signed, so it voids them for any name.
+fn revoke(settings: &Settings, principal: &str, allow_unknown: bool) -> Outcome<Revoked> {
     let path = ["v1", "tenants", settings.tenant()?, "refresh-tokens", "revoke"];
-    let revoked: Revoked = Api::of(settings)?.post(&path, &RevokeRequest { principal_id })?.document;
-    if revoked.revoked == 0 {
-        super::remark("warning: this principal had no key or refresh token; check its spelling");
+    let request = RevokeRequest { principal_id: principal.to_owned() };
+    let revoked: Revoked = Api::of(settings)?.post(&path, &request)?.document;
+    if revoked.revoked == 0 && !allow_unknown {
+        let message = format!(
+            "`{principal}` has no key or refresh token; check its spelling with `felix key ls`. Any tokens with exactly \
+             this name are void now; if you expect only those, pass --allow-unknown"
+        );
+        return Err(Failure::new(Kind::NotFound, message));
     }
     Ok(revoked)
 }
