@@ -187,9 +187,11 @@ pub struct RawDocument {
 impl RawDocument {
     /// Parses the body, which may start with a byte order mark. A field that is neither in `T` nor `known` is unknown.
     pub fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
-        let json = self.bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(&self.bytes);
+        let mut json = Vec::with_capacity(self.bytes.len());
+        std::io::copy(&mut felix_wire::input::decoded(&self.bytes[..]), &mut json)
+            .map_err(|error| ApiError::invalid(error.to_string()))?;
         let (mut parser, mut track, mut unknown) =
-            (serde_json::Deserializer::from_slice(json), Track::new(), Vec::new());
+            (serde_json::Deserializer::from_slice(&json), Track::new(), Vec::new());
         let parsed = serde_ignored::deserialize(Deserializer::new(&mut parser, &mut track), |path| {
             if unknown.len() < WARNINGS_MAX && !known.contains(&path.to_string().as_str()) {
                 // The path has a `?` segment for each `Option`.
