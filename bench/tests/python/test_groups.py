@@ -119,6 +119,22 @@ def test_a_record_that_fails_comes_again_until_it_is_a_dead_letter(group_client,
     client.group_ack(*S, stream, 0, "g", 0)
 
 
+def test_a_late_ack_does_not_finish_what_another_client_holds(face, group_broker, group_token, filled):
+    stream = filled(1)
+    late, holder = (connect(face, group_broker, group_token) for _ in range(2))
+    stranger = connect(face, group_broker, group_broker.plane.mint(ALL_RIGHTS, principal="stranger"))
+    # A nack ends the first claim sooner than its timeout would.
+    late.group_nack(*S, stream, 0, "g", *late.group_poll(*S, stream, 0, "g", wait=20))
+    [held] = holder.group_poll(*S, stream, 0, "g", wait=20)
+    for client in (late, stranger):
+        assert refused(lambda client=client: client.group_ack(*S, stream, 0, "g", 0)).code == "stale_claim"
+        assert refused(lambda client=client: client.group_nack(*S, stream, 0, "g", held)).code == "stale_claim"
+    holder.group_nack(*S, stream, 0, "g", held)
+    [again] = late.group_poll(*S, stream, 0, "g", wait=20)
+    assert again.attempts == 3
+    late.group_ack(*S, stream, 0, "g", 0)
+
+
 def test_a_member_takes_over_what_it_held_on_another_connection(face, group_broker, group_token, filled):
     stream = filled(6)
     before, after, other = (connect(face, group_broker, group_token) for _ in range(3))

@@ -20,8 +20,9 @@ use felix_wire::client::{
 use felix_wire::control::Action as Right;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
-use felix_wire::id::{Incarnation, LeaseId, RequestId, ShardIndex};
+use felix_wire::id::{ClaimToken, Incarnation, LeaseId, RequestId, ShardIndex};
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
+use felix_wire::routing::key_hash;
 
 use super::cache::ReplyFormat;
 use super::metadata::{delay_too_long, retention_age_ms};
@@ -58,12 +59,24 @@ pub struct RecordFields {
 pub(super) fn group_request(
     stream: &mut Stream,
     (principal, connection): (&Arc<Principal>, ConnectionId),
+    has_polled: &mut bool,
     message: &Message<'_>,
     cx: &mut Cx<'_>,
 ) -> bool {
-    let Some(wanted) = wanted(message) else { return false };
+    let Some(mut wanted) = wanted(message) else { return false };
     if !stream.can_answer() {
         return true;
+    }
+    // Only the SDK has that feature, and only it sends tokens.
+    if !stream.features.contains(Features::CORE_HINTS) && wanted.fence.token.is_none() {
+        let principal = ClaimToken(key_hash(principal.subject.as_bytes()));
+        match message {
+            Message::GroupPoll(_) => (wanted.fence.token, *has_polled) = (Some(principal), true),
+            Message::GroupAck(_) | Message::GroupNack(_) => {
+                wanted.fence = wanted.fence.sent_by(principal, has_polled.then_some(connection));
+            }
+            _ => {}
+        }
     }
     let what = match understood(message, (principal, connection), stream.asked.form, cx) {
         Ok(what) => what,
@@ -209,13 +222,14 @@ fn wanted<'m>(message: &'m Message<'_>) -> Option<Wanted<'m>> {
 }
 
 fn fence(message: &Message<'_>) -> Fence {
-    match message {
-        Message::GroupPoll(m) => Fence { attempts: 0, token: m.token },
-        Message::GroupAck(m) | Message::GroupDeadLetter(m) => Fence { attempts: m.attempts, token: m.token },
-        Message::GroupNack(m) => Fence { attempts: m.attempts, token: m.token },
-        Message::GroupExtend(m) => Fence { attempts: m.attempts, token: m.token },
-        _ => Fence::default(),
-    }
+    let (attempts, token) = match message {
+        Message::GroupPoll(m) => (0, m.token),
+        Message::GroupAck(m) | Message::GroupDeadLetter(m) => (m.attempts, m.token),
+        Message::GroupNack(m) => (m.attempts, m.token),
+        Message::GroupExtend(m) => (m.attempts, m.token),
+        _ => (0, None),
+    };
+    Fence { attempts, token, tokenless: None }
 }
 
 fn nack(m: &GroupNack<'_>) -> Nack {

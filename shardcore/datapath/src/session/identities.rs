@@ -28,6 +28,8 @@ pub(super) struct Identity {
     pub(super) revoked: bool,
     /// Its new token may read less, so its readers end at the next sweep. Clients reopen those that are still allowed.
     pub(super) narrowed: bool,
+    /// It has polled a group on this connection, as a client without claim tokens.
+    pub(super) has_polled: bool,
     caller: Option<u64>,
     /// Used only by a caller.
     reading: Reading,
@@ -96,8 +98,16 @@ impl Session {
             tenants.quotas.connections.add(&principal.tenant, 1);
         }
         let (tenant, reading) = (tenants.slot(&principal.tenant), Reading::default());
-        let new =
-            Identity { principal, tenant, expired: false, revoked: false, narrowed: false, caller, reading };
+        let new = Identity {
+            principal,
+            tenant,
+            expired: false,
+            revoked: false,
+            narrowed: false,
+            has_polled: false,
+            caller,
+            reading,
+        };
         match self.identities.get_mut(at) {
             Some(slot) => *slot = new,
             None => self.identities.push(new),

@@ -110,6 +110,7 @@ impl Session {
                 &if is_revoked { Refusal::revoked() } else { Refusal::unauthenticated() },
             );
         }
+        let has_polled = &mut self.identities[identity].has_polled;
         match message {
             // The client cannot read a response, so none is built.
             Message::Topology
@@ -143,7 +144,7 @@ impl Session {
             Message::Extension(m) if extension_request(stream, (&principal, number), &m, cx) => {}
             Message::Extension(m) => unsupported(stream, "extension", Some(&m.name), m.request_id),
             other if cache_request(stream, &principal, &other, cx) => {}
-            other if group_request(stream, (&principal, number), &other, cx) => {}
+            other if group_request(stream, (&principal, number), has_polled, &other, cx) => {}
             other if lease_request(stream, &principal, &other, cx) => {}
             Message::ShardInspect(m) => shard_inspect(stream, &principal, &m, cx),
             Message::SubscriptionsList(m) => subscriptions_list(stream, &principal, &m, cx),

@@ -28,10 +28,11 @@ impl GroupsCore {
         fence: Fence,
     ) -> Result<(), GroupRefused> {
         let records = offset.0..offset.0.saturating_add(count.into());
-        match self.names.get(group).filter(|_| fence != Fence::default()) {
-            Some(at) if !self.groups[*at].1.passes(records, fence) => Err(GroupRefused::StaleClaim),
-            _ => Ok(()),
-        }
+        let Some(at) = self.names.get(group).filter(|_| fence != Fence::default()) else { return Ok(()) };
+        let (group, names_claim) = (&self.groups[*at].1, fence.attempts != 0 || fence.token.is_some());
+        let is_stale = names_claim && !group.passes(records.clone(), fence)
+            || fence.tokenless.is_some_and(|client| group.is_held_by_other(records, client));
+        if is_stale { Err(GroupRefused::StaleClaim) } else { Ok(()) }
     }
 
     /// Whether the record is a dead letter of the group.

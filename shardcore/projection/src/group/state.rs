@@ -68,6 +68,24 @@ pub struct Fence {
     /// Zero matches any delivery.
     pub attempts: u32,
     pub token: Option<ClaimToken>,
+    pub tokenless: Option<Tokenless>,
+}
+
+impl Fence {
+    /// The same fence from a client without claim tokens. `principal` is the token of its principal's polls, and `poller`
+    /// its connection if that has polled.
+    #[must_use]
+    pub fn sent_by(self, principal: ClaimToken, poller: Option<ConnectionId>) -> Fence {
+        Fence { tokenless: Some(Tokenless { principal, poller }), ..self }
+    }
+}
+
+/// A client whose protocol has no claim tokens, so that only the client itself identifies its claims.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tokenless {
+    principal: ClaimToken,
+    /// Without it, the client settles on behalf of a consumer, as a command-line tool does.
+    poller: Option<ConnectionId>,
 }
 
 /// A request to redeliver a claimed record.
@@ -363,6 +381,18 @@ impl Group {
             };
         }
         self.durable.dead().within(records.start, records.end).next().is_none()
+    }
+
+    /// Whether someone other than `client` evidently holds one of these records. Another connection of the same principal
+    /// counts only for a redelivery, because the client may have reconnected.
+    pub fn is_held_by_other(&self, records: Range<u64>, client: Tokenless) -> bool {
+        self.claims.within(records.start, records.end).any(|Run { slot, .. }| {
+            let State::Claimed { connection, holding, token, .. } = slot.state else { return false };
+            let is_other = |poller| ![poller, handover::EARLIER_LEADER].contains(&connection);
+            holding.is_some()
+                || token.is_some_and(|token| token != client.principal)
+                || slot.attempts > 1 && client.poller.is_some_and(is_other)
+        })
     }
 
     /// The slot of a claimed record. A nonzero `attempts` must match the claim.

@@ -16,7 +16,8 @@ impl Shard {
     }
 
     fn passes(&self, at: u64, attempts: u32, token: Option<u64>) -> bool {
-        self.core.check_fence("g", Offset(at), 1, Fence { attempts, token: token.map(ClaimToken) }).is_ok()
+        let fence = Fence { attempts, token: token.map(ClaimToken), tokenless: None };
+        self.core.check_fence("g", Offset(at), 1, fence).is_ok()
     }
 
     /// The next leader after a planned move.
@@ -87,6 +88,27 @@ fn a_superseded_claim_is_refused_even_if_its_attempt_number_repeats() {
     assert!(!shard.passes(0, 1, Some(1)));
     shard.ack(0).unwrap();
     assert!(shard.passes(0, 1, Some(4)), "an ack may be repeated");
+}
+
+#[test]
+fn a_client_without_tokens_cannot_settle_what_another_evidently_holds() {
+    let passes = |shard: &Shard, principal, poller: Option<u64>| {
+        let fence = Fence::default().sent_by(ClaimToken(principal), poller.map(ConnectionId));
+        shard.core.check_fence("g", Offset(0), 1, fence).is_ok()
+    };
+    let claim = |shard: &mut Shard, connection| {
+        let poll =
+            Poll { token: Some(ClaimToken(7)), connection: ConnectionId(connection), ..shard.new_poll(1) };
+        shard.poll_with(poll).unwrap()
+    };
+    let mut shard = Shard::ordered("a", false);
+    assert_eq!(claim(&mut shard, 1), [(0, 1)]);
+    assert!(passes(&shard, 7, Some(1)) && passes(&shard, 7, Some(2)) && !passes(&shard, 8, None));
+    shard.pass(VISIBILITY);
+    assert_eq!(claim(&mut shard, 2), [(0, 2)]);
+    assert!(!passes(&shard, 7, Some(1)) && passes(&shard, 7, Some(2)) && passes(&shard, 7, None));
+    let shard = shard.moved();
+    assert!(passes(&shard, 7, Some(3)) && !passes(&shard, 8, Some(3)));
 }
 
 #[test]

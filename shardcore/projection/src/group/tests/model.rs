@@ -206,7 +206,7 @@ impl History {
         let at = self.some_record();
         let Some(record) = self.records[..self.tail as usize].get(at as usize).copied() else { return };
         let passes = |attempts, token| {
-            let fence = Fence { attempts, token: Some(ClaimToken(token)) };
+            let fence = Fence { attempts, token: Some(ClaimToken(token)), tokenless: None };
             self.shard.core.check_fence("g", Offset(at), 1, fence).is_ok()
         };
         let Record { attempts, token, .. } = record;
