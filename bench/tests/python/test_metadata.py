@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -44,7 +45,7 @@ def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options
     felix(dev, f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", "one\n")
     felix(dev, f"pub {name} --key-column 1 --null", "gone\tignored\n")
     client = dev.connect()
-    client.publish(name, b"old", key=b"only routes")
+    client.publish(name, b"old", key=b"routes")
 
     shown = records(dev, f"sub {name} --from earliest --count 3")
     publisher = shown[0]["publisher"]
@@ -53,7 +54,7 @@ def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options
     assert shown == [
         {"payload": "one", "key": "k", "headers": headers, "event_time_ms": 1_893_456_000_000, "publisher": publisher},
         {"payload": "", "null": True, "key": "gone", "publisher": publisher},
-        {"payload": "old", "publisher": publisher},
+        {"payload": "old", "key": "routes", "publisher": publisher},
     ]
     values = [b"one", b"", b"old"]
     subscription = client.subscribe(name, start="earliest")
@@ -71,3 +72,25 @@ def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options
         os.kill(pid, signal.SIGKILL)
     until("the brokers restart", lambda: killed.isdisjoint(node["pid"] for node in dev.ready["nodes"]), within=60)
     assert records(dev, f"sub {name} --from earliest --count 3") == shown
+
+
+def test_the_keys_of_the_old_client_are_ordered_filtered_and_compacted(dev):
+    felix(dev, "stream create parcels --shards=4 --compact --compact-min-lag=1h")
+    felix(dev, "group create parcels couriers --ordered")
+    client, keys = dev.connect(), [f"parcel-{number}" for number in range(24)]
+    states = ["packed", "shipped", "delivered"]
+
+    def publish(key):
+        for state in states:
+            client.publish("parcels", f"{key} {state}".encode(), key=key.encode())
+
+    with ThreadPoolExecutor(len(keys)) as pool:
+        list(pool.map(publish, keys))
+    stored = records(dev, "sub parcels --from earliest --until-end")
+    assert sorted((own["key"], own["payload"]) for own in stored) == sorted(
+        (key, f"{key} {state}") for key in keys for state in states
+    )
+    filtered = felix(dev, "sub parcels --key parcel-7 --from earliest --until-end")
+    assert filtered.splitlines() == [f"parcel-7 {state}" for state in states]
+    polled = records(dev, "group poll parcels couriers --max 100")
+    assert sorted(own["payload"] for own in polled) == sorted(f"{key} packed" for key in keys)
