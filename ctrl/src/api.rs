@@ -29,6 +29,7 @@ mod nodes;
 mod openapi;
 mod orphans;
 mod page;
+mod partitioners;
 mod placement;
 mod quotas;
 mod rbac;
@@ -78,6 +79,7 @@ fn routes() -> Routes {
         feeds::routes,
         join::routes,
         kafka::routes,
+        partitioners::routes,
         load::routes,
         machines::routes,
         members::routes,

@@ -2,9 +2,12 @@
 //! on every bit.
 //! Not here: which node or core owns the shard.
 
+mod partitioners;
+
 use serde::{Deserialize, Serialize};
 
 use crate::id::ShardIndex;
+pub use partitioners::{Partitioner, PartitionerClaim, Partitioners};
 
 /// How a key hash becomes a shard. Fixed when a stream is created; caches always use `Modulo`.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]

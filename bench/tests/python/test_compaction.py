@@ -6,8 +6,8 @@ import pathlib
 import random
 
 import pytest
-from confluent_kafka import KafkaError, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
 from instances import WAIT_S
 from kafka_dev import fails_with, result, take
@@ -82,6 +82,48 @@ def test_a_topic_keeps_the_latest_record_of_each_key_and_then_drops_its_tombston
     assert cluster.json("stream", "stats", "prices")["total"]["records"] == len(live)
     with fails_with(KafkaError.INVALID_RECORD):
         cluster.produce("prices", [b"no key"])
+
+
+def test_the_first_producer_decides_the_shard_of_every_key(cluster):
+    keys = [f"{'k' * (number % 5)}{number}" for number in range(40)]
+
+    def kafka(partitioner, **arguments):
+        def produce(stream):
+            sent = [{"key": key, "value": "v", **arguments} for key in keys]
+            with contextlib.suppress(KafkaException):
+                return cluster.produce(stream, sent, {"partitioner": partitioner})
+            return None
+
+        return produce
+
+    def native(stream):
+        lines = "".join(f"{key}\tignored\n" for key in keys)
+        done = cluster.run("pub", stream, "--key-column=1", "--null", stdin=lines, check=False)
+        assert done.returncode == 0 or "--partitioner" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    def places(stream):
+        lines = cluster.run("sub", stream, "--from=earliest", "--until-end", "--output=json").stdout.splitlines()
+        return {(own["key"], own["shard"]) for own in map(json.loads, lines)}
+
+    hashed = {"murmur2": "murmur2_random", "crc32": "consistent_random", "fnv1a": "fnv1a_random"}
+    producers = {"felix": native} | {name: kafka(partitioner) for name, partitioner in hashed.items()}
+    explicit = kafka("consistent_random", partition=1)
+    for name, first in producers.items():
+        cluster.run("stream", "create", name, "--compact", "--shards=4")
+        assert first(name)
+        # A change of other settings keeps the decision.
+        cluster.run("stream", "set", name, "--compact-min-lag=1h")
+        assert cluster.json("stream", "show", name)["cleanup"]["partitioners"] == [name]
+        assert [other for other, produce in producers.items() if produce(name)] == [name]
+        assert not explicit(name)
+        assert len(places(name)) == len(keys)
+
+    with fails_with(KafkaError.INVALID_PARTITIONS):
+        result(AdminClient(cluster.config()).create_partitions([NewPartitions("crc32", 5)]))
+    cluster.run("stream", "set", "felix", "--partitioner=any")
+    cluster.run("stream", "create", "counts-changelog", "--compact", "--shards=4")
+    assert explicit("felix") and explicit("counts-changelog")
 
 
 def test_a_group_finishes_a_stream_whose_claimed_records_are_compacted_away(cluster):

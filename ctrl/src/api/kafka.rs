@@ -97,7 +97,8 @@ async fn topics(
     if let TopicChange::Grow { shards } = body.change
         && let Some(stream) = plane.ledger.get(row::stream(&body.tenant_id, &body.namespace, &body.stream))?
     {
-        super::growth::check(&plane, stream, &growth(shards)).await?;
+        let patch = growth(&stream, shards);
+        super::growth::check(&plane, stream, &patch).await?;
     }
     let tiering = Tiering::read(&plane, &body).await?;
     let outcome = if body.validate_only {
@@ -194,7 +195,7 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest, tiering: &Tiering) -> Result<Stre
         }
         (TopicChange::Alter { .. }, Some(stream)) if stream.durable => configure(tx, &stream, body, tiering),
         (&TopicChange::Grow { shards }, Some(stream)) if stream.durable => match shards > stream.shards {
-            true => Ok(catalog::patch_stream(tx, tenant, namespace, name, &growth(shards))?),
+            true => Ok(catalog::patch_stream(tx, tenant, namespace, name, &growth(&stream, shards))?),
             false => Err(ApiError::conflict(format!("the topic already has {} partitions", stream.shards))),
         },
         _ => Err(ApiError::not_found("the topic does not exist")),
@@ -207,9 +208,11 @@ fn compression(tx: &mut Tx<'_>, body: &TopicRequest, old: Option<Codec>) -> Resu
     Ok(body.compression(old).filter(|_| is_usable))
 }
 
-/// As in Kafka, whatever a key has stored stays in its old partition.
-fn growth(shards: u32) -> StreamPatch {
-    StreamPatch { shards: Some(shards), accept_state_loss: true, ..StreamPatch::default() }
+/// As in Kafka, a key's records stay in its old partition. A compacted topic would keep the last of them for good, and
+/// the request cannot confirm that.
+fn growth(stream: &Stream, shards: u32) -> StreamPatch {
+    let accept_state_loss = !stream.cleanup.policy.compacts();
+    StreamPatch { shards: Some(shards), accept_state_loss, ..StreamPatch::default() }
 }
 
 fn create(

@@ -3,6 +3,7 @@
 //! that older brokers reject, before the fleet feature is enabled.
 
 use felix_wire::control::{Cleanup, Stream, is_short_name};
+use felix_wire::routing::{Partitioner, Partitioners};
 
 use super::CatalogError;
 use crate::features::Feature;
@@ -44,6 +45,33 @@ pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError
         )));
     }
     Ok(())
+}
+
+/// The partitioners of a stream that is requested as `stream`, and was `before` if it exists.
+///
+/// A request cannot widen the set by repeating what it read earlier, because a broker may have narrowed it since. The keys of
+/// a changelog belong to a task of a stream processor, which chooses their shard.
+pub(super) fn partitioners(
+    tx: &mut Tx<'_>,
+    stream: &Stream,
+    before: Option<&Stream>,
+) -> Result<Partitioners, CatalogError> {
+    if !stream.cleanup.policy.compacts() || !Feature::Formats02.enable_if_usable(tx)? {
+        return Ok(Partitioners::default());
+    }
+    let (named, name) = (stream.cleanup.partitioners, &stream.stream);
+    let held =
+        before.filter(|before| before.cleanup.policy.compacts()).map(|before| before.cleanup.partitioners);
+    let is_restored = before.is_none() && stream.is_restoring();
+    Ok(match held {
+        _ if named.iter().count() == 1 => named,
+        Some(held) if named.is_empty() || named.intersection(held) != named => held,
+        _ if !named.is_empty() || is_restored => named,
+        _ if name.ends_with("-changelog") || name.starts_with("changelog__") => {
+            Partitioners::only(Partitioner::Any)
+        }
+        _ => Partitioners::UNDECIDED,
+    })
 }
 
 /// Longer retention brings no tombstone back, so a bridge must be able to learn what the shorter one may have removed.

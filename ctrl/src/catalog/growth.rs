@@ -54,7 +54,7 @@ pub fn check_growth(tx: &mut Tx<'_>, stream: &Stream, patch: &StreamPatch) -> Re
         }
         () if !patch.accept_state_loss && patch.cleanup.unwrap_or(stream.cleanup).policy.compacts() => {
             "is compacted shard by shard, so a key that moves to a new shard would leave its last record behind for \
-             good, even after a tombstone; pass --accept-state-loss to add shards anyway"
+             good, even after a tombstone; to add shards anyway, run `felix stream set` with --accept-state-loss"
                 .to_owned()
         }
         () => return Ok(true),

@@ -39,6 +39,7 @@ pub fn create_stream(
         if let Some(tier) = found.tier.as_ref().filter(|_| wanted.tier.is_none()) {
             super::limits::repeat_default_tier(tx, &mut wanted, tier)?;
         }
+        wanted.cleanup.partitioners = cleanup::partitioners(tx, &wanted, Some(&found))?;
         let same_tier = tier::is_same(wanted.tier.as_ref(), found.tier.as_ref());
         return match same_tier
             && (Stream { tier: found.tier.clone(), growth: found.growth.clone(), ..wanted }) == found
@@ -50,7 +51,8 @@ pub fn create_stream(
     let routing = stored_routing(body.routing.unwrap_or(KeyRouting::JumpHash));
     let incarnation = next_incarnation(tx)?;
     let safety = Requested::from(body).create(tx, incarnation)?;
-    let stream = stream_of(tenant, namespace, body, routing, incarnation, safety);
+    let mut stream = stream_of(tenant, namespace, body, routing, incarnation, safety);
+    stream.cleanup.partitioners = cleanup::partitioners(tx, &stream, None)?;
     tier::check(&stream)?;
     growth::check(&stream)?;
     cleanup::check(tx, &stream)?;
@@ -111,6 +113,7 @@ pub fn patch_stream(
     {
         growth::begin(tx, &mut patched, shards)?;
     }
+    patched.cleanup.partitioners = cleanup::partitioners(tx, &patched, Some(&found))?;
     tier::check(&patched)?;
     cleanup::check(tx, &patched)?;
     check_compression(tx, &patched)?;

@@ -68,11 +68,16 @@ impl Newer {
                 let tier = in_use.or_else(|| chosen.tier.clone());
                 // Shards cannot be taken away again, whichever side is chosen.
                 let grown = if brokers.shards < catalog.shards { catalog } else { brokers };
+                // Nor can keys be moved, so the partitioners that the brokers have ruled out stay so.
+                let mut cleanup = chosen.cleanup;
+                if !cleanup.partitioners.is_empty() && !brokers.cleanup.partitioners.is_empty() {
+                    cleanup.partitioners = brokers.cleanup.partitioners;
+                }
                 Definition::Stream(Stream {
                     shards: grown.shards,
                     growth: grown.growth.clone(),
                     retention: chosen.retention,
-                    cleanup: chosen.cleanup,
+                    cleanup,
                     kafka_configs: chosen.kafka_configs.clone(),
                     compression: chosen.compression,
                     replication_factor: chosen.replication_factor,

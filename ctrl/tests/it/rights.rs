@@ -259,9 +259,12 @@ fn load_routes() -> Vec<Route> {
 
 fn kafka_routes() -> Vec<Route> {
     let topic = json!({"tenant_id": "t", "namespace": "n", "stream": "s", "token": "x", "change": "delete"});
+    let claim =
+        json!({"tenant_id": "t", "namespace": "n", "stream": "s", "incarnation": 1, "partitioners": []});
     vec![
         route("POST", "/v1/nodes/b/kafka/groups", Some(json!({"tenant_id": "t"})), NODE, NO_NODE),
         route("POST", "/v1/nodes/b/kafka/topics", Some(topic), NODE, NO_NODE),
+        route("POST", "/v1/nodes/b/partitioners", Some(claim), NODE, NO_NODE),
         route(
             "POST",
             "/v1/nodes/b/kafka/logins",

@@ -8,6 +8,7 @@ use felix_wire::compression::Codec;
 use felix_wire::control::{
     Cleanup, CleanupPolicy, Compression, Delivery, Retention, StreamPatch, StreamView, Tier,
 };
+use felix_wire::routing::{Partitioner, Partitioners};
 use serde::{Deserialize, Serialize};
 
 pub const UNLIMITED: u64 = Retention::UNLIMITED;
@@ -166,7 +167,12 @@ impl Saved {
         let Saved { source, copy, .. } = self;
         let mut patch = self.patch(limits, copy.store.clone());
         if copy.store.is_none() {
-            patch.cleanup = changed(source.cleanup, &copy.cleanup);
+            let mut cleanup = source.cleanup;
+            if cleanup.policy.compacts() && cleanup.partitioners.is_empty() {
+                // The source does not check the shards of its keys, so its producers may not agree on them.
+                cleanup.partitioners = Partitioners::only(Partitioner::Any);
+            }
+            patch.cleanup = changed(cleanup, &copy.cleanup);
             let means_the_same = defaults.is_some() && Limits::of(source.retention, defaults) == limits;
             if means_the_same || source.cleanup.policy == CleanupPolicy::Compact {
                 patch.retention = changed(source.retention, &copy.retention);

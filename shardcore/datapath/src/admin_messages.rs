@@ -20,7 +20,7 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::control::{Allowance, AuthSnapshot, Boundary, CopyOrders, TopicChanged, TopicRequest, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::limits;
-use felix_wire::routing::KeyMapping;
+use felix_wire::routing::{KeyMapping, PartitionerClaim};
 use jsonwebtoken::DecodingKey;
 
 use crate::budgets::{Budget, Ledger};
@@ -733,6 +733,8 @@ pub enum FromCore {
     NeedGroupsCache {
         tenant: Arc<str>,
     },
+    /// A batch waits until its stream allows only these partitioners. It is repeated until the routes change.
+    Partitioners(Box<PartitionerClaim>),
     /// All connections are closed.
     Drained {
         core: CoreId,

@@ -51,8 +51,8 @@ impl TablePlan {
         let cleanup = Cleanup {
             policy: CleanupPolicy::Compact,
             tombstone_retention_ms: Some(self.tombstone_ms),
-            min_lag_ms: None,
             max_lag_ms: Some(self.max_lag_ms),
+            ..Cleanup::default()
         };
         TopicSettings { cleanup, ..TopicSettings::default() }
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use felix_runtime::mailbox::AsyncReceiver;
 use felix_runtime::{Clock, Tick};
 use felix_wire::input::systemd;
+use felix_wire::routing::PartitionerClaim;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use super::NodeError;
@@ -203,6 +204,12 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
         self.agent.take_load(sample);
     }
 
+    fn claim_partitioners(&mut self, claim: Box<PartitionerClaim>) {
+        if self.kafka.claim_partitioners(self.agent.api(), claim) {
+            self.agent.refresh_catalog();
+        }
+    }
+
     fn take(&mut self, event: Event) -> Result<(), NodeError> {
         let now = self.clock.now();
         match event {
@@ -216,6 +223,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::NeedGroupsCache { tenant }) => {
                 self.kafka.create_groups_cache(self.agent.api(), tenant);
             }
+            Event::Core(FromCore::Partitioners(claim)) => self.claim_partitioners(claim),
             Event::Core(FromCore::Topic { core, token, request }) => {
                 self.kafka.change_topic(self.agent.api(), core, token, request);
             }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Retention, Stream, TopicRequest};
+use crate::routing::Partitioners;
 
 /// The fleet feature for compacted streams, stored Kafka configs, and stream names that only Kafka's rules allow.
 pub const COMPACTION_FEATURE: &str = "compaction";
@@ -38,6 +39,12 @@ pub struct Cleanup {
     /// How long a record may wait for compaction. The default is a day.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_lag_ms: Option<u64>,
+    /// The partitioners that fit every key published so far. Brokers refuse a key that none of them puts in its shard. The
+    /// first publishes narrow the list down; name one member to choose it yourself. Absent, nothing is checked, and in a
+    /// change the list stays as it is.
+    #[serde(skip_serializing_if = "Partitioners::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::routing::Partitioner>"))]
+    pub partitioners: Partitioners,
 }
 
 /// A change of a topic's Kafka configs. `None` resets a config.

@@ -1,6 +1,8 @@
 //! Admits requests to shards. Scope: part of [`Hosts`].
 //! Invariants: every request passes [`admit`], from any core and on any path; a denied request has no effect.
 
+mod partitioners;
+
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -82,7 +84,11 @@ fn admit<'h>(
 impl Hosts {
     /// Handles a message from core `from`, which may be this core. Replies appear in `outputs`.
     #[inline]
-    pub fn handle(&mut self, from: CoreId, to: ToShard, env: &Env) {
+    pub fn handle(&mut self, from: CoreId, mut to: ToShard, env: &Env) {
+        if !env.routes.cluster.topics.is_empty() {
+            let Some(passed) = self.check_partitioners(from, to, env) else { return };
+            to = passed;
+        }
         if self.replicas.count() == 0 || planted::is(Defect::ReadNotConfirmed) {
             self.serve(from, to, env)
         } else {

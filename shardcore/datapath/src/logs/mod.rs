@@ -35,6 +35,7 @@ use felix_logstore::transfer::Step;
 use felix_runtime::clock::{Tick, Timeline};
 use felix_runtime::file::{BufPool, DiskError, Done, Op, Token, VolumeId};
 use felix_wire::id::{CoreId, Offset, Sequence};
+use felix_wire::routing::Partitioners;
 use slab::Slab;
 
 use crate::id::{LogRole, ShardId};
@@ -167,6 +168,8 @@ pub enum NotWritten {
     Number(NumberRefusal),
     /// It was routed by fewer shards than the stream has now. If `proven`, no earlier attempt was written either.
     ShardsAdded { proven: bool },
+    /// None of the partitioners that the compacted stream allows puts all its keys in this shard.
+    Misplaced { allowed: Partitioners },
     /// The stream was deleted, along with its log.
     Deleted,
 }

@@ -262,6 +262,13 @@ impl Refusal {
                 let refusal = Refusal::from_route(&RouteError::StaleWidth);
                 return Refusal { reason: proven.then_some(SHARDS_ADDED), ..refusal };
             }
+            NotWritten::Misplaced { allowed } => {
+                let message = format!(
+                    "a compacted stream keeps each key in one shard, and its partitioner ({allowed}) puts a key of this batch \
+                     in another; use the same partitioner in every producer, or see --partitioner in `felix stream set --help`"
+                );
+                return Refusal { message: message.into(), ..Refusal::invalid("") };
+            }
             NotWritten::Deleted => return Refusal::deleted(),
             NotWritten::TooLarge => return Refusal::limit("the batch is too large for the log; split it"),
         };

@@ -1,12 +1,13 @@
-//! A shard's part in adding shards to its stream. Scope: part of [`Shard`].
+//! A shard's part in keeping each key in its shard, as when the stream gains shards. Scope: part of [`Shard`].
 //! Not here: the rules that keep each key in order (`growth`), reporting the boundary (`host::growth`).
 
 use felix_logstore::sidecar::Kind;
 use felix_runtime::planted::{self, Defect};
-use felix_wire::id::Offset;
+use felix_wire::id::{CoreId, Offset};
 
 use super::log::{ShardLog, Writer};
-use super::{Checked, Shard, ShardCx};
+use super::mail::{Job, QueuePosition};
+use super::{Checked, Outputs, Shard, ShardCx, sender_of};
 use crate::growth::Gate;
 use crate::logs::{Logs, NotWritten};
 
@@ -32,6 +33,22 @@ impl Shard {
     pub fn has_commits(&self, logs: Option<&Logs>) -> bool {
         let log = self.log().zip(logs).and_then(|(at, logs)| logs.log(at));
         self.has_commits || log.is_some_and(|log| log.has_snapshot(Kind::State))
+    }
+
+    /// Refuses a publish in its turn. Without a `refusal`, its sender retries shortly.
+    pub fn turn_away(
+        &mut self,
+        from: CoreId,
+        at: QueuePosition,
+        job: Job,
+        refusal: Option<NotWritten>,
+        out: &mut Outputs,
+    ) {
+        let Some(why) = refusal.filter(|_| self.is_next(from, at)) else {
+            return self.give_back(from, job, out);
+        };
+        sender_of(&mut self.senders, from).next = Some(at.behind(1));
+        Writer::Publish(from, job.token).refuse(&self.instance, why, out);
     }
 
     #[cold]

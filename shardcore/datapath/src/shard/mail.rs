@@ -47,6 +47,8 @@ pub struct Job {
     pub ids: Ids,
     /// Set for a Kafka batch that one batch of a log cannot hold.
     pub split: Option<Split>,
+    /// It comes from a Kafka client.
+    pub is_kafka: bool,
 }
 
 /// How a shard stores the parts of a batch that it has to split.
@@ -70,7 +72,16 @@ pub enum Ids {
 impl Job {
     /// A batch whose shard was not chosen by key.
     pub fn new(token: JobToken, records: Records, producer: Option<(ProducerId, Sequence)>) -> Job {
-        Job { token, records, producer, routed_by: ANY_COUNT, publishes: 1, ids: Ids::None, split: None }
+        Job {
+            token,
+            records,
+            producer,
+            routed_by: ANY_COUNT,
+            publishes: 1,
+            ids: Ids::None,
+            split: None,
+            is_kafka: false,
+        }
     }
 }
 

@@ -194,9 +194,11 @@ impl Publishes {
         match route.map_or(Ok(Ids::None), |route| {
             check_directives(&records, route, false, cx.hosts.store(), &cx.env)
         }) {
-            Ok(ids) => {
-                self.enqueue(place.get(), Job { ids, split, ..Job::new(token, records, producer) }, cx)
-            }
+            Ok(ids) => self.enqueue(
+                place.get(),
+                Job { ids, split, is_kafka: true, ..Job::new(token, records, producer) },
+                cx,
+            ),
             Err(refusal) => self.refuse(token, refusal, cx),
         }
     }

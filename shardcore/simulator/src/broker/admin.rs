@@ -48,6 +48,7 @@ impl Broker {
                 | FromCore::Topic { .. }
                 | FromCore::Login { .. }
                 | FromCore::NeedGroupsCache { .. }
+                | FromCore::Partitioners(_)
                 | FromCore::Tenants(_)
                 | FromCore::Usage { .. } => {}
                 FromCore::Load(sample) => {

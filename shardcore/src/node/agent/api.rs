@@ -16,6 +16,7 @@ use felix_wire::control::{
     ReportAck, RoutesReport, Snapshot, StoreTaskResult, SyncStatus, TierOrders, TierReport, TopicChanged,
     TopicRequest, Usage, percent_encode,
 };
+use felix_wire::routing::PartitionerClaim;
 use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
 use serde::Serialize;
@@ -345,6 +346,15 @@ impl ControlPlane {
     pub async fn create_kafka_groups(&self, node_id: &str, tenant: &str) -> Result<Cache, ApiError> {
         let body = KafkaGroupsRequest { tenant_id: tenant.to_owned() };
         self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/groups"), &body)).await
+    }
+
+    /// `POST /v1/nodes/{id}/partitioners`.
+    pub async fn claim_partitioners(
+        &self,
+        node_id: &str,
+        claim: &PartitionerClaim,
+    ) -> Result<IgnoredAny, ApiError> {
+        self.call(Call::post(format!("/v1/nodes/{node_id}/partitioners"), claim)).await
     }
 
     /// `POST /v1/nodes/{id}/kafka/topics`.

@@ -1,14 +1,16 @@
 //! Calls the control plane on behalf of Kafka clients. Scope: per process, on the admin thread.
 //! Owns: those calls while they are in flight.
 //! Invariants: every topic change and login gets exactly one reply, by its deadline; each tenant has at most one request for its
-//! groups cache in flight, and a pause follows it.
+//! groups cache in flight, each stream at most one claim of partitioners, and a pause follows either.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use felix_wire::control::{KeyLogin, TopicRequest};
 use felix_wire::id::{CoreId, NodeId};
+use felix_wire::routing::PartitionerClaim;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -23,6 +25,8 @@ const TOPICS_MAX: usize = 4_096;
 const TOPIC_DEADLINE: Duration = Duration::from_secs(15);
 /// Lets a new groups cache reach the routes, and spaces out failed attempts.
 const GROUPS_PAUSE: Duration = Duration::from_secs(2);
+/// The same for a stream's partitioners.
+const CLAIM_PAUSE: Duration = Duration::from_millis(500);
 /// The same limits for logins. They are separate, because anyone can cause a login.
 const LOGINS_IN_FLIGHT_MAX: usize = 8;
 const LOGINS_MAX: usize = 2_048;
@@ -47,6 +51,11 @@ pub struct KafkaCalls {
     /// Each call returns its entry of `tenants`.
     groups: JoinSet<Arc<str>>,
     tenants: BTreeSet<Arc<str>>,
+    /// Each call returns its entry of `claimed`, which holds incarnations.
+    claims: JoinSet<u64>,
+    claimed: BTreeSet<u64>,
+    /// The control plane has taken a claim that the catalog may not have yet.
+    is_catalog_behind: Arc<AtomicBool>,
 }
 
 impl KafkaCalls {
@@ -59,6 +68,9 @@ impl KafkaCalls {
             known_keys: Arc::default(),
             groups: JoinSet::new(),
             tenants: BTreeSet::new(),
+            claims: JoinSet::new(),
+            claimed: BTreeSet::new(),
+            is_catalog_behind: Arc::default(),
         }
     }
 
@@ -134,6 +146,31 @@ impl KafkaCalls {
             tokio::time::sleep(GROUPS_PAUSE).await;
             tenant
         });
+    }
+
+    /// Narrows a stream's partitioners, unless that was requested a moment ago. A core repeats its claim until the routes
+    /// change, so this also returns whether the catalog should be read now.
+    pub fn claim_partitioners(&mut self, api: Arc<ControlPlane>, claim: Box<PartitionerClaim>) -> bool {
+        while let Some(Ok(done)) = self.claims.try_join_next() {
+            self.claimed.remove(&done);
+        }
+        if self.claimed.insert(claim.incarnation) {
+            let (node, permits, is_behind) =
+                (self.node.clone(), Arc::clone(&self.permits), Arc::clone(&self.is_catalog_behind));
+            self.claims.spawn(async move {
+                let permit = permits.acquire().await;
+                match api.claim_partitioners(node.as_str(), &claim).await {
+                    Ok(_) => is_behind.store(true, Ordering::Relaxed),
+                    Err(error) => {
+                        tracing::warn!(stream = %claim.stream, %error, "cannot choose the partitioner of a compacted stream");
+                    }
+                }
+                drop(permit);
+                tokio::time::sleep(CLAIM_PAUSE).await;
+                claim.incarnation
+            });
+        }
+        self.is_catalog_behind.swap(false, Ordering::Relaxed)
     }
 
     /// Waits for a topic change or login to end. Dropping the future loses nothing.

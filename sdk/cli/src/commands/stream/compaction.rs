@@ -1,9 +1,11 @@
 //! The compaction flags of `felix stream create` and `felix stream set`.
 
 use clap::Args;
+use clap::builder::{PossibleValuesParser, TypedValueParser};
 use felix_sdk_tools::failure::Kind;
 use felix_wire::control::{Cleanup, CleanupPolicy, Retention, Stream};
 use felix_wire::input::{self, TimeUnit};
+use felix_wire::routing::{Partitioner, Partitioners};
 
 use super::{Failure, Outcome};
 
@@ -21,6 +23,15 @@ pub(super) struct CompactionArgs {
     /// Compact a record after this long, even if little has been written [default: 1d]
     #[arg(long, value_name = "TIME", value_parser = milliseconds)]
     compact_max_lag: Option<u64>,
+    /// How producers choose a key's shard in a compacted stream, which refuses keys that are placed otherwise. `felix` is
+    /// for native clients, and `any` checks nothing [default: that of the first producer]
+    #[arg(long, value_name = "NAME", value_parser = partitioner())]
+    partitioner: Option<Partitioners>,
+}
+
+fn partitioner() -> impl TypedValueParser<Value = Partitioners> {
+    PossibleValuesParser::new(Partitioner::ALL.map(Partitioner::name))
+        .map(|name| Partitioner::ALL.into_iter().filter(|one| one.name() == name).collect::<Partitioners>())
 }
 
 fn milliseconds(text: &str) -> Result<u64, String> {
@@ -29,7 +40,7 @@ fn milliseconds(text: &str) -> Result<u64, String> {
 
 impl CompactionArgs {
     pub fn is_given(&self) -> bool {
-        self.compact || self.names_time()
+        self.compact || self.names_time() || self.partitioner.is_some()
     }
 
     fn names_time(&self) -> bool {
@@ -42,7 +53,8 @@ impl CompactionArgs {
     /// # Errors
     /// `Usage` for times that would have no effect.
     pub fn cleanup(&self, held: Cleanup, names_limit: bool, stops: bool) -> Outcome<Cleanup> {
-        let CompactionArgs { compact, tombstone_retention, compact_min_lag, compact_max_lag } = *self;
+        let CompactionArgs { compact, tombstone_retention, compact_min_lag, compact_max_lag, partitioner } =
+            *self;
         let policy = match held.policy {
             _ if stops => CleanupPolicy::Delete,
             CleanupPolicy::Delete if !compact => CleanupPolicy::Delete,
@@ -53,7 +65,11 @@ impl CompactionArgs {
         if !policy.compacts() && self.names_time() {
             return Err(Failure::usage("the times of compaction apply only to streams with --compact"));
         }
+        if !policy.compacts() && partitioner.is_some() {
+            return Err(Failure::usage("--partitioner applies only to streams with --compact"));
+        }
         Ok(Cleanup {
+            partitioners: partitioner.unwrap_or(held.partitioners),
             policy,
             tombstone_retention_ms: tombstone_retention.or(held.tombstone_retention_ms),
             min_lag_ms: compact_min_lag.or(held.min_lag_ms),
@@ -80,6 +96,14 @@ pub(super) fn check_applied(stream: &Stream, requested: Cleanup) -> Outcome {
             format!("`{}` is not compacted, because the control plane is too old; upgrade it", stream.stream);
         return Err(Failure::new(Kind::Conflict, message));
     }
+    if requested.policy.compacts()
+        && !requested.partitioners.is_empty()
+        && stream.cleanup.partitioners.is_empty()
+    {
+        let message =
+            "--partitioner has no effect yet; upgrade all servers, then run `felix cluster upgrade finish`";
+        return Err(Failure::new(Kind::Conflict, message));
+    }
     Ok(())
 }
 
@@ -91,10 +115,11 @@ pub(super) fn describe(cleanup: Cleanup) -> String {
         ms => format!("{ms}ms"),
     };
     format!(
-        "{} (tombstone retention {}, min lag {}, max lag {})",
+        "{} (tombstone retention {}, min lag {}, max lag {}, partitioner {})",
         cleanup.policy.as_kafka(),
         time(cleanup.tombstone_retention_ms, Cleanup::DAY_MS),
         time(cleanup.min_lag_ms, 0),
         time(cleanup.max_lag_ms, Cleanup::DAY_MS),
+        cleanup.partitioners,
     )
 }

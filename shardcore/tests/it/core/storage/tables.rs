@@ -24,8 +24,8 @@ fn table() -> TestBroker {
     let cleanup = Cleanup {
         policy: CleanupPolicy::Compact,
         tombstone_retention_ms: Some(60_000),
-        min_lag_ms: None,
         max_lag_ms: Some(1_000),
+        ..Cleanup::default()
     };
     let route = broker.route(Owner::Here { core: CoreId(0), generation: Generation(1) });
     let mut routes = Routes::new(2, [route], [Arc::from("t")]);
