@@ -9,7 +9,7 @@ import pytest
 
 from conftest import connect
 from faces import SyncFace
-from processes import NAMESPACE, TENANT
+from processes import NAMESPACE, OTHER_TENANT, TENANT
 from waiting import Job, until
 
 pytestmark = pytest.mark.cluster
@@ -56,6 +56,29 @@ def test_a_value_is_read_until_it_is_replaced_or_deleted(cache_client, cache):
         assert client.cache_get(*S, cache, "k") == value
     assert client.cache_delete(*S, cache, "k") == b"x" * (5 << 20)
     assert client.cache_get(*S, cache, "k") is None
+
+
+@pytest.mark.single_broker
+@pytest.mark.parametrize("stored", [True, False])
+def test_neither_empty_shards_nor_a_greedy_tenant_evict_values_that_fit(make_broker, stored):
+    settings = {"memory": "1GiB", "cache_memory_percent": 1, "scrub_bytes_per_sec": 0}
+    broker, budget, value = make_broker(cores=1, stored=stored, settings=settings), (1 << 30) // 100, b"v" * 100_000
+    modest = connect(SyncFace, broker, broker.plane.mint(RIGHTS))
+    broker.create_cache("modest")
+    broker.plane.create("caches", {"cache": "greedy", "shards": 16}, OTHER_TENANT)
+    token = broker.plane.mint([right.replace(TENANT, OTHER_TENANT) for right in RIGHTS], tenant=OTHER_TENANT)
+    greedy = SyncFace.connect(broker.addr, tenant_id=OTHER_TENANT, token=token, ca_file=broker.ca_file)
+    for number in range(40):
+        modest.cache_put(*S, "modest", f"k{number}", value)
+    for number in range(300):
+        greedy.cache_put(OTHER_TENANT, NAMESPACE, "greedy", f"k{number}", value)
+    assert sum(modest.cache_get(*S, "modest", f"k{number}") == value for number in range(40)) == 40
+    until("the values fill the budget", lambda: 0.8 * budget < broker.metric("cache_memory_bytes") < 1.01 * budget)
+    oldest = greedy.cache_get(OTHER_TENANT, NAMESPACE, "greedy", "k0")
+    assert oldest == (value if stored else None)
+    if stored:
+        read = until("that read is counted", lambda: broker.metric("log_read_bytes_total"))
+        assert read < 3 * len(value), "values that fit were read from the disk"
 
 
 def test_keys_are_any_text(cache_client, cache):

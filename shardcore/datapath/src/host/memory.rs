@@ -1,8 +1,12 @@
 //! Shares a core's memory budgets among its shards. Scope: part of [`Shared`].
-//! Invariants: cache memory is split evenly; over any other budget, the largest holders give way first.
+//! Invariants: nothing is evicted within a budget; over it, the largest holders give way first.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
 
 use super::{Host, HostMap, Machine, Shared};
 use crate::budgets::Budget;
+use crate::budgets::shares::{Holdings, fair_limit};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::ShardId;
@@ -10,8 +14,12 @@ use crate::projection::stream::ring::SLOT_OVERHEAD_BYTES;
 use crate::shard::Shard;
 use crate::shard::cache::CacheShard;
 
-/// The least memory of a cache shard, however many there are.
+/// The least memory for the cache values of a core.
 pub(super) const CACHE_BYTES_MIN: usize = 64 << 10;
+/// An eviction visits every shard, so it frees up to this much more than it must.
+const EVICTION_SLACK_BYTES: usize = 256 << 10;
+/// In-memory counters may use one part in this many of the cache budget.
+const COUNTERS_PART: usize = 4;
 /// What the queue of one watch, and all watches of one shard, may always hold.
 const WATCH_BYTES_MIN: usize = 8 << 10;
 const SHARD_WATCHES_BYTES_MIN: usize = 4 << 20;
@@ -37,6 +45,35 @@ impl Rings {
             self.changed = true;
         }
     }
+}
+
+/// The budget of the caches' values.
+#[derive(Default)]
+pub(super) struct CacheMemory {
+    /// Includes what other cores do not use.
+    budget: usize,
+    /// What the values and the in-memory counters take. Between sweeps it misses new counters and closed shards.
+    bytes: usize,
+}
+
+impl CacheMemory {
+    /// Notes that a shard's values have gone from `before` to `after` bytes.
+    #[inline]
+    pub fn note(&mut self, before: usize, after: usize) {
+        self.bytes = (self.bytes + after).saturating_sub(before);
+    }
+
+    fn max(&self, env: &Env) -> usize {
+        self.budget.max(env.limits.cache_bytes_max).max(CACHE_BYTES_MIN)
+    }
+}
+
+/// The served caches, each with its tenant.
+fn caches(hosts: &mut HostMap) -> impl Iterator<Item = (&Arc<str>, &mut CacheShard)> {
+    hosts.values_mut().filter_map(|host| match &mut host.machine {
+        Machine::Cache(cache) => Some((&host.route.name.tenant, &mut **cache)),
+        Machine::Stream { .. } | Machine::Closed => None,
+    })
 }
 
 /// The memory that the keys of the served caches take.
@@ -77,10 +114,49 @@ impl Shared {
         }
     }
 
+    /// Lets each cache shard use the whole budget. [`Self::evict_cache_values`] bounds their total.
     pub(super) fn share_cache_memory(&self, hosts: &mut HostMap, env: &Env) {
-        let budget = self.cache_budget.max(env.limits.cache_bytes_max);
-        let share = (budget / self.caches.max(1)).max(CACHE_BYTES_MIN);
-        hosts.values_mut().filter_map(Host::cache).for_each(|cache| cache.set_memory(share));
+        let max = self.cache_memory.max(env);
+        caches(hosts).for_each(|(_, cache)| cache.set_memory(max));
+        self.bound_counters(hosts, env);
+    }
+
+    /// Counters cannot be evicted, so a tenant that has taken its part of their pool gets no new ones.
+    fn bound_counters(&self, hosts: &mut HostMap, env: &Env) {
+        let (max, mut held) = (self.cache_memory.max(env) / COUNTERS_PART, Holdings::default());
+        caches(hosts).for_each(|(tenant, cache)| held.add(tenant, cache.counter_bytes() as u64));
+        for (tenant, cache) in caches(hosts) {
+            let has_room = held.admits(tenant, env.capacity(max));
+            cache.set_counter_memory(if has_room { max } else { cache.counter_bytes() });
+        }
+    }
+
+    /// Over the budget, evicts from the largest shards of the tenants that hold the most.
+    #[inline]
+    pub(super) fn evict_cache_values(&mut self, hosts: &mut HostMap, env: &Env) {
+        let max = self.cache_memory.max(env);
+        if self.cache_memory.bytes <= max {
+            return;
+        }
+        let (mut tenants, mut counters) = (BTreeMap::<_, Vec<_>>::new(), 0);
+        for (tenant, cache) in caches(hosts) {
+            counters += cache.counter_bytes();
+            tenants.entry(tenant).or_default().push(cache);
+        }
+        let sizes =
+            |shards: &[&mut CacheShard]| Vec::from_iter(shards.iter().map(|cache| cache.value_bytes()));
+        let held = Vec::from_iter(tenants.values().map(|shards| sizes(shards).iter().sum::<usize>()));
+        self.cache_memory.bytes = counters + held.iter().sum::<usize>();
+        if self.cache_memory.bytes <= max {
+            return;
+        }
+        let per_tenant = fair_limit(held, max.saturating_sub(counters + EVICTION_SLACK_BYTES.min(max / 64)));
+        for shards in tenants.into_values() {
+            let per_shard = fair_limit(sizes(&shards), per_tenant);
+            for cache in shards.into_iter().filter(|cache| cache.value_bytes() > per_shard) {
+                self.cache(cache, env, |cache, _| cache.evict_to(per_shard));
+            }
+        }
     }
 
     /// Bounds watch queues, and sets the cache gauges. Over budget, every watch gets an equal share. One event
@@ -91,8 +167,8 @@ impl Shared {
         env.counters.set(Counter::CacheShards, caches.len() as u64);
         env.counters.set(Counter::CacheKeys, sum(|cache| cache.size().0) as u64);
         env.counters.set(Counter::CacheBytes, sum(|cache| cache.size().1) as u64);
-        let values = sum(|cache| cache.size().1.saturating_sub(cache.keys_memory_bytes()));
-        let budget = env.claim(Budget::CacheValues, values);
+        self.cache_memory.bytes = sum(|cache| cache.value_bytes() + cache.counter_bytes());
+        let budget = env.claim(Budget::CacheValues, self.cache_memory.bytes);
         let max = env.limits.watch_bytes_max();
         let (watches, held) = (sum(|cache| cache.watches().0), sum(|cache| cache.watches().1));
         let per_watch = if held > max { max / watches.max(1) } else { usize::MAX };
@@ -106,9 +182,11 @@ impl Shared {
                 self.cache(cache, env, CacheShard::relieve_watches);
             }
         }
-        if std::mem::replace(&mut self.cache_budget, budget) != budget {
-            self.share_cache_memory(hosts, env);
+        match std::mem::replace(&mut self.cache_memory.budget, budget) == budget {
+            true => self.bound_counters(hosts, env),
+            false => self.share_cache_memory(hosts, env),
         }
+        self.evict_cache_values(hosts, env);
     }
 }
 

@@ -47,7 +47,7 @@ use crate::shard::instance::Instance;
 use crate::shard::membership::{Leases, MemberReply};
 use crate::shard::{Outputs, Shard, ShardCx};
 pub use core_move::{Packing, Parcel};
-use memory::Rings;
+use memory::{CacheMemory, Rings};
 pub use views::routed_view;
 
 /// One shard that the routes assign to this core, at one generation.
@@ -127,8 +127,7 @@ struct Shared {
     switching: BTreeSet<ShardId>,
     /// The questions of added shards that the core has yet to send.
     inquiries: Vec<(ShardId, Inquiry)>,
-    /// The memory for cache values, including what other cores do not use.
-    cache_budget: usize,
+    cache_memory: CacheMemory,
     /// The earliest deadline of any group.
     groups_due: Option<Tick>,
     /// Machines that are open, and machines ever opened.
@@ -259,6 +258,7 @@ impl Hosts {
                 cache.replay_on(cx);
             });
         }
+        self.shared.evict_cache_values(&mut self.all, env);
     }
 
     fn with_members(&mut self, call: impl FnOnce(&mut Leases, &mut Vec<MemberReply>)) {
@@ -345,10 +345,12 @@ impl Shared {
     ) -> T {
         let mut cx = ShardCx { unix_ms: env.steady_ms.max(cache.time_floor_ms), ..self.cx(env) };
         cache.set_clock_skew(env.timeline.skew_ms());
+        let before = cache.value_bytes();
         let result = call(cache, &mut cx);
         if cache.is_watch_ready() {
             cache.notify_watches(&mut cx);
         }
+        self.cache_memory.note(before, cache.value_bytes());
         if (cache.has_pages() || cache.is_collecting()) && !self.busy.contains(&cache.instance().id) {
             self.busy.push(cache.instance().id);
         }

@@ -45,8 +45,6 @@ pub use now::{KeyReply, Seen};
 
 /// How often a lookup is retried when the value's record leaves the log during the read.
 const LOOKS_MAX: u8 = 4;
-/// Counters may use one part in this many of an in-memory shard's memory.
-const COUNTERS_SHARE: usize = 4;
 const OVER_QUOTA: &str = "the tenant has reached its storage quota; delete keys, counters or groups";
 
 /// A request that waits for a value to be read.
@@ -85,8 +83,7 @@ impl CacheShard {
     /// An in-memory shard of at most `bytes_max`. `start` must be above the offsets of earlier incarnations, so that a
     /// resumed watch or a version condition cannot mistake this incarnation for one of them.
     pub fn in_memory(id: ShardId, generation: Generation, bytes_max: usize, start: Offset) -> CacheShard {
-        let counters = counter::Keeping::Memory { bytes_max: bytes_max / COUNTERS_SHARE };
-        let cache = Keeping::Memory { bytes_max: bytes_max - bytes_max / COUNTERS_SHARE };
+        let (cache, counters) = (Keeping::Memory { bytes_max }, counter::Keeping::Memory { bytes_max });
         let (cache, counters) = (CacheCore::new(cache, start), CounterCore::new(counters, Offset(0)));
         CacheShard::new(Instance { id, generation, number: 0 }, cache, counters, None)
     }
@@ -163,9 +160,28 @@ impl CacheShard {
 
     /// Sets the memory limit for values. In a shard without logs it covers keys too.
     pub fn set_memory(&mut self, bytes_max: usize) {
-        let counters = if self.logs.is_some() { 0 } else { bytes_max / COUNTERS_SHARE };
-        self.cache.set_bytes_max(bytes_max - counters);
-        self.counters.set_bytes_max(counters);
+        self.cache.set_bytes_max(bytes_max);
+    }
+
+    /// What counts toward that limit.
+    #[inline]
+    pub fn value_bytes(&self) -> usize {
+        self.cache.evictable_bytes()
+    }
+
+    /// Evicts the least-read values until they take at most `bytes`.
+    pub fn evict_to(&mut self, bytes: usize) {
+        self.cache.evict_to(bytes);
+    }
+
+    /// Memory used by the counters of a shard without logs, which cannot be evicted.
+    pub fn counter_bytes(&self) -> usize {
+        if self.logs.is_some() { 0 } else { self.counters.memory_bytes() }
+    }
+
+    /// Sets the limit beyond which a shard without logs refuses new counters.
+    pub fn set_counter_memory(&mut self, bytes_max: usize) {
+        self.counters.set_bytes_max(bytes_max);
     }
 
     /// The number of keys with a value, and the shard's total memory in bytes.

@@ -729,21 +729,34 @@ impl CacheCore {
         let cost = len + VALUE_OVERHEAD_BYTES;
         match self.keeping {
             Keeping::Logged { hot_bytes_max } if cost > hot_bytes_max => return,
-            Keeping::Logged { hot_bytes_max } => {
-                while self.values.bytes() + cost > hot_bytes_max {
-                    let Some(out) = self.values.evict() else { break };
-                    self.table.value_mut(out).held = ValueId::NONE;
-                }
-            }
-            Keeping::Memory { bytes_max } => {
-                while self.memory_bytes() + cost > bytes_max {
-                    let Some(out) = self.values.least_read() else { break };
-                    self.forget(out);
-                    self.evicted += 1;
-                }
+            Keeping::Logged { hot_bytes_max: max } | Keeping::Memory { bytes_max: max } => {
+                self.evict_to(max.saturating_sub(cost));
             }
         }
         self.table.value_mut(slot).held = self.values.insert(slot, value());
+    }
+
+    /// The memory that eviction can free: the values, and in an in-memory cache also their keys.
+    #[inline]
+    pub fn evictable_bytes(&self) -> usize {
+        match self.keeping {
+            Keeping::Logged { .. } => self.values.bytes(),
+            Keeping::Memory { .. } => self.memory_bytes(),
+        }
+    }
+
+    /// Evicts the least-read values until [`Self::evictable_bytes`] is at most `bytes`.
+    pub fn evict_to(&mut self, bytes: usize) {
+        while self.evictable_bytes() > bytes {
+            if let Keeping::Logged { .. } = self.keeping {
+                let Some(out) = self.values.evict() else { break };
+                self.table.value_mut(out).held = ValueId::NONE;
+            } else {
+                let Some(out) = self.values.least_read() else { break };
+                self.forget(out);
+                self.evicted += 1;
+            }
+        }
     }
 }
 
