@@ -2,6 +2,7 @@
 
 import contextlib
 import json
+import os
 import random
 import shutil
 
@@ -99,6 +100,32 @@ def test_backups_share_what_is_unchanged_and_keep_deletes_only_what_no_backup_ne
     last = site("last")
     last.felix("cluster restore")
     assert last.replay("log") == ["e"]
+
+
+def test_a_backup_names_the_in_memory_streams_that_it_leaves_out(site):
+    old = site("old")
+    old.felix("stream create ticks --memory")
+    partial = old.felix("cluster backup", check=False)
+    assert partial.returncode == 1 and "stream main/default/ticks is in memory" in partial.stderr
+    old.felix("cluster backup --skip-memory")
+    assert [bool(own["problems"]) for own in old.json("cluster", "backups")] == [True, False]
+
+
+def test_no_other_user_can_read_what_a_cluster_stores(site):
+    mask = os.umask(0)
+    try:
+        old = site("old")
+        old.fill_cache(1)
+        old.felix("stream create log --durable")
+        old.felix("pub log", stdin="a\n")
+        old.felix("cluster backup")
+        old.felix(f"cluster backup {old.files / 'catalog.json'}")
+    finally:
+        os.umask(mask)
+    assert old.chunks()
+    # CA certificates are public, and lock files are empty.
+    stored = [path for path in [*old.store.rglob("*"), *old.files.rglob("*")] if not path.name.endswith(("ca.pem", ".lock"))]
+    assert [path for path in stored if path.stat().st_mode & 0o077] == []
 
 
 def test_a_restore_resumes_and_replaces_nothing(site):

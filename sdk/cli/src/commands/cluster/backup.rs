@@ -40,7 +40,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Args)]
 pub struct BackupArgs {
     /// Save only the catalog and its keys to this file, for `felix-ctrl restore`
-    #[arg(conflicts_with_all = ["store", "every", "unschedule", "keep", "full", "verify"])]
+    #[arg(conflicts_with_all = ["store", "every", "unschedule", "keep", "full", "verify", "skip_memory"])]
     file: Option<PathBuf>,
     /// Store to write to; see `felix store ls` [default: default], or `backup` if the cluster has that store
     #[arg(long)]
@@ -57,6 +57,9 @@ pub struct BackupArgs {
     /// Write the caches and the catalog in full, which repairs damaged copies of their unchanged parts
     #[arg(long)]
     full: bool,
+    /// Count a backup as complete although it lacks the records of in-memory streams
+    #[arg(long, conflicts_with_all = ["unschedule", "verify"])]
+    skip_memory: bool,
     /// Read the whole of the newest backup instead, and report damage
     #[arg(long, conflicts_with_all = ["every", "unschedule", "keep", "full"])]
     verify: bool,
@@ -141,7 +144,7 @@ impl BackupArgs {
             }
         }
         let (saved, pruned) = while_renewing(repository, || {
-            let saved = save::save(context, repository, self.full);
+            let saved = save::save(context, repository, self);
             let keep = self.keep.filter(|_| saved.is_ok());
             (
                 saved,

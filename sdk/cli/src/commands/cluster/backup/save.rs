@@ -10,11 +10,11 @@ use felix_sdk_tools::positions::{self, with_client};
 use felix_wire::control::{Backup, Cache, KAFKA_NAMESPACE, Stream};
 use indicatif::ProgressBar;
 
-use super::caches;
 use super::format::{Contents, FORMAT, SavedCache, SavedStream, Snapshot, cache_path, stream_path};
 use super::repository::{Repository, is_damage};
 use super::retention::delete_stream_backup;
 use super::workers::{Tenants, in_parallel};
+use super::{BackupArgs, caches};
 use crate::commands::Context;
 use crate::commands::stream::backup::{Backups, CLUSTER_PREFIX, COPY_BAR, Writer, find, total_bytes};
 
@@ -66,9 +66,9 @@ impl Previous {
     }
 }
 
-pub fn save(context: &Context, repository: &Repository<'_>, full: bool) -> Outcome<Snapshot> {
+pub fn save(context: &Context, repository: &Repository<'_>, args: &BackupArgs) -> Outcome<Snapshot> {
     let (mut definitions, previous) = (repository.definitions()?, Previous::read(repository)?);
-    if !full && !previous.is_uncertain {
+    if !args.full && !previous.is_uncertain {
         repository.reuse_chunks()?;
     }
     // Kafka's offsets are saved with their streams.
@@ -112,9 +112,17 @@ pub fn save(context: &Context, repository: &Repository<'_>, full: bool) -> Outco
             or_previous(&format!("cache {path}"), outcome, saver.previous.cache(cache), &mut problems);
         caches.extend(saved.map(|saved| (path, saved)));
     }
+    if !args.skip_memory {
+        problems.extend(definitions.streams.iter().filter(|stream| !stream.durable).map(in_memory));
+    }
     // The order of the names decides what is deleted, even if the clock was set back.
     let created_at_millis = definitions.at_millis.max(saver.previous.created_at_millis + 1);
     finish(repository, &Contents { definitions, streams, caches, problems }, created_at_millis)
+}
+
+fn in_memory(stream: &Stream) -> String {
+    let path = stream_path(stream);
+    format!("stream {path} is in memory, so its records are not backed up (--skip-memory accepts that)")
 }
 
 fn finish(repository: &Repository<'_>, contents: &Contents, created_at_millis: u64) -> Outcome<Snapshot> {
