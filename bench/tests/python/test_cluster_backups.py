@@ -119,12 +119,13 @@ def test_no_other_user_can_read_what_a_cluster_stores(site):
         old.felix("stream create log --durable")
         old.felix("pub log", stdin="a\n")
         old.felix("cluster backup")
-        old.felix(f"cluster backup {old.files / 'catalog.json'}")
+        Deployment.spawn(old, "cluster", "backup", old.files / "catalog.json").communicate(timeout=60)
     finally:
         os.umask(mask)
-    assert old.chunks()
+    assert old.chunks() and (old.files / "catalog.json").exists()
     # CA certificates are public, and lock files are empty.
-    stored = [path for path in [*old.store.rglob("*"), *old.files.rglob("*")] if not path.name.endswith(("ca.pem", ".lock"))]
+    paths = [*old.store.rglob("*"), *old.files.rglob("*")]
+    stored = [path for path in paths if not path.name.endswith(("ca.pem", ".lock"))]
     assert [path for path in stored if path.stat().st_mode & 0o077] == []
 
 

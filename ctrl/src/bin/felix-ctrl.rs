@@ -84,6 +84,8 @@ enum Failure {
 }
 
 fn main() -> ExitCode {
+    // The catalog holds signing keys, and sled takes no mode for its files.
+    rustix::process::umask(rustix::fs::Mode::RWXG | rustix::fs::Mode::RWXO);
     let matches = command::lenient(Arguments::command()).try_get_matches();
     let matches = matches.unwrap_or_else(|error| command::exit(&error, COMMIT));
     let arguments = Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());

@@ -11,7 +11,7 @@ mod stores;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
@@ -311,7 +311,7 @@ impl<'a> Machine<'a> {
     /// Its parent must exist, because a mistyped mount point would put the logs on the root file system.
     fn prepare_storage(&self, dir: &Path) -> Outcome {
         let invalid = |why: String| Failure::usage(format!("--storage-dir {}: {why}", dir.display()));
-        match std::fs::create_dir(dir) {
+        match std::fs::DirBuilder::new().mode(0o700).create(dir) {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
                 return Err(invalid(format!(
                     "{error}; its parent must exist, so check that the drive is mounted"

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 
 use felix_shardcore::node::{ArgsError, Invocation, Node, Shown, parse};
 use felix_wire::input::journal::{self, Priority};
+use rustix::fs::Mode;
 
 const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
 
@@ -14,6 +15,8 @@ const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
+    // Directory stores get their files from a library that takes no mode.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
     match parse(std::env::args_os(), environment.collect()) {
