@@ -22,7 +22,7 @@ x-broker: &broker
     - -c
     - >-
       exec felix-broker --data-dir /var/lib/felix/broker --join-token-file /var/tmp/$$HOSTNAME.token
-      --client-advertise-addr $$HOSTNAME:5000 --metrics-bind 0.0.0.0:5002
+      --client-advertise-addr $$HOSTNAME:5000 --metrics-bind ${FELIX_METRICS_IP:-127.0.0.1}:5002
 
 services:
   ctrl:
@@ -36,7 +36,7 @@ services:
       - |
         [ -e cluster/ctrl.toml ] || felix init cluster --host ctrl
         felix context add main --brokers broker-1,broker-2,broker-3
-        exec felix-ctrl --config cluster/ctrl.toml --metrics-bind 0.0.0.0:8445
+        exec felix-ctrl --config cluster/ctrl.toml --metrics-bind ${FELIX_METRICS_IP:-127.0.0.1}:8445
 
   # Writes new join tokens, and exits. Only a broker with an empty volume uses its token.
   invite:

@@ -175,7 +175,7 @@ def kube(host):
         host.run("kubectl create -f -", input=json.dumps(volume))
     wait(host, "kubectl wait --for=condition=Ready node/node")
     host.run("kubectl label namespace default pod-security.kubernetes.io/enforce=restricted")
-    host.run("helm install felix docs/deploy/helm -f values.json --wait")
+    host.run("helm install felix docs/deploy/helm -f values.json --set exposeMetrics=true --wait")
     host.run(f"{ADMIN} stream create orders --durable --shards 3 --replication-factor 3")
     host.run(f"{ADMIN} pub orders", input=("x" * 100_000 + "\n") * 400)
     wait(host, f"{ADMIN} cluster health")

@@ -251,6 +251,8 @@ class Pod(contextlib.ExitStack):
         return self.is_ready
 
     def passes(self, probe):
+        if run := self.main[probe].get("exec"):
+            return self.spawn(self.main, run["command"]).wait(60) == 0
         get, ports = self.main[probe]["httpGet"], {port["name"]: port["containerPort"] for port in self.main["ports"]}
         url = f"http://{ADDRESSES[self.name]}:{ports[get['port']]}{get['path']}"
         return self.kube.succeeds(self.kube.run, "curl", "-fsm2", url)
@@ -264,6 +266,14 @@ def test_the_schema_rejects_mistakes():
             sh(HELM, "template", CHART, "--set", wrong)
     with pytest.raises(AssertionError, match="tlsSecret"):
         sh(HELM, "template", CHART, "--set", "gateway.replicas=1")
+
+
+def test_metrics_stay_on_loopback_unless_they_are_exposed():
+    need(HELM)
+    for values, expected in [("", "127.0.0.1"), (",exposeMetrics=true", "0.0.0.0")]:
+        rendered = sh(HELM, "template", CHART, f"--set=gateway.replicas=1,gateway.tlsSecret=web{values}")
+        assert re.findall(r"--metrics-\w+=(.*):", rendered) == [expected] * 3
+        assert "httpGet" not in rendered
 
 
 def test_values_give_the_brokers_a_cloud_identity():

@@ -4,6 +4,8 @@ imagePullSecrets: []
 clusterDomain: cluster.local
 # Empty selects the cluster's default class.
 storageClass: ""
+# Serve metrics to other pods, such as Prometheus. They have no authentication, and name every tenant, stream and group.
+exposeMetrics: false
 
 ctrl:
   # Members of the Raft group: 1, 3, 5 or 7.
@@ -31,7 +33,7 @@ broker:
   # The broker derives its number of cores and its memory budget from the limits.
   resources:
     limits: {cpu: 2, memory: 4Gi}
-  # Keys from docs/reference/configuration.md, passed as flags; for example, `fsync: on_commit`.
+  # Keys from docs/reference/configuration.md, passed as flags; for example, `segment_bytes: 64MiB`.
   settings: {}
   nodeSelector: {}
   tolerations: []

@@ -117,14 +117,29 @@ securityContext:
   capabilities: {drop: [ALL]}
 {{- end }}
 
+{{- define "felix.metricsIp" -}}
+{{ .root.Values.exposeMetrics | default false | ternary "0.0.0.0" "127.0.0.1" }}
+{{- end }}
+
+{{/* Also takes `path`. The kubelet's own HTTP probes cannot reach a pod's loopback address. */}}
+{{- define "felix.probe" -}}
+exec:
+  command:
+    - bash
+    - -c
+    - >-
+      exec 3<>/dev/tcp/127.0.0.1/{{ get (dict "broker" 5002 "ctrl" 8445 "gateway" 8481) .role }} &&
+      printf 'GET {{ .path }} HTTP/1.0\r\n\r\n' >&3 && read -r _ status _ <&3 && [ "$status" = 200 ]
+timeoutSeconds: 6
+{{- end }}
+
 {{- define "felix.probes" -}}
 readinessProbe:
   {{- if eq .role "gateway" }}
-  httpGet: {path: /ready, port: metrics}
+  {{- include "felix.probe" (dict "role" .role "path" "/ready") | nindent 2 }}
   {{- else }}
   # Paces rollouts and evictions. It cuts off no client, because the services also list pods that are not ready.
-  httpGet: {path: "/ready?in_sync", port: metrics}
-  timeoutSeconds: 6
+  {{- include "felix.probe" (dict "role" .role "path" "/ready?in_sync") | nindent 2 }}
   {{- end }}
   {{- if eq .role "broker" }}
   # The next broker to stop hands its shards to this one, so clients must know its address by then.
@@ -133,11 +148,10 @@ readinessProbe:
   periodSeconds: 2
 # A broker opens this port only once it has certificates, which may mean waiting for the control plane.
 startupProbe:
-  httpGet: {path: /live, port: metrics}
+  {{- include "felix.probe" (dict "role" .role "path" "/live") | nindent 2 }}
   failureThreshold: 360
 livenessProbe:
-  httpGet: {path: /live, port: metrics}
-  timeoutSeconds: 5
+  {{- include "felix.probe" (dict "role" .role "path" "/live") | nindent 2 }}
   failureThreshold: 6
 {{- end }}
 

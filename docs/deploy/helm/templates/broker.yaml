@@ -80,7 +80,7 @@ spec:
             - --config=/var/lib/felix/cluster/broker.toml
             - --data-dir=/var/lib/felix/broker
             - --client-advertise-addr=$(POD).{{ include "felix.host" $this }}:5000
-            - --metrics-bind=0.0.0.0:5002
+            - --metrics-bind={{ include "felix.metricsIp" $this }}:5002
             {{- include "felix.flags" $settings | trim | nindent 12 }}
           ports:
             - {name: clients, containerPort: 5000, protocol: UDP}

@@ -61,7 +61,7 @@ spec:
           command:
             - felix-ctrl
             - --config=/var/lib/felix/cluster/ctrl.toml
-            - --metrics-bind=0.0.0.0:8445
+            - --metrics-bind={{ include "felix.metricsIp" $this }}:8445
             - --kubernetes-release={{ .Release.Name }}
             {{- include "felix.flags" $settings | trim | nindent 12 }}
           ports:

@@ -47,7 +47,7 @@ spec:
             - felix
             - gateway
             - --listen=0.0.0.0:8480
-            - --metrics-listen=0.0.0.0:8481
+            - --metrics-listen={{ include "felix.metricsIp" $this }}:8481
             - --brokers={{ include "felix.seeds" (dict "root" . "role" "broker" "format" "%s") }}
             - --ca-file=/etc/felix/ca.pem
             - --controlplane-url={{ include "felix.seeds" (dict "root" . "role" "ctrl" "format" "https://%s:8443") }}
