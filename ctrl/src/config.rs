@@ -8,7 +8,7 @@ mod production;
 mod validate;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use felix_wire::input::cluster::INSTANCE_KEYS;
@@ -46,6 +46,7 @@ pub enum LogFormat {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Config {
+    /// The default is loopback, or every address with TLS or `plaintext`.
     pub bind: SocketAddr,
     pub metrics_bind: SocketAddr,
     /// The directory of the sled store; required unless the backend is memory.
@@ -89,6 +90,8 @@ pub struct Config {
     pub tls_cert: Option<PathBuf>,
     pub tls_key: Option<PathBuf>,
     pub tls_auto: bool,
+    /// The API without TLS, and the bootstrap API, may listen on other addresses than loopback.
+    pub plaintext: bool,
     pub require_catalog: bool,
     pub tls_names: Option<String>,
     pub certificate_ttl_seconds: u64,
@@ -156,6 +159,7 @@ const SETTINGS: &[(&str, &str, Kind)] = &[
     ("tls_key", "FELIX_CONTROLPLANE_TLS_KEY", Kind::Path),
     ("require_catalog", "FELIX_CONTROLPLANE_REQUIRE_CATALOG", Kind::Switch),
     ("tls_auto", "FELIX_CONTROLPLANE_TLS_AUTO", Kind::Switch),
+    ("plaintext", "FELIX_CONTROLPLANE_PLAINTEXT", Kind::Switch),
     ("tls_names", "FELIX_CONTROLPLANE_TLS_NAMES", Kind::List),
     ("certificate_ttl_seconds", "FELIX_CERTIFICATE_TTL_SECONDS", Kind::Number),
     ("store_key_file", "FELIX_CONTROLPLANE_STORE_KEY_FILE", Kind::Path),
@@ -182,8 +186,8 @@ const SECRETS: [&str; 4] = ["bootstrap_token", "bootstrap_token_previous", "post
 impl Default for Config {
     fn default() -> Config {
         Config {
-            bind: SocketAddr::from(([0, 0, 0, 0], 8443)),
-            metrics_bind: SocketAddr::from(([0, 0, 0, 0], 8080)),
+            bind: SocketAddr::from(([127, 0, 0, 1], 8443)),
+            metrics_bind: SocketAddr::from(([127, 0, 0, 1], 8080)),
             data_dir: None,
             storage_backend: None,
             ready_file: None,
@@ -215,6 +219,7 @@ impl Default for Config {
             tls_cert: None,
             tls_key: None,
             tls_auto: false,
+            plaintext: false,
             require_catalog: false,
             tls_names: None,
             certificate_ttl_seconds: 604_800,
@@ -222,7 +227,7 @@ impl Default for Config {
             join_token_file: None,
             postgres_url: None,
             postgres_ca: None,
-            refresh_token_ttl_seconds: 2_592_000,
+            refresh_token_ttl_seconds: 86_400,
             token_requests_per_second: 20,
             delegate_unbound_tokens: false,
             skip_client_probes: false,
@@ -293,6 +298,9 @@ pub fn load(
     config
         .overrides
         .extend(INSTANCE_KEYS.into_iter().filter(|key| origins[key] != "default").map(str::to_owned));
+    if origins["bind"] == "default" && !config.dev && (config.serves_tls() || config.plaintext) {
+        config.bind.set_ip(Ipv4Addr::UNSPECIFIED.into());
+    }
     validate::check(&config)?;
     Ok(Loaded { config, warnings: parser.warnings, origins })
 }

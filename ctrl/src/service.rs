@@ -157,7 +157,6 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
     let (api, operations) = (Bound::to(config.bind)?, Bound::to(config.metrics_bind)?);
     let bootstrap = config.bootstrap_listener().map(Bound::to).transpose()?;
     let peers = config.peer_bind.map(Bound::to).transpose()?;
-    warn_of_plain_http(config, &api, &operations);
     let address = config.instance(api.addr, peers.as_ref().map(|peers| peers.addr));
     let ready = Ready {
         controlplane_url: address.url.clone(),
@@ -218,15 +217,6 @@ async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result
         Ok(_) = http.wait_for(|http| http.is_some() || !needs_certificate) => {}
     }
     Ok(Running { ready, front, listeners, operations, loops, duties, _peers: runtime })
-}
-
-fn warn_of_plain_http(config: &Config, api: &Bound, operations: &Bound) {
-    for (name, bound) in [("API", api), ("metrics", operations)].into_iter().skip(config.serves_tls().into())
-    {
-        if !bound.addr.ip().is_loopback() {
-            tracing::warn!(addr = %bound.addr, "the {name} listener serves plain HTTP on a non-loopback address");
-        }
-    }
 }
 
 async fn first_failure(duties: &mut JoinSet<ServiceError>) -> ServiceError {

@@ -16,10 +16,10 @@ pub struct Flags {
     #[arg(long, global = true, value_name = "FILE")]
     #[serde(skip)]
     pub config: Option<PathBuf>,
-    /// Listen address of the REST API
+    /// Listen address of the REST API. The default is loopback, or every address with TLS or --plaintext
     #[arg(long, global = true, value_name = "HOST:PORT", value_parser = socket_addr)]
     pub bind: Option<SocketAddr>,
-    /// Listen address for metrics and health probes
+    /// Listen address for metrics and health probes (HTTP, no authentication)
     #[arg(long, global = true, value_name = "HOST:PORT", value_parser = socket_addr)]
     pub metrics_bind: Option<SocketAddr>,
     /// Directory that stores the catalog
@@ -123,6 +123,10 @@ pub struct Flags {
     #[arg(long, global = true)]
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub tls_auto: bool,
+    /// Allow plain HTTP on other addresses than loopback, as behind a proxy that terminates TLS
+    #[arg(long, global = true)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub plaintext: bool,
     /// More names for that certificate, such as a load balancer's
     #[arg(long, global = true, value_name = "LIST")]
     pub tls_names: Option<String>,

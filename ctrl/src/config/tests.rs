@@ -94,7 +94,10 @@ fn secrets_are_never_printed_and_may_look_like_numbers() {
 #[test]
 fn settings_that_do_not_go_together_are_refused() {
     let table: [(&[(&str, &str)], &str); 12] = [
-        (&[("FELIX_CONTROLPLANE_DEV", "true")], "loopback"),
+        (
+            &[("FELIX_CONTROLPLANE_DEV", "true"), ("FELIX_CONTROLPLANE_BIND", "0.0.0.0:1")],
+            "dev allows loopback",
+        ),
         (&[("FELIX_BOOTSTRAP_ENABLED", "true")], "bootstrap_token"),
         (&[("FELIX_BOOTSTRAP_ENABLED", "true"), ("FELIX_BOOTSTRAP_TOKEN", "short")], "16 characters"),
         (&[("FELIX_BOOTSTRAP_DEV_TOKENS", "true"), ("FELIX_BOOTSTRAP_BIND_ADDR", "10.0.0.1:1")], "loopback"),
@@ -113,6 +116,39 @@ fn settings_that_do_not_go_together_are_refused() {
     }
     let nothing = refusal(&Flags::default(), &[]);
     assert!(nothing.contains("data_dir"), "memory is taken only when asked for: {nothing}");
+}
+
+#[test]
+fn plain_http_leaves_the_machine_only_when_asked_for() {
+    let [tls, plaintext] =
+        ["FELIX_CONTROLPLANE_TLS_AUTO", "FELIX_CONTROLPLANE_PLAINTEXT"].map(|name| (name, "true"));
+    let bind = ("FELIX_CONTROLPLANE_BIND", "10.0.0.1:1");
+    let table: [(&[(&str, &str)], &str); 5] = [
+        (&[], "127.0.0.1:8443"),
+        (&[tls], "0.0.0.0:8443"),
+        (&[plaintext], "0.0.0.0:8443"),
+        (&[bind, tls], bind.1),
+        (&[bind, plaintext], bind.1),
+    ];
+    for (environment, expected) in table {
+        let config = load(&memory(), env(environment)).unwrap().config;
+        assert_eq!(config.bind.to_string(), expected, "{environment:?}");
+        assert!(config.metrics_bind.ip().is_loopback());
+    }
+    assert!(refusal(&memory(), &[bind]).starts_with("bind is not a loopback address"));
+    let bootstrap = Flags {
+        bootstrap_enabled: true,
+        bootstrap_token: Some("1234567890123456".into()),
+        bootstrap_bind: bind.1.parse().ok(),
+        ..memory()
+    };
+    assert!(refusal(&bootstrap, &[tls]).starts_with("bootstrap_bind is not a loopback address"));
+    load(&bootstrap, env(&[tls, plaintext])).unwrap();
+}
+
+#[test]
+fn a_sign_in_lasts_a_day() {
+    assert_eq!(load(&memory(), []).unwrap().config.settings().refresh_ttl.as_secs(), 86_400);
 }
 
 #[test]

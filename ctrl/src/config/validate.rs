@@ -85,7 +85,24 @@ pub(super) fn check(config: &Config) -> Result<(), ConfigError> {
         return refuse("bootstrap_dev_tokens needs a loopback bootstrap_bind".to_owned());
     }
     super::production::check(config).map_err(ConfigError::Pair)?;
+    check_plain_http(config)?;
     check_numbers(config)
+}
+
+/// Requests carry keys and tokens, so they cross a network unencrypted only with `plaintext`.
+fn check_plain_http(config: &Config) -> Result<(), ConfigError> {
+    let is_open = |addr: SocketAddr| !config.plaintext && !addr.ip().to_canonical().is_loopback();
+    let (key, remedy) = if !config.serves_tls() && is_open(config.bind) {
+        ("bind", "set tls_auto, or tls_cert and tls_key")
+    } else if config.bootstrap_listener().is_some_and(is_open) {
+        ("bootstrap_bind", "use a loopback address")
+    } else {
+        return Ok(());
+    };
+    Err(ConfigError::Pair(format!(
+        "{key} is not a loopback address, so secrets would cross the network unencrypted: {remedy}; \
+         behind a proxy that has TLS, set plaintext"
+    )))
 }
 
 fn check_numbers(config: &Config) -> Result<(), ConfigError> {

@@ -190,7 +190,7 @@ fn refused(error: tokio_postgres::Error) -> StoreError {
     } else if why.contains("certificate") {
         "; set postgres_ca to the CA that signed the server's certificate"
     } else if why.contains("does not support TLS") {
-        "; postgres_ca and sslmode require it, so turn on `ssl` in the server"
+        "; turn on `ssl` in the server, or allow plain text with sslmode=disable in postgres_url"
     } else {
         ""
     };

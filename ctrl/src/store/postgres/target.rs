@@ -1,7 +1,9 @@
 //! The servers that `postgres_url` names, and how their certificates are checked.
-//! Invariants: with a CA, only an explicit `sslmode=disable` allows plain text; TLS is never used without verifying the chain.
+//! Invariants: plain text leaves the machine only under an explicit `sslmode`, which with a CA must be `disable`; TLS is never
+//! used without verifying the chain.
 
 use std::error::Error;
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -40,11 +42,13 @@ struct Verification {
     any_name: bool,
     /// `sslrootcert`: a file, or `system`.
     roots: Option<String>,
+    /// The URL has an `sslmode`.
+    names_mode: bool,
 }
 
 impl Target {
     pub(super) fn new(settings: &PostgresSettings) -> Result<Target, String> {
-        let (url, Verification { any_name, roots }) = take_verification(&settings.url);
+        let (url, Verification { any_name, roots, names_mode }) = take_verification(&settings.url);
         let mut config: Config = url.parse().map_err(|_| INVALID)?;
         if settings.ca_file.is_some() || roots.is_some() {
             match config.get_ssl_mode() {
@@ -67,7 +71,24 @@ impl Target {
         {
             return Err("postgres_url: the numbers of hosts, host addresses and ports differ".into());
         }
-        Ok(Target { servers: (0..count).map(|index| only_host(&config, index)).collect(), tls })
+        let mut servers = Vec::from_iter((0..count).map(|index| only_host(&config, index)));
+        for server in &mut servers {
+            if !names_mode && server.get_ssl_mode() == SslMode::Prefer && !is_local(server) {
+                server.ssl_mode(SslMode::Require);
+            }
+        }
+        Ok(Target { servers, tls })
+    }
+}
+
+/// Whether the connection to a server stays on this machine.
+fn is_local(server: &Config) -> bool {
+    match (server.get_hostaddrs(), server.get_hosts()) {
+        ([address], _) => address.is_loopback(),
+        (_, [Host::Tcp(name)]) => {
+            name == "localhost" || name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+        }
+        (_, hosts) => matches!(hosts, [Host::Unix(_)]),
     }
 }
 
@@ -79,6 +100,7 @@ fn take_verification(url: &str) -> (String, Verification) {
     };
     let (mut kept, mut found) = (Vec::new(), Verification::default());
     for parameter in url[start..].split(separator) {
+        found.names_mode |= parameter.starts_with("sslmode=");
         match parameter.split_once('=') {
             Some(("sslmode", mode @ ("verify-ca" | "verify-full"))) => {
                 found.any_name = mode == "verify-ca";
@@ -184,5 +206,28 @@ impl ServerCertVerifier for AnyName {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.0.supported_verify_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_server_on_another_machine_needs_tls_unless_the_url_names_a_mode() {
+        use SslMode::{Disable, Prefer, Require};
+        let table: [(&str, &[SslMode]); 7] = [
+            ("postgres://u@db.example/d", &[Require]),
+            ("postgres://u@localhost,10.0.0.1,[::1]/d", &[Prefer, Require, Prefer]),
+            ("host=localhost hostaddr=10.0.0.1", &[Require]),
+            ("host=db.example hostaddr=127.0.0.1", &[Prefer]),
+            ("host=/run/postgresql", &[Prefer]),
+            ("postgres://u@db.example/d?sslmode=prefer", &[Prefer]),
+            ("postgres://u@db.example/d?sslmode=disable", &[Disable]),
+        ];
+        for (url, expected) in table {
+            let target = Target::new(&PostgresSettings { url: url.to_owned(), ca_file: None }).unwrap();
+            assert_eq!(Vec::from_iter(target.servers.iter().map(Config::get_ssl_mode)), expected, "{url}");
+        }
     }
 }
