@@ -81,7 +81,7 @@ pub struct ShardFacts {
     pub has_log: bool,
     /// Whether its settings ask for replication.
     pub wants_quorum: bool,
-    /// The nodes that cannot use the store of its history, and so are the last choice for its leader.
+    /// The nodes that have no disk for its log or cannot use the store of its history, and so are the last choice for its leader.
     pub storeless: Vec<String>,
     pub seat: Option<Placement>,
 }

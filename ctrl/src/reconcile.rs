@@ -128,6 +128,10 @@ fn plan_pass(plane: &ControlPlane) -> Result<Plan, StoreError> {
         let once_durable = plane.ledger.get(row::once_durable(stream.incarnation))?.unwrap_or(false);
         shards.extend(shards_of_stream(&stream, once_durable));
     }
+    let diskless = Vec::from_iter(nodes.iter().filter(|node| registry::is_memory_only(node)));
+    for shard in shards.iter_mut().filter(|shard| shard.has_log) {
+        shard.storeless.extend(diskless.iter().map(|node| node.node_id.clone()));
+    }
     plane.supervise(|supervisor, _| {
         for shard in &mut shards {
             shard

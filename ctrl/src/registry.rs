@@ -130,6 +130,18 @@ const FIRST_FEATURES: [Feature; 12] = [
     Feature::Formats02,
 ];
 
+/// Whether the broker runs without a disk.
+pub fn is_memory_only(node: &Node) -> bool {
+    node.status.process.is_some_and(|process| !process.storage)
+}
+
+/// Whether brokers are serving, and none of them has a disk.
+pub fn are_all_memory_only(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+    let nodes = tx.list::<Node>(&row::nodes())?;
+    let mut serving = nodes.iter().map(|(_, node)| node).filter(|node| node.is_serving()).peekable();
+    Ok(serving.peek().is_some() && serving.all(is_memory_only))
+}
+
 /// Marks a serving node as draining.
 pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
     change(tx, node_id, |node| match node.status.lifecycle {

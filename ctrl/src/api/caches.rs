@@ -19,7 +19,7 @@ use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::plane::ControlPlane;
 use crate::redundancy::Redundancy;
-use crate::row;
+use crate::{registry, row};
 
 type CachePath = Path<(String, String, String)>;
 
@@ -53,6 +53,12 @@ pub async fn create(
         caller.author.write(&plane, move |tx| catalog::create_cache(tx, &tenant, &namespace, &body)).await?;
     let (Creation::Created(resource) | Creation::Unchanged(resource)) = &creation;
     warnings.check_replicas(&plane, resource)?;
+    if plane.ledger.view(registry::are_all_memory_only)? {
+        let name = &resource.cache;
+        warnings.add(format!(
+            "`{name}` is kept in memory and lost at a restart: every running broker is memory_only"
+        ));
+    }
     match creation {
         Creation::Created(cache) => {
             plane.wake_placement();

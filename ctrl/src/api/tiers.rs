@@ -27,7 +27,7 @@ use crate::plane::ControlPlane;
 use crate::recovery::Hold;
 use crate::store::{StoreError, Want};
 use crate::tiers::{self, Reported};
-use crate::{clock, row};
+use crate::{clock, registry, row};
 
 /// How long a report waits for a task.
 const POLL_WAIT: Duration = Duration::from_secs(2);
@@ -137,8 +137,14 @@ impl Stores {
         refusal.map_or(Ok(()), |why| Err(ApiError::against_policy("store_not_allowed", why)))
     }
 
-    /// Checks a stream's new tier, if it has one.
+    /// Checks that a stream can be stored: on a disk if it is durable, and in its new tier if it has one.
     pub fn admit(&self, tx: &mut Tx<'_>, stream: &Stream) -> Result<(), ApiError> {
+        if stream.durable && registry::are_all_memory_only(tx)? {
+            return Err(ApiError::conflict(
+                "every running broker is memory_only, so none can serve a durable stream; start a broker with \
+                 data_dir, or create the stream in memory (--memory)",
+            ));
+        }
         if stream.tier.is_none() {
             return Ok(());
         }

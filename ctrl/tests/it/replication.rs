@@ -111,6 +111,29 @@ async fn health_names_members_that_were_deregistered_or_lost_their_peer_settings
 }
 
 #[tokio::test]
+async fn durable_streams_need_a_broker_with_a_disk() {
+    let api = TestApi::new().await;
+    let register = async |node: &str, port: u16, storage: bool| {
+        let process = json!({"id": node, "cores": 2, "peer_listener": false, "storage": storage});
+        let body =
+            json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"), "process": process});
+        assert_eq!(api.post("/v1/nodes", body).await.status, 200);
+    };
+    register("a", 7_000, false).await;
+    let mut body = stream("d");
+    (body["durable"], body["shards"]) = (json!(true), json!(6));
+    let refused = api.create_stream(body.clone()).await;
+    assert!(refused.status == 409 && refused.json().to_string().contains("memory_only"));
+    register("b", 7_001, true).await;
+    api.start_loops();
+    api.create_stream(body).await;
+    assert!(api.assignments(6).await.iter().all(|row| row["leader"] == "b"));
+    api.post("/v1/nodes/b/deregister", json!({})).await;
+    let cache = api.post("/v1/tenants/t/namespaces/n/caches", json!({"cache": "c"})).await;
+    assert!(cache.json()["warnings"].to_string().contains("`c` is kept in memory"));
+}
+
+#[tokio::test]
 async fn only_the_registered_process_can_report() {
     let api = TestApi::new().await.with_peers().await;
     let token = api.token("t", &["node.manage:node:a"]).await;
