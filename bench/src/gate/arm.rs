@@ -27,7 +27,7 @@ pub enum Server {
     MemorySpinning,
     /// A broker in memory on the server's CPU and the load's.
     TwoCores,
-    /// A broker with the default `fsync=periodic`.
+    /// A broker with `fsync=periodic`.
     Periodic,
     /// A broker that syncs before it acknowledges, with one shard per stream.
     OnCommit,

@@ -331,7 +331,7 @@ fn small_requests() -> Vec<Row> {
     ]
 }
 
-/// The default mode, against peers whose acks promise as much and against `on_commit`.
+/// `periodic`, against peers whose acks promise as much and against `on_commit`.
 fn periodic() -> Vec<Row> {
     let periodic = |shape| Arm::Load {
         server: Server::Periodic,

@@ -217,7 +217,9 @@ class Broker(Server):
         self.folder = pathlib.Path(folder)
         level = {"FELIX_LOG_LEVEL": os.environ.get("BROKER_LOG_LEVEL", "info")}
         level |= QUICK_GROUPS if "kafka_listen" in dict(settings) else {}
-        super().__init__(self.folder, "broker", [], level | dict(env))
+        # Variables, because a test's own flags override them, and released brokers reject unknown flags.
+        storage = {"FELIX_DURABLE_FSYNC_MODE": "periodic"} if stored else {"FELIX_MEMORY_ONLY": "true"}
+        super().__init__(self.folder, "broker", [], level | storage | dict(env))
         self.ca_file = str(self.folder / "ca.pem")
         self._plane_url = relay(plane) if relay else plane.url
         self._commands = []

@@ -364,4 +364,4 @@ def test_every_broker_of_a_new_cluster_gets_its_fsync_mode(flags, mode, tmp_path
         invited = cluster.broker(name="broker-2")
         assert f"fsync={mode.replace('_', '')}" in invited.log.read_text().lower()
         own = f"--data-dir={cluster.files / 'broker-2'}"
-        assert [mode_of(own), mode_of(own, "--fsync=periodic"), mode_of()] == [mode, "periodic", "periodic"]
+        assert [mode_of(own), mode_of(own, "--fsync=periodic"), mode_of()] == [mode, "periodic", "on_commit"]

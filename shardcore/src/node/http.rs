@@ -179,7 +179,7 @@ mod tests {
         }
         assert!(get("/metrics").await.1.contains("felix_ready_state 1"));
         let settings = get("/settings").await.1;
-        assert!(settings.contains(r#""fsync":"periodic""#) && !settings.contains("secret"), "{settings}");
+        assert!(settings.contains(r#""fsync":"on_commit""#) && !settings.contains("secret"), "{settings}");
         status.set_draining();
         assert_eq!(get("/ready").await, (503, "draining\n".to_owned()));
         drop(client);

@@ -11,7 +11,7 @@ const REQUIRED: &str = "--quic-bind=127.0.0.1:0 --metrics-bind=127.0.0.1:0 --nod
 /// The exit status, and standard output followed by standard error.
 fn run(directory: &Path, arguments: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_felix-broker"));
-    command.current_dir(directory).env_clear().env("HOME", "/home/me");
+    command.current_dir(directory).env_clear().env("HOME", "/home/me").env("FELIX_DATA_DIR", "data");
     let output = command.args(arguments.split(' ')).args(REQUIRED.split(' ')).output().unwrap();
     (output.status.code().unwrap(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
 }

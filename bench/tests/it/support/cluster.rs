@@ -142,6 +142,7 @@ pub fn broker_command(folder: &TempDir, control_plane_url: &str, node_token: &st
     let mut command = Command::new(binary("felix-broker").unwrap());
     command.env_clear().stdin(Stdio::null()).stdout(Stdio::null());
     let defaults = [
+        "--fsync=periodic",
         "--cores=0,1",
         "--pin=false",
         "--spin-us=0",

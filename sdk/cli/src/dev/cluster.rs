@@ -420,7 +420,9 @@ impl Cluster {
             name: "felix-broker",
             program: find_program("felix-broker")?,
             arguments: arguments.collect(),
-            environment: Vec::new(),
+            environment: Vec::from_iter(
+                (!self.plan.has_logs).then(|| ("FELIX_MEMORY_ONLY", "true".to_owned())),
+            ),
             ready_file,
             log_file: self.folder.log_file(&name),
         })

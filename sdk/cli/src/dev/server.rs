@@ -105,6 +105,8 @@ pub fn check_broker_settings(settings: &BTreeMap<String, String>) -> Outcome {
     command.args(["config", "print"]).args(STAND_INS);
     command.args(settings.iter().map(|(key, value)| format!("--{}={value}", key.replace('_', "-"))));
     forget_settings(&mut command);
+    // A variable, so that `settings` can override it.
+    command.env("FELIX_DATA_DIR", "/nonexistent");
     let Ok(output) = command.output() else { return Ok(()) };
     if output.status.success() {
         return Ok(());

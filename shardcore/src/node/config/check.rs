@@ -191,6 +191,15 @@ impl Settings {
         };
         let dirs = self.storage_dirs();
         refuse(
+            dirs.is_empty() && !self.memory_only,
+            "data_dir is required; to run without a disk and lose everything at a restart, set memory_only"
+                .to_owned(),
+        );
+        refuse(
+            !dirs.is_empty() && self.memory_only,
+            "memory_only uses no data_dir or storage_dir; set only one of them".to_owned(),
+        );
+        refuse(
             dirs.iter().any(|dir| dir.as_os_str().is_empty()),
             "storage_dir contains an empty path".to_owned(),
         );

@@ -59,7 +59,7 @@ settings! {
     /// Listen address for clients (QUIC). `[::]` accepts both IPv6 and IPv4.
     quic_bind: SocketAddr = SocketAddr::from(([0u16; 8], 5_000)), "FELIX_QUIC_BIND";
     /// Address of `/metrics`, `/live` and `/ready` (HTTP, no authentication).
-    metrics_bind: SocketAddr = SocketAddr::from(([0, 0, 0, 0], 8_080)), "FELIX_BROKER_METRICS_BIND";
+    metrics_bind: SocketAddr = SocketAddr::from(([127, 0, 0, 1], 8_080)), "FELIX_BROKER_METRICS_BIND";
     /// CPUs to serve on, such as `0,2-3`; `auto` takes every CPU the process may use, and `physical` one for each physical core.
     cores: CoreList = CoreList::Auto, "FELIX_CORES";
     /// Pin each core's thread to its CPU.
@@ -74,7 +74,7 @@ settings! {
     ring_memory_percent: u64 = 25, "FELIX_RING_MEMORY_PERCENT";
     /// Replay buffer memory per core. 0 uses `ring_memory_percent`.
     ring_memory: Size = Size(0), "FELIX_RING_MEMORY";
-    /// Percentage of each core's memory for cache values, and for keys and counters if there is no storage directory.
+    /// Percentage of each core's memory for cache values, and for keys and counters under `memory_only`.
     cache_memory_percent: u64 = 15, "FELIX_CACHE_MEMORY_PERCENT";
     /// Percentage of each core's memory for durable cache and counter keys. Commit state gets a quarter as much.
     key_memory_percent: u64 = 20, "FELIX_KEY_MEMORY_PERCENT";
@@ -86,12 +86,14 @@ settings! {
     shards_per_core: u64 = 0, "FELIX_SHARDS_PER_CORE";
     /// When a shard is full, drop publishes that request no ack instead of applying backpressure.
     shed: bool = false, "FELIX_SHED";
-    /// Directory for the broker's data.
+    /// Directory for the broker's data. Required unless `storage_dir` or `memory_only` is set.
     data_dir: Option<String> = None, "FELIX_DATA_DIR", Path;
+    /// Run without a disk: caches and counters are lost at every restart, and durable streams are refused.
+    memory_only: bool = false, "FELIX_MEMORY_ONLY";
     /// Comma-separated log directories, one per drive. The default is `log` under `data_dir`.
     storage_dir: Option<String> = None, "FELIX_DURABLE_STORAGE_DIR", Paths;
-    /// When a publish to a durable stream is acknowledged: written (`none`, `periodic`) or synced (`on_commit`).
-    fsync: FsyncMode = FsyncMode::Periodic, "FELIX_DURABLE_FSYNC_MODE";
+    /// When a publish to a durable stream is acknowledged: synced (`on_commit`) or only written (`periodic`, `none`).
+    fsync: FsyncMode = FsyncMode::OnCommit, "FELIX_DURABLE_FSYNC_MODE";
     /// Time between syncs when `fsync` is `periodic`.
     fsync_interval_ms: u64 = 250, "FELIX_DURABLE_FSYNC_INTERVAL_MS";
     /// Maximum size of a log segment.

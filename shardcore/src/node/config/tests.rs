@@ -6,6 +6,7 @@ fn usable() -> Settings {
         node_id: Some("broker-0".to_owned()),
         controlplane_url: Some("http://127.0.0.1:8443".to_owned()),
         node_token_file: Some("token".to_owned()),
+        data_dir: Some("data".to_owned()),
         ..Settings::default()
     }
 }
@@ -221,9 +222,20 @@ fn a_memory_budget_without_a_unit_is_refused() {
 fn defaults_lack_only_what_nobody_can_guess() {
     usable().check().unwrap();
     let text = refused(&Settings::default());
-    for needed in ["node_id", "controlplane_url", "node_token_file", "tls_cert"] {
+    for needed in ["node_id", "controlplane_url", "node_token_file", "tls_cert", "data_dir"] {
         assert!(text.contains(needed), "{needed} in {text}");
     }
+}
+
+#[test]
+fn a_broker_syncs_to_disk_and_keeps_its_metrics_local_unless_told_otherwise() {
+    assert_eq!(usable().fsync, FsyncMode::OnCommit);
+    assert!(is_loopback(usable().metrics_bind));
+    let diskless = Settings { data_dir: None, ..usable() };
+    assert!(refused(&diskless).contains("set memory_only"));
+    Settings { storage_dir: Some("log".to_owned()), ..diskless.clone() }.check().unwrap();
+    Settings { memory_only: true, ..diskless }.check().unwrap();
+    assert!(refused(&Settings { memory_only: true, ..usable() }).contains("only one of them"));
 }
 
 #[test]
@@ -295,7 +307,7 @@ fn the_configuration_page_names_every_setting_and_its_variable() {
 fn a_kafka_listener_that_cannot_work_is_refused_and_an_open_one_gets_warnings() {
     let kafka_listen =
         from_environment(&[("FELIX_KAFKA_LISTEN", "127.0.0.1:9092")]).unwrap().settings.kafka_listen;
-    let kafka = Settings { kafka_listen, data_dir: Some("data".to_owned()), ..usable() };
+    let kafka = Settings { kafka_listen, ..usable() };
     assert!(kafka.check().is_ok() && kafka.doubts().is_empty());
     type Spoil = fn(&mut Settings);
     let cases: &[(Spoil, &str)] = &[
