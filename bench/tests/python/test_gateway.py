@@ -164,6 +164,27 @@ def test_an_idempotency_key_makes_a_repeat_at_another_gateway_harmless(cluster, 
     assert second == first | {"duplicate": True} != first
 
 
+@pytest.mark.parametrize("flags", [[], ["--memory"]], ids=["trimmed", "memory"])
+def test_a_replay_that_starts_after_removed_records_says_so(cluster, one, flags):
+    name = new_stream(cluster, *flags)
+    path, replay = f"streams/{name}/records", ["sub", name, "--from=earliest", "--until-end"]
+    cluster.run("pub", name, stdin="first\n")
+    assert "warning" not in cluster.run(*replay).stderr and "gaps" not in one.ok(f"GET {path}")
+    cluster.run("pub", name, stdin="later\n" * 5_000)
+    if not flags:
+        cluster.run("stream", "trim", name, "--before=7", "--yes")
+    done = cluster.run(*replay)
+    start = 5_001 - len(done.stdout.splitlines())
+    assert f"warning: shard 0 starts at offset {start}, because its older records were removed" in done.stderr
+    gap = {"shard": 0, "from": 0, "to": start}
+    page = one.ok(f"GET {path}?limit=1")
+    assert page["gaps"] == [gap] and "gaps" not in one.ok(f"GET {path}?cursor={page['cursor']}")
+    with one.events(f"{path}?from=earliest") as events:
+        assert [event["data"] for event in itertools.islice(events, 2)] == [{}, gap]
+    if not flags:
+        assert one.ok(f"GET {path}?from=1h&limit=1")["gaps"] == [gap | {"from": None}]
+
+
 @pytest.mark.parametrize("flags", [["--durable"], ["--memory"]], ids=["durable", "memory"])
 def test_pages_and_events_resume_at_any_gateway(cluster, one, two, flags):
     path, sent = f"streams/{new_stream(cluster, '--shards=3', *flags)}/records", [str(n) for n in range(25)]

@@ -130,6 +130,7 @@ impl SubArgs {
         };
         let since = self.since.map(|at| format!(", since {}", moment::show(at))).unwrap_or_default();
         remark(&format!("reading `{}`, {} shard(s){since}", self.stream, subscription.live_shards()));
+        remarks::warn_of_removed(subscription.removed());
         let mut out = Output::new(&self, watches_brokers(&client));
         let read = tokio::select! {
             read = out.read(&mut subscription) => read,

@@ -118,10 +118,13 @@ enum Lookup {
 }
 
 impl Lookup {
-    async fn offset(self, log: &Log, shard: u32) -> Result<Offset, SubscribeError> {
+    async fn cursor(self, log: &Log, shard: u32) -> Result<Cursor, SubscribeError> {
         let found = match self {
-            Lookup::Since(at) => log.offset_since(shard, at).await,
-            Lookup::Last(records) => log.offset_of_last(shard, records).await,
+            Lookup::Since(at) => log.older_than(shard, at).await.map(|older| Cursor::after(shard, older)),
+            Lookup::Last(records) => log
+                .offset_of_last(shard, records)
+                .await
+                .map(|offset| Cursor::new(shard, StartPosition::Offset(offset))),
         };
         found.map_err(|error| {
             SubscribeError::Open(match error {
@@ -285,8 +288,7 @@ impl SubscribeBuilder {
             opening.spawn(async move {
                 let _permit = gate.acquire().await;
                 let Some(lookup) = self.lookup else { return open(cursor).await };
-                match open(Cursor::new(shard, StartPosition::Offset(lookup.offset(&log, shard).await?))).await
-                {
+                match open(lookup.cursor(&log, shard).await?).await {
                     // The offset was removed after the lookup, so everything that is left is wanted.
                     Err(SubscribeError::Cursor { reason: CursorReason::TooOld, .. }) => {
                         open(Cursor::new(shard, StartPosition::Earliest)).await
@@ -360,6 +362,7 @@ pub struct Subscription {
     appended_ms: u64,
     filter: Option<Arc<Filter>>,
     progress: BTreeMap<u32, ShardProgress>,
+    removed: Vec<Gap>,
     incarnation: Option<u64>,
 }
 
@@ -389,6 +392,8 @@ impl Subscription {
             opened.push((reader, source));
         }
         let incarnation = opened.iter().find_map(|(_, source)| source.incarnation);
+        let mut removed = Vec::from_iter(opened.iter().filter_map(|(reader, _)| reader.removed()));
+        removed.sort_by_key(|gap| gap.shard);
         let mut readers = JoinSet::new();
         for (reader, source) in opened {
             readers.spawn(reader.run(Some(source)));
@@ -402,6 +407,7 @@ impl Subscription {
             appended_ms: 0,
             filter: None,
             progress,
+            removed,
             incarnation,
         })
     }
@@ -516,6 +522,13 @@ impl Subscription {
     /// in-memory streams, whose positions carry [`Position::boot`] instead.
     pub fn incarnation(&self) -> Option<u64> {
         self.incarnation
+    }
+
+    /// The records that retention, a trim or a memory limit had removed when a replay from [`Start::Earliest`] opened, in
+    /// shard order. With [`SubscribeBuilder::since`], it lists the shards whose oldest record is newer than that time, and
+    /// `from` is `None`.
+    pub fn removed(&self) -> &[Gap] {
+        &self.removed
     }
 
     /// Each shard's progress as of the items returned so far, in shard order.

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::{Context, Poll};
 
 use felix_sdk_client::{
-    Filter, Offset, Positions, RetryClass, Shards, Start, StreamName, SubscribeError, Subscription,
+    Filter, Gap, Positions, RetryClass, Shards, Start, StreamName, SubscribeError, Subscription,
 };
 use futures::{FutureExt, StreamExt};
 
@@ -16,7 +16,7 @@ use super::call::Seat;
 use super::events::{Source, event};
 use super::limits::PARK_CHECK;
 use super::problem::Problem;
-use super::streams::{Step, cursor, next_step};
+use super::streams::{Missed, Step, cursor, next_step};
 
 /// The followers of durable streams.
 #[derive(Default)]
@@ -81,6 +81,7 @@ impl Follower {
     /// The events of a subscription that was opened for this follower's stream and shards.
     pub fn events(self, subscription: Subscription) -> Source {
         let incarnation = subscription.incarnation();
+        let removed = Vec::from_iter(subscription.removed().iter().map(|gap| Ok(gap_event(gap))));
         let state = Arc::new(Mutex::new(State::reading(subscription)));
         if incarnation.is_some() {
             lock(&self.seat.gateway.followers.0).push(Arc::downgrade(&state));
@@ -97,7 +98,7 @@ impl Follower {
             };
             Some((event, (this, state)))
         };
-        futures::stream::unfold((self, state), next).boxed()
+        futures::stream::iter(removed).chain(futures::stream::unfold((self, state), next)).boxed()
     }
 
     fn poll(&self, state: &mut State, cx: &mut Context<'_>) -> Poll<Next> {
@@ -127,10 +128,7 @@ impl Follower {
             Ok(Step::Passed(shard)) => {
                 Ok(event(Some("position"), id(shard).as_deref(), &serde_json::json!({})))
             }
-            Err(SubscribeError::Gap(gap)) => {
-                let [from, to] = [gap.from, gap.to].map(|offset| offset.map(Offset::get));
-                Ok(event(Some("gap"), None, &serde_json::json!({"shard": gap.shard, "from": from, "to": to})))
-            }
+            Err(SubscribeError::Gap(gap)) => Ok(gap_event(&gap)),
             Err(error) => Err(error.into()),
         })
     }
@@ -153,6 +151,10 @@ impl Follower {
             }
         }
     }
+}
+
+fn gap_event(gap: &Gap) -> Vec<u8> {
+    event(Some("gap"), None, &Missed::from(gap))
 }
 
 /// The one entry of the cursor that a record of this shard has changed. The `+` keeps it from passing for a cursor.

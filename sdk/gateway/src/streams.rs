@@ -8,7 +8,7 @@ use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use felix_sdk_client::{
-    Filter, Item, Notice, Offset, PageLimits, Position, Positions, Record, ShardProgress, Shards, Start,
+    Filter, Gap, Item, Notice, Offset, PageLimits, Position, Positions, Record, ShardProgress, Shards, Start,
     SubscribeBuilder, SubscribeError, Subscription,
 };
 use felix_sdk_tools::moment::{self, Point};
@@ -87,6 +87,24 @@ pub struct Page {
     cursor: String,
     /// Whether more records may follow already.
     more: bool,
+    /// The shards whose older records were removed, if the page starts at `earliest` or at a time.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    gaps: Vec<Missed>,
+}
+
+/// Records of a shard that a reader will not get. Unless both ends are known, there may be none.
+#[derive(Serialize, JsonSchema)]
+pub struct Missed {
+    shard: u32,
+    from: Option<u64>,
+    /// The offset after the last of them.
+    to: Option<u64>,
+}
+
+impl From<&Gap> for Missed {
+    fn from(gap: &Gap) -> Missed {
+        Missed { shard: gap.shard, from: gap.from.map(Offset::get), to: gap.to.map(Offset::get) }
+    }
 }
 
 fn fields<S: serde::Serializer>(record: &Record, serializer: S) -> Result<S::Ok, S::Error> {
@@ -270,6 +288,7 @@ async fn read_log(
 ) -> Result<(Page, Option<Share>), Problem> {
     let (incarnation, mut positions) = (subscription.incarnation(), subscription.positions());
     let shards = Vec::from_iter(subscription.progress().copied());
+    let gaps = subscription.removed().iter().map(Missed::from).collect();
     drop(subscription);
     let memory = memory_for(call, &shards).await?;
     let log = call.seat.caller.client.log(&call.name)?;
@@ -297,7 +316,7 @@ async fn read_log(
             }
         }
     }
-    Ok((Page { records, cursor: cursor(incarnation, positions, selection), more }, memory))
+    Ok((Page { records, cursor: cursor(incarnation, positions, selection), more, gaps }, memory))
 }
 
 /// Only subscriptions have filters, and can read in-memory streams.
@@ -319,7 +338,8 @@ async fn read_subscription(
         }
     }
     let cursor = cursor(subscription.incarnation(), subscription.positions(), selection);
-    Ok(Page { records, cursor, more: is_behind(&subscription) })
+    let gaps = subscription.removed().iter().map(Missed::from).collect();
+    Ok(Page { records, cursor, more: is_behind(&subscription), gaps })
 }
 
 /// A page that will be empty needs none.

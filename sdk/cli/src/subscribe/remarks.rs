@@ -68,6 +68,19 @@ impl Remarks {
     }
 }
 
+/// Warns once if a replay starts after records that no longer exist. They were not missed by this reader.
+pub fn warn_of_removed(removed: &[Gap]) {
+    if let [Gap { shard, to: Some(start), .. }, others @ ..] = removed {
+        let others = match others.len() {
+            0 => String::new(),
+            count => format!(", and likewise in {count} other shard(s)"),
+        };
+        remark(&format!(
+            "warning: shard {shard} starts at offset {start}, because its older records were removed{others}"
+        ));
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;

@@ -109,12 +109,17 @@ impl Log {
     /// # Errors
     /// As [`Log::stats`], and [`RequestError::Invalid`] for an in-memory stream.
     pub async fn offset_since(&self, shard: u32, at: SystemTime) -> Result<Offset, RequestError> {
+        Ok(self.older_than(shard, at).await?.end)
+    }
+
+    /// The offsets that the shard still has from before `at`.
+    pub(crate) async fn older_than(&self, shard: u32, at: SystemTime) -> Result<Range<Offset>, RequestError> {
         // The tail comes first, so that a record published between the two requests is not skipped.
         let stats = self.stats(shard).await?;
         if stats.disk_bytes.is_none() {
             return Err(RequestError::invalid("in-memory streams keep no timestamps; use a durable stream"));
         }
-        Ok(self.offset_for_time(shard, at).await?.unwrap_or(stats.tail))
+        Ok(stats.start..self.offset_for_time(shard, at).await?.unwrap_or(stats.tail))
     }
 
     /// Permanently removes a shard's records below `before`, and returns its new start: one past the last removed record,

@@ -29,6 +29,8 @@ pub(crate) struct Cursor {
     fresh: bool,
     /// The shard was added during the subscription, so every record of it is wanted.
     added: bool,
+    /// The reader would have started earlier if the shard still had older records.
+    from_oldest: bool,
 }
 
 /// What to do after `subscribed`.
@@ -69,7 +71,13 @@ impl Cursor {
             resumed: false,
             fresh: true,
             added: false,
+            from_oldest: start == StartPosition::Earliest,
         }
+    }
+
+    /// Starts after the offsets that are older than a requested time.
+    pub(crate) fn after(shard: u32, older: Range<Offset>) -> Self {
+        Self { from_oldest: older.is_empty(), ..Self::new(shard, StartPosition::Offset(older.end)) }
     }
 
     /// Starts a shard that the stream has just gained.
@@ -93,6 +101,13 @@ impl Cursor {
     /// The position of the next event to deliver, if known.
     pub(crate) fn position(&self) -> Option<Position> {
         self.next.map(|next| Position { next, boot: self.boot })
+    }
+
+    /// The records that were removed before a replay from the oldest one. Valid until the first batch.
+    pub(crate) fn removed(&self) -> Option<Gap> {
+        let start = self.next.filter(|start| self.from_oldest && start.get() > 0)?;
+        let from = (self.start == StartPosition::Earliest).then_some(Offset(0));
+        Some(Gap { shard: self.shard, from, to: Some(start) })
     }
 
     /// The broker run that an in-memory stream's offsets belong to.

@@ -90,6 +90,10 @@ impl Reader {
         self.shard
     }
 
+    pub(crate) fn removed(&self) -> Option<Gap> {
+        self.cursor.removed()
+    }
+
     pub(crate) fn position(&self) -> Option<Position> {
         self.cursor.position()
     }
