@@ -19,7 +19,7 @@ PROBE_S = 3
 HEALING_S = 90
 NO_SUCH_KEY = 5
 # Warnings about how a cluster is set up. Most test clusters have them, and are healthy.
-RISKS = ("retention_local_only", "single_control_plane", "single_copy", "leader_acks", "in_memory")
+RISKS = ("retention_local_only", "single_control_plane", "single_copy", "leader_acks", "in_memory", "keys_unchecked")
 
 
 def _felix(env: dict[str, str], command: str) -> subprocess.CompletedProcess[str] | None:

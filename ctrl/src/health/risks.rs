@@ -1,13 +1,16 @@
 //! Findings about what the cluster would not survive.
 //! Invariants: a risk leaves the cluster healthy, because nothing has failed yet and a rolling upgrade waits for health.
 
-use felix_wire::control::{ClusterHealth, ClusterRestore, Consistency, Definition, Finding, KAFKA_NAMESPACE};
+use felix_wire::control::{
+    ClusterHealth, ClusterRestore, Consistency, Definition, Finding, KAFKA_NAMESPACE, Node, Stream,
+};
 use felix_wire::input::show_seconds;
 
 use super::{Kind, WARNING};
 use crate::backup_runs::BackupRuns;
 use crate::catalog::{DEFAULT_REPLICAS, Safety, WeakSettings};
 use crate::ledger::Tx;
+use crate::row;
 use crate::store::StoreError;
 
 const SINGLE_CONTROL_PLANE: Kind = Kind {
@@ -16,7 +19,7 @@ const SINGLE_CONTROL_PLANE: Kind = Kind {
     problem: "the control plane has one voting instance; without its machine, no shard fails over and no token is renewed",
     action: "add machines with `felix invite NAME`, or instances with `felix cluster invite`, until there are three",
 };
-// In these three actions, `{nodes}` stands for the command that changes the stream or cache.
+// In these four actions, `{nodes}` stands for the command that changes the stream or cache.
 const IN_MEMORY: Kind = Kind {
     severity: WARNING,
     code: "in_memory",
@@ -34,6 +37,12 @@ const LEADER_ACKS: Kind = Kind {
     code: "leader_acks",
     problem: "the leader acknowledges writes before other replicas have them, so a failover can lose some",
     action: "run `{nodes} --consistency quorum`; if that loss is acceptable, pass leader instead",
+};
+const KEYS_UNCHECKED: Kind = Kind {
+    severity: WARNING,
+    code: "keys_unchecked",
+    problem: "Kafka and native clients can put one key in two shards, where a tombstone deletes only one of its values",
+    action: "run `{nodes} --partitioner NAME` with that of its producers; to check nothing, pass any",
 };
 const BACKUP_OVERDUE: Kind = Kind {
     severity: WARNING,
@@ -54,13 +63,14 @@ pub fn check_control_plane(health: &ClusterHealth, instances: usize) -> Option<F
     (instances == 1 && health.replicated_shards > 0).then(|| SINGLE_CONTROL_PLANE.finding("cluster", "", ""))
 }
 
-/// One finding for each stream or cache that can lose acknowledged writes through a setting that nobody named.
+/// The streams and caches that can lose acknowledged writes or deletions through a setting that nobody named.
 pub fn check_safety(
     tx: &mut Tx<'_>,
     resources: &[Definition],
     brokers: usize,
 ) -> Result<Vec<Finding>, StoreError> {
     let mut findings = Vec::new();
+    let has_kafka = tx.list::<Node>(&row::nodes())?.iter().any(|(_, node)| node.spec.kafka_addr.is_some());
     for resource in resources {
         let [tenant, namespace, name] = resource.path();
         let (noun, Safety { durable, factor, consistency }) = match resource {
@@ -70,13 +80,17 @@ pub fn check_safety(
         };
         let named = WeakSettings::read(tx, resource.incarnation())?;
         let kind = match (durable, factor) {
-            (false, _) if !named.memory => IN_MEMORY,
-            (true, 1) if !named.single_copy && brokers >= DEFAULT_REPLICAS as usize => SINGLE_COPY,
-            (true, 2..) if !named.leader && consistency == Consistency::Leader => LEADER_ACKS,
-            _ => continue,
+            (false, _) if !named.memory => Some(IN_MEMORY),
+            (true, 1) if !named.single_copy && brokers >= DEFAULT_REPLICAS as usize => Some(SINGLE_COPY),
+            (true, 2..) if !named.leader && consistency == Consistency::Leader => Some(LEADER_ACKS),
+            _ => None,
         };
-        let command = format!("felix {noun} set {name} --tenant {tenant} --namespace {namespace}");
-        findings.push(kind.finding(&format!("{noun}:{tenant}/{namespace}/{name}"), "", &command));
+        let is_unchecked = matches!(resource, Definition::Stream(Stream { shards: 2.., cleanup, .. })
+            if has_kafka && cleanup.policy.compacts() && cleanup.partitioners.is_empty());
+        for kind in kind.into_iter().chain(is_unchecked.then_some(KEYS_UNCHECKED)) {
+            let command = format!("felix {noun} set {name} --tenant {tenant} --namespace {namespace}");
+            findings.push(kind.finding(&format!("{noun}:{tenant}/{namespace}/{name}"), "", &command));
+        }
     }
     Ok(findings)
 }

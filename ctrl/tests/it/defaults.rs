@@ -143,3 +143,46 @@ async fn a_cluster_restore_names_no_setting() {
     api.create("stream", "restored", json!({"durable": false})).await;
     assert_eq!(api.risks().await[0]["code"], "in_memory");
 }
+
+#[tokio::test]
+async fn a_compacted_stream_keeps_the_first_claim_of_a_partitioner_and_an_older_one_is_reported() {
+    let api = TestApi::new().await;
+    let register = async |features: &[&str]| {
+        let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "kafka_addr": "localhost:9092",
+            "features": features});
+        assert_eq!(api.post("/v1/nodes", body).await.status, 200);
+    };
+    let set = async |name: &str, partitioners: Value| {
+        let body = json!({"cleanup": {"policy": "compact", "partitioners": partitioners}});
+        api.patch(&format!("{NAMESPACE}/streams/{name}"), body).await.json()["cleanup"]["partitioners"]
+            .clone()
+    };
+    let unchecked = async || {
+        let health = api.get("/v1/cluster/health").await.json();
+        let findings = health["findings"].as_array().unwrap().iter();
+        Value::from_iter(
+            findings.filter(|own| own["code"] == "keys_unchecked").map(|own| own["subject"].clone()),
+        )
+    };
+    let compacted = json!({"shards": 4, "cleanup": {"policy": "compact"}});
+    register(&["replication", "compaction"]).await;
+    api.create("stream", "old", compacted.clone()).await;
+    register(&["replication", "compaction", "formats_0_2"]).await;
+    assert_eq!(api.post("/v1/fleet/features/formats_0_2/finalize", json!({})).await.status, 200);
+    let new = api.create("stream", "new", compacted.clone()).await;
+    for (claimed, left) in [
+        (json!(["murmur2", "crc32"]), json!(["murmur2", "crc32"])),
+        (json!(["felix"]), json!(["murmur2", "crc32"])),
+        (json!(["crc32", "fnv1a"]), json!(["crc32"])),
+    ] {
+        let claim = json!({"tenant_id": "t", "namespace": "n", "stream": "new", "incarnation": new["incarnation"],
+            "partitioners": claimed});
+        assert_eq!(api.post("/v1/nodes/a/partitioners", claim).await.json()["partitioners"], left);
+    }
+    // Neither an outdated change nor a repeated creation undoes that.
+    assert_eq!(set("new", new["cleanup"]["partitioners"].clone()).await, json!(["crc32"]));
+    assert_eq!(api.create("stream", "new", compacted).await["cleanup"]["partitioners"], json!(["crc32"]));
+
+    assert_eq!((set("old", json!([])).await, unchecked().await), (Value::Null, json!(["stream:t/n/old"])));
+    assert_eq!((set("old", json!(["murmur2"])).await, unchecked().await), (json!(["murmur2"]), json!([])));
+}
