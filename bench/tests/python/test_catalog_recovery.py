@@ -33,7 +33,7 @@ def start_of(cluster, stream):
 
 def wait_for_retention(cluster, name):
     """Returns once a new stream's record has expired, so retention has visited any older record too."""
-    cluster.run("stream", "create", name, "--durable", "--retention-age=2s", *cluster.expiry("2s"))
+    cluster.run("stream", "create", name, "--durable", "--retention-age=2s")
     cluster.run("pub", name, stdin="expires\n")
     until("retention has run", lambda: start_of(cluster, name), WAIT_S)
 
@@ -46,7 +46,7 @@ def copies(cluster, stream):
 def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, watch_health, how, tmp_path):
     cluster.offloads = how == "restore"
     cluster.start_nodes()
-    limits = ["--retention-age=1s", *cluster.expiry("1s")]
+    limits = ["--retention-age=1s", *["--tier=default"] * cluster.offloads]
     cluster.run("stream", "create", "keep", "--durable", "--replication-factor=1", *limits)
     cluster.run("stream", "create", "expiring", "--durable", *limits)
     if how == "restore":
@@ -55,8 +55,7 @@ def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cl
         cluster.instances[0].stop()
         shutil.copytree(cluster.files / "ctrl", tmp_path / "old")
         cluster.instances[0].start()
-    lifted = ["--retention-age=none", *cluster.expiry("none")]
-    cluster.run("stream", "set", "keep", *lifted, "--replication-factor=3", "--consistency=quorum")
+    cluster.run("stream", "set", "keep", "--retention-age=none", "--replication-factor=3", "--consistency=quorum")
     cluster.run("stream", "create", "later", "--durable")
     until("it has three replicas", lambda: copies(cluster, "keep") == 3, WAIT_S)
     cluster.until_findings()
@@ -178,7 +177,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
         return subprocess.run(command, env=through.client_env(), capture_output=True, timeout=120).stdout
 
     cluster.start_nodes()
-    cluster.run("stream", "create", "file", "--durable", "--tier=default", "--retention-bytes=1MiB")
+    cluster.run("stream", "create", "file", "--durable", "--tier=default", "--local-retention-bytes=1MiB")
     assert copies(cluster, "file") == 3
     watch_health(cluster, "file")
     publish(content[:half])
@@ -338,16 +337,18 @@ def test_a_lower_retention_limit_says_what_it_removes(cluster):
     cluster.run("stream", "create", "audit", "--durable")
     cluster.run("pub", "audit", stdin=NUMBERS)
     wait_for_retention(cluster, "witness")
-    status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-age", "1")
+    status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-age", "1s")
     assert status == 1 and "older than 1s (up to 1000 record(s) now)" in shown
-    status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-bytes", "100")
+    status, shown = answer(cluster, "n", "stream", "set", "audit", "--retention-bytes", "100B")
     assert status == 1 and "beyond a shard size of 100B" in shown
     assert cluster.json("stream", "info", "audit")["retention"] == {"max_age_seconds": None, "max_size_bytes": None}
     assert answer(cluster, "y", "stream", "set", "audit", "--retention-age", "7d")[0] == 0
     assert cluster.run("stream", "set", "audit", "--retention-age", "8d").stderr == ""
 
-    warnings = cluster.run("stream", "set", "audit", "--retention-age", "1").stderr
-    assert "`1` has no unit" in warnings and "permanently remove" in warnings
+    for flags, cause in [(["7", "--yes"], "add a unit"), (["1s"], "pass --yes")]:
+        refused = cluster.run("stream", "set", "audit", "--retention-age", *flags, check=False)
+        assert refused.returncode == 2 and cause in refused.stderr
+    assert "permanently remove" in cluster.run("stream", "set", "audit", "--retention-age=1s", "--yes").stderr
     until("a script's limit applies", lambda: start_of(cluster, "audit"), WAIT_S)
 
 

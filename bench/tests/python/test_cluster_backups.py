@@ -272,7 +272,7 @@ def test_a_stream_that_cannot_be_read_keeps_its_earlier_copy(site):
         old.felix(f"pub {name}", stdin="1\n")
     complete = old.json("cluster", "backup")
     other.stop()
-    old.felix("stream set away --retention-age 30d")
+    old.felix("stream set away --retention-age 30d --yes")
     old.felix("pub here", stdin="2\n")
     partial = old.felix("cluster backup --keep 1 --retry-for 1s", check=False)
     assert partial.returncode == 1 and "stream main/default/away has only an earlier backup's data" in partial.stderr

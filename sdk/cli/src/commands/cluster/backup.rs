@@ -82,7 +82,6 @@ pub struct ListArgs {
 
 fn interval(text: &str) -> Result<Duration, String> {
     match input::duration(text)? {
-        _ if !text.contains(char::is_alphabetic) => Err("add a unit, as in 30m or 1h".to_owned()),
         time if time.as_secs() == 0 => Err("the shortest interval is 1s".to_owned()),
         time => Ok(time),
     }
