@@ -110,7 +110,7 @@ impl Default for Settings {
             vault: Vault::default(),
             needs_authority: false,
             certificate_ttl: Duration::from_secs(7 * 86_400),
-            refresh_ttl: Duration::from_secs(30 * 86_400),
+            refresh_ttl: Duration::from_secs(86_400),
             token_requests_per_second: const { NonZeroU32::new(20).unwrap() },
             delegate_unbound_tokens: false,
             skip_client_probes: false,

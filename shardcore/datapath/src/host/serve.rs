@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use felix_runtime::planted::{self, Defect};
-use felix_wire::client::{KeyRequest, Records, WriteTag};
+use felix_wire::client::{KeyRequest, KeyWhat, Records, WriteTag};
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::tenants::admits_members;
@@ -280,13 +280,16 @@ impl Hosts {
             Admission::Cache(_)
         );
         let (Machine::Cache(cache), true) = (&mut host.machine, admitted) else { return Served::Later(()) };
+        if let KeyWhat::Put { .. } = request.what {
+            let before = cache.value_bytes();
+            let Served::Now(_) = cache.key_now(request, tag, env.steady_ms) else { return Served::Later(()) };
+            self.shared.cache_memory.note(before, cache.value_bytes());
+            host.work += request_work(request.value.len(), 0);
+            return Served::Now(KeyReply::Written);
+        }
         let served = cache.key_now(request, tag, env.steady_ms);
-        match served {
-            Served::Now(KeyReply::Value(seen)) => {
-                host.work += request_work(0, seen.value.map_or(0, |value| value.len()))
-            }
-            Served::Now(KeyReply::Written) => host.work += request_work(request.value.len(), 0),
-            Served::Later(()) => {}
+        if let Served::Now(KeyReply::Value(seen)) = served {
+            host.work += request_work(0, seen.value.map_or(0, |value| value.len()));
         }
         served
     }
