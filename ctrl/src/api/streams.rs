@@ -260,7 +260,9 @@ pub async fn patch(
             _ => body.clone(),
         };
         let patched = catalog::patch_stream(tx, &tenant, &namespace, &name, &body)?;
-        if before.is_some_and(|before| before.stores().ne(patched.stores())) {
+        if before
+            .is_some_and(|before| before.durable != patched.durable || before.stores().ne(patched.stores()))
+        {
             stores.admit(tx, &patched)?;
         }
         Ok::<_, ApiError>(patched)
