@@ -197,6 +197,42 @@ def test_groups_continue_at_translated_positions_without_the_source(eu, us):
     eu.refused("was promoted", "bridge", "resume", bridge.file, "--yes")
 
 
+def test_groups_that_the_destination_uses_are_left_alone(eu, us):
+    def work(region, group, count):
+        return region.out("group", "poll", stream, group, "--ack", f"--count={count}", "--wait=100ms").split()
+
+    def commit(region, offset):
+        with region.consumer("own-kafka") as consumer:
+            consumer.commit(offsets=[TopicPartition(stream, 0, offset)], asynchronous=False)
+
+    def lags():
+        return {row["group"]: row["lag"] for row in us.json("group", "ls", stream)}
+
+    stream = eu.stream()
+    eu.run("pub", stream, stdin=lines(range(1, 10)))
+    for group in "adopted", "standby":
+        work(eu, group, 1)
+    bridge = Bridge(eu, us, [stream])
+    with bridge.agent():
+        bridge.until_copied()
+        until("the groups follow", lambda: lags() == {"adopted": 9, "standby": 9}, WAIT_S)
+    assert [work(us, group, 2) for group in ["adopted", "own"]] == [["1", "2"], ["first", "1"]]
+    commit(us, us.read(stream, 3)[2].offset())
+    for group in "adopted", "own", "standby":
+        work(eu, group, 7)
+    commit(eu, 8)
+    own = {"adopted": 7, "own": 8, "own-kafka": 8}
+    with bridge.agent():
+        until("the standby follows", lambda: lags()["standby"] == 2, WAIT_S)
+        assert lags() == own | {"standby": 2}
+        until("status reports them", lambda: len(bridge("status")[0]["warnings"]) == 3, WAIT_S)
+        us.run("group", "rm", stream, "own", "--yes")
+        until("the deleted group follows", lambda: lags().get("own") == 3, WAIT_S)
+        (promoted,) = bridge("promote", f"--wait={WAIT_S}s")
+    assert (promoted["groups"], lags()) == (2, own | {"own": 3, "standby": 2})
+    assert [re.findall("`(.*)`", warning) for warning in promoted["warnings"]] == [["own-kafka"], ["adopted"]]
+
+
 @pytest.mark.slow
 def test_an_agent_that_starts_on_a_backlog_repeats_the_writes_that_overtook_others(tmp_path):
     """The first writes race while their connections open, so it takes several starts to see each order."""

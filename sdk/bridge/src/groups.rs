@@ -1,22 +1,25 @@
 //! Carries the positions of native and Kafka groups to the destination. Scope: per pair.
 //! Invariants: a translated position is never past the copied records, nor past a copy of a record that the group has not
 //! finished. Everything but the position is only saved, until a promotion applies it.
+//! Not here: which groups the destination itself uses (`placed`).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use felix_sdk_client::SeekTo;
 use felix_sdk_tools::positions::jobs::{self, Room};
 use felix_sdk_tools::positions::{self, Captured};
 use felix_wire::client::ShardKind;
-use felix_wire::control::{BackupGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets};
+use felix_wire::control::{BackupGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE};
 use felix_wire::id::Offset;
 use serde_json::Value;
 
 use super::link::{End, Link};
 use super::locate::{Located, Precision, locate};
 use super::monitor::Live;
+use super::placed::Target;
 use super::side::{DESTINATION, SOURCE};
 use super::state::{State, Store};
 use super::{Outcome, each, step};
@@ -98,12 +101,12 @@ pub async fn capture(source: &End, before: &Captured, room: Room) -> Outcome<Cap
     Ok(now)
 }
 
-/// Sets every group for good, and returns their number.
-pub async fn hand_over(destination: &End, state: &State, captured: Captured) -> Outcome<usize> {
-    let translated = translate(destination, state, captured, &mut Translations::new()).await?;
-    apply(destination, state, &translated, &Captured::default()).await?;
-    Ok(BTreeSet::from_iter(translated.groups.iter().map(|group| &group.group)).len()
-        + translated.kafka_groups.len())
+/// Sets the groups for good. Returns their number, and a warning for each group that was left alone.
+pub async fn hand_over(target: &Target<'_>, captured: Captured) -> Outcome<(usize, Vec<String>)> {
+    let mut translated = translate(target.end, target.state, captured, &mut Translations::new()).await?;
+    let warnings = apply(target, &mut translated, &Captured::default(), true).await?;
+    let native = BTreeSet::from_iter(translated.groups.iter().map(|group| &group.group)).len();
+    Ok((native + translated.kafka_groups.len(), warnings))
 }
 
 impl Carried {
@@ -114,6 +117,11 @@ impl Carried {
             None => store.load_groups(&link.source.id).await?,
         };
         let mut captured = capture(&link.source, &before, ROUND_ROOM).await?;
+        let state = live.state();
+        let target = Target { end: &link.destination, store, state: &state };
+        if self.saved.is_none() {
+            target.placed().await?;
+        }
         if self.saved.as_ref() != Some(&captured) {
             // Groups are read by the stream's name, which may have been reused.
             let now = link.source.cluster.find(&link.pair.source).await?;
@@ -125,18 +133,21 @@ impl Carried {
         }
         before.clone_from(&captured);
         captured.groups.iter_mut().for_each(|group| *group = position_only(group));
-        let state = live.state();
-        let translated = translate(&link.destination, &state, captured, &mut self.offsets).await?;
+        let mut translated = translate(&link.destination, &state, captured, &mut self.offsets).await?;
+        let mut warnings = before.warnings.clone();
+        // A group that was left alone keeps the two different, so it is checked in every round.
         if translated != self.translated
             && store.load().await?.is_some_and(|stored| stored.agent == state.agent)
         {
-            apply(&link.destination, &state, &translated, &std::mem::take(&mut self.translated)).await?;
+            warnings
+                .extend(apply(&target, &mut translated, &std::mem::take(&mut self.translated), false).await?);
             self.translated = translated;
         }
         // Deleted groups are forgotten once the destination has reset them.
         before.groups.retain(|group| group.position > 0);
         before.kafka_groups.retain(|group| !group.offsets.offsets.is_empty());
-        Ok(self.captured.insert(before).warnings.clone())
+        self.captured = Some(before);
+        Ok(warnings)
     }
 }
 
@@ -213,18 +224,36 @@ fn map_group(group: &mut BackupGroup, mut map: impl FnMut(u64) -> Located) {
     });
 }
 
-/// Writes the groups that differ from `before`.
-async fn apply(destination: &End, state: &State, now: &Captured, before: &Captured) -> Outcome {
-    let End { cluster, stream, .. } = destination;
+/// Writes the groups that differ from `before`. Those that the destination itself uses are removed from `now` instead, with
+/// a warning for each.
+async fn apply(
+    target: &Target<'_>,
+    now: &mut Captured,
+    before: &Captured,
+    is_final: bool,
+) -> Outcome<Vec<String>> {
+    if now.groups.is_empty() && now.kafka_groups.is_empty() {
+        return Ok(Vec::new());
+    }
+    let held = each(0..target.end.stream.open_shards(), async |shard| {
+        let start = target.end.stats(shard, 0).await?.start.0;
+        Ok(start..target.state.checkpoint(shard).destination.max(start))
+    })
+    .await?;
+    let warnings = target.reserve(now, &held, is_final).await?;
+    write(target, &held, now, before).await.map(|()| warnings)
+}
+
+async fn write(target: &Target<'_>, held: &[Range<u64>], now: &Captured, before: &Captured) -> Outcome {
+    let End { cluster, stream, .. } = target.end;
     let changed =
         now.groups.iter().enumerate().filter(|(index, group)| before.groups.get(*index) != Some(group));
     each(changed, async |(_, saved): (usize, &BackupGroup)| {
         let (group, shard) =
             (cluster.client.group((&stream.namespace, &stream.stream), &saved.group)?, saved.shard);
-        let start = destination.stats(shard, 0).await?.start.0;
-        let held = start..state.checkpoint(shard).destination.max(start);
-        step(DESTINATION, group.seek(shard, SeekTo::Offset(jobs::start(saved, &held)))).await?;
-        jobs::write(&group, saved, &held).await?;
+        let held = &held[shard as usize];
+        step(DESTINATION, group.seek(shard, SeekTo::Offset(jobs::start(saved, held)))).await?;
+        jobs::write(&group, saved, held).await?;
         if saved.settings.is_some() {
             step(DESTINATION, group.request_details(shard, saved.settings, false)).await?;
         }
@@ -240,10 +269,7 @@ async fn apply(destination: &End, state: &State, now: &Captured, before: &Captur
     }
     let cache = cluster.client.cache(name)?;
     for saved in now.kafka_groups.iter().filter(|group| !before.kafka_groups.contains(group)) {
-        // A group that logged in to the stream's namespace follows the stream.
-        let login =
-            if saved.namespace == state.source.namespace() { &stream.namespace } else { &saved.namespace };
-        let key = KafkaOffsets::key(login, &saved.group);
+        let key = target.kafka_key(saved);
         let replace = positions::change_kafka(&cache, &key, stream, |offsets| {
             offsets.clone_from(&saved.offsets);
             offsets.offsets.len().max(1)

@@ -13,6 +13,7 @@ mod link;
 mod locate;
 mod losses;
 mod monitor;
+mod placed;
 mod promote;
 mod recover;
 mod settings;

@@ -12,6 +12,7 @@ use super::audit::Event;
 use super::copy::new_writer;
 use super::file::Pair;
 use super::link::{End, Link};
+use super::placed::Target;
 use super::side::DESTINATION;
 use super::state::{Promotion, State, Store, never_copied};
 use super::tombstones::{CaughtUp, MAY_HAVE_MISSED};
@@ -294,9 +295,12 @@ async fn finish(
                 }
             }
         }
-        count = groups::hand_over(destination, state, captured)
-            .await
-            .map_err(|failure| failure.while_doing(doing))?;
+        let target = Target { end: destination, store, state };
+        let (set, mut left_alone) =
+            groups::hand_over(&target, captured).await.map_err(|failure| failure.while_doing(doing))?;
+        left_alone.retain(|warning| !state.warnings.contains(warning));
+        state.warnings.append(&mut left_alone);
+        count = set;
     }
     if let Some(link) = link {
         let event = Event::Promoted { checkpoints: state.checkpoints.clone(), principals: link.principals() };

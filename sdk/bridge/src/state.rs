@@ -14,6 +14,7 @@ use super::audit::Anchor;
 use super::checkpoint::Checkpoint;
 use super::file::{Name, Pair};
 use super::link::Link;
+use super::placed::Placed;
 use super::settings::Saved;
 use super::side::{Cluster, DESTINATION, cannot};
 use super::tombstones::CaughtUp;
@@ -233,6 +234,15 @@ impl Store {
     pub async fn save_groups(&self, source_id: &str, captured: &Captured) -> Outcome {
         let saved = json!(SavedGroups { source_id: source_id.to_owned(), captured: captured.clone() });
         step(DESTINATION, self.cache.put(&self.key("groups"), saved.to_string(), None)).await
+    }
+
+    pub async fn load_placed(&self) -> Outcome<Option<Placed>> {
+        let key = self.key("placed");
+        step(DESTINATION, self.cache.get(&key)).await?.map(|entry| decode(&key, &entry.value)).transpose()
+    }
+
+    pub async fn save_placed(&self, placed: &Placed) -> Outcome {
+        step(DESTINATION, self.cache.put(&self.key("placed"), json!(placed).to_string(), None)).await
     }
 
     pub async fn load_settings(&self, destination_id: &str) -> Outcome<Option<Saved>> {
