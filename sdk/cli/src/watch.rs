@@ -11,7 +11,7 @@ use felix_sdk_client::{Change, Watch, WatchError, WatchItem, WatchNotice, WatchS
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Failure, Outcome, output_failed};
 use felix_sdk_tools::interrupt;
-use felix_sdk_tools::output::{Shown, output_closed, remark};
+use felix_sdk_tools::output::{Shown, output_closed, remark, write_escaped};
 use felix_sdk_tools::settings::Settings;
 use felix_wire::id::Offset;
 use felix_wire::input::escape;
@@ -84,7 +84,7 @@ impl Rendering {
         match (self, &change.value) {
             (Rendering::Text, Some(value)) => {
                 write!(out, "put\t{}\t", escape(&change.key))?;
-                out.write_all(value)?;
+                write_escaped(out, value)?;
             }
             (Rendering::Text, None) => write!(out, "delete\t{}", escape(&change.key))?,
             (Rendering::Json, value) => {

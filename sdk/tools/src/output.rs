@@ -3,6 +3,7 @@
 //! Not here: records (`subscribe`).
 
 use std::io::{self, IsTerminal, Write};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use base64::Engine as _;
@@ -154,8 +155,9 @@ pub async fn output_closed() {
     }
 }
 
+/// Whether standard output is a pipe without a reader.
 #[cfg(unix)]
-fn is_output_closed() -> bool {
+pub fn is_output_closed() -> bool {
     use rustix::event::{PollFd, PollFlags, Timespec, poll};
     let out = io::stdout();
     let mut fds = [PollFd::new(&out, PollFlags::empty())];
@@ -165,18 +167,51 @@ fn is_output_closed() -> bool {
 
 /// On Windows, only the next write finds out.
 #[cfg(not(unix))]
-fn is_output_closed() -> bool {
+pub fn is_output_closed() -> bool {
     false
 }
 
-/// A value on standard output as it is, with a newline after it on a terminal.
+/// Writes a value as the last field of a line. Control characters other than tabs are escaped, and so are bytes that are
+/// not UTF-8. Backslashes stay, so that a line of JSON is unchanged.
+///
+/// # Errors
+/// The writer's error.
+pub fn write_escaped(out: &mut impl Write, value: &[u8]) -> io::Result<()> {
+    write_escaped_except(out, value, &['\t'])
+}
+
+/// Writes a value for standard output: unchanged for a program, and for a terminal escaped apart from its lines and tabs.
+///
+/// # Errors
+/// The writer's error.
+pub fn write_plain(out: &mut impl Write, value: &[u8]) -> io::Result<()> {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| io::stdout().is_terminal());
+    if *IS_TERMINAL { write_escaped_except(out, value, &['\t', '\n']) } else { out.write_all(value) }
+}
+
+fn write_escaped_except(out: &mut impl Write, value: &[u8], kept: &[char]) -> io::Result<()> {
+    // Most values are printable ASCII. This check has no early exit, so that it is vectorized.
+    if value.iter().fold(true, |is_plain, byte| is_plain & matches!(byte, b' '..=b'~')) {
+        return out.write_all(value);
+    }
+    for chunk in value.utf8_chunks() {
+        for piece in chunk.valid().split_inclusive(kept) {
+            let (text, end) = piece.split_at(piece.trim_end_matches(kept).len());
+            write!(out, "{}{end}", escape(text))?;
+        }
+        write!(out, "{}", chunk.invalid().escape_ascii())?;
+    }
+    Ok(())
+}
+
+/// A value on standard output, as [`write_plain`] writes it, with a newline after it on a terminal.
 ///
 /// # Errors
 /// When it cannot be written.
 pub fn write_value(value: &[u8]) -> Outcome {
     let mut out = io::stdout().lock();
     let newline: &[u8] = if out.is_terminal() { b"\n" } else { b"" };
-    out.write_all(value)
+    write_plain(&mut out, value)
         .and_then(|()| out.write_all(newline))
         .and_then(|()| out.flush())
         .map_err(|error| output_failed(&error))
@@ -286,6 +321,13 @@ mod tests {
         let rows = flattened(&value);
         let text: Vec<String> = rows.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(text, ["a.b=-", "a.c=1,x", "d=true"]);
+    }
+
+    #[test]
+    fn an_escaped_value_is_one_line_without_control_sequences() {
+        let mut out = Vec::new();
+        write_escaped(&mut out, b"a\r\n0/1\t\t\x1b[2J\xc2\x9b\x9b \xc3\xa9\\").unwrap();
+        assert_eq!(str::from_utf8(&out), Ok("a\\r\\n0/1\t\t\\u{1b}[2J\\u{9b}\\x9b \u{e9}\\"));
     }
 
     #[test]

@@ -6,6 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use clap::ValueEnum;
 use felix_sdk_client::{Event, Record};
+use felix_sdk_tools::output::{write_escaped, write_plain};
 use felix_sdk_tools::record::Fields;
 use serde::Serialize;
 
@@ -52,8 +53,10 @@ impl Rendering {
                         Some(offset) => write!(out, "{}/{offset}\t", event.shard)?,
                         None => write!(out, "{}/-\t", event.shard)?,
                     }
+                    write_escaped(out, payload)?;
+                } else {
+                    write_plain(out, payload)?;
                 }
-                out.write_all(payload)?;
                 out.write_all(b"\n")
             }
             Rendering::Json => {
@@ -96,10 +99,10 @@ mod tests {
     fn text_has_its_place_in_front_when_that_is_wanted() {
         let mut out = Vec::new();
         for offset in [Some(Offset(41)), None] {
-            let event = Event { shard: 3, offset, payload: Bytes::from_static(b"a b"), skipped: 0 };
+            let event = Event { shard: 3, offset, payload: Bytes::from_static(b"a\nb"), skipped: 0 };
             Rendering::Text.write(&mut out, &event, || (Record::null(), None), true).unwrap();
         }
-        assert_eq!(out, b"3/41\ta b\n3/-\ta b\n");
+        assert_eq!(out, b"3/41\ta\\nb\n3/-\ta\\nb\n");
     }
 
     #[test]

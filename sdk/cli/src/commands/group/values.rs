@@ -6,7 +6,7 @@ use std::io::{self, BufWriter, Write};
 
 use felix_sdk_client::{CursorReason, DeadLetter, Group, Log, PageLimits, ReadError, Record, RequestError};
 use felix_sdk_tools::failure::{Failure, Outcome, output_failed};
-use felix_sdk_tools::output::{Format, remark};
+use felix_sdk_tools::output::{Format, remark, write_escaped};
 use felix_sdk_tools::record::Fields;
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
@@ -39,6 +39,9 @@ pub async fn print(group: &Group, format: Format) -> Outcome {
         {
             letters.run(&log, run).await?;
         }
+    }
+    if letters.count == 0 {
+        group.require().await?;
     }
     letters.end().map_err(|error| output_failed(&error))
 }
@@ -87,7 +90,7 @@ impl Letters {
         match (self.format, record) {
             (Format::Table, Ok(record)) => {
                 write!(self.out, "{shard}/{offset}\t")?;
-                self.out.write_all(record.value.as_deref().unwrap_or_default())?;
+                write_escaped(&mut self.out, record.value.as_deref().unwrap_or_default())?;
                 self.out.write_all(b"\n")
             }
             (Format::Table, Err(missing)) => {
