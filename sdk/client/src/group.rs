@@ -57,6 +57,9 @@ use crate::name::StreamName;
 use crate::record::Record;
 use crate::request::{Call, Place, Repeat, RequestError};
 
+/// Brokers cut their response to `group_dead_letters` off here.
+const DEAD_LETTERS_LISTED_MAX: usize = 65_536;
+
 /// One delivery of one record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Claim {
@@ -523,11 +526,21 @@ impl Group {
         self.place.send(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
     }
 
-    /// Lists one shard's dead letters, lowest offset first.
+    /// Lists all of one shard's dead letters, lowest offset first. Brokers older than 0.1.3 list the first 65,536.
     ///
     /// # Errors
     /// See [`RequestError`].
     pub async fn dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
+        let mut offsets = self.first_dead_letters(shard).await?;
+        if let Some(last) = offsets.last().filter(|_| offsets.len() >= DEAD_LETTERS_LISTED_MAX) {
+            let rest = self.dead_letter_details(shard, Offset(last.0.saturating_add(1)), usize::MAX).await?;
+            offsets.extend(rest.iter().map(|letter| letter.offset));
+        }
+        Ok(offsets)
+    }
+
+    /// The dead letters that fit one response.
+    async fn first_dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
         let call = self.call("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
         let read = |response: &Message<'_>| match response {
             Message::GroupDeadLetterList(list) => Some((Some(list.request_id), list.offsets.clone())),

@@ -162,7 +162,9 @@ pub async fn each<I, T: Serialize, F: Future<Output = Result<T, Problem>>>(
 pub async fn describe(call: Call, _: NoQuery) -> Reply {
     let group = &call.seat.caller.client.group(&call.name, &call.item)?;
     let state = |shard| async move {
-        let (status, dead) = (group.status(shard).await?, group.dead_letters(shard).await?);
+        let status = group.status(shard).await?;
+        let limit = if status.dead_letters.is_some() { DEAD_LETTERS_SHOWN } else { usize::MAX };
+        let dead = group.dead_letter_details(shard, Offset(0), limit).await?;
         Ok::<_, RequestError>(ShardState {
             shard,
             lag: status.lag,
@@ -172,8 +174,12 @@ pub async fn describe(call: Call, _: NoQuery) -> Reply {
             delayed: status.delayed,
             blocked: status.blocked,
             lost_records: status.lost_records,
-            dead_letters: dead.len(),
-            dead_letter_offsets: dead.into_iter().take(DEAD_LETTERS_SHOWN).map(Offset::get).collect(),
+            dead_letters: status.dead_letters.map_or(dead.len(), |count| count as usize),
+            dead_letter_offsets: dead
+                .iter()
+                .take(DEAD_LETTERS_SHOWN)
+                .map(|letter| letter.offset.get())
+                .collect(),
         })
     };
     let shards = futures::stream::iter(0..group.shard_count().await?).map(state).buffered(AT_ONCE);

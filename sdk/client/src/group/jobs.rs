@@ -126,7 +126,8 @@ impl Group {
             let request = JobsRequest::DeadLetters { from, limit: left.min(DEAD_LETTERS_PAGE_MAX) };
             let Some(JobsResponse::DeadLetters(page)) = self.jobs(shard, request, Repeat::Read).await?.jobs
             else {
-                let offsets = self.dead_letters(shard).await?.into_iter().filter(|offset| *offset >= from);
+                let offsets =
+                    self.first_dead_letters(shard).await?.into_iter().filter(|offset| *offset >= from);
                 let bare = |offset| DeadLetter::new(shard, ListedDeadLetter { offset, failure: None });
                 found.extend(offsets.take(left).map(bare));
                 break;

@@ -43,17 +43,21 @@ impl fmt::Display for ClaimArg {
     }
 }
 
-/// Runs `request` for each claim in turn, with a handle that names its token. Stops at the first failure, and names its
-/// record.
+/// Runs `request` for each claim in turn, with a handle that names its token. Stops at the first failure, and reports its
+/// record and how many came before it.
 pub async fn each(
     group: &Group,
     claims: &[ClaimArg],
     request: impl AsyncFn(&Group, Claim) -> Outcome,
 ) -> Outcome {
-    for &ClaimArg { claim, token } in claims {
-        request(&group.with_token(token), claim)
-            .await
-            .map_err(|failure| failure.while_doing(&format!("{}/{}", claim.shard, claim.offset)))?;
+    for (done, &ClaimArg { claim, token }) in claims.iter().enumerate() {
+        request(&group.with_token(token), claim).await.map_err(|failure| {
+            let failure = failure.while_doing(&format!("{}/{}", claim.shard, claim.offset));
+            match claims.len() {
+                1 => failure,
+                all => failure.while_doing(&format!("stopped after {done} of {all} records")),
+            }
+        })?;
     }
     Ok(())
 }

@@ -10,10 +10,7 @@ use felix_sdk_tools::moment;
 use serde::Serialize;
 
 use super::{ClaimArg, GroupArgs, each, or_dash, values};
-use crate::commands::{Context, OutputArgs, remark};
-
-/// The most dead letters that are listed for one shard.
-const LISTED_MAX: usize = 65_536;
+use crate::commands::{Context, OutputArgs, confirm, remark};
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -21,7 +18,7 @@ pub enum Verb {
     Ls {
         #[command(flatten)]
         group: GroupArgs,
-        /// Print the record too: as a table, shard/offset, a tab, and its bytes
+        /// Print the record too: as a table, shard/offset, a tab, and the value with control characters escaped
         #[arg(long)]
         values: bool,
         #[command(flatten)]
@@ -39,7 +36,13 @@ pub enum Verb {
         reason: Option<String>,
     },
     /// Remove dead letters permanently
-    Discard(Chosen),
+    Discard {
+        #[command(flatten)]
+        chosen: Chosen,
+        /// Skip the confirmation prompt of --all
+        #[arg(long)]
+        yes: bool,
+    },
     /// Redeliver dead letters, resetting their attempt counts
     Redrive(Chosen),
 }
@@ -85,7 +88,7 @@ impl Verb {
     pub fn output(&self) -> OutputArgs {
         match self {
             Verb::Ls { output, .. } => *output,
-            Verb::Add { .. } | Verb::Discard(_) | Verb::Redrive(_) => OutputArgs::default(),
+            Verb::Add { .. } | Verb::Discard { .. } | Verb::Redrive(_) => OutputArgs::default(),
         }
     }
 
@@ -101,8 +104,8 @@ impl Verb {
                     for shard in 0..group.shard_count().await? {
                         listed.extend(of_shard(group, shard).await?);
                     }
-                    if listed.is_empty() && matches!(group.exists().await, Ok(false)) {
-                        remark("warning: the stream has no such group");
+                    if listed.is_empty() {
+                        group.require().await?;
                     }
                     Ok(listed)
                 })?;
@@ -117,8 +120,18 @@ impl Verb {
                 let reason = reason.unwrap_or_default();
                 group.settle(context, &records, async |group, claim| group.reject(claim, &reason).await)
             }
-            Verb::Discard(chosen) => chosen.each(context, "discarded", Group::discard),
-            Verb::Redrive(chosen) => chosen.each(context, "queued for redelivery", Group::redrive),
+            Verb::Discard { chosen, yes } => {
+                let GroupArgs { stream, group } = &chosen.group;
+                let ask = |count| {
+                    let what =
+                        format!("discard all {count} dead letter(s) of the group `{group}` of `{stream}`");
+                    confirm(&what, yes || !chosen.all)
+                };
+                chosen.each(context, "discarded", ask, Group::discard)
+            }
+            Verb::Redrive(chosen) => {
+                chosen.each(context, "queued for redelivery", |_| Ok(()), Group::redrive)
+            }
         }
     }
 }
@@ -137,15 +150,17 @@ impl Letter<'_> {
 }
 
 impl Chosen {
+    /// `ask` gets the number of records before any is changed.
     fn each(
-        self,
+        &self,
         context: &Context,
         done: &str,
+        ask: impl FnOnce(usize) -> Outcome,
         request: impl AsyncFn(&Group, u32, Offset) -> Result<(), RequestError>,
     ) -> Outcome {
-        let Chosen { group, mut records, all } = self;
-        group.with(context, async |group| {
-            let shards = if all { group.shard_count().await? } else { 0 };
+        let mut records = self.records.clone();
+        self.group.with(context, async |group| {
+            let shards = if self.all { group.shard_count().await? } else { 0 };
             for shard in 0..shards {
                 let named = |offset| ClaimArg {
                     claim: Claim { shard, offset, attempts: 0, lease: None },
@@ -154,8 +169,9 @@ impl Chosen {
                 records.extend(group.dead_letters(shard).await?.into_iter().map(named));
             }
             if records.is_empty() {
-                group.require().await?;
+                return Ok(group.require().await?);
             }
+            ask(records.len())?;
             each(group, &records, async |group, claim| Ok(request(group, claim.shard, claim.offset).await?))
                 .await
         })?;
@@ -168,5 +184,5 @@ impl Chosen {
 ///
 /// # Errors The broker's error.
 pub async fn of_shard(group: &Group, shard: u32) -> Outcome<Vec<DeadLetter>> {
-    Ok(group.dead_letter_details(shard, Offset(0), LISTED_MAX).await?)
+    Ok(group.dead_letter_details(shard, Offset(0), usize::MAX).await?)
 }
