@@ -238,7 +238,7 @@ async fn workers_and_the_cli_consume_every_shard_of_a_recreated_stream() {
         }
     };
     let mut command = queue.command("group poll q cli --ack --wait 100ms --count 6");
-    let cli = command.stderr(Stdio::piped()).spawn().unwrap();
+    let cli = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
     let script = async {
         queue.fill(0, 3, 0).await;
         finished(0).await;

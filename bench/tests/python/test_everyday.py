@@ -77,7 +77,7 @@ def test_a_time_selects_where_to_read_seek_and_trim(single):
     assert single.read(stream, "--since now") == []
     assert "future" in single.run("sub timed --since 2999-01-01", status=2).stderr
     assert [row["offset"] for row in single.json(f"group create timed g --at {middle}")] == [5, 0]
-    assert [row["offset"] for row in single.json("group seek timed g --to now")] == [8, 0]
+    assert [row["offset"] for row in single.json("group seek timed g --to now --yes")] == [8, 0]
     assert "--shard" in single.run("stream trim timed --before 1 --yes", status=2).stderr
     assert [row["start"] for row in single.json(f"stream trim timed --before {middle} --yes")] == [5, 0]
     assert single.json("stream stats timed")["total"]["records"] == 3

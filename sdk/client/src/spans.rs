@@ -19,6 +19,7 @@ use opentelemetry::{Context, KeyValue, SpanId, TraceId};
 
 use crate::client::Shared;
 use crate::group::Polled;
+use crate::group::worker::job::Detail;
 use crate::group::worker::run::{Decision, Handled};
 use crate::name::StreamName;
 use crate::publish::Payloads;
@@ -201,8 +202,11 @@ impl ProcessSpan {
             Ok(Decision { settle: Settle::Nack { .. }, .. }) => {
                 self.fail("nack", "the handler nacked the record")
             }
-            Ok(Decision { settle: Settle::DeadLetter, rejection }) => {
-                self.fail("dead_letter", rejection.as_deref().unwrap_or("the handler rejected the record"));
+            Ok(Decision { settle: Settle::DeadLetter, detail: Some(Detail::Rejected(reason)) }) => {
+                self.fail("dead_letter", reason);
+            }
+            Ok(Decision { settle: Settle::DeadLetter, .. }) => {
+                self.fail("dead_letter", "the handler rejected the record");
             }
             Err(WorkerEvent::HandlerFailed { error, .. }) => self.fail("handler_failed", error),
             Err(WorkerEvent::HandlerTimedOut(_)) => self.fail("timeout", "the handler timed out"),

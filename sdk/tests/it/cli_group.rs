@@ -107,11 +107,14 @@ async fn a_consumer_that_is_stopped_leaves_nothing_claimed() {
     let messages = BufReader::new(child.0.stderr.take().unwrap());
     let (_messages, begun) = line(messages).await;
     assert_eq!(begun, "consuming `s` as `g`\n");
-    rig.put(0..3);
+    rig.put(0..4);
+    let mut out = child.0.stdout.take().unwrap();
+    let reading = tokio::task::spawn_blocking(move || out.read_exact(&mut [0; 6]).map(|()| out));
+    let _out = reading.await.unwrap().unwrap();
     rig.broker.state.when("three acks", |s| (s.groups.acked.len() == 3).then_some(())).await;
     child.signal(Signal::INT);
     assert_eq!(child.status(), 0);
-    assert_eq!(counts(&rig), (3, 0, 0, 0));
+    assert_eq!(counts(&rig), (3, 0, 1, 0), "the record in the pipe is released");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

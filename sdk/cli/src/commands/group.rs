@@ -4,10 +4,14 @@ mod claim;
 mod counts;
 mod dead;
 mod describe;
+mod exec;
 mod list;
 mod losses;
+mod pipe;
 mod poll;
+mod seek;
 mod settings;
+mod shell;
 mod values;
 
 use std::time::{Duration, SystemTime};
@@ -65,7 +69,7 @@ pub enum Verb {
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Claim and print records; with --ack, keep consuming and acknowledge each one
+    /// Claim and print records; with --exec, run a command for each job; with --ack, print and acknowledge each
     ///
     /// A record is redelivered when its claim expires (30 seconds by default). After 5 attempts it becomes a dead
     /// letter; see `felix group dead`.
@@ -137,6 +141,9 @@ pub enum Verb {
         /// Only this shard; required with an offset if the stream has several
         #[arg(long)]
         shard: Option<u32>,
+        /// Skip the confirmation prompt, which appears if the seek would skip jobs
+        #[arg(long)]
+        yes: bool,
         #[command(flatten)]
         output: OutputArgs,
     },
@@ -274,27 +281,40 @@ impl Verb {
                 })
             }
             Verb::Extend { group, claim, by } => group.extend(context, claim, by),
-            Verb::Seek { group, to, shard, .. } => {
-                let positions = group.create_with(context, async |group| seek(group, to, shard).await)?;
-                list::point_out_kafka_group(context, &group.stream, &group.group);
-                show_positions(context.format, &positions)
-            }
+            Verb::Seek { group, to, shard, yes, .. } => group.seek(context, to, shard, yes),
             Verb::Describe { group, .. } => describe::run(context, &group),
-            Verb::Delete { group, yes } => {
-                confirm(&format!("delete the group `{}` of `{}`", group.group, group.stream), yes)?;
-                let existed = group.with(context, async |group| Ok(group.delete().await?))?;
-                remark(if existed { "deleted" } else { "there was no such group" });
-                if !existed {
-                    list::point_out_kafka_group(context, &group.stream, &group.group);
-                }
-                Ok(())
-            }
+            Verb::Delete { group, yes } => group.delete(context, yes),
             Verb::Dead(verb) => verb.run(context),
         }
     }
 }
 
 impl GroupArgs {
+    fn seek(&self, context: &Context, to: Destination, shard: Option<u32>, yes: bool) -> Outcome {
+        let by_offset = matches!(to, Destination::Position(SeekTo::Offset(_)));
+        let positions = self.create_with(context, async |group| {
+            seek::run((group, self), to, selected_shards(group.shard_count().await?, shard, by_offset)?, yes)
+                .await
+        })?;
+        list::point_out_kafka_group(context, &self.stream, &self.group);
+        show_positions(context.format, &positions)
+    }
+
+    fn delete(&self, context: &Context, yes: bool) -> Outcome {
+        let GroupArgs { stream, group: name } = self;
+        confirm(&format!("delete the group `{name}` of `{stream}`"), yes)?;
+        // A group that has only been polled has nothing to delete, but its name is right.
+        let existed = self.with(context, async |group| Ok(group.exists().await? | group.delete().await?))?;
+        if !existed {
+            list::point_out_kafka_group(context, stream, name);
+            let message =
+                format!("`{stream}` has no group `{name}`; list them with `felix group ls {stream}`");
+            return Err(Failure::new(Kind::NotFound, message));
+        }
+        remark("deleted");
+        Ok(())
+    }
+
     fn extend(&self, context: &Context, ClaimArg { claim, token }: ClaimArg, by: Duration) -> Outcome {
         if claim.attempts == 0 {
             return Err(Failure::usage("the claim needs its attempts: shard/offset/attempts"));
@@ -377,18 +397,6 @@ async fn warn_of_long_delay(group: &Group, shard: u32, delay: Option<Duration>) 
             input::show_seconds(max_ms / 1_000)
         ));
     }
-}
-
-async fn seek(group: &Group, to: Destination, shard: Option<u32>) -> Outcome<Vec<GroupPosition>> {
-    let by_offset = matches!(to, Destination::Position(SeekTo::Offset(_)));
-    let mut positions = Vec::new();
-    for shard in selected_shards(group.shard_count().await?, shard, by_offset)? {
-        positions.push(match to {
-            Destination::Position(to) => group.seek(shard, to).await?,
-            Destination::Time(at) => group.seek_since(shard, at).await?,
-        });
-    }
-    Ok(positions)
 }
 
 fn show_positions(format: Format, positions: &[GroupPosition]) -> Outcome {

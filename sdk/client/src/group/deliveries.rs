@@ -399,9 +399,10 @@ impl Deliveries {
         poll_fn(|cx| self.poll_held(true, cx)).await.map(|item| item.map(Held::decode))
     }
 
+    /// The oldest `count` kept records are settled.
     #[doc(hidden)]
-    pub fn forget_kept(&self) {
-        self.buffer.change(Prefetch::forget_kept);
+    pub fn forget_kept(&self, count: usize) {
+        self.buffer.change(|prefetch| prefetch.forget_kept(count));
     }
 
     /// Whether the broker has confirmed that no shard has a record. For consumers without leases, which have one poller

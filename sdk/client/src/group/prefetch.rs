@@ -177,9 +177,9 @@ impl Prefetch {
         Poll::Ready(Some(held))
     }
 
-    /// The kept records are settled. Polls that found nothing before now no longer show that a shard is drained.
-    pub(super) fn forget_kept(&mut self) {
-        self.kept.clear();
+    /// The oldest `count` kept records are settled. Earlier empty polls no longer show that a shard is drained.
+    pub(super) fn forget_kept(&mut self, count: usize) {
+        self.kept.drain(..count.min(self.kept.len()));
         self.shards.values_mut().for_each(|shard| shard.empty_polls = 0);
     }
 

@@ -266,11 +266,11 @@ impl WorkerBuilder {
             let id = polled.source.job(polled.delivery.claim);
             let (delivery, record) = polled.decode();
             let claim = delivery.claim;
-            let rejection = Arc::new(OnceLock::new());
-            let handled = handler(Job { delivery, record, id, lost, rejection: rejection.clone() });
+            let detail = Arc::new(OnceLock::new());
+            let handled = handler(Job { delivery, record, id, lost, detail: detail.clone() });
             async move {
                 match handled.await {
-                    Ok(settle) => Ok(Decision { settle: settle.into(), rejection: rejection.get().cloned() }),
+                    Ok(settle) => Ok(Decision { settle: settle.into(), detail: detail.get().cloned() }),
                     Err(error) => Err(WorkerEvent::HandlerFailed { claim, error: format!("{error:#}") }),
                 }
             }
@@ -333,7 +333,7 @@ impl WorkerBuilder {
 }
 
 async fn infallible(handler: impl Future<Output = Settle>) -> Handled {
-    Ok(Decision { settle: handler.await, rejection: None })
+    Ok(Decision { settle: handler.await, detail: None })
 }
 
 /// What the tasks of a running worker share, through their group handle.

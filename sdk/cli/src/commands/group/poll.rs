@@ -1,20 +1,20 @@
 //! `felix group poll`: records of a group on standard output. Scope: per command.
-//! Invariants: only records go to standard output; with `--ack` a record is acknowledged after it is written and
-//! flushed, and a claimed but unwritten record is released; a record whose claim was lost is redelivered, and that is
-//! reported.
-//! Not here: polling itself (`felix_sdk_client`).
+//! Invariants: only records go to standard output; with `--ack` a record is acknowledged after it is flushed and has
+//! left the pipe, if there is one, and any other claimed record is released; a record whose claim was lost is redelivered,
+//! and that is reported.
+//! Not here: polling itself (`felix_sdk_client`), `--exec` (`exec`).
 
 use std::io::{self, BufWriter, Write};
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::{ArgGroup, Args, ValueEnum};
 use felix_sdk_client::internal::{KeptSettings, follows_leaders};
 use felix_sdk_client::limits::RETRY_IDEMPOTENT;
 use felix_sdk_client::{Claim, Deliveries, Delivery, Error, Group, Poll, PollError, Record, RequestError};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Failure, Outcome, output_failed};
 use felix_sdk_tools::interrupt::{self, Interrupt};
-use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped};
+use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped, write_escaped};
 use felix_sdk_tools::record::Fields;
 use felix_sdk_tools::settings::Settings;
 use felix_wire::error_code::ErrorCode;
@@ -22,7 +22,9 @@ use felix_wire::input;
 use serde::Serialize;
 
 use super::losses::Losses;
-use super::{ClaimArg, GroupArgs};
+use super::pipe::Pipe;
+use super::shell::Shell;
+use super::{ClaimArg, GroupArgs, exec};
 use crate::named::Named;
 
 /// The most records written but not yet acknowledged.
@@ -39,7 +41,7 @@ const HELD_BACK_WAIT: Duration = Duration::from_secs(3);
 /// How a record is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 enum Rendering {
-    /// shard/offset/attempts, a tab, and its bytes; only its bytes with --ack
+    /// shard/offset/attempts, a tab, and the value with control characters escaped; only the value with --ack
     #[default]
     Text,
     /// One JSON object per line: shard, offset, attempts, the job's id, payload or payload_base64, any metadata, and
@@ -48,34 +50,40 @@ enum Rendering {
 }
 
 #[derive(Clone, Debug, Args)]
+#[command(group(ArgGroup::new("consumer").args(["ack", "exec"])))]
 pub struct PollArgs {
     #[command(flatten)]
-    group: GroupArgs,
+    pub group: GroupArgs,
     /// Only this shard
     #[arg(long)]
-    shard: Option<u32>,
-    /// Acknowledge each record after printing it, and continue until --count, --until-empty or Ctrl-C
+    pub shard: Option<u32>,
+    /// Run this shell command for each job, with the value on standard input. Exit status 0 acknowledges the job, and
+    /// any other fails it. The environment has FELIX_JOB_ID, _STREAM, _GROUP, _SHARD, _OFFSET, _ATTEMPT, _KEY and
+    /// _METADATA
+    #[arg(long, value_name = "COMMAND", conflicts_with = "output")]
+    exec: Option<String>,
+    /// Acknowledge each record once it has been printed and read, and continue until --count, --until-empty or Ctrl-C
     #[arg(long)]
     ack: bool,
-    /// Maximum records to claim at a time, up to 1000. With --ack, the default grows while the output keeps up [default: 32]
+    /// Maximum records to claim at a time, up to 1000. With --ack, the default grows while the output keeps up. With --exec, this many commands run at once [default: 32, or 4 with --exec]
     #[arg(long, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=1_000))]
-    max: Option<u32>,
+    pub max: Option<u32>,
     /// How long a poll waits for records, for example 5s or 250ms
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = input::positive_duration)]
-    wait: Duration,
+    pub wait: Duration,
     /// Stop after this many records
-    #[arg(long, value_name = "RECORDS", requires = "ack")]
-    count: Option<u64>,
-    /// Stop once no shard has delivered a record for the --wait time
-    #[arg(long, requires = "ack")]
-    until_empty: bool,
-    /// Member name; takes over the claims of an earlier member with that name. With --ack the broker assigns shards
-    /// among the members, unless --shard or --until-empty is given
+    #[arg(long, value_name = "RECORDS", requires = "consumer")]
+    pub count: Option<u64>,
+    /// Stop once no shard has delivered a record for the --wait time. --exec also waits for retries and claimed jobs
+    #[arg(long, requires = "consumer")]
+    pub until_empty: bool,
+    /// Member name; takes over the claims of an earlier member with that name. With --ack or --exec the broker
+    /// assigns shards among the members, unless --shard or --until-empty is given
     #[arg(long, value_name = "NAME")]
     member: Option<String>,
     /// How long the member keeps its shards without a heartbeat, such as 10s
-    #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "member", requires = "ack")]
-    term: Option<Duration>,
+    #[arg(long, value_name = "TIME", value_parser = input::positive_duration, requires = "member", requires = "consumer")]
+    pub term: Option<Duration>,
     /// How long claims last, such as 5m [default: the group's setting]
     #[arg(long, value_name = "TIME", value_parser = input::positive_duration)]
     visibility: Option<Duration>,
@@ -111,7 +119,7 @@ impl Rendering {
                 if claims {
                     write!(out, "{}\t", ClaimArg { claim, token: None })?;
                 }
-                out.write_all(payload)?;
+                write_escaped(out, payload)?;
             }
             Rendering::Json => {
                 let (shard, offset, attempts) = (claim.shard, claim.offset.get(), claim.attempts);
@@ -140,6 +148,10 @@ impl PollArgs {
 
     /// # Errors The brokers' error; `Other` when the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
+        let shell = match &self.exec {
+            Some(line) => Some(Shell::new(line, self.group.clone()).await?),
+            None => None,
+        };
         let client = connect(settings).await?;
         let named = Named::stream(&self.group.stream, settings);
         let outcome = async {
@@ -150,19 +162,29 @@ impl PollArgs {
             if let Some(visibility) = self.visibility {
                 group = group.visibility(visibility);
             }
-            if !self.ack {
+            if !self.ack && shell.is_none() {
                 return named.run_request(&client, self.once(&group)).await;
             }
             // Only the first lookup fails fast. A running consumer waits for its stream to be recreated.
             named.run_request(&client, async { Ok(group.shard_count().await?) }).await?;
-            named.explain(&client, self.consume(&group).await).await
+            let consumed = match shell {
+                Some(shell) => exec::run(&self, &group, shell).await,
+                None => self.consume(&group).await,
+            };
+            named.explain(&client, consumed).await
         };
         let outcome = outcome.await;
         client.close().await;
         outcome
     }
 
-    async fn shards(&self, group: &Group) -> Outcome<Vec<u32>> {
+    /// `--until-empty` has to look at every shard.
+    pub fn is_leased(&self) -> bool {
+        self.member.is_some() && !self.until_empty
+    }
+
+    /// # Errors The brokers' error.
+    pub async fn shards(&self, group: &Group) -> Outcome<Vec<u32>> {
         Ok(match self.shard {
             Some(shard) => vec![shard],
             None => (0..group.shard_count().await?).collect(),
@@ -199,8 +221,7 @@ impl PollArgs {
         // Claiming more than --count would keep records from other consumers.
         builder = builder
             .prefetch_at_most(self.count.and_then(|count| count.try_into().ok()).unwrap_or(usize::MAX));
-        // --until-empty has to look at every shard.
-        builder = builder.leased(self.member.is_some() && !self.until_empty).keep_order(self.shard.is_none());
+        builder = builder.leased(self.is_leased()).keep_order(self.shard.is_none());
         if let Some(term) = self.term {
             builder = builder.term(term);
         }
@@ -216,6 +237,7 @@ impl PollArgs {
             args: self,
             interrupted: interrupt::first()?,
             out: BufWriter::new(io::stdout()),
+            pipe: Pipe::of_output(),
             left: self.count,
             written: Vec::new(),
             ack_by: Instant::now(),
@@ -277,8 +299,10 @@ struct Consumer<'a> {
     args: &'a PollArgs,
     interrupted: Interrupt,
     out: BufWriter<io::Stdout>,
+    pipe: Option<Pipe>,
     /// Records still to print for `--count`.
     left: Option<u64>,
+    /// Records to acknowledge. Any that went into a pipe have left it.
     written: Vec<Claim>,
     ack_by: Instant,
     /// Records that were printed but whose ack failed, as after a broker restart.
@@ -332,7 +356,7 @@ impl Consumer<'_> {
                 }
             };
             match item {
-                Some(Ok(delivery)) => self.write(&delivery)?,
+                Some(Ok(delivery)) => self.write(&delivery, deliveries).await?,
                 Some(Err(failed)) if failed.error.is_stream_recreated() => return Ok(End::Recreated),
                 Some(Err(PollError { shard, error })) => {
                     return Err(Failure::from(*error).while_doing(&format!("shard {shard}")));
@@ -377,14 +401,29 @@ impl Consumer<'_> {
         }
     }
 
-    fn write(&mut self, delivery: &(Delivery, Record)) -> Outcome {
+    async fn write(&mut self, delivery: &(Delivery, Record), deliveries: &Deliveries) -> Outcome {
         if self.written.is_empty() {
             self.ack_by = Instant::now() + ACK_DELAY_MAX;
         }
         if let Err(error) = self.args.output.write(&mut self.out, self.group, delivery, false) {
-            // The reader may have missed the earlier records too, so all of them are released.
-            self.written.clear();
+            if self.pipe.is_none() {
+                // The earlier records may not have been flushed, so they are released too.
+                self.written.clear();
+            }
             return Err(output_failed(&error));
+        }
+        // A pipe gets one record at a time. Otherwise a reader with a buffer, such as `head`, would take records that
+        // it never looks at.
+        if let Some(pipe) = self.pipe {
+            self.out.flush().map_err(|error| output_failed(&error))?;
+            while !pipe.wait_until_empty(self.ack_by).map_err(|error| output_failed(&error))? {
+                self.settle(deliveries).await?;
+                if self.interrupted.happened() {
+                    return Ok(());
+                }
+                self.ack_by = Instant::now() + ACK_DELAY_MAX;
+                tokio::task::yield_now().await;
+            }
         }
         self.written.push(delivery.0.claim);
         self.left = self.left.map(|left| left - 1);
@@ -397,7 +436,9 @@ impl Consumer<'_> {
             return Ok(());
         }
         let claims = std::mem::take(&mut self.written);
-        self.out.flush().map_err(|error| output_failed(&error))?;
+        if self.pipe.is_none() {
+            self.out.flush().map_err(|error| output_failed(&error))?;
+        }
         self.last_ack = Ok(());
         for (claim, acked) in claims.iter().zip(self.group.ack_all(&claims).await) {
             let Err(error) = acked else { continue };
@@ -411,7 +452,7 @@ impl Consumer<'_> {
             }
             self.unacked += 1;
         }
-        deliveries.forget_kept();
+        deliveries.forget_kept(claims.len());
         Ok(())
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fmt::Display;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::watch;
 
@@ -21,8 +22,15 @@ pub struct Job {
     pub record: Record,
     pub(super) id: JobId,
     pub(super) lost: watch::Receiver<bool>,
-    /// The reason from [`Job::reject`], which [`Settle`] has no field for.
-    pub(super) rejection: Arc<OnceLock<String>>,
+    pub(super) detail: Arc<OnceLock<Detail>>,
+}
+
+/// The part of a handler's decision that [`Settle`] cannot express.
+#[derive(Clone)]
+pub(crate) enum Detail {
+    /// The reason from [`Job::reject`].
+    Rejected(String),
+    Released,
 }
 
 debug_fields!(Job { delivery });
@@ -86,8 +94,16 @@ impl Job {
     /// ```
     #[must_use = "the record becomes a dead letter only if the handler returns this"]
     pub fn reject(&self, reason: impl Display) -> Settle {
-        self.rejection.get_or_init(|| format!("{reason:#}"));
+        self.detail.get_or_init(|| Detail::Rejected(format!("{reason:#}")));
         Settle::DeadLetter
+    }
+
+    /// Returns a nack without a delay. If the handler returns that, the record is redelivered without using an attempt.
+    #[doc(hidden)]
+    #[must_use = "the record is released only if the handler returns this"]
+    pub fn release(&self) -> Settle {
+        self.detail.get_or_init(|| Detail::Released);
+        Settle::Nack { delay: Some(Duration::ZERO) }
     }
 
     /// Whether another worker may be running this record: the broker has ended the claim, or could not be reached for the

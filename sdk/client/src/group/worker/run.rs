@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::job::Detail;
 use super::report::{Report, Response, Update};
 use super::roster::{Ended, Key, Roster, Start};
 use super::{Settle, WorkerBuilder, WorkerEvent, WorkerReport};
@@ -28,8 +29,7 @@ pub(crate) type Handled = Result<Decision, WorkerEvent>;
 
 pub(crate) struct Decision {
     pub settle: Settle,
-    /// The reason to store if `settle` makes the record a dead letter.
-    pub rejection: Option<String>,
+    pub detail: Option<Detail>,
 }
 
 /// The handlers and their claims.
@@ -161,9 +161,14 @@ impl Work {
         match &handled {
             Err(WorkerEvent::HandlerFailed { error, .. }) => self.roster.set_reason(key, error),
             Err(WorkerEvent::HandlerTimedOut(_)) => self.roster.set_reason(key, "the handler timed out"),
-            Ok(Decision { settle: Settle::DeadLetter, rejection }) => {
-                self.roster
-                    .set_reason(key, rejection.as_deref().unwrap_or("the handler rejected the record"));
+            Ok(Decision { settle: Settle::DeadLetter, detail: Some(Detail::Rejected(reason)) }) => {
+                self.roster.set_reason(key, reason);
+            }
+            Ok(Decision { settle: Settle::DeadLetter, .. }) => {
+                self.roster.set_reason(key, "the handler rejected the record");
+            }
+            Ok(Decision { settle: Settle::Nack { .. }, detail: Some(Detail::Released) }) => {
+                return self.roster.finished(key, claim, ClaimAction::Release);
             }
             _ => {}
         }
