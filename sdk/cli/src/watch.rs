@@ -17,8 +17,8 @@ use felix_wire::id::Offset;
 use felix_wire::input::escape;
 use serde::Serialize;
 
-use super::argument;
 use super::named::Named;
+use super::subscribe::stopped;
 
 /// How a change is written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
@@ -34,7 +34,7 @@ pub enum Rendering {
 pub struct WatchArgs {
     /// Cache name
     cache: String,
-    /// Key, as text or @FILE
+    /// Key
     #[arg(required_unless_present = "prefix", conflicts_with = "prefix")]
     key: Option<String>,
     /// Watch every key with this prefix; `--prefix ''` watches all keys
@@ -108,12 +108,11 @@ impl Rendering {
 impl WatchArgs {
     /// # Errors The brokers' error; `Other` when the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
-        let key = self.key.as_deref().map(argument::key).transpose()?;
         let mut interrupted = interrupt::first()?;
         let opened = async {
             let client = connect(settings).await?;
             let cache = client.cache(self.cache.as_str())?;
-            let mut builder = match key {
+            let mut builder = match self.key.clone() {
                 Some(key) => cache.watch(key),
                 None => cache.watch_prefix(self.prefix.clone().unwrap_or_default()),
             };
@@ -126,13 +125,13 @@ impl WatchArgs {
         };
         let (mut watch, client) = tokio::select! {
             opened = opened => opened?,
-            () = interrupted.wait() => return Ok(()),
+            () = interrupted.wait() => return stopped(self.count.is_some()),
         };
         remark(&format!("watching `{}`, {} shard(s)", self.cache, watch.live_shards()));
         let mut out = BufWriter::new(io::stdout());
         let read = tokio::select! {
             read = self.read(&mut watch, &mut out) => read,
-            () = interrupted.wait() => Ok(()),
+            () = interrupted.wait() => stopped(self.count.is_some()),
         };
         let flushed = out.flush().map_err(|error| output_failed(&error));
         drop(watch);

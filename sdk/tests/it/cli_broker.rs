@@ -158,7 +158,7 @@ async fn the_first_refusal_of_a_retried_publish_is_printed_once() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_signal_is_a_failure_only_for_a_reader_that_has_an_end() {
     let rig = Rig::start(1).await;
-    for (command, status) in [("sub s", 0), ("sub s --count 1", 1)] {
+    for (command, status) in [("sub s", 0), ("sub s --count 1", 1), ("cache watch c k --count 1", 1)] {
         let mut child = Process(rig.felix(&Vec::from_iter(command.split(' '))));
         let (_messages, _started) = line(BufReader::new(child.0.stderr.take().unwrap())).await;
         assert!(std::process::Command::new("kill").arg(child.0.id().to_string()).status().unwrap().success());

@@ -14,21 +14,20 @@ async fn values_come_and_go_as_text_files_and_standard_input_byte_for_byte() {
     rig.run(&["cache", "put", "c", "text", "a value"]).await.ok();
     assert_eq!(rig.run(&["cache", "get", "c", "text"]).await.ok(), "a value");
     let file = rig.file("value", b"\x00\xff\n");
-    rig.run(&["cache", "put", "c", "file", &format!("@{file}")]).await.ok();
+    rig.run(&["cache", "put", "c", "file", "--file", &file]).await.ok();
+    rig.run(&["cache", "put", "c", "file", "--file", "/nowhere"]).await.fails(2, "/nowhere");
     assert_eq!(rig.broker.state.lock().caches.values["file"].0, &b"\x00\xff\n"[..]);
     rig.run_with_input(&["cache", "put", "c", "input"], b"from a pipe\n").await.ok();
     assert_eq!(rig.run(&["cache", "get", "c", "input"]).await.ok(), "from a pipe\n");
-    rig.run_with_input(&["cache", "put", "c", "dash", "-"], b"").await.ok();
-    rig.run(&["cache", "put", "c", "at", "@@home", "--ttl", "90s"]).await.ok();
-    let key = rig.file("key", b"a key\n");
-    rig.run(&["cache", "put", "c", &format!("@{key}"), "-5"]).await.ok();
-    let state = rig.broker.state.lock();
-    assert_eq!(state.caches.values["dash"].0, "");
-    assert_eq!(
-        (&state.caches.values["at"].0[..], state.caches.values["at"].2),
-        (&b"@home"[..], Some(90_000))
-    );
-    assert_eq!(state.caches.values["a key"].0, "-5");
+    rig.run_with_input(&["cache", "put", "c", "empty", "--file", "-"], b"").await.ok();
+    for text in [format!("@{file}").as_str(), "@@home", "@alice", "-", "-5"] {
+        let key = format!("@{text}");
+        rig.run_with_input(&["cache", "put", "c", &key, text, "--ttl", "90s"], b"").await.ok();
+        let state = rig.broker.state.lock();
+        let stored = &state.caches.values[key.as_str()];
+        assert_eq!((&stored.0[..], stored.2), (text.as_bytes(), Some(90_000)));
+    }
+    assert_eq!(rig.broker.state.lock().caches.values["empty"].0, "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -58,9 +57,8 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
     rig.run(&["cache", "delete", "c", "k"]).await.fails(4, "does not support cache_delete");
     rig.broker.state.change(|s| s.caches.known = false);
     rig.run(&["cache", "get", "c", "k"]).await.fails(5, "there is no cache `");
-    let long = rig.file("long", &vec![b'k'; 65_536]);
     rig.broker.state.change(|s| s.caches.known = true);
-    rig.run(&["cache", "get", "c", &format!("@{long}")]).await.fails(2, "longer than 65535");
+    rig.run(&["cache", "get", "c", &"k".repeat(65_536)]).await.fails(2, "longer than 65535");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -177,22 +177,22 @@ async fn commits_apply_once_and_their_state_is_read() {
     rig.run(&["state", "get", "s", "e", "k"]).await.fails(5, "`k` has no value");
     rig.broker.state.change(|s| s.requests.tricks.push_back(RequestTrick::ApplyAndCut));
     let file = rig.file("value", b"\xffv");
-    let put = format!("k=@{file}");
-    let commit = ["commit", "s", "e", "event", "--put", &put, "--put", "l=a=b", "--output", "json"];
+    let put = format!("k={file}");
+    let commit = ["commit", "s", "e", "@event", "--put-file", &put, "--put", "l=@a=b", "--output", "json"];
     assert_eq!(rig.run(&commit).await.json(), serde_json::json!({ "shard": 0, "offset": 0 }));
     let piped = rig
         .run_with_input(&["commit", "s", "e", "--delete", "l", "--expect-offset", "1"], b"from a pipe")
         .await;
     assert_eq!(piped.ok(), "0/1\n");
-    assert_eq!(rig.log(), ["event", "from a pipe"]);
+    assert_eq!(rig.log(), ["@event", "from a pipe"]);
     let value = rig.run(&["state", "get", "s", "e", "k", "--output", "json"]).await.json();
     let expected = serde_json::json!({ "key": "k", "value_base64": "/3Y=", "version": 0, "as_of": 1 });
     assert_eq!(value, expected);
     rig.run(&["state", "get", "s", "e", "l"]).await.fails(5, "`l` has no value");
     rig.run(&["commit", "s", "e", "event", "--expect-offset", "1"]).await.fails(4, "next offset is 2");
     rig.run(&["commit", "s", "e", "event", "--put", "novalue"]).await.fails(2, "KEY=VALUE");
+    rig.run(&["commit", "s", "e", "--put-file", "k=-"]).await.fails(2, "read only once");
     rig.run(&["commit", "s", "e", "event", "--put", "k=1", "--delete", "k"]).await.fails(2, "named twice");
-    rig.run(&["commit", "s", "e", "--put", "k=-"]).await.fails(2, "read only once");
     rig.broker.state.change(|s| {
         s.features = s.features.without(Features::NUMBERED_WRITES);
         s.requests.tricks.push_back(RequestTrick::ApplyAndCut);

@@ -234,16 +234,6 @@ fn saved_files_may_have_a_byte_order_mark_but_not_be_huge() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_key_file_with_stray_blanks_gets_a_warning() {
-    let rig = Rig::start(1).await;
-    for (text, warns) in [("a b\r\n", false), ("a \n", true), ("a\n\n", true), ("", true)] {
-        let key = format!("@{}", rig.file("key", text.as_bytes()));
-        let done = rig.run_with_input(&["cache", "put", "c", &key, "v"], b"").await;
-        assert_eq!(done.stderr.contains("check the file for spaces"), warns, "{text:?}: {done:?}");
-    }
-}
-
 #[test]
 fn listing_contexts_names_a_file_that_cannot_be_read() {
     let place = Place::new();

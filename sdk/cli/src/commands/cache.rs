@@ -1,5 +1,6 @@
 //! `felix cache`: the caches of the namespace in use, and their keys.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
@@ -67,7 +68,7 @@ pub enum Verb {
     Get {
         /// Cache name
         cache: String,
-        /// Key, as text or @FILE
+        /// Key
         key: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -79,7 +80,7 @@ pub enum Verb {
     Delete {
         /// Cache name
         cache: String,
-        /// Key, as text or @FILE
+        /// Key
         key: String,
         /// Only when the value has this version
         #[arg(long, value_name = "VERSION")]
@@ -118,11 +119,14 @@ pub struct CreateArgs {
 pub struct PutArgs {
     /// Cache name
     cache: String,
-    /// Key, as text or @FILE
+    /// Key
     key: String,
-    /// Value, as text, @FILE or - for standard input (the default). Write a leading @ as @@
+    /// Value, exactly as written [default: standard input]
     #[arg(allow_hyphen_values = true)]
     value: Option<String>,
+    /// Read the value from this file, or from standard input for -
+    #[arg(long, conflicts_with = "value")]
+    file: Option<PathBuf>,
     /// Expire the value after this long, such as 90s or 15m [default: never]
     #[arg(long, value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
     ttl: Option<Duration>,
@@ -174,7 +178,6 @@ impl Verb {
     pub fn run(self, context: &Context) -> Outcome {
         match self {
             Verb::Get { cache, key, .. } => {
-                let key = argument::key(&key)?;
                 let found = with(context, &cache, async |cache| Ok(cache.get(&key).await?))?;
                 let Some(entry) = found else { return Err(no_value(&key)) };
                 match context.format {
@@ -278,8 +281,8 @@ impl CreateArgs {
 
 impl PutArgs {
     fn run(self, context: &Context) -> Outcome {
-        let key = argument::key(&self.key)?;
-        let value = argument::value(self.value.as_deref())?;
+        let key = self.key;
+        let value = argument::value(self.value.as_deref(), self.file.as_deref())?;
         let condition = match (self.if_absent, self.if_version) {
             (true, _) => Some(Condition::Absent),
             (false, version) => version.map(Condition::Version),
@@ -296,22 +299,21 @@ impl PutArgs {
 }
 
 fn delete(context: &Context, cache: &str, key: &str, if_version: Option<u64>) -> Outcome {
-    let key = argument::key(key)?;
     let removed = with(context, cache, async |cache| match if_version {
         None => {
-            let value = cache.delete(&key).await?.ok_or_else(|| no_value(&key))?;
+            let value = cache.delete(key).await?.ok_or_else(|| no_value(key))?;
             // A caller who may not read the key gets an empty value in place of the real one.
             let is_withheld = value.is_empty()
-                && cache.get(&key).await.is_err_and(|error| error.code() == Some(&ErrorCode::Forbidden));
+                && cache.get(key).await.is_err_and(|error| error.code() == Some(&ErrorCode::Forbidden));
             Ok((!is_withheld).then_some(value))
         }
-        Some(version) => applied(cache.delete_if(&key, version).await?).map(|_| None),
+        Some(version) => applied(cache.delete_if(key, version).await?).map(|_| None),
     })?;
     match context.format {
         Format::Table => Ok(()),
         Format::Json => {
             let value = Shown::of(removed.as_ref());
-            context.format.one(&Value { key: &key, value, version: None })
+            context.format.one(&Value { key, value, version: None })
         }
     }
 }

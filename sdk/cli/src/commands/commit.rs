@@ -1,5 +1,7 @@
 //! `felix commit` and `felix state`: a stream's atomic commits and the keyed state that they build.
 
+use std::path::{Path, PathBuf};
+
 use clap::{Args, Subcommand};
 use felix_sdk_client::State;
 use felix_sdk_tools::connect::connect;
@@ -21,14 +23,20 @@ const SHARED_KEYS: &str = "The entity only selects the shard. All entities on a 
 pub struct CommitArgs {
     /// Stream name
     stream: String,
-    /// Entity key, which selects the shard, as text or @FILE
+    /// Entity key, which selects the shard
     entity: String,
-    /// Event, as text, @FILE or - for standard input (the default)
+    /// Event, exactly as written [default: standard input]
     #[arg(allow_hyphen_values = true)]
     event: Option<String>,
-    /// Set a state key; the value is text or @FILE
+    /// Read the event from this file, or from standard input for -
+    #[arg(long, conflicts_with = "event")]
+    file: Option<PathBuf>,
+    /// Set a state key to this text
     #[arg(long, value_name = "KEY=VALUE")]
     put: Vec<String>,
+    /// Set a state key to the contents of this file, or of standard input for -
+    #[arg(long, value_name = "KEY=FILE")]
+    put_file: Vec<String>,
     /// Delete a state key
     #[arg(long, value_name = "KEY")]
     delete: Vec<String>,
@@ -55,8 +63,8 @@ impl CommitArgs {
     /// # Errors The brokers' error; `Conflict` if the shard's next offset is not the expected one.
     pub fn run(self, context: &Context) -> Outcome {
         let changes = self.changes()?;
-        let entity = argument::key(&self.entity)?;
-        let event = argument::value(self.event.as_deref())?;
+        let entity = self.entity.clone();
+        let event = argument::value(self.event.as_deref(), self.file.as_deref())?;
         let committed = with(context, &self.stream, async |state| {
             let mut commit = state.commit(entity, event);
             for (key, value) in changes {
@@ -97,13 +105,21 @@ impl CommitArgs {
             let (key, value) = put
                 .split_once('=')
                 .ok_or_else(|| Failure::usage(format!("--put {put}: expected KEY=VALUE")))?;
-            if value == "-" && self.event.as_deref().is_none_or(|event| event == "-") {
+            add(key.to_owned(), Some(value.to_owned().into()))?;
+        }
+        let mut is_input_taken =
+            self.event.is_none() && self.file.as_ref().is_none_or(|file| file.as_os_str() == "-");
+        for put in &self.put_file {
+            let (key, file) = put
+                .split_once('=')
+                .ok_or_else(|| Failure::usage(format!("--put-file {put}: expected KEY=FILE")))?;
+            if file == "-" && std::mem::replace(&mut is_input_taken, true) {
                 return Err(Failure::usage("standard input can be read only once"));
             }
-            add(key.to_owned(), Some(argument::value(Some(value))?))?;
+            add(key.to_owned(), Some(argument::value(None, Some(Path::new(file)))?))?;
         }
         for key in &self.delete {
-            add(argument::key(key)?, None)?;
+            add(key.clone(), None)?;
         }
         Ok(changes)
     }
@@ -116,9 +132,9 @@ pub enum StateVerb {
     Get {
         /// Stream name
         stream: String,
-        /// Entity key, which selects the shard, as text or @FILE
+        /// Entity key, which selects the shard
         entity: String,
-        /// Key, as text or @FILE
+        /// Key
         key: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -145,7 +161,6 @@ impl StateVerb {
     /// # Errors The brokers' error; `NotFound` for a key without a value.
     pub fn run(self, context: &Context) -> Outcome {
         let StateVerb::Get { stream, entity, key, .. } = self;
-        let (entity, key) = (argument::key(&entity)?, argument::key(&key)?);
         let found = with(context, &stream, async |state| Ok(state.get(entity, &key).await?))?;
         let Some(value) = &found.value else {
             return Err(Failure::new(Kind::NotFound, format!("`{key}` has no value")));

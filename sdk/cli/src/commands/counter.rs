@@ -22,7 +22,7 @@ pub enum Verb {
     Add {
         /// Cache name
         cache: String,
-        /// Key, as text or @FILE
+        /// Key
         key: String,
         /// Amount to add; may be negative
         #[arg(default_value_t = 1, allow_negative_numbers = true)]
@@ -37,7 +37,7 @@ pub enum Verb {
     Get {
         /// Cache name
         cache: String,
-        /// Key, as text or @FILE
+        /// Key
         key: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -46,7 +46,7 @@ pub enum Verb {
     Delete {
         /// Cache name
         cache: String,
-        /// Key, as text or @FILE
+        /// Key
         key: String,
         #[command(flatten)]
         output: OutputArgs,
@@ -76,7 +76,6 @@ impl Verb {
         match self {
             Verb::Ls(args) => on_runtime(args.counters(&context.settings)),
             Verb::Add { cache, key, delta, id: Some(id), .. } => {
-                let key = argument::key(&key)?;
                 let added =
                     with(context, &cache, async |counters| Ok(counters.add_once(&key, delta, id).await?))?;
                 if context.format == Format::Json {
@@ -92,18 +91,15 @@ impl Verb {
                 show(context.format, &key, added.sum)
             }
             Verb::Add { cache, key, delta, .. } => {
-                let key = argument::key(&key)?;
                 let sum = with(context, &cache, async |counters| Ok(counters.add(&key, delta).await?))?;
                 show(context.format, &key, sum)
             }
             Verb::Get { cache, key, .. } => {
-                let key = argument::key(&key)?;
                 let sum = with(context, &cache, async |counters| Ok(counters.get(&key).await?))?;
                 let never = || Failure::new(Kind::NotFound, format!("nothing was ever added to `{key}`"));
                 show(context.format, &key, sum.ok_or_else(never)?)
             }
             Verb::Delete { cache, key, .. } => {
-                let key = argument::key(&key)?;
                 let sum = with(context, &cache, async |counters| Ok(counters.delete(&key).await?))?;
                 let absent = || Failure::new(Kind::NotFound, format!("there is no counter `{key}`"));
                 show(context.format, &key, sum.ok_or_else(absent)?)
