@@ -1,7 +1,11 @@
 """Three brokers lose partition leaders and group coordinators while Kafka clients produce, consume and commit."""
 
+import contextlib
 import faulthandler
 import os
+import socket
+import ssl
+import struct
 import threading
 import time
 
@@ -13,6 +17,7 @@ from cluster import Cluster
 from conftest import ALL_RIGHTS, Brokers
 from health_watch import health_agrees
 from kafka_dev import Clients, result, take
+from kafka_frames import call, frame
 from processes import NAMESPACE, TENANT, Broker
 from waiting import DEADLINE_S, Job, until
 
@@ -162,3 +167,49 @@ def test_failover_loses_no_write_and_no_committed_offset(load):
             stored[message.partition()].append((int(message.value()), message.offset()))
     assert stored == [list(enumerate(offsets)) for offsets in load.acked]
     print(f"{load.sent * PARTITIONS} records; seconds until commits resumed:", *(f"{s:.1f}" for s in sorted(pauses)))
+
+
+def crc32c(data):
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ 0x82F63B78 * (crc & 1)
+    return crc ^ 0xFFFFFFFF
+
+
+def send_numbered(cluster, broker, topic, sequence):
+    """Sends one record of a fixed idempotent producer. Returns its offset, or `None` if the broker refuses it."""
+    covered = struct.pack(">hiqqqhii", 0, 0, 1, 1, 7, 0, sequence, 1) + b"\x0e\0\0\0\1\2v\0"
+    batch = struct.pack(">qiibI", 0, len(covered) + 9, -1, 2, crc32c(covered)) + covered
+    name = struct.pack(">h", len(topic)) + topic.encode()
+    request = struct.pack(">hhii", -1, -1, 5000, 1) + name + struct.pack(">iii", 1, 0, len(batch)) + batch
+    host, port = broker.kafka_addr.split(":")
+    context, plain = ssl.create_default_context(cafile=cluster.ca_file), f"\0{cluster.user}\0{cluster.token}".encode()
+    with context.wrap_socket(socket.create_connection((host, int(port)), DEADLINE_S), server_hostname=host) as tls:
+        call(tls, frame(17, 1, b"\0\5PLAIN"))
+        call(tls, frame(36, 0, struct.pack(">i", len(plain)) + plain))
+        error, offset = struct.unpack_from(">hq", call(tls, frame(0, 3, request)), 12 + len(name))
+    return None if error else offset
+
+
+@pytest.mark.slow
+def test_a_new_leader_recognizes_the_retry_of_a_deleted_batch(make_folder):
+    def offset_of(sequence, brokers):
+        def acks():
+            offsets = [send_numbered(cluster, broker, topic, sequence) for broker in brokers]
+            return [offset for offset in offsets if offset is not None]
+
+        return until("a leader acknowledges the batch", acks, RECOVERY_S)[0]
+
+    with contextlib.ExitStack() as stack:
+        brokers = Brokers(make_folder, KafkaCluster)
+        stack.callback(brokers.end)
+        cluster = brokers()
+        topic = cluster.create_stream("topic", durable=True)
+        offsets = [offset_of(sequence, cluster.members) for sequence in range(2)]
+        result(AdminClient(cluster.config()).delete_records([TopicPartition(topic, 0, -1)]))
+        leader = cluster.victim(topic, 0)
+        Broker.kill(leader)
+        survivors = [broker for broker in cluster.members if broker is not leader]
+        assert [offset_of(sequence, survivors) for sequence in range(2)] == offsets

@@ -75,6 +75,8 @@ pub struct Cluster {
     pub id: Arc<str>,
     /// The brokers that hold each replicated shard of a stream. Empty without a Kafka listener.
     pub replica_sets: BTreeMap<ShardId, Arc<[NodeId]>>,
+    /// The streams with `leader` consistency. Empty without a Kafka listener.
+    pub leader_acked: BTreeSet<StreamUid>,
     /// The streams that keep their history in an object store, or are about to.
     pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
     /// Every broker can move and clean a history whose objects compaction has replaced.

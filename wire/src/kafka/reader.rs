@@ -24,6 +24,8 @@ const MAGIC_AT: usize = 16;
 /// Bits of a batch's attributes.
 const TRANSACTIONAL: u16 = 1 << 4;
 const CONTROL: u16 = 1 << 5;
+/// The timestamp of a record that has none.
+const NO_TIME_MS: i64 = -1;
 /// The shortest Kafka record.
 const RECORD_LEN_MIN: usize = 7;
 /// How much longer a record with a key and no headers can become, apart from its publisher.
@@ -97,6 +99,7 @@ impl BatchReader {
             records,
             headers,
             has_directives: false,
+            has_negative_time: false,
             max_time_ms: 0,
             is_verbatim: codec.is_some() && publisher.is_none() && base_time_ms >= 0,
             publisher,
@@ -149,6 +152,12 @@ impl BatchReader {
     #[must_use]
     pub fn has_directives(&self) -> bool {
         self.converter.has_directives
+    }
+
+    /// Whether a converted record has lost its timestamp, because that was before 1970.
+    #[must_use]
+    pub fn has_negative_time(&self) -> bool {
+        self.converter.has_negative_time
     }
 
     /// Converts about `*budget` uncompressed bytes and subtracts them. A record, or a block of lz4 or snappy, is never
@@ -310,6 +319,7 @@ struct Converter {
     /// The current record's headers, in our layout.
     headers: Vec<u8>,
     has_directives: bool,
+    has_negative_time: bool,
     max_time_ms: i64,
     /// The batch is to be compressed, and a fetch would encode every record so far just as the producer did.
     is_verbatim: bool,
@@ -390,6 +400,7 @@ impl Converter {
             && time_ms >= 0
             && i32::try_from(time_delta).is_ok()
             && RecordSize::of(time_delta, self.records.count().into(), &entry).len == len;
+        self.has_negative_time |= time_ms < NO_TIME_MS;
         self.max_time_ms = self.max_time_ms.max(time_ms);
         self.records.push_entry(&entry);
         Ok(())

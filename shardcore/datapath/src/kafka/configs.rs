@@ -1,6 +1,6 @@
 //! The configs of topics and brokers. Scope: functions.
 //! Invariants: a config is refused if it is unknown, or promises something that Felix does not do; a description has the
-//! values that were set, and otherwise those in effect.
+//! values in effect, written as they were set if that is true.
 
 use felix_wire::control::{
     Cleanup, CleanupPolicy, ConfigChanges, KAFKA_COMPRESSION_TYPE, KAFKA_REMOTE_COPY_DISABLE,
@@ -38,6 +38,7 @@ const CREATE_TIME: &str = "CreateTime";
 const APPEND_TIME: &str = "LogAppendTime";
 
 pub(super) const MESSAGE_BYTES_MAX: &str = "max.message.bytes";
+pub(super) const MIN_INSYNC: &str = "min.insync.replicas";
 const TIME_TYPE: &str = "message.timestamp.type";
 pub(super) const TIME_AFTER_MAX: &str = "message.timestamp.after.max.ms";
 pub(super) const TIME_BEFORE_MAX: &str = "message.timestamp.before.max.ms";
@@ -152,7 +153,7 @@ pub(super) fn apply(
                 return Err(refusal("expected a number from 0 to 1"));
             }
         }
-        "min.insync.replicas" => at_least(1).and_then(|()| at_most(majority(replicas).into()))?,
+        MIN_INSYNC => at_least(1).and_then(|()| at_most(majority(replicas).into()))?,
         "message.format.version"
         | "leader.replication.throttled.replicas"
         | "follower.replication.throttled.replicas" => {}
@@ -242,7 +243,8 @@ pub(super) fn describe(mut request: DescribeConfigsRequest, client: &Client, cx:
         let name = &resource.resource_name;
         let configs = match resource.resource_type {
             TOPIC => client.topic(name, None, cx).map(|route| {
-                let replicas = metadata::replicas(Some(route.get()), cx);
+                let is_leader_acked = cx.core.env.routes.cluster.leader_acked.contains(&route.get().uid);
+                let replicas = if is_leader_acked { 1 } else { metadata::replicas(Some(route.get()), cx) };
                 let tiered = tiered(route.get().uid, cx);
                 let configs = of_topic(&settings_of(route.get(), cx), tiered.as_ref(), replicas, cx);
                 match request.include_synonyms {
@@ -286,7 +288,7 @@ fn with_synonyms(
     configs
 }
 
-/// The configs of a topic, by name.
+/// The configs of a topic, by name. Its acks need a majority of `replicas`.
 pub(super) fn of_topic(
     topic: &TopicSettings,
     tiered: Option<&Stream>,
@@ -303,6 +305,7 @@ pub(super) fn of_topic(
         config(name, ms.map_or(i64::MAX, u64::cast_signed)).with_config_source(source(setting.is_some()))
     };
     let stored = kafka_configs.iter().filter(|(name, value)| match tiered {
+        _ if *name == MIN_INSYNC => value.parse().is_ok_and(|min| is_enforced(min, replicas, cx.core.env)),
         Some(stream) => stream.agrees_with(name, value),
         None => cleanup.agrees_with(*retention, name, value),
     });
@@ -331,7 +334,7 @@ pub(super) fn of_topic(
     all.extend([
         config(MESSAGE_BYTES_MAX, BATCH_BYTES_MAX),
         config("min.cleanable.dirty.ratio", DIRTY_RATIO),
-        config("min.insync.replicas", majority(replicas)),
+        config(MIN_INSYNC, majority(replicas)),
         config("segment.ms", SEGMENT_MS),
     ]);
     // The first of each name stays.
@@ -355,7 +358,7 @@ fn of_broker(cx: &Cx<'_>) -> Vec<DescribeConfigsResourceResult> {
         limit("log.retention.bytes", None, whole.bytes),
         limit("log.retention.ms", None, whole.age_ms),
         config("message.max.bytes", BATCH_BYTES_MAX),
-        config("min.insync.replicas", majority(replicas)),
+        config(MIN_INSYNC, majority(replicas)),
         config("num.partitions", limits.default_partitions),
         config("socket.request.max.bytes", super::connection::PRODUCE_BYTES_MAX),
     ];
@@ -398,6 +401,11 @@ fn local_limit(
         Some((None, _)) if default.is_some() => limit(of.local, None, default),
         _ => config(of.local, SAME_AS_RETENTION),
     }
+}
+
+/// Whether an `acks=all` write needs just as many replicas as a topic's `min.insync.replicas` says.
+fn is_enforced(min: u32, replicas: u32, env: &Env) -> bool {
+    min == majority(replicas) || min > majority(replicas) && !env.limits.kafka.allow_fewer_replicas
 }
 
 /// A shard has at most five voters.

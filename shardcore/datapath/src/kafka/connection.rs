@@ -533,6 +533,7 @@ impl Connection {
             Framing::End => self.joined.finish(response),
             Framing::Whole | Framing::Bare => {}
         }
+        errors::fit_to_api(response, done.header.version);
         let error = errors::first(response);
         let frame = match done.framing {
             Framing::Bare => Ok(Bytes::from_static(&[0; LENGTH_BYTES])),

@@ -1,5 +1,6 @@
 //! Kafka's error codes for the broker's refusals. Scope: functions.
-//! Invariants: a write whose outcome is unknown gets a retriable error that does not claim that nothing was written.
+//! Invariants: a write whose outcome is unknown gets a retriable error that does not claim that nothing was written; a
+//! passing failure leaves the broker as a code that clients retry for that API.
 
 use felix_wire::client::RefusalReason;
 use felix_wire::error_code::{ErrorCode, RetryClass};
@@ -9,6 +10,87 @@ use super::Outcome;
 use crate::route::RouteError;
 use crate::session::refusal::Refusal;
 use crate::shard::request::{Reply, RequestRefused};
+
+/// The retriable codes that clients handle in the response to each API. The first stands in for any other, because the Java
+/// client throws an exception at a code that it does not expect there. Admin clients retry or report whatever they get.
+const PRODUCE: &[ResponseError] = &[
+    ResponseError::RequestTimedOut,
+    ResponseError::NotLeaderOrFollower,
+    ResponseError::LeaderNotAvailable,
+    ResponseError::UnknownTopicOrPartition,
+    ResponseError::KafkaStorageError,
+    ResponseError::NotEnoughReplicas,
+    ResponseError::CorruptMessage,
+];
+const FETCH: &[ResponseError] = &[
+    ResponseError::NotLeaderOrFollower,
+    ResponseError::UnknownTopicOrPartition,
+    ResponseError::KafkaStorageError,
+    ResponseError::CorruptMessage,
+];
+/// Before version 6, which introduced the storage error.
+const OLD_FETCH: &[ResponseError] = &[
+    ResponseError::NotLeaderOrFollower,
+    ResponseError::UnknownTopicOrPartition,
+    ResponseError::CorruptMessage,
+];
+const LIST_OFFSETS: &[ResponseError] = &[
+    ResponseError::NotLeaderOrFollower,
+    ResponseError::UnknownTopicOrPartition,
+    ResponseError::KafkaStorageError,
+    ResponseError::RequestTimedOut,
+    ResponseError::CorruptMessage,
+];
+const JOIN_GROUP: &[ResponseError] = &[
+    ResponseError::CoordinatorNotAvailable,
+    ResponseError::NotCoordinator,
+    ResponseError::CoordinatorLoadInProgress,
+];
+/// SyncGroup and Heartbeat.
+const MEMBERSHIP: &[ResponseError] = &[ResponseError::CoordinatorNotAvailable, ResponseError::NotCoordinator];
+const OFFSET_COMMIT: &[ResponseError] = &[
+    ResponseError::CoordinatorNotAvailable,
+    ResponseError::NotCoordinator,
+    ResponseError::CoordinatorLoadInProgress,
+    ResponseError::UnknownTopicOrPartition,
+];
+const OFFSET_FETCH: &[ResponseError] =
+    &[ResponseError::CoordinatorLoadInProgress, ResponseError::NotCoordinator];
+
+/// Replaces the retriable codes of a response that its API's clients would not retry.
+pub(super) fn fit_to_api(response: &mut Response, version: i16) {
+    macro_rules! fit_all {
+        ($topics:expr, $partitions:ident, $handled:expr) => {
+            for partition in $topics.iter_mut().flat_map(|topic| &mut topic.$partitions) {
+                fit(&mut partition.error_code, $handled);
+            }
+        };
+    }
+    match response {
+        Response::Produce(all) => fit_all!(all.responses, partition_responses, PRODUCE),
+        Response::Fetch(all) if version < 6 => fit_all!(all.responses, partitions, OLD_FETCH),
+        Response::Fetch(all) => fit_all!(all.responses, partitions, FETCH),
+        Response::ListOffsets(all) => fit_all!(all.topics, partitions, LIST_OFFSETS),
+        Response::JoinGroup(one) => fit(&mut one.error_code, JOIN_GROUP),
+        Response::SyncGroup(one) => fit(&mut one.error_code, MEMBERSHIP),
+        Response::Heartbeat(one) => fit(&mut one.error_code, MEMBERSHIP),
+        Response::OffsetCommit(all) => fit_all!(all.topics, partitions, OFFSET_COMMIT),
+        Response::OffsetFetch(all) => {
+            fit(&mut all.error_code, OFFSET_FETCH);
+            all.groups.iter_mut().for_each(|group| fit(&mut group.error_code, OFFSET_FETCH));
+            fit_all!(all.topics, partitions, OFFSET_FETCH);
+        }
+        _ => {}
+    }
+}
+
+fn fit(code: &mut i16, handled: &[ResponseError]) {
+    if ResponseError::try_from_code(*code)
+        .is_some_and(|error| error.is_retriable() && !handled.contains(&error))
+    {
+        *code = handled[0].code();
+    }
+}
 
 pub(super) fn of_route(error: RouteError<'_>) -> ResponseError {
     match error {
@@ -99,4 +181,56 @@ pub(super) fn first(response: &Response) -> i16 {
         Response::DescribeCluster(one) => (one.error_code, 0),
     };
     if top == 0 { nested } else { top }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use felix_wire::kafka::messages::*;
+
+    use super::*;
+
+    /// A response of every API of producers and consumers that fails with `code`, and the retriable codes that the Java
+    /// client handles there.
+    fn failures(code: i16) -> Vec<(Response, i16, &'static [i16])> {
+        macro_rules! nested {
+            ($response:ty, $topics:ident, $partitions:ident) => {{
+                let mut response = <$response>::default();
+                response.$topics.push(Default::default());
+                response.$topics[0].$partitions.push(Default::default());
+                response.$topics[0].$partitions[0].error_code = code;
+                Response::from(response)
+            }};
+        }
+        let group = offset_fetch_response::OffsetFetchResponseGroup::default().with_error_code(code);
+        vec![
+            (nested!(ProduceResponse, responses, partition_responses), 9, &[2, 3, 5, 6, 7, 19, 20, 56]),
+            (nested!(FetchResponse, responses, partitions), 12, &[2, 3, 6, 9, 56, 74, 75, 78, 100, 103]),
+            (nested!(FetchResponse, responses, partitions), 4, &[2, 3, 6]),
+            (nested!(ListOffsetsResponse, topics, partitions), 7, &[2, 3, 5, 6, 7, 9, 56, 74, 75, 78]),
+            (JoinGroupResponse::default().with_error_code(code).into(), 9, &[14, 15, 16]),
+            (SyncGroupResponse::default().with_error_code(code).into(), 5, &[15, 16]),
+            (HeartbeatResponse::default().with_error_code(code).into(), 4, &[15, 16]),
+            (nested!(OffsetCommitResponse, topics, partitions), 9, &[3, 7, 14, 15, 16]),
+            (nested!(OffsetFetchResponse, topics, partitions), 1, &[14, 16]),
+            (OffsetFetchResponse::default().with_error_code(code).into(), 7, &[14, 16]),
+            (OffsetFetchResponse::default().with_groups(vec![group]).into(), 9, &[14, 16]),
+        ]
+    }
+
+    #[test]
+    fn every_passing_failure_gets_a_code_that_clients_retry_for_its_api() {
+        let mut unexpected = BTreeSet::new();
+        for code in -1..=140 {
+            let is_passing = ResponseError::try_from_code(code).is_some_and(|error| error.is_retriable());
+            for (index, (mut response, version, handled)) in failures(code).into_iter().enumerate() {
+                fit_to_api(&mut response, version);
+                let sent = first(&response);
+                let is_expected = if is_passing { handled.contains(&sent) } else { sent == code };
+                unexpected.extend((!is_expected).then_some((index, code, sent)));
+            }
+        }
+        assert_eq!(unexpected, BTreeSet::new());
+    }
 }

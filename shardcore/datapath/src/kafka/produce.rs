@@ -44,6 +44,7 @@ const TIMEOUT_MIN: Duration = Duration::from_secs(5);
 /// Also the timeout under `acks=0`, where nothing is retried.
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 const TIMED_OUT: &str = "the shard is busy, still opening or without a majority; see `felix cluster health`";
+const NEGATIVE_TIME: &str = "a record's timestamp is before 1970; put such a time in the value or a header";
 const NO_TRANSACTIONS: BatchError = BatchError {
     code: ResponseError::TransactionalIdAuthorizationFailed,
     message: "Felix does not support transactions",
@@ -305,6 +306,9 @@ impl Produce {
         {
             let message = format!("in the topic's compression.type, {}", message.as_str());
             return self.fail(batch.part, error, Some(message.into()), cx);
+        }
+        if reader.has_negative_time() && !self.parts[batch.part].uses_append_time {
+            return self.fail(batch.part, ResponseError::InvalidTimestamp, Some(NEGATIVE_TIME.into()), cx);
         }
         if let Err(invalid) = rules::check_records(&records, has_directives, stream, listed_max, cx.core.env)
         {

@@ -236,6 +236,10 @@ impl RouteMaker {
             packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
             key_handover: catalog.has_feature(control::KEY_HANDOVER_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
+            leader_acked: (catalog.streams())
+                .filter(|stream| self.serves_kafka && stream.consistency == control::Consistency::Leader)
+                .filter_map(|stream| Some(self.incarnations.get(&Spec::of_stream(stream).key)?.uid))
+                .collect(),
             deleted_streams: self.deleted_streams(catalog),
             record_publishers: record_metadata
                 && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),

@@ -134,6 +134,24 @@ fn timestamps_must_lie_within_the_bounds_of_their_topic() {
 }
 
 #[test]
+fn a_timestamp_before_1970_is_refused_unless_the_topic_ignores_it() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    let at = |ms: i64| {
+        let mut sent = batch(&[b"a"], None).to_vec();
+        sent[27..35].copy_from_slice(&ms.to_be_bytes());
+        let checksum = felix_logstore::checksum::extend(0, &sent[21..]);
+        sent[17..21].copy_from_slice(&checksum.to_be_bytes());
+        Bytes::from(sent)
+    };
+    let outcomes = [-14_182_940_000, -2, -1, 0].map(|ms| stored(&mut rig, client, 0, at(ms)));
+    let invalid = Err(ResponseError::InvalidTimestamp);
+    assert_eq!(outcomes, [invalid, invalid, Ok(0), Ok(1)]);
+    configure(&mut rig, CleanupPolicy::Delete, &[APPEND_TIME]);
+    assert_eq!(stored(&mut rig, client, 0, at(-2)), Ok(2));
+}
+
+#[test]
 fn the_size_limit_applies_to_a_batch_as_it_was_sent() {
     let mut rig = Rig::new();
     let (client, sent) = (rig.client(ALL), compressed_batch());

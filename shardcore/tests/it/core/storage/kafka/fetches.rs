@@ -138,3 +138,27 @@ fn a_standing_poll_hides_no_record_seek_or_error_and_ends_when_its_client_stops_
     assert_eq!(recreated.error_code, ResponseError::OffsetOutOfRange.code());
     rig.finish();
 }
+
+#[test]
+fn a_retry_is_stored_once_although_its_first_copy_was_deleted() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    let send = |rig: &mut Rig, sequence| stored(rig, client, 0, batch(&[b"a"], Some((7, 0, sequence))));
+    for deleted in 1..=2 {
+        assert_eq!([0, 1].map(|sequence| send(&mut rig, sequence)), [Ok(0), Ok(1)]);
+        trim(&mut rig, client, deleted);
+    }
+    assert_eq!([0, 1, 2].map(|sequence| send(&mut rig, sequence)), [Ok(0), Ok(1), Ok(2)]);
+}
+
+#[test]
+fn a_fetch_that_a_frozen_broker_has_delayed_gets_an_error_that_consumers_retry() {
+    let mut rig = Rig::new();
+    let client = rig.client(ALL);
+    rig.send(client, 12, &fetch(&[(0, 0)], 500));
+    rig.broker.cores[1].receive_kafka(rig.broker.now, &mut rig.pipes);
+    rig.broker.now = rig.broker.now + Duration::from_millis(11_500);
+    let response: FetchResponse = rig.receive(client, 12);
+    assert_eq!(response.responses[0].partitions[0].error_code, ResponseError::NotLeaderOrFollower.code());
+    rig.finish();
+}
