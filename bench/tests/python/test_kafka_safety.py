@@ -22,6 +22,13 @@ def explicit_configs(admin, topic):
     return {name: entry.value for name, entry in configs.items() if not entry.is_default}
 
 
+def min_insync(admin, topic):
+    """`None` while the broker that responds does not know the topic."""
+    with contextlib.suppress(KafkaException):
+        return result(admin.describe_configs([ConfigResource("topic", topic)]))["min.insync.replicas"].value
+    return None
+
+
 def alter(admin, topic, name, value, operation=AlterConfigOpType.SET):
     entry = ConfigEntry(name, value, incremental_operation=operation)
     result(admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=[entry])]))
@@ -81,6 +88,7 @@ def test_felix_dev_serves_a_topic_that_requests_three_replicas(dev):
     result(admin.create_topics([NewTopic("production", 1, 3, config={"min.insync.replicas": 2})]))
     dev.produce("production", [b"v"])
     assert values(dev.read("production", 1)) == [b"v"]
+    assert min_insync(admin, "production") == "1"
 
 
 @pytest.mark.slow
@@ -98,6 +106,14 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
         admin = AdminClient(cluster.start_nodes().config())
         until("all brokers are known", lambda: len(admin.list_topics(timeout=DEADLINE_S).brokers) == 3)
         result(admin.create_topics([NewTopic("safe", 1, 3, config={"min.insync.replicas": 2})]))
+        with fails_with(KafkaError.INVALID_REPLICATION_FACTOR) as raised:
+            result(admin.create_topics([NewTopic("pair", 1, 2, config={"min.insync.replicas": 1})]))
+        assert "use 3 replicas" in str(raised.value)
+        result(admin.create_topics([NewTopic("lax", 1, 3, config={"min.insync.replicas": 1})]))
+        until("the majority is described", lambda: min_insync(admin, "lax") == "2")
+        cluster.run("stream", "set", "lax", "--consistency=leader")
+        alter(admin, "lax", "min.insync.replicas", None, AlterConfigOpType.DELETE)
+        until("the leader alone is described", lambda: min_insync(admin, "lax") == "1")
         for change, error in [
             ("--consistency=leader", KafkaError.NOT_ENOUGH_REPLICAS),
             ("--consistency=quorum", None),

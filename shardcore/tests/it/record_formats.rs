@@ -1,6 +1,6 @@
 //! Checks that cache, counter, group and commit records match worked examples and the golden files.
 
-use std::num::NonZeroU64;
+use std::num::{NonZeroU32, NonZeroU64};
 
 use bytes::Bytes;
 use felix_shardcore::projection::cache::expiry::Expiry;
@@ -12,9 +12,12 @@ use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
 use felix_shardcore::projection::dedup::{Fingerprint, IdWindow, SavedIds};
 use felix_shardcore::projection::group::record::{self, Change, SavedClaims, Setting};
+use felix_shardcore::projection::producer::{
+    Digest, IdempotentBatch, ProducerCore, SavedProducers, kafka_sequence,
+};
 use felix_wire::client::WriteTag;
 use felix_wire::client::group::jobs::Failure;
-use felix_wire::id::{ClaimToken, LeaseId, Offset};
+use felix_wire::id::{ClaimToken, LeaseId, Offset, ProducerId, Sequence};
 
 const EXAMPLES: [&str; 4] = [
     // A put of `felix` = `log` with an expiry.
@@ -64,7 +67,11 @@ fn golden(name: &str, encode: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut bytes = Vec::new();
     encode(&mut bytes);
     let line = format!("{name} {:x}", Bytes::from(bytes.clone()));
-    let files = [include_str!("../golden/dedup.txt"), include_str!("../golden/saved-ids.txt")];
+    let files = [
+        include_str!("../golden/dedup.txt"),
+        include_str!("../golden/saved-ids.txt"),
+        include_str!("../golden/saved-producers.txt"),
+    ];
     assert!(files.into_iter().flat_map(str::lines).any(|golden| golden == line), "{line}");
     bytes
 }
@@ -84,6 +91,24 @@ fn saved_ids_and_their_marks_match_the_golden_file() {
     assert!(saved.ids.has_lost() && saved.ids.is_shortened());
     saved.ids.restore_records(golden("marks", |out| out.extend(window.marks().flatten())).as_chunks().0);
     assert_eq!(saved.ids.gap(), window.gap());
+}
+
+#[test]
+fn saved_producers_match_the_golden_file_and_complete_those_of_the_log() {
+    let (mut leader, mut successor) = (ProducerCore::new(), ProducerCore::new());
+    let sent = [(7, Sequence(0)), (8, kafka_sequence(1, 0)), (8, kafka_sequence(1, 2)), (7, Sequence(1))];
+    for (base, (id, sequence)) in (40..).step_by(2).map(Offset).zip(sent) {
+        let batch =
+            IdempotentBatch::new((ProducerId(id), sequence), NonZeroU32::new(2).unwrap(), || Digest(9));
+        leader.claimed(&batch, base);
+        (base > Offset(45)).then(|| successor.replay(&batch, base));
+    }
+    let record = golden("saved-producers", |out| _ = leader.save_below(Offset(45), out));
+    let mut saved = SavedProducers::default();
+    assert_eq!(saved.replay(Offset(3), &record), Ok(true));
+    let (older, end) = saved.take().unwrap();
+    successor.restore_below(&older, Offset(45));
+    assert_eq!((successor, end), (leader, Offset(46)));
 }
 
 #[test]

@@ -1,8 +1,10 @@
-//! Saves and expires deduplication ids, and shares their memory. Scope: the hosts of one core.
+//! Saves and expires deduplication ids and the removed batches of producers, and shares their memory.
+//! Scope: the hosts of one core.
 //! Invariants: a tenant that holds no more than an equal share loses no id early, and likewise a shard within its tenant.
 
 use std::collections::BTreeMap;
 
+use felix_logstore::id::ShardKey;
 use felix_wire::control::{Pool, PoolUse};
 
 use super::{Host, HostMap, Machine, Shared};
@@ -15,6 +17,7 @@ use crate::id::{LogRole, Resource};
 use crate::logs::LogSource;
 use crate::projection::dedup::{ID_BYTES, IDS_MAX, IdWindow};
 use crate::replication::Replicas;
+use crate::shard::Shard;
 
 impl Host {
     /// Whether its shard may lack ids that no log has.
@@ -22,18 +25,16 @@ impl Host {
         matches!(&self.machine, Machine::Stream { records, .. } if records.has_lost_ids())
     }
 
-    /// Moves the ids of removed records between a durable stream and its group log.
+    /// Moves the ids and producers of removed records between a durable stream and its group log.
     pub(super) fn keep_ids(&mut self, shared: &mut Shared, env: &Env) {
         let Some(key) = self.log_key(LogRole::Groups) else { return };
+        self.keep_producers(key, shared, env);
         let Machine::Stream { records, groups } = &mut self.machine else { return };
         records.enable_saved_ids(env.routes.cluster.saved_ids);
         if !records.has_ids_to_keep() && !groups.as_ref().is_some_and(|groups| groups.keeps_ids()) {
             return;
         }
-        let is_unused = shared.store.as_ref().is_some_and(|logs| match logs.log_by_key(key) {
-            Some(log) => log.claimed_end() == log.start(),
-            None => matches!(logs.granted(key), Some(LogSource::New)),
-        });
+        let is_unused = is_unused(key, shared);
         let (groups, oldest_ms) = (groups.as_deref_mut(), window_start_ms(&self.route, env));
         let needs_groups = match records.awaits_saved_ids() {
             true => {
@@ -46,6 +47,49 @@ impl Host {
             // The shard stops waiting for a log that cannot be opened.
             let _ = self.open_groups(None, shared, env);
         }
+    }
+
+    fn keep_producers(&mut self, key: ShardKey, shared: &mut Shared, env: &Env) {
+        let Machine::Stream { records, groups } = &mut self.machine else { return };
+        records.enable_saved_producers(env.routes.cluster.formats_0_2);
+        let groups = groups.as_deref_mut();
+        let needs_groups = if records.awaits_saved_producers() {
+            let is_unused = is_unused(key, shared);
+            shared.stream(records, env, |records, cx| records.keep_producers(groups, is_unused, cx))
+        } else {
+            records.keep_producers(groups, false, &mut shared.cx(env))
+        };
+        if needs_groups {
+            let _ = self.open_groups(None, shared, env);
+        }
+    }
+}
+
+/// Whether a log is known to be empty.
+fn is_unused(key: ShardKey, shared: &Shared) -> bool {
+    shared.store.as_ref().is_some_and(|logs| match logs.log_by_key(key) {
+        Some(log) => log.claimed_end() == log.start(),
+        None => matches!(logs.granted(key), Some(LogSource::New)),
+    })
+}
+
+/// Limits the removed batches that the core's leaders remember to half as much memory as its ids may take.
+pub(super) fn bound_producers(hosts: &mut HostMap, env: &Env) {
+    let mut tenants = BTreeMap::<&str, Vec<&mut Shard>>::new();
+    for host in hosts.values_mut() {
+        if let Machine::Stream { records, .. } = &mut host.machine
+            && records.removed_batch_bytes() > 0
+        {
+            tenants.entry(&host.route.name.tenant).or_default().push(records);
+        }
+    }
+    let held =
+        |shards: &Vec<&mut Shard>| Vec::from_iter(shards.iter().map(|shard| shard.removed_batch_bytes()));
+    let totals = tenants.values().map(|shards| held(shards).into_iter().sum()).collect();
+    let per_tenant = fair_limit(totals, env.limits.share(Budget::Ids) / 2);
+    for shards in tenants.values_mut() {
+        let per_shard = fair_limit(held(shards), per_tenant);
+        shards.iter_mut().for_each(|shard| shard.bound_removed_batches(per_shard));
     }
 }
 

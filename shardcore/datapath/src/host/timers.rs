@@ -58,6 +58,7 @@ impl Hosts {
         self.sweep_machines(env);
         memory::bound_state(&mut self.all, env);
         self.tenancy.short_of_ids = dedup::bound_ids(&mut self.all, &mut self.replicas, env);
+        dedup::bound_producers(&mut self.all, env);
         self.shared.bound_caches(&mut self.all, env);
         self.tenancy.bound(&mut self.all, &self.replicas, self.shared.store.as_mut(), env);
         self.sweep_logs(metrics_every.max(METRICS_EVERY), env);

@@ -165,8 +165,8 @@ impl Shard {
     /// Succeeds if the ids and producers are loaded.
     pub(super) fn load_ids(&mut self, cx: &mut ShardCx<'_>) -> Result<(), NoClaim> {
         match self.producers.load(cx.now, self.locally_readable(cx)) {
-            None if self.awaits_saved_ids() => {
-                self.id_keeper.holds_writes = true;
+            None if self.awaits_saved_ids() || self.producers.awaits_saved() => {
+                self.id_keeper.holds_writes |= self.awaits_saved_ids();
                 self.wait_for_producers(&Decision::Wait, cx);
                 Err(NoClaim::Full)
             }

@@ -12,6 +12,7 @@ mod fetch;
 mod growth;
 mod ids;
 mod jobs;
+mod producers;
 mod stalls;
 mod unsaved;
 
@@ -42,6 +43,7 @@ use ahead::Ahead;
 use blocked::Blocked;
 use fetch::Fetching;
 use ids::IdWriter;
+use producers::ProducerWriter;
 use stalls::FailedReads;
 use unsaved::{Saved, Unsaved};
 
@@ -81,6 +83,7 @@ pub struct GroupShard {
     blocked: Blocked,
     unsaved: Unsaved,
     ids: IdWriter,
+    producers: ProducerWriter,
     failed_reads: FailedReads,
     handover: Option<jobs::Handover>,
     /// Set when the leader resumes after saving its claims.
@@ -112,6 +115,7 @@ impl GroupShard {
             blocked: Blocked::default(),
             unsaved: Unsaved::default(),
             ids: IdWriter::default(),
+            producers: ProducerWriter::default(),
             failed_reads: FailedReads::default(),
             handover: None,
             forget_claims_at: None,

@@ -410,7 +410,7 @@ impl Shard {
     /// Retention or a trim moved the start of its log, or of the local part.
     pub fn log_start_moved(&mut self, logs: Option<&Logs>) {
         let start = self.start(logs);
-        self.producers.forget_below(self.local_start(logs));
+        self.producers.log_starts(self.local_start(logs));
         if let Some(requests) = &mut self.requests {
             requests.state.log_starts(start);
         }

@@ -3,7 +3,10 @@
 //! Invariants: no idempotent publish is decided until everything that the log held at opening has been replayed or
 //! restored from a snapshot; a duplicate is acknowledged when the original is settled, and never appended; if the log is
 //! damaged, nothing is appended for a producer that may have batches in the damaged range.
-//! Not here: the sequence rules (`projection::producer`), the steps of a load (`logs::loader`).
+//! Not here: the sequence rules (`projection::producer`), the steps of a load (`logs::loader`), batches that
+//! have left the log (`removed`).
+
+mod removed;
 
 use std::num::NonZeroU32;
 use std::ops::Range;
@@ -21,6 +24,7 @@ use crate::logs::loader::{Loader, OnDamage, Status};
 use crate::logs::{NotWritten, NumberRefusal};
 use crate::projection::dedup::{IdWindow, STORED_ID_BYTES};
 use crate::projection::producer::{Digest, IdempotentBatch, OwnIds, ProducerCore, Strangers, Verdict};
+use removed::Removed;
 
 /// Starts the ids of a snapshot. Earlier releases reject it, and replay the log.
 const IDS_MAGIC: &[u8] = b"FLXD";
@@ -98,6 +102,7 @@ pub struct Producers {
     /// `Some` for a shard with a log.
     origin: Option<LogOrigin>,
     strangers: Strangers,
+    removed: Removed,
     /// Loaded and saved with the producers.
     pub ids: IdWindow,
     /// The last producer whose first batch had only duplicates. It is unknown because it has stored nothing.
@@ -126,6 +131,7 @@ impl Producers {
             loader: Loader::new(OnDamage::SkipAndRemember),
             origin,
             strangers: Strangers::default(),
+            removed: Removed::default(),
             ids: IdWindow::default(),
             unstarted: None,
         }
@@ -155,6 +161,14 @@ impl Producers {
         };
         let sent = IdempotentBatch::new((producer, sequence), count, digest);
         let mut verdict = core.check(&sent, readable.end);
+        let is_certain = match verdict {
+            Verdict::Duplicate { .. } => true,
+            Verdict::Append => core.next_of(producer) == Some(sequence),
+            _ => false,
+        };
+        if !is_certain && self.awaits_saved() {
+            return Decision::Wait;
+        }
         if verdict == Verdict::Unknown && sent.is_kafka() && self.strangers.is_oldest_unacked(&sent) {
             verdict = Verdict::Append;
         }
@@ -224,8 +238,8 @@ impl Producers {
         {
             (*core, from) = (restored, snapshot.end);
             self.loader.remember_damage(Offset(0)..damage_end);
-            self.forget_below(start);
         }
+        self.skip_to(start);
         if from < start {
             self.ids.skip_to(start);
         }
@@ -244,7 +258,10 @@ impl Producers {
             (Some(Page::Batches(batches)), Some(core)) => {
                 batches.iter().for_each(|batch| replay(core, &mut self.ids, batch));
             }
-            (Some(Page::Removed { start }), _) if from < start => self.ids.skip_to(start),
+            (Some(Page::Removed { start }), _) if from < start => {
+                self.skip_to(start);
+                self.ids.skip_to(start);
+            }
             _ => {}
         }
     }
@@ -267,8 +284,9 @@ impl Producers {
         }
     }
 
-    /// Forgets the batches and damage below `start`, the log's new start.
-    pub fn forget_below(&mut self, start: Offset) {
+    /// Notes that a load begins or continues at `start`. What it has of earlier batches may be stale, and is forgotten.
+    pub fn skip_to(&mut self, start: Offset) {
+        self.removed.missed_below(start);
         self.loader.forget_damage_below(start);
         if let Some(core) = self.loader.projection_mut() {
             core.forget_below(start);

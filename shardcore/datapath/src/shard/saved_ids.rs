@@ -17,7 +17,7 @@ use crate::logging::log;
 use crate::logs::Logs;
 
 /// How long a removal or a write waits for a group log that makes no progress.
-const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 
 /// How far a shard's ids are saved.
 #[derive(Debug, Default)]
@@ -30,10 +30,10 @@ pub(super) struct IdKeeper {
     /// The ids of the records below this offset are safe in the group log.
     saved_end: Offset,
     /// The highest start that has had to wait.
-    wanted: Offset,
+    pub wanted: Offset,
     /// Since when loading and saving have made no progress.
     loading_since: Option<Tick>,
-    saving_since: Option<Tick>,
+    pub saving_since: Option<Tick>,
     /// Ids up to this time may be missing. That is reported only once the stream turns out to use ids.
     doubt_ms: Option<u64>,
 }
@@ -44,12 +44,16 @@ impl Shard {
         self.id_keeper.is_enabled = is_enabled;
     }
 
-    /// How far towards `start` the log's start may move now. The remaining ids are saved meanwhile, so call it again.
+    /// How far towards `start` the log's start may move now. The remaining ids and producers are saved meanwhile, so call
+    /// it again.
     pub(crate) fn removable_end(&mut self, start: Offset, now: Tick) -> Offset {
         let keeper = &mut self.id_keeper;
         let limit = match self.producers.is_loaded() {
             _ if !keeper.is_enabled => return start,
-            true => self.producers.ids.first_from(keeper.saved_end).unwrap_or(Offset(u64::MAX)),
+            true => {
+                let limit = self.producers.removable_end(start);
+                self.producers.ids.first_from(keeper.saved_end).map_or(limit, |first| first.min(limit))
+            }
             false => Offset(0),
         };
         keeper.saving_since.take_if(|_| limit >= keeper.wanted);

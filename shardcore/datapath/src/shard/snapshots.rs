@@ -67,6 +67,7 @@ impl Backlog {
 impl Shard {
     /// Starts loading the producers of a shard that was just opened.
     pub fn load(&mut self, cx: &mut ShardCx<'_>) {
+        self.producers.skip_to(self.locally_readable(cx).start);
         if let Some(Decision::Read) = self.producers.load(cx.now, self.locally_readable(cx)) {
             self.request_snapshot(Kind::Producers, cx);
         }

@@ -66,7 +66,7 @@ impl GroupsCore {
 
     /// Log bytes that a compaction writes again.
     pub fn kept_bytes(&self) -> u64 {
-        self.live_bytes() + self.compacting.id_bytes
+        self.live_bytes() + self.compacting.id_bytes + self.saved_producers.record_bytes as u64
     }
 
     /// Returns the next compaction step. All drafts from [`Self::take_drafts`] must have been claimed. `shape` gives

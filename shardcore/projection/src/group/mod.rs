@@ -40,6 +40,7 @@ use slab::Slab;
 
 use crate::dedup::SavedIds;
 use crate::lineage::{Inquiry, Lineage};
+use crate::producer::SavedProducers;
 use crate::record::BadRecord;
 pub use bounds::{Notice, Rewind};
 pub use claims::{ConnectionId, PollId};
@@ -255,6 +256,7 @@ pub struct GroupsCore {
     scout: Scout,
     /// The deduplication ids that the replay has found, until a leader takes them.
     pub saved_ids: SavedIds,
+    pub saved_producers: SavedProducers,
 }
 
 impl GroupsCore {
@@ -287,6 +289,7 @@ impl GroupsCore {
             job_state: false,
             scout: Scout::default(),
             saved_ids: SavedIds::default(),
+            saved_producers: SavedProducers::default(),
         }
     }
 
@@ -329,7 +332,9 @@ impl GroupsCore {
         if batch.head().kind == BatchKind::Data {
             for record in batch.records() {
                 let bad = |fault| BadRecord { offset: record.offset, fault };
-                if !self.saved_ids.replay(&record.payload).map_err(bad)? {
+                if !self.saved_ids.replay(&record.payload).map_err(bad)?
+                    && !self.saved_producers.replay(record.offset, &record.payload).map_err(bad)?
+                {
                     let (name, changes) = record::decode(&record.payload).map_err(bad)?;
                     self.replay_changes(name, &changes);
                 }

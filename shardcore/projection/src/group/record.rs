@@ -27,6 +27,10 @@
 //!
 //! Kind 3 needs the fleet feature `saved_ids`, and belongs to no group. It keeps the deduplication ids of records that leave
 //! the shard's log: version 1, kind 3, the offset below which all ids are saved (8), then stored ids.
+//!
+//! Kind 4 needs the fleet feature `formats_0_2`, and belongs to no group. It keeps the idempotent batches that leave the
+//! shard's log: version 1, kind 4, then a snapshot of the producers below some offset. It replaces all earlier records of its
+//! kind, and is void once the shard's log starts after that offset.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::sync::Arc;
@@ -40,6 +44,7 @@ use crate::record::{Fields, RECORD_VERSION, RecordFault};
 const CHANGES: u8 = 1;
 const PACKED: u8 = 2;
 pub(crate) const IDS: u8 = 3;
+pub(crate) const PRODUCERS: u8 = 4;
 /// The value of a setting that uses the default.
 const UNSET: u64 = u64::MAX;
 /// The maximum length of a group name, in bytes.

@@ -2,13 +2,14 @@
 //! Scope: one [`ProducerCore`] per shard, on the core that owns it.
 //! Owns: offsets, counts and payload digests of the last batches of the most recent producers.
 //! Invariants: a remembered producer has at least one batch; its batches have consecutive sequences and increasing
-//! offsets. The state depends only on the producers' batches from the log's start on: it is the same whether they were
+//! offsets. The state depends only on the producers' batches that it has not forgotten: it is the same whether they were
 //! claimed, replayed, or replayed on top of a snapshot (`tests/model.rs`).
 //! Not here: answering the producer (`session`), claiming and settling (`shard`), storing snapshots.
 
 mod digest;
 mod history;
 mod kafka;
+mod saved;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -24,6 +25,7 @@ pub use digest::Digest;
 use history::{History, Remembered};
 pub use kafka::{Strangers, advance as advance_kafka_sequence, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
+pub use saved::SavedProducers;
 pub use snapshot::{PRODUCER_BYTES_MAX, SnapshotError};
 
 /// The most producers that a shard remembers.
@@ -345,8 +347,8 @@ impl ProducerCore {
         self.producers.values().flat_map(|history| history.iter().map(|batch| batch.base))
     }
 
-    /// Forgets batches wholly below `start`, the log's start, and producers left with none. O(producers), so call it
-    /// for retention, not on every append.
+    /// Forgets batches wholly below `start`, and producers left with none. O(producers), so do not call it on every
+    /// append.
     pub fn forget_below(&mut self, start: Offset) {
         let recency = &mut self.recency;
         self.producers.retain(|_, history| {

@@ -48,6 +48,7 @@ impl GroupShard {
                 CompactionProgress::Moved { bytes: bytes / haste }
             }
             GroupStep::Trim { start } if !self.frees_ids_below(start) => CompactionProgress::Waits,
+            GroupStep::Trim { start } if !self.frees_producers_below(start) => CompactionProgress::Waits,
             GroupStep::Trim { start } => {
                 self.log.trim(start, cx);
                 CompactionProgress::Moved { bytes: 0 }

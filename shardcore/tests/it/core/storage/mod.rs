@@ -12,6 +12,7 @@ mod leases;
 mod loading;
 mod returned;
 mod saved_ids;
+mod saved_producers;
 mod scrub;
 mod streams;
 mod tables;
@@ -246,6 +247,7 @@ impl TestBroker {
         let mut routes = Routes::new(u64::from(core) + self.incarnation, [route], [Arc::from("t")]);
         routes.cluster.queues = true;
         routes.cluster.saved_ids = true;
+        routes.cluster.formats_0_2 = true;
         let routes = Arc::new(routes);
         for core in &mut self.cores {
             core.handle_admin(self.now, ToCore::Routes(Arc::clone(&routes)));
