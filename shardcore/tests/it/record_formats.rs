@@ -8,6 +8,7 @@ use felix_shardcore::projection::cache::receipts::Receipt;
 use felix_shardcore::projection::cache::record::{
     CacheRecord, encode_delete_tag, encode_put_tag, receipt_of,
 };
+use felix_shardcore::projection::commit::kept::{KeptRecord, KeptValue};
 use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
 use felix_shardcore::projection::counter::record::CounterRecord;
 use felix_shardcore::projection::dedup::{Fingerprint, IdWindow, SavedIds};
@@ -109,6 +110,17 @@ fn saved_producers_match_the_golden_file_and_complete_those_of_the_log() {
     let (older, end) = saved.take().unwrap();
     successor.restore_below(&older, Offset(45));
     assert_eq!((successor, end), (leader, Offset(46)));
+}
+
+#[test]
+fn a_state_batch_matches_the_golden_file() {
+    let values = vec![KeptValue { key: b"state", value: b"open", version: Offset(41) }];
+    let record = KeptRecord { records_end: Offset(60), purged_end: Offset(7), values };
+    let stored = record.encode();
+    assert_eq!(format!("{stored:x}"), include_str!("../golden/kept-state.txt").trim_end());
+    assert_eq!(KeptRecord::decode(&stored), Ok(record));
+    // A record without values ends after 18 bytes.
+    assert!((0..stored.len()).all(|len| len == 18 || KeptRecord::decode(&stored[..len]).is_err()));
 }
 
 #[test]

@@ -95,7 +95,10 @@ impl Hosts {
             Timeouts { room: env.limits.publish_queue_wait, commit: env.limits.publish_confirm_wait };
         let (mut group_count, mut polls, mut unread) = (0, 0, 0);
         for host in self.all.values_mut() {
-            host.keep_ids(&mut self.shared, env);
+            // It may open the groups, which must not take a state batch for a record.
+            if !host.stream().is_some_and(|shard| shard.is_finding_tail()) {
+                host.keep_ids(&mut self.shared, env);
+            }
             match &mut host.machine {
                 Machine::Stream { records, groups } => {
                     records.handle_timeout(timeouts, &mut self.shared.cx(env));
@@ -158,11 +161,20 @@ impl Hosts {
         };
         for shard in self.all.values_mut().filter_map(Host::stream) {
             let Some((at, log)) = shard.log().and_then(|at| Some((at, store.log(at)?))) else { continue };
-            if !due(log) && !shard.has_delayed_start(store) {
+            if !due(log) && !shard.has_delayed_start(store) && !shard.is_keeping_state(store) {
                 continue;
             }
-            let start_below = |limit| store.retention_start(at, &env.timeline, env.steady_ms, limit, 0);
-            let wanted = start_below(if log.is_replicated() { shard.end() } else { committed_in(log).end });
+            let exempt_bytes = shard.exempt_bytes();
+            let start_below =
+                |limit| store.retention_start(at, &env.timeline, env.steady_ms, limit, exempt_bytes);
+            let mut wanted =
+                start_below(if log.is_replicated() { shard.end() } else { committed_in(log).end });
+            // The commit state of a tiered shard needs only its history.
+            if store.history(at).is_none() {
+                wanted = wanted
+                    .map(|start| shard.state_kept_below(start, store))
+                    .filter(|start| *start > log.start());
+            }
             let start = wanted.and_then(|wanted| match shard.removable_end(wanted, env.now) {
                 limit if limit < wanted => start_below(limit),
                 _ => Some(wanted),

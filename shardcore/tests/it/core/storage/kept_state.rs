@@ -59,7 +59,7 @@ fn live_values_outlast_retention_with_their_versions_and_take_no_record() {
     pass_time(&mut broker, 30);
     for _ in 0..2 {
         assert_eq!(ends(&mut broker), 2..2);
-        assert_eq!(broker.read(0, 2), []);
+        assert!(broker.read(0, 2).is_empty());
         let values = ["balance", "name", "cart"].map(|key| value(&mut broker, key));
         assert_eq!(values, [Some(("100".into(), 0)), Some(("new".into(), 1)), None]);
         broker = broker.restart(Fsync::OnCommit);

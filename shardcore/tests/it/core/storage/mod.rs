@@ -8,6 +8,7 @@ mod event_times;
 mod faults;
 mod groups;
 mod kafka;
+mod kept_state;
 mod leases;
 mod loading;
 mod returned;

@@ -21,7 +21,8 @@ fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops::Range<u64
 }
 
 fn trim(broker: &mut TestBroker, before: u64) {
-    let request = Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before) }));
+    let request =
+        Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), keeps_state: true }));
     broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
     let deadline = broker.now + 20 * SECOND;
     while broker.outputs.is_empty() && broker.now < deadline {
