@@ -45,7 +45,7 @@ pub struct ReplicaView {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct ClusterHealth {
     /// No finding is critical, or a warning other than `setting_mismatch` and the risks `single_control_plane`,
-    /// `single_copy`, `leader_acks`, `in_memory` and `retention_local_only`.
+    /// `single_copy`, `leader_acks`, `in_memory`, `retention_local_only` and `keys_unchecked`.
     pub healthy: bool,
     pub brokers: usize,
     pub shards: usize,
