@@ -163,6 +163,13 @@ def differences(released, current, path=""):
         yield f"{path}: was {released!r}, is {current!r}"
 
 
+def unexpected(released, current):
+    """The differences, apart from the deliberate ones in `changes.txt`."""
+    lines = (COMPAT / "changes.txt").read_text().splitlines()
+    deliberate = [re.compile(line) for line in lines if line and not line.startswith("#")]
+    return [line for line in differences(released, current) if not any(each.fullmatch(line) for each in deliberate)]
+
+
 def stable(runs, name=""):
     """What several runs have in common. A value that varies is replaced by its type."""
     first = runs[0]

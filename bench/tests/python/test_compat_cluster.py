@@ -24,13 +24,15 @@ import tempfile
 
 import pytest
 
+import deployment
 from gateways import Gateway
 from instances import WAIT_S
 from kafka_dev import take
 from ports import free_block
 from processes import ROOT, end, program
 from production import Production
-from recordings import LINES, clock_of, differences, flags, kind, metrics, observe, stable
+from recordings import LINES, clock_of, flags, kind, metrics, observe, stable, unexpected
+from releases import RELEASED
 from waiting import in_time, move_leader, until
 
 COMPAT = pathlib.Path(__file__).parent / "compat"
@@ -273,7 +275,20 @@ def recorded(pattern):
 @pytest.mark.parametrize(("release", "case"), recorded("*.json"))
 def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_path):
     released = json.loads((COMPAT / release / f"{case}.json").read_text())
-    broken = list(differences(released, observe_cluster(release, case, tmp_path, released)))
+    broken = unexpected(released, observe_cluster(release, case, tmp_path, released))
+    assert not broken, "\n".join(broken)
+
+
+@pytest.mark.long
+@pytest.mark.upgrade
+def test_the_released_cli_works_with_the_current_servers(tmp_path, monkeypatch):
+    release = list(HOSTS)[-1]
+    released = json.loads((COMPAT / release / "write.json").read_text())
+    with Production(tmp_path, "raft") as cluster:
+        start(cluster)
+        monkeypatch.setattr(deployment, "program", lambda name: f"{RELEASED}/{name}")
+        found = play(cluster, release, "write")
+    broken = unexpected({line: released[line] for line in found}, found)
     assert not broken, "\n".join(broken)
 
 

@@ -289,15 +289,18 @@ def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
     with deployment.Deployment(tmp_path) as cluster:
         cluster.ctrl()
         cluster.broker()
-        monkeypatch.undo()
         cluster.run("stream", "create", "orders", "--durable", "--shards=3")
-        cluster.run("pub", "orders", "--key-column=1", stdin="".join(f"{number}\n" for number in range(30)))
         cluster.run("stream", "create", "payments", "--durable")
+        cluster.run("cache", "create", "values")
+        monkeypatch.undo()
+        # The release would choose unsafe defaults.
+        for kind in ["stream", "cache"]:
+            assert cluster.run(kind, "create", "unnamed", check=False).returncode != 0
+        cluster.run("pub", "orders", "--key-column=1", stdin="".join(f"{number}\n" for number in range(30)))
         if any(row["feature"] == "queues" for row in cluster.json("cluster", "upgrade")):
             assert [cluster.json("pub", "payments", "--id=1", stdin="x\n")["duplicates"] for _ in range(2)] == [0, 1]
         else:
             assert "not enabled" in cluster.run("pub", "payments", "--id=1", stdin="x\n", check=False).stderr
-        cluster.run("cache", "create", "values")
         cluster.run("cache", "put", "values", "key", "value")
         assert cluster.run("cache", "get", "values", "key").stdout.strip() == "value"
         log, pipes = tmp_path / "worker.log", {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
