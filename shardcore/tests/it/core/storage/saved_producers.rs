@@ -128,9 +128,9 @@ fn removed_batches_last_for_a_day_unless_they_exceed_their_memory() {
     broker.cores[0].env_mut().limits =
         Arc::new(CoreLimits { state_bytes_max: 1_000, ..CoreLimits::default() });
     broker.run(SECOND);
-    broker.now = broker.now + 23 * HOUR;
+    broker.now += 23 * HOUR;
     assert_eq!([publish(&mut broker, 7, 1), publish(&mut broker, 8, 0)], [UNKNOWN, Ok(2)]);
-    broker.now = broker.now + 2 * HOUR;
+    broker.now += 2 * HOUR;
     broker.run(SECOND);
     assert_eq!(publish(&mut broker, 9, 1), UNKNOWN);
     broker = reboot(broker, Fsync::OnCommit, 2);
