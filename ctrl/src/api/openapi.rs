@@ -4,13 +4,15 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::handler::Handler;
 use axum::http::{HeaderMap, Method, StatusCode};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{MethodFilter, on};
+use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Extension, Json, Router};
 use felix_wire::control::ErrorBody;
+use felix_wire::input::excerpt;
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};
@@ -21,6 +23,8 @@ use super::page::Params;
 use super::request::{Deferred, Document};
 use crate::limits::PAGE_ITEMS_MAX;
 use crate::plane::ControlPlane;
+
+type Endpoint = MethodRouter<Arc<ControlPlane>>;
 
 /// Routes and their descriptions.
 #[derive(Default)]
@@ -47,8 +51,11 @@ impl Routes {
         let (method, target) = route.split_once(' ').expect("a route starts with its method");
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let filter = method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
-        self.router =
-            std::mem::take(&mut self.router).route(path, on(filter.expect("a known method"), handler));
+        let mut endpoint = on(filter.expect("a known method"), handler);
+        if method != "GET" {
+            endpoint = refusing_other_parameters(endpoint, query);
+        }
+        self.router = std::mem::take(&mut self.router).route(path, endpoint);
         let [method, path, query, summary] = [method, path, query, summary].map(str::to_owned);
         self.entries.push(Entry { method, path, query, summary, describe: H::describe });
     }
@@ -82,6 +89,21 @@ impl Routes {
             },
         })
     }
+}
+
+/// A write must not go ahead without an option that its caller relies on, such as a misspelt `dry_run`.
+fn refusing_other_parameters(endpoint: Endpoint, known: &str) -> Endpoint {
+    let check =
+        async |State(known): State<Arc<str>>, params: Params, request: Request, next: Next| match params
+            .names()
+            .find(|name| !known.split('&').any(|each| each == *name))
+        {
+            Some(name) => {
+                ApiError::invalid(format!("unknown query parameter `{}`", excerpt(name))).into_response()
+            }
+            None => next.run(request).await,
+        };
+    endpoint.route_layer(from_fn_with_state(Arc::from(known), check))
 }
 
 fn parameter(name: &str, place: &str) -> Value {

@@ -330,6 +330,8 @@ async fn an_unknown_field_is_refused_by_name_and_changes_nothing() {
         assert_eq!(refused.outcome(), (400, "validation_error".into()), "{method} {path}");
         assert_eq!(refused.json()["message"], format!("invalid body: unknown field `{field}`"));
     }
+    let refused = api.send("DELETE", &format!("{path}?dry_run=true"), Some(&api.admin), None).await;
+    assert_eq!(refused.json()["message"], "unknown query parameter `dry_run`");
     assert_eq!(api.get(STREAMS).await.json()["items"], json!([before]));
     let many: Value = (0..100).map(|n| (format!("{n}\r\n\"é{}", "x".repeat(500)), 1)).collect();
     assert!(api.patch(&path, many).await.bytes.len() < 1_024);
