@@ -12,18 +12,18 @@ use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn key_of(broker: &TestBroker, role: LogRole) -> ShardKey {
+pub(super) fn key_of(broker: &TestBroker, role: LogRole) -> ShardKey {
     broker.route(Owner::Nobody { reason: "moving" }).log_key(role, ShardIndex(0))
 }
 
 /// The offsets of one of the shard's logs, if it is open.
-fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops::Range<u64>> {
+pub(super) fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops::Range<u64>> {
     let key = key_of(broker, role);
     let store = broker.cores[0].hosts_mut().store()?;
     store.log(store.find(key)?).map(|log| log.start().0..log.claimed_end().0)
 }
 
-fn trim(broker: &mut TestBroker, before: u64) {
+pub(super) fn trim(broker: &mut TestBroker, before: u64) {
     let request =
         Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), keeps_state: true }));
     broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
@@ -36,7 +36,7 @@ fn trim(broker: &mut TestBroker, before: u64) {
 }
 
 /// Cuts the power and starts again.
-fn reboot(mut broker: TestBroker, policy: Fsync, boot: u8) -> TestBroker {
+pub(super) fn reboot(mut broker: TestBroker, policy: Fsync, boot: u8) -> TestBroker {
     let key = key_of(&broker, LogRole::Records);
     broker.disk.crash(&mut SimRng::new(1));
     let (mut next, logs) = TestBroker::over(broker.disk, policy, boot);

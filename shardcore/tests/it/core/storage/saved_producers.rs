@@ -1,47 +1,11 @@
 //! Retries of idempotent batches that have left the log.
 
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::shard::request::{Reply, Request, StreamRequest};
-
 use super::groups::{broker, grant};
+use super::saved_ids::{key_of, offsets, reboot, trim};
 use super::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 const HOUR: Duration = Duration::from_secs(3_600);
-
-fn key_of(broker: &TestBroker, role: LogRole) -> ShardKey {
-    broker.route(Owner::Nobody { reason: "moving" }).log_key(role, ShardIndex(0))
-}
-
-/// The offsets of one of the shard's logs, if it is open.
-fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops::Range<u64>> {
-    let key = key_of(broker, role);
-    let store = broker.cores[0].hosts_mut().store()?;
-    store.log(store.find(key)?).map(|log| log.start().0..log.claimed_end().0)
-}
-
-fn trim(broker: &mut TestBroker, before: u64) {
-    let request =
-        Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), keeps_state: true }));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
-    let deadline = broker.now + 20 * SECOND;
-    while broker.outputs.is_empty() && broker.now < deadline {
-        broker.run(Duration::from_millis(1));
-    }
-    let output = broker.outputs.pop();
-    assert!(matches!(output, Some(ShardOutput::Answered { reply: Reply::Trimmed(_), .. })), "{output:?}");
-}
-
-/// Cuts the power and starts again.
-fn reboot(mut broker: TestBroker, policy: Fsync, boot: u8) -> TestBroker {
-    let key = key_of(&broker, LogRole::Records);
-    broker.disk.crash(&mut SimRng::new(1));
-    let (mut next, logs) = TestBroker::over(broker.disk, policy, boot);
-    let (mut records, mut others): (Vec<_>, Vec<_>) = logs.into_iter().partition(|log| log.key == key);
-    grant(&mut next, &mut others);
-    next.serve(0, LogSource::Recovered(Box::new(records.remove(0))));
-    next
-}
 
 /// Sends a batch of two records, without waiting for the reply.
 fn send(broker: &mut TestBroker, producer: u64, sequence: u64) {
