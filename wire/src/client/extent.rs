@@ -7,8 +7,9 @@
 //!
 //! `stream_trim` needs permission to manage. `stream_trimmed` is sent when a majority has synced a start with no record
 //! left below `before`. The start stays below `before` if only unused offsets lie between them. An offset past the end
-//! gets `invalid_request`. A trim whose outcome is unknown can be repeated. Without `keep_state`, it also deletes the
-//! values that the commits below `before` have put.
+//! gets `invalid_request`. A trim whose outcome is unknown can be repeated. Its `state` says which values of commits
+//! stay: `keep` for all, `remaining` for those that the remaining log has, and `purge`, the default, for those put from
+//! `before` on.
 
 use std::borrow::Cow;
 
@@ -92,11 +93,24 @@ pub struct StreamTrim<'a> {
     pub shard: ShardIndex,
     /// Remove every record below this offset.
     pub before: Offset,
-    /// Keep the commit state that those records have put.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub keep_state: bool,
+    /// What happens to the commit state.
+    #[serde(default, skip_serializing_if = "json::is_default")]
+    pub state: TrimState,
     /// The request id, echoed in the response.
     pub request_id: RequestId,
+}
+
+/// What a trim does to commit state.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TrimState {
+    /// Deletes the values that the removed commits have put.
+    #[default]
+    Purge,
+    /// Keeps every value.
+    Keep,
+    /// Keeps the values that the remaining log has. A restore uses it to repeat the original's removals.
+    Remaining,
 }
 
 /// `stream_trimmed`: the new start is durable, and on a majority of the replicas.

@@ -59,7 +59,7 @@ pub use commit::{Change, Commit, CommitOk, StateGet, StateValue};
 pub use counter::{CounterAdd, CounterGet, CounterValue};
 pub use entry::{Entry, Headers};
 pub use events::{Event, EventBatch, EventIter, encode_shared_head};
-pub use extent::{ShardStats, ShardStatsInfo, StreamTrim, StreamTrimmed};
+pub use extent::{ShardStats, ShardStatsInfo, StreamTrim, StreamTrimmed, TrimState};
 pub use group::{
     GroupDeadLetterList, GroupDeleted, GroupExtend, GroupExtended, GroupInfo, GroupNack, GroupOffset,
     GroupPoll, GroupPosition, GroupRecord, GroupRecords, GroupRequest, GroupSeek,

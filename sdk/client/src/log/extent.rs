@@ -4,7 +4,7 @@
 use std::ops::Range;
 use std::time::SystemTime;
 
-use felix_wire::client::{self, Message, ShardStatsInfo, StreamTrim};
+use felix_wire::client::{self, Message, ShardStatsInfo, StreamTrim, TrimState};
 use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 
@@ -140,23 +140,17 @@ impl Log {
     /// # Cancellation
     /// If the future is dropped, the records may still be removed.
     pub async fn trim(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
-        self.remove(shard, before, true).await
+        self.remove(shard, before, TrimState::Keep).await
     }
 
-    async fn remove(&self, shard: u32, before: Offset, keep_state: bool) -> Result<Offset, RequestError> {
+    /// Like [`Log::trim`], with a choice of what happens to the commit state.
+    #[doc(hidden)]
+    pub async fn remove(&self, shard: u32, before: Offset, state: TrimState) -> Result<Offset, RequestError> {
         let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
-            Message::StreamTrim(StreamTrim {
-                tenant_id,
-                namespace,
-                stream,
-                shard,
-                before,
-                keep_state,
-                request_id,
-            })
+            Message::StreamTrim(StreamTrim { tenant_id, namespace, stream, shard, before, state, request_id })
         };
         let read = |response: &Message<'_>| match response {
             Message::StreamTrimmed(trimmed) => Some((Some(trimmed.request_id), trimmed.start)),
@@ -184,7 +178,7 @@ impl Log {
     /// # Cancellation
     /// As [`Log::trim`].
     pub async fn purge_before(&self, shard: u32, before: Offset) -> Result<Offset, RequestError> {
-        self.remove(shard, before, false).await
+        self.remove(shard, before, TrimState::Purge).await
     }
 
     /// Counts up to `max` records, and returns the count and the offset after them.

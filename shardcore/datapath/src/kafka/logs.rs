@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use felix_wire::client::TrimState;
 use felix_wire::control::{Action as Right, CleanupPolicy};
 use felix_wire::id::Offset;
 use felix_wire::kafka::ResponseError;
@@ -125,7 +126,7 @@ impl Work for Deletion {
                     cx.request(
                         part,
                         &place,
-                        Request::Stream(Box::new(StreamRequest::Trim { before, keeps_state: true })),
+                        Request::Stream(Box::new(StreamRequest::Trim { before, state: TrimState::Keep })),
                     );
                 }
             }

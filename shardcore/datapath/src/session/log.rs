@@ -219,7 +219,7 @@ fn understood(message: &Message<'_>, features: Features, routed_by: u32) -> Resu
         Message::ShardStats(m) => {
             StreamRequest::Stats { from: m.from, end: m.end, records_max: m.max_records.unwrap_or(u64::MAX) }
         }
-        Message::StreamTrim(m) => StreamRequest::Trim { before: m.before, keeps_state: m.keep_state },
+        Message::StreamTrim(m) => StreamRequest::Trim { before: m.before, state: m.state },
         _ => return Err(Refusal::invalid("not a request about a log")),
     })
 }

@@ -159,7 +159,7 @@ impl Shard {
             }
             StreamRequest::Inspect => self.instance.give_back(requester, Request::Stream(request), cx.out),
             StreamRequest::Stats { .. } => self.report_stats(requester, request, cx),
-            StreamRequest::Trim { before, keeps_state } => self.trim(requester, *before, *keeps_state, cx),
+            StreamRequest::Trim { before, state } => self.trim(requester, *before, *state, cx),
             _ if self.log.is_none() => {
                 let why = Arc::from("this request needs a durable stream");
                 self.instance.refuse(requester, RequestRefused::Invalid(why), cx.out);

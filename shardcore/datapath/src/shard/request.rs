@@ -16,7 +16,7 @@ use felix_wire::client::group::details::{Details, GroupOptions};
 use felix_wire::client::group::jobs::JobsRequest;
 use felix_wire::client::group::progress::Progress;
 use felix_wire::client::group::status::ShardStatus;
-use felix_wire::client::{Earlier, Records, WriteTag};
+use felix_wire::client::{Earlier, Records, TrimState, WriteTag};
 use felix_wire::id::{HolderId, LeaseId, Offset, ProducerId, Sequence};
 use felix_wire::kafka::KeptBatch;
 
@@ -125,8 +125,8 @@ pub enum StreamRequest {
     Inspect,
     /// The shard's offsets and size, and a count of the records in `from..end`.
     Stats { from: Offset, end: Offset, records_max: u64 },
-    /// Removes the records below `before` and, unless it keeps the state, the values that their commits have put.
-    Trim { before: Offset, keeps_state: bool },
+    /// Removes the records below `before`.
+    Trim { before: Offset, state: TrimState },
     /// Records for a Kafka client.
     Fetch(Fetch),
     /// For an added shard: which of these ids belong to writes below an offset.

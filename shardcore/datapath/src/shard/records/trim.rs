@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use felix_runtime::clock::Tick;
+use felix_wire::client::TrimState;
 use felix_wire::id::Offset;
 
 use crate::id::Requester;
@@ -27,7 +28,7 @@ const READ_ONLY: &str = "the stream's history is read-only, because the catalog 
 pub(super) struct PendingTrim {
     pub requester: Requester,
     before: Offset,
-    keeps_state: bool,
+    state: TrimState,
     /// The values of the commits below `before` have been kept or purged.
     is_cleared: bool,
     since: Tick,
@@ -38,7 +39,7 @@ impl Shard {
         &mut self,
         requester: Requester,
         before: Offset,
-        keeps_state: bool,
+        state: TrimState,
         cx: &mut ShardCx<'_>,
     ) {
         let end = self.ring.end();
@@ -64,7 +65,7 @@ impl Shard {
         if trims.len() >= TRIMS_MAX {
             return self.instance.refuse(requester, RequestRefused::Overloaded, cx.out);
         }
-        trims.push(PendingTrim { requester, before, keeps_state, is_cleared: false, since: cx.now });
+        trims.push(PendingTrim { requester, before, state, is_cleared: false, since: cx.now });
         self.trimmed_to = self.trimmed_to.max(before);
         self.request_start(cx);
     }
@@ -112,9 +113,10 @@ impl Shard {
     fn request_start(&mut self, cx: &mut ShardCx<'_>) {
         let mut trims = std::mem::take(&mut self.requests.get_or_insert_default().trims);
         for trim in trims.iter_mut().filter(|trim| !trim.is_cleared) {
-            trim.is_cleared = match trim.keeps_state {
-                true => self.state_kept_below(trim.before, cx.logs()) >= trim.before,
-                false => self.purge_state(trim.before, cx),
+            trim.is_cleared = match trim.state {
+                TrimState::Keep => self.state_kept_below(trim.before, cx.logs()) >= trim.before,
+                TrimState::Purge => self.purge_state(trim.before, cx),
+                TrimState::Remaining => true,
             };
         }
         let start = trims.iter().filter(|trim| trim.is_cleared).map(|trim| trim.before).max();

@@ -67,7 +67,7 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
             }
             check(&mut broker, &model);
             let before = model[model.len() / 5].0;
-            call(&mut broker, StreamRequest::Trim { before, keeps_state: true });
+            call(&mut broker, StreamRequest::Trim { before, state: TrimState::Keep });
             model.retain(|(offset, _)| *offset >= before);
             check(&mut broker, &model);
             broker = if round == 1 { broker.lose_power(POLICY) } else { broker.restart(POLICY) };

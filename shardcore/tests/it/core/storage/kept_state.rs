@@ -40,8 +40,8 @@ fn pass_time(broker: &mut TestBroker, seconds: u32) {
     }
 }
 
-fn trim(broker: &mut TestBroker, before: u64, keeps_state: bool) {
-    let request = Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), keeps_state }));
+fn trim(broker: &mut TestBroker, before: u64, state: TrimState) {
+    let request = Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state }));
     broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
     let deadline = broker.now + 20 * SECOND;
     while broker.outputs.is_empty() && broker.now < deadline {
@@ -76,7 +76,7 @@ fn a_live_reader_gets_the_records_on_both_sides_of_a_state_batch() {
     broker.run(SECOND);
     broker.outputs.clear();
     assert_eq!(broker.stored(5, None), 1);
-    trim(&mut broker, 1, true);
+    trim(&mut broker, 1, TrimState::Keep);
     let pull = |broker: &mut TestBroker, from| {
         broker.submit(0, ShardInput::Pull { reader: Reader::Live, from: Offset(from), bytes_max: 4_096 });
         broker.run(SECOND);
@@ -94,10 +94,10 @@ fn a_trim_keeps_values_through_a_power_loss_and_a_purge_removes_them_wherever_th
         let mut broker = broker(policy, Retention::default());
         call(&mut broker, commit(0, &[put("old", "1")]));
         call(&mut broker, commit(1, &[put("newer", "2")]));
-        trim(&mut broker, 2, true);
+        trim(&mut broker, 2, TrimState::Keep);
         broker = broker.lose_power(policy);
         assert_eq!((ends(&mut broker), value(&mut broker, "old")), (2..2, Some(("1".into(), 0))));
-        trim(&mut broker, 1, false);
+        trim(&mut broker, 1, TrimState::Purge);
         for _ in 0..2 {
             assert_eq!(
                 [value(&mut broker, "old"), value(&mut broker, "newer")],
@@ -106,6 +106,16 @@ fn a_trim_keeps_values_through_a_power_loss_and_a_purge_removes_them_wherever_th
             broker = broker.lose_power(policy);
         }
     }
+}
+
+#[test]
+fn a_restores_trim_leaves_only_the_values_that_the_original_had_kept() {
+    let mut broker = broker(Fsync::OnCommit, Retention::default());
+    call(&mut broker, commit(0, &[put("kept", "1")]));
+    call(&mut broker, commit(1, &[put("purged", "2")]));
+    trim(&mut broker, 1, TrimState::Keep);
+    trim(&mut broker, 2, TrimState::Remaining);
+    assert_eq!([value(&mut broker, "kept"), value(&mut broker, "purged")], [Some(("1".into(), 0)), None]);
 }
 
 #[test]

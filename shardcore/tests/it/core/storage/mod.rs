@@ -32,7 +32,7 @@ use felix_logstore::retention::Retention;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{BufPool, Disk, DiskError, Done, Token, VolumeId};
 use felix_runtime::sim::{DiskFaults, Fault, OpKind, SimDisk, SimRng};
-use felix_wire::client::Records;
+use felix_wire::client::{Records, TrimState};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{CoreId, Generation, Incarnation, Offset, ProducerId, Sequence, ShardIndex};
 use felix_wire::routing::KeyMapping;

@@ -25,7 +25,7 @@ pub(super) fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops
 
 pub(super) fn trim(broker: &mut TestBroker, before: u64) {
     let request =
-        Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), keeps_state: true }));
+        Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state: TrimState::Keep }));
     broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
     let deadline = broker.now + 20 * SECOND;
     while broker.outputs.is_empty() && broker.now < deadline {

@@ -328,7 +328,8 @@ struct Found<'a> {
     backup: Backup,
 }
 
-/// Removes the records that the original had already lost to a trim or to retention.
+/// Removes the records that the original had already lost to a trim or to retention. The values that it kept are in the
+/// rest of its log, and those that it purged must not come back.
 fn trim(settings: &Settings, saved: &SavedStream) -> Outcome {
     let shards = (0..).zip(saved.backup.shards.iter().zip(&saved.starts));
     let cuts = Vec::from_iter(shards.filter(|(_, (held, start))| held.start < **start));
@@ -338,7 +339,7 @@ fn trim(settings: &Settings, saved: &SavedStream) -> Outcome {
     with_client(settings, async |client| {
         let log = client.log(saved.backup.stream.stream.as_str())?;
         for (shard, (held, start)) in cuts {
-            log.trim(shard, Offset(held.end.min(*start))).await?;
+            log.remove(shard, Offset(held.end.min(*start)), felix_wire::client::TrimState::Remaining).await?;
         }
         Ok(())
     })
