@@ -306,6 +306,24 @@ def test_schedules_take_turns_and_health_notices_when_they_stop(site):
     until("health has recovered", lambda: codes() == [])
 
 
+def test_a_restore_has_the_commit_state_that_a_trim_kept_but_not_what_a_purge_removed(site):
+    old = site("old")
+    old.felix("stream create cm --shards 2")
+    shard = old.json("commit", "cm", "acct", "opened", "--put=purged=1")["shard"]
+    # With these records, most of the first backup's copy is still needed, so the second backup continues it.
+    old.felix(f"pub cm --shard {1 - shard}", stdin=("x" * 1_000 + "\n") * 20)
+    old.felix("cluster backup")
+    old.felix(f"stream purge cm --shard {shard} --yes")
+    old.felix("commit cm acct reopened --put kept=2")
+    old.felix(f"stream trim cm --shard {shard} --keep 0 --yes")
+    old.felix("cluster backup")
+    new = site("new")
+    new.felix("cluster restore")
+    assert new.out("state get cm acct kept").strip() == "2"
+    assert new.felix("state get cm acct purged", check=False).returncode == 5
+    assert len(new.replay("cm")) == 20
+
+
 def test_every_unfinished_job_is_restored(site):
     old = site("old")
     jobs.leave_unfinished(old, "jobs")
