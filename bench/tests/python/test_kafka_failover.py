@@ -208,7 +208,8 @@ def test_a_new_leader_recognizes_the_retry_of_a_deleted_batch(make_folder):
         cluster = brokers()
         topic = cluster.create_stream("topic", durable=True)
         offsets = [offset_of(sequence, cluster.members) for sequence in range(2)]
-        result(AdminClient(cluster.config()).delete_records([TopicPartition(topic, 0, -1)]))
+        admin = AdminClient(cluster.config())
+        result(admin.delete_records([TopicPartition(topic, 0, -1)]))
         leader = cluster.victim(topic, 0)
         Broker.kill(leader)
         survivors = [broker for broker in cluster.members if broker is not leader]
