@@ -208,7 +208,8 @@ def test_a_new_leader_recognizes_the_retry_of_a_deleted_batch(make_folder):
         cluster = brokers()
         topic = cluster.create_stream("topic", durable=True)
         offsets = [offset_of(sequence, cluster.members) for sequence in range(2)]
-        admin = AdminClient(cluster.config())
+        manager = cluster.plane.mint([f"stream.manage:stream:{TENANT}/{NAMESPACE}/{topic}"])
+        admin = AdminClient(cluster.config({"sasl.password": manager}))
         result(admin.delete_records([TopicPartition(topic, 0, -1)]))
         leader = cluster.victim(topic, 0)
         Broker.kill(leader)
