@@ -456,11 +456,12 @@ def test_an_etag_does_not_match_a_value_of_a_recreated_cache(cluster, one):
 
 
 @pytest.mark.parametrize(
-    ("flags", "invalid"), [(["--durable", "--retention-age=1h"], {"delay_ms": 7_200_000}), (["--memory"], {"id": "a"})]
+    ("flags", "valid", "invalid"),
+    [(["--retention-age=1h"], {"delay_ms": 0}, {"delay_ms": 7_200_000}), (["--memory"], {}, {"id": "a"})],
 )
-def test_an_invalid_record_fails_only_its_own_request(cluster, one, flags, invalid):
+def test_an_invalid_record_fails_only_its_own_request(cluster, one, flags, valid, invalid):
     path = f"POST streams/{new_stream(cluster, *flags)}/records"
-    bodies = [batch("a", delay_ms=0), batch("a", **invalid), batch("a")] * 5
+    bodies = [batch("a", **valid), batch("a", **invalid), batch("a")] * 5
     for _ in range(10):
         requests = [one.begin(path, body, content_length="999") for body in bodies]
         for connection, body in zip(requests, bodies, strict=True):

@@ -38,7 +38,7 @@ def replay(cluster, *flags):
 def test_a_reader_cannot_touch_groups(cluster):
     reader = cluster.key("dashboard", "stream.read:stream:main/default/*")
     assert len(replay(cluster, reader, "--from=earliest")) == len(KEYS)
-    cluster.refused("group.consume", "group", "poll", "orders", "billing", "--count=1", reader)
+    cluster.refused("group.consume", "group", "poll", "orders", "billing", "--count=1", "--ack", reader)
     cluster.refused("group.manage", "group", "create", "orders", "billing", reader)
 
 
