@@ -62,7 +62,7 @@ def start_against_another_cluster(broker, directory):
     wrong = ControlPlane(directory)
     try:
         streams = f"namespaces/{NAMESPACE}/streams"
-        wrong.call("POST", streams, broker.plane.call("GET", f"{streams}/lines"))
+        wrong.call("POST", streams, processes.stream_definition("lines", SHARDS, True, None))
         (directory / "node.token").write_text(wrong.node_credential())
         arguments = [word for word in broker.process.args if not word.startswith(("--controlplane-url", "--node-tok"))]
         arguments += [f"--controlplane-url={wrong.url}", f"--node-token-file={directory / 'node.token'}"]
@@ -92,7 +92,8 @@ def test_a_file_survives_a_slow_consumer_twenty_restarts_and_the_wrong_control_p
         return process
 
     lines, received, hurry = real_lines(), set(), threading.Event()
-    publisher, consumer = felix("pub lines --key-column 1"), felix("group poll lines slow --ack -o json")
+    publisher = felix("pub lines --key-column 1 --framing line")
+    consumer = felix("group poll lines slow --ack -o json")
 
     def consume():
         for line in consumer.stdout:
