@@ -299,7 +299,7 @@ def test_failing_back_restores_the_tier_and_compaction(plain, tiered):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("removal", ["set copy --compact-min-lag=0s --compact-max-lag=200ms", "purge copy --yes"])
+@pytest.mark.parametrize("removal", ["set copy --compact-min-lag=0s --compact-max-lag=200ms --yes", "purge copy --yes"])
 def test_verify_passes_while_a_promoted_copy_removes_records(tmp_path, removal):
     expired, choose = [], random.Random(1)
 
