@@ -163,11 +163,11 @@ def differences(released, current, path=""):
         yield f"{path}: was {released!r}, is {current!r}"
 
 
-def unexpected(released, current):
-    """The differences, apart from the deliberate ones in `changes.txt`."""
+def unexpected(case, found):
+    """The differences from the recording `case` that `changes.txt` does not list."""
     lines = (COMPAT / "changes.txt").read_text().splitlines()
     deliberate = [re.compile(line) for line in lines if line and not line.startswith("#")]
-    return [line for line in differences(released, current) if not any(each.fullmatch(line) for each in deliberate)]
+    return [line for line in found if not any(each.fullmatch(case + line) for each in deliberate)]
 
 
 def stable(runs, name=""):

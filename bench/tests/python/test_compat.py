@@ -35,7 +35,7 @@ CASES = [*STOPS, "write", "admin", "flags"]
 @pytest.mark.parametrize("case", CASES)
 def test_released_data_and_interfaces_still_work(case, tmp_path):
     released = json.loads((COMPAT / f"{case}.json").read_text())
-    broken = unexpected(released, observe(case, tmp_path))
+    broken = unexpected(case, differences(released, observe(case, tmp_path)))
     assert not broken, "\n".join(broken)
 
 
@@ -95,7 +95,7 @@ def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_p
     released = json.loads((COMPAT / f"{stop}.json").read_text())
     # The settings have changed, and each new leader takes an offset.
     moved = re.compile(r"(stream|cache) ls -o json/1/\d/(replication_factor|consistency)|commit .*/(offset|version)")
-    assert [line for line in unexpected(released, found) if not moved.search(line)] == []
+    assert [line for line in differences(released, found) if not moved.search(line)] == []
 
 
 def test_the_comparison_allows_only_additions():

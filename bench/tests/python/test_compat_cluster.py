@@ -31,7 +31,7 @@ from kafka_dev import take
 from ports import free_block
 from processes import ROOT, end, program
 from production import Production
-from recordings import LINES, clock_of, flags, kind, metrics, observe, stable, unexpected
+from recordings import LINES, clock_of, differences, flags, kind, metrics, observe, stable, unexpected
 from releases import RELEASED
 from waiting import in_time, move_leader, until
 
@@ -275,7 +275,7 @@ def recorded(pattern):
 @pytest.mark.parametrize(("release", "case"), recorded("*.json"))
 def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_path):
     released = json.loads((COMPAT / release / f"{case}.json").read_text())
-    broken = unexpected(released, observe_cluster(release, case, tmp_path, released))
+    broken = unexpected(case, differences(released, observe_cluster(release, case, tmp_path, released)))
     assert not broken, "\n".join(broken)
 
 
@@ -288,14 +288,15 @@ def test_the_released_cli_works_with_the_current_servers(tmp_path, monkeypatch):
         start(cluster)
         monkeypatch.setattr(deployment, "program", lambda name: f"{RELEASED}/{name}")
         found = play(cluster, release, "write")
-    broken = unexpected({line: released[line] for line in found}, found)
+    broken = unexpected("write", differences({line: released[line] for line in found}, found))
     assert not broken, "\n".join(broken)
 
 
 @pytest.mark.parametrize(("release", "api"), recorded("*openapi.txt.xz"))
 def test_the_released_rest_api_is_still_described(release, api):
     released = lzma.decompress((COMPAT / release / f"{api}.txt.xz").read_bytes()).decode().splitlines()
-    assert sorted(set(released) - promises(json.loads((ROOT / f"docs/{api}.json").read_text()))) == []
+    current = promises(json.loads((ROOT / f"docs/{api}.json").read_text()))
+    assert unexpected(api, sorted(set(released) - current)) == []
 
 
 @pytest.mark.parametrize("release", HOSTS)
