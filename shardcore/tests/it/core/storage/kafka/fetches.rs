@@ -156,7 +156,8 @@ fn a_fetch_that_a_frozen_broker_has_delayed_gets_an_error_that_consumers_retry()
     let mut rig = Rig::new();
     let client = rig.client(ALL);
     rig.send(client, 12, &fetch(&[(0, 0)], 500));
-    rig.broker.cores[1].receive_kafka(rig.broker.now, &mut rig.pipes);
+    // The request starts, but its probe has not reached the other core.
+    rig.run(1);
     rig.broker.now += Duration::from_millis(11_500);
     let response: FetchResponse = rig.receive(client, 12);
     assert_eq!(response.responses[0].partitions[0].error_code, ResponseError::NotLeaderOrFollower.code());
