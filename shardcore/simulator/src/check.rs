@@ -121,6 +121,8 @@ pub struct Model {
     pub proven_unstored: u64,
     /// The records that were published with a key and a header.
     pub keyed: BTreeSet<(ShardKey, RecordId)>,
+    /// The records with a key that only the empty prefix matches.
+    pub otherwise_keyed: BTreeSet<(ShardKey, RecordId)>,
     /// The append times that subscriptions received.
     times: BTreeMap<(ShardKey, u64, u64), u64>,
     /// Offsets that filters left out, and records that they let through.
@@ -371,7 +373,10 @@ impl Model {
 
     fn is_wanted(&self, reader: usize, record: RecordId) -> bool {
         let Reader { shard, filter, .. } = self.readers[reader];
-        filter.is_none_or(|filter| self.keyed.contains(&(shard, record)) && filters::matches(filter, record))
+        filter.is_none_or(|filter| match self.keyed.contains(&(shard, record)) {
+            true => filters::matches(filter, record),
+            false => filter == filters::ANY_KEY && self.otherwise_keyed.contains(&(shard, record)),
+        })
     }
 
     /// Sets a subscription's position to `offset` in an incarnation of its shard. A jump from there counts as a gap.

@@ -19,6 +19,8 @@ pub const FEATURES: Features = Features::TIMED_EVENTS
     .union(Features::LARGE_READS);
 
 const FILTERS: u64 = 5;
+/// The filter with the empty prefix.
+pub const ANY_KEY: u8 = 0;
 
 /// Gives each subscriber a filtered twin.
 pub fn add(plan: &mut Plan, rng: &mut SimRng) {
@@ -51,11 +53,19 @@ pub fn records(payloads: &[Vec<u8>], shard: ShardKey, around: &mut Surroundings<
     crate::compression::entries(payloads.iter().map(entry))
 }
 
+/// A key that only the empty prefix matches. Without a key, a record would get its routing key from some clients only.
+pub fn other_key(shard: ShardKey, id: RecordId, around: &mut Surroundings<'_>) -> Option<&'static [u8]> {
+    around.filters.then(|| {
+        around.model.otherwise_keyed.insert((shard, id));
+        b"other".as_slice()
+    })
+}
+
 /// The filter with this number.
 pub fn filter(number: u8) -> Filter {
     let mut filter = Filter::default();
     match number {
-        0 => filter.add_key_prefix("".into()),
+        ANY_KEY => filter.add_key_prefix("".into()),
         1 => ["0/3", "1/3"].into_iter().for_each(|key| filter.add_key(key.into())),
         2 => filter.add_header("third".into(), "1".into()),
         3 => {
@@ -70,7 +80,7 @@ pub fn filter(number: u8) -> Filter {
 /// Whether that filter matches a record that has a key and a header.
 pub fn matches(number: u8, RecordId { seq, .. }: RecordId) -> bool {
     match number {
-        0 => true,
+        ANY_KEY => true,
         1 => seq % 7 == 3,
         2 => seq % 3 == 1,
         3 => seq % 2 == 1 && seq % 3 != 1,

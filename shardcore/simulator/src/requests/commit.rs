@@ -14,6 +14,7 @@ use super::{Refused, Ticket};
 use crate::catalog::stream_name;
 use crate::check::{Fate, RecordId, ShardKey};
 use crate::client::Surroundings;
+use crate::filters;
 use crate::history::commit::{Changes, StateRead};
 use crate::publisher::{RECORD_HEAD, key_of, read_record, record};
 use crate::request_plan::CommitPlan;
@@ -82,8 +83,9 @@ impl CommitWorkload {
         let id = RecordId { lane, seq: around.model.send(around.now, shard, lane, true) };
         let (value, mut headers) = (record(id, shard, RECORD_HEAD), Vec::new());
         Headers::push(&mut headers, ID_HEADER.as_bytes(), Some(&value));
-        let new = Entry { headers: Headers::decode(&headers).unwrap_or_default(), ..Entry::plain(&value) }
-            .to_bytes();
+        let headers = Headers::decode(&headers).unwrap_or_default();
+        let new =
+            Entry { key: filters::other_key(shard, id, around), headers, ..Entry::plain(&value) }.to_bytes();
         let previous = self.published.replace(new.clone()).unwrap_or_else(|| new.clone());
         let (stream, key) =
             (stream_name(shard.0), key_of(shard.1, around.catalog.streams[shard.0].shards.len() as u32));
