@@ -145,7 +145,7 @@ fn settings_are_printed_with_their_origin_and_bad_ones_refused() {
     assert!(out.contains("bind = \"127.0.0.1:1\"  # flag --bind"), "{out}");
     let (ok, _, err) = run(&[]);
     assert!(!ok && err.contains("data_dir"), "{err}");
-    let (ok, _, err) = run(&["--dev", "--data-dir", "d"]);
+    let (ok, _, err) = run(&["--dev", "--data-dir", "d", "--plaintext", "--bind", "0.0.0.0:1"]);
     assert!(!ok && err.contains("loopback"), "{err}");
     let (ok, _, err) = run(&["--data-dri", "d"]);
     assert!(!ok && err.contains("--data-dir"), "{err}");
