@@ -115,12 +115,12 @@ fn saved_producers_match_the_golden_file_and_complete_those_of_the_log() {
 #[test]
 fn a_state_batch_matches_the_golden_file() {
     let values = vec![KeptValue { key: b"state", value: b"open", version: Offset(41) }];
-    let record = KeptRecord { records_end: Offset(60), purged_end: Offset(7), values };
+    let record = KeptRecord { purged_end: Offset(7), values };
     let stored = record.encode();
     assert_eq!(format!("{stored:x}"), include_str!("../golden/kept-state.txt").trim_end());
     assert_eq!(KeptRecord::decode(&stored), Ok(record));
-    // A record without values ends after 18 bytes.
-    assert!((0..stored.len()).all(|len| len == 18 || KeptRecord::decode(&stored[..len]).is_err()));
+    // A record without values ends after 10 bytes.
+    assert!((0..stored.len()).all(|len| len == 10 || KeptRecord::decode(&stored[..len]).is_err()));
 }
 
 #[test]

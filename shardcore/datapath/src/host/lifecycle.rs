@@ -315,7 +315,7 @@ impl Host {
         let mut shard = Shard::open_logged(log, store, ring, OwnIds::new(env.boot, env.cores))?;
         warm.into_iter().for_each(|projection| shard.adopt(projection));
         shared.stream(&mut shard, env, Shard::load);
-        shard.find_tail(&mut shared.cx(env));
+        shard.await_tail(&shared.cx(env));
         Some(shard)
     }
 

@@ -275,7 +275,7 @@ impl Logs {
         // Producers expire with the local log, so that publishing never depends on the store.
         let local = matches!(
             wanted.page.reader,
-            PageReader::Numbers | PageReader::Tail | PageReader::Standby(_) | PageReader::Scrub { .. }
+            PageReader::Numbers | PageReader::Standby(_) | PageReader::Scrub { .. }
         );
         (!local).then_some(*wanted)
     }

@@ -44,8 +44,6 @@ pub enum PageReader {
     State,
     /// The shard, for the values of commit state that it must keep.
     Values,
-    /// The shard, to learn where its records end.
-    Tail,
     /// A follower's projection of this log.
     Standby(LogAt),
     /// The search for damage.

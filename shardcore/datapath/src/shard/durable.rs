@@ -304,7 +304,6 @@ impl Shard {
             }
             PageReader::Numbers => self.producers_page(page.from, read, cx),
             PageReader::Values => self.values_page(page.from, read, cx),
-            PageReader::Tail => self.tail_page(page.from, read),
             _ => self.request_page(page, read, cx),
         }
     }

@@ -120,7 +120,10 @@ impl Shard {
     fn replay_producers(&mut self, cx: &mut ShardCx<'_>) {
         match self.producers.next_page() {
             Some(offsets) => self.read_page(PageReader::Numbers, offsets, PAGE_BYTES, cx),
-            None => self.log_has_room(cx),
+            None => {
+                self.tail_loaded(cx);
+                self.log_has_room(cx);
+            }
         }
     }
 
@@ -141,12 +144,16 @@ impl Shard {
         let Some((at, log)) = self.log().and_then(|at| Some((at, logs.log(at)?))) else { return };
         let snapshot = if log.is_replicated() {
             // Ending at the last record tells a standby where the records end.
-            let end = if self.claimed.is_empty() { self.records_end() } else { log.claimed_end() };
+            let end = if self.claimed.is_empty() {
+                self.records_end()
+            } else {
+                self.snapshot_end(log.claimed_end())
+            };
             let snapshot = self.snapshots.uncommitted.take().or_else(|| self.producers.snapshot(end));
             self.snapshots.uncommitted = snapshot;
             self.snapshots.uncommitted.take_if(|snapshot| snapshot.end <= self.ring.end())
         } else {
-            self.producers.snapshot(log.claimed_end())
+            self.producers.snapshot(self.snapshot_end(log.claimed_end()))
         };
         if let Some((mut snapshot, engine)) = snapshot.zip(logs.engine(at)) {
             snapshot.trailer = self.plain.encode(snapshot.end).into();

@@ -1,7 +1,7 @@
 //! Values that outlast the commits that put them. Sans-io. Scope: values, and part of [`StateCore`].
-//! Owns: the layout: version 1, kind 3, the offset after the last record before it (8), the version below which values are
-//! purged or 0 (8), then for each value its version (8), key length (2), value length (4), key and value. Such a record is
-//! stored alone in a batch of kind 4 (state), which needs the fleet feature `formats_0_2`.
+//! Owns: the layout: version 1, kind 3, the version below which values are purged or 0 (8), then for each value its
+//! version (8), key length (2), value length (4), key and value. Such a record is stored alone in a batch of kind 4 (state),
+//! which needs the fleet feature `formats_0_2`.
 //! Invariants: no input causes a panic; a value keeps its version.
 //! Not here: when values are written again (`shard::records::keep`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -41,8 +41,6 @@ impl KeptValue<'_> {
 /// The record of a state batch. Readers of the stream never see it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KeptRecord<'a> {
-    /// One past the last record of the stream before it.
-    pub records_end: Offset,
     /// Values with a lower version are deleted.
     pub purged_end: Offset,
     pub values: Vec<KeptValue<'a>>,
@@ -63,20 +61,20 @@ impl<'a> KeptRecord<'a> {
             (KEPT, fields) => fields,
             (other, _) => return Err(RecordFault::Kind(other)),
         };
-        let (records_end, purged_end) = (Offset(fields.u64()?), Offset(fields.u64()?));
+        let purged_end = Offset(fields.u64()?);
         let mut values = Vec::new();
         while fields.left() > 0 {
             let (version, key_len, value_len) = (Offset(fields.u64()?), fields.u16()?, fields.u32()?);
             let key = fields.bytes(key_len.into())?;
             values.push(KeptValue { key, value: fields.bytes(value_len as usize)?, version });
         }
-        Ok(KeptRecord { records_end, purged_end, values })
+        Ok(KeptRecord { purged_end, values })
     }
 
     /// Encodes the record. Its keys and values come from commits, so their lengths fit.
     pub fn encode(&self) -> Bytes {
         let mut out = vec![RECORD_VERSION, KEPT];
-        out.extend_from_slice([self.records_end.0, self.purged_end.0].map(u64::to_le_bytes).as_flattened());
+        out.extend_from_slice(&self.purged_end.0.to_le_bytes());
         for KeptValue { key, value, version } in &self.values {
             out.extend_from_slice(&version.0.to_le_bytes());
             out.extend_from_slice(&(key.len() as u16).to_le_bytes());

@@ -10,7 +10,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_logstore::record::{Batch, BatchKind};
+use felix_logstore::record::Batch;
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
@@ -28,6 +28,8 @@ use crate::shard::{Shard, ShardCx};
 const PAGE_BYTES: usize = 512 << 10;
 /// The pause after a failure, and how long a read may take before it counts as one.
 const PATIENCE: Duration = Duration::from_secs(5);
+/// The pause after the log had no room, which is normal while it gets its next segment.
+const ROOM_WAIT: Duration = Duration::from_millis(50);
 /// The pause between two attempts to load the state, which may exceed its memory budget.
 const RELOAD_AFTER: Duration = Duration::from_secs(10);
 
@@ -53,7 +55,7 @@ pub(super) struct StateKeeper {
     load_at: Tick,
     /// The leader is handing the shard over.
     is_paused: bool,
-    /// Until then, readers wait for the read that shows where the records end.
+    /// Until then, readers wait for the producers' load, which shows where the records end.
     tail_deadline: Option<Tick>,
 }
 
@@ -208,10 +210,9 @@ impl Shard {
             core.live_values(batches, self.claimed.iter().filter_map(|claimed| claimed.commit.as_deref()));
         values.retain(|value| value.version >= keeper.purged.0);
         if !values.is_empty() {
-            let record =
-                KeptRecord { records_end: self.appended_records_end(), values, ..KeptRecord::default() };
-            let record = record.encode();
+            let record = KeptRecord { values, ..KeptRecord::default() }.encode();
             if !self.write_state(record, cx) {
+                self.requests.get_or_insert_default().keeper.read_at = cx.now + ROOM_WAIT;
                 return;
             }
         }
@@ -234,8 +235,7 @@ impl Shard {
         if keeper.purged.0 < end {
             let has_none = !is_writing && state.in_use(cx.now).is_some_and(|core| core.kept_bytes() == 0);
             if may_have_state && !has_none {
-                let records_end = self.appended_records_end();
-                let record = KeptRecord { records_end, purged_end: end, values: Vec::new() };
+                let record = KeptRecord { purged_end: end, values: Vec::new() };
                 if self.producers.is_loading() || !self.write_state(record.encode(), cx) {
                     return false;
                 }
@@ -270,28 +270,30 @@ impl Shard {
         is_offloaded || !self.plain.next_unknown(local.min(end)..end).is_empty()
     }
 
-    /// Reads the last batch of a shard that was just opened, if that may be a state batch of an earlier process. Readers
-    /// would otherwise wait for a record at its offset.
-    pub(crate) fn find_tail(&mut self, cx: &mut ShardCx<'_>) {
+    /// Where a snapshot of the producers ends in a log that ends at `log_end`. It leaves out the state batches at the end, so
+    /// that the next load reads them, and learns that their offsets have no records.
+    pub(in crate::shard) fn snapshot_end(&self, log_end: Offset) -> Offset {
+        let records_end = self.appended_records_end().min(log_end);
+        if self.plain.next_unknown(records_end..log_end).is_empty() { log_end } else { records_end }
+    }
+
+    /// Makes readers wait for the producers' load, if the log may end with state batches of an earlier process. They would
+    /// otherwise wait for a record at those offsets.
+    pub(crate) fn await_tail(&mut self, cx: &ShardCx<'_>) {
         let end = self.records_end();
-        let is_unknown = self.stored_log(cx).is_some_and(|log| log.start() < end && end <= log.found_end());
-        if is_unknown && cx.logs().keeps_state {
+        // Only a removal writes state batches.
+        let has_removed = self.locally_readable(cx).start > Offset(0);
+        let is_earlier = self.stored_log(cx).is_some_and(|log| log.start() < end && end <= log.found_end());
+        if has_removed && is_earlier && self.producers.is_loading() && cx.logs().keeps_state {
             self.requests.get_or_insert_default().keeper.tail_deadline = Some(cx.now + PATIENCE);
-            self.read_page(PageReader::Tail, Offset(end.0 - 1)..end, 1, cx);
         }
     }
 
-    /// Takes the page that [`Shard::find_tail`] requested.
-    pub(in crate::shard) fn tail_page(&mut self, from: Offset, read: Result<&[Batch], PageLoss>) {
+    /// Takes the end of the records from the holes that the producers' load has found.
+    pub(in crate::shard) fn tail_loaded(&mut self, cx: &ShardCx<'_>) {
         self.requests.iter_mut().for_each(|requests| requests.keeper.tail_deadline = None);
-        let last = read.unwrap_or_default().iter().find(|batch| batch.head().base == from);
-        if let Some(record) = last
-            .filter(|batch| batch.head().kind == BatchKind::State)
-            .and_then(|batch| batch.record_refs().next())
-            && let Ok(KeptRecord { records_end, .. }) = KeptRecord::decode(record.payload)
-            && let Some(gap) = self.gap.as_mut().filter(|gap| gap.records_end.0 == from.0 + 1)
-        {
-            gap.records_end = records_end;
+        if let Some((log, gap)) = self.stored_log(cx).zip(self.gap.as_mut()) {
+            gap.records_end = gap.records_end.min(log.holes().records_end(gap.records_end).max(log.start()));
         }
     }
 

@@ -109,6 +109,19 @@ fn a_trim_keeps_values_through_a_power_loss_and_a_purge_removes_them_wherever_th
 }
 
 #[test]
+fn a_snapshot_of_the_producers_does_not_hide_the_state_batches_at_the_end() {
+    let (mut broker, large) = (broker(Fsync::OnCommit, Retention::default()), "x".repeat(200 << 10));
+    call(&mut broker, commit(0, &[put("first", &large)]));
+    assert_eq!(broker.stored(5, None), 1);
+    pass_time(&mut broker, 5);
+    trim(&mut broker, 1, TrimState::Keep);
+    pass_time(&mut broker, 5);
+    broker = broker.restart(Fsync::OnCommit);
+    assert_eq!(ends(&mut broker), 1..2);
+    assert_eq!(broker.stored(6, None), 3);
+}
+
+#[test]
 fn a_restores_trim_leaves_only_the_values_that_the_original_had_kept() {
     let mut broker = broker(Fsync::OnCommit, Retention::default());
     call(&mut broker, commit(0, &[put("kept", "1")]));
