@@ -152,7 +152,8 @@ def test_a_restore_resumes_and_replaces_nothing(site):
     new.felix("stream rm a --yes")
     report = new.json("cluster", "restore")
     assert "restore_unfinished" not in new.out("cluster health -o json", check=False)
-    assert report["failures"] == [] and any("stream main/default/a: no record" in own for own in report["warnings"])
+    assert report["failures"] == [] and not any("no record" in own for own in report["warnings"])
+    assert new.json("stream", "show", "a")["tier"]["retention"]["max_size_bytes"] == 10**9
     assert new.replay("a") == new.replay("b") == ["old"] and new.values(values) == values | {"key0": "newer"}
     assert {new.out(f"counter get blobs {key}") for key in values} == {"7\n"}
     assert "10000000000" in new.out("tenant quota main -o json")

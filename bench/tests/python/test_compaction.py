@@ -119,8 +119,9 @@ def test_the_first_producer_decides_the_shard_of_every_key(cluster):
         assert not explicit(name)
         assert len(places(name)) == len(keys)
 
+    admin = AdminClient(cluster.config())
     with fails_with(KafkaError.INVALID_PARTITIONS):
-        result(AdminClient(cluster.config()).create_partitions([NewPartitions("crc32", 5)]))
+        result(admin.create_partitions([NewPartitions("crc32", 5)]))
     cluster.run("stream", "set", "felix", "--partitioner=any")
     cluster.run("stream", "create", "counts-changelog", "--compact", "--shards=4")
     assert explicit("felix") and explicit("counts-changelog")
