@@ -73,6 +73,8 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
             model.retain(|(offset, _)| *offset >= before);
             check(&mut broker, &model);
             broker = if round == 1 { broker.lose_power(POLICY) } else { broker.restart(POLICY) };
+            // A trim waits for the producers that the group log may hold.
+            super::groups::grant(&mut broker, &mut Vec::new());
             broker.unix_ms = APPENDED_MS;
             check(&mut broker, &model);
         }
