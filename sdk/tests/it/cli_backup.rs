@@ -63,7 +63,7 @@ fn tier_flags_change_only_what_they_name() {
     let retention = json!({"max_age_seconds": 5, "max_size_bytes": 1_024});
     assert_eq!(requests[1].1, json!({"tier": {"store": "far", "retention": retention}}));
     scripted("set s --tier-retention-age 1d", vec![(200, stream(&Value::Null))]).0.fails(2, "--tier");
-    scripted("create s --tier far", Vec::new()).0.fails(2, "--durable");
+    scripted("create s --memory --tier far", Vec::new()).0.fails(2, "--durable");
 }
 
 #[test]
@@ -123,9 +123,14 @@ fn a_restore_waits_for_the_copy_resumes_and_never_overwrites() {
     assert_eq!((&created["tier"]["restore"], &created["routing"]), (&source, &json!("modulo")));
     assert_eq!(created["retention"]["max_size_bytes"], 7);
 
-    let (done, requests) = scripted("restore s", vec![(200, restoring), listed, restored.clone()]);
-    assert!(done.ok().starts_with("restored `s` from `only` in the store `far`"));
+    let mut responses = vec![(200, restoring), listed, restored.clone()];
+    let (done, requests) = scripted("restore s", responses.clone());
+    done.fails(2, "--keep-retention or --lift-retention");
     assert!(requests.iter().all(|(line, _)| line.starts_with("GET")));
+    responses.push(restored.clone());
+    let (done, requests) = scripted("restore s --keep-retention", responses);
+    assert!(done.ok().starts_with("restored `s` from `only` in the store `far`"));
+    assert_eq!(requests[3].1["tier"]["retention"]["max_size_bytes"], 7);
     let mut grown = backup("only");
     grown["shards"][0]["end"] = json!(20);
     scripted("restore s", vec![restored.clone(), (200, json!({"items": [grown]}))]).0.fails(4, "older state");
