@@ -99,6 +99,8 @@ pub(super) struct Admission {
     open: usize,
     per_ip: HashMap<IpAddr, usize, RandomState>,
     pub(super) refused: RefusedCounts,
+    /// Identifies the last attempt, to count it once: a hello with a post-quantum key share takes two packets.
+    last_attempt: Option<(ConnectionId, bool)>,
     last_failure: Option<FailedHandshake>,
 }
 
@@ -246,6 +248,9 @@ impl Quic {
         if let Some(core) = homes.and_then(|homes| homes.redirect(incoming.orig_dst_cid())) {
             return self.retry(incoming, core);
         }
+        // An attempt that returns after a Retry has the same id, and can be refused for another reason.
+        let attempt = Some((*incoming.orig_dst_cid(), incoming.remote_address_validated()));
+        let is_new = std::mem::replace(&mut self.admission.last_attempt, attempt) != attempt;
         let counts = &self.admission;
         let remote = incoming.remote_address();
         let ip = remote.ip();
@@ -262,7 +267,7 @@ impl Quic {
             None
         };
         if let Some((count, reason)) = refusal {
-            *count += 1;
+            *count += u64::from(is_new);
             return self.refuse_incoming(at, incoming, reason);
         }
         // A first packet's address may be forged, so the upper half of each limit is reserved for proven addresses.
@@ -270,7 +275,7 @@ impl Quic {
             || self.admission.held >= self.settings.max_connections / 2
             || self.settings.max_connections_per_ip.is_some_and(|max| of_ip >= max / 2);
         if crowded && !incoming.remote_address_validated() && incoming.may_retry() {
-            self.admission.refused.retried += 1;
+            self.admission.refused.retried += u64::from(is_new);
             return self.retry(incoming, self.settings.core);
         }
         let backlog = Arc::new(Backlog::default());

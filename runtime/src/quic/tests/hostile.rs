@@ -111,7 +111,7 @@ fn a_flood_of_first_packets_is_bounded_and_forgotten() {
     }
     let used = |node: &Node| node.quic.slots.iter().filter(|slot| slot.is_some()).count();
     assert_eq!(used(&pair.server), 20, "the others must prove their address first");
-    assert_eq!(pair.server.quic.refused().retried, hellos.len() as u64 - 20);
+    assert_eq!(pair.server.quic.refused().retried, 300 - 20);
     pair.run_for(60 * SECOND);
     assert_eq!(used(&pair.server), 0, "handshakes nobody finishes time out");
     assert_eq!(pair.server.take_events(), []);
