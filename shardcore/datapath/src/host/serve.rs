@@ -10,9 +10,11 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::client::{KeyRequest, KeyWhat, Records, WriteTag};
 use felix_wire::id::{CoreId, Generation, Offset};
 
+use self::partitioners::Objection;
 use super::tenants::admits_members;
 use super::{Host, Hosts, MEMBERS_SHARD, Machine, Shared};
 use crate::access::Granted;
+use crate::admin_messages::FromCore;
 use crate::count::load::request_work;
 use crate::env::Env;
 use crate::id::{Recipient, Requester, ShardId};
@@ -25,6 +27,7 @@ use crate::shard::Shard;
 use crate::shard::cache::watch::{WatchNo, WatchReply, WatchRequest};
 use crate::shard::cache::{CacheShard, KeyReply};
 use crate::shard::group::GroupShard;
+use crate::shard::log::Writer;
 use crate::shard::mail::{Bounce, FromShard, QueuePosition, Served, ShardInput, ShardOutput, ToShard};
 use crate::shard::request::{Fetch, GroupWhat, Reply, Request, RequestRefused, StreamRequest};
 
@@ -84,15 +87,45 @@ fn admit<'h>(
 impl Hosts {
     /// Handles a message from core `from`, which may be this core. Replies appear in `outputs`.
     #[inline]
-    pub fn handle(&mut self, from: CoreId, mut to: ToShard, env: &Env) {
-        if !env.routes.cluster.topics.is_empty() {
-            let Some(passed) = self.check_partitioners(from, to, env) else { return };
-            to = passed;
+    pub fn handle(&mut self, from: CoreId, to: ToShard, env: &Env) {
+        if !env.routes.cluster.topics.is_empty()
+            && let Some(objection) = partitioners::objection(&to, env)
+        {
+            return self.turn_away(from, to, objection, env);
         }
         if self.replicas.count() == 0 || planted::is(Defect::ReadNotConfirmed) {
             self.serve(from, to, env)
         } else {
             self.serve_confirmed(from, to, env)
+        }
+    }
+
+    /// Refuses a batch whose keys belong in other shards, or has its sender retry until that is decided.
+    #[cold]
+    fn turn_away(&mut self, from: CoreId, to: ToShard, objection: Objection, env: &Env) {
+        let ToShard { shard: id, generation, what } = to;
+        let admission = admit(self.all.get_mut(&id), generation, Needs::Stream, &mut self.shared, env);
+        let refusal = match objection {
+            Objection::Misplaced(why) => Some(why),
+            Objection::Undecided(claim) => {
+                if matches!(admission, Admission::Stream(_)) {
+                    self.admin.push_back(FromCore::Partitioners(claim));
+                }
+                None
+            }
+        };
+        let out = &mut self.shared.out;
+        match (admission, what, refusal) {
+            (Admission::Stream(shard), ShardInput::Publish { at, job }, refusal) => {
+                shard.turn_away(from, at, job, refusal, out);
+            }
+            (Admission::Stream(shard), ShardInput::Ask { token, .. }, Some(why)) => {
+                Writer::Request(Requester { core: from, token }).refuse(shard.instance(), why, out);
+            }
+            (_, what, _) => {
+                let reply = |what| (from, FromShard { shard: id, generation, what });
+                out.extend(denial(Admission::Retry, what).map(reply));
+            }
         }
     }
 

@@ -1,67 +1,49 @@
-//! Keeps each key of a compacted stream in one shard. Scope: part of [`Hosts`].
+//! Keeps each key of a compacted stream in one shard. Scope: pure functions.
 //! Invariants: a batch is stored only if every partitioner that the stream still allows puts its keys in this shard. If only
 //! some do, the batch waits until the catalog has dropped the others.
 //! Not here: why that suffices (`felix_wire::routing`).
 
 use felix_wire::client::Records;
-use felix_wire::id::{CoreId, ShardIndex};
+use felix_wire::id::ShardIndex;
 use felix_wire::routing::{Partitioner, PartitionerClaim, Partitioners};
 
-use super::{Admission, denial};
-use crate::admin_messages::{FromCore, StreamRoute};
+use crate::admin_messages::StreamRoute;
 use crate::env::Env;
-use crate::host::{Host, Hosts};
-use crate::id::Requester;
 use crate::logs::NotWritten;
-use crate::shard::log::Writer;
-use crate::shard::mail::{FromShard, ShardInput, ToShard};
+use crate::shard::mail::{ShardInput, ToShard};
 use crate::shard::request::{Request, StreamRequest};
 
-impl Hosts {
-    /// Returns the message, unless it has keys that its shard must not take, or not yet.
-    pub(super) fn check_partitioners(&mut self, from: CoreId, to: ToShard, env: &Env) -> Option<ToShard> {
-        let (records, is_kafka) = match &to.what {
-            ShardInput::Publish { job, .. } => (&job.records, job.is_kafka),
-            ShardInput::Ask { ask: Request::Stream(request), .. } => match &**request {
-                StreamRequest::PublishIf { records, .. } => (records, false),
-                _ => return Some(to),
-            },
-            _ => return Some(to),
-        };
-        let topic = env.routes.cluster.topics.get(&to.shard.stream);
-        let allowed = topic.map(|topic| topic.cleanup.partitioners).filter(|allowed| !allowed.is_empty());
-        let Some((allowed, route)) = allowed.zip(env.routes.route(to.shard.stream)) else { return Some(to) };
-        let fitting = fitting(allowed, records, is_kafka, to.shard.shard, route);
-        if fitting == allowed {
-            return Some(to);
-        }
-        let host = self.all.get_mut(&to.shard).filter(|host| host.generation == to.generation);
-        // The sender of a message that is not admitted tries again.
-        let Some(shard) = host.and_then(Host::stream) else { return Some(to) };
-        let refusal = fitting.is_empty().then_some(NotWritten::Misplaced { allowed });
-        if refusal.is_none() {
-            self.admin.push_back(FromCore::Partitioners(Box::new(PartitionerClaim {
-                tenant_id: route.name.tenant.to_string(),
-                namespace: route.name.namespace.to_string(),
-                stream: route.name.stream.to_string(),
-                incarnation: route.incarnation.0,
-                partitioners: fitting,
-            })));
-        }
-        let (ToShard { shard: id, generation, what }, out) = (to, &mut self.shared.out);
-        match (what, refusal) {
-            (ShardInput::Publish { at, job }, refusal) => shard.turn_away(from, at, job, refusal, out),
-            (ShardInput::Ask { token, .. }, Some(why)) => {
-                Writer::Request(Requester { core: from, token }).refuse(shard.instance(), why, out);
-            }
-            (what, _) => {
-                out.extend(
-                    denial(Admission::Retry, what)
-                        .map(|what| (from, FromShard { shard: id, generation, what })),
-                );
-            }
-        }
-        None
+/// Why a shard does not take a batch now.
+pub(super) enum Objection {
+    /// No allowed partitioner puts its keys in this shard.
+    Misplaced(NotWritten),
+    /// Only these do, so the catalog must drop the others first.
+    Undecided(Box<PartitionerClaim>),
+}
+
+/// Checks the keys of a publish. Other messages always pass.
+pub(super) fn objection(to: &ToShard, env: &Env) -> Option<Objection> {
+    let (records, is_kafka) = match &to.what {
+        ShardInput::Publish { job, .. } => (&job.records, job.is_kafka),
+        ShardInput::Ask { ask: Request::Stream(request), .. } => match &**request {
+            StreamRequest::PublishIf { records, .. } => (records, false),
+            _ => return None,
+        },
+        _ => return None,
+    };
+    let topic = env.routes.cluster.topics.get(&to.shard.stream)?;
+    let allowed = Some(topic.cleanup.partitioners).filter(|allowed| !allowed.is_empty())?;
+    let route = env.routes.route(to.shard.stream)?;
+    match fitting(allowed, records, is_kafka, to.shard.shard, route) {
+        fitting if fitting == allowed => None,
+        fitting if fitting.is_empty() => Some(Objection::Misplaced(NotWritten::Misplaced { allowed })),
+        fitting => Some(Objection::Undecided(Box::new(PartitionerClaim {
+            tenant_id: route.name.tenant.to_string(),
+            namespace: route.name.namespace.to_string(),
+            stream: route.name.stream.to_string(),
+            incarnation: route.incarnation.0,
+            partitioners: fitting,
+        }))),
     }
 }
 
