@@ -344,9 +344,8 @@ impl Log {
         expected: Offset,
     ) -> Result<Published, ConditionError> {
         let client = self.place.shared();
-        // Without a connection the answer is unknown, and a refusal is better than a lost key.
         if let Target::Key(key) = &target
-            && (client.stores_headers() || client.live_links().is_empty())
+            && client.stores_headers()
         {
             check(key.len())?;
             run = Records::from_entries(
