@@ -94,7 +94,9 @@ async fn every_way_to_publish_arrives_once_and_in_order_for_readers_from_either_
     let deadline = Instant::now() + DEADLINE;
     let tenant_metric =
         |name: &str| format!("felix_tenant_{name}_total{{tenant=\"{}\"}}", dev.broker.ready().tenant);
-    let bytes: usize = first.payloads().map(<[u8]>::len).sum();
+    // A stored key counts too, with 5 bytes for its flag and length.
+    let key_bytes: usize = (0..RECORDS).map(|number| key(number).len() + 5).sum();
+    let bytes = first.payloads().map(<[u8]>::len).sum::<usize>() + rounds.len() * key_bytes;
     loop {
         let metrics = dev.metrics();
         let value = |name: &str| metrics.get(&tenant_metric(name)).map_or(0, |value| *value as usize);

@@ -135,10 +135,10 @@ async fn a_reused_name_is_a_greater_incarnation() {
 async fn a_patch_changes_the_named_fields_and_is_announced_once() {
     let catalog = TestCatalog::with_namespace().await;
     let before = created(catalog.create(stream("s")).await.unwrap());
-    let patch = StreamPatch { consistency: Some(Consistency::Quorum), ..StreamPatch::default() };
+    let patch = StreamPatch { consistency: Some(Consistency::Leader), ..StreamPatch::default() };
     let again = patch.clone();
     let after = catalog.run(move |tx| patch_stream(tx, "t", "n", "s", &patch)).await.unwrap();
-    assert_eq!(after, Stream { consistency: Consistency::Quorum, ..before.clone() });
+    assert_eq!(after, Stream { consistency: Consistency::Leader, ..before.clone() });
     catalog.run(move |tx| patch_stream(tx, "t", "n", "s", &again)).await.unwrap();
     let changes: Changes<StreamChange> = feed::changes(&catalog.0, Feed::Streams, 1, 100).unwrap();
     let ops: Vec<_> = changes.items.iter().map(|change| change.op).collect();

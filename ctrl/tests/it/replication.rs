@@ -115,8 +115,8 @@ async fn durable_streams_need_a_broker_with_a_disk() {
     let api = TestApi::new().await;
     let register = async |node: &str, port: u16, storage: bool| {
         let process = json!({"id": node, "cores": 2, "peer_listener": false, "storage": storage});
-        let body =
-            json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"), "process": process});
+        let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
+            "features": ["replication"], "process": process});
         assert_eq!(api.post("/v1/nodes", body).await.status, 200);
     };
     register("a", 7_000, false).await;

@@ -53,8 +53,7 @@ fn values_have_ttls_and_conditions_and_survive_a_killed_broker() {
     place.run(&["cache", "put", "sessions", "new", "v", "--if-absent"]).ok();
     let bytes = place.data().join("value");
     std::fs::write(&bytes, b"\x00\xff").unwrap();
-    let file = format!("@{}", bytes.to_str().unwrap());
-    place.run(&["cache", "put", "sessions", "bytes", &file, "--ttl", "1h"]).ok();
+    place.run(&["cache", "put", "sessions", "bytes", "--file", bytes.to_str().unwrap(), "--ttl", "1h"]).ok();
     place.run(&["cache", "put", "sessions", "brief", "v", "--ttl", "700ms"]).ok();
     wait_for("the end of a life", || {
         let done = place.run(&["cache", "get", "sessions", "brief"]);

@@ -125,9 +125,9 @@ impl LimitArgs {
     pub fn check(&self, durable: bool) -> Outcome {
         match durable || !self.names_tier() && !self.names_retention() {
             true => Ok(()),
-            false => {
-                Err(Failure::usage("retention limits and tiers apply only to durable streams; see --durable"))
-            }
+            false => Err(Failure::usage(
+                "retention limits and tiers apply only to durable streams; drop --memory, or pass --durable",
+            )),
         }
     }
 
