@@ -120,6 +120,8 @@ fn google(store: &StoreDefinition, common: Common) -> Result<Arc<dyn ObjectStore
     if let Some(options) = common.options {
         builder = builder.with_client_options(options);
     }
+    // Bulk deletes need the JSON API, which an endpoint or a firewall for the XML API may not allow.
+    builder = builder.with_disable_bulk_delete(true);
     let keys = common.endpoint.into_iter().map(|url| (GoogleConfigKey::BaseUrl, url));
     let overrides = common.overrides.into_iter().map(|(key, value)| (GoogleConfigKey::Client(key), value));
     let builder =
