@@ -72,7 +72,8 @@ def test_the_package_has_the_whole_manual_without_dead_links(package, scratch):
     sh("dpkg-deb", "--extract", package, scratch)
     manual = scratch / "usr/share/doc/felix"
     pages = [*manual.glob("*.md"), *manual.glob("*/*.md")]
-    assert sorted(page.stem for page in pages) == sorted(name.rpartition("/")[2] for name in PAGES)
+    expected = ["CHANGELOG", *(name.rpartition("/")[2] for name in PAGES)]
+    assert sorted(page.stem for page in pages) == sorted(expected)
     assert "](index.md)" in (manual / "README.md").read_text()
     assert dead_links(pages) == []
 
