@@ -49,7 +49,7 @@ def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_comple
     expected = write_text(tmp_path / "lines", LINES)
     reading = subscribe_to_file(dev, "million", LINES, tmp_path / "got")
     # The unoptimized binaries share two CPUs with six other tests.
-    dev.run("pub", "million", str(tmp_path / "lines"), "--key-column", "1", within=300)
+    dev.run("pub", "million", str(tmp_path / "lines"), "--key-column=1", "--framing=line", within=300)
     assert reading.wait(60) == 0
     with open(tmp_path / "got", "rb") as got:
         assert numbers_by_key(got) == expected
@@ -61,7 +61,7 @@ def test_the_python_client_beside_it_loses_nothing_while_it_keeps_up(dev, tmp_pa
     expected = write_text(tmp_path / "lines", PACED_LINES)
     reading = subscribe_to_file(dev, "paced", PACED_LINES, tmp_path / "got")
     subscription = dev.connect().subscribe_sharded("paced")
-    publisher, _ = dev.command("pub", "paced", "--key-column", "1", stdin=subprocess.PIPE)
+    publisher, _ = dev.command("pub", "paced", "--key-column=1", "--framing=line", stdin=subprocess.PIPE)
     received = []
     with open(tmp_path / "lines", "rb") as lines, publisher.stdin:
         while window := list(itertools.islice(lines, WINDOW)):

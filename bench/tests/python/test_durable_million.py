@@ -34,7 +34,7 @@ def test_a_million_lines_survive_three_kills_of_the_broker_complete_in_order_and
     try:
         dev.run("stream", "create", "million", "--shards", "4", "--durable")
         write_text(tmp_path / "lines", LINES)
-        publishing, log = dev.command("pub", "million", str(tmp_path / "lines"), "--key-column", "1")
+        publishing, log = dev.command("pub", "million", str(tmp_path / "lines"), "--key-column=1", "--framing=line")
         size = (tmp_path / "lines").stat().st_size
         for kill in range(1, KILLS + 1):
             written = lambda: sum(file.stat().st_blocks * 512 for file in stored(dev.folder))

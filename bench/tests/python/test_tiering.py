@@ -613,6 +613,8 @@ def test_a_stream_cancels_a_move_stops_tiering_and_starts_again(make_folder, new
         until("the history is gone", lambda: stream.read_shrinking()[0][0] != records[0])
         kept, objects = stream.read_shrinking()[0], stream.objects()
         assert kept == records[-len(kept) :]
+        # Without a tier, the local limit would delete records, so it has ended.
+        broker.run("stream set undecided --retention-bytes 1MiB --yes")
         stream.publish(4 * MIB)
         until("retention applies without uploads", lambda: stream.stats()[0]["start"] > records[-1][0])
         until("health forgets the move", lambda: broker.problem(stream) is None)
