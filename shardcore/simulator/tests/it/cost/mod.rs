@@ -132,7 +132,9 @@ fn measured(world: &mut World, end: Tick) -> (u64, u64) {
 
 /// The cost over `time` of a run, after its warm-up.
 fn cost(batch_max: u32, durable: bool, time: Duration) -> Cost {
-    let (mut world, at) = warm(batch_max, durable, WARMUP_PUBLISHES);
+    // Preparing the first segments takes 80 ms, and their simulated pages would outweigh single records.
+    let publishes = if durable && batch_max == 1 { 4 * WARMUP_PUBLISHES } else { WARMUP_PUBLISHES };
+    let (mut world, at) = warm(batch_max, durable, publishes);
     let before = so_far();
     let (publishes, records) = measured(&mut world, at + time);
     let after = so_far();
@@ -154,8 +156,8 @@ const CEILINGS: [(u32, bool, f64, f64); 4] = [
     (1, false, 0.5, 430.0),
     // Measured: 5.85 and 493.
     (128, false, 6.5, 560.0),
-    // Measured: 1.65 and 5,897.
-    (1, true, 2.3, 6_500.0),
+    // Measured: 0.80 and 1,360.
+    (1, true, 1.5, 1_600.0),
     // Measured: 16.85 and 1,160.
     (128, true, 17.7, 1_300.0),
 ];
