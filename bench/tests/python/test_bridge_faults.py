@@ -70,7 +70,7 @@ def test_a_file_crosses_once_and_in_order_through_kills_and_a_partition():
         # The file repeats until the faults are over. Small batches are the likeliest to fit a shifted offset.
         feed = "while cat /mnt/text; do :; done | while [ ! -e stop ] && IFS= read -r line; do"
         feed += f" printf '%s\\n' \"$line\"; (( RANDOM % 4 )) || sleep {4 / LINES_PER_S}; done"
-        publisher = fleet.spawn(1, f"({feed} || true; cat /mnt/text) | tee /mnt/sent | felix pub file")
+        publisher = fleet.spawn(1, f"({feed} || true; cat /mnt/text) | tee /mnt/sent | felix pub file --framing line")
         agents = [agent(0), agent(1)]
         for kill in range(KILLS):
             until_more_arrive()
