@@ -95,6 +95,8 @@ async fn ambiguous_input_stops_at_the_bad_line_and_names_the_cause() {
         ("--key-field id", b"{\"id\":\"\"}", "line 1: the key is empty", &[]),
         ("--key-column 1 --framing line", b"\t1", "line 1: the key is empty", &[]),
         ("--key-column 1 --framing tsv", b"a,1\n", "the whole row would be the key", &[]),
+        ("--key-column 1", b"alice 10\n", "the whole row would be the key", &[]),
+        ("--key=", b"one\n", "a value is required", &[]),
         ("--key-column id", b"id,n\n# end\n", "line 2: found 1 columns", &[]),
         ("--key-column id", b"id,n\n\xe9,1\n", "line 2: this is not UTF-8", &[]),
         ("--key-column 1", b"a,1\n\xef\xbb\xbfa,2\n", "line 2: a byte order mark", &["a,1"]),

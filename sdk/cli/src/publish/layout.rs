@@ -1,6 +1,7 @@
 //! The flags of `felix pub` that describe its input: where records end and where their keys are.
 
 use bytes::Bytes;
+use clap::builder::NonEmptyStringValueParser;
 use clap::{Args, ValueEnum};
 use felix_sdk_tools::failure::{Failure, Outcome};
 
@@ -34,7 +35,7 @@ pub struct LayoutArgs {
     #[arg(long, value_enum, alias = "format")]
     framing: Option<FramingArg>,
     /// Key for every record. Keys are stored, and records with the same key stay in order
-    #[arg(long, conflicts_with_all = ["key_column", "key_field"])]
+    #[arg(long, value_parser = NonEmptyStringValueParser::new(), conflicts_with_all = ["key_column", "key_field"])]
     key: Option<String>,
     /// Take each key from this column: a number, counted from 1, or a name in the CSV header
     #[arg(long, value_name = "COLUMN", value_parser = column, conflicts_with = "key_field")]

@@ -249,7 +249,8 @@ pub fn check_text(line: &[u8]) -> Result<(), String> {
             Err("a byte order mark starts another file here; pass the files as separate arguments".to_owned())
         }
         Ok(_) if memchr::memchr(0, line).is_none() => Ok(()),
-        _ => Err("this is not UTF-8 text; decompress the input or convert it, as with `iconv -f WINDOWS-1252 -t UTF-8`, \
+        Ok(_) => Err("this has a NUL byte, so it is not UTF-8 text; pass --framing line for raw bytes".to_owned()),
+        Err(_) => Err("this is not UTF-8 text; decompress the input or convert it, as with `iconv -f WINDOWS-1252 -t UTF-8`, \
              or pass --framing line for raw bytes"
             .to_owned()),
     }

@@ -111,7 +111,8 @@ impl Table<'_> {
     fn key_of(&self, row: &Row<'_>, index: usize) -> Result<Option<Bytes>, String> {
         let columns = row.fields.len();
         let key = row.fields.get(index).ok_or_else(|| too_few_columns(columns, index, self.separator))?;
-        if columns == 1 && SEPARATORS.iter().any(|separator| occurs(*separator, &row.text)) {
+        let has_spaces = self.width == 1 && occurs(b' ', row.text.trim_ascii());
+        if columns == 1 && (has_spaces || SEPARATORS.iter().any(|separator| occurs(*separator, &row.text))) {
             return Err(format!(
                 "the separator `{}` does not occur, so the whole row would be the key; check --key-separator, and \
                  {TITLE_HINT}; {RAW_HINT}",
