@@ -187,7 +187,11 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
         first = take(consumer, 10)
         consumer.commit(first[-1], asynchronous=False)
     cluster.until_findings()
-    cluster.run("cluster", "backup", tmp_path / "catalog")
+    (tmp_path / "notes").write_text("precious")
+    assert [cluster.run("cluster", "backup", name, check=False).returncode for name in ["notes", "verify"]] == [2, 2]
+    assert (tmp_path / "notes").read_text() == "precious"
+    for _ in range(2):
+        cluster.run("cluster", "backup", tmp_path / "catalog")
 
     restore(cluster, tmp_path / "catalog")
     cluster.until_findings("catalog_unconfirmed")

@@ -12,6 +12,8 @@ mod save;
 mod verify;
 mod workers;
 
+use std::fs::File;
+use std::io::BufReader;
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
@@ -228,9 +230,31 @@ impl ListArgs {
     }
 }
 
+/// Recognizes an earlier catalog backup, which a new one may replace.
+#[derive(serde::Deserialize)]
+struct CatalogFile {
+    #[serde(rename = "sha256")]
+    _checksum: String,
+}
+
 fn save_catalog(format: Format, api: &Api, file: &Path) -> Outcome {
     if file.metadata().is_ok_and(|found| !found.is_file()) {
         return Err(Failure::usage(format!("{} is not a regular file", file.display())));
+    }
+    if ["list", "ls", "verify"].map(Path::new).contains(&file) {
+        return Err(Failure::usage(format!(
+            "`{0}` would be the name of a new file; use `felix cluster backups` or --verify, or write ./{0}",
+            file.display()
+        )));
+    }
+    if let Ok(held) = File::open(file)
+        && held.metadata().is_ok_and(|found| found.len() > 0)
+        && serde_json::from_reader::<_, CatalogFile>(BufReader::new(held)).is_err()
+    {
+        return Err(Failure::usage(format!(
+            "{} exists and is not a catalog backup; choose another file",
+            file.display()
+        )));
     }
     let backup: Value = api.get(&["v1", "cluster", "backup"])?;
     let Some(rows) = backup["rows"].as_array().filter(|_| backup["sha256"].is_string()) else {
