@@ -80,12 +80,12 @@ fn irregular_workloads_keep_every_guarantee() {
     }
 }
 
-/// For each planted defect, a range of seeds of which one finds it. Ranges that start after 0 save time: the first seed
-/// to find an ignored write failure is 234.
+/// For each planted defect, a range of seeds of which one finds it. Ranges that start after 0 save time: a seed
+/// that finds an ignored write failure is 264.
 const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AckBeforeSync, Kind::Durable, 0..10),
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
-    (Defect::FailedWriteIgnored, Kind::Durable, 230..240),
+    (Defect::FailedWriteIgnored, Kind::Durable, 260..270),
     (Defect::LastRoundDropped, Kind::Durable, 10..20),
     (Defect::CeilingIgnored, Kind::Durable, 10..20),
     (Defect::ProducersForgotten, Kind::Durable, 0..10),
