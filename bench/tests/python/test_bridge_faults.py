@@ -109,5 +109,7 @@ def test_a_file_crosses_once_and_in_order_through_kills_and_a_partition():
         (promoted,) = fleet.json(4, "felix bridge promote /mnt/bridge.toml")
         assert (promoted["source_reachable"], promoted["missing_records"]) == (False, 0)
         fleet.run(4, f"felix group poll file workers --ack --count {count - done} >> /mnt/done", WAIT_S)
-        fleet.run(4, "cmp /mnt/done /mnt/sent; felix sub file --from earliest --until-end | cmp - /mnt/sent")
+        # `group poll` escapes the control characters in a line's text, so the jobs are compared by their numbers.
+        fleet.run(4, "cmp <(cut -f1,2 /mnt/done) <(cut -f1,2 /mnt/sent)")
+        fleet.run(4, "felix sub file --from earliest --until-end | cmp - /mnt/sent")
         assert [own.wait(WAIT_S) for own in agents] == [0, 0]

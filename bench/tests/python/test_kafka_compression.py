@@ -223,7 +223,7 @@ def test_a_half_compressed_file_reads_back_after_a_failover_and_from_a_tier(make
         read_back(stream, lines, survivors, programs)
 
         # Once fewer bytes are local than were added, the file is only in the store.
-        cluster.run("stream set mixed --retention-bytes 1MiB --yes")
+        cluster.run("stream set mixed --local-retention-bytes 1MiB")
         stream.offload(4 * MIB)
         until("the file's segments are deleted", lambda: stream.stats()[0]["bytes"] < 4 * MIB, RECOVERY_S)
         read_back(stream, lines, survivors, programs)

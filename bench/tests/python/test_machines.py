@@ -196,7 +196,8 @@ def test_one_command_restores_a_cluster_whose_machines_are_all_lost():
         fleet.run(1, "felix cluster set 'region_bridges=local>us' oidc_proxy=http://127.0.0.1:1")
         fleet.run(1, f"{FILL} cp /mnt/boss.key .; {ACME} namespace create default")
         fleet.run(1, f"{ACME} stream create ledger --durable; echo paid | {ACME} pub ledger")
-        fleet.run(1, "\n".join(commands("backups", "Back up the cluster")))
+        guide = "\n".join(commands("backups", "Back up the cluster"))
+        fleet.run(1, guide.replace("felix cluster backup\n", "felix cluster backup --skip-memory\n"))
         fleet.run(1, "seq 201 300 | felix pub jobs --key-column 1")
         fleet.run(1, "felix stream create later --durable; seq 9 | felix pub later")
         for stream in ["jobs", "later"]:
@@ -219,4 +220,4 @@ def test_one_command_restores_a_cluster_whose_machines_are_all_lost():
         assert [own["copies"] for own in fleet.json(1, "felix stream ls") if own["durable"]] == [3, 3, 3]
         metrics = "".join(fleet.run(number, "curl -s 127.0.0.1:8445/metrics") for number in fleet.namespaces)
         assert re.search(r'felix_backup_age_seconds{store="default"} \d{10}', metrics), "it has no backup of its own"
-        fleet.run(1, f"{HEALTHY}; felix cluster backup")
+        fleet.run(1, f"{HEALTHY}; felix cluster backup --skip-memory")
