@@ -226,10 +226,11 @@ def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broke
             seen.append((offset, key))
             next_ = offset + 1
         broker.kill()
+        # Waiting for the client's idle timeout first would join the rounds into one long outage.
+        broker.start()
         while isinstance(item := watch.recv(20), felix.CacheChange):
             seen.append((item.offset, item.key))
             next_ = item.offset + 1
-        broker.start()
         broker.serves_caches()
     watch = until("it is served again", lambda: _watch(client, cache, next_))
     _put(client, cache, "end")
