@@ -78,6 +78,9 @@ pub fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError>
     for name in [DURABLE, JOBS, SLOW_DURABLE, SLOW_JOBS, FLOOD_DURABLE] {
         let args = ["create", name, "--shards", &shards, "--durable", "--retention-bytes", KEPT];
         noun_command("stream", broker.ready_file(), &args)?;
+        // A shard opens its group log at its first retention, to save its producers. That would look like a leak.
+        noun_command("group", broker.ready_file(), &["create", name, "opener"])?;
+        noun_command("group", broker.ready_file(), &["delete", name, "opener", "--yes"])?;
     }
     for name in [MEMORY, FLOOD_MEMORY] {
         broker.create_stream(name, SHARDS)?;
