@@ -66,7 +66,7 @@ pub fn stored_limits(
             patch.tier.iter_mut().for_each(|tier| tier.retention = whole.unwrap_or(found.retention));
         }
     }
-    // A restored stream keeps an explicit "no limit", which tells health that somebody has chosen it.
+    // A restored stream keeps an explicit "no limit", so that health does not report it as an old default.
     if let Some(tier) = &mut patch.tier
         && found.tier.as_ref().is_none_or(|held| held.restore.is_none())
     {

@@ -74,7 +74,7 @@ fn finite(limit: Option<u64>) -> Option<u64> {
 }
 
 impl Tier {
-    /// The tier of a request whose `retention` limits only the local records. It names a limit even if there is none.
+    /// A tier with the limits of the whole log. "Unlimited" is explicit, so `retention` then limits only the local records.
     pub fn limited(store: impl Into<String>, whole: Retention) -> Tier {
         let unlimited = Retention { max_age_seconds: Some(Retention::UNLIMITED), max_size_bytes: None };
         let retention = if whole.is_limited() { whole.finite() } else { unlimited };

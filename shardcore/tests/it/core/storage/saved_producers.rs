@@ -79,7 +79,7 @@ fn a_saved_state_that_the_start_has_passed_is_not_used() {
     broker.serve(0, LogSource::Recovered(Box::new(logs.into_iter().find(|log| log.key == key).unwrap())));
     trim(&mut broker, 4);
     broker = reboot(broker, Fsync::OnCommit, 2);
-    // A gap would end the producer, which now just starts anew.
+    // A sequence gap would be fatal to the producer, whereas an unknown producer can start again.
     assert_eq!(publish(&mut broker, 7, 2), UNKNOWN);
 }
 
