@@ -104,10 +104,11 @@ async fn consumers_of_48_shards_need_a_request_for_five_records_at_most() {
     let queue = Queue::start(48, &[]).await;
     queue.publish_keyed(RECORDS, 10, BatchLimits::default()).await;
     let requests = || queue.metric("felix_requests_total");
-    assert_eq!(
-        queue.run(&format!("group poll q cli --ack --count {RECORDS}")).0.lines().count() as u64,
-        RECORDS
-    );
+    // A pipe gets one record at a time, so the prefetch would follow how quickly its reader is scheduled.
+    let printed = tempfile::NamedTempFile::new().unwrap();
+    let mut command = queue.command(&format!("group poll q cli --ack --count {RECORDS}"));
+    assert!(command.stdout(printed.reopen().unwrap()).status().unwrap().success());
+    assert_eq!(std::fs::read_to_string(&printed).unwrap().lines().count() as u64, RECORDS);
     let by_cli = requests();
     let (handled, mut count) = tokio::sync::watch::channel(0);
     let handler = move |_| {
