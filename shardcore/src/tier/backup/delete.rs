@@ -14,8 +14,12 @@ use crate::tier::bucket::Bucket;
 use crate::tier::error::{Error, Result};
 use crate::tier::{Tier, layout};
 
-/// An attempt starts no further page after this long, so that it reports its progress before its task's deadline.
+/// An attempt starts no further step after this long, so that it reports its progress before its task's deadline.
 const ATTEMPT_FOR: Duration = Duration::from_secs(10);
+/// Objects in a step. Some stores take a request for each, so a whole page can outlast the task.
+const STEP_OBJECTS: usize = 100;
+/// Shards in a step. The next attempt pays a listing for each shard that has lost only its manifests.
+const STEP_SHARDS: usize = 25;
 
 pub async fn delete(
     tier: &Tier,
@@ -48,25 +52,35 @@ async fn delete_shards(bucket: &Bucket, dir: &Path) -> Result<()> {
     let manifests_of = |path: &Path| Some(dir.clone().join(path.prefix_match(dir)?.next()?).join("manifest"));
     let (began, mut deleted) = (Instant::now(), 0);
     loop {
-        let page = bucket.first_objects(dir).await?;
+        let mut page = bucket.first_objects(dir).await?;
         let Some(last) = page.last().and_then(manifests_of) else {
             return bucket.delete_all(dir).await.map(drop);
         };
-        if deleted > 0 && began.elapsed() >= ATTEMPT_FOR {
-            return Err(Error::Unavailable(format!(
-                "{DELETION_UNFINISHED}: {deleted} more objects are deleted; repeat it to continue"
-            )));
-        }
-        deleted += page.len();
         let is_manifest =
             |path: &Path| manifests_of(path).is_some_and(|manifests| path.prefix_matches(&manifests));
-        let (mut manifests, others): (Vec<Path>, Vec<Path>) = page.into_iter().partition(is_manifest);
         // The page may end before the manifests of its last shard. A stray file has no such directory.
-        if !others.iter().any(|path| last.prefix_matches(path)) {
-            manifests.extend(bucket.list(&last, "").await?.into_iter().map(|name| last.clone().join(name)));
+        if !page.iter().any(|path| !is_manifest(path) && last.prefix_matches(path)) {
+            page.extend(bucket.list(&last, "").await?.into_iter().map(|name| last.clone().join(name)));
         }
-        bucket.delete(manifests).await?;
-        bucket.delete(others).await?;
+        let shards = Vec::from_iter(page.chunk_by(|one, other| manifests_of(one) == manifests_of(other)));
+        for shards in shards.chunks(STEP_SHARDS) {
+            let (mut objects, others): (Vec<Path>, Vec<Path>) =
+                shards.concat().into_iter().partition(is_manifest);
+            let manifests = objects.len();
+            objects.extend(others);
+            for (index, step) in objects.chunks(STEP_OBJECTS).enumerate() {
+                if deleted > 0 && began.elapsed() >= ATTEMPT_FOR {
+                    return Err(Error::Unavailable(format!(
+                        "{DELETION_UNFINISHED}: {deleted} more objects are deleted; repeat it to continue"
+                    )));
+                }
+                let (first, rest) =
+                    step.split_at(manifests.saturating_sub(index * STEP_OBJECTS).min(step.len()));
+                bucket.delete(first.to_vec()).await?;
+                bucket.delete(rest.to_vec()).await?;
+                deleted += step.len();
+            }
+        }
     }
 }
 
@@ -93,7 +107,8 @@ mod tests {
         for path in (0..600).flat_map(|shard| objects.map(|object| format!("backup/{shard}/{object}"))) {
             memory.put(&Path::from(path), "".into()).await.unwrap();
         }
-        let config = ThrottleConfig { wait_delete_per_call: Duration::from_millis(12), ..Default::default() };
+        // A whole page takes longer than a task may.
+        let config = ThrottleConfig { wait_delete_per_call: Duration::from_millis(40), ..Default::default() };
         let client = Some(Arc::new(ThrottledStore::new(Arc::clone(&memory), config)) as _);
         let info = StoreInfo { name: "s".into(), region: "r".into(), location: "here".into() };
         let store = StoreConfig { info, definition: StoreDefinition::default(), client };
@@ -116,15 +131,16 @@ mod tests {
             }
         };
         let attempts = async {
-            let mut unfinished = 0;
+            let (mut unfinished, mut began) = (0, Instant::now());
             while let Err(error) = delete_shards(&bucket, &dir).await {
                 assert!(error.to_string().starts_with(DELETION_UNFINISHED), "{error}");
-                unfinished += 1;
+                assert!((ATTEMPT_FOR..2 * ATTEMPT_FOR).contains(&began.elapsed()), "{:?}", began.elapsed());
+                (unfinished, began) = (unfinished + 1, Instant::now());
             }
             unfinished
         };
         tokio::select! {
-            unfinished = attempts => assert_eq!(unfinished, 4),
+            unfinished = attempts => assert!(unfinished >= 10, "{unfinished}"),
             () = check => {}
         }
         assert_eq!(bucket.first_objects(&dir).await, Ok(Vec::new()));
