@@ -63,7 +63,7 @@ test:
 test-slow:
 	.ci/tools
 	FELIX_KILLS=30 $(call nextest,$(SLOW) and not $(LONG))
-	$(PYTEST) -n 7 --dist load -m 'slow and not exclusive'
+	$(PYTEST) -n 7 --dist load -m 'slow and not (exclusive or long)'
 	$(PYTEST) -n 0 -m 'slow and exclusive'
 	$(PYTEST) --cluster -m 'cluster and not long'
 
