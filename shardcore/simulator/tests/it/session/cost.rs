@@ -87,8 +87,9 @@ fn a_request_allocates_no_more_than_its_ceiling() {
 }
 
 /// The most memory that both ends of an idle, authenticated connection may use: about 7 % above the measured value. The
-/// client's half is larger, as it lets the broker open 1,024 streams.
-const IDLE_BYTES_MAX: usize = 102_000;
+/// client's half is larger, as it lets the broker open 1,024 streams. The value is 105,000 on processors that use ring, and
+/// 101,000 on the others, because aws-lc allocates its keys where they are not counted.
+const IDLE_BYTES_MAX: usize = 112_000;
 
 #[test]
 fn an_idle_connection_takes_no_more_memory_than_its_ceiling() {
