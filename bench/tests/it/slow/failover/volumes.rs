@@ -15,6 +15,9 @@ use super::load::Load;
 use super::network::{self, run};
 
 const VOLUMES: [&str; 4] = ["a", "b", "c", "d"];
+/// The images are sparse. A volume must hold more than an hour of the load, or health reports `disk_filling` as soon as
+/// a test has run for six minutes.
+const VOLUME_BYTES: u64 = 64 << 30;
 /// `EXT4_IOC_SHUTDOWN` without a flush. Every later operation fails with `EIO`.
 const SHUT_DOWN: &str =
     "import fcntl, os, sys; fcntl.ioctl(os.open(sys.argv[1], 0), 0x8004587d, (2).to_bytes(4, sys.byteorder))";
@@ -78,8 +81,10 @@ impl Drives {
     fn mount(&self, node: usize, volume: &str) {
         let (path, image) = (self.path(node, volume), self.path(node, volume) + ".img");
         fs::create_dir(&path).unwrap();
-        fs::File::create(&image).unwrap().set_len(256 << 20).unwrap();
-        run("mkfs.ext4", &["-q", "-m", "0", "-E", "root_owner=65534:65534,lazy_itable_init=0", &image]);
+        fs::File::create(&image).unwrap().set_len(VOLUME_BYTES).unwrap();
+        // The default journal for this size would take 512 MiB on the host.
+        let options = "-q -m 0 -N 65536 -J size=8 -E root_owner=65534:65534,lazy_itable_init=0";
+        run("mkfs.ext4", &Vec::from_iter(options.split(' ').chain([&*image])));
         run("mount", &["-o", "loop", &image, &path]);
     }
 
