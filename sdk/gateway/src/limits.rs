@@ -48,7 +48,7 @@ pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub const POLL_WAIT_MAX: Duration = Duration::from_secs(20);
 /// How long a publish is retried. It is shorter than the request's timeout, so that the error has a cause.
 pub const PUBLISH_RETRY: Duration = Duration::from_secs(20);
-/// How long a page waits for memory. It leaves time to read the page.
+/// How long a page waits for memory. It counts from the request, so that it leaves time to read the page.
 pub const PAGE_WAIT: Duration = Duration::from_secs(20);
 /// While others wait for memory, a page ends early after this long. A busy broker sends its records in many small parts.
 pub const PAGE_TURN: Duration = Duration::from_secs(1);

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use felix_sdk_client::internal::{Reservation, SharedMemory, Stage, has_own_connection};
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use tokio::time::Instant;
 
 use super::call::Seat;
 use super::limits::{NARROW_BUFFER_BYTES, PAGE_MEMORY_BYTES, PAGE_WAIT, WIDE_BUFFER_BYTES};
@@ -44,22 +45,22 @@ impl ReadMemory {
     pub fn is_contended(&self) -> bool {
         self.arriving.has_waiters() || self.queued.has_waiters()
     }
+
+    /// Waits for the memory to read and encode one page, until [`PAGE_WAIT`] after its request.
+    pub async fn for_page(&self, tenant: &Arc<str>, requested_at: Instant) -> Result<Share, Problem> {
+        let share = self.pages.wait_for(tenant, PAGE_MEMORY_BYTES);
+        tokio::time::timeout_at(requested_at + PAGE_WAIT, share).await.map_err(|_| {
+            Problem::overloaded(format!(
+                "other pages kept this tenant's share of the gateway's {FLAG} in use"
+            ))
+        })
+    }
 }
 
 impl Seat {
     /// The budget for one subscription or watch.
     pub fn reader_memory(self: &Arc<Self>) -> Arc<dyn SharedMemory> {
         Arc::new(Reader { seat: self.clone(), windows: OnceLock::new() })
-    }
-
-    /// Waits for the memory to read and encode one page.
-    pub async fn page_memory(&self) -> Result<Share, Problem> {
-        let share = self.gateway.read_memory.pages.wait_for(&self.caller.tenant, PAGE_MEMORY_BYTES);
-        tokio::time::timeout(PAGE_WAIT, share).await.map_err(|_| {
-            Problem::overloaded(format!(
-                "other pages kept this tenant's share of the gateway's {FLAG} in use"
-            ))
-        })
     }
 }
 
@@ -81,5 +82,25 @@ impl SharedMemory for Reader {
         let ReadMemory { arriving, queued, .. } = &self.seat.gateway.read_memory;
         let pool = if stage == Stage::Arriving { arriving } else { queued };
         pool.wait_for(&self.seat.caller.tenant, bytes).map(|share| Box::new(share) as Reservation).boxed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use axum::http::StatusCode;
+
+    use super::*;
+    use crate::limits::REQUEST_TIMEOUT;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_page_that_opened_slowly_is_refused_before_its_request_times_out() {
+        let (memory, tenant, requested_at) = (ReadMemory::new(4), Arc::from("tenant"), Instant::now());
+        let other_page = memory.for_page(&tenant, requested_at).await.unwrap();
+        tokio::time::sleep(REQUEST_TIMEOUT / 2).await;
+        let refusal = memory.for_page(&tenant, requested_at).await.err().unwrap();
+        assert_eq!((refusal.status, requested_at.elapsed()), (StatusCode::TOO_MANY_REQUESTS, PAGE_WAIT));
+
+        drop(other_page);
+        assert!(memory.for_page(&tenant, requested_at).await.is_ok(), "free memory needs no wait");
     }
 }

@@ -129,6 +129,7 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
             "the cursor is from a read with another filter or shard; pass the same ones, or start without the cursor",
         ));
     }
+    let requested_at = Instant::now();
     let open = || open(&call, &query, &filter, resumed.as_ref(), follows);
     let mut subscription = open().await?;
     if follows {
@@ -144,19 +145,19 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
         ));
     }
     if subscription.incarnation().is_some() && filter.is_empty() {
-        match read_log(&call, subscription, limit, selection).await {
+        match read_log(&call, subscription, limit, selection, requested_at).await {
             // The token may read only some keys, which needs a subscription.
             Err(problem) if problem.status == StatusCode::FORBIDDEN => subscription = open().await?,
             read => return read.and_then(|(page, _memory)| respond(&call, &page)),
         }
     }
     let shards = Vec::from_iter(subscription.progress().copied());
-    let _memory = match memory_for(&call, &shards).now_or_never() {
+    let _memory = match memory_for(&call, &shards, requested_at).now_or_never() {
         Some(memory) => memory?,
         None => {
             // Its frames could take the memory that the pages before this one need.
             drop(subscription);
-            let memory = memory_for(&call, &shards).await?;
+            let memory = memory_for(&call, &shards, requested_at).await?;
             subscription = open().await?;
             memory
         }
@@ -285,12 +286,13 @@ async fn read_log(
     subscription: Subscription,
     limit: usize,
     selection: Option<u64>,
+    requested_at: Instant,
 ) -> Result<(Page, Option<Share>), Problem> {
     let (incarnation, mut positions) = (subscription.incarnation(), subscription.positions());
     let shards = Vec::from_iter(subscription.progress().copied());
     let gaps = subscription.removed().iter().map(Missed::from).collect();
     drop(subscription);
-    let memory = memory_for(call, &shards).await?;
+    let memory = memory_for(call, &shards, requested_at).await?;
     let log = call.seat.caller.client.log(&call.name)?;
     let (mut records, mut bytes, mut more) = (Vec::new(), 0, false);
     let (pool, started) = (&call.seat.gateway.read_memory.pages, Instant::now());
@@ -343,9 +345,15 @@ async fn read_subscription(
 }
 
 /// A page that will be empty needs none.
-async fn memory_for(call: &Call, shards: &[ShardProgress]) -> Result<Option<Share>, Problem> {
+async fn memory_for(
+    call: &Call,
+    shards: &[ShardProgress],
+    requested_at: Instant,
+) -> Result<Option<Share>, Problem> {
     match shards.iter().any(|shard| shard.is_caught_up() == Some(false)) {
-        true => call.seat.page_memory().await.map(Some),
+        true => {
+            call.seat.gateway.read_memory.for_page(&call.seat.caller.tenant, requested_at).await.map(Some)
+        }
         false => Ok(None),
     }
 }
