@@ -112,6 +112,7 @@ def test_a_page_from_a_slow_broker_ends_early_while_others_wait(cluster):
 
 
 @pytest.mark.slow
+@pytest.mark.exclusive
 def test_300_replays_stay_within_the_bound(cluster):
     gateway, shards, readers = Gateway(cluster, "--read-memory=64MiB"), 8, 300
     path, expected = fill(cluster, gateway, shards, batches=12, records=4)
