@@ -49,7 +49,7 @@ check:
 	$(CARGO) fmt --all --check
 	.venv/bin/ruff check --no-cache --config .ci/ruff.toml .
 	.venv/bin/mypy --strict --cache-dir target/mypy .ci/*.py docs/deploy/deb/licenses.py
-	$(JS)/node_modules/.bin/eslint --config $(JS)/eslint.config.mjs $(JS) $(JS)/../kafkajs $(JS)/../js ctrl/src/api/console docs/examples sdk/js
+	$(JS)/node_modules/.bin/eslint --config $(JS)/eslint.config.mjs $(JS) $(JS)/../kafkajs $(JS)/../gateway/js ctrl/src/api/console docs/examples sdk/js
 	$(JS)/node_modules/.bin/tsc --noEmit --strict --checkJs --target es2022 --module es2022 ctrl/src/api/console/console.js sdk/js/felix.js
 	$(CARGO) clippy -q --profile ci $(ALL) --all-targets -- -D warnings
 

@@ -6,15 +6,15 @@ import itertools
 
 import pytest
 
-from cluster import Cluster
-from doctors import shim  # A fixture.
-from everyday import three  # A fixture.
-from faces import FACES
-from health_watch import health_agrees
-from javascript import application  # A fixture.
-from machines import debian, package, scratch  # Fixtures.
-from needs import need_root
-from processes import NAMESPACE, TENANT, Broker, ControlPlane
+from support.cluster import Cluster
+from support.doctors import shim  # A fixture.
+from support.everyday import three  # A fixture.
+from support.client_forms import FACES
+from support.health_watch import health_agrees
+from support.javascript import application  # A fixture.
+from support.machines import debian, package, scratch  # Fixtures.
+from support.needs import need_root
+from support.processes import NAMESPACE, TENANT, Broker, ControlPlane
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
 _TEST_S = 400

@@ -1,0 +1,135 @@
+"""Compatibility with release 0.1.0 (commit 9739acd): its stored data, commands, REST routes, settings and metrics.
+
+`compat/` holds the scripts and what the release did with them. Results may gain fields, and brokers features.
+To record again, run `python -m compat.test_compat` with FELIX_BIN_DIR pointing at the release's binaries.
+"""
+
+import json
+import os
+import re
+import signal
+import tarfile
+import tempfile
+
+import pytest
+
+from compat.recordings import (
+    COMPAT,
+    LINES,
+    STOPS,
+    cluster,
+    command,
+    differences,
+    observe,
+    play,
+    request,
+    run,
+    stable,
+    unexpected,
+)
+from support.waiting import suspend, until
+
+CASES = [*STOPS, "write", "admin", "flags"]
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_released_data_and_interfaces_still_work(case, tmp_path):
+    released = json.loads((COMPAT / f"{case}.json").read_text())
+    broken = unexpected(case, differences(released, observe(case, tmp_path)))
+    assert not broken, "\n".join(broken)
+
+
+def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finished(tmp_path):
+    register = 'POST /v1/nodes {"node_id": "extra", "advertise_addr": "127.0.0.1:1", "features": []}'
+    with cluster(tmp_path, stored="clean") as dev:
+        assert request(dev, register)[0] == 200
+        assert request(dev, "POST /v1/nodes/extra/deregister")[0] == 200
+        for line in ["counter add sessions k --id a", "commit orders k e --id a", "pub orders --delay 1s"]:
+            assert "upgrade finish" in str(command(dev, f"{line} -o json")), line
+        assert command(dev, "cluster upgrade finish")[0] == 0
+        added = ["replication", "record_metadata", "tiering", "storage_moves", "counter_delete", "shard_scaling"]
+        added += ["queues", "compaction", "key_handover"]
+        fleet = request(dev, "GET /v1/fleet/features")[1]
+        assert set(added) <= set(fleet["enabled"])
+        assert [row["feature"] for row in fleet["features"] if row["state"] != "enabled"] == ["publisher_principal"]
+        assert request(dev, register)[0] == 409
+
+
+def test_finishing_an_upgrade_enables_nothing_while_a_broker_lacks_any_feature(tmp_path):
+    with cluster(tmp_path, stored="clean") as dev:
+        before = request(dev, "GET /v1/fleet/features")[1]
+        features = [row["feature"] for row in before["features"] if row["feature"] != "job_state"]
+        node = {"node_id": "extra", "advertise_addr": "127.0.0.1:1", "features": features}
+        assert request(dev, f"POST /v1/nodes {json.dumps(node)}")[0] == 200
+        assert command(dev, "cluster upgrade finish")[0] == 4
+        assert request(dev, "GET /v1/fleet/features")[1]["enabled"] == before["enabled"]
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_released_stream_that_asked_for_three_replicas_keeps_serving(nodes, tmp_path):
+    with cluster(tmp_path, f"--nodes={nodes}", stored="replicated") as dev:
+        for copies, line in enumerate(["cluster upgrade", "cluster upgrade finish"], start=2):
+            assert command(dev, line)[0] == 0
+            assert command(dev, "pub payments")[0] == 0
+            read = run("felix", f"--dev={dev.ready_file}", "sub", "payments", "--from=earliest", "--until-end")
+            assert read.stdout == LINES * copies, read.stderr
+
+
+@pytest.mark.parametrize("stop", [pytest.param("clean", marks=pytest.mark.long), "killed"])
+def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_path):
+    def replicated():
+        done = run("felix", f"--dev={dev.ready_file}", "cluster", "health", "-o", "json")
+        return done.returncode == 0 and json.loads(done.stdout)["under_replicated_shards"] == 0
+
+    with cluster(tmp_path, "--nodes=3", stored=stop) as dev:
+        assert command(dev, "cluster upgrade finish")[0] == 0
+        for name in ["stream set parcels", "stream set ledger", "cache set sessions"]:
+            assert command(dev, f"{name} --replication-factor 3 --consistency quorum")[0] == 0
+        until("every shard has three replicas", replicated, within=60)
+        suspend(dev.process.pid)
+        os.kill(dev.ready["nodes"][0]["pid"], signal.SIGKILL)
+        try:
+            found = play(dev, "read")
+        finally:
+            dev.process.send_signal(signal.SIGCONT)
+    released = json.loads((COMPAT / f"{stop}.json").read_text())
+    # The settings have changed, and each new leader takes an offset.
+    moved = re.compile(r"(stream|cache) ls -o json/1/\d/(replication_factor|consistency)|commit .*/(offset|version)")
+    assert [line for line in differences(released, found) if not moved.search(line)] == []
+
+
+def test_the_comparison_allows_only_additions():
+    released = {"a": [1], "b": "<number>"}
+    assert not list(differences(released, {"a": [1], "b": 5, "c": 0}))
+    for broken in [{"a": [1]}, {"a": [2], "b": 5}, {"a": [], "b": 5}, {"a": [1], "b": "5"}]:
+        assert list(differences(released, broken))
+
+
+def save(dev, name):
+    with tarfile.open(COMPAT / f"{name}.tar.xz", "w:xz", preset=1) as archive:
+        for part in ["data/broker", "data/ctrl"]:
+            archive.add(dev.folder / part, part)
+
+
+def record(scratch):
+    with cluster(tempfile.mkdtemp(dir=scratch)) as dev:
+        command(dev, "stream create payments --durable --replication-factor 3 --consistency quorum")
+        command(dev, "pub payments")
+    save(dev, "replicated")
+    for stop in STOPS:
+        with cluster(tempfile.mkdtemp(dir=scratch)) as dev:
+            play(dev, "write")
+            if stop == "killed":
+                suspend(dev.process.pid)
+                for pid in [dev.ready["pids"]["broker"], dev.ready["pids"]["ctrl"], dev.process.pid]:
+                    os.kill(pid, signal.SIGKILL)
+        save(dev, stop)
+    for case in CASES:
+        results = stable([observe(case, tempfile.mkdtemp(dir=scratch)) for _ in range(3)])
+        lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in results.items()]
+        (COMPAT / f"{case}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+
+
+if __name__ == "__main__":
+    with tempfile.TemporaryDirectory() as temporary:
+        record(temporary)

@@ -1,0 +1,24 @@
+"""What a leader passes to its successor in a planned move."""
+
+import pytest
+
+from support.production import NAMES, Production
+from support.waiting import move_leader
+
+
+@pytest.mark.slow
+def test_a_handover_waits_for_a_slow_disk_to_store_the_claims(shim, tmp_path):
+    with Production(tmp_path) as site:
+        site.offloads = False
+        site.server_env = {"LD_PRELOAD": str(shim), "FAKE_HOST": str(tmp_path)}
+        site.start(1).start_nodes("--group-visibility-timeout-ms=600000")
+        site.run("stream", "create", "jobs", "--durable", "--replication-factor=3")
+        site.run("pub", "jobs", stdin="claimed\n")
+        # Nothing has been written to the group log, so the claims need its first segment.
+        assert "claimed" in site.run("group", "poll", "jobs", "workers", "--max=1", "--wait=60s").stdout
+        (tmp_path / "slow-fallocate").touch()
+        leader = site.json("shard", "ls", "--name=jobs")[0]["leader"]
+        move_leader(site, "jobs", min(set(NAMES) - {leader}))
+        site.run("pub", "jobs", stdin="next\n")
+        polled = site.run("group", "poll", "jobs", "workers", "--max=1", "--wait=60s").stdout
+        assert "next" in polled, "the claimed job was delivered again"

@@ -1,0 +1,158 @@
+"""Felix keeps, and keeps in order, the records that Kafka would."""
+
+import contextlib
+import itertools
+import json
+import time
+
+import pytest
+from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+
+from support.drives import VOLUMES, Drives
+from support.instances import WAIT_S
+from support.kafka_dev import KafkaDev, fails_with, kafka_dev, result, values  # noqa: F401
+from support.processes import end
+from support.production import Production
+from support.waiting import DEADLINE_S, until
+
+
+def explicit_configs(admin, topic):
+    configs = result(admin.describe_configs([ConfigResource("topic", topic)]))
+    return {name: entry.value for name, entry in configs.items() if not entry.is_default}
+
+
+def min_insync(admin, topic):
+    """`None` while the broker that responds does not know the topic."""
+    with contextlib.suppress(KafkaException):
+        return result(admin.describe_configs([ConfigResource("topic", topic)]))["min.insync.replicas"].value
+    return None
+
+
+def alter(admin, topic, name, value, operation=AlterConfigOpType.SET):
+    entry = ConfigEntry(name, value, incremental_operation=operation)
+    result(admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=[entry])]))
+
+
+def test_unlimited_retention_overrides_a_default_that_is_added_later(tmp_path):
+    dev, kept = KafkaDev(tmp_path), ["native", "created", "altered"]
+    try:
+        admin = AdminClient(dev.config())
+        dev.felix("stream create native --durable --retention-age unlimited")
+        result(admin.create_topics([NewTopic("created", 1, config={"retention.ms": -1})]))
+        alter(admin, dev.topic(name="altered"), "retention.ms", "-1")
+        for topic in [*kept, dev.topic(name="plain")]:
+            dev.produce(topic, [b"v"])
+    finally:
+        assert end(dev.process, within=30) == 0
+    dev = KafkaDev(tmp_path, "--set=retention_seconds=1", "--set=retention_check_ms=300")
+    try:
+        # A read would fail if the record expired while it ran.
+        until("the default applies", lambda: not json.loads(dev.felix("stream stats plain -ojson"))["total"]["records"])
+        assert dev.felix("sub plain --from earliest --until-end") == ""
+        assert [dev.felix(f"sub {topic} --from earliest --until-end") for topic in kept] == ["v\n"] * 3
+    finally:
+        assert dev.stop() == 0
+
+
+def test_configs_are_described_as_they_were_set_until_they_change(dev):
+    admin = AdminClient(dev.config())
+    for topic, config in {
+        "defaults": {"cleanup.policy": "delete", "retention.ms": "-1", "retention.bytes": "-1"},
+        "largest": {"retention.ms": str(2**63 - 1), "delete.retention.ms": str(2**62)},
+        "rounded": {"cleanup.policy": "delete,compact", "retention.ms": "1500", "retention.bytes": "0"},
+    }.items():
+        result(admin.create_topics([NewTopic(topic, 1, config=config)]))
+        assert explicit_configs(admin, topic) == config
+    alter(admin, "rounded", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
+    alter(admin, "rounded", "retention.bytes", None, AlterConfigOpType.DELETE)
+    stream = json.loads(dev.felix("stream set rounded --retention-age 1h --yes -o json"))
+    assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
+    changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
+    until("the changes show", lambda: explicit_configs(admin, "rounded") == changed)
+
+
+def test_records_are_deleted_only_if_the_cleanup_policy_includes_delete(dev):
+    admin = AdminClient(dev.config())
+    result(admin.create_topics([NewTopic("changelog", 1, config={"cleanup.policy": "compact"})]))
+    (offset,) = dev.produce("changelog", [{"key": b"k", "value": b"v"}])
+    with fails_with(KafkaError.POLICY_VIOLATION):
+        result(admin.delete_records([TopicPartition("changelog", 0, -1)]))
+    assert values(dev.read("changelog", 1)) == [b"v"]
+    alter(admin, "changelog", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
+    assert result(admin.delete_records([TopicPartition("changelog", 0, -1)])).low_watermark == offset + 1
+
+
+def test_felix_dev_serves_a_topic_that_requests_three_replicas(dev):
+    admin = AdminClient(dev.config())
+    result(admin.create_topics([NewTopic("production", 1, 3, config={"min.insync.replicas": 2})]))
+    dev.produce("production", [b"v"])
+    assert values(dev.read("production", 1)) == [b"v"]
+    assert min_insync(admin, "production") == "1"
+
+
+@pytest.mark.slow
+def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
+    def error_of(acks):
+        try:
+            cluster.produce("safe", [b"v"], {"acks": acks, "retries": 0})
+        except KafkaException as error:
+            return error.args[0].code()
+        return None
+
+    with Production(tmp_path) as cluster:
+        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
+        cluster.start(1).offloads = False
+        admin = AdminClient(cluster.start_nodes().config())
+        until("all brokers are known", lambda: len(admin.list_topics(timeout=DEADLINE_S).brokers) == 3)
+        result(admin.create_topics([NewTopic("safe", 1, 3, config={"min.insync.replicas": 2})]))
+        with fails_with(KafkaError.INVALID_REPLICATION_FACTOR) as raised:
+            result(admin.create_topics([NewTopic("pair", 1, 2, config={"min.insync.replicas": 1})]))
+        assert "use 3 replicas" in str(raised.value)
+        result(admin.create_topics([NewTopic("lax", 1, 3, config={"min.insync.replicas": 1})]))
+        until("the majority is described", lambda: min_insync(admin, "lax") == "2")
+        cluster.run("stream", "set", "lax", "--consistency=leader")
+        alter(admin, "lax", "min.insync.replicas", None, AlterConfigOpType.DELETE)
+        until("the leader alone is described", lambda: min_insync(admin, "lax") == "1")
+        for change, error in [
+            ("--consistency=leader", KafkaError.NOT_ENOUGH_REPLICAS),
+            ("--consistency=quorum", None),
+            ("--replication-factor=1", KafkaError.NOT_ENOUGH_REPLICAS),
+        ]:
+            cluster.run("stream", "set", "safe", change)
+            until(f"{change} takes effect", lambda error=error: error_of("all") == error)
+            codes = [finding["code"] for finding in cluster.get("/v1/cluster/health")["findings"]]
+            assert ("min_insync_unmet" in codes) == (error is not None)
+        until("acks=1 still works", lambda: error_of(1) is None)
+        for topic, error in [("new", KafkaError.INVALID_REPLICATION_FACTOR), ("safe", KafkaError.TOPIC_ALREADY_EXISTS)]:
+            with fails_with(error):
+                result(admin.create_topics([NewTopic(topic, 1, 4)]))
+
+
+@pytest.mark.slow
+@pytest.mark.root
+def test_a_stalled_disk_does_not_reorder_a_producer(tmp_path):
+    with Drives(tmp_path) as cluster:
+        cluster.start_on("ext4")
+        # One producer outlasts the stall, and the requests of the other time out.
+        timeouts, reports = {"patient": 30_000, "hasty": 5_000}, []
+        producers = {topic: Producer(cluster.config({"request.timeout.ms": ms})) for topic, ms in timeouts.items()}
+        for topic, producer in producers.items():
+            cluster.run("stream", "create", topic, "--durable", "--replication-factor=1")
+            producer.produce(topic, b"0")
+            assert producer.flush(DEADLINE_S) == 0
+        with contextlib.ExitStack() as stalls:
+            for node, volume in itertools.product(cluster.nodes, VOLUMES):
+                stalls.enter_context(cluster.stalled(node, volume))
+            for number, (topic, producer) in itertools.product(range(1, 40_000), producers.items()):
+                producer.produce(topic, b"%-1000d" % number, on_delivery=lambda error, _: reports.append(error))
+            time.sleep(7)
+        assert [producer.flush(WAIT_S) for producer in producers.values()] == [0, 0] and not any(reports)
+        patient, hasty = (list(map(int, cluster.replay(topic).split())) for topic in producers)
+        assert (patient[0], jumps(patient), patient[-1]) == (0, [], 39_999)
+        # A retry repeats records, but never skips ahead.
+        assert (hasty[0], [jump for jump in jumps(hasty) if jump > 0], hasty[-1]) == (0, [], 39_999)
+
+
+def jumps(numbers):
+    return [after - before for before, after in itertools.pairwise(numbers) if after != before + 1]
