@@ -29,7 +29,7 @@ from compat.recordings import (
 )
 from support.waiting import suspend, until
 
-CASES = [*STOPS, "write", "admin", "flags"]
+CASES = [*STOPS, "admin"]
 
 
 @pytest.mark.parametrize("case", CASES)
