@@ -21,7 +21,7 @@ from support.health_watch import RISKS
 from support.processes import end, http, program
 
 COMPAT = pathlib.Path(__file__).parent
-STOPS = ["clean", "killed"]
+PREVIEW = COMPAT / "9739acd"
 SMALL_FILES = ["--set=segment_bytes=1MiB", "--set=commit_slot_bytes=16MiB"]
 LINES = "".join(f"key-{n % 7}\t{n} {'x' * (n if n < 25 else 120_000)}\n" for n in range(40))
 # Prose, timings and opaque counters: only their type is promised.
@@ -49,7 +49,7 @@ def clock_of(archive: pathlib.Path) -> Iterator[None]:
 def cluster(directory, *options, stored=None):
     with contextlib.ExitStack() as stack:
         if stored:
-            archive = COMPAT / f"{stored}.tar.xz"
+            archive = PREVIEW / f"{stored}.tar.xz"
             subprocess.run(["tar", "-xf", archive, "--no-same-owner", "-C", directory], check=True)
             stack.enter_context(clock_of(archive))
         dev = Dev(directory, *SMALL_FILES, *options)
@@ -86,7 +86,7 @@ def request(dev, line):
 
 
 def play(dev, script):
-    lines = [line for line in (COMPAT / f"{script}.txt").read_text().splitlines() if not line.startswith("#")]
+    lines = [line for line in script.read_text().splitlines() if not line.startswith("#")]
     return {f"{n}: {line}": (request if line[0].isupper() else command)(dev, line) for n, line in enumerate(lines)}
 
 
@@ -115,22 +115,24 @@ def flags(*words):
     return result
 
 
-def observe(case, directory):
-    if case == "flags":
-        found = flags("felix") | flags("felix-broker") | flags("felix-ctrl") | flags("felix-bench")
-        for server in ["felix-broker", "felix-ctrl"]:
-            text = run(server, "config", "print", "--data-dir=data").stdout
-            found[f"settings of {server}"] = dict(re.findall(r"^(?:# )?(\w+) (?:= (.*)|is not set)", text, re.M))
-        return found
-    if case in STOPS:
-        with cluster(directory, stored=case) as dev:
-            return play(dev, "read")
+def observe_flags():
+    found = flags("felix") | flags("felix-broker") | flags("felix-ctrl") | flags("felix-bench")
+    for server in ["felix-broker", "felix-ctrl"]:
+        text = run(server, "config", "print", "--data-dir=data").stdout
+        found[f"settings of {server}"] = dict(re.findall(r"^(?:# )?(\w+) (?:= (.*)|is not set)", text, re.M))
+    return found
+
+
+def observe_admin(script, directory):
     with cluster(directory) as dev:
-        found = play(dev, case)
-        if case == "admin":
-            ctrl = json.loads((dev.folder / "data/run/ctrl.json").read_text())
-            return found | metrics(ctrl["metrics_url"]) | {"ready files": [dev.ready, ctrl]}
-        return found | metrics(dev.ready["metrics_url"])
+        found = play(dev, script)
+        ctrl = json.loads((dev.folder / "data/run/ctrl.json").read_text())
+        return found | metrics(ctrl["metrics_url"]) | {"ready files": [dev.ready, ctrl]}
+
+
+def save_recording(path, results):
+    lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in results.items()]
+    path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
 
 
 def kind(value):

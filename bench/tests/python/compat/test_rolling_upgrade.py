@@ -201,17 +201,14 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
         cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--tier=default", "--retention-bytes=1MiB")
         cluster.run("cache", "create", "totals")
         released_features = features(cluster)
-        if has_queues := "queues" in released_features:
-            cluster.run("stream", "create", "jobs", "--durable", "--dedup-window=1h")
-            cluster.run("stream", "set", "jobs", "--shards=2")
-            cluster.run("group", "create", "jobs", "workers", "--ordered")
-            cluster.run("pub", "jobs", "--key=tomorrow", "--delay=24h", stdin="too early\n")
-            use_queue(cluster, 0)
-        if has_compaction := "compaction" in released_features:
-            cluster.run("stream", "create", "prices", "--compact", "--compact-max-lag=200ms")
-        if has_packed_batches := "packed_batches" in released_features:
-            cluster.run("stream", "create", "clicks", "--durable", "--compression=zstd")
-            use_packed_stream(cluster, 0)
+        cluster.run("stream", "create", "jobs", "--durable", "--dedup-window=1h")
+        cluster.run("stream", "set", "jobs", "--shards=2")
+        cluster.run("group", "create", "jobs", "workers", "--ordered")
+        cluster.run("pub", "jobs", "--key=tomorrow", "--delay=24h", stdin="too early\n")
+        use_queue(cluster, 0)
+        cluster.run("stream", "create", "prices", "--compact", "--compact-max-lag=200ms")
+        cluster.run("stream", "create", "clicks", "--durable", "--compression=zstd")
+        use_packed_stream(cluster, 0)
         load = Load(cluster)
         try:
             load.until_progress()
@@ -220,12 +217,9 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
                 # Old and new instances take turns at changing settings that old and new brokers have stored.
                 cluster.retry("PATCH", f"{STREAMS}/orders", {"retention": {"max_size_bytes": (1 << 20) + number}})
                 load.until_progress()
-                if has_queues:
-                    use_queue(cluster, number + 1)
-                if has_compaction:
-                    cluster.run("pub", "prices", "--key=tea", stdin=f"superseded\n{number}\n")
-                if has_packed_batches:
-                    use_packed_stream(cluster, number + 1)
+                use_queue(cluster, number + 1)
+                cluster.run("pub", "prices", "--key=tea", stdin=f"superseded\n{number}\n")
+                use_packed_stream(cluster, number + 1)
             added = features(cluster) - released_features
             assert not added & features(cluster, "enabled", "automatic"), "the release can still come back"
             cluster.run("cluster", "upgrade", "finish")
@@ -236,11 +230,9 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
 
         monkeypatch.undo()
         cluster.until_findings()
-        if has_packed_batches:
-            use_packed_stream(cluster, number + 2)
+        use_packed_stream(cluster, number + 2)
         assert by_key(cluster.replay("orders").splitlines()) == by_key(load.sent)
-        if has_compaction:
-            until("only the last price remains", lambda: cluster.replay("prices") == f"{number}\n", WAIT_S)
+        until("only the last price remains", lambda: cluster.replay("prices") == f"{number}\n", WAIT_S)
         assert set(load.consumed) == set(load.sent)
         assert int(cluster.run("counter", "get", "totals", "orders").stdout) == load.added
         cluster.run("stream", "backup", "orders")
@@ -297,10 +289,7 @@ def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
         for kind in ["stream", "cache"]:
             assert cluster.run(kind, "create", "unnamed", check=False).returncode != 0
         cluster.run("pub", "orders", "--key-column=1", stdin="".join(f"{number}\n" for number in range(30)))
-        if any(row["feature"] == "queues" for row in cluster.json("cluster", "upgrade")):
-            assert [cluster.json("pub", "payments", "--id=1", stdin="x\n")["duplicates"] for _ in range(2)] == [0, 1]
-        else:
-            assert "not enabled" in cluster.run("pub", "payments", "--id=1", stdin="x\n", check=False).stderr
+        assert [cluster.json("pub", "payments", "--id=1", stdin="x\n")["duplicates"] for _ in range(2)] == [0, 1]
         cluster.run("cache", "put", "values", "key", "value")
         assert cluster.run("cache", "get", "values", "key").stdout.strip() == "value"
         log, pipes = tmp_path / "worker.log", {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

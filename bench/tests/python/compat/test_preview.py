@@ -1,7 +1,6 @@
-"""Compatibility with release 0.1.0 (commit 9739acd): its stored data, commands, REST routes, settings and metrics.
+"""The data of the 0.1.0 preview (commit 9739acd) still opens. It had one broker, so `felix dev` stored it.
 
-`compat/` holds the scripts and what the release did with them. Results may gain fields, and brokers features.
-To record again, run `python -m compat.test_compat` with FELIX_BIN_DIR pointing at the release's binaries.
+To record again, run `python -m compat.test_preview` with FELIX_BIN_DIR pointing at that release's binaries.
 """
 
 import json
@@ -13,30 +12,21 @@ import tempfile
 
 import pytest
 
-from compat.recordings import (
-    COMPAT,
-    LINES,
-    STOPS,
-    cluster,
-    command,
-    differences,
-    observe,
-    play,
-    request,
-    run,
-    stable,
-    unexpected,
-)
+from compat.recordings import LINES, PREVIEW, cluster, command, differences, play, request, run, save_recording, stable
 from support.waiting import suspend, until
 
-CASES = [*STOPS, "admin"]
+STOPS = ["clean", "killed"]
 
 
-@pytest.mark.parametrize("case", CASES)
-def test_released_data_and_interfaces_still_work(case, tmp_path):
-    released = json.loads((COMPAT / f"{case}.json").read_text())
-    broken = unexpected(case, differences(released, observe(case, tmp_path)))
-    assert not broken, "\n".join(broken)
+def observe(stop, directory):
+    with cluster(directory, stored=stop) as dev:
+        return play(dev, PREVIEW / "read.txt")
+
+
+@pytest.mark.parametrize("stop", STOPS)
+def test_the_data_of_the_preview_opens_whole(stop, tmp_path):
+    released = json.loads((PREVIEW / f"{stop}.json").read_text())
+    assert list(differences(released, observe(stop, tmp_path))) == []
 
 
 def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finished(tmp_path):
@@ -89,10 +79,10 @@ def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_p
         suspend(dev.process.pid)
         os.kill(dev.ready["nodes"][0]["pid"], signal.SIGKILL)
         try:
-            found = play(dev, "read")
+            found = play(dev, PREVIEW / "read.txt")
         finally:
             dev.process.send_signal(signal.SIGCONT)
-    released = json.loads((COMPAT / f"{stop}.json").read_text())
+    released = json.loads((PREVIEW / f"{stop}.json").read_text())
     # The settings have changed, and each new leader takes an offset.
     moved = re.compile(r"(stream|cache) ls -o json/1/\d/(replication_factor|consistency)|commit .*/(offset|version)")
     assert [line for line in differences(released, found) if not moved.search(line)] == []
@@ -106,7 +96,7 @@ def test_the_comparison_allows_only_additions():
 
 
 def save(dev, name):
-    with tarfile.open(COMPAT / f"{name}.tar.xz", "w:xz", preset=1) as archive:
+    with tarfile.open(PREVIEW / f"{name}.tar.xz", "w:xz", preset=1) as archive:
         for part in ["data/broker", "data/ctrl"]:
             archive.add(dev.folder / part, part)
 
@@ -118,16 +108,14 @@ def record(scratch):
     save(dev, "replicated")
     for stop in STOPS:
         with cluster(tempfile.mkdtemp(dir=scratch)) as dev:
-            play(dev, "write")
+            play(dev, PREVIEW / "write.txt")
             if stop == "killed":
                 suspend(dev.process.pid)
                 for pid in [dev.ready["pids"]["broker"], dev.ready["pids"]["ctrl"], dev.process.pid]:
                     os.kill(pid, signal.SIGKILL)
         save(dev, stop)
-    for case in CASES:
-        results = stable([observe(case, tempfile.mkdtemp(dir=scratch)) for _ in range(3)])
-        lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in results.items()]
-        (COMPAT / f"{case}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        runs = [observe(stop, tempfile.mkdtemp(dir=scratch)) for _ in range(3)]
+        save_recording(PREVIEW / f"{stop}.json", stable(runs))
 
 
 if __name__ == "__main__":

@@ -1,7 +1,7 @@
-"""Compatibility with the releases from cb1a8af on: a cluster's stored data, commands, HTTP APIs, settings and metrics.
+"""The stored clusters of the releases from cb1a8af on, and the last release's commands, APIs, settings and metrics.
 
 `compat/COMMIT/` holds the scripts and what that release did with them. Results may only gain fields.
-To record a release, run `python -m compat.test_compat_cluster COMMIT` with FELIX_BIN_DIR at its binaries. The data
+To record a release, run `python -m compat.test_releases COMMIT` with FELIX_BIN_DIR at its binaries. The data
 has the host's name and boot id, so do that under `unshare -rum`, after `hostname felix` and after mounting a file with
 another id over /proc/sys/kernel/random/boot_id.
 """
@@ -24,7 +24,19 @@ import tempfile
 
 import pytest
 
-from compat.recordings import LINES, clock_of, differences, flags, kind, metrics, observe, stable, unexpected
+from compat.recordings import (
+    COMPAT,
+    LINES,
+    clock_of,
+    differences,
+    kind,
+    metrics,
+    observe_admin,
+    observe_flags,
+    save_recording,
+    stable,
+    unexpected,
+)
 from compat.releases import RELEASED
 from support import deployment
 from support.gateways import Gateway
@@ -35,9 +47,9 @@ from support.processes import ROOT, end, program
 from support.production import Production
 from support.waiting import in_time, move_leader, until
 
-COMPAT = pathlib.Path(__file__).parent
 # A Raft member keeps its address, so each stored cluster has one that no other test uses.
 HOSTS = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2", "2d0b7c67": "127.0.18.3", "e888d5c4": "127.0.18.4"}
+LAST = list(HOSTS)[-1]
 PORT = 9443
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export.
 IGNORE_DATES = 0x200000
@@ -244,7 +256,9 @@ def promises(value, path=""):
 
 def observe_cluster(release, case, directory, expected=()):
     if case == "flags":
-        return observe(case, directory)
+        return observe_flags()
+    if case == "admin":
+        return observe_admin(COMPAT / release / "admin.txt", directory)
     with (
         clock_of(archive_of(release)),
         Stored(directory, release) if case == "read" else Backdated(directory) as cluster,
@@ -267,12 +281,10 @@ def observe_cluster(release, case, directory, expected=()):
         return found
 
 
-def recorded(pattern):
-    """The release and the name of each recording that matches."""
-    return sorted((path.parent.name, path.name.partition(".")[0]) for path in COMPAT.glob(f"*/{pattern}"))
+RECORDINGS = [(release, path.stem) for release in HOSTS for path in sorted((COMPAT / release).glob("*.json"))]
 
 
-@pytest.mark.parametrize(("release", "case"), recorded("*.json"))
+@pytest.mark.parametrize(("release", "case"), RECORDINGS)
 def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_path):
     released = json.loads((COMPAT / release / f"{case}.json").read_text())
     broken = unexpected(case, differences(released, observe_cluster(release, case, tmp_path, released)))
@@ -282,19 +294,18 @@ def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_pat
 @pytest.mark.long
 @pytest.mark.upgrade
 def test_the_released_cli_works_with_the_current_servers(tmp_path, monkeypatch):
-    release = list(HOSTS)[-1]
-    released = json.loads((COMPAT / release / "write.json").read_text())
+    released = json.loads((COMPAT / LAST / "write.json").read_text())
     with Production(tmp_path, "raft") as cluster:
         start(cluster)
         monkeypatch.setattr(deployment, "program", lambda name: f"{RELEASED}/{name}")
-        found = play(cluster, release, "write")
+        found = play(cluster, LAST, "write")
     broken = unexpected("write", differences({line: released[line] for line in found}, found))
     assert not broken, "\n".join(broken)
 
 
-@pytest.mark.parametrize(("release", "api"), recorded("*openapi.txt.xz"))
-def test_the_released_rest_api_is_still_described(release, api):
-    released = lzma.decompress((COMPAT / release / f"{api}.txt.xz").read_bytes()).decode().splitlines()
+@pytest.mark.parametrize("api", ["openapi", "gateway-openapi"])
+def test_the_released_rest_api_is_still_described(api):
+    released = lzma.decompress((COMPAT / LAST / f"{api}.txt.xz").read_bytes()).decode().splitlines()
     current = promises(json.loads((ROOT / f"docs/{api}.json").read_text()))
     assert unexpected(api, sorted(set(released) - current)) == []
 
@@ -352,12 +363,10 @@ def record(release, scratch):
     for case in ["flags", *(script.stem for script in (COMPAT / release).glob("*.txt"))]:
         runs = [observe_cluster(release, case, directory()) for _ in range(3)]
         results = {key: opaque(value) if is_result(key) else value for key, value in stable(runs).items()}
-        lines = [f"{json.dumps(key)}: {json.dumps(value)}" for key, value in results.items()]
-        (COMPAT / release / f"{case}.json").write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        save_recording(COMPAT / release / f"{case}.json", results)
     with Production(directory()) as cluster:
         documents = {"openapi": start(cluster).get("/v1/openapi.json")}
-        if "felix gateway" in flags("felix"):
-            documents["gateway-openapi"] = Script(cluster).gateway.ok("GET /v1/openapi.json")
+        documents["gateway-openapi"] = Script(cluster).gateway.ok("GET /v1/openapi.json")
     for api, document in documents.items():
         text = "\n".join(sorted(promises(document))) + "\n"
         (COMPAT / release / f"{api}.txt.xz").write_bytes(lzma.compress(text.encode()))
