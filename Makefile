@@ -116,7 +116,7 @@ FELIXCTL_ROOT ?= $(HOME)/.cache/felixctl
 long-compat: long-tools test-upgrade
 	PATH=$$PATH:$(CURDIR)/target/cargo-deny/bin $(CARGO) deny check licenses bans
 	$(CARGO) install --quiet --ignore-rust-version --root $(FELIXCTL_ROOT) felixctl@0.6.2
-	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_RELEASED_BIN_DIR=$(abspath $(firstword $(RELEASED_BIN))) \
+	FELIXCTL=$(FELIXCTL_ROOT)/bin/felixctl FELIX_RELEASED_BIN_DIR=$(abspath $(RELEASED_BIN)) \
 	  $(PYTEST) -m 'long and install'
 
 long-advisories:
@@ -133,20 +133,17 @@ long-platforms: long-tools
 long-install:
 	.ci/install-test
 
-# Upgrades a running cluster from each of these releases, which it builds from the repository's history.
-RELEASED_COMMITS ?= e888d5c4
-RELEASED_BIN ?= $(RELEASED_COMMITS:%=target/releases/%)
-# The releases share their compiled dependencies. `tar -m` dates the sources now, so that Cargo rebuilds our crates.
+# Upgrades a running cluster from the last release, which it builds from the repository's history.
+RELEASED_BIN ?= target/releases/e888d5c4
 .NOTPARALLEL:
 target/releases/%/felix:
-	rm -rf target/releases/source && mkdir -p target/releases/source $(@D)
-	git archive $* | tar -xm -C target/releases/source
-	cd target/releases/source && $(CARGO) build -q --locked --profile ci --target-dir ../build --features cli --bins -p felix-sdk -p felix-ctrl -p felix-shardcore
-	install $(addprefix target/releases/build/ci/,felix-broker felix-ctrl felix) $(@D)
-test-upgrade: $(RELEASED_BIN:%=%/felix)
+	mkdir -p $(@D)/source && git archive $* | tar -x -C $(@D)/source
+	cd $(@D)/source && $(CARGO) build -q --locked --profile ci --target-dir target --bins $(SERVERS)
+	install $(addprefix $(@D)/source/target/ci/,felix-broker felix-ctrl felix) $(@D)
+test-upgrade: $(RELEASED_BIN)/felix
 	.ci/tools
 	$(CARGO) test -q --no-run --profile ci $(ALL)
-	for bin in $(abspath $(RELEASED_BIN)); do FELIX_RELEASED_BIN_DIR=$$bin $(PYTEST) -m upgrade || exit; done
+	FELIX_RELEASED_BIN_DIR=$(abspath $(RELEASED_BIN)) $(PYTEST) -m upgrade
 
 # Uses copies of the binaries that `make test` built, because an ordinary user may be unable to read the checkout.
 SOAK ?= --seconds 5 --restarts 5

@@ -15,12 +15,11 @@ import time
 
 import pytest
 
-from compat.releases import RELEASED, released_version
 from measure.polls import POLL, Poller
 from support.certificates import write_authority_and_leaf
 from support.gateways import WAIT_S, Gateway, broker_connections, finish
 from support.monitoring import FILES, prometheus_program
-from support.processes import ROOT, program
+from support.processes import ROOT
 from support.secured import PUBLISH, SUBSCRIBE, Secured, granting
 from support.waiting import Job, suspend, until
 
@@ -723,13 +722,11 @@ def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_writt
 
 
 @pytest.mark.long
-@pytest.mark.upgrade
-def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path):
+def test_callers_share_connections_only_if_the_broker_allows_enough_streams(tmp_path):
     with Secured(tmp_path) as cluster:
         cluster.ctrl()
         flags = [f"--config={cluster.files / 'broker.toml'}", "--cores=0", "--pin=false", "--spin-us=0"]
-        broker = cluster.server("felix-broker", "broker-1", *flags)
-        broker.arguments[0] = str(pathlib.Path(RELEASED) / "felix-broker")
+        broker = cluster.server("felix-broker", "broker-1", *flags, "--max-streams-per-conn=512")
         broker.start()
         gateway, path = Gateway(cluster), f"streams/{cluster.stream()}/records"
 
@@ -747,13 +744,10 @@ def test_callers_share_connections_only_if_the_broker_keeps_them_apart(tmp_path)
 
         with gateway.events(path) as events:
             next(events)
-            if released_version() >= (0, 1, 2):
-                assert weight_of_new_callers(events) == 2
-            else:
-                assert weight_of_new_callers(events) == 2 * 25
-                assert broker_connections(broker) >= 3
+            assert weight_of_new_callers(events) == 2 * 25
+            assert broker_connections(broker) >= 3
             broker.stop()
-            broker.arguments[0] = program("felix-broker")
+            broker.arguments.remove("--max-streams-per-conn=512")
             broker.start()
             assert weight_of_new_callers(events) == 2
             assert broker_connections(broker) <= 3, "only the earlier callers may have dialled"

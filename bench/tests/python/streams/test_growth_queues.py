@@ -1,17 +1,13 @@
 """What adding shards does to queues and to deduplication ids, on three brokers with two cores each."""
 
 import json
-import pathlib
 
 import pytest
 
-from compat.releases import RELEASED, released_version
-from support import deployment
 from support.gateways import Gateway
 from support.instances import STREAMS, WAIT_S
-from support.processes import program
 from support.production import Production
-from support.waiting import Job, in_time, until
+from support.waiting import Job, until
 
 KEYS = [f"key-{number}" for number in range(100)]
 HELD = KEYS[:12]
@@ -148,33 +144,3 @@ def test_ids_hold_across_added_shards(cluster, gateway):
     stored = cluster.replay("once").splitlines()
     assert len(stored) == len(set(stored)) == 604
     cluster.until_findings()
-
-
-@pytest.mark.long
-@pytest.mark.upgrade
-def test_consumers_wait_for_whole_shards_until_the_upgrade_is_finished(tmp_path, monkeypatch):
-    if released_version() != (0, 1, 1):
-        pytest.skip("only 0.1.1 adds shards without handing their keys over")
-    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
-    with deployment.Deployment(tmp_path) as old:
-        servers = [old.ctrl(), old.broker()]
-        monkeypatch.undo()
-        old.run("stream", "create", "jobs", "--durable", "--replication-factor=1", "--consistency=leader")
-        old.run("group", "create", "jobs", "g", "--ordered")
-        old.run("pub", "jobs", "--delay=24h", stdin="no key\n")
-        publish(old, "jobs", KEYS, 0)
-        assert "upgrade finish" in old.run("stream", "set", "jobs", "--shards=2").stderr
-        publish(old, "jobs", KEYS, 1)
-        handled, warnings = drain(old, "jobs")
-        assert "the shards from 1 on were not read" in warnings and 100 < len(handled) < 200
-
-        for server in servers:
-            assert server.stop() == 0
-            server.arguments[0] = program(pathlib.Path(server.arguments[0]).name)
-            server.start()
-        until("the broker", lambda: "upgrade finish" in old.run("group", "describe", "jobs", "g", check=False).stderr)
-        with old.spawn("group", "poll", "jobs", "g", "--ack", f"--count={200 - len(handled)}") as consumer:
-            old.run("cluster", "upgrade", "finish")
-            handled += [json.loads(line)["id"] for line in in_time(consumer.stdout.readlines, WAIT_S)]
-        assert sorted(handled, key=by_key) == sorted(ids(KEYS, 0) + ids(KEYS, 1), key=by_key)
-        assert publish(old, "jobs", KEYS, 0)["duplicates"] == 100
