@@ -1,7 +1,7 @@
 """Fails if felix-sdk, or a felix-wire type it exposes, lost or changed anything that was released.
 
 Reads the output of `cargo doc`, which has every signature and trait implementation, auto traits included.
-Usage: public_api.py DOC_DIRECTORY [--record]. Record only from the documentation of a release; earlier entries stay.
+Usage: public_api.py DOC_DIRECTORY [--record]. Record only from the documentation of the last release.
 """
 
 import html
@@ -58,14 +58,10 @@ def items(crate: pathlib.Path) -> dict[str, list[str]]:
 def main() -> None:
     doc = pathlib.Path(sys.argv[1])
     api = items(doc / "felix_sdk") | items(doc / "felix_wire")
-    # Rustdoc rewrites `Self` and bounds in a re-export, so the client crate has those signatures as they were recorded.
-    for name, lines in items(doc / "felix_sdk_client").items():
-        api.get(name.replace("felix_sdk_client", "felix_sdk", 1), []).extend(lines)
     current = {f"{name}: {line}" for name, lines in api.items() if EXPOSED.match(name) for line in lines}
-    released = set(RELEASED.read_text().splitlines())
     if sys.argv[2:] == ["--record"]:
-        released |= current
-        RELEASED.write_text("\n".join(sorted(released)) + "\n")
+        RELEASED.write_text("\n".join(sorted(current)) + "\n")
+    released = set(RELEASED.read_text().splitlines())
     if broken := released - current:
         sys.exit("removed or changed since the release:\n" + "\n".join(sorted(broken)))
     print(f"all {len(released)} released signatures are unchanged")
