@@ -97,9 +97,6 @@ enum Rule {
 
 /// Rule, file, reason.
 const EXCEPTIONS: &[(Rule, &str, &str)] = &[
-    (Rule::Length, "wire/src/generated/assignment.rs", "made by flatc, never edited"),
-    (Rule::Header, "wire/src/generated/assignment.rs", "made by flatc, never edited"),
-    (Rule::Unsafe, "wire/src/generated/assignment.rs", "made by flatc, never edited"),
     (Rule::Length, "wire/src/generated/request.rs", "made by flatc, never edited"),
     (Rule::Header, "wire/src/generated/request.rs", "made by flatc, never edited"),
     (Rule::Unsafe, "wire/src/generated/request.rs", "made by flatc, never edited"),

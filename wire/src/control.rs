@@ -7,8 +7,6 @@
 
 mod access;
 mod assignment;
-#[cfg(feature = "peer")]
-pub mod binary;
 mod catalog;
 mod cleanup;
 mod compression;

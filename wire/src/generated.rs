@@ -1,10 +1,5 @@
 //! Code that `flatc` made from `schema/`; refreshed by `schema/regenerate.sh`, checked for freshness there, never edited.
-//! Not here: conversions to the documents (`control::binary`) and messages (`client::binary`).
-
-#[cfg(feature = "peer")]
-#[allow(clippy::all, clippy::unwrap_used, clippy::indexing_slicing, mismatched_lifetime_syntaxes)]
-#[rustfmt::skip]
-pub mod assignment;
+//! Not here: conversions to messages (`client::binary`).
 
 #[allow(
     clippy::all,

@@ -3,14 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::harness::{Reply, TestApi, call, eventually, stream};
+use crate::harness::{TestApi, call, eventually, stream};
 use axum::body::Body;
 use axum::http::Request;
 use felix_ctrl::plane::Settings;
 use felix_ctrl::store::{MemoryStore, SledStore};
 use felix_ctrl::{clock, reconcile};
-use felix_wire::control::binary::{self, MEDIA_TYPE};
-use felix_wire::control::{Assignment, AssignmentChange, Changes, Snapshot, StreamChange};
+use felix_wire::control::{Changes, StreamChange};
 use serde_json::{Value, json};
 
 const CHANGES: &str = "/v1/shard-assignments/changes";
@@ -159,32 +158,6 @@ async fn a_waiting_poll_is_answered_by_the_change_and_by_draining() {
     let ready = call(&api.operations, ready).await;
     assert_eq!((ready.status.as_u16(), &ready.json()["message"]), (503, &json!("draining")));
     assert_eq!(api.get("/v1/system/live").await.status, 200);
-}
-
-async fn binary_reply(api: &TestApi, path: &str) -> Reply {
-    let request = Request::get(path)
-        .header("authorization", format!("Bearer {}", api.admin))
-        .header("accept", format!("{MEDIA_TYPE};q=1, application/json"));
-    call(&api.public, request.body(Body::empty()).unwrap()).await
-}
-
-#[tokio::test]
-async fn both_forms_of_the_assignment_feed_say_the_same() {
-    let api = TestApi::new().await;
-    api.start_loops();
-    api.register("b", 7_000).await;
-    api.create_stream(many("s", 3)).await;
-    api.assignments(3).await;
-    let path = "/v1/shard-assignments/snapshot";
-    let reply = binary_reply(&api, path).await;
-    assert_eq!(reply.headers["content-type"], MEDIA_TYPE);
-    let text: Snapshot<Assignment> = serde_json::from_value(api.get(path).await.json()).unwrap();
-    assert_eq!(binary::decode_snapshot(&reply.bytes).unwrap(), text);
-    assert_eq!(text.items.len(), 3);
-    let path = format!("{CHANGES}?since=0");
-    let text: Changes<AssignmentChange> = serde_json::from_value(api.get(&path).await.json()).unwrap();
-    assert_eq!(binary::decode_changes(&binary_reply(&api, &path).await.bytes).unwrap(), text);
-    assert_eq!(text.items.len(), 3);
 }
 
 #[tokio::test]
