@@ -16,8 +16,6 @@ use crate::store::StoreError;
 
 /// Placements per write batch. A plan may have more.
 pub const PLACEMENTS_PER_WRITE_MAX: usize = 4_096;
-#[doc(hidden)]
-pub use PLACEMENTS_PER_WRITE_MAX as SEATS_PER_WRITE_MAX;
 
 /// Permission to write plans, acquired once per process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

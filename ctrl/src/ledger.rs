@@ -15,7 +15,6 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use tokio::sync::{Mutex, watch};
 
 use crate::feed::{self, Feed};
-pub use crate::released::ledger::*;
 use crate::row;
 use crate::store::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want};
 

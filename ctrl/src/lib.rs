@@ -43,7 +43,6 @@ pub mod reconcile;
 mod recovery;
 mod redundancy;
 pub mod registry;
-mod released;
 pub mod row;
 pub mod service;
 pub mod setup;

@@ -64,9 +64,6 @@ pub struct Placement {
     pub quorum: Option<Quorum>,
 }
 
-#[doc(hidden)]
-pub use Placement as Seat;
-
 /// A shard, as far as placement cares.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShardFacts {
@@ -101,9 +98,6 @@ pub struct PlannedPlacement {
     /// Replaces the default core.
     pub core: Option<u16>,
 }
-
-#[doc(hidden)]
-pub use PlannedPlacement as PlannedSeat;
 
 /// Why a shard has no serving leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -24,7 +24,6 @@ use crate::ledger::{Ledger, WriteError};
 use crate::load::Loads;
 use crate::metrics::Metrics;
 use crate::quota::Meters;
-pub use crate::released::plane::*;
 use crate::store::{Group, Store, StoreError};
 use crate::supervisor::{Observations, Policy, Supervisor};
 use crate::tiers::Tiers;
