@@ -6,7 +6,6 @@
 
 use felix_wire::control::{Assignment, AssignmentChange, AssignmentOp, Cache, ResourceKind, Stream};
 
-use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::{Counter, Tx, WriteError};
 use crate::placement::PlannedPlacement;
@@ -67,17 +66,12 @@ pub fn apply(
 ) -> Result<Applied, ApplyError> {
     token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
-    let places_cores =
-        seats.iter().any(|seat| seat.core.is_some()) && Feature::ShardScaling.enable_if_usable(tx)?;
     let mut applied = Applied::default();
     for seat in seats {
         let key = row::assignment(&seat.key);
         let current: Option<Assignment> = tx.get(&key)?;
         let same_state = current.as_ref().map(|a| a.generation) == seat.replaces;
-        if !same_state
-            || !is_wanted(tx, seat)?
-            || seat.quorum.is_some() && !Feature::Replication.enable(tx)?
-        {
+        if !same_state || !is_wanted(tx, seat)? {
             applied.stale += 1;
             continue;
         }
@@ -97,7 +91,7 @@ pub fn apply(
             incarnation: seat.incarnation,
             pinned_core: None,
             owned_since: None,
-            placed_core: seat.core.filter(|_| places_cores),
+            placed_core: seat.core,
             routed_shards: None,
         };
         write(tx, assignment, floor)?;

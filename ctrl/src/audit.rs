@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use crate::ledger::{Counter, Tx};
 use crate::limits::AUDIT_ENTRIES_MAX;
 use crate::row;
-use crate::store::{StoreError, Want, past};
+use crate::store::StoreError;
 
 /// Rows that an entry names; it counts the rest.
 const ROWS_MAX: usize = 8;
@@ -71,26 +71,8 @@ pub fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntr
     Ok(Some(entry))
 }
 
-/// Records the deletions of tenants that an older release wrote only to the audit log.
-pub fn find_deletions(tx: &mut Tx<'_>) -> Result<(), StoreError> {
-    let from = row::audit_entry(tx.get(&row::audit_searched())?.unwrap_or(0));
-    let entries =
-        tx.range::<AuditEntry>(Want { from, until: past(&row::audit_entries()), limit: usize::MAX })?;
-    let seq_of = |key: &[u8]| key.last_chunk().copied().map_or(0, u64::from_be_bytes);
-    for (key, entry) in &entries {
-        let Some(deletion) = deleted_tenant(entry).map(row::tenant_deletion) else { continue };
-        let (at_millis, seq) = (entry.at_millis, seq_of(key));
-        if tx.get::<TenantDeletion>(&deletion)?.is_none_or(|known| known.seq < seq) {
-            tx.put(deletion, &TenantDeletion { at_millis, seq, incarnation_end: None });
-        }
-    }
-    if let Some((last, _)) = entries.last() {
-        tx.put(row::audit_searched(), &(seq_of(last) + 1));
-    }
-    Ok(())
-}
-
-fn deleted_tenant(entry: &AuditEntry) -> Option<&str> {
+/// The tenant that the entry deleted, if any.
+pub fn deleted_tenant(entry: &AuditEntry) -> Option<&str> {
     let rest = entry.action.strip_prefix("DELETE /v1/tenants/")?;
     entry.tenant_id.as_deref().filter(|_| !rest.contains('/'))
 }

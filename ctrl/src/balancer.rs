@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::{self, ApplyError, PlacementToken};
-use crate::features::Feature;
 use crate::ledger::{Counter, Tx, WriteError};
 use crate::load::auto::{Balancer, Round};
 use crate::load::balance::{Destination, Move};
@@ -18,10 +17,9 @@ use crate::{clock, events, failover, row};
 /// A round visits every shard, so it waits at least this long, and takes at most a twentieth of the time.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
-/// Whether the control plane balances by load. The default is on, unless the cluster was upgraded to this feature.
+/// Whether the control plane balances by load.
 pub fn is_enabled(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
-    let chosen = tx.get(&row::auto_balance())?.or(tx.get(&row::automatic_storage_features())?);
-    Ok(chosen == Some(true) && Feature::ShardScaling.state(tx)?.is_usable())
+    Ok(tx.get(&row::auto_balance())?.unwrap_or(false))
 }
 
 /// Balances until the process drains or another one takes over.
@@ -43,11 +41,9 @@ async fn pass(
     token: PlacementToken,
     balancer: &mut Balancer,
 ) -> Result<(), ApplyError> {
-    let places_cores = plane.ledger.view(|tx| Feature::ShardScaling.state(tx))?.is_usable();
     let (enabled, mut taken) = (plane.ledger.view(is_enabled)?, std::mem::take(balancer));
     let decided = plane.with_loads(move |loads, supervisor, now| {
-        let mut round = taken.round(loads, supervisor, enabled, now);
-        round.moves.retain(|_| places_cores);
+        let round = taken.round(loads, supervisor, enabled, now);
         let is_news = !round.moves.is_empty() || round.balanced_by_load != supervisor.policy.balanced_by_load;
         (taken, is_news.then_some(round))
     });
@@ -71,13 +67,12 @@ pub fn write(tx: &mut Tx<'_>, round: &Round) -> Result<Vec<Decision>, StoreError
     for Move { row, to, reason, .. } in &round.moves {
         let place = match to {
             Destination::Core(core) => {
-                let written = Feature::ShardScaling.enable_if_usable(tx)?
-                    && assignment::amend(tx, row, |row| row.placed_core = Some(*core))?;
+                let written = assignment::amend(tx, row, |row| row.placed_core = Some(*core))?;
                 written.then(|| format!("core {core}"))
             }
             Destination::Broker(decision) => {
                 let floor = tx.counter(Counter::GenerationFloor)?;
-                let written = Feature::Replication.enable(tx)? && failover::put(tx, decision, floor, now_ms)?;
+                let written = failover::put(tx, decision, floor, now_ms)?;
                 decisions.extend(written.then(|| Decision::clone(decision)));
                 written.then(|| decision.to.clone())
             }

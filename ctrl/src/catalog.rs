@@ -31,7 +31,6 @@ use felix_wire::control::{
     TenantCreate, check_name,
 };
 
-use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::{Counter, Tx, WriteError};
 use crate::limits::{REPLICATION_MAX, SHARDS_MAX, TEXT_BYTES_MAX};
@@ -255,13 +254,9 @@ fn check_shape(shards: u32, replication_factor: u32) -> Result<(), CatalogError>
 #[cfg(test)]
 mod tests;
 
-fn check_dedup_window(tx: &mut Tx<'_>, seconds: Option<u32>) -> Result<(), CatalogError> {
+fn check_dedup_window(seconds: Option<u32>) -> Result<(), CatalogError> {
     match seconds {
         Some(0) => Err(CatalogError::Invalid("a deduplication window must be at least 1 second")),
-        Some(_) if !Feature::Queues.state(tx)?.is_usable() => Err(CatalogError::Conflict(
-            "deduplication is not enabled; upgrade all brokers, then run `felix cluster upgrade finish`"
-                .into(),
-        )),
         _ => Ok(()),
     }
 }

@@ -9,7 +9,6 @@ use felix_wire::control::{Assignment, AssignmentChange, Cache, DEFAULT_STORE, Sh
 
 use crate::assignment::{self, ApplyError, PLACEMENTS_PER_WRITE_MAX, PlacementToken};
 use crate::cluster_settings::Resolved;
-use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::{Counter, Ledger, Tx, WriteError};
 use crate::metrics::ReasonLabel;
@@ -57,7 +56,6 @@ impl Tracker {
     ) -> Result<&mut Supervisor, StoreError> {
         self.load_nodes(ledger, now)?;
         let policy = &mut self.supervisor.policy;
-        policy.replication = policy.replication || ledger.view(|tx| Feature::Replication.is_enabled(tx))?;
         if policy.bridges != cluster.bridges {
             policy.bridges = cluster.bridges.clone();
         }
@@ -92,8 +90,6 @@ impl Tracker {
         let nodes_version = ledger.settled_nodes_version();
         if nodes_version.is_none() || self.nodes_version != nodes_version {
             self.supervisor.set_nodes(ledger.list(&row::nodes())?, now);
-            self.supervisor.policy.replication =
-                ledger.view(|tx| Feature::Replication.state(tx))?.is_usable();
             self.nodes_version = nodes_version;
         }
         Ok(())
@@ -265,10 +261,8 @@ pub(crate) fn apply(
 ) -> Result<Vec<Decision>, ApplyError> {
     token.map_or(Ok(()), |token| token.check(tx))?;
     let (floor, now_ms) = (tx.counter(Counter::GenerationFloor)?, clock::wall_millis());
-    let replicated =
-        decisions.iter().any(|decision| decision.row.quorum.is_some()) && Feature::Replication.enable(tx)?;
     let mut written = Vec::new();
-    for decision in decisions.iter().filter(|decision| replicated || decision.row.quorum.is_none()) {
+    for decision in decisions {
         written.extend(put(tx, decision, floor, now_ms)?.then(|| decision.clone()));
     }
     for (Transfer { cause, from, to }, shards) in group(&written) {

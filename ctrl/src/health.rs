@@ -29,21 +29,22 @@ use felix_wire::control::{
     Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem,
 };
 
-use crate::features::{Feature, FeatureState};
 use crate::ledger::Tx;
 use crate::load::Loads;
-use crate::row;
 use crate::store::StoreError;
 use crate::supervisor::{Growing, Supervisor};
+use crate::{features, row};
 
 const CRITICAL: &str = "critical";
 const WARNING: &str = "warning";
 const INFO: &str = "info";
 
 /// What the supervisor does not know.
+#[derive(Default)]
 pub struct Facts {
     pub resources: Vec<Definition>,
-    pub replication: FeatureState,
+    /// The serving brokers that are older than version 0.1.3.
+    pub outdated_brokers: Vec<String>,
     pub orphans: Vec<OrphanView>,
 }
 
@@ -54,7 +55,7 @@ impl Facts {
         let caches = tx.list(&row::caches())?.into_iter().map(|(_, cache)| Definition::Cache(cache));
         Ok(Facts {
             resources: streams.chain(caches).collect(),
-            replication: Feature::Replication.state(tx)?,
+            outdated_brokers: features::outdated_brokers(tx)?,
             orphans: Vec::new(),
         })
     }
@@ -126,11 +127,11 @@ const ORPHANED_LOGS: Kind = Kind {
     problem: "the broker holds logs that are not in the catalog",
     action: "run `felix cluster orphans`",
 };
-const FEATURES_PENDING: Kind = Kind {
-    severity: INFO,
+const BROKER_OUTDATED: Kind = Kind {
+    severity: CRITICAL,
     code: "features_pending",
-    problem: "new shards are not replicated until the upgrade is finished",
-    action: "run `felix cluster upgrade`",
+    problem: "the broker is older than 0.1.3, so no shard is placed, and upgraded brokers open none",
+    action: "stop or upgrade {nodes}; if it has stopped, wait for its lease to expire",
 };
 const CORE_CROWDED: Kind = Kind {
     severity: INFO,
@@ -176,9 +177,7 @@ pub fn check(supervisor: &Supervisor, facts: &Facts, now: Duration) -> ClusterHe
     findings.extend(readiness::check_key_memory(supervisor));
     let holders: BTreeSet<_> = facts.orphans.iter().map(|orphan| &orphan.node_id).collect();
     findings.extend(holders.into_iter().map(|node| ORPHANED_LOGS.finding(node, "", node)));
-    if !facts.replication.is_usable() && nodes().count() > 1 {
-        findings.push(FEATURES_PENDING.finding("cluster", "", ""));
-    }
+    findings.extend(facts.outdated_brokers.iter().map(|node| BROKER_OUTDATED.finding(node, "", node)));
     let mut health = ClusterHealth {
         healthy: true,
         brokers: nodes().count(),

@@ -105,10 +105,7 @@ impl Ledger {
     pub fn open(store: Arc<dyn Store>, retention_rows: u64, birth: u64) -> Result<Ledger, StoreError> {
         let mut tx = Tx::new(&*store, retention_rows);
         if tx.counter(Counter::Incarnation)? == 0 {
-            tx.put(row::automatic_features(), &true);
-            tx.put(row::automatic_storage_features(), &true);
-            tx.put(row::automatic_repair_features(), &true);
-            tx.put(row::automatic_0_1_3_features(), &true);
+            tx.put(row::auto_balance(), &true);
             tx.put(row::automatic_0_2_features(), &true);
         }
         for key in Feed::ALL.map(feed::seq_key) {

@@ -34,6 +34,7 @@ pub mod ledger;
 pub mod limits;
 pub mod load;
 pub mod metrics;
+mod migrate;
 pub mod offline;
 pub mod placement;
 pub mod plane;

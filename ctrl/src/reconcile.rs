@@ -9,7 +9,6 @@ use felix_wire::control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stre
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::assignment::{self, Applied, ApplyError, PLACEMENTS_PER_WRITE_MAX, PlacementToken};
-use crate::features::Feature;
 use crate::lease::Leases;
 use crate::ledger::{Ledger, WriteError, parse};
 use crate::metrics::NodeLabels;
@@ -23,7 +22,7 @@ use crate::registry::{self, RegistryError};
 use crate::row;
 use crate::store::{StoreError, Want};
 use crate::supervisor::Supervisor;
-use crate::{balancer, clock, failover};
+use crate::{balancer, clock, failover, features};
 
 /// Shortest pause between two passes, so that a burst of creations is placed together.
 const PASS_PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -34,6 +33,9 @@ const STARTUP_POLL: Duration = Duration::from_millis(100);
 
 /// Places shards and appoints their leaders until the process drains.
 pub async fn place_shards(plane: Arc<ControlPlane>) {
+    if !wait_for_baseline(&plane).await {
+        return;
+    }
     let token = loop {
         match plane.ledger.write(assignment::take_over).await {
             Ok(token) => break token,
@@ -44,6 +46,29 @@ pub async fn place_shards(plane: Arc<ControlPlane>) {
     };
     plane.metrics.placement_lease_held.set(1);
     tokio::join!(failover::run(&plane, token), balancer::run(&plane, token), run_passes(&plane, token));
+}
+
+/// Waits until no broker older than 0.1.3 serves. Such a broker would misread assignments, and the others open no shard
+/// meanwhile. Returns false if the process drains first, or the store fails.
+async fn wait_for_baseline(plane: &ControlPlane) -> bool {
+    let (mut drain, mut nodes) = (plane.drain_signal(), plane.ledger.watch_nodes());
+    loop {
+        match plane.ledger.view(|tx| features::outdated_brokers(tx)) {
+            Ok(brokers) if brokers.is_empty() => return true,
+            Ok(brokers) => tracing::warn!(
+                ?brokers,
+                "placing no shard while brokers older than 0.1.3 are registered; stop or upgrade them"
+            ),
+            Err(error) => {
+                plane.note_store_failure(&error);
+                return false;
+            }
+        }
+        tokio::select! {
+            _ = nodes.changed() => {}
+            _ = drain.wait_for(|draining| *draining) => return false,
+        }
+    }
 }
 
 /// Runs a pass at once when woken, and on a timer.
@@ -114,7 +139,6 @@ fn plan_pass(plane: &ControlPlane) -> Result<Plan, StoreError> {
     let nodes: Vec<Node> = nodes.iter().map(|(_, row)| parse(row)).collect::<Result<_, _>>()?;
     count_nodes(plane, &nodes);
     let now = clock::since_boot();
-    let replication = plane.ledger.view(|tx| Feature::Replication.state(tx))?.is_usable();
     let facts: Vec<NodeFacts> = plane.supervise(|supervisor, _| {
         let leases = plane.leases();
         nodes.iter().map(|node| facts_of(node, &leases, supervisor, now)).collect()
@@ -140,7 +164,6 @@ fn plan_pass(plane: &ControlPlane) -> Result<Plan, StoreError> {
         }
     })?;
     shards.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-    shards.iter_mut().for_each(|shard| shard.wants_quorum &= replication);
     let may_still_lead = |node: &&Node| plane.leases().may_still_lead(node, now);
     let unfenced: HashSet<&String> = nodes.iter().filter(may_still_lead).map(|node| &node.node_id).collect();
     // Both lists are sorted by key. Parsing one row at a time keeps a second copy of them out of memory.

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use felix_wire::control::{Assignment, Cache, Consistency, Node, RegionBridges, ResourceKind, Stream};
 
-use crate::features::Feature;
 use crate::ledger::{Ledger, Tx};
 use crate::limits::VOTERS_MAX;
 use crate::row;
@@ -135,8 +134,6 @@ impl Redundancy<'_> {
         let brokers = nodes.iter().filter(|(_, node)| node.replicates() && in_region(node)).count();
         let (replicas, why) = if !self.durable {
             (1, "in-memory streams are not replicated")
-        } else if brokers > 1 && !Feature::Replication.state(tx)?.is_usable() {
-            (1, "replication is not enabled; see `felix cluster upgrade`")
         } else if brokers < factor.min(VOTERS_MAX) as usize {
             (
                 brokers.max(1),

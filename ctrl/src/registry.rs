@@ -16,14 +16,10 @@ use felix_wire::control::{
 };
 use serde::Deserialize;
 
-use crate::features::{Feature, FeatureState};
 use crate::ledger::{Tx, WriteError};
 use crate::limits::{NODE_ITEMS_MAX, TEXT_BYTES_MAX};
 use crate::store::StoreError;
-use crate::{join, row};
-
-/// Features that every broker of this control plane must know. The control plane supports everything listed here.
-pub const FLEET_FEATURES: [&str; 3] = ["jump_hash_routing", "stream_incarnations", "cache_incarnations"];
+use crate::{features, join, row};
 
 /// Why a registry change failed.
 #[derive(Debug, thiserror::Error)]
@@ -98,37 +94,14 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
             storage: NodeStorage::default(),
         },
     };
-    for feature in Feature::ALL {
-        // A broker without replication never receives another broker's records.
-        let is_needed = !FIRST_FEATURES.contains(&feature) || !Feature::Replication.is_missing_on(&node);
-        if is_needed && feature.is_missing_on(&node) && feature.is_enabled(tx)? {
-            return Err(RegistryError::LacksFeature(feature.name()));
-        }
+    if let Some(feature) = features::missing_on(tx, &node)? {
+        return Err(RegistryError::LacksFeature(feature));
     }
     tx.put(row::node(&node.node_id), &node);
-    for feature in FIRST_FEATURES {
-        if !feature.is_missing_on(&node) && feature.state(tx)? == FeatureState::Automatic {
-            feature.enable(tx)?;
-        }
-    }
+    features::enable_baseline(tx)?;
+    features::use_formats_0_2(tx)?;
     Ok(node)
 }
-
-/// A new cluster enables these when its first broker registers.
-const FIRST_FEATURES: [Feature; 12] = [
-    Feature::RecordMetadata,
-    Feature::CounterDelete,
-    Feature::Queues,
-    Feature::Compaction,
-    Feature::BatchRepair,
-    Feature::PackedBatches,
-    Feature::KeyHandover,
-    Feature::JobState,
-    Feature::CacheVersions,
-    Feature::SavedIds,
-    Feature::HistoryCompaction,
-    Feature::Formats02,
-];
 
 /// Whether the broker runs without a disk.
 pub fn is_memory_only(node: &Node) -> bool {
@@ -156,10 +129,12 @@ pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
 /// Marks a node as left, whatever it was.
 pub fn deregister(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
     admission::retire(tx, node_id, true)?;
-    change(tx, node_id, |node| {
+    let node = change(tx, node_id, |node| {
         node.status.lifecycle = Lifecycle::Left;
         Ok(())
-    })
+    })?;
+    features::enable_baseline(tx)?;
+    Ok(node)
 }
 
 /// Marks the registration as down if it still serves; true if it did.
@@ -174,6 +149,7 @@ pub fn mark_down(tx: &mut Tx<'_>, node_id: &str, incarnation: u64) -> Result<boo
     }
     node.status.lifecycle = Lifecycle::Down;
     tx.put(row::node(node_id), &node);
+    features::enable_baseline(tx)?;
     Ok(true)
 }
 

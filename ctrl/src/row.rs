@@ -325,7 +325,7 @@ pub fn next_audit_entry() -> Key {
     counter("audit")
 }
 
-/// The only row of an embedded store whose catalog has moved into a Raft log. It makes the store format 2.
+/// The only row of an embedded store whose catalog has moved into a Raft log.
 pub fn moved_to_raft() -> Key {
     key(&["feature", "raft"])
 }
@@ -383,27 +383,12 @@ pub fn feature(name: &str) -> Key {
     key(&["feature", name])
 }
 
-/// Marks a store that 9739acd did not create, so that the features of cb1a8af need no manual step.
-pub fn automatic_features() -> Key {
-    key(&["cluster", "automatic-features"])
-}
-
-/// The same for a store that cb1a8af did not create either, and the features that it lacks.
+/// Marks a store that a release from 0.1.1 to 0.1.3 created.
 pub fn automatic_storage_features() -> Key {
     key(&["cluster", "automatic-storage-features"])
 }
 
-/// The same for a store that 0.1.1 did not create either.
-pub fn automatic_repair_features() -> Key {
-    key(&["cluster", "automatic-repair-features"])
-}
-
-/// The same for the features of 0.1.3.
-pub fn automatic_0_1_3_features() -> Key {
-    key(&["cluster", "automatic-0.1.3-features"])
-}
-
-/// The same for the feature of 0.2.0.
+/// Marks a store that 0.2.0 or a later release created, so that `formats_0_2` needs no manual step.
 pub fn automatic_0_2_features() -> Key {
     key(&["cluster", "automatic-0.2-features"])
 }
@@ -418,7 +403,7 @@ pub fn copy_limits() -> Key {
     key(&["cluster", "copy-limits"])
 }
 
-/// An operator's choice whether to balance by load. Without one, only a new cluster does.
+/// Whether to balance by load. A new cluster starts with `true`.
 pub fn auto_balance() -> Key {
     key(&["cluster", "auto-balance"])
 }

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use felix_wire::control::{
-    BootstrapRequest, Initialized, Instance, NamespaceCreate, Permission, Tenant, check_node_id,
-    expand_implied,
+    Initialized, Instance, NamespaceCreate, Permission, Tenant, check_node_id, expand_implied,
 };
 
 use crate::ca::Authority;
@@ -17,7 +16,7 @@ use crate::ledger::{Ledger, Tx, WriteError};
 use crate::plane::Settings;
 use crate::store::{MemoryStore, StoreError};
 use crate::tokens::{SigningError, SigningKeys};
-use crate::{audit, clock, join, rbac, row};
+use crate::{clock, join, migrate, row};
 
 /// What a new cluster starts with.
 pub struct First {
@@ -30,18 +29,15 @@ pub struct First {
     pub settings: BTreeMap<String, serde_json::Value>,
 }
 
-/// Imports the rules of tenants that an older release bootstrapped, encrypts private keys, and creates the CAs if needed.
+/// Migrates the catalog, encrypts private keys, and creates the CAs if needed.
 pub fn update(tx: &mut Tx<'_>, settings: &Settings) -> Result<(), WriteError> {
     let unusable = |error: SigningError| StoreError::Open(error.0);
-    for (key, seed) in tx.list::<BootstrapRequest>(&row::all_bootstraps())? {
-        rbac::import(tx, &row::last_part(&key), &seed)?;
-    }
+    migrate::run(tx)?;
     for (key, mut keys) in tx.list::<SigningKeys>(&row::all_signing_keys())? {
         if keys.seal(&settings.vault).map_err(|error| unusable(error.into()))? {
             tx.put(key, &keys);
         }
     }
-    audit::find_deletions(tx)?;
     let changed = match tx.get::<Authority>(&row::authority())? {
         Some(mut authority) => {
             authority.seal(&settings.vault).map_err(|error| unusable(error.into()))?.then_some(authority)

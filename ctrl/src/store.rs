@@ -26,15 +26,8 @@ pub use self::standalone::StandaloneStore;
 /// A key: a family and its parts, joined so that byte order is the order of listings.
 pub type Key = Vec<u8>;
 
-/// The newest format that this build reads.
+/// The format that this build writes. Format 1 has the same layout; the higher number keeps out the 0.1.0 preview.
 const FORMAT: u32 = 2;
-
-/// The oldest format that can hold these rows. Format 2 has the layout of format 1, and only keeps out the releases that
-/// would ignore a fleet feature or bypass a Raft log.
-fn format_for<'a>(mut keys: impl Iterator<Item = &'a Key>) -> u32 {
-    let markers = [crate::row::features(), crate::row::moved_to_raft()];
-    if keys.any(|key| markers.iter().any(|marker| key.starts_with(marker))) { 2 } else { 1 }
-}
 
 /// One stored value and the commit that wrote it.
 #[derive(Clone, Debug, PartialEq, Eq)]

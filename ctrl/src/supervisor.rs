@@ -96,8 +96,6 @@ pub struct Policy {
     pub balance_delay: Duration,
     /// No drain or balancing starts.
     pub paused: bool,
-    /// Unreplicated shards may become replicated.
-    pub replication: bool,
     /// The catalog was restored and is not confirmed. No replica is deleted, and no shard loses a replica to match its
     /// replication factor.
     pub unconfirmed: bool,
@@ -114,7 +112,6 @@ impl Default for Policy {
             stall_after: Duration::from_secs(120),
             balance_delay: Duration::from_secs(5),
             paused: false,
-            replication: false,
             unconfirmed: false,
             balanced_by_load: false,
             limits: CopyLimits::default(),

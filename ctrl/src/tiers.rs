@@ -14,9 +14,6 @@ use felix_wire::control::{
     TIER_REVISION, TierReport,
 };
 
-use crate::features::Feature;
-use crate::ledger::Tx;
-use crate::store::StoreError;
 use crate::supervisor::Supervisor;
 
 /// Brokers report every two seconds.
@@ -83,7 +80,6 @@ impl Tiers {
     pub fn awaits(&self, node: &Node, now_millis: u64) -> bool {
         let since = self.started_at_millis.max(node.status.registered_at_millis);
         node.is_serving()
-            && !Feature::Tiering.is_missing_on(node)
             && !self.brokers.contains_key(&node.node_id)
             && now_millis.abs_diff(since) < FIRST_REPORT_WAIT_MS
     }
@@ -275,18 +271,7 @@ pub fn region_refusal(
     })
 }
 
-/// Enables tiering on its first use, or explains why the stream cannot have its tier.
-pub fn admit(
-    tx: &mut Tx<'_>,
-    stream: &Stream,
-    stores: &[StoreView],
-    bridges: &RegionBridges,
-) -> Result<Result<(), String>, StoreError> {
-    if let Some(why) = stream.stores().find_map(|store| region_refusal(stream, store, stores, bridges)) {
-        return Ok(Err(why));
-    }
-    if Feature::Tiering.enable_if_usable(tx)? {
-        return Ok(Ok(()));
-    }
-    Ok(Err("tiering is not enabled; upgrade all brokers, then run `felix cluster upgrade finish`".to_owned()))
+/// Explains why the stream cannot have its tier.
+pub fn admit(stream: &Stream, stores: &[StoreView], bridges: &RegionBridges) -> Result<(), String> {
+    stream.stores().find_map(|store| region_refusal(stream, store, stores, bridges)).map_or(Ok(()), Err)
 }

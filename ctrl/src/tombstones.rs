@@ -2,9 +2,6 @@
 //! Invariants: a tombstone names one exact incarnation and is written in the batch of the deletion. Tombstones are
 //! bounded by count, so no clock can expire them; logs whose tombstone was evicted stay, as orphans.
 
-use felix_wire::control::{CacheChange, CatalogOp, ResourceKind, StreamChange, incarnation_id};
-
-use crate::feed::Feed;
 use crate::ledger::{Ledger, Tx};
 use crate::limits::TOMBSTONES_MAX;
 use crate::row;
@@ -42,24 +39,6 @@ pub fn of(tx: &mut Tx<'_>, incarnation: u64) -> Result<Vec<String>, StoreError> 
 pub fn exists(ledger: &Ledger, incarnation: u64, id: &str) -> Result<bool, StoreError> {
     let ids: Vec<String> = ledger.get(row::tombstone(incarnation))?.unwrap_or_default();
     Ok(ids.iter().any(|deleted| deleted == id))
-}
-
-/// Adds tombstones for those `incarnations` whose deletion an older release recorded only in the feeds.
-pub fn backfill(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<(), StoreError> {
-    let wanted = |op, incarnation| op == CatalogOp::Deleted && incarnations.contains(&incarnation);
-    for (_, StreamChange { op, key, incarnation, .. }) in tx.list(&row::changes(Feed::Streams))? {
-        if wanted(op, incarnation) {
-            let path = [&*key.tenant_id, &key.namespace, &key.stream];
-            record(tx, incarnation, incarnation_id(ResourceKind::Stream, path, incarnation))?;
-        }
-    }
-    for (_, CacheChange { op, key, incarnation, .. }) in tx.list(&row::changes(Feed::Caches))? {
-        if wanted(op, incarnation) {
-            let path = [&*key.tenant_id, &key.namespace, &key.cache];
-            record(tx, incarnation, incarnation_id(ResourceKind::Cache, path, incarnation))?;
-        }
-    }
-    Ok(())
 }
 
 #[cfg(test)]

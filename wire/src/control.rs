@@ -58,9 +58,9 @@ pub use growth::{
     BOUNDARIES_MAX, Boundary, Growth, GrowthState, KEY_HANDOVER_FEATURE, SHARD_SCALING_FEATURE, UnlistedShard,
 };
 pub use health::{
-    CACHE_VERSIONS_FEATURE, ClusterEvent, ClusterHealth, FORMATS_0_2_FEATURE, FeatureView, Finding,
-    FleetFeatures, JOB_STATE_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE, RECORD_METADATA_FEATURE,
-    ReplicaView, SAVED_IDS_FEATURE, ShardStatus, ShardView,
+    BASELINE_FEATURES, CACHE_VERSIONS_FEATURE, ClusterEvent, ClusterHealth, FORMATS_0_2_FEATURE, FeatureView,
+    Finding, FleetFeatures, JOB_STATE_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE,
+    RECORD_METADATA_FEATURE, ReplicaView, SAVED_IDS_FEATURE, ShardStatus, ShardView,
 };
 pub use identity::{
     CLUSTER_HEADER, Drive, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME,

@@ -10,7 +10,7 @@ use serde::Serialize;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
-use crate::features::{self, Feature};
+use crate::features;
 use crate::ledger::Tx;
 use crate::plane::ControlPlane;
 
@@ -47,27 +47,18 @@ fn enable(tx: &mut Tx<'_>, feature: String, dry_run: bool) -> Result<Finalized, 
     let FleetFeatures { enabled, serving_nodes, features, .. } = features::describe(tx)?;
     let known = features.into_iter().find(|known| known.feature == feature);
     let lacking = known.ok_or_else(|| ApiError::not_found("the feature does not exist"))?.lacking;
-    let is_off = |feature: &Feature| !enabled.iter().any(|name| name == feature.name());
-    let pending = Feature::ALL.into_iter().find(|known| known.name() == feature).filter(is_off);
-    let prerequisite = pending.and_then(Feature::prerequisite).filter(is_off);
-    let mut enabled = pending.is_none();
-    let would_enable = !enabled && prerequisite.is_none() && lacking.is_empty() && serving_nodes > 0;
-    if let Some(pending) = pending.filter(|_| !dry_run) {
-        if let Some(first) = prerequisite.map(Feature::name) {
-            return Err(ApiError::conflict(format!(
-                "`{feature}` needs `{first}`; run `felix cluster upgrade finish` first"
-            )));
-        }
+    let is_pending = !enabled.contains(&feature);
+    let would_enable = is_pending && lacking.is_empty() && serving_nodes > 0;
+    if is_pending && !dry_run {
         if serving_nodes == 0 {
             return Err(ApiError::conflict("no broker is running; start the upgraded brokers first"));
         }
-        enabled = pending.enable(tx)?;
-        if !enabled {
-            return Err(ApiError::conflict(format!(
-                "`{feature}` is missing on {}; upgrade first",
-                lacking.join(", ")
-            )));
+        if !lacking.is_empty() {
+            let brokers = lacking.join(", ");
+            return Err(ApiError::conflict(format!("`{feature}` is missing on {brokers}; upgrade first")));
         }
+        features::enable(tx, &feature);
     }
+    let enabled = !is_pending || !dry_run;
     Ok(Finalized { feature, dry_run, enabled, would_enable, lacking, serving_nodes })
 }

@@ -16,8 +16,6 @@ use super::stream_backups::authorize;
 use super::tiers::{Stores, require_current_brokers};
 use crate::catalog::{self, NextHistory};
 use crate::clock;
-use crate::features::Feature;
-use crate::ledger::Tx;
 use crate::plane::ControlPlane;
 
 pub fn routes(routes: &mut Routes) {
@@ -49,7 +47,6 @@ async fn abandon(
     require_current_brokers(&plane)?;
     let written = caller.author.write(&plane, move |tx| {
         if stop {
-            enable_moves(tx)?;
             return Ok(catalog::abandon_history(tx, &key, NextHistory::None, clock::wall_millis())?);
         }
         let next = store.as_deref().map_or(NextHistory::SameStore, NextHistory::In);
@@ -70,7 +67,6 @@ async fn relocate(
     let store = params.get("store").ok_or_else(|| ApiError::invalid("`store` is required"))?.to_owned();
     let stores = Stores::read(&plane, &[&store]).await?;
     let written = caller.author.write(&plane, move |tx| {
-        enable_moves(tx)?;
         let stream = catalog::move_history(tx, &key, &store, clock::wall_millis())?;
         if let Some(tier) = stream.tier.as_ref().filter(|tier| tier.moving.is_some()) {
             stores.require(&store)?;
@@ -80,13 +76,4 @@ async fn relocate(
         Ok::<_, ApiError>(stream)
     });
     Ok(Json(written.await?))
-}
-
-fn enable_moves(tx: &mut Tx<'_>) -> Result<(), ApiError> {
-    if Feature::StorageMoves.state(tx)?.is_usable() && Feature::StorageMoves.enable(tx)? {
-        return Ok(());
-    }
-    Err(ApiError::conflict(
-        "storage_moves is not enabled; upgrade all brokers, then run `felix cluster upgrade finish`",
-    ))
 }

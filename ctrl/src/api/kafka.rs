@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::compression::Codec;
 use felix_wire::control::{
     Action, Audience, Cache, Cleanup, Compression, Grants, IssuedToken, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
     KafkaGroupsRequest, KeyLogin, Object, Retention, Stream, StreamCreate, StreamPatch, TopicChange,
@@ -21,7 +20,6 @@ use super::openapi::Routes;
 use super::request::Document;
 use super::tiers::{Stores, has_default_store};
 use crate::catalog::{self, CatalogError, Creation, topic};
-use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::plane::ControlPlane;
 use crate::{quota, row};
@@ -165,7 +163,7 @@ fn configure(
         CatalogError::Conflict(why) => ApiError::invalid(why),
         error => error.into(),
     })?;
-    let compression = Some(Compression::of(compression(tx, body, found.compression)?));
+    let compression = Some(Compression::of(body.compression(found.compression)));
     let patch = StreamPatch { compression, ..patch };
     let stream = catalog::patch_stream(tx, &body.tenant_id, &body.namespace, &body.stream, &patch)?;
     if found.active_tier().is_none() && stream.active_tier().is_some() {
@@ -202,12 +200,6 @@ fn apply(tx: &mut Tx<'_>, body: &TopicRequest, tiering: &Tiering) -> Result<Stre
     }
 }
 
-/// Until the upgrade is finished, `compression.type` is only stored.
-fn compression(tx: &mut Tx<'_>, body: &TopicRequest, old: Option<Codec>) -> Result<Option<Codec>, ApiError> {
-    let is_usable = Feature::PackedBatches.state(tx)?.is_usable();
-    Ok(body.compression(old).filter(|_| is_usable))
-}
-
 /// As in Kafka, a key's records stay in its old partition. A compacted topic would keep the last of them for good, and
 /// the request cannot confirm that.
 fn growth(stream: &Stream, shards: u32) -> StreamPatch {
@@ -229,7 +221,7 @@ fn create(
     let stream = StreamCreate {
         cleanup,
         kafka_configs,
-        compression: compression(tx, body, None)?,
+        compression: body.compression(None),
         shards,
         replication_factor,
         retention,

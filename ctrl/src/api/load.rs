@@ -16,7 +16,6 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
-use crate::features::Feature;
 use crate::ledger::WriteError;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
 use crate::load::auto::Round;
@@ -92,7 +91,7 @@ async fn report(
         storage.into_iter().for_each(|storage| supervisor.report_storage(&node_id, storage));
         supervisor.order_holds(&node_id, now, &mut ack);
     })?;
-    Ok(Json(LoadAck { volumes: super::volumes::advance(&plane, node_id).await?, ..ack }))
+    Ok(Json(LoadAck { volumes: Some(super::volumes::advance(&plane, node_id).await?), ..ack }))
 }
 
 /// A caller who may view the cluster sees everything. Others see the streams and caches that they manage.
@@ -223,15 +222,12 @@ async fn set_auto_balance(
     caller.require(Action::NodeManage, Object::Cluster)?;
     let AutoBalance { enabled } = body.raw().await?.parse(&[])?;
     let written = caller.author.write(&plane, move |tx| {
-        if enabled && !Feature::ShardScaling.enable_if_usable(tx)? {
-            return Err(ApiError::conflict("upgrade all brokers, then run `felix cluster upgrade finish`"));
-        }
         if balancer::is_enabled(tx)? != enabled {
             let message = format!("balancing by load was turned {}", if enabled { "on" } else { "off" });
             events::record(tx, clock::wall_millis(), "auto_balance_set", "cluster", message)?;
         }
         tx.put(row::auto_balance(), &enabled);
-        Ok(())
+        Ok::<_, ApiError>(())
     });
     written.await?;
     Ok(Json(AutoBalance { enabled }))

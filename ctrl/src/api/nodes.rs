@@ -119,7 +119,7 @@ async fn register(
     plane.wake_placement();
     tracing::info!(node = node.node_id, incarnation = node.status.incarnation, "a broker registered");
     Ok(Json(RegisterAnswer {
-        fleet_features: plane.ledger.view(|tx| features::enabled_for(tx, &node))?,
+        fleet_features: plane.ledger.view(features::enabled)?,
         draining_volumes: plane.ledger.view(|tx| super::volumes::read(tx, &node.node_id))?.orders().draining,
         node,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
@@ -165,7 +165,7 @@ async fn heartbeat(
         lifecycle,
         heartbeat_interval_ms: millis(plane.settings.heartbeat_interval),
         expiry_timeout_ms: millis(plane.settings.lease.expiry),
-        fleet_features: plane.ledger.view(|tx| features::enabled_for(tx, &node))?,
+        fleet_features: plane.ledger.view(features::enabled)?,
     }))
 }
 

@@ -14,7 +14,6 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
-use crate::features::Feature;
 use crate::feed::{self, Feed};
 use crate::ledger::Tx;
 use crate::plane::ControlPlane;
@@ -105,14 +104,6 @@ fn confirm_in(tx: &mut Tx<'_>, reports: &Reports, source: Option<SettingsSource>
         catalog::check_definition(definition)?;
         if let Definition::Stream(stream) = definition {
             catalog::adopt_shards(tx, stream, &reports.unlisted, reports.complete)?;
-        }
-        if matches!(definition, Definition::Stream(stream) if stream.tier.is_some())
-            && !Feature::Tiering.enable(tx)?
-        {
-            return Err(ApiError::conflict(format!(
-                "{} has a tier; upgrade all brokers first",
-                definition.id()
-            )));
         }
     }
     Ok(recovery::confirm(tx, &revised, clock::wall_micros())?)

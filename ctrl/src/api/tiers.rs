@@ -8,8 +8,8 @@ use axum::Json;
 use axum::extract::{Path, State};
 use felix_wire::control::{
     Action, DEFAULT_STORE, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult,
-    StoreView, Stream, StreamCreate, StreamKey, TIER_ITEMS_MAX, TIERING_FEATURE, Tier, TierOrders, TierRef,
-    TierReport, check_name,
+    StoreView, Stream, StreamCreate, StreamKey, TIER_ITEMS_MAX, Tier, TierOrders, TierRef, TierReport,
+    check_name,
 };
 use serde::Serialize;
 
@@ -20,7 +20,6 @@ use super::request::Deferred;
 use super::settings::CHECK_WAIT;
 use crate::catalog::{self, CatalogError};
 use crate::cluster_settings::Values;
-use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
 use crate::plane::ControlPlane;
@@ -149,7 +148,7 @@ impl Stores {
             return Ok(());
         }
         stream.stores().try_for_each(|store| self.require(store))?;
-        let admitted = tiers::admit(tx, stream, &self.known, &self.bridges)?;
+        let admitted = tiers::admit(stream, &self.known, &self.bridges);
         admitted.map_err(|why| ApiError::against_policy("store_not_allowed", why))
     }
 }
@@ -209,9 +208,8 @@ async fn report(
     caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     check(&report)?;
-    let node: Option<Node> = plane.ledger.get(row::node(&node_id))?;
-    if Feature::Tiering.is_missing_on(&node.ok_or_else(|| ApiError::not_found("the node does not exist"))?) {
-        return Err(ApiError::conflict(format!("the broker did not register with `{TIERING_FEATURE}`")));
+    if plane.ledger.get::<Node>(row::node(&node_id))?.is_none() {
+        return Err(ApiError::not_found("the node does not exist"));
     }
     let (applied, refused) = apply(&plane, &report).await?;
     let recorded = record_store_ids(&plane, &report).await?;
@@ -295,7 +293,7 @@ async fn apply(
         let (mut applied, mut refused) = (false, Vec::new());
         for directory in &prepared {
             let Some(stream) = catalog::with_directory(tx, directory)? else { continue };
-            match tiers::admit(tx, &stream, &stores, &bridges)? {
+            match tiers::admit(&stream, &stores, &bridges) {
                 Ok(()) => {
                     catalog::attach_directory(tx, &stream)?;
                     applied = true;

@@ -16,7 +16,6 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
-use crate::features::Feature;
 use crate::ledger::{Tx, WriteError};
 use crate::plane::ControlPlane;
 use crate::registry::registered_volumes;
@@ -103,12 +102,6 @@ async fn order(
     caller.require(Action::NodeManage, Object::Cluster)?;
     let request: VolumeRequest = body.raw().await?.parse(&[])?;
     let shard = request.shard.as_ref().map(|key| find(&plane, key)).transpose()?.map(|row| row.shard_ref());
-    let starts = !matches!(request.action, VolumeAction::Undrain | VolumeAction::Cancel);
-    if starts && !plane.ledger.view(|tx| Feature::StorageMoves.state(tx))?.is_usable() {
-        return Err(ApiError::conflict(
-            "moves between volumes are not enabled yet; see `felix cluster upgrade`",
-        ));
-    }
     if let (Some(node_id), Some(shard)) = (&request.node_id, shard) {
         await_log(&plane, node_id, shard).await?;
     }
@@ -193,11 +186,8 @@ fn plan(
     Ok((updates, items))
 }
 
-/// Advances a broker's orders after its report, and returns them if the cluster allows moves.
-pub(super) async fn advance(
-    plane: &Arc<ControlPlane>,
-    node_id: String,
-) -> Result<Option<VolumeOrders>, ApiError> {
+/// Advances a broker's orders after its report, and returns them.
+pub(super) async fn advance(plane: &Arc<ControlPlane>, node_id: String) -> Result<VolumeOrders, ApiError> {
     let (mut queue, own_id) = (plane.ledger.view(|tx| read(tx, &node_id))?, node_id.clone());
     let old = queue.clone();
     let update = plane.with_loads(move |_, supervisor, _| Update {
@@ -206,7 +196,7 @@ pub(super) async fn advance(
         old,
     });
     let update = update.await?;
-    if update.new != queue && plane.ledger.view(|tx| Feature::StorageMoves.state(tx))?.is_usable() {
+    if update.new != queue {
         let new = update.new.clone();
         let written = plane.ledger.write(move |tx| {
             let for_space = |queue: &VolumeQueue| {
@@ -224,7 +214,7 @@ pub(super) async fn advance(
             queue = new;
         }
     }
-    let orders = plane.ledger.view(|tx| Feature::StorageMoves.is_enabled(tx))?.then(|| queue.orders());
+    let orders = queue.orders();
     plane.supervise(|supervisor, _| supervisor.set_volume_queue(&node_id, queue))?;
     Ok(orders)
 }
@@ -233,7 +223,7 @@ pub(super) fn read(tx: &mut Tx<'_>, node_id: &str) -> Result<VolumeQueue, StoreE
     Ok(tx.get(&row::node_volumes(node_id))?.unwrap_or_default())
 }
 
-/// Writes nothing and returns false if a row has changed meanwhile, or an older broker has joined.
+/// Writes nothing and returns false if a row has changed meanwhile.
 fn store(tx: &mut Tx<'_>, updates: &[Update]) -> Result<bool, StoreError> {
     for Update { node_id, old, .. } in updates {
         if read(tx, node_id)? != *old || !tx.exists(&row::node(node_id))? {
@@ -241,9 +231,6 @@ fn store(tx: &mut Tx<'_>, updates: &[Update]) -> Result<bool, StoreError> {
         }
     }
     for Update { node_id, new, .. } in updates.iter().filter(|update| update.old != update.new) {
-        if !Feature::StorageMoves.enable(tx)? {
-            return Ok(false);
-        }
         tx.put(row::node_volumes(node_id), new);
     }
     Ok(true)

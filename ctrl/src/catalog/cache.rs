@@ -10,7 +10,6 @@ use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, next_incarnation,
     release_shards, require_namespace,
 };
-use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::Tx;
 use crate::store::Key;
@@ -32,7 +31,7 @@ pub fn create_cache(
     check_shape(body.shards, body.replication_factor.unwrap_or(1))?;
     check_text(&body.display_name)?;
     check_region(body.region.as_deref())?;
-    check_dedup_window(tx, body.dedup_window_seconds)?;
+    check_dedup_window(body.dedup_window_seconds)?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::cache(tenant, namespace, &body.cache);
     if let Some(found) = tx.get::<Cache>(&key)? {
@@ -57,10 +56,7 @@ fn first_version(tx: &mut Tx<'_>, path: [&str; 3]) -> Result<u64, CatalogError> 
     let is_reused = tx.exists(&deletion_mark(path))?
         || tx.exists(&row::was_recovered())?
         || tx.exists(&row::cluster_restore())?;
-    Ok(match is_reused && Feature::CacheVersions.is_enabled(tx)? {
-        true => clock::wall_millis().saturating_mul(VERSIONS_PER_MS),
-        false => 0,
-    })
+    Ok(if is_reused { clock::wall_millis().saturating_mul(VERSIONS_PER_MS) } else { 0 })
 }
 
 /// Names share 65,536 marks, which bounds their storage. A collision only gives a new cache larger versions.
@@ -102,7 +98,7 @@ pub fn patch_cache(
     name: &str,
     patch: &CachePatch,
 ) -> Result<Cache, CatalogError> {
-    check_dedup_window(tx, patch.dedup_window_seconds)?;
+    check_dedup_window(patch.dedup_window_seconds)?;
     let key = row::cache(tenant, namespace, name);
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
     let safety = Requested::from(patch).change(tx, found.incarnation, Safety::from(&found))?;

@@ -1,21 +1,19 @@
 //! The checks of a stream's cleanup policy and Kafka configs.
-//! Invariants: a compacted stream is durable and gets a tier only from a restore; no stream has these settings, or a name
-//! that older brokers reject, before the fleet feature is enabled.
+//! Invariants: a compacted stream is durable and gets a tier only from a restore.
 
-use felix_wire::control::{Cleanup, Stream, is_short_name};
+use felix_wire::control::{Cleanup, Stream};
 use felix_wire::routing::{Partitioner, Partitioners};
 
 use super::CatalogError;
-use crate::features::Feature;
 use crate::ledger::Tx;
-use crate::{clock, row};
+use crate::{clock, features, row};
 
 /// More configs, and longer names and values, than a broker accepts.
 const CONFIGS_MAX: usize = 64;
 const CONFIG_BYTES_MAX: usize = 320;
 
 pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
-    let Stream { cleanup, kafka_configs: configs, stream: name, .. } = stream;
+    let Stream { cleanup, kafka_configs: configs, .. } = stream;
     if configs.len() > CONFIGS_MAX
         || configs.iter().any(|(name, value)| name.len() + value.len() > CONFIG_BYTES_MAX)
     {
@@ -35,15 +33,6 @@ pub(super) fn check(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError
              `felix stream abandon-history --stop` ends tiering, but gives up the records that only the store has",
         ));
     }
-    if is_used(stream) && !Feature::Compaction.enable_if_usable(tx)? {
-        let what = match is_short_name(name) {
-            true => "compaction",
-            false => "a name that is over 128 bytes or does not start with a letter or digit",
-        };
-        return Err(CatalogError::Conflict(format!(
-            "{what} is not allowed yet; upgrade all brokers, then run `felix cluster upgrade finish`"
-        )));
-    }
     Ok(())
 }
 
@@ -56,7 +45,7 @@ pub(super) fn partitioners(
     stream: &Stream,
     before: Option<&Stream>,
 ) -> Result<Partitioners, CatalogError> {
-    if !stream.cleanup.policy.compacts() || !Feature::Formats02.enable_if_usable(tx)? {
+    if !stream.cleanup.policy.compacts() || !features::use_formats_0_2(tx)? {
         return Ok(Partitioners::default());
     }
     let (named, name) = (stream.cleanup.partitioners, &stream.stream);
@@ -97,9 +86,4 @@ fn has_restored_history(tx: &mut Tx<'_>, stream: &Stream) -> Result<bool, Catalo
     let stored = tx.get::<Stream>(&row::stream(&stream.tenant_id, &stream.namespace, &stream.stream))?;
     Ok(stream.tier.as_ref().is_some_and(|tier| tier.restore.is_some())
         || stored.is_some_and(|stored| stored.compacted_tier().is_some()))
-}
-
-/// Whether the stream needs the fleet feature.
-pub(super) fn is_used(stream: &Stream) -> bool {
-    stream.cleanup != Cleanup::default() || !stream.kafka_configs.is_empty() || !is_short_name(&stream.stream)
 }

@@ -8,7 +8,7 @@ use felix_wire::control::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::features::Feature;
+use crate::features;
 use crate::ledger::Tx;
 use crate::row;
 use crate::store::StoreError;
@@ -50,8 +50,7 @@ impl WeakSettings {
 /// The replicas of a new durable stream or cache. Brokers that are down count, so an outage never lowers it.
 pub fn default_factor(tx: &mut Tx<'_>) -> Result<u32, StoreError> {
     let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
-    let replicates = brokers >= DEFAULT_REPLICAS as usize && Feature::Replication.state(tx)?.is_usable();
-    Ok(if replicates { DEFAULT_REPLICAS } else { 1 })
+    Ok(if brokers >= DEFAULT_REPLICAS as usize { DEFAULT_REPLICAS } else { 1 })
 }
 
 impl Requested {
@@ -104,7 +103,7 @@ impl Requested {
             single_copy: self.factor.map_or(before.single_copy, |factor| factor == 1),
             leader: self.consistency.map_or(before.leader, |consistency| consistency == Consistency::Leader),
         };
-        if named != before && Feature::Formats02.state(tx)?.is_usable() && !is_restoring(tx)? {
+        if named != before && features::allows_formats_0_2(tx)? && !is_restoring(tx)? {
             tx.put(row::weak_settings(incarnation), &named);
         }
         Ok(named)

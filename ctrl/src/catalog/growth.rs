@@ -10,7 +10,6 @@ use felix_wire::control::{
 
 use super::stream::announce;
 use super::{CatalogError, check_shape};
-use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::recovery::Hold;
 use crate::{assignment, clock, events, row};
@@ -44,9 +43,6 @@ pub fn check_growth(tx: &mut Tx<'_>, stream: &Stream, patch: &StreamPatch) -> Re
         () if Hold::read(tx)?.is_some_and(|hold| hold.covers(stream)) => {
             "is in a catalog that was restored and is not confirmed; see `felix cluster health`".to_owned()
         }
-        () if !Feature::ShardScaling.state(tx)?.is_usable() => {
-            "cannot gain shards yet; upgrade all brokers, then run `felix cluster upgrade finish`".to_owned()
-        }
         () if !patch.accept_state_loss && tx.exists(&row::has_commits(stream.incarnation))? => {
             "has commit state, which stays on its shard, so an entity that moves to a new shard would start without \
              state; pass --accept-state-loss to add shards anyway"
@@ -63,11 +59,9 @@ pub fn check_growth(tx: &mut Tx<'_>, stream: &Stream, patch: &StreamPatch) -> Re
 }
 
 /// Raises the count of a stream that has passed [`check_growth`]. Placement then finds the new shards.
-pub(super) fn begin(tx: &mut Tx<'_>, stream: &mut Stream, shards: u32) -> Result<(), CatalogError> {
-    Feature::ShardScaling.enable(tx)?;
+pub(super) fn begin(stream: &mut Stream, shards: u32) {
     let from = std::mem::replace(&mut stream.shards, shards);
     stream.growth.push(Growth { from, state: GrowthState::Placing, boundaries: Vec::new() });
-    Ok(())
 }
 
 /// Replaces the growth in progress with `next`, unless the stream has changed since it was `seen`.

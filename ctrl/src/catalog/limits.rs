@@ -7,7 +7,7 @@
 use felix_wire::control::{Retention, Stream, StreamCreate, StreamPatch, Tier};
 
 use super::{CatalogError, Creation};
-use crate::features::Feature;
+use crate::features;
 use crate::ledger::Tx;
 use crate::row;
 use crate::store::StoreError;
@@ -36,7 +36,7 @@ pub fn create_limited_stream(
     }
     let creation = super::create_stream(tx, tenant, namespace, &body)?;
     if let Creation::Created(stream) = &creation
-        && Feature::Formats02.state(tx)?.is_usable()
+        && features::allows_formats_0_2(tx)?
     {
         tx.put(row::limits_whole_log(stream.incarnation), &true);
     }

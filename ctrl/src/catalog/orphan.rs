@@ -13,7 +13,6 @@ use felix_wire::control::{
 use serde::Deserialize;
 
 use super::{CatalogError, cache, create_namespace, create_tenant, stream};
-use crate::features::Feature;
 use crate::ledger::{Counter, Ledger, Tx};
 use crate::limits::SHARDS_MAX;
 use crate::store::{Key, StoreError};
@@ -69,12 +68,6 @@ pub fn adopt_orphan(
     }
     require_free_name(tx, definition)?;
     let frozen = holders.iter().any(|holder| holder.orphan.replicated);
-    if frozen && !Feature::Replication.enable(tx)? {
-        return Err(CatalogError::Conflict(format!("{id} is replicated; upgrade all brokers first")));
-    }
-    if tier_of(orphan).is_some() && !Feature::Tiering.enable(tx)? {
-        return Err(CatalogError::Conflict(format!("{id} has a tier; upgrade all brokers first")));
-    }
     let leaders = match frozen {
         true => (0..definition.shards().min(SHARDS_MAX)).map(|shard| (shard, node_id.as_str())).collect(),
         false => leaders(definition, holders, accept_loss)?,
@@ -109,19 +102,13 @@ pub fn adopt_shards(
 ) -> Result<(), CatalogError> {
     let (definition, name) = (Definition::Stream(stream.clone()), &stream.stream);
     let listed = tx.get::<Stream>(&row_of(&definition))?.map_or(stream.shards, |listed| listed.shards);
-    if listed < stream.shards && !Feature::ShardScaling.enable(tx)? {
-        return Err(CatalogError::Conflict(format!("`{name}` has gained shards; upgrade all brokers first")));
-    }
     for index in listed..stream.shards {
         let shard = ShardRef { incarnation: stream.incarnation, index };
         let found = holders
             .iter()
             .filter_map(|(node, held)| Some((node, held.iter().find(|log| log.shard == shard)?)));
         match found.max_by_key(|(_, log)| log.replicated) {
-            Some((node, log)) => {
-                let frozen = log.replicated && Feature::Replication.enable(tx)?;
-                assign(tx, &definition, index, node, frozen)?;
-            }
+            Some((node, log)) => assign(tx, &definition, index, node, log.replicated)?,
             None if all_reported => {}
             None => {
                 return Err(CatalogError::Conflict(format!(

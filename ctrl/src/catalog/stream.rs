@@ -11,7 +11,6 @@ use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, cleanup, growth,
     next_incarnation, release_shards, require_namespace, tier,
 };
-use crate::features::Feature;
 use crate::feed::Feed;
 use crate::ledger::Tx;
 use crate::{recovery, row, tombstones};
@@ -28,7 +27,7 @@ pub fn create_stream(
     check_shape(body.shards, body.replication_factor.unwrap_or(1))?;
     check_retention(body.retention)?;
     check_region(body.region.as_deref())?;
-    check_dedup_window(tx, body.dedup_window_seconds)?;
+    check_dedup_window(body.dedup_window_seconds)?;
     require_namespace(tx, tenant, namespace)?;
     let key = row::stream(tenant, namespace, &body.stream);
     if let Some(found) = tx.get::<Stream>(&key)? {
@@ -56,12 +55,6 @@ pub fn create_stream(
     tier::check(&stream)?;
     growth::check(&stream)?;
     cleanup::check(tx, &stream)?;
-    check_compression(tx, &stream)?;
-    if !stream.growth.is_empty() && !Feature::ShardScaling.enable_if_usable(tx)? {
-        return Err(CatalogError::Conflict(
-            "the backup is of a stream that gained shards; upgrade all brokers, then run `felix cluster upgrade finish`".into(),
-        ));
-    }
     tx.put(key, &stream);
     announce(tx, CatalogOp::Created, &stream)?;
     Ok(Creation::Created(stream))
@@ -78,7 +71,7 @@ pub fn patch_stream(
     if let Some(retention) = patch.retention {
         check_retention(retention)?;
     }
-    check_dedup_window(tx, patch.dedup_window_seconds)?;
+    check_dedup_window(patch.dedup_window_seconds)?;
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     let safety = Requested::from(patch).change(tx, found.incarnation, Safety::from(&found))?;
@@ -111,12 +104,11 @@ pub fn patch_stream(
     if let Some(shards) = patch.shards
         && growth::check_growth(tx, &found, patch)?
     {
-        growth::begin(tx, &mut patched, shards)?;
+        growth::begin(&mut patched, shards);
     }
     patched.cleanup.partitioners = cleanup::partitioners(tx, &patched, Some(&found))?;
     tier::check(&patched)?;
     cleanup::check(tx, &patched)?;
-    check_compression(tx, &patched)?;
     check_shape(patched.shards, patched.replication_factor)?;
     if found.durable && !patched.durable {
         let shards =
@@ -172,20 +164,6 @@ pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str)
 /// Puts a lost stream back under its original incarnation. The name must be free.
 pub(super) fn reinstate(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
     check(stream)?;
-    if cleanup::is_used(stream) && !Feature::Compaction.enable(tx)?
-        || stream.compression.is_some() && !Feature::PackedBatches.enable(tx)?
-    {
-        return Err(CatalogError::Conflict(format!(
-            "`{}` needs newer brokers; upgrade all of them first",
-            stream.stream
-        )));
-    }
-    if !stream.growth.is_empty() && !Feature::ShardScaling.enable(tx)? {
-        return Err(CatalogError::Conflict(format!(
-            "`{}` has gained shards; upgrade all brokers first",
-            stream.stream
-        )));
-    }
     recovery::raise_revision(tx, stream.incarnation, stream.revision.number)?;
     let tier = stream.tier.clone().map(|tier| Tier { read_only: false, ..tier });
     let stream = &Stream { tier, revision: Revision::default(), ..stream.clone() };
@@ -249,16 +227,6 @@ fn stream_of(
 /// Modulo is stored as `None`, because responses omit it.
 fn stored_routing(routing: KeyRouting) -> Option<KeyRouting> {
     (routing != KeyRouting::Modulo).then_some(routing)
-}
-
-fn check_compression(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
-    if stream.compression.is_some() && !Feature::PackedBatches.enable_if_usable(tx)? {
-        return Err(CatalogError::Conflict(
-            "compression is not allowed yet; upgrade all brokers, then run `felix cluster upgrade finish`"
-                .into(),
-        ));
-    }
-    Ok(())
 }
 
 pub(super) fn check_retention(retention: Retention) -> Result<(), CatalogError> {

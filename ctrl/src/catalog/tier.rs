@@ -12,7 +12,6 @@ use felix_wire::control::{
 use super::CatalogError;
 use super::stream::{announce, check_retention};
 use crate::audit::TenantDeletion;
-use crate::features::Feature;
 use crate::ledger::Tx;
 use crate::recovery::Hold;
 use crate::store::StoreError;
@@ -31,9 +30,6 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
     if stream.tier.is_none() {
         super::limits::take_default_tier(tx, &mut stream)?;
         if let Some(tier) = stream.tier.as_mut().filter(|tier| tier.stopped) {
-            if !Feature::StorageMoves.enable_if_usable(tx)? {
-                return Ok(None);
-            }
             // Brokers do not read Kafka's configs, so they have prepared a directory that the topic must not use.
             tx.put(row::tier_deletion(store, id), prepared);
             tier.next_id = Some(unused_id(tx, *incarnation, clock::wall_millis())?);
@@ -65,10 +61,7 @@ pub fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogE
 
 /// Keeps a default store from tiering a topic whose configs forbid uploads, without waiting for a broker to reach that store.
 pub fn stop_default_tier(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
-    if crate::tiers::takes_default_tier(&stream)
-        && stream.forbids_uploads()
-        && Feature::StorageMoves.enable_if_usable(tx)?
-    {
+    if crate::tiers::takes_default_tier(&stream) && stream.forbids_uploads() {
         stream.take_default_tier();
         attach_directory(tx, &stream)?;
     }
@@ -77,9 +70,6 @@ pub fn stop_default_tier(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, 
 
 /// Stops tiering, and has the history deleted. The limits of the whole log then apply to the local records.
 pub(super) fn delete_history(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
-    if !Feature::StorageMoves.enable_if_usable(tx)? {
-        return Err(CatalogError::Invalid("upgrade all brokers, then run `felix cluster upgrade finish`"));
-    }
     order_deletion(tx, &stream)?;
     let mut retention = stream.topic_retention();
     for limit in TopicLimit::ALL {

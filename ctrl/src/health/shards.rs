@@ -214,7 +214,7 @@ pub fn check(supervisor: &Supervisor, resource: &Definition, now: Duration, heal
         Definition::Cache(cache) => (cache.replication_factor as usize, true),
     };
     let possible = if durable { wanted.min(VOTERS_MAX as usize) } else { 1 };
-    let clustered = brokers > 1 && supervisor.policy.replication;
+    let clustered = brokers > 1;
     let mut found = Found::default();
     for index in 0..resource.shards() {
         found.index = index;

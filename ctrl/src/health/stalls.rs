@@ -16,8 +16,7 @@ const IDS_LOST: Kind = Kind {
     severity: WARNING,
     code: "dedup_window_shortened",
     problem: "the deduplication ids of records that have left {nodes} are missing, so a repeat may be stored again",
-    action: "avoid repeating writes from before the last restart, failover or restore; this ends with the window. If an \
-             upgrade is unfinished, run `felix cluster upgrade finish`",
+    action: "avoid repeating writes from before the last restart, failover or restore; this ends with the window",
 };
 
 fn stalled(cause: StallCause) -> Kind {

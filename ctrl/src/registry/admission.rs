@@ -17,13 +17,12 @@ use felix_wire::control::{
 use serde::{Deserialize, Serialize};
 
 use super::{RegistryError, register};
-use crate::features::Feature;
 use crate::lease::Incumbent;
 use crate::ledger::{Counter, Tx};
 use crate::limits::{NODE_INCARNATIONS_MAX, NODE_VOLUMES_MAX, PATH_BYTES_MAX, RETIRED_PROCESSES_MAX};
 use crate::store::StoreError;
 use crate::supervisor::VolumeQueue;
-use crate::{events, recovery, row, tombstones};
+use crate::{events, migrate, recovery, row, tombstones};
 
 /// What the last registration of a node presented.
 #[derive(Default, Serialize, Deserialize)]
@@ -72,10 +71,8 @@ pub fn admit(
     let node_id = &body.node.node_id;
     let before: Option<Node> = tx.get(&row::node(node_id))?;
     let mut node = register(tx, &body.node, now_millis)?;
-    if body.process.is_some_and(|process| process.cores == 0 || Feature::Replication.is_missing_on(&node)) {
-        return Err(RegistryError::Invalid(
-            "`process` needs at least one core and the `replication` feature",
-        ));
+    if body.process.is_some_and(|process| process.cores == 0) {
+        return Err(RegistryError::Invalid("`process` needs at least one core"));
     }
     node.status.process = body.process;
     tx.put(row::node(node_id), &node);
@@ -325,7 +322,7 @@ fn check_cluster(tx: &mut Tx<'_>, identity: &NodeIdentity, cluster: &str) -> Res
 /// Recognizes logs that predate cluster ids. A catalog counts incarnations from its creation time in microseconds, so
 /// two catalogs have none in common.
 fn knows_any(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<bool, StoreError> {
-    tombstones::backfill(tx, incarnations)?;
+    migrate::backfill_tombstones(tx, incarnations)?;
     let streams = tx.list::<Stream>(&row::streams())?.into_iter().map(|(_, stream)| stream.incarnation);
     let caches = tx.list::<Cache>(&row::caches())?.into_iter().map(|(_, cache)| cache.incarnation);
     let live: BTreeSet<u64> = streams.chain(caches).collect();

@@ -11,7 +11,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
 use super::memory::{Image, MemoryStore};
-use super::{Batch, FORMAT, Key, Row, StoreError, format_for};
+use super::{Batch, FORMAT, Key, Row, StoreError};
 
 #[derive(Deserialize)]
 struct Line {
@@ -33,25 +33,22 @@ struct Write {
 
 /// Encodes a whole store whose newest commit is `commit`.
 pub fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -> Vec<u8> {
-    let rows: Vec<_> = rows.collect();
-    let format = format_for(rows.iter().map(|(key, _)| *key));
-    encode_line(format, true, commit, rows.iter().map(|(key, row)| (*key, row.version, Some(&*row.value))))
+    encode_line(true, commit, rows.map(|(key, row)| (key, row.version, Some(&*row.value))))
 }
 
 pub(super) fn encode_commit(commit: u64, batch: &Batch) -> Vec<u8> {
     let writes = batch.writes.iter().map(|(key, value)| (key, commit, value.as_deref()));
-    encode_line(format_for(batch.writes.iter().map(|(key, _)| key)), false, commit, writes)
+    encode_line(false, commit, writes)
 }
 
 /// Writes the JSON of a [`Line`] row by row, so that a large catalog is not held twice. Base64 needs no escaping.
 fn encode_line<'a>(
-    format: u32,
     full: bool,
     commit: u64,
     rows: impl Iterator<Item = (&'a Key, u64, Option<&'a [u8]>)>,
 ) -> Vec<u8> {
-    let mut sum = begin_checksum(format, full, commit);
-    let mut text = format!(r#"{{"format":{format},"full":{full},"commit":{commit},"rows":["#);
+    let mut sum = begin_checksum(FORMAT, full, commit);
+    let mut text = format!(r#"{{"format":{FORMAT},"full":{full},"commit":{commit},"rows":["#);
     for (at, (key, version, value)) in rows.enumerate() {
         let row =
             Write { key: STANDARD.encode(key), version, value: value.map(|value| STANDARD.encode(value)) };

@@ -15,7 +15,7 @@ use std::time::Duration;
 use super::directory::Directory;
 use super::journal::Journal;
 use super::memory::{Image, MemoryStore};
-use super::{Batch, CommitError, FORMAT, Key, Row, Store, StoreError, Want, format_for};
+use super::{Batch, CommitError, FORMAT, Key, Row, Store, StoreError, Want};
 
 /// Keys of our own bookkeeping; no row starts with a zero byte.
 const FORMAT_KEY: &[u8] = b"\0format";
@@ -233,7 +233,7 @@ impl Tree {
         for key in self.db.iter().keys() {
             writes.remove(key?);
         }
-        writes.insert(FORMAT_KEY, &format_for(image.rows.keys()).to_be_bytes());
+        writes.insert(FORMAT_KEY, &FORMAT.to_be_bytes());
         writes.insert(COMMIT_KEY, &image.version.to_be_bytes());
         for (key, row) in &image.rows {
             writes.insert(key.as_slice(), encode_row(row.version, &row.value));
@@ -244,9 +244,7 @@ impl Tree {
     fn write(&self, batch: &Batch, version: u64) -> io::Result<()> {
         let mut writes = ::sled::Batch::default();
         writes.insert(COMMIT_KEY, &version.to_be_bytes());
-        if let format @ 2.. = format_for(batch.writes.iter().map(|(key, _)| key)) {
-            writes.insert(FORMAT_KEY, &format.to_be_bytes());
-        }
+        writes.insert(FORMAT_KEY, &FORMAT.to_be_bytes());
         for (key, value) in &batch.writes {
             assert!(key.first().is_some_and(|b| *b != 0), "a row's key names its family");
             match value {

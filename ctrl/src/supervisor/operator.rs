@@ -434,9 +434,6 @@ impl Supervisor {
             () if !spec.durable => {
                 "the stream has logs but is no longer durable; make it durable again".to_owned()
             }
-            () if !self.policy.replication => {
-                "replication is not enabled; see `felix cluster upgrade`".to_owned()
-            }
             () if !node.replicates() => {
                 format!("{leader} has no storage or no peer certificate; restart it with both")
             }

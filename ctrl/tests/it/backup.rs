@@ -5,7 +5,7 @@ use std::process::{Command, Output};
 
 use serde_json::{Value, json};
 
-use crate::harness::{TestApi, stream};
+use crate::harness::{TestApi, stream, with_features};
 use crate::program::{BINARY, Program, Start, wait_for};
 
 const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
@@ -22,7 +22,9 @@ fn seeded(directory: &Path) -> (Program, String) {
     let program = Program::start(directory, Start::default());
     let token = program.bootstrap_and_token("t");
     program.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap();
-    program.post("/v1/nodes", &token, json!({"node_id": "b", "advertise_addr": "127.0.0.1:7000"})).unwrap();
+    program
+        .post("/v1/nodes", &token, with_features(json!({"node_id": "b", "advertise_addr": "127.0.0.1:7000"})))
+        .unwrap();
     program.post(STREAMS, &token, stream("s")).unwrap();
     wait_for("placement", || get(&program, &token, ASSIGNMENTS)["items"][0].is_object());
     (program, token)

@@ -9,7 +9,7 @@ use axum::http::Request;
 use felix_ctrl::plane::Settings;
 use felix_ctrl::store::{MemoryStore, SledStore};
 use felix_ctrl::{clock, reconcile};
-use felix_wire::control::{Changes, StreamChange};
+use felix_wire::control::{Assignment, AssignmentChange, Changes, Snapshot, StreamChange};
 use serde_json::{Value, json};
 
 const CHANGES: &str = "/v1/shard-assignments/changes";
@@ -209,7 +209,7 @@ async fn nodes_are_listed_by_filter() {
     for (id, port, region, zone) in [("a", 1, "eu", "x"), ("b", 2, "us", "x"), ("c", 3, "us", "y")] {
         let body = json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"), "region": region,
             "labels": {"zone": zone, "disk": "nvme"}});
-        assert_eq!(api.post("/v1/nodes", body).await.status, 200);
+        assert_eq!(api.register_as(body).await.status, 200);
     }
     api.send("POST", "/v1/nodes/c/drain", Some(&api.admin), None).await;
     let ids = async |query: &str| -> Vec<String> {
@@ -310,8 +310,9 @@ async fn a_stream_of_4096_shards_is_placed_announced_and_deleted() {
     let since = next_seq(&api, "shard-assignments").await;
     assert_eq!(api.create_stream(many("wide", 4_096)).await.status, 201);
     let snapshot: Snapshot<Assignment> = eventually(async || {
-        let bytes = binary_reply(&api, "/v1/shard-assignments/snapshot").await.bytes;
-        Some(binary::decode_snapshot(&bytes).unwrap()).filter(|snapshot| snapshot.items.len() == 4_096)
+        let bytes = api.get("/v1/shard-assignments/snapshot").await.bytes;
+        let snapshot: Snapshot<Assignment> = serde_json::from_slice(&bytes).unwrap();
+        (snapshot.items.len() == 4_096).then_some(snapshot)
     })
     .await;
     assert_eq!(snapshot.next_seq, since + 4_096);

@@ -2,6 +2,7 @@
 
 use felix_ctrl::ledger::WriteError;
 use felix_ctrl::row;
+use felix_wire::control::BASELINE_FEATURES;
 use serde_json::{Value, json};
 
 use crate::harness::TestApi;
@@ -14,9 +15,8 @@ impl TestApi {
         for name in names {
             let port = 7_000 + u16::from(name.as_bytes()[0]);
             let body = json!({"node_id": name, "advertise_addr": format!("127.0.0.1:{port}"),
-                "features": ["replication", "formats_0_2"],
                 "process": {"id": name, "cores": 2, "peer_listener": true, "storage": true}});
-            assert_eq!(self.post("/v1/nodes", body).await.status, 200);
+            assert_eq!(self.register_as(body).await.status, 200);
         }
     }
 
@@ -165,9 +165,9 @@ async fn a_compacted_stream_keeps_the_first_claim_of_a_partitioner_and_an_older_
         )
     };
     let compacted = json!({"shards": 4, "cleanup": {"policy": "compact"}});
-    register(&["replication", "compaction"]).await;
+    register(&BASELINE_FEATURES).await;
     api.create("stream", "old", compacted.clone()).await;
-    register(&["replication", "compaction", "formats_0_2"]).await;
+    register(&[&BASELINE_FEATURES[..], &["formats_0_2"]].concat()).await;
     assert_eq!(api.post("/v1/fleet/features/formats_0_2/finalize", json!({})).await.status, 200);
     let new = api.create("stream", "new", compacted.clone()).await;
     for (claimed, left) in [

@@ -16,7 +16,7 @@ async fn join(api: &TestApi, process: u16, volumes: &[&str], mut identity: Value
     identity["volumes"] = volumes.iter().map(|id| json!({"id": id, "path": "/data"})).collect();
     let body =
         json!({"node_id": "b", "advertise_addr": format!("127.0.0.1:{process}"), "identity": identity});
-    api.post("/v1/nodes", body).await
+    api.register_as(body).await
 }
 
 /// The lifecycle that a registration results in, or its error code.
@@ -107,8 +107,7 @@ async fn a_volume_with_shards_is_required_until_its_loss_is_accepted() {
 async fn another_brokers_volume_cannot_stand_in_for_a_lost_one() {
     let api = TestApi::new().await;
     let identity = json!({"process": 9, "volumes": [{"id": "w", "path": "/data"}]});
-    api.post("/v1/nodes", json!({"node_id": "c", "advertise_addr": "127.0.0.1:9", "identity": identity}))
-        .await;
+    api.register_as(json!({"node_id": "c", "advertise_addr": "127.0.0.1:9", "identity": identity})).await;
     assert_eq!(outcome(&api, 1, &["v"]).await, "live");
     let swapped = async || join(&api, 1, &["w"], json!({"lost_volumes": ["v"]})).await;
     assert!(swapped().await.json()["message"].as_str().unwrap().contains("belongs to node c, not b"));

@@ -1,8 +1,7 @@
-//! What the control plane does for Kafka listeners: fleet features, broker ids, the groups cache and topic changes.
+//! What the control plane does for Kafka listeners: broker ids, the groups cache and topic changes.
 
 use std::sync::Arc;
 
-use felix_ctrl::ledger::WriteError;
 use felix_ctrl::plane::Settings;
 use felix_ctrl::row;
 use felix_ctrl::store::MemoryStore;
@@ -21,17 +20,8 @@ impl TestApi {
 
     async fn register_kafka(&self, node: &str, port: u16) -> Reply {
         let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
-            "kafka_addr": "localhost:9092", "features": ["replication", "record_metadata", "publisher_principal"]});
-        self.post("/v1/nodes", body).await
-    }
-
-    async fn finalize(&self, feature: &str) -> u16 {
-        self.post(&format!("/v1/fleet/features/{feature}/finalize"), json!({})).await.status.as_u16()
-    }
-
-    /// The optional features that a broker's poll of the node list returns.
-    async fn polled_features(&self) -> Vec<Value> {
-        self.get("/v1/nodes?since=0").await.json()["fleet_features"].as_array().unwrap()[3..].to_vec()
+            "kafka_addr": "localhost:9092"});
+        self.register_as(body).await
     }
 
     async fn client_token(&self, tenant: &str, permission: &str) -> String {
@@ -52,41 +42,6 @@ impl TestApi {
         let quota = Some(json!({"streams": streams}));
         assert_eq!(self.send("PUT", "/v1/tenants/t/quota", Some(&self.admin), quota).await.status, 200);
     }
-}
-
-#[tokio::test]
-async fn a_new_cluster_enables_record_metadata_with_its_first_broker() {
-    let api = TestApi::new().await;
-    assert_eq!(api.register_kafka("a", 7_000).await.json()["fleet_features"][3], "record_metadata");
-    assert_eq!(api.polled_features().await, ["record_metadata"]);
-    assert_eq!(api.register("released", 9_000).await.status, 200);
-    let replica = json!({"node_id": "old", "advertise_addr": "127.0.0.1:9001", "features": ["replication"]});
-    let old = api.post("/v1/nodes", replica).await;
-    assert!(old.status == 409 && old.json()["message"].as_str().unwrap().contains("record_metadata"));
-}
-
-#[tokio::test]
-async fn an_upgraded_cluster_enables_each_feature_on_request_and_in_order() {
-    let api = TestApi::new().await;
-    let make_old = api.plane.ledger.write(|tx| {
-        tx.delete(row::automatic_features());
-        Ok::<_, WriteError>(())
-    });
-    make_old.await.unwrap();
-    api.register_kafka("a", 7_000).await;
-    assert!(api.polled_features().await.is_empty());
-    assert_eq!(api.finalize("publisher_principal").await, 409);
-    assert_eq!(api.register("old", 9_000).await.status, 200);
-    assert_eq!(api.finalize("record_metadata").await, 409);
-    api.post("/v1/nodes/old/deregister", json!({})).await;
-    assert_eq!(api.get("/v1/cluster/backup").await.json()["format"], 1);
-
-    let version = api.get("/v1/nodes?since=0").await.json()["version"].take();
-    assert_eq!(api.finalize("record_metadata").await, 200);
-    assert_ne!(api.get("/v1/nodes?since=0").await.json()["version"], version, "waiting brokers wake up");
-    assert_eq!(api.get("/v1/cluster/backup").await.json()["format"], 2);
-    assert_eq!(api.finalize("publisher_principal").await, 200);
-    assert_eq!(api.polled_features().await, ["record_metadata", "publisher_principal"]);
 }
 
 #[tokio::test]

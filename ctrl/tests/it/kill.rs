@@ -165,7 +165,7 @@ fn kills_during_writes_lose_nothing_acknowledged() {
     let mut program = Program::start(folder.path(), Start::default());
     let token = program.bootstrap_and_token("t");
     assert_eq!(program.post("/v1/tenants/t/namespaces", &token, json!({"namespace": "n"})).unwrap().0, 201);
-    let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:1"});
+    let node = crate::harness::with_features(json!({"node_id": "b", "advertise_addr": "127.0.0.1:1"}));
     assert_eq!(program.post("/v1/nodes", &token, node).unwrap().0, 200);
 
     let mut models: Vec<Model> = (0..WRITERS).map(|_| Model::default()).collect();

@@ -4,6 +4,7 @@ mod backup;
 mod bootstrap;
 mod cluster;
 mod defaults;
+mod features;
 mod harness;
 mod identity;
 mod kafka;

@@ -11,8 +11,8 @@ const CONFIRM: &str = "/v1/cluster/recovery/confirm";
 async fn tier_orders(api: &TestApi) -> Value {
     let stores = json!([{"name": "default", "region": "local", "location": "/d"}]);
     // A broker's first report is not held back.
-    let node = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["tiering"]});
-    api.post("/v1/nodes", node).await;
+    let node = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000"});
+    api.register_as(node).await;
     api.post("/v1/nodes/a/tiers", json!({"stores": stores, "revision": TIER_REVISION})).await.json()["delete"]
         .take()
 }

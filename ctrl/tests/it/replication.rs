@@ -1,13 +1,12 @@
-//! Replicated shards through the REST API: voters, promotion, health, warnings, upgrades and restores.
+//! Replicated shards through the REST API: voters, promotion, health, warnings and restores.
 
 use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Request;
-use felix_ctrl::ledger::WriteError;
+use felix_ctrl::backup;
 use felix_ctrl::plane::Settings;
 use felix_ctrl::store::{MemoryStore, SledStore};
-use felix_ctrl::{backup, row};
 use serde_json::{Value, json};
 
 use crate::harness::{TestApi, call, eventually, stream};
@@ -27,9 +26,8 @@ impl TestApi {
     async fn with_peers(self) -> TestApi {
         for (port, node) in (7_000..).zip(ALL) {
             let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
-                "features": ["replication"],
                 "process": {"id": node, "cores": 2, "peer_listener": true, "storage": true}});
-            let reply = self.post("/v1/nodes", body).await;
+            let reply = self.register_as(body).await;
             assert_eq!((reply.status.as_u16(), reply.headers.get("warning")), (200, None));
         }
         self.start_loops();
@@ -62,10 +60,6 @@ impl TestApi {
             findings.iter().map(|finding| &finding["code"]).eq(codes).then_some(health)
         })
         .await
-    }
-
-    async fn store_format(&self) -> Value {
-        self.get("/v1/cluster/backup").await.json()["format"].take()
     }
 }
 
@@ -105,8 +99,8 @@ async fn health_names_members_that_were_deregistered_or_lost_their_peer_settings
     api.post("/v1/nodes/a/deregister", json!({})).await;
     api.settle(&ALL[1..], &["node_deregistered", "under_replicated"]).await;
     let process = json!({"id": "aa", "cores": 2, "peer_listener": false, "storage": true});
-    let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["replication"], "process": process});
-    assert_eq!(api.post("/v1/nodes", body).await.status, 200);
+    let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "process": process});
+    assert_eq!(api.register_as(body).await.status, 200);
     api.settle(&ALL[1..], &["node_cannot_replicate", "under_replicated"]).await;
 }
 
@@ -115,9 +109,9 @@ async fn durable_streams_need_a_broker_with_a_disk() {
     let api = TestApi::new().await;
     let register = async |node: &str, port: u16, storage: bool| {
         let process = json!({"id": node, "cores": 2, "peer_listener": false, "storage": storage});
-        let body = json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"),
-            "features": ["replication"], "process": process});
-        assert_eq!(api.post("/v1/nodes", body).await.status, 200);
+        let body =
+            json!({"node_id": node, "advertise_addr": format!("127.0.0.1:{port}"), "process": process});
+        assert_eq!(api.register_as(body).await.status, 200);
     };
     register("a", 7_000, false).await;
     let mut body = stream("d");
@@ -203,47 +197,6 @@ async fn a_region_without_brokers_gives_a_warning_that_lists_the_regions() {
         assert!(warning.contains(&format!("region `mistyped`; the brokers are in `{region}`")), "{warning}");
         assert_eq!(warning_in(region).await, "null");
     }
-}
-
-#[tokio::test]
-async fn an_upgraded_cluster_keeps_the_old_format_until_it_is_finalized() {
-    let api = TestApi::new().await.with_peers().await;
-    let make_old = api.plane.ledger.write(|tx| {
-        tx.delete(row::automatic_features());
-        Ok::<_, WriteError>(())
-    });
-    make_old.await.unwrap();
-    let early = api.create_stream(quorum_stream("early")).await.json();
-    assert!(early["warnings"][0].as_str().unwrap().contains("felix cluster upgrade"));
-    api.assignments(6).await;
-    let old_feed = async || {
-        let request = Request::get("/v1/shard-assignments/snapshot")
-            .header("user-agent", "felix-broker/0.1.0")
-            .header("authorization", format!("Bearer {}", api.admin));
-        call(&api.public, request.body(Body::empty()).unwrap()).await.status
-    };
-    assert_eq!(api.register("old", 9_000).await.status, 200);
-    assert_eq!(api.post(FINALIZE, json!({})).await.status, 409);
-    api.post("/v1/nodes/old/deregister", json!({})).await;
-    assert_eq!(api.post(&format!("{FINALIZE}?dry_run=true"), json!({})).await.json()["would_enable"], true);
-    assert_eq!(api.store_format().await, 1);
-    assert_eq!(old_feed().await, 200);
-
-    assert_eq!(api.post(FINALIZE, json!({})).await.json()["enabled"], true);
-    assert_eq!(api.store_format().await, 2);
-    assert_eq!(api.register("old", 9_000).await.status, 409);
-    assert_eq!(old_feed().await, 409);
-    api.create_stream(quorum_stream("q")).await;
-    assert!(api.assignments(12).await.iter().all(|row| row["quorum"].is_object() == (row["stream"] == "q")));
-}
-
-#[tokio::test]
-async fn a_new_cluster_replicates_nothing_while_an_old_broker_serves() {
-    let api = TestApi::new().await.with_peers().await;
-    api.register("old", 9_000).await;
-    api.create_stream(quorum_stream("q")).await;
-    assert!(api.assignments(6).await.iter().all(|row| row["quorum"].is_null()));
-    assert_eq!(api.store_format().await, 1);
 }
 
 #[tokio::test]

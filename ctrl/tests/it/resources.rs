@@ -7,7 +7,7 @@ const STREAMS: &str = "/v1/tenants/t/namespaces/n/streams";
 const CACHES: &str = "/v1/tenants/t/namespaces/n/caches";
 
 #[tokio::test]
-async fn compression_waits_for_every_broker_and_none_is_not_stored() {
+async fn compression_is_one_of_three_and_none_is_not_stored() {
     let (api, path) = (TestApi::new().await, format!("{STREAMS}/s"));
     let with = |compression: &str| json!({"compression": compression});
     let create = async |compression: &str| {
@@ -15,16 +15,9 @@ async fn compression_waits_for_every_broker_and_none_is_not_stored() {
         body["compression"] = compression.into();
         api.create_stream(body).await
     };
-    api.register("a", 7000).await;
-    assert!(create("zstd").await.json()["message"].as_str().unwrap().contains("upgrade finish"));
     assert!(create("gzip").await.json()["message"].as_str().unwrap().contains("`none`, `lz4`, `zstd`"));
     let created = create("none").await;
     assert_eq!((created.status.as_u16(), created.json().get("compression")), (201, None));
-    assert_eq!(api.patch(&path, with("lz4")).await.status, 409);
-
-    let upgraded =
-        json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": ["packed_batches"]});
-    assert_eq!(api.post("/v1/nodes", upgraded).await.status, 200);
     assert_eq!(api.patch(&path, with("lz4")).await.json()["compression"], "lz4");
     assert_eq!(api.patch(&path, json!({"delivery": "AtMostOnce"})).await.json()["compression"], "lz4");
     assert_eq!(api.patch(&path, with("none")).await.json().get("compression"), None);
@@ -339,9 +332,9 @@ async fn an_unknown_field_is_refused_by_name_and_changes_nothing() {
 #[tokio::test]
 async fn a_registration_warns_about_exactly_its_unknown_fields() {
     let api = TestApi::new().await;
-    let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7", "features": [], "zone": null, "zoen": "a",
+    let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7", "zone": null, "zoen": "a",
         "capacity": {"shards": 1}, "identity": {"pid": 1}, "default_retention": {}});
-    let response = api.post("/v1/nodes", node).await.json();
+    let response = api.register_as(node).await.json();
     let warnings = response["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 3, "{warnings:?}");
     for field in ["zoen", "capacity.shards", "identity.pid"] {
@@ -362,7 +355,7 @@ async fn effective_retention_follows_the_broker_that_serves_the_stream() {
     let register = async |id: &str, port: u16, defaults: Value| {
         let body = json!({"node_id": id, "advertise_addr": format!("127.0.0.1:{port}"),
             "default_retention": defaults});
-        assert!(api.post("/v1/nodes", body).await.status.is_success());
+        assert!(api.register_as(body).await.status.is_success());
     };
     let effective = async || api.get(STREAMS).await.json()["items"][0].get("effective_retention").cloned();
     register("a", 1, Value::Null).await;

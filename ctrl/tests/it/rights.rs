@@ -156,7 +156,7 @@ fn backup_routes() -> Vec<Route> {
 /// Routes that take a token of any tenant.
 fn cluster_routes() -> Vec<Route> {
     let tenant = json!({"tenant_id": "z", "display_name": ""});
-    let node = json!({"node_id": "b", "advertise_addr": "127.0.0.1:7"});
+    let node = crate::harness::with_features(json!({"node_id": "b", "advertise_addr": "127.0.0.1:7"}));
     let shard_move =
         json!({"tenant_id": "t", "namespace": "n", "stream": "s", "shard": 0, "destination": "b"});
     let report =

@@ -42,6 +42,7 @@ impl TestApi {
     }
 
     async fn register_with(&self, features: &[&str]) {
+        let features = [&felix_wire::control::BASELINE_FEATURES, features].concat();
         let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features});
         assert_eq!(self.post("/v1/nodes", body).await.status, 200);
     }

@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_ctrl::ledger::WriteError;
 use felix_ctrl::plane::Settings;
-use felix_ctrl::row;
 use felix_ctrl::store::MemoryStore;
 use serde_json::{Value, json};
 use tokio::time::Instant;
@@ -36,8 +34,8 @@ impl TestApi {
     }
 
     async fn add_broker(&self, node_id: &str, port: u16) {
-        let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}"), "features": ["tiering", "storage_moves"]});
-        assert_eq!(self.post("/v1/nodes", body).await.status, 200);
+        let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}")});
+        assert_eq!(self.register_as(body).await.status, 200);
         self.poll(node_id, json!({})).await;
     }
 
@@ -75,7 +73,7 @@ impl TestApi {
         let health = self.get("/v1/cluster/health").await.json();
         let codes =
             health["findings"].as_array().unwrap().iter().map(|finding| finding["code"].as_str().unwrap());
-        codes.filter(|code| *code != "unassigned" && *code != "features_pending").map(str::to_owned).collect()
+        codes.filter(|code| *code != "unassigned").map(str::to_owned).collect()
     }
 }
 
@@ -96,7 +94,6 @@ async fn a_tier_needs_a_durable_stream_and_a_known_store_in_its_region() {
     assert_eq!(api.create_stream(far).await.status, 201);
     assert_eq!(api.patch(S, json!({"durable": false})).await.status, 400);
     assert_eq!(api.patch(S, json!({"tier": {"store": "x"}})).await.status, 412);
-    assert_eq!(api.register("old", 7100).await.status, 409, "the first tier enables the feature");
 }
 
 #[tokio::test(start_paused = true)]
@@ -147,9 +144,7 @@ impl TestApi {
 #[tokio::test(start_paused = true)]
 async fn retention_limits_the_whole_log_unless_the_stream_or_the_client_is_older() {
     let api = TestApi::new().await;
-    let features = ["tiering", "storage_moves", "formats_0_2"];
-    api.post("/v1/nodes", json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features}))
-        .await;
+    api.register("a", 7000).await;
     api.poll("a", json!({})).await;
     let age = |seconds: u64| json!({"retention": {"max_age_seconds": seconds}});
     let limited = |name| merged(stream(name), &age(10));
@@ -183,26 +178,6 @@ async fn retention_limits_the_whole_log_unless_the_stream_or_the_client_is_older
     let unlimited = merged(json!({"store": "default"}), &age((1 << 53) - 1));
     api.patch(&format!("{STREAMS}/old"), json!({"tier": unlimited})).await;
     assert!(actions().await.is_empty());
-}
-
-#[tokio::test(start_paused = true)]
-async fn an_upgraded_cluster_offloads_only_after_the_upgrade_is_finished() {
-    let api = TestApi::with_stores().await;
-    let upgraded = api.plane.ledger.write(|tx| {
-        tx.delete(row::automatic_features());
-        Ok::<_, WriteError>(())
-    });
-    upgraded.await.unwrap();
-    let refused = api.create_stream(tiered("s", &json!({"store": "far"}))).await;
-    assert!(message(&refused).contains("upgrade finish"));
-    let report =
-        json!({"prepared": [api.directory(&api.create_stream(stream("s")).await.json(), "default")]});
-    api.poll("a", report.clone()).await;
-    assert_eq!(api.tier_findings().await, ["offload_refused"]);
-    assert_eq!(api.post("/v1/fleet/features/tiering/finalize", json!({})).await.status, 200);
-    api.poll("a", report).await;
-    assert_eq!(api.get(S).await.json()["tier"]["store"], "default");
-    assert!(api.tier_findings().await.is_empty());
 }
 
 #[tokio::test(start_paused = true)]
@@ -430,30 +405,6 @@ async fn a_history_changes_its_store_only_for_the_copy_of_the_current_move() {
     assert!(api.get(S).await.json()["tier"]["id"].is_null());
     assert_eq!(api.delete(S).await.status, 204);
     assert_eq!(api.poll("a", json!({})).await["delete"], json!([]));
-}
-
-#[tokio::test]
-async fn a_cluster_from_the_last_release_gets_its_new_features_only_on_request() {
-    for is_new in [true, false] {
-        let api = TestApi::new().await;
-        let born = api.plane.ledger.write(move |tx| {
-            if !is_new {
-                tx.delete(row::automatic_storage_features());
-            }
-            Ok::<_, WriteError>(())
-        });
-        born.await.unwrap();
-        let features = ["storage_moves", "counter_delete"];
-        api.post(
-            "/v1/nodes",
-            json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features}),
-        )
-        .await;
-        let enabled = api.get("/v1/fleet/features").await.json()["enabled"].to_string();
-        assert_eq!(enabled.contains("counter_delete"), is_new);
-        let balance = api.post("/v1/volume-moves", json!({"action": "balance"})).await;
-        assert_eq!(balance.status == 409, !is_new);
-    }
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,7 +10,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
-use felix_ctrl::features::FeatureState;
 use felix_ctrl::health::{self, Facts};
 use felix_ctrl::load::Loads;
 use felix_ctrl::supervisor::Supervisor;
@@ -127,7 +126,7 @@ impl sim::Judge for ControlPlane {
     }
 
     fn check(&self, resources: Vec<Definition>, now: Duration) -> ClusterHealth {
-        let facts = Facts { resources, replication: FeatureState::Enabled, orphans: Vec::new() };
+        let facts = Facts { resources, ..Facts::default() };
         let health = health::check(&self.0, &facts, now);
         UNHEALTHY.fetch_add(u64::from(!health.healthy), Ordering::Relaxed);
         health

@@ -86,6 +86,25 @@ pub struct ClusterEvent {
     pub message: String,
 }
 
+/// The fleet features of version 0.1.3, which this version cannot run without. The control plane enables them as soon as no
+/// serving broker lacks one, and until then a broker opens no shard.
+pub const BASELINE_FEATURES: [&str; 15] = [
+    "replication",
+    "record_metadata",
+    "tiering",
+    "storage_moves",
+    "counter_delete",
+    "shard_scaling",
+    "queues",
+    "compaction",
+    "batch_repair",
+    "packed_batches",
+    "key_handover",
+    "job_state",
+    "cache_versions",
+    "saved_ids",
+    "history_compaction",
+];
 /// The fleet feature that lets brokers store keys, headers and event times, in a format that 0.1.0 cannot read.
 pub const RECORD_METADATA_FEATURE: &str = "record_metadata";
 /// The fleet feature of brokers that store group settings, delays, deduplication ids and idempotent cache writes.

@@ -32,10 +32,11 @@ def cluster(tmp_path):
         cluster.token = cluster.admin_token()
         stream = {"stream": "s", "kind": "Stream", "shards": 1, "retention": {}, "durable": False}
         stream |= {"consistency": "Leader", "delivery": "AtLeastOnce"}
+        features = cluster.http("GET", "/v1/fleet/features", token=cluster.token)[1]["supported"]
         for path, body in [
             ("/v1/tenants/main/namespaces/default/streams", stream),
             ("/v1/tenants/main/namespaces/default/caches", {"cache": "c"}),
-            ("/v1/nodes", BODIES["/v1/nodes"]),
+            ("/v1/nodes", BODIES["/v1/nodes"] | {"features": features}),
         ]:
             assert cluster.http("POST", path, body, cluster.token)[0] < 300
         yield cluster

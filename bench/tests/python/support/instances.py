@@ -231,8 +231,9 @@ class StandIns(contextlib.AbstractContextManager):
 
     def __init__(self, cluster, count):
         self._cluster, self._incarnations, self._stop = cluster, {}, threading.Event()
+        features = cluster.get("/v1/fleet/features")["supported"]
         for number in range(count):
-            node = {"node_id": f"stand-in-{number}", "advertise_addr": f"127.0.0.1:{number + 1}"}
+            node = {"node_id": f"stand-in-{number}", "advertise_addr": f"127.0.0.1:{number + 1}", "features": features}
             status, body = cluster.call("POST", "/v1/nodes", node)
             assert status < 300, body
             self._incarnations[node["node_id"]] = body["node"]["status"]["incarnation"]

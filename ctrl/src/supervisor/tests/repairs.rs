@@ -5,7 +5,6 @@ use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
 use super::moves::FIRST;
 use super::*;
-use crate::features::FeatureState;
 use crate::health::{self, Facts};
 
 impl TestCluster {
@@ -14,7 +13,7 @@ impl TestCluster {
             "shards": self.supervisor.rows().count(), "replication_factor": self.supervisor.specs[&0].replicas,
             "retention": {}, "consistency": "Quorum", "delivery": "AtLeastOnce"});
         let resources = vec![Definition::Stream(from_value(stream).unwrap())];
-        let facts = Facts { resources, replication: FeatureState::Enabled, orphans: Vec::new() };
+        let facts = Facts { resources, ..Facts::default() };
         health::check(&self.supervisor, &facts, self.now)
     }
 

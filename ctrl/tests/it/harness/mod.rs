@@ -8,6 +8,7 @@ use axum::http::{HeaderMap, Request, StatusCode};
 use felix_ctrl::plane::{BootstrapSettings, ControlPlane, Settings};
 use felix_ctrl::store::{MemoryStore, Store};
 use felix_ctrl::{api, reconcile};
+use felix_wire::control::{BASELINE_FEATURES, FORMATS_0_2_FEATURE, PUBLISHER_PRINCIPAL_FEATURE};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
@@ -140,7 +141,12 @@ impl TestApi {
     pub async fn register(&self, node_id: &str, port: u16) -> Reply {
         let body = json!({"node_id": node_id, "advertise_addr": format!("127.0.0.1:{port}"),
             "client_addr": format!("127.0.0.1:{}", port + 1)});
-        self.post("/v1/nodes", body).await
+        self.register_as(body).await
+    }
+
+    /// Registers a broker of this release.
+    pub async fn register_as(&self, body: Value) -> Reply {
+        self.post("/v1/nodes", with_features(body)).await
     }
 
     /// Every assignment, once there are `count` of them.
@@ -163,6 +169,13 @@ pub async fn call(router: &Router, request: Request<Body>) -> Reply {
 /// Polls until there is a result, for at most ten seconds.
 pub async fn eventually<T>(probe: impl AsyncFnMut() -> Option<T>) -> T {
     felix_harness::until("the control plane to catch up", probe).await
+}
+
+/// Adds the fleet features of this release to a registration.
+pub fn with_features(mut body: Value) -> Value {
+    let features = BASELINE_FEATURES.into_iter().chain([FORMATS_0_2_FEATURE, PUBLISHER_PRINCIPAL_FEATURE]);
+    body["features"] = features.collect();
+    body
 }
 
 /// A stream as felixctl would create it.

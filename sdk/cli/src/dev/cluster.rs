@@ -17,7 +17,6 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::private_file;
 use felix_sdk_tools::settings::Secret;
-use felix_wire::control::{RECORD_METADATA_FEATURE, REPLICATION_FEATURE};
 use serde::Deserialize;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
@@ -210,17 +209,7 @@ impl Cluster {
     async fn fill_catalog(&self) -> Outcome {
         let (api, first) = (self.api()?, self.first_streams());
         let adopt = self.plan.broker_settings.contains_key(ADOPT_SETTING);
-        let nodes = self.brokers.len();
-        // A catalog from an older release has these switched off. Enabling them needs a running broker.
-        let kafka = self.plan.has_kafka() && self.brokers[0].ready().is_ok();
-        let features = [(nodes > 1).then_some(REPLICATION_FEATURE), kafka.then_some(RECORD_METADATA_FEATURE)];
         Self::blocking(move || {
-            for feature in features.into_iter().flatten() {
-                let enable = ["v1", "fleet", "features", feature, "finalize"];
-                if let Err(failure) = api.post_empty::<serde_json::Value>(&enable) {
-                    remark(&format!("cannot enable {feature}: {failure}"));
-                }
-            }
             // The commands that resolve a failed adoption need a running cluster.
             if adopt && let Err(failure) = orphans::adopt(&api, Vec::new(), false) {
                 remark(&failure.to_string());
