@@ -24,7 +24,6 @@ pub mod peers;
 pub mod preflight;
 pub mod proc;
 pub mod raw_disk;
-mod released;
 pub mod report;
 pub mod requests;
 pub mod scrape;

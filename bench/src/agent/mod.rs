@@ -28,7 +28,6 @@ use crate::machine::pin_thread;
 use crate::measure::unix_s;
 use crate::peers::pipeline;
 use crate::preflight::{Host, probe_path, spin};
-pub use crate::released::talk;
 use crate::target::{Target, parse_roots};
 use protocol::{Found, Job, Load, Reply, Request, VERSION};
 use remote::{Remote, in_parallel};

@@ -14,7 +14,6 @@ mod verdict;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use crate::released::engine::*;
 pub use metrics::{Metrics, Series, ratio};
 pub use report::{Output, Report};
 pub use rig::{Cpus, EchoMode, Rig, Settings, Timing, concurrently};
