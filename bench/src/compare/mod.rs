@@ -3,10 +3,5 @@
 //! Not here: the gate (`gate`), comparing saved runs (`judge`).
 
 pub mod cluster;
-pub mod disk;
-pub mod drift;
-pub mod echo;
 pub mod kafka;
 pub mod peers;
-pub mod requests;
-pub mod sink;

@@ -7,6 +7,7 @@ use std::fmt;
 
 use crate::engine::{EchoMode, Metrics};
 use crate::peers::system::System;
+use crate::requests::RequestKind;
 use crate::shape::{Acks, Keys, Landing, Shape};
 
 /// A server of the run. Our own servers are started once and idle while others are measured.
@@ -14,6 +15,8 @@ use crate::shape::{Acks, Keys, Landing, Shape};
 pub enum Server {
     /// Our sink, parked.
     Sink,
+    /// Our sink, which responds to each request with a value of this many bytes.
+    RequestSink(u32),
     Echo(EchoMode),
     /// The sink on tokio and quinn.
     QuinnSink,
@@ -23,6 +26,8 @@ pub enum Server {
     Memory,
     /// The same, restarted for each trial so that earlier ones do not affect its memory.
     FreshMemory,
+    /// A broker without logs, whose caches are in memory too.
+    NoLogs,
     /// A broker in memory that spins before it parks.
     MemorySpinning,
     /// A broker in memory on the server's CPU and the load's.
@@ -39,12 +44,13 @@ impl Server {
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            Server::Sink => "sink",
+            Server::Sink | Server::RequestSink(_) => "sink",
             Server::Echo(_) => "echo",
             Server::QuinnSink => "quinn sink",
             Server::Relay => "relay",
             Server::Memory => "broker",
             Server::FreshMemory => "broker, started anew",
+            Server::NoLogs => "broker, without logs",
             Server::MemorySpinning => "broker, spinning",
             Server::TwoCores => "broker on two cores",
             Server::Periodic => "broker, periodic",
@@ -65,8 +71,20 @@ pub enum Arm {
     Sdk(Shape),
     /// `felix pub` with a file of lines as long as the shape's records, to the broker in memory.
     Pub(Shape),
-    /// Cache gets of values as long as the shape's records.
-    Get(Shape),
+    /// Cache or counter requests, with values as long as the shape's records.
+    Requests {
+        server: Server,
+        kind: RequestKind,
+        shape: Shape,
+    },
+    /// Replays a durable shard of bulk batches over and over.
+    Replay,
+    /// Sequential reads of the raw disk.
+    RawReads,
+    /// Durable bulk batches at a low fixed rate, alone or while another shard of the core is replayed.
+    Live {
+        during_replay: bool,
+    },
     /// An echo, with one request in flight.
     Echo(EchoMode),
     /// The raw disk: one write per batch in flight, each the size of a batch in the log, then one sync for all of them.
@@ -87,7 +105,13 @@ impl fmt::Display for Arm {
             Arm::Load { server, shape } => write!(f, "{}: {}", server.name(), words(shape)),
             Arm::Sdk(shape) => write!(f, "SDK: {}", words(shape)),
             Arm::Pub(shape) => write!(f, "felix pub: lines of {} B", shape.record_bytes),
-            Arm::Get(shape) => write!(f, "cache gets: {}", words(shape)),
+            Arm::Requests { server, kind, shape } => {
+                write!(f, "{}: {}, {}", server.name(), kind.name(), words(shape))
+            }
+            Arm::Replay => f.write_str("replay"),
+            Arm::RawReads => f.write_str("raw disk, sequential reads"),
+            Arm::Live { during_replay: false } => f.write_str("live publisher"),
+            Arm::Live { during_replay: true } => f.write_str("live publisher, during a replay"),
             Arm::Echo(mode) => write!(f, "echo, {}", mode.name()),
             Arm::Raw(shape) => write!(f, "raw disk, {} writes of {} and a sync", shape.inflight, shape.name),
             Arm::Peer { system, shape } => write!(f, "{system}: {}", words(shape)),

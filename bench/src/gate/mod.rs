@@ -3,7 +3,7 @@
 //! (`run`), the judgement (`verdict`), how it is shown (`report`).
 //! Invariants: a row is a ratio of two arms measured in the same rounds; every row of the table is in the result, with
 //! its value or with the reason why there is none; a run ends within its time limit.
-//! Not here: one load (`load`), the drift over minutes (`compare::drift`).
+//! Not here: one load (`load`).
 
 mod arm;
 mod memory;

@@ -53,21 +53,6 @@ impl RowReport {
             judged,
         }
     }
-
-    /// The one target that takes too long for the gate.
-    pub fn drift() -> RowReport {
-        RowReport {
-            name: "drift",
-            about: "last of 20 equal one-minute windows against the third, rate and memory",
-            figure: "-",
-            must: "1 +- 0.03".to_owned(),
-            aim: "-".to_owned(),
-            of: None,
-            against: None,
-            in_memory: None,
-            judged: Judged::without(Outcome::NotRun, "run it separately with felix-bench drift".to_owned()),
-        }
-    }
 }
 
 impl fmt::Display for RowReport {

@@ -16,6 +16,7 @@ use super::verdict::Criteria;
 use crate::engine::Bound::{AtLeast, AtMost, Within};
 use crate::engine::{Bound, EchoMode};
 use crate::peers::system::System;
+use crate::requests::RequestKind::{CacheGet, CachePut, CounterAdd};
 use crate::shape::{Acks, Keys, Landing, Shape, Storage};
 
 /// The confidence level of a full run, which needs at least six rounds.
@@ -158,8 +159,20 @@ pub fn table() -> Vec<Row> {
         let named = memory(connections).into_iter().zip(names);
         rows.extend(named.map(|(row, name)| Row { name, about, ..row.not_quick() }));
     }
-    let groups =
-        [sinks, latencies, clients, on_commit, storing, periodic, small_requests, transport, shards, readers];
+    let groups = [
+        sinks,
+        latencies,
+        clients,
+        on_commit,
+        storing,
+        periodic,
+        small_requests,
+        caches,
+        replays,
+        transport,
+        shards,
+        readers,
+    ];
     rows.extend(groups.iter().flat_map(|group| group()));
     rows.extend([keys(), cores(), landing()]);
     rows.extend(idle());
@@ -325,9 +338,54 @@ fn small_requests() -> Vec<Row> {
         row(
             "get-redis",
             "cache gets of 256 B, 64 in flight, against Redis GET with TLS",
-            Arm::Get(small(64)),
+            Arm::Requests { server: Server::Memory, kind: CacheGet, shape: small(64) },
             "redis-get-tls",
         ),
+    ]
+}
+
+/// The sink and the echo never write, so the durable rows only state what their sync adds.
+fn caches() -> Vec<Row> {
+    let arm = |server, kind, inflight| Arm::Requests { server, kind, shape: small(inflight) };
+    let cost = |name, about, server, kind| {
+        let sink = Server::RequestSink(if kind == CacheGet { small(1).record_bytes } else { 0 });
+        Row::new(name, about, CostPerRecord, arm(server, kind, 64), arm(sink, kind, 64)).not_quick()
+    };
+    let latency = |name, about, server, kind| {
+        Row::new(name, about, P50, arm(server, kind, 1), Arm::Echo(EchoMode::Parked)).not_quick()
+    };
+    // Only the streams of the broker in memory have no logs.
+    let (logs, memory) = (Server::Memory, Server::NoLogs);
+    vec![
+        cost("get", "cache gets of 256 B, 64 in flight, against the sink", logs, CacheGet).aim(AtMost(1.5)),
+        cost("put", "cache puts of 256 B, 64 in flight, in memory, against the sink", memory, CachePut)
+            .aim(AtMost(1.5)),
+        cost("put-durable", "the same, durable", logs, CachePut),
+        cost("add-durable", "counter adds, 64 in flight, durable, against the sink", logs, CounterAdd),
+        latency("get-latency", "one cache get in flight, against a parked echo", logs, CacheGet)
+            .aim(AtMost(1.2)),
+        latency("put-latency", "one cache put in flight, in memory, against a parked echo", memory, CachePut)
+            .aim(AtMost(1.2)),
+        latency("put-durable-latency", "the same, durable", logs, CachePut),
+    ]
+}
+
+/// A replay has no bound, because encrypting it costs more than reading it.
+fn replays() -> Vec<Row> {
+    let live = |during_replay| Arm::Live { during_replay };
+    let about = "4 KiB x 64 at 400 batches/s, on_commit: during a replay of another shard against alone";
+    vec![
+        Row::new(
+            "replay",
+            "4 KiB x 64 from a log, against raw reads of 1 MiB",
+            BytesPerSecond,
+            Arm::Replay,
+            Arm::RawReads,
+        )
+        .not_quick(),
+        Row::new("replay-live", about, RecordsPerSecond, live(true), live(false))
+            .must(AtLeast(0.9))
+            .not_quick(),
     ]
 }
 
@@ -476,12 +534,10 @@ mod tests {
         let table = table();
         let names: BTreeSet<&str> = table.iter().map(|row| row.name).collect();
         assert_eq!(names.len(), table.len());
+        let stated =
+            ["readers-10", "nats-plain", "put-durable", "add-durable", "put-durable-latency", "replay"];
         for row in &table {
-            assert!(
-                row.criteria.must.is_some()
-                    || row.criteria.aim.is_some()
-                    || ["readers-10", "nats-plain"].contains(&row.name)
-            );
+            assert!(row.criteria.must.is_some() || row.criteria.aim.is_some() || stated.contains(&row.name));
             for arm in row.arms() {
                 let (Arm::Load { shape, .. } | Arm::Raw(shape) | Arm::Peer { shape, .. }) = arm else {
                     continue;

@@ -95,8 +95,7 @@ impl Gate {
             100.0 * lengths.confidence,
             report.load(),
         ));
-        let mut reports: Vec<RowReport> = rows.iter().map(|row| self.row_report(row, &arms)).collect();
-        reports.extend(Some(RowReport::drift()).filter(|drift| self.selects(drift.name)));
+        let reports: Vec<RowReport> = rows.iter().map(|row| self.row_report(row, &arms)).collect();
         report::write(&mut report, &reports, &memory);
         let settings = Settings {
             quick: self.quick,
@@ -135,7 +134,7 @@ impl Gate {
     /// The rows of the report.
     fn selected(&self) -> Result<Vec<Row>, Error> {
         let mut table = table();
-        let known: Vec<&str> = table.iter().map(|row| row.name).chain([RowReport::drift().name]).collect();
+        let known: Vec<&str> = table.iter().map(|row| row.name).collect();
         if let Some(name) = self.rows.iter().find(|name| !known.contains(&name.as_str())) {
             return Err(Error::Unknown { what: "row", name: name.clone(), known: known.join(", ") });
         }

@@ -75,10 +75,9 @@ impl<'g> Servers<'g> {
         Ok(held.ready().clone())
     }
 
-    /// The same for a cache of one shard, on the broker in memory.
-    pub fn ready_cache(&mut self, cache: &str) -> Result<Ready, Error> {
-        let (server, key) = (Server::Memory, (Server::Memory, cache.to_owned()));
-        let ready = self.ready(server, "gate-1", 1)?;
+    /// The same for a cache of one shard.
+    pub fn ready_cache(&mut self, server: Server, cache: &str) -> Result<Ready, Error> {
+        let (ready, key) = (self.ready(server, "gate-1", 1)?, (server, cache.to_owned()));
         if let Some(broker) = self.broker(server).filter(|_| !self.streams.contains(&key)) {
             broker.create_cache(cache, 1)?;
             self.streams.push(key);
@@ -118,7 +117,7 @@ impl<'g> Servers<'g> {
         self.peaks
     }
 
-    /// The file for raw writes, which is as long as a broker's log.
+    /// The file for raw reads and writes, which is as long as a broker's log.
     pub fn raw(&mut self) -> Result<&RawFile, Error> {
         let (bytes, cpu) = (self.gate.lengths().kept_bytes, self.gate.rig.cpus.server);
         let file =
@@ -150,6 +149,10 @@ impl<'g> Servers<'g> {
         let broker = |settings| rig.broker(&settings, &[]).map(Held::Broker);
         match server {
             Server::Sink => rig.sink(mtu, &[]).map(Held::Sink),
+            Server::RequestSink(bytes) => {
+                rig.sink(mtu, &["--value-bytes", &bytes.to_string()]).map(Held::Sink)
+            }
+            Server::NoLogs => rig.broker(&settings, &["--memory"]).map(Held::Broker),
             Server::Relay => rig.sink(mtu, &["--relay"]).map(Held::Sink),
             Server::Echo(mode) => rig.echo(mtu, mode).map(Held::Sink),
             Server::QuinnSink => {

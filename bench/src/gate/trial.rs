@@ -11,7 +11,6 @@ use super::arm::{Arm, Server};
 use super::rows::{bulk, small};
 use super::servers::Servers;
 use crate::cluster::binary;
-use crate::compare::disk::logged_bytes;
 use crate::engine::{Error, Metrics, concurrently};
 use crate::load::{self, LoadError, LoadPlan};
 use crate::measure::MB;
@@ -19,13 +18,20 @@ use crate::raw_disk::{RawKind, RawPlan};
 use crate::requests::{self, RequestKind, RequestPlan};
 use crate::scrape::{self, Page};
 use crate::shape::{Acks, Shape};
-use crate::target::Target;
+use crate::target::{Ready, Target};
 
 /// The stream with one shard.
 const STREAM: &str = "gate-1";
 const CACHE: &str = "gate-cache";
 /// The stream of the background load in `beside`: another shard of the same core.
 const BESIDE: &str = "gate-beside";
+/// The stream that is replayed. It keeps the bytes that it was filled with, because nothing else is published to it.
+const HISTORY: &str = "gate-history";
+/// Bulk batches per second of the publisher during a replay.
+const LIVE_RATE: f64 = 400.0;
+/// The most that a log adds to a batch: a batch header, and a header for each record.
+const BATCH_HEADER_BYTES: u64 = 128;
+const RECORD_HEADER_BYTES: u64 = 16;
 /// How long a background load runs before and after the measured load.
 const BESIDE_LEAD: Duration = Duration::from_millis(400);
 /// Larger than a CPU's own caches.
@@ -50,11 +56,25 @@ pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Metrics,
             rig.on_client("SDK", || load::run_sdk(&plan)).map(Metrics::from)
         }
         Arm::Pub(shape) => felix_pub(gate, servers, shape),
-        Arm::Get(shape) => {
-            let target = Target::from_ready(&servers.ready_cache(CACHE)?, CACHE)?;
-            let plan = RequestPlan::new(target, RequestKind::CacheGet, gate.timed(shape));
-            rig.on_client("cache gets", || requests::run(&plan)).map(Metrics::from)
+        Arm::Requests { server, kind, shape } => {
+            let target = Target::from_ready(&servers.ready_cache(*server, CACHE)?, CACHE)?;
+            let plan = RequestPlan::new(target, *kind, gate.timed(shape));
+            let run = if matches!(server, Server::RequestSink(_)) {
+                requests::run_unprepared
+            } else {
+                requests::run
+            };
+            rig.on_client(kind.name(), || run(&plan)).map(Metrics::from)
         }
+        Arm::Replay => replay(gate, &servers.ready(Server::OnCommit, HISTORY, 1)?, &gate.timed(&bulk(8))),
+        Arm::RawReads => {
+            let duration = gate.timed(&bulk(8)).duration();
+            Ok(servers
+                .raw()?
+                .run(&RawPlan { kind: RawKind::Read, depth: 4, op_bytes: 1 << 20, duration })?
+                .into())
+        }
+        Arm::Live { during_replay } => live(gate, servers, *during_replay),
         Arm::Echo(mode) => rig.ping(&servers.ready(Server::Echo(*mode), STREAM, 1)?, &gate.timed(&small(1))),
         Arm::Raw(shape) => {
             let (depth, op_bytes) = (shape.inflight as usize, logged_bytes(shape) as usize);
@@ -88,6 +108,44 @@ fn loaded(gate: &Gate, servers: &mut Servers<'_>, server: Server, shape: &Shape)
     let (before, mut metrics) = (counters(), gate.rig.publish(&ready, &stream, &gate.timed(shape))?);
     metrics.clean &= !before.zip(counters()).is_some_and(|(before, after)| thrown_away(&before, &after));
     Ok(metrics)
+}
+
+/// The bytes that a batch of this shape occupies in a log, rounded up to whole blocks.
+fn logged_bytes(shape: &Shape) -> u64 {
+    let headers = BATCH_HEADER_BYTES + u64::from(shape.batch_records) * RECORD_HEADER_BYTES;
+    (shape.batch_bytes() + headers).next_multiple_of(felix_runtime::file::BLOCK_BYTES as u64)
+}
+
+fn replay(gate: &Gate, ready: &Ready, shape: &Shape) -> Result<Metrics, Error> {
+    Ok(Metrics::of_replay(&gate.rig.replay(ready, HISTORY, shape)?, shape.record_bytes))
+}
+
+fn live(gate: &Gate, servers: &mut Servers<'_>, during_replay: bool) -> Result<Metrics, Error> {
+    let shape = Shape { rate: Some(LIVE_RATE), ..gate.timed(&bulk(8)) };
+    servers.ready(Server::OnCommit, HISTORY, 1)?;
+    let ready = servers.ready(Server::OnCommit, STREAM, 1)?;
+    if !during_replay {
+        return gate.rig.publish(&ready, STREAM, &shape);
+    }
+    with_background(gate, &ready, &shape, |load| replay(gate, &ready, load))
+}
+
+/// Measures `probe` while `background` runs a bulk load whose window encloses the probe's.
+fn with_background(
+    gate: &Gate,
+    ready: &Ready,
+    probe: &Shape,
+    background: impl FnOnce(&Shape) -> Result<Metrics, Error> + Send,
+) -> Result<Metrics, Error> {
+    let all = probe.warmup() + probe.duration() + 2 * BESIDE_LEAD;
+    let load = Shape { warmup_s: 0.1, duration_s: all.as_secs_f64(), ..bulk(8) };
+    let probing = || {
+        std::thread::sleep(BESIDE_LEAD);
+        gate.rig.publish(ready, STREAM, probe)
+    };
+    let (background, probed) = concurrently(|| background(&load), probing);
+    let (background, probed) = (background?, probed?);
+    Ok(Metrics { clean: probed.clean && background.clean, ..probed })
 }
 
 /// The broker refused, shed or dropped publishes between two readings.
@@ -127,18 +185,12 @@ fn felix_pub(gate: &Gate, servers: &mut Servers<'_>, shape: &Shape) -> Result<Me
 
 /// One request in flight, while a bulk load keeps the broker's core half busy.
 fn beside(gate: &Gate, servers: &mut Servers<'_>, server: Server) -> Result<Metrics, Error> {
-    let (rate, probe) = (Some(half_rate(gate, servers)?), gate.timed(&small(1)));
-    let all = probe.warmup() + probe.duration() + 2 * BESIDE_LEAD;
-    let load = Shape { rate, warmup_s: 0.1, duration_s: all.as_secs_f64(), ..bulk(8) };
+    let rate = Some(half_rate(gate, servers)?);
     servers.ready(server, BESIDE, 1)?;
     let ready = servers.ready(server, STREAM, 1)?;
-    let probing = || {
-        std::thread::sleep(BESIDE_LEAD);
-        gate.rig.publish(&ready, STREAM, &probe)
-    };
-    let (background, probed) = concurrently(|| gate.rig.publish(&ready, BESIDE, &load), probing);
-    let (background, probed) = (background?, probed?);
-    Ok(Metrics { clean: probed.clean && background.clean, ..probed })
+    with_background(gate, &ready, &gate.timed(&small(1)), |load| {
+        gate.rig.publish(&ready, BESIDE, &Shape { rate, ..load.clone() })
+    })
 }
 
 /// Measured once, by scaling the rate of a closed loop to a core that is 50% busy.
@@ -158,6 +210,12 @@ fn half_rate(gate: &Gate, servers: &mut Servers<'_>) -> Result<f64, Error> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_batch_takes_whole_blocks_with_its_headers() {
+        // 262,144 B of payload and 1,152 B of headers: one block more than the payload.
+        assert_eq!(logged_bytes(&Shape::canonical()), 65 * 4_096);
+    }
 
     #[test]
     fn what_a_broker_throws_away_is_seen_in_its_counters() {

@@ -1,4 +1,4 @@
-//! `gate` and `drift` from the command line. Scope: real processes on loopback; the figures of such short windows are
+//! `gate` from the command line. Scope: real processes on loopback; the figures of such short windows are
 //! not checked.
 
 use std::os::unix::process::CommandExt;
@@ -45,35 +45,22 @@ fn a_broker_of_the_bench_gives_tokens_that_outlast_its_longest_load() {
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).unwrap()).unwrap();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
     let left = claims["exp"].as_u64().unwrap().saturating_sub(now);
-    assert!(left > 12 * 3_600, "{left} s, and a drift alone takes 20 minutes");
+    assert!(left > 12 * 3_600, "{left} s");
+}
+
+#[test]
+fn a_short_run_against_an_echo_is_clean_and_leaves_no_files() {
+    let folder = on_disk();
+    let mut args = Vec::from_iter("gate --quick --seconds 0.1 --max-rounds 5 --output json --dir".split(' '));
+    args.extend([folder.path().to_str().unwrap(), "--row=latency-spinning"]);
+    let output = bench(&args);
+    let report = line(&output);
+    assert_eq!((&report["clean"], report["rows"].as_array().unwrap().len()), (&true.into(), 1), "{report}");
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
 }
 
 mod long {
     use super::*;
-
-    #[test]
-    fn drift_is_reported_over_equal_windows() {
-        let folder = on_disk();
-        let dir = folder.path().to_str().unwrap();
-        let args =
-            ["drift", "--windows", "4", "--seconds", "1", "--size", "256", "--output", "json", "--dir", dir];
-        let output = bench(&args);
-        let report = line(&output);
-        let windows = report["windows"].as_array().unwrap();
-        assert_eq!(windows.len(), 4);
-        for window in windows {
-            assert!(window["batches_per_s"].as_f64().unwrap() > 0.0, "{window}");
-            assert!(window["resident_bytes"].as_u64().unwrap() > 1 << 20, "{window}");
-        }
-        // A late sample lengthens one window and shortens the next.
-        let seconds: f64 = windows.iter().map(|window| window["seconds"].as_f64().unwrap()).sum();
-        assert!((2.0..8.0).contains(&seconds), "{report}");
-        assert_eq!(report["clean"], true, "{report}");
-        assert_eq!(output.status.code(), Some(i32::from(report["holds"] == false)));
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
-        let output = bench(&["drift", "--windows", "3"]);
-        assert_eq!(output.status.code(), Some(2), "the last would be the third");
-    }
 
     #[test]
     fn rows_of_the_table_are_measured_and_judged() {
@@ -89,7 +76,10 @@ mod long {
             "sdk-small",
             "pub-bulk",
             "mtu-1452",
-            "drift",
+            "put",
+            "get-latency",
+            "replay",
+            "replay-live",
         ];
         let mut args = vec![
             "gate",
@@ -110,7 +100,7 @@ mod long {
             let rows = report["rows"].as_array().unwrap();
             rows.iter().find(|row| row["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
         };
-        for name in &rows[..9] {
+        for name in rows {
             let row = of(name);
             assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
             assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
@@ -123,12 +113,11 @@ mod long {
             }
         }
         let memory = report["memory"].as_array().unwrap();
-        assert_eq!(memory.len(), 4, "one entry for each kind of broker: {memory:?}");
+        assert_eq!(memory.len(), 5, "one entry for each kind of broker: {memory:?}");
         for broker in memory {
             let bytes = |field: &str| broker[field].as_u64().unwrap();
             assert!((1 << 20..bytes("budget_bytes")).contains(&bytes("peak_bytes")), "{broker}");
         }
-        assert_eq!(of("drift")["outcome"], "not_run");
         // This does not check that the figures are good or conclusive, only that the status reflects them.
         let unbounded = of("idle-memory");
         assert_eq!(unbounded["must"], "-", "{unbounded}");

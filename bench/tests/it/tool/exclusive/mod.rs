@@ -2,7 +2,6 @@
 
 mod campaign;
 mod compare_cluster;
-mod compare_disk;
-mod compare_requests;
+mod comparisons;
 mod gate;
 mod peers;

@@ -1,4 +1,4 @@
-//! The baselines, from the command line: an echo, and third-party servers that may be missing. Scope: real processes on
+//! `peers` from the command line, with third-party servers that may be missing. Scope: real processes on
 //! loopback; no figure is judged, and no third-party server is needed.
 
 use std::path::Path;
@@ -27,26 +27,6 @@ fn line(output: &Output) -> Value {
 
 fn errors(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
-}
-
-#[test]
-fn an_echo_and_a_broker_are_compared_from_the_command_line() {
-    let folder = on_disk();
-    let dir = folder.path().to_str().unwrap();
-    let args = ["compare-echo", "--rounds", "1", "--warmup", "0.1", "--seconds", "0.2", "--dir", dir];
-    let output = bench(&args, &[]);
-    assert!(output.status.success(), "{}", errors(&output));
-    let report = line(&output);
-    let cases = report["cases"].as_array().unwrap();
-    let modes: Vec<&str> = cases.iter().map(|case| case["mode"].as_str().unwrap()).collect();
-    assert_eq!(modes, ["spinning", "parked", "on_commit"]);
-    for case in cases {
-        for side in ["echo", "broker"] {
-            assert!(case[side]["p50_us"]["median"].as_f64().unwrap() > 0.0, "{case}");
-            assert_eq!(case[side]["clean"], true, "{case}");
-        }
-    }
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
 }
 
 #[test]
@@ -82,7 +62,7 @@ fn a_requested_server_must_be_installed() {
 
 #[test]
 fn a_directory_that_is_missing_or_in_memory_is_rejected() {
-    for command in ["peers", "compare-echo"] {
+    for command in ["peers", "gate"] {
         for (dir, reason) in [("/nowhere/at/all", "/nowhere/at/all: "), ("/dev/shm", "in memory")] {
             let output = bench(&[command, "--dir", dir], &[]);
             assert!(output.status.code() == Some(1) && errors(&output).contains(reason), "{output:?}");

@@ -40,18 +40,12 @@ fn main() -> ExitCode {
         Some(Command::Echo(args)) => {
             serve(echo::start(&args.server.options(), args.commit_dir), &args.server)
         }
-        Some(Command::CompareSink(preset)) => compare(|| preset.run()),
-        Some(Command::CompareSinks(preset)) => compare(|| preset.run()),
-        Some(Command::CompareEcho(preset)) => compare(|| preset.run()),
-        Some(Command::CompareRequests(preset)) => compare(|| preset.run()),
         Some(Command::CompareQueues(preset)) => compare(|| preset.run()),
         Some(Command::CompareKafka(preset)) => compare(|| preset.run()),
-        Some(Command::CompareDisk(preset)) => compare(|| preset.run()),
         Some(Command::CompareCluster(preset)) => compare(|| preset.run()),
         Some(Command::Peers(preset)) => compare(|| preset.run()),
         Some(Command::Restart(preset)) => compare(|| preset.run()),
         Some(Command::Gate(preset)) => compare(|| preset.run()),
-        Some(Command::Drift(preset)) => compare(|| preset.run()),
         Some(Command::Soak(args)) => felix_bench::soak::run(&args).map_err(Into::into),
         Some(Command::Run(args)) => runs::one(&args).map_err(Into::into),
         Some(Command::Campaign(args)) => runs::campaign(&args).map_err(Into::into),

@@ -1,4 +1,4 @@
-//! `felix-bench compare-requests` from the command line. The figures only have to be present and clean.
+//! `compare-queues`, `compare-kafka` and `restart` from the command line. The figures only have to be present and clean.
 
 use std::process::Command;
 
@@ -21,19 +21,6 @@ fn delayed_and_ordered_groups_are_compared_with_a_plain_one() {
 
 mod long {
     use super::*;
-
-    #[test]
-    fn requests_of_a_broker_and_of_a_sink_are_compared_from_the_command_line() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
-        command.args(["compare-requests", "--rounds", "1", "--seconds", "0.3", "--warmup", "0.1", "--dir"]);
-        let output = command.arg(folder.path()).output().unwrap();
-        let said = String::from_utf8_lossy(&output.stderr);
-        // 4 is a missed bound, which does not matter here.
-        assert!(matches!(output.status.code(), Some(0 | 4)), "{:?}\n{said}", output.status);
-        let line: Value = serde_json::from_slice(&output.stdout).unwrap();
-        assert_eq!(line["clean"], true, "{line}\n{said}");
-    }
 
     #[test]
     fn a_cache_of_many_keys_is_served_again_after_a_stop_and_after_a_kill() {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use felix_bench::compare::{cluster, disk, drift, echo, kafka, peers, requests, sink};
+use felix_bench::compare::{cluster, kafka, peers};
 use felix_bench::engine::Cpus;
 use felix_bench::gate::Gate;
 use felix_bench::requests::queues::CompareQueues;
@@ -59,15 +59,8 @@ pub enum Command {
     Load(LoadArgs),
     /// Run a baseline server that accepts publishes and discards them.
     Sink(SinkArgs),
-    /// Compare the CPU cost of a broker with that of a sink, in alternating rounds.
-    CompareSink(sink::CompareSink),
-    /// Compare a broker's durable throughput with the raw disk's, in alternating rounds.
-    CompareDisk(disk::CompareDisk),
     /// Measure replication, forwarding and failover on three brokers; exits with 4 if a target is missed.
     CompareCluster(cluster::CompareCluster),
-    /// Compare cache, counter and group requests with a sink, an echo and a subscription; exits with 4 if a target is
-    /// missed.
-    CompareRequests(requests::CompareRequests),
     /// Measure what delayed records and key order cost a consumer group; exits with 4 if a target is missed.
     CompareQueues(CompareQueues),
     /// Compare the Kafka listener with the native protocol; exits with 4 if a target is missed.
@@ -77,16 +70,10 @@ pub enum Command {
     Restart(Restart),
     /// Run a baseline server that responds to each request immediately.
     Echo(EchoArgs),
-    /// Compare a broker's latency with an echo server's, in alternating rounds.
-    CompareEcho(echo::CompareEcho),
-    /// Compare our sink with one on tokio and quinn, in alternating rounds (feature `peers`).
-    CompareSinks(sink::CompareSinks),
     /// Compare the broker with NATS, Redis and the sink, in alternating rounds.
     Peers(peers::Peers),
     /// Check every performance target; exits with 1 if any fails.
     Gate(Gate),
-    /// Load a broker for 20 minutes and compare the last minute's throughput and memory with the third's.
-    Drift(drift::Drift),
     /// Stress a broker in identical cycles and check for lost records and leaks; exits with 4 if a rule fails.
     Soak(felix_bench::soak::SoakArgs),
     /// Run one shape several times and save the results with a report.
@@ -348,7 +335,7 @@ mod tests {
             panic!("not a load")
         };
         assert!(load.json && load.addr.is_some() && load.ca.is_some());
-        for line in ["felix-bench gate --output json", "felix-bench drift --output=json"] {
+        for line in ["felix-bench gate --output json", "felix-bench gate --output=json"] {
             Args::read(line.split(' ')).unwrap();
         }
     }
@@ -367,10 +354,7 @@ mod tests {
                 "sink --bind localhost:1 --spin-us 1ms --mtu 8k",
                 "sink --bind 127.0.0.1:1 --spin-us 1000 --mtu 8192",
             ),
-            (
-                "compare-disk --seconds 1m --keep-mib 1GiB --case ALL",
-                "compare-disk --seconds 60 --keep-mib 1024",
-            ),
+            ("compare-kafka --seconds 1m --keep-mib 1GiB", "compare-kafka --seconds 60 --keep-mib 1024"),
         ] {
             assert_eq!(format!("{:?}", parse(typed).unwrap()), format!("{:?}", parse(plain).unwrap()));
         }
