@@ -2,6 +2,8 @@
 
 mod applications;
 mod authorization;
+mod backpressure;
+mod broker_process;
 mod client;
 mod compression;
 mod dedup;
@@ -10,6 +12,7 @@ mod durable;
 mod durable_faults;
 mod evidence;
 mod examples;
+mod extreme_sizes;
 mod filters;
 mod group_jobs;
 mod group_leases;
@@ -24,9 +27,6 @@ mod listings;
 mod log_durable;
 mod long;
 mod many_clients;
-mod odd_process;
-mod odd_readers;
-mod odd_shapes;
 mod repair;
 mod shared_connections;
 mod slow;
