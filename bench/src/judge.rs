@@ -9,8 +9,8 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::campaign::{CellResult, RunResult, Trial};
 use crate::measure::Spread;
+use crate::results::{CellResult, RunResult, Trial};
 
 /// Differences below this percentage are never reported, because machines drift by as much.
 const FLOOR_PERCENT: f64 = 5.0;

@@ -1,39 +1,56 @@
 //! Measuring Felix, and starting it for whole-system tests. Scope: one process that is not part of a deployment.
-//! Owns: load generators (`load`, `requests`, `agent`), baselines (`sink`, `raw_disk`, `peers`), the comparison engine and
-//! its presets (`engine`, `compare`, `gate`), soaks (`soak`), measurements (`measure`, `watch`), saved runs (`campaign`,
-//! `report`, `judge`, `sweep`), host checks (`preflight`), local brokers (`cluster`) and a slow network (`link`).
+//! Owns: load generators (`load`, `requests`, `application`, `agent`), baselines (`sink`, `echo`, `raw_disk`, `peers`), the
+//! comparison engine and its presets (`engine`, `compare`, `gate`), soaks (`soak`), measurements (`measure`, `watch`), saved
+//! runs (`campaign`, `results`, `report`, `judge`, `sweep`), host checks (`preflight`), local brokers (`cluster`), a slow
+//! network (`link`) and the command line (`cli`).
 //! Invariants: load and sink speak the client protocol through `felix-wire` over the QUIC driver of `felix-runtime`, so
 //! broker and sink are measured with the same client and the same transport; a result names its shape, machine and
-//! commit.
+//! commit. The public items serve only this package's binary and tests.
 //! Not here: tests of one crate (in that crate).
 
-pub mod agent;
-pub mod application;
-pub mod campaign;
-pub mod cluster;
-pub mod compare;
-pub mod endpoint;
-pub mod engine;
-pub mod gate;
-pub mod judge;
-pub mod link;
-pub mod load;
-pub mod machine;
-pub mod measure;
-pub mod peers;
-pub mod preflight;
-pub mod proc;
-pub mod raw_disk;
-pub mod report;
-pub mod requests;
-pub mod scrape;
-pub mod scratch;
-pub mod shape;
-pub mod sink;
-pub mod soak;
-pub mod sweep;
-pub mod target;
+#![warn(unreachable_pub)]
+
+mod agent;
+mod application;
+mod campaign;
+mod cli;
+mod cluster;
+mod compare;
+mod echo;
+mod engine;
+mod gate;
+mod judge;
+mod link;
+mod load;
+mod machine;
+mod measure;
+mod peers;
+mod preflight;
+mod proc;
+mod raw_disk;
+mod report;
+mod requests;
+mod results;
+mod scrape;
+mod scratch;
+mod shape;
+mod sink;
+mod soak;
+mod sweep;
+mod target;
+mod threads;
 mod toml_file;
-pub mod values;
-pub mod volume;
-pub mod watch;
+mod values;
+mod volume;
+mod watch;
+
+pub use agent::remote::Remote;
+pub use cli::run;
+pub use cluster::{DevBroker, binary, noun_command};
+pub use report::summary::details;
+pub use results::{Cell, RunFolder, RunResult};
+pub use scrape::Page;
+pub use shape::Shape;
+pub use sweep::{Knob, tries};
+pub use target::{Node, Ready};
+pub use watch::APPENDED;

@@ -170,7 +170,7 @@ impl RawFile {
         flags: OpenFlags,
         work: impl FnOnce(&mut RawCore<'_>, FileId) -> Result<T, RawError> + Send + 'static,
     ) -> Result<T, RawError> {
-        let bound = crate::endpoint::bind(([127, 0, 0, 1], 0).into());
+        let bound = crate::load::endpoint::bind(([127, 0, 0, 1], 0).into());
         let (socket, _) = bound.map_err(|error| RawError::Socket(error.to_string()))?;
         let settings = FilesSettings { ops_max: DEPTH_MAX, pool_bytes: POOL_BYTES };
         let spec = CoreSpec {

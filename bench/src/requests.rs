@@ -6,11 +6,9 @@
 
 #[cfg(test)]
 mod exclusive;
-mod groups;
-mod keyed;
-pub mod queues;
-pub mod restart;
-mod talk;
+pub(crate) mod groups;
+pub(crate) mod keyed;
+pub(crate) mod talk;
 
 use felix_wire::client::Form;
 use serde::{Deserialize, Serialize};

@@ -1,6 +1,6 @@
 //! Reads a broker's metrics and settings over HTTP. Scope: one request at a time.
 //! Invariants: a request has a deadline and a size limit. Metric lines that cannot be parsed are skipped.
-//! Not here: what the numbers mean (`watch`, `compare::disk`).
+//! Not here: what the numbers mean (`watch`, `gate`).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,12 +15,14 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// The prefix of every metric name.
 const PREFIX: &str = "felix_";
 
-/// Where a broker serves its metrics.
-///
-/// # Errors
-/// The ready file names none.
-pub fn address(ready: &Ready) -> io::Result<SocketAddr> {
-    parse_url(ready.metrics_url.as_deref().unwrap_or_default())
+impl Ready {
+    /// Where the broker serves its metrics.
+    ///
+    /// # Errors
+    /// The ready file names no address.
+    pub fn metrics_addr(&self) -> io::Result<SocketAddr> {
+        parse_url(self.metrics_url.as_deref().unwrap_or_default())
+    }
 }
 
 /// The address in a ready file's `metrics_url`.

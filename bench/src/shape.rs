@@ -5,6 +5,7 @@
 //! Not here: where it is run (`target`), running it (`load`).
 
 mod args;
+mod kind;
 
 use std::path::Path;
 use std::time::Duration;
@@ -12,9 +13,11 @@ use std::time::Duration;
 use felix_wire::limits::{BATCH_RECORDS_MAX, FRAME_PAYLOAD_MAX};
 use serde::{Deserialize, Serialize};
 
-use crate::load::STAMP_BYTES;
 pub use args::ShapeArgs;
+pub use kind::{Kind, System};
 
+/// The stamp that starts each record if there are readers: stream number, record number, the moment the batch was due.
+pub const STAMP_BYTES: usize = 4 + 8 + 8;
 /// Largest number of connections, streams of a connection, shards and subscribers of a shape. One thread drives
 /// them all, and a run must end.
 const COUNT_MAX: u32 = 4_096;

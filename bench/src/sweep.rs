@@ -6,11 +6,12 @@
 
 use felix_wire::input::shell_quote;
 
+use crate::campaign::CampaignError;
 use crate::campaign::server::list;
-use crate::campaign::{Cell, CellResult};
 use crate::measure::Spread;
 use crate::report::charts::{Bar, bars, figure};
 use crate::report::summary::doubts;
+use crate::results::{Cell, CellResult};
 use crate::shape::Keys;
 
 /// Values whose medians differ by less are equal, percent.
@@ -30,6 +31,12 @@ pub enum Knob {
     Cores,
     Mtu,
     Batch,
+}
+
+impl From<SweepError> for CampaignError {
+    fn from(error: SweepError) -> CampaignError {
+        error.to_string().into()
+    }
 }
 
 /// Why a sweep has no result.
@@ -264,7 +271,7 @@ mod tests {
     #[test]
     fn only_a_trustworthy_cell_that_equals_the_fastest_is_recommended() {
         let cell = |mb_per_s, trials| {
-            let trials = vec![crate::campaign::Trial { mb_per_s, ..Default::default() }; trials];
+            let trials = vec![crate::results::Trial { mb_per_s, ..Default::default() }; trials];
             CellResult { trials, ..CellResult::new(cell()) }
         };
         assert_eq!(best(&[cell(50.0, 3), cell(99.0, 1), cell(99.0, 3), cell(100.0, 3)]), Ok(2));

@@ -40,6 +40,10 @@ const MODULE_ORDER: &[(&str, &str)] = &[
         "projection logging id budgets count logs cluster growth admin_messages admin env spans access route shard maintenance replication host session kafka peer turn fixtures released lib",
     ),
     ("shardcore/src/", "tier node bin lib"),
+    (
+        "bench/src/",
+        "values toml_file threads proc machine scratch volume shape target scrape measure watch cluster link load requests raw_disk sink echo preflight engine peers compare gate soak application results report judge agent campaign sweep cli lib main",
+    ),
 ];
 
 /// Code that makes a decision, and the only file of the data path that may contain it.
@@ -331,7 +335,7 @@ fn crates_depend_on_those_below_them_only() {
 }
 
 #[test]
-fn modules_of_the_broker_import_only_those_below_them() {
+fn modules_import_only_those_below_them() {
     let mut found = Vec::new();
     // The process re-exports the data path, so its modules come first.
     let mut below = Vec::new();

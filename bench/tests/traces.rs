@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use felix_bench::cluster::DevBroker;
+use felix_bench::DevBroker;
 use felix_harness::{private_address, until, within};
 use felix_sdk::opentelemetry::context::FutureExt;
 use felix_sdk::opentelemetry::trace::{SpanContext, TraceContextExt, TraceState, Tracer};
@@ -279,8 +279,7 @@ async fn a_trace_continues_after_a_panic_a_dead_letter_and_a_redrive() {
 async fn spans_report_duplicates_refusals_conditional_and_compressed_publishes() {
     let traced = Traced::start(&[]).await;
     let sampled = |trace| caller(trace, TraceFlags::SAMPLED);
-    felix_bench::cluster::noun_command("stream", traced.dev.ready_file(), &["create", "packed", "--durable"])
-        .unwrap();
+    felix_bench::noun_command("stream", traced.dev.ready_file(), &["create", "packed", "--durable"]).unwrap();
     let mut events = traced.client.subscribe("packed").open().await.unwrap();
     let publisher = traced.client.publisher("packed").compression(Compression::Lz4).open().await.unwrap();
     let record = Record::new("text ".repeat(2_000)).id("once");

@@ -21,10 +21,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::protocol::{self, Reply};
-use crate::campaign::result::HostFacts;
 use crate::cluster::{Process, binary};
 use crate::machine::Machine;
 use crate::preflight::{self, Drain, Echo, Preflight, PreflightPlan};
+use crate::results::HostFacts;
 use crate::scrape;
 use crate::scratch::Scratch;
 use crate::watch::Sample;

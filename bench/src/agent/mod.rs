@@ -15,22 +15,22 @@ use std::io::{self, Write};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, UNIX_EPOCH};
 
 use felix_runtime::probe::Facts;
 use felix_runtime::udp::BufferSizes;
 use socket2::{SockRef, TcpKeepalive};
 
-use crate::campaign::result::Outcome;
-use crate::campaign::{Kind, System};
-use crate::load::{self, LoadError, LoadPlan};
+use crate::load::{self, LoadPlan};
 use crate::machine::pin_thread;
-use crate::measure::unix_s;
+use crate::measure::{Load, Outcome, unix_s};
 use crate::peers::pipeline;
 use crate::preflight::{Host, probe_path, spin};
+use crate::shape::{Kind, System};
 use crate::target::{Target, parse_roots};
-use protocol::{Found, Job, Load, Reply, Request, VERSION};
-use remote::{Remote, in_parallel};
+use crate::threads::in_parallel;
+use protocol::{Found, Job, Reply, Request, VERSION};
+use remote::Remote;
 
 /// The timeout for the first message and for writing responses.
 const HELLO_DEADLINE: Duration = Duration::from_secs(5);
@@ -270,11 +270,6 @@ fn run(job: Job, cpu: usize) -> Result<Load, String> {
         Ok(Load { outcome: Outcome { error, ..Outcome::of("here", &report) }, histograms: report.histograms })
     });
     thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(|error| error.to_string())
-}
-
-/// The time until a job's start, which must not have passed.
-pub(crate) fn until(start: SystemTime) -> Result<Duration, LoadError> {
-    start.duration_since(SystemTime::now()).map_err(|_| LoadError::Late)
 }
 
 #[cfg(test)]

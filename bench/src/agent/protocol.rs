@@ -12,11 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::host;
 use crate::application::Workload;
-use crate::campaign::result::Outcome;
-use crate::campaign::{Kind, System};
-use crate::measure::Histograms;
+use crate::measure::Outcome;
 use crate::preflight::{CpuNoise, Host, SizeProbe};
-use crate::shape::Shape;
+use crate::shape::{Kind, Shape, System};
 use crate::target::Routing;
 
 /// The protocol version, which both sides must share.
@@ -102,12 +100,6 @@ impl Job {
             workload: None,
         }
     }
-}
-
-/// The result of a job.
-pub struct Load {
-    pub outcome: Outcome,
-    pub histograms: Histograms,
 }
 
 /// A reply from the agent.

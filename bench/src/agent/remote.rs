@@ -18,8 +18,8 @@ use serde::de::DeserializeOwned;
 use socket2::Socket;
 
 use super::host;
-use super::protocol::{self, Found, Job, Load, Reply, Request, VERSION};
-use crate::measure::{Histograms, Latency, unix_s};
+use super::protocol::{self, Found, Job, Reply, Request, VERSION};
+use crate::measure::{Histograms, Latency, Load, unix_s};
 
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// For a response, in addition to the time of a load. Testing many CPUs or deleting a large log takes a while.
@@ -230,16 +230,4 @@ impl Drop for Remote {
 
 fn lock(socket: &Mutex<Socket>) -> MutexGuard<'_, Socket> {
     socket.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Calls `work` with each item on a thread of its own, and waits for all of them.
-pub fn in_parallel<I: Send, T: Send, E: Send>(
-    items: impl IntoIterator<Item = I>,
-    work: impl Fn(I) -> Result<T, E> + Sync,
-) -> Result<Vec<T>, E> {
-    std::thread::scope(|scope| {
-        let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
-        let joined = threads.into_iter().map(std::thread::ScopedJoinHandle::join);
-        joined.map(|result| result.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
-    })
 }

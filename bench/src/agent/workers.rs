@@ -11,11 +11,10 @@ use std::time::SystemTime;
 use felix_sdk::{Bytes, Cache, Client, Publisher, shard_for};
 use tokio::task::JoinSet;
 
-use super::protocol::Load;
-use crate::campaign::Kind;
-use crate::campaign::result::Outcome;
 use crate::load::sdk::{self, Run};
 use crate::load::{DRAIN_DEADLINE, LoadError, LoadPlan};
+use crate::measure::{Load, Outcome};
+use crate::shape::Kind;
 
 const CACHE_KEYS: u64 = 256;
 
@@ -88,7 +87,7 @@ pub fn run(kind: Kind, plan: &LoadPlan, start: SystemTime) -> Result<Load, LoadE
                 .push(Arc::new(Operation::prepare(kind, plan, &client).await.map_err(LoadError::connect)?));
             clients.push(client);
         }
-        tokio::time::sleep(super::until(start)?).await;
+        tokio::time::sleep(crate::load::until(start)?).await;
         let (run, shared, mut workers) = (Run::start(plan), Rc::new(Shared::default()), JoinSet::new());
         for operation in (0..plan.shape.inflight).flat_map(|_| &operations) {
             workers.spawn_local(work(Rc::clone(&run), Arc::clone(operation), Rc::clone(&shared)));

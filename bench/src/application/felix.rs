@@ -5,8 +5,8 @@ use futures::StreamExt;
 use tokio::sync::mpsc;
 
 use super::{Ack, Client, ENDED, Result, Run};
-use crate::campaign::Kind;
 use crate::load::sdk::connect;
+use crate::shape::Kind;
 
 /// The most records that are acknowledged together, as in `felix group poll --ack`.
 const ACKS_MAX: usize = 256;

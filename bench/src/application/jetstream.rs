@@ -18,7 +18,7 @@ use futures::{Stream, StreamExt, TryStreamExt};
 use tokio::sync::Semaphore;
 
 use super::{Ack, Client, ENDED, Result, Run};
-use crate::campaign::Kind;
+use crate::shape::Kind;
 
 /// Long enough for a new cluster to elect its leaders.
 const DEADLINE: Duration = Duration::from_secs(60);

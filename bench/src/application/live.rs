@@ -7,15 +7,13 @@ use std::time::Duration;
 
 use felix_runtime::Tick;
 use futures::future::try_join_all;
-use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, sleep_until};
 
 use super::{Ack, Client, Result, Run, WRONG_RECORD};
-use crate::agent::protocol::Load;
 use crate::load::DRAIN_DEADLINE;
 use crate::load::window::Window;
-use crate::measure::ReadReport;
+use crate::measure::{Load, Pauses, ReadReport};
 
 /// The publisher stays within about this many bytes of the slowest subscriber, which would otherwise end up replaying.
 const LEAD_BYTES: u32 = 6 << 20;
@@ -23,14 +21,6 @@ const LEAD_BYTES: u32 = 6 << 20;
 const TIMER_RESOLUTION: Duration = Duration::from_millis(2);
 /// A timer that is later than this shows that the thread could not run.
 const PAUSE_MIN: Duration = Duration::from_millis(4);
-
-/// The times that the load's thread could not run, as when the host pauses the VM.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub struct Pauses {
-    pub count: u32,
-    pub total_ms: f64,
-    pub longest_ms: f64,
-}
 
 /// A record whose ack or deliveries may be outstanding.
 #[derive(Clone, Copy)]

@@ -20,14 +20,12 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until, timeout};
 
-pub use self::live::Pauses;
 use self::records::Records;
 pub use self::records::read_payloads;
-use crate::agent::protocol::Load;
-use crate::campaign::result::Outcome;
-use crate::campaign::{Kind, System};
 use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, LoadPlan, sdk};
+use crate::measure::{Load, Outcome};
+use crate::shape::{Kind, System};
 
 /// A stream that will be read is filled with this many bytes, or for `FILL_FACTOR` times as long as the trial's load lasts.
 const STORED_BYTES: usize = 256 << 20;

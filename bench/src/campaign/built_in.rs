@@ -68,8 +68,9 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::campaign::{Campaign, Kind, System};
+    use crate::campaign::Campaign;
     use crate::shape::{Client, Keys};
+    use crate::shape::{Kind, System};
     use crate::target::Route;
 
     #[test]

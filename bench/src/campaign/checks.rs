@@ -8,18 +8,19 @@ use std::time::Duration;
 
 use felix_wire::input;
 
-use super::result::{AgentFacts, HostFacts};
 use super::running::Running;
 use super::server::{exec, mismatch};
 use super::site::{Host, Hosts, Seat, Site};
-use super::{Campaign, CampaignError, Cell};
+use super::{Campaign, CampaignError};
 use crate::agent::host::Request;
 use crate::agent::protocol::Found;
-use crate::agent::remote::{Remote, in_parallel};
+use crate::agent::remote::Remote;
 use crate::cluster::binary;
 use crate::measure::{GB, MB};
 use crate::preflight::{Echo, Preflight, PreflightPlan, Qualification};
+use crate::results::{AgentFacts, Cell, HostFacts};
 use crate::shape::Acks;
+use crate::threads::in_parallel;
 
 /// The time for each CPU, each row of a disk's table and the network.
 const MEASURE: Duration = Duration::from_millis(300);

@@ -13,11 +13,12 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 
 use super::built_in;
-use super::cell::{Cell, CellError, Kind, System, Topology, check_name};
-use super::reference::Reference;
 use crate::application::Application;
 use crate::peers::pipeline::jetstream;
-use crate::shape::{Acks, Client, Keys, Landing, Shape, Storage};
+use crate::results::cell::check_name;
+use crate::results::reference::Reference;
+use crate::results::{Cell, CellError, Topology};
+use crate::shape::{Acks, Client, Keys, Kind, Landing, Shape, Storage, System};
 use crate::target::Route;
 
 /// Cells of one campaign.

@@ -11,11 +11,13 @@ use std::time::Instant;
 
 use aws_lc_rs::digest;
 
-use super::result::{CellResult, HostFacts, Ledger, Program, RESULT_VERSION, RunResult, Trial};
-use super::{Campaign, CampaignError, Cell, RunFolder, Site, trial};
+use super::{Campaign, CampaignError, Site, trial};
 use crate::machine::commit_of;
 use crate::measure::{round_order, unix_s};
 use crate::report::{self, counted};
+use crate::results::{
+    Cell, CellResult, HostFacts, Ledger, Program, RESULT_VERSION, RunFolder, RunResult, Trial,
+};
 
 /// Seconds that a trial takes in addition to its windows, until that has been measured.
 const TRIAL_OVERHEAD_S: f64 = 3.0;

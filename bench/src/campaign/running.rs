@@ -12,13 +12,16 @@ use std::time::{Duration, Instant};
 
 use felix_wire::input;
 
-use super::cell::parse_cores;
 use super::server::{merge_settings, mismatch};
-use super::{Campaign, CampaignError, Cell, Distributed, Kind};
+use super::{Campaign, CampaignError, Distributed};
 use crate::agent::protocol::Job;
 use crate::cluster::{catalog_cli, catalog_command};
+use crate::results::Cell;
+use crate::results::cell::parse_cores;
+use crate::shape::Kind;
 use crate::target::{self, Ready};
-use crate::{proc, scrape};
+use crate::proc;
+use crate::scrape;
 
 const RESTART_DEADLINE: Duration = Duration::from_secs(120);
 

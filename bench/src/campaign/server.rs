@@ -13,14 +13,17 @@ use serde_json::Value;
 
 use super::running::Running;
 use super::site::{BASELINE_BROKER, Host, Seat, Site};
-use super::{Campaign, CampaignError, Cell, System};
+use super::{Campaign, CampaignError};
 use crate::agent::host::Request;
 use crate::agent::protocol::Job;
-use crate::agent::remote::{RemoteError, in_parallel};
+use crate::agent::remote::RemoteError;
 use crate::application::Workload;
 use crate::measure::unix_s;
 use crate::peers::nats;
+use crate::results::Cell;
+use crate::shape::System;
 use crate::target::{Ready, Routing};
+use crate::threads::in_parallel;
 use crate::watch::Sample;
 
 const SERVING_DEADLINE: Duration = Duration::from_secs(60);

@@ -7,15 +7,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::result::HostFacts;
-use super::{Campaign, CampaignError, Cell, System};
+use super::{Campaign, CampaignError};
 use crate::agent::host::Request;
 use crate::agent::protocol::Job;
 use crate::agent::read_token;
-use crate::agent::remote::{Remote, in_parallel};
+use crate::agent::remote::Remote;
 use crate::agent::ssh::{Binary, Destination, Login};
 use crate::cluster::binary;
-use crate::shape::Keys;
+use crate::results::{Cell, HostFacts};
+use crate::shape::{Keys, System};
+use crate::threads::in_parallel;
 
 /// The control plane's two TCP ports and its metrics come first. NATS and the sink reuse ports of Felix.
 const FIRST_UDP_PORT: u16 = 3;

@@ -8,17 +8,17 @@ use std::collections::BTreeMap;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use super::result::{CountedAt, Counts, Law, Ledger, Outcome, SharedCpus, Trial, Usage};
 use super::server::Server;
-use super::{Campaign, CampaignError, Cell, Kind, Site, System};
+use super::{Campaign, CampaignError, Site};
 use crate::agent::host::Request;
-use crate::agent::protocol::{Job, Load};
-use crate::agent::remote::in_parallel;
+use crate::agent::protocol::Job;
 use crate::load::LoadError;
 use crate::machine::load_average;
-use crate::measure::{GB, Histograms, MB, unix_s};
+use crate::measure::{GB, Histograms, Load, MB, Outcome, unix_s};
+use crate::results::{Cell, CountedAt, Counts, Law, Ledger, SharedCpus, Trial, Usage};
 use crate::scrape::Page;
-use crate::shape::{Acks, Client};
+use crate::shape::{Acks, Client, Kind, System};
+use crate::threads::in_parallel;
 use crate::watch::{APPENDED, Interval, Steady, Watch};
 
 /// How long to wait for the broker's tenant totals, which lag by about a second.

@@ -1,5 +1,5 @@
 //! The command line. Scope: read once at start.
-//! Not here: what the commands do (`main`), the flags of comparisons (their presets).
+//! Not here: what the commands do (`cli`), the flags of comparisons (their presets).
 
 pub mod runs;
 
@@ -8,17 +8,17 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use crate::compare::queues::CompareQueues;
+use crate::compare::restart::Restart;
+use crate::compare::{cluster, kafka, peers};
+use crate::engine::Cpus;
+use crate::gate::Gate;
+use crate::requests::{FormArg, KEYS, RequestKind, usual_shape};
+use crate::shape::{Client, Shape, ShapeArgs, ShapeError};
+use crate::sink::{Framing, SinkOptions};
+use crate::target::{Target, TargetError, read, read_roots};
+use crate::values;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
-use felix_bench::compare::{cluster, kafka, peers};
-use felix_bench::engine::Cpus;
-use felix_bench::gate::Gate;
-use felix_bench::requests::queues::CompareQueues;
-use felix_bench::requests::restart::Restart;
-use felix_bench::requests::{FormArg, KEYS, RequestKind, usual_shape};
-use felix_bench::shape::{Client, Shape, ShapeArgs, ShapeError};
-use felix_bench::sink::{Framing, SinkOptions};
-use felix_bench::target::{Target, TargetError, read, read_roots};
-use felix_bench::values;
 
 /// Benchmark Felix. With no command, prints throughput and server CPU cost for the canonical shape.
 #[derive(Debug, Parser)]
@@ -75,7 +75,7 @@ pub enum Command {
     /// Check every performance target; exits with 1 if any fails.
     Gate(Gate),
     /// Stress a broker in identical cycles and check for lost records and leaks; exits with 4 if a rule fails.
-    Soak(felix_bench::soak::SoakArgs),
+    Soak(crate::soak::SoakArgs),
     /// Run one shape several times and save the results with a report.
     Run(runs::RunArgs),
     /// Run a matrix of shapes, here or on SSH hosts, and save the results with a report.
@@ -92,7 +92,7 @@ pub enum Command {
     #[command(hide = true)]
     Host,
     /// Relay UDP to a broker with added delay and loss, until interrupted.
-    Link(felix_bench::link::Link),
+    Link(crate::link::Link),
     #[command(flatten)]
     Manual(felix_wire::input::manual::Manual),
 }
@@ -233,7 +233,7 @@ impl LoadArgs {
             return Ok(None);
         };
         Ok(Some(Target {
-            routing: felix_bench::target::Routing::default(),
+            routing: crate::target::Routing::default(),
             address,
             server_name: "localhost".to_owned(),
             roots: read_roots(ca)?,

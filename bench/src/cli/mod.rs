@@ -9,30 +9,27 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::Context;
+use crate::cluster::DevBroker;
+use crate::echo;
+use crate::engine::{self, Report, Rig, Settings};
+use crate::load::{self, LoadPlan};
+use crate::machine::{pin_thread, raise_priority};
+use crate::measure::LoadReport;
+use crate::requests::{self, RequestKind, RequestPlan};
+use crate::shape::{Client, Shape};
+use crate::sink::{Sink, SinkError, SinkOptions};
+use crate::target::{Ready, Target};
 use clap::CommandFactory;
-use felix_bench::cluster::DevBroker;
-use felix_bench::engine::{self, Report, Rig, Settings};
-use felix_bench::load::{self, LoadPlan};
-use felix_bench::machine::{pin_thread, raise_priority};
-use felix_bench::measure::LoadReport;
-use felix_bench::peers::echo;
-use felix_bench::requests::{self, RequestKind, RequestPlan};
-use felix_bench::shape::{Client, Shape};
-use felix_bench::sink::{Sink, SinkError, SinkOptions};
-use felix_bench::target::{Ready, Target};
 
 use args::{Args, Command, DriverArg, LoadArgs, ServerArgs, SinkArgs, To};
 
-const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
+type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
 
-/// The broker's allocator, so that the sink has the same.
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
-fn main() -> ExitCode {
+/// Runs the command in this process's arguments. `--version` prints `commit`.
+#[must_use]
+pub fn run(commit: &str) -> ExitCode {
     let args = Args::read(std::env::args_os());
-    let outcome = match args.unwrap_or_else(|error| felix_wire::input::command::exit(&error, COMMIT)).command
+    let outcome = match args.unwrap_or_else(|error| felix_wire::input::command::exit(&error, commit)).command
     {
         None => two_numbers(),
         Some(Command::Load(args)) => run_load(&args),
@@ -46,7 +43,7 @@ fn main() -> ExitCode {
         Some(Command::Peers(preset)) => compare(|| preset.run()),
         Some(Command::Restart(preset)) => compare(|| preset.run()),
         Some(Command::Gate(preset)) => compare(|| preset.run()),
-        Some(Command::Soak(args)) => felix_bench::soak::run(&args).map_err(Into::into),
+        Some(Command::Soak(args)) => crate::soak::run(&args).map_err(Into::into),
         Some(Command::Run(args)) => runs::one(&args).map_err(Into::into),
         Some(Command::Campaign(args)) => runs::campaign(&args).map_err(Into::into),
         Some(Command::Compare(args)) => runs::compare(&args).map_err(Into::into),
@@ -56,38 +53,36 @@ fn main() -> ExitCode {
         Some(Command::Manual(manual)) => {
             manual.run(Args::command()).map(|()| ExitCode::SUCCESS).map_err(Into::into)
         }
-        Some(Command::Host) => {
-            felix_bench::agent::host::serve().map(|()| ExitCode::SUCCESS).map_err(Into::into)
-        }
+        Some(Command::Host) => crate::agent::host::serve().map(|()| ExitCode::SUCCESS).map_err(Into::into),
         Some(Command::Agent(args)) => runs::agent(&args).map_err(Into::into),
     };
     outcome.unwrap_or_else(|error| {
-        eprintln!("felix-bench: {error:#}");
+        eprintln!("felix-bench: {error}");
         ExitCode::FAILURE
     })
 }
 
-fn compare(preset: impl FnOnce() -> Result<Report, engine::Error>) -> anyhow::Result<ExitCode> {
+fn compare(preset: impl FnOnce() -> Result<Report, engine::Error>) -> Result<ExitCode> {
     raise_priority();
     Ok(preset()?.print())
 }
 
 /// Throughput and cost of the canonical shape on a broker of its own.
-fn two_numbers() -> anyhow::Result<ExitCode> {
+fn two_numbers() -> Result<ExitCode> {
     raise_priority();
     let Some(Command::Load(args)) = Args::read(["felix-bench", "load"])?.command else { unreachable!() };
     for cpu in [args.cpus.server, args.cpus.client] {
-        if let Some(remark) = felix_bench::preflight::spin(cpu, Duration::from_millis(200)).remark() {
+        if let Some(remark) = crate::preflight::spin(cpu, Duration::from_millis(200)).remark() {
             eprintln!("felix-bench: warning: {}", remark.line());
         }
     }
     let report = measured(&args)?;
     println!("{:.0} MB/s", report.mb_per_s());
-    println!("{:.3} server CPU s/GB", report.server_s_per_gb().context("cannot read the server's CPU time")?);
+    println!("{:.3} server CPU s/GB", report.server_s_per_gb().ok_or("cannot read the server's CPU time")?);
     Ok(if report.is_clean() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn run_load(args: &LoadArgs) -> anyhow::Result<ExitCode> {
+fn run_load(args: &LoadArgs) -> Result<ExitCode> {
     if args.setsid {
         raise_priority();
     }
@@ -101,18 +96,19 @@ fn run_load(args: &LoadArgs) -> anyhow::Result<ExitCode> {
 }
 
 /// Runs one load against the target in the arguments, starting a server first if they name none.
-fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
+fn measured(args: &LoadArgs) -> Result<LoadReport> {
     let shape = args.shape()?;
     shape.check()?;
     let sdk = shape.client == Client::Sdk;
     if sdk && (args.to == To::Sink || args.requests.kind().is_some()) {
-        anyhow::bail!(
+        return Err(
             "--client sdk only publishes to a broker and subscribes; it takes neither a sink nor requests"
+                .into(),
         );
     }
     let started = args.to == To::Broker && args.dev.is_none() && args.named_target()?.is_none();
     if shape.storage.is_durable() && !started {
-        anyhow::bail!("a shape that sets storage starts its own broker; remove --dev or --addr");
+        return Err("a shape that sets storage starts its own broker; remove --dev or --addr".into());
     }
     let rig = Rig::temporary(args.cpus);
     // A server that is started here lives until this function returns.
@@ -149,13 +145,15 @@ fn measured(args: &LoadArgs) -> anyhow::Result<LoadReport> {
     Ok(report)
 }
 
-fn start_broker(rig: &Rig, args: &LoadArgs, shape: &Shape) -> anyhow::Result<DevBroker> {
-    let broker = rig
-        .broker(&Settings::new(shape.storage, shape.mtu), &[])
-        .context("cannot start a broker; to use a running one, pass --dev or --addr")?;
+fn start_broker(rig: &Rig, args: &LoadArgs, shape: &Shape) -> Result<DevBroker> {
+    let broker = rig.broker(&Settings::new(shape.storage, shape.mtu), &[]).map_err(|error| {
+        format!("cannot start a broker; to use a running one, pass --dev or --addr: {error}")
+    })?;
     match args.requests.kind() {
         Some(RequestKind::GroupPage) => {
-            anyhow::bail!("--group needs a running broker with records in its stream; pass --dev or --addr")
+            return Err(
+                "--group needs a running broker with records in its stream; pass --dev or --addr".into()
+            );
         }
         Some(_) => broker.create_cache(&args.stream, 1)?,
         None => broker.create_stream_for(&args.stream, shape)?,
@@ -163,20 +161,20 @@ fn start_broker(rig: &Rig, args: &LoadArgs, shape: &Shape) -> anyhow::Result<Dev
     Ok(broker)
 }
 
-fn run_sink(args: &SinkArgs) -> anyhow::Result<ExitCode> {
+fn run_sink(args: &SinkArgs) -> Result<ExitCode> {
     let (framing, relay, value_bytes) = (args.framing, args.relay, args.value_bytes);
     let options = SinkOptions { framing, relay, value_bytes, ..args.server.options() };
     match args.driver {
         DriverArg::Felix => serve(Sink::start(&options), &args.server),
         #[cfg(feature = "peers")]
-        DriverArg::Quinn => serve(felix_bench::peers::quinn_sink::start(&options), &args.server),
+        DriverArg::Quinn => serve(crate::peers::quinn_sink::start(&options), &args.server),
         #[cfg(not(feature = "peers"))]
         DriverArg::Quinn => Err(engine::Error::NoFeature("the quinn sink").into()),
     }
 }
 
 /// Announces a sink or an echo, and serves until this process or its parent is killed.
-fn serve(started: Result<Sink, SinkError>, args: &ServerArgs) -> anyhow::Result<ExitCode> {
+fn serve(started: Result<Sink, SinkError>, args: &ServerArgs) -> Result<ExitCode> {
     let server = started?;
     let _ = rustix::process::set_parent_process_death_signal(Some(rustix::process::Signal::TERM));
     if let Some(file) = &args.ready_file {

@@ -1,24 +1,25 @@
 //! The commands that save their results. Scope: one command per process.
-//! Not here: their arguments (`args::runs`), measuring (`felix_bench`).
+//! Not here: their arguments (`args::runs`), measuring (`campaign`).
 
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use felix_bench::agent::{Agent, read_token};
-use felix_bench::application::read_payloads;
-use felix_bench::campaign::cell::parse_cores;
-use felix_bench::campaign::site::Seat;
-use felix_bench::campaign::{self, Campaign, CampaignError, Cell, RunFolder, RunResult, Site, System};
-use felix_bench::judge::judge;
-use felix_bench::machine::raise_priority;
-use felix_bench::peers::programs::NATS_SERVER;
-use felix_bench::preflight::{Preflight, PreflightPlan};
-use felix_bench::report::summary;
-use felix_bench::shape::Shape;
-use felix_bench::sweep::{self, Knob};
+use crate::agent::{Agent, read_token};
+use crate::application::read_payloads;
+use crate::campaign::site::Seat;
+use crate::campaign::{self, Campaign, CampaignError, Site};
+use crate::judge::judge;
+use crate::machine::raise_priority;
+use crate::peers::programs::NATS_SERVER;
+use crate::preflight::{Preflight, PreflightPlan};
+use crate::report::summary;
+use crate::results::cell::parse_cores;
+use crate::results::{Cell, RunFolder, RunResult};
+use crate::shape::{Shape, System};
+use crate::sweep::{self, Knob};
 
-use crate::args::runs::{
+use super::args::runs::{
     AgentArgs, CampaignArgs, CompareRunsArgs, PlaceArgs, PreflightArgs, RunArgs, SharedArgs, SweepArgs,
 };
 

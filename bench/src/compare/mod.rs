@@ -5,3 +5,5 @@
 pub mod cluster;
 pub mod kafka;
 pub mod peers;
+pub mod queues;
+pub mod restart;

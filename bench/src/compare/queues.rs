@@ -14,16 +14,16 @@ use felix_wire::client::{
 use felix_wire::id::{HolderId, RequestId};
 use serde_json::json;
 
-use super::groups::{Pages, group_of};
-use super::talk::{Work, authenticate};
-use super::{RequestKind, RequestPlan, usual_shape};
 use crate::cluster::DevBroker;
-use crate::endpoint::Endpoint;
 use crate::engine::{Error, Metrics, Output, Report, Rig, Settings, alternate};
 use crate::load::LoadError;
 use crate::load::dialog::Dialog;
+use crate::load::endpoint::Endpoint;
 use crate::measure::Latency;
 use crate::proc::resident_bytes;
+use crate::requests::groups::{Pages, group_of};
+use crate::requests::talk::{Work, authenticate};
+use crate::requests::{RequestKind, RequestPlan, usual_shape};
 use crate::shape::Storage;
 use crate::target::Target;
 

@@ -2,7 +2,7 @@
 //! Owns: a broker and its files, which are removed at the end.
 //! Invariants: "ready" counts from the start of the program (or the kill) to the response to a get; values read
 //! afterwards have the right length.
-//! Not here: one load (`super`), recovery itself (the broker).
+//! Not here: one load (`requests`), recovery itself (the broker).
 
 mod stream;
 
@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use super::{RequestKind, RequestPlan, usual_shape};
 use crate::cluster::{DevBroker, end_by_id, noun_command};
 use crate::engine::{Error, Output, Report, Rig, Settings};
 use crate::load::LoadError;
 use crate::measure::LoadReport;
 use crate::proc::resident_bytes;
+use crate::requests::{RequestKind, RequestPlan, usual_shape};
 use crate::shape::{Shape, Storage};
 use crate::target::Target;
 use crate::values;
@@ -69,7 +69,7 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     noun_command("cache", broker.ready_file(), &["put", CACHE, "first", "v"])?;
     let resident_empty = resident(&broker);
     let began = Instant::now();
-    let loaded = gets(plan, &broker, super::run)?;
+    let loaded = gets(plan, &broker, crate::requests::run)?;
     let load_s = (began.elapsed().as_secs_f64() - loaded.seconds).max(0.0);
     eprintln!("{} keys in {load_s:.1} s", plan.keys);
     stop(broker)?;
@@ -79,14 +79,14 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     let after_stop_s = seconds_until_readable(&broker, plan.keys, began)?;
     let resident_after_stop = resident(&broker);
     eprintln!("ready {after_stop_s:.2} s after a graceful restart");
-    let stopped = gets(plan, &broker, super::run_unprepared)?;
+    let stopped = gets(plan, &broker, crate::requests::run_unprepared)?;
     let began = Instant::now();
     end_by_id(broker.ready().pids.broker, "felix-");
     let after_kill_s = seconds_until_readable(&broker, plan.keys, began)?;
     broker.reread()?;
     let resident_after_kill = resident(&broker);
     eprintln!("ready {after_kill_s:.2} s after a kill");
-    let killed = gets(plan, &broker, super::run_unprepared)?;
+    let killed = gets(plan, &broker, crate::requests::run_unprepared)?;
     stop(broker)?;
     let gets_per_s = (stopped.batches_per_s(), killed.batches_per_s());
     // This includes the values that the broker has read since it started.
@@ -163,7 +163,7 @@ fn gets(plan: &Restart, broker: &DevBroker, load: Load) -> Result<LoadReport, Er
 /// Waits until the last key can be read as a user would read it. Returns the seconds since `began`.
 fn seconds_until_readable(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
     let mut key = String::new();
-    super::keyed::set_key(&mut key, keys.saturating_sub(1) as usize);
+    crate::requests::keyed::set_key(&mut key, keys.saturating_sub(1) as usize);
     loop {
         let response = noun_command("cache", broker.ready_file(), &["get", CACHE, &key]);
         match response {

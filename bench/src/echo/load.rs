@@ -9,8 +9,8 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::requests::{REQUEST_BYTES_MAX, Replies};
-use crate::endpoint::Endpoint;
 use crate::load::dialog::Dialog;
+use crate::load::endpoint::Endpoint;
 use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, noise};
 use crate::measure::LoadReport;

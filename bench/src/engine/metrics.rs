@@ -4,6 +4,7 @@ use std::fmt;
 
 use serde::Serialize;
 
+use super::Error;
 use crate::load::HistoryReport;
 use crate::measure::{GB, LoadReport, MB, median};
 use crate::raw_disk::RawRate;
@@ -36,6 +37,19 @@ pub struct Metrics {
     pub idle_connection_bytes: Option<f64>,
     /// Nothing was refused, lost, repeated or left unanswered.
     pub clean: bool,
+}
+
+impl LoadReport {
+    /// Rejects a load unless every batch was acknowledged.
+    pub(crate) fn require_clean(self) -> Result<LoadReport, Error> {
+        if self.is_clean() {
+            return Ok(self);
+        }
+        Err(Error::Unclean(format!(
+            "{} refused {} of {} batches and left {} unanswered",
+            self.target, self.refused_batches, self.sent_batches, self.unanswered_batches
+        )))
+    }
 }
 
 impl From<LoadReport> for Metrics {

@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 pub use metrics::{Metrics, Series, ratio};
 pub use report::{Output, Report};
-pub use rig::{Cpus, EchoMode, Rig, Settings, Timing, concurrently};
+pub use rig::{Cpus, EchoMode, Rig, Settings, Timing};
 pub use rounds::{Rounds, Trials, alternate};
 pub use verdict::{Bound, Outcome};
 

@@ -9,13 +9,14 @@ use serde::Serialize;
 
 use super::{Error, Metrics};
 use crate::cluster::{DevBroker, SinkProcess};
+use crate::echo;
 use crate::load::{self, HistoryReport, LoadError, LoadPlan};
 use crate::machine::pin_thread;
 use crate::measure::LoadReport;
-use crate::peers::echo;
 use crate::scratch::Scratch;
 use crate::shape::{Shape, Storage};
 use crate::target::{Ready, Target};
+use crate::threads::concurrently;
 use crate::values::{self, seconds};
 use crate::volume::FileSystem;
 
@@ -273,15 +274,4 @@ impl Rig {
         }
         Ok(())
     }
-}
-
-/// Runs `background` on a new thread while `foreground` runs on this one.
-pub fn concurrently<A: Send, B>(
-    background: impl FnOnce() -> A + Send,
-    foreground: impl FnOnce() -> B,
-) -> (A, B) {
-    std::thread::scope(|scope| {
-        let (thread, second) = (scope.spawn(background), foreground());
-        (thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)), second)
-    })
 }

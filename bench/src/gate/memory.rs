@@ -8,7 +8,8 @@ use felix_wire::input;
 use serde::Serialize;
 
 use crate::target::Ready;
-use crate::{proc, scrape};
+use crate::proc;
+use crate::scrape;
 
 const MIB: u64 = 1 << 20;
 
@@ -25,7 +26,7 @@ pub struct PeakMemory {
 impl PeakMemory {
     /// Reads a running broker with one drive and `cores` cores.
     pub(super) fn read(broker: &'static str, ready: &Ready, cores: u64) -> io::Result<PeakMemory> {
-        let settings = scrape::settings(scrape::address(ready)?)?;
+        let settings = scrape::settings(ready.metrics_addr()?)?;
         let size =
             |key: &str| input::size(settings.get(key).map_or("", String::as_str)).map_err(io::Error::other);
         let host_bytes = || Facts::read(BufferSizes::default()).memory_bytes;

@@ -527,7 +527,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::campaign::{Campaign, System};
+    use crate::campaign::Campaign;
+    use crate::shape::System;
 
     #[test]
     fn every_row_has_a_name_of_its_own_and_can_run() {

@@ -11,14 +11,15 @@ use super::arm::{Arm, Server};
 use super::rows::{bulk, small};
 use super::servers::Servers;
 use crate::cluster::binary;
-use crate::engine::{Error, Metrics, concurrently};
+use crate::engine::{Error, Metrics};
 use crate::load::{self, LoadError, LoadPlan};
 use crate::measure::MB;
 use crate::raw_disk::{RawKind, RawPlan};
-use crate::requests::{self, RequestKind, RequestPlan};
-use crate::scrape::{self, Page};
+use crate::requests::{self, RequestPlan};
+use crate::scrape::Page;
 use crate::shape::{Acks, Shape};
 use crate::target::{Ready, Target};
+use crate::threads::concurrently;
 
 /// The stream with one shard.
 const STREAM: &str = "gate-1";
@@ -100,7 +101,7 @@ fn loaded(gate: &Gate, servers: &mut Servers<'_>, server: Server, shape: &Shape)
     let ready = servers.ready(server, &stream, shape.shards)?;
     // Only the broker's counters show that it dropped an unacked publish.
     let counters = || {
-        scrape::address(&ready)
+        ready.metrics_addr()
             .ok()
             .filter(|_| shape.acks == Acks::None)
             .and_then(|address| Page::read(address).ok())

@@ -10,8 +10,8 @@ use felix_wire::client::{AuthOk, Message, Subscribed};
 use felix_wire::frame::Frame;
 
 use super::channel::{Channel, auth_ok};
+use super::endpoint::Endpoint;
 use super::{LoadError, encode};
-use crate::endpoint::Endpoint;
 
 pub struct Dialog<'e> {
     pub endpoint: &'e mut Endpoint,

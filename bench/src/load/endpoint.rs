@@ -17,7 +17,7 @@ use felix_runtime::udp::{BindError, BufferSizes, DEFAULT_PINNED_BYTES, PortSocke
 use felix_runtime::{Clock, Tick};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
-use crate::load::LoadError;
+use super::LoadError;
 use crate::target::Target;
 
 /// Bytes received before the machine runs.

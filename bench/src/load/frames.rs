@@ -9,10 +9,8 @@ use felix_wire::client::{AckMode, EncodeError, PublishHead, RECORD_PREFIX_LEN, e
 use felix_wire::frame::HEADER_LEN;
 use felix_wire::id::RequestId;
 
-use crate::shape::Shape;
+use crate::shape::{STAMP_BYTES, Shape};
 
-/// Stream number, record number, the moment the batch was due.
-pub const STAMP_BYTES: usize = 4 + 8 + 8;
 /// Runs up to this size are copied after their header, because one chunk is cheaper to send than two.
 const JOIN_BYTES: usize = 1_024;
 /// Headers are allocated from blocks of this size.

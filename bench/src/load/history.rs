@@ -16,10 +16,10 @@ use felix_wire::id::Offset;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 use super::dialog::Dialog;
+use super::endpoint::Endpoint;
 use super::reader::READ_BYTES;
 use super::window::Window;
 use super::{LoadError, auth_frame, layout, subscribe_frame};
-use crate::endpoint::Endpoint;
 use crate::measure::CpuUse;
 use crate::shape::Shape;
 use crate::target::Target;

@@ -13,8 +13,8 @@ use felix_wire::id::RequestId;
 use felix_wire::routing::{KeyMapping, shard_for};
 
 use super::dialog::Dialog;
+use super::endpoint::Endpoint;
 use super::{LoadError, auth_frame};
-use crate::endpoint::Endpoint;
 use crate::shape::Keys;
 use crate::target::{Route, Routing, Target};
 

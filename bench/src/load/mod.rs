@@ -5,6 +5,7 @@
 
 mod channel;
 pub(crate) mod dialog;
+pub(crate) mod endpoint;
 #[cfg(test)]
 pub(crate) mod exclusive;
 mod frames;
@@ -17,7 +18,7 @@ mod run;
 pub(crate) mod sdk;
 pub(crate) mod window;
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::{Bytes, BytesMut};
 use felix_wire::client::{Auth, Message, StartPosition, Subscribe};
@@ -30,7 +31,6 @@ use crate::measure::LoadReport;
 use crate::shape::Shape;
 use crate::target::Target;
 
-pub use frames::STAMP_BYTES;
 pub(crate) use frames::noise;
 pub use history::{HistoryReport, read_history};
 pub use sdk::{run_sdk, run_sdk_at};
@@ -51,7 +51,7 @@ const CLIENT_FEATURES: Features = Features::ERROR_CODES
     .union(Features::CORE_HINTS);
 
 /// How long a campaign's load may stay in flight after its window. Its backlog can be a gigabyte.
-pub(crate) const DRAIN_DEADLINE: std::time::Duration = std::time::Duration::from_secs(120);
+pub(crate) const DRAIN_DEADLINE: Duration = Duration::from_secs(120);
 
 /// One run.
 #[derive(Debug, Clone)]
@@ -134,6 +134,11 @@ pub fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
 /// As `run`; `Late` when the connections were not ready by then.
 pub fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadError> {
     run::Run::begin(plan, Some(start))?.finish()
+}
+
+/// The time until a job's start, which must not have passed.
+pub(crate) fn until(start: SystemTime) -> Result<Duration, LoadError> {
+    start.duration_since(SystemTime::now()).map_err(|_| LoadError::Late)
 }
 
 /// The first frame of every stream.

@@ -12,6 +12,7 @@ use felix_runtime::Tick;
 use felix_runtime::quic::{ConnKey, Dir, QuicEvent, StreamId};
 
 use super::channel::{Channel, auth_ok};
+use super::endpoint::Endpoint;
 use super::frames::Frames;
 use super::lane::Lane;
 use super::layout::{self, Layout};
@@ -19,7 +20,6 @@ use super::pace::Schedule;
 use super::reader::{Reader, ReaderCounts};
 use super::window::{Sent, Window};
 use super::{LoadError, LoadPlan, auth_frame};
-use crate::endpoint::Endpoint;
 use crate::measure::LoadReport;
 use crate::proc;
 use crate::shape::{Keys, Landing, Shape};

@@ -21,9 +21,9 @@ use super::pace::Schedule;
 use super::reader::ReaderCounts;
 use super::run::{READ_PATIENCE, SETTLE_DEADLINE, keys_of};
 use super::window::{Sent, Window};
-use super::{DRAIN_DEADLINE, LoadError, LoadPlan, STAMP_BYTES};
+use super::{DRAIN_DEADLINE, LoadError, LoadPlan};
 use crate::measure::LoadReport;
-use crate::shape::{self, Acks, Keys, Shape};
+use crate::shape::{self, Acks, Keys, STAMP_BYTES, Shape};
 use crate::target::{Ready, Target};
 
 /// What the tasks of a run share.
@@ -92,7 +92,7 @@ fn run(
             subscriptions.push(client.subscribe(plan.target.stream.as_str()).open().await.map_err(refused)?);
         }
         if let Some(start) = start {
-            sleep(crate::agent::until(start)?).await;
+            sleep(super::until(start)?).await;
         }
         let patience = start.map_or(SETTLE_DEADLINE, |_| DRAIN_DEADLINE);
         let report = measure(plan, lanes, subscriptions, patience).await;

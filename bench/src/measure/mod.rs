@@ -3,12 +3,14 @@
 
 pub mod cpu;
 pub mod latency;
+mod outcome;
 pub mod report;
 pub mod spread;
 pub mod stolen;
 
-pub use cpu::{CpuSample, CpuUse, ThreadUse};
+pub use cpu::{CpuSample, CpuUse};
 pub use latency::{HistogramError, Latency, LatencySummary};
+pub use outcome::{Load, Outcome, Pauses};
 pub use report::{Histograms, LoadReport, ReadReport};
 pub use spread::Spread;
 pub use stolen::StolenSample;

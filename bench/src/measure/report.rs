@@ -7,7 +7,6 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{CpuUse, GB, Latency, LatencySummary, MB};
-use crate::engine::Error;
 use crate::machine::Machine;
 use crate::shape::Shape;
 
@@ -137,17 +136,6 @@ impl LoadReport {
                 && read.delivered_records == read.expected_records
         });
         self.refused_batches == 0 && self.unanswered_batches == 0 && read
-    }
-
-    /// Rejects a load unless every batch was acknowledged.
-    pub(crate) fn require_clean(self) -> Result<LoadReport, Error> {
-        if self.is_clean() {
-            return Ok(self);
-        }
-        Err(Error::Unclean(format!(
-            "{} refused {} of {} batches and left {} unanswered",
-            self.target, self.refused_batches, self.sent_batches, self.unanswered_batches
-        )))
     }
 
     /// One line of JSON with the derived metrics as well as the counted ones.

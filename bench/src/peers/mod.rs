@@ -1,8 +1,7 @@
-//! The servers that the broker is compared with, and their loads: an echo, a sink on quinn, NATS and Redis.
+//! The servers that the broker is compared with, and their loads: a sink on quinn, NATS and Redis.
 //! Scope: one server and one load at a time.
 //! Not here: the broker's own load (`load`), our sink (`sink`), the comparisons (`compare`, `gate`).
 
-pub mod echo;
 pub mod nats;
 pub mod pipeline;
 pub mod programs;

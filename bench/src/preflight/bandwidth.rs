@@ -4,8 +4,8 @@ use std::io::{self, BufReader, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
-use crate::agent::remote::in_parallel;
 use crate::measure::MB;
+use crate::threads::in_parallel;
 
 /// Clouds also limit each connection.
 const CONNECTIONS: usize = 4;

@@ -22,7 +22,7 @@ use crate::machine::Machine;
 use crate::raw_disk::RawError;
 
 pub use bandwidth::{Drain, bandwidth};
-pub use disk::{DiskRow, Qualification, qualify, requalify};
+pub use disk::{Qualification, requalify};
 pub use host::Host;
 pub use noise::{CpuNoise, spin};
 pub use path::{Echo, PathProbe, SizeProbe, probe as probe_path};

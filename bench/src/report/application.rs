@@ -1,7 +1,7 @@
 //! The tables of application cells, of deliveries and counts, and of cells that have a baseline. Scope: functions.
 
 use super::{figure, heading, table};
-use crate::campaign::{CellResult, RunResult, Trial};
+use crate::results::{CellResult, RunResult, Trial};
 
 const COSTS: &str = "Medians of the trials. CPU time and memory are those of all servers together, and the client's CPU \
     time includes generating and checking records. Stored bytes are those of one replica, and peer bytes all that the \

@@ -3,10 +3,10 @@
 
 use super::charts::{Across, Bar, Curve, bars, curves, figure};
 use super::{CellCurves, plus_minus};
-use crate::campaign::{CellResult, CountedAt, RunResult, System, Trial};
 use crate::measure::Spread;
 use crate::preflight::Qualification;
-use crate::shape::Shape;
+use crate::results::{CellResult, CountedAt, RunResult, Trial};
+use crate::shape::{Shape, System};
 
 /// The limit on lines per chart; more would be indistinguishable.
 const CURVES_MAX: usize = 8;

@@ -14,10 +14,10 @@ mod tests;
 
 use std::fmt::Write as _;
 
-use crate::campaign::folder::stamp;
-use crate::campaign::{CellResult, FolderError, RunFolder, RunResult, System};
 use crate::measure::{Histograms, Spread};
-use crate::shape::Shape;
+use crate::results::folder::stamp;
+use crate::results::{CellResult, FolderError, RunFolder, RunResult};
+use crate::shape::{Shape, System};
 use charts::figure;
 
 /// A cell's latency curves over all trials, as quantiles and microseconds.
@@ -292,7 +292,7 @@ fn cell_row(result: &RunResult, cell: &CellResult) -> [String; 14] {
 
 fn ledger_rows(cell: &CellResult) -> Vec<[String; 11]> {
     let known = |value: Option<u64>| value.map_or("not counted".to_owned(), |value| value.to_string());
-    let row = |trial: &crate::campaign::Trial| {
+    let row = |trial: &crate::results::Trial| {
         let ledger = &trial.ledger;
         let verdict = match (ledger.is_clean(), ledger.is_balanced()) {
             (true, _) => "clean",

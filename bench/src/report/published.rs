@@ -6,11 +6,10 @@ use felix_wire::input::show_size;
 
 use super::charts::{Bar, bars, figure};
 use super::{heading, shown, table};
-use crate::campaign::reference::{Comparison, Reference};
-use crate::campaign::result::HostFacts;
-use crate::campaign::{CellResult, Kind, RunResult, System};
 use crate::peers::pipeline::jetstream::Mode;
-use crate::shape::Storage;
+use crate::results::reference::{Comparison, Reference};
+use crate::results::{CellResult, HostFacts, RunResult};
+use crate::shape::{Kind, Storage, System};
 
 /// What differs wherever the campaign runs.
 const METHOD: &str = "As in the published runs, each publisher sends to all shards in turn. It uses the SDK with its \

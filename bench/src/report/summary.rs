@@ -4,9 +4,8 @@ use felix_wire::input::show_size;
 
 use super::charts::figure;
 use super::{counted, median};
-use crate::campaign::result::{SharedCpus, Usage};
-use crate::campaign::{Cell, CellResult, Kind, System};
-use crate::shape::{Acks, Keys};
+use crate::results::{Cell, CellResult, SharedCpus, Usage};
+use crate::shape::{Acks, Keys, Kind, System};
 use crate::target::Route;
 
 pub const COLUMNS: [&str; 5] = ["cell", "workload", "result", "limited by", "trustworthy"];

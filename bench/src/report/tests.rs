@@ -4,11 +4,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::*;
-use crate::campaign::result::{Law, Ledger, RESULT_VERSION, SharedCpus, Usage};
-use crate::campaign::{Cell, Kind, System, Trial};
 use crate::measure::{CpuUse, Latency, LatencySummary, ThreadUse};
 use crate::preflight::{Preflight, PreflightPlan};
-use crate::shape::{Shape, Storage};
+use crate::results::{Cell, Law, Ledger, RESULT_VERSION, SharedCpus, Trial, Usage};
+use crate::shape::{Kind, Shape, Storage, System};
 
 fn cell(name: &str, change: impl FnOnce(&mut Cell)) -> Cell {
     let mut cell = Cell { name: name.to_owned(), ..Cell::new(Shape::canonical()) };

@@ -16,8 +16,8 @@ use felix_wire::frame::Frame;
 use felix_wire::id::RequestId;
 
 use super::{RequestKind, RequestPlan};
-use crate::endpoint::Endpoint;
 use crate::load::dialog::Dialog;
+use crate::load::endpoint::Endpoint;
 use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, auth_frame_with};
 use crate::measure::LoadReport;

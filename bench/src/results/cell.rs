@@ -1,7 +1,7 @@
 //! One cell of a campaign: a workload and the system it is sent to. Scope: plain values.
 //! Owns: the rules for a valid cell, and the settings of a broker that is started for it.
 //! Invariants: a cell that passed `check` can be run; its name is a valid directory name.
-//! Not here: reading cells from a file (`file`), running them (`trial`).
+//! Not here: reading cells from a file or running them (`campaign`).
 
 use std::collections::BTreeMap;
 
@@ -9,66 +9,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::application::Application;
 use crate::machine::CPUS_MAX;
-use crate::shape::{Acks, Client, Keys, Landing, Shape, ShapeError};
+use crate::shape::{Acks, Client, Keys, Kind, Landing, Shape, ShapeError, System};
 use crate::target::Route;
 
 /// Longest name of a campaign or a cell.
 const NAME_MAX: usize = 96;
 /// The most cores that a broker runs.
 pub const BROKER_CORES_MAX: u32 = 256;
-
-/// What a cell's load is sent to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum System {
-    /// A broker.
-    #[default]
-    Broker,
-    /// A minimal server on the same transport, which stores nothing.
-    Sink,
-    /// NATS, with the storage and acks that promise the same as the shape's.
-    Nats,
-}
-
-/// What the load does.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Kind {
-    /// Publishes to a stream, and subscribes to it when there are readers.
-    #[default]
-    Publish,
-    /// Writes a cache's keys through the SDK.
-    CachePut,
-    /// Reads them.
-    CacheGet,
-    /// Publishes through the SDK while one broker is down for the middle third of the window.
-    Failover,
-    /// Publishes an application's keyed records to live subscribers.
-    Live,
-    /// Stores such records, and subscribes to them from the start.
-    Replay,
-    /// Stores them, and acknowledges them in a consumer group.
-    Queue,
-    /// The same through a worker, which has `inflight` handlers.
-    Worker,
-}
-
-impl Kind {
-    /// Whether [`crate::application`] generates its load.
-    #[must_use]
-    pub fn is_application(self) -> bool {
-        matches!(self, Kind::Live | Kind::Replay | Kind::Queue | Kind::Worker)
-    }
-
-    /// What the CLI calls the object under load.
-    #[must_use]
-    pub fn noun(self) -> &'static str {
-        match self {
-            Kind::CachePut | Kind::CacheGet => "cache",
-            _ => "stream",
-        }
-    }
-}
 
 /// The brokers of a cell, and how publishers reach them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

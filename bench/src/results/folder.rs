@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use time::OffsetDateTime;
 
-use super::result::{RESULT_VERSION, RunResult};
+use super::{RESULT_VERSION, RunResult};
 use crate::measure::{HistogramError, Histograms, Latency};
 use crate::watch::Interval;
 
@@ -155,7 +155,7 @@ impl RunFolder {
     }
 
     /// Keeps other processes from resuming the run while the file is open.
-    pub(super) fn lock(&self) -> Result<fs::File, FolderError> {
+    pub(crate) fn lock(&self) -> Result<fs::File, FolderError> {
         let path = self.path.clone();
         match fs::File::open(&path) {
             Ok(file) if matches!(file.try_lock(), Err(fs::TryLockError::WouldBlock)) => {

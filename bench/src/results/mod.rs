@@ -1,8 +1,13 @@
 //! The stored result of a run. Scope: plain values.
-//! Owns: the format of `result.json`, the metrics derived from counts.
+//! Owns: the format of `result.json`, the metrics derived from counts, the cells (`cell`), published figures to compare
+//! with (`reference`) and the directory of a run (`folder`).
 //! Invariants: a result holds its preflight; throughput says where it was counted; a trial's ledger accounts for every
 //! record that was sent.
-//! Not here: measuring (`trial`), files (`folder`), charts (`report`).
+//! Not here: measuring (`campaign`), charts (`report`).
+
+pub mod cell;
+pub mod folder;
+pub mod reference;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,11 +15,12 @@ use std::path::PathBuf;
 use felix_sdk::Compression;
 use serde::{Deserialize, Serialize};
 
-use super::cell::Cell;
-use super::reference::Reference;
-use crate::application::Pauses;
+pub use cell::{Cell, CellError, Topology};
+pub use folder::{FolderError, RunFolder};
+use reference::Reference;
+
 use crate::machine::Machine;
-use crate::measure::{CpuUse, LatencySummary, LoadReport, ReadReport, Spread};
+use crate::measure::{CpuUse, LatencySummary, Outcome, Spread};
 use crate::preflight::{CpuNoise, Host, Preflight, Qualification, Remark, SizeProbe, narrow_path};
 
 /// The format version of `result.json`.
@@ -249,7 +255,7 @@ impl Ledger {
     }
 
     /// The fewest and the most records that the brokers can have appended for this load.
-    pub(super) fn accepted_bounds(&self) -> (u64, u64) {
+    pub(crate) fn accepted_bounds(&self) -> (u64, u64) {
         let most = self.sent.saturating_sub(self.refused + self.shed);
         (most.saturating_sub(self.unanswered), most)
     }
@@ -259,39 +265,6 @@ impl Ledger {
     pub fn is_clean(&self) -> bool {
         self.is_balanced() && self.refused == 0 && self.unanswered == 0
     }
-}
-
-/// What one generator did.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Outcome {
-    /// `here`, a host, or the address of an agent.
-    pub generator: String,
-    /// By the clock of the machine that started the run.
-    pub window_unix_s: (f64, f64),
-    pub seconds: f64,
-    pub batches: u64,
-    pub payload_bytes: u64,
-    pub sent_batches: u64,
-    pub refused_batches: u64,
-    pub unanswered_batches: u64,
-    /// CPU time in the window.
-    pub client_seconds: f64,
-    /// Datagram size that the connections found, bytes.
-    pub mtu: u16,
-    pub sent_packets: u64,
-    pub lost_packets: u64,
-    pub read: Option<ReadReport>,
-    /// CPU time of the server over the generator's own window, if the server runs on the generator's machine.
-    pub server: Option<CpuUse>,
-    /// Batches acknowledged before, during and after the outage of a failover cell.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub failover_batches: Option<[u64; 3]>,
-    /// Set in an application cell with a fixed rate.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub pauses: Option<Pauses>,
-    /// The first error that the SDK returned.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub error: Option<String>,
 }
 
 impl AgentFacts {
@@ -316,29 +289,6 @@ impl Trial {
         };
         let before = sum(0).filter(|batches| *batches > 0.0)?;
         Some((100.0 * sum(1)? / before, 100.0 * sum(2)? / before))
-    }
-}
-
-impl Outcome {
-    #[must_use]
-    pub fn of(generator: &str, report: &LoadReport) -> Outcome {
-        Outcome {
-            generator: generator.to_owned(),
-            window_unix_s: report.window_unix_s,
-            seconds: report.seconds,
-            batches: report.batches,
-            payload_bytes: report.payload_bytes,
-            sent_batches: report.sent_batches,
-            refused_batches: report.refused_batches,
-            unanswered_batches: report.unanswered_batches,
-            client_seconds: report.client_seconds,
-            mtu: report.mtu,
-            sent_packets: report.packets.0,
-            lost_packets: report.packets.1,
-            read: report.read.clone(),
-            server: report.server.clone(),
-            ..Outcome::default()
-        }
     }
 }
 

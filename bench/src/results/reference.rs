@@ -51,7 +51,7 @@ fn sampled(latency: &LatencySummary) -> Option<&LatencySummary> {
 }
 
 impl Reference {
-    pub(super) fn check(&self, cells: &[Cell]) -> Result<(), String> {
+    pub(crate) fn check(&self, cells: &[Cell]) -> Result<(), String> {
         let known = FIGURES.map(|(name, _)| name);
         for (name, figures) in &self.cells {
             if !cells.iter().any(|cell| cell.name == *name) {

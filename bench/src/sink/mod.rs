@@ -147,7 +147,7 @@ impl Sink {
         serve: impl FnOnce(&mut CoreIo, Quic, &AtomicBool) -> Result<SinkCounts, SinkError> + Send + 'static,
     ) -> Result<Sink, SinkError> {
         let (certificate_pem, tls) = certificate()?;
-        let (socket, address) = crate::endpoint::bind(options.address)?;
+        let (socket, address) = crate::load::endpoint::bind(options.address)?;
         let (clock, waker, ending) = (Clock::start(), CoreWaker::new(), Arc::new(AtomicBool::new(false)));
         let quic = Quic::new(settings(options.mtu), Some(tls), clock.instant(Tick::ZERO))?;
         let spec = CoreSpec {

@@ -14,7 +14,7 @@ use felix_runtime::quic::{ConnKey, Dir, Quic, QuicEvent, ReadOutcome, StreamId, 
 use super::connection::{ReplyTemplate, SinkStream};
 use super::split::Discard;
 use super::{Framing, SinkError};
-use crate::endpoint::transmit;
+use crate::load::endpoint::transmit;
 
 /// The broker's flow-control windows.
 pub const STREAM_WINDOW: u64 = 4 << 20;

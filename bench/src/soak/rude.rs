@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use felix_wire::client::StartPosition;
 
-use crate::endpoint::Endpoint;
 use crate::load::dialog::Dialog;
+use crate::load::endpoint::Endpoint;
 use crate::load::{LoadError, auth_frame, subscribe_frame};
 use crate::target::Target;
 

@@ -10,7 +10,6 @@ use std::time::Duration;
 use felix_sdk::{Client, Deadlines, Error};
 
 use crate::cluster::{ClusterError, DevBroker, noun_command};
-use crate::scrape;
 use crate::target::{Ready, Target, TargetError};
 
 /// Streams, caches and their shards.
@@ -91,7 +90,7 @@ pub fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError>
     for name in [CACHE, SLOW_CACHE] {
         broker.create_cache(name, SHARDS)?;
     }
-    let metrics = scrape::address(broker.ready())
+    let metrics = broker.ready().metrics_addr()
         .map_err(|error| ClusterError::Io { what: "the metrics of the broker".to_owned(), error })?;
     let site = Site { ready: broker.ready().clone(), metrics };
     Ok((broker, site))

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::SystemTime;
 
-use felix_bench::cluster::noun_command;
+use felix_bench::noun_command;
 use felix_sdk::{Client, Compression, Filter, Item, Offset, PageLimits, Record, Start, Subscription};
 
 use crate::dev::Dev;

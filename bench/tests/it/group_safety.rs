@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::cluster::binary;
+use felix_bench::binary;
 use felix_sdk::{Bytes, Client, Deliveries, Delivery, Group, Offset, PageLimits, Poll, Settle, Target};
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use serde_json::Value;

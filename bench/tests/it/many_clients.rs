@@ -193,7 +193,7 @@ async fn a_refusal_names_its_limit() {
         });
         let error = error.await.to_string();
         assert!(error.contains(limit), "{error}");
-        let mut felix = Command::new(felix_bench::cluster::binary("felix").unwrap());
+        let mut felix = Command::new(felix_bench::binary("felix").unwrap());
         let output = felix.arg("--dev").arg(dev.broker.ready_file()).args(["sub", "s"]).output().unwrap();
         let message = String::from_utf8(output.stderr).unwrap();
         assert!(message.contains(limit) && !message.contains("no cluster"), "{message}");
@@ -360,7 +360,7 @@ mod slow {
         for core in [first, (first + 1) % 4] {
             let pin = ["pin", "log", "0", "--core", &core.to_string()];
             // The broker must first report the new shard.
-            let run = || felix_bench::cluster::noun_command("shard", dev.broker.ready_file(), &pin);
+            let run = || felix_bench::noun_command("shard", dev.broker.ready_file(), &pin);
             until("the shard is pinned", async || run().is_ok()).await;
             let expected = Vec::from_iter((0..4).map(|index| usize::from(index == core)));
             until("the replay is on the shard's core", async || {

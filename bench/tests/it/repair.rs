@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 
-use felix_bench::cluster::{DevBroker, binary};
+use felix_bench::{DevBroker, binary};
 
 fn start(dir: &Path) -> DevBroker {
     DevBroker::start(dir, "0", &["--set", "pin=false"]).unwrap_or_else(|error| panic!("{error}"))

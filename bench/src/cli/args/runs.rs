@@ -4,11 +4,11 @@
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
+use crate::campaign::{Hosts, Saving, built_in};
+use crate::shape::Storage;
+use crate::sweep::Knob;
+use crate::values;
 use clap::builder::ArgPredicate;
-use felix_bench::campaign::{Hosts, Saving, built_in};
-use felix_bench::shape::Storage;
-use felix_bench::sweep::Knob;
-use felix_bench::values;
 
 /// Where a run happens and where its folder goes.
 #[derive(Debug, Clone, clap::Args)]

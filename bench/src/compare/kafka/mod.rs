@@ -10,15 +10,16 @@ use std::time::Instant;
 use serde_json::json;
 
 use crate::cluster::DevBroker;
-use crate::engine::{
-    Bound, Error, Metrics, Output, Report, Rig, Settings, Timing, Trials, alternate, concurrently, ratio,
-};
+use crate::engine::{Bound, Error, Metrics, Output, Report, Rig, Settings, Timing, Trials, alternate, ratio};
 use crate::measure::cpu::CpuSample;
 use crate::measure::latency::Latency;
 use crate::measure::{GB, MB};
 use crate::shape::{Shape, Storage};
 use crate::target::Target;
-use crate::{machine, proc, values};
+use crate::threads::concurrently;
+use crate::machine;
+use crate::proc;
+use crate::values;
 use client::Client;
 
 /// Record sizes, and the bounds on CPU per byte for batches of 64.

@@ -101,7 +101,7 @@ pub fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadErro
     let lanes =
         (0..shape.lanes() + shape.subscribers).map(|lane| open(plan, first + lane, lane >= shape.lanes()));
     let lanes = lanes.collect::<Result<_, _>>()?;
-    std::thread::sleep(crate::agent::until(start)?);
+    std::thread::sleep(crate::load::until(start)?);
     let what = if Mode::of(shape) == Mode::Core { Command::NatsPublish } else { Command::JetStream };
     Run::drive(&plan.name, shape, what, lanes, None)
 }

@@ -42,7 +42,7 @@ struct Shared {
 pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
     let (certificate_pem, tls) = sink::certificate()?;
     let config = server_config(tls, options.mtu)?;
-    let (socket, address) = crate::endpoint::bind(options.address)?;
+    let (socket, address) = crate::load::endpoint::bind(options.address)?;
     let failed = |what| move |error| SinkError::Io { what, error };
     let socket = UdpSocket::from(socket.as_fd().try_clone_to_owned().map_err(failed("the socket"))?);
     let runtime =

@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use felix_bench::cluster::DevBroker;
-use felix_bench::target::Ready;
+use felix_bench::{DevBroker, Ready};
 use felix_sdk::{Client, Event, Gap, SubscribeError, Subscription};
 use tempfile::TempDir;
 

@@ -4,7 +4,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::Command;
 
-use felix_bench::cluster::binary;
+use felix_bench::binary;
 
 use super::{Volume, files, health, plain, publish, records};
 use crate::durable::{SMALL_FILES, Stage};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::dev::{DEADLINE, Dev};
-use felix_bench::cluster::binary;
+use felix_bench::binary;
 use felix_sdk::{AckMode, Bytes, Client, Group, Poll, SeekTo};
 use tokio::task::JoinSet;
 

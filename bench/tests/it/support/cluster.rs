@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, ExitStatus, Stdio};
 
-use felix_bench::cluster::binary;
+use felix_bench::binary;
 use felix_harness::{Server, Signal};
 use tempfile::TempDir;
 

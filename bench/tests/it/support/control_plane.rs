@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-use felix_bench::cluster::binary;
+use felix_bench::binary;
 pub use felix_harness::call;
 use felix_harness::{BOOTSTRAP_TOKEN, Server, Signal, UNTIL_SERVED};
 use felix_wire::control::StreamCreate;

@@ -4,7 +4,7 @@
 mod privileged {
     use std::collections::BTreeSet;
 
-    use felix_bench::scrape::Page;
+    use felix_bench::Page;
     use felix_sdk::Bytes;
     use rustix::process::Signal;
     use serde_json::json;

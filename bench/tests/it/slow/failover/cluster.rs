@@ -6,8 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::cluster::{DevBroker, binary};
-use felix_bench::target::{Node, Ready};
+use felix_bench::{DevBroker, Node, Ready, binary};
 pub use felix_harness::{until, within};
 use felix_sdk::Client;
 use felix_wire::control::Finding;

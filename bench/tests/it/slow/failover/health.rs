@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use felix_bench::target::Ready;
+use felix_bench::Ready;
 use felix_sdk::{Client, Idempotence, Offset, PageLimits};
 use felix_wire::control::{ClusterHealth, Finding, Page, ShardView};
 use serde::de::DeserializeOwned;

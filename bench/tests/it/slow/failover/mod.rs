@@ -143,7 +143,7 @@ async fn commands_and_idle_subscribers_work_while_any_one_broker_is_down() {
         assert_eq!(cluster.felix(&format!("counter add {CACHE} n 1")).unwrap(), format!("{}\n", down + 1));
         cluster.heal().await;
         let after = cluster.node(down);
-        assert_eq!(after, felix_bench::target::Node { pid: after.pid, ..before });
+        assert_eq!(after, felix_bench::Node { pid: after.pid, ..before });
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use felix_bench::cluster::binary;
+use felix_bench::binary;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;

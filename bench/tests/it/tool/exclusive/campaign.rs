@@ -6,13 +6,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::agent::remote::Remote;
-use felix_bench::campaign::{Cell, RunFolder, RunResult};
-use felix_bench::cluster::{DevBroker, binary};
-use felix_bench::scrape::{self, Page};
-use felix_bench::shape::Shape;
-use felix_bench::sweep::{self, Knob};
-use felix_bench::watch::APPENDED;
+use felix_bench::{
+    APPENDED, Cell, DevBroker, Knob, Page, Remote, RunFolder, RunResult, Shape, binary, tries,
+};
 use serde_json::Value;
 
 const TOKEN: &str = "words that only a driver knows";
@@ -45,7 +41,7 @@ fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
     assert_eq!(created.len(), 1);
     let (_, result) = RunFolder::open(&created[0]).unwrap();
     for cell in &result.cells {
-        let details = format!("\n    {}\n", felix_bench::report::summary::details(cell));
+        let details = format!("\n    {}\n", felix_bench::details(cell));
         assert!(said(&output).contains(&details), "{}", said(&output));
     }
     (created[0].clone(), result)
@@ -232,7 +228,7 @@ impl Publishing {
         let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
         command.args(["campaign", "campaign.toml", "--trials=1", "--duration", duration]);
         let driver = command.current_dir(place.path()).stderr(Stdio::piped()).spawn().unwrap();
-        let metrics = scrape::address(broker.ready()).unwrap();
+        let metrics = broker.ready().metrics_addr().unwrap();
         soon("a publish", &|| Page::read(metrics).is_ok_and(|page| page.total(APPENDED) > 0.0));
         (Publishing { agent, broker, place }, driver)
     }
@@ -517,7 +513,7 @@ mod slow {
         std::fs::create_dir(&dev).unwrap();
         let broker = DevBroker::start(&dev, "0", &[]).unwrap();
         for knob in [Knob::Layout, Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
-            let tries = sweep::tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
+            let tries = tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
             let command = tries[1].command("it's brief.toml");
             let line = match knob {
                 Knob::Layout | Knob::Shards => {

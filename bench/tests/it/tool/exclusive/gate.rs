@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use felix_bench::cluster::DevBroker;
+use felix_bench::DevBroker;
 use serde_json::Value;
 
 fn on_disk() -> tempfile::TempDir {
