@@ -18,10 +18,10 @@ use crate::scratch::Scratch;
 use crate::shape::Shape;
 use crate::target::{Ready, TargetError};
 pub(crate) use process::signal;
-pub use process::{Process, end_by_id};
+pub(crate) use process::{Process, end_by_id};
 
 /// Where the binaries are, when they are not next to the running program.
-pub const BIN_DIR_ENV: &str = "FELIX_BIN_DIR";
+pub(crate) const BIN_DIR_ENV: &str = "FELIX_BIN_DIR";
 /// A load reads its token once, and may last for hours.
 const TOKEN_TTL: [&str; 2] = ["--token-ttl", "24h"];
 /// From start to ready file: certificates, a catalog, a first stream.
@@ -280,7 +280,7 @@ impl DevBroker {
 ///
 /// # Errors
 /// The file names no control plane, or the command fails; the error includes its output.
-pub fn catalog_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
+pub(crate) fn catalog_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
     run_cli(&mut catalog_cli(ready_file)?, noun, args)
 }
 
@@ -331,7 +331,7 @@ impl Drop for DevBroker {
 
 /// A sink or echo process. It is stopped when dropped.
 #[derive(Debug)]
-pub struct SinkProcess {
+pub(crate) struct SinkProcess {
     _process: Process,
     ready: Ready,
     _folder: Scratch,
@@ -356,7 +356,7 @@ impl SinkProcess {
     }
 
     #[must_use]
-    pub fn ready(&self) -> &Ready {
+    pub(crate) fn ready(&self) -> &Ready {
         &self.ready
     }
 }

@@ -22,7 +22,7 @@ const TRIALS_MIN: usize = 3;
 /// The verdict on one metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Verdict {
+pub(crate) enum Verdict {
     Better,
     Worse,
     /// No difference beyond the noise.
@@ -44,7 +44,7 @@ impl Verdict {
 
 /// One metric of one cell in both runs.
 #[derive(Debug, Clone, Serialize)]
-pub struct Line {
+pub(crate) struct Line {
     pub cell: String,
     pub figure: &'static str,
     pub a: f64,
@@ -58,7 +58,7 @@ pub struct Line {
 
 /// The comparison.
 #[derive(Debug, Clone, Serialize)]
-pub struct Judgement {
+pub(crate) struct Judgement {
     pub lines: Vec<Line>,
     /// What could not be compared, and why.
     pub left_out: Vec<String>,
@@ -69,13 +69,13 @@ pub struct Judgement {
 impl Judgement {
     /// Some metric is worse.
     #[must_use]
-    pub fn is_worse(&self) -> bool {
+    pub(crate) fn is_worse(&self) -> bool {
         self.lines.iter().any(|line| line.verdict == Verdict::Worse)
     }
 
     /// Whether something was compared and every verdict is conclusive.
     #[must_use]
-    pub fn is_clear(&self) -> bool {
+    pub(crate) fn is_clear(&self) -> bool {
         !self.lines.is_empty() && self.lines.iter().all(|line| line.verdict != Verdict::Unclear)
     }
 }
@@ -109,7 +109,7 @@ const METRICS: [Metric; 5] = [
 
 /// Compares run B with run A.
 #[must_use]
-pub fn judge(a: &RunResult, b: &RunResult) -> Judgement {
+pub(crate) fn judge(a: &RunResult, b: &RunResult) -> Judgement {
     let mut judgement = Judgement { lines: Vec::new(), left_out: Vec::new(), doubts: doubts(a, b) };
     // CPU time lost to other processes during the preflight counts as noise too.
     let floor = FLOOR_PERCENT.max(a.preflight.noise_percent()).max(b.preflight.noise_percent());

@@ -21,7 +21,7 @@ const DATAGRAM_BYTES_MAX: usize = 65_536;
 
 /// The network to imitate.
 #[derive(Debug, Clone, Copy, clap::Args)]
-pub struct Link {
+pub(crate) struct Link {
     /// Address that clients use instead of the broker's.
     #[arg(long, value_name = "IP:PORT")]
     listen: SocketAddr,
@@ -58,7 +58,7 @@ impl Link {
     ///
     /// # Errors
     /// A socket cannot be created or read.
-    pub fn run(self) -> io::Result<Infallible> {
+    pub(crate) fn run(self) -> io::Result<Infallible> {
         let explain =
             |error: io::Error| io::Error::other(format!("cannot listen on {}: {error}", self.listen));
         let front = UdpSocket::bind(self.listen).map_err(explain)?;

@@ -64,7 +64,7 @@ fn program_folder() -> Option<PathBuf> {
 
 /// The Git commit of `folder`; `None` outside a repository.
 #[must_use]
-pub fn commit_of(folder: &Path) -> Option<String> {
+pub(crate) fn commit_of(folder: &Path) -> Option<String> {
     let output = Command::new("git")
         .arg("-C")
         .arg(folder)
@@ -80,22 +80,22 @@ pub fn commit_of(folder: &Path) -> Option<String> {
 
 /// The one-minute load average; 0 if the kernel does not report it.
 #[must_use]
-pub fn load_average() -> f64 {
+pub(crate) fn load_average() -> f64 {
     let text = fs::read_to_string("/proc/loadavg").unwrap_or_default();
     text.split(' ').next().and_then(|first| first.parse().ok()).unwrap_or(0.0)
 }
 
 /// The number of CPUs that a `cpu_set_t` holds, which bounds pinning.
-pub const CPUS_MAX: usize = 1_024;
+pub(crate) const CPUS_MAX: usize = 1_024;
 
 /// Pins the calling thread to `cpu`. False if that is denied or the CPU does not exist.
 #[must_use]
-pub fn try_pin(cpu: usize) -> bool {
+pub(crate) fn try_pin(cpu: usize) -> bool {
     cpu < CPUS_MAX && core_affinity::set_for_current(core_affinity::CoreId { id: cpu })
 }
 
 /// Pins the calling thread to `cpu`. On failure it warns and continues.
-pub fn pin_thread(cpu: usize) {
+pub(crate) fn pin_thread(cpu: usize) {
     if !try_pin(cpu) {
         eprintln!("felix-bench: cannot pin to CPU {cpu}; results will be noisier");
     }
@@ -104,7 +104,7 @@ pub fn pin_thread(cpu: usize) {
 /// Puts this process and its children in their own scheduling group with the highest weight, so that other sessions do
 /// not take its CPUs. That needs privileges, and the process must not lead a process group; otherwise it warns and
 /// continues.
-pub fn raise_priority() {
+pub(crate) fn raise_priority() {
     let leads = leads_session(&fs::read_to_string("/proc/self/stat").unwrap_or_default());
     if !leads && rustix::process::setsid().is_err() {
         eprintln!("felix-bench: not a session leader; start it with `setsid` for a fair share of the CPUs");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 /// The `/proc` directory of process `pid`. If there is no such process, the path does not exist.
 #[must_use]
-pub fn folder(pid: u32) -> PathBuf {
+pub(crate) fn folder(pid: u32) -> PathBuf {
     let named = Path::new("/proc").join(pid.to_string());
     let this_pid = std::process::id();
     if pid == this_pid {
@@ -32,7 +32,7 @@ pub fn folder(pid: u32) -> PathBuf {
 ///
 /// # Errors
 /// There is no such process, or the kernel does not report it.
-pub fn resident_bytes(pid: u32) -> io::Result<u64> {
+pub(crate) fn resident_bytes(pid: u32) -> io::Result<u64> {
     status_bytes(pid, "VmRSS")
 }
 

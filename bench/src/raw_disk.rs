@@ -44,7 +44,7 @@ pub enum RawKind {
 
 /// One run.
 #[derive(Debug, Clone)]
-pub struct RawPlan {
+pub(crate) struct RawPlan {
     pub kind: RawKind,
     pub depth: usize,
     /// Bytes of an operation, whole blocks.
@@ -54,7 +54,7 @@ pub struct RawPlan {
 
 /// The result of a run.
 #[derive(Debug, Clone, Serialize)]
-pub struct RawRate {
+pub(crate) struct RawRate {
     pub seconds: f64,
     pub operations: u64,
     pub bytes: u64,
@@ -67,7 +67,7 @@ pub struct RawRate {
 impl RawRate {
     /// Megabytes (10^6) per second.
     #[must_use]
-    pub fn mb_per_s(&self) -> f64 {
+    pub(crate) fn mb_per_s(&self) -> f64 {
         self.bytes as f64 / MB / self.seconds
     }
 }
@@ -93,7 +93,7 @@ pub enum RawError {
 
 /// A file to run on.
 #[derive(Debug, Clone)]
-pub struct RawFile {
+pub(crate) struct RawFile {
     dir: PathBuf,
     name: &'static str,
     bytes: u64,
@@ -108,7 +108,7 @@ impl RawFile {
     ///
     /// # Errors
     /// As `make`.
-    pub fn fresh(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
+    pub(crate) fn fresh(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
         RawFile::create(dir, name, bytes, cpu, false)
     }
 
@@ -117,7 +117,7 @@ impl RawFile {
     ///
     /// # Errors
     /// The directory does not support direct I/O, or the disk failed.
-    pub fn make(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
+    pub(crate) fn make(dir: &Path, name: &'static str, bytes: u64, cpu: usize) -> Result<RawFile, RawError> {
         RawFile::create(dir, name, bytes, cpu, true)
     }
 
@@ -145,7 +145,7 @@ impl RawFile {
 
     /// # Errors
     /// The plan cannot be run on this file, or the disk failed.
-    pub fn run(&self, plan: &RawPlan) -> Result<RawRate, RawError> {
+    pub(crate) fn run(&self, plan: &RawPlan) -> Result<RawRate, RawError> {
         if plan.depth == 0 || plan.depth > DEPTH_MAX || plan.depth * plan.op_bytes > POOL_BYTES / 2 {
             return Err(RawError::Plan("the queue depth is zero or exceeds the buffer pool"));
         }
@@ -201,7 +201,7 @@ pub(crate) struct RawCore<'io> {
 
 impl<'io> RawCore<'io> {
     /// Opens the file `name` in `dir`.
-    pub fn open(
+    pub(crate) fn open(
         io: &'io mut CoreIo,
         settings: FilesSettings,
         dir: &Path,
@@ -245,7 +245,7 @@ impl<'io> RawCore<'io> {
     }
 
     /// Copies `bytes` into an aligned buffer.
-    pub fn buffer(&self, bytes: &[u8]) -> Result<SharedBuf, RawError> {
+    pub(crate) fn buffer(&self, bytes: &[u8]) -> Result<SharedBuf, RawError> {
         let taken = self.files.pool().take(bytes.len());
         let mut buffer = taken.map_err(|_| RawError::Plan("cannot allocate a write buffer"))?;
         buffer.push_zeros(bytes.len()).copy_from_slice(bytes);

@@ -21,7 +21,7 @@ use crate::target::Target;
 /// The request that the load repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum RequestKind {
+pub(crate) enum RequestKind {
     /// Gets an existing key.
     CacheGet,
     /// Puts a key.
@@ -36,7 +36,7 @@ pub enum RequestKind {
 impl RequestKind {
     /// The name used in results.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             RequestKind::CacheGet => "cache get",
             RequestKind::CachePut => "cache put",
@@ -66,13 +66,13 @@ impl From<FormArg> for Form {
 }
 
 /// The default number of keys that a run cycles through.
-pub const KEYS: usize = 1_024;
+pub(crate) const KEYS: usize = 1_024;
 /// Records of one poll.
-pub const PAGE_RECORDS: u32 = 64;
+pub(crate) const PAGE_RECORDS: u32 = 64;
 
 /// One run.
 #[derive(Debug, Clone)]
-pub struct RequestPlan {
+pub(crate) struct RequestPlan {
     /// The target's name in the result.
     pub name: String,
     /// Its `stream` names the cache, or the stream that the group consumes.
@@ -96,7 +96,7 @@ impl RequestPlan {
 
 /// The workload of single requests: values of 256 bytes, 64 in flight.
 #[must_use]
-pub fn usual_shape() -> Shape {
+pub(crate) fn usual_shape() -> Shape {
     Shape {
         name: "requests".to_owned(),
         record_bytes: 256,
@@ -112,7 +112,7 @@ pub fn usual_shape() -> Shape {
 /// # Errors
 /// The shape has more than one stream or record, or the server cannot be reached, does not support the encoding, went
 /// away or answered wrongly. Refused requests are not errors: the report counts them.
-pub fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
+pub(crate) fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
     fill_and_run(plan, if plan.kind == RequestKind::CacheGet { plan.keys } else { 0 })
 }
 
@@ -120,7 +120,7 @@ pub fn run(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
 ///
 /// # Errors
 /// As `run`.
-pub fn run_unprepared(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
+pub(crate) fn run_unprepared(plan: &RequestPlan) -> Result<LoadReport, LoadError> {
     fill_and_run(plan, 0)
 }
 

@@ -36,7 +36,7 @@ pub(crate) fn parse_url(url: &str) -> io::Result<SocketAddr> {
 ///
 /// # Errors
 /// The broker is unreachable, or returns an error status.
-pub fn get(address: SocketAddr, path: &str) -> io::Result<String> {
+pub(crate) fn get(address: SocketAddr, path: &str) -> io::Result<String> {
     let url = format!("http://{address}{path}");
     // ureq would otherwise use the proxy in the environment.
     let request = ureq::get(&url).config().proxy(None).max_redirects(0).timeout_global(Some(DEADLINE));
@@ -48,7 +48,7 @@ pub fn get(address: SocketAddr, path: &str) -> io::Result<String> {
 ///
 /// # Errors
 /// As [`get`].
-pub fn settings(address: SocketAddr) -> io::Result<BTreeMap<String, String>> {
+pub(crate) fn settings(address: SocketAddr) -> io::Result<BTreeMap<String, String>> {
     let settings: BTreeMap<String, serde_json::Value> = serde_json::from_str(&get(address, "/settings")?)?;
     let text = |value: serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
     Ok(settings.into_iter().map(|(key, value)| (key, text(value))).collect())
@@ -66,7 +66,7 @@ impl Page {
     /// Reads the page of the broker at `address`.
     ///
     /// # Errors
-    /// As [`get`].
+    /// The broker is unreachable, or returns an error status.
     pub fn read(address: SocketAddr) -> io::Result<Page> {
         Ok(Page::parse(&get(address, "/metrics")?))
     }

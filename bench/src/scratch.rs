@@ -19,7 +19,7 @@ const WATCH: &str = r#"
 
 /// A temporary directory that is removed even if this process is killed.
 #[derive(Debug)]
-pub struct Scratch {
+pub(crate) struct Scratch {
     /// `None` only while it is dropped.
     folder: Option<TempDir>,
     watcher: Child,
@@ -30,7 +30,7 @@ impl Scratch {
     ///
     /// # Errors
     /// The directory cannot be created, or the cleanup process cannot be started.
-    pub fn new(parent: &Path, prefix: &str) -> io::Result<Scratch> {
+    pub(crate) fn new(parent: &Path, prefix: &str) -> io::Result<Scratch> {
         let private = std::os::unix::fs::PermissionsExt::from_mode(0o700);
         let folder = tempfile::Builder::new().prefix(prefix).permissions(private).tempdir_in(parent)?;
         let mut watcher = Command::new("sh");
@@ -40,7 +40,7 @@ impl Scratch {
     }
 
     #[must_use]
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         self.folder.as_ref().map_or(Path::new(""), TempDir::path)
     }
 }

@@ -13,11 +13,11 @@ use std::time::Duration;
 use felix_wire::limits::{BATCH_RECORDS_MAX, FRAME_PAYLOAD_MAX};
 use serde::{Deserialize, Serialize};
 
-pub use args::ShapeArgs;
-pub use kind::{Kind, System};
+pub(crate) use args::ShapeArgs;
+pub(crate) use kind::{Kind, System};
 
 /// The stamp that starts each record if there are readers: stream number, record number, the moment the batch was due.
-pub const STAMP_BYTES: usize = 4 + 8 + 8;
+pub(crate) const STAMP_BYTES: usize = 4 + 8 + 8;
 /// Largest number of connections, streams of a connection, shards and subscribers of a shape. One thread drives
 /// them all, and a run must end.
 const COUNT_MAX: u32 = 4_096;

@@ -179,7 +179,7 @@ pub fn tries(knob: Knob, first: &Cell, cpus: &[usize]) -> Result<Vec<Try>, Sweep
 ///
 /// # Errors
 /// There is no such cell.
-pub fn best(cells: &[CellResult]) -> Result<usize, SweepError> {
+pub(crate) fn best(cells: &[CellResult]) -> Result<usize, SweepError> {
     let rated = cells.iter().filter_map(|cell| Some((cell, throughput(cell)?)));
     let (fastest, highest) =
         rated.max_by(|a, b| a.1.median.total_cmp(&b.1.median)).ok_or(SweepError::NothingClean)?;
@@ -197,7 +197,7 @@ fn throughput(cell: &CellResult) -> Option<Spread> {
 
 /// An SVG chart of each value's throughput, with the best highlighted.
 #[must_use]
-pub fn plot(tries: &[Try], cells: &[CellResult]) -> Option<String> {
+pub(crate) fn plot(tries: &[Try], cells: &[CellResult]) -> Option<String> {
     let (knob, best) = (tries.first()?.knob, best(cells).ok());
     let bar = |(index, (each, cell)): (usize, (&Try, &CellResult))| {
         let (spread, is_best) = (throughput(cell), Some(index) == best);

@@ -97,7 +97,7 @@ impl Ready {
 
 /// Where a load goes, and as whom.
 #[derive(Debug, Clone)]
-pub struct Target {
+pub(crate) struct Target {
     pub address: SocketAddr,
     /// The name that the server's certificate must be valid for.
     pub server_name: String,
@@ -125,7 +125,7 @@ impl Target {
     ///
     /// # Errors
     /// One of the files it names cannot be used.
-    pub fn from_ready(ready: &Ready, stream: &str) -> Result<Target, TargetError> {
+    pub(crate) fn from_ready(ready: &Ready, stream: &str) -> Result<Target, TargetError> {
         Ok(Target {
             address: ready.broker_addr,
             server_name: "localhost".to_owned(),
@@ -144,7 +144,7 @@ impl Target {
 ///
 /// # Errors
 /// It cannot be read or holds none.
-pub fn read_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetError> {
+pub(crate) fn read_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetError> {
     let pem = felix_wire::input::read_pem(path)
         .map_err(|error| TargetError::Read { path: path.to_owned(), error })?;
     parse_roots(&String::from_utf8_lossy(&pem))
@@ -155,7 +155,7 @@ pub fn read_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetErr
 ///
 /// # Errors
 /// A message, if the text has no certificate or an invalid one.
-pub fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+pub(crate) fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
     let roots: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
     match roots {
         Ok(roots) if !roots.is_empty() => Ok(roots),
@@ -168,7 +168,7 @@ pub fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, String> {
 ///
 /// # Errors
 /// It cannot be read.
-pub fn read(path: &Path) -> Result<String, TargetError> {
+pub(crate) fn read(path: &Path) -> Result<String, TargetError> {
     felix_wire::input::read_text(path).map_err(|error| TargetError::Read { path: path.to_owned(), error })
 }
 

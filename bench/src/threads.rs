@@ -1,7 +1,7 @@
 //! Runs closures on scoped threads, and passes their panics on. Scope: functions.
 
 /// Calls `work` with each item on a thread of its own, and waits for all of them.
-pub fn in_parallel<I: Send, T: Send, E: Send>(
+pub(crate) fn in_parallel<I: Send, T: Send, E: Send>(
     items: impl IntoIterator<Item = I>,
     work: impl Fn(I) -> Result<T, E> + Sync,
 ) -> Result<Vec<T>, E> {
@@ -13,7 +13,7 @@ pub fn in_parallel<I: Send, T: Send, E: Send>(
 }
 
 /// Runs `background` on a new thread while `foreground` runs on this one.
-pub fn concurrently<A: Send, B>(
+pub(crate) fn concurrently<A: Send, B>(
     background: impl FnOnce() -> A + Send,
     foreground: impl FnOnce() -> B,
 ) -> (A, B) {

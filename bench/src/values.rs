@@ -4,11 +4,11 @@ use std::ops::RangeInclusive;
 
 use felix_wire::input::{self, TimeUnit};
 
-pub fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+pub(crate) fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(input::size(text)?).map_err(|_| "the size is too large".to_owned())
 }
 
-pub fn size_in(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
+pub(crate) fn size_in(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
     move |text| {
         let bytes = Some(size(text)?).filter(|bytes| range.contains(bytes));
         bytes.ok_or_else(|| format!("expected {} to {} bytes", range.start(), range.end()))
@@ -16,27 +16,22 @@ pub fn size_in(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, Strin
 }
 
 /// A size in MiB, rounded up. A bare number is MiB.
-pub fn mebibytes(text: &str) -> Result<u64, String> {
+pub(crate) fn mebibytes(text: &str) -> Result<u64, String> {
     let mib = input::number(text).or_else(|_| input::size(text).map(|bytes| bytes.div_ceil(1 << 20)))?;
     if (1..=1 << 20).contains(&mib) { Ok(mib) } else { Err("expected 1MiB to 1TiB".to_owned()) }
 }
 
 /// A duration in seconds. The caller checks the range.
-pub fn duration(text: &str) -> Result<f64, String> {
+pub(crate) fn duration(text: &str) -> Result<f64, String> {
     text.parse().or_else(|_| input::duration(text).map(|time| time.as_secs_f64()))
 }
 
 /// A finite duration that is long enough to measure CPU time over.
-pub fn seconds(text: &str) -> Result<f64, String> {
+pub(crate) fn seconds(text: &str) -> Result<f64, String> {
     let value = duration(text)?;
     if (0.1..=3_600.0).contains(&value) { Ok(value) } else { Err("must be 0.1 to 3600 seconds".to_owned()) }
 }
 
-pub fn rate(text: &str) -> Result<f64, String> {
-    let value: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
-    if value.is_finite() && value > 0.0 { Ok(value) } else { Err("it must be above 0".to_owned()) }
-}
-
-pub fn microseconds(text: &str) -> Result<u64, String> {
+pub(crate) fn microseconds(text: &str) -> Result<u64, String> {
     TimeUnit::Microseconds.count(text)
 }

@@ -23,20 +23,9 @@ const DELIVERED: &str = "delivered_bytes_total";
 /// The limit on samples, which covers hours at one per second.
 const SAMPLES_MAX: usize = 100_000;
 
-/// What to sample.
-#[derive(Debug, Clone)]
-pub struct Watched {
-    /// The brokers whose counters are added up.
-    pub metrics: Vec<SocketAddr>,
-    /// The local processes whose CPU time and memory are added up.
-    pub pids: Vec<u32>,
-    /// The sampling interval.
-    pub every: Duration,
-}
-
 /// The servers' counters and resource use at one moment.
 #[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Sample {
+pub(crate) struct Sample {
     /// By the monotonic clock of the servers' machine, so that delays on the way to the driver do not skew rates.
     at: Duration,
     unix_s: f64,
@@ -66,18 +55,13 @@ pub struct Interval {
 
 /// A running sampler. It stops when dropped.
 #[derive(Debug)]
-pub struct Watch {
+pub(crate) struct Watch {
     stop: Sender<()>,
     thread: Option<JoinHandle<Vec<Sample>>>,
 }
 
 impl Watch {
-    /// Starts sampling.
-    #[must_use]
-    pub fn start(watched: Watched) -> Watch {
-        Watch::every(watched.every, move || Some(Sample::take(&watched.metrics, &watched.pids)))
-    }
-
+    /// Calls `sample` now and after each `interval`.
     pub(crate) fn every(interval: Duration, sample: impl Fn() -> Option<Sample> + Send + 'static) -> Watch {
         let (stop, stopped) = mpsc::channel();
         let thread = std::thread::spawn(move || {
@@ -101,7 +85,7 @@ impl Watch {
 
     /// Takes a final sample and stops.
     #[must_use]
-    pub fn stop(mut self) -> Seen {
+    pub(crate) fn stop(mut self) -> Seen {
         // The thread may have ended by itself.
         let _ = self.stop.send(());
         let samples = self.thread.take().and_then(|thread| thread.join().ok()).unwrap_or_default();
@@ -142,20 +126,20 @@ impl Sample {
 
 /// All samples of a watch.
 #[derive(Debug, Clone, Default)]
-pub struct Seen {
+pub(crate) struct Seen {
     samples: Vec<Sample>,
 }
 
 impl Seen {
     /// What changed from each sample to the next.
     #[must_use]
-    pub fn intervals(&self) -> Vec<Interval> {
+    pub(crate) fn intervals(&self) -> Vec<Interval> {
         self.samples.windows(2).map(|pair| between(&pair[0], &pair[1])).collect()
     }
 
     /// The part between the first and the last sample within `window` (seconds since 1970).
     #[must_use]
-    pub fn within(&self, window: (f64, f64)) -> Steady {
+    pub(crate) fn within(&self, window: (f64, f64)) -> Steady {
         let inside: Vec<&Sample> = self
             .samples
             .iter()
@@ -206,7 +190,7 @@ fn between(first: &Sample, last: &Sample) -> Interval {
 
 /// The steady window, as far as whole intervals cover it.
 #[derive(Debug, Clone, Default)]
-pub struct Steady {
+pub(crate) struct Steady {
     pub intervals: Vec<Interval>,
     /// From the first sample within the window to the last.
     pub whole: Option<Interval>,
@@ -215,7 +199,7 @@ pub struct Steady {
 impl Steady {
     /// The median rate of a counter, per second; `None` when no interval has it.
     #[must_use]
-    pub fn rate(&self, counter: &str) -> Option<f64> {
+    pub(crate) fn rate(&self, counter: &str) -> Option<f64> {
         let grown = |interval: &Interval| interval.counters.get(counter).copied();
         if !self.intervals.iter().any(|interval| grown(interval).is_some()) {
             return None;
@@ -276,11 +260,7 @@ mod tests {
 
     #[test]
     fn a_watch_of_nobody_ends_and_has_nothing() {
-        let watch = Watch::start(Watched {
-            metrics: Vec::new(),
-            pids: vec![std::process::id()],
-            every: Duration::from_secs(60),
-        });
+        let watch = Watch::every(Duration::from_secs(60), || Some(Sample::take(&[], &[std::process::id()])));
         let seen = watch.stop();
         let intervals = seen.intervals();
         assert_eq!(intervals.len(), 1, "the first look and the last");

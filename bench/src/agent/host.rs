@@ -97,7 +97,7 @@ struct Host {
 }
 
 /// Serves the driver until the process is killed.
-pub fn serve() -> io::Result<()> {
+pub(crate) fn serve() -> io::Result<()> {
     setpgid(None, None)?;
     let mut output = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let ((send, requests), (alive, heartbeats)) = (mpsc::channel(), mpsc::channel());

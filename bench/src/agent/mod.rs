@@ -5,10 +5,10 @@
 //! it only on a private network.
 //! Not here: generating (`load`), agents that the driver starts itself (`host`, `ssh`), the driver's side (`remote`).
 
-pub mod host;
-pub mod protocol;
-pub mod remote;
-pub mod ssh;
+pub(crate) mod host;
+pub(crate) mod protocol;
+pub(crate) mod remote;
+pub(crate) mod ssh;
 mod workers;
 
 use std::io::{self, Write};
@@ -49,7 +49,7 @@ const TOKEN_MIN: usize = 16;
 
 /// Why an agent could not start.
 #[derive(Debug, thiserror::Error)]
-pub enum AgentError {
+pub(crate) enum AgentError {
     #[error("{path}: {error}")]
     Token { path: PathBuf, error: io::Error },
     #[error("{path} has fewer than {TOKEN_MIN} characters")]
@@ -60,7 +60,7 @@ pub enum AgentError {
 
 /// A bound agent.
 #[derive(Debug)]
-pub struct Agent {
+pub(crate) struct Agent {
     listener: TcpListener,
     token: String,
     cpu: usize,
@@ -70,7 +70,7 @@ pub struct Agent {
 ///
 /// # Errors
 /// The file is unreadable, or the secret is too short.
-pub fn read_token(path: &Path) -> Result<String, AgentError> {
+pub(crate) fn read_token(path: &Path) -> Result<String, AgentError> {
     let text = felix_wire::input::read_text(path)
         .map_err(|error| AgentError::Token { path: path.to_owned(), error })?;
     let token = text.trim().to_owned();
@@ -85,7 +85,7 @@ impl Agent {
     ///
     /// # Errors
     /// The address cannot be bound.
-    pub fn bind(address: SocketAddr, token: String, cpu: usize) -> Result<Agent, AgentError> {
+    pub(crate) fn bind(address: SocketAddr, token: String, cpu: usize) -> Result<Agent, AgentError> {
         let listener = TcpListener::bind(address).map_err(|error| AgentError::Listen { address, error })?;
         Ok(Agent { listener, token, cpu })
     }
@@ -94,12 +94,12 @@ impl Agent {
     ///
     /// # Errors
     /// The socket's address cannot be read.
-    pub fn address(&self) -> io::Result<SocketAddr> {
+    pub(crate) fn address(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
     /// Serves drivers one at a time, forever.
-    pub fn serve(&self) {
+    pub(crate) fn serve(&self) {
         loop {
             match self.listener.accept() {
                 Ok((stream, from)) => {
@@ -120,7 +120,7 @@ impl Agent {
     ///
     /// # Errors
     /// The driver sent the wrong secret, broke the protocol or timed out.
-    pub fn talk(&self, mut stream: TcpStream) -> io::Result<()> {
+    pub(crate) fn talk(&self, mut stream: TcpStream) -> io::Result<()> {
         stream.set_nodelay(true)?;
         SockRef::from(&stream)
             .set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE).with_interval(KEEPALIVE))?;

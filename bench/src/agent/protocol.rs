@@ -18,14 +18,14 @@ use crate::shape::{Kind, Shape, System};
 use crate::target::Routing;
 
 /// The protocol version, which both sides must share.
-pub const VERSION: u32 = 2;
+pub(crate) const VERSION: u32 = 2;
 /// A histogram is far smaller, a request smaller still.
 const FRAME_MAX: u32 = 16 << 20;
 
 /// A request from the driver.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "ask", rename_all = "snake_case")]
-pub enum Request {
+pub(crate) enum Request {
     /// The first message.
     Hello {
         version: u32,
@@ -105,7 +105,7 @@ impl Job {
 /// A reply from the agent.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(tag = "answer", rename_all = "snake_case")]
-pub enum Reply {
+pub(crate) enum Reply {
     Welcome {
         version: u32,
     },
@@ -136,7 +136,7 @@ pub struct Found {
 ///
 /// # Errors
 /// The connection is closed, or the write times out.
-pub fn send_bytes(stream: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn send_bytes(stream: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
     let length = u32::try_from(bytes.len()).ok().filter(|length| *length <= FRAME_MAX);
     let length =
         length.ok_or_else(|| io::Error::new(io::ErrorKind::InvalidInput, "the frame is too long"))?;
@@ -147,7 +147,7 @@ pub fn send_bytes(stream: &mut impl Write, bytes: &[u8]) -> io::Result<()> {
 ///
 /// # Errors
 /// The connection is closed, the read times out, or the frame is too long.
-pub fn receive_bytes(stream: &mut impl Read) -> io::Result<Vec<u8>> {
+pub(crate) fn receive_bytes(stream: &mut impl Read) -> io::Result<Vec<u8>> {
     let mut length = [0; 4];
     stream.read_exact(&mut length)?;
     let length = u32::from_be_bytes(length);
@@ -170,7 +170,7 @@ pub fn receive_bytes(stream: &mut impl Read) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// As `send_bytes`.
-pub fn send(stream: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
+pub(crate) fn send(stream: &mut impl Write, message: &impl Serialize) -> io::Result<()> {
     send_bytes(stream, &serde_json::to_vec(message)?)
 }
 
@@ -178,7 +178,7 @@ pub fn send(stream: &mut impl Write, message: &impl Serialize) -> io::Result<()>
 ///
 /// # Errors
 /// As `receive_bytes`, or the frame is not a valid message of this type.
-pub fn receive<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
+pub(crate) fn receive<T: DeserializeOwned>(stream: &mut impl Read) -> io::Result<T> {
     Ok(serde_json::from_slice(&receive_bytes(stream)?)?)
 }
 

@@ -27,7 +27,7 @@ const OPTIONS: [&str; 4] =
 
 /// A destination of `ssh`, optionally followed by `=` and the address at which the other hosts reach it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Destination {
+pub(crate) struct Destination {
     pub name: String,
     pub address: Option<IpAddr>,
 }
@@ -49,13 +49,13 @@ impl FromStr for Destination {
 }
 
 /// A file to copy.
-pub struct Binary {
+pub(crate) struct Binary {
     pub name: &'static str,
     pub path: PathBuf,
 }
 
 /// A session that has no agent yet.
-pub struct Login {
+pub(crate) struct Login {
     remote: Remote,
     /// The destination's own address, or else the one on which the host accepted the session.
     pub address: Option<IpAddr>,
@@ -63,7 +63,7 @@ pub struct Login {
 
 impl Login {
     /// `ssh` may prompt on the terminal, so open one session at a time.
-    pub fn open(Destination { name, address }: &Destination) -> Result<Login, RemoteError> {
+    pub(crate) fn open(Destination { name, address }: &Destination) -> Result<Login, RemoteError> {
         let mut ssh = Command::new("ssh");
         ssh.args(OPTIONS.map(|option| format!("-o{option}"))).args(["-T", "--", name, "exec sh -c"]);
         ssh.arg(shell_quote(&SCRIPT.replace('\n', " ")));
@@ -82,7 +82,7 @@ impl Login {
         Ok(Login { address: address.or_else(|| words.get(4)?.parse().ok()), remote })
     }
 
-    pub fn install(self, binaries: &[Binary]) -> Result<Remote, RemoteError> {
+    pub(crate) fn install(self, binaries: &[Binary]) -> Result<Remote, RemoteError> {
         for Binary { name, path } in binaries {
             step(&self.remote, "free some space in its home directory, or set TMPDIR there", || {
                 let file = File::open(path)?;

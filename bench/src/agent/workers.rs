@@ -78,7 +78,7 @@ impl Operation {
     }
 }
 
-pub fn run(kind: Kind, plan: &LoadPlan, start: SystemTime) -> Result<Load, LoadError> {
+pub(crate) fn run(kind: Kind, plan: &LoadPlan, start: SystemTime) -> Result<Load, LoadError> {
     sdk::block_on(async {
         let (mut clients, mut operations) = (Vec::new(), Vec::new());
         for _ in 0..plan.shape.connections {

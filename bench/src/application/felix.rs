@@ -18,7 +18,7 @@ pub(super) struct Felix<'a> {
 }
 
 impl<'a> Felix<'a> {
-    pub async fn open(run: &'a Run<'a>) -> Result<Felix<'a>> {
+    pub(crate) async fn open(run: &'a Run<'a>) -> Result<Felix<'a>> {
         let (target, mut publishers) = (&run.plan.target, Vec::new());
         let batch =
             if run.settings.unbatched { BatchLimits::one_send_per_frame() } else { BatchLimits::default() };

@@ -34,7 +34,7 @@ pub(super) struct JetStream<'a> {
 }
 
 impl<'a> JetStream<'a> {
-    pub async fn open(run: &'a Run<'a>) -> Result<JetStream<'a>> {
+    pub(crate) async fn open(run: &'a Run<'a>) -> Result<JetStream<'a>> {
         let publishers = try_join_all((0..run.plan.shape.connections).map(|_| connect(run))).await?;
         let client = JetStream { run, publishers, in_flight: Arc::new(Semaphore::new(IN_FLIGHT_MAX)) };
         for stream in client.streams() {

@@ -21,7 +21,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use self::records::Records;
-pub use self::records::read_payloads;
+pub(crate) use self::records::read_payloads;
 use crate::load::window::{Sent, Window};
 use crate::load::{LoadError, LoadPlan, sdk};
 use crate::measure::{Load, Outcome};
@@ -108,7 +108,7 @@ struct Run<'a> {
 ///
 /// # Errors
 /// A request failed, or a subscriber got a wrong record.
-pub fn run(
+pub(crate) fn run(
     system: System,
     kind: Kind,
     plan: &LoadPlan,

@@ -28,7 +28,7 @@ const WORDS: [&str; 16] = [
     "cancelled",
 ];
 
-pub struct Records {
+pub(crate) struct Records {
     keys: Vec<Bytes>,
     /// A random sequence of keys, which repeats.
     key_uses: Vec<KeyUse>,
@@ -45,7 +45,7 @@ struct KeyUse {
 
 impl Records {
     /// Without `lines`, it generates JSON of 0.5 to 1.5 times `mean_bytes`.
-    pub fn new(lines: Vec<String>, mean_bytes: u32, keys: u32) -> Records {
+    pub(crate) fn new(lines: Vec<String>, mean_bytes: u32, keys: u32) -> Records {
         let lines = if lines.is_empty() { generate(mean_bytes as usize) } else { lines };
         let (mut below, period) = (random(), (4 * keys as usize).max(1 << 16));
         let mut key_uses =
@@ -60,7 +60,7 @@ impl Records {
         Records { keys, key_uses, first_numbers, payloads: lines.into_iter().map(Bytes::from).collect() }
     }
 
-    pub fn key_index(&self, number: u64) -> usize {
+    pub(crate) fn key_index(&self, number: u64) -> usize {
         self.key_use(number).key as usize
     }
 
@@ -68,16 +68,16 @@ impl Records {
         &self.key_uses[(number % self.key_uses.len() as u64) as usize]
     }
 
-    pub fn key(&self, number: u64) -> &Bytes {
+    pub(crate) fn key(&self, number: u64) -> &Bytes {
         &self.keys[self.key_index(number)]
     }
 
-    pub fn payload(&self, number: u64) -> &Bytes {
+    pub(crate) fn payload(&self, number: u64) -> &Bytes {
         &self.payloads[(number % self.payloads.len() as u64) as usize]
     }
 
     /// Returns a function that gives each received record its number, or `None` if it is not the next of its key.
-    pub fn checker(&self) -> impl FnMut(&[u8], &[u8]) -> Option<u64> {
+    pub(crate) fn checker(&self) -> impl FnMut(&[u8], &[u8]) -> Option<u64> {
         let mut next_numbers = self.first_numbers.clone();
         move |key, payload| {
             let next = next_numbers.get_mut(str::from_utf8(key).ok()?.parse::<usize>().ok()?)?;
@@ -116,7 +116,7 @@ fn generate(mean_bytes: usize) -> Vec<String> {
 ///
 /// # Errors
 /// The file is unreadable, is not UTF-8 text, or has no such line.
-pub fn read_payloads(path: &Path) -> Result<Vec<String>, String> {
+pub(crate) fn read_payloads(path: &Path) -> Result<Vec<String>, String> {
     let failed = |why: &dyn std::fmt::Display| format!("--payloads {}: {why}", path.display());
     let mut bytes = Vec::new();
     File::open(path)

@@ -33,13 +33,13 @@ const OTHERS: [(&str, &str); 5] = [
 ];
 
 #[must_use]
-pub fn names() -> String {
+pub(crate) fn names() -> String {
     REFERENCE.iter().chain(&OTHERS).fold("all".to_owned(), |names, (name, _)| names + ", " + name)
 }
 
 /// The file of a built-in campaign.
 #[must_use]
-pub fn text(name: &str) -> Option<String> {
+pub(crate) fn text(name: &str) -> Option<String> {
     let found = REFERENCE.iter().chain(&OTHERS).find(|(known, _)| *known == name);
     if name == "all" { all() } else { found.map(|(_, text)| (*text).to_owned()) }
 }

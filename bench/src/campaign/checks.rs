@@ -34,7 +34,7 @@ const NATS_MIN: [u32; 2] = [2, 14];
 
 impl Site {
     /// Checks every machine, and completes the facts of the broker hosts.
-    pub fn check(&mut self, campaign: &Campaign) -> Result<Vec<AgentFacts>, CampaignError> {
+    pub(crate) fn check(&mut self, campaign: &Campaign) -> Result<Vec<AgentFacts>, CampaignError> {
         for cell in &campaign.cells {
             if let Some(needed) =
                 cell.generators.filter(|needed| self.is_manual && *needed > self.loads.len())
@@ -58,7 +58,7 @@ impl Site {
     }
 
     /// Stops every server and removes its files.
-    pub fn reset(&self) -> Result<(), CampaignError> {
+    pub(crate) fn reset(&self) -> Result<(), CampaignError> {
         in_parallel(&self.brokers, |host| host.remote.call::<Vec<PathBuf>>(Request::Reset(Vec::new())))?;
         Ok(())
     }
@@ -218,7 +218,7 @@ impl Site {
 ///
 /// # Errors
 /// The broker rejects a cell's settings.
-pub fn check_offline(campaign: &Campaign, hosts: &Hosts) -> Result<(), CampaignError> {
+pub(crate) fn check_offline(campaign: &Campaign, hosts: &Hosts) -> Result<(), CampaignError> {
     let here = Remote::local()?;
     if hosts.broker_hosts.is_empty() {
         let HostFacts { cpus, .. } = here.call(Request::Describe)?;

@@ -31,7 +31,7 @@ const LEAD_S: f64 = 3.0;
 
 /// A campaign that can be run.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Campaign {
+pub(crate) struct Campaign {
     /// The file, which is saved with the result.
     pub text: String,
     /// The arguments of `set`, for the report.
@@ -56,7 +56,7 @@ pub struct Campaign {
 /// Generators on other machines, and where the broker is.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Distributed {
+pub(crate) struct Distributed {
     pub agents: Vec<SocketAddr>,
     /// The file with the agents' shared secret.
     pub token_file: PathBuf,
@@ -84,7 +84,7 @@ fn default_lead() -> f64 {
 
 /// Why a campaign file is invalid.
 #[derive(Debug, thiserror::Error)]
-pub enum FileError {
+pub(crate) enum FileError {
     #[error("{path}: {error}")]
     Read { path: PathBuf, error: std::io::Error },
     #[error("there is no file or built-in campaign named {0}; choose from {names}", names = built_in::names())]
@@ -202,7 +202,7 @@ impl Campaign {
     ///
     /// # Errors
     /// A file is unreadable or invalid.
-    pub fn read(path: &Path, site: Option<&Path>, remote: bool) -> Result<Campaign, FileError> {
+    pub(crate) fn read(path: &Path, site: Option<&Path>, remote: bool) -> Result<Campaign, FileError> {
         let read = |path: &Path| {
             felix_wire::input::read_text(path)
                 .map_err(|error| FileError::Read { path: path.to_owned(), error })
@@ -225,7 +225,7 @@ impl Campaign {
     }
 
     /// Gives every broker a setting.
-    pub fn set(&mut self, key: &str, value: &str) {
+    pub(crate) fn set(&mut self, key: &str, value: &str) {
         for cell in self.cells.iter_mut().filter(|cell| cell.system == System::Broker) {
             cell.broker.insert(key.replace('-', "_"), value.to_owned());
         }
@@ -233,14 +233,14 @@ impl Campaign {
     }
 
     /// Gives every broker this many cores.
-    pub fn set_broker_cores(&mut self, cores: u32) {
+    pub(crate) fn set_broker_cores(&mut self, cores: u32) {
         for cell in self.cells.iter_mut().filter(|cell| cell.system == System::Broker) {
             cell.broker_cores = Some(cores);
         }
     }
 
     /// Has the application cells send these records.
-    pub fn use_payloads(&mut self, payloads: Vec<String>) {
+    pub(crate) fn use_payloads(&mut self, payloads: Vec<String>) {
         let mean_bytes = payloads.iter().map(String::len).sum::<usize>() / payloads.len().max(1);
         for cell in self.cells.iter_mut().filter(|cell| cell.kind.is_application()) {
             cell.shape.record_bytes = mean_bytes as u32;
@@ -249,7 +249,7 @@ impl Campaign {
     }
 
     /// Follows each Felix cell with the same load on another broker binary.
-    pub fn add_baseline(&mut self, broker: PathBuf) {
+    pub(crate) fn add_baseline(&mut self, broker: PathBuf) {
         for cell in std::mem::take(&mut self.cells) {
             let baseline =
                 Cell { name: format!("{}-baseline", cell.name), is_baseline: true, ..cell.clone() };
@@ -260,7 +260,7 @@ impl Campaign {
     }
 
     /// Leaves one short trial of each cell.
-    pub fn shorten(&mut self) {
+    pub(crate) fn shorten(&mut self) {
         self.trials = 1;
         for Cell { kind, shape, .. } in &mut self.cells {
             shape.warmup_s = shape.warmup_s.min(if self.distributed.is_some() { 1.0 } else { 0.5 });
@@ -272,7 +272,7 @@ impl Campaign {
     ///
     /// # Errors
     /// A prefix matches no cell.
-    pub fn select(&mut self, prefixes: &[String]) -> Result<(), FileError> {
+    pub(crate) fn select(&mut self, prefixes: &[String]) -> Result<(), FileError> {
         let unused = |prefix: &&String| !self.cells.iter().any(|cell| cell.name.starts_with(*prefix));
         if let Some(prefix) = prefixes.iter().find(unused) {
             return Err(FileError::NoCell(prefix.clone()));
@@ -285,7 +285,7 @@ impl Campaign {
 
     /// The ready file of the running brokers, unless each trial starts its own.
     #[must_use]
-    pub fn ready_file(&self) -> Option<&Path> {
+    pub(crate) fn ready_file(&self) -> Option<&Path> {
         self.distributed.as_ref()?.ready_file.as_deref()
     }
 
@@ -293,7 +293,7 @@ impl Campaign {
     ///
     /// # Errors
     /// It is not a campaign, or has an invalid cell.
-    pub fn parse(path: &Path, text: &str) -> Result<Campaign, FileError> {
+    pub(crate) fn parse(path: &Path, text: &str) -> Result<Campaign, FileError> {
         let raw: RawCampaign = crate::toml_file::parse(text)
             .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })?;
         let mut cells = Vec::new();
@@ -327,7 +327,7 @@ impl Campaign {
 
     /// # Errors
     /// The first rule that is broken.
-    pub fn check(&self) -> Result<(), FileError> {
+    pub(crate) fn check(&self) -> Result<(), FileError> {
         check_name(&self.name)?;
         if !(1..=TRIALS_MAX).contains(&self.trials) {
             return Err(FileError::Trials(self.trials));
@@ -371,13 +371,13 @@ impl Campaign {
 
     /// Some durable cell writes to the disk.
     #[must_use]
-    pub fn needs_disk(&self) -> bool {
+    pub(crate) fn needs_disk(&self) -> bool {
         self.cells.iter().any(|cell| cell.shape.storage.is_durable())
     }
 
     /// Seconds that counted and warm-up windows take together.
     #[must_use]
-    pub fn load_seconds(&self) -> f64 {
+    pub(crate) fn load_seconds(&self) -> f64 {
         f64::from(self.trials) * self.cells.iter().map(Cell::load_seconds).sum::<f64>()
     }
 

@@ -5,23 +5,23 @@
 //! server and a data directory of its own; this machine and remote ones are driven alike, through agents.
 //! Not here: one load (`load`), what is saved (`results`), charts (`report`), comparing two runs (`judge`).
 
-pub mod built_in;
+pub(crate) mod built_in;
 mod checks;
-pub mod file;
-pub mod run;
+pub(crate) mod file;
+pub(crate) mod run;
 mod running;
 pub(crate) mod server;
-pub mod site;
+pub(crate) mod site;
 mod trial;
 
-pub use checks::check_offline;
-pub use file::{Campaign, Distributed, FileError};
-pub use run::{Saving, run};
-pub use site::{Hosts, Site};
+pub(crate) use checks::check_offline;
+pub(crate) use file::{Campaign, Distributed, FileError};
+pub(crate) use run::{Saving, run};
+pub(crate) use site::{Hosts, Site};
 
 /// Why a campaign or one of its trials failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CampaignError {
+pub(crate) enum CampaignError {
     #[error(transparent)]
     File(#[from] FileError),
     #[error(transparent)]

@@ -24,7 +24,7 @@ const TRIAL_OVERHEAD_S: f64 = 3.0;
 
 /// The flags that choose the directory of a run.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Saving {
+pub(crate) struct Saving {
     /// Parent directory for the results.
     #[arg(long, value_name = "DIR", default_value = "felix-bench-runs")]
     pub out: PathBuf,
@@ -35,7 +35,7 @@ pub struct Saving {
 
 /// The size of a campaign and the time that it will take.
 #[must_use]
-pub fn estimate(campaign: &Campaign) -> String {
+pub(crate) fn estimate(campaign: &Campaign) -> String {
     let trials = campaign.trials as usize * campaign.cells.len();
     let time = minutes(campaign.load_seconds() + TRIAL_OVERHEAD_S * trials as f64);
     format!(
@@ -55,7 +55,7 @@ fn minutes(seconds: f64) -> String {
 ///
 /// # Errors
 /// A check failed, a host was lost, or the results cannot be written.
-pub fn run(
+pub(crate) fn run(
     campaign: &Campaign,
     site: &mut Site,
     saving: &Saving,

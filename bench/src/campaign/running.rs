@@ -16,12 +16,12 @@ use super::server::{merge_settings, mismatch};
 use super::{Campaign, CampaignError, Distributed};
 use crate::agent::protocol::Job;
 use crate::cluster::{catalog_cli, catalog_command};
+use crate::proc;
 use crate::results::Cell;
 use crate::results::cell::parse_cores;
+use crate::scrape;
 use crate::shape::Kind;
 use crate::target::{self, Ready};
-use crate::proc;
-use crate::scrape;
 
 const RESTART_DEADLINE: Duration = Duration::from_secs(120);
 
@@ -39,7 +39,7 @@ impl Drop for Cleanup {
     }
 }
 
-pub struct Running<'c> {
+pub(crate) struct Running<'c> {
     distributed: &'c Distributed,
     file: &'c Path,
     cell: &'c Cell,
@@ -53,7 +53,7 @@ pub struct Running<'c> {
 
 impl<'c> Running<'c> {
     /// `None` if the campaign has no ready file.
-    pub fn of(campaign: &'c Campaign, cell: &'c Cell) -> Result<Option<Running<'c>>, CampaignError> {
+    pub(crate) fn of(campaign: &'c Campaign, cell: &'c Cell) -> Result<Option<Running<'c>>, CampaignError> {
         let Some((distributed, file)) = campaign.distributed.as_ref().zip(campaign.ready_file()) else {
             return Ok(None);
         };
@@ -75,7 +75,7 @@ impl<'c> Running<'c> {
     }
 
     /// Points `job` at these brokers.
-    pub fn describe(&self, job: &mut Job) -> Result<(), CampaignError> {
+    pub(crate) fn describe(&self, job: &mut Job) -> Result<(), CampaignError> {
         let ready = self.ready.clone();
         (job.roots, job.token) =
             (target::read(&ready.ca_file)?, target::read(&ready.token_file)?.trim().into());
@@ -85,7 +85,7 @@ impl<'c> Running<'c> {
         Ok(())
     }
 
-    pub fn create(&mut self, name: &str, args: &[&str]) -> Result<(), CampaignError> {
+    pub(crate) fn create(&mut self, name: &str, args: &[&str]) -> Result<(), CampaignError> {
         let (noun, felix, mut sh) = (self.cell.kind.noun(), catalog_cli(self.file)?, Command::new("sh"));
         sh.args(["-c", CLEANUP, name]).arg(felix.get_program()).args(felix.get_args());
         // Its own process group keeps Ctrl-C from reaching it.
@@ -96,7 +96,7 @@ impl<'c> Running<'c> {
         Ok(())
     }
 
-    pub fn settings(&self) -> io::Result<BTreeMap<String, String>> {
+    pub(crate) fn settings(&self) -> io::Result<BTreeMap<String, String>> {
         if self.metrics.is_empty() {
             return Err(io::Error::other("the ready file has no metrics_url"));
         }
@@ -105,7 +105,7 @@ impl<'c> Running<'c> {
         ))
     }
 
-    pub fn warn(&self) {
+    pub(crate) fn warn(&self) {
         if let Err(error) = self.settings() {
             eprintln!("Warning: the report will not have the broker's settings: {error}");
         }
@@ -114,7 +114,7 @@ impl<'c> Running<'c> {
         }
     }
 
-    pub fn outage(&self, wait: impl FnOnce()) -> Result<(), String> {
+    pub(crate) fn outage(&self, wait: impl FnOnce()) -> Result<(), String> {
         let is_down = || self.metrics.iter().any(|address| scrape::get(*address, "/ready").is_err());
         shell(self.distributed.kill_command.as_deref().unwrap_or_default())?;
         wait();

@@ -28,7 +28,7 @@ use crate::watch::Sample;
 
 const SERVING_DEADLINE: Duration = Duration::from_secs(60);
 
-pub struct Server<'s> {
+pub(crate) struct Server<'s> {
     site: &'s Site,
     cell: &'s Cell,
     pub seats: Vec<Seat<'s>>,
@@ -43,7 +43,7 @@ pub struct Server<'s> {
 }
 
 impl<'s> Server<'s> {
-    pub fn start(
+    pub(crate) fn start(
         site: &'s Site,
         campaign: &'s Campaign,
         cell: &'s Cell,
@@ -200,7 +200,7 @@ impl<'s> Server<'s> {
     }
 
     /// Creates the streams or caches of these jobs, and waits until they are served.
-    pub fn create(&mut self, jobs: &[Vec<Job>]) -> Result<(), CampaignError> {
+    pub(crate) fn create(&mut self, jobs: &[Vec<Job>]) -> Result<(), CampaignError> {
         let (cell, noun) = (self.cell, self.cell.kind.noun());
         let jobs = jobs.iter().flatten().filter(|_| cell.system == System::Broker);
         let (replicas, mut expected) = (cell.topology.replicas, 0);
@@ -240,7 +240,7 @@ impl<'s> Server<'s> {
     }
 
     /// The bytes that each record takes in the leaders' logs, for an application cell on brokers that it started.
-    pub fn stored_bytes_per_record(&self, stream: &str) -> Result<Option<f64>, CampaignError> {
+    pub(crate) fn stored_bytes_per_record(&self, stream: &str) -> Result<Option<f64>, CampaignError> {
         if !self.cell.kind.is_application() || self.cell.system != System::Broker || self.running.is_some() {
             return Ok(None);
         }
@@ -251,7 +251,7 @@ impl<'s> Server<'s> {
     }
 
     /// Returns a function that samples all servers. A host that fails to respond is noticed when it is reset.
-    pub fn sampler(&self) -> impl Fn() -> Option<Sample> + Send + use<> {
+    pub(crate) fn sampler(&self) -> impl Fn() -> Option<Sample> + Send + use<> {
         let running = self.running.as_ref().map(|running| (running.metrics.clone(), running.pids.clone()));
         let remotes = Vec::from_iter(self.hosts.iter().map(|host| Arc::clone(&host.remote)));
         move || match &running {
@@ -260,7 +260,7 @@ impl<'s> Server<'s> {
         }
     }
 
-    pub fn settings(&self) -> Result<BTreeMap<String, String>, CampaignError> {
+    pub(crate) fn settings(&self) -> Result<BTreeMap<String, String>, CampaignError> {
         Ok(match &self.running {
             Some(running) => running.settings().unwrap_or_default(),
             None => {
@@ -271,7 +271,7 @@ impl<'s> Server<'s> {
     }
 
     /// Kills the last broker, calls `wait`, and returns once that broker is ready again.
-    pub fn outage(&self, wait: impl FnOnce()) -> Result<(), CampaignError> {
+    pub(crate) fn outage(&self, wait: impl FnOnce()) -> Result<(), CampaignError> {
         if let Some(running) = &self.running {
             return Ok(running.outage(wait)?);
         }
@@ -283,7 +283,7 @@ impl<'s> Server<'s> {
 }
 
 /// A value on which the brokers disagree lists each broker's, separated by ` / `.
-pub fn merge_settings(each: &[BTreeMap<String, String>]) -> BTreeMap<String, String> {
+pub(crate) fn merge_settings(each: &[BTreeMap<String, String>]) -> BTreeMap<String, String> {
     let merge = |(key, first): (&String, &String)| {
         let values = Vec::from_iter(each.iter().filter_map(|settings| settings.get(key).cloned()));
         (
@@ -294,11 +294,11 @@ pub fn merge_settings(each: &[BTreeMap<String, String>]) -> BTreeMap<String, Str
     each.iter().flatten().map(merge).collect()
 }
 
-pub fn mismatch(cell: &Cell, why: &dyn std::fmt::Display) -> CampaignError {
+pub(crate) fn mismatch(cell: &Cell, why: &dyn std::fmt::Display) -> CampaignError {
     format!("cannot run cell {}: {why}", cell.name).into()
 }
 
-pub fn exec(host: &Host, command: &[&str]) -> Result<String, RemoteError> {
+pub(crate) fn exec(host: &Host, command: &[&str]) -> Result<String, RemoteError> {
     host.remote.call(Request::Exec(command.iter().map(|word| (*word).to_owned()).collect()))
 }
 
@@ -310,6 +310,6 @@ fn words(line: &str) -> Vec<String> {
     line.split(' ').map(str::to_owned).collect()
 }
 
-pub fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub(crate) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     Vec::from_iter(items.into_iter().map(|item| item.to_string())).join(",")
 }

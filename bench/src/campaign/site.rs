@@ -25,7 +25,7 @@ pub(super) const BASELINE_BROKER: &str = "baseline-felix-broker";
 /// The flags that choose the machines.
 #[derive(Debug, Clone, clap::Args)]
 #[command(next_help_heading = "Hosts")]
-pub struct Hosts {
+pub(crate) struct Hosts {
     /// SSH destinations for the brokers; NAME=IP sets the address that the other hosts use.
     #[arg(long, value_name = "LIST", value_delimiter = ',', requires = "load_hosts")]
     pub broker_hosts: Vec<Destination>,
@@ -40,14 +40,14 @@ pub struct Hosts {
     pub port: Option<u16>,
 }
 
-pub struct Host {
+pub(crate) struct Host {
     pub remote: Arc<Remote>,
     pub facts: HostFacts,
     pub ip: IpAddr,
 }
 
 /// The connected machines.
-pub struct Site {
+pub(crate) struct Site {
     pub brokers: Vec<Host>,
     pub loads: Vec<Host>,
     pub binaries: Vec<Binary>,
@@ -59,7 +59,7 @@ pub struct Site {
 }
 
 /// Where one broker runs.
-pub struct Seat<'s> {
+pub(crate) struct Seat<'s> {
     pub host: &'s Host,
     pub name: String,
     pub cpus: Vec<usize>,
@@ -84,14 +84,18 @@ impl Host {
     }
 
     /// Different names may lead to one machine, and tunnels give every machine the loopback address.
-    pub fn is(&self, other: &Host) -> bool {
+    pub(crate) fn is(&self, other: &Host) -> bool {
         self.facts.name == other.facts.name || (self.ip == other.ip && !self.ip.is_loopback())
     }
 }
 
 impl Site {
     /// Starts an agent on every machine.
-    pub fn connect(hosts: &Hosts, campaign: &Campaign, nats: Option<PathBuf>) -> Result<Site, CampaignError> {
+    pub(crate) fn connect(
+        hosts: &Hosts,
+        campaign: &Campaign,
+        nats: Option<PathBuf>,
+    ) -> Result<Site, CampaignError> {
         let mut binaries = vec![Binary { name: "felix-bench", path: std::env::current_exe()? }];
         for name in ["felix", "felix-broker", "felix-ctrl"] {
             match binary(name) {
@@ -155,7 +159,7 @@ impl Site {
 
     /// Brokers take the hosts in turn, and those on one host divide its CPUs if it has enough.
     #[must_use]
-    pub fn seats(&self, cell: &Cell) -> Vec<Seat<'_>> {
+    pub(crate) fn seats(&self, cell: &Cell) -> Vec<Seat<'_>> {
         let (nodes, hosts) = (cell.topology.nodes as usize, self.brokers.len());
         let seat = |node: usize| {
             let (host, turn) = (&self.brokers[node % hosts], node / hosts);
@@ -177,14 +181,14 @@ impl Site {
 
     /// How many times a cell's shape is applied.
     #[must_use]
-    pub fn generators(&self, cell: &Cell) -> u32 {
+    pub(crate) fn generators(&self, cell: &Cell) -> u32 {
         cell.generators.unwrap_or(self.loads.len()) as u32
     }
 
     /// The jobs of each load host. Generators share one stream, whose connections are divided among all CPUs, unless the
     /// shape has to run on one thread, as subscribers do to check their publisher's records.
     #[must_use]
-    pub fn jobs(&self, cell: &Cell, template: &Job) -> Vec<Vec<Job>> {
+    pub(crate) fn jobs(&self, cell: &Cell, template: &Job) -> Vec<Vec<Job>> {
         let (shape, generators) = (&cell.shape, self.generators(cell));
         let hosts = self.loads.iter().enumerate();
         let cpus = hosts.flat_map(|(index, host)| (0..host.facts.cpus.len()).map(move |rank| (rank, index)));
@@ -215,7 +219,7 @@ impl Site {
 
     /// The path of one of the binaries on a broker host.
     #[must_use]
-    pub fn program(&self, name: &str, host: &Host) -> Option<String> {
+    pub(crate) fn program(&self, name: &str, host: &Host) -> Option<String> {
         let Binary { name, path } = self.binaries.iter().find(|binary| binary.name == name)?;
         let copy = host.facts.program.with_file_name(name);
         Some(if self.is_local { std::path::absolute(path).ok()? } else { copy }.display().to_string())

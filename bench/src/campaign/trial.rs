@@ -34,7 +34,7 @@ const RECEIVED: &str = "publish_records_total";
 const SYNCS: &str = "log_sync_seconds_count";
 
 /// A trial, and the raw data that is saved with it.
-pub struct Measured {
+pub(crate) struct Measured {
     pub trial: Trial,
     pub histograms: Histograms,
     pub intervals: Vec<Interval>,
@@ -42,7 +42,12 @@ pub struct Measured {
 }
 
 /// Runs one trial and removes its servers. It is repeated if the agents need longer to connect.
-pub fn run(site: &Site, campaign: &Campaign, cell: &Cell, number: u32) -> Result<Measured, CampaignError> {
+pub(crate) fn run(
+    site: &Site,
+    campaign: &Campaign,
+    cell: &Cell,
+    number: u32,
+) -> Result<Measured, CampaignError> {
     let mut lead_s = campaign.lead_s(cell);
     loop {
         let measured = measure(site, campaign, cell, number, lead_s);

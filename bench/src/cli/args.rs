@@ -1,7 +1,7 @@
 //! The command line. Scope: read once at start.
 //! Not here: what the commands do (`cli`), the flags of comparisons (their presets).
 
-pub mod runs;
+pub(crate) mod runs;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -23,13 +23,15 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 /// Benchmark Felix. With no command, prints throughput and server CPU cost for the canonical shape.
 #[derive(Debug, Parser)]
 #[command(name = "felix-bench", version)]
-pub struct Args {
+pub(crate) struct Args {
     #[command(subcommand)]
     pub command: Option<Command>,
 }
 
 impl Args {
-    pub fn read(words: impl IntoIterator<Item = impl Into<OsString> + Clone>) -> Result<Args, clap::Error> {
+    pub(crate) fn read(
+        words: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+    ) -> Result<Args, clap::Error> {
         let mut words = Vec::from_iter(words.into_iter().map(Into::into));
         let command = Args::command();
         let subcommand = words.get(1).and_then(|name: &OsString| command.find_subcommand(name));
@@ -54,7 +56,7 @@ fn respell_json(words: &mut Vec<OsString>) {
 }
 
 #[derive(Debug, Subcommand)]
-pub enum Command {
+pub(crate) enum Command {
     /// Run one stream, cache, counter or group workload against a broker or a sink.
     Load(LoadArgs),
     /// Run a baseline server that accepts publishes and discards them.
@@ -99,7 +101,7 @@ pub enum Command {
 
 /// What a load is sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum To {
+pub(crate) enum To {
     /// The broker of --dev or --addr, or one that is started for the run.
     #[default]
     Broker,
@@ -108,7 +110,7 @@ pub enum To {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
-pub enum DriverArg {
+pub(crate) enum DriverArg {
     /// The broker's driver.
     #[default]
     Felix,
@@ -117,19 +119,19 @@ pub enum DriverArg {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum CacheArg {
+pub(crate) enum CacheArg {
     Get,
     Put,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum CounterArg {
+pub(crate) enum CounterArg {
     Add,
 }
 
 /// Single requests instead of publishes.
 #[derive(Debug, Clone, clap::Args)]
-pub struct RequestArgs {
+pub(crate) struct RequestArgs {
     /// Read or write keys of a cache (--stream names it) instead of publishing; values have --size bytes.
     #[arg(long, value_enum, value_name = "WHAT", group = "workload")]
     cache: Option<CacheArg>,
@@ -154,7 +156,7 @@ fn keys(text: &str) -> Result<usize, String> {
 
 impl RequestArgs {
     /// The kind of request, unless the load publishes.
-    pub fn kind(&self) -> Option<RequestKind> {
+    pub(crate) fn kind(&self) -> Option<RequestKind> {
         match (self.cache, self.counter, self.group) {
             (Some(CacheArg::Get), ..) => Some(RequestKind::CacheGet),
             (Some(CacheArg::Put), ..) => Some(RequestKind::CachePut),
@@ -166,7 +168,7 @@ impl RequestArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct LoadArgs {
+pub(crate) struct LoadArgs {
     #[command(flatten)]
     workload: ShapeArgs,
     #[command(flatten)]
@@ -222,13 +224,13 @@ pub struct LoadArgs {
 
 impl LoadArgs {
     /// Requests have their own default shape, which the same flags change.
-    pub fn shape(&self) -> Result<Shape, ShapeError> {
+    pub(crate) fn shape(&self) -> Result<Shape, ShapeError> {
         let shape = self.workload.shape_or(self.requests.kind().map(|_| usual_shape()))?;
         Ok(Shape { client: self.client.unwrap_or(shape.client), ..shape })
     }
 
     /// The target of --addr, if it was given.
-    pub fn named_target(&self) -> Result<Option<Target>, TargetError> {
+    pub(crate) fn named_target(&self) -> Result<Option<Target>, TargetError> {
         let (Some(address), Some(ca), Some(token)) = (self.addr, &self.ca, &self.token_file) else {
             return Ok(None);
         };
@@ -246,7 +248,7 @@ impl LoadArgs {
     }
 
     /// Applies the flags that override parts of a target.
-    pub fn corrected(&self, target: Target) -> Target {
+    pub(crate) fn corrected(&self, target: Target) -> Target {
         Target {
             server_name: self.server_name.clone().unwrap_or(target.server_name),
             tenant: self.tenant.clone().unwrap_or(target.tenant),
@@ -258,7 +260,7 @@ impl LoadArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct ServerArgs {
+pub(crate) struct ServerArgs {
     /// Address to listen on.
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
     pub bind: SocketAddr,
@@ -277,14 +279,14 @@ pub struct ServerArgs {
 }
 
 impl ServerArgs {
-    pub fn options(&self) -> SinkOptions {
+    pub(crate) fn options(&self) -> SinkOptions {
         let spin = Duration::from_micros(self.spin_us);
         SinkOptions { cpu: self.cpu, address: self.bind, mtu: self.mtu, spin, ..SinkOptions::default() }
     }
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct EchoArgs {
+pub(crate) struct EchoArgs {
     #[command(flatten)]
     pub server: ServerArgs,
     /// Write and sync one block in this directory before each response.
@@ -293,7 +295,7 @@ pub struct EchoArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct SinkArgs {
+pub(crate) struct SinkArgs {
     #[command(flatten)]
     pub server: ServerArgs,
     /// How the sink reads frames.

@@ -30,11 +30,11 @@ const WORSE: u8 = 4;
 /// Nothing was compared, or the trials are inconclusive.
 const UNCLEAR: u8 = 5;
 
-pub fn one(args: &RunArgs) -> Result<ExitCode> {
+pub(crate) fn one(args: &RunArgs) -> Result<ExitCode> {
     kept(&single(&args.shape, &args.place)?, &args.place.shared, None)
 }
 
-pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
+pub(crate) fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
     let mut campaign =
         Campaign::read(&args.file, args.site.as_deref(), !args.shared.hosts.broker_hosts.is_empty())?;
     configure(&mut campaign, &args.shared)?;
@@ -83,7 +83,7 @@ pub fn campaign(args: &CampaignArgs) -> Result<ExitCode> {
     kept(&campaign, &args.shared, nats)
 }
 
-pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode> {
+pub(crate) fn compare(args: &CompareRunsArgs) -> Result<ExitCode> {
     let (_, a) = RunFolder::open(&args.a)?;
     let (_, b) = RunFolder::open(&args.b)?;
     let judgement = judge(&a, &b);
@@ -99,7 +99,7 @@ pub fn compare(args: &CompareRunsArgs) -> Result<ExitCode> {
     })
 }
 
-pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
+pub(crate) fn sweep(args: &SweepArgs) -> Result<ExitCode> {
     let (mut campaign, shared) = (single(&args.shape, &args.place)?, &args.place.shared);
     campaign.name.insert_str(0, "sweep-");
     let mut site = connect(&campaign, shared, None)?;
@@ -131,7 +131,7 @@ pub fn sweep(args: &SweepArgs) -> Result<ExitCode> {
     Ok(status(&result))
 }
 
-pub fn preflight(args: &PreflightArgs) -> Result<ExitCode> {
+pub(crate) fn preflight(args: &PreflightArgs) -> Result<ExitCode> {
     let cpus = parse_cores(&args.cpus).ok_or("--cpus must be a CPU list such as 0,2-3".to_owned())?;
     raise_priority();
     let found = Preflight::take(&PreflightPlan {
@@ -151,7 +151,7 @@ pub fn preflight(args: &PreflightArgs) -> Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-pub fn agent(args: &AgentArgs) -> Result<ExitCode> {
+pub(crate) fn agent(args: &AgentArgs) -> Result<ExitCode> {
     let agent = Agent::bind(args.listen, read_token(&args.token_file)?, args.cpu)?;
     // Print the address, so that a caller who requested a free port learns which it is.
     println!("{}", agent.address()?);

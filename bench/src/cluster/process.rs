@@ -19,7 +19,7 @@ const LOG_TAIL_BYTES: usize = 4_096;
 
 /// A child process that logs to a file and is stopped when dropped.
 #[derive(Debug)]
-pub struct Process {
+pub(crate) struct Process {
     name: String,
     child: Child,
     log: PathBuf,
@@ -31,7 +31,7 @@ impl Process {
     ///
     /// # Errors
     /// The file cannot be created, or the process cannot be started.
-    pub fn start(name: &str, mut command: Command, log: &Path) -> Result<Process, ClusterError> {
+    pub(crate) fn start(name: &str, mut command: Command, log: &Path) -> Result<Process, ClusterError> {
         let failed = |error| ClusterError::Io { what: name.to_owned(), error };
         let output = File::create(log).map_err(failed)?;
         let errors = output.try_clone().map_err(failed)?;
@@ -43,7 +43,7 @@ impl Process {
     ///
     /// # Errors
     /// The process exited first, or `deadline` passed. The error includes its output.
-    pub fn wait_ready(&mut self, file: &Path, deadline: Duration) -> Result<Ready, ClusterError> {
+    pub(crate) fn wait_ready(&mut self, file: &Path, deadline: Duration) -> Result<Ready, ClusterError> {
         let missing = format!("no usable {}", file.display());
         self.wait_for(&missing, deadline, || Ready::read(file).ok())
     }
@@ -52,7 +52,7 @@ impl Process {
     ///
     /// # Errors
     /// The process exited first, or `deadline` passed. The error includes its output.
-    pub fn wait_for<T>(
+    pub(crate) fn wait_for<T>(
         &mut self,
         missing: &str,
         deadline: Duration,
@@ -78,18 +78,18 @@ impl Process {
 
     /// Its output so far.
     #[must_use]
-    pub fn log(&self) -> String {
+    pub(crate) fn log(&self) -> String {
         fs::read(&self.log).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
     #[must_use]
-    pub fn id(&self) -> u32 {
+    pub(crate) fn id(&self) -> u32 {
         self.child.id()
     }
 
     /// Stops the process gracefully, or kills it after `deadline`. Returns its exit status, or `None` if a signal
     /// killed it. Later calls return the same result.
-    pub fn end(&mut self, deadline: Duration) -> Option<i32> {
+    pub(crate) fn end(&mut self, deadline: Duration) -> Option<i32> {
         if let Some(status) = self.ended {
             return status;
         }
@@ -134,7 +134,7 @@ impl Drop for Process {
 }
 
 /// Kills a process that is not our child, if its command line still names `program`, because pids are reused.
-pub fn end_by_id(pid: u32, program: &str) {
+pub(crate) fn end_by_id(pid: u32, program: &str) {
     let command = fs::read(crate::proc::folder(pid).join("cmdline")).unwrap_or_default();
     if String::from_utf8_lossy(&command).contains(program) {
         signal(pid, Signal::KILL);

@@ -2,8 +2,8 @@
 //! Invariants: each preset is a struct of its flags, whose `run` method returns a report or an error.
 //! Not here: the gate (`gate`), comparing saved runs (`judge`).
 
-pub mod cluster;
-pub mod kafka;
-pub mod peers;
-pub mod queues;
-pub mod restart;
+pub(crate) mod cluster;
+pub(crate) mod kafka;
+pub(crate) mod peers;
+pub(crate) mod queues;
+pub(crate) mod restart;

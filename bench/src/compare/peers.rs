@@ -12,7 +12,7 @@ use crate::peers::system::{System, select};
 use crate::shape::{Acks, Shape, ShapeArgs};
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct Peers {
+pub(crate) struct Peers {
     #[command(flatten)]
     workload: ShapeArgs,
     /// Compare only with these systems or families, such as nats and redis, and fail if one is missing. By default,
@@ -27,7 +27,7 @@ pub struct Peers {
 }
 
 impl Peers {
-    pub fn run(&self) -> Result<Report, Error> {
+    pub(crate) fn run(&self) -> Result<Report, Error> {
         let (systems, shape, rig) = (select(&self.only)?, self.workload.shape()?, &self.rig);
         check(&shape)?;
         let (disk, all_must_run) = (rig.disk()?, !self.only.is_empty());

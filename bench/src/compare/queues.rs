@@ -41,7 +41,7 @@ const MEMORY_MIB_MAX: f64 = 64.0;
 const LATE_MS_MAX: f64 = 100.0;
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct CompareQueues {
+pub(crate) struct CompareQueues {
     /// Number of records that stay delayed.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
     delayed: u64,
@@ -69,7 +69,7 @@ struct Job {
 }
 
 impl CompareQueues {
-    pub fn run(&self) -> Result<Report, Error> {
+    pub(crate) fn run(&self) -> Result<Report, Error> {
         let mut report = Report::new("compare-queues", self.rig.cpus, Output::Both);
         let broker = self.rig.broker(&Settings::new(Storage::Memory, usual_shape().mtu), &[])?;
         for side in SIDES {

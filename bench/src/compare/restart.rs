@@ -23,13 +23,13 @@ use crate::values;
 
 const CACHE: &str = "bench-keys";
 /// The limits on seconds from the start to the first response: after a graceful stop, and after a kill.
-pub const AFTER_STOP_S_MAX: f64 = 10.0;
-pub const AFTER_KILL_S_MAX: f64 = 30.0;
+pub(crate) const AFTER_STOP_S_MAX: f64 = 10.0;
+pub(crate) const AFTER_KILL_S_MAX: f64 = 30.0;
 /// A broker that serves nothing by then never will.
 const DEADLINE: Duration = Duration::from_secs(300);
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct Restart {
+pub(crate) struct Restart {
     /// Instead of a cache, time the first publish to a stream of this size, such as 200MB, and of ten times this size.
     #[arg(long, value_name = "SIZE", conflicts_with = "keys", value_parser = felix_wire::input::size)]
     stream_bytes: Option<u64>,
@@ -50,7 +50,7 @@ pub struct Restart {
 }
 
 impl Restart {
-    pub fn run(&self) -> Result<Report, Error> {
+    pub(crate) fn run(&self) -> Result<Report, Error> {
         let kind = if self.stream_bytes.is_some() { "restart_stream" } else { "restart" };
         let mut report =
             Report::new(kind, self.rig.cpus, if self.json { Output::Both } else { Output::Text });

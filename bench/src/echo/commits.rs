@@ -17,14 +17,14 @@ use crate::raw_disk::{RawCore, RawError};
 use crate::sink::serve::StreamKey;
 
 /// Name of the file in its directory.
-pub const FILE: &str = "echo-commits";
+pub(crate) const FILE: &str = "echo-commits";
 /// Memory for its one block.
-pub const POOL_BYTES: usize = 1 << 20;
+pub(crate) const POOL_BYTES: usize = 1 << 20;
 /// The limit on writes in flight.
-pub const WRITES_MAX: usize = 64;
+pub(crate) const WRITES_MAX: usize = 64;
 
 /// The echo's commit file and its writes in flight.
-pub struct Commits {
+pub(crate) struct Commits {
     pub files: Files,
     file: FileId,
     block: SharedBuf,
@@ -37,7 +37,7 @@ impl Commits {
     ///
     /// # Errors
     /// The file is missing, or the directory does not support direct I/O.
-    pub fn open(io: &mut CoreIo, dir: &Path) -> Result<Commits, RawError> {
+    pub(crate) fn open(io: &mut CoreIo, dir: &Path) -> Result<Commits, RawError> {
         // One more than the writes, for opening.
         let settings = FilesSettings { ops_max: WRITES_MAX + 1, pool_bytes: POOL_BYTES };
         let (core, file) = RawCore::open(io, settings, dir, FILE, OpenFlags::dsync(OpenMode::Write))?;
@@ -46,7 +46,7 @@ impl Commits {
     }
 
     #[must_use]
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.waiting.len() < WRITES_MAX
     }
 
@@ -54,7 +54,7 @@ impl Commits {
     ///
     /// # Errors
     /// Too many writes are in flight.
-    pub fn start_write(&mut self, who: StreamKey) -> Result<(), RawError> {
+    pub(crate) fn start_write(&mut self, who: StreamKey) -> Result<(), RawError> {
         self.next += 1;
         let at = (self.next * BLOCK_BYTES as u64) % COMMIT_FILE_BYTES;
         let write = Op::Write { file: self.file, at, data: self.block.clone() };
@@ -69,7 +69,7 @@ impl Commits {
     ///
     /// # Errors
     /// The disk failed.
-    pub fn poll(&mut self) -> Result<Option<StreamKey>, RawError> {
+    pub(crate) fn poll(&mut self) -> Result<Option<StreamKey>, RawError> {
         while let Some(Done { token, result }) = self.files.poll_done() {
             result.map_err(|error| RawError::Disk { what: "a commit", error })?;
             if let Some(who) = self.waiting.remove(&token.0) {

@@ -26,7 +26,7 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// # Errors
 /// The shape has more than one request in flight or oversized requests, or the echo is unreachable, disconnects or
 /// responds wrongly.
-pub fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, LoadError> {
+pub(crate) fn run(name: &str, target: &Target, shape: &Shape) -> Result<LoadReport, LoadError> {
     shape.check()?;
     if shape.lanes() != 1 || shape.inflight != 1 || shape.batch_records != 1 {
         return Err(shape.breaks("an echo load must use one stream with one request in flight").into());

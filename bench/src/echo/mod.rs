@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use crate::raw_disk::RawFile;
 use crate::sink::{Sink, SinkError, SinkOptions};
 
-pub use load::run;
+pub(crate) use load::run;
 
 /// Size of the file that commits overwrite in a circle.
 const COMMIT_FILE_BYTES: u64 = 16 << 20;
@@ -27,7 +27,7 @@ const COMMIT_FILE_BYTES: u64 = 16 << 20;
 ///
 /// # Errors
 /// The socket, thread or certificate cannot be created, or the directory does not support direct I/O.
-pub fn start(options: &SinkOptions, commit_dir: Option<PathBuf>) -> Result<Sink, SinkError> {
+pub(crate) fn start(options: &SinkOptions, commit_dir: Option<PathBuf>) -> Result<Sink, SinkError> {
     if let Some(dir) = &commit_dir {
         RawFile::make(dir, commits::FILE, COMMIT_FILE_BYTES, options.cpu.unwrap_or(0))?;
     }

@@ -9,18 +9,18 @@ use crate::sink::split::{fill, split_front};
 /// The length in front of a request.
 const HEAD_BYTES: usize = 4;
 /// The largest request, without its length.
-pub const REQUEST_BYTES_MAX: u32 = 1 << 20;
+pub(crate) const REQUEST_BYTES_MAX: u32 = 1 << 20;
 /// The size of a response.
-pub const REPLY_BYTES: usize = 8;
+pub(crate) const REPLY_BYTES: usize = 8;
 
 /// A request length above the limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a request of {0} bytes exceeds the limit of {REQUEST_BYTES_MAX}")]
-pub struct TooLong(pub u32);
+pub(crate) struct TooLong(pub u32);
 
 /// Finds the ends of requests.
 #[derive(Debug, Default)]
-pub struct Requests {
+pub(crate) struct Requests {
     head: [u8; HEAD_BYTES],
     have: usize,
     /// Bytes of the request still to come, once its length is known.
@@ -32,7 +32,7 @@ impl Requests {
     ///
     /// # Errors
     /// A request is too long. The stream is then unusable.
-    pub fn push(&mut self, mut bytes: &[u8]) -> Result<u64, TooLong> {
+    pub(crate) fn push(&mut self, mut bytes: &[u8]) -> Result<u64, TooLong> {
         let mut ended = 0;
         loop {
             if let Some(left) = &mut self.left {
@@ -58,14 +58,14 @@ impl Requests {
 
 /// Reads responses.
 #[derive(Debug, Default)]
-pub struct Replies {
+pub(crate) struct Replies {
     bytes: [u8; REPLY_BYTES],
     have: usize,
 }
 
 impl Replies {
     /// Consumes bytes up to the end of the next response, and returns the response if it is complete.
-    pub fn next(&mut self, bytes: &mut &[u8]) -> Option<u64> {
+    pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Option<u64> {
         fill(&mut self.bytes, &mut self.have, bytes);
         if self.have < REPLY_BYTES {
             return None;

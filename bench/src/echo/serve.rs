@@ -60,7 +60,7 @@ struct Server {
 ///
 /// # Errors
 /// The disk failed.
-pub fn serve(
+pub(crate) fn serve(
     io: &mut CoreIo,
     quic: Quic,
     dir: Option<PathBuf>,

@@ -11,7 +11,7 @@ use crate::raw_disk::RawRate;
 
 /// The metrics of one trial of an arm. Those that do not apply are 0 or absent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Metrics {
+pub(crate) struct Metrics {
     pub records_per_s: f64,
     pub batches_per_s: f64,
     /// Payload in 10^6 bytes a second; for the raw disk, all bytes written.
@@ -85,7 +85,7 @@ impl From<LoadReport> for Metrics {
 impl Metrics {
     /// The metrics of replaying records of `record_bytes` each.
     #[must_use]
-    pub fn of_replay(replay: &HistoryReport, record_bytes: u32) -> Metrics {
+    pub(crate) fn of_replay(replay: &HistoryReport, record_bytes: u32) -> Metrics {
         let (server, bytes) = (replay.server.clone().unwrap_or_default(), replay.payload_bytes as f64);
         Metrics {
             records_per_s: bytes / f64::from(record_bytes.max(1)) / replay.seconds,
@@ -128,13 +128,13 @@ impl fmt::Display for Metrics {
 
 /// `part` divided by `whole`, or 0 if `whole` is 0.
 #[must_use]
-pub fn ratio(part: f64, whole: f64) -> f64 {
+pub(crate) fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 { part / whole } else { 0.0 }
 }
 
 /// One metric over all rounds.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Series {
+pub(crate) struct Series {
     pub rounds: Vec<f64>,
     pub median: f64,
 }
@@ -143,25 +143,15 @@ impl Series {
     /// # Panics
     /// There are no rounds.
     #[must_use]
-    pub fn of(rounds: impl IntoIterator<Item = f64>) -> Series {
+    pub(crate) fn of(rounds: impl IntoIterator<Item = f64>) -> Series {
         let rounds: Vec<f64> = rounds.into_iter().collect();
         Series { median: median(&rounds), rounds }
     }
 
     /// The ratio within each round. A baseline of 0 gives a huge ratio, which misses any upper bound.
     #[must_use]
-    pub fn over(&self, baseline: &Series) -> Series {
+    pub(crate) fn over(&self, baseline: &Series) -> Series {
         Series::of(self.rounds.iter().zip(&baseline.rounds).map(|(of, to)| of / to.max(f64::MIN_POSITIVE)))
-    }
-
-    #[must_use]
-    pub fn min(&self) -> f64 {
-        self.rounds.iter().copied().fold(f64::INFINITY, f64::min)
-    }
-
-    #[must_use]
-    pub fn max(&self) -> f64 {
-        self.rounds.iter().copied().fold(0.0, f64::max)
     }
 }
 
@@ -180,7 +170,6 @@ mod tests {
     #[test]
     fn ratios_are_taken_within_each_round() {
         let ratios = Series::of([30.0, 48.0, 60.0]).over(&Series::of([20.0, 40.0, 30.0]));
-        assert_eq!((ratios.min(), ratios.median, ratios.max()), (1.2, 1.5, 2.0));
         assert_eq!(ratios.to_string(), "1.50 (1.50, 1.20, 2.00)");
         assert_eq!((ratio(3.0, 4.0), ratio(1.0, 0.0)), (0.75, 0.0));
     }

@@ -14,17 +14,17 @@ mod verdict;
 use std::io;
 use std::path::{Path, PathBuf};
 
-pub use metrics::{Metrics, Series, ratio};
-pub use report::{Output, Report};
-pub use rig::{Cpus, EchoMode, Rig, Settings, Timing};
-pub use rounds::{Rounds, Trials, alternate};
-pub use verdict::{Bound, Outcome};
+pub(crate) use metrics::{Metrics, Series, ratio};
+pub(crate) use report::{Output, Report};
+pub(crate) use rig::{Cpus, EchoMode, Rig, Settings, Timing};
+pub(crate) use rounds::{Rounds, Trials, alternate};
+pub(crate) use verdict::{Bound, Outcome};
 
 use crate::load::LoadError;
 
 /// Why a trial or a whole comparison failed.
 #[derive(Debug, thiserror::Error)]
-pub enum Error {
+pub(crate) enum Error {
     #[error(transparent)]
     Cluster(#[from] crate::cluster::ClusterError),
     #[error(transparent)]
@@ -71,7 +71,7 @@ pub enum Error {
 impl Error {
     /// Whether a peer is absent from this machine or build, as opposed to broken.
     #[must_use]
-    pub fn is_missing(&self) -> bool {
+    pub(crate) fn is_missing(&self) -> bool {
         matches!(self, Error::NoProgram { .. } | Error::NoFeature(_) | Error::NoTls)
     }
 

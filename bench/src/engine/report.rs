@@ -11,7 +11,7 @@ use crate::machine::{Machine, load_average};
 
 /// Where a report goes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub enum Output {
+pub(crate) enum Output {
     Text,
     Json,
     // Text on standard error and JSON on standard output.
@@ -21,13 +21,13 @@ pub enum Output {
 
 impl Output {
     #[must_use]
-    pub fn json_if(json: bool) -> Output {
+    pub(crate) fn json_if(json: bool) -> Output {
         if json { Output::Json } else { Output::Text }
     }
 }
 
 #[derive(Debug)]
-pub struct Report {
+pub(crate) struct Report {
     pub text: String,
     pub json: Map<String, Value>,
     /// False if a load was refused, lost or left unanswered, which exits with 1.
@@ -43,7 +43,7 @@ pub struct Report {
 impl Report {
     /// Create it before measuring, because it samples the load average.
     #[must_use]
-    pub fn new(kind: &str, cpus: Cpus, output: Output) -> Report {
+    pub(crate) fn new(kind: &str, cpus: Cpus, output: Output) -> Report {
         let mut report = Report {
             text: String::new(),
             json: Map::new(),
@@ -58,12 +58,12 @@ impl Report {
         report
     }
 
-    pub fn line(&mut self, line: impl Display) {
+    pub(crate) fn line(&mut self, line: impl Display) {
         self.text += &format!("{line}\n");
     }
 
     /// Adds the fields of a JSON object.
-    pub fn add(&mut self, fields: Value) {
+    pub(crate) fn add(&mut self, fields: Value) {
         if let Value::Object(fields) = fields {
             self.json.extend(fields);
         }
@@ -71,13 +71,13 @@ impl Report {
 
     /// The load average at the start and now, for a heading.
     #[must_use]
-    pub fn load(&self) -> String {
+    pub(crate) fn load(&self) -> String {
         format!("load average {:.1} to {:.1}", self.load_before, load_average())
     }
 
     /// Prints the report and returns the exit status.
     #[must_use]
-    pub fn print(mut self) -> ExitCode {
+    pub(crate) fn print(mut self) -> ExitCode {
         if let Some(warning) = self.machine.slow_disk_io.clone() {
             self.line(format!("warning: {warning}"));
         }

@@ -30,7 +30,7 @@ const SPIN_US: u32 = 50;
 const SEGMENT_BYTES: u64 = 256 << 20;
 
 #[derive(Debug, Clone, Copy, Serialize, clap::Args)]
-pub struct Cpus {
+pub(crate) struct Cpus {
     /// CPU for the load generator.
     #[arg(id = "cpu", long, value_name = "CPU", default_value_t = 1)]
     #[serde(rename = "client_cpu")]
@@ -42,7 +42,7 @@ pub struct Cpus {
 }
 
 #[derive(Debug, Clone, Serialize, clap::Args)]
-pub struct Rig {
+pub(crate) struct Rig {
     /// Directory on the disk under test; temporary files are removed afterwards.
     #[arg(long, default_value = ".")]
     pub dir: PathBuf,
@@ -53,7 +53,7 @@ pub struct Rig {
 
 // The flags of a comparison whose shapes are fixed.
 #[derive(Debug, Clone, clap::Args)]
-pub struct Timing {
+pub(crate) struct Timing {
     /// Number of alternating rounds.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub rounds: u32,
@@ -71,7 +71,7 @@ pub struct Timing {
 impl Timing {
     /// Single records or requests, with these windows.
     #[must_use]
-    pub fn shape(&self, name: String, record_bytes: u32, inflight: u32) -> Shape {
+    pub(crate) fn shape(&self, name: String, record_bytes: u32, inflight: u32) -> Shape {
         let Timing { warmup: warmup_s, seconds: duration_s, mtu, .. } = *self;
         Shape { name, record_bytes, inflight, warmup_s, duration_s, mtu, ..crate::requests::usual_shape() }
     }
@@ -80,7 +80,7 @@ impl Timing {
 /// How an echo, and the broker it is compared with, wait and respond.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum EchoMode {
+pub(crate) enum EchoMode {
     Spinning,
     Parked,
     /// Parked, and one block is synced before each response.
@@ -89,7 +89,7 @@ pub enum EchoMode {
 
 impl EchoMode {
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             EchoMode::Spinning => "spinning",
             EchoMode::Parked => "parked",
@@ -100,11 +100,11 @@ impl EchoMode {
 
 /// The settings of a broker that differ from its defaults, as `key=value`.
 #[derive(Debug, Clone, Serialize)]
-pub struct Settings(pub Vec<String>);
+pub(crate) struct Settings(pub Vec<String>);
 
 impl Settings {
     #[must_use]
-    pub fn new(storage: Storage, mtu: u16) -> Settings {
+    pub(crate) fn new(storage: Storage, mtu: u16) -> Settings {
         let fsync = storage.fsync().map(|mode| format!("fsync={mode}"));
         Settings(
             fsync.into_iter().chain(["spin_us=0".to_owned(), format!("mtu_upper_bound={mtu}")]).collect(),
@@ -112,20 +112,20 @@ impl Settings {
     }
 
     #[must_use]
-    pub fn set(mut self, key: &str, value: impl std::fmt::Display) -> Settings {
+    pub(crate) fn set(mut self, key: &str, value: impl std::fmt::Display) -> Settings {
         self.0.retain(|setting| !setting.starts_with(&format!("{key}=")));
         self.0.push(format!("{key}={value}"));
         self
     }
 
     #[must_use]
-    pub fn spinning(self) -> Settings {
+    pub(crate) fn spinning(self) -> Settings {
         self.set("spin_us", SPIN_US)
     }
 
     /// Limits each shard to `bytes` in at least two segments, so that its log reuses blocks.
     #[must_use]
-    pub fn keeping(self, bytes: Option<u64>) -> Settings {
+    pub(crate) fn keeping(self, bytes: Option<u64>) -> Settings {
         let Some(bytes) = bytes else { return self };
         let segment_bytes = (bytes / 2).clamp(16 << 20, SEGMENT_BYTES);
         self.set("segment_bytes", segment_bytes).set("retention_bytes", bytes).set("retention_check_ms", 100)
@@ -133,7 +133,7 @@ impl Settings {
 
     /// As arguments of `felix dev`.
     #[must_use]
-    pub fn args(&self) -> Vec<&str> {
+    pub(crate) fn args(&self) -> Vec<&str> {
         self.0.iter().flat_map(|setting| ["--set", setting]).collect()
     }
 }
@@ -142,12 +142,12 @@ impl Settings {
 impl Rig {
     /// A rig for servers that store nothing.
     #[must_use]
-    pub fn temporary(cpus: Cpus) -> Rig {
+    pub(crate) fn temporary(cpus: Cpus) -> Rig {
         Rig { dir: std::env::temp_dir(), cpus }
     }
 
     /// The directory's file system. Also fails if that is in memory, where a sync would mean nothing.
-    pub fn disk(&self) -> Result<FileSystem, Error> {
+    pub(crate) fn disk(&self) -> Result<FileSystem, Error> {
         let system = FileSystem::of(&self.dir).map_err(Error::in_folder(&self.dir))?;
         if system.is_in_memory() {
             return Err(Error::InMemory { dir: self.dir.clone(), kind: system.kind });
@@ -155,29 +155,34 @@ impl Rig {
         Ok(system)
     }
 
-    pub fn scratch(&self) -> Result<Scratch, Error> {
+    pub(crate) fn scratch(&self) -> Result<Scratch, Error> {
         Scratch::new(&self.dir, "felix-bench-").map_err(Error::in_folder(&self.dir))
     }
 
     /// Starts `felix dev` with `settings` and further `flags`.
-    pub fn broker(&self, settings: &Settings, flags: &[&str]) -> Result<DevBroker, Error> {
+    pub(crate) fn broker(&self, settings: &Settings, flags: &[&str]) -> Result<DevBroker, Error> {
         let args = [&settings.args(), flags].concat();
         Ok(DevBroker::start_in(self.scratch()?, &self.cpus.server.to_string(), &args)?)
     }
 
     /// Starts a broker with one stream that has the shards and storage of `shape`.
-    pub fn broker_for(&self, settings: &Settings, stream: &str, shape: &Shape) -> Result<DevBroker, Error> {
+    pub(crate) fn broker_for(
+        &self,
+        settings: &Settings,
+        stream: &str,
+        shape: &Shape,
+    ) -> Result<DevBroker, Error> {
         let broker = self.broker(settings, &[])?;
         broker.create_stream_for(stream, shape)?;
         Ok(broker)
     }
 
     /// Starts `felix-bench sink` with further `flags`.
-    pub fn sink(&self, mtu: u16, flags: &[&str]) -> Result<SinkProcess, Error> {
+    pub(crate) fn sink(&self, mtu: u16, flags: &[&str]) -> Result<SinkProcess, Error> {
         self.baseline("sink", self.scratch()?, mtu, 0, flags)
     }
 
-    pub fn echo(&self, mtu: u16, mode: EchoMode) -> Result<SinkProcess, Error> {
+    pub(crate) fn echo(&self, mtu: u16, mode: EchoMode) -> Result<SinkProcess, Error> {
         let folder = self.scratch()?;
         let dir = folder.path().to_string_lossy().into_owned();
         match mode {
@@ -201,7 +206,7 @@ impl Rig {
     }
 
     /// Runs `load` on a thread that is pinned to the client's CPU.
-    pub fn on_client<T: Send>(
+    pub(crate) fn on_client<T: Send>(
         &self,
         what: &str,
         load: impl FnOnce() -> Result<T, LoadError> + Send,
@@ -214,7 +219,7 @@ impl Rig {
     }
 
     /// Runs the load generator against a broker or a sink.
-    pub fn load(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<LoadReport, Error> {
+    pub(crate) fn load(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<LoadReport, Error> {
         let plan = LoadPlan {
             name: "the server".to_owned(),
             target: Target::from_ready(ready, stream)?,
@@ -224,12 +229,12 @@ impl Rig {
     }
 
     /// Like `load`, as a trial.
-    pub fn publish(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<Metrics, Error> {
+    pub(crate) fn publish(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<Metrics, Error> {
         self.load(ready, stream, shape).map(Metrics::from)
     }
 
     /// Publishes to a new broker that has the storage and MTU of `shape`.
-    pub fn publish_fresh(&self, stream: &str, shape: &Shape) -> Result<LoadReport, Error> {
+    pub(crate) fn publish_fresh(&self, stream: &str, shape: &Shape) -> Result<LoadReport, Error> {
         self.load(
             self.broker_for(&Settings::new(shape.storage, shape.mtu), stream, shape)?.ready(),
             stream,
@@ -238,24 +243,36 @@ impl Rig {
     }
 
     /// Sends one request at a time to an echo.
-    pub fn ping(&self, echo: &Ready, shape: &Shape) -> Result<Metrics, Error> {
+    pub(crate) fn ping(&self, echo: &Ready, shape: &Shape) -> Result<Metrics, Error> {
         let target = Target::from_ready(echo, "")?;
         self.on_client("echo", || echo::run("echo", &target, shape)).map(Metrics::from)
     }
 
     /// Replays shard 0 over and over, with the windows and MTU of `shape`.
-    pub fn replay(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<HistoryReport, Error> {
+    pub(crate) fn replay(&self, ready: &Ready, stream: &str, shape: &Shape) -> Result<HistoryReport, Error> {
         let target = Target::from_ready(ready, stream)?;
         self.on_client(stream, || load::read_history(&target, shape))
     }
 
     /// Publishes until every shard of `shape`, each keeping `kept_bytes`, reuses its blocks.
-    pub fn recycle(&self, ready: &Ready, stream: &str, shape: &Shape, kept_bytes: u64) -> Result<(), Error> {
+    pub(crate) fn recycle(
+        &self,
+        ready: &Ready,
+        stream: &str,
+        shape: &Shape,
+        kept_bytes: u64,
+    ) -> Result<(), Error> {
         self.preload(ready, stream, shape, LAPS * kept_bytes * u64::from(shape.shards))
     }
 
     /// Publishes `bytes` of payload to a stream that may not be served yet.
-    pub fn preload(&self, ready: &Ready, stream: &str, shape: &Shape, bytes: u64) -> Result<(), Error> {
+    pub(crate) fn preload(
+        &self,
+        ready: &Ready,
+        stream: &str,
+        shape: &Shape,
+        bytes: u64,
+    ) -> Result<(), Error> {
         let shape = Shape { warmup_s: 0.0, duration_s: 0.5, ..shape.clone() };
         let (begun, mut published) = (Instant::now(), 0);
         while published < bytes {

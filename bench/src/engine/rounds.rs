@@ -10,7 +10,7 @@ use crate::measure::{StolenSample, round_order};
 
 /// The trials of one arm.
 #[derive(Debug, Default)]
-pub struct Trials {
+pub(crate) struct Trials {
     /// By round, from 1.
     pub rounds: BTreeMap<u32, Metrics>,
     pub error: Option<Error>,
@@ -20,23 +20,23 @@ pub struct Trials {
 
 impl Trials {
     /// One metric of every round. A trial that lacks it counts as 0.
-    pub fn series<T: Into<Option<f64>>>(&self, metric: impl Fn(&Metrics) -> T) -> Series {
+    pub(crate) fn series<T: Into<Option<f64>>>(&self, metric: impl Fn(&Metrics) -> T) -> Series {
         Series::of(self.rounds.values().map(|metrics| metric(metrics).into().unwrap_or(0.0)))
     }
 
     #[must_use]
-    pub fn is_clean(&self) -> bool {
+    pub(crate) fn is_clean(&self) -> bool {
         self.rounds.values().all(|metrics| metrics.clean)
     }
 }
 
 /// Distinct arms with their trials.
 #[derive(Debug)]
-pub struct Rounds<A>(pub Vec<(A, Trials)>);
+pub(crate) struct Rounds<A>(pub Vec<(A, Trials)>);
 
 impl<A: Display + PartialEq> Rounds<A> {
     /// An arm that appears twice is measured once.
-    pub fn new(arms: impl IntoIterator<Item = A>) -> Rounds<A> {
+    pub(crate) fn new(arms: impl IntoIterator<Item = A>) -> Rounds<A> {
         let mut rounds = Rounds(Vec::new());
         for arm in arms {
             if rounds.trials(&arm).is_none() {
@@ -46,12 +46,16 @@ impl<A: Display + PartialEq> Rounds<A> {
         rounds
     }
 
-    pub fn trials(&self, arm: &A) -> Option<&Trials> {
+    pub(crate) fn trials(&self, arm: &A) -> Option<&Trials> {
         self.0.iter().find(|(known, _)| known == arm).map(|(_, trials)| trials)
     }
 
     /// Runs round `number`. `trial` returns `None` to skip an arm.
-    pub fn run(&mut self, number: u32, mut trial: impl FnMut(&A, &Trials) -> Option<Result<Metrics, Error>>) {
+    pub(crate) fn run(
+        &mut self,
+        number: u32,
+        mut trial: impl FnMut(&A, &Trials) -> Option<Result<Metrics, Error>>,
+    ) {
         let arms = self.0.iter_mut().filter(|(_, trials)| trials.error.is_none());
         for (arm, trials) in round_order(number, arms) {
             let (begun, before) = (Instant::now(), StolenSample::now());
@@ -76,7 +80,7 @@ impl<A: Display + PartialEq> Rounds<A> {
     ///
     /// # Errors
     /// The first error that `is_fatal` accepts. Any other error ends only its own arm.
-    pub fn run_all(
+    pub(crate) fn run_all(
         &mut self,
         count: u32,
         is_fatal: impl Fn(&Error) -> bool,
@@ -100,7 +104,7 @@ impl<A: Display + PartialEq> Rounds<A> {
 ///
 /// # Errors
 /// The first trial that fails.
-pub fn alternate<const N: usize>(
+pub(crate) fn alternate<const N: usize>(
     count: u32,
     names: [&str; N],
     mut trial: impl FnMut(usize) -> Result<Metrics, Error>,

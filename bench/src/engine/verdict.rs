@@ -8,7 +8,7 @@ use serde::Serialize;
 /// The bound that a ratio or an absolute value must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Bound {
+pub(crate) enum Bound {
     AtMost(f64),
     AtLeast(f64),
     /// No further from 1 than this.
@@ -17,7 +17,7 @@ pub enum Bound {
 
 impl Bound {
     #[must_use]
-    pub fn holds(self, value: f64) -> bool {
+    pub(crate) fn holds(self, value: f64) -> bool {
         match self {
             Bound::AtMost(most) => value <= most,
             Bound::AtLeast(least) => value >= least,
@@ -27,7 +27,7 @@ impl Bound {
 
     /// Whether the whole interval meets the bound or the whole interval misses it; `None` if it is on both sides.
     #[must_use]
-    pub fn decide(self, (low, high): (f64, f64)) -> Option<bool> {
+    pub(crate) fn decide(self, (low, high): (f64, f64)) -> Option<bool> {
         let surrounds = matches!(self, Bound::Within(_)) && low < 1.0 && 1.0 < high;
         match (self.holds(low), self.holds(high)) {
             (true, true) => Some(true),
@@ -50,7 +50,7 @@ impl fmt::Display for Bound {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub(crate) enum Outcome {
     Holds,
     FallsShort,
     /// The metrics are inconclusive.
@@ -66,7 +66,7 @@ pub enum Outcome {
 
 impl Outcome {
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Outcome::Holds => "holds",
             Outcome::FallsShort => "FALLS SHORT",

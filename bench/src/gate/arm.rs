@@ -12,7 +12,7 @@ use crate::shape::{Acks, Keys, Landing, Shape};
 
 /// A server of the run. Our own servers are started once and idle while others are measured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Server {
+pub(crate) enum Server {
     /// Our sink, parked.
     Sink,
     /// Our sink, which responds to each request with a value of this many bytes.
@@ -42,7 +42,7 @@ pub enum Server {
 
 impl Server {
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Server::Sink | Server::RequestSink(_) => "sink",
             Server::Echo(_) => "echo",
@@ -62,7 +62,7 @@ impl Server {
 
 /// One side of a row: a load and what it runs against.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Arm {
+pub(crate) enum Arm {
     Load {
         server: Server,
         shape: Shape,
@@ -144,7 +144,7 @@ fn words(shape: &Shape) -> String {
 
 /// The metric of a row.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Metric {
+pub(crate) enum Metric {
     CostPerByte,
     CostPerRecord,
     CostPerDeliveredByte,
@@ -163,7 +163,7 @@ pub enum Metric {
 impl Metric {
     /// This metric from one trial, if the trial has it.
     #[must_use]
-    pub fn of(self, metrics: &Metrics) -> Option<f64> {
+    pub(crate) fn of(self, metrics: &Metrics) -> Option<f64> {
         let value = match self {
             Metric::CostPerByte => metrics.s_per_gb?,
             Metric::CostPerRecord => metrics.s_per_million?,
@@ -181,13 +181,13 @@ impl Metric {
 
     /// Whether higher is better, so that a saturated load generator caps the metric.
     #[must_use]
-    pub fn is_rate(self) -> bool {
+    pub(crate) fn is_rate(self) -> bool {
         matches!(self, Metric::RecordsPerSecond | Metric::BytesPerSecond)
     }
 
     /// Whether the metric gets worse when the machine is paused.
     #[must_use]
-    pub fn is_of_time(self) -> bool {
+    pub(crate) fn is_of_time(self) -> bool {
         self.is_rate()
             || matches!(
                 self,
@@ -196,7 +196,7 @@ impl Metric {
     }
 
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Metric::CostPerByte => "CPU per byte",
             Metric::CostPerRecord => "CPU per message",

@@ -7,14 +7,14 @@ use felix_runtime::udp::BufferSizes;
 use felix_wire::input;
 use serde::Serialize;
 
-use crate::target::Ready;
 use crate::proc;
 use crate::scrape;
+use crate::target::Ready;
 
 const MIB: u64 = 1 << 20;
 
 #[derive(Debug, Clone, Serialize)]
-pub struct PeakMemory {
+pub(crate) struct PeakMemory {
     pub broker: &'static str,
     /// The kernel's `VmHWM`.
     pub peak_bytes: u64,
@@ -40,7 +40,7 @@ impl PeakMemory {
     }
 
     #[must_use]
-    pub fn is_within_budget(&self) -> bool {
+    pub(crate) fn is_within_budget(&self) -> bool {
         self.peak_bytes <= self.budget_bytes
     }
 }

@@ -14,4 +14,4 @@ mod servers;
 mod trial;
 mod verdict;
 
-pub use run::Gate;
+pub(crate) use run::Gate;

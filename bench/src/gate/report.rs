@@ -14,14 +14,14 @@ use crate::engine::{Bound, Metrics, Outcome, Report};
 
 /// An arm with its metrics, one for each round that counts.
 #[derive(Debug, Clone, PartialEq, Serialize)]
-pub struct Side {
+pub(crate) struct Side {
     pub arm: String,
     pub trials: Vec<Metrics>,
 }
 
 /// One row.
 #[derive(Debug, Clone, Serialize)]
-pub struct RowReport {
+pub(crate) struct RowReport {
     pub name: &'static str,
     pub about: &'static str,
     pub figure: &'static str,
@@ -36,7 +36,7 @@ pub struct RowReport {
 }
 
 impl RowReport {
-    pub fn new(row: &Row, rounds: &[Round], judged: Judged) -> RowReport {
+    pub(crate) fn new(row: &Row, rounds: &[Round], judged: Judged) -> RowReport {
         let bound = |bound: Option<Bound>| bound.map_or("-".to_owned(), |bound| bound.to_string());
         let side = |arm: Option<&Arm>, of: fn(&Round) -> Option<Metrics>| {
             arm.map(|arm| Side { arm: arm.to_string(), trials: rounds.iter().filter_map(of).collect() })
@@ -92,7 +92,7 @@ impl fmt::Display for RowReport {
 
 /// A run passes if no row missed its bound or failed, and every broker stayed within its memory budget. Inconclusive rows
 /// do not count against it. Any other run exits with 1.
-pub fn write(report: &mut Report, rows: &[RowReport], memory: &[PeakMemory]) {
+pub(crate) fn write(report: &mut Report, rows: &[RowReport], memory: &[PeakMemory]) {
     use Outcome::{Failed, FallsShort, Holds, NotJudged, NotRun, Stated};
     rows.iter().for_each(|row| report.line(row));
     memory.iter().for_each(|peak| report.line(peak));

@@ -36,7 +36,7 @@ const IDLE_BYTES: f64 = 65_536.0;
 
 /// A row that is measured.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Row {
+pub(crate) struct Row {
     pub name: &'static str,
     /// The workload, in words.
     pub about: &'static str,
@@ -65,7 +65,7 @@ impl Row {
         Row { name, about, criteria, of, against, in_memory: None, quick: true, sustained: false }
     }
 
-    pub fn arms(&self) -> impl Iterator<Item = &Arm> {
+    pub(crate) fn arms(&self) -> impl Iterator<Item = &Arm> {
         std::iter::once(&self.of).chain(&self.against).chain(&self.in_memory)
     }
 
@@ -147,7 +147,7 @@ fn over(connections: u32, shape: Shape) -> Shape {
 
 /// Every row, in the order of the table.
 #[must_use]
-pub fn table() -> Vec<Row> {
+pub(crate) fn table() -> Vec<Row> {
     let mut rows = memory(1).to_vec();
     let about = "4 KiB x 64, acked, 64 in flight, against the sink";
     rows.insert(1, against_sink("bulk-64", about, CostPerByte, &bulk(64)).most(1.20, 1.08).not_quick());

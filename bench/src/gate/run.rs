@@ -46,7 +46,7 @@ pub(super) struct Lengths {
 
 #[derive(Debug, Clone, clap::Args)]
 #[command(mut_arg("dir", |dir| dir.help(DIR_HELP)))]
-pub struct Gate {
+pub(crate) struct Gate {
     /// Finish within 3 minutes by using shorter windows and skipping the heaviest rows.
     #[arg(long)]
     quick: bool,
@@ -71,7 +71,7 @@ pub struct Gate {
 
 impl Gate {
     /// An arm that fails affects only its own rows.
-    pub fn run(&self) -> Result<Report, Error> {
+    pub(crate) fn run(&self) -> Result<Report, Error> {
         if !self.quick && !self.sustained && self.max_rounds < 6 {
             return Err(Error::Usage("a verdict takes at least 6 rounds; raise --max-rounds or add --quick"));
         }

@@ -39,7 +39,7 @@ impl Held {
 }
 
 /// The servers that a gate run has started.
-pub struct Servers<'g> {
+pub(crate) struct Servers<'g> {
     gate: &'g Gate,
     held: Vec<(Server, Held)>,
     streams: Vec<(Server, String)>,
@@ -53,13 +53,13 @@ pub struct Servers<'g> {
 }
 
 impl<'g> Servers<'g> {
-    pub fn new(gate: &'g Gate) -> Result<Servers<'g>, Error> {
+    pub(crate) fn new(gate: &'g Gate) -> Result<Servers<'g>, Error> {
         let (held, streams, peaks, folder) = (Vec::new(), Vec::new(), Vec::new(), gate.rig.scratch()?);
         Ok(Servers { gate, held, streams, raw: None, half_rate: None, peaks, folder })
     }
 
     /// Starts `server` and creates a broker's `stream`, unless that has been done.
-    pub fn ready(&mut self, server: Server, stream: &str, shards: u32) -> Result<Ready, Error> {
+    pub(crate) fn ready(&mut self, server: Server, stream: &str, shards: u32) -> Result<Ready, Error> {
         if self.held.iter().all(|(held, _)| *held != server) {
             self.held.push((server, self.start(server)?));
         }
@@ -76,7 +76,7 @@ impl<'g> Servers<'g> {
     }
 
     /// The same for a cache of one shard.
-    pub fn ready_cache(&mut self, server: Server, cache: &str) -> Result<Ready, Error> {
+    pub(crate) fn ready_cache(&mut self, server: Server, cache: &str) -> Result<Ready, Error> {
         let (ready, key) = (self.ready(server, "gate-1", 1)?, (server, cache.to_owned()));
         if let Some(broker) = self.broker(server).filter(|_| !self.streams.contains(&key)) {
             broker.create_cache(cache, 1)?;
@@ -86,12 +86,12 @@ impl<'g> Servers<'g> {
     }
 
     /// The ready file of a broker that has been started.
-    pub fn ready_file(&self, server: Server) -> Option<&Path> {
+    pub(crate) fn ready_file(&self, server: Server) -> Option<&Path> {
         self.broker(server).map(DevBroker::ready_file)
     }
 
     /// Stops a server. Its next use starts a new process.
-    pub fn end(&mut self, server: Server) {
+    pub(crate) fn end(&mut self, server: Server) {
         if let Some(broker) = self.broker(server) {
             match PeakMemory::read(
                 server.name(),
@@ -110,7 +110,7 @@ impl<'g> Servers<'g> {
     }
 
     /// Stops every server and returns the brokers' peak memory.
-    pub fn finish(mut self) -> Vec<PeakMemory> {
+    pub(crate) fn finish(mut self) -> Vec<PeakMemory> {
         while let Some((server, _)) = self.held.first() {
             self.end(*server);
         }
@@ -118,7 +118,7 @@ impl<'g> Servers<'g> {
     }
 
     /// The file for raw reads and writes, which is as long as a broker's log.
-    pub fn raw(&mut self) -> Result<&RawFile, Error> {
+    pub(crate) fn raw(&mut self) -> Result<&RawFile, Error> {
         let (bytes, cpu) = (self.gate.lengths().kept_bytes, self.gate.rig.cpus.server);
         let file =
             self.raw.take().map_or_else(|| RawFile::make(self.folder.path(), "raw", bytes, cpu), Ok)?;

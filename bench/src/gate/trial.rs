@@ -41,7 +41,7 @@ const PUB_FILE_BYTES: usize = 32 << 20;
 const PUB_FILES_PER_S: f64 = 32.0;
 
 /// Runs one trial of `arm`.
-pub fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Metrics, Error> {
+pub(crate) fn run(gate: &Gate, servers: &mut Servers<'_>, arm: &Arm) -> Result<Metrics, Error> {
     let rig = &gate.rig;
     match arm {
         Arm::Load { server, shape } => {
@@ -101,7 +101,8 @@ fn loaded(gate: &Gate, servers: &mut Servers<'_>, server: Server, shape: &Shape)
     let ready = servers.ready(server, &stream, shape.shards)?;
     // Only the broker's counters show that it dropped an unacked publish.
     let counters = || {
-        ready.metrics_addr()
+        ready
+            .metrics_addr()
             .ok()
             .filter(|_| shape.acks == Acks::None)
             .and_then(|address| Page::read(address).ok())

@@ -11,7 +11,7 @@ use crate::engine::{Bound, Error, Metrics, Outcome};
 use crate::measure::{Spread, median, median_interval};
 
 /// A core that is busier than this, in percent, is saturated.
-pub const BUSY_PERCENT: f64 = 95.0;
+pub(crate) const BUSY_PERCENT: f64 = 95.0;
 
 /// If the hypervisor steals this many percent more CPU from one side than from the other, rates and latencies measure
 /// the host instead.
@@ -19,7 +19,7 @@ const STOLEN_PERCENT: f64 = 3.0;
 
 /// The criteria of a row.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct Criteria {
+pub(crate) struct Criteria {
     pub metric: Metric,
     /// Judge the difference between the arm and its baseline instead of their ratio.
     pub difference: bool,
@@ -31,7 +31,7 @@ pub struct Criteria {
 
 /// One round of a row.
 #[derive(Debug, Clone, Copy)]
-pub struct Round {
+pub(crate) struct Round {
     pub of: Metrics,
     pub against: Option<Metrics>,
     /// The same shape in memory, for `cpu_ratio`.
@@ -40,7 +40,7 @@ pub struct Round {
 
 /// The judgement of a row.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Judged {
+pub(crate) struct Judged {
     pub outcome: Outcome,
     /// Ratios of the rounds, or the metric itself where there is nothing to compare with.
     pub rounds: Vec<f64>,
@@ -61,14 +61,14 @@ pub struct Judged {
 impl Judged {
     /// A row without metrics.
     #[must_use]
-    pub fn without(outcome: Outcome, why: String) -> Judged {
+    pub(crate) fn without(outcome: Outcome, why: String) -> Judged {
         Judged { outcome, why: Some(why), ..Judged::default() }
     }
 }
 
 /// The ratio or the difference of each round, as far as both sides have the metric.
 #[must_use]
-pub fn ratios(criteria: &Criteria, rounds: &[Round]) -> Vec<f64> {
+pub(crate) fn ratios(criteria: &Criteria, rounds: &[Round]) -> Vec<f64> {
     let metric = criteria.metric;
     let ratio = |Round { of, against, .. }: &Round| match against {
         Some(against) if criteria.difference => Some(metric.of(of)? - metric.of(against)?),
@@ -80,7 +80,7 @@ pub fn ratios(criteria: &Criteria, rounds: &[Round]) -> Vec<f64> {
 
 /// Judges a row.
 #[must_use]
-pub fn judge(criteria: &Criteria, rounds: &[Round], failure: Option<(&Arm, &Error)>) -> Judged {
+pub(crate) fn judge(criteria: &Criteria, rounds: &[Round], failure: Option<(&Arm, &Error)>) -> Judged {
     if let Some((arm, error)) = failure {
         let outcome = if error.is_missing() { Outcome::NotJudged } else { Outcome::Failed };
         return Judged::without(outcome, format!("{arm}: {error}"));
@@ -189,7 +189,7 @@ fn taken_by_host(criteria: &Criteria, rounds: &[Round], holds: bool) -> Option<S
 
 /// Whether more rounds could give the row a verdict. A row without a bound needs only an interval.
 #[must_use]
-pub fn is_unsettled(criteria: &Criteria, rounds: &[Round]) -> bool {
+pub(crate) fn is_unsettled(criteria: &Criteria, rounds: &[Round]) -> bool {
     let open = if criteria.must.is_some() {
         decide(criteria, rounds).is_none()
     } else {

@@ -13,7 +13,7 @@ use super::LoadError;
 const READ_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
-pub struct Channel {
+pub(crate) struct Channel {
     pub key: ConnKey,
     pub stream: StreamId,
     pub frames: FrameReader,
@@ -21,14 +21,14 @@ pub struct Channel {
 
 impl Channel {
     /// Opens a stream and writes `first`, for which a new stream has room. `None` while the server allows no more streams.
-    pub fn open(quic: &mut Quic, key: ConnKey, first: &Bytes) -> Option<Channel> {
+    pub(crate) fn open(quic: &mut Quic, key: ConnKey, first: &Bytes) -> Option<Channel> {
         let stream = quic.open_bi(key)?;
         quic.write(key, stream, &mut first.clone());
         Some(Channel { key, stream, frames: FrameReader::new(FRAME_PAYLOAD_MAX) })
     }
 
     /// Writes as much as QUIC accepts, and leaves the rest in `chunks`. Returns true if nothing is left.
-    pub fn write(&self, quic: &mut Quic, chunks: &mut [Bytes]) -> Result<bool, LoadError> {
+    pub(crate) fn write(&self, quic: &mut Quic, chunks: &mut [Bytes]) -> Result<bool, LoadError> {
         match quic.write_chunks(self.key, self.stream, chunks).state {
             WriteState::All => Ok(true),
             WriteState::Blocked => Ok(false),
@@ -37,7 +37,7 @@ impl Channel {
     }
 
     /// The next bytes, if any have arrived.
-    pub fn next_chunk(&self, quic: &mut Quic) -> Result<Option<Bytes>, LoadError> {
+    pub(crate) fn next_chunk(&self, quic: &mut Quic) -> Result<Option<Bytes>, LoadError> {
         match quic.read(self.key, self.stream, READ_BYTES) {
             ReadOutcome::Data(chunk) => Ok(Some(chunk)),
             ReadOutcome::Blocked => Ok(None),
@@ -47,7 +47,7 @@ impl Channel {
 
     /// The next frame, if all of it has arrived.
     #[inline]
-    pub fn next_frame(&mut self, quic: &mut Quic) -> Result<Option<Frame>, LoadError> {
+    pub(crate) fn next_frame(&mut self, quic: &mut Quic) -> Result<Option<Frame>, LoadError> {
         loop {
             if let Some(frame) = self.frames.next()? {
                 return Ok(Some(frame));
@@ -59,7 +59,7 @@ impl Channel {
 }
 
 /// Decodes the response to `auth`.
-pub fn auth_ok(frame: &Frame) -> Result<AuthOk, LoadError> {
+pub(crate) fn auth_ok(frame: &Frame) -> Result<AuthOk, LoadError> {
     match Message::decode_frame(frame)? {
         Message::AuthOk(hello) => Ok(hello),
         Message::Ok => Ok(AuthOk::default()),

@@ -13,7 +13,7 @@ use super::channel::{Channel, auth_ok};
 use super::endpoint::Endpoint;
 use super::{LoadError, encode};
 
-pub struct Dialog<'e> {
+pub(crate) struct Dialog<'e> {
     pub endpoint: &'e mut Endpoint,
     pub channel: Channel,
     /// The stream that the server has opened for a subscription.
@@ -24,7 +24,7 @@ pub struct Dialog<'e> {
 
 impl<'e> Dialog<'e> {
     /// Waits for the handshake of the new connection `key`, and opens the stream.
-    pub fn open(
+    pub(crate) fn open(
         endpoint: &'e mut Endpoint,
         key: ConnKey,
         patience: Duration,
@@ -41,11 +41,11 @@ impl<'e> Dialog<'e> {
         Err(LoadError::TimedOut { what: "connecting", waited_s: patience.as_secs() })
     }
 
-    pub fn authenticate(&mut self, auth: Bytes) -> Result<AuthOk, LoadError> {
+    pub(crate) fn authenticate(&mut self, auth: Bytes) -> Result<AuthOk, LoadError> {
         auth_ok(&self.exchange(auth)?)
     }
 
-    pub fn subscribe(&mut self, request: Bytes) -> Result<Subscribed, LoadError> {
+    pub(crate) fn subscribe(&mut self, request: Bytes) -> Result<Subscribed, LoadError> {
         match Message::decode_frame(&self.exchange(request)?)? {
             Message::Subscribed(subscribed) => Ok(subscribed),
             other => Err(LoadError::unexpected("subscribe", &other)),
@@ -53,7 +53,7 @@ impl<'e> Dialog<'e> {
     }
 
     /// Sends the request `what`. Its response is an error unless `expected` accepts it.
-    pub fn call<T>(
+    pub(crate) fn call<T>(
         &mut self,
         what: &'static str,
         request: &Message<'_>,
@@ -65,18 +65,23 @@ impl<'e> Dialog<'e> {
     }
 
     /// Writes as much as QUIC accepts, and leaves the rest in `bytes`. Returns true if nothing is left.
-    pub fn write(&mut self, bytes: &mut Bytes) -> Result<bool, LoadError> {
+    pub(crate) fn write(&mut self, bytes: &mut Bytes) -> Result<bool, LoadError> {
         Ok(bytes.is_empty() || self.channel.write(&mut self.endpoint.quic, std::slice::from_mut(bytes))?)
     }
 
     /// The next response, if it has arrived.
-    pub fn next_frame(&mut self) -> Result<Option<Frame>, LoadError> {
+    pub(crate) fn next_frame(&mut self) -> Result<Option<Frame>, LoadError> {
         self.channel.next_frame(&mut self.endpoint.quic)
     }
 
     /// Sends, waits for a datagram or until `wake`, receives, and returns the time. Fails if the caller has been waiting
     /// for `what` too long, counting from `since`.
-    pub fn turn(&mut self, what: &'static str, since: Tick, wake: Option<Tick>) -> Result<Tick, LoadError> {
+    pub(crate) fn turn(
+        &mut self,
+        what: &'static str,
+        since: Tick,
+        wake: Option<Tick>,
+    ) -> Result<Tick, LoadError> {
         let deadline = since + self.patience;
         self.endpoint.transmit();
         if self.endpoint.now() >= deadline {
@@ -90,20 +95,20 @@ impl<'e> Dialog<'e> {
     }
 
     /// Keeps the connection alive for `time`.
-    pub fn pause(&mut self, time: Duration) -> Result<(), LoadError> {
+    pub(crate) fn pause(&mut self, time: Duration) -> Result<(), LoadError> {
         let end = self.endpoint.now() + time;
         while self.turn("a pause", end, Some(end))? < end {}
         Ok(())
     }
 
-    pub fn close(self) {
+    pub(crate) fn close(self) {
         let now = self.endpoint.now();
         self.endpoint.quic.close(now, self.channel.key, VarInt::from_u32(0), Bytes::new());
         self.endpoint.transmit();
     }
 
     /// Sends an encoded request, and waits for its response.
-    pub fn exchange(&mut self, mut request: Bytes) -> Result<Frame, LoadError> {
+    pub(crate) fn exchange(&mut self, mut request: Bytes) -> Result<Frame, LoadError> {
         let begun = self.endpoint.now();
         loop {
             self.write(&mut request)?;

@@ -28,7 +28,7 @@ const TRANSMITS: usize = 64;
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// A client's UDP socket and the QUIC machine that it drives.
-pub struct Endpoint {
+pub(crate) struct Endpoint {
     pub quic: Quic,
     udp: UdpIo,
     clock: Clock,
@@ -45,7 +45,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The socket cannot be created, or the settings are out of range.
-    pub fn open(remote: SocketAddr, mtu: u16) -> io::Result<Endpoint> {
+    pub(crate) fn open(remote: SocketAddr, mtu: u16) -> io::Result<Endpoint> {
         let local = if remote.is_ipv4() {
             SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0))
         } else {
@@ -89,12 +89,12 @@ impl Endpoint {
     }
 
     /// Closes every connection and notifies the server.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.quic.close_all(self.clock.now(), VarInt::from_u32(0), &Bytes::new());
         self.transmit();
     }
 
-    pub fn now(&self) -> Tick {
+    pub(crate) fn now(&self) -> Tick {
         self.clock.now()
     }
 
@@ -102,7 +102,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The socket is unusable.
-    pub fn receive(&mut self) -> io::Result<Tick> {
+    pub(crate) fn receive(&mut self) -> io::Result<Tick> {
         let now = self.clock.now();
         let quic = &mut self.quic;
         let outcome = self.udp.recv(RECV_BYTES, |datagram| {
@@ -114,7 +114,7 @@ impl Endpoint {
     }
 
     /// Sends until nothing is left or the socket is full.
-    pub fn transmit(&mut self) {
+    pub(crate) fn transmit(&mut self) {
         self.blocked = transmit(&mut self.quic, self.clock, &mut self.udp, &mut self.batch);
     }
 
@@ -123,7 +123,7 @@ impl Endpoint {
     ///
     /// # Errors
     /// The socket is unusable.
-    pub fn wait(&mut self, until: Option<Tick>) -> io::Result<()> {
+    pub(crate) fn wait(&mut self, until: Option<Tick>) -> io::Result<()> {
         if !self.drained || (self.quic.has_work() && !self.blocked) {
             return Ok(());
         }

@@ -18,7 +18,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 
 /// What readers find at the front of each record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Stamp {
+pub(crate) struct Stamp {
     /// Number of the publishing stream.
     pub lane: u32,
     /// Number of the record among those of that stream and key, from 0.
@@ -28,7 +28,7 @@ pub struct Stamp {
 }
 
 impl Stamp {
-    pub fn bytes(self) -> [u8; STAMP_BYTES] {
+    pub(crate) fn bytes(self) -> [u8; STAMP_BYTES] {
         let mut bytes = [0; STAMP_BYTES];
         let mut rest = bytes.as_mut_slice();
         rest.put_u32(self.lane);
@@ -39,7 +39,7 @@ impl Stamp {
 
     /// Reads the stamp of a record; `None` when the record is too short to have one.
     #[must_use]
-    pub fn read(record: &[u8]) -> Option<Stamp> {
+    pub(crate) fn read(record: &[u8]) -> Option<Stamp> {
         let (lane, rest) = record.split_first_chunk()?;
         let (number, rest) = rest.split_first_chunk()?;
         let (due, _) = rest.split_first_chunk()?;
@@ -53,7 +53,7 @@ impl Stamp {
 
 /// The frames of one stream.
 #[derive(Debug)]
-pub struct Frames {
+pub(crate) struct Frames {
     /// For each key, the header without and with room for a request id.
     heads: Vec<[Bytes; 2]>,
     run: Bytes,
@@ -69,7 +69,7 @@ impl Frames {
     ///
     /// # Errors
     /// A name or key that no frame can carry.
-    pub fn new(
+    pub(crate) fn new(
         [tenant, namespace, stream]: [&str; 3],
         keys: &[Option<Bytes>],
         shape: &Shape,
@@ -103,7 +103,7 @@ impl Frames {
 
     /// One batch, as a frame in one or two chunks. `request` is its id if it needs an ack, and `number` counts the
     /// stream's batches.
-    pub fn batch(&mut self, request: Option<RequestId>, number: u64, due: Tick) -> [Bytes; 2] {
+    pub(crate) fn batch(&mut self, request: Option<RequestId>, number: u64, due: Tick) -> [Bytes; 2] {
         let (key, first) = turn(number, self.heads.len(), self.batch_records);
         let template = &self.heads[key][usize::from(request.is_some())];
         let joined = self.stamp_lane.is_some() || self.run.len() <= JOIN_BYTES;
@@ -133,7 +133,7 @@ impl Frames {
 }
 
 /// Which of `keys` batch number `batch` takes, and the number of its first record among those of that key.
-pub fn turn(batch: u64, keys: usize, batch_records: u32) -> (usize, u64) {
+pub(crate) fn turn(batch: u64, keys: usize, batch_records: u32) -> (usize, u64) {
     ((batch % keys as u64) as usize, batch / keys as u64 * u64::from(batch_records))
 }
 

@@ -31,15 +31,11 @@ const SILENCE_DEADLINE: Duration = Duration::from_secs(15);
 
 /// The result of a replay.
 #[derive(Debug, Clone, Default)]
-pub struct HistoryReport {
+pub(crate) struct HistoryReport {
     /// Length of the steady window, seconds.
     pub seconds: f64,
     /// Payload bytes that arrived in it.
     pub payload_bytes: u64,
-    /// The number of offsets in the history when the last pass began.
-    pub records: u64,
-    /// Times the whole history was read, in the whole run.
-    pub laps: u64,
     /// Offsets that never came and were not reported as skipped, in the whole run.
     pub missing_records: u64,
     /// The server's CPU time in the window.
@@ -50,7 +46,7 @@ pub struct HistoryReport {
 ///
 /// # Errors
 /// The server cannot be reached, refuses, breaks the protocol, has no history in that shard, or stops sending it.
-pub fn read_history(target: &Target, shape: &Shape) -> Result<HistoryReport, LoadError> {
+pub(crate) fn read_history(target: &Target, shape: &Shape) -> Result<HistoryReport, LoadError> {
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
     let core = layout::query(&mut endpoint, target)?.core_of(0);
     let (mut report, mut window) = (HistoryReport::default(), None);
@@ -61,7 +57,6 @@ pub fn read_history(target: &Target, shape: &Shape) -> Result<HistoryReport, Loa
         let progress =
             Progress::new(&dialog.subscribe(subscribe_frame(target, 0, StartPosition::Earliest))?)?;
         dialog.endpoint.quic.finish(key, dialog.channel.stream);
-        report.records = progress.remaining();
         let now = dialog.endpoint.now();
         let window = window.get_or_insert_with(|| Window::new(now, shape, target.server_pid));
         dialog.patience = SILENCE_DEADLINE;
@@ -100,7 +95,6 @@ fn read_lap(
                 }
             }
             if progress.remaining() == 0 {
-                report.laps += 1;
                 return Ok(());
             }
             match end {

@@ -45,7 +45,7 @@ struct Unanswered {
 
 /// What a lane did in the whole run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct LaneCounts {
+pub(crate) struct LaneCounts {
     pub sent: u64,
     pub refused: u64,
     /// Batches that were dropped because the queue of due batches was full.
@@ -54,7 +54,7 @@ pub struct LaneCounts {
 
 /// One publishing stream and its batches in flight.
 #[derive(Debug)]
-pub struct Lane<'s> {
+pub(crate) struct Lane<'s> {
     shape: &'s Shape,
     frames: Frames,
     acked: bool,
@@ -74,7 +74,7 @@ pub struct Lane<'s> {
 
 impl<'s> Lane<'s> {
     #[must_use]
-    pub fn new(shape: &'s Shape, frames: Frames) -> Lane<'s> {
+    pub(crate) fn new(shape: &'s Shape, frames: Frames) -> Lane<'s> {
         Lane {
             shape,
             frames,
@@ -92,12 +92,12 @@ impl<'s> Lane<'s> {
     }
 
     #[must_use]
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.state != State::Authenticating
     }
 
     /// A batch is due.
-    pub fn offer(&mut self, due: Tick) {
+    pub(crate) fn offer(&mut self, due: Tick) {
         if self.due.len() < DUE_MAX {
             self.due.push_back(due);
         } else {
@@ -106,26 +106,26 @@ impl<'s> Lane<'s> {
     }
 
     /// Begins no more batches.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.state = State::Stopping;
         self.due.clear();
     }
 
     /// Everything is written and answered.
     #[must_use]
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.is_written() && self.unanswered.is_empty() && (self.acked || self.closed_off)
     }
 
     /// Batches that wait for an ack.
     #[must_use]
-    pub fn unanswered(&self) -> u64 {
+    pub(crate) fn unanswered(&self) -> u64 {
         self.unanswered.len() as u64
     }
 
     /// Records of batches that were sent and not refused.
     #[must_use]
-    pub fn records(&self) -> u64 {
+    pub(crate) fn records(&self) -> u64 {
         (self.counts.sent - self.counts.refused) * u64::from(self.shape.batch_records)
     }
 
@@ -133,7 +133,12 @@ impl<'s> Lane<'s> {
     ///
     /// # Errors
     /// The stream ended, or a response matches no pending batch.
-    pub fn read(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<bool, LoadError> {
+    pub(crate) fn read(
+        &mut self,
+        quic: &mut Quic,
+        now: Tick,
+        window: &mut Window,
+    ) -> Result<bool, LoadError> {
         let mut progress = false;
         while let Some(channel) = &mut self.channel
             && let Some(frame) = channel.next_frame(quic)?
@@ -148,7 +153,12 @@ impl<'s> Lane<'s> {
     ///
     /// # Errors
     /// The server has stopped the stream.
-    pub fn pump(&mut self, quic: &mut Quic, now: Tick, window: &mut Window) -> Result<bool, LoadError> {
+    pub(crate) fn pump(
+        &mut self,
+        quic: &mut Quic,
+        now: Tick,
+        window: &mut Window,
+    ) -> Result<bool, LoadError> {
         let mut written = 0;
         loop {
             if !self.is_written()

@@ -28,7 +28,7 @@ const KEY_TRIES: u64 = 1_000;
 
 /// A stream's shards and their placement, as the server reported them.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Layout {
+pub(crate) struct Layout {
     /// The stream's shard count; 1 if the server cannot report it.
     pub width: u32,
     pub mapping: KeyMapping,
@@ -40,12 +40,12 @@ pub struct Layout {
 
 impl Layout {
     /// A layout whose placement is unknown.
-    pub fn new(width: u32, mapping: KeyMapping) -> Layout {
+    pub(crate) fn new(width: u32, mapping: KeyMapping) -> Layout {
         Layout { width, mapping, cores: Vec::new(), leaders: Vec::new() }
     }
 
     /// Fails if `stream` has fewer than `wanted` shards.
-    pub fn require(&self, stream: &str, wanted: u32) -> Result<(), LoadError> {
+    pub(crate) fn require(&self, stream: &str, wanted: u32) -> Result<(), LoadError> {
         if self.width < wanted {
             return Err(LoadError::TooFewShards { stream: stream.to_owned(), width: self.width, wanted });
         }
@@ -54,13 +54,13 @@ impl Layout {
 
     /// The core of the server that owns a shard.
     #[must_use]
-    pub fn core_of(&self, shard: u32) -> Option<u16> {
+    pub(crate) fn core_of(&self, shard: u32) -> Option<u16> {
         self.cores.get(shard as usize).copied().flatten()
     }
 
     /// A core of the server that has other shards, but not this one.
     #[must_use]
-    pub fn core_without(&self, shard: u32) -> Option<u16> {
+    pub(crate) fn core_without(&self, shard: u32) -> Option<u16> {
         let right = self.core_of(shard)?;
         self.cores.iter().flatten().copied().find(|core| *core != right)
     }
@@ -72,7 +72,13 @@ impl Layout {
     }
 
     /// The broker for the `nth` connection that uses `shard`. `None` if the leader is not among the brokers.
-    pub fn broker_for(&self, routing: &Routing, route: Route, shard: u32, nth: u32) -> Option<SocketAddr> {
+    pub(crate) fn broker_for(
+        &self,
+        routing: &Routing,
+        route: Route,
+        shard: u32,
+        nth: u32,
+    ) -> Option<SocketAddr> {
         let (leader, count) = (self.leader(routing, shard)?, routing.brokers.len());
         let step = match route {
             Route::Leader => 0,
@@ -85,7 +91,7 @@ impl Layout {
 
     /// A key that routes to each shard. `None` for a single shard, which needs no key, and for a shape without keys.
     #[must_use]
-    pub fn keys(&self, keys: Keys) -> Vec<Option<Bytes>> {
+    pub(crate) fn keys(&self, keys: Keys) -> Vec<Option<Bytes>> {
         let mut found = vec![None; self.width as usize];
         let mut missing = if self.width <= 1 || keys == Keys::Plain { 0 } else { self.width };
         for number in 0..KEY_TRIES * u64::from(self.width) {
@@ -108,7 +114,7 @@ impl Layout {
 ///
 /// # Errors
 /// The server is unreachable, rejects the token, or does not know the stream.
-pub fn query(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadError> {
+pub(crate) fn query(endpoint: &mut Endpoint, target: &Target) -> Result<Layout, LoadError> {
     let mut layout = layout_at(endpoint, target, target.address)?;
     for (id, address) in &target.routing.brokers {
         let view = layout_at(endpoint, target, *address)?;

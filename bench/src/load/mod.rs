@@ -32,8 +32,8 @@ use crate::shape::Shape;
 use crate::target::Target;
 
 pub(crate) use frames::noise;
-pub use history::{HistoryReport, read_history};
-pub use sdk::{run_sdk, run_sdk_at};
+pub(crate) use history::{HistoryReport, read_history};
+pub(crate) use sdk::{run_sdk, run_sdk_at};
 
 /// Flag bits the generator reads.
 const CLIENT_FLAGS: Flags = Flags(0x1fff);
@@ -55,7 +55,7 @@ pub(crate) const DRAIN_DEADLINE: Duration = Duration::from_secs(120);
 
 /// One run.
 #[derive(Debug, Clone)]
-pub struct LoadPlan {
+pub(crate) struct LoadPlan {
     /// The target's name in the result.
     pub name: String,
     pub target: Target,
@@ -64,7 +64,7 @@ pub struct LoadPlan {
 
 /// Why a run failed.
 #[derive(Debug, thiserror::Error)]
-pub enum LoadError {
+pub(crate) enum LoadError {
     #[error(transparent)]
     Shape(#[from] crate::shape::ShapeError),
     #[error("socket: {0}")]
@@ -124,7 +124,7 @@ impl From<DecodeError> for LoadError {
 /// # Errors
 /// The run could not start, or the server broke the protocol or went away. Refused or unanswered publishes and lost
 /// records are not errors: the report counts them.
-pub fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
+pub(crate) fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
     run::Run::begin(plan, None)?.finish()
 }
 
@@ -132,7 +132,7 @@ pub fn run(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
 ///
 /// # Errors
 /// As `run`; `Late` when the connections were not ready by then.
-pub fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadError> {
+pub(crate) fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadError> {
     run::Run::begin(plan, Some(start))?.finish()
 }
 

@@ -9,7 +9,7 @@ use felix_runtime::Tick;
 
 /// Evenly spaced due times.
 #[derive(Debug, Clone, Copy)]
-pub struct Schedule {
+pub(crate) struct Schedule {
     start: Tick,
     nanos_per_batch: f64,
     taken: u64,
@@ -18,18 +18,18 @@ pub struct Schedule {
 impl Schedule {
     /// `rate` batches per second from `start` on; `rate` is above 0.
     #[must_use]
-    pub fn new(start: Tick, rate: f64) -> Schedule {
+    pub(crate) fn new(start: Tick, rate: f64) -> Schedule {
         Schedule { start, nanos_per_batch: 1e9 / rate, taken: 0 }
     }
 
     /// When the next batch is due.
     #[must_use]
-    pub fn next_due(&self) -> Tick {
+    pub(crate) fn next_due(&self) -> Tick {
         self.start + Duration::from_nanos((self.taken as f64 * self.nanos_per_batch) as u64)
     }
 
     /// Takes the next batch if it is due: its number and when it was due.
-    pub fn take(&mut self, now: Tick) -> Option<(u64, Tick)> {
+    pub(crate) fn take(&mut self, now: Tick) -> Option<(u64, Tick)> {
         let due = self.next_due();
         if due > now {
             return None;

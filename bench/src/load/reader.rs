@@ -23,11 +23,11 @@ use crate::measure::ReadReport;
 use crate::target::Target;
 
 /// Bytes of events taken at once.
-pub const READ_BYTES: usize = 1 << 20;
+pub(crate) const READ_BYTES: usize = 1 << 20;
 
 /// What the readers saw in the whole run.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct ReaderCounts {
+pub(crate) struct ReaderCounts {
     pub delivered: u64,
     pub missing: u64,
     pub repeated: u64,
@@ -37,7 +37,7 @@ pub struct ReaderCounts {
 
 /// One subscriber connection, which checks the sequence of the records it receives.
 #[derive(Debug)]
-pub struct Reader {
+pub(crate) struct Reader {
     pub key: ConnKey,
     shards: u32,
     /// The number of subscriptions to open, evenly divided among the shards.
@@ -62,7 +62,7 @@ struct Events {
 impl Reader {
     /// A reader of `shards` shards that `lanes` streams publish to, which subscribes to each of them `subscriptions` times.
     #[must_use]
-    pub fn new(key: ConnKey, shards: u32, subscriptions: u32, lanes: u32) -> Reader {
+    pub(crate) fn new(key: ConnKey, shards: u32, subscriptions: u32, lanes: u32) -> Reader {
         Reader {
             key,
             shards,
@@ -76,13 +76,13 @@ impl Reader {
     }
 
     #[must_use]
-    pub fn is_subscribed(&self) -> bool {
+    pub(crate) fn is_subscribed(&self) -> bool {
         self.subscribed == self.wanted
     }
 
     /// Opens a stream for the next subscription, if one is needed and the server allows it. Call it again when more
     /// streams become available.
-    pub fn subscribe_next(&mut self, quic: &mut Quic, auth: &Bytes) {
+    pub(crate) fn subscribe_next(&mut self, quic: &mut Quic, auth: &Bytes) {
         if self.request_stream.is_none() && !self.is_subscribed() {
             self.request_stream = Channel::open(quic, self.key, auth);
         }
@@ -92,7 +92,7 @@ impl Reader {
     ///
     /// # Errors
     /// A subscription was refused.
-    pub fn read_replies(
+    pub(crate) fn read_replies(
         &mut self,
         stream: StreamId,
         quic: &mut Quic,
@@ -127,7 +127,7 @@ impl Reader {
     ///
     /// # Errors
     /// A frame is not an event of this run.
-    pub fn read_events(
+    pub(crate) fn read_events(
         &mut self,
         stream: StreamId,
         quic: &mut Quic,
@@ -167,11 +167,11 @@ impl Reader {
 
 impl ReaderCounts {
     /// Records that were delivered or skipped.
-    pub fn accounted(self) -> u64 {
+    pub(crate) fn accounted(self) -> u64 {
         self.delivered + self.missing
     }
 
-    pub fn report(self, expected_records: u64, window: &Window) -> ReadReport {
+    pub(crate) fn report(self, expected_records: u64, window: &Window) -> ReadReport {
         ReadReport {
             expected_records,
             delivered_records: self.delivered,
@@ -183,7 +183,7 @@ impl ReaderCounts {
     }
 
     /// Compares a record with `next`, the number that is expected of each publishing stream.
-    pub fn count(
+    pub(crate) fn count(
         &mut self,
         record: &[u8],
         next: &mut [u64],

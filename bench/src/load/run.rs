@@ -28,9 +28,9 @@ use crate::target::Route;
 /// Until every stream is authenticated and every reader subscribed.
 const SETUP_DEADLINE: Duration = Duration::from_secs(30);
 /// Until everything that was sent is answered.
-pub const SETTLE_DEADLINE: Duration = Duration::from_secs(15);
+pub(crate) const SETTLE_DEADLINE: Duration = Duration::from_secs(15);
 /// Readers that get nothing for this long after publishing ended will get nothing more.
-pub const READ_PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const READ_PATIENCE: Duration = Duration::from_secs(1);
 
 type Map<K, V> = HashMap<K, V, foldhash::fast::RandomState>;
 
@@ -63,7 +63,7 @@ enum Conn {
 const IDLE_AT_ONCE: u32 = 32;
 
 /// The state of one load run.
-pub struct Run<'p> {
+pub(crate) struct Run<'p> {
     plan: &'p LoadPlan,
     /// When to start publishing. The run fails if it is not ready by then.
     start: Option<Tick>,
@@ -90,7 +90,7 @@ pub struct Run<'p> {
 impl<'p> Run<'p> {
     /// Queries the stream's layout and starts every connection. Publishing begins at `start`, or as soon as everything
     /// is ready.
-    pub fn begin(plan: &'p LoadPlan, start: Option<SystemTime>) -> Result<Run<'p>, LoadError> {
+    pub(crate) fn begin(plan: &'p LoadPlan, start: Option<SystemTime>) -> Result<Run<'p>, LoadError> {
         let LoadPlan { target, shape, .. } = plan;
         shape.check()?;
         if shape.ids {
@@ -148,7 +148,7 @@ impl<'p> Run<'p> {
     }
 
     /// Drives the run to its end.
-    pub fn finish(mut self) -> Result<LoadReport, LoadError> {
+    pub(crate) fn finish(mut self) -> Result<LoadReport, LoadError> {
         loop {
             let now = self.endpoint.receive()?;
             while let Some((key, event)) = self.endpoint.quic.poll_event() {
@@ -433,7 +433,12 @@ fn shard_of(shape: &Shape, connection: u32, stream: u32) -> u32 {
 }
 
 /// The keys that a stream's batches take in turn, from `keys`, which has one for each shard.
-pub fn keys_of(shape: &Shape, keys: &[Option<Bytes>], connection: u32, stream: u32) -> Vec<Option<Bytes>> {
+pub(crate) fn keys_of(
+    shape: &Shape,
+    keys: &[Option<Bytes>],
+    connection: u32,
+    stream: u32,
+) -> Vec<Option<Bytes>> {
     let count = if shape.keys == Keys::Rotate { shape.shards } else { 1 };
     let first = shard_of(shape, connection, stream);
     (first..first + count).map(|shard| keys[(shard % shape.shards) as usize].clone()).collect()

@@ -27,7 +27,7 @@ use crate::shape::{self, Acks, Keys, STAMP_BYTES, Shape};
 use crate::target::{Ready, Target};
 
 /// What the tasks of a run share.
-pub struct Run {
+pub(crate) struct Run {
     pub shape: Shape,
     pub clock: Clock,
     tally: RefCell<Tally>,
@@ -57,7 +57,7 @@ struct Lane {
 ///
 /// # Errors
 /// The shape needs something that the SDK decides for itself, or the run cannot start.
-pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
+pub(crate) fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
     let shape = &plan.shape;
     // Without acks, only the budget limits what is in flight.
     let wanted =
@@ -70,7 +70,10 @@ pub fn run_sdk(plan: &LoadPlan) -> Result<LoadReport, LoadError> {
 ///
 /// # Errors
 /// As [`run_sdk`]; `Late` when the clients were not ready by `start`.
-pub fn run_sdk_at(plan: &LoadPlan, start: SystemTime) -> Result<(LoadReport, Option<String>), LoadError> {
+pub(crate) fn run_sdk_at(
+    plan: &LoadPlan,
+    start: SystemTime,
+) -> Result<(LoadReport, Option<String>), LoadError> {
     run(plan, limits::PUBLISH_BUDGET_BYTES, Some(start))
 }
 
@@ -104,7 +107,7 @@ fn run(
 }
 
 /// Runs a load and its local tasks on the calling thread.
-pub fn block_on<T>(load: impl Future<Output = Result<T, LoadError>>) -> Result<T, LoadError> {
+pub(crate) fn block_on<T>(load: impl Future<Output = Result<T, LoadError>>) -> Result<T, LoadError> {
     LocalSet::new().block_on(&tokio::runtime::Builder::new_current_thread().enable_all().build()?, load)
 }
 
@@ -113,13 +116,13 @@ fn refused(error: impl std::fmt::Display) -> LoadError {
 }
 
 /// A client of every broker of a `felix dev`. It still needs a token.
-pub fn builder(ready: &Ready) -> ClientBuilder {
+pub(crate) fn builder(ready: &Ready) -> ClientBuilder {
     let builder = Client::builder().ca_file(&ready.ca_file).tenant(&ready.tenant).namespace(&ready.namespace);
     ready.nodes.iter().fold(builder, |builder, node| builder.broker(node.broker_addr.to_string()))
 }
 
 /// Connects to the target and knows the rest of its cluster, so that it survives a failover.
-pub async fn connect(target: &Target) -> Result<Client, LoadError> {
+pub(crate) async fn connect(target: &Target) -> Result<Client, LoadError> {
     let pem = |der| {
         format!("-----BEGIN CERTIFICATE-----\n{}\n-----END CERTIFICATE-----\n", BASE64_STANDARD.encode(der))
     };
@@ -202,7 +205,7 @@ async fn measure(
 
 impl Run {
     /// Starts the warm-up.
-    pub fn start(LoadPlan { shape, target, .. }: &LoadPlan) -> Rc<Run> {
+    pub(crate) fn start(LoadPlan { shape, target, .. }: &LoadPlan) -> Rc<Run> {
         let clock = Clock::start();
         let window = Window::new(clock.now(), shape, target.server_pid);
         let tally = Tally { window, sent: Sent::default(), read: ReaderCounts::default(), error: None };
@@ -210,7 +213,7 @@ impl Run {
     }
 
     /// Waits for the window, then for `tasks`. Operations still in flight after `patience` count as unanswered.
-    pub async fn finish(
+    pub(crate) async fn finish(
         &self,
         name: &str,
         tasks: JoinSet<()>,
@@ -224,12 +227,12 @@ impl Run {
         window.report(name, &self.shape, *sent)
     }
 
-    pub fn is_over(&self) -> bool {
+    pub(crate) fn is_over(&self) -> bool {
         self.tally.borrow().window.measured().is_some()
     }
 
     /// Counts an operation as in flight, and returns its number.
-    pub fn begin(&self) -> u64 {
+    pub(crate) fn begin(&self) -> u64 {
         let sent = &mut self.tally.borrow_mut().sent;
         sent.unanswered += 1;
         sent.batches += 1;
@@ -288,7 +291,7 @@ impl Run {
     }
 
     /// Counts an operation that was due at `acked`, or a refusal for `None`. Returns whether the window is open.
-    pub fn settle(&self, acked: Option<Tick>) -> bool {
+    pub(crate) fn settle(&self, acked: Option<Tick>) -> bool {
         let Tally { window, sent, .. } = &mut *self.tally.borrow_mut();
         sent.unanswered -= 1;
         match acked {

@@ -14,7 +14,7 @@ use crate::shape::Shape;
 
 /// Batches of the whole run, including the warm-up.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Sent {
+pub(crate) struct Sent {
     pub batches: u64,
     pub refused: u64,
     pub unanswered: u64,
@@ -30,7 +30,7 @@ enum State {
 
 /// The measured part of a run, with its counts, latencies and CPU samples.
 #[derive(Debug)]
-pub struct Window {
+pub(crate) struct Window {
     state: State,
     duration: Duration,
     server_pid: Option<u32>,
@@ -60,7 +60,7 @@ impl Samples {
 
 /// The time and CPU that the window took.
 #[derive(Debug, Clone)]
-pub struct Measured {
+pub(crate) struct Measured {
     pub length: Duration,
     /// When the window ended, in seconds since 1970.
     pub ended_unix_s: f64,
@@ -71,7 +71,7 @@ pub struct Measured {
 impl Window {
     /// The window of `shape`, whose warm-up begins `now`.
     #[must_use]
-    pub fn new(now: Tick, shape: &Shape, server_pid: Option<u32>) -> Window {
+    pub(crate) fn new(now: Tick, shape: &Shape, server_pid: Option<u32>) -> Window {
         Window {
             state: State::Before { begins: now + shape.warmup() },
             duration: shape.duration(),
@@ -86,7 +86,7 @@ impl Window {
     }
 
     /// Opens or ends the window when that is due. True once it is over.
-    pub fn advance(&mut self, now: Tick) -> bool {
+    pub(crate) fn advance(&mut self, now: Tick) -> bool {
         match self.state {
             State::Before { begins } if begins <= now => {
                 self.first = Samples::take(self.server_pid);
@@ -112,7 +112,7 @@ impl Window {
 
     /// When `advance` has something to do.
     #[must_use]
-    pub fn next_change(&self) -> Option<Tick> {
+    pub(crate) fn next_change(&self) -> Option<Tick> {
         match self.state {
             State::Before { begins: at } | State::Open { ends: at } => Some(at),
             State::Over => None,
@@ -120,18 +120,18 @@ impl Window {
     }
 
     #[must_use]
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         matches!(self.state, State::Open { .. })
     }
 
     /// The metrics, once the window is over.
     #[must_use]
-    pub fn measured(&self) -> Option<&Measured> {
+    pub(crate) fn measured(&self) -> Option<&Measured> {
         self.result.as_ref()
     }
 
     /// Counts an acknowledged batch of a closed loop, if the window is open.
-    pub fn count(&mut self, batch_bytes: u64, latency: Duration) {
+    pub(crate) fn count(&mut self, batch_bytes: u64, latency: Duration) {
         if self.is_open() {
             self.batches += 1;
             self.payload_bytes += batch_bytes;
@@ -141,7 +141,7 @@ impl Window {
     }
 
     /// The run's report, without datagram and subscriber metrics. Fails unless the window is over.
-    pub fn report(&self, name: &str, shape: &Shape, sent: Sent) -> Result<LoadReport, LoadError> {
+    pub(crate) fn report(&self, name: &str, shape: &Shape, sent: Sent) -> Result<LoadReport, LoadError> {
         let measured = self.measured().ok_or(LoadError::NO_WINDOW)?;
         let seconds = measured.length.as_secs_f64();
         Ok(LoadReport {

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 /// A sample of a process's cumulative CPU time.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct CpuSample {
+pub(crate) struct CpuSample {
     process_ticks: u64,
     /// By thread id.
     threads: HashMap<u64, ThreadSample>,
@@ -56,7 +56,7 @@ impl CpuSample {
     ///
     /// # Errors
     /// The process does not exist, or its `stat` is malformed. A thread that exits meanwhile is left out.
-    pub fn of(pid: u32) -> io::Result<CpuSample> {
+    pub(crate) fn of(pid: u32) -> io::Result<CpuSample> {
         let folder = crate::proc::folder(pid);
         let (_, process_ticks) = parse_stat(&fs::read_to_string(folder.join("stat"))?)?;
         let mut threads = HashMap::new();
@@ -77,7 +77,7 @@ impl CpuSample {
 
     /// What was used since `earlier`, a sample of the same process `window` ago.
     #[must_use]
-    pub fn since(&self, earlier: &CpuSample, window: Duration) -> CpuUse {
+    pub(crate) fn since(&self, earlier: &CpuSample, window: Duration) -> CpuUse {
         let seconds = |ticks: u64| ticks as f64 / rustix::param::clock_ticks_per_second() as f64;
         // User and system ticks are rounded separately. A larger gap means that `precise` missed some time.
         let refine = |ticks: u64, precise: f64| {

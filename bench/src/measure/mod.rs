@@ -1,30 +1,30 @@
 //! What is measured: CPU time of processes, latencies, and the result that is printed. Scope: plain values.
 //! Not here: when a window begins and ends (`load`).
 
-pub mod cpu;
-pub mod latency;
+pub(crate) mod cpu;
+pub(crate) mod latency;
 mod outcome;
-pub mod report;
-pub mod spread;
-pub mod stolen;
+pub(crate) mod report;
+pub(crate) mod spread;
+pub(crate) mod stolen;
 
-pub use cpu::{CpuSample, CpuUse};
-pub use latency::{HistogramError, Latency, LatencySummary};
-pub use outcome::{Load, Outcome, Pauses};
-pub use report::{Histograms, LoadReport, ReadReport};
-pub use spread::Spread;
-pub use stolen::StolenSample;
+pub(crate) use cpu::{CpuSample, CpuUse};
+pub(crate) use latency::{HistogramError, Latency, LatencySummary};
+pub(crate) use outcome::{Load, Outcome, Pauses};
+pub(crate) use report::{Histograms, LoadReport, ReadReport};
+pub(crate) use spread::Spread;
+pub(crate) use stolen::StolenSample;
 
 /// The bytes in a GB and an MB, as results use them.
-pub const GB: f64 = 1e9;
-pub const MB: f64 = 1e6;
+pub(crate) const GB: f64 = 1e9;
+pub(crate) const MB: f64 = 1e6;
 
 /// The median. For an even count, it lies between the two middle values.
 ///
 /// # Panics
 /// There are no values.
 #[must_use]
-pub fn median(values: &[f64]) -> f64 {
+pub(crate) fn median(values: &[f64]) -> f64 {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let middle = sorted.len() / 2;
@@ -34,7 +34,7 @@ pub fn median(values: &[f64]) -> f64 {
 /// A confidence interval for the median that assumes nothing about the distribution: the narrowest pair of order
 /// statistics that has at least `confidence`. `None` if even the whole range has less.
 #[must_use]
-pub fn median_interval(values: &[f64], confidence: f64) -> Option<(f64, f64)> {
+pub(crate) fn median_interval(values: &[f64], confidence: f64) -> Option<(f64, f64)> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let count = sorted.len();
@@ -60,7 +60,7 @@ pub(crate) fn round_order<T>(number: u32, items: impl DoubleEndedIterator<Item =
 
 /// Seconds since 1970 by this machine's clock.
 #[must_use]
-pub fn unix_s() -> f64 {
+pub(crate) fn unix_s() -> f64 {
     std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs_f64()
 }
 

@@ -6,7 +6,7 @@ use std::fs;
 
 /// Clock ticks of all CPUs so far.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct StolenSample {
+pub(crate) struct StolenSample {
     stolen: u64,
     all: u64,
 }
@@ -14,14 +14,14 @@ pub struct StolenSample {
 impl StolenSample {
     /// Takes a sample.
     #[must_use]
-    pub fn now() -> StolenSample {
+    pub(crate) fn now() -> StolenSample {
         parse(&fs::read_to_string("/proc/stat").unwrap_or_default()).unwrap_or_default()
     }
 
     /// The percentage of all CPUs' time since `earlier` that was stolen. A virtual machine that exhausts its quota is
     /// paused entirely, and the host CPU time spent on its disks may count against that quota.
     #[must_use]
-    pub fn percent_since(&self, earlier: &StolenSample) -> f64 {
+    pub(crate) fn percent_since(&self, earlier: &StolenSample) -> f64 {
         let all = self.all.saturating_sub(earlier.all).max(1);
         100.0 * self.stolen.saturating_sub(earlier.stolen) as f64 / all as f64
     }

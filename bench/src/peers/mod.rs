@@ -2,13 +2,13 @@
 //! Scope: one server and one load at a time.
 //! Not here: the broker's own load (`load`), our sink (`sink`), the comparisons (`compare`, `gate`).
 
-pub mod nats;
-pub mod pipeline;
-pub mod programs;
+pub(crate) mod nats;
+pub(crate) mod pipeline;
+pub(crate) mod programs;
 #[cfg(feature = "peers")]
-pub mod quinn_sink;
-pub mod redis;
-pub mod system;
+pub(crate) mod quinn_sink;
+pub(crate) mod redis;
+pub(crate) mod system;
 
 use crate::engine::Error;
 

@@ -17,7 +17,7 @@ const TOUCHED_BYTES_MAX: usize = 1 << 30;
 
 /// What an ack guarantees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Promise {
+pub(crate) enum Promise {
     /// The server read it and passed it on; nothing is kept.
     Read,
     /// It is in the server's memory.
@@ -30,7 +30,7 @@ pub enum Promise {
 
 impl Promise {
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Promise::Read => "read",
             Promise::Memory => "memory",
@@ -42,7 +42,7 @@ impl Promise {
 
 /// A server and its settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
+pub(crate) enum Kind {
     Felix(Storage),
     Sink,
     Nats(Keeps),
@@ -53,7 +53,7 @@ pub enum Kind {
 
 /// A row of the table.
 #[derive(Debug, PartialEq, Eq)]
-pub struct About {
+pub(crate) struct About {
     pub kind: Kind,
     name: &'static str,
     pub promise: Promise,
@@ -174,7 +174,7 @@ const SYSTEMS: &[About] = &[
 
 /// One system under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct System {
+pub(crate) struct System {
     pub about: &'static About,
     /// Whether a NATS or Redis server requires TLS. Felix and the sink always do.
     pub tls: bool,
@@ -182,7 +182,7 @@ pub struct System {
 
 impl System {
     /// Every system, in the order they run.
-    pub fn all() -> impl Iterator<Item = System> {
+    pub(crate) fn all() -> impl Iterator<Item = System> {
         let both = SYSTEMS.iter().flat_map(|about| [false, true].map(|tls| System { about, tls }));
         both.filter(|system| !system.tls || system.uses_tcp())
     }
@@ -190,7 +190,7 @@ impl System {
     /// # Panics
     /// No system has this name.
     #[must_use]
-    pub fn named(name: &str) -> System {
+    pub(crate) fn named(name: &str) -> System {
         System::all().find(|system| system.to_string() == name).expect("a name from the table")
     }
 
@@ -200,7 +200,7 @@ impl System {
 
     /// How it differs from the broker with the same promise.
     #[must_use]
-    pub fn differs(self) -> String {
+    pub(crate) fn differs(self) -> String {
         let transport = match (self.uses_tcp(), self.tls) {
             (false, _) => "",
             (true, false) => "TCP without TLS; ",
@@ -211,7 +211,7 @@ impl System {
 
     /// The broker with the same promise, or the nearest stronger one. `None` for the broker itself and for reads.
     #[must_use]
-    pub fn counterpart(self) -> Option<System> {
+    pub(crate) fn counterpart(self) -> Option<System> {
         let name = match (self.about.kind, self.about.promise) {
             (Kind::Felix(_) | Kind::Redis(_, Command::Get), _) => return None,
             (_, Promise::Read | Promise::Memory) => "felix-memory",
@@ -279,7 +279,7 @@ impl fmt::Display for System {
 ///
 /// # Errors
 /// A name matches nothing.
-pub fn select(names: &[String]) -> Result<Vec<System>, Error> {
+pub(crate) fn select(names: &[String]) -> Result<Vec<System>, Error> {
     let matches = |name: &str, system: System| format!("{system}-").starts_with(&format!("{name}-"));
     if let Some(name) = names.iter().find(|name| !System::all().any(|system| matches(name, system))) {
         let names: Vec<&str> = SYSTEMS.iter().map(|about| about.name).collect();

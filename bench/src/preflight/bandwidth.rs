@@ -14,10 +14,10 @@ const CHUNK_BYTES: usize = 256 << 10;
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Discards what it receives, until dropped.
-pub struct Drain(TcpListener);
+pub(crate) struct Drain(TcpListener);
 
 impl Drain {
-    pub fn bind(address: SocketAddr) -> io::Result<Drain> {
+    pub(crate) fn bind(address: SocketAddr) -> io::Result<Drain> {
         let listener = TcpListener::bind(address)?;
         let drain = Drain(listener.try_clone()?);
         std::thread::spawn(move || {
@@ -39,7 +39,7 @@ impl Drop for Drain {
 }
 
 /// Sends to a [`Drain`] for `time`, and returns the MB/s that arrived.
-pub fn bandwidth(to: SocketAddr, time: Duration) -> io::Result<f64> {
+pub(crate) fn bandwidth(to: SocketAddr, time: Duration) -> io::Result<f64> {
     let (begun, chunk) = (Instant::now(), vec![0; CHUNK_BYTES]);
     let sent = in_parallel(0..CONNECTIONS, |_| {
         let (mut stream, mut bytes) = (TcpStream::connect_timeout(&to, DEADLINE)?, 0);

@@ -63,7 +63,11 @@ impl Qualification {
 ///
 /// # Errors
 /// The directory is missing or in memory, or the disk failed.
-pub fn qualify(dir: &Path, cpu: Option<usize>, row: Duration) -> Result<Qualification, PreflightError> {
+pub(crate) fn qualify(
+    dir: &Path,
+    cpu: Option<usize>,
+    row: Duration,
+) -> Result<Qualification, PreflightError> {
     let ways = SIZES.into_iter().flat_map(|op_bytes| {
         let each = DEPTHS.into_iter().map(move |depth| (op_bytes, depth, RawKind::EachSynced));
         each.chain([(op_bytes, GROUP, RawKind::GroupSynced)])
@@ -76,7 +80,11 @@ pub fn qualify(dir: &Path, cpu: Option<usize>, row: Duration) -> Result<Qualific
 ///
 /// # Errors
 /// As `qualify`.
-pub fn requalify(dir: &Path, cpu: Option<usize>, row: Duration) -> Result<Qualification, PreflightError> {
+pub(crate) fn requalify(
+    dir: &Path,
+    cpu: Option<usize>,
+    row: Duration,
+) -> Result<Qualification, PreflightError> {
     let ways = [((SIZES[0], 1, RawKind::EachSynced), true), ((SIZES[1], GROUP, RawKind::GroupSynced), true)];
     table(dir, cpu, row, QUICK_FILE_BYTES, &ways)
 }

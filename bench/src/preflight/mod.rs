@@ -21,11 +21,11 @@ use serde::{Deserialize, Serialize};
 use crate::machine::Machine;
 use crate::raw_disk::RawError;
 
-pub use bandwidth::{Drain, bandwidth};
-pub use disk::{Qualification, requalify};
-pub use host::Host;
-pub use noise::{CpuNoise, spin};
-pub use path::{Echo, PathProbe, SizeProbe, probe as probe_path};
+pub(crate) use bandwidth::{Drain, bandwidth};
+pub(crate) use disk::{Qualification, requalify};
+pub(crate) use host::Host;
+pub(crate) use noise::{CpuNoise, spin};
+pub(crate) use path::{Echo, PathProbe, SizeProbe, probe as probe_path};
 
 const OPEN_FILES: u64 = 4_096;
 /// A CPU is too noisy to measure on if other processes take more than this share of a spin.

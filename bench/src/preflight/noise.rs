@@ -25,7 +25,7 @@ pub struct CpuNoise {
 
 /// Spins on `cpu` for `length`.
 #[must_use]
-pub fn spin(cpu: usize, length: Duration) -> CpuNoise {
+pub(crate) fn spin(cpu: usize, length: Duration) -> CpuNoise {
     let thread = std::thread::spawn(move || {
         let pinned = try_pin(cpu);
         let begun = Instant::now();

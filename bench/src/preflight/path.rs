@@ -65,7 +65,7 @@ impl fmt::Display for PathProbe {
 
 /// Answers probes until dropped.
 #[derive(Debug)]
-pub struct Echo {
+pub(crate) struct Echo {
     address: SocketAddr,
     ending: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
@@ -76,7 +76,7 @@ impl Echo {
     ///
     /// # Errors
     /// No socket can be bound there.
-    pub fn start(ip: IpAddr) -> io::Result<Echo> {
+    pub(crate) fn start(ip: IpAddr) -> io::Result<Echo> {
         Echo::bind(SocketAddr::new(ip, 0))
     }
 
@@ -104,7 +104,7 @@ impl Echo {
     }
 
     #[must_use]
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 }
@@ -122,7 +122,7 @@ impl Drop for Echo {
 ///
 /// # Errors
 /// No socket can be bound.
-pub fn probe(from: IpAddr, echo: SocketAddr, wanted: u16) -> io::Result<Vec<SizeProbe>> {
+pub(crate) fn probe(from: IpAddr, echo: SocketAddr, wanted: u16) -> io::Result<Vec<SizeProbe>> {
     let mut udp = socket(from, 0)?;
     let mut sizes: Vec<u16> = SIZES.into_iter().chain([wanted.max(MARK.len() as u16)]).collect();
     sizes.sort_unstable();
@@ -134,7 +134,7 @@ pub fn probe(from: IpAddr, echo: SocketAddr, wanted: u16) -> io::Result<Vec<Size
 ///
 /// # Errors
 /// No socket can be bound there.
-pub fn local(address: IpAddr, wanted: u16) -> io::Result<PathProbe> {
+pub(crate) fn local(address: IpAddr, wanted: u16) -> io::Result<PathProbe> {
     let echo = Echo::start(address)?;
     let sizes = probe(address, echo.address(), wanted)?;
     let (gso, gro) = offloads(address)?;

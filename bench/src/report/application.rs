@@ -45,7 +45,7 @@ const COUNT_COLUMNS: [Column; 5] = [
     PEER,
 ];
 
-pub fn tables(page: &mut String, result: &RunResult) {
+pub(crate) fn tables(page: &mut String, result: &RunResult) {
     let mut section =
         |title: &str, text: &str, columns: &[Column], value: &dyn Fn(&CellResult, &Column) -> Option<f64>| {
             let row = |cell: &CellResult| {

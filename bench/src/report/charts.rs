@@ -34,7 +34,7 @@ type Canvas<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 
 /// One bar.
 #[derive(Debug, Clone, Default)]
-pub struct Bar {
+pub(crate) struct Bar {
     pub label: String,
     pub value: f64,
     /// Ends of the whisker.
@@ -49,7 +49,7 @@ pub struct Bar {
 
 /// A line with its points.
 #[derive(Debug, Clone)]
-pub struct Curve {
+pub(crate) struct Curve {
     pub label: String,
     pub points: Vec<(f64, f64)>,
     pub dashed: bool,
@@ -69,7 +69,7 @@ fn short(label: &str) -> String {
 
 /// Formats a value with a readable number of digits.
 #[must_use]
-pub fn figure(value: f64) -> String {
+pub(crate) fn figure(value: f64) -> String {
     let digits = match value.abs() {
         v if v >= 100.0 => 0,
         v if v >= 10.0 => 1,
@@ -105,7 +105,7 @@ fn render(height: u32, draw: impl FnOnce(&Canvas<'_>) -> Result<(), Box<dyn Erro
 /// One horizontal bar per row, with a dashed line at `reference`. With `powers`, values that are far apart get a
 /// logarithmic axis.
 #[must_use]
-pub fn bars(
+pub(crate) fn bars(
     (title, unit): (&str, &str),
     bars: &[Bar],
     reference: Option<(f64, &str)>,
@@ -178,7 +178,7 @@ pub fn bars(
 
 /// How the horizontal axis is divided.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Across {
+pub(crate) enum Across {
     /// Quantiles, with the same width for each further nine.
     Quantiles,
     /// From 0.
@@ -187,7 +187,7 @@ pub enum Across {
 
 /// Lines on a logarithmic vertical axis.
 #[must_use]
-pub fn curves(title: &str, units: (&str, &str), across: Across, curves: &[Curve]) -> Option<String> {
+pub(crate) fn curves(title: &str, units: (&str, &str), across: Across, curves: &[Curve]) -> Option<String> {
     let quantiles = across == Across::Quantiles;
     let place = |&(x, y): &(f64, f64)| {
         (y > 0.0 && y.is_finite()).then(|| (if quantiles { -(1.0 - x).max(1e-9).log10() } else { x }, y))

@@ -47,7 +47,7 @@ fn pages(what: (&str, &str), all: &[Bar], reference: Option<(f64, &str)>, powers
 }
 
 /// Payload throughput.
-pub fn throughput(result: &RunResult) -> Vec<String> {
+pub(crate) fn throughput(result: &RunResult) -> Vec<String> {
     let each = result.cells.iter().filter_map(|cell| {
         let messages = cell.spread(|trial| Some(trial.messages_per_s))?;
         let spread = cell.throughput()?;
@@ -57,7 +57,7 @@ pub fn throughput(result: &RunResult) -> Vec<String> {
 }
 
 /// Cost of the server, per byte and per record.
-pub fn cpu(result: &RunResult) -> Vec<String> {
+pub(crate) fn cpu(result: &RunResult) -> Vec<String> {
     let of = |title: &str, unit: &str, cost: fn(&Trial) -> Option<f64>| {
         let each = result.cells.iter().filter_map(|cell| {
             let spread = cell.spread(cost)?;
@@ -75,7 +75,7 @@ pub fn cpu(result: &RunResult) -> Vec<String> {
 }
 
 /// Ack latency quantiles, over all trials.
-pub fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
+pub(crate) fn latency(result: &RunResult, found: &[CellCurves]) -> Vec<String> {
     let mut pictures = Vec::new();
     for (title, is_ack) in [("Ack latency", true), ("Delivery latency", false)] {
         let cells = result.cells.iter().zip(found);
@@ -104,7 +104,7 @@ fn without_rate(cell: &CellResult) -> (System, String, Shape) {
 }
 
 /// Latency against offered rate, with one chart for each group of cells that differ only in rate.
-pub fn against_load(result: &RunResult) -> Vec<String> {
+pub(crate) fn against_load(result: &RunResult) -> Vec<String> {
     let open: Vec<&CellResult> = result.cells.iter().filter(|cell| cell.cell.shape.rate.is_some()).collect();
     let mut done: Vec<(System, String, Shape)> = Vec::new();
     let mut pictures = Vec::new();
@@ -150,7 +150,7 @@ pub fn against_load(result: &RunResult) -> Vec<String> {
 }
 
 /// Batches in flight by Little's law compared with the limit.
-pub fn law(result: &RunResult) -> Vec<String> {
+pub(crate) fn law(result: &RunResult) -> Vec<String> {
     let each = result.cells.iter().filter_map(|cell| {
         let flying = cell.spread(|trial| (trial.service.count > 0).then_some(trial.law.in_flight))?;
         let allowed = cell.trials.first().map_or(0.0, |trial| trial.law.allowed);
@@ -173,7 +173,7 @@ fn core_of(thread: &str) -> Option<u32> {
 }
 
 /// How busy the server's threads were.
-pub fn cores(result: &RunResult) -> Vec<String> {
+pub(crate) fn cores(result: &RunResult) -> Vec<String> {
     let mut all = Vec::new();
     for cell in &result.cells {
         let Some((trial, server)) = middle(cell).and_then(|trial| Some((trial, trial.server.as_ref()?)))
@@ -207,7 +207,7 @@ pub fn cores(result: &RunResult) -> Vec<String> {
 }
 
 /// The raw disk, and durable cells compared with its best rate.
-pub fn disk(result: &RunResult) -> Vec<String> {
+pub(crate) fn disk(result: &RunResult) -> Vec<String> {
     let Some(found) = &result.preflight.disk else { return Vec::new() };
     let rows = found.rows.iter().map(|row| {
         let (kind, blocks) = row.labels();

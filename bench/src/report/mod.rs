@@ -5,10 +5,10 @@
 //! Not here: drawing (`charts`), what is in a result (`campaign::result`).
 
 mod application;
-pub mod charts;
+pub(crate) mod charts;
 mod figures;
 mod published;
-pub mod summary;
+pub(crate) mod summary;
 #[cfg(test)]
 mod tests;
 
@@ -22,14 +22,14 @@ use charts::figure;
 
 /// A cell's latency curves over all trials, as quantiles and microseconds.
 #[derive(Debug, Clone, Default)]
-pub struct CellCurves {
+pub(crate) struct CellCurves {
     pub ack: Vec<(f64, f64)>,
     pub delivery: Vec<(f64, f64)>,
 }
 
 impl CellCurves {
     #[must_use]
-    pub fn of(histograms: &Histograms) -> CellCurves {
+    pub(crate) fn of(histograms: &Histograms) -> CellCurves {
         CellCurves { ack: histograms.ack.curve(), delivery: histograms.delivery.curve() }
     }
 }
@@ -38,7 +38,7 @@ impl CellCurves {
 ///
 /// # Errors
 /// A histogram of the directory cannot be read.
-pub fn page(folder: &RunFolder, result: &RunResult) -> Result<String, FolderError> {
+pub(crate) fn page(folder: &RunFolder, result: &RunResult) -> Result<String, FolderError> {
     let read = |cell: &CellResult| {
         folder
             .histograms(&cell.cell.name, cell.trials.len() as u32)
@@ -50,7 +50,7 @@ pub fn page(folder: &RunFolder, result: &RunResult) -> Result<String, FolderErro
 
 /// The page of a result with the curves of its cells, in their order.
 #[must_use]
-pub fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
+pub(crate) fn draw(result: &RunResult, curves: &[CellCurves]) -> String {
     let mut page = String::new();
     let title = format!("{} {}", result.name, stamp(result.started_unix_s));
     let _ = write!(

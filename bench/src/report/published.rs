@@ -83,7 +83,7 @@ fn conditions(result: &RunResult, cluster: bool) -> Vec<[String; 3]> {
     .collect()
 }
 
-pub fn differences(page: &mut String, result: &RunResult) {
+pub(crate) fn differences(page: &mut String, result: &RunResult) {
     let (one, mut three) = (conditions(result, false), conditions(result, true));
     three.retain(|row| !one.contains(row));
     three.iter_mut().filter(|_| !one.is_empty()).for_each(|row| row[0] += " (cluster)");
@@ -98,7 +98,7 @@ struct Row<'r> {
 }
 
 /// A table and charts for each run of cells that have the same main figure.
-pub fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
+pub(crate) fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
     let says = "Each entry is this run's figure, then the published one and their ratio. Figures per core are divided by \
                 the CPUs that the servers were given.";
     heading(page, true, "This run and the published figures", &format!("{} {says}", reference.source));
@@ -140,7 +140,7 @@ pub fn figures(page: &mut String, result: &RunResult, reference: &Reference) {
     }
 }
 
-pub fn pairs(page: &mut String, result: &RunResult) {
+pub(crate) fn pairs(page: &mut String, result: &RunResult) {
     let row = |nats: &CellResult| {
         let name = nats.cell.name.strip_suffix("-nats").filter(|_| nats.cell.system == System::Nats)?;
         let (felix, shape) = (result.cells.iter().find(|cell| cell.cell.name == name)?, &nats.cell.shape);

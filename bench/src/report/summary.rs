@@ -8,7 +8,7 @@ use crate::results::{Cell, CellResult, SharedCpus, Usage};
 use crate::shape::{Acks, Keys, Kind, System};
 use crate::target::Route;
 
-pub const COLUMNS: [&str; 5] = ["cell", "workload", "result", "limited by", "trustworthy"];
+pub(crate) const COLUMNS: [&str; 5] = ["cell", "workload", "result", "limited by", "trustworthy"];
 
 const TRIALS_MIN: usize = 3;
 const SPREAD_PERCENT_MAX: f64 = 5.0;
@@ -22,7 +22,7 @@ const FAN_OUT_WARMUP_S: f64 = 6.0;
 const MAIN_SETTINGS: [&str; 5] = ["cores", "fsync", "mtu_upper_bound", "shed", "spin_us"];
 
 #[must_use]
-pub fn row(cell: &CellResult) -> [String; 5] {
+pub(crate) fn row(cell: &CellResult) -> [String; 5] {
     let (doubts, shape) = (doubts(cell), &cell.cell.shape);
     let trust = if doubts.is_empty() { "yes".to_owned() } else { format!("no: {}", doubts.join(", ")) };
     let applied = cell
@@ -37,7 +37,7 @@ pub fn row(cell: &CellResult) -> [String; 5] {
 }
 
 /// The settings that the server reported, never those that the cell assumed.
-pub fn server_settings(CellResult { cell, broker_settings, .. }: &CellResult) -> String {
+pub(crate) fn server_settings(CellResult { cell, broker_settings, .. }: &CellResult) -> String {
     if cell.system == System::Sink {
         return format!("sink on CPU {}, spin_us={}", cell.server_cores, cell.spin_us());
     }
@@ -189,7 +189,7 @@ fn limit(cell: &CellResult) -> String {
 
 /// The reasons not to trust a cell's figures.
 #[must_use]
-pub fn doubts(cell: &CellResult) -> Vec<&'static str> {
+pub(crate) fn doubts(cell: &CellResult) -> Vec<&'static str> {
     let (generator, others): (Vec<_>, Vec<_>) =
         resources(cell).into_iter().partition(|resource| resource.name == GENERATOR);
     let has_headroom = others.iter().any(|resource| resource.name == "core")

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::*;
-use crate::measure::{CpuUse, Latency, LatencySummary, ThreadUse};
+use crate::measure::cpu::ThreadUse;
+use crate::measure::{CpuUse, Latency, LatencySummary};
 use crate::preflight::{Preflight, PreflightPlan};
 use crate::results::{Cell, Law, Ledger, RESULT_VERSION, SharedCpus, Trial, Usage};
 use crate::shape::{Kind, Shape, Storage, System};

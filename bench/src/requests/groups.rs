@@ -19,7 +19,7 @@ use super::talk::{Done, Work};
 use super::{PAGE_RECORDS, RequestPlan};
 use crate::target::Target;
 
-pub const GROUP: &str = "bench";
+pub(crate) const GROUP: &str = "bench";
 /// Polls in flight, as in a consumer that reads ahead.
 const POLLS: u32 = 64;
 /// The limit on records per ack. Pages that arrive together are acknowledged together.
@@ -36,7 +36,7 @@ enum Next {
 }
 
 /// The group workload: polls pages and acknowledges them.
-pub struct Pages {
+pub(crate) struct Pages {
     target: Target,
     record_bytes: usize,
     /// Runs of records to acknowledge, as first offset and count.
@@ -54,14 +54,14 @@ pub struct Pages {
 }
 
 /// Names the group in an extension request.
-pub fn group_of(target: &Target) -> StatusRequest {
+pub(crate) fn group_of(target: &Target) -> StatusRequest {
     let (tenant_id, namespace, stream) =
         (target.tenant.clone(), target.namespace.clone(), target.stream.clone());
     StatusRequest { tenant_id, namespace, stream, shard: ShardIndex(0), group: GROUP.into() }
 }
 
 impl Pages {
-    pub fn new(plan: &RequestPlan) -> Pages {
+    pub(crate) fn new(plan: &RequestPlan) -> Pages {
         Pages {
             target: plan.target.clone(),
             record_bytes: plan.shape.record_bytes as usize,
@@ -78,7 +78,7 @@ impl Pages {
     }
 
     /// Sets how many polls may be in flight, and how long they wait. This cancels a pending restart from the first record.
-    pub fn set_polling(&mut self, polls_max: u32, wait_ms: u64) {
+    pub(crate) fn set_polling(&mut self, polls_max: u32, wait_ms: u64) {
         (self.next, self.polls_max, self.wait_ms) = (Next::Poll, polls_max, wait_ms);
     }
 

@@ -13,7 +13,7 @@ use super::{RequestKind, RequestPlan};
 use crate::target::Target;
 
 /// The key workload: gets, puts or counter adds.
-pub struct Keyed<'p> {
+pub(crate) struct Keyed<'p> {
     plan: &'p RequestPlan,
     /// The current key.
     key: String,
@@ -25,14 +25,14 @@ pub struct Keyed<'p> {
 }
 
 impl Keyed<'_> {
-    pub fn new(plan: &RequestPlan, to_fill: usize) -> Keyed<'_> {
+    pub(crate) fn new(plan: &RequestPlan, to_fill: usize) -> Keyed<'_> {
         let value = crate::load::noise(plan.shape.record_bytes as usize).into();
         Keyed { plan, key: String::new(), value, to_fill, unfilled: to_fill, next: 0 }
     }
 }
 
 /// Replaces `key` with the name of key `number`.
-pub fn set_key(key: &mut String, number: usize) {
+pub(crate) fn set_key(key: &mut String, number: usize) {
     key.clear();
     // Writing to a `String` cannot fail.
     let _ = write!(key, "key-{number:04}");

@@ -29,7 +29,7 @@ const PUMP_BYTES: usize = 256 << 10;
 
 /// The effect of a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Done {
+pub(crate) enum Done {
     /// It completes `times` measured operations, each with `bytes` of payload.
     Counted { times: u32, bytes: u64 },
     /// It answers a supporting request, which is not counted.
@@ -37,7 +37,7 @@ pub enum Done {
 }
 
 /// A workload: builds requests and interprets their responses.
-pub trait Work {
+pub(crate) trait Work {
     /// Writes the next request. Returns false if there is none until another response arrives.
     fn write_request(&mut self, id: RequestId, form: Form, out: &mut BytesMut) -> bool;
 
@@ -50,7 +50,7 @@ pub trait Work {
 }
 
 /// Runs the plan with the workload `work`.
-pub fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError> {
+pub(crate) fn run(plan: &RequestPlan, work: impl Work) -> Result<LoadReport, LoadError> {
     let RequestPlan { target, shape, .. } = plan;
     let mut endpoint = Endpoint::open(target.address, shape.mtu)?;
     let key = endpoint.connect(target, target.address, None)?;
@@ -174,7 +174,7 @@ impl<W: Work> Talk<'_, W> {
 }
 
 /// Authenticates, and checks that the server supports the plan.
-pub fn authenticate(dialog: &mut Dialog<'_>, plan: &RequestPlan) -> Result<(), LoadError> {
+pub(crate) fn authenticate(dialog: &mut Dialog<'_>, plan: &RequestPlan) -> Result<(), LoadError> {
     let needed = match plan.form {
         Form::Binary => Features::ORDERED_ANSWERS | Features::BINARY_MESSAGES,
         Form::Json => Features::ORDERED_ANSWERS,

@@ -15,7 +15,7 @@ use crate::target::Route;
 /// Longest name of a campaign or a cell.
 const NAME_MAX: usize = 96;
 /// The most cores that a broker runs.
-pub const BROKER_CORES_MAX: u32 = 256;
+pub(crate) const BROKER_CORES_MAX: u32 = 256;
 
 /// The brokers of a cell, and how publishers reach them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -82,7 +82,7 @@ pub enum CellError {
 ///
 /// # Errors
 /// It is not.
-pub fn check_name(name: &str) -> Result<(), CellError> {
+pub(crate) fn check_name(name: &str) -> Result<(), CellError> {
     let good = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || "._-".contains(c);
     let first = name.chars().next().is_some_and(|c| c.is_ascii_alphanumeric());
     if first && name.len() <= NAME_MAX && name.chars().all(good) {
@@ -94,7 +94,7 @@ pub fn check_name(name: &str) -> Result<(), CellError> {
 
 /// The numbers of a list such as `0,2-3`.
 #[must_use]
-pub fn parse_cores(text: &str) -> Option<Vec<usize>> {
+pub(crate) fn parse_cores(text: &str) -> Option<Vec<usize>> {
     let mut found = Vec::new();
     for part in text.split(',') {
         let (first, last) = part.split_once('-').unwrap_or((part, part));

@@ -219,7 +219,7 @@ fn json(value: &impl serde::Serialize) -> Vec<u8> {
 
 /// `20261130T204455Z` of a moment, for names that sort by time.
 #[must_use]
-pub fn stamp(unix_s: f64) -> String {
+pub(crate) fn stamp(unix_s: f64) -> String {
     let at =
         OffsetDateTime::from_unix_timestamp(unix_s.max(0.0) as i64).unwrap_or(OffsetDateTime::UNIX_EPOCH);
     let (year, month, day) = at.to_calendar_date();

@@ -5,9 +5,9 @@
 //! record that was sent.
 //! Not here: measuring (`campaign`), charts (`report`).
 
-pub mod cell;
-pub mod folder;
-pub mod reference;
+pub(crate) mod cell;
+pub(crate) mod folder;
+pub(crate) mod reference;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -15,8 +15,10 @@ use std::path::PathBuf;
 use felix_sdk::Compression;
 use serde::{Deserialize, Serialize};
 
-pub use cell::{Cell, CellError, Topology};
-pub use folder::{FolderError, RunFolder};
+pub use cell::Cell;
+pub(crate) use cell::{CellError, Topology};
+pub(crate) use folder::FolderError;
+pub use folder::RunFolder;
 use reference::Reference;
 
 use crate::machine::Machine;
@@ -24,7 +26,7 @@ use crate::measure::{CpuUse, LatencySummary, Outcome, Spread};
 use crate::preflight::{CpuNoise, Host, Preflight, Qualification, Remark, SizeProbe, narrow_path};
 
 /// The format version of `result.json`.
-pub const RESULT_VERSION: u32 = 1;
+pub(crate) const RESULT_VERSION: u32 = 1;
 
 /// A whole run.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -7,7 +7,7 @@ use crate::values;
 const CANONICAL: &str = "canonical";
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct ShapeArgs {
+pub(crate) struct ShapeArgs {
     /// Built-in shape (canonical, unacked, small, fanout, connections, clients, subscribers) or path to a shape file.
     #[arg(long, default_value = CANONICAL)]
     shape: String,
@@ -58,12 +58,12 @@ pub struct ShapeArgs {
 impl ShapeArgs {
     /// # Errors
     /// The shape is unknown, or its file is invalid.
-    pub fn shape(&self) -> Result<Shape, ShapeError> {
+    pub(crate) fn shape(&self) -> Result<Shape, ShapeError> {
         self.shape_or(None)
     }
 
     /// Like `shape`, with `default` in place of the canonical shape.
-    pub fn shape_or(&self, default: Option<Shape>) -> Result<Shape, ShapeError> {
+    pub(crate) fn shape_or(&self, default: Option<Shape>) -> Result<Shape, ShapeError> {
         let named =
             default.filter(|_| self.shape == CANONICAL).map_or_else(|| Shape::named(&self.shape), Ok)?;
         let mut shape = Shape {

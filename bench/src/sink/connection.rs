@@ -37,14 +37,14 @@ enum Frames {
 
 /// One client stream of the sink.
 #[derive(Debug)]
-pub struct SinkStream {
+pub(crate) struct SinkStream {
     frames: Frames,
     pub session: Session,
 }
 
 impl SinkStream {
     #[must_use]
-    pub fn new(framing: Framing, reply: Option<ReplyTemplate>) -> SinkStream {
+    pub(crate) fn new(framing: Framing, reply: Option<ReplyTemplate>) -> SinkStream {
         let frames = match framing {
             Framing::Stream => Frames::Stream(Splitter::default()),
             Framing::Whole => {
@@ -60,7 +60,7 @@ impl SinkStream {
     ///
     /// # Errors
     /// The bytes violate the protocol. The stream is then unusable.
-    pub fn take(
+    pub(crate) fn take(
         &mut self,
         chunk: Bytes,
         discard: &mut Discard,
@@ -100,7 +100,7 @@ impl SinkStream {
 
 /// The responses on one stream of a sink or a relay.
 #[derive(Debug, Default)]
-pub struct Session {
+pub(crate) struct Session {
     reply: Option<ReplyTemplate>,
     /// Requests that were answered.
     requests: u64,
@@ -110,7 +110,7 @@ pub struct Session {
 
 impl Session {
     /// Whether too many responses are unsent.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.outbox.waiting_bytes() >= OUT_BYTES_MAX
     }
 
@@ -119,7 +119,7 @@ impl Session {
     /// # Errors
     /// The frame is not allowed now. The stream is then unusable.
     #[inline]
-    pub fn serve(&mut self, ended: Ended, counts: &mut SinkCounts) -> Result<(), DecodeError> {
+    pub(crate) fn serve(&mut self, ended: Ended, counts: &mut SinkCounts) -> Result<(), DecodeError> {
         match (ended, &self.reply) {
             (Ended::Publish(request), _) if self.authenticated => {
                 counts.publishes += 1;
@@ -140,7 +140,7 @@ impl Session {
     }
 
     /// Accepts `message` if it is the stream's first `auth`.
-    pub fn authenticate(&mut self, message: &Message<'_>) -> Result<(), DecodeError> {
+    pub(crate) fn authenticate(&mut self, message: &Message<'_>) -> Result<(), DecodeError> {
         if self.authenticated || !matches!(message, Message::Auth(_)) {
             return Err(NOT_SERVED);
         }
@@ -161,7 +161,7 @@ impl Session {
 
 /// The response template for all requests. Its request id is the request's position on the stream, from 1.
 #[derive(Debug, Clone)]
-pub struct ReplyTemplate {
+pub(crate) struct ReplyTemplate {
     frame: Bytes,
     /// The position of the request id.
     number_at: usize,
@@ -170,7 +170,7 @@ pub struct ReplyTemplate {
 impl ReplyTemplate {
     /// A response with a value of `value_bytes` bytes or, for 0, a plain success.
     #[must_use]
-    pub fn new(value_bytes: u32) -> ReplyTemplate {
+    pub(crate) fn new(value_bytes: u32) -> ReplyTemplate {
         // A placeholder id that can be located in the encoded bytes.
         let marker = RequestId(0xf1e2_d3c4_b5a6_9788);
         let message = match value_bytes {

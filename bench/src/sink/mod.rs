@@ -29,7 +29,7 @@ use rustls_pki_types::{PrivateKeyDer, PrivatePkcs8KeyDer};
 use crate::raw_disk::RawError;
 use crate::target::{Pids, Ready};
 
-pub use serve::SinkCounts;
+pub(crate) use serve::SinkCounts;
 
 /// The broker's idle timeout and keep-alive interval.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -39,7 +39,7 @@ const NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// How publish frames are taken off their streams.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
-pub enum Framing {
+pub(crate) enum Framing {
     /// Parse bytes as they arrive (one copy).
     // The least that any server can do.
     #[default]
@@ -50,7 +50,7 @@ pub enum Framing {
 }
 
 impl Framing {
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Framing::Stream => "stream",
             Framing::Whole => "whole",
@@ -60,7 +60,7 @@ impl Framing {
 
 /// How the sink is run.
 #[derive(Debug, Clone)]
-pub struct SinkOptions {
+pub(crate) struct SinkOptions {
     /// The CPU to pin to; `None` leaves it to the kernel.
     pub cpu: Option<usize>,
     pub address: SocketAddr,
@@ -92,7 +92,7 @@ impl Default for SinkOptions {
 
 /// Why a sink or an echo failed.
 #[derive(Debug, thiserror::Error)]
-pub enum SinkError {
+pub(crate) enum SinkError {
     #[error("cannot create a certificate: {0}")]
     Certificate(#[from] rcgen::Error),
     #[error("the certificate cannot be used: {0}")]
@@ -115,7 +115,7 @@ pub enum SinkError {
 }
 
 /// A running sink, echo or quinn sink. It stops when dropped.
-pub struct Sink {
+pub(crate) struct Sink {
     pub(crate) address: SocketAddr,
     pub(crate) certificate_pem: String,
     pub(crate) signal_stop: Box<dyn Fn()>,
@@ -128,7 +128,7 @@ impl Sink {
     ///
     /// # Errors
     /// The socket, thread or certificate cannot be created.
-    pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
+    pub(crate) fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
         let (framing, relays) = (options.framing, options.relay);
         let reply = options.value_bytes.map(connection::ReplyTemplate::new);
         Sink::on_core("felix-sink", options, move |io, quic, ending| {
@@ -169,7 +169,7 @@ impl Sink {
     }
 
     #[must_use]
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
@@ -177,7 +177,7 @@ impl Sink {
     ///
     /// # Errors
     /// The directory is not writable.
-    pub fn describe(&self, folder: &Path) -> Result<Ready, SinkError> {
+    pub(crate) fn describe(&self, folder: &Path) -> Result<Ready, SinkError> {
         let write = |name: &str, text: &str| {
             let path = folder.join(name);
             match std::fs::write(&path, text) {
@@ -201,10 +201,8 @@ impl Sink {
     }
 
     /// Stops the server and returns its counters.
-    ///
-    /// # Errors
-    /// Its thread panicked, or its disk failed.
-    pub fn stop(self) -> Result<SinkCounts, SinkError> {
+    #[cfg(test)]
+    pub(crate) fn stop(self) -> Result<SinkCounts, SinkError> {
         (self.signal_stop)();
         self.run()
     }
@@ -212,8 +210,8 @@ impl Sink {
     /// Serves until the process is killed.
     ///
     /// # Errors
-    /// As `stop`.
-    pub fn run(mut self) -> Result<SinkCounts, SinkError> {
+    /// Its thread panicked, or its disk failed.
+    pub(crate) fn run(mut self) -> Result<SinkCounts, SinkError> {
         self.join.take().map_or(Ok(SinkCounts::default()), |join| join())
     }
 }
@@ -221,7 +219,7 @@ impl Sink {
 impl Drop for Sink {
     fn drop(&mut self) {
         (self.signal_stop)();
-        // Only `stop` reports errors.
+        // Only `run` reports errors.
         let _ = self.join.take().map(|join| join());
     }
 }

@@ -6,7 +6,7 @@ use felix_runtime::quic::{Quic, WriteState};
 use super::serve::StreamKey;
 
 #[derive(Debug, Default)]
-pub struct Outbox {
+pub(crate) struct Outbox {
     /// New responses are appended here.
     pub out: BytesMut,
     /// The part that QUIC is taking.
@@ -14,12 +14,12 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    pub fn waiting_bytes(&self) -> usize {
+    pub(crate) fn waiting_bytes(&self) -> usize {
         self.out.len() + self.front.len()
     }
 
     /// Writes as much as QUIC accepts. Responses for a closed stream are dropped.
-    pub fn flush(&mut self, quic: &mut Quic, (key, stream): StreamKey) {
+    pub(crate) fn flush(&mut self, quic: &mut Quic, (key, stream): StreamKey) {
         while self.waiting_bytes() > 0 {
             if self.front.is_empty() {
                 self.front = self.out.split().freeze();

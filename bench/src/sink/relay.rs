@@ -26,7 +26,7 @@ const SUBSCRIPTIONS_MAX: usize = 16_384;
 
 /// A stream that a client opened.
 #[derive(Debug)]
-pub struct ClientStream {
+pub(crate) struct ClientStream {
     frames: FrameReader,
     session: Session,
 }
@@ -41,7 +41,7 @@ struct Subscription {
 
 /// The relay's subscriptions.
 #[derive(Default)]
-pub struct Relay {
+pub(crate) struct Relay {
     /// Readable streams that wait until no queue is full.
     held: VecDeque<StreamKey>,
     subscriptions: Vec<Subscription>,

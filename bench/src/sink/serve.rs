@@ -17,22 +17,22 @@ use super::{Framing, SinkError};
 use crate::load::endpoint::transmit;
 
 /// The broker's flow-control windows.
-pub const STREAM_WINDOW: u64 = 4 << 20;
-pub const CONN_WINDOW_BEFORE_AUTH: u64 = 256 << 10;
-pub const CONN_WINDOW: u64 = 16 << 20;
-pub const SEND_WINDOW: u64 = 1 << 20;
+pub(crate) const STREAM_WINDOW: u64 = 4 << 20;
+pub(crate) const CONN_WINDOW_BEFORE_AUTH: u64 = 256 << 10;
+pub(crate) const CONN_WINDOW: u64 = 16 << 20;
+pub(crate) const SEND_WINDOW: u64 = 1 << 20;
 /// The broker's budgets of a turn: bytes received, bytes read from streams, bytes of one read.
-pub const RECV_BYTES: usize = 1 << 20;
-pub const TURN_BYTES: usize = 4 << 20;
-pub const READ_BYTES: usize = 64 << 10;
+pub(crate) const RECV_BYTES: usize = 1 << 20;
+pub(crate) const TURN_BYTES: usize = 4 << 20;
+pub(crate) const READ_BYTES: usize = 64 << 10;
 /// Bytes of one stream before the next one is read.
 const STREAM_BYTES: usize = 1 << 20;
 /// Trains in one send batch.
-pub const TRANSMITS: usize = 64;
+pub(crate) const TRANSMITS: usize = 64;
 
 /// What a sink or an echo received.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct SinkCounts {
+pub(crate) struct SinkCounts {
     pub connections: u64,
     pub publishes: u64,
     /// Of those, acked ones, which were all answered.
@@ -47,10 +47,10 @@ pub struct SinkCounts {
     pub broken_streams: u64,
 }
 
-pub type StreamKey = (ConnKey, StreamId);
+pub(crate) type StreamKey = (ConnKey, StreamId);
 
 /// The connections of a sink, a relay or an echo, with state `S` for each stream that a client opened.
-pub struct Clients<S> {
+pub(crate) struct Clients<S> {
     pub quic: Quic,
     pub streams: HashMap<StreamKey, S, foldhash::fast::RandomState>,
     /// Streams with something to read.
@@ -60,7 +60,7 @@ pub struct Clients<S> {
 
 impl<S> Clients<S> {
     /// Resets a stream after a protocol violation.
-    pub fn give_up(&mut self, (key, stream): StreamKey) {
+    pub(crate) fn give_up(&mut self, (key, stream): StreamKey) {
         self.counts.broken_streams += 1;
         self.quic.stop_sending(key, stream, VarInt::from_u32(1));
         self.quic.reset(key, stream, VarInt::from_u32(1));
@@ -68,7 +68,7 @@ impl<S> Clients<S> {
     }
 
     /// Drops a stream if the client has ended it.
-    pub fn end_read(&mut self, (key, stream): StreamKey, outcome: &ReadOutcome) {
+    pub(crate) fn end_read(&mut self, (key, stream): StreamKey, outcome: &ReadOutcome) {
         if matches!(outcome, ReadOutcome::Finished) {
             self.quic.finish(key, stream);
         }
@@ -98,7 +98,7 @@ impl<S> Clients<S> {
 }
 
 /// What a server does between receiving and sending.
-pub trait Serves<S> {
+pub(crate) trait Serves<S> {
     /// The state of a new stream.
     fn accept(&self) -> S;
     /// Called for every event, after `clients` has been updated.
@@ -111,7 +111,7 @@ pub trait Serves<S> {
 }
 
 /// Serves until `ending` is set and the core is woken.
-pub fn run<S>(
+pub(crate) fn run<S>(
     io: &mut CoreIo,
     quic: Quic,
     server: &mut impl Serves<S>,
@@ -152,7 +152,7 @@ pub fn run<S>(
 }
 
 #[derive(Default)]
-pub struct Server {
+pub(crate) struct Server {
     framing: Framing,
     reply: Option<ReplyTemplate>,
     overlap: Overlap,
@@ -196,7 +196,7 @@ impl Serves<SinkStream> for Server {
 }
 
 impl Server {
-    pub fn new(framing: Framing, reply: Option<ReplyTemplate>) -> Server {
+    pub(crate) fn new(framing: Framing, reply: Option<ReplyTemplate>) -> Server {
         Server { framing, reply, ..Server::default() }
     }
 

@@ -17,7 +17,7 @@ const REQUEST_LEN: usize = 8;
 
 /// A scratch buffer that payloads are copied into, overwriting earlier ones.
 #[derive(Debug)]
-pub struct Discard {
+pub(crate) struct Discard {
     buffer: Vec<u8>,
     at: usize,
     pub bytes: u64,
@@ -31,7 +31,7 @@ impl Default for Discard {
 
 impl Discard {
     /// Copies `bytes` after the previous bytes, wrapping around at the end.
-    pub fn take(&mut self, mut bytes: &[u8]) {
+    pub(crate) fn take(&mut self, mut bytes: &[u8]) {
         self.bytes += bytes.len() as u64;
         while !bytes.is_empty() {
             let Some(room) = self.buffer.get_mut(self.at..).filter(|room| !room.is_empty()) else {
@@ -49,7 +49,7 @@ impl Discard {
 
 /// The end of a frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ended {
+pub(crate) enum Ended {
     /// A JSON message, whole.
     Json(Vec<u8>),
     /// A publish, with the id to answer when it is acked.
@@ -71,7 +71,7 @@ const AT_HEADER: State = State::Header { bytes: [0; HEADER_LEN], have: 0 };
 
 /// Finds the frame boundaries of one stream, and discards payloads as they arrive.
 #[derive(Debug)]
-pub struct Splitter {
+pub(crate) struct Splitter {
     state: State,
 }
 
@@ -86,7 +86,7 @@ impl Splitter {
     ///
     /// # Errors
     /// A frame is neither a publish nor a short JSON message. The stream is then unusable.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
         mut bytes: &[u8],
         discard: &mut Discard,
@@ -172,7 +172,7 @@ fn begin(header: [u8; HEADER_LEN]) -> Result<State, DecodeError> {
 }
 
 /// Fills the rest of `target` from `bytes`.
-pub fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
+pub(crate) fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
     let room = target.get_mut(*have..).unwrap_or_default();
     let (now, later) = bytes.split_at(room.len().min(bytes.len()));
     let (room, _) = room.split_at_mut(now.len());
@@ -182,7 +182,7 @@ pub fn fill(target: &mut [u8], have: &mut usize, bytes: &mut &[u8]) {
 }
 
 /// Takes up to `left` bytes off the front.
-pub fn split_front<'a>(bytes: &mut &'a [u8], left: &mut usize) -> &'a [u8] {
+pub(crate) fn split_front<'a>(bytes: &mut &'a [u8], left: &mut usize) -> &'a [u8] {
     let (now, later) = bytes.split_at((*left).min(bytes.len()));
     *left -= now.len();
     *bytes = later;

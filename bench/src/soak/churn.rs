@@ -51,7 +51,7 @@ const KINDS: [Kind; 8] = [
 ///
 /// # Errors
 /// The test itself failed. Broker errors are counted instead.
-pub async fn run(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(site: &Site, until: Instant) -> Result<Ledger, SoakError> {
     let mut whole = Ledger::default();
     let mut coming = JoinSet::new();
     let mut ticks = tokio::time::interval(PACE);

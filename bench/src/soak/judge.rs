@@ -25,26 +25,26 @@ use super::sample::Held;
 use super::tally::{Ledger, Part};
 
 /// The number of initial cycles that later ones are compared with. They fill the broker's retention.
-pub const REFERENCE: usize = 3;
+pub(crate) const REFERENCE: usize = 3;
 /// The fewest cycles that leave two after the reference. A rule fails only if both of them break it.
-pub const CYCLES_MIN: u32 = REFERENCE as u32 + 2;
+pub(crate) const CYCLES_MIN: u32 = REFERENCE as u32 + 2;
 /// How far a later cycle's memory may exceed the maximum of the reference cycles.
-pub const GROWTH_MAX: f64 = 0.01;
+pub(crate) const GROWTH_MAX: f64 = 0.01;
 /// Extra bytes that do not count as growth, because the allocator returns memory late and in pieces.
-pub const SLACK_BYTES: u64 = 8 << 20;
+pub(crate) const SLACK_BYTES: u64 = 8 << 20;
 /// The share of goodput that must remain under overload.
-pub const GOODPUT_MIN: f64 = 0.8;
+pub(crate) const GOODPUT_MIN: f64 = 0.8;
 /// How late a refusal may be, in milliseconds beyond the broker's configured wait.
-pub const REFUSAL_MAX_MS: u64 = 100;
+pub(crate) const REFUSAL_MAX_MS: u64 = 100;
 /// How long latency may take to recover after overload, in milliseconds.
-pub const QUIET_MAX_MS: u64 = 5_000;
+pub(crate) const QUIET_MAX_MS: u64 = 5_000;
 
 /// Timing and rate rules, which other load on the machine can break.
-pub const OF_TIME: [&str; 3] = ["goodput under overload", "refusals in time", "quiet p99 back"];
+pub(crate) const OF_TIME: [&str; 3] = ["goodput under overload", "refusals in time", "quiet p99 back"];
 
 /// The observations of one cycle.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Cycle {
+pub(crate) struct Cycle {
     /// The broker's resources at rest, before and after the cycle.
     pub before: Held,
     pub after: Held,
@@ -59,7 +59,7 @@ pub struct Cycle {
 
 /// The broker's behaviour under overload.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Overload {
+pub(crate) struct Overload {
     /// Records accepted per second in a closed loop.
     pub capacity: f64,
     /// Each offered multiple of the capacity, with the records accepted per second.
@@ -72,7 +72,7 @@ pub struct Overload {
 impl Overload {
     /// The lowest goodput as a share of the capacity.
     #[must_use]
-    pub fn goodput(&self) -> f64 {
+    pub(crate) fn goodput(&self) -> f64 {
         let least = self.offered.iter().map(|(_, taken)| *taken).fold(f64::INFINITY, f64::min);
         if self.capacity > 0.0 && least.is_finite() { least / self.capacity } else { 0.0 }
     }
@@ -80,7 +80,7 @@ impl Overload {
 
 /// How soon the latency of single requests recovered.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
-pub struct Quiet {
+pub(crate) struct Quiet {
     /// The 99th percentile before the cycle's load, and the threshold for recovery, in microseconds.
     pub before_us: u64,
     pub bound_us: u64,
@@ -90,7 +90,7 @@ pub struct Quiet {
 
 /// The observations of a whole run.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Run {
+pub(crate) struct Run {
     pub cycles: Vec<Cycle>,
     /// How many extra cycles were run at the end because memory appeared to grow.
     pub more: u32,
@@ -105,7 +105,7 @@ pub struct Run {
 /// The outcome of a rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Outcome {
+pub(crate) enum Outcome {
     Kept,
     Broken,
     /// The rule lacks the observations it needs.
@@ -116,7 +116,7 @@ pub enum Outcome {
 
 /// One line of the table.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct Verdict {
+pub(crate) struct Verdict {
     pub rule: String,
     pub measured: String,
     pub bound: String,
@@ -128,7 +128,7 @@ type Named<T> = BTreeMap<String, T>;
 
 /// Judges all rules, in the order of the table.
 #[must_use]
-pub fn judge(run: &Run) -> Vec<Verdict> {
+pub(crate) fn judge(run: &Run) -> Vec<Verdict> {
     let locked = |held: &Held| {
         [("locked bytes".to_owned(), held.locked_bytes), ("pinned bytes".to_owned(), held.pinned_bytes)]
             .into()
@@ -151,30 +151,30 @@ pub fn judge(run: &Run) -> Vec<Verdict> {
 
 /// Whether all rules pass.
 #[must_use]
-pub fn passed(table: &[Verdict]) -> bool {
+pub(crate) fn passed(table: &[Verdict]) -> bool {
     table.iter().all(|verdict| matches!(verdict.outcome, Outcome::Kept | Outcome::Stated))
 }
 
 /// The counts of all cycles together.
 #[must_use]
-pub fn ledger(run: &Run) -> Ledger {
+pub(crate) fn ledger(run: &Run) -> Ledger {
     let mut whole: Ledger = run.cycles.iter().map(|cycle| cycle.ledger.clone()).collect();
     // The broker's count of appended records is read before the first restart.
     whole.add(Ledger { appended: 0, maybe_appended: 0, ..run.restarts.clone() });
     whole
 }
 
-pub fn mib(bytes: u64) -> f64 {
+pub(crate) fn mib(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-pub fn verdict(rule: &str, measured: String, bound: impl Into<String>, kept: bool) -> Verdict {
+pub(crate) fn verdict(rule: &str, measured: String, bound: impl Into<String>, kept: bool) -> Verdict {
     let outcome = if kept { Outcome::Kept } else { Outcome::Broken };
     Verdict { rule: rule.to_owned(), measured, bound: bound.into(), outcome }
 }
 
 /// Passes, showing `measured`, if there are no `problems`.
-pub fn unless(rule: &str, problems: &[String], measured: String, bound: &str) -> Verdict {
+pub(crate) fn unless(rule: &str, problems: &[String], measured: String, bound: &str) -> Verdict {
     let kept = problems.is_empty();
     verdict(rule, if kept { measured } else { problems.join("; ") }, bound, kept)
 }
@@ -193,7 +193,7 @@ fn early_and_late(cycles: &[Cycle]) -> Option<(&[Cycle], &[Cycle])> {
 
 /// Whether memory appears to have grown, so that more cycles are needed to see if it continues.
 #[must_use]
-pub fn looks_grown(run: &Run) -> bool {
+pub(crate) fn looks_grown(run: &Run) -> bool {
     memory_rules(run).iter().any(|verdict| verdict.outcome == Outcome::Broken)
 }
 

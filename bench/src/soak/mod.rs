@@ -55,7 +55,7 @@ const TOTALS_DELAY: Duration = Duration::from_millis(2_500);
 const TENANT_PUBLISHED: &str = "tenant_published_messages_total";
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct SoakArgs {
+pub(crate) struct SoakArgs {
     /// Number of cycles; the last two are compared with the first three.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(i64::from(CYCLES_MIN)..=100_000))]
     cycles: u32,
@@ -81,7 +81,7 @@ pub struct SoakArgs {
 
 /// Why the soak could not run.
 #[derive(Debug, thiserror::Error)]
-pub enum SoakError {
+pub(crate) enum SoakError {
     #[error("{dir}: {error}")]
     Folder { dir: PathBuf, error: io::Error },
     #[error(transparent)]
@@ -117,7 +117,7 @@ const MORE_CYCLES: u32 = 2;
 ///
 /// # Errors
 /// The broker could not be started, sampled or used at all. All started processes are still stopped.
-pub fn run(plan: &SoakArgs) -> Result<ExitCode, SoakError> {
+pub(crate) fn run(plan: &SoakArgs) -> Result<ExitCode, SoakError> {
     let dir = plan.dir.clone().unwrap_or_else(std::env::temp_dir);
     let folder_error = |error| SoakError::Folder { dir: dir.clone(), error };
     let folder = Scratch::new(&dir, "felix-soak-").map_err(folder_error)?;

@@ -57,7 +57,7 @@ impl Offer {
 ///
 /// # Errors
 /// A client could not be created, or a stream created at the start is missing.
-pub async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), SoakError> {
+pub(crate) async fn run(site: &Site, until: Instant) -> Result<(Ledger, Overload), SoakError> {
     let each = until.saturating_duration_since(Instant::now()) / (FACTORS.len() as u32 + 1);
     let mut ledger = Ledger::default();
     let capacity = flood(site, CLIENTS, Offer::Closed, each, &mut ledger).await?;

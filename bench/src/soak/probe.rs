@@ -28,7 +28,7 @@ const LATE_MAX_US: u64 = 15_000;
 const WINDOWS_MAX: u64 = 60;
 
 /// Measures the p99 latency of single publishes, discarding disturbed windows.
-pub struct Probe {
+pub(crate) struct Probe {
     /// This process's scheduling delay.
     late_us: Peak,
     pub ledger: Ledger,
@@ -37,7 +37,7 @@ pub struct Probe {
 impl Probe {
     /// Starts watching for scheduling delays.
     #[must_use]
-    pub fn start() -> Probe {
+    pub(crate) fn start() -> Probe {
         Probe { late_us: Peak::start(LOOK, |late| late.as_micros() as u64), ledger: Ledger::default() }
     }
 
@@ -45,7 +45,7 @@ impl Probe {
     ///
     /// # Errors
     /// A client could not be created.
-    pub async fn before(&mut self, site: &Site) -> Result<Option<u64>, SoakError> {
+    pub(crate) async fn before(&mut self, site: &Site) -> Result<Option<u64>, SoakError> {
         let client = site.client().await?;
         let publisher = client.publisher(site::PROBE).open().await?;
         let mut least = None;
@@ -62,7 +62,7 @@ impl Probe {
     ///
     /// # Errors
     /// A client could not be created.
-    pub async fn after(&mut self, site: &Site, before_us: u64) -> Result<Option<Quiet>, SoakError> {
+    pub(crate) async fn after(&mut self, site: &Site, before_us: u64) -> Result<Option<Quiet>, SoakError> {
         let client = site.client().await?;
         let publisher = client.publisher(site::PROBE).open().await?;
         let bound_us = (TIMES * before_us).max(FLOOR_US);

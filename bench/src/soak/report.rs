@@ -8,7 +8,7 @@ use super::judge::{Cycle, OF_TIME, Outcome, Run, Verdict, judge, ledger, mib, pa
 use crate::machine::{Machine, load_average};
 
 /// Judges a run and prints the result. `end_status` is the broker's exit status, or `None` if it had to be killed.
-pub fn print(plan: &SoakArgs, took_s: f64, run: &Run, end_status: Option<i32>) -> ExitCode {
+pub(crate) fn print(plan: &SoakArgs, took_s: f64, run: &Run, end_status: Option<i32>) -> ExitCode {
     let mut verdicts = judge(run);
     verdicts.push(unless("healthy", &run.health_problems, "health passed".to_owned(), "within 60 s"));
     let ended = end_status.map_or("killed".to_owned(), |status| format!("status {status}"));
@@ -54,7 +54,7 @@ pub fn print(plan: &SoakArgs, took_s: f64, run: &Run, end_status: Option<i32>) -
     if passed { ExitCode::SUCCESS } else { ExitCode::from(4) }
 }
 
-pub fn progress(number: u32, cycle: &Cycle) -> String {
+pub(crate) fn progress(number: u32, cycle: &Cycle) -> String {
     let rest = cycle.rest_ms.map_or("NOT AT REST".to_owned(), |ms| format!("at rest after {ms} ms"));
     let descriptors: u64 = cycle.after.open.by_kind.values().sum::<u64>() + cycle.after.open.data_files;
     format!(

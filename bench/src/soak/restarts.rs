@@ -47,7 +47,7 @@ type Progress = watch::Receiver<u64>;
 ///
 /// # Errors
 /// The broker did not come back, or a client failed for good.
-pub async fn run(broker: &mut DevBroker, site: &Site, restarts: u32) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(broker: &mut DevBroker, site: &Site, restarts: u32) -> Result<Ledger, SoakError> {
     let shards = site::SHARDS.to_string();
     for (name, limit, value) in
         [(STREAM, "--retention-bytes", "128MiB"), (IDLE_STREAM, "--retention-age", "1s")]

@@ -18,7 +18,7 @@ const MTU: u16 = 1_452;
 
 /// The stage at which the client stops.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Until {
+pub(crate) enum Until {
     /// The first datagram is sent.
     Hello,
     /// The handshake is done; nothing authenticates.
@@ -33,7 +33,7 @@ pub enum Until {
 ///
 /// # Errors
 /// A step timed out or was refused.
-pub fn start(target: &Target, until: Until) -> Result<Endpoint, LoadError> {
+pub(crate) fn start(target: &Target, until: Until) -> Result<Endpoint, LoadError> {
     let mut endpoint = Endpoint::open(target.address, MTU)?;
     let key = endpoint.connect(target, target.address, None)?;
     if until > Until::Hello {

@@ -18,7 +18,7 @@ use crate::proc::{self, status_number};
 use crate::scrape::Page;
 
 /// Gauges of client activity and queued work, which are 0 at rest.
-pub const ZERO_AT_REST: &[&str] = &[
+pub(crate) const ZERO_AT_REST: &[&str] = &[
     "connections",
     "sub_active",
     "cache_watches",
@@ -30,13 +30,13 @@ pub const ZERO_AT_REST: &[&str] = &[
     "log_commit_slots_aside",
 ];
 /// Gauges of stored state. Every cycle leaves the same state, so they must return to their earlier values.
-pub const SAME_AT_REST: &[&str] = &["shards", "cache_shards", "cache_keys", "groups", "log_open"];
+pub(crate) const SAME_AT_REST: &[&str] = &["shards", "cache_shards", "cache_keys", "groups", "log_open"];
 /// The interval between memory samples.
 const EVERY: Duration = Duration::from_millis(50);
 
 /// One sample of a broker's resources.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
-pub struct Held {
+pub(crate) struct Held {
     pub resident_bytes: u64,
     pub threads: u64,
     /// Memory locked by the process, except the indexes of existing segments, which come and go with those segments.
@@ -49,7 +49,7 @@ pub struct Held {
 
 /// Open file descriptors, by kind.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct OpenFiles {
+pub(crate) struct OpenFiles {
     /// All descriptors except those of files in the data directory, by kind: `socket`, `anon_inode:[io_uring]` or a
     /// path.
     pub by_kind: BTreeMap<String, u64>,
@@ -68,7 +68,7 @@ impl Held {
     ///
     /// # Errors
     /// The process does not exist, or does not serve its metrics.
-    pub fn look(pid: u32, metrics: SocketAddr, data: &Path) -> io::Result<Held> {
+    pub(crate) fn look(pid: u32, metrics: SocketAddr, data: &Path) -> io::Result<Held> {
         let page = Page::read(metrics)?;
         if page.total("ready_state") < 1.0 {
             return Err(io::Error::other("the broker's metrics do not report it as ready"));
@@ -93,13 +93,13 @@ impl Held {
 
     /// Whether everything but memory equals `other`.
     #[must_use]
-    pub fn is_as(&self, other: &Held) -> bool {
+    pub(crate) fn is_as(&self, other: &Held) -> bool {
         (self.threads, &self.open, &self.gauges) == (other.threads, &other.open, &other.gauges)
     }
 
     /// The gauges that must be 0 and are not, each with its value.
     #[must_use]
-    pub fn busy(&self) -> Vec<(String, f64)> {
+    pub(crate) fn busy(&self) -> Vec<(String, f64)> {
         let of = |name: &&str| self.gauges.get(*name).copied().unwrap_or(f64::NAN);
         ZERO_AT_REST
             .iter()
@@ -163,11 +163,11 @@ impl OpenFiles {
 
 /// A thread that tracks the largest of repeated samples. It stops when this is dropped.
 #[derive(Debug)]
-pub struct Peak(Arc<AtomicU64>);
+pub(crate) struct Peak(Arc<AtomicU64>);
 
 impl Peak {
     /// Calls `sample` after every sleep of `every`, with the time by which the sleep overran.
-    pub fn start(every: Duration, sample: impl Fn(Duration) -> u64 + Send + 'static) -> Peak {
+    pub(crate) fn start(every: Duration, sample: impl Fn(Duration) -> u64 + Send + 'static) -> Peak {
         let peak = Peak(Arc::default());
         let shared = Arc::downgrade(&peak.0);
         std::thread::spawn(move || {
@@ -181,13 +181,13 @@ impl Peak {
     }
 
     /// Tracks a process's resident memory, in bytes.
-    pub fn of_memory(pid: u32) -> Peak {
+    pub(crate) fn of_memory(pid: u32) -> Peak {
         Peak::start(EVERY, move |_| proc::resident_bytes(pid).unwrap_or(0))
     }
 
     /// The peak since the last call.
     #[must_use]
-    pub fn take(&self) -> u64 {
+    pub(crate) fn take(&self) -> u64 {
         self.0.swap(0, Relaxed)
     }
 }

@@ -13,31 +13,31 @@ use crate::cluster::{ClusterError, DevBroker, noun_command};
 use crate::target::{Ready, Target, TargetError};
 
 /// Streams, caches and their shards.
-pub const DURABLE: &str = "soak-durable";
-pub const MEMORY: &str = "soak-memory";
-pub const JOBS: &str = "soak-jobs";
-pub const CACHE: &str = "soak-cache";
+pub(crate) const DURABLE: &str = "soak-durable";
+pub(crate) const MEMORY: &str = "soak-memory";
+pub(crate) const JOBS: &str = "soak-jobs";
+pub(crate) const CACHE: &str = "soak-cache";
 /// For readers that do not read.
-pub const SLOW_DURABLE: &str = "soak-slow-durable";
-pub const SLOW_MEMORY: &str = "soak-slow-memory";
-pub const SLOW_JOBS: &str = "soak-slow-jobs";
-pub const SLOW_CACHE: &str = "soak-slow-cache";
+pub(crate) const SLOW_DURABLE: &str = "soak-slow-durable";
+pub(crate) const SLOW_MEMORY: &str = "soak-slow-memory";
+pub(crate) const SLOW_JOBS: &str = "soak-slow-jobs";
+pub(crate) const SLOW_CACHE: &str = "soak-slow-cache";
 /// For the overload phase.
-pub const FLOOD_DURABLE: &str = "soak-flood-durable";
-pub const FLOOD_MEMORY: &str = "soak-flood-memory";
+pub(crate) const FLOOD_DURABLE: &str = "soak-flood-durable";
+pub(crate) const FLOOD_MEMORY: &str = "soak-flood-memory";
 /// An in-memory stream whose subscriber never reads.
-pub const BLOCKED: &str = "soak-blocked";
+pub(crate) const BLOCKED: &str = "soak-blocked";
 /// The stream for latency probes.
-pub const PROBE: &str = "soak-probe";
+pub(crate) const PROBE: &str = "soak-probe";
 
 /// Shards of the streams and the cache of the steady load.
-pub const SHARDS: u32 = 2;
+pub(crate) const SHARDS: u32 = 2;
 /// Delivery attempts before a record becomes a dead letter.
-pub const ATTEMPTS_MAX: u32 = 3;
+pub(crate) const ATTEMPTS_MAX: u32 = 3;
 /// How long the broker holds an acked publish of a full shard.
-pub const QUEUE_WAIT: Duration = Duration::from_millis(500);
+pub(crate) const QUEUE_WAIT: Duration = Duration::from_millis(500);
 /// The connection idle timeout. Live clients send far more often.
-pub const IDLE: Duration = Duration::from_secs(4);
+pub(crate) const IDLE: Duration = Duration::from_secs(4);
 /// Bytes that each shard of a durable stream keeps.
 const KEPT: &str = "16MiB";
 
@@ -59,7 +59,7 @@ const SETTINGS: &[&str] = &[
 
 /// The soak's broker, and a factory for its clients.
 #[derive(Debug, Clone)]
-pub struct Site {
+pub(crate) struct Site {
     ready: Ready,
     pub metrics: SocketAddr,
 }
@@ -68,7 +68,7 @@ pub struct Site {
 ///
 /// # Errors
 /// It could not be started; nothing is left running then.
-pub fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError> {
+pub(crate) fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError> {
     let mut args: Vec<&str> = SETTINGS.iter().flat_map(|setting| ["--set", setting]).collect();
     // Its clients renew their tokens.
     args.extend(["--token-ttl", "15m"]);
@@ -90,7 +90,9 @@ pub fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError>
     for name in [CACHE, SLOW_CACHE] {
         broker.create_cache(name, SHARDS)?;
     }
-    let metrics = broker.ready().metrics_addr()
+    let metrics = broker
+        .ready()
+        .metrics_addr()
         .map_err(|error| ClusterError::Io { what: "the metrics of the broker".to_owned(), error })?;
     let site = Site { ready: broker.ready().clone(), metrics };
     Ok((broker, site))
@@ -99,7 +101,7 @@ pub fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError>
 impl Site {
     /// Process id of the broker.
     #[must_use]
-    pub fn pid(&self) -> u32 {
+    pub(crate) fn pid(&self) -> u32 {
         self.ready.pids.broker
     }
 
@@ -107,7 +109,7 @@ impl Site {
     ///
     /// # Errors
     /// The broker cannot be reached.
-    pub async fn client(&self) -> Result<Client, Error> {
+    pub(crate) async fn client(&self) -> Result<Client, Error> {
         self.builder().token_file(&self.ready.token_file).connect().await
     }
 
@@ -115,7 +117,7 @@ impl Site {
     ///
     /// # Errors
     /// Always, if the broker works correctly.
-    pub async fn stranger(&self) -> Result<Client, Error> {
+    pub(crate) async fn stranger(&self) -> Result<Client, Error> {
         self.builder().token("no token of anybody").connect().await
     }
 
@@ -128,7 +130,7 @@ impl Site {
     ///
     /// # Errors
     /// Certificate or token cannot be read.
-    pub fn target(&self, stream: &str) -> Result<Target, TargetError> {
+    pub(crate) fn target(&self, stream: &str) -> Result<Target, TargetError> {
         Target::from_ready(&self.ready, stream)
     }
 }

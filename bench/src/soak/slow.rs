@@ -34,7 +34,7 @@ const CUT: usize = 2;
 ///
 /// # Errors
 /// A client could not be created, or a stream or cache created at the start is missing.
-pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
     let (durable, memory, cache, group, cut) = tokio::join!(
         stream(site, site::SLOW_DURABLE, cycle, until),
         stream(site, site::SLOW_MEMORY, cycle, until),

@@ -15,7 +15,7 @@ const WORDS_MAX: usize = 8;
 /// The workloads that are counted separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Part {
+pub(crate) enum Part {
     /// A stream on disk: records published, and delivered.
     Durable,
     /// A stream in memory: the same.
@@ -47,7 +47,7 @@ pub enum Part {
 impl Part {
     /// For tables.
     #[must_use]
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Part::Durable => "durable stream",
             Part::Memory => "stream in memory",
@@ -68,7 +68,7 @@ impl Part {
 
 /// Counts of one part.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
-pub struct Tally {
+pub(crate) struct Tally {
     /// Requests and records that were sent to the broker.
     pub asked: u64,
     /// Succeeded.
@@ -89,7 +89,7 @@ pub struct Tally {
 
 impl Tally {
     /// Adds `other`.
-    pub fn add(&mut self, other: &Tally) {
+    pub(crate) fn add(&mut self, other: &Tally) {
         self.asked += other.asked;
         self.done += other.done;
         self.refused += other.refused;
@@ -102,14 +102,14 @@ impl Tally {
 
     /// Each request has one outcome.
     #[must_use]
-    pub fn balances(&self) -> bool {
+    pub(crate) fn balances(&self) -> bool {
         self.asked == self.done + self.refused + self.unknown
     }
 }
 
 /// Counts of all parts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Ledger {
+pub(crate) struct Ledger {
     pub parts: BTreeMap<Part, Tally>,
     /// Acknowledged records, and records with an unknown outcome, including those of phases without a reader. Together
     /// they bound what the broker must have appended.
@@ -121,12 +121,16 @@ pub struct Ledger {
 
 impl Ledger {
     /// The counts of one part.
-    pub fn part(&mut self, part: Part) -> &mut Tally {
+    pub(crate) fn part(&mut self, part: Part) -> &mut Tally {
         self.parts.entry(part).or_default()
     }
 
     /// Counts the outcome of a request, and returns it.
-    pub fn count<T>(&mut self, part: Part, outcome: Result<T, RequestError>) -> Result<T, RequestError> {
+    pub(crate) fn count<T>(
+        &mut self,
+        part: Part,
+        outcome: Result<T, RequestError>,
+    ) -> Result<T, RequestError> {
         let tally = self.part(part);
         tally.asked += 1;
         match &outcome {
@@ -138,7 +142,12 @@ impl Ledger {
     }
 
     /// Counts a publish of `records`. Returns true if it succeeded.
-    pub fn published<T>(&mut self, part: Part, records: u64, outcome: &Result<T, PublishError>) -> bool {
+    pub(crate) fn published<T>(
+        &mut self,
+        part: Part,
+        records: u64,
+        outcome: &Result<T, PublishError>,
+    ) -> bool {
         let tally = self.part(part);
         tally.asked += records;
         let Err(error) = outcome else {
@@ -157,20 +166,20 @@ impl Ledger {
     }
 
     /// Counts an inconsistency in one part.
-    pub fn wrong(&mut self, part: Part, words: impl FnOnce() -> String) {
+    pub(crate) fn wrong(&mut self, part: Part, words: impl FnOnce() -> String) {
         self.part(part).wrong += 1;
         self.say(part, words);
     }
 
     /// Keeps a message, unless the limit is reached.
-    pub fn say(&mut self, part: Part, words: impl FnOnce() -> String) {
+    pub(crate) fn say(&mut self, part: Part, words: impl FnOnce() -> String) {
         if self.words.len() < WORDS_MAX {
             self.words.push(format!("{}: {}", part.name(), words()));
         }
     }
 
     /// Adds `other`.
-    pub fn add(&mut self, other: Ledger) {
+    pub(crate) fn add(&mut self, other: Ledger) {
         for (part, tally) in other.parts {
             self.part(part).add(&tally);
         }
@@ -191,7 +200,7 @@ impl FromIterator<Ledger> for Ledger {
 
 /// Checks that a reader receives one writer's sequence numbers in order, from 0.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sequence {
+pub(crate) struct Sequence {
     next: u64,
     absent: BTreeSet<u64>,
     /// Received more than once, or after a later number.
@@ -200,7 +209,7 @@ pub struct Sequence {
 
 impl Sequence {
     /// Records that the reader received `number`. Each skipped number costs one entry.
-    pub fn receive(&mut self, number: u64) {
+    pub(crate) fn receive(&mut self, number: u64) {
         if number < self.next {
             self.repeated += 1;
             self.absent.remove(&number);
@@ -212,19 +221,19 @@ impl Sequence {
 
     /// How many distinct numbers the reader has received.
     #[must_use]
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.next - self.absent.len() as u64
     }
 
     /// What comes next when nothing is missing.
     #[must_use]
-    pub fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
     /// How many numbers below `end` were not received, ignoring those in `excused`, which did not succeed.
     #[must_use]
-    pub fn missing(&self, end: u64, excused: &BTreeSet<u64>) -> u64 {
+    pub(crate) fn missing(&self, end: u64, excused: &BTreeSet<u64>) -> u64 {
         let skipped = self.absent.iter().filter(|number| **number < end && !excused.contains(number));
         let behind = (self.next.min(end)..end).filter(|number| !excused.contains(number));
         (skipped.count() + behind.count()) as u64
@@ -233,27 +242,27 @@ impl Sequence {
 
 /// The range of a counter's possible sums, given the adds that succeeded and those with an unknown outcome.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Sum {
+pub(crate) struct Sum {
     low: i64,
     high: i64,
 }
 
 impl Sum {
     /// Records an add that returned `sum`. False if that contradicts earlier responses.
-    pub fn added(&mut self, delta: i64, sum: i64) -> bool {
+    pub(crate) fn added(&mut self, delta: i64, sum: i64) -> bool {
         let fits = (self.low + delta..=self.high + delta).contains(&sum);
         *self = Sum { low: sum, high: sum };
         fits
     }
 
     /// Records an add with an unknown outcome.
-    pub fn may_have_added(&mut self, delta: i64) {
+    pub(crate) fn may_have_added(&mut self, delta: i64) {
         self.low += delta.min(0);
         self.high += delta.max(0);
     }
 
     /// Records a read of the counter. False if it contradicts earlier responses.
-    pub fn read(&mut self, sum: i64) -> bool {
+    pub(crate) fn read(&mut self, sum: i64) -> bool {
         self.added(0, sum)
     }
 }

@@ -12,7 +12,7 @@ use clap::builder::ArgPredicate;
 
 /// Where a run happens and where its folder goes.
 #[derive(Debug, Clone, clap::Args)]
-pub struct PlaceArgs {
+pub(crate) struct PlaceArgs {
     /// Trials per cell.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     pub trials: u32,
@@ -43,7 +43,7 @@ pub struct PlaceArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct SharedArgs {
+pub(crate) struct SharedArgs {
     #[command(flatten)]
     pub saving: Saving,
     /// Broker setting as key=value; may be repeated.
@@ -62,7 +62,7 @@ fn setting(text: &str) -> Result<(String, String), String> {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct RunArgs {
+pub(crate) struct RunArgs {
     /// Built-in shape (canonical, unacked, small, fanout, connections, clients, subscribers) or path to a shape file.
     pub shape: String,
     #[command(flatten)]
@@ -70,7 +70,7 @@ pub struct RunArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct CampaignArgs {
+pub(crate) struct CampaignArgs {
     #[arg(value_name = "CAMPAIGN", help = format!("Campaign file (TOML), or one of {}", built_in::names()))]
     pub file: PathBuf,
     /// TOML file whose top-level keys replace the campaign's, such as trials and mtu.
@@ -106,7 +106,7 @@ pub struct CampaignArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct CompareRunsArgs {
+pub(crate) struct CompareRunsArgs {
     /// Results directory of the baseline.
     pub a: PathBuf,
     /// Results directory of the run to evaluate.
@@ -117,7 +117,7 @@ pub struct CompareRunsArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct SweepArgs {
+pub(crate) struct SweepArgs {
     /// Parameter to vary. `cores` tries the first one, two and so on of --server-cores.
     #[arg(value_enum, default_value = "layout")]
     pub knob: Knob,
@@ -129,7 +129,7 @@ pub struct SweepArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct PreflightArgs {
+pub(crate) struct PreflightArgs {
     /// CPUs that the servers and the load will use.
     #[arg(long, value_name = "LIST", default_value = "0-1")]
     pub cpus: String,
@@ -145,7 +145,7 @@ pub struct PreflightArgs {
 }
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct AgentArgs {
+pub(crate) struct AgentArgs {
     /// Address to listen on for a driver.
     #[arg(long, value_name = "HOST:PORT", value_parser = felix_wire::input::socket_addr)]
     pub listen: SocketAddr,

@@ -17,12 +17,12 @@ use crate::scrape::{self, Page};
 use crate::shape::{Shape, Storage};
 use crate::target::{Node, Target};
 
-pub const STREAM: &str = "bench";
-pub const NODES: usize = 3;
+pub(crate) const STREAM: &str = "bench";
+pub(crate) const NODES: usize = 3;
 
 /// The brokers and the stream to start with.
 #[derive(Debug, Clone, Copy)]
-pub struct Layout {
+pub(crate) struct Layout {
     pub nodes: usize,
     pub replicated: bool,
     pub shards: u32,
@@ -31,21 +31,21 @@ pub struct Layout {
 }
 
 impl Layout {
-    pub const QUORUM: Layout = Layout { nodes: NODES, replicated: true, shards: 1, kept_bytes: None };
-    pub const SINGLE: Layout = Layout { nodes: 1, replicated: false, ..Layout::QUORUM };
+    pub(crate) const QUORUM: Layout = Layout { nodes: NODES, replicated: true, shards: 1, kept_bytes: None };
+    pub(crate) const SINGLE: Layout = Layout { nodes: 1, replicated: false, ..Layout::QUORUM };
 }
 
 /// The rate of a load, and what it cost each broker.
-pub struct Cost {
+pub(crate) struct Cost {
     pub mb_per_s: f64,
     pub s_per_gb: Vec<f64>,
 }
 
 /// Keeps a process suspended until dropped.
-pub struct Suspended(u32);
+pub(crate) struct Suspended(u32);
 
 impl Suspended {
-    pub fn new(pid: u32) -> Suspended {
+    pub(crate) fn new(pid: u32) -> Suspended {
         signal(pid, Signal::STOP);
         Suspended(pid)
     }
@@ -58,12 +58,12 @@ impl Drop for Suspended {
 }
 
 /// A killed broker. It stays down because its supervisor is suspended.
-pub struct Outage {
+pub(crate) struct Outage {
     node: usize,
     supervisor: Suspended,
 }
 
-pub struct Brokers {
+pub(crate) struct Brokers {
     pub client: Client,
     pub runtime: Runtime,
     layout: Layout,
@@ -72,13 +72,13 @@ pub struct Brokers {
 }
 
 impl Brokers {
-    pub fn start(plan: &CompareCluster, layout: Layout) -> Result<Brokers, Error> {
+    pub(crate) fn start(plan: &CompareCluster, layout: Layout) -> Result<Brokers, Error> {
         let brokers = Brokers::without_stream(plan, layout)?;
         brokers.create_stream()?;
         Ok(brokers)
     }
 
-    pub fn without_stream(plan: &CompareCluster, layout: Layout) -> Result<Brokers, Error> {
+    pub(crate) fn without_stream(plan: &CompareCluster, layout: Layout) -> Result<Brokers, Error> {
         // `felix dev` polls the catalog ten times as often as a broker does by default, which would count as idle CPU.
         let settings = Settings::new(Storage::FsyncOnCommit, plan.bulk().mtu)
             .set("controlplane_sync_interval_ms", 2_000);
@@ -96,7 +96,7 @@ impl Brokers {
     }
 
     /// Creates the stream and waits until every shard is served.
-    pub fn create_stream(&self) -> Result<(), Error> {
+    pub(crate) fn create_stream(&self) -> Result<(), Error> {
         let Layout { shards, replicated, .. } = self.layout;
         let count = shards.to_string();
         let mut args = vec!["create", STREAM, "--durable", "--shards", &count];
@@ -109,16 +109,16 @@ impl Brokers {
         })
     }
 
-    pub fn nodes(&self) -> &[Node] {
+    pub(crate) fn nodes(&self) -> &[Node] {
         &self.dev.ready().nodes
     }
 
-    pub fn owners(&self) -> Result<Vec<ShardOwner>, Error> {
+    pub(crate) fn owners(&self) -> Result<Vec<ShardOwner>, Error> {
         Ok(self.runtime.block_on(self.client.shard_owners(STREAM))?)
     }
 
     /// The broker that leads shard 0.
-    pub fn leader(&self) -> Result<usize, Error> {
+    pub(crate) fn leader(&self) -> Result<usize, Error> {
         if self.layout.nodes == 1 {
             return Ok(0);
         }
@@ -128,33 +128,33 @@ impl Brokers {
     }
 
     /// The shards that a broker leads.
-    pub fn led_by(&self, node: usize) -> Result<Vec<u32>, Error> {
+    pub(crate) fn led_by(&self, node: usize) -> Result<Vec<u32>, Error> {
         let leads = |owner: &ShardOwner| owner.node_id.as_ref() == Some(&self.nodes()[node].node_id);
         Ok(self.owners()?.into_iter().filter(leads).map(|owner| owner.shard).collect())
     }
 
-    pub fn metric(&self, node: usize, name: &str) -> Result<f64, Error> {
+    pub(crate) fn metric(&self, node: usize, name: &str) -> Result<f64, Error> {
         let page = Page::read(scrape::parse_url(&self.nodes()[node].metrics_url)?)?;
         let value = page.totals.get(name).copied();
         value.ok_or_else(|| Error::Unclean(format!("the broker has no metric felix_{name}")))
     }
 
     /// A metric's sum over all brokers.
-    pub fn total(&self, name: &str) -> Result<f64, Error> {
+    pub(crate) fn total(&self, name: &str) -> Result<f64, Error> {
         (0..self.layout.nodes).map(|node| self.metric(node, name)).sum()
     }
 
-    pub fn cpu(&self) -> std::io::Result<Vec<CpuSample>> {
+    pub(crate) fn cpu(&self) -> std::io::Result<Vec<CpuSample>> {
         self.nodes().iter().map(|node| CpuSample::of(node.pid)).collect()
     }
 
     /// Each broker's CPU seconds since `before`, which was sampled `window` ago.
-    pub fn cpu_since(&self, before: &[CpuSample], window: Duration) -> std::io::Result<Vec<f64>> {
+    pub(crate) fn cpu_since(&self, before: &[CpuSample], window: Duration) -> std::io::Result<Vec<f64>> {
         Ok(self.cpu()?.iter().zip(before).map(|(now, before)| now.since(before, window).seconds).collect())
     }
 
     /// Runs the load generator against one broker. It never switches to the leader.
-    pub fn load(&self, node: usize, shape: Shape) -> Result<LoadReport, Error> {
+    pub(crate) fn load(&self, node: usize, shape: Shape) -> Result<LoadReport, Error> {
         let node = &self.nodes()[node];
         let target = Target::from_ready(self.dev.ready(), STREAM)?;
         let target = Target { address: node.broker_addr, server_pid: Some(node.pid), ..target };
@@ -162,7 +162,7 @@ impl Brokers {
         self.rig.on_client(&node.node_id, || load::run(&plan))?.require_clean()
     }
 
-    pub fn cost(&self, node: usize, shape: Shape) -> Result<Cost, Error> {
+    pub(crate) fn cost(&self, node: usize, shape: Shape) -> Result<Cost, Error> {
         // The warm-up is a separate load, so that its CPU time is not counted.
         self.load(node, Shape { warmup_s: 0.0, duration_s: shape.warmup_s, ..shape.clone() })?;
         let (before, started) = (self.cpu()?, Instant::now());
@@ -172,14 +172,14 @@ impl Brokers {
         Ok(Cost { mb_per_s: load.mb_per_s(), s_per_gb: seconds.iter().map(|used| used / gb).collect() })
     }
 
-    pub fn kill(&self, node: usize) -> Outage {
+    pub(crate) fn kill(&self, node: usize) -> Outage {
         let supervisor = Suspended::new(self.dev.pid());
         end_by_id(self.nodes()[node].pid, "felix-broker");
         Outage { node, supervisor }
     }
 
     /// Sends SIGTERM, and waits until the broker leads nothing.
-    pub fn stop(&self, node: usize) -> Result<Outage, Error> {
+    pub(crate) fn stop(&self, node: usize) -> Result<Outage, Error> {
         let supervisor = Suspended::new(self.dev.pid());
         signal(self.nodes()[node].pid, Signal::TERM);
         wait_for("the handover", || Ok(self.led_by(node)?.is_empty()))?;
@@ -187,14 +187,14 @@ impl Brokers {
     }
 
     /// Waits until every replica votes and is in sync.
-    pub fn wait_healthy(&self) -> Result<(), Error> {
+    pub(crate) fn wait_healthy(&self) -> Result<(), Error> {
         wait_for("a healthy cluster", || {
             Ok(noun_command("cluster", self.dev.ready_file(), &["health"]).is_ok())
         })
     }
 
     /// Lets `felix dev` restart the broker, and waits until it is ready.
-    pub fn restart(&mut self, Outage { node, supervisor }: Outage) -> Result<(), Error> {
+    pub(crate) fn restart(&mut self, Outage { node, supervisor }: Outage) -> Result<(), Error> {
         let killed = self.nodes()[node].pid;
         drop(supervisor);
         wait_for("the broker to restart", || {

@@ -24,7 +24,7 @@ fn of_active(shards: &[u32], pauses: &[f64]) -> Vec<f64> {
     shards.iter().filter(|shard| !is_idle(**shard)).map(|shard| pauses[*shard as usize]).collect()
 }
 
-pub fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let step = plan.step();
     let mut brokers = start_wide(plan)?;
     let mut writers = Writers::start(&brokers)?;
@@ -65,7 +65,7 @@ pub fn failover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     ])
 }
 
-pub fn stall(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn stall(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let brokers = start_wide(plan)?;
     let writers = Writers::start(&brokers)?;
     let pid = brokers.nodes()[brokers.leader()?].pid;
@@ -90,7 +90,7 @@ pub fn stall(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
 }
 
 /// Restarts a leader gracefully.
-pub fn handover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn handover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let step = plan.step();
     let mut brokers =
         Brokers::start(plan, Layout { shards: plan.shards.unwrap_or(HANDOVER_SHARDS), ..Layout::QUORUM })?;
@@ -117,7 +117,7 @@ pub fn handover(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
 }
 
 /// A follower misses a warm-up and a window of bulk load, then returns for the next window, without its files if `wiped`.
-pub fn catch_up(plan: &CompareCluster, wiped: bool) -> Result<Vec<Sample>, Error> {
+pub(crate) fn catch_up(plan: &CompareCluster, wiped: bool) -> Result<Vec<Sample>, Error> {
     let mut brokers = Brokers::start(plan, Layout::QUORUM)?;
     let leader = brokers.leader()?;
     let [follower, other] = [1, 2].map(|next| (leader + next) % NODES);

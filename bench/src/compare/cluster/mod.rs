@@ -39,7 +39,7 @@ const DIR_HELP: &str =
 /// A group of rows that are measured together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Case {
+pub(crate) enum Case {
     /// Ack latency, compared with a single broker
     Latency,
     /// Bulk rate and CPU, compared with a single broker
@@ -65,7 +65,7 @@ pub enum Case {
 
 #[derive(Debug, Clone, Serialize, clap::Args)]
 #[command(mut_arg("dir", |dir| dir.help(DIR_HELP)))]
-pub struct CompareCluster {
+pub(crate) struct CompareCluster {
     /// Run only these cases; may be repeated or comma-separated.
     #[arg(long = "case", value_name = "CASE", value_enum, value_delimiter = ',')]
     cases: Vec<Case>,
@@ -89,7 +89,7 @@ pub struct CompareCluster {
 
 impl CompareCluster {
     /// A case that fails is part of the report.
-    pub fn run(&self) -> Result<Report, Error> {
+    pub(crate) fn run(&self) -> Result<Report, Error> {
         let rig = Rig { dir: std::path::absolute(&self.rig.dir)?, ..self.rig };
         rig.disk()?;
         let cases = if self.cases.is_empty() { Case::value_variants() } else { &self.cases }.to_vec();

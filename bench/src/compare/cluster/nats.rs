@@ -14,7 +14,7 @@ struct Metrics {
     pause_s: f64,
 }
 
-pub fn compare(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn compare(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let (nats, felix) = (nats(plan)?, felix(plan)?);
     Ok(vec![
         Sample::new("nats-small", "records/s", felix.small_per_s).over(nats.small_per_s).at_least(3.0),

@@ -27,20 +27,20 @@ pub(super) struct Sample {
 }
 
 impl Sample {
-    pub fn new(row: &'static str, unit: &'static str, measured: f64) -> Sample {
+    pub(crate) fn new(row: &'static str, unit: &'static str, measured: f64) -> Sample {
         Sample { row, target: None, unit, measured, baseline: None }
     }
 
     /// Turns the measurement into a ratio.
-    pub fn over(self, baseline: f64) -> Sample {
+    pub(crate) fn over(self, baseline: f64) -> Sample {
         Sample { baseline: Some(baseline), ..self }
     }
 
-    pub fn at_most(self, most: f64) -> Sample {
+    pub(crate) fn at_most(self, most: f64) -> Sample {
         Sample { target: Some(Bound::AtMost(most)), ..self }
     }
 
-    pub fn at_least(self, least: f64) -> Sample {
+    pub(crate) fn at_least(self, least: f64) -> Sample {
         Sample { target: Some(Bound::AtLeast(least)), ..self }
     }
 

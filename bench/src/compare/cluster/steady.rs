@@ -12,7 +12,7 @@ use crate::shape::Shape;
 const KEPT_BYTES: Option<u64> = Some(64 << 20);
 const IDLE_SHARDS: u32 = 4_096;
 
-pub fn latency(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn latency(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let p50_us = |layout| -> Result<f64, Error> {
         let brokers = Brokers::start(plan, layout)?;
         Ok(brokers.load(brokers.leader()?, plan.small(1))?.ack_latency.p50_us)
@@ -20,7 +20,7 @@ pub fn latency(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     Ok(vec![Sample::new("latency", "us", p50_us(Layout::QUORUM)?).over(p50_us(Layout::SINGLE)?)])
 }
 
-pub fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let start = |layout| Brokers::start(plan, Layout { kept_bytes: KEPT_BYTES, ..layout });
     let brokers = start(Layout::QUORUM)?;
     let leader = brokers.leader()?;
@@ -45,7 +45,7 @@ pub fn bulk(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
 }
 
 /// Replication hides much of the cost of forwarding, so this also measures a stream without it.
-pub fn forward(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn forward(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let compare = |replicated, rate_row, cpu_row| -> Result<[Sample; 2], Error> {
         let brokers = Brokers::start(plan, Layout { replicated, kept_bytes: KEPT_BYTES, ..Layout::QUORUM })?;
         let leader = brokers.leader()?;
@@ -62,7 +62,7 @@ pub fn forward(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
 }
 
 /// CPU and memory are those of the broker that uses the most.
-pub fn idle(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
+pub(crate) fn idle(plan: &CompareCluster) -> Result<Vec<Sample>, Error> {
     let shards = plan.shards.unwrap_or(IDLE_SHARDS);
     let brokers = Brokers::without_stream(plan, Layout { shards, ..Layout::QUORUM })?;
     let memory =

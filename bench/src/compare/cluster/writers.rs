@@ -48,7 +48,7 @@ impl Writer {
 }
 
 /// Every tenth shard gets a record only at the start and from [`Writers::wake_idle`].
-pub fn is_idle(shard: u32) -> bool {
+pub(crate) fn is_idle(shard: u32) -> bool {
     shard % 10 == 9
 }
 
@@ -56,7 +56,7 @@ fn record(shard: u32, number: u64) -> Vec<u8> {
     (u128::from(shard) << 64 | u128::from(number)).to_be_bytes().repeat(RECORD_BYTES / size_of::<u128>())
 }
 
-pub struct Writers {
+pub(crate) struct Writers {
     publisher: Publisher,
     by_shard: Vec<Arc<Writer>>,
     tasks: JoinSet<Result<(), PublishError>>,
@@ -64,7 +64,7 @@ pub struct Writers {
 
 impl Writers {
     /// Returns once every shard has acknowledged a record.
-    pub fn start(brokers: &Brokers) -> Result<Writers, Error> {
+    pub(crate) fn start(brokers: &Brokers) -> Result<Writers, Error> {
         let layout = brokers.runtime.block_on(brokers.client.stream_shards(STREAM))?;
         let publisher = brokers.runtime.block_on(brokers.client.publisher(STREAM).open())?;
         let mut keys = BTreeMap::new();
@@ -83,7 +83,7 @@ impl Writers {
     }
 
     /// Counts acks per second for `window`.
-    pub fn rate(&self, window: Duration) -> f64 {
+    pub(crate) fn rate(&self, window: Duration) -> f64 {
         let acked = || self.by_shard.iter().map(|writer| writer.acked.load(Relaxed)).sum::<u64>();
         let (before, started) = (acked(), Instant::now());
         std::thread::sleep(window);
@@ -91,7 +91,7 @@ impl Writers {
     }
 
     /// Starts timing each shard's pause. Call it right after the kill.
-    pub fn mark_kill(&self) {
+    pub(crate) fn mark_kill(&self) {
         let now = Instant::now();
         for writer in &self.by_shard {
             writer.killed.get_or_init(|| now);
@@ -99,22 +99,22 @@ impl Writers {
     }
 
     /// The longest wait for an ack since the last call, in seconds, by shard.
-    pub fn take_slowest(&self) -> Vec<f64> {
+    pub(crate) fn take_slowest(&self) -> Vec<f64> {
         self.by_shard.iter().map(|writer| writer.slowest_ack_us.swap(0, Relaxed) as f64 / 1e6).collect()
     }
 
-    pub fn wake_idle(&mut self, brokers: &Brokers) {
+    pub(crate) fn wake_idle(&mut self, brokers: &Brokers) {
         self.spawn(brokers, is_idle);
     }
 
     /// Waits for every shard to resume, and returns the pauses in seconds, by shard.
-    pub fn pauses(&mut self) -> Result<Vec<f64>, Error> {
+    pub(crate) fn pauses(&mut self) -> Result<Vec<f64>, Error> {
         self.wait_all("every shard to resume", |writer| writer.pause.get().is_some())?;
         Ok(self.by_shard.iter().filter_map(|writer| writer.pause.get()).map(Duration::as_secs_f64).collect())
     }
 
     /// Stops publishing and checks that every acknowledged record is stored once, in order and intact.
-    pub fn verify(mut self, brokers: &Brokers) -> Result<(), Error> {
+    pub(crate) fn verify(mut self, brokers: &Brokers) -> Result<(), Error> {
         self.by_shard.iter().for_each(|writer| writer.stop.store(true, Relaxed));
         brokers.runtime.block_on(async {
             self.join().await?;

@@ -46,14 +46,14 @@ impl Write for Socket {
     }
 }
 
-pub struct Client {
+pub(crate) struct Client {
     stream: StreamOwned<ClientConnection, Socket>,
     topic: TopicName,
 }
 
 impl Client {
     /// Connects and logs in. The topic is the target's stream.
-    pub fn connect(addr: SocketAddr, target: &Target) -> io::Result<Client> {
+    pub(crate) fn connect(addr: SocketAddr, target: &Target) -> io::Result<Client> {
         let socket = TcpStream::connect(addr)?;
         socket.set_nodelay(true)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
@@ -71,7 +71,7 @@ impl Client {
     }
 
     /// A Produce request for one batch, to pass to `send` any number of times.
-    pub fn produce_frame(&self, records: u32, record_bytes: u32) -> io::Result<Vec<u8>> {
+    pub(crate) fn produce_frame(&self, records: u32, record_bytes: u32) -> io::Result<Vec<u8>> {
         let (mut batch, value) = (BatchWriter::default(), vec![0x5a; record_bytes as usize]);
         (0..records).for_each(|offset| batch.push(Offset(offset.into()), 1, &Entry::plain(&value)));
         let partition = PartitionProduceData::default().with_records(Some(batch.finish()));
@@ -83,18 +83,18 @@ impl Client {
         )
     }
 
-    pub fn send(&mut self, frame: &[u8]) -> io::Result<()> {
+    pub(crate) fn send(&mut self, frame: &[u8]) -> io::Result<()> {
         self.stream.write_all(frame)?;
         self.stream.flush()
     }
 
     /// Waits for the response to the oldest Produce request.
-    pub fn receive_ack(&mut self) -> io::Result<()> {
+    pub(crate) fn receive_ack(&mut self) -> io::Result<()> {
         let response: ProduceResponse = self.receive(9)?;
         check(only(&only(&response.responses)?.partition_responses)?.error_code)
     }
 
-    pub fn earliest(&mut self) -> io::Result<i64> {
+    pub(crate) fn earliest(&mut self) -> io::Result<i64> {
         let partition = ListOffsetsPartition::default().with_timestamp(-2);
         let topic =
             ListOffsetsTopic::default().with_name(self.topic.clone()).with_partitions(vec![partition]);
@@ -104,7 +104,7 @@ impl Client {
     }
 
     /// Returns how many records it got.
-    pub fn fetch(&mut self, offset: i64) -> io::Result<u32> {
+    pub(crate) fn fetch(&mut self, offset: i64) -> io::Result<u32> {
         let partition =
             FetchPartition::default().with_fetch_offset(offset).with_partition_max_bytes(FETCH_BYTES);
         let topic = FetchTopic::default().with_topic(self.topic.clone()).with_partitions(vec![partition]);

@@ -11,14 +11,14 @@ use serde_json::json;
 
 use crate::cluster::DevBroker;
 use crate::engine::{Bound, Error, Metrics, Output, Report, Rig, Settings, Timing, Trials, alternate, ratio};
+use crate::machine;
 use crate::measure::cpu::CpuSample;
 use crate::measure::latency::Latency;
 use crate::measure::{GB, MB};
+use crate::proc;
 use crate::shape::{Shape, Storage};
 use crate::target::Target;
 use crate::threads::concurrently;
-use crate::machine;
-use crate::proc;
 use crate::values;
 use client::Client;
 
@@ -32,7 +32,7 @@ const IN_FLIGHT: u32 = 5;
 const IDLE_CONNECTIONS: usize = 400;
 
 #[derive(Debug, Clone, clap::Args)]
-pub struct CompareKafka {
+pub(crate) struct CompareKafka {
     /// Retention per stream in MiB, and thus the history that is read back.
     #[arg(long, default_value_t = 256, value_parser = values::mebibytes)]
     keep_mib: u64,
@@ -43,7 +43,7 @@ pub struct CompareKafka {
 }
 
 impl CompareKafka {
-    pub fn run(&self) -> Result<Report, Error> {
+    pub(crate) fn run(&self) -> Result<Report, Error> {
         let mut report = Report::new("compare-kafka", self.rig.cpus, Output::Both);
         let settings =
             Settings::new(Storage::FsyncPeriodic, self.timing.mtu).keeping(Some(self.keep_mib << 20));

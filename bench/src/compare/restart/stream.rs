@@ -22,14 +22,14 @@ const COPIES: u64 = 10;
 
 /// The times for one size of the log.
 #[derive(Debug, Clone, Copy, Serialize)]
-pub struct FirstPublish {
+pub(crate) struct FirstPublish {
     pub log_bytes: u64,
     pub after_stop_s: f64,
     pub after_kill_s: f64,
 }
 
 /// Measures with about `log_bytes` in the stream, and with ten times that.
-pub fn run(plan: &Restart, log_bytes: u64, report: &mut Report) -> Result<(), Error> {
+pub(crate) fn run(plan: &Restart, log_bytes: u64, report: &mut Report) -> Result<(), Error> {
     let (short, long) =
         (measure(plan, log_bytes / COPIES, COPIES)?, measure(plan, log_bytes / COPIES, COPIES * GROWTH)?);
     let (stop_ratio, kill_ratio) =

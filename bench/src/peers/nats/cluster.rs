@@ -30,7 +30,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(10);
 
 /// The servers end, and their files are removed, when this is dropped.
 #[derive(Debug)]
-pub struct NatsCluster {
+pub(crate) struct NatsCluster {
     /// Each is named after its index.
     servers: Vec<PeerServer>,
     rig: Rig,
@@ -41,7 +41,7 @@ impl NatsCluster {
     ///
     /// # Errors
     /// `nats-server` is missing or did not start.
-    pub fn start(rig: &Rig) -> Result<NatsCluster, Error> {
+    pub(crate) fn start(rig: &Rig) -> Result<NatsCluster, Error> {
         let listeners = (0..REPLICAS).map(|_| free_port()).collect::<Result<Vec<_>, _>>()?;
         let routes: Vec<String> = listeners.iter().map(|address| format!("nats://{address}")).collect();
         let mut cluster = NatsCluster { servers: Vec::new(), rig: rig.clone() };
@@ -58,7 +58,7 @@ impl NatsCluster {
     ///
     /// # Errors
     /// No leader was elected, or the load could not run.
-    pub fn load(&self, shape: Shape) -> Result<LoadReport, Error> {
+    pub(crate) fn load(&self, shape: Shape) -> Result<LoadReport, Error> {
         let leader = self.leader()?.clone();
         self.rig.on_client(NAME, move || run(NAME, &leader, &shape, KEEPS, REPLICAS))
     }
@@ -67,7 +67,7 @@ impl NatsCluster {
     ///
     /// # Errors
     /// No publish was acknowledged within a minute.
-    pub fn failover_pause(self, warmup: Duration) -> Result<Duration, Error> {
+    pub(crate) fn failover_pause(self, warmup: Duration) -> Result<Duration, Error> {
         let leader = self.leader()?;
         let pid = leader.pid.unwrap_or_default();
         // The client learns the other servers from the leader, and reconnects without delay.

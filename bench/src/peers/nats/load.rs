@@ -36,7 +36,7 @@ const STREAM: &str = "BENCH";
 ///
 /// # Errors
 /// The server is unreachable, rejects the stream, or disconnects. The report counts batches without an ack.
-pub fn run(
+pub(crate) fn run(
     name: &str,
     server: &Listener,
     shape: &Shape,

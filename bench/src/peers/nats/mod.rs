@@ -4,6 +4,6 @@ mod cluster;
 mod load;
 mod server;
 
-pub use cluster::NatsCluster;
-pub use load::run;
-pub use server::{Keeps, campaign_configuration, route_configuration, start};
+pub(crate) use cluster::NatsCluster;
+pub(crate) use load::run;
+pub(crate) use server::{Keeps, campaign_configuration, route_configuration, start};

@@ -16,7 +16,7 @@ const LOOK_DEADLINE: Duration = Duration::from_millis(500);
 
 /// How a message is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Keeps {
+pub(crate) enum Keeps {
     /// It is passed on.
     Nothing,
     /// JetStream keeps it in memory.
@@ -31,7 +31,7 @@ pub enum Keeps {
 ///
 /// # Errors
 /// `nats-server` is missing or did not start in time.
-pub fn start(rig: &Rig, keeps: Keeps, tls: bool, settings: &str) -> Result<PeerServer, Error> {
+pub(crate) fn start(rig: &Rig, keeps: Keeps, tls: bool, settings: &str) -> Result<PeerServer, Error> {
     let scratch = rig.scratch()?;
     let folder = scratch.path();
     let (file, mut text) = (folder.join("nats.conf"), configuration(keeps, folder) + settings);
@@ -53,7 +53,7 @@ pub fn start(rig: &Rig, keeps: Keeps, tls: bool, settings: &str) -> Result<PeerS
 
 /// The configuration of a server that other hosts can reach. Its files are in its working directory.
 #[must_use]
-pub fn campaign_configuration(address: SocketAddr, token: &str, storage: Storage) -> String {
+pub(crate) fn campaign_configuration(address: SocketAddr, token: &str, storage: Storage) -> String {
     let sync = if storage == Storage::FsyncOnCommit { ", sync_interval: always" } else { "" };
     format!(
         "listen: \"{address}\"\nping_max: 1000000\nauthorization {{ token: \"{token}\", timeout: 15 }}\n\
@@ -64,7 +64,7 @@ pub fn campaign_configuration(address: SocketAddr, token: &str, storage: Storage
 
 /// What a member of a cluster adds to that. The members authenticate each other with their shared certificate.
 #[must_use]
-pub fn route_configuration(listen: SocketAddr, members: &[SocketAddr]) -> String {
+pub(crate) fn route_configuration(listen: SocketAddr, members: &[SocketAddr]) -> String {
     let routes = Vec::from_iter(members.iter().map(|address| format!("nats://{address}")));
     format!(
         "cluster {{ name: bench, listen: \"{listen}\", routes: {routes:?}\n\

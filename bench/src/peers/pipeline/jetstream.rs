@@ -19,7 +19,7 @@ const OUTSTANDING_MAX: u32 = 1_024;
 
 /// How NATS is given a shape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Mode {
+pub(crate) enum Mode {
     Core,
     /// An ack for each message.
     Plain,
@@ -31,7 +31,7 @@ pub enum Mode {
 
 impl Mode {
     #[must_use]
-    pub fn of(shape: &Shape) -> Mode {
+    pub(crate) fn of(shape: &Shape) -> Mode {
         match shape.storage {
             Storage::Memory if shape.acks == Acks::None => Mode::Core,
             Storage::FsyncOnCommit if shape.batch_records > 1 => Mode::Atomic,
@@ -43,7 +43,7 @@ impl Mode {
 
 /// The batches in flight on the NATS side of a pair with this shape.
 #[must_use]
-pub fn inflight(shape: &Shape) -> u32 {
+pub(crate) fn inflight(shape: &Shape) -> u32 {
     let most = if Mode::of(shape) == Mode::Atomic { 1 } else { OUTSTANDING_MAX / shape.batch_records.max(1) };
     shape.inflight.min(most.max(1))
 }
@@ -59,7 +59,7 @@ pub(super) struct Fast {
 
 impl Fast {
     /// Appends `records` messages, or with none the commit that makes the server acknowledge the rest.
-    pub fn encode(&mut self, records: u32, out: &mut Vec<u8>) {
+    pub(crate) fn encode(&mut self, records: u32, out: &mut Vec<u8>) {
         for _ in 0..records.max(1) {
             self.sent += 1;
             let (operation, record) =
@@ -96,7 +96,7 @@ pub(super) fn acknowledged(response: &[u8], fast: Option<&mut Fast>) -> Result<u
 }
 
 /// Runs the load from `start`.
-pub fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadError> {
+pub(crate) fn run_at(plan: &LoadPlan, start: SystemTime) -> Result<LoadReport, LoadError> {
     let (shape, first) = (&plan.shape, plan.target.routing.first_connection);
     let lanes =
         (0..shape.lanes() + shape.subscribers).map(|lane| open(plan, first + lane, lane >= shape.lanes()));

@@ -3,7 +3,7 @@
 //! Invariants: a connection has at most `inflight` batches in flight. An error reply counts as a refusal, and any other
 //! unexpected reply fails the run. Every wait has a deadline.
 
-pub mod jetstream;
+pub(crate) mod jetstream;
 mod replies;
 mod socket;
 
@@ -37,7 +37,7 @@ const WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The command that the load repeats.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Command {
+pub(crate) enum Command {
     /// Appends an entry with one field to a stream, trimming the oldest entries.
     Xadd,
     /// Overwrites a value.
@@ -100,7 +100,12 @@ fn command(words: &[&[u8]]) -> Vec<u8> {
 /// # Errors
 /// The server cannot be reached, went away or answered wrongly. Refused commands are not errors: the report counts
 /// them.
-pub fn run(name: &str, server: &Listener, shape: &Shape, what: Command) -> Result<LoadReport, LoadError> {
+pub(crate) fn run(
+    name: &str,
+    server: &Listener,
+    shape: &Shape,
+    what: Command,
+) -> Result<LoadReport, LoadError> {
     shape.check()?;
     let lanes: Result<Vec<Lane>, LoadError> =
         (0..shape.lanes()).map(|number| Lane::open(server, shape, what, number)).collect();

@@ -13,7 +13,7 @@ const KEPT_BYTES: usize = 256;
 
 /// One reply.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Reply {
+pub(crate) enum Reply {
     /// `+`: a status such as `OK`.
     Status(String),
     /// `-`: a command was refused.
@@ -26,7 +26,7 @@ pub enum Reply {
 
 /// Why the input is not a valid reply.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum NoReply {
+pub(crate) enum NoReply {
     #[error("a line of more than {LINE_BYTES_MAX} bytes")]
     LongLine,
     #[error("invalid reply: {0:?}")]
@@ -45,7 +45,7 @@ enum State {
 
 /// Reads replies.
 #[derive(Debug, Default)]
-pub struct Replies {
+pub(crate) struct Replies {
     /// The start of the last value. A short one includes its terminator.
     pub value: Vec<u8>,
     line: Vec<u8>,
@@ -57,7 +57,7 @@ impl Replies {
     ///
     /// # Errors
     /// The input is not a reply, or is an array, which no command here returns. The connection is then unusable.
-    pub fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Reply>, NoReply> {
+    pub(crate) fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Reply>, NoReply> {
         loop {
             match self.state {
                 State::Line => {

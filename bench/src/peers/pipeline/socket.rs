@@ -9,14 +9,14 @@ use felix_runtime::quic::client_tls;
 use rustls::ClientConnection;
 use rustls_pki_types::CertificateDer;
 
-pub struct Socket {
+pub(crate) struct Socket {
     pub tcp: TcpStream,
     tls: Option<ClientConnection>,
 }
 
 impl Socket {
     /// Completes a TLS handshake on the blocking `tcp` if there are `roots`.
-    pub fn new(mut tcp: TcpStream, roots: &[CertificateDer<'static>]) -> io::Result<Socket> {
+    pub(crate) fn new(mut tcp: TcpStream, roots: &[CertificateDer<'static>]) -> io::Result<Socket> {
         if roots.is_empty() {
             return Ok(Socket { tcp, tls: None });
         }
@@ -27,7 +27,7 @@ impl Socket {
         Ok(Socket { tcp, tls: Some(tls) })
     }
 
-    pub fn needs_flush(&self) -> bool {
+    pub(crate) fn needs_flush(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.wants_write())
     }
 }

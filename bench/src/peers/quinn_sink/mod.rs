@@ -39,7 +39,7 @@ struct Shared {
 ///
 /// # Errors
 /// The socket, runtime or certificate cannot be created.
-pub fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
+pub(crate) fn start(options: &SinkOptions) -> Result<Sink, SinkError> {
     let (certificate_pem, tls) = sink::certificate()?;
     let config = server_config(tls, options.mtu)?;
     let (socket, address) = crate::load::endpoint::bind(options.address)?;

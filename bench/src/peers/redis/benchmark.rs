@@ -23,7 +23,7 @@ const REQUESTS_MAX: u64 = 1_000_000_000;
 ///
 /// # Errors
 /// A message, if the header or the line is missing or malformed.
-pub fn parse(csv: &str) -> Result<(f64, LatencySummary), String> {
+pub(crate) fn parse(csv: &str) -> Result<(f64, LatencySummary), String> {
     let mut lines = csv.lines().filter(|line| line.starts_with('"'));
     let (Some(names), Some(values)) = (lines.next(), lines.next()) else {
         return Err("its output has no results".to_owned());
@@ -49,7 +49,7 @@ pub fn parse(csv: &str) -> Result<(f64, LatencySummary), String> {
 ///
 /// # Errors
 /// `redis-benchmark` is missing, exits with an error, or prints unrecognized output.
-pub fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
+pub(crate) fn run(name: &str, server: &Listener, shape: &Shape, cpu: usize) -> Result<LoadReport, Error> {
     let program = REDIS_BENCHMARK.find()?;
     let (estimate, _) =
         run_benchmark(&program, server, shape, (whole_pipelines(FIRST_REQUESTS, shape), cpu))?;

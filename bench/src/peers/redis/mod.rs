@@ -2,7 +2,7 @@
 //! Invariants: the server listens on loopback, takes no snapshots and never rewrites its append-only file.
 //! Not here: our own load (`pipeline`).
 
-pub mod benchmark;
+pub(crate) mod benchmark;
 
 use std::ffi::OsString;
 
@@ -12,7 +12,7 @@ use crate::engine::{Error, Rig};
 
 /// When a command reaches the append-only file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Aof {
+pub(crate) enum Aof {
     Off,
     /// Written before the reply, synced every second.
     Everysec,
@@ -24,7 +24,7 @@ pub enum Aof {
 ///
 /// # Errors
 /// `redis-server` is missing, was built without TLS, or did not respond in time.
-pub fn start(rig: &Rig, aof: Aof, tls: bool) -> Result<PeerServer, Error> {
+pub(crate) fn start(rig: &Rig, aof: Aof, tls: bool) -> Result<PeerServer, Error> {
     let (scratch, address) = (rig.scratch()?, programs::free_port()?);
     let (folder, port) = (scratch.path(), address.port().to_string());
     let args = [

@@ -27,7 +27,7 @@ const PREFIX: &str = "k/";
 
 /// The keys of all writers.
 #[derive(Debug, Default)]
-pub struct Keys(Vec<Writer>);
+pub(crate) struct Keys(Vec<Writer>);
 
 /// The keys of one writer.
 #[derive(Debug, Clone, Default)]
@@ -96,7 +96,7 @@ fn number(value: &[u8]) -> u64 {
 ///
 /// # Errors
 /// A client could not be created, or the cache is missing.
-pub async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(site: &Site, until: Instant, keys: &mut Keys) -> Result<Ledger, SoakError> {
     let (watching, client) = (site.client().await?, site.client().await?);
     let mut watch = watching.cache(site::CACHE)?.watch_prefix(PREFIX).open().await?;
     keys.0.resize_with(WRITERS, Writer::default);

@@ -15,13 +15,17 @@ const COUNTERS: usize = 8;
 const PACE: Duration = Duration::from_millis(5);
 
 /// The sums of both writers.
-pub type Sums = [[Sum; COUNTERS]; 2];
+pub(crate) type Sums = [[Sum; COUNTERS]; 2];
 
 /// Adds and reads until `until`.
 ///
 /// # Errors
 /// A client could not be created.
-pub async fn run(site: &Site, until: Instant, [first, second]: &mut Sums) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(
+    site: &Site,
+    until: Instant,
+    [first, second]: &mut Sums,
+) -> Result<Ledger, SoakError> {
     let client = site.client().await?;
     let counters = [client.counters(site::CACHE)?, client.counters(site::CACHE)?];
     let (mut whole, other) =

@@ -93,7 +93,7 @@ fn lock(records: &Shared) -> std::sync::MutexGuard<'_, Records> {
 ///
 /// # Errors
 /// A client could not be created, or the stream is missing.
-pub async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(site: &Site, cycle: u32, until: Instant) -> Result<Ledger, SoakError> {
     let (client, consuming) = (site.client().await?, site.client().await?);
     let group = consuming.group(site::JOBS, GROUP)?.visibility(VISIBILITY);
     // An existing group keeps its position, which is already the end.

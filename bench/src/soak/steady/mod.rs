@@ -17,16 +17,16 @@ use tokio::time::Instant;
 use super::SoakError;
 use super::site::{self, Site};
 use super::tally::{Ledger, Part};
-pub use caches::Keys;
-pub use counters::Sums;
-pub use streams::{Checked, acked, mixed_batch, mixed_len, read, record};
+pub(crate) use caches::Keys;
+pub(crate) use counters::Sums;
+pub(crate) use streams::{Checked, acked, mixed_batch, mixed_len, read, record};
 
 /// How long to wait for work still in flight at the end of the phase, allowing for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// What is known from cycle to cycle.
 #[derive(Debug, Default)]
-pub struct Known {
+pub(crate) struct Known {
     keys: Keys,
     sums: Sums,
 }
@@ -36,7 +36,12 @@ pub struct Known {
 ///
 /// # Errors
 /// A client could not be created, or a stream or cache created at the start is missing.
-pub async fn run(site: &Site, cycle: u32, until: Instant, known: &mut Known) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(
+    site: &Site,
+    cycle: u32,
+    until: Instant,
+    known: &mut Known,
+) -> Result<Ledger, SoakError> {
     let (durable, memory, caches, counters, groups) = tokio::join!(
         streams::run(site, site::DURABLE, Part::Durable, cycle, until),
         streams::run(site, site::MEMORY, Part::Memory, cycle, until),

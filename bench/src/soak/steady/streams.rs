@@ -28,7 +28,7 @@ const HEAD_BYTES: usize = 4 + 4 + 8;
 
 /// The record `number` of a writer: `len` bytes, but at least its header.
 #[must_use]
-pub fn record(cycle: u32, writer: u32, number: u64, len: usize) -> Bytes {
+pub(crate) fn record(cycle: u32, writer: u32, number: u64, len: usize) -> Bytes {
     let mut bytes = Vec::with_capacity(len.max(HEAD_BYTES));
     bytes.extend_from_slice(&cycle.to_be_bytes());
     bytes.extend_from_slice(&writer.to_be_bytes());
@@ -40,7 +40,7 @@ pub fn record(cycle: u32, writer: u32, number: u64, len: usize) -> Bytes {
 /// The size of record `number` in a mixed workload: mostly tiny, some over a datagram, a few over 64 KiB. The mean is about
 /// 2 KiB.
 #[must_use]
-pub fn mixed_len(number: u64) -> usize {
+pub(crate) fn mixed_len(number: u64) -> usize {
     let hash = (number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 32) as usize;
     let most = match number % 101 {
         7 => 256 << 10,
@@ -50,7 +50,7 @@ pub fn mixed_len(number: u64) -> usize {
     HEAD_BYTES + hash % most
 }
 
-pub fn mixed_batch(cycle: u32, writer: u32, numbers: Range<u64>) -> Vec<Bytes> {
+pub(crate) fn mixed_batch(cycle: u32, writer: u32, numbers: Range<u64>) -> Vec<Bytes> {
     numbers.map(|number| record(cycle, writer, number, mixed_len(number))).collect()
 }
 
@@ -60,7 +60,7 @@ fn fill(number: u64) -> u8 {
 
 /// Cycle, writer and number; `None` for bytes that no writer produced.
 #[must_use]
-pub fn read(record: &[u8]) -> Option<(u32, u32, u64)> {
+pub(crate) fn read(record: &[u8]) -> Option<(u32, u32, u64)> {
     let (cycle, rest) = record.split_first_chunk()?;
     let (writer, rest) = rest.split_first_chunk()?;
     let (number, rest) = rest.split_first_chunk()?;
@@ -81,7 +81,7 @@ struct Written {
 
 /// The records of one cycle that a reader has received, by writer.
 #[derive(Debug)]
-pub struct Checked {
+pub(crate) struct Checked {
     part: Part,
     cycle: u32,
     writers: BTreeMap<u32, Sequence>,
@@ -91,12 +91,12 @@ pub struct Checked {
 impl Checked {
     /// An empty checker.
     #[must_use]
-    pub fn new(part: Part, cycle: u32) -> Checked {
+    pub(crate) fn new(part: Part, cycle: u32) -> Checked {
         Checked { part, cycle, writers: BTreeMap::new(), ledger: Ledger::default() }
     }
 
     /// Checks an item that the reader received. Records of earlier cycles are not counted.
-    pub fn handle_event(&mut self, item: Result<Event, SubscribeError>) {
+    pub(crate) fn handle_event(&mut self, item: Result<Event, SubscribeError>) {
         let event = match item {
             Ok(event) => event,
             Err(error) => return self.ledger.say(self.part, || error.to_string()),
@@ -114,13 +114,13 @@ impl Checked {
 
     /// Distinct records received so far.
     #[must_use]
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.writers.values().map(Sequence::count).sum()
     }
 
     /// How many of the first `end` records of `writer` were not received.
     #[must_use]
-    pub fn missing(&self, writer: u32, end: u64, excused: &BTreeSet<u64>) -> u64 {
+    pub(crate) fn missing(&self, writer: u32, end: u64, excused: &BTreeSet<u64>) -> u64 {
         self.writers.get(&writer).unwrap_or(&Sequence::default()).missing(end, excused)
     }
 
@@ -135,7 +135,11 @@ impl Checked {
     }
 
     /// Reads until none of `expected` (writer, end, excused) is missing, or the deadline has passed, and counts.
-    pub async fn finish(mut self, from: &mut Subscription, expected: &[(u32, u64, BTreeSet<u64>)]) -> Ledger {
+    pub(crate) async fn finish(
+        mut self,
+        from: &mut Subscription,
+        expected: &[(u32, u64, BTreeSet<u64>)],
+    ) -> Ledger {
         let deadline = Instant::now() + PATIENCE;
         loop {
             let missing: u64 =
@@ -159,7 +163,7 @@ impl Checked {
 ///
 /// # Errors
 /// A client could not be created, or the stream is missing.
-pub async fn run(
+pub(crate) async fn run(
     site: &Site,
     stream: &'static str,
     part: Part,
@@ -218,7 +222,7 @@ async fn write(
 }
 
 /// Waits for a publish to be queued and then acknowledged.
-pub async fn acked(
+pub(crate) async fn acked(
     send: impl Future<Output = Result<Receipt, PublishError>>,
 ) -> Result<Published, PublishError> {
     send.await?.await
