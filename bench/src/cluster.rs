@@ -62,9 +62,9 @@ pub fn binary(name: &str) -> Result<PathBuf, ClusterError> {
     }
 }
 
-/// A control plane and a broker under `felix dev`. Shut down gracefully when dropped.
+/// A control plane and its brokers under `felix dev`, for benchmarks and tests. Shut down gracefully when dropped.
 #[derive(Debug)]
-pub struct DevBroker {
+pub struct Cluster {
     launch: DevLaunch,
     process: Process,
     ready_file: PathBuf,
@@ -72,9 +72,10 @@ pub struct DevBroker {
     folder: Option<Scratch>,
 }
 
-/// How `felix dev` is started; see [`DevBroker::start`].
+/// How `felix dev` is started; see [`Cluster::start`].
 #[derive(Debug)]
 struct DevLaunch {
+    program: PathBuf,
     dir: PathBuf,
     args: Vec<String>,
     environment: Vec<(&'static str, OsString)>,
@@ -82,12 +83,11 @@ struct DevLaunch {
 
 impl DevLaunch {
     fn start(&self, port: u16, ready_file: &Path) -> Result<(Process, Ready), ClusterError> {
-        let program = binary("felix")?;
-        let mut command = Command::new(&program);
+        let mut command = Command::new(&self.program);
         command
             // `felix dev` exits when we do, however we exit, and its servers exit with it.
             .args(["tied-exec", &std::process::id().to_string()])
-            .arg(&program)
+            .arg(&self.program)
             .args(["--", "dev"])
             .arg("--data-dir")
             .arg(self.dir.join("data"))
@@ -103,7 +103,7 @@ impl DevLaunch {
     }
 }
 
-impl DevBroker {
+impl Cluster {
     /// Starts `felix dev` on free ports and waits until it is ready. `dir` holds its data, ready file and log, and is
     /// kept. `cores` is passed to `--cores`, followed by `extra_args` (`--set key=value` for the broker). Tokens last a
     /// day unless `extra_args` include `--token-ttl`. Call it on a thread that outlives the broker: the kernel stops
@@ -111,8 +111,8 @@ impl DevBroker {
     ///
     /// # Errors
     /// The binary is missing, or did not become ready within a minute. Nothing is left running.
-    pub fn start(dir: &Path, cores: &str, extra_args: &[&str]) -> Result<DevBroker, ClusterError> {
-        DevBroker::start_from(None, dir, cores, extra_args)
+    pub fn start(dir: &Path, cores: &str, extra_args: &[&str]) -> Result<Cluster, ClusterError> {
+        Cluster::start_from(None, dir, cores, extra_args)
     }
 
     /// Like `start`, with the server binaries of another directory.
@@ -124,14 +124,14 @@ impl DevBroker {
         dir: &Path,
         cores: &str,
         extra_args: &[&str],
-    ) -> Result<DevBroker, ClusterError> {
+    ) -> Result<Cluster, ClusterError> {
         let environment = Vec::from_iter(servers.map(|servers| (BIN_DIR_ENV, servers.into())));
         let ttl = if extra_args.contains(&TOKEN_TTL[0]) { &[][..] } else { &TOKEN_TTL };
         let args = [&["--cores", cores], ttl, extra_args].concat().into_iter().map(str::to_owned).collect();
-        let launch = DevLaunch { dir: dir.to_owned(), args, environment };
+        let launch = DevLaunch { program: binary("felix")?, dir: dir.to_owned(), args, environment };
         let ready_file = dir.join("ready.json");
         let (process, ready) = launch.start(0, &ready_file)?;
-        Ok(DevBroker { launch, process, ready_file, ready, folder: None })
+        Ok(Cluster { launch, process, ready_file, ready, folder: None })
     }
 
     /// Like `start`, in a directory that is removed with the broker.
@@ -139,13 +139,13 @@ impl DevBroker {
         folder: Scratch,
         cores: &str,
         extra_args: &[&str],
-    ) -> Result<DevBroker, ClusterError> {
-        let mut broker = DevBroker::start(folder.path(), cores, extra_args)?;
+    ) -> Result<Cluster, ClusterError> {
+        let mut broker = Cluster::start(folder.path(), cores, extra_args)?;
         broker.folder = Some(folder);
         Ok(broker)
     }
 
-    /// Sets an environment variable from the next [`DevBroker::restart`] on.
+    /// Sets an environment variable from the next [`Cluster::restart`] on.
     pub fn set_env(&mut self, name: &'static str, value: impl Into<OsString>) {
         self.launch.environment.push((name, value.into()));
     }
@@ -214,12 +214,34 @@ impl DevBroker {
         self.process.log()
     }
 
+    /// The first broker's resident memory in bytes, or 0 if it is not running.
+    #[must_use]
+    pub fn resident_bytes(&self) -> u64 {
+        crate::proc::resident_bytes(self.ready.pids.broker).unwrap_or(0)
+    }
+
+    /// A `felix` command that is connected to this cluster.
+    #[must_use]
+    pub fn command(&self) -> Command {
+        let mut felix = Command::new(&self.launch.program);
+        felix.arg("--dev").arg(&self.ready_file);
+        felix
+    }
+
+    /// Runs `felix ARGS` against this cluster, and returns its standard output.
+    ///
+    /// # Errors
+    /// The command fails; the error includes its standard error.
+    pub fn felix(&self, args: &[&str]) -> Result<String, ClusterError> {
+        run_cli(self.command(), args)
+    }
+
     /// Creates an in-memory stream of `shards` shards through the CLI.
     ///
     /// # Errors
     /// The command fails; the error includes its output.
     pub fn create_stream(&self, name: &str, shards: u32) -> Result<(), ClusterError> {
-        self.create(name, shards, &["--memory"])
+        self.create("stream", name, shards, &["--memory"])
     }
 
     /// The same for a durable stream.
@@ -227,16 +249,13 @@ impl DevBroker {
     /// # Errors
     /// As `create_stream`.
     pub fn create_durable_stream(&self, name: &str, shards: u32) -> Result<(), ClusterError> {
-        self.create(name, shards, &["--durable"])
+        self.create("stream", name, shards, &["--durable"])
     }
 
     /// Creates a stream with the shards and storage of `shape`.
     pub fn create_stream_for(&self, name: &str, shape: &Shape) -> Result<(), ClusterError> {
-        self.create(
-            name,
-            shape.shards,
-            if shape.storage.is_durable() { &["--durable"] } else { &["--memory"] },
-        )
+        let storage = if shape.storage.is_durable() { "--durable" } else { "--memory" };
+        self.create("stream", name, shape.shards, &[storage])
     }
 
     /// Creates a durable cache of `shards` shards.
@@ -244,13 +263,11 @@ impl DevBroker {
     /// # Errors
     /// As `create_stream`.
     pub fn create_cache(&self, name: &str, shards: u32) -> Result<(), ClusterError> {
-        let shards = shards.to_string();
-        noun_command("cache", &self.ready_file, &["create", name, "--shards", &shards])
+        self.create("cache", name, shards, &[])
     }
 
-    fn create(&self, name: &str, shards: u32, extra: &[&str]) -> Result<(), ClusterError> {
-        let shards = shards.to_string();
-        catalog_command("stream", &self.ready_file, &[&["create", name, "--shards", &shards], extra].concat())
+    fn create(&self, noun: &str, name: &str, shards: u32, extra: &[&str]) -> Result<(), ClusterError> {
+        self.felix(&[&[noun, "create", name, "--shards", &shards.to_string()], extra].concat()).map(drop)
     }
 
     /// Shuts `felix dev` down gracefully and returns its exit status; `None` if it had to be killed.
@@ -281,7 +298,7 @@ impl DevBroker {
 /// # Errors
 /// The file names no control plane, or the command fails; the error includes its output.
 pub(crate) fn catalog_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
-    run_cli(&mut catalog_cli(ready_file)?, noun, args)
+    run_cli(catalog_cli(ready_file)?, &[&[noun], args].concat()).map(drop)
 }
 
 /// `felix` with the flags that select the cluster in `ready_file`.
@@ -300,30 +317,21 @@ pub(crate) fn catalog_cli(ready_file: &Path) -> Result<Command, ClusterError> {
     Ok(felix)
 }
 
-/// Runs `felix NOUN ARGS` against the `felix dev` that wrote `ready_file`.
-///
-/// # Errors
-/// The command fails; the error includes its output.
-pub fn noun_command(noun: &str, ready_file: &Path, args: &[&str]) -> Result<(), ClusterError> {
-    run_cli(Command::new(binary("felix")?).arg("--dev").arg(ready_file), noun, args)
-}
-
-fn run_cli(felix: &mut Command, noun: &str, args: &[&str]) -> Result<(), ClusterError> {
-    let output = felix
-        .arg(noun)
-        .args(args)
-        .output()
-        .map_err(|error| ClusterError::Io { what: format!("felix {noun}"), error })?;
-    if output.status.success() {
-        return Ok(());
+/// Returns the standard output of `felix` with `args` added.
+fn run_cli(mut felix: Command, args: &[&str]) -> Result<String, ClusterError> {
+    let command = format!("felix {}", args.join(" "));
+    let output =
+        felix.args(args).output().map_err(|error| ClusterError::Io { what: command.clone(), error })?;
+    if !output.status.success() {
+        return Err(ClusterError::Command {
+            command,
+            log: String::from_utf8_lossy(&output.stderr).into_owned(),
+        });
     }
-    Err(ClusterError::Command {
-        command: format!("felix {noun} {}", args.join(" ")),
-        log: String::from_utf8_lossy(&output.stderr).into_owned(),
-    })
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-impl Drop for DevBroker {
+impl Drop for Cluster {
     fn drop(&mut self) {
         let _ = self.end();
     }

@@ -46,7 +46,7 @@ mod watch;
 
 pub use agent::remote::Remote;
 pub use cli::run;
-pub use cluster::{DevBroker, binary, noun_command};
+pub use cluster::{Cluster, binary};
 pub use report::summary::details;
 pub use results::{Cell, RunFolder, RunResult};
 pub use scrape::Page;

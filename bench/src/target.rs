@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use felix_sdk::{Client, ClientBuilder};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -84,6 +85,13 @@ pub struct Pids {
 }
 
 impl Ready {
+    /// A client of every broker of a `felix dev`. It still needs a token.
+    pub fn client(&self) -> ClientBuilder {
+        let builder =
+            Client::builder().ca_file(&self.ca_file).tenant(&self.tenant).namespace(&self.namespace);
+        self.nodes.iter().fold(builder, |builder, node| builder.broker(node.broker_addr.to_string()))
+    }
+
     /// Reads a ready file.
     ///
     /// # Errors

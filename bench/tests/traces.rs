@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock, Mutex};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use felix_bench::DevBroker;
+use felix_bench::Cluster;
 use felix_harness::{private_address, until, within};
 use felix_sdk::opentelemetry::context::FutureExt;
 use felix_sdk::opentelemetry::trace::{SpanContext, TraceContextExt, TraceState, Tracer};
@@ -82,7 +82,7 @@ impl Collector {
 /// A `felix dev` with the durable stream `jobs` and the in-memory stream `done`.
 struct Traced {
     client: Client,
-    dev: DevBroker,
+    dev: Cluster,
     _directory: TempDir,
 }
 
@@ -91,16 +91,10 @@ impl Traced {
         let (directory, endpoint) =
             (tempfile::tempdir().unwrap(), format!("trace_endpoint={}", COLLECTOR.url));
         let settings = ["--set", "pin=false", "--set", "spin_us=0", "--set", &endpoint];
-        let dev = DevBroker::start(directory.path(), "0-1", &[&settings, flags].concat()).unwrap();
+        let dev = Cluster::start(directory.path(), "0-1", &[&settings, flags].concat()).unwrap();
         dev.create_durable_stream("jobs", 1).unwrap();
         dev.create_stream("done", 1).unwrap();
-        let ready = dev.ready();
-        let client = Client::builder()
-            .broker(ready.broker_addr.to_string())
-            .ca_file(&ready.ca_file)
-            .token_file(&ready.token_file)
-            .tenant(ready.tenant.clone())
-            .namespace(ready.namespace.clone());
+        let client = dev.ready().client().token_file(&dev.ready().token_file);
         Traced { client: client.connect().await.unwrap(), dev, _directory: directory }
     }
 
@@ -279,7 +273,7 @@ async fn a_trace_continues_after_a_panic_a_dead_letter_and_a_redrive() {
 async fn spans_report_duplicates_refusals_conditional_and_compressed_publishes() {
     let traced = Traced::start(&[]).await;
     let sampled = |trace| caller(trace, TraceFlags::SAMPLED);
-    felix_bench::noun_command("stream", traced.dev.ready_file(), &["create", "packed", "--durable"]).unwrap();
+    traced.dev.felix(&["stream", "create", "packed", "--durable"]).unwrap();
     let mut events = traced.client.subscribe("packed").open().await.unwrap();
     let publisher = traced.client.publisher("packed").compression(Compression::Lz4).open().await.unwrap();
     let record = Record::new("text ".repeat(2_000)).id("once");

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::cluster::DevBroker;
+use crate::cluster::Cluster;
 use crate::echo;
 use crate::engine::{self, Report, Rig, Settings};
 use crate::load::{self, LoadPlan};
@@ -145,7 +145,7 @@ fn measured(args: &LoadArgs) -> Result<LoadReport> {
     Ok(report)
 }
 
-fn start_broker(rig: &Rig, args: &LoadArgs, shape: &Shape) -> Result<DevBroker> {
+fn start_broker(rig: &Rig, args: &LoadArgs, shape: &Shape) -> Result<Cluster> {
     let broker = rig.broker(&Settings::new(shape.storage, shape.mtu), &[]).map_err(|error| {
         format!("cannot start a broker; to use a running one, pass --dev or --addr: {error}")
     })?;

@@ -14,7 +14,7 @@ use felix_wire::client::{
 use felix_wire::id::{HolderId, RequestId};
 use serde_json::json;
 
-use crate::cluster::DevBroker;
+use crate::cluster::Cluster;
 use crate::engine::{Error, Metrics, Output, Report, Rig, Settings, alternate};
 use crate::load::LoadError;
 use crate::load::dialog::Dialog;
@@ -122,7 +122,7 @@ impl CompareQueues {
     }
 
     /// Publishes the delayed records. Returns by how many MiB the broker grows while the group reads past them.
-    fn delay_records(&self, broker: &DevBroker, delayed: Job) -> Result<f64, Error> {
+    fn delay_records(&self, broker: &Cluster, delayed: Job) -> Result<f64, Error> {
         let mut jobs = vec![delayed; self.delayed as usize];
         jobs.push(Job { due_ms: 0, ..delayed });
         self.with_queue(broker, "delayed", |queue| queue.publish(&jobs))?;
@@ -133,7 +133,7 @@ impl CompareQueues {
 
     fn with_queue<T: Send>(
         &self,
-        broker: &DevBroker,
+        broker: &Cluster,
         side: &str,
         work: impl FnOnce(&mut Queue<'_>) -> Result<T, LoadError> + Send,
     ) -> Result<T, Error> {

@@ -11,11 +11,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::json;
 
-use crate::cluster::{DevBroker, end_by_id, noun_command};
+use crate::cluster::{Cluster, end_by_id};
 use crate::engine::{Error, Output, Report, Rig, Settings};
 use crate::load::LoadError;
 use crate::measure::LoadReport;
-use crate::proc::resident_bytes;
 use crate::requests::{RequestKind, RequestPlan, usual_shape};
 use crate::shape::{Shape, Storage};
 use crate::target::Target;
@@ -66,8 +65,8 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     let (folder, keys) = (plan.rig.scratch()?, plan.keys);
     let broker = start(plan, folder.path())?;
     broker.create_cache(CACHE, 1)?;
-    noun_command("cache", broker.ready_file(), &["put", CACHE, "first", "v"])?;
-    let resident_empty = resident(&broker);
+    broker.felix(&["cache", "put", CACHE, "first", "v"])?;
+    let resident_empty = broker.resident_bytes();
     let began = Instant::now();
     let loaded = gets(plan, &broker, crate::requests::run)?;
     let load_s = (began.elapsed().as_secs_f64() - loaded.seconds).max(0.0);
@@ -77,14 +76,14 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
     let began = Instant::now();
     let mut broker = start(plan, folder.path())?;
     let after_stop_s = seconds_until_readable(&broker, plan.keys, began)?;
-    let resident_after_stop = resident(&broker);
+    let resident_after_stop = broker.resident_bytes();
     eprintln!("ready {after_stop_s:.2} s after a graceful restart");
     let stopped = gets(plan, &broker, crate::requests::run_unprepared)?;
     let began = Instant::now();
     end_by_id(broker.ready().pids.broker, "felix-");
     let after_kill_s = seconds_until_readable(&broker, plan.keys, began)?;
     broker.reread()?;
-    let resident_after_kill = resident(&broker);
+    let resident_after_kill = broker.resident_bytes();
     eprintln!("ready {after_kill_s:.2} s after a kill");
     let killed = gets(plan, &broker, crate::requests::run_unprepared)?;
     stop(broker)?;
@@ -127,15 +126,15 @@ fn cache(plan: &Restart, report: &mut Report) -> Result<(), Error> {
 }
 
 /// Without an `fsync` setting, logs use the broker's default.
-fn start(plan: &Restart, folder: &Path) -> Result<DevBroker, Error> {
-    Ok(DevBroker::start(
+fn start(plan: &Restart, folder: &Path) -> Result<Cluster, Error> {
+    Ok(Cluster::start(
         folder,
         &plan.rig.cpus.server.to_string(),
         &Settings::new(Storage::Memory, plan.mtu).args(),
     )?)
 }
 
-fn stop(broker: DevBroker) -> Result<(), Error> {
+fn stop(broker: Cluster) -> Result<(), Error> {
     match broker.stop() {
         Some(0) => Ok(()),
         status => {
@@ -144,14 +143,10 @@ fn stop(broker: DevBroker) -> Result<(), Error> {
     }
 }
 
-fn resident(broker: &DevBroker) -> u64 {
-    resident_bytes(broker.ready().pids.broker).unwrap_or(0)
-}
-
 type Load = fn(&RequestPlan) -> Result<LoadReport, LoadError>;
 
 /// Reads values for some seconds.
-fn gets(plan: &Restart, broker: &DevBroker, load: Load) -> Result<LoadReport, Error> {
+fn gets(plan: &Restart, broker: &Cluster, load: Load) -> Result<LoadReport, Error> {
     let name = format!("gets of {} keys", plan.keys);
     let shape = Shape { record_bytes: plan.size, mtu: plan.mtu, name, ..usual_shape() };
     let target = Target::from_ready(broker.ready(), CACHE)?;
@@ -161,13 +156,13 @@ fn gets(plan: &Restart, broker: &DevBroker, load: Load) -> Result<LoadReport, Er
 }
 
 /// Waits until the last key can be read as a user would read it. Returns the seconds since `began`.
-fn seconds_until_readable(broker: &DevBroker, keys: u32, began: Instant) -> Result<f64, Error> {
+fn seconds_until_readable(broker: &Cluster, keys: u32, began: Instant) -> Result<f64, Error> {
     let mut key = String::new();
     crate::requests::keyed::set_key(&mut key, keys.saturating_sub(1) as usize);
     loop {
-        let response = noun_command("cache", broker.ready_file(), &["get", CACHE, &key]);
+        let response = broker.felix(&["cache", "get", CACHE, &key]);
         match response {
-            Ok(()) => return Ok(began.elapsed().as_secs_f64()),
+            Ok(_) => return Ok(began.elapsed().as_secs_f64()),
             Err(error) if began.elapsed() > DEADLINE => return Err(error.into()),
             Err(_) => std::thread::sleep(Duration::from_millis(20)),
         }

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::{Error, Metrics};
-use crate::cluster::{DevBroker, SinkProcess};
+use crate::cluster::{Cluster, SinkProcess};
 use crate::echo;
 use crate::load::{self, HistoryReport, LoadError, LoadPlan};
 use crate::machine::pin_thread;
@@ -160,9 +160,9 @@ impl Rig {
     }
 
     /// Starts `felix dev` with `settings` and further `flags`.
-    pub(crate) fn broker(&self, settings: &Settings, flags: &[&str]) -> Result<DevBroker, Error> {
+    pub(crate) fn broker(&self, settings: &Settings, flags: &[&str]) -> Result<Cluster, Error> {
         let args = [&settings.args(), flags].concat();
-        Ok(DevBroker::start_in(self.scratch()?, &self.cpus.server.to_string(), &args)?)
+        Ok(Cluster::start_in(self.scratch()?, &self.cpus.server.to_string(), &args)?)
     }
 
     /// Starts a broker with one stream that has the shards and storage of `shape`.
@@ -171,7 +171,7 @@ impl Rig {
         settings: &Settings,
         stream: &str,
         shape: &Shape,
-    ) -> Result<DevBroker, Error> {
+    ) -> Result<Cluster, Error> {
         let broker = self.broker(settings, &[])?;
         broker.create_stream_for(stream, shape)?;
         Ok(broker)

@@ -10,7 +10,7 @@ use super::Gate;
 use super::arm::Server;
 use super::memory::PeakMemory;
 use super::rows::bulk;
-use crate::cluster::{DevBroker, SinkProcess};
+use crate::cluster::{Cluster, SinkProcess};
 use crate::engine::{Error, Settings};
 use crate::raw_disk::RawFile;
 use crate::scratch::Scratch;
@@ -25,7 +25,7 @@ const KEPT_PART: u64 = 16;
 const ONE_ADDRESS_CONNECTIONS: u32 = 4_096;
 
 enum Held {
-    Broker(DevBroker),
+    Broker(Cluster),
     Sink(SinkProcess),
 }
 
@@ -87,7 +87,7 @@ impl<'g> Servers<'g> {
 
     /// The ready file of a broker that has been started.
     pub(crate) fn ready_file(&self, server: Server) -> Option<&Path> {
-        self.broker(server).map(DevBroker::ready_file)
+        self.broker(server).map(Cluster::ready_file)
     }
 
     /// Stops a server. Its next use starts a new process.
@@ -125,7 +125,7 @@ impl<'g> Servers<'g> {
         Ok(self.raw.insert(file))
     }
 
-    fn broker(&self, server: Server) -> Option<&DevBroker> {
+    fn broker(&self, server: Server) -> Option<&Cluster> {
         self.held.iter().find_map(|held| match held {
             (kind, Held::Broker(broker)) if *kind == server => Some(broker),
             _ => None,
@@ -161,7 +161,7 @@ impl<'g> Servers<'g> {
             }
             Server::TwoCores => {
                 let cores = format!("{},{}", rig.cpus.server, rig.cpus.client);
-                Ok(Held::Broker(DevBroker::start_in(rig.scratch()?, &cores, &settings.args())?))
+                Ok(Held::Broker(Cluster::start_in(rig.scratch()?, &cores, &settings.args())?))
             }
             Server::MemorySpinning => broker(settings.spinning()),
             // All idle connections come from one address.

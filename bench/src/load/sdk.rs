@@ -9,7 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use felix_runtime::{Clock, Tick};
-use felix_sdk::{AckMode, Bytes, Client, ClientBuilder, Publisher, Receipt, Record, Subscription, limits};
+use felix_sdk::{AckMode, Bytes, Client, Publisher, Receipt, Record, Subscription, limits};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use tokio::task::{JoinSet, LocalSet};
@@ -24,7 +24,7 @@ use super::window::{Sent, Window};
 use super::{DRAIN_DEADLINE, LoadError, LoadPlan};
 use crate::measure::LoadReport;
 use crate::shape::{self, Acks, Keys, STAMP_BYTES, Shape};
-use crate::target::{Ready, Target};
+use crate::target::Target;
 
 /// What the tasks of a run share.
 pub(crate) struct Run {
@@ -113,12 +113,6 @@ pub(crate) fn block_on<T>(load: impl Future<Output = Result<T, LoadError>>) -> R
 
 fn refused(error: impl std::fmt::Display) -> LoadError {
     LoadError::Refused { what: "the stream", message: error.to_string() }
-}
-
-/// A client of every broker of a `felix dev`. It still needs a token.
-pub(crate) fn builder(ready: &Ready) -> ClientBuilder {
-    let builder = Client::builder().ca_file(&ready.ca_file).tenant(&ready.tenant).namespace(&ready.namespace);
-    ready.nodes.iter().fold(builder, |builder, node| builder.broker(node.broker_addr.to_string()))
 }
 
 /// Connects to the target and knows the rest of its cluster, so that it survives a failover.

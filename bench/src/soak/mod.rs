@@ -25,7 +25,7 @@ use std::time::Duration;
 use felix_sdk::{Error, PublishError, RequestError, SubscribeError, WatchError};
 use tokio::time::Instant;
 
-use crate::cluster::{ClusterError, DevBroker, noun_command};
+use crate::cluster::{Cluster, ClusterError};
 use crate::scrape::Page;
 use crate::scratch::Scratch;
 use crate::target::TargetError;
@@ -145,16 +145,16 @@ pub(crate) fn run(plan: &SoakArgs) -> Result<ExitCode, SoakError> {
     Ok(report::print(plan, began.elapsed().as_secs_f64(), &run, status))
 }
 
-fn check_not_restarted(broker: &mut DevBroker, site: &Site) -> Result<(), SoakError> {
+fn check_not_restarted(broker: &mut Cluster, site: &Site) -> Result<(), SoakError> {
     let (before, now) = (site.pid(), broker.reread()?.pids.broker);
     if now == before { Ok(()) } else { Err(SoakError::Restarted { before, now, log: broker.log() }) }
 }
 
 /// Waits for `felix cluster health` to pass, and returns its error if it does not.
-fn health_problem(broker: &DevBroker) -> Option<String> {
+fn health_problem(broker: &Cluster) -> Option<String> {
     let deadline = Instant::now() + REST;
     loop {
-        let error = noun_command("cluster", broker.ready_file(), &["health"]).err()?;
+        let error = broker.felix(&["cluster", "health"]).err()?;
         if Instant::now() >= deadline {
             return Some(error.to_string().trim().to_owned());
         }

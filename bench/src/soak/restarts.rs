@@ -15,7 +15,7 @@ use super::SoakError;
 use super::site::{self, Site};
 use super::steady::{Checked, PATIENCE, acked, mixed_len, read, record};
 use super::tally::{Ledger, Part};
-use crate::cluster::{DevBroker, catalog_command};
+use crate::cluster::{Cluster, catalog_command};
 
 const STREAM: &str = "soak-restarts";
 const IDLE_STREAM: &str = "soak-idle";
@@ -47,7 +47,7 @@ type Progress = watch::Receiver<u64>;
 ///
 /// # Errors
 /// The broker did not come back, or a client failed for good.
-pub(crate) async fn run(broker: &mut DevBroker, site: &Site, restarts: u32) -> Result<Ledger, SoakError> {
+pub(crate) async fn run(broker: &mut Cluster, site: &Site, restarts: u32) -> Result<Ledger, SoakError> {
     let shards = site::SHARDS.to_string();
     for (name, limit, value) in
         [(STREAM, "--retention-bytes", "128MiB"), (IDLE_STREAM, "--retention-age", "1s")]
@@ -82,7 +82,7 @@ pub(crate) async fn run(broker: &mut DevBroker, site: &Site, restarts: u32) -> R
 
 /// Alternates between killing the broker and restarting both servers gracefully.
 async fn disrupt(
-    broker: &mut DevBroker,
+    broker: &mut Cluster,
     site: &Site,
     restarts: u32,
     mut progress: Progress,

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use felix_sdk::{Client, Deadlines, Error};
 
-use crate::cluster::{ClusterError, DevBroker, noun_command};
+use crate::cluster::{Cluster, ClusterError};
 use crate::target::{Ready, Target, TargetError};
 
 /// Streams, caches and their shards.
@@ -68,18 +68,18 @@ pub(crate) struct Site {
 ///
 /// # Errors
 /// It could not be started; nothing is left running then.
-pub(crate) fn start(dir: &Path, cores: &str) -> Result<(DevBroker, Site), ClusterError> {
+pub(crate) fn start(dir: &Path, cores: &str) -> Result<(Cluster, Site), ClusterError> {
     let mut args: Vec<&str> = SETTINGS.iter().flat_map(|setting| ["--set", setting]).collect();
     // Its clients renew their tokens.
     args.extend(["--token-ttl", "15m"]);
-    let broker = DevBroker::start(dir, cores, &args)?;
+    let broker = Cluster::start(dir, cores, &args)?;
     let shards = SHARDS.to_string();
     for name in [DURABLE, JOBS, SLOW_DURABLE, SLOW_JOBS, FLOOD_DURABLE] {
-        let args = ["create", name, "--shards", &shards, "--durable", "--retention-bytes", KEPT];
-        noun_command("stream", broker.ready_file(), &args)?;
+        let args = ["stream", "create", name, "--shards", &shards, "--durable", "--retention-bytes", KEPT];
+        broker.felix(&args)?;
         // A shard opens its group log at its first retention, to save its producers. That would look like a leak.
-        noun_command("group", broker.ready_file(), &["create", name, "opener"])?;
-        noun_command("group", broker.ready_file(), &["delete", name, "opener", "--yes"])?;
+        broker.felix(&["group", "create", name, "opener"])?;
+        broker.felix(&["group", "delete", name, "opener", "--yes"])?;
     }
     for name in [MEMORY, FLOOD_MEMORY] {
         broker.create_stream(name, SHARDS)?;
@@ -123,7 +123,7 @@ impl Site {
 
     fn builder(&self) -> felix_sdk::ClientBuilder {
         let deadlines = Deadlines { request: Duration::from_secs(30), ..Deadlines::default() };
-        crate::load::sdk::builder(&self.ready).deadlines(deadlines)
+        self.ready.client().deadlines(deadlines)
     }
 
     /// The target for clients that send raw frames.

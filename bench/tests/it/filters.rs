@@ -4,7 +4,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::SystemTime;
 
-use felix_bench::noun_command;
 use felix_sdk::{Client, Compression, Filter, Item, Offset, PageLimits, Record, Start, Subscription};
 
 use crate::dev::Dev;
@@ -142,8 +141,7 @@ async fn a_replay_has_each_records_own_time_and_sends_little_more_than_the_match
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_exact_key_reads_only_the_shards_that_it_has_lived_on() {
     let dev = Dev::start(1, &[]);
-    let stream = |args: &[&str]| noun_command("stream", dev.broker.ready_file(), args).unwrap();
-    stream(&["create", "growing", "--durable", "--shards=2"]);
+    dev.broker.create_durable_stream("growing", 2).unwrap();
     let (client, mut live) = (dev.client().await, Vec::new());
     let filter = |number| Filter::new().key(format!("customer-{number}"));
     for number in 0..6 {
@@ -153,7 +151,7 @@ async fn an_exact_key_reads_only_the_shards_that_it_has_lived_on() {
     for (round, shards) in (0..).zip(["--shards=5", "--shards=12", ""]) {
         publish(&client, "growing", Compression::None, round * 200..round * 200 + 200).await;
         if !shards.is_empty() {
-            stream(&["set", "growing", shards]);
+            dev.broker.felix(&["stream", "set", "growing", shards]).unwrap();
         }
     }
     let mut shard_counts = Vec::new();

@@ -4,7 +4,6 @@ use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::binary;
 use felix_sdk::{Bytes, Client, Deliveries, Delivery, Group, Offset, PageLimits, Poll, Settle, Target};
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use serde_json::Value;
@@ -38,8 +37,8 @@ impl Queue {
     }
 
     pub fn command(&self, line: &str) -> Command {
-        let mut command = Command::new(binary("felix").unwrap());
-        command.args(line.split(' ')).arg("--dev").arg(self.dev.broker.ready_file()).stdout(Stdio::piped());
+        let mut command = self.dev.broker.command();
+        command.args(line.split(' ')).stdout(Stdio::piped());
         command
     }
 

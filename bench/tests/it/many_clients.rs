@@ -1,7 +1,6 @@
 //! Many SDK clients on many cores: which connections they open, which cores serve them, and what limits them.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::process::Command;
 use std::time::Duration;
 
 use felix_sdk::{Bytes, Client, Deadlines, ErrorCode, Poll, Start, SubscribeError, Subscription};
@@ -9,7 +8,7 @@ use futures::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::dev::{DEADLINE, Dev, Read, client_of};
+use crate::dev::{DEADLINE, Dev, Read, builder_of, client_of};
 use crate::support::raw::Raw;
 use crate::support::{until, within};
 
@@ -193,8 +192,7 @@ async fn a_refusal_names_its_limit() {
         });
         let error = error.await.to_string();
         assert!(error.contains(limit), "{error}");
-        let mut felix = Command::new(felix_bench::binary("felix").unwrap());
-        let output = felix.arg("--dev").arg(dev.broker.ready_file()).args(["sub", "s"]).output().unwrap();
+        let output = dev.broker.command().args(["sub", "s"]).output().unwrap();
         let message = String::from_utf8(output.stderr).unwrap();
         assert!(message.contains(limit) && !message.contains("no cluster"), "{message}");
         assert_eq!(output.status.code(), Some(3));
@@ -226,11 +224,7 @@ async fn a_full_leader_names_its_limit_to_a_client_of_another_broker() {
     })
     .await;
     let deadlines = Deadlines { request: Duration::from_secs(3), ..Deadlines::default() };
-    let client = Client::builder()
-        .broker(address(false).to_string())
-        .ca_file(&ready.ca_file)
-        .token_file(&ready.token_file);
-    let client = client.tenant(ready.tenant.clone()).namespace(ready.namespace.clone()).deadlines(deadlines);
+    let client = builder_of(ready, address(false)).deadlines(deadlines);
     let error = client.connect().await.unwrap().subscribe("s").open().await.unwrap_err().to_string();
     assert!(error.contains("max_client_connections"), "{error}");
 }
@@ -315,9 +309,7 @@ async fn read_in_key_order(mut events: Subscription, records: usize) -> Subscrip
 }
 
 fn memory_kib(dev: &Dev) -> usize {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", dev.broker.ready().pids.broker)).unwrap();
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap();
-    line.split_whitespace().next().unwrap().parse().unwrap()
+    (dev.broker.resident_bytes() >> 10) as usize
 }
 
 mod slow {
@@ -358,10 +350,9 @@ mod slow {
         };
         let first = usize::from(client.shard_owners("log").await.unwrap()[0].core.unwrap().get());
         for core in [first, (first + 1) % 4] {
-            let pin = ["pin", "log", "0", "--core", &core.to_string()];
+            let pin = ["shard", "pin", "log", "0", "--core", &core.to_string()];
             // The broker must first report the new shard.
-            let run = || felix_bench::noun_command("shard", dev.broker.ready_file(), &pin);
-            until("the shard is pinned", async || run().is_ok()).await;
+            until("the shard is pinned", async || dev.broker.felix(&pin).is_ok()).await;
             let expected = Vec::from_iter((0..4).map(|index| usize::from(index == core)));
             until("the replay is on the shard's core", async || {
                 read_next().await.expect("the replay is not over");

@@ -5,10 +5,10 @@ use std::ops::Range;
 use std::path::Path;
 use std::process::Command;
 
-use felix_bench::{DevBroker, binary};
+use felix_bench::{Cluster, binary};
 
-fn start(dir: &Path) -> DevBroker {
-    DevBroker::start(dir, "0", &["--set", "pin=false"]).unwrap_or_else(|error| panic!("{error}"))
+fn start(dir: &Path) -> Cluster {
+    Cluster::start(dir, "0", &["--set", "pin=false"]).unwrap_or_else(|error| panic!("{error}"))
 }
 
 /// Runs a command in `dir`. Returns its output, or its errors if it fails.

@@ -8,7 +8,7 @@ use rustix::process::Signal;
 use tokio::runtime::Runtime;
 
 use super::{CompareCluster, Error, wait_for};
-use crate::cluster::{DevBroker, end_by_id, noun_command, signal};
+use crate::cluster::{Cluster, end_by_id, signal};
 use crate::engine::{Rig, Settings};
 use crate::load::{self, LoadPlan};
 use crate::machine::pin_thread;
@@ -68,7 +68,7 @@ pub(crate) struct Brokers {
     pub runtime: Runtime,
     layout: Layout,
     rig: Rig,
-    dev: DevBroker,
+    dev: Cluster,
 }
 
 impl Brokers {
@@ -90,8 +90,7 @@ impl Brokers {
             .on_thread_start(move || pin_thread(client_cpu))
             .enable_all()
             .build()?;
-        let client = runtime
-            .block_on(load::sdk::builder(dev.ready()).token_file(&dev.ready().token_file).connect())?;
+        let client = runtime.block_on(dev.ready().client().token_file(&dev.ready().token_file).connect())?;
         Ok(Brokers { client, runtime, layout, rig: plan.rig.clone(), dev })
     }
 
@@ -99,10 +98,10 @@ impl Brokers {
     pub(crate) fn create_stream(&self) -> Result<(), Error> {
         let Layout { shards, replicated, .. } = self.layout;
         let count = shards.to_string();
-        let mut args = vec!["create", STREAM, "--durable", "--shards", &count];
+        let mut args = vec!["stream", "create", STREAM, "--durable", "--shards", &count];
         args.extend(["--replication-factor", if replicated { "3" } else { "1" }]);
         args.extend(["--consistency", if replicated { "quorum" } else { "leader" }]);
-        noun_command("stream", self.dev.ready_file(), &args)?;
+        self.dev.felix(&args)?;
         wait_for("every shard to have a leader", || {
             let served = self.owners()?.iter().filter(|owner| owner.unavailable.is_none()).count();
             Ok(served == shards as usize && (!replicated || self.total("broker_replicas_pending")? == 0.0))
@@ -188,9 +187,7 @@ impl Brokers {
 
     /// Waits until every replica votes and is in sync.
     pub(crate) fn wait_healthy(&self) -> Result<(), Error> {
-        wait_for("a healthy cluster", || {
-            Ok(noun_command("cluster", self.dev.ready_file(), &["health"]).is_ok())
-        })
+        wait_for("a healthy cluster", || Ok(self.dev.felix(&["cluster", "health"]).is_ok()))
     }
 
     /// Lets `felix dev` restart the broker, and waits until it is ready.

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use serde_json::json;
 
-use crate::cluster::DevBroker;
+use crate::cluster::Cluster;
 use crate::engine::{Bound, Error, Metrics, Output, Report, Rig, Settings, Timing, Trials, alternate, ratio};
 use crate::machine;
 use crate::measure::cpu::CpuSample;
@@ -87,7 +87,7 @@ impl CompareKafka {
         }
     }
 
-    fn write(&self, broker: &DevBroker, streams: &[String; 2], shape: &Shape) -> Result<[Trials; 2], Error> {
+    fn write(&self, broker: &Cluster, streams: &[String; 2], shape: &Shape) -> Result<[Trials; 2], Error> {
         alternate(self.timing.rounds, ["native publish", "Kafka produce"], |arm| match arm {
             0 => self.rig.publish(broker.ready(), &streams[0], shape),
             _ => self.drive(broker, &streams[1], shape, produce),
@@ -95,7 +95,7 @@ impl CompareKafka {
     }
 
     /// Small records in memory make the most turns per second, and the listener is polled in each.
-    fn idle_listener(&self, brokers: [&DevBroker; 2], report: &mut Report) -> Result<(), Error> {
+    fn idle_listener(&self, brokers: [&Cluster; 2], report: &mut Report) -> Result<(), Error> {
         let shape = self.timing.shape("256 B".to_owned(), 256, 64);
         let trials = alternate(self.timing.rounds, ["listener off", "listener idle"], |arm| {
             self.rig.publish(brokers[arm].ready(), "events", &shape)
@@ -110,7 +110,7 @@ impl CompareKafka {
         Ok(())
     }
 
-    fn idle_connections(&self, broker: &DevBroker, report: &mut Report) -> Result<(), Error> {
+    fn idle_connections(&self, broker: &Cluster, report: &mut Report) -> Result<(), Error> {
         let open = |count| (0..count).map(|_| connect(broker, "orders")).collect::<Result<Vec<_>, _>>();
         // The first ones load code and keys.
         let _first = open(10)?;
@@ -130,7 +130,7 @@ impl CompareKafka {
     }
 
     /// Runs `load` on the client's CPU, once to warm up and once to measure.
-    fn drive(&self, broker: &DevBroker, stream: &str, shape: &Shape, load: Load) -> Result<Metrics, Error> {
+    fn drive(&self, broker: &Cluster, stream: &str, shape: &Shape, load: Load) -> Result<Metrics, Error> {
         let (mut client, pid) = (connect(broker, stream)?, broker.ready().pids.broker);
         let measure = || {
             machine::pin_thread(self.rig.cpus.client);
@@ -185,7 +185,7 @@ fn fetch(client: &mut Client, _: &Shape, until: Instant, _: &mut Latency) -> io:
     }
 }
 
-fn connect(broker: &DevBroker, stream: &str) -> Result<Client, Error> {
+fn connect(broker: &Cluster, stream: &str) -> Result<Client, Error> {
     let addr =
         broker.ready().kafka_addr.as_deref().ok_or(Error::Usage("the broker has no Kafka listener"))?;
     let addr = felix_wire::input::socket_addr(addr).map_err(|error| io::Error::other(error.to_string()))?;

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use serde::Serialize;
 
 use super::{DEADLINE, Restart, start, stop};
-use crate::cluster::{DevBroker, end_by_id, noun_command};
+use crate::cluster::{Cluster, end_by_id};
 use crate::engine::{Error, Report};
 
 const STREAM: &str = "bench-restart";
@@ -83,6 +83,7 @@ fn measure(plan: &Restart, file_bytes: u64, copies: u64) -> Result<FirstPublish,
     Ok(FirstPublish { log_bytes: file_bytes * copies, after_stop_s, after_kill_s })
 }
 
-fn publish(broker: &DevBroker, file: &Path) -> Result<(), Error> {
-    Ok(noun_command("pub", broker.ready_file(), &[STREAM, &file.to_string_lossy()])?)
+fn publish(broker: &Cluster, file: &Path) -> Result<(), Error> {
+    broker.felix(&["pub", STREAM, &file.to_string_lossy()])?;
+    Ok(())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use felix_bench::{DevBroker, Ready};
+use felix_bench::{Cluster, Ready};
 use felix_sdk::{Client, Event, Gap, SubscribeError, Subscription};
 use tempfile::TempDir;
 
@@ -16,7 +16,7 @@ pub const FOUR_CORES: [&str; 4] = ["--set", "pin=false", "--set", "spin_us=0"];
 
 /// A running `felix dev` and its directory.
 pub struct Dev {
-    pub broker: DevBroker,
+    pub broker: Cluster,
     _folder: TempDir,
 }
 
@@ -30,7 +30,7 @@ impl Dev {
     pub fn with_cores(cores: u16, shards: u32, extra_args: &[&str]) -> Dev {
         let folder = tempfile::tempdir().unwrap();
         let args = [&FOUR_CORES[..], extra_args].concat();
-        let broker = DevBroker::start(folder.path(), &format!("0-{}", cores - 1), &args)
+        let broker = Cluster::start(folder.path(), &format!("0-{}", cores - 1), &args)
             .unwrap_or_else(|error| panic!("{error}"));
         broker.create_stream("s", shards).unwrap_or_else(|error| panic!("{error}"));
         Dev { broker, _folder: folder }

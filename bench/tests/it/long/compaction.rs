@@ -2,13 +2,11 @@
 //! acknowledged writes survive a kill.
 
 use std::path::Path;
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::dev::{DEADLINE, Dev};
-use felix_bench::binary;
 use felix_sdk::{AckMode, Bytes, Client, Group, Poll, SeekTo};
 use tokio::task::JoinSet;
 
@@ -36,12 +34,6 @@ fn value(key: usize, number: usize) -> Bytes {
 
 fn key(number: usize) -> String {
     format!("key-{number}")
-}
-
-fn felix(dev: &Dev, args: &[&str]) {
-    let mut command = Command::new(binary("felix").unwrap());
-    let output = command.args(args).arg("--dev").arg(dev.broker.ready_file()).output().unwrap();
-    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// The total size of the files below a directory. A file that is removed meanwhile counts as zero.
@@ -157,7 +149,7 @@ async fn ack_all(dev: &Dev) -> Vec<Bytes> {
 async fn logs_that_are_rewritten_stay_short_and_survive_kills() {
     let mut dev =
         Dev::start(1, &["--set", "commit_slot_bytes=1MiB", "--set", "disk_low=64MiB", "--set", SEGMENT]);
-    felix(&dev, &["cache", "create", "c", "--shards", "2"]);
+    dev.broker.create_cache("c", 2).unwrap();
     dev.broker.create_durable_stream("d", 1).unwrap();
     let files = dev.broker.ready_file().with_file_name("data").join("broker/log/shards");
     let since = Instant::now();

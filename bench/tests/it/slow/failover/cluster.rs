@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::{DevBroker, Node, Ready, binary};
+use felix_bench::{Node, Ready};
 pub use felix_harness::{until, within};
 use felix_sdk::Client;
 use felix_wire::control::Finding;
@@ -27,7 +27,7 @@ const FLAGS: &str = "--set pin=false --set segment_bytes=1MiB --set commit_slot_
 
 /// A multi-broker `felix dev` that a test can inject faults into.
 pub struct Cluster {
-    dev: DevBroker,
+    dev: felix_bench::Cluster,
     directory: TempDir,
     /// Processes that were signalled to exit, and may still be in the ready file.
     ended: RefCell<Vec<u32>>,
@@ -55,7 +55,7 @@ impl Cluster {
     pub async fn start_from(servers: Option<&Path>, nodes: usize, consistency: &str, flags: &str) -> Cluster {
         let directory = tempfile::tempdir().unwrap();
         let flags = format!("--nodes {nodes} {FLAGS} {flags}");
-        let dev = DevBroker::start_from(
+        let dev = felix_bench::Cluster::start_from(
             servers,
             directory.path(),
             "0,1",
@@ -218,8 +218,8 @@ impl Cluster {
     }
 
     pub fn command(&self, command: &str) -> Command {
-        let mut felix = Command::new(binary("felix").unwrap());
-        felix.arg("--dev").arg(self.dev.ready_file()).args(command.split(' '));
+        let mut felix = self.dev.command();
+        felix.args(command.split(' '));
         felix
     }
 

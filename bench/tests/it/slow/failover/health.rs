@@ -180,12 +180,7 @@ impl Prober {
     /// Returns the error of each shard that refuses a write or a read.
     async fn probe(&mut self, ready: &Ready) -> BTreeMap<u32, String> {
         if self.client.is_none() {
-            let seeds = ready
-                .nodes
-                .iter()
-                .fold(Client::builder(), |all, node| all.broker(node.broker_addr.to_string()));
-            let scoped = seeds.tenant(ready.tenant.clone()).namespace(ready.namespace.clone());
-            let connect = scoped.ca_file(&ready.ca_file).token_file(&ready.token_file).connect();
+            let connect = ready.client().token_file(&ready.token_file).connect();
             self.client = tokio::time::timeout(2 * PROBE_TIMEOUT, connect).await.ok().and_then(Result::ok);
         }
         let start =

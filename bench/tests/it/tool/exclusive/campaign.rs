@@ -6,9 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::{
-    APPENDED, Cell, DevBroker, Knob, Page, Remote, RunFolder, RunResult, Shape, binary, tries,
-};
+use felix_bench::{APPENDED, Cell, Cluster, Knob, Page, Remote, RunFolder, RunResult, Shape, binary, tries};
 use serde_json::Value;
 
 const TOKEN: &str = "words that only a driver knows";
@@ -211,7 +209,7 @@ fn soon(what: &str, happened: &dyn Fn() -> bool) {
 /// A campaign of one agent on a running broker.
 struct Publishing {
     agent: Agent,
-    broker: DevBroker,
+    broker: Cluster,
     place: tempfile::TempDir,
 }
 
@@ -221,7 +219,7 @@ impl Publishing {
         let place = folder();
         let (token, file) = (place.path().join("token"), place.path().join("campaign.toml"));
         std::fs::write(&token, TOKEN).unwrap();
-        let (agent, broker) = (Agent::start(&token), DevBroker::start(place.path(), "0", &[]).unwrap());
+        let (agent, broker) = (Agent::start(&token), Cluster::start(place.path(), "0", &[]).unwrap());
         let rest = "ready_file = 'ready.json'\n[[cells]]\nname = 'a'\nrate = 50\nbatch_records = 1";
         std::fs::write(file, with_agents(&[&agent], &token, rest).replace("lead_s = 10", "lead_s = 0.5"))
             .unwrap();
@@ -355,7 +353,7 @@ mod long {
         let dev = place.path().join("dev");
         std::fs::create_dir(&dev).unwrap();
         let settings = ["--set", "pin=false", "--set", "spin_us=7", "--set", "fsync=none"];
-        let broker = DevBroker::start(&dev, "0", &settings).unwrap();
+        let broker = Cluster::start(&dev, "0", &settings).unwrap();
         let agent = Agent::start(&token);
         let text =
             with_agents(&[&agent], &token, "[[cells]]\nname = 'a'\nstorage = 'fsync_none'\nrate = 100\n");
@@ -511,7 +509,7 @@ mod slow {
         std::fs::write(place.path().join("it's brief.toml"), brief_shape()).unwrap();
         let dev = place.path().join("dev");
         std::fs::create_dir(&dev).unwrap();
-        let broker = DevBroker::start(&dev, "0", &[]).unwrap();
+        let broker = Cluster::start(&dev, "0", &[]).unwrap();
         for knob in [Knob::Layout, Knob::Shards, Knob::Cores, Knob::Mtu, Knob::Batch] {
             let tries = tries(knob, &Cell::new(Shape::canonical()), &[0, 1]).unwrap();
             let command = tries[1].command("it's brief.toml");

@@ -6,7 +6,7 @@ use std::process::{Command, Output};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use felix_bench::DevBroker;
+use felix_bench::Cluster;
 use serde_json::Value;
 
 fn on_disk() -> tempfile::TempDir {
@@ -39,7 +39,7 @@ fn a_row_that_is_not_in_the_table_is_refused_with_those_that_are() {
 #[test]
 fn a_broker_of_the_bench_gives_tokens_that_outlast_its_longest_load() {
     let folder = on_disk();
-    let broker = DevBroker::start(folder.path(), "0", &[]).unwrap();
+    let broker = Cluster::start(folder.path(), "0", &[]).unwrap();
     let token = std::fs::read_to_string(&broker.ready().token_file).unwrap();
     let claims = token.split('.').nth(1).unwrap();
     let claims: Value = serde_json::from_slice(&URL_SAFE_NO_PAD.decode(claims).unwrap()).unwrap();
