@@ -291,6 +291,8 @@ mod slow {
             publisher.send(record("r", sent), key(sent)).await.unwrap().await.unwrap();
             sent += 1;
             read.until(&mut events, |read| read.count >= sent).await;
+            // Without a pause, this loop would take a whole CPU from the other tests.
+            tokio::time::sleep(Duration::from_millis(5)).await;
         }
         assert_ne!(std::fs::read(&dev.broker.ready().token_file).unwrap(), first_token);
         assert!(read.gaps.is_empty() && read.count == sent, "{} of {sent}: {:?}", read.count, read.gaps);

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::durable::{DEADLINE, SMALL_FILES, Stage};
 use crate::slow::failover::health::Health;
+use crate::support::is_long;
 use felix_sdk::{
     BatchLimits, Bytes, Client, ErrorCode, Idempotence, Offset, PublishError, Publisher, RetryClass, Start,
     SubscribeError,
@@ -232,7 +233,7 @@ async fn a_flipped_bit_in_a_stopped_brokers_files_is_refused_or_harmless() {
     let mut all = segments;
     files(&damage.log().join("slots"), &mut all);
     let mut refusals = 0;
-    for number in 0..10 {
+    for number in 0..if is_long() { 10 } else { 4 } {
         let path = if number == 0 { newest.clone() } else { all[rng.random_range(0..all.len())].clone() };
         let len = fs::metadata(&path).unwrap().len();
         let at = if number == 0 { 4_096 + 96 + 30 } else { rng.random_range(0..len) };
@@ -439,15 +440,15 @@ mod slow {
     use super::*;
 
     #[tokio::test]
-    async fn a_stream_recreated_100_times_under_load_never_shows_an_earlier_incarnation() {
-        const INCARNATIONS: u32 = 100;
+    async fn a_stream_recreated_many_times_under_load_never_shows_an_earlier_incarnation() {
+        let incarnations = if is_long() { 100 } else { 20 };
         let mut stage = Stage::set(&[&SMALL_FILES[..], &["--controlplane-sync-interval-ms=50"]].concat());
         let mut broker = stage.start_well();
         let client = stage.client().await;
         stage.stream("steady", 2);
         let steady = tokio::spawn(load(client.clone(), "steady"));
         let mut folders_before = Vec::new();
-        for incarnation in 0..INCARNATIONS {
+        for incarnation in 0..incarnations {
             stage.stream("again", 2);
             let mark = format!("life-{incarnation}");
             // A client that knows nothing of earlier incarnations.

@@ -187,9 +187,14 @@ mod slow {
     async fn a_thousand_streams_are_served_by_one_connection() {
         let cluster = TestCluster::start(&[]);
         let names: Vec<String> = (0..1_000).map(|i| format!("many-{i}")).collect();
-        for name in &names {
-            assert!(cluster.control_plane.try_stream(TENANT, NAMESPACE, name, 1).0 < 300);
-        }
+        // Streams that are created at once share the control plane's placement passes.
+        let create =
+            |name: &String| assert!(cluster.control_plane.try_stream(TENANT, NAMESPACE, name, 1).0 < 300);
+        std::thread::scope(|scope| {
+            for names in names.chunks(50) {
+                scope.spawn(|| names.iter().for_each(create));
+            }
+        });
         let client = cluster.client_of(names.last().unwrap()).await;
         let mut line = client.authed(TENANT, &cluster.token).await;
         for (i, name) in names.iter().enumerate() {

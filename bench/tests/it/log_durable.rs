@@ -7,7 +7,8 @@ use std::time::{Duration, SystemTime};
 
 use crate::durable::{SMALL_FILES, Stage};
 use felix_sdk::{
-    Bytes, Client, ConditionError, CursorReason, LogRecord, Offset, PageLimits, ReadError, Target,
+    BatchLimits, Bytes, Client, ConditionError, CursorReason, LogRecord, Offset, PageLimits, ReadError,
+    Target,
 };
 
 const STREAM: &str = "s";
@@ -41,14 +42,15 @@ async fn pages_and_times_are_those_of_what_was_appended_also_after_a_kill() {
     let log = client.log(STREAM).unwrap();
     assert_eq!(pages(&client, 0, PageLimits::default()).await, []);
     assert_eq!(log.offset_for_time(0, SystemTime::UNIX_EPOCH).await, Ok(None));
-    let publisher = client.publisher(STREAM).open().await.unwrap();
+    let publisher = client.publisher(STREAM).batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
     let padding = "x".repeat(2_000);
     let mut times = Vec::new();
     for round in 0..10_u64 {
         times.push(SystemTime::now());
         for number in round * 300..(round + 1) * 300 {
-            publisher.send(format!("record {number:06} {padding}"), None).await.unwrap().await.unwrap();
+            drop(publisher.send(format!("record {number:06} {padding}"), None).await.unwrap());
         }
+        publisher.flush().await.unwrap();
         // Records have whole milliseconds.
         tokio::time::sleep(Duration::from_millis(3)).await;
     }

@@ -31,7 +31,7 @@ fn lines(numbers: Range<u32>) -> String {
 fn publish_and_consume(dir: &Path, numbers: Range<u32>) {
     fs::write(dir.join("input"), lines(numbers.clone())).unwrap();
     felix(dir, "pub s input").unwrap();
-    assert_eq!(felix(dir, "group poll s g --ack --until-empty").unwrap(), lines(numbers));
+    assert_eq!(felix(dir, "group poll s g --ack --until-empty --wait 100ms").unwrap(), lines(numbers));
 }
 
 /// Backs up the logs at 1,000 records, writes 100 more, and restores the logs whose `inspect` row ends with one of `names`.
@@ -100,7 +100,8 @@ fn a_restored_stream_and_cache_are_served_after_a_repair_and_the_group_misses_no
         felix(dir, "sub s --from earliest --until-end").unwrap(),
         lines(0..1_000) + &lines(2_000..2_005)
     );
-    for reader in ["sub s --from earliest --until-end", "group poll s late --ack --until-empty"] {
+    for reader in ["sub s --from earliest --until-end", "group poll s late --ack --until-empty --wait 100ms"]
+    {
         let mut command = Command::new(binary("felix").unwrap());
         let output =
             command.current_dir(dir).args(reader.split(' ')).arg("--dev=ready.json").output().unwrap();
@@ -117,5 +118,5 @@ fn a_restored_group_log_redelivers_what_was_acked_after_the_backup() {
     assert_refused(dir, &["group describe s g"]);
     repair(dir, "").unwrap();
     let _broker = start(dir);
-    assert_eq!(felix(dir, "group poll s g --ack --until-empty").unwrap(), lines(1_000..1_100));
+    assert_eq!(felix(dir, "group poll s g --ack --until-empty --wait 100ms").unwrap(), lines(1_000..1_100));
 }

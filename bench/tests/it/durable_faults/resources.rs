@@ -12,7 +12,7 @@ use crate::durable::{DEADLINE, SMALL_FILES, Stage};
 
 /// The hard descriptor limit, and a number of shards or segments that needs more than that.
 fn scale() -> (u32, u32) {
-    if std::env::var_os("FELIX_TEST_LONG").is_some() { (1_024, 4_096) } else { (384, 256) }
+    if crate::support::is_long() { (1_024, 4_096) } else { (384, 256) }
 }
 
 /// One key for each shard.

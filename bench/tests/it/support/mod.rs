@@ -12,3 +12,8 @@ pub mod port;
 pub mod raw;
 
 pub use felix_harness::{DEADLINE, until, within};
+
+/// Whether `make test-long` runs the tests, which then repeat their faults more often.
+pub fn is_long() -> bool {
+    std::env::var_os("FELIX_TEST_LONG").is_some()
+}

@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::cluster::{CACHE, Cluster, NODES, STREAMS, until, within};
 use super::load::Load;
 use super::{keys, streams};
+use crate::support::is_long;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_broker_can_be_wiped_in_turn() {
@@ -77,7 +78,7 @@ async fn a_move_survives_a_kill_at_each_step() {
     let is_moving = |row: &Value| !row["move_reason"].is_null();
     // A move writes its row six times: it adds a learner, seats it, hands over, and removes the old leader.
     for (step, victim) in (0..6).flat_map(|step| (0..3).map(move |victim| (step, victim))) {
-        if std::env::var_os("FELIX_TEST_LONG").is_none() && victim != step % 3 {
+        if !is_long() && victim != step % 3 {
             continue;
         }
         let before = cluster.shard(stream);
@@ -101,7 +102,7 @@ async fn a_move_survives_a_kill_at_each_step() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rolling_restarts_cause_no_client_error() {
-    rolling_restarts("quorum", 3).await;
+    rolling_restarts("quorum", if is_long() { 3 } else { 1 }).await;
 }
 
 async fn rolling_restarts(consistency: &str, rounds: usize) {

@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use serde::{Deserialize, Serialize};
 
 use super::cluster::{CACHE, Cluster, NODES, SHARDS, until};
+use crate::support::is_long;
 
 const WORKERS: usize = 8;
 const KEYS: u64 = 997;
@@ -111,8 +112,7 @@ async fn keyed_jobs_run_once_in_order_and_on_time_through_kills_and_a_rolling_re
     if let Some(journal) = std::env::var_os(JOURNAL) {
         return work(journal.into()).await;
     }
-    let (jobs, kills) =
-        if std::env::var_os("FELIX_TEST_LONG").is_some() { (100_000, 50) } else { (4_000, 3) };
+    let (jobs, kills) = if is_long() { (100_000, 50) } else { (4_000, 3) };
     let (cluster, file) = (Cluster::start().await, tempfile::NamedTempFile::new().unwrap());
     cluster.felix("group create jobs g --ordered --max-attempts 5 --visibility 15s").unwrap();
     let (client, journal) = (cluster.client(0).await, file.path());

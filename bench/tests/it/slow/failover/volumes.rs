@@ -13,6 +13,7 @@ use super::cluster::{Cluster, NODES, SHARDS, until};
 use super::health::PROBES;
 use super::load::Load;
 use super::network::{self, run};
+use crate::support::is_long;
 
 const VOLUMES: [&str; 4] = ["a", "b", "c", "d"];
 /// The images are sparse. A volume must hold more than an hour of the load, or health reports `disk_filling` as soon as
@@ -234,7 +235,9 @@ mod privileged_mount {
             "after.rename.shards-moving",
             "after.unlink.moving",
         ];
-        for (step, stream) in steps.into_iter().zip(["jobs", "idempotent", "commits"].into_iter().cycle()) {
+        // A short run kills once while the copy is incomplete, once while there are two logs, and once during the cleanup.
+        let steps = if is_long() { &steps[..] } else { &[steps[3], steps[6], steps[9]] };
+        for (step, stream) in steps.iter().zip(["jobs", "idempotent", "commits"].into_iter().cycle()) {
             let node = cluster.leader(stream);
             fs::write(drives.file(&format!("dev-{node}.kill")), format!("run.{step}")).unwrap();
             restart(&cluster, node, Signal::KILL).await;
