@@ -11,19 +11,21 @@ fn short(change: impl FnOnce(&mut Shape)) -> Shape {
 }
 
 /// Runs `load` against a server, and then stops the server.
-pub fn against<T>(server: Sink, load: impl FnOnce(Target) -> T) -> (T, SinkCounts) {
+pub(crate) fn against<T>(server: Sink, load: impl FnOnce(Target) -> T) -> (T, SinkCounts) {
     let folder = tempfile::tempdir().unwrap();
     let target = Target::from_ready(&server.describe(folder.path()).unwrap(), "discard").unwrap();
     (load(target), server.stop().unwrap())
 }
 
-pub fn publish(server: Sink, shape: Shape) -> (Result<LoadReport, LoadError>, SinkCounts) {
+pub(crate) fn publish(server: Sink, shape: Shape) -> (Result<LoadReport, LoadError>, SinkCounts) {
     against(server, |target| run(&LoadPlan { name: "sink".to_owned(), target, shape }))
 }
 
 /// The result of a run that must succeed and be clean.
 #[track_caller]
-pub fn clean((outcome, counts): (Result<LoadReport, LoadError>, SinkCounts)) -> (LoadReport, SinkCounts) {
+pub(crate) fn clean(
+    (outcome, counts): (Result<LoadReport, LoadError>, SinkCounts),
+) -> (LoadReport, SinkCounts) {
     let report = outcome.unwrap();
     assert!(report.is_clean(), "{report}");
     (report, counts)
