@@ -1,7 +1,6 @@
 //! Keeps a catalog that may be outdated from destroying anything until an operator confirms it. Scope: decisions over rows.
 //! Invariants: while a recovery is open, brokers receive no retention limit and no writable tier for the streams that
-//! predate it, and no order to delete a history. A drill never ends. Revisions have their own rows, because an older
-//! release would drop them from a stream's row.
+//! predate it, and no order to delete a history. A drill never ends. Revisions have their own rows.
 //! Not here: replicas, which `supervisor` keeps; the differences that brokers report (`newer`).
 
 pub mod newer;

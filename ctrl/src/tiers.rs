@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use felix_wire::control::{
     Node, RegionBridges, StoreCheck, StoreFailure, StoreInfo, StoreView, Stream, StreamKey, StreamView,
-    TIER_REVISION, TierReport,
+    TierReport,
 };
 
 use crate::supervisor::Supervisor;
@@ -172,15 +172,6 @@ impl Tiers {
             *counts.entry(name.clone()).or_default() += usize::from(check.problem.is_some());
         }
         counts
-    }
-
-    /// The running brokers that have stores, but are of an older release.
-    pub fn outdated(&self, now: Duration) -> Vec<&str> {
-        let is_old = |report: &TierReport| !report.stores.is_empty() && report.revision < TIER_REVISION;
-        self.current(now)
-            .filter(|(_, reported)| is_old(&reported.report))
-            .map(|(node_id, _)| node_id.as_str())
-            .collect()
     }
 
     /// The stores by name. A store appears once for each definition if brokers disagree.

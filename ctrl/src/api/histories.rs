@@ -13,7 +13,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::stream_backups::authorize;
-use super::tiers::{Stores, require_current_brokers};
+use super::tiers::Stores;
 use crate::catalog::{self, NextHistory};
 use crate::clock;
 use crate::plane::ControlPlane;
@@ -44,7 +44,6 @@ async fn abandon(
     }
     let store = params.get("store").filter(|_| !stop).map(str::to_owned);
     let stores = Stores::read(&plane, store.as_deref().as_slice()).await?;
-    require_current_brokers(&plane)?;
     let written = caller.author.write(&plane, move |tx| {
         if stop {
             return Ok(catalog::abandon_history(tx, &key, NextHistory::None, clock::wall_millis())?);

@@ -6,9 +6,7 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::{Extension, Json};
-use felix_wire::control::{
-    Action, CLUSTER_STORES_FEATURE, ClusterSetting, ClusterSettings, MemberView, Node, Object, SettingsChange,
-};
+use felix_wire::control::{Action, ClusterSetting, ClusterSettings, MemberView, Object, SettingsChange};
 use felix_wire::input::cluster::{STORE_KEYS, keys};
 use tokio::time::Instant;
 
@@ -17,10 +15,10 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
 use super::warnings::Warnings;
+use crate::clock;
 use crate::cluster_settings::guard::Change;
 use crate::cluster_settings::{InstanceSettings, Resolved, Values};
 use crate::plane::ControlPlane;
-use crate::{clock, row};
 
 /// Where an instance's peer listener gives other instances its [`InstanceSettings`].
 pub const INSTANCE_PATH: &str = "/instance/settings";
@@ -36,11 +34,11 @@ pub fn routes(routes: &mut Routes) {
     routes.add("PATCH /v1/cluster/settings", "Set or unset cluster-wide settings", change);
 }
 
-/// The configurations of the instances that respond, by URL. An instance of an older release has none.
+/// The configurations of the instances that respond, by URL.
 pub async fn of_instances(
     plane: &ControlPlane,
     members: &[MemberView],
-) -> BTreeMap<String, Option<InstanceSettings>> {
+) -> BTreeMap<String, InstanceSettings> {
     let mut requests = Vec::new();
     for member in members.iter().filter(|member| member.reachable) {
         requests.push(of_instance(plane, member));
@@ -48,22 +46,15 @@ pub async fn of_instances(
     futures::future::join_all(requests).await.into_iter().flatten().collect()
 }
 
-async fn of_instance(
-    plane: &ControlPlane,
-    member: &MemberView,
-) -> Option<(String, Option<InstanceSettings>)> {
+async fn of_instance(plane: &ControlPlane, member: &MemberView) -> Option<(String, InstanceSettings)> {
     let url = member.instance.url.clone();
     if member.role == "active" {
-        return Some((url, Some(plane.settings.instance.clone())));
+        return Some((url, plane.settings.instance.clone()));
     }
     let http = plane.peers.get()?.borrow().clone()?;
     let request = http.get(format!("{}{INSTANCE_PATH}", member.instance.peer_url));
     let response = request.timeout(INSTANCE_TIMEOUT).send().await.ok()?;
-    match response.status().as_u16() {
-        200 => Some((url, Some(serde_json::from_slice(&response.bytes().await.ok()?).ok()?))),
-        404 => Some((url, None)),
-        _ => None,
-    }
+    Some((url, serde_json::from_slice(&response.error_for_status().ok()?.bytes().await.ok()?).ok()?))
 }
 
 async fn list(
@@ -87,9 +78,6 @@ async fn change(
     before.values.changed(&settings, &plane.settings, 0).map_err(ApiError::invalid)?;
     let instances = of_instances(&plane, &super::members::all(&plane).await?).await;
     let names_stores = STORE_KEYS.iter().any(|key| settings.contains_key(*key));
-    if settings.values().any(|value| !value.is_null()) {
-        require_upgraded(&plane, &instances, names_stores)?;
-    }
     if names_stores && !before.stores.is_empty() {
         super::tiers::wait_for_reports(&plane).await?;
     }
@@ -124,27 +112,6 @@ async fn change(
     Ok(Json(view(&plane, &after, &instances)))
 }
 
-/// A server of an older release would ignore the settings.
-fn require_upgraded(
-    plane: &ControlPlane,
-    instances: &BTreeMap<String, Option<InstanceSettings>>,
-    with_brokers: bool,
-) -> Result<(), ApiError> {
-    let mut old = Vec::from_iter(
-        instances.iter().filter(|(_, settings)| settings.is_none()).map(|(url, _)| url.clone()),
-    );
-    let is_old = |node: &Node| {
-        with_brokers
-            && node.is_serving()
-            && !node.status.features.iter().any(|feature| feature == CLUSTER_STORES_FEATURE)
-    };
-    old.extend(plane.ledger.list::<Node>(&row::nodes())?.into_iter().filter(is_old).map(|node| node.node_id));
-    match old.is_empty() {
-        true => Ok(()),
-        false => Err(ApiError::conflict(format!("upgrade these servers first: {}", old.join(", ")))),
-    }
-}
-
 /// Waits until the running brokers have checked this revision of the stores. Returns those that have no result.
 async fn wait_for_checks(plane: &ControlPlane, revision: u64) -> Result<Vec<String>, ApiError> {
     let began = Instant::now();
@@ -169,7 +136,7 @@ async fn wait_for_checks(plane: &ControlPlane, revision: u64) -> Result<Vec<Stri
 fn view(
     plane: &ControlPlane,
     cluster: &Resolved,
-    instances: &BTreeMap<String, Option<InstanceSettings>>,
+    instances: &BTreeMap<String, InstanceSettings>,
 ) -> ClusterSettings {
     let (tiers, now) = (plane.tiers(), clock::since_boot());
     let holders = tiers.running_holders(now);
@@ -178,9 +145,7 @@ fn view(
             let name = &holder.store.name;
             !holder.inherited && cluster.stores.contains_key(name) && cluster.values.key_of_store(name) == key
         });
-        let instances = instances
-            .iter()
-            .filter(|(_, found)| found.iter().any(|instance| instance.overrides.contains(key)));
+        let instances = instances.iter().filter(|(_, instance)| instance.overrides.contains(key));
         let names = brokers.map(|holder| &holder.node_id).chain(instances.map(|(url, _)| url));
         let overridden_by = Vec::from_iter(BTreeSet::from_iter(names.cloned()));
         ClusterSetting { key: key.to_owned(), value: cluster.values.show(key), overridden_by }

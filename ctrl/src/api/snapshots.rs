@@ -17,7 +17,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
-use super::tiers::{Stores, require_current_brokers};
+use super::tiers::Stores;
 use crate::backup_runs::BackupRuns;
 use crate::catalog::CatalogError;
 use crate::plane::ControlPlane;
@@ -164,8 +164,7 @@ fn require_confirmed(plane: &ControlPlane) -> Result<(), ApiError> {
 }
 
 async fn require_store(plane: &ControlPlane, store: &str) -> Result<(), ApiError> {
-    Stores::read(plane, &[store]).await?.require(store)?;
-    require_current_brokers(plane)
+    Stores::read(plane, &[store]).await?.require(store)
 }
 
 async fn run(

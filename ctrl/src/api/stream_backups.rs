@@ -19,7 +19,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
-use super::tiers::{Stores, require_current_brokers};
+use super::tiers::Stores;
 use crate::audit::TenantDeletion;
 use crate::catalog::CatalogError;
 use crate::limits::BACKUP_BYTES_MAX;
@@ -229,7 +229,6 @@ pub async fn require_own(
     source: &RestoreSource,
 ) -> Result<(), ApiError> {
     require_confirmed(plane, caller)?;
-    source.history.iter().try_for_each(|_| require_current_brokers(plane))?;
     if caller.horizon(plane, tenant)?.is_none() {
         return Ok(());
     }
@@ -328,7 +327,6 @@ async fn verify(
     check_name(NameKind::Backup, &backup).map_err(CatalogError::from)?;
     let Range { start: from, end: until } = offsets(&params)?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;
-    require_current_brokers(&plane)?;
     target.require_own(&plane, &backup).await?;
     match target.run(&plane, None, StoreAction::Verify { backup, shard, from, until }).await? {
         StoreOutcome::Verified(progress) => Ok(Json(progress)),
@@ -346,7 +344,6 @@ async fn repair(
     let Range { start: from, end: until } = offsets(&params)?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;
     let (leader, incarnation) = (target.leader(&plane, shard)?, target.source()?.incarnation);
-    require_current_brokers(&plane)?;
     match target
         .run(&plane, Some(leader), StoreAction::Repair { backup, incarnation, shard, from, until })
         .await?

@@ -159,14 +159,6 @@ pub fn has_default_store(plane: &ControlPlane) -> Result<bool, ApiError> {
         || plane.tiers().stores(clock::since_boot()).iter().any(|store| store.name == DEFAULT_STORE))
 }
 
-/// For requests that brokers of an older release would ignore.
-pub fn require_current_brokers(plane: &ControlPlane) -> Result<(), ApiError> {
-    match plane.tiers().outdated(clock::since_boot()).join(", ") {
-        old if old.is_empty() => Ok(()),
-        old => Err(ApiError::conflict(format!("upgrade these brokers first: {old}"))),
-    }
-}
-
 /// Waits briefly for the brokers that have just started, or for all if this instance has.
 pub async fn wait_for_reports(plane: &ControlPlane) -> Result<(), StoreError> {
     while awaits_reports(plane)? {

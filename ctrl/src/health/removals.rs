@@ -11,14 +11,8 @@ const VERIFYING: Kind = Kind {
     problem: "a replica is kept until a remaining one, on {nodes}, has been verified and, if necessary, repaired",
     action: "wait; if this lasts, see the other findings about {nodes}",
 };
-const TOO_OLD: Kind = Kind {
-    problem: "a surplus replica is kept, because {nodes} cannot verify its own",
-    action: "upgrade {nodes}",
-    ..VERIFYING
-};
 
 /// The findings about a shard, each with a broker that it names.
 pub(super) fn check(supervisor: &Supervisor, shard: ShardRef) -> impl Iterator<Item = (Kind, &String)> {
-    let verifying = supervisor.verifying(shard).map(|node_id| (VERIFYING, node_id));
-    verifying.chain(supervisor.unable_to_verify(shard).map(|node_id| (TOO_OLD, node_id)))
+    supervisor.verifying(shard).map(|node_id| (VERIFYING, node_id))
 }

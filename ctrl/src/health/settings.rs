@@ -17,13 +17,10 @@ const DIFFERS: Kind = Kind {
 };
 
 /// One finding for each setting that differs. `instances` is by URL.
-pub fn check_instances(
-    instances: &BTreeMap<String, Option<InstanceSettings>>,
-    cluster: &Values,
-) -> Vec<Finding> {
+pub fn check_instances(instances: &BTreeMap<String, InstanceSettings>, cluster: &Values) -> Vec<Finding> {
     let mut settings = BTreeMap::<String, BTreeMap<&String, String>>::new();
     for (url, instance) in instances {
-        for (key, value) in instance.iter().flat_map(|settings| settings.effective(cluster)) {
+        for (key, value) in instance.effective(cluster) {
             settings.entry(key).or_default().insert(url, value);
         }
     }

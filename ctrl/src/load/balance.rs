@@ -320,9 +320,7 @@ impl Loads {
         };
         let replica = |node_id: &'a String| match self.measured(node_id, shard, now) {
             Some(measured) => Ok((node_id.as_str(), measured)),
-            None => Err(refusal(format!(
-                "{node_id} has not reported the shard; retry in a moment, or upgrade the broker"
-            ))),
+            None => Err(refusal(format!("{node_id} has not reported the shard; retry in a moment"))),
         };
         Ok(Candidate { row, replicas: row.members().map(replica).collect::<Result<_, _>>()? })
     }

@@ -1,6 +1,5 @@
 //! Decides whether a process may register under a node id.
-//! Owns: each node's process and volume ids, and the list of retired processes. These are separate from the node rows,
-//! which an older release would rewrite without them.
+//! Owns: each node's process and volume ids, and the list of retired processes.
 //! Invariants: a broker with another cluster's logs is admitted only on the operator's order. A broker that lacks a
 //! volume that may hold its own logs is admitted only for its replicated shards. A superseded or deregistered process
 //! is not admitted again. A process replaces one that may be alive only with proof that it has ended.
@@ -124,7 +123,7 @@ fn may_replace_at_once(claimant: &NodeIdentity, node: &Node, known: &Known) -> b
         || known.locks.iter().any(|lock| claimant.locks.contains(lock));
     let is_given_up = !known.volumes.is_empty()
         && known.volumes.iter().all(|volume| claimant.lost_volumes.contains(&volume.id));
-    // Older brokers present no locks, and a restored catalog may know a process from long ago.
+    // A catalog from before 0.1.2 has no locks, and a restored one may know a process from long ago.
     let cannot_prove = known.locks.is_empty() || claimant.locks.is_empty() || !recovery::has_registered(node);
     known.process.is_none_or(|process| process == claimant.process)
         || has_ended
@@ -236,7 +235,7 @@ pub fn registered_volumes(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<NodeVolu
     Ok(tx.get::<Known>(&row::node_identity(node_id))?.unwrap_or_default().volumes)
 }
 
-/// The directories in which the node was last configured to keep logs. An older broker has reported only its volumes.
+/// The directories in which the node was last configured to keep logs. A catalog from before 0.1.2 has only its volumes.
 pub fn registered_drives(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Drive>, StoreError> {
     let Known { drives, volumes, .. } = tx.get(&row::node_identity(node_id))?.unwrap_or_default();
     let guess = |NodeVolume { path, .. }| Drive {

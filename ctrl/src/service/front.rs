@@ -129,10 +129,7 @@ impl Front {
                     .map(IntoResponse::into_response)
                     .ok_or_else(|| ApiError::not_found("no such member"));
             }
-            // An older instance forwards this request, which must not make it look like the active one.
-            (Peer::Instance, _)
-                if path == api::settings::INSTANCE_PATH && !parts.headers.contains_key(ORIGIN_HEADER) =>
-            {
+            (Peer::Instance, _) if path == api::settings::INSTANCE_PATH => {
                 return Ok(axum::Json(&self.settings).into_response());
             }
             (_, Some(Group::Raft(raft)))

@@ -46,7 +46,10 @@ impl Supervisor {
         Step { row, change, .. }: &Step<'_>,
     ) -> impl Iterator<Item = CopyEstimate> + use<> {
         let unreplicated = || Some(self.storage(&row.leader)?.logs.get(&row.shard_ref())?.size_bytes);
-        let bytes = self.shards[&row.shard_ref()].leader_status().map(size).or_else(unreplicated);
+        let bytes = self.shards[&row.shard_ref()]
+            .leader_status()
+            .map(|status| status.used_bytes)
+            .or_else(unreplicated);
         let count = change.add.len() + usize::from(change.rebuild.is_some());
         std::iter::repeat_n(bytes, count).flatten().map(|bytes| CopyEstimate::new(bytes, 0))
     }
@@ -87,7 +90,7 @@ impl Shard {
             return None;
         }
         let leader = self.leader_status()?;
-        let by_size = size(leader).saturating_sub(status.map_or(0, size));
+        let by_size = leader.used_bytes.saturating_sub(status.map_or(0, |status| status.used_bytes));
         // A copy that still holds records that its leader has removed can be as large as the leader, yet far behind.
         let is_misleading = self.contents.start > 0 || by_size == 0;
         Some(
@@ -101,15 +104,10 @@ impl Shard {
     fn bytes_behind(&self, leader: &ReplicaStatus, copy: &ReplicaStatus) -> u64 {
         let held = leader.end.saturating_sub(self.contents.start).max(1);
         let behind = leader.end.saturating_sub(copy.end).min(held);
-        (u128::from(size(leader)) * u128::from(behind)).div_ceil(held.into()) as u64
+        (u128::from(leader.used_bytes) * u128::from(behind)).div_ceil(held.into()) as u64
     }
 
     fn leader_status(&self) -> Option<&ReplicaStatus> {
         self.reports.iter().find(|report| report.node_id == self.row.leader).map(|report| &report.status)
     }
-}
-
-/// Older brokers report only the size of their files, which includes preallocated space.
-fn size(status: &ReplicaStatus) -> u64 {
-    if status.used_bytes > 0 || status.end == 0 { status.used_bytes } else { status.bytes }
 }

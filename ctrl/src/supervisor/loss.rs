@@ -92,10 +92,7 @@ impl Shard {
 
     /// How much the shard loses if only the logs in `kept` survive. `lost` are the members that cannot vote.
     pub(super) fn describe_shortfall(&self, kept: &[&ReplicaStatus], lost: &[&str]) -> String {
-        let Some(kept) = kept.iter().map(|status| status.tails).collect::<Option<Vec<_>>>().map(furthest)
-        else {
-            return "number unknown: an older broker does not report where its logs end".to_owned();
-        };
+        let kept = furthest(kept.iter().filter_map(|status| status.tails));
         let excess = |member: &str| self.records_beyond(self.furthest_tails(member)?, kept);
         let records = self.row.members().filter_map(|member| excess(member)).max().unwrap_or(0);
         let unknown: Vec<&str> = lost.iter().copied().filter(|member| excess(member).is_none()).collect();

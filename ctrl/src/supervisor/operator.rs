@@ -452,12 +452,10 @@ impl Supervisor {
     fn best_survivors<'a>(&'a self, shard: &'a Shard, now: Duration) -> Option<Vec<Survivor<'a>>> {
         let survivor = |node_id| Some(Survivor { node_id, status: self.working(shard, node_id, now)? });
         let all: Vec<Survivor<'_>> = shard.row.members().filter_map(survivor).collect();
-        let comparable = all.iter().all(|survivor| survivor.status.tails.is_some());
-        let tails = |survivor: &Survivor<'_>| survivor.status.tails.filter(|_| comparable);
         let rank = |survivor: &Survivor<'a>| {
             // Damage costs a few batches, and a shorter log everything after its end.
             (
-                tails(survivor),
+                survivor.status.tails,
                 survivor.status.end,
                 !survivor.status.damaged,
                 self.usable(shard, survivor.node_id, now).is_some(),
@@ -467,11 +465,11 @@ impl Supervisor {
         let candidates = all.iter().filter(|survivor| self.may_lead(shard, survivor.node_id));
         let leader = *candidates.max_by_key(|survivor| rank(survivor))?;
         let best_of = |log: usize| {
-            let tail = |survivor: &Survivor<'_>| tails(survivor).map(|tails| tails[log]);
+            let tail = |survivor: &Survivor<'_>| survivor.status.tails.map(|tails| tails[log]);
             let others =
                 all.iter().filter(|survivor| survivor.node_id != leader.node_id && survivor.status.end > 0);
             let best = others.max_by_key(|survivor| (tail(survivor), rank(survivor)))?;
-            (!comparable || tail(best) > tail(&leader)).then_some(*best)
+            (tail(best) > tail(&leader)).then_some(*best)
         };
         Some([leader].into_iter().chain(best_of(0).or_else(|| best_of(1))).collect())
     }

@@ -1,5 +1,5 @@
 //! Whether the other brokers could serve at once if one stopped. Scope: functions of [`Supervisor`].
-//! Invariants: what an older broker does not report counts as fine.
+//! Invariants: a shard that its broker has not reported on has no shortage.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -69,7 +69,7 @@ impl Edit<'_> {
         let voters = stored.voters.iter().chain(&stored.next_voters);
         let members: BTreeSet<&str> = voters.map(|voter| voter.node_id.as_str()).chain([leader]).collect();
         let irreversible = !stored.next_voters.is_empty();
-        // Older brokers do not store conflicts.
+        // Voters that an earlier release stored have no conflicts.
         let mut conflicts = std::mem::take(&mut self.quorum.conflicts);
         conflicts.retain(|replica| !stored.conflicts.contains(replica));
         self.quorum = Quorum { frozen: false, irreversible, leaving: None, ..stored.clone() };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{ROUTES_REPORT_FEATURE, ResourceKind, RoutesReport, ShardRef};
+use felix_wire::control::{ResourceKind, RoutesReport, ShardRef};
 
 use super::{Broker, ShardState, Supervisor};
 
@@ -20,28 +20,25 @@ impl Supervisor {
         self.condition(shard, now).is_some_and(|condition| condition.state == ShardState::Serving)
     }
 
-    /// Whether every running broker routes by the assignment changes below `next_seq`. Older brokers do not report it.
+    /// Whether every running broker routes by the assignment changes below `next_seq`.
     pub fn is_routed(&self, next_seq: u64, now: Duration) -> bool {
         self.have_all_reported(now, |report| report.next_seq >= next_seq)
     }
 
-    /// Whether every running broker applies the changes to streams or caches below `next_seq`. Older brokers do not
-    /// report it.
+    /// Whether every running broker applies the changes to streams or caches below `next_seq`.
     pub fn is_applied(&self, kind: ResourceKind, next_seq: u64, now: Duration) -> bool {
         self.have_all_reported(now, |report| {
             let applied = match kind {
                 ResourceKind::Stream => report.streams_next_seq,
                 ResourceKind::Cache => report.caches_next_seq,
             };
-            applied.is_none_or(|applied| applied >= next_seq)
+            applied.is_some_and(|applied| applied >= next_seq)
         })
     }
 
     fn have_all_reported(&self, now: Duration, is_enough: impl Fn(RoutesReport) -> bool) -> bool {
-        let is_awaited = |broker: &&Broker| {
-            self.is_up(&broker.node.node_id, now)
-                && broker.node.status.features.iter().any(|feature| feature == ROUTES_REPORT_FEATURE)
-        };
+        let is_awaited =
+            |broker: &&Broker| self.is_up(&broker.node.node_id, now) && broker.process().is_some();
         self.brokers.values().filter(is_awaited).all(|broker| {
             broker.routes.is_some_and(|report| Some(report.process) == broker.process() && is_enough(report))
         })

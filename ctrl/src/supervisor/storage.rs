@@ -168,8 +168,8 @@ impl Supervisor {
             && storage.volumes.iter().any(|volume| volume.room_bytes() > Some(logs.size_bytes))
     }
 
-    /// The largest new replica that a broker can take, if that is known. An older broker reports only its fullest
-    /// volume, and may choose it.
+    /// The largest new replica that a broker can take, if that is known. Until its first load report, only the free
+    /// space of its fullest volume is.
     pub fn room_bytes(&self, node_id: &str, now: Duration) -> Option<u64> {
         let roomiest = self.volumes(node_id).iter().filter_map(VolumeSample::room_bytes).max();
         roomiest.or_else(|| self.contact(node_id, now)?.free_bytes)

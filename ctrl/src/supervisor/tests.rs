@@ -10,7 +10,7 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use felix_wire::control::{FollowerStatus, Lifecycle, VERIFICATION_FEATURE};
+use felix_wire::control::{FollowerStatus, Lifecycle};
 use felix_wire::storage::LogTail;
 use proptest::prelude::*;
 use serde_json::{from_value, json};
@@ -41,8 +41,8 @@ struct Model {
     damaged: Option<u64>,
     diverged: Option<u64>,
     repairing: bool,
-    /// It has the feature, and whether it gets to the end of its logs.
-    verifies: Option<bool>,
+    /// Whether it finishes a verification that was ordered.
+    verifies: bool,
     /// Running brokers that it cannot reach.
     cut_from: Vec<usize>,
     /// What it reports when it is appointed.
@@ -67,7 +67,7 @@ impl Model {
             stopping: false,
             halted: false,
             repairing: false,
-            verifies: Some(true),
+            verifies: true,
             in_sync: true,
             end: 0,
             bytes: 0,
@@ -157,11 +157,7 @@ impl TestCluster {
             salvage: None,
             loading: false,
             reconfigured: Some(quorum.voters_generation),
-            verified: if broker.verifies == Some(true) && !broker.repairing {
-                quorum.verification
-            } else {
-                0
-            },
+            verified: if broker.verifies && !broker.repairing { quorum.verification } else { 0 },
         }
     }
 
@@ -211,8 +207,7 @@ impl TestCluster {
         let node = |(n, broker): (usize, &Model)| {
             let process = json!({"id": RandomId(broker.process), "cores": broker.cores, "peer_listener": true, "storage": true});
             let status = json!({"lifecycle": broker.lifecycle, "last_heartbeat_at_millis": 0,
-                "registered_at_millis": 0, "incarnation": 1, "process": process,
-                "features": Vec::from_iter(broker.verifies.map(|_| VERIFICATION_FEATURE))});
+                "registered_at_millis": 0, "incarnation": 1, "process": process});
             let spec = json!({"advertise_addr": "", "client_addr": format!("host-{n}:5000"), "zone": broker.zone, "region": broker.region,
                 "capacity": {"max_shards": broker.max_shards}});
             from_value(json!({"node_id": n.to_string(), "spec": spec, "status": status})).unwrap()

@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{Lifecycle, ShardRef, VERIFICATION_FEATURE, Voter};
+use felix_wire::control::{Lifecycle, ShardRef, Voter};
 
-use super::change::{Edit, is_moving};
+use super::change::Edit;
 use super::progress::Serving;
 use super::{Cause, Decision, Shard, Supervisor};
 
@@ -17,21 +17,9 @@ impl Supervisor {
     pub fn verifying(&self, shard: ShardRef) -> impl Iterator<Item = &String> {
         let row = self.row(shard);
         let quorum = row.and_then(|row| row.quorum.as_ref()).filter(|quorum| quorum.verification != 0);
-        let stayers = quorum.into_iter().flat_map(|quorum| {
+        quorum.into_iter().flat_map(|quorum| {
             quorum.voters.iter().map(|voter| &voter.node_id).filter(|id| quorum.leaving.as_ref() != Some(id))
-        });
-        stayers.filter(|node_id| self.can_verify(node_id))
-    }
-
-    /// The members that are too old to verify their logs, if the shard has more replicas than it should.
-    pub fn unable_to_verify(&self, shard: ShardRef) -> impl Iterator<Item = &String> {
-        let has_surplus = |shard: &&Shard| {
-            self.spec(shard).is_some_and(|spec| shard.row.members().count() > spec.replicas)
-                && !is_moving(&shard.row)
-        };
-        let members =
-            self.shards.get(&shard).filter(has_surplus).into_iter().flat_map(|shard| shard.row.members());
-        members.filter(|node_id| !self.can_verify(node_id))
+        })
     }
 
     /// Why a member cannot start to leave without a replacement.
@@ -41,27 +29,18 @@ impl Supervisor {
         leaver: &str,
         now: Duration,
     ) -> Option<&'static str> {
-        let stayers = || shard.row.members().filter(|member| *member != leaver);
-        match () {
-            () if self.is_given_up(shard, leaver)
-                || stayers().any(|id| self.is_verifiable(shard, id, now)) =>
-            {
-                None
-            }
-            () if stayers().any(|id| self.can_verify(id)) => {
-                Some("no remaining replica is sound enough to be verified; see `felix cluster health`")
-            }
-            () => Some("the brokers that would keep the shard are too old to verify it; upgrade them"),
-        }
+        let mut stayers = shard.row.members().filter(|member| *member != leaver);
+        let may_leave =
+            self.is_given_up(shard, leaver) || stayers.any(|id| self.is_verifiable(shard, id, now));
+        (!may_leave)
+            .then_some("no remaining replica is sound enough to be verified; see `felix cluster health`")
     }
 
-    /// Whether one of `stayers` must be verified before `leaver` is deleted. A move between older brokers goes on without.
+    /// Whether one of `stayers` must be verified before `leaver` is deleted.
     pub(super) fn needs_verification(&self, shard: &Shard, leaver: &str, stayers: &[Voter]) -> bool {
         let is_new = |voter: &Voter| shard.row.joining.as_ref() == Some(&voter.node_id);
         let is_copied = stayers.len() > 1 && stayers.iter().any(is_new);
-        !is_copied
-            && !self.is_given_up(shard, leaver)
-            && stayers.iter().any(|voter| self.can_verify(&voter.node_id))
+        !is_copied && !self.is_given_up(shard, leaver) && !stayers.is_empty()
     }
 
     /// Whether an operator has accepted the loss of a member's replica.
@@ -74,13 +53,8 @@ impl Supervisor {
                 .is_some_and(|quorum| quorum.forfeited.contains(&quorum.current(node_id)))
     }
 
-    fn can_verify(&self, node_id: &str) -> bool {
-        self.node(node_id)
-            .is_some_and(|node| node.status.features.iter().any(|feature| feature == VERIFICATION_FEATURE))
-    }
-
     fn is_verifiable(&self, shard: &Shard, node_id: &str, now: Duration) -> bool {
-        self.can_verify(node_id) && self.usable(shard, node_id, now).is_some_and(|status| !status.damaged)
+        self.usable(shard, node_id, now).is_some_and(|status| !status.damaged)
     }
 }
 

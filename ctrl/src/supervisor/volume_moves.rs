@@ -237,7 +237,7 @@ pub fn find_volume<'a>(
     let mut found = volumes.iter().filter(|volume| std::path::Path::new(&volume.path).ends_with(path));
     match (found.next(), found.next()) {
         (Some(volume), None) if !volume.id.is_empty() => Ok(volume),
-        (Some(_), None) => refuse(format!("{node_id} does not use that volume, or must be upgraded first")),
+        (Some(_), None) => refuse(format!("{node_id} does not use that volume")),
         _ if volumes.is_empty() => refuse(format!("{node_id} has not reported any volume; is it running?")),
         _ => {
             let paths: Vec<&str> = volumes.iter().map(|volume| &*volume.path).collect();

@@ -41,12 +41,6 @@ impl TestApi {
         self.patch(PATH, json!({"settings": settings})).await
     }
 
-    async fn register_with(&self, features: &[&str]) {
-        let features = [&felix_wire::control::BASELINE_FEATURES, features].concat();
-        let body = json!({"node_id": "a", "advertise_addr": "127.0.0.1:7000", "features": features});
-        assert_eq!(self.post("/v1/nodes", body).await.status, 200);
-    }
-
     /// Reports that broker `a` has found `id` in the cluster's store `far`. Returns the id that the cluster expects.
     async fn report_id(&self, revision: &Value, id: &str) -> Value {
         let report = json!({"revision": 1, "stores": [{"name": "far", "region": "local", "location": "s3://b"}],
@@ -136,10 +130,8 @@ async fn the_golden_row_opens_with_its_secrets() {
 #[tokio::test(start_paused = true)]
 async fn a_store_with_a_history_changes_its_place_only_while_no_broker_uses_it() {
     let api = TestApi::with_store_key().await;
-    api.register_with(&["tiering"]).await;
     let (first, second, third) = ("http://127.0.0.1:1", "http://127.0.0.1:2", "http://127.0.0.1:3");
-    assert_refused(&api.set(bucket(first, SECRET)).await, 409, "upgrade these servers first: a");
-    api.register_with(&["tiering", "cluster_stores"]).await;
+    api.register("a", 7_000).await;
     assert_eq!(api.set(bucket(first, SECRET)).await.status, 200);
     let old = api.stores_for_broker().await["revision"].clone();
     assert_eq!(api.report_id(&old, "one").await, "one");

@@ -361,10 +361,8 @@ async fn an_abandoned_history_is_replaced_once_and_never_deleted() {
     let body = tiered("s", &json!({"store": "far", "read_only": true, "next_id": "c-1"}));
     let created = api.create_stream(body).await.json();
     assert!(created["tier"]["read_only"].is_null() && created["tier"]["next_id"].is_null());
-    api.poll("a", json!({"prepared": [api.directory(&created, "far")], "revision": 0})).await;
+    api.poll("a", json!({"prepared": [api.directory(&created, "far")]})).await;
     let abandon = async |store| api.post(&format!("{S}/history/abandon?store={store}"), json!({})).await;
-    assert_eq!(message(&abandon("far").await), "upgrade these brokers first: a");
-    api.poll("a", json!({})).await;
     assert_eq!(abandon("unknown").await.status, 412);
     let id = abandon("default").await.json()["tier"]["next_id"].clone();
     assert_eq!(abandon("default").await.json()["tier"]["next_id"], id);

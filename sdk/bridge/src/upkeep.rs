@@ -57,7 +57,7 @@ pub async fn create(bridge: &Bridge, pair: &Pair, source: &End, regions: &[Strin
     if compacts && created.tier.is_some() {
         // With a history in the default store, it could never be compacted.
         let route = ["namespaces", name.namespace(), "streams", name.stream(), "history", "abandon"];
-        cluster.call(&route, |api, path| api.write::<Value>(&Method::POST, path, "stop=true&store=")).await?;
+        cluster.call(&route, |api, path| api.write::<Value>(&Method::POST, path, "stop=true")).await?;
     }
     Ok(created)
 }

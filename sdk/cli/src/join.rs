@@ -203,10 +203,6 @@ fn send<T: DeserializeOwned>(cluster: &Http, target: &str, request: &MachineRequ
         }
     };
     match response.error() {
-        Some(error) if error.message.starts_with("this port is for brokers") => Err(Failure::new(
-            Kind::Refused,
-            "the control plane is too old for `felix join`; upgrade it, or use `felix node invite`",
-        )),
         error if !response.is_success() => {
             Err(api::refused(&Method::GET, response.status, error, &response.body))
         }

@@ -315,17 +315,7 @@ impl Admin {
         if let Some(codec) = compression.codec() {
             body["compression"] = json!(codec);
         }
-        let window = common.dedup_window_seconds;
         let created: wire::Stream = self.create("streams", body, common).await?;
-        change::check_window(window, created.dedup_window_seconds)?;
-        if cleanup.is_some() && !created.cleanup.policy.compacts() {
-            let message = "the stream exists, but the control plane is too old to compact it";
-            return Err(AdminError::Config(message.to_owned()));
-        }
-        if created.compression != compression.codec() {
-            let message = "the stream exists, but the control plane is too old to set its compression";
-            return Err(AdminError::Config(message.to_owned()));
-        }
         Ok(of_stream(created))
     }
 
@@ -344,9 +334,7 @@ impl Admin {
     /// # Errors
     /// As [`Admin::create_stream`].
     pub async fn create_cache(&self, cache: NewCache) -> Result<Resource, AdminError> {
-        let window = cache.dedup_window_seconds;
         let created: wire::Cache = self.create("caches", json!({"cache": cache.name}), cache).await?;
-        change::check_window(window, created.dedup_window_seconds)?;
         Ok(of_cache(created))
     }
 

@@ -24,7 +24,7 @@ const MEASURES = {
 
 /** @param {import("./api.js").Session} session @param {Record<string, string>} subject @param {string[]} names */
 export async function charts(session, subject, names) {
-  // The active instance may be of an older release, and the view's other requests report any other failure.
+  // The view's other requests report a failure.
   const target = `/v1/cluster/load/history?${new URLSearchParams(subject)}`;
   const { items } = await session.get(target, 5000).catch(() => ({ items: [] }));
   return section("Last 15 minutes", element("div", "charts", ...names.map((name) => chart(name, items))));

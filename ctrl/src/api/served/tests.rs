@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use felix_wire::control::{Assignment, Lifecycle, Node, ROUTES_REPORT_FEATURE, RandomId};
+use felix_wire::control::{Assignment, Lifecycle, Node, RandomId};
 use serde_json::json;
 
 use super::*;
@@ -74,7 +74,7 @@ fn put_node(tx: &mut Tx<'_>, lifecycle: Lifecycle) -> Result<(), StoreError> {
     let process = json!({"id": PROCESS, "cores": 1, "peer_listener": false, "storage": true});
     let status = json!({
         "lifecycle": lifecycle, "last_heartbeat_at_millis": 1, "registered_at_millis": 1, "incarnation": 1,
-        "features": [ROUTES_REPORT_FEATURE], "process": process,
+        "process": process,
     });
     let node = json!({"node_id": "a", "spec": {"advertise_addr": "127.0.0.1:1"}, "status": status});
     tx.put(row::node("a"), &serde_json::from_value::<Node>(node).unwrap());

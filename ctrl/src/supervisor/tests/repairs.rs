@@ -117,11 +117,6 @@ fn a_forced_promotion_keeps_the_best_of_each_log() {
     let damage = |brokers: &mut [Model]| (brokers[1].intact, brokers[2].damaged) = (true, Some(0));
     assert_eq!(promoted(&[old, new], damage), "2 of 2", "a damaged replica has the newest records");
     assert_eq!(promoted(&[new, new], damage), "1 of 1", "a sound replica has the same records");
-    assert_eq!(
-        promoted(&[old, new], |brokers| brokers[2].tails = None),
-        "1 of 12",
-        "an older broker reports no terms"
-    );
 }
 
 #[test]

@@ -10,11 +10,11 @@ impl TestCluster {
     fn unverified(brokers: u64) -> TestCluster {
         let mut cluster = TestCluster::serving(brokers, 1);
         cluster.plans = true;
-        cluster.set_verifies(Some(false));
+        cluster.set_verifies(false);
         cluster
     }
 
-    fn set_verifies(&mut self, verifies: Option<bool>) {
+    fn set_verifies(&mut self, verifies: bool) {
         self.brokers.iter_mut().for_each(|broker| broker.verifies = verifies);
     }
 
@@ -49,11 +49,11 @@ fn a_lower_factor_deletes_each_replica_only_after_a_remaining_one_is_verified() 
     );
     assert_eq!(cluster.supervisor.moves(cluster.now)[0].step, "verifying");
     cluster.restart_ctrl();
-    cluster.brokers[2].verifies = Some(true);
+    cluster.brokers[2].verifies = true;
     assert_eq!(cluster.members_after(10), "012", "the replica that leaves does not count");
-    cluster.brokers[1].verifies = Some(true);
+    cluster.brokers[1].verifies = true;
     assert_eq!(cluster.members_after(10), "01");
-    (cluster.brokers[0].verifies, cluster.brokers[0].repairing) = (Some(true), true);
+    (cluster.brokers[0].verifies, cluster.brokers[0].repairing) = (true, true);
     assert_eq!(cluster.members_after(10), "01");
     cluster.brokers[0].repairing = false;
     assert_eq!((cluster.members_after(10), cluster.reasons()), ("0".into(), String::new()));
@@ -66,14 +66,14 @@ fn a_leaving_replica_that_goes_down_loses_its_vote_but_keeps_its_files() {
     cluster.run(5);
     cluster.brokers[1].running = false;
     assert_eq!((cluster.members_after(400), cluster.state()), ("01".into(), ShardState::Serving));
-    cluster.brokers[0].verifies = Some(true);
+    cluster.brokers[0].verifies = true;
     assert_eq!(cluster.members_after(5), "0");
 }
 
 #[test]
 fn a_former_voter_is_kept_until_the_survivor_is_verified_or_an_operator_gives_it_up() {
     let releases: [fn(&mut TestCluster); 2] = [
-        |cluster| cluster.brokers[0].verifies = Some(true),
+        |cluster| cluster.brokers[0].verifies = true,
         |cluster| cluster.brokers[1].lifecycle = Lifecycle::Left,
     ];
     for release in releases {
@@ -90,7 +90,7 @@ fn a_drain_waits_only_if_the_new_copy_will_be_the_only_one() {
     for (replicas, waiting, done) in [(1, "01", "1"), (3, "123", "123")] {
         let mut cluster = TestCluster::unverified(replicas);
         cluster.brokers[0].lifecycle = Lifecycle::Draining;
-        cluster.join(|broker| broker.verifies = Some(false));
+        cluster.join(|broker| broker.verifies = false);
         assert_eq!(cluster.members_after(30), waiting);
         let drain = cluster.supervisor.drain_status("0", cluster.now);
         assert_eq!(
@@ -98,7 +98,7 @@ fn a_drain_waits_only_if_the_new_copy_will_be_the_only_one() {
             drain.remaining
         );
         assert_eq!(drain.remaining, usize::from(waiting != done));
-        cluster.set_verifies(Some(true));
+        cluster.set_verifies(true);
         assert_eq!(cluster.members_after(10), done);
     }
 }
@@ -108,25 +108,6 @@ fn a_replica_that_turns_out_to_be_beyond_repair_leaves_instead() {
     let mut cluster = TestCluster::unverified(2);
     cluster.lower_factor();
     cluster.run(5);
-    (cluster.brokers[0].damaged, cluster.brokers[1].verifies) = (Some(0), Some(true));
+    (cluster.brokers[0].damaged, cluster.brokers[1].verifies) = (Some(0), true);
     assert_eq!(cluster.members_after(30), "1");
-}
-
-#[test]
-fn older_brokers_still_move_shards_but_keep_a_surplus_replica_and_say_so() {
-    let mut cluster = TestCluster::unverified(1);
-    cluster.join(|_| {});
-    cluster.set_verifies(None);
-    cluster.run(10);
-    cluster.order(|supervisor, now| supervisor.start_move(FIRST, "1", now)).unwrap();
-    assert_eq!(cluster.members_after(10), "1");
-
-    let mut cluster = TestCluster::unverified(2);
-    cluster.set_verifies(None);
-    cluster.lower_factor();
-    assert_eq!(cluster.members_after(30), "01");
-    assert!(cluster.reasons().contains("cannot verify") && cluster.reasons().contains("upgrade them"));
-    assert!(cluster.health().healthy, "a rolling upgrade waits for health");
-    cluster.brokers[0].verifies = Some(true);
-    assert_eq!(cluster.members_after(10), "0");
 }

@@ -13,7 +13,7 @@ use felix_wire::control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use serde::Serialize;
 
 use super::loss::{self, confirm_loss};
-use super::stream::{ConsistencyArg, copies, if_too_old, warn_if_unsupported};
+use super::stream::{ConsistencyArg, copies, if_too_old};
 use super::{Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark, show_created};
 use crate::argument;
 use crate::keys::KeysArgs;
@@ -225,7 +225,6 @@ impl Verb {
             }
             Verb::Create(args) => {
                 let response = args.create(&api, &all).map_err(no_namespace)?;
-                warn_if_unsupported(response.document.copies, response.document.cache.replication_factor);
                 wait_until_known(&context.settings, &args.cache);
                 show_created(context.format, &response)
             }

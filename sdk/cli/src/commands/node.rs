@@ -96,7 +96,7 @@ impl Verb {
                     "PEER_ADDRESS",
                     "REACHABLE",
                 ];
-                // STATE changes only when a lease expires. An older control plane has no health route.
+                // STATE changes only when a lease expires.
                 let health = api.get::<ClusterHealth>(&["v1", "cluster", "health"]).ok();
                 let row = |view: &NodeView| row(view, health.as_ref());
                 context.format.rows(&api.list::<NodeView>(&["v1", "nodes"], "")?, &headers, row)
@@ -136,8 +136,7 @@ fn info(api: &Api, format: Format, node_id: &str) -> Outcome {
         volumes: Vec<VolumeView>,
     }
     let view = api.get::<NodeView>(&["v1", "nodes", node_id])?;
-    // An older control plane has no such route.
-    let volumes = volume::list(api, Some(node_id)).unwrap_or_default();
+    let volumes = volume::list(api, Some(node_id))?;
     if format == Format::Json {
         return format.one(&Info { view, volumes });
     }

@@ -18,7 +18,6 @@ use clap::{Args, Subcommand, ValueEnum};
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::{Answer, encode};
 use felix_sdk_tools::connect::connect;
-use felix_sdk_tools::failure::Kind;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
@@ -248,18 +247,6 @@ impl MutableArgs {
     fn cleanup(&self, held: Cleanup, stops: bool) -> Outcome<Cleanup> {
         self.compaction.cleanup(held, self.limits.names_retention(), stops)
     }
-
-    /// # Errors An older control plane has ignored `--compression`.
-    fn check_compression(&self, stream: &Stream) -> Outcome {
-        if self.compression.is_some_and(|requested| requested.codec() != stream.compression) {
-            let message = format!(
-                "`{}` is not compressed, because the control plane is too old; upgrade it",
-                stream.stream
-            );
-            return Err(Failure::new(Kind::Conflict, message));
-        }
-        Ok(())
-    }
 }
 
 impl Verb {
@@ -312,9 +299,7 @@ impl Verb {
                     .map_err(if_too_old)
                     .map_err(no_namespace)?;
                 compaction::check_applied(&response.document.stream, cleanup)?;
-                args.mutable.check_compression(&response.document.stream)?;
                 args.mutable.limits.warn_if_only_local(&response.document.stream);
-                warn_if_unsupported(response.document.copies, response.document.stream.replication_factor);
                 if !args.no_wait {
                     wait_until_served(&context.settings, &args.stream, args.shards);
                 }
@@ -355,7 +340,6 @@ impl SetArgs {
         retention::review(context, api, held, &patch, self.yes)?;
         let mut view: StreamView = patch_and_wait(api, path, &patch, self.no_wait)?;
         compaction::check_applied(&view.stream, patch.cleanup.unwrap_or_default())?;
-        self.mutable.check_compression(&view.stream)?;
         if let Some(shards) = self.shards {
             view = grow::follow(api, path, view, shards, self.no_wait)?;
             grow::extend_groups(&context.settings, &held.stream, &view.stream);
@@ -397,7 +381,7 @@ fn with_log<T>(
     })
 }
 
-/// What the brokers last reported about the namespace. An older control plane has no such report.
+/// What the brokers last reported about the namespace.
 fn load(context: &Context, api: &Api) -> Outcome<ClusterLoad> {
     let [tenant, namespace] = [context.settings.tenant()?, context.settings.namespace()].map(encode);
     api.query(&["v1", "cluster", "load"], &format!("top={LISTED_MAX}&tenant={tenant}&namespace={namespace}"))
@@ -491,13 +475,6 @@ pub(super) fn if_too_old(failure: Failure) -> Failure {
     match failure.message.contains("invalid body") {
         true => failure.while_doing("the control plane is older than this felix; upgrade it first"),
         false => failure,
-    }
-}
-
-/// Newer control planes return their own warnings.
-pub(super) fn warn_if_unsupported(copies: Option<u32>, requested: u32) {
-    if copies.is_none() && requested > 1 {
-        remark("warning: this control plane does not support replication; each shard has one replica");
     }
 }
 

@@ -173,10 +173,6 @@ impl Admin {
     pub async fn update_stream(&self, name: &str, update: StreamUpdate) -> Result<Resource, AdminError> {
         let patch = update.into_patch(&self.get_stream(name).await?)?;
         let stream = self.patch_stream(name, &patch).await?;
-        check_window(patch.dedup_window_seconds, stream.dedup_window_seconds)?;
-        if patch.compression.is_some_and(|requested| requested.codec() != stream.compression) {
-            return Err(too_old("set the compression"));
-        }
         Ok(of_stream(stream))
     }
 
@@ -197,9 +193,6 @@ impl Admin {
     pub async fn grow_stream(&self, name: &str, shards: u32) -> Result<Resource, AdminError> {
         let patch = StreamPatch { shards: Some(shards), ..StreamPatch::default() };
         let (mut stream, deadline) = (self.patch_stream(name, &patch).await?, Instant::now() + GROWTH_WAIT);
-        if stream.shards != shards {
-            return Err(too_old("add shards"));
-        }
         while stream.open_shards() < shards {
             if Instant::now() >= deadline {
                 return Err(AdminError::OutcomeUnknown(format!(
@@ -244,7 +237,6 @@ impl Admin {
     pub async fn update_cache(&self, name: &str, update: CacheUpdate) -> Result<Resource, AdminError> {
         let cache: wire::Cache =
             self.call(Method::PATCH, self.item("caches", name)?, Some(json!(update.0))).await?;
-        check_window(update.0.dedup_window_seconds, cache.dedup_window_seconds)?;
         Ok(of_cache(cache))
     }
 
@@ -269,15 +261,6 @@ impl Admin {
 
 fn limit(amount: Option<u64>) -> Option<u64> {
     Some(amount.unwrap_or(u64::MAX).min(Retention::UNLIMITED))
-}
-
-/// An older control plane ignores the fields that it does not know.
-pub(super) fn check_window(requested: Option<u32>, stored: Option<u32>) -> Result<(), AdminError> {
-    if requested.is_some() && stored.is_none() { Err(too_old("set a deduplication window")) } else { Ok(()) }
-}
-
-fn too_old(action: &str) -> AdminError {
-    AdminError::Config(format!("the control plane is too old to {action}; upgrade it"))
 }
 
 #[cfg(test)]

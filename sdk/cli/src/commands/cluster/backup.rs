@@ -27,7 +27,6 @@ use felix_wire::control::{BackupRunStatus, BackupRunStep, DEFAULT_STORE, RandomI
 use felix_wire::input;
 use serde_json::{Value, json};
 
-use super::status::too_old;
 use crate::commands::Context;
 use crate::commands::stream::backup::{Patience, cluster_backup_store};
 use format::Snapshot;
@@ -117,7 +116,7 @@ impl BackupArgs {
         }
         let Some(every) = self.every else { return self.run_when_due(context, &repository()?) };
         // A mistyped store or a missing permission ends the command; later failures do not.
-        repository()?.list_clusters().map_err(too_old)?;
+        repository()?.list_clusters()?;
         loop {
             if let Err(failure) = repository().and_then(|repository| self.run_when_due(context, &repository))
             {
@@ -131,7 +130,7 @@ impl BackupArgs {
     fn run_when_due(&self, context: &Context, repository: &Repository<'_>) -> Outcome {
         let begin = BackupRunStep::Begin { every_seconds: self.every.map(|every| every.as_secs()) };
         for attempt in 0_u64.. {
-            match repository.report(begin.clone()).map_err(too_old)? {
+            match repository.report(begin.clone())? {
                 BackupRunStatus { due_in_seconds: Some(seconds), .. } => {
                     std::thread::sleep(Duration::from_secs(seconds).min(PAUSE_MAX));
                 }
@@ -196,7 +195,7 @@ impl ListArgs {
         let store = choose_store(api, self.store.as_ref(), self.patience)?;
         let own_repository = Repository::own(api, &store, RandomId(0), self.patience)?;
         let mut snapshots = Vec::new();
-        for cluster in own_repository.list_clusters().map_err(too_old)? {
+        for cluster in own_repository.list_clusters()? {
             let repository = own_repository.of_cluster(&cluster);
             for name in repository.list_snapshots()? {
                 match repository.snapshot(&name) {

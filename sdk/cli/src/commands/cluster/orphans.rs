@@ -12,9 +12,7 @@ use felix_wire::input::escape;
 use crate::commands::loss::{self, confirm_loss};
 
 pub(super) fn list(api: &Api) -> Outcome<Vec<OrphanView>> {
-    let too_old =
-        Failure::new(Kind::NotFound, "this control plane does not track orphans; upgrade felix-ctrl");
-    api.list(&["v1", "cluster", "orphans"], "").map_err(|failure| failure.if_not_found(too_old))
+    api.list(&["v1", "cluster", "orphans"], "")
 }
 
 pub(super) fn show(format: Format, orphans: &[OrphanView]) -> Outcome {

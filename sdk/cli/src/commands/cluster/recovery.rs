@@ -8,8 +8,6 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, confirm, print_line, remark};
 use felix_wire::control::{RecoveryCause, RecoveryConfirmation, RecoveryView, SettingsSource};
 
-use super::status::too_old;
-
 const PATH: [&str; 3] = ["v1", "cluster", "recovery"];
 /// Running brokers find a restored control plane and report within this time.
 const REPORT_WAIT: Duration = Duration::from_secs(10);
@@ -85,7 +83,7 @@ impl RecoveryArgs {
 fn read(api: &Api) -> Outcome<RecoveryView> {
     let began = Instant::now();
     loop {
-        let view: RecoveryView = api.get(&PATH).map_err(too_old)?;
+        let view: RecoveryView = api.get(&PATH)?;
         if view.silent_brokers.is_empty() || began.elapsed() >= REPORT_WAIT {
             return Ok(view);
         }

@@ -10,7 +10,6 @@ use felix_wire::control::{ClusterSetting, ClusterSettings, SettingsChange};
 use felix_wire::input::cluster::{STORE_KEYS, check_key, from_argument};
 use serde_json::Value;
 
-use super::status::too_old;
 use crate::commands::joined;
 
 const PATH: [&str; 3] = ["v1", "cluster", "settings"];
@@ -61,7 +60,7 @@ pub fn unset(format: Format, api: &Api, keys: &[String]) -> Outcome {
 }
 
 pub fn list(format: Format, api: &Api) -> Outcome {
-    let view: ClusterSettings = api.get(&PATH).map_err(too_old)?;
+    let view: ClusterSettings = api.get(&PATH)?;
     view.problems.iter().for_each(|problem| remark(&format!("warning: {problem}")));
     print(format, &view.items)
 }
@@ -71,7 +70,7 @@ pub(super) fn restore(api: &Api, saved: &BTreeMap<String, Option<String>>) -> Ou
     if saved.is_empty() {
         return Ok(Vec::new());
     }
-    let current: ClusterSettings = api.get(&PATH).map_err(too_old)?;
+    let current: ClusterSettings = api.get(&PATH)?;
     let (mut change, mut warnings) = (SettingsChange::default(), Vec::new());
     for (key, value) in saved {
         let listed = current.items.iter().find(|item| item.key == *key);
@@ -94,7 +93,7 @@ fn normalize(key: &str) -> String {
 }
 
 fn change(format: Format, api: &Api, change: &SettingsChange) -> Outcome {
-    let ClusterSettings { mut items, problems } = api.patch(&PATH, change).map_err(too_old)?;
+    let ClusterSettings { mut items, problems } = api.patch(&PATH, change)?;
     items.retain(|item| change.settings.contains_key(&item.key));
     for ClusterSetting { key, overridden_by, .. } in
         items.iter().filter(|item| !item.overridden_by.is_empty())

@@ -15,7 +15,7 @@ use crate::commands::joined;
 const FOLLOW_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn health(format: Format, api: &Api) -> Outcome {
-    let health: ClusterHealth = api.get(&["v1", "cluster", "health"]).map_err(too_old)?;
+    let health: ClusterHealth = api.get(&["v1", "cluster", "health"])?;
     let mut summary = format!(
         "{} broker(s), {} shard(s), {} replicated, {} unavailable, {} under-replicated, largest lag {}",
         health.brokers,
@@ -50,7 +50,7 @@ pub(super) fn health(format: Format, api: &Api) -> Outcome {
 }
 
 pub(super) fn events(format: Format, api: &Api, follow: bool) -> Outcome {
-    let read = || api.list::<ClusterEvent>(&["v1", "cluster", "events"], "").map_err(too_old);
+    let read = || api.list::<ClusterEvent>(&["v1", "cluster", "events"], "");
     let cells = |event: &ClusterEvent| {
         let time = date::show(event.at_millis / 1_000, date::now_s());
         vec![time, event.kind.clone(), event.subject.clone(), event.message.clone()]
@@ -77,7 +77,7 @@ pub(super) fn events(format: Format, api: &Api, follow: bool) -> Outcome {
 }
 
 pub(super) fn audit(format: Format, api: &Api) -> Outcome {
-    let entries: Vec<AuditEntry> = api.list(&["v1", "audit"], "").map_err(too_old)?;
+    let entries: Vec<AuditEntry> = api.list(&["v1", "audit"], "")?;
     format.rows(&entries, &["TIME", "ACTOR", "ADDRESS", "ACTION", "OBJECT"], |entry| {
         let time = date::show(entry.at_millis / 1_000, date::now_s());
         vec![time, entry.actor.clone(), entry.address.clone(), entry.action.clone(), entry.object.clone()]
@@ -85,8 +85,7 @@ pub(super) fn audit(format: Format, api: &Api) -> Outcome {
 }
 
 pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {
-    let read =
-        || api.get::<FleetFeatures>(&["v1", "fleet", "features"]).map(|all| all.features).map_err(too_old);
+    let read = || api.get::<FleetFeatures>(&["v1", "fleet", "features"]).map(|all| all.features);
     if finish {
         let mut pending = read()?;
         pending.retain(|row| !matches!(&*row.state, "enabled" | "optional"));
@@ -104,11 +103,4 @@ pub(super) fn upgrade(format: Format, api: &Api, finish: bool) -> Outcome {
         remark("run `felix cluster upgrade finish` to enable what is ready; you cannot downgrade afterwards");
     }
     Ok(())
-}
-
-pub(super) fn too_old(failure: Failure) -> Failure {
-    failure.if_not_found(Failure::new(
-        Kind::NotFound,
-        "the control plane lacks this command; upgrade felix-ctrl",
-    ))
 }

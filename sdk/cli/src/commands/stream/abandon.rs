@@ -55,9 +55,7 @@ impl AbandonArgs {
         confirm_loss(&action, self.yes)?;
         let store = self.tier.as_ref().unwrap_or(&old.store);
         let abandon = [&path[..], &["history", "abandon"]].concat();
-        // An older control plane rejects the empty store, whereas it would ignore `stop`.
-        let query =
-            if self.stop { "stop=true&store=".to_owned() } else { format!("store={}", encode(store)) };
+        let query = if self.stop { "stop=true".to_owned() } else { format!("store={}", encode(store)) };
         api.write::<Stream>(&Method::POST, &abandon, &query)?;
         old.moving.as_ref().inspect(|to| super::relocate::note_cancelled(to, &path));
         let id = (!self.stop).then(|| self.wait(api, &path)).transpose();

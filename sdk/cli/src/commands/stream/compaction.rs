@@ -89,13 +89,8 @@ pub(super) fn kept_limits(held: Option<&Stream>, cleanup: Cleanup) -> Retention 
 }
 
 /// # Errors
-/// An older control plane has ignored the request.
+/// The cluster cannot store the requested partitioner yet.
 pub(super) fn check_applied(stream: &Stream, requested: Cleanup) -> Outcome {
-    if requested.policy.compacts() && !stream.cleanup.policy.compacts() {
-        let message =
-            format!("`{}` is not compacted, because the control plane is too old; upgrade it", stream.stream);
-        return Err(Failure::new(Kind::Conflict, message));
-    }
     if requested.policy.compacts()
         && !requested.partitioners.is_empty()
         && stream.cleanup.partitioners.is_empty()

@@ -21,9 +21,6 @@ pub(super) fn follow(
     shards: u32,
     no_wait: bool,
 ) -> Outcome<StreamView> {
-    if view.stream.shards != shards {
-        return Err(Failure::new(Kind::Refused, "this control plane cannot add shards; upgrade it"));
-    }
     let deadline = Instant::now() + WAIT;
     while !no_wait && view.stream.open_shards() < shards {
         if Instant::now() >= deadline {

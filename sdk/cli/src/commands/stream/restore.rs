@@ -11,9 +11,9 @@ use felix_sdk_tools::positions;
 use felix_sdk_tools::served::wait_until_served;
 use felix_sdk_tools::settings::Settings;
 use felix_wire::control::{
-    BACKUP_FORMAT, Backup, Cleanup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX,
-    RestoreGap, RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate,
-    StreamPatch, StreamView, Tier,
+    BACKUP_FORMAT, Backup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap,
+    RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch,
+    StreamView, Tier,
 };
 use felix_wire::input;
 use indicatif::ProgressBar;
@@ -261,8 +261,11 @@ impl RestoreArgs {
                 }
                 stream
             }
-            None => Self::create(api, &path[..6], self.body(from, origin, history)?)
-                .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?,
+            None => {
+                api.post(&path[..6], &self.body(from, origin, history)?)
+                    .map_err(|failure| failure.if_not_found(absent("namespace", namespace)))?
+                    .document
+            }
         };
         let grace = if existing.is_some() { STALE_PROBLEM_MAX } else { Duration::ZERO };
         let view = self.wait(api, &path, stream.incarnation, bar, grace).map_err(|failure| {
@@ -313,18 +316,12 @@ impl RestoreArgs {
             api.patch::<Stream>(path, &StreamPatch { tier, ..StreamPatch::default() })?;
             lifted.take_if(|_| applied.is_limited());
         }
-        let mut notes = Vec::from_iter(lifted.map(retention_flags).map(|flags| {
+        let notes = Vec::from_iter(lifted.map(retention_flags).map(|flags| {
             format!(
                 "no record of `{name}` expires, not even a new one, because the restore has lifted the retention limit; to \
                  apply it again, run `felix stream set {name}{flags}`"
             )
         }));
-        if origin.backup.stream.cleanup.policy.compacts() && !stream.cleanup.policy.compacts() {
-            notes.push(format!(
-                "`{name}` is not compacted, but its original was; once the cluster is upgraded, \
-                 run `felix stream set {name} --compact`"
-            ));
-        }
         let gaps = tier.restore.map(|source| source.gaps).unwrap_or_default();
         let mut losses = Vec::from_iter(gaps.iter().map(|RestoreGap { shard, start, end }| {
             format!("shard {shard} lacks the damaged records from offset {start} up to {end}")
@@ -482,18 +479,6 @@ impl RestoreArgs {
             growth: growth.clone(),
             dedup_window_seconds: backup.stream.dedup_window_seconds,
         })
-    }
-
-    fn create(api: &Api, streams: &[&str], body: StreamCreate) -> Outcome<Stream> {
-        let created = match api.post(streams, &body) {
-            // An older cluster cannot compact a restored stream.
-            Err(failure) if body.cleanup != Cleanup::default() && failure.message.contains("compact") => {
-                let retention = body.cleanup.active(body.retention);
-                api.post(streams, &StreamCreate { retention, cleanup: Cleanup::default(), ..body })
-            }
-            created => created,
-        };
-        Ok(created?.document)
     }
 
     /// Waits until a broker has copied and verified the records. It ignores reports of damage for the time of `grace`.

@@ -17,7 +17,6 @@ use indicatif::ProgressBar;
 use ureq::http::Method;
 
 use super::format::{Blob, Contents, FORMAT, Hold, Snapshot};
-use crate::commands::cluster::status::too_old;
 use crate::commands::stream::backup::Patience;
 
 const SNAPSHOTS: &str = "snapshots";
@@ -43,7 +42,7 @@ impl<'a> Repository<'a> {
     pub fn own(api: &'a Api, store: &'a str, run: RandomId, patience: Patience) -> Outcome<Repository<'a>> {
         let unnamed =
             Repository { api, store, cluster: String::new(), patience, run, stored: Arc::default() };
-        Ok(unnamed.of_cluster(&unnamed.definitions().map_err(too_old)?.cluster))
+        Ok(unnamed.of_cluster(&unnamed.definitions()?.cluster))
     }
 
     pub fn of_cluster(&self, cluster: &str) -> Repository<'a> {

@@ -22,7 +22,6 @@ use super::workers::{Tenants, in_parallel};
 use super::{histories, holds};
 use crate::commands::Context;
 use crate::commands::cluster::settings;
-use crate::commands::cluster::status::too_old;
 use crate::commands::stream::restore::RestoreOptions;
 use parts::{Part, Restorer};
 
@@ -87,7 +86,7 @@ impl RestoreArgs {
     pub fn run(self, context: &Context, api: &Api) -> Outcome {
         let store = super::choose_store(api, self.store.as_ref(), self.options.patience)?;
         let own_repository = Repository::own(api, &store, RandomId(0), self.options.patience)?;
-        let begun: ClusterRestore = own_repository.retry(|| api.get(&PROGRESS)).map_err(too_old)?;
+        let begun: ClusterRestore = own_repository.retry(|| api.get(&PROGRESS))?;
         let (repository, snapshot, contents) = match self.read_backup(&own_repository, &begun) {
             Err(failure) if self.resumes(&begun) => {
                 return Err(self.end_without_backup(&own_repository, begun, failure));
