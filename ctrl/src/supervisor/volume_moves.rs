@@ -99,6 +99,7 @@ impl Supervisor {
         let mut next =
             VolumeQueue { moves: planner.planned.iter().filter_map(order).collect(), ..queue.clone() };
         next.balancing &= self.policy.paused || !next.moves.is_empty();
+        next.moves.extend(self.moves_without_log(node_id, storage, queue).cloned());
         for volume in &storage.volumes {
             next.draining
                 .entry(volume.id.clone())
@@ -133,11 +134,36 @@ impl Supervisor {
                     .or(progress.and_then(|progress| progress.error.clone())),
             })
         };
-        self.plan_volumes(node_id, storage, queue, LISTED_MAX, false)
-            .planned
-            .iter()
-            .filter_map(view)
-            .collect()
+        let waiting = |queued: &VolumeMove| {
+            Some(VolumeMoveView {
+                key: self.row(queued.shard)?.key.clone(),
+                node_id: node_id.to_owned(),
+                from: String::new(),
+                to: storage.volumes.iter().find(|volume| volume.id == queued.to).map(|to| to.path.clone()),
+                reason: queued.reason,
+                size_bytes: 0,
+                copied_bytes: 0,
+                problem: Some("the broker has not reported the shard's log yet".to_owned()),
+            })
+        };
+        let planner = self.plan_volumes(node_id, storage, queue, LISTED_MAX, false);
+        let waiting = self.moves_without_log(node_id, storage, queue).filter_map(waiting);
+        planner.planned.iter().filter_map(view).chain(waiting).collect()
+    }
+
+    /// An operator's moves of shards whose logs the broker does not report, as while it starts. They must stay queued,
+    /// because no later plan would add them again.
+    fn moves_without_log<'a>(
+        &'a self,
+        node_id: &'a str,
+        storage: &'a Storage,
+        queue: &'a VolumeQueue,
+    ) -> impl Iterator<Item = &'a VolumeMove> {
+        queue.moves.iter().filter(move |queued| {
+            queued.reason == Reason::Operator
+                && !storage.logs.contains_key(&queued.shard)
+                && self.row(queued.shard).is_some_and(|row| row.has_member(node_id))
+        })
     }
 
     /// Adds a drain to `queue`.

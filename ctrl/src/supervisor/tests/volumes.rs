@@ -1,6 +1,6 @@
 //! Volumes that fill or stall.
 
-use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
+use felix_wire::storage::{ShardFault, StorageFault, VolumeMove, VolumeMoveReason, VolumeSample};
 
 use super::*;
 
@@ -156,6 +156,24 @@ fn a_drain_spreads_a_volume_over_the_others_that_have_room() {
     let drain = VolumeQueue { draining: [("0".into(), false)].into(), ..VolumeQueue::default() };
     assert_eq!(planned(&[sound(), sound(), sound(), full()], 3, &drain), ["0>1", "0>2"]);
     assert_eq!(planned(&[sound(), volume(15 * GIB)], 1, &drain), ["0>", "0>", "0>", "0>", "0>", "0>1"]);
+}
+
+#[test]
+fn an_operators_move_outlasts_a_report_that_lacks_the_shards_log() {
+    let mut cluster = TestCluster::serving(3, 1);
+    let moves = vec![VolumeMove { shard: FIRST, to: "1".into(), reason: VolumeMoveReason::Operator }];
+    let queue = VolumeQueue { moves, ..VolumeQueue::default() };
+    // The broker restarts, opens the log on its old volume, and then finishes the move.
+    for (volume, left) in [(None, 1), (Some(0), 1), (Some(1), 0)] {
+        let logs = volume.map(|volume| (FIRST, Logs { volume, ..Logs::default() })).into_iter().collect();
+        let (process, volumes) = (RandomId(cluster.brokers[0].process), named(&[sound(), sound()]));
+        cluster
+            .supervisor
+            .report_storage("0", Storage { process, at: cluster.now, volumes, logs, ..Storage::default() });
+        let next = cluster.supervisor.advance_volume_queue("0", &queue);
+        assert_eq!(next.moves, queue.moves[..left], "{volume:?}");
+        assert_eq!(cluster.supervisor.volume_moves("0", &next).len(), left);
+    }
 }
 
 #[test]
