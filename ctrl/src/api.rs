@@ -60,7 +60,7 @@ use axum::{Json, Router};
 
 use self::openapi::Routes;
 use crate::limits::BODY_BYTES_MAX;
-use crate::plane::ControlPlane;
+use crate::process::plane::ControlPlane;
 
 /// The public listener: everything under `/v1`, and the web console.
 pub fn public(plane: Arc<ControlPlane>) -> Router {

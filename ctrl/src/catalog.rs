@@ -4,14 +4,25 @@
 //! row of the resource, leaves a tombstone and updates every feed, in one batch.
 //! Not here: permissions (`api`), where shards go (`placement`).
 
+pub mod backup;
+pub(crate) mod backup_runs;
 mod cache;
 mod cleanup;
+pub mod cluster_settings;
 mod defaults;
+pub(crate) mod events;
+pub mod feed;
 mod growth;
 mod limits;
+pub(crate) mod migrate;
 mod orphan;
+pub(crate) mod quota;
+pub(crate) mod recovery;
+pub(crate) mod redundancy;
+pub mod setup;
 mod stream;
 mod tier;
+pub mod tombstones;
 pub(crate) mod topic;
 
 pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
@@ -31,12 +42,11 @@ use felix_wire::control::{
     TenantCreate, check_name,
 };
 
-use crate::feed::Feed;
-use crate::ledger::{Counter, Tx, WriteError};
+use self::feed::Feed;
+use crate::access::tokens::SigningKeys;
 use crate::limits::{REPLICATION_MAX, SHARDS_MAX, TEXT_BYTES_MAX};
-use crate::row;
-use crate::store::StoreError;
-use crate::tokens::SigningKeys;
+use crate::store::ledger::{Counter, Tx, WriteError};
+use crate::store::{StoreError, row};
 
 /// Tenant ids whose `/v1/tenants/{t}` would be the route of a feed.
 const RESERVED_TENANTS: [&str; 2] = ["snapshot", "changes"];

@@ -29,11 +29,11 @@ use felix_wire::control::{
     Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem,
 };
 
-use crate::ledger::Tx;
-use crate::load::Loads;
-use crate::store::StoreError;
-use crate::supervisor::{Growing, Supervisor};
-use crate::{features, row};
+use crate::brokers::features;
+use crate::placement::load::Loads;
+use crate::placement::supervisor::{Growing, Supervisor};
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, row};
 
 const CRITICAL: &str = "critical";
 const WARNING: &str = "warning";

@@ -56,7 +56,7 @@ pub const CONNECTIONS_MAX: usize = 1_024;
 pub const HEAD_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for a request, from its headers to its response. Longer than the longest wait for a change.
 pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(40);
-const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::feed::WAIT_MAX.as_secs());
+const _: () = assert!(REQUEST_TIMEOUT.as_secs() > crate::catalog::feed::WAIT_MAX.as_secs());
 /// Backup steps in flight, in all and of one tenant. Most hold a request open.
 pub const STORE_TASKS_MAX: usize = 128;
 pub const STORE_TASKS_PER_TENANT_MAX: usize = 32;

@@ -6,9 +6,15 @@
 //! A shard goes to the node that is furthest below its share of the stream, and then of the cluster. Shares follow cores.
 //! Rendezvous hashing breaks ties.
 
+pub mod assignment;
+pub(crate) mod balancer;
 pub mod cores;
+pub(crate) mod failover;
+pub mod load;
 mod quorum;
+pub mod reconcile;
 pub(crate) mod share;
+pub mod supervisor;
 
 use std::cmp::Reverse;
 use std::collections::HashMap;

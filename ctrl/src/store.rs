@@ -8,9 +8,11 @@ mod directory;
 pub mod dump;
 mod group;
 mod journal;
+pub mod ledger;
 mod memory;
 mod postgres;
 mod raft;
+pub mod row;
 mod sled;
 mod standalone;
 

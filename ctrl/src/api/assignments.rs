@@ -12,9 +12,9 @@ use super::error::ApiError;
 use super::feeds::{changes_of, snapshot_of};
 use super::openapi::{Encoded, Routes};
 use super::page::Params;
-use crate::feed::Feed;
-use crate::plane::ControlPlane;
-use crate::row;
+use crate::catalog::feed::Feed;
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/shard-assignments?limit&cursor&leader", "List shards and their brokers", list);
@@ -48,7 +48,7 @@ async fn snapshot(
     caller: Caller,
 ) -> Result<Json<Snapshot<Assignment>>, ApiError> {
     caller.require(Action::NodeView, Object::Cluster)?;
-    snapshot_of(plane, |ledger| crate::feed::snapshot(ledger, Feed::Assignments)).await.map(Json)
+    snapshot_of(plane, |ledger| crate::catalog::feed::snapshot(ledger, Feed::Assignments)).await.map(Json)
 }
 
 async fn changes(

@@ -14,13 +14,14 @@ use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, 
 
 use super::author::{Author, Origin, Peer};
 use super::error::ApiError;
-use crate::audit::TenantDeletion;
-use crate::credentials::{Credential, Presented, Source};
-use crate::join::{self, Enrolled};
-use crate::metrics::ReasonLabel;
-use crate::plane::ControlPlane;
-use crate::tokens::{self, SigningKeys, TokenError};
-use crate::{clock, row};
+use crate::access::audit::TenantDeletion;
+use crate::access::credentials::{Credential, Presented, Source};
+use crate::access::join::{self, Enrolled};
+use crate::access::tokens::{self, SigningKeys, TokenError};
+use crate::clock;
+use crate::process::metrics::ReasonLabel;
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 /// A caller with a valid token of the tenant in the path.
 pub struct TenantCaller(pub Caller);

@@ -11,11 +11,13 @@ use serde::{Deserialize, Serialize};
 
 use super::error::ApiError;
 use super::request::RequestId;
-use crate::credentials::Presented;
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::store::{Key, StoreError};
-use crate::{audit, clock, quota, row};
+use crate::access::audit;
+use crate::access::credentials::Presented;
+use crate::catalog::quota;
+use crate::clock;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::{Key, StoreError, row};
 
 /// The longest path in an audit entry.
 const PATH_CHARS_MAX: usize = 512;
@@ -108,7 +110,7 @@ impl Author {
         tracing::info!(target: "audit", actor, action, address, request_id, reason, "denied");
     }
 
-    /// [`Ledger::write`](crate::ledger::Ledger::write), with the audit entry in the same batch.
+    /// [`Ledger::write`](crate::store::ledger::Ledger::write), with the audit entry in the same batch.
     pub async fn write<T: Send + 'static, E: Into<ApiError>>(
         &self,
         plane: &ControlPlane,

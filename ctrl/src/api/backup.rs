@@ -9,8 +9,8 @@ use serde_json::Value;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Encoded;
-use crate::backup;
-use crate::plane::ControlPlane;
+use crate::catalog::backup;
+use crate::process::plane::ControlPlane;
 
 pub async fn export(
     State(plane): State<Arc<ControlPlane>>,

@@ -18,13 +18,14 @@ use super::author::Author;
 use super::error::ApiError;
 use super::mint;
 use super::request::Document;
+use crate::access::rbac;
+use crate::access::tokens::SigningKeys;
 use crate::catalog::{self, CatalogError};
-use crate::ledger::Tx;
 use crate::limits::{BOOTSTRAP_ITEMS_MAX, TEXT_BYTES_MAX};
-use crate::metrics::OutcomeLabels;
-use crate::plane::{BootstrapSettings, ControlPlane};
-use crate::tokens::SigningKeys;
-use crate::{rbac, row};
+use crate::process::metrics::OutcomeLabels;
+use crate::process::plane::{BootstrapSettings, ControlPlane};
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-felix-bootstrap-token");
 /// The role of a tenant's initial principals.

@@ -16,10 +16,11 @@ use super::page::Params;
 use super::request::Document;
 use super::served::Wait;
 use super::warnings::Warnings;
+use crate::brokers::registry;
+use crate::catalog::redundancy::Redundancy;
 use crate::catalog::{self, Creation};
-use crate::plane::ControlPlane;
-use crate::redundancy::Redundancy;
-use crate::{registry, row};
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 type CachePath = Path<(String, String, String)>;
 

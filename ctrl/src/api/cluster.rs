@@ -14,10 +14,11 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
-use crate::ledger::WriteError;
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
-use crate::plane::ControlPlane;
-use crate::{clock, health, row};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::WriteError;
+use crate::store::row;
+use crate::{clock, health};
 
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/replicas", "Report the state of a broker's replicas", report);
@@ -64,7 +65,13 @@ async fn report(
     if !losses.is_empty() {
         let recorded = plane.ledger.write(move |tx| {
             for message in &losses {
-                crate::events::record(tx, clock::wall_millis(), "records_lost", &node_id, message.clone())?;
+                crate::catalog::events::record(
+                    tx,
+                    clock::wall_millis(),
+                    "records_lost",
+                    &node_id,
+                    message.clone(),
+                )?;
             }
             Ok::<_, WriteError>(())
         });

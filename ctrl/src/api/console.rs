@@ -10,7 +10,7 @@ use axum::http::header::{
 use axum::routing::get;
 use reqwest::Url;
 
-use crate::plane::ControlPlane;
+use crate::process::plane::ControlPlane;
 
 /// Allows only this server's files and API. Trusted Types makes the browser refuse to parse any string as markup.
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \

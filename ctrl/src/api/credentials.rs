@@ -18,14 +18,15 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
 use super::{join, mint};
-use crate::ca::{Leaf, Purpose};
-use crate::credentials::{self, Credential, KEY_SOURCE, Source};
-use crate::ledger::Tx;
+use crate::access::ca::{Leaf, Purpose};
+use crate::access::credentials::{self, Credential, KEY_SOURCE, Source};
+use crate::access::rbac::scope;
+use crate::access::tokens::SigningError;
+use crate::clock;
 use crate::limits::RULES_MAX;
-use crate::plane::ControlPlane;
-use crate::rbac::scope;
-use crate::tokens::SigningError;
-use crate::{clock, row};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 const CERTIFICATE_TTL_MAX_S: u64 = 5 * 365 * 86_400;
 

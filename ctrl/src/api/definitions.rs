@@ -17,15 +17,15 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
-use crate::audit::TenantDeletion;
+use crate::access::audit::TenantDeletion;
+use crate::access::credentials::{Credential, Source};
+use crate::access::tokens::SigningKeys;
 use crate::catalog::{self, CatalogError};
-use crate::credentials::{Credential, Source};
-use crate::ledger::{Counter, Tx};
+use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::plane::ControlPlane;
-use crate::store::{Key, StoreError};
-use crate::tokens::SigningKeys;
-use crate::{clock, row};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::{Counter, Tx};
+use crate::store::{Key, StoreError, row};
 
 pub fn routes(routes: &mut Routes) {
     routes.add(

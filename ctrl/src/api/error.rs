@@ -4,14 +4,14 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use felix_wire::control::{StoreFailure, StoreFailureKind};
 
-use crate::assignment::ApplyError;
+use crate::access::idp::IdpError;
+use crate::access::tokens::SigningError;
+use crate::brokers::registry::RegistryError;
 use crate::catalog::CatalogError;
-use crate::idp::IdpError;
-use crate::ledger::WriteError;
-use crate::registry::RegistryError;
+use crate::placement::assignment::ApplyError;
+use crate::placement::supervisor::Refusal;
+use crate::store::ledger::WriteError;
 use crate::store::{MemberError, StoreError};
-use crate::supervisor::Refusal;
-use crate::tokens::SigningError;
 
 /// An error response. `request::finish` builds its body, because only that function knows the request id.
 #[derive(Clone, Debug)]

@@ -18,11 +18,11 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
-use crate::feed::{self, Feed};
-use crate::ledger::Ledger;
-use crate::plane::ControlPlane;
-use crate::recovery;
+use crate::catalog::feed::{self, Feed};
+use crate::catalog::recovery;
+use crate::process::plane::ControlPlane;
 use crate::store::StoreError;
+use crate::store::ledger::Ledger;
 
 /// Both routes of each catalog feed.
 pub fn routes(routes: &mut Routes) {

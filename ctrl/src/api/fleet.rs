@@ -10,9 +10,9 @@ use serde::Serialize;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
-use crate::features;
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
+use crate::brokers::features;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
 
 #[derive(Serialize, schemars::JsonSchema)]
 pub struct Finalized {

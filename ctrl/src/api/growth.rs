@@ -8,10 +8,11 @@ use felix_wire::control::{LoadReport, ShardRef, Stream, StreamPatch};
 use tokio::time::{Instant, sleep};
 
 use super::error::ApiError;
-use crate::ledger::WriteError;
-use crate::load::growth::GrowthStep;
-use crate::plane::ControlPlane;
-use crate::{catalog, row};
+use crate::catalog;
+use crate::placement::load::growth::GrowthStep;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::WriteError;
+use crate::store::row;
 
 /// How long a request waits for every shard to be reported as serving, and how often it checks.
 const REPORT_WAIT: Duration = Duration::from_secs(5);

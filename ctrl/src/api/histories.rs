@@ -16,7 +16,7 @@ use super::stream_backups::authorize;
 use super::tiers::Stores;
 use crate::catalog::{self, NextHistory};
 use crate::clock;
-use crate::plane::ControlPlane;
+use crate::process::plane::ControlPlane;
 
 pub fn routes(routes: &mut Routes) {
     routes.add(

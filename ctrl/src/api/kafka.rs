@@ -19,10 +19,10 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
 use super::tiers::{Stores, has_default_store};
-use crate::catalog::{self, CatalogError, Creation, topic};
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::{quota, row};
+use crate::catalog::{self, CatalogError, Creation, quota, topic};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/kafka/groups", "Create a tenant's store for Kafka groups", groups);

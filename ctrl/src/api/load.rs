@@ -16,14 +16,17 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
-use crate::ledger::WriteError;
+use crate::catalog::events;
+use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::load::auto::Round;
-use crate::load::balance::{Destination, Move, Rules};
-use crate::load::history::{LoadHistory, Subject};
-use crate::load::view::Selection;
-use crate::plane::ControlPlane;
-use crate::{assignment, balancer, clock, events, failover, row};
+use crate::placement::load::auto::Round;
+use crate::placement::load::balance::{Destination, Move, Rules};
+use crate::placement::load::history::{LoadHistory, Subject};
+use crate::placement::load::view::Selection;
+use crate::placement::{assignment, balancer, failover};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::WriteError;
+use crate::store::row;
 
 const TOP_DEFAULT: u64 = 100;
 

@@ -19,13 +19,16 @@ use super::auth::Anonymous;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
-use crate::backup_runs::BackupRuns;
-use crate::credentials::{self, Credential, Source};
-use crate::join::{self, Invitation};
-use crate::kubernetes::Role;
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::{clock, registry, row, setup};
+use crate::access::credentials::{self, Credential, Source};
+use crate::access::join::{self, Invitation};
+use crate::brokers::registry;
+use crate::catalog::backup_runs::BackupRuns;
+use crate::catalog::setup;
+use crate::clock;
+use crate::process::kubernetes::Role;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// Machines get an instance until the group has this many.
 const SEATS: usize = 3;

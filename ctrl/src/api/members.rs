@@ -11,11 +11,12 @@ use super::auth::{Anonymous, Caller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
-use crate::ca::Authority;
-use crate::join::Invitation;
-use crate::plane::ControlPlane;
+use crate::access::ca::Authority;
+use crate::access::join;
+use crate::access::join::Invitation;
+use crate::clock;
+use crate::process::plane::ControlPlane;
 use crate::store::{Group, MemberError, NewMember};
-use crate::{clock, join};
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/cluster/members", "List the control plane's instances", list);

@@ -6,11 +6,13 @@ use felix_wire::control::{
 };
 
 use super::error::ApiError;
-use crate::ledger::Tx;
+use crate::access::credentials;
+use crate::access::tokens::SigningKeys;
+use crate::clock;
 use crate::limits::{TEXT_BYTES_MAX, TOKEN_BYTES_MAX, TOKEN_PERMISSIONS_MAX, TOKEN_TTL_MAX};
-use crate::plane::ControlPlane;
-use crate::tokens::SigningKeys;
-use crate::{clock, credentials, row};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// The longest action, object or permission: names of the greatest length and a short cache key.
 const PERMISSION_BYTES_MAX: usize = 1_024;

@@ -12,8 +12,8 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
 use crate::catalog;
-use crate::plane::ControlPlane;
-use crate::row;
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 pub async fn list(
     State(plane): State<Arc<ControlPlane>>,

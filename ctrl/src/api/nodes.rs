@@ -16,11 +16,13 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
+use crate::brokers::features;
+use crate::brokers::lease::{Heard, Leases};
+use crate::brokers::registry::{self, NodePatch, RegistryError};
+use crate::catalog::{feed, recovery};
 use crate::clock;
-use crate::lease::{Heard, Leases};
-use crate::plane::ControlPlane;
-use crate::registry::{self, NodePatch, RegistryError};
-use crate::{features, feed, recovery, row};
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/nodes?limit&cursor&lifecycle&region&label&since&wait_ms", "List brokers", list);

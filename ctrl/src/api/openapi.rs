@@ -22,7 +22,7 @@ use super::error::ApiError;
 use super::page::Params;
 use super::request::{Deferred, Document};
 use crate::limits::PAGE_ITEMS_MAX;
-use crate::plane::ControlPlane;
+use crate::process::plane::ControlPlane;
 
 type Endpoint = MethodRouter<Arc<ControlPlane>>;
 

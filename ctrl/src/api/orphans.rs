@@ -14,10 +14,11 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
+use crate::access::tokens::SigningKeys;
+use crate::catalog::{self, tombstones};
 use crate::limits::ORPHAN_REPORT_BYTES_MAX;
-use crate::plane::ControlPlane;
-use crate::tokens::SigningKeys;
-use crate::{catalog, row, tombstones};
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 /// How long an adoption waits for brokers to see it, and how often it checks.
 const BROKER_WAIT: Duration = Duration::from_secs(5);

@@ -9,8 +9,8 @@ use felix_wire::control::Page;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;
-use crate::ledger::{Ledger, parse};
 use crate::limits::{PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
+use crate::store::ledger::{Ledger, parse};
 use crate::store::{Key, Want, past};
 
 /// A query's parameters in the order given, repeated ones included.

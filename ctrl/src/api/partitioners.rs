@@ -13,9 +13,9 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
 use crate::catalog::{self, CatalogError};
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::row;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 pub fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/partitioners", "Narrow a compacted stream's partitioners", claim);

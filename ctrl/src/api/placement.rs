@@ -17,10 +17,13 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
-use crate::ledger::WriteError;
-use crate::plane::ControlPlane;
-use crate::supervisor::{Order, Refusal, Supervisor};
-use crate::{assignment, clock, events, failover, reconcile, row};
+use crate::catalog::events;
+use crate::clock;
+use crate::placement::supervisor::{Order, Refusal, Supervisor};
+use crate::placement::{assignment, failover, reconcile};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::WriteError;
+use crate::store::row;
 
 /// An order is decided again if its row changed in the meantime.
 pub(super) const ATTEMPTS_MAX: usize = 5;

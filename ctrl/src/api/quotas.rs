@@ -10,10 +10,11 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
+use crate::catalog::quota::Counts;
+use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::plane::ControlPlane;
-use crate::quota::Counts;
-use crate::{clock, row};
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/tenants/{tenant_id}/quota", "Get a tenant's quota and usage", get);

@@ -20,11 +20,11 @@ use super::mint;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
-use crate::credentials::revoke_permissions;
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::rbac::{self, scope};
-use crate::row;
+use crate::access::credentials::revoke_permissions;
+use crate::access::rbac::{self, scope};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// A page if the request has `limit` or `cursor`, and otherwise every rule.
 #[derive(Serialize, JsonSchema)]

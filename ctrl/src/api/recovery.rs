@@ -14,12 +14,12 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
-use crate::feed::{self, Feed};
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::recovery::{self, Hold, newer};
-use crate::store::StoreError;
-use crate::{catalog, clock, row};
+use crate::catalog::feed::{self, Feed};
+use crate::catalog::recovery::{self, Hold, newer};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, row};
+use crate::{catalog, clock};
 
 pub fn routes(routes: &mut Routes) {
     routes.add("GET /v1/cluster/recovery", "Compare a restored catalog with the brokers' settings", get);

@@ -23,8 +23,8 @@ use super::auth;
 use super::error::ApiError;
 use super::warnings::{self, WARNINGS_MAX, Warnings};
 use crate::limits::REQUEST_TIMEOUT;
-use crate::metrics::StatusLabel;
-use crate::plane::ControlPlane;
+use crate::process::metrics::StatusLabel;
+use crate::process::plane::ControlPlane;
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// After a read that took longer, such as a long poll, the token is checked again.
@@ -83,7 +83,7 @@ pub async fn finish(State(plane): State<Arc<ControlPlane>>, mut request: Request
     }
     if wants_addresses
         && status.is_success()
-        && let Ok(addresses) = plane.ledger.view(crate::join::addresses)
+        && let Ok(addresses) = plane.ledger.view(crate::access::join::addresses)
         && let Ok(value) = HeaderValue::from_str(&serde_json::json!(addresses).to_string())
     {
         response.headers_mut().insert(ADDRESSES_HEADER, value);

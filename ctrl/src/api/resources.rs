@@ -16,9 +16,9 @@ use super::streams;
 use super::tiers::Stores;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
-use crate::ledger::Tx;
 use crate::limits::BATCH_ITEMS_MAX;
-use crate::plane::ControlPlane;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
 
 #[derive(Deserialize, schemars::JsonSchema)]
 pub struct Resources {

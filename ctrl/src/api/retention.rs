@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use felix_wire::control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
 
-use crate::plane::ControlPlane;
-use crate::recovery::Hold;
-use crate::redundancy::Redundancy;
-use crate::store::StoreError;
-use crate::{clock, row};
+use crate::catalog::recovery::Hold;
+use crate::catalog::redundancy::Redundancy;
+use crate::clock;
+use crate::process::plane::ControlPlane;
+use crate::store::{StoreError, row};
 
 pub struct BrokerDefaults<'a> {
     plane: &'a ControlPlane,

@@ -13,9 +13,9 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
-use crate::feed::{Feed, WAIT_MAX};
-use crate::plane::ControlPlane;
-use crate::supervisor::Supervisor;
+use crate::catalog::feed::{Feed, WAIT_MAX};
+use crate::placement::supervisor::Supervisor;
+use crate::process::plane::ControlPlane;
 
 /// The pause between checks grows with the wait, so that long waits cost little.
 const PAUSE_MIN: Duration = Duration::from_millis(5);

@@ -15,10 +15,10 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
 use super::warnings::Warnings;
+use crate::catalog::cluster_settings::guard::Change;
+use crate::catalog::cluster_settings::{InstanceSettings, Resolved, Values};
 use crate::clock;
-use crate::cluster_settings::guard::Change;
-use crate::cluster_settings::{InstanceSettings, Resolved, Values};
-use crate::plane::ControlPlane;
+use crate::process::plane::ControlPlane;
 
 /// Where an instance's peer listener gives other instances its [`InstanceSettings`].
 pub const INSTANCE_PATH: &str = "/instance/settings";

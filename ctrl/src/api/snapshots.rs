@@ -18,11 +18,12 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
 use super::tiers::Stores;
-use crate::backup_runs::BackupRuns;
 use crate::catalog::CatalogError;
-use crate::plane::ControlPlane;
-use crate::recovery::Hold;
-use crate::{clock, row};
+use crate::catalog::backup_runs::BackupRuns;
+use crate::catalog::recovery::Hold;
+use crate::clock;
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 /// Where a restoring cluster writes, under its own id, which backup it reads.
 const HOLDS: &str = "holds";

@@ -20,12 +20,13 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
 use super::tiers::Stores;
-use crate::audit::TenantDeletion;
+use crate::access::audit::TenantDeletion;
 use crate::catalog::CatalogError;
+use crate::catalog::recovery::Hold;
+use crate::clock;
 use crate::limits::BACKUP_BYTES_MAX;
-use crate::plane::ControlPlane;
-use crate::recovery::Hold;
-use crate::{clock, row};
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 pub fn routes(routes: &mut Routes) {
     let all = "/v1/tenants/{tenant_id}/namespaces/{namespace}/streams/{stream}/backups";

@@ -20,12 +20,13 @@ use super::retention::BrokerDefaults;
 use super::served::Wait;
 use super::tiers::Stores;
 use super::warnings::Warnings;
+use crate::brokers::tiers::takes_default_tier;
+use crate::catalog::recovery::Hold;
 use crate::catalog::{self, Creation};
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::recovery::Hold;
-use crate::tiers::takes_default_tier;
-use crate::{clock, row};
+use crate::clock;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 type StreamPath = Path<(String, String, String)>;
 

@@ -10,12 +10,12 @@ use axum::response::IntoResponse;
 use felix_wire::control::{DEFAULT_STORE, SystemFeatures, SystemHealth, SystemInfo};
 
 use super::error::ApiError;
-use crate::backup_runs::BackupRuns;
-use crate::load::view::Selection;
-use crate::plane::ControlPlane;
-use crate::store::StoreError;
-use crate::supervisor::Supervisor;
-use crate::{catalog, clock, health, row};
+use crate::catalog::backup_runs::BackupRuns;
+use crate::placement::load::view::Selection;
+use crate::placement::supervisor::Supervisor;
+use crate::process::plane::ControlPlane;
+use crate::store::{StoreError, row};
+use crate::{catalog, clock, health};
 
 pub async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemInfo>, ApiError> {
     let regions = |supervisor: &mut Supervisor, _| {
@@ -79,7 +79,7 @@ pub async fn metrics(State(plane): State<Arc<ControlPlane>>) -> impl IntoRespons
     });
     load.await.into_iter().for_each(|load| plane.metrics.set_load(load));
     plane.metrics.ready_state.set(i64::from(plane.is_ready()));
-    ([(CONTENT_TYPE, crate::metrics::MEDIA_TYPE)], plane.metrics.render())
+    ([(CONTENT_TYPE, crate::process::metrics::MEDIA_TYPE)], plane.metrics.render())
 }
 
 /// A cluster that has a store for backups, or was restored from a backup, is expected to take backups.

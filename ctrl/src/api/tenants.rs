@@ -11,10 +11,10 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use crate::access::tokens::SigningKeys;
 use crate::catalog;
-use crate::plane::ControlPlane;
-use crate::row;
-use crate::tokens::SigningKeys;
+use crate::process::plane::ControlPlane;
+use crate::store::row;
 
 pub async fn list(
     State(plane): State<Arc<ControlPlane>>,

@@ -18,15 +18,16 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
 use super::settings::CHECK_WAIT;
+use crate::brokers::registry;
+use crate::brokers::tiers::{self, Reported};
+use crate::catalog::cluster_settings::Values;
+use crate::catalog::recovery::Hold;
 use crate::catalog::{self, CatalogError};
-use crate::cluster_settings::Values;
-use crate::ledger::Tx;
+use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::plane::ControlPlane;
-use crate::recovery::Hold;
-use crate::store::{StoreError, Want};
-use crate::tiers::{self, Reported};
-use crate::{clock, registry, row};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, Want, row};
 
 /// How long a report waits for a task.
 const POLL_WAIT: Duration = Duration::from_secs(2);

@@ -16,12 +16,14 @@ use super::mint::{self, Mint};
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
-use crate::credentials::{self, Credential, Exchange, Source};
-use crate::idp::Identity;
-use crate::ledger::Tx;
-use crate::plane::ControlPlane;
-use crate::rbac::scope::Filter;
-use crate::{clock, row, tokens};
+use crate::access::credentials::{self, Credential, Exchange, Source};
+use crate::access::idp::Identity;
+use crate::access::rbac::scope::Filter;
+use crate::access::tokens;
+use crate::clock;
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 const ACCESS_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:access_token";
 

@@ -12,11 +12,13 @@ use super::error::ApiError;
 use super::mint::check_name;
 use super::openapi::Routes;
 use super::request::Document;
-use crate::ledger::Tx;
+use crate::access::tokens::{SigningKeys, StagedKey};
+use crate::access::{auth_feed, credentials, idp};
+use crate::clock;
 use crate::limits::{ISSUERS_MAX, SIGNING_KEYS_MAX};
-use crate::plane::ControlPlane;
-use crate::tokens::{SigningKeys, StagedKey};
-use crate::{auth_feed, clock, credentials, idp, row};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// A broker without the auth feed has fetched a staged key after this long.
 const KEY_CACHE_S: u64 = 3_600;

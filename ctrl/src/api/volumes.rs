@@ -16,12 +16,13 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
-use crate::ledger::{Tx, WriteError};
-use crate::plane::ControlPlane;
-use crate::registry::registered_volumes;
-use crate::store::StoreError;
-use crate::supervisor::{Supervisor, VolumeQueue, find_volume};
-use crate::{clock, events, row};
+use crate::brokers::registry::registered_volumes;
+use crate::catalog::events;
+use crate::clock;
+use crate::placement::supervisor::{Supervisor, VolumeQueue, find_volume};
+use crate::process::plane::ControlPlane;
+use crate::store::ledger::{Tx, WriteError};
+use crate::store::{StoreError, row};
 
 const REPORT_WAIT: Duration = Duration::from_secs(4);
 

@@ -8,8 +8,8 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::HeaderValue;
 
-use crate::plane::ControlPlane;
-use crate::redundancy::Redundancy;
+use crate::catalog::redundancy::Redundancy;
+use crate::process::plane::ControlPlane;
 use crate::store::StoreError;
 use axum::http::header::{CONTENT_LENGTH, WARNING};
 use axum::middleware::Next;

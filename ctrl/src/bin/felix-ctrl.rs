@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use felix_ctrl::config::{self, Config, Flags, LogFormat, StorageBackend};
-use felix_ctrl::{offline, service};
+use felix_ctrl::process::config::{self, Config, Flags, LogFormat, StorageBackend};
+use felix_ctrl::process::{offline, service};
 use felix_wire::input::command;
 use felix_wire::input::journal::{self, Priority};
 use felix_wire::input::manual::Manual;

@@ -10,11 +10,12 @@ use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, next_incarnation,
     release_shards, require_namespace,
 };
-use crate::feed::Feed;
-use crate::ledger::Tx;
-use crate::store::Key;
-use crate::vault::fingerprint;
-use crate::{clock, recovery, row, tombstones};
+use crate::access::vault::fingerprint;
+use crate::catalog::feed::Feed;
+use crate::catalog::{recovery, tombstones};
+use crate::clock;
+use crate::store::ledger::Tx;
+use crate::store::{Key, row};
 
 /// More than a shard can write in a millisecond, and few enough for a double to hold every version until 2039. Brokers
 /// use the same rate for in-memory caches.

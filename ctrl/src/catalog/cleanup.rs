@@ -5,8 +5,10 @@ use felix_wire::control::{Cleanup, Stream};
 use felix_wire::routing::{Partitioner, Partitioners};
 
 use super::CatalogError;
-use crate::ledger::Tx;
-use crate::{clock, features, row};
+use crate::brokers::features;
+use crate::clock;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// More configs, and longer names and values, than a broker accepts.
 const CONFIGS_MAX: usize = 64;

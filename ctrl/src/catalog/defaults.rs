@@ -8,10 +8,9 @@ use felix_wire::control::{
 };
 use serde::{Deserialize, Serialize};
 
-use crate::features;
-use crate::ledger::Tx;
-use crate::row;
-use crate::store::StoreError;
+use crate::brokers::features;
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, row};
 
 /// The fewest replicas that survive a failure. Two would be less available than one.
 pub const DEFAULT_REPLICAS: u32 = 3;

@@ -10,9 +10,12 @@ use felix_wire::control::{
 
 use super::stream::announce;
 use super::{CatalogError, check_shape};
-use crate::ledger::Tx;
-use crate::recovery::Hold;
-use crate::{assignment, clock, events, row};
+use crate::catalog::events;
+use crate::catalog::recovery::Hold;
+use crate::clock;
+use crate::placement::assignment;
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// Whether the patch adds shards to the stream.
 ///

@@ -7,10 +7,9 @@
 use felix_wire::control::{Retention, Stream, StreamCreate, StreamPatch, Tier};
 
 use super::{CatalogError, Creation};
-use crate::features;
-use crate::ledger::Tx;
-use crate::row;
-use crate::store::StoreError;
+use crate::brokers::features;
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, row};
 
 /// Whether the stream has the mark.
 pub fn limits_whole_log(tx: &mut Tx<'_>, stream: &Stream) -> Result<bool, StoreError> {

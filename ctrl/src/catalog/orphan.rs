@@ -13,11 +13,11 @@ use felix_wire::control::{
 use serde::Deserialize;
 
 use super::{CatalogError, cache, create_namespace, create_tenant, stream};
-use crate::ledger::{Counter, Ledger, Tx};
+use crate::access::tokens::SigningKeys;
+use crate::catalog::tombstones;
 use crate::limits::SHARDS_MAX;
-use crate::store::{Key, StoreError};
-use crate::tokens::SigningKeys;
-use crate::{row, tombstones};
+use crate::store::ledger::{Counter, Ledger, Tx};
+use crate::store::{Key, StoreError, row};
 
 /// Adoption raises the incarnation counter, which must keep room to count.
 const INCARNATION_MAX: u64 = 1 << 62;
@@ -229,5 +229,5 @@ fn assign(
         routed_shards: None,
     };
     let floor = tx.counter(Counter::GenerationFloor)?;
-    crate::assignment::write(tx, assignment, floor)
+    crate::placement::assignment::write(tx, assignment, floor)
 }

@@ -11,9 +11,10 @@ use super::{
     CatalogError, Creation, check_dedup_window, check_region, check_shape, check_text, cleanup, growth,
     next_incarnation, release_shards, require_namespace, tier,
 };
-use crate::feed::Feed;
-use crate::ledger::Tx;
-use crate::{recovery, row, tombstones};
+use crate::catalog::feed::Feed;
+use crate::catalog::{recovery, tombstones};
+use crate::store::ledger::Tx;
+use crate::store::row;
 
 /// Creates the stream, or returns the existing one if its settings match. If the request has no `routing`, a new stream
 /// uses `jump_hash`, and an existing stream matches whatever its routing.

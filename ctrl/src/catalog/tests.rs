@@ -3,9 +3,9 @@ use std::sync::Arc;
 use felix_wire::control::*;
 
 use super::*;
-use crate::feed;
-use crate::ledger::Ledger;
+use crate::catalog::feed;
 use crate::store::MemoryStore;
+use crate::store::ledger::Ledger;
 
 struct TestCatalog(Arc<Ledger>);
 

@@ -11,11 +11,11 @@ use felix_wire::control::{
 
 use super::CatalogError;
 use super::stream::{announce, check_retention};
-use crate::audit::TenantDeletion;
-use crate::ledger::Tx;
-use crate::recovery::Hold;
-use crate::store::StoreError;
-use crate::{clock, row};
+use crate::access::audit::TenantDeletion;
+use crate::catalog::recovery::Hold;
+use crate::clock;
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, row};
 
 /// The stream with the id of a directory that a broker has prepared, or `None` if the stream does not need it.
 pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stream>, StoreError> {
@@ -61,7 +61,7 @@ pub fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogE
 
 /// Keeps a default store from tiering a topic whose configs forbid uploads, without waiting for a broker to reach that store.
 pub fn stop_default_tier(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
-    if crate::tiers::takes_default_tier(&stream) && stream.forbids_uploads() {
+    if crate::brokers::tiers::takes_default_tier(&stream) && stream.forbids_uploads() {
         stream.take_default_tier();
         attach_directory(tx, &stream)?;
     }

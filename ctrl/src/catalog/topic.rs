@@ -9,7 +9,7 @@ use felix_wire::control::{
 };
 
 use super::{CatalogError, tier};
-use crate::ledger::Tx;
+use crate::store::ledger::Tx;
 
 const DELETE_ON_DISABLE: &str = "remote.log.delete.on.disable";
 

@@ -6,8 +6,8 @@ use std::time::Duration;
 use felix_wire::control::{Finding, Pool, PoolUse};
 
 use super::{Kind, WARNING};
-use crate::load::Loads;
-use crate::supervisor::Supervisor;
+use crate::placement::load::Loads;
+use crate::placement::supervisor::Supervisor;
 
 /// What a pool holds, whether it is counted in bytes, and how to make room.
 fn describe(pool: Pool) -> (&'static str, bool, &'static str) {

@@ -4,7 +4,7 @@ use felix_wire::control::{Finding, Readiness, ShardRef};
 use felix_wire::limits::SHARD_GROUPS_MAX;
 
 use super::{Kind, WARNING};
-use crate::supervisor::{Shortage, Supervisor};
+use crate::placement::supervisor::{Shortage, Supervisor};
 
 /// Leaves time to delete groups before new ones are refused.
 const GROUPS_WARNED: usize = SHARD_GROUPS_MAX / 4 * 3;

@@ -3,7 +3,7 @@
 use felix_wire::control::ShardRef;
 
 use super::{INFO, Kind};
-use crate::supervisor::Supervisor;
+use crate::placement::supervisor::Supervisor;
 
 const VERIFYING: Kind = Kind {
     severity: INFO,

@@ -6,8 +6,8 @@ use felix_wire::input::show_seconds;
 
 use super::{Kind, WARNING};
 use crate::catalog::limits_whole_log;
-use crate::ledger::Tx;
 use crate::store::StoreError;
+use crate::store::ledger::Tx;
 
 // In the action, `{nodes}` stands for the arguments of the command.
 const RETENTION_LOCAL_ONLY: Kind = Kind {

@@ -7,11 +7,10 @@ use felix_wire::control::{
 use felix_wire::input::show_seconds;
 
 use super::{Kind, WARNING};
-use crate::backup_runs::BackupRuns;
+use crate::catalog::backup_runs::BackupRuns;
 use crate::catalog::{DEFAULT_REPLICAS, Safety, WeakSettings};
-use crate::ledger::Tx;
-use crate::row;
-use crate::store::StoreError;
+use crate::store::ledger::Tx;
+use crate::store::{StoreError, row};
 
 const SINGLE_CONTROL_PLANE: Kind = Kind {
     severity: WARNING,

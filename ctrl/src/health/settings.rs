@@ -6,7 +6,7 @@ use felix_wire::control::Finding;
 use felix_wire::input::excerpt;
 
 use super::{Kind, WARNING};
-use crate::cluster_settings::{InstanceSettings, Values};
+use crate::catalog::cluster_settings::{InstanceSettings, Values};
 
 const DIFFERS: Kind = Kind {
     severity: WARNING,

@@ -13,7 +13,7 @@ use felix_wire::storage::VolumeSample;
 
 use super::{CRITICAL, INFO, Kind, WARNING, readiness, removals, storage};
 use crate::limits::VOTERS_MAX;
-use crate::supervisor::{Condition, ReplicaCondition, ReplicaState, ShardState, Supervisor};
+use crate::placement::supervisor::{Condition, ReplicaCondition, ReplicaState, ShardState, Supervisor};
 
 /// The shards that one finding lists by number.
 const LISTED_MAX: usize = 16;

@@ -6,8 +6,8 @@ use std::time::Duration;
 use felix_wire::control::{CoreLoad, Finding, StallCause, StalledGroup};
 
 use super::{Kind, WARNING};
-use crate::load::Loads;
-use crate::supervisor::Supervisor;
+use crate::placement::load::Loads;
+use crate::placement::supervisor::Supervisor;
 
 /// The most shards or groups that one finding names.
 const NAMED_MAX: usize = 5;

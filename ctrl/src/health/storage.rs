@@ -6,7 +6,7 @@ use felix_wire::control::Finding;
 use felix_wire::storage::StorageFault;
 
 use super::{CRITICAL, Kind, WARNING};
-use crate::supervisor::{Supervisor, VolumeCondition, VolumeState};
+use crate::placement::supervisor::{Supervisor, VolumeCondition, VolumeState};
 
 const MISSING: Kind = Kind {
     severity: CRITICAL,

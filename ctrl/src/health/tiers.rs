@@ -6,9 +6,9 @@ use std::time::Duration;
 use felix_wire::control::{ClusterHealth, Definition, StoreFailureKind, StreamKey, TierTotals};
 
 use super::{CRITICAL, Facts, Kind, WARNING};
-use crate::cluster_settings::Resolved;
-use crate::supervisor::Supervisor;
-use crate::tiers::{Reported, Tiers};
+use crate::brokers::tiers::{Reported, Tiers};
+use crate::catalog::cluster_settings::Resolved;
+use crate::placement::supervisor::Supervisor;
 
 const LAG_SECONDS_MAX: u64 = 300;
 

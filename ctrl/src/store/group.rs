@@ -14,7 +14,7 @@ use tokio::sync::{Mutex, watch};
 use super::postgres::PostgresStore;
 use super::raft::RaftStore;
 use super::{Store, StoreError};
-use crate::ca::Authority;
+use crate::access::ca::Authority;
 
 /// How long the active instance tries to confirm its role before it gives up.
 const CONFIRM_WAIT: Duration = Duration::from_secs(2);

@@ -20,8 +20,9 @@ use self::connection::Connection;
 pub use self::target::PostgresSettings;
 use super::memory::{Image, MemoryStore};
 use super::{Batch, CommitError, FORMAT, Key, Role, Row, Store, StoreError, Want};
-use crate::ca::Authority;
-use crate::{clock, row};
+use crate::access::ca::Authority;
+use crate::clock;
+use crate::store::row;
 
 const LEASE_POLL: Duration = Duration::from_millis(500);
 /// After failures the interval doubles up to this.

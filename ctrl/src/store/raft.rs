@@ -32,8 +32,9 @@ use self::state::State;
 use super::group::Removal;
 use super::memory::Image;
 use super::{Batch, CommitError, Key, MemberError, Role, Row, SledStore, Store, StoreError, Want, dump};
-use crate::ca::Authority;
-use crate::{clock, ledger, row};
+use crate::access::ca::Authority;
+use crate::clock;
+use crate::store::{ledger, row};
 
 openraft::declare_raft_types!(pub Types: D = Arc<str>, R = bool, NodeId = u64, Node = Instance);
 

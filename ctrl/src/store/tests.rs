@@ -3,7 +3,7 @@ use std::path::Path;
 use felix_wire::control::Assignment;
 
 use super::*;
-use crate::row;
+use crate::store::row;
 
 fn key(text: &str) -> Key {
     text.as_bytes().to_vec()

@@ -8,7 +8,7 @@ use axum::http::Request;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_ctrl::api;
-use felix_ctrl::plane::{BootstrapSettings, ControlPlane, Settings};
+use felix_ctrl::process::plane::{BootstrapSettings, ControlPlane, Settings};
 use felix_ctrl::store::MemoryStore;
 use felix_wire::control::{Action, Claims, Grants};
 use serde_json::{Value, json};

@@ -6,9 +6,10 @@ use std::time::Duration;
 use crate::harness::{TestApi, call, eventually, stream};
 use axum::body::Body;
 use axum::http::Request;
-use felix_ctrl::plane::Settings;
+use felix_ctrl::clock;
+use felix_ctrl::placement::reconcile;
+use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::{MemoryStore, SledStore};
-use felix_ctrl::{clock, reconcile};
 use felix_wire::control::{Assignment, AssignmentChange, Changes, Snapshot, StreamChange};
 use serde_json::{Value, json};
 
@@ -233,7 +234,7 @@ async fn a_silent_broker_goes_down_and_its_shards_without_a_log_go_elsewhere() {
     volatile["durable"] = json!(false);
     api.create_stream(volatile).await;
     api.create_stream(stream("durable")).await;
-    let token = api.plane.ledger.write(felix_ctrl::assignment::take_over).await.unwrap();
+    let token = api.plane.ledger.write(felix_ctrl::placement::assignment::take_over).await.unwrap();
     let placed = reconcile::run_pass(&api.plane, token).await.unwrap();
     assert_eq!(placed.written, 3);
     let first = api.assignments(3).await[0]["generation"].as_u64().unwrap();
@@ -272,7 +273,7 @@ async fn a_restarted_control_plane_knows_everything_and_waits_before_it_judges()
     let api = open().await;
     api.register("b", 7_000).await;
     api.create_stream(many("s", 2)).await;
-    let token = api.plane.ledger.write(felix_ctrl::assignment::take_over).await.unwrap();
+    let token = api.plane.ledger.write(felix_ctrl::placement::assignment::take_over).await.unwrap();
     reconcile::run_pass(&api.plane, token).await.unwrap();
     let paths = [
         "/v1/streams/snapshot",
@@ -297,7 +298,7 @@ async fn a_restarted_control_plane_knows_everything_and_waits_before_it_judges()
     let fenced = reconcile::run_pass(&api.plane, token).await.unwrap();
     assert_eq!(fenced.written, 0, "nothing is to be placed");
     api.create_stream(stream("later")).await;
-    let newer = api.plane.ledger.write(felix_ctrl::assignment::take_over).await.unwrap();
+    let newer = api.plane.ledger.write(felix_ctrl::placement::assignment::take_over).await.unwrap();
     assert!(reconcile::run_pass(&api.plane, token).await.is_err(), "the placer before is fenced");
     assert_eq!(reconcile::run_pass(&api.plane, newer).await.unwrap().written, 1);
 }

@@ -1,7 +1,7 @@
 //! The durability, replicas and consistency that a request leaves out, and what health says about older defaults.
 
-use felix_ctrl::ledger::WriteError;
-use felix_ctrl::row;
+use felix_ctrl::store::ledger::WriteError;
+use felix_ctrl::store::row;
 use felix_wire::control::BASELINE_FEATURES;
 use serde_json::{Value, json};
 

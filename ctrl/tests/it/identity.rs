@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use felix_ctrl::{clock, reconcile};
+use felix_ctrl::clock;
+use felix_ctrl::placement::reconcile;
 use serde_json::{Value, json};
 
 use crate::harness::{Reply, TestApi, stream};
@@ -126,10 +127,10 @@ async fn logs_without_a_cluster_id_are_recognized_by_their_incarnation() {
     assert_eq!(join(&home, 1, &["v"], logs.clone()).await.status, 200);
     // A deletion as an older release stored it.
     home.delete("/v1/tenants/t/namespaces/n/streams/s").await;
-    let key = felix_ctrl::row::tombstone(entry["incarnation"].as_u64().unwrap());
+    let key = felix_ctrl::store::row::tombstone(entry["incarnation"].as_u64().unwrap());
     let erase = home.plane.ledger.write(move |tx| {
         tx.delete(key.clone());
-        Ok::<_, felix_ctrl::ledger::WriteError>(())
+        Ok::<_, felix_ctrl::store::ledger::WriteError>(())
     });
     erase.await.unwrap();
     assert_eq!(join(&home, 2, &["v"], logs).await.status, 200);

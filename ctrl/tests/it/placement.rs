@@ -3,10 +3,11 @@
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
-use felix_ctrl::ledger::{WRITE_LOCK_WAIT_MAX, WriteError};
-use felix_ctrl::plane::Settings;
+use felix_ctrl::clock;
+use felix_ctrl::placement::reconcile;
+use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::MemoryStore;
-use felix_ctrl::{clock, reconcile};
+use felix_ctrl::store::ledger::{WRITE_LOCK_WAIT_MAX, WriteError};
 use serde_json::json;
 
 use crate::harness::{TestApi, eventually, stream};

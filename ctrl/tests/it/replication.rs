@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::Request;
-use felix_ctrl::backup;
-use felix_ctrl::plane::Settings;
+use felix_ctrl::catalog::backup;
+use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::{MemoryStore, SledStore};
 use serde_json::{Value, json};
 

@@ -7,10 +7,9 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes, HttpBody};
 use axum::http::Request;
-use felix_ctrl::ledger::WriteError;
-use felix_ctrl::plane::{ControlPlane, Settings};
-use felix_ctrl::row;
-use felix_ctrl::store::MemoryStore;
+use felix_ctrl::process::plane::{ControlPlane, Settings};
+use felix_ctrl::store::ledger::WriteError;
+use felix_ctrl::store::{MemoryStore, row};
 use hyper::body::Frame;
 use serde_json::json;
 use tokio::sync::oneshot;

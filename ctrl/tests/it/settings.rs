@@ -2,11 +2,10 @@
 
 use std::sync::Arc;
 
-use felix_ctrl::ledger::WriteError;
-use felix_ctrl::plane::Settings;
-use felix_ctrl::row;
-use felix_ctrl::store::MemoryStore;
-use felix_ctrl::vault::Vault;
+use felix_ctrl::access::vault::Vault;
+use felix_ctrl::process::plane::Settings;
+use felix_ctrl::store::ledger::WriteError;
+use felix_ctrl::store::{MemoryStore, row};
 use serde_json::{Value, json};
 
 use crate::harness::{Reply, TestApi, stream};

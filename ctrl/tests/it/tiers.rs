@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_ctrl::plane::Settings;
+use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::MemoryStore;
 use serde_json::{Value, json};
 use tokio::time::Instant;

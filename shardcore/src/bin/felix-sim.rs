@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 
 use clap::Parser;
 use felix_ctrl::health::{self, Facts};
-use felix_ctrl::load::Loads;
-use felix_ctrl::supervisor::Supervisor;
+use felix_ctrl::placement::load::Loads;
+use felix_ctrl::placement::supervisor::Supervisor;
 use felix_runtime::planted::{Defect, plant};
 use felix_shardcore::sim;
 use felix_shardcore::sim::mixed::{self, Feature};

@@ -101,7 +101,7 @@ def broker_metrics() -> Iterator[Metric]:
 
 
 def control_plane_metrics() -> Iterator[Metric]:
-    text = source("ctrl/src/metrics.rs")
+    text = source("ctrl/src/process/metrics.rs")
     for name, help_text in descriptors(text).items():
         if re.search(rf'GroupGauge {{\s*name: "{name}"', text):
             label_set, kind = "GroupLabels", "Gauge"

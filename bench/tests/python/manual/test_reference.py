@@ -108,10 +108,10 @@ def test_every_reason_for_a_refusal_is_documented():
 
 def test_every_http_error_is_documented():
     with_status = r'::new\(\s*StatusCode::\w+,\s*"(\w+)"'
-    api = source("ctrl/src/api/*.rs", "ctrl/src/load/*.rs")
+    api = source("ctrl/src/api/*.rs", "ctrl/src/placement/load/*.rs")
     codes = found(api, with_status, r'against_policy\(\s*"(\w+)"', r'Refusal \{ code: "(\w+)"')
-    codes |= found(source("ctrl/src/supervisor/*.rs"), r'refuse\(\s*"(\w+)",', r'Refusal \{ code: "(\w+)"')
-    codes |= found(source("ctrl/src/supervisor/operator.rs"), r'Obstacle::\w+ => .*"(\w+)"')
+    codes |= found(source("ctrl/src/placement/supervisor/*.rs"), r'refuse\(\s*"(\w+)",', r'Refusal \{ code: "(\w+)"')
+    codes |= found(source("ctrl/src/placement/supervisor/operator.rs"), r'Obstacle::\w+ => .*"(\w+)"')
     codes |= set(arms(source("wire/src/control/identity.rs"), "code").values())
     assert names("Control plane error codes") == codes
     assert names("Gateway error codes") == found(source("sdk/gateway/src/*.rs"), with_status)
@@ -132,7 +132,7 @@ def shown_default(value):
 
 def test_every_setting_is_documented_with_its_variable_and_default():
     broker = re.findall(r'(\w+): .* = (.*), "(FELIX_\w+)"', source("shardcore/src/node/config/settings.rs"))
-    text = source("ctrl/src/config.rs")
+    text = source("ctrl/src/process/config.rs")
     defaults = dict(re.findall(r"(\w+): (.*),", text.split("impl Default for Config")[1].partition("\n}")[0]))
     ctrl = [(key, defaults[key], variable) for key, variable in re.findall(r'"(\w+)",\s*"(FELIX_\w+)",\s*Kind', text)]
     for heading, settings in [("felix-broker", broker), ("felix-ctrl", ctrl)]:

@@ -6,10 +6,10 @@ use felix_wire::control::{Assignment, Lifecycle, Node, RandomId};
 use serde_json::json;
 
 use super::*;
-use crate::ledger::{Tx, WriteError};
-use crate::plane::Settings;
-use crate::store::{Batch, CommitError, Key, MemoryStore, Row, Store, StoreError, Want};
-use crate::{assignment, row};
+use crate::placement::assignment;
+use crate::process::plane::Settings;
+use crate::store::ledger::{Tx, WriteError};
+use crate::store::{Batch, CommitError, Key, MemoryStore, Row, Store, StoreError, Want, row};
 
 const PROCESS: RandomId = RandomId(7);
 

@@ -13,10 +13,10 @@ use openraft::{CommittedLeaderId, EntryPayload, LogId, Membership, StoredMembers
 
 use super::log::Log;
 use super::state::{self, Machine};
-use crate::ca::Authority;
+use crate::access::ca::Authority;
+use crate::clock;
 use crate::store::memory::Image;
-use crate::store::{Batch, MemoryStore, SledStore, Store, StoreError, Want};
-use crate::{clock, row};
+use crate::store::{Batch, MemoryStore, SledStore, Store, StoreError, Want, row};
 
 const AUTHORITY_FILE: &str = "authority";
 

@@ -14,7 +14,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::Entry;
-use crate::vault::fingerprint;
+use crate::access::vault::fingerprint;
 
 /// The version of this encoding.
 pub const FORMAT: u32 = 1;
