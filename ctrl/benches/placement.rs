@@ -17,17 +17,17 @@ fn main() {
     let shards: Vec<ShardFacts> = (0..STREAMS)
         .flat_map(|stream| (0..SHARDS_PER_STREAM).map(move |index| shard(stream, index)))
         .collect();
-    let mut seats = Vec::new();
+    let mut placements = Vec::new();
     time("first placement", || {
-        seats = placement::plan(&nodes, &shards).seats;
-        seats.len()
+        placements = placement::plan(&nodes, &shards).placements;
+        placements.len()
     });
 
     let (mut supervisor, mut now) = (Supervisor::default(), Duration::ZERO);
     let spec = Spec { replicas: 3, region: None, leased: false, durable: true, has_log: true };
     supervisor.specs = (0..STREAMS).map(|stream| (stream, spec.clone())).collect();
     let mut reports = vec![BrokerReport::default(); BROKERS + 1];
-    for row in seats.iter().map(row) {
+    for row in placements.iter().map(row) {
         row.members()
             .for_each(|id| reports[id.parse::<usize>().expect("a number")].replicas.push(status(&row, id)));
         supervisor.set_row(row, now);
@@ -92,7 +92,7 @@ fn shard(stream: u64, index: u32) -> ShardFacts {
         has_log: true,
         wants_quorum: true,
         storeless: Vec::new(),
-        seat: None,
+        placement: None,
     }
 }
 

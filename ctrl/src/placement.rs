@@ -86,7 +86,7 @@ pub struct ShardFacts {
     pub wants_quorum: bool,
     /// The nodes that have no disk for its log or cannot use the store of its history, and so are the last choice for its leader.
     pub storeless: Vec<String>,
-    pub seat: Option<Placement>,
+    pub placement: Option<Placement>,
 }
 
 /// A placement to write.
@@ -121,7 +121,7 @@ pub enum Unplaceable {
 /// The placements to write, and the shards that cannot be placed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Plan {
-    pub seats: Vec<PlannedPlacement>,
+    pub placements: Vec<PlannedPlacement>,
     pub unplaceable: Vec<(AssignmentKey, Unplaceable)>,
     /// Shards that have, or would have after this plan, fewer replicas than requested.
     pub under_replicated: usize,
@@ -138,10 +138,9 @@ impl Plan {
             reason: reason.into(),
             copy: None,
         };
-        let placed = self
-            .seats
-            .into_iter()
-            .map(|seat| item(seat.key, "place", vec![seat.leader], "it has no serving leader"));
+        let placed = self.placements.into_iter().map(|placement| {
+            item(placement.key, "place", vec![placement.leader], "it has no serving leader")
+        });
         let unplaced = self.unplaceable.into_iter().map(|(key, why)| {
             let (action, reason) = match why {
                 Unplaceable::NoNode => (PlanItem::UNPLACEABLE, "no live broker is in its region; start one"),
@@ -166,29 +165,29 @@ pub fn plan(nodes: &[NodeFacts], shards: &[ShardFacts]) -> Plan {
     for (stream, shard) in streams.flat_map(|stream| stream.iter().map(move |shard| (stream, *shard))) {
         planner.enter(stream);
         let wanted = shard.replication_factor.max(1) as usize;
-        if let Some(seat) = &shard.seat {
-            if let Some(quorum) = &seat.quorum {
-                plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
-                plan.seats.extend(planner.replace_absent(shard, seat, quorum));
+        if let Some(placement) = &shard.placement {
+            if let Some(quorum) = &placement.quorum {
+                plan.under_replicated += usize::from(placement.replicas.len() + 1 < wanted);
+                plan.placements.extend(planner.replace_absent(shard, placement, quorum));
                 continue;
             }
-            let leader_gone = planner.is_gone(&seat.leader);
+            let leader_gone = planner.is_gone(&placement.leader);
             if leader_gone && shard.has_log {
                 plan.unplaceable.push((shard.key.clone(), Unplaceable::LeaderGone));
             }
             let stays = !leader_gone || shard.has_log || failovers == FAILOVERS_PER_PLAN_MAX;
             if stays {
-                plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
+                plan.under_replicated += usize::from(placement.replicas.len() + 1 < wanted);
                 continue;
             }
         }
         let placed =
-            if shard.seat.is_some() { planner.seat(shard, false) } else { planner.first_seat(shard) };
+            if shard.placement.is_some() { planner.place(shard, false) } else { planner.place_new(shard) };
         match placed {
-            Ok(seat) => {
-                failovers += usize::from(seat.replaces.is_some());
-                plan.under_replicated += usize::from(seat.replicas.len() + 1 < wanted);
-                plan.seats.push(seat);
+            Ok(placement) => {
+                failovers += usize::from(placement.replaces.is_some());
+                plan.under_replicated += usize::from(placement.replicas.len() + 1 < wanted);
+                plan.placements.push(placement);
             }
             Err(why) => plan.unplaceable.push((shard.key.clone(), why)),
         }
@@ -236,9 +235,10 @@ impl<'a> Planner<'a> {
         };
         let index: HashMap<_, _> = nodes.iter().enumerate().map(|(i, n)| (n.node_id.as_str(), i)).collect();
         let mut nodes: Vec<_> = nodes.iter().enumerate().map(candidate).collect();
-        for seat in shards.iter().filter_map(|shard| shard.seat.as_ref()) {
-            index.get(seat.leader.as_str()).into_iter().for_each(|&i| nodes[i].leaders.count += 1);
-            seat.members()
+        for placement in shards.iter().filter_map(|shard| shard.placement.as_ref()) {
+            index.get(placement.leader.as_str()).into_iter().for_each(|&i| nodes[i].leaders.count += 1);
+            placement
+                .members()
                 .filter_map(|id| index.get(id.as_str()))
                 .for_each(|&i| nodes[i].replicas.count += 1);
         }
@@ -262,9 +262,13 @@ impl<'a> Planner<'a> {
                 leaders: Share::divide(self.stream.len(), &weights),
                 replicas: Share::divide(replicas, &weights),
             };
-            for seat in self.stream.iter().filter_map(|shard| shard.seat.as_ref()) {
-                self.index.get(seat.leader.as_str()).into_iter().for_each(|&i| spread.leaders[i].count += 1);
-                seat.members()
+            for placement in self.stream.iter().filter_map(|shard| shard.placement.as_ref()) {
+                self.index
+                    .get(placement.leader.as_str())
+                    .into_iter()
+                    .for_each(|&i| spread.leaders[i].count += 1);
+                placement
+                    .members()
                     .filter_map(|id| self.index.get(id.as_str()))
                     .for_each(|&i| spread.replicas[i].count += 1);
             }
@@ -277,7 +281,7 @@ impl<'a> Planner<'a> {
         node.is_none_or(|node| node.facts.standing == Standing::Gone)
     }
 
-    fn seat(&mut self, shard: &ShardFacts, replicated: bool) -> Result<PlannedPlacement, Unplaceable> {
+    fn place(&mut self, shard: &ShardFacts, replicated: bool) -> Result<PlannedPlacement, Unplaceable> {
         let usable = |node: &Candidate<'_>| {
             node.facts.standing == Standing::Eligible
                 && node.in_region(shard)
@@ -321,7 +325,7 @@ impl<'a> Planner<'a> {
             // The leader serves as soon as it sees the assignment, and nothing would advance `Assigning`.
             state: AssignmentState::Active,
             routing: shard.routing,
-            replaces: shard.seat.as_ref().map(|seat| seat.generation),
+            replaces: shard.placement.as_ref().map(|placement| placement.generation),
             quorum: replicated.then(Quorum::default),
             core: None,
         })

@@ -29,8 +29,8 @@ pub struct Invitation {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<String>,
     /// The machine for whose instance it reserves a place in the group.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seat_for: Option<String>,
+    #[serde(default, skip_serializing_if = "Option::is_none", rename = "seat_for")]
+    pub reserved_for: Option<String>,
 }
 
 impl Invitation {
@@ -82,10 +82,10 @@ pub fn redeem(
 }
 
 /// The places that are reserved for instances which have not started yet, with their rows.
-pub fn reserved_seats(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
+pub fn reserved_instances(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
     let all = tx.list::<Invitation>(&row::invitations())?.into_iter();
     let open = all.filter(|(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at);
-    Ok(open.filter_map(|(key, invitation)| Some((key, invitation.seat_for?))).collect())
+    Ok(open.filter_map(|(key, invitation)| Some((key, invitation.reserved_for?))).collect())
 }
 
 /// Where clients reach the cluster. Live brokers come first.

@@ -31,7 +31,7 @@ use crate::store::ledger::Tx;
 use crate::store::row;
 
 /// Machines get an instance until the group has this many.
-const SEATS: usize = 3;
+const INSTANCES_WANTED: usize = 3;
 /// The tenant that `felix init` creates by default.
 const FIRST_TENANT: &str = "main";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -51,7 +51,7 @@ struct Applicant {
     zone: Option<String>,
     /// `None` for an invitation.
     pod: Option<Role>,
-    may_have_seat: bool,
+    may_get_instance: bool,
     /// The members of the group, without a lost one at its address.
     other_members: usize,
 }
@@ -64,9 +64,9 @@ impl Applicant {
             |member: &MemberView| !member.reachable && member.instance.peer_url == request.instance.peer_url;
         let other_members =
             super::members::all(plane).await?.iter().filter(|member| !is_replaced(member)).count();
-        let (tenant, may_have_seat) = (FIRST_TENANT.to_owned(), plane.settings.takes_members);
+        let (tenant, may_get_instance) = (FIRST_TENANT.to_owned(), plane.settings.takes_members);
         let base =
-            Applicant { name: String::new(), tenant, zone: None, pod: None, may_have_seat, other_members };
+            Applicant { name: String::new(), tenant, zone: None, pod: None, may_get_instance, other_members };
         if let Some(kubernetes) = plane.settings.kubernetes.as_ref().filter(|_| request.secret.contains('.'))
         {
             let pod = kubernetes.identify_pod(&request.secret).await?;
@@ -77,7 +77,7 @@ impl Applicant {
         let Invitation { node_id, tenant, .. } = plane.ledger.view(|tx| usable_invitation(tx, request))?;
         Ok(Applicant {
             name: node_id.unwrap_or_default(),
-            may_have_seat: may_have_seat && tenant.is_some(),
+            may_get_instance: may_get_instance && tenant.is_some(),
             tenant: tenant.unwrap_or(base.tenant.clone()),
             ..base
         })
@@ -88,9 +88,11 @@ impl Applicant {
     }
 
     fn runs_instance(&self, tx: &mut Tx<'_>, now: u64) -> Result<bool, ApiError> {
-        let reserved = join::reserved_seats(tx, now)?.iter().filter(|(_, name)| *name != self.name).count();
-        let is_needed = self.pod.map_or(self.other_members + reserved < SEATS, |role| role == Role::Instance);
-        Ok(self.may_have_seat && is_needed)
+        let reserved =
+            join::reserved_instances(tx, now)?.iter().filter(|(_, name)| *name != self.name).count();
+        let is_needed =
+            self.pod.map_or(self.other_members + reserved < INSTANCES_WANTED, |role| role == Role::Instance);
+        Ok(self.may_get_instance && is_needed)
     }
 
     fn check_name_is_free(&self, tx: &mut Tx<'_>, now: u64) -> Result<(), ApiError> {
@@ -105,17 +107,24 @@ impl Applicant {
     }
 
     /// Reserves a place in the group, and replaces what an earlier machine of this name was given.
-    fn seat(&self, plane: &ControlPlane, tx: &mut Tx<'_>, now: u64) -> Result<InstanceAdmission, ApiError> {
+    fn admit_instance(
+        &self,
+        plane: &ControlPlane,
+        tx: &mut Tx<'_>,
+        now: u64,
+    ) -> Result<InstanceAdmission, ApiError> {
         let (tenant, principal) = (&self.tenant, format!("admin@{}", self.name));
         super::credentials::check_room(tx, tenant, &row::credentials(tenant), "credentials")?;
-        for (key, _) in join::reserved_seats(tx, now)?.into_iter().filter(|(_, name)| *name == self.name) {
+        for (key, _) in join::reserved_instances(tx, now)?.into_iter().filter(|(_, name)| *name == self.name)
+        {
             tx.delete(key);
         }
         for (_, old) in credentials::of_principal(tx, tenant, &principal)? {
             old.delete(tx, tenant, now)?;
         }
         let source = Source::Key { permissions: setup::admin_permissions(tenant) };
-        let invitation = Invitation { seat_for: Some(self.name.clone()), ..Invitation::for_start(None, now) };
+        let invitation =
+            Invitation { reserved_for: Some(self.name.clone()), ..Invitation::for_start(None, now) };
         let authority = super::join::authority(tx)?;
         Ok(InstanceAdmission {
             join_token: join::invite(tx, &authority, invitation)?,
@@ -228,7 +237,7 @@ async fn admit(
                 .transpose()?,
             instance: applicant
                 .runs_instance(tx, now)?
-                .then(|| applicant.seat(&shared, tx, now))
+                .then(|| applicant.admit_instance(&shared, tx, now))
                 .transpose()?,
             cluster_id: shared.ledger.cluster_id().to_owned(),
             authorities: authority.public(),

@@ -74,7 +74,7 @@ async fn add(
     let invitation = invitation
         .filter(|invitation| invitation.node_id.is_none() && clock::wall().as_secs() < invitation.expires_at);
     let takes_over =
-        invitation.filter(|_| plane.settings.takes_members).ok_or_else(refused)?.seat_for.is_some();
+        invitation.filter(|_| plane.settings.takes_members).ok_or_else(refused)?.reserved_for.is_some();
     let Some(group @ Group::Raft(raft)) = plane.group.get() else {
         plane.wants_raft.notify_one();
         return Err(ApiError::not_ready("the catalog is moving into a Raft group; retry"));

@@ -257,13 +257,13 @@ async fn carry_out(
 ) -> Result<Json<MoveAnswer>, ApiError> {
     for _ in 0..ATTEMPTS_MAX {
         let shard = find(plane, key)?.shard_ref();
-        let Order { decision, mut answer } =
+        let Order { decision, mut response } =
             plane.supervise(|supervisor, now| decide(supervisor, shard, now))??;
         if dry_run {
             return Ok(Json(MoveAnswer {
                 dry_run,
-                assignment: assignment::advance(answer.assignment, 0),
-                ..answer
+                assignment: assignment::advance(response.assignment, 0),
+                ..response
             }));
         }
         let began = clock::since_boot();
@@ -273,9 +273,9 @@ async fn carry_out(
             .await?;
         if !written.is_empty() {
             failover::announce(plane, &written, began)?;
-            answer.assignment = plane.ledger.get(row::assignment(key))?.unwrap_or(answer.assignment);
+            response.assignment = plane.ledger.get(row::assignment(key))?.unwrap_or(response.assignment);
             plane.reported.notify_one();
-            return Ok(Json(answer));
+            return Ok(Json(response));
         }
     }
     Err(WriteError::Busy.into())

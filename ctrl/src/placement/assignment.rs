@@ -61,36 +61,36 @@ pub fn take_over(tx: &mut Tx<'_>) -> Result<PlacementToken, WriteError> {
 pub fn apply(
     tx: &mut Tx<'_>,
     token: PlacementToken,
-    seats: &[PlannedPlacement],
+    placements: &[PlannedPlacement],
 ) -> Result<Applied, ApplyError> {
     token.check(tx)?;
     let floor = tx.counter(Counter::GenerationFloor)?;
     let mut applied = Applied::default();
-    for seat in seats {
-        let key = row::assignment(&seat.key);
+    for placement in placements {
+        let key = row::assignment(&placement.key);
         let current: Option<Assignment> = tx.get(&key)?;
-        let same_state = current.as_ref().map(|a| a.generation) == seat.replaces;
-        if !same_state || !is_wanted(tx, seat)? {
+        let same_state = current.as_ref().map(|a| a.generation) == placement.replaces;
+        if !same_state || !is_wanted(tx, placement)? {
             applied.stale += 1;
             continue;
         }
-        assert!(!seat.replicas.contains(&seat.leader), "a leader does not follow itself");
+        assert!(!placement.replicas.contains(&placement.leader), "a leader does not follow itself");
         let assignment = Assignment {
-            key: seat.key.clone(),
-            leader: seat.leader.clone(),
-            replicas: seat.replicas.clone(),
-            generation: seat.replaces.unwrap_or(0),
-            state: seat.state,
+            key: placement.key.clone(),
+            leader: placement.leader.clone(),
+            replicas: placement.replicas.clone(),
+            generation: placement.replaces.unwrap_or(0),
+            state: placement.state,
             successor: None,
             joining: None,
             move_started_at_millis: None,
             move_reason: None,
-            quorum: seat.quorum.clone(),
-            routing: seat.routing,
-            incarnation: seat.incarnation,
+            quorum: placement.quorum.clone(),
+            routing: placement.routing,
+            incarnation: placement.incarnation,
             pinned_core: None,
             owned_since: None,
-            placed_core: seat.core,
+            placed_core: placement.core,
             routed_shards: None,
         };
         write(tx, assignment, floor)?;
@@ -147,10 +147,10 @@ fn put(tx: &mut Tx<'_>, op: AssignmentOp, mut row: Assignment) -> Result<(), Sto
 }
 
 /// Whether the placement's stream or cache still exists, with settings that fit the placement.
-fn is_wanted(tx: &mut Tx<'_>, seat: &PlannedPlacement) -> Result<bool, StoreError> {
-    let key = &seat.key;
+fn is_wanted(tx: &mut Tx<'_>, placement: &PlannedPlacement) -> Result<bool, StoreError> {
+    let key = &placement.key;
     let fits = |incarnation, redundancy: Redundancy<'_>| {
-        incarnation == seat.incarnation && (seat.quorum.is_none() || redundancy.wants_quorum())
+        incarnation == placement.incarnation && (placement.quorum.is_none() || redundancy.wants_quorum())
     };
     Ok(match key.kind {
         ResourceKind::Stream => tx

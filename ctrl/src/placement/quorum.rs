@@ -9,9 +9,9 @@ use crate::limits::VOTERS_MAX;
 
 impl Planner<'_> {
     /// Places a new shard, with a quorum if it asks for one and at least two brokers can hold replicas.
-    pub(super) fn first_seat(&mut self, shard: &ShardFacts) -> Result<PlannedPlacement, Unplaceable> {
+    pub(super) fn place_new(&mut self, shard: &ShardFacts) -> Result<PlannedPlacement, Unplaceable> {
         if !shard.wants_quorum {
-            return self.seat(shard, false);
+            return self.place(shard, false);
         }
         let capable = self.capable(shard);
         let wanted = shard.replication_factor.min(VOTERS_MAX) as usize;
@@ -22,7 +22,7 @@ impl Planner<'_> {
         if count > 1 && capable.iter().filter(|&&i| self.nodes[i].has_room()).count() < count {
             return Err(Unplaceable::NoRoom);
         }
-        self.seat(shard, count > 1)
+        self.place(shard, count > 1)
     }
 
     /// The brokers that can hold a replica of the shard.
@@ -37,15 +37,15 @@ impl Planner<'_> {
     pub(super) fn replace_absent(
         &mut self,
         shard: &ShardFacts,
-        seat: &Placement,
+        placement: &Placement,
         quorum: &Quorum,
     ) -> Option<PlannedPlacement> {
         if *quorum != Quorum::default() {
             return None;
         }
         let absent: Vec<&String> =
-            seat.members().filter(|id| self.is_gone(id) || !self.replicates(id)).collect();
-        let mut members: Vec<String> = seat.members().cloned().collect();
+            placement.members().filter(|id| self.is_gone(id) || !self.replicates(id)).collect();
+        let mut members: Vec<String> = placement.members().cloned().collect();
         for id in absent {
             let others = members.iter().filter(|member| *member != id);
             let kept = others.filter_map(|member| self.index.get(member.as_str()).copied()).collect();
@@ -57,14 +57,14 @@ impl Planner<'_> {
                 members.retain(|member| member != id);
             }
         }
-        members.iter().ne(seat.members()).then(|| PlannedPlacement {
+        members.iter().ne(placement.members()).then(|| PlannedPlacement {
             key: shard.key.clone(),
             incarnation: shard.incarnation,
             leader: members.remove(0),
             replicas: members,
             state: AssignmentState::Active,
             routing: shard.routing,
-            replaces: Some(seat.generation),
+            replaces: Some(placement.generation),
             quorum: Some(Quorum::default()),
             core: None,
         })

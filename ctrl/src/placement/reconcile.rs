@@ -108,9 +108,9 @@ pub async fn run_pass(plane: &Arc<ControlPlane>, token: PlacementToken) -> Resul
     let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
     plane.metrics.shards_unplaceable.set(count(plan.unplaceable.len()));
     let mut total = Applied::default();
-    for seats in plan.seats.chunks(PLACEMENTS_PER_WRITE_MAX).take_while(|_| !plane.is_draining()) {
-        let seats = seats.to_vec();
-        let applied = plane.ledger.write(move |tx| assignment::apply(tx, token, &seats)).await?;
+    for placements in plan.placements.chunks(PLACEMENTS_PER_WRITE_MAX).take_while(|_| !plane.is_draining()) {
+        let placements = placements.to_vec();
+        let applied = plane.ledger.write(move |tx| assignment::apply(tx, token, &placements)).await?;
         total.written += applied.written;
         total.stale += applied.stale;
     }
@@ -174,28 +174,31 @@ fn plan_pass(plane: &ControlPlane) -> Result<Plan, StoreError> {
         if let Some(shard) = rest.next_if(|shard| shard.key == key) {
             // Like a log, what it acknowledges exists nowhere else.
             shard.has_log |= unfenced.contains(&leader);
-            shard.seat = Some(Placement { leader, replicas, generation, quorum });
+            shard.placement = Some(Placement { leader, replicas, generation, quorum });
         }
     }
     let mut plan = placement::plan(&facts, &shards);
-    plane.supervise(|supervisor, _| choose_cores(&mut plan.seats, supervisor))?;
+    plane.supervise(|supervisor, _| choose_cores(&mut plan.placements, supervisor))?;
     Ok(plan)
 }
 
 /// Spreads the leaders of new replicated shards over the cores, around those that their streams already have.
-fn choose_cores(seats: &mut [PlannedPlacement], supervisor: &Supervisor) {
-    for seats in seats.chunk_by_mut(|a, b| a.incarnation == b.incarnation) {
-        let shards = seats.iter().map(|seat| ShardCores {
-            key: &seat.key,
-            members: std::iter::once(&seat.leader).chain(&seat.replicas).map(String::as_str).collect(),
+fn choose_cores(placements: &mut [PlannedPlacement], supervisor: &Supervisor) {
+    for placements in placements.chunk_by_mut(|a, b| a.incarnation == b.incarnation) {
+        let shards = placements.iter().map(|placement| ShardCores {
+            key: &placement.key,
+            members: std::iter::once(&placement.leader)
+                .chain(&placement.replicas)
+                .map(String::as_str)
+                .collect(),
             core: None,
-            movable: seat.quorum.is_some(),
+            movable: placement.quorum.is_some(),
         });
-        let placed = supervisor.rows_of(seats[0].incarnation).filter(|row| row.quorum.is_some());
+        let placed = supervisor.rows_of(placements[0].incarnation).filter(|row| row.quorum.is_some());
         let mut shards = Vec::from_iter(shards.chain(placed.map(|row| ShardCores::of(row, false))));
         cores::spread(&mut shards, |node_id| supervisor.cores(node_id));
         let chosen = Vec::from_iter(shards.iter().map(|shard| shard.core));
-        seats.iter_mut().zip(chosen).for_each(|(seat, core)| seat.core = core);
+        placements.iter_mut().zip(chosen).for_each(|(placement, core)| placement.core = core);
     }
 }
 
@@ -239,7 +242,7 @@ fn shards_of_stream(stream: &Stream, once_durable: bool) -> impl Iterator<Item =
         has_log: stream.durable || once_durable,
         wants_quorum: Redundancy::from(stream).wants_quorum(),
         storeless: Vec::new(),
-        seat: None,
+        placement: None,
     };
     (0..stream.shards).map(fact).collect::<Vec<_>>().into_iter()
 }
@@ -261,7 +264,7 @@ fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
         has_log: true,
         wants_quorum: Redundancy::from(cache).wants_quorum(),
         storeless: Vec::new(),
-        seat: None,
+        placement: None,
     };
     (0..cache.shards).map(fact).collect::<Vec<_>>().into_iter()
 }

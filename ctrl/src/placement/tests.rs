@@ -39,7 +39,7 @@ fn shard(stream: &str, index: u32) -> ShardFacts {
         has_log: false,
         wants_quorum: false,
         storeless: Vec::new(),
-        seat: None,
+        placement: None,
     }
 }
 
@@ -47,15 +47,15 @@ fn shards(stream: &str, count: u32) -> Vec<ShardFacts> {
     (0..count).map(|n| shard(stream, n)).collect()
 }
 
-fn seat(leader: &str, replicas: &[&str], generation: u64) -> Option<Placement> {
+fn placement(leader: &str, replicas: &[&str], generation: u64) -> Option<Placement> {
     let replicas = replicas.iter().map(|id| (*id).to_owned()).collect();
     Some(Placement { leader: leader.into(), replicas, generation, quorum: None })
 }
 
 fn leaders(plan: &Plan) -> HashMap<String, usize> {
     let mut count = HashMap::new();
-    for seat in &plan.seats {
-        *count.entry(seat.leader.clone()).or_default() += 1;
+    for placement in &plan.placements {
+        *count.entry(placement.leader.clone()).or_default() += 1;
     }
     count
 }
@@ -64,9 +64,9 @@ fn leaders(plan: &Plan) -> HashMap<String, usize> {
 fn with_one_node_every_shard_goes_there() {
     let shards: Vec<_> = shards("a", 7).into_iter().chain(shards("b", 1)).collect();
     let plan = plan(&nodes(1), &shards);
-    assert_eq!(plan.seats.len(), 8);
-    assert!(plan.seats.iter().all(|s| s.leader == "broker-0" && s.replicas.is_empty()));
-    assert!(plan.seats.iter().all(|s| s.state == AssignmentState::Active && s.replaces.is_none()));
+    assert_eq!(plan.placements.len(), 8);
+    assert!(plan.placements.iter().all(|s| s.leader == "broker-0" && s.replicas.is_empty()));
+    assert!(plan.placements.iter().all(|s| s.state == AssignmentState::Active && s.replaces.is_none()));
     assert_eq!((plan.unplaceable.len(), plan.under_replicated), (0, 0));
 }
 
@@ -76,7 +76,7 @@ fn without_an_eligible_node_nothing_is_placed() {
     for standing in [Standing::Serving, Standing::Gone] {
         let only = NodeFacts { standing, ..node("b") };
         let plan = plan(&[only], &shards("a", 2));
-        assert_eq!((plan.seats.len(), plan.unplaceable.len()), (0, 2));
+        assert_eq!((plan.placements.len(), plan.unplaceable.len()), (0, 2));
     }
 }
 
@@ -90,7 +90,7 @@ fn leaderships_are_spread_per_stream_and_over_the_cluster() {
     assert!(leaders(&plan).values().all(|&count| count == 30), "{:?}", leaders(&plan));
     for stream in 0..30 {
         let of = |s: &&PlannedPlacement| s.key.stream == format!("stream-{stream}");
-        let mut used: Vec<_> = plan.seats.iter().filter(of).map(|s| &s.leader).collect();
+        let mut used: Vec<_> = plan.placements.iter().filter(of).map(|s| &s.leader).collect();
         used.sort();
         used.dedup();
         assert_eq!(used.len(), 4, "stream {stream}");
@@ -101,10 +101,10 @@ fn leaderships_are_spread_per_stream_and_over_the_cluster() {
 }
 
 #[test]
-fn a_seat_with_a_serving_leader_stays() {
+fn a_shard_with_a_serving_leader_stays() {
     for standing in [Standing::Eligible, Standing::Serving] {
         let facts = [NodeFacts { standing, ..node("old") }, node("new")];
-        let held = ShardFacts { seat: seat("old", &[], 3), ..shard("a", 0) };
+        let held = ShardFacts { placement: placement("old", &[], 3), ..shard("a", 0) };
         assert_eq!(plan(&facts, &[held]), Plan::default());
     }
 }
@@ -113,11 +113,11 @@ fn a_seat_with_a_serving_leader_stays() {
 fn a_shard_without_a_log_fails_over_and_one_with_a_log_waits() {
     for gone in [Some(NodeFacts { standing: Standing::Gone, ..node("old") }), None] {
         let facts: Vec<_> = gone.into_iter().chain([node("new")]).collect();
-        let volatile = ShardFacts { seat: seat("old", &[], 3), ..shard("a", 0) };
-        let durable = ShardFacts { seat: seat("old", &[], 5), has_log: true, ..shard("d", 0) };
+        let volatile = ShardFacts { placement: placement("old", &[], 3), ..shard("a", 0) };
+        let durable = ShardFacts { placement: placement("old", &[], 5), has_log: true, ..shard("d", 0) };
         let plan = plan(&facts, &[volatile, durable.clone()]);
-        assert_eq!(plan.seats.len(), 1);
-        let moved = &plan.seats[0];
+        assert_eq!(plan.placements.len(), 1);
+        let moved = &plan.placements[0];
         assert_eq!((moved.leader.as_str(), moved.replaces), ("new", Some(3)));
         assert_eq!(moved.state, AssignmentState::Active);
         assert_eq!(plan.unplaceable, [(durable.key, Unplaceable::LeaderGone)]);
@@ -126,9 +126,11 @@ fn a_shard_without_a_log_fails_over_and_one_with_a_log_waits() {
 
 #[test]
 fn at_most_64_shards_fail_over_in_one_plan() {
-    let volatile: Vec<_> =
-        shards("a", 100).into_iter().map(|s| ShardFacts { seat: seat("old", &[], 1), ..s }).collect();
-    assert_eq!(plan(&[node("new")], &volatile).seats.len(), FAILOVERS_PER_PLAN_MAX);
+    let volatile: Vec<_> = shards("a", 100)
+        .into_iter()
+        .map(|s| ShardFacts { placement: placement("old", &[], 1), ..s })
+        .collect();
+    assert_eq!(plan(&[node("new")], &volatile).placements.len(), FAILOVERS_PER_PLAN_MAX);
 }
 
 #[test]
@@ -138,7 +140,7 @@ fn a_cap_is_never_passed() {
         facts.shards_max = Some(3);
     }
     let plan = plan(&facts, &shards("a", 10));
-    assert_eq!(plan.seats.len(), 6);
+    assert_eq!(plan.placements.len(), 6);
     assert!(plan.unplaceable.iter().all(|(_, why)| *why == Unplaceable::NoRoom));
     assert!(leaders(&plan).values().all(|&count| count == 3));
 }
@@ -148,7 +150,7 @@ fn regions_are_kept() {
     let facts = [node("here"), NodeFacts { region: "eu".into(), ..node("there") }];
     let european: Vec<_> =
         shards("a", 5).into_iter().map(|s| ShardFacts { region: Some("eu".into()), ..s }).collect();
-    assert!(plan(&facts, &european).seats.iter().all(|s| s.leader == "there"));
+    assert!(plan(&facts, &european).placements.iter().all(|s| s.leader == "there"));
     assert_eq!(plan(&facts[..1], &european).unplaceable.len(), 5);
 }
 
@@ -160,14 +162,15 @@ fn followers_go_to_other_zones_first_and_a_missing_copy_is_counted() {
         shards("s", 40).into_iter().map(|s| ShardFacts { replication_factor: 3, ..s }).collect();
     let spread = plan(&facts, &wanted);
     assert_eq!(spread.under_replicated, 0);
-    for seat in &spread.seats {
-        let mut zones: Vec<_> = seat.replicas.iter().chain([&seat.leader]).map(|id| &id[..1]).collect();
+    for placement in &spread.placements {
+        let mut zones: Vec<_> =
+            placement.replicas.iter().chain([&placement.leader]).map(|id| &id[..1]).collect();
         zones.sort_unstable();
-        assert_eq!(zones, ["a", "b", "c"], "{seat:?}");
+        assert_eq!(zones, ["a", "b", "c"], "{placement:?}");
     }
     let short = plan(&facts[..2], &wanted);
-    assert_eq!((short.seats.len(), short.under_replicated), (40, 40));
-    assert!(short.seats.iter().all(|s| s.replicas.len() == 1));
+    assert_eq!((short.placements.len(), short.under_replicated), (40, 40));
+    assert!(short.placements.iter().all(|s| s.replicas.len() == 1));
 }
 
 #[test]
@@ -209,8 +212,9 @@ fn arbitrary_nodes() -> impl Strategy<Value = Vec<NodeFacts>> {
 fn arbitrary_shards() -> impl Strategy<Value = Vec<ShardFacts>> {
     let held = prop::option::of((0_usize..7, 1_u64..9));
     let facts = (0_u32..3, 1_u32..4, any::<bool>(), held).prop_map(|(stream, rf, has_log, held)| {
-        let seat = held.and_then(|(leader, generation)| seat(&format!("broker-{leader}"), &[], generation));
-        ShardFacts { replication_factor: rf, has_log, seat, ..shard(&format!("s{stream}"), 0) }
+        let placement =
+            held.and_then(|(leader, generation)| placement(&format!("broker-{leader}"), &[], generation));
+        ShardFacts { replication_factor: rf, has_log, placement, ..shard(&format!("s{stream}"), 0) }
     });
     prop::collection::vec(facts, 0..20).prop_map(|mut shards| {
         for (n, shard) in (0..).zip(&mut shards) {
@@ -227,12 +231,12 @@ proptest! {
         prop_assert_eq!(&plan, &super::plan(&nodes, &shards), "same facts, same plan");
         let of = |id: &str| nodes.iter().find(|n| n.node_id == id);
         let mut held: HashMap<String, u32> = HashMap::new();
-        for seat in shards.iter().filter_map(|s| s.seat.as_ref()) {
-            *held.entry(seat.leader.clone()).or_default() += 1;
+        for placement in shards.iter().filter_map(|s| s.placement.as_ref()) {
+            *held.entry(placement.leader.clone()).or_default() += 1;
         }
-        for seat in &plan.seats {
-            let facts = shards.iter().find(|s| s.key == seat.key).unwrap();
-            let everyone: Vec<&String> = seat.replicas.iter().chain([&seat.leader]).collect();
+        for placement in &plan.placements {
+            let facts = shards.iter().find(|s| s.key == placement.key).unwrap();
+            let everyone: Vec<&String> = placement.replicas.iter().chain([&placement.leader]).collect();
             for id in &everyone {
                 prop_assert_eq!(of(id).unwrap().standing, Standing::Eligible);
                 *held.entry((*id).clone()).or_default() += 1;
@@ -244,10 +248,10 @@ proptest! {
             distinct.dedup();
             prop_assert_eq!(distinct.len(), everyone.len());
             prop_assert!(everyone.len() <= facts.replication_factor as usize);
-            if let Some(old) = &facts.seat {
+            if let Some(old) = &facts.placement {
                 prop_assert!(!facts.has_log, "a shard with a log was moved");
                 prop_assert!(of(&old.leader).is_none_or(|n| n.standing == Standing::Gone));
-                prop_assert_eq!(seat.replaces, Some(old.generation));
+                prop_assert_eq!(placement.replaces, Some(old.generation));
             }
         }
     }
@@ -264,8 +268,8 @@ fn quorum_shard(replication_factor: u32) -> [ShardFacts; 1] {
 #[test]
 fn a_quorum_has_the_brokers_that_can_replicate_even_if_they_are_down() {
     let followers = |nodes: &[NodeFacts], factor| {
-        let seat = plan(nodes, &quorum_shard(factor)).seats.remove(0);
-        seat.quorum.map(|_| seat.replicas.len())
+        let placement = plan(nodes, &quorum_shard(factor)).placements.remove(0);
+        placement.quorum.map(|_| placement.replicas.len())
     };
     let mut outage = peers(3);
     outage[0].standing = Standing::Gone;
@@ -281,7 +285,7 @@ fn a_starting_or_full_cluster_does_not_weaken_a_quorum() {
     let mut nodes = peers(2);
     nodes[1].just_started = true;
     assert_eq!(plan(&nodes, &quorum_shard(3)).unplaceable[0].1, Unplaceable::ClusterStarting);
-    assert_eq!(plan(&nodes, &quorum_shard(2)).seats.len(), 1);
+    assert_eq!(plan(&nodes, &quorum_shard(2)).placements.len(), 1);
     nodes[1].shards_max = Some(0);
     assert_eq!(plan(&nodes, &quorum_shard(2)).unplaceable[0].1, Unplaceable::NoRoom);
 }
@@ -297,9 +301,9 @@ fn a_lost_member_is_replaced_only_while_the_shard_has_no_voters() {
             .map(|(node, id)| Voter { node_id: node.node_id.clone(), replica: id.map(RandomId) });
         let quorum = Some(Quorum { voters: voters.collect(), ..Quorum::default() });
         let mut shards = quorum_shard(3);
-        shards[0].seat =
-            seat("broker-0", &["broker-1", "broker-2"], 1).map(|seat| Placement { quorum, ..seat });
-        plan(&nodes, &shards).seats.pop()
+        shards[0].placement = placement("broker-0", &["broker-1", "broker-2"], 1)
+            .map(|placement| Placement { quorum, ..placement });
+        plan(&nodes, &shards).placements.pop()
     };
     let vacant = [Some(1), Some(2), None];
     assert_eq!(replan(4, false, &[]).unwrap().replicas, ["broker-1", "broker-3"]);
@@ -329,7 +333,7 @@ fn brokers_with_room_under_shards_per_core_come_first() {
 fn a_tiered_shard_starts_on_a_broker_that_has_its_store() {
     let tiered = |shard| ShardFacts { storeless: vec!["without".to_owned()], ..shard };
     let wanted: Vec<_> = shards("a", 6).into_iter().map(tiered).collect();
-    let seats = plan(&[node("with"), node("without")], &wanted).seats;
-    assert!(seats.len() == 6 && seats.iter().all(|seat| seat.leader == "with"));
-    assert_eq!(plan(&[node("without")], &wanted).seats.len(), 6);
+    let placements = plan(&[node("with"), node("without")], &wanted).placements;
+    assert!(placements.len() == 6 && placements.iter().all(|placement| placement.leader == "with"));
+    assert_eq!(plan(&[node("without")], &wanted).placements.len(), 6);
 }

@@ -132,7 +132,7 @@ async fn a_feed_reader_that_fell_too_far_behind_can_detect_it() {
     assert_eq!(
         future,
         json!({"items": [], "next_seq": start + 5}),
-        "a reset is told at once, whatever the wait"
+        "a reset is reported at once, whatever the wait"
     );
 }
 

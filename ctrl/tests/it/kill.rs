@@ -92,17 +92,17 @@ fn check(model: &mut Model, found: &BTreeMap<String, State>, run: u32) {
         match (doubt, &now) {
             (UnknownOutcome::Create { .. }, State::Absent) | (UnknownOutcome::Delete, State::Absent) => {}
             (UnknownOutcome::Create { shards: wanted }, State::Present { incarnation, shards }) => {
-                assert_eq!(shards, wanted, "life {run}: {name} is there by half");
-                assert!(*incarnation > model.incarnation, "life {run}: {name} has an old incarnation");
+                assert_eq!(shards, wanted, "run {run}: {name} is there by half");
+                assert!(*incarnation > model.incarnation, "run {run}: {name} has an old incarnation");
                 model.incarnation = *incarnation;
             }
-            (UnknownOutcome::Delete, State::Present { .. }) => assert_eq!(now, before, "life {run}: {name}"),
+            (UnknownOutcome::Delete, State::Present { .. }) => assert_eq!(now, before, "run {run}: {name}"),
         }
         model.streams.insert(name.clone(), now);
     }
     for (name, state) in &model.streams {
         let now = found.get(name).cloned().unwrap_or(State::Absent);
-        assert_eq!(&now, state, "life {run}: {name} is not what was acknowledged (doubt {doubt:?})");
+        assert_eq!(&now, state, "run {run}: {name} is not what was acknowledged (doubt {doubt:?})");
     }
 }
 
@@ -126,7 +126,7 @@ fn consistent_streams(program: &Program, token: &str, run: u32) -> BTreeMap<Stri
     assert_eq!(reported_next, next_seq);
     let mut newest = BTreeMap::new();
     for (n, change) in changes.iter().rev().enumerate() {
-        assert_eq!(change["seq"].as_u64(), Some(next_seq - 1 - n as u64), "life {run}: a hole in the feed");
+        assert_eq!(change["seq"].as_u64(), Some(next_seq - 1 - n as u64), "run {run}: a hole in the feed");
         newest.entry(change["key"]["stream"].as_str().unwrap().to_owned()).or_insert(change.clone());
     }
     for (name, change) in newest {
@@ -137,7 +137,7 @@ fn consistent_streams(program: &Program, token: &str, run: u32) -> BTreeMap<Stri
             }
             None => None,
         };
-        assert_eq!(from_feed.as_ref(), found.get(&name), "life {run}: row and feed of {name} differ");
+        assert_eq!(from_feed.as_ref(), found.get(&name), "run {run}: row and feed of {name} differ");
     }
     found
 }

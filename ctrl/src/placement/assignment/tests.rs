@@ -30,7 +30,7 @@ async fn create(ledger: &Arc<Ledger>) -> u64 {
     ledger.get::<Stream>(row::stream("t", "n", "s")).unwrap().unwrap().incarnation
 }
 
-fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedPlacement {
+fn placement(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedPlacement {
     PlannedPlacement {
         core: None,
         key: AssignmentKey {
@@ -53,9 +53,9 @@ fn seat(leader: &str, incarnation: u64, replaces: Option<u64>) -> PlannedPlaceme
 async fn apply_one(
     ledger: &Arc<Ledger>,
     token: PlacementToken,
-    seat: PlannedPlacement,
+    placement: PlannedPlacement,
 ) -> Result<Applied, ApplyError> {
-    ledger.write(move |tx| apply(tx, token, std::slice::from_ref(&seat))).await
+    ledger.write(move |tx| apply(tx, token, std::slice::from_ref(&placement))).await
 }
 
 fn now(ledger: &Ledger) -> Option<(String, u64)> {
@@ -67,17 +67,17 @@ const WRITTEN: Applied = Applied { written: 1, stale: 0 };
 const STALE: Applied = Applied { written: 0, stale: 1 };
 
 #[tokio::test]
-async fn a_seat_is_written_only_on_the_generation_it_was_planned_on() {
+async fn a_placement_is_written_only_on_the_generation_it_was_planned_on() {
     let ledger = test_ledger().await;
     let incarnation = create(&ledger).await;
     let token = ledger.write(take_over).await.unwrap();
-    assert_eq!(apply_one(&ledger, token, seat("a", incarnation, None)).await.unwrap(), WRITTEN);
+    assert_eq!(apply_one(&ledger, token, placement("a", incarnation, None)).await.unwrap(), WRITTEN);
     assert_eq!(now(&ledger), Some(("a".into(), 1)));
     for planned_on in [None, Some(2), Some(9)] {
-        let late = apply_one(&ledger, token, seat("b", incarnation, planned_on)).await.unwrap();
+        let late = apply_one(&ledger, token, placement("b", incarnation, planned_on)).await.unwrap();
         assert_eq!(late, STALE, "{planned_on:?}");
     }
-    assert_eq!(apply_one(&ledger, token, seat("b", incarnation, Some(1))).await.unwrap(), WRITTEN);
+    assert_eq!(apply_one(&ledger, token, placement("b", incarnation, Some(1))).await.unwrap(), WRITTEN);
     assert_eq!(now(&ledger), Some(("b".into(), 2)));
 }
 
@@ -87,7 +87,7 @@ async fn a_stale_decision_writes_nothing() {
     let incarnation = create(&ledger).await;
     let earlier = ledger.write(take_over).await.unwrap();
     let token = ledger.write(take_over).await.unwrap();
-    apply_one(&ledger, token, seat("a", incarnation, None)).await.unwrap();
+    apply_one(&ledger, token, placement("a", incarnation, None)).await.unwrap();
     let current = || ledger.list::<Assignment>(&row::assignments()).unwrap().remove(0);
     let decide = |token, row: Assignment, to: &str| {
         let row = Assignment { leader: to.to_owned(), ..row };
@@ -105,7 +105,7 @@ async fn a_stale_decision_writes_nothing() {
     assert_eq!(last.leader, "b");
     ledger.write(|tx| delete_stream(tx, "t", "n", "s")).await.unwrap();
     assert_eq!(decide(token, last.clone(), "c").unwrap(), 0);
-    apply_one(&ledger, token, seat("a", create(&ledger).await, None)).await.unwrap();
+    apply_one(&ledger, token, placement("a", create(&ledger).await, None)).await.unwrap();
     assert_eq!(decide(token, last, "c").unwrap(), 0);
     assert_eq!(current().leader, "a");
 }
@@ -116,10 +116,10 @@ async fn a_plan_of_an_earlier_placer_is_refused() {
     let incarnation = create(&ledger).await;
     let earlier = ledger.write(take_over).await.unwrap();
     let later = ledger.write(take_over).await.unwrap();
-    let refused = apply_one(&ledger, earlier, seat("a", incarnation, None)).await;
+    let refused = apply_one(&ledger, earlier, placement("a", incarnation, None)).await;
     assert!(matches!(refused, Err(ApplyError::Fenced)));
     assert_eq!(now(&ledger), None);
-    assert_eq!(apply_one(&ledger, later, seat("a", incarnation, None)).await.unwrap(), WRITTEN);
+    assert_eq!(apply_one(&ledger, later, placement("a", incarnation, None)).await.unwrap(), WRITTEN);
 }
 
 #[tokio::test]
@@ -128,10 +128,10 @@ async fn a_placement_for_an_earlier_incarnation_is_not_written() {
     let token = ledger.write(take_over).await.unwrap();
     let first = create(&ledger).await;
     ledger.write(|tx| delete_stream(tx, "t", "n", "s")).await.unwrap();
-    assert_eq!(apply_one(&ledger, token, seat("a", first, None)).await.unwrap(), STALE);
+    assert_eq!(apply_one(&ledger, token, placement("a", first, None)).await.unwrap(), STALE);
     let second = create(&ledger).await;
-    assert_eq!(apply_one(&ledger, token, seat("a", first, None)).await.unwrap(), STALE);
-    assert_eq!(apply_one(&ledger, token, seat("a", second, None)).await.unwrap(), WRITTEN);
+    assert_eq!(apply_one(&ledger, token, placement("a", first, None)).await.unwrap(), STALE);
+    assert_eq!(apply_one(&ledger, token, placement("a", second, None)).await.unwrap(), WRITTEN);
 }
 
 #[tokio::test]
@@ -139,12 +139,12 @@ async fn generations_of_one_shard_only_rise_also_over_a_deletion() {
     let ledger = test_ledger().await;
     let token = ledger.write(take_over).await.unwrap();
     let first = create(&ledger).await;
-    apply_one(&ledger, token, seat("a", first, None)).await.unwrap();
-    apply_one(&ledger, token, seat("b", first, Some(1))).await.unwrap();
+    apply_one(&ledger, token, placement("a", first, None)).await.unwrap();
+    apply_one(&ledger, token, placement("b", first, Some(1))).await.unwrap();
     ledger.write(|tx| delete_stream(tx, "t", "n", "s")).await.unwrap();
     assert_eq!(now(&ledger), None);
     let second = create(&ledger).await;
-    apply_one(&ledger, token, seat("a", second, None)).await.unwrap();
+    apply_one(&ledger, token, placement("a", second, None)).await.unwrap();
     assert_eq!(now(&ledger), Some(("a".into(), 3)));
     let changes: Changes<AssignmentChange> = feed::changes(&ledger, Feed::Assignments, 1, 9).unwrap();
     let reported: Vec<_> = changes.items.iter().map(|c| (c.op, c.generation, c.incarnation)).collect();

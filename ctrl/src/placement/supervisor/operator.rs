@@ -30,7 +30,7 @@ pub struct Refusal {
 #[derive(Clone, Debug)]
 pub struct Order {
     pub decision: Decision,
-    pub answer: MoveAnswer,
+    pub response: MoveAnswer,
 }
 
 /// A member whose replica is running.
@@ -63,7 +63,7 @@ fn memory_loss(shard: &Shard) -> String {
 
 impl Order {
     fn losing(mut self, loss: String) -> Order {
-        self.answer.loss = Some(loss);
+        self.response.loss = Some(loss);
         self
     }
 }
@@ -83,9 +83,9 @@ impl Supervisor {
             && spec.region.as_ref().is_none_or(|home| home == region)
             && (known.row.has_member(destination)
                 || self.spare_bytes(destination).is_none_or(|spare| spare > known.bytes().unwrap_or(0)));
-        let Order { decision, answer } =
+        let Order { decision, response } =
             is_free.then(|| self.move_for(MoveReason::Balance, shard, destination, now).ok()).flatten()?;
-        (answer.loss.is_none() && answer.zones_after >= answer.zones_before).then_some(decision)
+        (response.loss.is_none() && response.zones_after >= response.zones_before).then_some(decision)
     }
 
     /// Whether every broker that has not left is up, has been for a moment, and stays.
@@ -164,8 +164,8 @@ impl Supervisor {
         let mut order =
             self.order(if joins { "stage" } else { "fence" }, row, change.start(row, spec, reason));
         if self.nodes().any(|node| node.spec.zone.is_some()) {
-            order.answer.zones_before = Some(hosts.count_zones(before.iter().copied()));
-            order.answer.zones_after = Some(hosts.count_zones(without(from.unwrap_or(to))));
+            order.response.zones_before = Some(hosts.count_zones(before.iter().copied()));
+            order.response.zones_after = Some(hosts.count_zones(without(from.unwrap_or(to))));
         }
         Ok(if spec.has_log { order } else { order.losing(memory_loss(shard)) })
     }
@@ -561,7 +561,7 @@ impl Supervisor {
 
     fn order(&self, step: &str, old: &Assignment, decision: Decision) -> Order {
         let decision = self.guard(decision);
-        let answer = MoveAnswer {
+        let response = MoveAnswer {
             step: step.to_owned(),
             assignment: decision.row.clone(),
             dry_run: false,
@@ -570,7 +570,7 @@ impl Supervisor {
             zones_after: None,
             loss: None,
         };
-        Order { decision, answer }
+        Order { decision, response }
     }
 
     fn known(&self, shard: ShardRef) -> Result<(&Shard, &Spec), Refusal> {

@@ -226,8 +226,9 @@ impl<'a> Serving<'a> {
     fn start_voter_change(self) -> Option<Decision> {
         let Serving { supervisor, shard, quorum, .. } = self;
         let (row, leaving) = (&shard.row, quorum.leaving.as_ref());
-        let unseated = |report: &super::Reported| report.status.replica != quorum.replica_of(&report.node_id);
-        if leaving.is_none() && !shard.reports.iter().any(unseated) {
+        let is_not_voter =
+            |report: &super::Reported| report.status.replica != quorum.replica_of(&report.node_id);
+        if leaving.is_none() && !shard.reports.iter().any(is_not_voter) {
             return None;
         }
         let (mut next, mut complete) = (Vec::new(), true);

@@ -1,4 +1,4 @@
-//! Finds the members whose requests arrive although nobody answers at their address, as after a change of address.
+//! Finds the members whose requests arrive although nobody responds at their address, as after a change of address.
 //! Such a member could stay leader, while the others cannot forward to it. Ignoring its requests is safe, because Raft
 //! tolerates lost messages, and it makes the others elect a leader.
 //! Invariants: only a member that sends requests is probed, so one that restarts is heard at once.

@@ -20,7 +20,7 @@ impl TestCluster {
     #[track_caller]
     fn assert_promotion_says(&mut self, expected: &str) {
         self.run(20);
-        let loss = self.supervisor.promote(FIRST, self.now).unwrap().answer.loss.unwrap();
+        let loss = self.supervisor.promote(FIRST, self.now).unwrap().response.loss.unwrap();
         assert!(loss.contains(expected), "{loss}");
     }
 }
@@ -63,8 +63,9 @@ fn a_conflict_is_counted_after_its_replica_was_rebuilt() {
     cluster.run(20);
     cluster.set_end(1, 500);
     cluster.step();
-    let loss =
-        |cluster: &TestCluster| cluster.supervisor.discard(FIRST, cluster.now).unwrap().answer.loss.unwrap();
+    let loss = |cluster: &TestCluster| {
+        cluster.supervisor.discard(FIRST, cluster.now).unwrap().response.loss.unwrap()
+    };
     assert!(loss(&cluster).contains("up to 120 record(s)"), "{}", loss(&cluster));
     cluster.restart_ctrl();
     cluster.step();

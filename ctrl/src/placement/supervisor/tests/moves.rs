@@ -38,17 +38,17 @@ impl TestCluster {
                 has_log: true,
                 wants_quorum: true,
                 storeless: Vec::new(),
-                seat: None,
+                placement: None,
             }));
         }
         let plan = placement::plan(&nodes, &shards);
         nodes.reverse();
         shards.reverse();
         assert_eq!(plan, placement::plan(&nodes, &shards), "the plan depends on the order of its input");
-        for seat in plan.seats {
-            let mut row = json!(seat.key);
-            let rest = json!({"leader": seat.leader, "replicas": seat.replicas, "generation": 1, "state": "active",
-                "incarnation": seat.incarnation, "quorum": Quorum::default()});
+        for placement in plan.placements {
+            let mut row = json!(placement.key);
+            let rest = json!({"leader": placement.leader, "replicas": placement.replicas, "generation": 1, "state": "active",
+                "incarnation": placement.incarnation, "quorum": Quorum::default()});
             row.as_object_mut().unwrap().extend(rest.as_object().unwrap().clone());
             cluster.supervisor.set_row(from_value(row).unwrap(), Duration::ZERO);
         }
