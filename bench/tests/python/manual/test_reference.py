@@ -132,9 +132,7 @@ def shown_default(value):
 
 def test_every_setting_is_documented_with_its_variable_and_default():
     broker = re.findall(r'(\w+): .* = (.*), "(FELIX_\w+)"', source("shardcore/src/node/config/settings.rs"))
-    text = source("ctrl/src/process/config.rs")
-    defaults = dict(re.findall(r"(\w+): (.*),", text.split("impl Default for Config")[1].partition("\n}")[0]))
-    ctrl = [(key, defaults[key], variable) for key, variable in re.findall(r'"(\w+)",\s*"(FELIX_\w+)",\s*Kind', text)]
+    ctrl = re.findall(r'(\w+): .* = (.*), "(FELIX_\w+)"', source("ctrl/src/process/config/settings.rs"))
     for heading, settings in [("felix-broker", broker), ("felix-ctrl", ctrl)]:
         documented = {row[0]: row for row in rows("configuration", heading)}
         assert {tuple(row[:2]) for row in documented.values()} == {(key, variable) for key, _, variable in settings}

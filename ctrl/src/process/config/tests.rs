@@ -1,5 +1,7 @@
 use std::io::Write;
 
+use clap::{Args, FromArgMatches};
+
 use super::*;
 
 fn env(pairs: &[(&str, &str)]) -> Vec<(String, String)> {
@@ -12,8 +14,16 @@ fn file(text: &str) -> tempfile::NamedTempFile {
     file
 }
 
+fn parse(line: &str) -> Flags {
+    let command = felix_wire::input::command::lenient(Flags::augment_args(clap::Command::new("ctrl")));
+    Flags::from_arg_matches(
+        &command.try_get_matches_from(["ctrl"].into_iter().chain(line.split(' '))).unwrap(),
+    )
+    .unwrap()
+}
+
 fn memory() -> Flags {
-    Flags { storage_backend: Some(StorageBackend::Memory), ..Flags::default() }
+    parse("--storage-backend memory")
 }
 
 fn refusal(flags: &Flags, environment: &[(&str, &str)]) -> String {
@@ -28,7 +38,7 @@ fn a_flag_beats_the_environment_beats_the_file_beats_the_default() {
         ("FELIX_REGION_ID", "environment"),
         ("FELIX_NODE_HEARTBEAT_INTERVAL_MS", "2000"),
     ];
-    let flags = Flags { region_id: Some("flag".into()), ..memory() };
+    let flags = parse("--storage-backend memory --region-id flag");
     let loaded = load(&flags, env(&environment)).unwrap();
     let config = &loaded.config;
     assert_eq!((config.region_id.as_str(), config.heartbeat_interval_ms), ("flag", 2_000));
@@ -136,12 +146,10 @@ fn plain_http_leaves_the_machine_only_when_asked_for() {
         assert!(config.metrics_bind.ip().is_loopback());
     }
     assert!(refusal(&memory(), &[bind]).starts_with("bind is not a loopback address"));
-    let bootstrap = Flags {
-        bootstrap_enabled: true,
-        bootstrap_token: Some("1234567890123456".into()),
-        bootstrap_bind: bind.1.parse().ok(),
-        ..memory()
-    };
+    let bootstrap = parse(&format!(
+        "--storage-backend memory --bootstrap-enabled --bootstrap-token 1234567890123456 --bootstrap-bind {}",
+        bind.1
+    ));
     assert!(refusal(&bootstrap, &[tls]).starts_with("bootstrap_bind is not a loopback address"));
     load(&bootstrap, env(&[tls, plaintext])).unwrap();
 }
@@ -153,13 +161,7 @@ fn a_sign_in_lasts_a_day() {
 
 #[test]
 fn a_data_folder_means_sled_and_development_does_not_wait() {
-    let flags = Flags {
-        data_dir: Some("d".into()),
-        dev: true,
-        bind: Some("127.0.0.1:0".parse().unwrap()),
-        metrics_bind: Some("[::1]:0".parse().unwrap()),
-        ..Flags::default()
-    };
+    let flags = parse("--data-dir d --dev --bind 127.0.0.1:0 --metrics-bind [::1]:0");
     let config = load(&flags, []).unwrap().config;
     assert_eq!(config.store_folder(), Some("d".into()));
     assert_eq!(config.predrain().as_millis(), 0);
@@ -170,48 +172,14 @@ fn a_data_folder_means_sled_and_development_does_not_wait() {
 }
 
 #[test]
-fn every_setting_has_one_key_and_one_variable() {
-    let all = Config {
-        data_dir: Some("d".into()),
-        storage_backend: Some(StorageBackend::Sled),
-        ready_file: Some("r".into()),
-        bootstrap_token: Some("t".into()),
-        bootstrap_token_previous: Some("t".into()),
-        regrant_margin_ms: Some(1),
-        shutdown_predrain_ms: Some(1),
-        region_bridges: Some("a>b".into()),
-        peer_bind: Some(([127, 0, 0, 1], 1).into()),
-        advertise_host: Some("x".into()),
-        tls_cert: Some("x".into()),
-        tls_key: Some("x".into()),
-        tls_names: Some("x".into()),
-        store_key_file: Some("x".into()),
-        join_token_file: Some("x".into()),
-        postgres_url: Some("x".into()),
-        postgres_ca: Some("x".into()),
-        oidc_ca: Some("x".into()),
-        oidc_proxy: Some("x".into()),
-        gateway_url: Some("x".into()),
-        kubernetes_release: Some("x".into()),
-        ..Config::default()
-    };
-    let toml::Value::Table(table) = toml::Value::try_from(&all).unwrap() else { panic!("not a table") };
-    let mut fields: Vec<_> = table.keys().map(String::as_str).collect();
-    let mut known: Vec<_> = keys().collect();
-    fields.sort_unstable();
-    known.sort_unstable();
-    assert_eq!(fields, known);
+fn no_two_settings_share_a_variable() {
+    let variables = std::collections::BTreeSet::from_iter(SETTINGS.iter().map(|setting| setting.variable));
+    assert_eq!(variables.len(), SETTINGS.len());
 }
 
 #[test]
-fn every_setting_has_a_flag_and_accepts_everyday_spellings() {
-    use clap::{Args, FromArgMatches};
-    let command = felix_wire::input::command::lenient(Flags::augment_args(clap::Command::new("ctrl")));
-    for key in keys() {
-        assert!(command.get_arguments().any(|arg| arg.get_long() == Some(&key.replace('_', "-"))), "{key}");
-    }
-    let line = "ctrl --token-ttl-seconds 1h --log-format JSON --log-level warning --bind localhost:1";
-    let flags = Flags::from_arg_matches(&command.try_get_matches_from(line.split(' ')).unwrap()).unwrap();
+fn settings_accept_everyday_spellings() {
+    let flags = parse("--token-ttl-seconds 1h --log-format JSON --log-level warning --bind localhost:1");
     let file =
         file("\u{feff}data_dir = '~/felix'\r\nmetrics_bind = 'localhost:2'\r\nexpiry_timeout_ms = '1m'");
     for yes in ["1", "yes", "TRUE"] {
