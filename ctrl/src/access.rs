@@ -3,9 +3,9 @@
 
 pub(crate) mod audit;
 pub(crate) mod auth_feed;
-pub mod ca;
+pub(crate) mod ca;
 pub(crate) mod credentials;
-pub mod idp;
+pub(crate) mod idp;
 pub(crate) mod join;
 pub(crate) mod rbac;
 pub mod tokens;

@@ -2,7 +2,7 @@
 //! Not here: its shards and load (`placement`).
 
 pub(crate) mod client_probes;
-pub mod features;
-pub mod lease;
-pub mod registry;
+pub(crate) mod features;
+pub(crate) mod lease;
+pub(crate) mod registry;
 pub(crate) mod tiers;

@@ -8,10 +8,10 @@ pub mod backup;
 pub(crate) mod backup_runs;
 mod cache;
 mod cleanup;
-pub mod cluster_settings;
+pub(crate) mod cluster_settings;
 mod defaults;
 pub(crate) mod events;
-pub mod feed;
+pub(crate) mod feed;
 mod growth;
 mod limits;
 pub(crate) mod migrate;
@@ -19,19 +19,19 @@ mod orphan;
 pub(crate) mod quota;
 pub(crate) mod recovery;
 pub(crate) mod redundancy;
-pub mod setup;
+pub(crate) mod setup;
 mod stream;
 mod tier;
-pub mod tombstones;
+pub(crate) mod tombstones;
 pub(crate) mod topic;
 
-pub use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
-pub use defaults::{DEFAULT_REPLICAS, Safety, WeakSettings, default_factor};
-pub use growth::{advance_growth, check_growth};
-pub use limits::{create_limited_stream, limits_whole_log, stored_limits, take_default_tier};
-pub use orphan::{adopt_orphan, adopt_shards, check_definition, discard_orphan, is_orphan};
-pub use stream::{create_stream, delete_stream, patch_stream};
-pub use tier::{
+pub(crate) use cache::{create_cache, delete_cache, ensure_kafka_groups, patch_cache};
+pub(crate) use defaults::{DEFAULT_REPLICAS, Safety, WeakSettings, default_factor};
+pub(crate) use growth::{advance_growth, check_growth};
+pub(crate) use limits::{create_limited_stream, limits_whole_log, stored_limits, take_default_tier};
+pub(crate) use orphan::{adopt_orphan, adopt_shards, check_definition, discard_orphan, is_orphan};
+pub(crate) use stream::{create_stream, delete_stream, patch_stream};
+pub(crate) use tier::{
     NextHistory, abandon_history, attach_directory, is_directory_id, mark_salvaged, move_history,
     stop_default_tier, with_directory,
 };
@@ -53,7 +53,7 @@ const RESERVED_TENANTS: [&str; 2] = ["snapshot", "changes"];
 
 /// Why a catalog change failed.
 #[derive(Debug, thiserror::Error)]
-pub enum CatalogError {
+pub(crate) enum CatalogError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error("{0}")]
@@ -80,14 +80,14 @@ impl From<StoreError> for CatalogError {
 
 /// The outcome of an idempotent creation.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Creation<T> {
+pub(crate) enum Creation<T> {
     Created(T),
     /// It already existed with the same settings.
     Unchanged(T),
 }
 
 /// Creates a tenant if it is missing, with `keys` to sign its tokens.
-pub fn create_tenant(
+pub(crate) fn create_tenant(
     tx: &mut Tx<'_>,
     body: &TenantCreate,
     keys: &SigningKeys,
@@ -105,7 +105,7 @@ pub fn create_tenant(
 }
 
 /// Writes a tenant that is known not to exist.
-pub fn put_tenant(tx: &mut Tx<'_>, tenant: &Tenant, keys: &SigningKeys) -> Result<(), CatalogError> {
+pub(crate) fn put_tenant(tx: &mut Tx<'_>, tenant: &Tenant, keys: &SigningKeys) -> Result<(), CatalogError> {
     tx.put(row::tenant(&tenant.tenant_id), tenant);
     tx.put(row::signing_keys(&tenant.tenant_id), keys);
     tx.append(Feed::Tenants, |seq| TenantChange {
@@ -118,7 +118,7 @@ pub fn put_tenant(tx: &mut Tx<'_>, tenant: &Tenant, keys: &SigningKeys) -> Resul
 }
 
 /// Deletes a tenant with its namespaces, streams, caches, keys and rules.
-pub fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
+pub(crate) fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
     if tx.get::<Tenant>(&row::tenant(tenant))?.is_none() {
         return Err(CatalogError::NotFound("the tenant"));
     }
@@ -146,7 +146,7 @@ pub fn delete_tenant(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> 
 }
 
 /// Creates a namespace if it is missing.
-pub fn create_namespace(
+pub(crate) fn create_namespace(
     tx: &mut Tx<'_>,
     tenant: &str,
     body: &NamespaceCreate,
@@ -176,7 +176,7 @@ pub fn create_namespace(
 }
 
 /// Deletes a namespace with its streams and caches.
-pub fn delete_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Result<(), CatalogError> {
+pub(crate) fn delete_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Result<(), CatalogError> {
     require_namespace(tx, tenant, namespace)?;
     for (_, stream) in tx.list::<Stream>(&row::streams_in(tenant, namespace))? {
         delete_stream(tx, tenant, namespace, &stream.stream)?;
@@ -195,7 +195,7 @@ pub fn delete_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Resul
 }
 
 /// Fails if the namespace does not exist.
-pub fn require_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Result<(), CatalogError> {
+pub(crate) fn require_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -> Result<(), CatalogError> {
     match tx.get::<Namespace>(&row::namespace(tenant, namespace))? {
         Some(_) => Ok(()),
         None => Err(CatalogError::NotFound("the namespace")),

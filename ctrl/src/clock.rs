@@ -16,11 +16,11 @@ pub fn wall() -> Duration {
 }
 
 /// Milliseconds of [`wall`], as the documents carry them.
-pub fn wall_millis() -> u64 {
+pub(crate) fn wall_millis() -> u64 {
     u64::try_from(wall().as_millis()).unwrap_or(u64::MAX)
 }
 
 /// Microseconds of [`wall`], from which a store's counters start.
-pub fn wall_micros() -> u64 {
+pub(crate) fn wall_micros() -> u64 {
     u64::try_from(wall().as_micros()).unwrap_or(0)
 }

@@ -204,7 +204,7 @@ fn conclude(health: &mut ClusterHealth) {
 }
 
 /// Finds the brokers with a core above their `shards_per_core`. The limit is a preference, so these are not warnings.
-pub fn check_cores(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
+pub(crate) fn check_cores(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
     let finding = |Node { node_id, status, .. }: &Node| {
         let limit = Some(status.process?.shards_per_core).filter(|limit| *limit > 0)?;
         let over = loads.cores(node_id, now)?.iter().filter(|core| core.shards > limit);

@@ -5,14 +5,15 @@
 //! Not here: any record (brokers hold those), the documents themselves (`felix_wire::control`).
 //!
 //! Reading order: `store` (rows, and decisions over them), `catalog`, `brokers`, `placement`, `access`, `process`, `api`.
+#![warn(unreachable_pub)]
 
 pub mod access;
 pub mod api;
-pub mod brokers;
+mod brokers;
 pub mod catalog;
 pub mod clock;
 pub mod health;
-pub mod limits;
+mod limits;
 pub mod placement;
 pub mod process;
 pub mod store;

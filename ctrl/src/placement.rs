@@ -8,7 +8,7 @@
 
 pub mod assignment;
 pub(crate) mod balancer;
-pub mod cores;
+pub(crate) mod cores;
 pub(crate) mod failover;
 pub mod load;
 mod quorum;
@@ -25,7 +25,7 @@ use self::share::{Load, Share};
 use crate::limits::VOTERS_MAX;
 
 /// Shards without a log that one plan may hand to another node, so that a flapping node does not move everything.
-pub const FAILOVERS_PER_PLAN_MAX: usize = 64;
+pub(crate) const FAILOVERS_PER_PLAN_MAX: usize = 64;
 
 /// What a node may be used for, best first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -2,8 +2,8 @@
 //! Not here: the routes (`api`).
 
 pub mod config;
-pub mod kubernetes;
-pub mod metrics;
+pub(crate) mod kubernetes;
+pub(crate) mod metrics;
 pub mod offline;
 pub mod plane;
 pub mod service;

@@ -5,7 +5,7 @@
 //! Not here: what the rows mean (`row`), who may write when (`ledger`).
 
 mod directory;
-pub mod dump;
+pub(crate) mod dump;
 mod group;
 mod journal;
 pub mod ledger;
@@ -18,12 +18,12 @@ mod standalone;
 
 use std::sync::Arc;
 
-pub use self::group::{Confirmer, Group, MemberError, NewMember, Role};
+pub(crate) use self::group::{Confirmer, Group, MemberError, NewMember, Role};
 pub use self::memory::MemoryStore;
-pub use self::postgres::{PostgresSettings, PostgresStore};
-pub use self::raft::{RaftFiles, RaftStore};
+pub(crate) use self::postgres::{PostgresSettings, PostgresStore};
+pub(crate) use self::raft::{RaftFiles, RaftStore};
 pub use self::sled::SledStore;
-pub use self::standalone::StandaloneStore;
+pub(crate) use self::standalone::StandaloneStore;
 
 /// A key: a family and its parts, joined so that byte order is the order of listings.
 pub type Key = Vec<u8>;
@@ -49,20 +49,20 @@ pub struct Want {
 
 impl Want {
     /// Exactly one key.
-    pub fn one(key: Key) -> Want {
+    pub(crate) fn one(key: Key) -> Want {
         let mut until = key.clone();
         until.push(0);
         Want { from: key, until, limit: 1 }
     }
 
     /// Every key that starts with `prefix`, which must not end in 0xff.
-    pub fn under(prefix: &[u8], limit: usize) -> Want {
+    pub(crate) fn under(prefix: &[u8], limit: usize) -> Want {
         Want { from: prefix.to_vec(), until: past(prefix), limit }
     }
 }
 
 /// The first key after all that start with `prefix`.
-pub fn past(prefix: &[u8]) -> Key {
+pub(crate) fn past(prefix: &[u8]) -> Key {
     let mut until = prefix.to_vec();
     match until.last_mut() {
         Some(last) => *last = last.checked_add(1).expect("prefixes end in a separator"),

@@ -12,7 +12,7 @@ const ROWS_MAX: usize = 8;
 
 /// Separates a tenant from the earlier tenants of the same name.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct TenantDeletion {
+pub(crate) struct TenantDeletion {
     pub at_millis: u64,
     /// The number of its audit entry.
     pub seq: u64,
@@ -22,12 +22,12 @@ pub struct TenantDeletion {
 
 impl TenantDeletion {
     /// When a tenant of this name was last deleted.
-    pub fn last_of(tx: &mut Tx<'_>, tenant: &str) -> Result<Option<u64>, StoreError> {
+    pub(crate) fn last_of(tx: &mut Tx<'_>, tenant: &str) -> Result<Option<u64>, StoreError> {
         Ok(tx.get::<TenantDeletion>(&row::tenant_deletion(tenant))?.map(|deletion| deletion.at_millis))
     }
 
     /// Whether a backup or offloaded history is certainly not from the deleted tenant, or an earlier one.
-    pub fn precedes(&self, backup: &Backup) -> bool {
+    pub(crate) fn precedes(&self, backup: &Backup) -> bool {
         match self.incarnation_end.filter(|_| !backup.foreign) {
             Some(end) => backup.stream.incarnation >= end,
             None => backup.created_at_millis > self.at_millis,
@@ -36,7 +36,7 @@ impl TenantDeletion {
 }
 
 /// Completes and appends `entry` if the transaction has written anything, or the entry already names an object.
-pub fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntry>, StoreError> {
+pub(crate) fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntry>, StoreError> {
     if entry.object.is_empty() {
         let mut changed: Vec<_> =
             tx.written().filter_map(|(key, value)| Some((row::describe(key)?, value.is_some()))).collect();
@@ -71,7 +71,7 @@ pub fn record(tx: &mut Tx<'_>, mut entry: AuditEntry) -> Result<Option<AuditEntr
 }
 
 /// The tenant that the entry deleted, if any.
-pub fn deleted_tenant(entry: &AuditEntry) -> Option<&str> {
+pub(crate) fn deleted_tenant(entry: &AuditEntry) -> Option<&str> {
     let rest = entry.action.strip_prefix("DELETE /v1/tenants/")?;
     entry.tenant_id.as_deref().filter(|_| !rest.contains('/'))
 }

@@ -16,10 +16,10 @@ use crate::store::{StoreError, row};
 const CONFIRM_WAIT: Duration = Duration::from_secs(3);
 
 /// The newest version that each broker has confirmed.
-pub type Confirmed = watch::Sender<BTreeMap<String, u64>>;
+pub(crate) type Confirmed = watch::Sender<BTreeMap<String, u64>>;
 
 /// The current state. It is at least as new as its version.
-pub fn snapshot(ledger: &Ledger) -> Result<AuthSnapshot, StoreError> {
+pub(crate) fn snapshot(ledger: &Ledger) -> Result<AuthSnapshot, StoreError> {
     let version = *ledger.watch_auth().borrow();
     ledger.view(|tx| {
         let mut tenants = BTreeMap::new();
@@ -33,7 +33,7 @@ pub fn snapshot(ledger: &Ledger) -> Result<AuthSnapshot, StoreError> {
 }
 
 /// Waits briefly for the running brokers to confirm the current snapshot, and returns those that have not.
-pub async fn lagging(ledger: &Ledger, confirmed: &Confirmed) -> Result<Vec<String>, StoreError> {
+pub(crate) async fn lagging(ledger: &Ledger, confirmed: &Confirmed) -> Result<Vec<String>, StoreError> {
     let (version, nodes) = (*ledger.watch_auth().borrow(), ledger.list::<Node>(&row::nodes())?);
     let behind = |seen: &BTreeMap<String, u64>| {
         let behind =

@@ -21,7 +21,7 @@ const BACKDATE_S: u64 = 3_600;
 
 /// What a certificate is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     /// An instance, towards clients, brokers and other instances.
     ControlPlane,
     /// A broker, towards clients.
@@ -33,7 +33,7 @@ pub enum Purpose {
 
 impl Purpose {
     /// How the name of its CA starts.
-    pub fn issuer(self) -> &'static str {
+    pub(crate) fn issuer(self) -> &'static str {
         match self {
             Purpose::ControlPlane => "Felix control plane CA",
             Purpose::Broker => "Felix broker CA",
@@ -45,7 +45,7 @@ impl Purpose {
 
 /// The cluster's CAs with their private keys.
 #[derive(Clone, Serialize, Deserialize, JsonSchema)]
-pub struct Authority {
+pub(crate) struct Authority {
     pub version: u64,
     pub changed_at: u64,
     current: Generation,
@@ -63,7 +63,7 @@ struct Ca {
 }
 
 /// The contents of a new certificate. Times are seconds since 1970.
-pub struct Leaf<'a> {
+pub(crate) struct Leaf<'a> {
     pub purpose: Purpose,
     pub common_name: &'a str,
     pub names: Vec<SanType>,
@@ -72,7 +72,7 @@ pub struct Leaf<'a> {
 }
 
 impl Authority {
-    pub fn generate(vault: &Vault, now: u64) -> Result<Authority, SigningError> {
+    pub(crate) fn generate(vault: &Vault, now: u64) -> Result<Authority, SigningError> {
         Ok(Authority {
             version: 1,
             changed_at: now,
@@ -83,7 +83,7 @@ impl Authority {
     }
 
     /// Takes the next of the three steps of a rotation.
-    pub fn rotate(&mut self, vault: &Vault, now: u64) -> Result<(), SigningError> {
+    pub(crate) fn rotate(&mut self, vault: &Vault, now: u64) -> Result<(), SigningError> {
         if let Some(next) = self.next.take() {
             self.previous = Some(std::mem::replace(&mut self.current, next));
         } else if self.previous.take().is_none() {
@@ -94,7 +94,7 @@ impl Authority {
     }
 
     /// Encrypts the private keys. Returns whether any changed.
-    pub fn seal(&mut self, vault: &Vault) -> Result<bool, VaultError> {
+    pub(crate) fn seal(&mut self, vault: &Vault) -> Result<bool, VaultError> {
         let others = self.next.iter_mut().chain(&mut self.previous).flatten();
         self.current
             .iter_mut()
@@ -103,7 +103,7 @@ impl Authority {
     }
 
     /// The certificates to trust.
-    pub fn public(&self) -> Authorities {
+    pub(crate) fn public(&self) -> Authorities {
         let all = || [&self.current].into_iter().chain(&self.next).chain(&self.previous);
         let bundle = |purpose: Purpose| all().map(|cas| cas[purpose as usize].certificate.as_str()).collect();
         let state = match (&self.next, &self.previous) {
@@ -122,7 +122,7 @@ impl Authority {
     }
 
     /// Returns a certificate for `key` as PEM.
-    pub fn issue(
+    pub(crate) fn issue(
         &self,
         vault: &Vault,
         leaf: Leaf<'_>,

@@ -24,13 +24,13 @@ const RETRY_WINDOW_S: u64 = 10;
 /// Refresh chains of one principal. A new one replaces the oldest.
 const CHAINS_MAX: usize = 256;
 /// Starts the `src` claim of a service key's tokens.
-pub const KEY_SOURCE: &str = "key:";
+pub(crate) const KEY_SOURCE: &str = "key:";
 /// A deleted key's revocation also covers the tokens issued while the deletion commits.
 const COMMIT_MARGIN_S: u64 = 60;
 
 /// A stored refresh chain or service key. Its id starts with a hash of the principal, so that those sort together.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Credential {
+pub(crate) struct Credential {
     id: String,
     pub principal: String,
     hash: String,
@@ -42,14 +42,14 @@ pub struct Credential {
 /// Where a credential's permissions come from.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Source {
+pub(crate) enum Source {
     Key { permissions: Vec<String> },
     Exchange(Box<Exchange>),
 }
 
 /// What an exchange established.
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Exchange {
+pub(crate) struct Exchange {
     pub issuer: String,
     /// The principal and its groups.
     pub subjects: Vec<String>,
@@ -60,14 +60,14 @@ pub struct Exchange {
 }
 
 #[derive(Clone, Serialize, Deserialize)]
-pub struct Spent {
+pub(crate) struct Spent {
     hash: String,
     at: u64,
 }
 
 impl Credential {
     /// Stores a new credential, and returns it with its token.
-    pub fn create(
+    pub(crate) fn create(
         tx: &mut Tx<'_>,
         tenant: &str,
         principal: &str,
@@ -100,7 +100,7 @@ impl Credential {
     }
 
     /// The unexpired credential that a token names. The secret is not checked.
-    pub fn find(
+    pub(crate) fn find(
         tx: &mut Tx<'_>,
         tenant: &str,
         token: &str,
@@ -110,16 +110,16 @@ impl Credential {
         Ok(found.filter(|credential| !credential.is_expired(now)))
     }
 
-    pub fn id(&self) -> &str {
+    pub(crate) fn id(&self) -> &str {
         &self.id
     }
 
-    pub fn is_expired(&self, now: u64) -> bool {
+    pub(crate) fn is_expired(&self, now: u64) -> bool {
         self.expires_at.is_some_and(|end| end <= now)
     }
 
     /// The `src` claim of its tokens. A user's chains share one, because their ids are secret.
-    pub fn source_name(&self) -> String {
+    pub(crate) fn source_name(&self) -> String {
         match self.source {
             Source::Key { .. } => format!("{KEY_SOURCE}{}", self.id),
             Source::Exchange(_) => format!("user:{:.32}", fingerprint(&self.principal)),
@@ -127,7 +127,7 @@ impl Credential {
     }
 
     /// Deletes it and voids its tokens.
-    pub fn delete(&self, tx: &mut Tx<'_>, tenant: &str, now: u64) -> Result<(), StoreError> {
+    pub(crate) fn delete(&self, tx: &mut Tx<'_>, tenant: &str, now: u64) -> Result<(), StoreError> {
         tx.delete(row::credential(tenant, &self.id));
         let margin = if matches!(self.source, Source::Key { .. }) { COMMIT_MARGIN_S } else { 0 };
         self.void_tokens(tx, tenant, now + margin)
@@ -143,12 +143,12 @@ impl Credential {
     }
 
     /// Whether `token` has the current secret.
-    pub fn matches(&self, token: &str) -> bool {
+    pub(crate) fn matches(&self, token: &str) -> bool {
         self.hash == fingerprint(split(token).1)
     }
 
     /// What a new token may do now.
-    pub fn permissions(&self, tx: &mut Tx<'_>, tenant: &str) -> Result<Vec<Permission>, StoreError> {
+    pub(crate) fn permissions(&self, tx: &mut Tx<'_>, tenant: &str) -> Result<Vec<Permission>, StoreError> {
         match &self.source {
             Source::Key { permissions } => {
                 Ok(permissions.iter().filter_map(|text| Permission::parse(text).ok()).collect())
@@ -161,7 +161,7 @@ impl Credential {
     }
 
     /// Spends a refresh token and returns its successor, or ends the chain.
-    pub fn rotate(
+    pub(crate) fn rotate(
         mut self,
         tx: &mut Tx<'_>,
         tenant: &str,
@@ -193,7 +193,7 @@ impl Credential {
     }
 
     /// The listing of a service key. The ids of refresh tokens stay secret, because a wrong secret ends the chain.
-    pub fn into_key(self) -> Option<ServiceKey> {
+    pub(crate) fn into_key(self) -> Option<ServiceKey> {
         let Credential { id, principal, created_at, expires_at, source: Source::Key { permissions }, .. } =
             self
         else {
@@ -204,7 +204,7 @@ impl Credential {
 }
 
 /// Voids a principal's tokens and deletes its credentials. Returns how many there were.
-pub fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Result<usize, StoreError> {
+pub(crate) fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Result<usize, StoreError> {
     let all = of_principal(tx, tenant, principal)?;
     let mut at = issue_time(tx, tenant, principal, now)?;
     // A revoked source moves the `iat` of its next tokens ahead too.
@@ -218,7 +218,7 @@ pub fn revoke(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Resul
 }
 
 /// Deletes the refresh tokens that came from an identity provider, and voids their tokens.
-pub fn revoke_issuer(tx: &mut Tx<'_>, tenant: &str, issuer: &str, now: u64) -> Result<(), StoreError> {
+pub(crate) fn revoke_issuer(tx: &mut Tx<'_>, tenant: &str, issuer: &str, now: u64) -> Result<(), StoreError> {
     for (_, credential) in tx.list::<Credential>(&row::credentials(tenant))? {
         if matches!(&credential.source, Source::Exchange(chain) if chain.issuer == issuer) {
             credential.delete(tx, tenant, now)?;
@@ -228,7 +228,7 @@ pub fn revoke_issuer(tx: &mut Tx<'_>, tenant: &str, issuer: &str, now: u64) -> R
 }
 
 /// Voids the tokens of the users who got any of `lost` through `holders`. A refresh applies the remaining policies.
-pub fn revoke_permissions(
+pub(crate) fn revoke_permissions(
     tx: &mut Tx<'_>,
     tenant: &str,
     holders: &BTreeSet<String>,
@@ -248,21 +248,21 @@ pub fn revoke_permissions(
 }
 
 /// A token that was valid when its request arrived.
-pub struct Presented {
+pub(crate) struct Presented {
     pub key_id: String,
     pub claims: Claims,
 }
 
 impl Presented {
     /// Does not check the signature.
-    pub fn read(token: &str) -> Option<Presented> {
+    pub(crate) fn read(token: &str) -> Option<Presented> {
         let token = Some(token).filter(|token| is_token_bounded(token, HEADER_BYTES_MAX))?;
         let token = jsonwebtoken::dangerous::insecure_decode::<Claims>(token).ok()?;
         Some(Presented { key_id: token.header.kid?, claims: token.claims })
     }
 
     /// Whether its signing key is gone, or its subject, gateway or source has been revoked.
-    pub fn is_void(&self, tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+    pub(crate) fn is_void(&self, tx: &mut Tx<'_>) -> Result<bool, StoreError> {
         let keys = tx.get::<SigningKeys>(&row::signing_keys(&self.claims.tid))?;
         let has_key = keys.is_some_and(|keys| keys.verifying().any(|(id, _)| id == self.key_id));
         Ok(!has_key || revoked_until(tx, &self.claims)? >= Some(self.claims.iat))
@@ -270,7 +270,7 @@ impl Presented {
 }
 
 /// The latest revocation of a token's subject, gateway or sources.
-pub fn revoked_until(tx: &mut Tx<'_>, claims: &Claims) -> Result<Option<u64>, StoreError> {
+pub(crate) fn revoked_until(tx: &mut Tx<'_>, claims: &Claims) -> Result<Option<u64>, StoreError> {
     let principals = claims.act.iter().map(|act| &act.sub).chain([&claims.sub]);
     let sources = claims.src.iter().map(|source| row::source_revocation(&claims.tid, source));
     let mut keys = principals.map(|name| row::revocation(&claims.tid, name)).chain(sources);
@@ -283,7 +283,7 @@ fn issue_time(tx: &mut Tx<'_>, tenant: &str, principal: &str, now: u64) -> Resul
 }
 
 /// Whether a token that was issued at that time is void.
-pub fn is_revoked(
+pub(crate) fn is_revoked(
     tx: &mut Tx<'_>,
     tenant: &str,
     principal: &str,
@@ -293,7 +293,7 @@ pub fn is_revoked(
 }
 
 /// Deletes expired credentials, and revocations that no valid token predates. A refresh issues tokens for `token_ttl_s`.
-pub fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreError> {
+pub(crate) fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreError> {
     for (key, _) in tx
         .list::<Credential>(&row::all_credentials())?
         .into_iter()
@@ -314,7 +314,7 @@ pub fn expire(tx: &mut Tx<'_>, token_ttl_s: u64, now: u64) -> Result<(), StoreEr
 }
 
 /// The refresh chains and service keys of a principal.
-pub fn of_principal(
+pub(crate) fn of_principal(
     tx: &Tx<'_>,
     tenant: &str,
     principal: &str,

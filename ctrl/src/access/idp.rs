@@ -57,7 +57,7 @@ impl Default for IdpSettings {
 
 /// Why a provider's token was not accepted.
 #[derive(Debug, thiserror::Error)]
-pub enum IdpError {
+pub(crate) enum IdpError {
     #[error("the identity token is not valid: {0}")]
     Invalid(String),
     #[error("cannot get the identity provider's keys; see the felix-ctrl log")]
@@ -67,7 +67,7 @@ pub enum IdpError {
 }
 
 /// Who a provider vouches for.
-pub struct Identity {
+pub(crate) struct Identity {
     pub principal: String,
     pub groups: Vec<String>,
     pub issued_at: u64,
@@ -77,7 +77,7 @@ pub struct Identity {
 
 /// The key sets of all providers.
 #[derive(Default)]
-pub struct Providers(Mutex<HashMap<String, Arc<Provider>>>);
+pub(crate) struct Providers(Mutex<HashMap<String, Arc<Provider>>>);
 
 #[derive(Default)]
 struct Provider {
@@ -95,7 +95,7 @@ struct Keys {
 }
 
 impl Providers {
-    pub async fn verify(
+    pub(crate) async fn verify(
         &self,
         settings: &IdpSettings,
         idp: &IdpIssuer,
@@ -227,7 +227,7 @@ fn claim<'a>(claims: &'a Value, name: &str) -> &'a Value {
 }
 
 /// Checks what can be checked of a provider's URL without resolving it.
-pub fn check_url(settings: &IdpSettings, text: &str) -> Result<Url, &'static str> {
+pub(crate) fn check_url(settings: &IdpSettings, text: &str) -> Result<Url, &'static str> {
     let url = Url::parse(text).map_err(|_| "expected an https:// URL")?;
     let address = match url.host_str().ok_or("expected an https:// URL")? {
         "localhost" => Some(IpAddr::from([127, 0, 0, 1])),

@@ -19,7 +19,7 @@ const EXPIRED_KEPT_S: u64 = 7 * 86_400;
 
 /// What a join token admits.
 #[derive(Clone, Default, Serialize, Deserialize)]
-pub struct Invitation {
+pub(crate) struct Invitation {
     /// `None` for an instance.
     pub node_id: Option<String>,
     pub expires_at: u64,
@@ -35,18 +35,18 @@ pub struct Invitation {
 
 impl Invitation {
     /// For a server whose configuration has just been written.
-    pub fn for_start(node_id: Option<String>, now: u64) -> Invitation {
+    pub(crate) fn for_start(node_id: Option<String>, now: u64) -> Invitation {
         Invitation { node_id, expires_at: now + START_WITHIN_S, ..Invitation::default() }
     }
 
-    pub fn find(tx: &mut Tx<'_>, secret: &str) -> Result<Option<Invitation>, StoreError> {
+    pub(crate) fn find(tx: &mut Tx<'_>, secret: &str) -> Result<Option<Invitation>, StoreError> {
         tx.get(&row::invitation(&fingerprint(secret)))
     }
 }
 
 /// The key that a broker joined with.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Enrolled {
+pub(crate) struct Enrolled {
     pub node_id: String,
     pub key: String,
     /// The CA version of its latest certificates.
@@ -54,7 +54,11 @@ pub struct Enrolled {
 }
 
 /// Stores an invitation, and returns its token.
-pub fn invite(tx: &mut Tx<'_>, authority: &Authority, invitation: Invitation) -> Result<String, StoreError> {
+pub(crate) fn invite(
+    tx: &mut Tx<'_>,
+    authority: &Authority,
+    invitation: Invitation,
+) -> Result<String, StoreError> {
     let secret = new_secret();
     tx.put(row::invitation(&fingerprint(&secret)), &invitation);
     let peer_urls = instances(tx)?.into_iter().map(|instance| instance.peer_url).collect();
@@ -63,7 +67,7 @@ pub fn invite(tx: &mut Tx<'_>, authority: &Authority, invitation: Invitation) ->
 }
 
 /// Spends a join token. Returns false if it is unknown, expired, for another name, or was used by another caller.
-pub fn redeem(
+pub(crate) fn redeem(
     tx: &mut Tx<'_>,
     secret: &str,
     node_id: Option<&str>,
@@ -82,14 +86,14 @@ pub fn redeem(
 }
 
 /// The places that are reserved for instances which have not started yet, with their rows.
-pub fn reserved_instances(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
+pub(crate) fn reserved_instances(tx: &mut Tx<'_>, now: u64) -> Result<Vec<(Key, String)>, StoreError> {
     let all = tx.list::<Invitation>(&row::invitations())?.into_iter();
     let open = all.filter(|(_, invitation)| invitation.used_by.is_none() && now < invitation.expires_at);
     Ok(open.filter_map(|(key, invitation)| Some((key, invitation.reserved_for?))).collect())
 }
 
 /// Where clients reach the cluster. Live brokers come first.
-pub fn addresses(tx: &mut Tx<'_>) -> Result<Addresses, StoreError> {
+pub(crate) fn addresses(tx: &mut Tx<'_>) -> Result<Addresses, StoreError> {
     let mut nodes = Vec::from_iter(tx.list::<Node>(&row::nodes())?.into_iter().map(|(_, node)| node));
     nodes.retain(|node| node.status.lifecycle != Lifecycle::Left && recovery::has_registered(node));
     nodes.sort_by_key(|node| !node.is_serving());
@@ -100,12 +104,12 @@ pub fn addresses(tx: &mut Tx<'_>) -> Result<Addresses, StoreError> {
 }
 
 /// The instances that brokers can reach.
-pub fn instances(tx: &mut Tx<'_>) -> Result<Vec<Instance>, StoreError> {
+pub(crate) fn instances(tx: &mut Tx<'_>) -> Result<Vec<Instance>, StoreError> {
     Ok(tx.get(&row::instances())?.unwrap_or_default())
 }
 
 /// Forgets a broker's key and process, so that the control plane and other brokers reject it.
-pub fn evict(tx: &mut Tx<'_>, node_id: &str, until: u64, now: u64) -> Result<(), RegistryError> {
+pub(crate) fn evict(tx: &mut Tx<'_>, node_id: &str, until: u64, now: u64) -> Result<(), RegistryError> {
     if tx.exists(&row::node(node_id))? {
         let mut node: Node = registry::deregister(tx, node_id)?;
         node.status.process = None;
@@ -119,7 +123,7 @@ pub fn evict(tx: &mut Tx<'_>, node_id: &str, until: u64, now: u64) -> Result<(),
 }
 
 /// Refuses the name of an evicted broker.
-pub fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(), RegistryError> {
+pub(crate) fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(), RegistryError> {
     match tx.get::<u64>(&row::eviction(node_id))? {
         Some(until) if now < until => Err(RegistryError::Rejected(
             felix_wire::control::Rejection::Evicted,
@@ -130,7 +134,7 @@ pub fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(),
 }
 
 /// Deletes expired join tokens and evictions.
-pub fn expire(tx: &mut Tx<'_>, now: u64) -> Result<(), StoreError> {
+pub(crate) fn expire(tx: &mut Tx<'_>, now: u64) -> Result<(), StoreError> {
     let end =
         |invitation: Invitation| invitation.expires_at + invitation.tenant.map_or(0, |_| EXPIRED_KEPT_S);
     let invitations = tx

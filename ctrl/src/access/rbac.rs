@@ -1,7 +1,7 @@
 //! A tenant's policies, role assignments and identity providers, one row each.
 //! Not here: who may change them (`api::rbac`), comparing objects (`scope`).
 
-pub mod scope;
+pub(crate) mod scope;
 
 use felix_wire::control::{
     Action, BootstrapRequest, GroupingRule, ObjectPattern, Permission, PermissionError, PolicyRule,
@@ -12,19 +12,23 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 
 /// The permission that a policy gives.
-pub fn permission_of(rule: &PolicyRule) -> Result<Permission, PermissionError> {
+pub(crate) fn permission_of(rule: &PolicyRule) -> Result<Permission, PermissionError> {
     Permission::new(Action::parse(&rule.action)?, ObjectPattern::parse(&rule.object)?)
 }
 
 /// The permissions that policies give to a role or principal directly.
-pub fn policies_of(tx: &Tx<'_>, tenant: &str, subject: &str) -> Result<Vec<Permission>, StoreError> {
+pub(crate) fn policies_of(tx: &Tx<'_>, tenant: &str, subject: &str) -> Result<Vec<Permission>, StoreError> {
     let rules = tx.list::<PolicyRule>(&row::policies_of(tenant, subject))?;
     let matching = rules.iter().map(|(_, rule)| rule).filter(|rule| rule.subject == subject);
     Ok(matching.filter_map(|rule| permission_of(rule).ok()).collect())
 }
 
 /// Everything that a principal and its groups may do, implied permissions included. Roles do not nest.
-pub fn permissions_of(tx: &Tx<'_>, tenant: &str, subjects: &[String]) -> Result<Vec<Permission>, StoreError> {
+pub(crate) fn permissions_of(
+    tx: &Tx<'_>,
+    tenant: &str,
+    subjects: &[String],
+) -> Result<Vec<Permission>, StoreError> {
     let mut all = Vec::new();
     for subject in subjects {
         all.extend(policies_of(tx, tenant, subject)?);
@@ -38,7 +42,7 @@ pub fn permissions_of(tx: &Tx<'_>, tenant: &str, subjects: &[String]) -> Result<
 }
 
 /// Stores the rules that a tenant was bootstrapped with, unless that was done before.
-pub fn import(tx: &mut Tx<'_>, tenant: &str, seed: &BootstrapRequest) -> Result<(), StoreError> {
+pub(crate) fn import(tx: &mut Tx<'_>, tenant: &str, seed: &BootstrapRequest) -> Result<(), StoreError> {
     if tx.get::<bool>(&row::rules_imported(tenant))?.is_none() {
         seed.policies.iter().for_each(|rule| tx.put(row::policy(tenant, rule), rule));
         seed.groupings.iter().for_each(|rule| tx.put(row::grouping(tenant, rule), rule));

@@ -20,7 +20,7 @@ use crate::access::vault::{Vault, VaultError};
 use crate::limits::SIGNING_KEYS_MAX;
 
 /// How far a verifier's clock may be off.
-pub const LEEWAY_SECONDS: u64 = 5;
+pub(crate) const LEEWAY_SECONDS: u64 = 5;
 
 /// The signing keys of one tenant, as stored.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -87,7 +87,7 @@ impl From<rcgen::Error> for SigningError {
 
 /// Why a token is not valid. For metrics and tests: clients get one message for all.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TokenError {
+pub(crate) enum TokenError {
     Malformed,
     Algorithm,
     UnknownKey,
@@ -103,7 +103,7 @@ pub enum TokenError {
 
 impl TokenError {
     /// Label of the rejection in metrics.
-    pub fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             TokenError::Malformed => "malformed",
             TokenError::Algorithm => "algorithm",
@@ -135,26 +135,26 @@ impl SigningKeys {
     }
 
     /// A fresh key pair in the form in which it is stored.
-    pub fn sealed(vault: &Vault) -> Result<SigningKeys, SigningError> {
+    pub(crate) fn sealed(vault: &Vault) -> Result<SigningKeys, SigningError> {
         let mut keys = SigningKeys::generate()?;
         keys.seal(vault)?;
         Ok(keys)
     }
 
     /// Encrypts the private keys. Returns whether any changed.
-    pub fn seal(&mut self, vault: &Vault) -> Result<bool, VaultError> {
+    pub(crate) fn seal(&mut self, vault: &Vault) -> Result<bool, VaultError> {
         let mut all = self.staged.iter_mut().map(|staged| &mut staged.key).chain([&mut self.current]);
         all.try_fold(false, |changed, key| Ok(vault.seal(&mut key.private)? | changed))
     }
 
     /// Decrypts the current key, for [`SigningKeys::sign`].
-    pub fn opened(mut self, vault: &Vault) -> Result<SigningKeys, SigningError> {
+    pub(crate) fn opened(mut self, vault: &Vault) -> Result<SigningKeys, SigningError> {
         self.current.private = vault.open(&self.current.private)?;
         Ok(self)
     }
 
     /// Signs with a staged key from now on. Returns false if no staged key has that id.
-    pub fn activate(&mut self, kid: &str) -> bool {
+    pub(crate) fn activate(&mut self, kid: &str) -> bool {
         let Some(at) = self.staged.iter().position(|staged| staged.key.kid == kid) else { return false };
         let SigningKey { kid, public, .. } = std::mem::replace(&mut self.current, self.staged.remove(at).key);
         self.verify_only.push(VerifyKey { kid, public });
@@ -162,14 +162,14 @@ impl SigningKeys {
     }
 
     /// Stops accepting a key other than the current one.
-    pub fn retire(&mut self, kid: &str) {
+    pub(crate) fn retire(&mut self, kid: &str) {
         self.staged.retain(|staged| staged.key.kid != kid);
         self.verify_only.retain(|key| key.kid != kid);
         self.retired.insert(0, kid.to_owned());
         self.retired.truncate(4 * SIGNING_KEYS_MAX);
     }
 
-    pub fn ids(&self) -> SigningKeyIds {
+    pub(crate) fn ids(&self) -> SigningKeyIds {
         SigningKeyIds {
             current: self.current.kid.clone(),
             verify_only: self.verifying().skip(1).map(|(kid, _)| kid.to_owned()).collect(),
@@ -186,7 +186,7 @@ impl SigningKeys {
     }
 
     /// The published key set: the current key and every one that still verifies.
-    pub fn jwks(&self) -> Jwks {
+    pub(crate) fn jwks(&self) -> Jwks {
         let keys = self.verifying().map(|(kid, x)| Jwk::ed25519(kid.to_owned(), x.to_owned())).collect();
         Jwks { keys }
     }
@@ -200,7 +200,7 @@ impl SigningKeys {
     }
 
     /// Checks a token of `tenant` for `audience` at `now` (seconds since the Unix epoch) and compiles what it grants.
-    pub fn verify(
+    pub(crate) fn verify(
         &self,
         token: &str,
         tenant: &str,
@@ -232,7 +232,7 @@ impl SigningKeys {
 }
 
 /// The tenant that a token claims. It only selects the keys to verify the token with.
-pub fn unverified_tenant(token: &str) -> Result<String, TokenError> {
+pub(crate) fn unverified_tenant(token: &str) -> Result<String, TokenError> {
     unverified_claim(token, "tid")
 }
 

@@ -39,12 +39,12 @@ impl Vault {
     }
 
     /// The text of the key file, for a new instance.
-    pub fn export(&self) -> Option<String> {
+    pub(crate) fn export(&self) -> Option<String> {
         self.0.as_deref().map(str::to_owned)
     }
 
     /// Encrypts a secret unless it is encrypted already, which checks the key instead. Returns whether it changed.
-    pub fn seal(&self, secret: &mut String) -> Result<bool, VaultError> {
+    pub(crate) fn seal(&self, secret: &mut String) -> Result<bool, VaultError> {
         let Some(key) = self.key().filter(|_| !secret.starts_with(SEALED)) else {
             return self.open(secret).map(|_| false);
         };
@@ -82,11 +82,11 @@ impl std::fmt::Debug for Vault {
 }
 
 /// The stored form of a random secret, which is only ever compared.
-pub fn fingerprint(secret: impl AsRef<[u8]>) -> String {
+pub(crate) fn fingerprint(secret: impl AsRef<[u8]>) -> String {
     hex::encode(digest(&SHA256, secret.as_ref()))
 }
 
 /// A new random secret.
-pub fn new_secret() -> String {
+pub(crate) fn new_secret() -> String {
     hex::encode(rand::random::<[u8; 32]>())
 }

@@ -16,7 +16,7 @@ use crate::catalog::feed::Feed;
 use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/shard-assignments?limit&cursor&leader", "List shards and their brokers", list);
     routes.add("GET /v1/shard-assignments/snapshot", "Get all assignments at one point", snapshot);
     routes.add(

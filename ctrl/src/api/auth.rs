@@ -24,10 +24,10 @@ use crate::process::plane::ControlPlane;
 use crate::store::row;
 
 /// A caller with a valid token of the tenant in the path.
-pub struct TenantCaller(pub Caller);
+pub(crate) struct TenantCaller(pub Caller);
 
 /// A caller with a valid token of any tenant, or a broker with its certificate.
-pub struct Caller {
+pub(crate) struct Caller {
     grants: Grants,
     pub permissions: Vec<Permission>,
     /// `None` for a broker's certificate.
@@ -37,59 +37,63 @@ pub struct Caller {
 }
 
 /// A caller whose credential the handler checks. Its address is within the rate limit.
-pub struct Anonymous(pub Author);
+pub(crate) struct Anonymous(pub Author);
 
 impl Caller {
     /// Refuses unless the token grants the action on the object.
-    pub fn require(&self, action: Action, object: Object<'_>) -> Result<(), ApiError> {
+    pub(crate) fn require(&self, action: Action, object: Object<'_>) -> Result<(), ApiError> {
         self.allows(action, object)
             .then_some(())
             .ok_or_else(|| self.deny(format_args!("{action} on {object}")))
     }
 
     /// Refuses unless the token grants the action on some object of this kind, as a filtered listing requires.
-    pub fn require_any(&self, action: Action, kind: ObjectKind) -> Result<(), ApiError> {
+    pub(crate) fn require_any(&self, action: Action, kind: ObjectKind) -> Result<(), ApiError> {
         self.allows_any(action, kind)
             .then_some(())
             .ok_or_else(|| self.deny(format_args!("{action} on anything")))
     }
 
-    pub fn allows_any(&self, action: Action, kind: ObjectKind) -> bool {
+    pub(crate) fn allows_any(&self, action: Action, kind: ObjectKind) -> bool {
         self.grants.holds_any(action, kind)
     }
 
-    pub fn allows(&self, action: Action, object: Object<'_>) -> bool {
+    pub(crate) fn allows(&self, action: Action, object: Object<'_>) -> bool {
         self.grants.allows(action, object)
     }
 
-    pub fn manages_node(&self, node_id: &str) -> bool {
+    pub(crate) fn manages_node(&self, node_id: &str) -> bool {
         self.allows(Action::NodeManage, Object::Node { node_id })
             || self.allows(Action::NodeManage, Object::Cluster)
     }
 
     /// Refuses unless the token grants managing this node, or all of them.
-    pub fn require_node(&self, node_id: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_node(&self, node_id: &str) -> Result<(), ApiError> {
         if self.manages_node(node_id) { Ok(()) } else { self.require(Action::NodeManage, Object::Cluster) }
     }
 
     /// Whether the caller manages every tenant.
-    pub fn is_operator(&self) -> bool {
+    pub(crate) fn is_operator(&self) -> bool {
         self.allows(Action::TenantManage, Object::Cluster)
     }
 
     /// The deletion that hides the earlier tenants of this name from the caller. Operators see them.
-    pub fn horizon(&self, plane: &ControlPlane, tenant: &str) -> Result<Option<TenantDeletion>, ApiError> {
+    pub(crate) fn horizon(
+        &self,
+        plane: &ControlPlane,
+        tenant: &str,
+    ) -> Result<Option<TenantDeletion>, ApiError> {
         Ok(plane.ledger.get(row::tenant_deletion(tenant))?.filter(|_| !self.is_operator()))
     }
 
     /// Guards operations that expose private keys, and therefore everything.
-    pub fn require_root(&self) -> Result<(), ApiError> {
+    pub(crate) fn require_root(&self) -> Result<(), ApiError> {
         self.require(Action::TenantManage, Object::Cluster)?;
         self.require(Action::NodeManage, Object::Cluster)
     }
 
     /// Refuses unless the caller manages this tenant or all of them, and the tenant exists.
-    pub fn require_tenant(&self, plane: &ControlPlane, tenant: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_tenant(&self, plane: &ControlPlane, tenant: &str) -> Result<(), ApiError> {
         if !self.is_operator() {
             self.require(Action::TenantManage, Object::Tenant { tenant })?;
         }
@@ -98,7 +102,7 @@ impl Caller {
     }
 
     /// The same for changing who can sign in. In a tenant with cluster-wide permissions, only an operator may do that.
-    pub fn require_trust(&self, plane: &ControlPlane, tenant: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_trust(&self, plane: &ControlPlane, tenant: &str) -> Result<(), ApiError> {
         self.require_tenant(plane, tenant)?;
         if self.is_operator() {
             return Ok(());
@@ -121,7 +125,7 @@ impl Caller {
     }
 
     /// Logs and returns the refusal for a missing permission.
-    pub fn deny(&self, permission: std::fmt::Arguments<'_>) -> ApiError {
+    pub(crate) fn deny(&self, permission: std::fmt::Arguments<'_>) -> ApiError {
         let error = ApiError::forbidden(permission);
         self.author.log_denial(&error.message);
         error
@@ -204,12 +208,12 @@ fn authenticate(plane: &ControlPlane, parts: &Parts, tenant: Option<String>) -> 
 }
 
 /// Refuses the response to a request whose token was revoked while it waited.
-pub fn check_again(plane: &ControlPlane, token: &str) -> Result<(), ApiError> {
+pub(crate) fn check_again(plane: &ControlPlane, token: &str) -> Result<(), ApiError> {
     Presented::read(token).map_or(Ok(()), |token| check_not_void(plane, &token))
 }
 
 /// Checks a Felix token, and that it has not been revoked.
-pub fn verify(
+pub(crate) fn verify(
     plane: &ControlPlane,
     token: &str,
     tenant: &str,
@@ -245,7 +249,7 @@ fn refuse(plane: &ControlPlane, reason: &'static str) -> ApiError {
     ApiError::unauthorized()
 }
 
-pub fn bearer(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn bearer(headers: &HeaderMap) -> Option<&str> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     (scheme.eq_ignore_ascii_case("bearer") && !token.is_empty()).then(|| token.trim_start())
 }

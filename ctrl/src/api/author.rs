@@ -24,14 +24,14 @@ const PATH_CHARS_MAX: usize = 512;
 
 /// The other end of a connection. A listener adds it to each request, and a standby passes it on.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Origin {
+pub(crate) struct Origin {
     pub address: Option<IpAddr>,
     pub peer: Peer,
 }
 
 /// What a client certificate proved.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Peer {
+pub(crate) enum Peer {
     #[default]
     Unknown,
     Instance,
@@ -44,14 +44,14 @@ pub enum Peer {
 
 /// The sender of a request.
 #[derive(Clone)]
-pub struct Author {
+pub(crate) struct Author {
     /// The audit entry, without its object.
     entry: AuditEntry,
     token: Option<Arc<Presented>>,
 }
 
 impl Author {
-    pub fn new(parts: &Parts, actor: String) -> Author {
+    pub(crate) fn new(parts: &Parts, actor: String) -> Author {
         let path = parts.uri.path();
         let in_tenant =
             path.strip_prefix("/v1/tenants/").or(path.strip_prefix("/internal/bootstrap/tenants/"));
@@ -68,17 +68,17 @@ impl Author {
     }
 
     /// Writes only while this token has not been revoked. A request's body can arrive long after its token.
-    pub fn presenting(self, token: Presented) -> Author {
+    pub(crate) fn presenting(self, token: Presented) -> Author {
         Author { token: Some(Arc::new(token)), ..self }
     }
 
     /// The `src` claim of its token.
-    pub fn sources(&self) -> &[String] {
+    pub(crate) fn sources(&self) -> &[String] {
         self.token.as_ref().map_or(&[], |token| &token.claims.src)
     }
 
     /// Refuses if its token has been revoked since the request arrived.
-    pub fn check(&self, tx: &mut Tx<'_>) -> Result<(), ApiError> {
+    pub(crate) fn check(&self, tx: &mut Tx<'_>) -> Result<(), ApiError> {
         match &self.token {
             Some(token) if token.is_void(tx)? => Err(ApiError::unauthorized()),
             _ => Ok(()),
@@ -90,28 +90,28 @@ impl Author {
     }
 
     /// Names the actor, once the request has proved who it is.
-    pub fn acting_as(&self, actor: String) -> Author {
+    pub(crate) fn acting_as(&self, actor: String) -> Author {
         self.with(AuditEntry { actor, ..self.entry.clone() })
     }
 
     /// Names the tenant, on a route whose path does not.
-    pub fn in_tenant(&self, tenant: &str) -> Author {
+    pub(crate) fn in_tenant(&self, tenant: &str) -> Author {
         self.with(AuditEntry { tenant_id: Some(tenant.to_owned()), ..self.entry.clone() })
     }
 
     /// Describes a change that its rows would not.
-    pub fn about(&self, object: String) -> Author {
+    pub(crate) fn about(&self, object: String) -> Author {
         self.with(AuditEntry { object, ..self.entry.clone() })
     }
 
     /// Logs a request that was denied.
-    pub fn log_denial(&self, reason: &str) {
+    pub(crate) fn log_denial(&self, reason: &str) {
         let AuditEntry { actor, action, address, request_id, .. } = &self.entry;
         tracing::info!(target: "audit", actor, action, address, request_id, reason, "denied");
     }
 
     /// [`Ledger::write`](crate::store::ledger::Ledger::write), with the audit entry in the same batch.
-    pub async fn write<T: Send + 'static, E: Into<ApiError>>(
+    pub(crate) async fn write<T: Send + 'static, E: Into<ApiError>>(
         &self,
         plane: &ControlPlane,
         decide: impl Fn(&mut Tx<'_>) -> Result<T, E> + Send + 'static,
@@ -138,12 +138,12 @@ impl Author {
     }
 
     /// Records something that changes no row.
-    pub async fn record(&self, plane: &ControlPlane) -> Result<(), ApiError> {
+    pub(crate) async fn record(&self, plane: &ControlPlane) -> Result<(), ApiError> {
         self.write(plane, |_| Ok::<_, ApiError>(())).await
     }
 
     /// Deletes one row, and revokes what it granted. `what` names it in the error if it does not exist.
-    pub async fn delete<T: DeserializeOwned>(
+    pub(crate) async fn delete<T: DeserializeOwned>(
         &self,
         plane: &ControlPlane,
         key: Key,

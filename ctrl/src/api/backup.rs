@@ -12,7 +12,7 @@ use super::openapi::Encoded;
 use crate::catalog::backup;
 use crate::process::plane::ControlPlane;
 
-pub async fn export(
+pub(crate) async fn export(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
 ) -> Result<Encoded<Value>, ApiError> {

@@ -32,13 +32,13 @@ const TOKEN_HEADER: HeaderName = HeaderName::from_static("x-felix-bootstrap-toke
 const ADMIN_ROLE: &str = "role:tenant-admin";
 
 /// A caller that holds the bootstrap token.
-pub struct Operator {
+pub(crate) struct Operator {
     settings: BootstrapSettings,
     author: Author,
 }
 
 /// A caller that may be given development tokens.
-pub struct Developer;
+pub(crate) struct Developer;
 
 impl FromRequestParts<Arc<ControlPlane>> for Developer {
     type Rejection = ApiError;
@@ -72,11 +72,11 @@ impl FromRequestParts<Arc<ControlPlane>> for Operator {
 }
 
 /// Anything under `/internal/bootstrap` on the public listener.
-pub async fn not_here() -> ApiError {
+pub(crate) async fn not_here() -> ApiError {
     ApiError::not_enabled("bootstrap is not enabled on this listener")
 }
 
-pub async fn initialize(
+pub(crate) async fn initialize(
     State(plane): State<Arc<ControlPlane>>,
     operator: Operator,
     Path(tenant): Path<String>,
@@ -100,7 +100,7 @@ pub async fn initialize(
     }))
 }
 
-pub async fn dev_token(
+pub(crate) async fn dev_token(
     State(plane): State<Arc<ControlPlane>>,
     _developer: Developer,
     Path(tenant): Path<String>,

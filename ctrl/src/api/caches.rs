@@ -24,7 +24,7 @@ use crate::store::row;
 
 type CachePath = Path<(String, String, String)>;
 
-pub async fn list(
+pub(crate) async fn list(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
@@ -40,7 +40,7 @@ pub async fn list(
     Ok(Json(Page { items, next_cursor: page.next_cursor }))
 }
 
-pub async fn create(
+pub(crate) async fn create(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
@@ -69,7 +69,7 @@ pub async fn create(
     }
 }
 
-pub async fn get(
+pub(crate) async fn get(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
@@ -90,7 +90,7 @@ async fn view_when_served(
     Ok(Json(CacheView { served, ..view(plane, cache)? }))
 }
 
-pub async fn patch(
+pub(crate) async fn patch(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
@@ -112,7 +112,7 @@ pub async fn patch(
     Ok(Json(CacheView { served: wait.until_applied(&plane, ResourceKind::Cache).await, ..view }))
 }
 
-pub async fn delete(
+pub(crate) async fn delete(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,

@@ -20,7 +20,7 @@ use crate::store::ledger::WriteError;
 use crate::store::row;
 use crate::{clock, health};
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/replicas", "Report the state of a broker's replicas", report);
     routes.add("GET /v1/cluster/health", "List what is unavailable or degraded", health);
     routes.add("GET /v1/cluster/events?limit&cursor", "List recent events", events);

@@ -34,7 +34,7 @@ const FILES: [(&str, &str, &str); 11] = [
 ];
 
 /// The page may also call `gateway`, for records.
-pub fn router(gateway: Option<&Url>) -> Router<Arc<ControlPlane>> {
+pub(crate) fn router(gateway: Option<&Url>) -> Router<Arc<ControlPlane>> {
     let policy =
         format!("{POLICY} {}", gateway.map(|url| url.origin().ascii_serialization()).unwrap_or_default());
     let settings = serde_json::json!({"gateway_url": gateway.map(|url| url.as_str().trim_end_matches('/'))});

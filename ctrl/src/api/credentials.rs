@@ -30,7 +30,7 @@ use crate::store::row;
 
 const CERTIFICATE_TTL_MAX_S: u64 = 5 * 365 * 86_400;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let tenant = "/v1/tenants/{tenant_id}";
     routes.add(&format!("POST {tenant}/tokens"), "Create a token", create_token);
     routes.add(&format!("GET {tenant}/service-keys?limit&cursor"), "List service keys", list_keys);
@@ -189,7 +189,7 @@ fn describe(what: &str, principal: &str, permissions: &[String]) -> String {
 }
 
 /// Refuses one more row under a prefix if the tenant has too many there, or is gone.
-pub fn check_room(tx: &mut Tx<'_>, tenant: &str, prefix: &[u8], what: &str) -> Result<(), ApiError> {
+pub(crate) fn check_room(tx: &mut Tx<'_>, tenant: &str, prefix: &[u8], what: &str) -> Result<(), ApiError> {
     if !tx.exists(&row::tenant(tenant))? {
         return Err(ApiError::not_found("the tenant does not exist"));
     }

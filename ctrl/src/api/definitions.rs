@@ -27,7 +27,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::ledger::{Counter, Tx};
 use crate::store::{Key, StoreError, row};
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add(
         "GET /v1/cluster/definitions?store",
         "Export tenants, access rules, streams and caches",

@@ -15,7 +15,7 @@ use crate::store::{MemberError, StoreError};
 
 /// An error response. `request::finish` builds its body, because only that function knows the request id.
 #[derive(Clone, Debug)]
-pub struct ApiError {
+pub(crate) struct ApiError {
     pub status: StatusCode,
     pub code: &'static str,
     pub message: String,
@@ -28,26 +28,26 @@ impl ApiError {
         ApiError { status, code, message: message.into(), store_failure: None }
     }
 
-    pub fn invalid(message: impl Into<String>) -> ApiError {
+    pub(crate) fn invalid(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::BAD_REQUEST, "validation_error", message)
     }
 
     /// The single response for every missing or invalid token.
-    pub fn unauthorized() -> ApiError {
+    pub(crate) fn unauthorized() -> ApiError {
         ApiError::new(StatusCode::UNAUTHORIZED, "unauthorized", "a valid token is required")
     }
 
     /// `right` is an action and the object that the request names.
-    pub fn forbidden(right: std::fmt::Arguments<'_>) -> ApiError {
+    pub(crate) fn forbidden(right: std::fmt::Arguments<'_>) -> ApiError {
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", format!("the token does not grant {right}"))
     }
 
     /// A refusal for another reason than a missing permission.
-    pub fn denied(message: impl Into<String>) -> ApiError {
+    pub(crate) fn denied(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", message)
     }
 
-    pub fn rate_limited() -> ApiError {
+    pub(crate) fn rate_limited() -> ApiError {
         ApiError::new(
             StatusCode::TOO_MANY_REQUESTS,
             "rate_limited",
@@ -55,60 +55,60 @@ impl ApiError {
         )
     }
 
-    pub fn not_found(message: impl Into<String>) -> ApiError {
+    pub(crate) fn not_found(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, "not_found", message)
     }
 
-    pub fn not_enabled(message: impl Into<String>) -> ApiError {
+    pub(crate) fn not_enabled(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::NOT_FOUND, "not_enabled", message)
     }
 
     /// A valid request that a setting or a quota rules out, on a route where 404 and 409 mean something else.
-    pub fn against_policy(code: &'static str, message: impl Into<String>) -> ApiError {
+    pub(crate) fn against_policy(code: &'static str, message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::PRECONDITION_FAILED, code, message)
     }
 
-    pub fn conflict(message: impl Into<String>) -> ApiError {
+    pub(crate) fn conflict(message: impl Into<String>) -> ApiError {
         ApiError::new(StatusCode::CONFLICT, "conflict", message)
     }
 
-    pub fn already_initialized() -> ApiError {
+    pub(crate) fn already_initialized() -> ApiError {
         let message = "the tenant is already initialized";
         ApiError::new(StatusCode::CONFLICT, "already_initialized", message)
     }
 
     /// The body is larger than the bound.
-    pub fn too_large() -> ApiError {
+    pub(crate) fn too_large() -> ApiError {
         ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "validation_error", "the body is too large")
     }
 
     /// The request timed out, and may have been applied.
-    pub fn timed_out() -> ApiError {
+    pub(crate) fn timed_out() -> ApiError {
         let message = "timed out; the write may have been applied";
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }
 
-    pub fn not_ready(message: &'static str) -> ApiError {
+    pub(crate) fn not_ready(message: &'static str) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", message)
     }
 
     /// This instance gives up a request that was waiting.
-    pub fn stopping() -> ApiError {
+    pub(crate) fn stopping() -> ApiError {
         ApiError::not_ready("the control-plane instance is shutting down or is no longer active")
     }
 
     /// An object store, or the brokers that have it, cannot be reached.
-    pub fn store_unavailable(message: String) -> ApiError {
+    pub(crate) fn store_unavailable(message: String) -> ApiError {
         ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "store_unavailable", message)
     }
 
-    pub fn internal() -> ApiError {
+    pub(crate) fn internal() -> ApiError {
         let message = "internal error; see the felix-ctrl log";
         ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", message)
     }
 
     /// The error for a status that the HTTP layer chose by itself.
-    pub fn of_status(status: StatusCode) -> ApiError {
+    pub(crate) fn of_status(status: StatusCode) -> ApiError {
         match status {
             StatusCode::NOT_FOUND => ApiError::not_found("there is no such route"),
             StatusCode::METHOD_NOT_ALLOWED => {

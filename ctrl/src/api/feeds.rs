@@ -25,7 +25,7 @@ use crate::store::StoreError;
 use crate::store::ledger::Ledger;
 
 /// Both routes of each catalog feed.
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     feed_routes::<Tenant, TenantChange>(routes, Feed::Tenants, |ledger| {
         feed::snapshot(ledger, Feed::Tenants)
     });
@@ -61,7 +61,7 @@ where
 }
 
 /// Reads the whole feed on a blocking thread: it may be long.
-pub async fn snapshot_of<T: Send + 'static>(
+pub(crate) async fn snapshot_of<T: Send + 'static>(
     plane: Arc<ControlPlane>,
     read: Read<T>,
 ) -> Result<Snapshot<T>, ApiError> {
@@ -73,7 +73,7 @@ pub async fn snapshot_of<T: Send + 'static>(
 }
 
 /// Returns the changes from `since`. With `wait_ms`, waits for the next change if there is none yet.
-pub async fn changes_of<C: DeserializeOwned>(
+pub(crate) async fn changes_of<C: DeserializeOwned>(
     plane: Arc<ControlPlane>,
     feed: Feed,
     params: &Params,

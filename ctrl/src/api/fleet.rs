@@ -15,7 +15,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 
 #[derive(Serialize, schemars::JsonSchema)]
-pub struct Finalized {
+pub(crate) struct Finalized {
     feature: String,
     dry_run: bool,
     enabled: bool,
@@ -24,7 +24,7 @@ pub struct Finalized {
     serving_nodes: usize,
 }
 
-pub async fn list(
+pub(crate) async fn list(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
 ) -> Result<Json<FleetFeatures>, ApiError> {
@@ -32,7 +32,7 @@ pub async fn list(
     Ok(Json(plane.ledger.view(features::describe)?))
 }
 
-pub async fn finalize(
+pub(crate) async fn finalize(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(feature): Path<String>,

@@ -20,7 +20,11 @@ const REPORT_POLL: Duration = Duration::from_millis(50);
 
 /// Refuses to add shards while one is unavailable, because every key that moves would wait for it. Also waits until the
 /// catalog knows of any commit that preceded the request.
-pub async fn check(plane: &Arc<ControlPlane>, stream: Stream, patch: &StreamPatch) -> Result<(), ApiError> {
+pub(crate) async fn check(
+    plane: &Arc<ControlPlane>,
+    stream: Stream,
+    patch: &StreamPatch,
+) -> Result<(), ApiError> {
     if !plane.ledger.view(|tx| catalog::check_growth(tx, &stream, patch))? {
         return Ok(());
     }
@@ -56,7 +60,7 @@ pub async fn check(plane: &Arc<ControlPlane>, stream: Stream, patch: &StreamPatc
 }
 
 /// Records the streams in which a report shows commits for the first time.
-pub async fn note_commits(plane: &ControlPlane, report: &LoadReport) -> Result<(), ApiError> {
+pub(crate) async fn note_commits(plane: &ControlPlane, report: &LoadReport) -> Result<(), ApiError> {
     let found = BTreeSet::from_iter(
         report.shards.iter().filter(|sample| sample.commits).map(|sample| sample.shard.incarnation),
     );
@@ -75,7 +79,7 @@ pub async fn note_commits(plane: &ControlPlane, report: &LoadReport) -> Result<(
 }
 
 /// Writes the steps that a report has made due. A later report repeats any that fail.
-pub async fn advance(plane: &ControlPlane, steps: Vec<GrowthStep>) -> Result<(), ApiError> {
+pub(crate) async fn advance(plane: &ControlPlane, steps: Vec<GrowthStep>) -> Result<(), ApiError> {
     for GrowthStep { stream, next } in steps {
         plane.ledger.write(move |tx| catalog::advance_growth(tx, &stream, &next)).await?;
     }

@@ -18,7 +18,7 @@ use crate::catalog::{self, NextHistory};
 use crate::clock;
 use crate::process::plane::ControlPlane;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add(
         "POST /v1/tenants/{tenant_id}/namespaces/{namespace}/streams/{stream}/history/abandon?store&stop",
         "Give up a stream's offloaded history, and start a new one from its local records or stop tiering",

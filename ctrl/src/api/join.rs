@@ -36,7 +36,7 @@ const NAMES_MAX: usize = 16;
 /// Instances and brokers load new certificates within this long.
 const ROTATION_GAP_S: u64 = 3;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add(
         "POST /v1/cluster/invites",
         "Create a join token for a machine, a broker or a Raft member",
@@ -98,7 +98,7 @@ async fn invite(
 }
 
 /// Refuses another join token if there are too many.
-pub fn check_room(tx: &mut Tx<'_>) -> Result<(), ApiError> {
+pub(crate) fn check_room(tx: &mut Tx<'_>) -> Result<(), ApiError> {
     match tx.is_full(&row::invitations(), RULES_MAX)? {
         true => Err(ApiError::conflict("too many join tokens have not expired yet")),
         false => Ok(()),
@@ -262,13 +262,13 @@ async fn rotate(
 }
 
 /// The cluster's CAs.
-pub fn authority(tx: &mut Tx<'_>) -> Result<Authority, ApiError> {
+pub(crate) fn authority(tx: &mut Tx<'_>) -> Result<Authority, ApiError> {
     tx.get(&row::authority())?
         .ok_or_else(|| ApiError::not_enabled("this cluster has no CA; start felix-ctrl with --peer-bind"))
 }
 
 /// Parses a signing request and checks that its sender has the private key.
-pub fn parse_csr(pem: &str) -> Result<CertificateSigningRequestParams, ApiError> {
+pub(crate) fn parse_csr(pem: &str) -> Result<CertificateSigningRequestParams, ApiError> {
     CertificateSigningRequestParams::from_pem(pem)
         .map_err(|_| ApiError::invalid("csr: expected a signed certificate request in PEM"))
 }

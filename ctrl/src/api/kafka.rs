@@ -24,7 +24,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 use crate::store::row;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/kafka/groups", "Create a tenant's store for Kafka groups", groups);
     routes.add("POST /v1/nodes/{node_id}/kafka/topics", "Change a topic for a Kafka client", topics);
     routes.add(

@@ -34,7 +34,7 @@ const TOP_DEFAULT: u64 = 100;
 const VOLUMES_MAX: usize = 1_024;
 const PATH_BYTES_MAX: usize = 4_096;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/load", "Report the load of a broker's cores and shards", report);
     routes.add(
         "POST /v1/nodes/{node_id}/routes",

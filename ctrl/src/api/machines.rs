@@ -38,7 +38,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Datagrams sent to a broker's peer port, in case some are lost.
 const PROBES: usize = 3;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/join/check", "Check a machine's invitation and ports", check);
     routes.add("POST /v1/join/machine", "Trade a machine's invitation for its servers' tokens", admit);
 }

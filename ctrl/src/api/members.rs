@@ -18,14 +18,14 @@ use crate::clock;
 use crate::process::plane::ControlPlane;
 use crate::store::{Group, MemberError, NewMember};
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/cluster/members", "List the control plane's instances", list);
     routes.add("POST /v1/cluster/members", "Join the Raft group with a join token", add);
     routes.add("DELETE /v1/cluster/members/{id}", "Remove or replace an instance", remove);
 }
 
 /// Every instance. A standalone control plane is its only member.
-pub async fn all(plane: &ControlPlane) -> Result<Vec<MemberView>, ApiError> {
+pub(crate) async fn all(plane: &ControlPlane) -> Result<Vec<MemberView>, ApiError> {
     let Some(group) = plane.group.get() else {
         let instance = plane.address.get().cloned().unwrap_or_default();
         return Ok(vec![MemberView {
@@ -40,7 +40,7 @@ pub async fn all(plane: &ControlPlane) -> Result<Vec<MemberView>, ApiError> {
 }
 
 /// A health finding for each instance that is down.
-pub fn findings(members: &[MemberView]) -> Vec<Finding> {
+pub(crate) fn findings(members: &[MemberView]) -> Vec<Finding> {
     let finding = |member: MemberView| Finding {
         severity: "warning".to_owned(),
         code: "member_lost".to_owned(),

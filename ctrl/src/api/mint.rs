@@ -18,7 +18,7 @@ use crate::store::row;
 const PERMISSION_BYTES_MAX: usize = 1_024;
 
 /// The contents of a new token.
-pub struct Mint<'a> {
+pub(crate) struct Mint<'a> {
     pub subject: &'a str,
     pub permissions: &'a [Permission],
     pub audience: Audience,
@@ -29,7 +29,12 @@ pub struct Mint<'a> {
 }
 
 impl Mint<'_> {
-    pub fn sign(&self, plane: &ControlPlane, tx: &mut Tx<'_>, tenant: &str) -> Result<String, ApiError> {
+    pub(crate) fn sign(
+        &self,
+        plane: &ControlPlane,
+        tx: &mut Tx<'_>,
+        tenant: &str,
+    ) -> Result<String, ApiError> {
         let keys: Option<SigningKeys> = tx.get(&row::signing_keys(tenant))?;
         let keys = keys.ok_or_else(|| ApiError::not_found("the tenant does not exist"))?;
         let now = clock::wall().as_secs();
@@ -61,7 +66,7 @@ impl Mint<'_> {
 }
 
 /// Signs a token with exactly the requested permissions and what they imply.
-pub fn requested(
+pub(crate) fn requested(
     plane: &ControlPlane,
     tx: &mut Tx<'_>,
     tenant: &str,
@@ -92,7 +97,7 @@ pub fn requested(
 }
 
 /// Parses the permissions of a request, and adds what they imply.
-pub fn permissions(tenant: &str, texts: &[String]) -> Result<Vec<Permission>, ApiError> {
+pub(crate) fn permissions(tenant: &str, texts: &[String]) -> Result<Vec<Permission>, ApiError> {
     let parse = |text: &str| {
         let permission = Permission::parse(text)?;
         let is_ours = permission.object.tenant().is_none_or(|owner| owner == tenant);
@@ -106,7 +111,7 @@ pub fn permissions(tenant: &str, texts: &[String]) -> Result<Vec<Permission>, Ap
 }
 
 /// Parses the entries of a list field.
-pub fn parse_all<T>(
+pub(crate) fn parse_all<T>(
     field: &str,
     texts: &[String],
     parse: impl Fn(&str) -> Result<T, PermissionError>,
@@ -123,7 +128,7 @@ pub fn parse_all<T>(
 }
 
 /// Checks a principal, role or issuer.
-pub fn check_name(field: &str, text: &str) -> Result<(), ApiError> {
+pub(crate) fn check_name(field: &str, text: &str) -> Result<(), ApiError> {
     match (1..=TEXT_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control) {
         true => Ok(()),
         false => {

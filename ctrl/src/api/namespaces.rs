@@ -15,7 +15,7 @@ use crate::catalog;
 use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub async fn list(
+pub(crate) async fn list(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
@@ -29,7 +29,7 @@ pub async fn list(
     Ok(Json(params.page()?.read(&plane.ledger, &row::namespaces_of(&tenant), visible)?))
 }
 
-pub async fn create(
+pub(crate) async fn create(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
@@ -41,7 +41,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(namespace)))
 }
 
-pub async fn delete(
+pub(crate) async fn delete(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,

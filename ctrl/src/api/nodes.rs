@@ -24,7 +24,7 @@ use crate::clock;
 use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/nodes?limit&cursor&lifecycle&region&label&since&wait_ms", "List brokers", list);
     routes.add("POST /v1/nodes", "Register a broker", register);
     routes.add("GET /v1/nodes/{node_id}", "Get a broker", get);

@@ -28,7 +28,7 @@ type Endpoint = MethodRouter<Arc<ControlPlane>>;
 
 /// Routes and their descriptions.
 #[derive(Default)]
-pub struct Routes {
+pub(crate) struct Routes {
     pub router: Router<Arc<ControlPlane>>,
     entries: Vec<Entry>,
 }
@@ -43,7 +43,7 @@ struct Entry {
 
 impl Routes {
     /// `route` is a method, a path and the names of its query parameters: `GET /v1/tenants?limit&cursor`.
-    pub fn add<H, T, A>(&mut self, route: &str, summary: &str, handler: H)
+    pub(crate) fn add<H, T, A>(&mut self, route: &str, summary: &str, handler: H)
     where
         H: Handler<T, Arc<ControlPlane>> + Signature<A>,
         T: 'static,
@@ -61,7 +61,7 @@ impl Routes {
     }
 
     /// The OpenAPI 3.1 document.
-    pub fn document(&self) -> Value {
+    pub(crate) fn document(&self) -> Value {
         let settings = SchemaSettings::draft2020_12()
             .with(|settings| settings.definitions_path = "/components/schemas".into());
         let (mut schemas, mut paths) = (settings.into_generator(), json!({}));
@@ -123,7 +123,7 @@ fn content<T: JsonSchema>(schemas: &mut SchemaGenerator) -> Value {
 }
 
 /// An operation that is being described.
-pub struct Operation<'a> {
+pub(crate) struct Operation<'a> {
     json: Value,
     schemas: &'a mut SchemaGenerator,
 }
@@ -140,10 +140,10 @@ impl Operation<'_> {
 }
 
 /// A response that its handler has encoded, and whose JSON form is a `T`.
-pub struct Encoded<T>(Response, PhantomData<fn() -> T>);
+pub(crate) struct Encoded<T>(Response, PhantomData<fn() -> T>);
 
 impl<T> Encoded<T> {
-    pub fn new(response: impl IntoResponse) -> Encoded<T> {
+    pub(crate) fn new(response: impl IntoResponse) -> Encoded<T> {
         Encoded(response.into_response(), PhantomData)
     }
 }
@@ -155,7 +155,7 @@ impl<T> IntoResponse for Encoded<T> {
 }
 
 /// What an extractor or a response adds to an operation.
-pub trait Part {
+pub(crate) trait Part {
     fn describe(_: &mut Operation<'_>) {}
 }
 
@@ -189,7 +189,7 @@ parts! {
 }
 
 /// A handler with the arguments `A`.
-pub trait Signature<A> {
+pub(crate) trait Signature<A> {
     fn describe(operation: &mut Operation<'_>);
 }
 

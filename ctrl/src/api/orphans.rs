@@ -24,7 +24,7 @@ use crate::store::row;
 const BROKER_WAIT: Duration = Duration::from_secs(5);
 const BROKER_POLL: Duration = Duration::from_millis(20);
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/orphans", "Report logs that the catalog lacks", report);
     routes.add("GET /v1/cluster/orphans", "List orphaned logs", list);
     routes.add("POST /v1/cluster/orphans/adopt", "Put orphaned logs back into the catalog", adopt);
@@ -114,7 +114,7 @@ fn holders(plane: &ControlPlane, caller: &Caller, id: &str) -> Result<Vec<Orphan
 }
 
 /// The orphans of running brokers that still need a decision, sorted by id.
-pub fn unresolved(
+pub(crate) fn unresolved(
     plane: &ControlPlane,
     wanted: impl Fn(&OrphanView) -> bool,
 ) -> Result<Vec<OrphanView>, ApiError> {

@@ -14,7 +14,7 @@ use crate::store::ledger::{Ledger, parse};
 use crate::store::{Key, Want, past};
 
 /// A query's parameters in the order given, repeated ones included.
-pub struct Params(Vec<(String, String)>);
+pub(crate) struct Params(Vec<(String, String)>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Params {
     type Rejection = ApiError;
@@ -27,35 +27,35 @@ impl<S: Send + Sync> FromRequestParts<S> for Params {
 
 impl Params {
     /// The last value of a parameter.
-    pub fn get(&self, name: &str) -> Option<&str> {
+    pub(crate) fn get(&self, name: &str) -> Option<&str> {
         self.0.iter().rfind(|(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 
-    pub fn names(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn names(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(|(name, _)| name.as_str())
     }
 
     /// Every value of a parameter.
-    pub fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+    pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.0.iter().filter(move |(n, _)| n == name).map(|(_, value)| value.as_str())
     }
 
     /// A parameter that is `true` or `false`, and false if absent.
-    pub fn switch(&self, name: &'static str) -> Result<bool, ApiError> {
+    pub(crate) fn switch(&self, name: &'static str) -> Result<bool, ApiError> {
         self.get(name)
             .map_or(Ok(false), str::parse)
             .map_err(|_| ApiError::invalid(format!("{name} must be true or false")))
     }
 
     /// A parameter that is a number.
-    pub fn number(&self, name: &'static str) -> Result<Option<u64>, ApiError> {
+    pub(crate) fn number(&self, name: &'static str) -> Result<Option<u64>, ApiError> {
         let number =
             |text: &str| text.parse().map_err(|_| ApiError::invalid(format!("{name} must be a number")));
         self.get(name).map(number).transpose()
     }
 
     /// `limit` and `cursor`.
-    pub fn page(&self) -> Result<PageRequest, ApiError> {
+    pub(crate) fn page(&self) -> Result<PageRequest, ApiError> {
         let limit = match self.number("limit")? {
             None => PAGE_ITEMS_DEFAULT,
             Some(n) => match usize::try_from(n) {
@@ -72,7 +72,7 @@ impl Params {
 }
 
 /// The requested page of a listing.
-pub struct PageRequest {
+pub(crate) struct PageRequest {
     limit: usize,
     /// The key of the previous page's last entry, without the listing's prefix.
     after: Option<Vec<u8>>,
@@ -80,13 +80,13 @@ pub struct PageRequest {
 
 impl PageRequest {
     /// Skips the entries up to `key`, which is given without the listing's prefix.
-    pub fn after(self, key: Option<Vec<u8>>) -> PageRequest {
+    pub(crate) fn after(self, key: Option<Vec<u8>>) -> PageRequest {
         PageRequest { after: self.after.max(key), ..self }
     }
 
     /// Reads a page of the rows under `prefix` that `keep` accepts. It is filled after filtering, so only the last page
     /// is short.
-    pub fn read<T: DeserializeOwned>(
+    pub(crate) fn read<T: DeserializeOwned>(
         &self,
         ledger: &Ledger,
         prefix: &[u8],

@@ -17,7 +17,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 use crate::store::row;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/partitioners", "Narrow a compacted stream's partitioners", claim);
 }
 

@@ -33,7 +33,7 @@ const BYTES_PER_SEC_MIN: u64 = 1 << 20;
 
 type ShardPath = Path<(String, String, String, u32)>;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let shard = "{tenant_id}/{namespace}/{name}/{shard}?kind&dry_run";
     routes.add("GET /v1/shard-moves", "List moves in progress", list);
     routes.add("POST /v1/shard-moves", "Move a shard", start);

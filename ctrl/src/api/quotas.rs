@@ -16,7 +16,7 @@ use crate::limits::REPLICA_REPORT_BYTES_MAX;
 use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/tenants/{tenant_id}/quota", "Get a tenant's quota and usage", get);
     routes.add("PUT /v1/tenants/{tenant_id}/quota", "Replace a tenant's quota", put);
     routes.add(

@@ -34,7 +34,7 @@ enum Listing<T> {
     All(Vec<T>),
 }
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let [policies, groupings] =
         ["policies", "groupings"].map(|name| format!("/v1/tenants/{{tenant_id}}/rbac/{name}"));
     routes.add(&format!("GET {policies}?limit&cursor"), "List policies", list_policies);

@@ -21,7 +21,7 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 use crate::{catalog, clock};
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/cluster/recovery", "Compare a restored catalog with the brokers' settings", get);
     routes.add("POST /v1/cluster/recovery/confirm", "Let a restored catalog delete data again", confirm);
 }
@@ -32,7 +32,7 @@ async fn get(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<J
 }
 
 /// The open recovery, if there is one.
-pub fn view(plane: &ControlPlane) -> Result<RecoveryView, StoreError> {
+pub(crate) fn view(plane: &ControlPlane) -> Result<RecoveryView, StoreError> {
     plane.ledger.view(|tx| {
         let Some(hold) = Hold::read(tx)? else { return Ok(RecoveryView::default()) };
         if hold.is_drill() {
@@ -110,7 +110,7 @@ fn confirm_in(tx: &mut Tx<'_>, reports: &Reports, source: Option<SettingsSource>
 }
 
 /// Opens a recovery if a broker has `newer` settings than the catalog, or has read a feed past its end.
-pub async fn check_evidence(
+pub(crate) async fn check_evidence(
     plane: &ControlPlane,
     node_id: &str,
     newer: Vec<Definition>,

@@ -34,10 +34,14 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 
 /// A request extension.
 #[derive(Clone)]
-pub struct RequestId(pub String);
+pub(crate) struct RequestId(pub String);
 
 /// Runs the handler and finishes its response.
-pub async fn finish(State(plane): State<Arc<ControlPlane>>, mut request: Request, next: Next) -> Response {
+pub(crate) async fn finish(
+    State(plane): State<Arc<ControlPlane>>,
+    mut request: Request,
+    next: Next,
+) -> Response {
     let id = request_id(request.headers());
     request.extensions_mut().insert(RequestId(id.clone()));
     let span = Span::start(trace::Request {
@@ -92,7 +96,7 @@ pub async fn finish(State(plane): State<Arc<ControlPlane>>, mut request: Request
     response
 }
 
-pub fn error_response(error: ApiError, id: &str) -> Response {
+pub(crate) fn error_response(error: ApiError, id: &str) -> Response {
     let body =
         ErrorBody { code: error.code.to_owned(), message: error.message, request_id: Some(id.to_owned()) };
     let mut response = (error.status, Json(body)).into_response();
@@ -106,7 +110,7 @@ pub fn error_response(error: ApiError, id: &str) -> Response {
 }
 
 /// The caller's id if it is short and plain, else a random one.
-pub fn request_id(headers: &HeaderMap) -> String {
+pub(crate) fn request_id(headers: &HeaderMap) -> String {
     let given = headers.get(REQUEST_ID).and_then(|value| value.to_str().ok());
     match given {
         Some(id)
@@ -135,7 +139,7 @@ impl Drop for Inflight<'_> {
 }
 
 /// A JSON body, whatever its content type says.
-pub struct Document<T>(pub T);
+pub(crate) struct Document<T>(pub T);
 
 impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
     type Rejection = ApiError;
@@ -146,17 +150,17 @@ impl<T: DeserializeOwned, S: Send + Sync> FromRequest<S> for Document<T> {
 }
 
 /// A JSON body that the handler reads after it has checked the caller.
-pub struct Deferred<T>(Request, PhantomData<fn() -> T>);
+pub(crate) struct Deferred<T>(Request, PhantomData<fn() -> T>);
 
 impl<T: DeserializeOwned> Deferred<T> {
     /// Reads a body that may be larger than usual.
-    pub async fn read(mut self, bytes_max: usize) -> Result<T, ApiError> {
+    pub(crate) async fn read(mut self, bytes_max: usize) -> Result<T, ApiError> {
         DefaultBodyLimit::max(bytes_max).apply(&mut self.0);
         self.raw().await?.parse(&[])
     }
 
     /// Reads a body that may be empty.
-    pub async fn read_or_default(self) -> Result<T, ApiError>
+    pub(crate) async fn read_or_default(self) -> Result<T, ApiError>
     where
         T: Default,
     {
@@ -164,7 +168,7 @@ impl<T: DeserializeOwned> Deferred<T> {
         if raw.bytes.is_empty() { Ok(T::default()) } else { raw.parse(&[]) }
     }
 
-    pub async fn raw(self) -> Result<RawDocument, ApiError> {
+    pub(crate) async fn raw(self) -> Result<RawDocument, ApiError> {
         RawDocument::from_request(self.0, &()).await
     }
 }
@@ -178,7 +182,7 @@ impl<T, S: Send + Sync> FromRequest<S> for Deferred<T> {
 }
 
 /// A JSON body that is within the limits but not parsed yet.
-pub struct RawDocument {
+pub(crate) struct RawDocument {
     bytes: Bytes,
     /// Where unknown fields are reported. Without it, they are refused.
     warnings: Option<Warnings>,
@@ -186,7 +190,7 @@ pub struct RawDocument {
 
 impl RawDocument {
     /// Parses the body, which may start with a byte order mark. A field that is neither in `T` nor `known` is unknown.
-    pub fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
+    pub(crate) fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
         let mut json = Vec::with_capacity(self.bytes.len());
         std::io::copy(&mut felix_wire::input::decoded(&self.bytes[..]), &mut json)
             .map_err(|error| ApiError::invalid(error.to_string()))?;

@@ -21,7 +21,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 
 #[derive(Deserialize, schemars::JsonSchema)]
-pub struct Resources {
+pub(crate) struct Resources {
     #[serde(default)]
     streams: Vec<StreamCreate>,
     #[serde(default)]
@@ -29,7 +29,7 @@ pub struct Resources {
 }
 
 #[derive(Serialize, schemars::JsonSchema)]
-pub struct Outcomes {
+pub(crate) struct Outcomes {
     streams: Vec<Outcome<Stream>>,
     caches: Vec<Outcome<Cache>>,
 }
@@ -41,7 +41,7 @@ struct Outcome<T> {
     resource: T,
 }
 
-pub async fn create(
+pub(crate) async fn create(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,

@@ -10,14 +10,14 @@ use crate::clock;
 use crate::process::plane::ControlPlane;
 use crate::store::{StoreError, row};
 
-pub struct BrokerDefaults<'a> {
+pub(crate) struct BrokerDefaults<'a> {
     plane: &'a ControlPlane,
     by_node: BTreeMap<String, Option<Retention>>,
     hold: Option<Hold>,
 }
 
 impl BrokerDefaults<'_> {
-    pub fn read(plane: &ControlPlane) -> Result<BrokerDefaults<'_>, StoreError> {
+    pub(crate) fn read(plane: &ControlPlane) -> Result<BrokerDefaults<'_>, StoreError> {
         let mut by_node = BTreeMap::new();
         for node in plane.ledger.list::<Node>(&row::nodes())? {
             let defaults = plane.ledger.get(row::node_retention(&node.node_id))?;
@@ -26,7 +26,7 @@ impl BrokerDefaults<'_> {
         Ok(BrokerDefaults { plane, by_node, hold: plane.ledger.view(Hold::read)? })
     }
 
-    pub fn view(&self, stream: Stream) -> Result<StreamView, StoreError> {
+    pub(crate) fn view(&self, stream: Stream) -> Result<StreamView, StoreError> {
         let mut defaults: Vec<_> = self.by_node.values().copied().collect();
         defaults.dedup();
         // Placement matters only when the brokers disagree.

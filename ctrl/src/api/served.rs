@@ -21,15 +21,20 @@ use crate::process::plane::ControlPlane;
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 
 /// How long a request may wait.
-pub struct Wait(Option<Duration>);
+pub(crate) struct Wait(Option<Duration>);
 
 impl Wait {
-    pub fn of(params: &Params) -> Result<Wait, ApiError> {
+    pub(crate) fn of(params: &Params) -> Result<Wait, ApiError> {
         Ok(Wait(params.number("wait_ms")?.map(|ms| Duration::from_millis(ms).min(WAIT_MAX))))
     }
 
     /// Whether every shard was served and routed in time. `None` if the request did not ask.
-    pub async fn until_served(self, plane: &ControlPlane, incarnation: u64, shards: u32) -> Option<bool> {
+    pub(crate) async fn until_served(
+        self,
+        plane: &ControlPlane,
+        incarnation: u64,
+        shards: u32,
+    ) -> Option<bool> {
         // Each check resumes at the first shard that was not served, to hold the supervisor only briefly.
         let (mut serving, mut awaited_seq) = (0, None);
         self.until(plane, |supervisor, now| {
@@ -45,7 +50,7 @@ impl Wait {
     }
 
     /// Whether every broker applied the changes so far in time. `None` if the request did not ask.
-    pub async fn until_applied(self, plane: &ControlPlane, kind: ResourceKind) -> Option<bool> {
+    pub(crate) async fn until_applied(self, plane: &ControlPlane, kind: ResourceKind) -> Option<bool> {
         let feed = match kind {
             ResourceKind::Stream => Feed::Streams,
             ResourceKind::Cache => Feed::Caches,
@@ -72,7 +77,7 @@ impl Wait {
     }
 }
 
-pub async fn report(
+pub(crate) async fn report(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(node_id): Path<String>,

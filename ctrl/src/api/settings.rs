@@ -21,21 +21,21 @@ use crate::clock;
 use crate::process::plane::ControlPlane;
 
 /// Where an instance's peer listener gives other instances its [`InstanceSettings`].
-pub const INSTANCE_PATH: &str = "/instance/settings";
+pub(crate) const INSTANCE_PATH: &str = "/instance/settings";
 const INSTANCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a change waits for the brokers to check the stores, and how long if a check fails. It may fail at first, while
 /// a broker still expects the id of the previous store.
-pub const CHECK_WAIT: Duration = Duration::from_secs(15);
+pub(crate) const CHECK_WAIT: Duration = Duration::from_secs(15);
 const FAILED_CHECK_WAIT: Duration = Duration::from_secs(3);
 const CHECK_POLL: Duration = Duration::from_millis(50);
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/cluster/settings", "List the cluster-wide settings", list);
     routes.add("PATCH /v1/cluster/settings", "Set or unset cluster-wide settings", change);
 }
 
 /// The configurations of the instances that respond, by URL.
-pub async fn of_instances(
+pub(crate) async fn of_instances(
     plane: &ControlPlane,
     members: &[MemberView],
 ) -> BTreeMap<String, InstanceSettings> {

@@ -30,7 +30,7 @@ const HOLDS: &str = "holds";
 
 type ObjectPath = Path<(String, String, String, String)>;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let all = "/v1/stores/{store}/clusters";
     routes.add("POST /v1/stores/{store}/backup-runs", "Begin, renew or end a cluster backup", step);
     routes.add("GET /v1/stores/{store}/histories", "List the offloaded histories in a store", histories);

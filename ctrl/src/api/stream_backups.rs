@@ -28,7 +28,7 @@ use crate::limits::BACKUP_BYTES_MAX;
 use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let all = "/v1/tenants/{tenant_id}/namespaces/{namespace}/streams/{stream}/backups";
     routes.add(&format!("GET {all}?store"), "List a stream's backups and offloaded histories", list);
     routes.add(
@@ -223,7 +223,7 @@ fn require_confirmed(plane: &ControlPlane, caller: &Caller) -> Result<(), ApiErr
 }
 
 /// Refuses to restore a backup that an earlier tenant of the same name may have made.
-pub async fn require_own(
+pub(crate) async fn require_own(
     plane: &ControlPlane,
     caller: &Caller,
     tenant: &str,

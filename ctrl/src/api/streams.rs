@@ -32,7 +32,7 @@ type StreamPath = Path<(String, String, String)>;
 
 /// What `retention` limits in a request for a stream that has or gets a tier.
 #[derive(Clone, Copy)]
-pub enum Limits {
+pub(crate) enum Limits {
     WholeLog,
     /// The CLI and the SDK before 0.2.0 tell their users that it deletes nothing from a tier. They send their HTTP library's
     /// name as the user agent.
@@ -51,7 +51,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Limits {
     }
 }
 
-pub async fn list(
+pub(crate) async fn list(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
@@ -68,7 +68,7 @@ pub async fn list(
     Ok(Json(Page { items, next_cursor: page.next_cursor }))
 }
 
-pub async fn create(
+pub(crate) async fn create(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
@@ -104,7 +104,7 @@ pub async fn create(
 }
 
 /// Creates a stream if it may use the stores that it names.
-pub fn create_in(
+pub(crate) fn create_in(
     tx: &mut Tx<'_>,
     stores: &Stores,
     tenant: &str,
@@ -122,7 +122,7 @@ pub fn create_in(
     Ok(creation)
 }
 
-pub async fn get(
+pub(crate) async fn get(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
@@ -147,7 +147,7 @@ async fn view_when_served(
 
 /// The stream without its tier. A bridge must know its shards and region, but should not be able to delete it.
 /// Its retention is that of the whole log, so that a copy without a tier keeps the same records.
-pub async fn layout(
+pub(crate) async fn layout(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
@@ -165,7 +165,7 @@ pub async fn layout(
 
 /// A stream's settings, and what its earlier settings may have removed.
 #[derive(serde::Serialize)]
-pub struct StreamSettings {
+pub(crate) struct StreamSettings {
     #[serde(flatten)]
     view: StreamView,
     /// Older tombstones may be gone, because their retention was shorter before, or compaction was on.
@@ -195,7 +195,7 @@ impl schemars::JsonSchema for StreamSettings {
 }
 
 /// What a bridge gives its copy. Of a tier, it reveals only the store's name and the limits.
-pub async fn settings(
+pub(crate) async fn settings(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
@@ -239,7 +239,7 @@ fn with_default_tier(plane: &ControlPlane, mut stream: Stream) -> Result<Stream,
     Ok(stream)
 }
 
-pub async fn patch(
+pub(crate) async fn patch(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
@@ -280,7 +280,7 @@ pub async fn patch(
     Ok(view)
 }
 
-pub async fn delete(
+pub(crate) async fn delete(
     State(plane): State<Arc<ControlPlane>>,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,

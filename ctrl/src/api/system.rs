@@ -17,7 +17,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::{StoreError, row};
 use crate::{catalog, clock, health};
 
-pub async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemInfo>, ApiError> {
+pub(crate) async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemInfo>, ApiError> {
     let regions = |supervisor: &mut Supervisor, _| {
         BTreeSet::from_iter(supervisor.nodes().map(|node| node.spec.region.clone()))
     };
@@ -39,7 +39,7 @@ pub async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemI
     }))
 }
 
-pub async fn health(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
+pub(crate) async fn health(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
     match plane.store_works() {
         true => Ok(ok()),
         false => Err(ApiError::internal()),
@@ -47,11 +47,11 @@ pub async fn health(State(plane): State<Arc<ControlPlane>>) -> Result<Json<Syste
 }
 
 /// Liveness: checks only that the process is running.
-pub async fn live() -> Json<SystemHealth> {
+pub(crate) async fn live() -> Json<SystemHealth> {
     ok()
 }
 
-pub async fn ready(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
+pub(crate) async fn ready(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
     let ready = plane.is_ready();
     plane.metrics.ready_state.set(i64::from(ready));
     match ready {
@@ -61,7 +61,7 @@ pub async fn ready(State(plane): State<Arc<ControlPlane>>) -> Result<Json<System
     }
 }
 
-pub async fn metrics(State(plane): State<Arc<ControlPlane>>) -> impl IntoResponse {
+pub(crate) async fn metrics(State(plane): State<Arc<ControlPlane>>) -> impl IntoResponse {
     let facts = plane.wait_for_first_reports().await.and_then(|()| plane.ledger.view(health::Facts::read));
     match facts.and_then(|facts| plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))) {
         Ok(health) => plane.metrics.set_health(&health),
@@ -95,6 +95,6 @@ fn measure_stores(plane: &ControlPlane) -> Result<(), StoreError> {
     Ok(())
 }
 
-pub fn ok() -> Json<SystemHealth> {
+pub(crate) fn ok() -> Json<SystemHealth> {
     Json(SystemHealth { status: "ok".to_owned() })
 }

@@ -16,7 +16,7 @@ use crate::catalog;
 use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub async fn list(
+pub(crate) async fn list(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     params: Params,
@@ -25,7 +25,7 @@ pub async fn list(
     Ok(Json(params.page()?.read(&plane.ledger, &row::tenants(), |_| true)?))
 }
 
-pub async fn create(
+pub(crate) async fn create(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Document(body): Document<TenantCreate>,
@@ -36,7 +36,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(tenant)))
 }
 
-pub async fn delete(
+pub(crate) async fn delete(
     State(plane): State<Arc<ControlPlane>>,
     caller: Caller,
     Path(tenant): Path<String>,

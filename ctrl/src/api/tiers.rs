@@ -37,14 +37,14 @@ const REPORT_POLL: Duration = Duration::from_millis(20);
 #[derive(Serialize, schemars::JsonSchema)]
 struct Accepted {}
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/tiers", "Report on object stores, and wait for tasks", report);
     routes.add("POST /v1/nodes/{node_id}/tiers/results", "Report the result of a backup step", complete);
     routes.add("GET /v1/stores", "List the object stores of the running brokers", list);
 }
 
 /// The stores that a request can choose from.
-pub struct Stores {
+pub(crate) struct Stores {
     known: Vec<StoreView>,
     /// Requested stores that exist, but only on brokers that are not reporting.
     offline: Vec<String>,
@@ -53,7 +53,7 @@ pub struct Stores {
 
 impl Stores {
     /// Waits briefly for brokers that have just started, if no other has the `wanted` stores.
-    pub async fn read(plane: &ControlPlane, wanted: &[&str]) -> Result<Stores, ApiError> {
+    pub(crate) async fn read(plane: &ControlPlane, wanted: &[&str]) -> Result<Stores, ApiError> {
         loop {
             let known = plane.tiers().stores(clock::since_boot());
             let mut missing = wanted.to_vec();
@@ -75,7 +75,7 @@ impl Stores {
     }
 
     /// [`Stores::read`] for the tiers of new streams, after checking that the caller may read their backups.
-    pub async fn for_tiers(
+    pub(crate) async fn for_tiers(
         plane: &ControlPlane,
         caller: &Caller,
         [tenant, namespace]: [&str; 2],
@@ -96,7 +96,7 @@ impl Stores {
     }
 
     /// Checks that a running broker has the store.
-    pub fn require(&self, store: &str) -> Result<(), ApiError> {
+    pub(crate) fn require(&self, store: &str) -> Result<(), ApiError> {
         check_name(NameKind::Store, store).map_err(CatalogError::from)?;
         let mut names: Vec<&str> = self.known.iter().map(|known| known.name.as_str()).collect();
         if names.contains(&store) {
@@ -121,7 +121,7 @@ impl Stores {
     }
 
     /// Checks that every broker with the store `old` also has `new`.
-    pub fn require_beside(&self, new: &str, old: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_beside(&self, new: &str, old: &str) -> Result<(), ApiError> {
         let brokers =
             |name| self.known.iter().filter(move |store| store.name == name).flat_map(|store| &store.brokers);
         if brokers(old).all(|broker| brokers(new).any(|other| other == broker)) {
@@ -132,13 +132,13 @@ impl Stores {
     }
 
     /// Checks that the stream's region allows the store.
-    pub fn require_region(&self, stream: &Stream, store: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_region(&self, stream: &Stream, store: &str) -> Result<(), ApiError> {
         let refusal = tiers::region_refusal(stream, store, &self.known, &self.bridges);
         refusal.map_or(Ok(()), |why| Err(ApiError::against_policy("store_not_allowed", why)))
     }
 
     /// Checks that a stream can be stored: on a disk if it is durable, and in its new tier if it has one.
-    pub fn admit(&self, tx: &mut Tx<'_>, stream: &Stream) -> Result<(), ApiError> {
+    pub(crate) fn admit(&self, tx: &mut Tx<'_>, stream: &Stream) -> Result<(), ApiError> {
         if stream.durable && registry::are_all_memory_only(tx)? {
             return Err(ApiError::conflict(
                 "every running broker is memory_only, so none can serve a durable stream; start a broker with \
@@ -155,13 +155,13 @@ impl Stores {
 }
 
 /// Whether the cluster or a running broker defines the store that tiers every durable stream.
-pub fn has_default_store(plane: &ControlPlane) -> Result<bool, ApiError> {
+pub(crate) fn has_default_store(plane: &ControlPlane) -> Result<bool, ApiError> {
     Ok(plane.cluster_settings()?.stores.contains_key(DEFAULT_STORE)
         || plane.tiers().stores(clock::since_boot()).iter().any(|store| store.name == DEFAULT_STORE))
 }
 
 /// Waits briefly for the brokers that have just started, or for all if this instance has.
-pub async fn wait_for_reports(plane: &ControlPlane) -> Result<(), StoreError> {
+pub(crate) async fn wait_for_reports(plane: &ControlPlane) -> Result<(), StoreError> {
     while awaits_reports(plane)? {
         tokio::time::sleep(REPORT_POLL).await;
     }

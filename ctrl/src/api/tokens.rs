@@ -27,7 +27,7 @@ use crate::store::row;
 
 const ACCESS_TOKEN_TYPE: &str = "urn:ietf:params:oauth:token-type:access_token";
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let token = "POST /v1/tenants/{tenant_id}/token";
     routes.add(&format!("{token}/exchange"), "Exchange the OIDC token in the Authorization header", exchange);
     routes.add(
@@ -145,7 +145,7 @@ async fn refresh(
 }
 
 /// Returns a token, if `key` is a valid service key of the tenant.
-pub fn trade_key(
+pub(crate) fn trade_key(
     plane: &ControlPlane,
     tenant: &str,
     key: &str,

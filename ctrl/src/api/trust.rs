@@ -23,7 +23,7 @@ use crate::store::row;
 /// A broker without the auth feed has fetched a staged key after this long.
 const KEY_CACHE_S: u64 = 3_600;
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     let (issuers, keys) = ("/v1/tenants/{tenant_id}/idp-issuers", "/v1/tenants/{tenant_id}/signing-keys");
     routes.add(&format!("GET {issuers}"), "List identity providers", list_issuers);
     routes.add(&format!("POST {issuers}"), "Add or replace an identity provider", put_issuer);

@@ -26,7 +26,7 @@ use crate::store::{StoreError, row};
 
 const REPORT_WAIT: Duration = Duration::from_secs(4);
 
-pub fn routes(routes: &mut Routes) {
+pub(crate) fn routes(routes: &mut Routes) {
     routes.add("GET /v1/volumes?node", "List the brokers' volumes", list);
     routes.add("GET /v1/volume-moves?node", "List the running and planned moves between volumes", moves);
     routes.add("POST /v1/volume-moves", "Drain or balance volumes, or move a shard between them", order);

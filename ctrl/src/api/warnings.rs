@@ -20,11 +20,11 @@ pub(super) const WARNINGS_MAX: usize = 16;
 
 /// A request extension that carries warnings from a handler back to [`report`].
 #[derive(Clone, Default)]
-pub struct Warnings(Arc<Mutex<Vec<String>>>);
+pub(crate) struct Warnings(Arc<Mutex<Vec<String>>>);
 
 impl Warnings {
     /// Warns if a stream or cache gets fewer replicas than it asks for.
-    pub fn check_replicas<'a>(
+    pub(crate) fn check_replicas<'a>(
         &self,
         plane: &ControlPlane,
         resource: impl Into<Redundancy<'a>>,
@@ -35,7 +35,7 @@ impl Warnings {
         Ok(())
     }
 
-    pub fn add(&self, warning: String) {
+    pub(crate) fn add(&self, warning: String) {
         let mut warnings = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         warnings.push(warning);
         warnings.truncate(WARNINGS_MAX);
@@ -43,7 +43,7 @@ impl Warnings {
 }
 
 /// Runs the handler and adds the warnings to a successful response.
-pub async fn report(mut request: Request, next: Next) -> Response {
+pub(crate) async fn report(mut request: Request, next: Next) -> Response {
     let added = Warnings::default();
     request.extensions_mut().insert(added.clone());
     let uri = request.uri().clone();

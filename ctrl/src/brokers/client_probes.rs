@@ -23,7 +23,7 @@ const CONCURRENT_PROBES: usize = 32;
 const TARGETS_MAX: usize = 4;
 
 /// Runs until the control plane drains.
-pub async fn run(plane: Arc<ControlPlane>) {
+pub(crate) async fn run(plane: Arc<ControlPlane>) {
     let rounds = async {
         loop {
             sleep(ROUND_GAP).await;

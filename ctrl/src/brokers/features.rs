@@ -24,12 +24,12 @@ fn is_enabled(tx: &mut Tx<'_>, feature: &str) -> Result<bool, StoreError> {
 }
 
 /// Enables a feature. No serving broker may lack it.
-pub fn enable(tx: &mut Tx<'_>, feature: &str) {
+pub(crate) fn enable(tx: &mut Tx<'_>, feature: &str) {
     tx.put(row::feature(feature), &true);
 }
 
 /// The names of the enabled features.
-pub fn enabled(tx: &mut Tx<'_>) -> Result<Vec<String>, StoreError> {
+pub(crate) fn enabled(tx: &mut Tx<'_>) -> Result<Vec<String>, StoreError> {
     let mut names = BUILT_IN.map(str::to_owned).to_vec();
     for feature in switched() {
         names.extend(is_enabled(tx, feature)?.then(|| feature.to_owned()));
@@ -38,7 +38,7 @@ pub fn enabled(tx: &mut Tx<'_>) -> Result<Vec<String>, StoreError> {
 }
 
 /// The first enabled feature that the broker lacks.
-pub fn missing_on(tx: &mut Tx<'_>, node: &Node) -> Result<Option<&'static str>, StoreError> {
+pub(crate) fn missing_on(tx: &mut Tx<'_>, node: &Node) -> Result<Option<&'static str>, StoreError> {
     for feature in switched().filter(|feature| lacks(node, feature)) {
         if is_enabled(tx, feature)? {
             return Ok(Some(feature));
@@ -48,12 +48,12 @@ pub fn missing_on(tx: &mut Tx<'_>, node: &Node) -> Result<Option<&'static str>, 
 }
 
 /// The serving brokers that are older than version 0.1.3.
-pub fn outdated_brokers(tx: &Tx<'_>) -> Result<Vec<String>, StoreError> {
+pub(crate) fn outdated_brokers(tx: &Tx<'_>) -> Result<Vec<String>, StoreError> {
     Ok(lacking(&serving_nodes(tx)?, &BASELINE_FEATURES))
 }
 
 /// Enables the baseline unless a serving broker lacks a part of it. Call it in each write after which that may be so.
-pub fn enable_baseline(tx: &mut Tx<'_>) -> Result<(), StoreError> {
+pub(crate) fn enable_baseline(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     let mut pending = Vec::new();
     for feature in BASELINE_FEATURES {
         pending.extend((!is_enabled(tx, feature)?).then_some(feature));
@@ -71,14 +71,14 @@ pub fn enable_baseline(tx: &mut Tx<'_>) -> Result<(), StoreError> {
 }
 
 /// Whether the formats of version 0.2.0 may be written: they are enabled, or the cluster is new and no broker lacks them.
-pub fn allows_formats_0_2(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+pub(crate) fn allows_formats_0_2(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
     Ok(is_enabled(tx, FORMATS_0_2_FEATURE)?
         || tx.exists(&row::automatic_0_2_features())?
             && lacking(&serving_nodes(tx)?, &[FORMATS_0_2_FEATURE]).is_empty())
 }
 
 /// Enables `formats_0_2` if that needs no operator. Returns whether it is enabled.
-pub fn use_formats_0_2(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+pub(crate) fn use_formats_0_2(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
     let allowed = allows_formats_0_2(tx)?;
     if allowed && !is_enabled(tx, FORMATS_0_2_FEATURE)? {
         enable(tx, FORMATS_0_2_FEATURE);
@@ -87,7 +87,7 @@ pub fn use_formats_0_2(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
 }
 
 /// Every feature, and the brokers that lack it.
-pub fn describe(tx: &mut Tx<'_>) -> Result<FleetFeatures, StoreError> {
+pub(crate) fn describe(tx: &mut Tx<'_>) -> Result<FleetFeatures, StoreError> {
     let (nodes, enabled) = (serving_nodes(tx)?, enabled(tx)?);
     let mut features = Vec::new();
     for feature in BUILT_IN.into_iter().chain(switched()) {

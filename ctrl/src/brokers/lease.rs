@@ -28,7 +28,7 @@ impl LeaseRules {
 
 /// Outcome of a heartbeat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Heard {
+pub(crate) enum Heard {
     Renewed,
     /// This registration has expired; the broker must register again.
     Condemned,
@@ -36,7 +36,7 @@ pub enum Heard {
 
 /// What is known of a node's registered process when another process claims its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Incumbent {
+pub(crate) enum Incumbent {
     /// Neither the control plane nor a broker has heard from it for a whole lease.
     Gone,
     MayBeAlive,
@@ -54,7 +54,7 @@ struct Entry {
 
 /// Times are since boot unless they say otherwise.
 #[derive(Debug)]
-pub struct Leases {
+pub(crate) struct Leases {
     rules: LeaseRules,
     /// When this process began to listen. Silence before that does not count.
     since: Duration,
@@ -66,7 +66,7 @@ pub struct Leases {
 }
 
 impl Leases {
-    pub fn new(rules: LeaseRules, now: Duration) -> Leases {
+    pub(crate) fn new(rules: LeaseRules, now: Duration) -> Leases {
         Leases {
             rules,
             since: now,
@@ -77,13 +77,19 @@ impl Leases {
     }
 
     /// Starts a new lease for a broker that registered, replacing any earlier state.
-    pub fn registered(&mut self, node_id: &str, incarnation: u64, now: Duration, wall_millis: u64) {
+    pub(crate) fn registered(&mut self, node_id: &str, incarnation: u64, now: Duration, wall_millis: u64) {
         let entry = Entry { incarnation, at: now, wall_millis, condemned: false };
         self.entries.insert(node_id.to_owned(), entry);
     }
 
     /// A heartbeat of the node's current registration came in.
-    pub fn heard(&mut self, node_id: &str, incarnation: u64, now: Duration, wall_millis: u64) -> Heard {
+    pub(crate) fn heard(
+        &mut self,
+        node_id: &str,
+        incarnation: u64,
+        now: Duration,
+        wall_millis: u64,
+    ) -> Heard {
         match self.entries.get_mut(node_id) {
             Some(entry) if entry.incarnation == incarnation => {
                 if entry.condemned {
@@ -99,7 +105,7 @@ impl Leases {
     }
 
     /// How long the node's registration has been silent, as far as this process knows.
-    pub fn silence(&self, node: &Node, now: Duration) -> Duration {
+    pub(crate) fn silence(&self, node: &Node, now: Duration) -> Duration {
         let last = match self.entry_of(node) {
             Some(entry) => entry.at,
             None => self.since,
@@ -108,7 +114,7 @@ impl Leases {
     }
 
     /// Wall time of the last heartbeat of the node's registration, if this process heard one.
-    pub fn last_wall_millis(&self, node: &Node) -> Option<u64> {
+    pub(crate) fn last_wall_millis(&self, node: &Node) -> Option<u64> {
         self.entry_of(node).map(|entry| entry.wall_millis)
     }
 
@@ -121,18 +127,18 @@ impl Leases {
     }
 
     /// Whether the silence is past the lease itself (the broker stopped serving before that).
-    pub fn is_late(&self, node: &Node, now: Duration) -> bool {
+    pub(crate) fn is_late(&self, node: &Node, now: Duration) -> bool {
         self.silence(node, now) > self.rules.expiry
     }
 
     /// Whether the silence is past lease and margin.
-    pub fn is_over(&self, node: &Node, now: Duration) -> bool {
+    pub(crate) fn is_over(&self, node: &Node, now: Duration) -> bool {
         self.silence(node, now) >= self.rules.window()
     }
 
     /// Condemns the registration of a serving node that has been silent past lease and margin. Returns false, changing
     /// nothing, otherwise or if the node has registered again since `node` was read.
-    pub fn condemn(&mut self, node: &Node, now: Duration) -> bool {
+    pub(crate) fn condemn(&mut self, node: &Node, now: Duration) -> bool {
         let serving = matches!(node.status.lifecycle, Lifecycle::Live | Lifecycle::Draining);
         let newer = self.entries.get(&node.node_id).is_some_and(|e| e.incarnation > node.status.incarnation);
         if !serving || newer || !self.is_over(node, now) {
@@ -150,14 +156,14 @@ impl Leases {
     }
 
     /// A node was deleted.
-    pub fn forget(&mut self, node_id: &str) {
+    pub(crate) fn forget(&mut self, node_id: &str) {
         self.entries.remove(node_id);
         self.witnessed.remove(node_id);
         self.heard_by_peer.remove(node_id);
     }
 
     /// Another broker heard from this one at that time.
-    pub fn witness(&mut self, node_id: &str, at: Duration) {
+    pub(crate) fn witness(&mut self, node_id: &str, at: Duration) {
         let last = self.heard_by_peer.entry(node_id.to_owned()).or_default();
         *last = at.max(*last);
         self.suppose_witness(node_id, at);
@@ -169,7 +175,7 @@ impl Leases {
     }
 
     /// Counts brokers as witnessed while enough of them went silent together to be a majority behind a partition.
-    pub fn suppose_majorities(&mut self, nodes: &[Node], now: Duration) {
+    pub(crate) fn suppose_majorities(&mut self, nodes: &[Node], now: Duration) {
         let peers =
             nodes.iter().filter(|node| node.status.process.is_some_and(|process| process.peer_listener));
         let (heard, silent): (Vec<&Node>, Vec<&Node>) = peers
@@ -185,7 +191,7 @@ impl Leases {
     }
 
     /// Whether a broker that is down may still be leading its in-memory shards.
-    pub fn may_still_lead(&self, node: &Node, now: Duration) -> bool {
+    pub(crate) fn may_still_lead(&self, node: &Node, now: Duration) -> bool {
         // Before this process listened, any broker with peers may have been witnessed.
         let has_peers = node.status.process.is_some_and(|process| process.peer_listener);
         let last = self.witnessed.get(&node.node_id).copied().or(has_peers.then_some(self.since));
@@ -193,7 +199,7 @@ impl Leases {
     }
 
     /// Judges the node's registered process for a claimant that was first refused `waited` ago.
-    pub fn incumbent(&self, node: &Node, waited: Duration, now: Duration) -> Incumbent {
+    pub(crate) fn incumbent(&self, node: &Node, waited: Duration, now: Duration) -> Incumbent {
         let has_lease = node.is_serving() && !self.is_late(node, now);
         let reaches_peers = node.status.lifecycle != Lifecycle::Left
             && self.heard_by_peer.get(&node.node_id).is_some_and(|at| now <= *at + self.rules.expiry);

@@ -5,7 +5,7 @@
 
 mod admission;
 
-pub use admission::{admit, registered_drives, registered_volumes, store_counter};
+pub(crate) use admission::{admit, registered_drives, registered_volumes, store_counter};
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -51,7 +51,7 @@ impl From<StoreError> for RegistryError {
 
 /// Body of `PATCH /v1/nodes/{id}`; an absent member stays as it is.
 #[derive(Clone, Debug, Default, Deserialize, schemars::JsonSchema)]
-pub struct NodePatch {
+pub(crate) struct NodePatch {
     pub region: Option<String>,
     pub labels: Option<BTreeMap<String, String>>,
     pub capacity: Option<Capacity>,
@@ -60,7 +60,7 @@ pub struct NodePatch {
 }
 
 /// Registers a node, new or known: it is live from now on, with the next incarnation.
-pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result<Node, RegistryError> {
+pub(crate) fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result<Node, RegistryError> {
     check_node_id(&body.node_id)?;
     join::check_not_evicted(tx, &body.node_id, now_millis / 1_000)?;
     check_spec(&body.spec)?;
@@ -105,19 +105,19 @@ pub fn register(tx: &mut Tx<'_>, body: &RegisterNode, now_millis: u64) -> Result
 }
 
 /// Whether the broker runs without a disk.
-pub fn is_memory_only(node: &Node) -> bool {
+pub(crate) fn is_memory_only(node: &Node) -> bool {
     node.status.process.is_some_and(|process| !process.storage)
 }
 
 /// Whether brokers are serving, and none of them has a disk.
-pub fn are_all_memory_only(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+pub(crate) fn are_all_memory_only(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
     let nodes = tx.list::<Node>(&row::nodes())?;
     let mut serving = nodes.iter().map(|(_, node)| node).filter(|node| node.is_serving()).peekable();
     Ok(serving.peek().is_some() && serving.all(is_memory_only))
 }
 
 /// Marks a serving node as draining.
-pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
+pub(crate) fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
     change(tx, node_id, |node| match node.status.lifecycle {
         Lifecycle::Live | Lifecycle::Draining => {
             node.status.lifecycle = Lifecycle::Draining;
@@ -128,7 +128,7 @@ pub fn drain(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
 }
 
 /// Marks a node as left, whatever it was.
-pub fn deregister(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
+pub(crate) fn deregister(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError> {
     admission::retire(tx, node_id, true)?;
     let node = change(tx, node_id, |node| {
         node.status.lifecycle = Lifecycle::Left;
@@ -139,7 +139,7 @@ pub fn deregister(tx: &mut Tx<'_>, node_id: &str) -> Result<Node, RegistryError>
 }
 
 /// Marks the registration as down if it still serves; true if it did.
-pub fn mark_down(tx: &mut Tx<'_>, node_id: &str, incarnation: u64) -> Result<bool, RegistryError> {
+pub(crate) fn mark_down(tx: &mut Tx<'_>, node_id: &str, incarnation: u64) -> Result<bool, RegistryError> {
     let Some(mut node) = tx.get::<Node>(&row::node(node_id))? else { return Ok(false) };
     let serving = matches!(node.status.lifecycle, Lifecycle::Live | Lifecycle::Draining);
     if !serving || node.status.incarnation != incarnation {
@@ -167,7 +167,7 @@ pub(crate) fn store_heartbeat(tx: &mut Tx<'_>, node_id: &str, at_millis: u64) ->
 }
 
 /// Changes what the request names and leaves the rest.
-pub fn patch(tx: &mut Tx<'_>, node_id: &str, patch: &NodePatch) -> Result<Node, RegistryError> {
+pub(crate) fn patch(tx: &mut Tx<'_>, node_id: &str, patch: &NodePatch) -> Result<Node, RegistryError> {
     change(tx, node_id, |node| {
         if let Some(region) = &patch.region {
             node.spec.region.clone_from(region);
@@ -192,7 +192,7 @@ pub fn patch(tx: &mut Tx<'_>, node_id: &str, patch: &NodePatch) -> Result<Node, 
 }
 
 /// Removes a node that does not serve and that no assignment names.
-pub fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
+pub(crate) fn delete(tx: &mut Tx<'_>, node_id: &str) -> Result<(), RegistryError> {
     let node: Node = tx.get(&row::node(node_id))?.ok_or(RegistryError::NotFound)?;
     if matches!(node.status.lifecycle, Lifecycle::Live | Lifecycle::Draining) {
         return Err(RegistryError::Conflict(

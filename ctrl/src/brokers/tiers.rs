@@ -3,7 +3,7 @@
 //! metrics or problems, rather than old ones.
 //! Not here: the catalog's rules (`catalog`), backup steps (`relay`).
 
-pub mod relay;
+pub(crate) mod relay;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,14 +27,14 @@ const LOST_AFTER_SECONDS: u64 = 10;
 
 /// The latest tier report of each broker.
 #[derive(Debug)]
-pub struct Tiers {
+pub(crate) struct Tiers {
     started_at_millis: u64,
     brokers: BTreeMap<String, Reported>,
 }
 
 /// A broker's latest report.
 #[derive(Debug)]
-pub struct Reported {
+pub(crate) struct Reported {
     pub at: Duration,
     pub report: TierReport,
     /// The streams that cannot use the default store, and why.
@@ -43,7 +43,7 @@ pub struct Reported {
 
 /// A running broker's definition of a store.
 #[derive(Debug)]
-pub struct Holder {
+pub(crate) struct Holder {
     pub node_id: String,
     pub store: StoreInfo,
     /// The definition is the cluster's.
@@ -52,32 +52,32 @@ pub struct Holder {
 
 /// Why brokers cannot use one of the cluster's stores.
 #[derive(Debug, Default)]
-pub struct StoreProblem {
+pub(crate) struct StoreProblem {
     pub brokers: Vec<String>,
     /// That of the last broker.
     pub message: String,
 }
 
 impl Tiers {
-    pub fn new(started_at_millis: u64) -> Tiers {
+    pub(crate) fn new(started_at_millis: u64) -> Tiers {
         Tiers { started_at_millis, brokers: BTreeMap::new() }
     }
 
-    pub fn insert(&mut self, node_id: &str, reported: Reported) {
+    pub(crate) fn insert(&mut self, node_id: &str, reported: Reported) {
         self.brokers.insert(node_id.to_owned(), reported);
     }
 
-    pub fn forget(&mut self, node_id: &str) {
+    pub(crate) fn forget(&mut self, node_id: &str) {
         self.brokers.remove(node_id);
     }
 
     /// The current reports, in the order of node ids.
-    pub fn current(&self, now: Duration) -> impl Iterator<Item = (&String, &Reported)> {
+    pub(crate) fn current(&self, now: Duration) -> impl Iterator<Item = (&String, &Reported)> {
         self.brokers.iter().filter(move |(_, reported)| now < reported.at + REPORT_TTL)
     }
 
     /// Whether the broker's first report may still be in flight. A broker without stores sends none.
-    pub fn awaits(&self, node: &Node, now_millis: u64) -> bool {
+    pub(crate) fn awaits(&self, node: &Node, now_millis: u64) -> bool {
         let since = self.started_at_millis.max(node.status.registered_at_millis);
         node.is_serving()
             && !self.brokers.contains_key(&node.node_id)
@@ -85,13 +85,13 @@ impl Tiers {
     }
 
     /// The brokers whose latest report, however old, has the store.
-    pub fn holders(&self, store: &str) -> BTreeSet<&String> {
+    pub(crate) fn holders(&self, store: &str) -> BTreeSet<&String> {
         let has = |reported: &Reported| reported.report.stores.iter().any(|info| info.name == store);
         self.brokers.iter().filter(|(_, reported)| has(reported)).map(|(node_id, _)| node_id).collect()
     }
 
     /// Every store of every running broker.
-    pub fn running_holders(&self, now: Duration) -> Vec<Holder> {
+    pub(crate) fn running_holders(&self, now: Duration) -> Vec<Holder> {
         let mut holders = Vec::new();
         for (node_id, Reported { report, .. }) in self.current(now) {
             holders.extend(report.stores.iter().map(|store| Holder {
@@ -104,7 +104,7 @@ impl Tiers {
     }
 
     /// Updates [`Supervisor::storeless`]. If no running broker can use a store, moving its streams' leaders gains nothing.
-    pub fn find_storeless(&self, supervisor: &mut Supervisor, now: Duration, now_millis: u64) {
+    pub(crate) fn find_storeless(&self, supervisor: &mut Supervisor, now: Duration, now_millis: u64) {
         let mut storeless = std::mem::take(&mut supervisor.storeless);
         for (store, brokers) in &mut storeless {
             let can_use = |node: &Node| {
@@ -141,7 +141,7 @@ impl Tiers {
     }
 
     /// Whether a broker has applied this revision of the cluster's stores, and has a result for each.
-    pub fn has_checked(&self, node_id: &str, revision: u64) -> bool {
+    pub(crate) fn has_checked(&self, node_id: &str, revision: u64) -> bool {
         self.brokers.get(node_id).is_some_and(|Reported { report, .. }| {
             report.stores_revision >= revision
                 && report
@@ -152,7 +152,7 @@ impl Tiers {
     }
 
     /// The cluster's stores that running brokers cannot use, by name.
-    pub fn cluster_store_problems(&self, now: Duration) -> BTreeMap<String, StoreProblem> {
+    pub(crate) fn cluster_store_problems(&self, now: Duration) -> BTreeMap<String, StoreProblem> {
         let mut problems = BTreeMap::<String, StoreProblem>::new();
         for (node_id, Reported { report, .. }) in self.current(now) {
             for (name, check) in report.checks.iter().filter(|(_, check)| check.inherited) {
@@ -166,7 +166,7 @@ impl Tiers {
     }
 
     /// For every store of a running broker, how many of those brokers cannot use it.
-    pub fn failing_brokers(&self, now: Duration) -> BTreeMap<String, usize> {
+    pub(crate) fn failing_brokers(&self, now: Duration) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
         for (name, check) in self.current(now).flat_map(|(_, reported)| &reported.report.checks) {
             *counts.entry(name.clone()).or_default() += usize::from(check.problem.is_some());
@@ -175,7 +175,7 @@ impl Tiers {
     }
 
     /// The stores by name. A store appears once for each definition if brokers disagree.
-    pub fn stores(&self, now: Duration) -> Vec<StoreView> {
+    pub(crate) fn stores(&self, now: Duration) -> Vec<StoreView> {
         let mut found = BTreeMap::<_, Vec<String>>::new();
         for (node_id, reported) in self.current(now) {
             for StoreInfo { name, region, location } in reported.report.stores.iter().cloned() {
@@ -192,7 +192,7 @@ impl Tiers {
     }
 
     /// Adds the progress of a stream's restore, and its problem as a tenant may see it.
-    pub fn describe(&self, view: &mut StreamView, now: Duration) {
+    pub(crate) fn describe(&self, view: &mut StreamView, now: Duration) {
         let incarnation = view.stream.incarnation;
         let reports = || self.current(now).map(|(_, reported)| &reported.report);
         let copied = || {
@@ -213,7 +213,7 @@ impl Tiers {
 
     /// A broker's message for a caller who may not know where the stores are. The store's own error goes too, since it may
     /// name a host or a path.
-    pub fn without_locations(&self, message: &str) -> String {
+    pub(crate) fn without_locations(&self, message: &str) -> String {
         let mut stores: Vec<&StoreInfo> =
             self.brokers.values().flat_map(|reported| &reported.report.stores).collect();
         // One location may begin with another.
@@ -233,12 +233,12 @@ impl Tiers {
 }
 
 /// Whether a default store would tier the stream. The catalog shows that tier only once a broker has prepared it.
-pub fn takes_default_tier(stream: &Stream) -> bool {
+pub(crate) fn takes_default_tier(stream: &Stream) -> bool {
     stream.tier.is_none() && stream.durable && !stream.cleanup.policy.compacts()
 }
 
 /// Explains why a stream's records may not be in a store, if its region rules that out.
-pub fn region_refusal(
+pub(crate) fn region_refusal(
     stream: &Stream,
     store: &str,
     stores: &[StoreView],
@@ -263,6 +263,6 @@ pub fn region_refusal(
 }
 
 /// Explains why the stream cannot have its tier.
-pub fn admit(stream: &Stream, stores: &[StoreView], bridges: &RegionBridges) -> Result<(), String> {
+pub(crate) fn admit(stream: &Stream, stores: &[StoreView], bridges: &RegionBridges) -> Result<(), String> {
     stream.stores().find_map(|store| region_refusal(stream, store, stores, bridges)).map_or(Ok(()), Err)
 }

@@ -30,7 +30,7 @@ pub enum RestoreError {
 }
 
 /// Every row at one point in time, except the change feeds, which a restore discards anyway.
-pub fn export(ledger: &Ledger) -> Result<Vec<u8>, StoreError> {
+pub(crate) fn export(ledger: &Ledger) -> Result<Vec<u8>, StoreError> {
     let everything = Want { from: Vec::new(), until: vec![u8::MAX], limit: usize::MAX };
     let rows: Vec<_> = ledger.read(&[everything])?.into_iter().flatten().collect();
     let commit = rows.iter().map(|(_, row)| row.version).max().unwrap_or(0);
@@ -58,7 +58,7 @@ pub fn load(backup: &Path) -> Result<Restored, RestoreError> {
 }
 
 /// Like [`load`], for a new cluster that can run beside the original.
-pub fn load_for_drill(backup: &Path) -> Result<Restored, RestoreError> {
+pub(crate) fn load_for_drill(backup: &Path) -> Result<Restored, RestoreError> {
     prepare_as(read_rows(backup)?, RecoveryCause::Drill)
 }
 
@@ -72,7 +72,7 @@ fn read_rows(backup: &Path) -> Result<MemoryStore, RestoreError> {
 }
 
 /// Prepares rows that may be older than what brokers have seen.
-pub fn prepare(rows: MemoryStore) -> Result<Restored, RestoreError> {
+pub(crate) fn prepare(rows: MemoryStore) -> Result<Restored, RestoreError> {
     prepare_as(rows, RecoveryCause::Restored)
 }
 

@@ -16,7 +16,7 @@ const GRACE_S: u64 = 10;
 
 /// One row for each store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupRuns {
+pub(crate) struct BackupRuns {
     run: Option<RandomId>,
     lease_until: u64,
     every_seconds: Option<u64>,
@@ -27,7 +27,7 @@ pub struct BackupRuns {
 
 impl BackupRuns {
     /// Returns `None` if the run has been replaced.
-    pub fn handle(&mut self, request: &BackupRunRequest, now: u64) -> Option<BackupRunStatus> {
+    pub(crate) fn handle(&mut self, request: &BackupRunRequest, now: u64) -> Option<BackupRunStatus> {
         match request.step {
             BackupRunStep::Begin { every_seconds } => {
                 return Some(self.begin(request.run, every_seconds, now));
@@ -44,32 +44,32 @@ impl BackupRuns {
         Some(BackupRunStatus::default())
     }
 
-    pub fn is_running(&self, now: u64) -> bool {
+    pub(crate) fn is_running(&self, now: u64) -> bool {
         (now + 1..=now + 2 * LEASE_S).contains(&self.lease_until)
     }
 
-    pub fn is_held_by(&self, run: RandomId) -> bool {
+    pub(crate) fn is_held_by(&self, run: RandomId) -> bool {
         self.run == Some(run)
     }
 
     /// The row of each store, by the store's name.
-    pub fn all(tx: &mut Tx<'_>) -> Result<BTreeMap<String, BackupRuns>, StoreError> {
+    pub(crate) fn all(tx: &mut Tx<'_>) -> Result<BTreeMap<String, BackupRuns>, StoreError> {
         let rows = tx.list(&row::all_backup_runs())?.into_iter();
         Ok(rows.map(|(key, runs)| (row::last_part(&key), runs)).collect())
     }
 
     /// The interval of the schedule, if there is one.
-    pub fn every_seconds(&self) -> Option<u64> {
+    pub(crate) fn every_seconds(&self) -> Option<u64> {
         self.every_seconds
     }
 
     /// The time since the last complete backup or the start of the schedule. Without either, the time since 1970.
-    pub fn age(&self, now: u64) -> u64 {
+    pub(crate) fn age(&self, now: u64) -> u64 {
         now.saturating_sub(self.complete_at)
     }
 
     /// The age of the last complete backup, if the schedule should have replaced it.
-    pub fn overdue(&self, now: u64) -> Option<u64> {
+    pub(crate) fn overdue(&self, now: u64) -> Option<u64> {
         let age = self.age(now);
         (age > self.every_seconds?.saturating_mul(2).saturating_add(GRACE_S)).then_some(age)
     }

@@ -22,7 +22,7 @@ use crate::store::{Key, row};
 const VERSIONS_PER_MS: u64 = 1 << 12;
 
 /// Creates the cache, or returns the existing one if its settings match.
-pub fn create_cache(
+pub(crate) fn create_cache(
     tx: &mut Tx<'_>,
     tenant: &str,
     namespace: &str,
@@ -67,7 +67,7 @@ fn deletion_mark(path: [&str; 3]) -> Key {
 
 /// Creates the cache that stores the tenant's Kafka groups, unless it exists. Its namespace has no row, so users can
 /// neither list it nor create anything in it.
-pub fn ensure_kafka_groups(tx: &mut Tx<'_>, tenant: &str) -> Result<Cache, CatalogError> {
+pub(crate) fn ensure_kafka_groups(tx: &mut Tx<'_>, tenant: &str) -> Result<Cache, CatalogError> {
     if !tx.exists(&row::tenant(tenant))? {
         return Err(CatalogError::NotFound("the tenant"));
     }
@@ -92,7 +92,7 @@ pub fn ensure_kafka_groups(tx: &mut Tx<'_>, tenant: &str) -> Result<Cache, Catal
 }
 
 /// Changes what the request names, and what follows from that by default.
-pub fn patch_cache(
+pub(crate) fn patch_cache(
     tx: &mut Tx<'_>,
     tenant: &str,
     namespace: &str,
@@ -120,7 +120,12 @@ pub fn patch_cache(
 }
 
 /// Deletes the cache and its assignments.
-pub fn delete_cache(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str) -> Result<(), CatalogError> {
+pub(crate) fn delete_cache(
+    tx: &mut Tx<'_>,
+    tenant: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<(), CatalogError> {
     let key = row::cache(tenant, namespace, name);
     let found: Cache = tx.get(&key)?.ok_or(CatalogError::NotFound("the cache"))?;
     tx.delete(key);

@@ -2,7 +2,7 @@
 //! Invariants: secrets are stored only encrypted, and leave only for brokers; an instance's own value overrides the cluster's.
 //! Not here: the syntax of values (`felix_wire::input::cluster`), which changes are safe (`guard`).
 
-pub mod guard;
+pub(crate) mod guard;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,7 +68,7 @@ impl Values {
     }
 
     /// The settings after `changes`, or why those are invalid.
-    pub fn changed(
+    pub(crate) fn changed(
         &self,
         changes: &BTreeMap<String, Value>,
         settings: &Settings,
@@ -89,7 +89,7 @@ impl Values {
     }
 
     /// Makes the brokers apply the stores' definitions again, and check those that fail.
-    pub fn renew_stores(&mut self, now_millis: u64) {
+    pub(crate) fn renew_stores(&mut self, now_millis: u64) {
         self.stores_revision = now_millis.max(self.stores_revision + 1);
     }
 
@@ -138,23 +138,23 @@ impl Values {
     }
 
     /// What a cluster backup holds. It is in a store, which must reveal nothing about how to reach the others.
-    pub fn for_backup(&self) -> BTreeMap<String, Option<String>> {
+    pub(crate) fn for_backup(&self) -> BTreeMap<String, Option<String>> {
         let is_public = |key: &str| !SEALED.contains(&key) && !STORE_KEYS.contains(&key);
         self.values.iter().map(|(key, value)| (key.clone(), is_public(key).then(|| value.clone()))).collect()
     }
 
-    pub fn for_brokers(&self) -> ClusterStores {
+    pub(crate) fn for_brokers(&self) -> ClusterStores {
         ClusterStores { revision: self.stores_revision, definitions: self.definitions() }
     }
 
     /// The setting that defines a store.
-    pub fn key_of_store(&self, name: &str) -> &'static str {
+    pub(crate) fn key_of_store(&self, name: &str) -> &'static str {
         let directory = DIRECTORIES.iter().find(|(key, store)| *store == name && self.get(key).is_some());
         directory.map_or("offload_stores", |(key, _)| key)
     }
 
     /// The stores by name, without any that only a newer release can read.
-    pub fn stores(&self) -> BTreeMap<String, StoreDefinition> {
+    pub(crate) fn stores(&self) -> BTreeMap<String, StoreDefinition> {
         let parse = |(name, store)| Some((name, serde_json::from_value(store).ok()?));
         self.definitions().into_iter().filter_map(parse).collect()
     }
@@ -195,14 +195,14 @@ impl Resolved {
     }
 
     /// The store that backups use by default, if the cluster has one for them.
-    pub fn backup_store(&self) -> Option<&'static str> {
+    pub(crate) fn backup_store(&self) -> Option<&'static str> {
         self.stores.contains_key(BACKUP_STORE).then_some(BACKUP_STORE)
     }
 }
 
 impl InstanceSettings {
     /// The values that apply on the instance, in a form that can be compared with another's.
-    pub fn effective(&self, cluster: &Values) -> BTreeMap<String, String> {
+    pub(crate) fn effective(&self, cluster: &Values) -> BTreeMap<String, String> {
         let effective = |(key, local): (&String, &String)| {
             let inherited = cluster.get(key).filter(|_| !self.overrides.contains(key));
             (key.clone(), inherited.map_or_else(|| local.clone(), |text| comparable(key, text)))
@@ -212,7 +212,7 @@ impl InstanceSettings {
 }
 
 /// A value without its secrets, and without the order of its list.
-pub fn comparable(key: &str, text: &str) -> String {
+pub(crate) fn comparable(key: &str, text: &str) -> String {
     match key {
         "oidc_ca" | "oidc_proxy" if !text.is_empty() => format!("sha256:{:.16}", fingerprint(text)),
         "oidc_allowed_algorithms" | "region_bridges" => {

@@ -13,11 +13,11 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 
 /// The fewest replicas that survive a failure. Two would be less available than one.
-pub const DEFAULT_REPLICAS: u32 = 3;
+pub(crate) const DEFAULT_REPLICAS: u32 = 3;
 
 /// The settings that decide which failures an acknowledged write survives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Safety {
+pub(crate) struct Safety {
     pub durable: bool,
     pub factor: u32,
     pub consistency: Consistency,
@@ -34,27 +34,27 @@ pub(super) struct Requested {
 /// The weak settings of a stream or cache that were requested by name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct WeakSettings {
+pub(crate) struct WeakSettings {
     pub memory: bool,
     pub single_copy: bool,
     pub leader: bool,
 }
 
 impl WeakSettings {
-    pub fn read(tx: &mut Tx<'_>, incarnation: u64) -> Result<WeakSettings, StoreError> {
+    pub(crate) fn read(tx: &mut Tx<'_>, incarnation: u64) -> Result<WeakSettings, StoreError> {
         Ok(tx.get(&row::weak_settings(incarnation))?.unwrap_or_default())
     }
 }
 
 /// The replicas of a new durable stream or cache. Brokers that are down count, so an outage never lowers it.
-pub fn default_factor(tx: &mut Tx<'_>) -> Result<u32, StoreError> {
+pub(crate) fn default_factor(tx: &mut Tx<'_>) -> Result<u32, StoreError> {
     let brokers = tx.list::<Node>(&row::nodes())?.iter().filter(|(_, node)| node.replicates()).count();
     Ok(if brokers >= DEFAULT_REPLICAS as usize { DEFAULT_REPLICAS } else { 1 })
 }
 
 impl Requested {
     /// The settings of a new stream or cache.
-    pub fn create(self, tx: &mut Tx<'_>, incarnation: u64) -> Result<Safety, StoreError> {
+    pub(crate) fn create(self, tx: &mut Tx<'_>, incarnation: u64) -> Result<Safety, StoreError> {
         self.record(tx, incarnation)?;
         let durable = self.durable.unwrap_or(true);
         let factor = match self.factor {
@@ -67,14 +67,24 @@ impl Requested {
 
     /// The settings that `held` must have for a repeated creation to succeed. The cluster may have grown since the first
     /// one, and the defaults may have changed, so only a stream that was put in memory by name differs from a default.
-    pub fn repeat(self, tx: &mut Tx<'_>, incarnation: u64, held: Safety) -> Result<Safety, StoreError> {
+    pub(crate) fn repeat(
+        self,
+        tx: &mut Tx<'_>,
+        incarnation: u64,
+        held: Safety,
+    ) -> Result<Safety, StoreError> {
         let durable = held.durable || WeakSettings::read(tx, incarnation)?.memory;
         Ok(self.over(Safety { durable, ..held }))
     }
 
     /// The settings after a change. A stream that becomes durable gets the default replicas, and replicas get `quorum`,
     /// unless this or an earlier request named something weaker.
-    pub fn change(self, tx: &mut Tx<'_>, incarnation: u64, held: Safety) -> Result<Safety, StoreError> {
+    pub(crate) fn change(
+        self,
+        tx: &mut Tx<'_>,
+        incarnation: u64,
+        held: Safety,
+    ) -> Result<Safety, StoreError> {
         let (named, mut safety) = (self.record(tx, incarnation)?, self.over(held));
         let becomes_durable = safety.durable && !held.durable;
         if becomes_durable && safety.factor == 1 && !named.single_copy {

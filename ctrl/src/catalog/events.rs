@@ -7,7 +7,7 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 
 /// Appends an event, and drops the oldest one if the history is full.
-pub fn record(
+pub(crate) fn record(
     tx: &mut Tx<'_>,
     at_millis: u64,
     kind: &str,

@@ -13,11 +13,11 @@ use crate::store::ledger::{Ledger, Tx, parse};
 use crate::store::{Key, Row, StoreError, Want, past, row};
 
 /// The longest that a request may wait for a change.
-pub const WAIT_MAX: Duration = Duration::from_secs(25);
+pub(crate) const WAIT_MAX: Duration = Duration::from_secs(25);
 
 /// The kind of resource that a feed reports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Feed {
+pub(crate) enum Feed {
     Tenants,
     Namespaces,
     Streams,
@@ -27,11 +27,11 @@ pub enum Feed {
 
 impl Feed {
     /// Every feed, indexed by `feed as usize`.
-    pub const ALL: [Feed; 5] =
+    pub(crate) const ALL: [Feed; 5] =
         [Feed::Tenants, Feed::Namespaces, Feed::Streams, Feed::Caches, Feed::Assignments];
 
     /// The part of keys that names the feed.
-    pub fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Feed::Tenants => "tenants",
             Feed::Namespaces => "namespaces",
@@ -53,12 +53,12 @@ impl Feed {
 }
 
 /// The row that holds a feed's next sequence.
-pub fn seq_key(feed: Feed) -> Key {
+pub(crate) fn seq_key(feed: Feed) -> Key {
     row::counter(&format!("seq-{}", feed.name()))
 }
 
 /// Everything of one kind, and the sequence from which changes follow.
-pub fn snapshot<T: DeserializeOwned>(ledger: &Ledger, feed: Feed) -> Result<Snapshot<T>, StoreError> {
+pub(crate) fn snapshot<T: DeserializeOwned>(ledger: &Ledger, feed: Feed) -> Result<Snapshot<T>, StoreError> {
     Ok(snapshot_with(ledger, feed, Vec::new())?.0)
 }
 
@@ -66,7 +66,7 @@ pub fn snapshot<T: DeserializeOwned>(ledger: &Ledger, feed: Feed) -> Result<Snap
 type Ranges = Vec<Vec<(Key, Row)>>;
 
 /// [`snapshot`], and `more` ranges at the same point.
-pub fn snapshot_with<T: DeserializeOwned>(
+pub(crate) fn snapshot_with<T: DeserializeOwned>(
     ledger: &Ledger,
     feed: Feed,
     more: Vec<Want>,
@@ -80,7 +80,7 @@ pub fn snapshot_with<T: DeserializeOwned>(
 }
 
 /// At most `limit` changes from `since` on. If the page is truncated, `next_seq` is that of the first change left out.
-pub fn changes<T: DeserializeOwned>(
+pub(crate) fn changes<T: DeserializeOwned>(
     ledger: &Ledger,
     feed: Feed,
     since: u64,
@@ -99,7 +99,13 @@ pub fn changes<T: DeserializeOwned>(
 }
 
 /// Returns once the feed's next sequence is not `since` any more, `wait` is over, or `drain` has become true.
-pub async fn wait_past(ledger: &Ledger, feed: Feed, since: u64, wait: Duration, drain: Receiver<bool>) {
+pub(crate) async fn wait_past(
+    ledger: &Ledger,
+    feed: Feed,
+    since: u64,
+    wait: Duration,
+    drain: Receiver<bool>,
+) {
     wait_for_change(ledger.watch(feed), since, wait, drain).await;
 }
 
@@ -118,7 +124,7 @@ pub(crate) async fn wait_for_change(
 }
 
 /// Trims each feed to its retention limit, which may have been lowered since the entries were written.
-pub fn trim_all(tx: &mut Tx<'_>) -> Result<(), StoreError> {
+pub(crate) fn trim_all(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     for feed in Feed::ALL {
         let next: u64 = tx.get(&seq_key(feed))?.unwrap_or(0);
         let first_kept = next.saturating_sub(tx.retention_rows());

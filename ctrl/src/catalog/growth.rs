@@ -21,7 +21,11 @@ use crate::store::row;
 ///
 /// # Errors
 /// It would, but the stream cannot grow now, or at all.
-pub fn check_growth(tx: &mut Tx<'_>, stream: &Stream, patch: &StreamPatch) -> Result<bool, CatalogError> {
+pub(crate) fn check_growth(
+    tx: &mut Tx<'_>,
+    stream: &Stream,
+    patch: &StreamPatch,
+) -> Result<bool, CatalogError> {
     let Some(shards) = patch.shards.filter(|shards| *shards != stream.shards) else { return Ok(false) };
     check_shape(shards, stream.replication_factor)?;
     let (name, count) = (&stream.stream, stream.shards);
@@ -68,7 +72,7 @@ pub(super) fn begin(stream: &mut Stream, shards: u32) {
 }
 
 /// Replaces the growth in progress with `next`, unless the stream has changed since it was `seen`.
-pub fn advance_growth(tx: &mut Tx<'_>, seen: &Stream, next: &Growth) -> Result<(), CatalogError> {
+pub(crate) fn advance_growth(tx: &mut Tx<'_>, seen: &Stream, next: &Growth) -> Result<(), CatalogError> {
     let Stream { tenant_id, namespace, stream: name, .. } = seen.clone();
     let key = row::stream(&tenant_id, &namespace, &name);
     let is_same = |found: &Stream| found.incarnation == seen.incarnation && found.growth == seen.growth;

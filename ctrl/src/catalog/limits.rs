@@ -12,12 +12,12 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 
 /// Whether the stream has the mark.
-pub fn limits_whole_log(tx: &mut Tx<'_>, stream: &Stream) -> Result<bool, StoreError> {
+pub(crate) fn limits_whole_log(tx: &mut Tx<'_>, stream: &Stream) -> Result<bool, StoreError> {
     tx.exists(&row::limits_whole_log(stream.incarnation))
 }
 
 /// Like [`super::create_stream`], with a `retention` that limits the whole log.
-pub fn create_limited_stream(
+pub(crate) fn create_limited_stream(
     tx: &mut Tx<'_>,
     tenant: &str,
     namespace: &str,
@@ -43,7 +43,7 @@ pub fn create_limited_stream(
 }
 
 /// Translates a patch of `found` into the limits that are stored.
-pub fn stored_limits(
+pub(crate) fn stored_limits(
     tx: &mut Tx<'_>,
     found: &Stream,
     mut patch: StreamPatch,
@@ -75,7 +75,7 @@ pub fn stored_limits(
 }
 
 /// Gives a stream the tier that a default store gives it.
-pub fn take_default_tier(tx: &mut Tx<'_>, stream: &mut Stream) -> Result<(), StoreError> {
+pub(crate) fn take_default_tier(tx: &mut Tx<'_>, stream: &mut Stream) -> Result<(), StoreError> {
     let whole = stream.retention;
     stream.take_default_tier();
     if limits_whole_log(tx, stream)? {

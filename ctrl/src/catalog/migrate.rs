@@ -14,7 +14,7 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, Want, past, row};
 
 /// Runs the steps that an instance takes when it becomes active.
-pub fn run(tx: &mut Tx<'_>) -> Result<(), StoreError> {
+pub(crate) fn run(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     // The preview stored the rules of a bootstrap, but did not apply them.
     for (key, seed) in tx.list::<BootstrapRequest>(&row::all_bootstraps())? {
         rbac::import(tx, &row::last_part(&key), &seed)?;
@@ -28,7 +28,7 @@ pub fn run(tx: &mut Tx<'_>) -> Result<(), StoreError> {
 }
 
 /// Adds tombstones for those `incarnations` whose deletion an older release recorded only in the feeds.
-pub fn backfill_tombstones(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<(), StoreError> {
+pub(crate) fn backfill_tombstones(tx: &mut Tx<'_>, incarnations: &[u64]) -> Result<(), StoreError> {
     let wanted = |op, incarnation| op == CatalogOp::Deleted && incarnations.contains(&incarnation);
     for (_, StreamChange { op, key, incarnation, .. }) in tx.list(&row::changes(Feed::Streams))? {
         if wanted(op, incarnation) {

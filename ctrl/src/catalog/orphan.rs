@@ -29,7 +29,7 @@ struct Entry {
 }
 
 /// Whether a reported orphan is neither deleted nor in the catalog. Reports lag behind both.
-pub fn is_orphan(ledger: &Ledger, orphan: &Orphan) -> Result<bool, StoreError> {
+pub(crate) fn is_orphan(ledger: &Ledger, orphan: &Orphan) -> Result<bool, StoreError> {
     if let Some(definition) = &orphan.definition
         && ledger.get::<Entry>(row_of(definition))?.is_some_and(|e| e.incarnation == orphan.incarnation)
     {
@@ -39,13 +39,13 @@ pub fn is_orphan(ledger: &Ledger, orphan: &Orphan) -> Result<bool, StoreError> {
 }
 
 /// Orders brokers to delete an orphan's logs.
-pub fn discard_orphan(tx: &mut Tx<'_>, orphan: &Orphan) -> Result<(), CatalogError> {
+pub(crate) fn discard_orphan(tx: &mut Tx<'_>, orphan: &Orphan) -> Result<(), CatalogError> {
     require_orphan(tx, orphan)?;
     Ok(tombstones::record(tx, orphan.incarnation, orphan.id())?)
 }
 
 /// Recreates the stream or cache that `holders` report, and its namespace and tenant (with `keys`) if necessary.
-pub fn adopt_orphan(
+pub(crate) fn adopt_orphan(
     tx: &mut Tx<'_>,
     holders: &[OrphanView],
     accept_loss: bool,
@@ -94,7 +94,7 @@ pub fn adopt_orphan(
 
 /// Assigns the shards that a stream gained after a restored catalog's state to the brokers that hold them. Any others are
 /// placed as new shards, but only if `all_reported`, because a broker that is down may have their records.
-pub fn adopt_shards(
+pub(crate) fn adopt_shards(
     tx: &mut Tx<'_>,
     stream: &Stream,
     holders: &BTreeMap<String, Vec<UnlistedShard>>,
@@ -122,7 +122,7 @@ pub fn adopt_shards(
 }
 
 /// Checks settings that a broker has reported.
-pub fn check_definition(definition: &Definition) -> Result<(), CatalogError> {
+pub(crate) fn check_definition(definition: &Definition) -> Result<(), CatalogError> {
     match definition {
         Definition::Stream(stream) => stream::check(stream),
         Definition::Cache(cache) => cache::check(cache),

@@ -15,7 +15,7 @@ const REPORT_LIFETIME: Duration = Duration::from_secs(5);
 
 /// What a tenant's streams and caches add up to.
 #[derive(Default)]
-pub struct Counts {
+pub(crate) struct Counts {
     pub streams: u64,
     pub shards: u64,
     pub stored_bytes: u64,
@@ -25,13 +25,13 @@ pub struct Counts {
 
 impl Counts {
     /// Counts the committed rows.
-    pub fn read(tx: &Tx<'_>, tenant: &str) -> Result<Counts, StoreError> {
+    pub(crate) fn read(tx: &Tx<'_>, tenant: &str) -> Result<Counts, StoreError> {
         let streams = tx.list(&row::streams_of(tenant))?.into_iter().map(|(_, stream)| stream);
         Ok(Counts::of(streams, tx.list(&row::caches_of(tenant))?.into_iter().map(|(_, cache)| cache)))
     }
 
     /// What a storage quota leaves for caches and groups. They get a tenth even if streams have reserved all of it.
-    pub fn left_for_state(&self, quota: u64) -> u64 {
+    pub(crate) fn left_for_state(&self, quota: u64) -> u64 {
         quota.saturating_sub(self.stored_bytes).max(quota / 10)
     }
 
@@ -60,7 +60,7 @@ impl Counts {
 }
 
 /// Refuses a transaction whose writes take the tenant over a quota.
-pub fn check(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
+pub(crate) fn check(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
     let Some(quota) = tx.get::<Quota>(&row::quota(tenant))? else { return Ok(()) };
     let streams = tx.list_with_writes(&row::streams_of(tenant))?.into_iter();
     let after = Counts::of(streams, tx.list_with_writes(&row::caches_of(tenant))?.into_iter());
@@ -85,7 +85,7 @@ pub fn check(tx: &mut Tx<'_>, tenant: &str) -> Result<(), CatalogError> {
 
 /// The latest usage of each broker.
 #[derive(Default)]
-pub struct Meters(BTreeMap<String, Report>);
+pub(crate) struct Meters(BTreeMap<String, Report>);
 
 struct Report {
     at: Duration,
@@ -93,13 +93,13 @@ struct Report {
 }
 
 impl Meters {
-    pub fn report(&mut self, node_id: &str, usage: PerCore<Usage>, now: Duration) {
+    pub(crate) fn report(&mut self, node_id: &str, usage: PerCore<Usage>, now: Duration) {
         self.0.retain(|_, report| now < report.at + REPORT_LIFETIME);
         self.0.insert(node_id.to_owned(), Report { at: now, usage });
     }
 
     /// A tenant's usage on all cores.
-    pub fn total(&self, tenant: &str, now: Duration) -> Usage {
+    pub(crate) fn total(&self, tenant: &str, now: Duration) -> Usage {
         let current = self.0.values().filter(|report| now < report.at + REPORT_LIFETIME);
         current.flat_map(|report| report.usage.tenants.get(tenant)).flatten().fold(
             Usage::default(),
@@ -113,7 +113,13 @@ impl Meters {
     }
 
     /// The share of each core of one broker. `quota.stored_bytes` is the limit for caches and groups.
-    pub fn allowances(&self, node_id: &str, tenant: &str, quota: Quota, now: Duration) -> Vec<Allowance> {
+    pub(crate) fn allowances(
+        &self,
+        node_id: &str,
+        tenant: &str,
+        quota: Quota,
+        now: Duration,
+    ) -> Vec<Allowance> {
         let of = |(node, report)| {
             let (node, report): (&String, &Report) = (node, report);
             report.usage.tenants.get(tenant).into_iter().flatten().map(move |core| (node == node_id, *core))

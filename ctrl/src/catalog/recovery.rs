@@ -3,7 +3,7 @@
 //! predate it, and no order to delete a history. A drill never ends. Revisions have their own rows.
 //! Not here: replicas, which `supervisor` keeps; the differences that brokers report (`newer`).
 
-pub mod newer;
+pub(crate) mod newer;
 
 use std::collections::BTreeMap;
 
@@ -28,29 +28,29 @@ const NOT_REGISTERED: u64 = 0;
 
 /// An open recovery, with what is needed to apply it.
 #[derive(Clone, Debug)]
-pub struct Hold {
+pub(crate) struct Hold {
     pub recovery: Recovery,
     cluster_id: String,
 }
 
 impl Hold {
-    pub fn read(tx: &mut Tx<'_>) -> Result<Option<Hold>, StoreError> {
+    pub(crate) fn read(tx: &mut Tx<'_>) -> Result<Option<Hold>, StoreError> {
         let Some(recovery) = tx.get(&row::recovery())? else { return Ok(None) };
         Ok(Some(Hold { recovery, cluster_id: tx.get(&row::cluster_id())?.unwrap_or_default() }))
     }
 
-    pub fn is_drill(&self) -> bool {
+    pub(crate) fn is_drill(&self) -> bool {
         self.recovery.cause == RecoveryCause::Drill
     }
 
     /// Whether the stream's settings may be outdated, or its history another cluster's.
-    pub fn covers(&self, stream: &Stream) -> bool {
+    pub(crate) fn covers(&self, stream: &Stream) -> bool {
         let id = stream.tier.as_ref().and_then(|tier| tier.id.as_deref().or(tier.next_id.as_deref()));
         self.covers_directory(stream.incarnation, id)
     }
 
     /// Whether the deletion must wait.
-    pub fn withholds(&self, order: &TierRef) -> bool {
+    pub(crate) fn withholds(&self, order: &TierRef) -> bool {
         self.covers_directory(order.incarnation, Some(&order.id))
     }
 
@@ -62,7 +62,7 @@ impl Hold {
     }
 
     /// Why backups cannot be written or deleted.
-    pub fn refusal(&self) -> &'static str {
+    pub(crate) fn refusal(&self) -> &'static str {
         match self.is_drill() {
             true => "this cluster is a recovery drill, so it does not change backups",
             false => {
@@ -73,7 +73,7 @@ impl Hold {
 }
 
 /// A stream or cache.
-pub trait Settings: Clone + DeserializeOwned {
+pub(crate) trait Settings: Clone + DeserializeOwned {
     const FEED: Feed;
 
     fn incarnation(&self) -> u64;
@@ -111,12 +111,12 @@ impl Settings for Cache {
     }
 }
 
-pub fn revision(tx: &mut Tx<'_>, incarnation: u64) -> Result<u64, StoreError> {
+pub(crate) fn revision(tx: &mut Tx<'_>, incarnation: u64) -> Result<u64, StoreError> {
     Ok(tx.get(&row::revision(incarnation))?.unwrap_or(FIRST_REVISION))
 }
 
 /// Gives the settings at least this revision.
-pub fn raise_revision(tx: &mut Tx<'_>, incarnation: u64, to: u64) -> Result<(), StoreError> {
+pub(crate) fn raise_revision(tx: &mut Tx<'_>, incarnation: u64, to: u64) -> Result<(), StoreError> {
     if to > revision(tx, incarnation)? {
         tx.put(row::revision(incarnation), &to);
     }
@@ -125,7 +125,11 @@ pub fn raise_revision(tx: &mut Tx<'_>, incarnation: u64, to: u64) -> Result<(), 
 
 /// Updates the revision, and returns the item for the change feed. Revisions follow the clock, so that a lost one is not
 /// issued again. During a recovery they only count, or changing one setting would hide brokers' newer values of the others.
-pub fn record_change<T: Settings>(tx: &mut Tx<'_>, op: CatalogOp, item: &T) -> Result<Option<T>, StoreError> {
+pub(crate) fn record_change<T: Settings>(
+    tx: &mut Tx<'_>,
+    op: CatalogOp,
+    item: &T,
+) -> Result<Option<T>, StoreError> {
     let (incarnation, hold) = (item.incarnation(), Hold::read(tx)?);
     match op {
         CatalogOp::Created => {}
@@ -143,7 +147,7 @@ pub fn record_change<T: Settings>(tx: &mut Tx<'_>, op: CatalogOp, item: &T) -> R
 }
 
 /// [`feed::snapshot`] as brokers receive it.
-pub fn snapshot<T: Settings>(ledger: &Ledger) -> Result<Snapshot<T>, StoreError> {
+pub(crate) fn snapshot<T: Settings>(ledger: &Ledger) -> Result<Snapshot<T>, StoreError> {
     let more = vec![Want::one(row::recovery()), Want::under(&row::revisions(), usize::MAX)];
     let (Snapshot { items, next_seq }, more) = feed::snapshot_with::<T>(ledger, T::FEED, more)?;
     let mut more = more.into_iter();
@@ -159,7 +163,7 @@ pub fn snapshot<T: Settings>(ledger: &Ledger) -> Result<Snapshot<T>, StoreError>
 }
 
 /// Opens a recovery. A drill stays one, even if it is restored again.
-pub fn begin(tx: &mut Tx<'_>, cause: RecoveryCause, now_us: u64) -> Result<(), StoreError> {
+pub(crate) fn begin(tx: &mut Tx<'_>, cause: RecoveryCause, now_us: u64) -> Result<(), StoreError> {
     let cause =
         if Hold::read(tx)?.is_some_and(|hold| hold.is_drill()) { RecoveryCause::Drill } else { cause };
     let first_incarnation = tx.counter(Counter::Incarnation)?.max(now_us);
@@ -178,7 +182,7 @@ pub fn begin(tx: &mut Tx<'_>, cause: RecoveryCause, now_us: u64) -> Result<(), S
 }
 
 /// Ends the recovery, and gives the streams and caches in `revised` their final settings.
-pub fn confirm(tx: &mut Tx<'_>, revised: &[Definition], now_us: u64) -> Result<(), StoreError> {
+pub(crate) fn confirm(tx: &mut Tx<'_>, revised: &[Definition], now_us: u64) -> Result<(), StoreError> {
     for definition in revised {
         let mut stored = definition.clone();
         let seen = std::mem::take(stored.revision_mut()).number;
@@ -201,7 +205,7 @@ fn resend_settings(tx: &mut Tx<'_>, now_us: u64) -> Result<(), StoreError> {
 
 /// Moves sequences and generations past any value that a lost catalog issued, because brokers ignore numbers that go
 /// backwards. Freezes replicated shards until brokers confirm their voters, because an outdated list could lose records.
-pub fn advance(tx: &mut Tx<'_>, past_seq: u64) -> Result<(), StoreError> {
+pub(crate) fn advance(tx: &mut Tx<'_>, past_seq: u64) -> Result<(), StoreError> {
     Feed::ALL.into_iter().try_for_each(|feed| tx.restart_feed(feed, past_seq))?;
     // These work only once, and may have been used since.
     tx.delete_under(&row::invitations())?;
@@ -223,7 +227,7 @@ pub fn advance(tx: &mut Tx<'_>, past_seq: u64) -> Result<(), StoreError> {
 
 /// Withholds every broker's addresses from the others until it has registered again. If the original cluster is still
 /// running, clients would otherwise be redirected or forwarded to its brokers.
-pub fn doubt_addresses(tx: &mut Tx<'_>) -> Result<(), StoreError> {
+pub(crate) fn doubt_addresses(tx: &mut Tx<'_>) -> Result<(), StoreError> {
     for (key, mut node) in tx.list::<Node>(&row::nodes())? {
         node.status.registered_at_millis = NOT_REGISTERED;
         tx.put(key, &node);
@@ -232,13 +236,13 @@ pub fn doubt_addresses(tx: &mut Tx<'_>) -> Result<(), StoreError> {
 }
 
 /// Whether the broker has registered with this catalog, rather than with the one that it was restored from.
-pub fn has_registered(node: &Node) -> bool {
+pub(crate) fn has_registered(node: &Node) -> bool {
     node.status.registered_at_millis != NOT_REGISTERED
 }
 
 /// Cuts every tie to the original cluster: a drill has its own id and signing keys, and knows no broker or instance, so
 /// neither its brokers nor its tokens can act in the original.
-pub fn isolate(tx: &mut Tx<'_>, cluster_id: &str) -> Result<(), StoreError> {
+pub(crate) fn isolate(tx: &mut Tx<'_>, cluster_id: &str) -> Result<(), StoreError> {
     tx.put(row::cluster_id(), &cluster_id);
     tx.delete(row::instances());
     for key in tx.keys(Want::under(&row::all_signing_keys(), usize::MAX))? {

@@ -11,7 +11,7 @@ use crate::store::{StoreError, Want, row};
 
 /// The settings of a stream or cache that decide how it is replicated.
 #[derive(Clone, Copy, Debug)]
-pub struct Redundancy<'a> {
+pub(crate) struct Redundancy<'a> {
     kind: ResourceKind,
     path: [&'a str; 3],
     region: Option<&'a str>,
@@ -54,12 +54,12 @@ impl<'a> From<&'a Cache> for Redundancy<'a> {
 
 impl Redundancy<'_> {
     /// Whether new shards are replicated if there are brokers for it.
-    pub fn wants_quorum(&self) -> bool {
+    pub(crate) fn wants_quorum(&self) -> bool {
         self.factor > 1 && self.durable
     }
 
     /// What its shards should be like.
-    pub fn spec(&self) -> Spec {
+    pub(crate) fn spec(&self) -> Spec {
         Spec {
             replicas: if self.durable { self.factor.clamp(1, VOTERS_MAX) as usize } else { 1 },
             region: self.region.map(str::to_owned),
@@ -70,7 +70,11 @@ impl Redundancy<'_> {
     }
 
     /// Explains why there are, or will be, fewer replicas than requested, or too few to survive a failure.
-    pub fn warning(&self, tx: &mut Tx<'_>, bridges: &RegionBridges) -> Result<Option<String>, StoreError> {
+    pub(crate) fn warning(
+        &self,
+        tx: &mut Tx<'_>,
+        bridges: &RegionBridges,
+    ) -> Result<Option<String>, StoreError> {
         let Redundancy { path: [.., name], factor, .. } = *self;
         if let Some(warning) = self.region_warning(tx, bridges)? {
             return Ok(Some(warning));
@@ -92,7 +96,7 @@ impl Redundancy<'_> {
     }
 
     /// The replicas that a shard has or will get, if more than one was requested.
-    pub fn copies(&self, ledger: &Ledger) -> Result<Option<u32>, StoreError> {
+    pub(crate) fn copies(&self, ledger: &Ledger) -> Result<Option<u32>, StoreError> {
         let Redundancy { path: [tenant, namespace, name], factor, .. } = *self;
         if factor == 1 {
             return Ok(None);

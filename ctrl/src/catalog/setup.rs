@@ -20,7 +20,7 @@ use crate::store::ledger::{Ledger, Tx, WriteError};
 use crate::store::{MemoryStore, StoreError, row};
 
 /// What a new cluster starts with.
-pub struct First {
+pub(crate) struct First {
     pub tenant: String,
     pub node_id: String,
     pub instance: Instance,
@@ -31,7 +31,7 @@ pub struct First {
 }
 
 /// Migrates the catalog, encrypts private keys, and creates the CAs if needed.
-pub fn update(tx: &mut Tx<'_>, settings: &Settings) -> Result<(), WriteError> {
+pub(crate) fn update(tx: &mut Tx<'_>, settings: &Settings) -> Result<(), WriteError> {
     let unusable = |error: SigningError| StoreError::Open(error.0);
     migrate::run(tx)?;
     for (key, mut keys) in tx.list::<SigningKeys>(&row::all_signing_keys())? {
@@ -53,7 +53,7 @@ pub fn update(tx: &mut Tx<'_>, settings: &Settings) -> Result<(), WriteError> {
 }
 
 /// Builds the catalog of a new cluster in memory.
-pub fn initialize(
+pub(crate) fn initialize(
     settings: &Settings,
     first: &First,
 ) -> Result<(Arc<MemoryStore>, Initialized), Box<dyn std::error::Error + Send + Sync>> {
@@ -94,7 +94,7 @@ pub fn initialize(
 }
 
 /// Everything in the tenant, and the cluster.
-pub fn admin_permissions(tenant: &str) -> Vec<String> {
+pub(crate) fn admin_permissions(tenant: &str) -> Vec<String> {
     let both = ["tenant.manage", "rbac.view", "rbac.policy.manage", "rbac.assignment.manage"];
     let of_tenant = both.iter().chain(&["token.delegate"]).map(|action| format!("{action}:tenant:{tenant}"));
     let cluster =

@@ -18,7 +18,7 @@ use crate::store::row;
 
 /// Creates the stream, or returns the existing one if its settings match. If the request has no `routing`, a new stream
 /// uses `jump_hash`, and an existing stream matches whatever its routing.
-pub fn create_stream(
+pub(crate) fn create_stream(
     tx: &mut Tx<'_>,
     tenant: &str,
     namespace: &str,
@@ -62,7 +62,7 @@ pub fn create_stream(
 }
 
 /// Changes what the request names, and what follows from that by default.
-pub fn patch_stream(
+pub(crate) fn patch_stream(
     tx: &mut Tx<'_>,
     tenant: &str,
     namespace: &str,
@@ -141,7 +141,12 @@ pub(super) fn drop_outdated_configs(stream: &mut Stream, before: &Stream) {
 }
 
 /// Deletes the stream and its assignments.
-pub fn delete_stream(tx: &mut Tx<'_>, tenant: &str, namespace: &str, name: &str) -> Result<(), CatalogError> {
+pub(crate) fn delete_stream(
+    tx: &mut Tx<'_>,
+    tenant: &str,
+    namespace: &str,
+    name: &str,
+) -> Result<(), CatalogError> {
     let key = row::stream(tenant, namespace, name);
     let found: Stream = tx.get(&key)?.ok_or(CatalogError::NotFound("the stream"))?;
     tx.delete(key);

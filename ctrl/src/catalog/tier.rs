@@ -18,7 +18,7 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};
 
 /// The stream with the id of a directory that a broker has prepared, or `None` if the stream does not need it.
-pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stream>, StoreError> {
+pub(crate) fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stream>, StoreError> {
     let TierRef { key, incarnation, store, id } = prepared;
     let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
     let Some(mut stream) = found.filter(|stream| stream.incarnation == *incarnation && stream.durable) else {
@@ -54,13 +54,13 @@ pub fn with_directory(tx: &mut Tx<'_>, prepared: &TierRef) -> Result<Option<Stre
 }
 
 /// Writes the result of [`with_directory`].
-pub fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
+pub(crate) fn attach_directory(tx: &mut Tx<'_>, stream: &Stream) -> Result<(), CatalogError> {
     tx.put(row::stream(&stream.tenant_id, &stream.namespace, &stream.stream), stream);
     announce(tx, CatalogOp::Updated, stream)
 }
 
 /// Keeps a default store from tiering a topic whose configs forbid uploads, without waiting for a broker to reach that store.
-pub fn stop_default_tier(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
+pub(crate) fn stop_default_tier(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stream, CatalogError> {
     if crate::brokers::tiers::takes_default_tier(&stream) && stream.forbids_uploads() {
         stream.take_default_tier();
         attach_directory(tx, &stream)?;
@@ -84,7 +84,7 @@ pub(super) fn delete_history(tx: &mut Tx<'_>, mut stream: Stream) -> Result<Stre
 }
 
 /// Records that a shard of the stream is about to be promoted by force.
-pub fn mark_salvaged(tx: &mut Tx<'_>, key: &AssignmentKey) -> Result<(), CatalogError> {
+pub(crate) fn mark_salvaged(tx: &mut Tx<'_>, key: &AssignmentKey) -> Result<(), CatalogError> {
     let found = tx.get::<Stream>(&row::stream(&key.tenant_id, &key.namespace, &key.stream))?;
     let Some(mut stream) = found.filter(|_| key.kind == ResourceKind::Stream) else { return Ok(()) };
     let Some(tier) = stream.tier.as_mut().filter(|tier| tier.id.is_some() && !tier.salvaged) else {
@@ -96,7 +96,7 @@ pub fn mark_salvaged(tx: &mut Tx<'_>, key: &AssignmentKey) -> Result<(), Catalog
 
 /// What follows an abandoned history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NextHistory<'a> {
+pub(crate) enum NextHistory<'a> {
     SameStore,
     In(&'a str),
     /// The stream stops tiering.
@@ -104,7 +104,7 @@ pub enum NextHistory<'a> {
 }
 
 /// Gives a stream a new directory, or none. The old directory stays as it is.
-pub fn abandon_history(
+pub(crate) fn abandon_history(
     tx: &mut Tx<'_>,
     key: &StreamKey,
     next: NextHistory<'_>,
@@ -123,7 +123,7 @@ pub fn abandon_history(
 }
 
 /// Starts to move a history to `store`. The stream's own store cancels a move.
-pub fn move_history(
+pub(crate) fn move_history(
     tx: &mut Tx<'_>,
     key: &StreamKey,
     store: &str,
@@ -187,7 +187,7 @@ fn unused_id(tx: &mut Tx<'_>, incarnation: u64, now_millis: u64) -> Result<Strin
 }
 
 /// Whether `id` can name the directory of this incarnation.
-pub fn is_directory_id(id: &str, incarnation: u64) -> bool {
+pub(crate) fn is_directory_id(id: &str, incarnation: u64) -> bool {
     check_name(NameKind::Store, id).is_ok() && id.ends_with(&format!("-{incarnation}"))
 }
 

@@ -7,7 +7,7 @@ use crate::store::ledger::{Ledger, Tx};
 use crate::store::{StoreError, row};
 
 /// Orders brokers to delete the logs of `id`.
-pub fn record(tx: &mut Tx<'_>, incarnation: u64, id: String) -> Result<(), StoreError> {
+pub(crate) fn record(tx: &mut Tx<'_>, incarnation: u64, id: String) -> Result<(), StoreError> {
     record_within(tx, incarnation, id, TOMBSTONES_MAX)
 }
 
@@ -30,12 +30,12 @@ fn record_within(tx: &mut Tx<'_>, incarnation: u64, id: String, limit: u64) -> R
 }
 
 /// The deleted ids with this incarnation. Only logs from another catalog can make it more than one.
-pub fn of(tx: &mut Tx<'_>, incarnation: u64) -> Result<Vec<String>, StoreError> {
+pub(crate) fn of(tx: &mut Tx<'_>, incarnation: u64) -> Result<Vec<String>, StoreError> {
     Ok(tx.get(&row::tombstone(incarnation))?.unwrap_or_default())
 }
 
 /// Whether `id` was deleted.
-pub fn exists(ledger: &Ledger, incarnation: u64, id: &str) -> Result<bool, StoreError> {
+pub(crate) fn exists(ledger: &Ledger, incarnation: u64, id: &str) -> Result<bool, StoreError> {
     let ids: Vec<String> = ledger.get(row::tombstone(incarnation))?.unwrap_or_default();
     Ok(ids.iter().any(|deleted| deleted == id))
 }

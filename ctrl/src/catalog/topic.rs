@@ -14,7 +14,7 @@ use crate::store::ledger::Tx;
 const DELETE_ON_DISABLE: &str = "remote.log.delete.on.disable";
 
 /// The patch for the configs of an alteration. If they turn remote storage off, this stops the stream's tier first.
-pub fn alteration(
+pub(crate) fn alteration(
     tx: &mut Tx<'_>,
     found: &Stream,
     request: &TopicRequest,
@@ -52,13 +52,13 @@ pub fn alteration(
 }
 
 /// Whether the request sets `remote.storage.enable=true`.
-pub fn enables_remote_storage(request: &TopicRequest) -> bool {
+pub(crate) fn enables_remote_storage(request: &TopicRequest) -> bool {
     let value = request.configs.get(KAFKA_REMOTE_STORAGE).and_then(Option::as_deref);
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
 /// The store that a topic without an active tier would use.
-pub fn store_of(stream: Option<&Stream>) -> &str {
+pub(crate) fn store_of(stream: Option<&Stream>) -> &str {
     stream.and_then(|stream| stream.tier.as_ref()).map_or(DEFAULT_STORE, |tier| &tier.store)
 }
 

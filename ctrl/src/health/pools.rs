@@ -56,7 +56,7 @@ fn describe(pool: Pool) -> (&'static str, bool, &'static str) {
 }
 
 /// One finding for each pool of a broker that refuses a tenant.
-pub fn check_pools(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
+pub(crate) fn check_pools(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
     let mut findings = Vec::new();
     for node in supervisor.nodes().map(|node| &node.node_id) {
         let mut full = BTreeMap::<(Pool, &str), Vec<String>>::new();

@@ -24,7 +24,7 @@ const DRILL: Kind = Kind {
 };
 
 /// Adds the findings of an open recovery to `health`.
-pub fn check_recovery(view: &RecoveryView, health: &mut ClusterHealth) {
+pub(crate) fn check_recovery(view: &RecoveryView, health: &mut ClusterHealth) {
     let Some(recovery) = &view.recovery else { return };
     health.findings.push(match recovery.cause {
         RecoveryCause::Drill => DRILL.finding("cluster", "", ""),

@@ -19,7 +19,7 @@ const RETENTION_LOCAL_ONLY: Kind = Kind {
 };
 
 /// One finding for each stream whose limit a default store or a restore has lifted.
-pub fn check_retention(tx: &mut Tx<'_>, resources: &[Definition]) -> Result<Vec<Finding>, StoreError> {
+pub(crate) fn check_retention(tx: &mut Tx<'_>, resources: &[Definition]) -> Result<Vec<Finding>, StoreError> {
     let mut findings = Vec::new();
     for resource in resources {
         let Definition::Stream(stream) = resource else { continue };

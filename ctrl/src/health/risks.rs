@@ -58,12 +58,12 @@ const RESTORE_UNFINISHED: Kind = Kind {
 };
 
 /// A finding if shards are replicated but the control plane is not.
-pub fn check_control_plane(health: &ClusterHealth, instances: usize) -> Option<Finding> {
+pub(crate) fn check_control_plane(health: &ClusterHealth, instances: usize) -> Option<Finding> {
     (instances == 1 && health.replicated_shards > 0).then(|| SINGLE_CONTROL_PLANE.finding("cluster", "", ""))
 }
 
 /// The streams and caches that can lose acknowledged writes or deletions through a setting that nobody named.
-pub fn check_safety(
+pub(crate) fn check_safety(
     tx: &mut Tx<'_>,
     resources: &[Definition],
     brokers: usize,
@@ -95,7 +95,7 @@ pub fn check_safety(
 }
 
 /// One finding for each store whose scheduled backups have stopped, or keep failing.
-pub fn check_backups(tx: &mut Tx<'_>, now: u64) -> Result<Vec<Finding>, StoreError> {
+pub(crate) fn check_backups(tx: &mut Tx<'_>, now: u64) -> Result<Vec<Finding>, StoreError> {
     let overdue = BackupRuns::all(tx)?.into_iter().filter_map(|(store, runs)| {
         let age = show_seconds(runs.overdue(now)?);
         Some(BACKUP_OVERDUE.finding(
@@ -108,6 +108,6 @@ pub fn check_backups(tx: &mut Tx<'_>, now: u64) -> Result<Vec<Finding>, StoreErr
 }
 
 /// A finding while `felix cluster restore` runs, or after it was interrupted.
-pub fn check_restore(restore: Option<ClusterRestore>) -> Option<Finding> {
+pub(crate) fn check_restore(restore: Option<ClusterRestore>) -> Option<Finding> {
     restore.filter(|restore| !restore.is_finished()).map(|_| RESTORE_UNFINISHED.finding("cluster", "", ""))
 }

@@ -17,7 +17,10 @@ const DIFFERS: Kind = Kind {
 };
 
 /// One finding for each setting that differs. `instances` is by URL.
-pub fn check_instances(instances: &BTreeMap<String, InstanceSettings>, cluster: &Values) -> Vec<Finding> {
+pub(crate) fn check_instances(
+    instances: &BTreeMap<String, InstanceSettings>,
+    cluster: &Values,
+) -> Vec<Finding> {
     let mut settings = BTreeMap::<String, BTreeMap<&String, String>>::new();
     for (url, instance) in instances {
         for (key, value) in instance.effective(cluster) {

@@ -203,7 +203,12 @@ struct Found<'a> {
 }
 
 /// Adds the findings and totals of a stream or cache to `health`.
-pub fn check(supervisor: &Supervisor, resource: &Definition, now: Duration, health: &mut ClusterHealth) {
+pub(crate) fn check(
+    supervisor: &Supervisor,
+    resource: &Definition,
+    now: Duration,
+    health: &mut ClusterHealth,
+) {
     let brokers = supervisor.nodes().filter(|node| node.replicates()).count();
     let (wanted, durable) = match resource {
         Definition::Stream(stream) => (stream.replication_factor as usize, stream.durable),

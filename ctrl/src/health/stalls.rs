@@ -55,7 +55,7 @@ fn stalled(cause: StallCause) -> Kind {
 }
 
 /// One finding for each stream and cause.
-pub fn check_stalls(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
+pub(crate) fn check_stalls(supervisor: &Supervisor, loads: &Loads, now: Duration) -> Vec<Finding> {
     let nodes = supervisor.nodes().map(|node| node.node_id.as_str());
     findings(
         nodes.flat_map(|node| loads.cores(node, now).into_iter().flatten().map(move |core| (node, core))),

@@ -102,7 +102,7 @@ const STORE_DIFFERS: Kind = Kind {
 };
 
 /// Adds the findings and totals of tiering to `health`.
-pub fn check_tiers(
+pub(crate) fn check_tiers(
     supervisor: &Supervisor,
     facts: &Facts,
     tiers: &Tiers,

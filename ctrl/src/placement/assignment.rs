@@ -13,7 +13,7 @@ use crate::store::ledger::{Counter, Tx, WriteError};
 use crate::store::{StoreError, row};
 
 /// Placements per write batch. A plan may have more.
-pub const PLACEMENTS_PER_WRITE_MAX: usize = 4_096;
+pub(crate) const PLACEMENTS_PER_WRITE_MAX: usize = 4_096;
 
 /// Permission to write plans, acquired once per process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub fn take_over(tx: &mut Tx<'_>) -> Result<PlacementToken, WriteError> {
 }
 
 /// Writes the placements that are still valid and skips the stale ones.
-pub fn apply(
+pub(crate) fn apply(
     tx: &mut Tx<'_>,
     token: PlacementToken,
     placements: &[PlannedPlacement],
@@ -100,7 +100,7 @@ pub fn apply(
 }
 
 /// Gives a row its next generation, above `floor`. That generation also becomes its term and first term, where those are 0.
-pub fn advance(mut row: Assignment, floor: u64) -> Assignment {
+pub(crate) fn advance(mut row: Assignment, floor: u64) -> Assignment {
     (row.generation, row.owned_since) = (row.generation.max(floor) + 1, None);
     if let Some(quorum) = &mut row.quorum {
         row.generation = row.generation.max(quorum.voters_generation + 1);

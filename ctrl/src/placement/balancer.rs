@@ -20,12 +20,12 @@ use crate::store::{StoreError, row};
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 
 /// Whether the control plane balances by load.
-pub fn is_enabled(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
+pub(crate) fn is_enabled(tx: &mut Tx<'_>) -> Result<bool, StoreError> {
     Ok(tx.get(&row::auto_balance())?.unwrap_or(false))
 }
 
 /// Balances until the process drains or another one takes over.
-pub async fn run(plane: &Arc<ControlPlane>, token: PlacementToken) {
+pub(crate) async fn run(plane: &Arc<ControlPlane>, token: PlacementToken) {
     let (mut drain, mut balancer, mut pause) = (plane.drain_signal(), Balancer::default(), PAUSE_MIN);
     while tokio::time::timeout(pause, drain.wait_for(|draining| *draining)).await.is_err() {
         let began = clock::since_boot();
@@ -60,7 +60,7 @@ async fn pass(
 }
 
 /// Writes the moves whose rows have not changed. Returns those between brokers.
-pub fn write(tx: &mut Tx<'_>, round: &Round) -> Result<Vec<Decision>, StoreError> {
+pub(crate) fn write(tx: &mut Tx<'_>, round: &Round) -> Result<Vec<Decision>, StoreError> {
     match round.balanced_by_load {
         true => tx.put(row::balanced_by_load(), &true),
         false => tx.delete(row::balanced_by_load()),

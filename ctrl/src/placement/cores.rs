@@ -9,7 +9,7 @@ use felix_wire::routing::core_seed;
 
 /// A replicated shard, as far as its core is concerned.
 #[derive(Clone, Debug)]
-pub struct ShardCores<'a> {
+pub(crate) struct ShardCores<'a> {
     pub key: &'a AssignmentKey,
     /// Its brokers, starting with the leader.
     pub members: Vec<&'a str>,
@@ -30,13 +30,13 @@ struct Table<'a>(BTreeMap<&'a str, Vec<Held>>);
 
 impl<'a> ShardCores<'a> {
     /// An assigned shard. An operator's pin keeps it where it is.
-    pub fn of(row: &'a Assignment, movable: bool) -> ShardCores<'a> {
+    pub(crate) fn of(row: &'a Assignment, movable: bool) -> ShardCores<'a> {
         let members = row.members().map(String::as_str).collect();
         ShardCores { key: &row.key, members, core: row.core(), movable: movable && row.pinned_core.is_none() }
     }
 
     /// Every broker takes this modulo its cores.
-    pub fn position(&self) -> u64 {
+    pub(crate) fn position(&self) -> u64 {
         let AssignmentKey { tenant_id, namespace, stream, shard, .. } = self.key;
         self.core.map_or_else(
             || core_seed(tenant_id, namespace, stream).wrapping_add(u64::from(*shard)),
@@ -46,7 +46,7 @@ impl<'a> ShardCores<'a> {
 }
 
 /// Sets the cores of those `shards` of one stream that should move, and returns their indexes. `cores` gives a broker's count.
-pub fn spread<'a>(shards: &mut [ShardCores<'a>], cores: impl Fn(&str) -> u16) -> Vec<usize> {
+pub(crate) fn spread<'a>(shards: &mut [ShardCores<'a>], cores: impl Fn(&str) -> u16) -> Vec<usize> {
     let mut table = Table(BTreeMap::new());
     for shard in shards.iter() {
         for member in &shard.members {

@@ -4,14 +4,14 @@
 //! Not here: what operators read (`view`), choosing moves (`balance`, `auto`), adding shards (`growth`), past
 //! load (`history`), the pace of copies (`copies`).
 
-pub mod auto;
-pub mod balance;
+pub(crate) mod auto;
+pub(crate) mod balance;
 mod copies;
-pub mod growth;
-pub mod history;
+pub(crate) mod growth;
+pub(crate) mod history;
 #[cfg(test)]
 mod tests;
-pub mod view;
+pub(crate) mod view;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -122,7 +122,7 @@ impl Loads {
     }
 
     /// The cores of a broker, unless it has stopped reporting.
-    pub fn cores(&self, node_id: &str, now: Duration) -> Option<&[CoreLoad]> {
+    pub(crate) fn cores(&self, node_id: &str, now: Duration) -> Option<&[CoreLoad]> {
         self.fresh(node_id, now).map(|reported| &reported.cores[..])
     }
 

@@ -9,7 +9,7 @@ const CROWDED: i64 = 1 << 33;
 
 /// A broker's leaderships or replicas of one stream or cache, compared with its share.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Share {
+pub(crate) struct Share {
     pub count: u32,
     floor: u32,
     ceiling: u32,
@@ -17,38 +17,38 @@ pub struct Share {
 
 /// Compared field by field: the stream's spread matters more than the cluster's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Price {
+pub(crate) struct Price {
     pub stream: i64,
     cluster: u64,
 }
 
 /// A broker's leaderships or replicas in the whole cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct Load {
+pub(crate) struct Load {
     pub count: u32,
     step: u64,
     preferred: Option<u32>,
 }
 
 impl Load {
-    pub fn new(cores: u16) -> Load {
+    pub(crate) fn new(cores: u16) -> Load {
         Load { count: 0, step: SCALE / u64::from(cores.max(1)), preferred: None }
     }
 
     /// Makes every shard beyond `preferred` expensive.
-    pub fn preferring(self, preferred: Option<u32>) -> Load {
+    pub(crate) fn preferring(self, preferred: Option<u32>) -> Load {
         Load { preferred, ..self }
     }
 
     /// Whether one more would exceed what the broker prefers.
-    pub fn is_crowded(self) -> bool {
+    pub(crate) fn is_crowded(self) -> bool {
         self.preferred.is_some_and(|preferred| self.count >= preferred)
     }
 }
 
 impl Share {
     /// Divides `total` in proportion to `weights`.
-    pub fn divide(total: usize, weights: &[u16]) -> Vec<Share> {
+    pub(crate) fn divide(total: usize, weights: &[u16]) -> Vec<Share> {
         let sum = weights.iter().map(|weight| u64::from(*weight)).sum::<u64>().max(1);
         let share = |weight: &u16| {
             let part = total as u64 * u64::from(*weight);
@@ -60,7 +60,7 @@ impl Share {
     }
 
     /// The price of one more.
-    pub fn price(self, load: Load) -> Price {
+    pub(crate) fn price(self, load: Load) -> Price {
         let count = i64::from(self.count);
         let stream = (count - i64::from(self.floor)).min(0) + (count - i64::from(self.ceiling) + 1).max(0);
         Price {
@@ -70,7 +70,7 @@ impl Share {
     }
 
     /// The price of the last one that it took.
-    pub fn refund(self, load: Load) -> Price {
+    pub(crate) fn refund(self, load: Load) -> Price {
         Share { count: self.count.saturating_sub(1), ..self }
             .price(Load { count: load.count.saturating_sub(1), ..load })
     }

@@ -37,25 +37,26 @@ use felix_wire::control::{
 
 pub use self::change::Change;
 use self::client_addresses::ClientAddresses;
-pub use self::client_addresses::ClientProbe;
+pub(crate) use self::client_addresses::ClientProbe;
 pub use self::decision::{Cause, Decision};
 pub(crate) use self::observations::Observations;
-pub use self::operator::{Order, Refusal};
+pub(crate) use self::operator::{Order, Refusal};
 pub use self::planner::{Blocked, Step};
 use self::progress::Serving;
-pub use self::readiness::Shortage;
-pub use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
-pub use self::storage::{Fault, Logs, Storage};
-pub use self::volume_moves::{VolumeQueue, find_volume};
+pub(crate) use self::readiness::Shortage;
+pub(crate) use self::status::{Condition, ReplicaCondition, ReplicaState, ShardState};
+pub(crate) use self::storage::Fault;
+pub use self::storage::{Logs, Storage};
+pub(crate) use self::volume_moves::{VolumeQueue, find_volume};
 use self::volumes::Trend;
-pub use self::volumes::{VolumeCondition, VolumeState};
+pub(crate) use self::volumes::{VolumeCondition, VolumeState};
 
 /// Brokers report every second. After this much silence, a broker is no candidate and its suspicions lapse.
 const REPORT_TTL: Duration = Duration::from_secs(3);
 /// How long a broker is not given a shard again after it failed to take it. It doubles twice.
 const BACKOFF_FIRST: Duration = Duration::from_secs(300);
 
-/// Give it rows and reports, then call [`Supervisor::decide`] and [`Supervisor::start_moves`].
+/// Give it rows and reports, then call `decide` and `start_moves`.
 #[derive(Debug, Default)]
 pub struct Supervisor {
     pub policy: Policy,
@@ -221,13 +222,13 @@ impl Supervisor {
     }
 
     /// Replaces the stores of the tiered streams, which are by incarnation.
-    pub fn set_tiered(&mut self, tiered: BTreeMap<u64, String>) {
+    pub(crate) fn set_tiered(&mut self, tiered: BTreeMap<u64, String>) {
         self.storeless = tiered.values().map(|store| (store.clone(), BTreeSet::new())).collect();
         self.tiered = tiered;
     }
 
     /// The brokers that should not lead a stream, because they could neither read nor extend its history.
-    pub fn without_store(&self, incarnation: u64) -> Option<&BTreeSet<String>> {
+    pub(crate) fn without_store(&self, incarnation: u64) -> Option<&BTreeSet<String>> {
         self.storeless.get(self.tiered.get(&incarnation)?)
     }
 
@@ -268,23 +269,23 @@ impl Supervisor {
     }
 
     /// Forgets a deleted shard.
-    pub fn remove_row(&mut self, shard: ShardRef) {
+    pub(crate) fn remove_row(&mut self, shard: ShardRef) {
         self.shards.remove(&shard);
     }
 
     /// Every assignment row.
-    pub fn rows(&self) -> impl Iterator<Item = &Assignment> {
+    pub(crate) fn rows(&self) -> impl Iterator<Item = &Assignment> {
         self.shards.values().map(|shard| &shard.row)
     }
 
     /// The assignment rows of one stream or cache.
-    pub fn rows_of(&self, incarnation: u64) -> impl Iterator<Item = &Assignment> {
+    pub(crate) fn rows_of(&self, incarnation: u64) -> impl Iterator<Item = &Assignment> {
         let shards = ShardRef { incarnation, index: 0 }..=ShardRef { incarnation, index: u32::MAX };
         self.shards.range(shards).map(|(_, shard)| &shard.row)
     }
 
     /// The number of a broker's cores, or 1 if it is unknown.
-    pub fn cores(&self, node_id: &str) -> u16 {
+    pub(crate) fn cores(&self, node_id: &str) -> u16 {
         self.node(node_id).and_then(|node| node.status.process).map_or(1, |process| process.cores)
     }
 
@@ -299,7 +300,7 @@ impl Supervisor {
     }
 
     /// Every node row.
-    pub fn nodes(&self) -> impl Iterator<Item = &Node> {
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &Node> {
         self.brokers.values().map(|broker| &broker.node)
     }
 
@@ -354,19 +355,19 @@ impl Supervisor {
     }
 
     /// Whether a broker that is shutting down should wait, because a shard that it leads can still be handed over.
-    pub fn is_handing_over(&self, node_id: &str, now: Duration) -> bool {
+    pub(crate) fn is_handing_over(&self, node_id: &str, now: Duration) -> bool {
         let led = self.shards.values().filter(|shard| shard.row.leader == node_id);
         led.filter_map(|shard| self.serving(shard, now))
             .any(|serving| serving.shard.row.replicas.iter().any(|member| serving.can_succeed(member)))
     }
 
     /// Whether balancing by count must leave the shard where it is.
-    pub fn is_placed_by_load(&self, shard: ShardRef) -> bool {
+    pub(crate) fn is_placed_by_load(&self, shard: ShardRef) -> bool {
         self.policy.balanced_by_load && self.busy.contains(&shard)
     }
 
     /// Whether a broker has reported that one of its volumes has no space left.
-    pub fn is_full(&self, node_id: &str, now: Duration) -> bool {
+    pub(crate) fn is_full(&self, node_id: &str, now: Duration) -> bool {
         self.contact(node_id, now).is_some_and(|contact| contact.free_bytes == Some(0))
     }
 

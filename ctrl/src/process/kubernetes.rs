@@ -26,13 +26,13 @@ pub struct Kubernetes {
 
 /// What a pod may run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     Broker,
     Instance,
 }
 
 /// A pod of this release.
-pub struct Pod {
+pub(crate) struct Pod {
     pub name: String,
     pub role: Role,
     pub zone: Option<String>,
@@ -40,7 +40,7 @@ pub struct Pod {
 
 impl Kubernetes {
     /// Who an application's token belongs to.
-    pub async fn identify(&self, token: &str, audiences: &[String]) -> Result<Identity, IdpError> {
+    pub(crate) async fn identify(&self, token: &str, audiences: &[String]) -> Result<Identity, IdpError> {
         let user = self.review(token, audiences).await?;
         let groups = user["groups"].as_array().into_iter().flatten().filter_map(Value::as_str);
         let claims = jsonwebtoken::dangerous::insecure_decode::<Value>(token).map(|token| token.claims);
@@ -53,7 +53,7 @@ impl Kubernetes {
     }
 
     /// The pod that a join token was projected into.
-    pub async fn identify_pod(&self, token: &str) -> Result<Pod, IdpError> {
+    pub(crate) async fn identify_pod(&self, token: &str) -> Result<Pod, IdpError> {
         let user = self.review(token, &[JOIN_AUDIENCE.to_owned()]).await?;
         let prefix =
             format!("system:serviceaccount:{}:{}-", self.namespace().map_err(unreachable)?, self.release);
@@ -75,7 +75,7 @@ impl Kubernetes {
     }
 
     /// Writes the CA certificates into the release's ConfigMap.
-    pub async fn publish(&self, all: &Authorities) -> Result<(), String> {
+    pub(crate) async fn publish(&self, all: &Authorities) -> Result<(), String> {
         let path = format!("/api/v1/namespaces/{}/configmaps/{}-ca", self.namespace()?, self.release);
         let patch = json!({"data": {"ca.pem": all.brokers, "controlplane-ca.pem": all.controlplane}});
         self.call(Method::PATCH, &path, Some(patch)).await.map(drop)

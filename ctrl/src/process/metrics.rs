@@ -15,7 +15,7 @@ use prometheus_client::registry::Registry;
 use crate::catalog::backup_runs::BackupRuns;
 
 /// The content type of [`Metrics::render`].
-pub const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const MEDIA_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct NodeLabels {
@@ -52,7 +52,7 @@ struct StoreLabel {
 }
 
 /// The groups with metrics of their own. They are those that lag most.
-pub const GROUP_SERIES_MAX: usize = 1_000;
+pub(crate) const GROUP_SERIES_MAX: usize = 1_000;
 
 /// Every metric of the process.
 pub struct Metrics {
@@ -217,7 +217,7 @@ impl Metrics {
     }
 
     /// Sets the gauges that describe brokers and groups.
-    pub fn set_load(&self, load: ClusterLoad) {
+    pub(crate) fn set_load(&self, load: ClusterLoad) {
         let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
         self.brokers_unreachable
             .set(load.brokers.iter().flatten().filter(|broker| !broker.reachable).count() as i64);
@@ -242,7 +242,7 @@ impl Metrics {
     }
 
     /// Sets the gauges that describe shards.
-    pub fn set_health(&self, health: &ClusterHealth) {
+    pub(crate) fn set_health(&self, health: &ClusterHealth) {
         let count = |n: usize| i64::try_from(n).unwrap_or(i64::MAX);
         self.shards_replicated.set(count(health.replicated_shards));
         self.shards_unavailable.set(count(health.unavailable_shards));
@@ -251,7 +251,7 @@ impl Metrics {
     }
 
     /// The text of `/metrics`.
-    pub fn render(&self) -> String {
+    pub(crate) fn render(&self) -> String {
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("writing to a string does not fail");
         text

@@ -218,7 +218,7 @@ impl ControlPlane {
         Ok(resolved)
     }
 
-    pub fn leases(&self) -> MutexGuard<'_, Leases> {
+    pub(crate) fn leases(&self) -> MutexGuard<'_, Leases> {
         self.leases.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -241,7 +241,7 @@ impl ControlPlane {
 
     /// Like [`ControlPlane::supervise`], with the brokers' load. `act` may visit every shard, so it runs on another
     /// thread.
-    pub async fn with_loads<T: Send + 'static>(
+    pub(crate) async fn with_loads<T: Send + 'static>(
         self: &Arc<ControlPlane>,
         act: impl FnOnce(&mut Loads, &mut Supervisor, Duration) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
@@ -256,7 +256,7 @@ impl ControlPlane {
 
     /// Waits briefly for the brokers' reports if this instance has just become active. Without them, every shard would
     /// look unavailable.
-    pub async fn wait_for_first_reports(self: &Arc<ControlPlane>) -> Result<(), StoreError> {
+    pub(crate) async fn wait_for_first_reports(self: &Arc<ControlPlane>) -> Result<(), StoreError> {
         let is_early = |_: &mut Loads, supervisor: &mut Supervisor, now| {
             supervisor.awaits_first_reports(now, clock::wall_millis())
         };
@@ -267,7 +267,7 @@ impl ControlPlane {
     }
 
     /// The latest report of each broker, by node id.
-    pub fn orphan_reports(&self) -> MutexGuard<'_, BTreeMap<String, Vec<OrphanView>>> {
+    pub(crate) fn orphan_reports(&self) -> MutexGuard<'_, BTreeMap<String, Vec<OrphanView>>> {
         self.orphan_reports.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -290,12 +290,12 @@ impl ControlPlane {
     }
 
     /// Requests a placement pass soon. Requests before it runs are merged.
-    pub fn wake_placement(&self) {
+    pub(crate) fn wake_placement(&self) {
         self.to_place.notify_one();
     }
 
     /// Returns once a pass has been requested since the last call.
-    pub async fn placement_wanted(&self) {
+    pub(crate) async fn placement_wanted(&self) {
         self.to_place.notified().await;
     }
 
@@ -304,17 +304,17 @@ impl ControlPlane {
         self.drain.send_replace(true);
     }
 
-    pub fn is_draining(&self) -> bool {
+    pub(crate) fn is_draining(&self) -> bool {
         *self.drain.borrow()
     }
 
     /// Becomes true once draining begins.
-    pub fn drain_signal(&self) -> watch::Receiver<bool> {
+    pub(crate) fn drain_signal(&self) -> watch::Receiver<bool> {
         self.drain.subscribe()
     }
 
     /// A store call failed: not ready until a restart, or with a shared store until this instance has reloaded it.
-    pub fn note_store_failure(&self, error: &StoreError) {
+    pub(crate) fn note_store_failure(&self, error: &StoreError) {
         if matches!(error, StoreError::Unavailable(_)) {
             tracing::warn!(%error, "no longer acting as the active instance");
             self.begin_drain();
@@ -324,12 +324,12 @@ impl ControlPlane {
     }
 
     /// The store works and the process is not draining.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         !self.is_draining() && self.store_works()
     }
 
     /// No store call has failed so far.
-    pub fn store_works(&self) -> bool {
+    pub(crate) fn store_works(&self) -> bool {
         !self.store_failed.load(Ordering::Acquire)
     }
 }

@@ -26,7 +26,7 @@ use self::front::{Active, Door, Front, LARGE_BODIES_MAX, Serving};
 use self::listener::Listening;
 use self::tls::Certificates;
 use crate::process::config::Config;
-use crate::process::plane::{ControlPlane, Settings};
+use crate::process::plane::Settings;
 use crate::store::StoreError;
 
 /// Why the process ended, or did not start.
@@ -46,7 +46,7 @@ pub enum ServiceError {
 
 /// The contents of the ready file: the bound addresses, even if port 0 was configured.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Ready {
+pub(crate) struct Ready {
     pub controlplane_url: String,
     pub metrics_url: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -108,7 +108,7 @@ async fn report_to_systemd(mut serving: watch::Receiver<Serving>) {
 }
 
 /// Listeners and loops that run.
-pub struct Running {
+pub(crate) struct Running {
     pub ready: Ready,
     front: Arc<Front>,
     /// In the order in which they close.
@@ -143,12 +143,6 @@ impl Drop for PeerRuntime {
     fn drop(&mut self) {
         self.0.take().into_iter().for_each(Runtime::shutdown_background);
     }
-}
-
-/// Binds every listener of a standalone instance, then starts serving and the loops.
-pub async fn start(config: &Config, plane: Arc<ControlPlane>) -> Result<Running, ServiceError> {
-    let settings = plane.settings.clone();
-    launch(config, Backend::Standalone(plane, None), settings).await
 }
 
 async fn launch(config: &Config, backend: Backend, settings: Settings) -> Result<Running, ServiceError> {
@@ -224,12 +218,6 @@ async fn first_failure(duties: &mut JoinSet<ServiceError>) -> ServiceError {
         Some(ended) => ended.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic())),
         None => std::future::pending().await,
     }
-}
-
-/// Shuts down what [`start`] started.
-pub async fn end(config: &Config, plane: Arc<ControlPlane>, running: Running) {
-    plane.begin_drain();
-    shut_down(config, running).await;
 }
 
 /// Shuts down in order: hands over, reports not ready, pauses, stops accepting requests, waits for those in flight,

@@ -32,7 +32,7 @@ struct Write {
 }
 
 /// Encodes a whole store whose newest commit is `commit`.
-pub fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -> Vec<u8> {
+pub(crate) fn encode<'a>(commit: u64, rows: impl Iterator<Item = (&'a Key, &'a Row)>) -> Vec<u8> {
     encode_line(true, commit, rows.map(|(key, row)| (key, row.version, Some(&*row.value))))
 }
 

@@ -22,7 +22,7 @@ const CONFIRM_RETRY: Duration = Duration::from_millis(20);
 
 /// What this instance is, as far as it knows.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
+pub(crate) enum Role {
     /// In this Raft term or lease epoch.
     Active(u64),
     /// The active instance has this peer URL.
@@ -34,7 +34,7 @@ pub enum Role {
 
 /// Asks to join a Raft group.
 #[derive(Serialize, Deserialize, JsonSchema)]
-pub struct NewMember {
+pub(crate) struct NewMember {
     pub secret: String,
     pub id: RandomId,
     pub instance: Instance,
@@ -42,7 +42,7 @@ pub struct NewMember {
 
 /// Why the members did not change.
 #[derive(Debug, thiserror::Error)]
-pub enum MemberError {
+pub(crate) enum MemberError {
     #[error("no member has this id; see `felix cluster members`")]
     Unknown,
     #[error("{0}")]
@@ -52,19 +52,19 @@ pub enum MemberError {
 }
 
 /// A removal that was found to be safe.
-pub struct Removal {
+pub(crate) struct Removal {
     pub(super) old: MemberView,
     pub(super) new: Option<MemberView>,
 }
 
 #[derive(Clone)]
-pub enum Group {
+pub(crate) enum Group {
     Raft(Arc<RaftStore>),
     Postgres(Arc<PostgresStore>),
 }
 
 impl Group {
-    pub fn role(&self) -> watch::Receiver<Role> {
+    pub(crate) fn role(&self) -> watch::Receiver<Role> {
         match self {
             Group::Raft(raft) => raft.role.subscribe(),
             Group::Postgres(postgres) => postgres.role.subscribe(),
@@ -72,7 +72,7 @@ impl Group {
     }
 
     /// The rows as the previous active instance left them.
-    pub async fn activate(&self, epoch: u64) -> Result<Arc<dyn Store>, StoreError> {
+    pub(crate) async fn activate(&self, epoch: u64) -> Result<Arc<dyn Store>, StoreError> {
         match self {
             Group::Raft(raft) => raft.activate(epoch).await,
             Group::Postgres(postgres) => postgres.activate(epoch).await,
@@ -80,7 +80,7 @@ impl Group {
     }
 
     /// Lets another instance take over permanently. Returns false if no other instance can.
-    pub async fn resign(&self) -> bool {
+    pub(crate) async fn resign(&self) -> bool {
         match self {
             Group::Raft(raft) => raft.resign(),
             Group::Postgres(postgres) => postgres.resign().await,
@@ -88,7 +88,7 @@ impl Group {
     }
 
     /// The CAs, which a standby needs too.
-    pub async fn authority(&self) -> Result<Option<Authority>, StoreError> {
+    pub(crate) async fn authority(&self) -> Result<Option<Authority>, StoreError> {
         match self {
             Group::Raft(raft) => raft.authority(),
             Group::Postgres(postgres) => postgres.authority().await,
@@ -96,7 +96,7 @@ impl Group {
     }
 
     /// Every instance. Only the active one knows which are reachable.
-    pub async fn members(&self) -> Result<Vec<MemberView>, StoreError> {
+    pub(crate) async fn members(&self) -> Result<Vec<MemberView>, StoreError> {
         match self {
             Group::Raft(raft) => Ok(raft.members()),
             Group::Postgres(postgres) => postgres.members().await,
@@ -104,7 +104,7 @@ impl Group {
     }
 
     /// Checks that the group keeps working without `old`, whose vote goes to `new`.
-    pub async fn plan_removal(&self, old: &str, new: Option<&str>) -> Result<Removal, MemberError> {
+    pub(crate) async fn plan_removal(&self, old: &str, new: Option<&str>) -> Result<Removal, MemberError> {
         let members = self.members().await?;
         let find =
             |id: &str| members.iter().find(|member| member.id == id).cloned().ok_or(MemberError::Unknown);
@@ -132,7 +132,7 @@ impl Group {
         }
     }
 
-    pub async fn remove(&self, removal: Removal) -> Result<(), MemberError> {
+    pub(crate) async fn remove(&self, removal: Removal) -> Result<(), MemberError> {
         match self {
             Group::Raft(raft) => raft.remove(&removal).await,
             Group::Postgres(postgres) => Ok(postgres.forget(&removal.old.instance).await?),
@@ -148,7 +148,7 @@ impl Group {
 }
 
 /// Confirms that this instance is still the active one, so that it serves no stale rows and renews no leases.
-pub struct Confirmer {
+pub(crate) struct Confirmer {
     group: Group,
     epoch: u64,
     started: AtomicU64,
@@ -157,12 +157,12 @@ pub struct Confirmer {
 }
 
 impl Confirmer {
-    pub fn new(group: Group, epoch: u64) -> Arc<Confirmer> {
+    pub(crate) fn new(group: Group, epoch: u64) -> Arc<Confirmer> {
         Arc::new(Confirmer { group, epoch, started: AtomicU64::new(0), succeeded: Mutex::new(0) })
     }
 
     /// Runs on the store's runtime, so that a busy request thread is not mistaken for a lost majority.
-    pub async fn confirm(self: &Arc<Self>) -> bool {
+    pub(crate) async fn confirm(self: &Arc<Self>) -> bool {
         let runtime = match &self.group {
             Group::Raft(raft) => &raft.runtime,
             Group::Postgres(postgres) => &postgres.runtime,

@@ -229,17 +229,17 @@ impl Ledger {
     }
 
     /// Runs a function that only reads, without waiting for writers.
-    pub fn view<T>(&self, read: impl FnOnce(&mut Tx<'_>) -> T) -> T {
+    pub(crate) fn view<T>(&self, read: impl FnOnce(&mut Tx<'_>) -> T) -> T {
         read(&mut Tx::new(&*self.store, self.retention_rows))
     }
 
     /// A number that changes whenever a node, a fleet feature or a cluster-wide setting does, and at every start.
-    pub fn watch_nodes(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_nodes(&self) -> watch::Receiver<u64> {
         self.nodes_version.number.subscribe()
     }
 
     /// The same for keys, revocations, quotas, the CAs, the list of instances and the cluster-wide settings.
-    pub fn watch_auth(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch_auth(&self) -> watch::Receiver<u64> {
         self.auth_version.number.subscribe()
     }
 
@@ -259,7 +259,7 @@ impl Ledger {
     }
 
     /// Watches a feed's next sequence. It can trail the store, so use it only to wait.
-    pub fn watch(&self, feed: Feed) -> watch::Receiver<u64> {
+    pub(crate) fn watch(&self, feed: Feed) -> watch::Receiver<u64> {
         self.next_seqs[feed as usize].subscribe()
     }
 }
@@ -302,7 +302,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Every row under a prefix as this transaction would leave it, in no particular order.
-    pub fn list_with_writes<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
+    pub(crate) fn list_with_writes<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
         let kept = self.list(prefix)?.into_iter().filter(|(key, _)| !self.writes.contains_key(key));
         let new = self.written().filter(|(key, _)| key.starts_with(prefix)).filter_map(|(_, value)| value);
         kept.map(|(_, item)| Ok(item)).chain(new.map(parse_value)).collect()
@@ -318,7 +318,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Whether there are `max` committed rows under a prefix.
-    pub fn is_full(&self, prefix: &[u8], max: usize) -> Result<bool, StoreError> {
+    pub(crate) fn is_full(&self, prefix: &[u8], max: usize) -> Result<bool, StoreError> {
         Ok(self.keys(Want::under(prefix, max))?.len() >= max)
     }
 
@@ -343,12 +343,12 @@ impl<'a> Tx<'a> {
     }
 
     /// The counter's value; 0 if it was never set.
-    pub fn counter(&mut self, counter: Counter) -> Result<u64, StoreError> {
+    pub(crate) fn counter(&mut self, counter: Counter) -> Result<u64, StoreError> {
         Ok(self.get(&counter.key())?.unwrap_or(0))
     }
 
     /// Sets a counter, which may only rise.
-    pub fn raise(&mut self, counter: Counter, to: u64) -> Result<(), StoreError> {
+    pub(crate) fn raise(&mut self, counter: Counter, to: u64) -> Result<(), StoreError> {
         let now = self.counter(counter)?;
         assert!(to >= now, "a counter never falls");
         if to > now {
@@ -358,7 +358,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Appends the change that the closure builds from its sequence, and trims the feed to its retention limit.
-    pub fn append<T: Serialize>(
+    pub(crate) fn append<T: Serialize>(
         &mut self,
         feed: Feed,
         build: impl FnOnce(u64) -> T,
@@ -374,7 +374,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Empties a feed and moves its sequence past `seq`, which makes every reader take a new snapshot.
-    pub fn restart_feed(&mut self, feed: Feed, seq: u64) -> Result<(), StoreError> {
+    pub(crate) fn restart_feed(&mut self, feed: Feed, seq: u64) -> Result<(), StoreError> {
         let next = self.get::<u64>(&feed::seq_key(feed))?.unwrap_or(0).max(seq) + 1;
         self.delete_under(&row::changes(feed))?;
         self.put(feed::seq_key(feed), &next);
@@ -383,7 +383,7 @@ impl<'a> Tx<'a> {
     }
 
     /// Entries a feed keeps.
-    pub fn retention_rows(&self) -> u64 {
+    pub(crate) fn retention_rows(&self) -> u64 {
         self.retention_rows
     }
 
@@ -395,7 +395,7 @@ impl<'a> Tx<'a> {
 }
 
 /// The document in a row.
-pub fn parse<T: DeserializeOwned>(row: &Row) -> Result<T, StoreError> {
+pub(crate) fn parse<T: DeserializeOwned>(row: &Row) -> Result<T, StoreError> {
     parse_value(&row.value)
 }
 

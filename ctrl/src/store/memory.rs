@@ -61,7 +61,7 @@ pub struct MemoryStore {
 
 impl MemoryStore {
     /// Loads a backup or a journal.
-    pub fn from_dump(bytes: &[u8]) -> Result<MemoryStore, StoreError> {
+    pub(crate) fn from_dump(bytes: &[u8]) -> Result<MemoryStore, StoreError> {
         Ok(MemoryStore { image: RwLock::new(super::dump::decode(bytes)?) })
     }
 

@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio_postgres::types::Type;
 
 use self::connection::Connection;
-pub use self::target::PostgresSettings;
+pub(crate) use self::target::PostgresSettings;
 use super::memory::{Image, MemoryStore};
 use super::{Batch, CommitError, FORMAT, Key, Role, Row, Store, StoreError, Want};
 use crate::access::ca::Authority;
@@ -84,7 +84,7 @@ const UNBLOCK: &str =
     "UPDATE felix_head SET holder = '', expires_at = '-infinity' WHERE expires_at = 'infinity'";
 
 /// One instance's access to the database.
-pub struct PostgresStore {
+pub(crate) struct PostgresStore {
     pub(super) role: watch::Sender<Role>,
     id: String,
     /// Separate, so that a large commit does not delay the lease.
@@ -105,7 +105,7 @@ struct Head {
 
 impl PostgresStore {
     /// Connects, and creates the tables if they are missing. Connections run on the current runtime.
-    pub async fn open(settings: &PostgresSettings) -> Result<Arc<PostgresStore>, StoreError> {
+    pub(crate) async fn open(settings: &PostgresSettings) -> Result<Arc<PostgresStore>, StoreError> {
         let store = PostgresStore {
             role: watch::Sender::new(Role::Unknown),
             id: felix_wire::control::RandomId(rand::random()).into(),
@@ -124,7 +124,7 @@ impl PostgresStore {
     }
 
     /// Competes for the lease until the runtime ends.
-    pub fn start(self: &Arc<Self>, instance: Instance) {
+    pub(crate) fn start(self: &Arc<Self>, instance: Instance) {
         let store = Arc::clone(self);
         self.runtime.spawn(async move {
             let (mut failing, mut pause) = (false, LEASE_POLL);
@@ -230,17 +230,17 @@ impl PostgresStore {
     }
 
     /// Whether the database has never held a catalog.
-    pub async fn is_empty(&self) -> Result<bool, StoreError> {
+    pub(crate) async fn is_empty(&self) -> Result<bool, StoreError> {
         Ok(self.head().await?.commit == 0)
     }
 
     /// Every row, for a recovery.
-    pub async fn export(&self) -> Result<MemoryStore, StoreError> {
+    pub(crate) async fn export(&self) -> Result<MemoryStore, StoreError> {
         Ok(self.load().await?.1)
     }
 
     /// Stores a whole catalog. Only `overwrite` allows that in a database that has one.
-    pub async fn import(&self, source: &MemoryStore, overwrite: bool) -> Result<(), StoreError> {
+    pub(crate) async fn import(&self, source: &MemoryStore, overwrite: bool) -> Result<(), StoreError> {
         let (head, old) = self.load().await?;
         if head.commit > 0 && !overwrite {
             return Err(StoreError::Open(

@@ -25,7 +25,7 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 
 use self::files::AuthorityFile;
-pub use self::files::RaftFiles;
+pub(crate) use self::files::RaftFiles;
 use self::network::Network;
 use self::senders::Senders;
 use self::state::State;
@@ -53,7 +53,7 @@ const HEARD_WITHIN: Duration = Duration::from_secs(3);
 const CAUGHT_UP_LAG: u64 = 64;
 
 /// A running member.
-pub struct RaftStore {
+pub(crate) struct RaftStore {
     pub(super) role: watch::Sender<Role>,
     raft: Raft<Types>,
     member: u64,
@@ -69,7 +69,7 @@ pub struct RaftStore {
 
 impl RaftStore {
     /// Starts the member on the current runtime. `instance` must be the address that the group knows.
-    pub async fn start(
+    pub(crate) async fn start(
         files: RaftFiles,
         instance: Instance,
         http: watch::Receiver<Option<reqwest::Client>>,
@@ -147,7 +147,7 @@ impl RaftStore {
     }
 
     /// Serves `/raft/MEMBER/NAME`. Returns `None` if it is for another member, malformed or ignored.
-    pub async fn serve(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) async fn serve(&self, path: &str, body: &[u8]) -> Option<Vec<u8>> {
         network::serve(
             &self.raft,
             &self.senders,
@@ -180,7 +180,7 @@ impl RaftStore {
     }
 
     /// Whether this member has a vote, as far as it knows.
-    pub fn is_voter(&self) -> bool {
+    pub(crate) fn is_voter(&self) -> bool {
         self.raft.metrics().borrow().membership_config.voter_ids().any(|voter| voter == self.member)
     }
 
@@ -237,7 +237,7 @@ impl RaftStore {
         metrics.membership_config.nodes().map(view).collect()
     }
 
-    pub async fn add_learner(&self, member: u64, instance: Instance) -> Result<(), MemberError> {
+    pub(crate) async fn add_learner(&self, member: u64, instance: Instance) -> Result<(), MemberError> {
         let _changing = self.changing_members.lock().await;
         if self.members().len() >= MEMBERS_MAX {
             return Err(MemberError::Refused(format!("a group can have at most {MEMBERS_MAX} members")));
@@ -246,7 +246,7 @@ impl RaftStore {
     }
 
     /// Gives caught-up learners a vote, and finishes a change that an earlier leader began.
-    pub async fn promote_learners(&self) -> Result<(), MemberError> {
+    pub(crate) async fn promote_learners(&self) -> Result<(), MemberError> {
         let _changing = self.changing_members.lock().await;
         let sets = self.raft.metrics().borrow().membership_config.membership().get_joint_config().clone();
         let mut voters = sets.last().cloned().unwrap_or_default();

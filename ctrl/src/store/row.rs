@@ -9,42 +9,42 @@ use crate::store::Key;
 
 const SEPARATOR: u8 = 0;
 
-pub fn tenants() -> Key {
+pub(crate) fn tenants() -> Key {
     prefix(&["tenant"])
 }
 
-pub fn tenant(tenant: &str) -> Key {
+pub(crate) fn tenant(tenant: &str) -> Key {
     key(&["tenant", tenant])
 }
 
 /// Namespaces of one tenant.
-pub fn namespaces_of(tenant: &str) -> Key {
+pub(crate) fn namespaces_of(tenant: &str) -> Key {
     prefix(&["namespace", tenant])
 }
 
-pub fn namespaces() -> Key {
+pub(crate) fn namespaces() -> Key {
     prefix(&["namespace"])
 }
 
-pub fn namespace(tenant: &str, namespace: &str) -> Key {
+pub(crate) fn namespace(tenant: &str, namespace: &str) -> Key {
     key(&["namespace", tenant, namespace])
 }
 
-pub fn streams() -> Key {
+pub(crate) fn streams() -> Key {
     prefix(&["stream"])
 }
 
 /// Streams of one tenant.
-pub fn streams_of(tenant: &str) -> Key {
+pub(crate) fn streams_of(tenant: &str) -> Key {
     prefix(&["stream", tenant])
 }
 
 /// Streams of one namespace.
-pub fn streams_in(tenant: &str, namespace: &str) -> Key {
+pub(crate) fn streams_in(tenant: &str, namespace: &str) -> Key {
     prefix(&["stream", tenant, namespace])
 }
 
-pub fn stream(tenant: &str, namespace: &str, stream: &str) -> Key {
+pub(crate) fn stream(tenant: &str, namespace: &str, stream: &str) -> Key {
     key(&["stream", tenant, namespace, stream])
 }
 
@@ -53,20 +53,20 @@ pub fn caches() -> Key {
 }
 
 /// Caches of one tenant.
-pub fn caches_of(tenant: &str) -> Key {
+pub(crate) fn caches_of(tenant: &str) -> Key {
     prefix(&["cache", tenant])
 }
 
 /// Caches of one namespace.
-pub fn caches_in(tenant: &str, namespace: &str) -> Key {
+pub(crate) fn caches_in(tenant: &str, namespace: &str) -> Key {
     prefix(&["cache", tenant, namespace])
 }
 
-pub fn cache(tenant: &str, namespace: &str, cache: &str) -> Key {
+pub(crate) fn cache(tenant: &str, namespace: &str, cache: &str) -> Key {
     key(&["cache", tenant, namespace, cache])
 }
 
-pub fn nodes() -> Key {
+pub(crate) fn nodes() -> Key {
     prefix(&["node"])
 }
 
@@ -75,26 +75,26 @@ pub fn node(node_id: &str) -> Key {
 }
 
 /// The process and volumes behind a node id.
-pub fn node_identity(node_id: &str) -> Key {
+pub(crate) fn node_identity(node_id: &str) -> Key {
     key(&["node-identity", node_id])
 }
 
 /// The drains and moves that are ordered for a node's volumes.
-pub fn node_volumes(node_id: &str) -> Key {
+pub(crate) fn node_volumes(node_id: &str) -> Key {
     key(&["node-volumes", node_id])
 }
 
 /// The retention defaults that a node reported.
-pub fn node_retention(node_id: &str) -> Key {
+pub(crate) fn node_retention(node_id: &str) -> Key {
     key(&["node-retention", node_id])
 }
 
 /// The highest incarnation of any deleted node.
-pub fn node_incarnation_floor() -> Key {
+pub(crate) fn node_incarnation_floor() -> Key {
     counter("node-incarnation-floor")
 }
 
-pub fn retired_processes() -> Key {
+pub(crate) fn retired_processes() -> Key {
     key(&["cluster", "retired-processes"])
 }
 
@@ -103,35 +103,35 @@ pub fn tombstone(incarnation: u64) -> Key {
 }
 
 /// An entry of the ring that orders tombstones by age.
-pub fn tombstone_slot(slot: u64) -> Key {
+pub(crate) fn tombstone_slot(slot: u64) -> Key {
     key(&["tombstone-slot", &slot.to_string()])
 }
 
-pub fn next_tombstone_slot() -> Key {
+pub(crate) fn next_tombstone_slot() -> Key {
     key(&["cluster", "next-tombstone-slot"])
 }
 
 /// The id of an object store.
-pub fn store_id(store: &str) -> Key {
+pub(crate) fn store_id(store: &str) -> Key {
     key(&["store-id", store])
 }
 
-pub fn all_backup_runs() -> Key {
+pub(crate) fn all_backup_runs() -> Key {
     prefix(&["backup-runs"])
 }
 
 /// The schedule and the current run of the cluster's backups in a store.
-pub fn backup_runs(store: &str) -> Key {
+pub(crate) fn backup_runs(store: &str) -> Key {
     key(&["backup-runs", store])
 }
 
 /// Present if a cache whose name hashes to `bucket` has been deleted.
-pub fn deleted_cache_names(bucket: &str) -> Key {
+pub(crate) fn deleted_cache_names(bucket: &str) -> Key {
     key(&["deleted-cache-names", bucket])
 }
 
 /// Present if the catalog has ever lost changes.
-pub fn was_recovered() -> Key {
+pub(crate) fn was_recovered() -> Key {
     key(&["cluster", "was-recovered"])
 }
 
@@ -140,15 +140,15 @@ pub fn cluster_restore() -> Key {
     key(&["cluster", "restore"])
 }
 
-pub fn all_tier_deletions() -> Key {
+pub(crate) fn all_tier_deletions() -> Key {
     prefix(&["tier-deletion"])
 }
 
-pub fn tier_deletions(store: &str) -> Key {
+pub(crate) fn tier_deletions(store: &str) -> Key {
     prefix(&["tier-deletion", store])
 }
 
-pub fn tier_deletion(store: &str, id: &str) -> Key {
+pub(crate) fn tier_deletion(store: &str, id: &str) -> Key {
     key(&["tier-deletion", store, id])
 }
 
@@ -157,7 +157,7 @@ pub fn assignments() -> Key {
 }
 
 /// Assignments of one stream or cache.
-pub fn assignments_of(tenant: &str, namespace: &str, kind: ResourceKind, name: &str) -> Key {
+pub(crate) fn assignments_of(tenant: &str, namespace: &str, kind: ResourceKind, name: &str) -> Key {
     prefix(&["assignment", tenant, namespace, kind_part(kind), name])
 }
 
@@ -172,88 +172,88 @@ pub fn signing_keys(tenant: &str) -> Key {
 }
 
 /// What a tenant was bootstrapped with.
-pub fn bootstrap(tenant: &str) -> Key {
+pub(crate) fn bootstrap(tenant: &str) -> Key {
     key(&["bootstrap", tenant])
 }
 
-pub fn all_signing_keys() -> Key {
+pub(crate) fn all_signing_keys() -> Key {
     prefix(&["signing-keys"])
 }
 
-pub fn all_bootstraps() -> Key {
+pub(crate) fn all_bootstraps() -> Key {
     prefix(&["bootstrap"])
 }
 
-pub fn rules_imported(tenant: &str) -> Key {
+pub(crate) fn rules_imported(tenant: &str) -> Key {
     key(&["rules-imported", tenant])
 }
 
-pub fn policies(tenant: &str) -> Key {
+pub(crate) fn policies(tenant: &str) -> Key {
     prefix(&["policy", tenant])
 }
 
-pub fn policies_of(tenant: &str, subject: &str) -> Key {
+pub(crate) fn policies_of(tenant: &str, subject: &str) -> Key {
     prefix(&["policy", tenant, subject])
 }
 
-pub fn policy(tenant: &str, rule: &PolicyRule) -> Key {
+pub(crate) fn policy(tenant: &str, rule: &PolicyRule) -> Key {
     key(&["policy", tenant, &rule.subject, &rule.object, &rule.action])
 }
 
-pub fn groupings(tenant: &str) -> Key {
+pub(crate) fn groupings(tenant: &str) -> Key {
     prefix(&["grouping", tenant])
 }
 
-pub fn groupings_of(tenant: &str, user: &str) -> Key {
+pub(crate) fn groupings_of(tenant: &str, user: &str) -> Key {
     prefix(&["grouping", tenant, user])
 }
 
-pub fn grouping(tenant: &str, rule: &GroupingRule) -> Key {
+pub(crate) fn grouping(tenant: &str, rule: &GroupingRule) -> Key {
     key(&["grouping", tenant, &rule.user, &rule.role])
 }
 
-pub fn issuers(tenant: &str) -> Key {
+pub(crate) fn issuers(tenant: &str) -> Key {
     prefix(&["issuer", tenant])
 }
 
-pub fn issuer(tenant: &str, issuer: &str) -> Key {
+pub(crate) fn issuer(tenant: &str, issuer: &str) -> Key {
     key(&["issuer", tenant, issuer])
 }
 
-pub fn all_credentials() -> Key {
+pub(crate) fn all_credentials() -> Key {
     prefix(&["credential"])
 }
 
-pub fn credentials(tenant: &str) -> Key {
+pub(crate) fn credentials(tenant: &str) -> Key {
     prefix(&["credential", tenant])
 }
 
-pub fn credential(tenant: &str, id: &str) -> Key {
+pub(crate) fn credential(tenant: &str, id: &str) -> Key {
     key(&["credential", tenant, id])
 }
 
-pub fn all_revocations() -> Key {
+pub(crate) fn all_revocations() -> Key {
     prefix(&["revocation"])
 }
 
-pub fn revocations(tenant: &str) -> Key {
+pub(crate) fn revocations(tenant: &str) -> Key {
     prefix(&["revocation", tenant])
 }
 
-pub fn revocation(tenant: &str, principal: &str) -> Key {
+pub(crate) fn revocation(tenant: &str, principal: &str) -> Key {
     key(&["revocation", tenant, principal])
 }
 
-pub fn all_source_revocations() -> Key {
+pub(crate) fn all_source_revocations() -> Key {
     prefix(&["source-revocation"])
 }
 
-pub fn source_revocations(tenant: &str) -> Key {
+pub(crate) fn source_revocations(tenant: &str) -> Key {
     prefix(&["source-revocation", tenant])
 }
 
 /// Voids the tokens with this entry in their `src` claim.
-pub fn source_revocation(tenant: &str, source: &str) -> Key {
+pub(crate) fn source_revocation(tenant: &str, source: &str) -> Key {
     key(&["source-revocation", tenant, source])
 }
 
@@ -263,20 +263,20 @@ pub fn tenant_deletion(tenant: &str) -> Key {
 }
 
 /// The first audit entry that has not been searched for deleted tenants.
-pub fn audit_searched() -> Key {
+pub(crate) fn audit_searched() -> Key {
     counter("audit-searched")
 }
 
-pub fn quota(tenant: &str) -> Key {
+pub(crate) fn quota(tenant: &str) -> Key {
     key(&["quota", tenant])
 }
 
-pub fn authority() -> Key {
+pub(crate) fn authority() -> Key {
     key(&["cluster", "ca"])
 }
 
 /// The default `fsync` mode of invited brokers.
-pub fn fsync() -> Key {
+pub(crate) fn fsync() -> Key {
     key(&["cluster", "fsync"])
 }
 
@@ -285,53 +285,53 @@ pub fn settings() -> Key {
     key(&["cluster", "settings"])
 }
 
-pub fn instances() -> Key {
+pub(crate) fn instances() -> Key {
     key(&["cluster", "instances"])
 }
 
-pub fn invitations() -> Key {
+pub(crate) fn invitations() -> Key {
     prefix(&["invitation"])
 }
 
-pub fn invitation(hash: &str) -> Key {
+pub(crate) fn invitation(hash: &str) -> Key {
     key(&["invitation", hash])
 }
 
-pub fn all_enrolled() -> Key {
+pub(crate) fn all_enrolled() -> Key {
     prefix(&["enrolled"])
 }
 
-pub fn enrolled(node_id: &str) -> Key {
+pub(crate) fn enrolled(node_id: &str) -> Key {
     key(&["enrolled", node_id])
 }
 
-pub fn evictions() -> Key {
+pub(crate) fn evictions() -> Key {
     prefix(&["eviction"])
 }
 
-pub fn eviction(node_id: &str) -> Key {
+pub(crate) fn eviction(node_id: &str) -> Key {
     key(&["eviction", node_id])
 }
 
-pub fn audit_entries() -> Key {
+pub(crate) fn audit_entries() -> Key {
     prefix(&["audit"])
 }
 
-pub fn audit_entry(seq: u64) -> Key {
+pub(crate) fn audit_entry(seq: u64) -> Key {
     [&audit_entries()[..], &seq.to_be_bytes()].concat()
 }
 
-pub fn next_audit_entry() -> Key {
+pub(crate) fn next_audit_entry() -> Key {
     counter("audit")
 }
 
 /// The only row of an embedded store whose catalog has moved into a Raft log.
-pub fn moved_to_raft() -> Key {
+pub(crate) fn moved_to_raft() -> Key {
     key(&["feature", "raft"])
 }
 
 /// Whether the auth feed depends on this row.
-pub fn is_auth(key: &[u8]) -> bool {
+pub(crate) fn is_auth(key: &[u8]) -> bool {
     let families = [
         &b"signing-keys\0"[..],
         b"revocation\0",
@@ -345,12 +345,12 @@ pub fn is_auth(key: &[u8]) -> bool {
 }
 
 /// The name at the end of a key.
-pub fn last_part(key: &[u8]) -> String {
+pub(crate) fn last_part(key: &[u8]) -> String {
     String::from_utf8_lossy(key.rsplit(|byte| *byte == SEPARATOR).next().unwrap_or_default()).into_owned()
 }
 
 /// A row's name for the audit log, or `None` for bookkeeping and secrets.
-pub fn describe(key: &[u8]) -> Option<String> {
+pub(crate) fn describe(key: &[u8]) -> Option<String> {
     let (named, shard) = match key.split_last_chunk() {
         Some((named, shard)) if key.starts_with(b"assignment\0") => {
             (named, u32::from_be_bytes(*shard).to_string())
@@ -370,21 +370,21 @@ pub fn describe(key: &[u8]) -> Option<String> {
     (!hidden).then(|| format!("{family} {}{shard}", rest.replace('\0', "/")))
 }
 
-pub fn cluster_id() -> Key {
+pub(crate) fn cluster_id() -> Key {
     key(&["cluster", "id"])
 }
 
-pub fn features() -> Key {
+pub(crate) fn features() -> Key {
     prefix(&["feature"])
 }
 
 /// Present once the fleet feature is enabled. It makes the store format 2.
-pub fn feature(name: &str) -> Key {
+pub(crate) fn feature(name: &str) -> Key {
     key(&["feature", name])
 }
 
 /// Marks a store that a release from 0.1.1 to 0.1.3 created.
-pub fn automatic_storage_features() -> Key {
+pub(crate) fn automatic_storage_features() -> Key {
     key(&["cluster", "automatic-storage-features"])
 }
 
@@ -394,12 +394,12 @@ pub fn automatic_0_2_features() -> Key {
 }
 
 /// Whether an operator has paused drains and balancing.
-pub fn placement_paused() -> Key {
+pub(crate) fn placement_paused() -> Key {
     key(&["cluster", "placement-paused"])
 }
 
 /// An operator's limits on copies between brokers.
-pub fn copy_limits() -> Key {
+pub(crate) fn copy_limits() -> Key {
     key(&["cluster", "copy-limits"])
 }
 
@@ -409,58 +409,58 @@ pub fn auto_balance() -> Key {
 }
 
 /// Present while busy shards are where their load has put them, so that balancing by count leaves them alone.
-pub fn balanced_by_load() -> Key {
+pub(crate) fn balanced_by_load() -> Key {
     key(&["cluster", "balanced-by-load"])
 }
 
 /// Present until an operator confirms a catalog that was restored or rolled back.
-pub fn recovery() -> Key {
+pub(crate) fn recovery() -> Key {
     key(&["cluster", "recovery"])
 }
 
 /// What the active instance has observed, and the next one could not learn from the brokers.
-pub fn observations() -> Key {
+pub(crate) fn observations() -> Key {
     key(&["cluster", "observations"])
 }
 
-pub fn revisions() -> Key {
+pub(crate) fn revisions() -> Key {
     prefix(&["revision"])
 }
 
 /// The revision of a stream's or cache's settings, once they have changed.
-pub fn revision(incarnation: u64) -> Key {
+pub(crate) fn revision(incarnation: u64) -> Key {
     key(&["revision", &incarnation.to_string()])
 }
 
-pub fn events() -> Key {
+pub(crate) fn events() -> Key {
     prefix(&["event"])
 }
 
-pub fn event(seq: u64) -> Key {
+pub(crate) fn event(seq: u64) -> Key {
     [&events()[..], &seq.to_be_bytes()].concat()
 }
 
-pub fn next_event() -> Key {
+pub(crate) fn next_event() -> Key {
     counter("event")
 }
 
 /// Marks a stream that was changed from durable to in-memory: its leaders still hold logs.
-pub fn once_durable(incarnation: u64) -> Key {
+pub(crate) fn once_durable(incarnation: u64) -> Key {
     key(&["once-durable", &incarnation.to_string()])
 }
 
 /// The shard count that assignments of a stream carry, once it has gained shards.
-pub fn routed_shards(incarnation: u64) -> Key {
+pub(crate) fn routed_shards(incarnation: u64) -> Key {
     key(&["routed-shards", &incarnation.to_string()])
 }
 
 /// The time before which a stream's earlier settings let compaction remove tombstones, in milliseconds since 1970.
-pub fn tombstone_horizon(incarnation: u64) -> Key {
+pub(crate) fn tombstone_horizon(incarnation: u64) -> Key {
     key(&["tombstone-horizon", &incarnation.to_string()])
 }
 
 /// Marks a stream in which a broker has seen an atomic commit.
-pub fn has_commits(incarnation: u64) -> Key {
+pub(crate) fn has_commits(incarnation: u64) -> Key {
     key(&["has-commits", &incarnation.to_string()])
 }
 
@@ -470,20 +470,20 @@ pub fn weak_settings(incarnation: u64) -> Key {
 }
 
 /// Marks a stream whose `retention` limits its whole log, even once it has a tier.
-pub fn limits_whole_log(incarnation: u64) -> Key {
+pub(crate) fn limits_whole_log(incarnation: u64) -> Key {
     key(&["limits-whole-log", &incarnation.to_string()])
 }
 
-pub fn counter(name: &str) -> Key {
+pub(crate) fn counter(name: &str) -> Key {
     key(&["counter", name])
 }
 
 /// Changes of one feed.
-pub fn changes(feed: Feed) -> Key {
+pub(crate) fn changes(feed: Feed) -> Key {
     prefix(&["change", feed.name()])
 }
 
-pub fn change(feed: Feed, seq: u64) -> Key {
+pub(crate) fn change(feed: Feed, seq: u64) -> Key {
     let mut key = changes(feed);
     key.extend_from_slice(&seq.to_be_bytes());
     key

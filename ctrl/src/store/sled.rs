@@ -91,7 +91,7 @@ impl SledStore {
     }
 
     /// Creates a store with the rows of `source`. Fails if `data_dir` already holds a store.
-    pub fn create_from(data_dir: &Path, source: &MemoryStore) -> Result<(), StoreError> {
+    pub(crate) fn create_from(data_dir: &Path, source: &MemoryStore) -> Result<(), StoreError> {
         let directory = Directory::lock(data_dir)?;
         if !directory.is_new().map_err(io_error)? {
             let path = data_dir.display();

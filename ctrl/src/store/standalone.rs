@@ -5,15 +5,15 @@ use std::sync::{PoisonError, RwLock};
 
 use super::{Batch, CommitError, Key, Row, SledStore, Store, StoreError, Want};
 
-pub struct StandaloneStore(RwLock<Option<SledStore>>);
+pub(crate) struct StandaloneStore(RwLock<Option<SledStore>>);
 
 impl StandaloneStore {
-    pub fn new(sled: SledStore) -> StandaloneStore {
+    pub(crate) fn new(sled: SledStore) -> StandaloneStore {
         StandaloneStore(RwLock::new(Some(sled)))
     }
 
     /// Waits for the calls in flight.
-    pub fn hand_over(&self) -> Result<SledStore, StoreError> {
+    pub(crate) fn hand_over(&self) -> Result<SledStore, StoreError> {
         self.0.write().unwrap_or_else(PoisonError::into_inner).take().ok_or_else(handed_over)
     }
 

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// The permissions that an exchange requested. An absent list keeps everything.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Filter {
+pub(crate) struct Filter {
     pub actions: Option<Vec<String>>,
     pub resources: Option<Vec<String>>,
     pub permissions: Option<Vec<String>>,
@@ -14,7 +14,7 @@ pub struct Filter {
 
 impl Filter {
     /// Narrows permissions whose implied permissions are already listed.
-    pub fn apply(&self, all: &[Permission]) -> Vec<Permission> {
+    pub(crate) fn apply(&self, all: &[Permission]) -> Vec<Permission> {
         let reads = Vec::from_iter(all.iter().filter_map(reading));
         let wanted = |permission: &&Permission| {
             self.actions
@@ -47,7 +47,7 @@ impl Filter {
 }
 
 /// A permission on groups also limits a permission on their stream to those groups, so it must stay with the latter.
-pub fn restrictions(all: &[Permission], kept: &[Permission]) -> Vec<Permission> {
+pub(crate) fn restrictions(all: &[Permission], kept: &[Permission]) -> Vec<Permission> {
     let mut found = Vec::new();
     for group in all.iter().filter(|permission| permission.object.kind() == ObjectKind::Group) {
         let limited = |permission: &&Permission| {
@@ -60,7 +60,7 @@ pub fn restrictions(all: &[Permission], kept: &[Permission]) -> Vec<Permission> 
 }
 
 /// Whether `held` allows everything that `wanted` allows.
-pub fn covers(held: &[Permission], wanted: &Permission) -> bool {
+pub(crate) fn covers(held: &[Permission], wanted: &Permission) -> bool {
     let action = |permission: &Permission| {
         permission.action == wanted.action
             || on_groups(permission.action) == wanted.action
@@ -81,7 +81,7 @@ pub fn covers(held: &[Permission], wanted: &Permission) -> bool {
 }
 
 /// Whether `inner` is `outer` or lies inside it. No tenant contains the cluster, and the cluster contains no tenant.
-pub fn contains(outer: &ObjectPattern, inner: &ObjectPattern) -> bool {
+pub(crate) fn contains(outer: &ObjectPattern, inner: &ObjectPattern) -> bool {
     let (ours, theirs) = (segments(outer), segments(inner));
     let covers = |(ours, theirs): (&String, &String)| match ours.strip_suffix('*') {
         Some(prefix) => theirs.starts_with(prefix),

@@ -60,7 +60,7 @@ struct Retired {
 }
 
 /// Checks the broker's identity and registers it with the cluster `cluster`.
-pub fn admit(
+pub(crate) fn admit(
     tx: &mut Tx<'_>,
     body: &Registration,
     cluster: &str,
@@ -231,12 +231,12 @@ fn note_storage(
 }
 
 /// The volumes that the node presented when it last registered.
-pub fn registered_volumes(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<NodeVolume>, StoreError> {
+pub(crate) fn registered_volumes(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<NodeVolume>, StoreError> {
     Ok(tx.get::<Known>(&row::node_identity(node_id))?.unwrap_or_default().volumes)
 }
 
 /// The directories in which the node was last configured to keep logs. A catalog from before 0.1.2 has only its volumes.
-pub fn registered_drives(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Drive>, StoreError> {
+pub(crate) fn registered_drives(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Drive>, StoreError> {
     let Known { drives, volumes, .. } = tx.get(&row::node_identity(node_id))?.unwrap_or_default();
     let guess = |NodeVolume { path, .. }| Drive {
         is_default: path.ends_with("/broker/log"),
@@ -247,7 +247,7 @@ pub fn registered_drives(tx: &mut Tx<'_>, node_id: &str) -> Result<Vec<Drive>, S
 }
 
 /// Stores the counter that the node's current registration has written to all its volumes.
-pub fn store_counter(
+pub(crate) fn store_counter(
     tx: &mut Tx<'_>,
     node_id: &str,
     incarnation: u64,

@@ -22,7 +22,7 @@ const BROKER_DEADLINE: Duration = Duration::from_secs(35);
 
 /// The backup steps that are queued or running.
 #[derive(Default)]
-pub struct Relay {
+pub(crate) struct Relay {
     tasks: Mutex<BTreeMap<u64, Pending>>,
     queued: watch::Sender<()>,
 }
@@ -88,7 +88,7 @@ impl Drop for Ticket<'_> {
 
 impl Relay {
     /// Runs a task on `node_id`, or else on any broker that has the store.
-    pub async fn run(
+    pub(crate) async fn run(
         &self,
         node_id: Option<String>,
         store: &str,
@@ -130,12 +130,12 @@ impl Relay {
     }
 
     /// Fails the tasks that a broker took before it restarted.
-    pub fn restarted(&self, node_id: &str) {
+    pub(crate) fn restarted(&self, node_id: &str) {
         self.tasks().retain(|_, pending| !pending.is_taken_by(node_id));
     }
 
     /// Waits until there are tasks for this broker. Safe to cancel.
-    pub async fn take(&self, node_id: &str, stores: &[StoreInfo]) -> Vec<StoreTask> {
+    pub(crate) async fn take(&self, node_id: &str, stores: &[StoreInfo]) -> Vec<StoreTask> {
         let mut queued = self.queued.subscribe();
         loop {
             let mut taken = Vec::new();
@@ -157,7 +157,7 @@ impl Relay {
     }
 
     /// Ignores a result that comes from another broker.
-    pub fn complete(&self, node_id: &str, StoreTaskResult { id, outcome }: StoreTaskResult) {
+    pub(crate) fn complete(&self, node_id: &str, StoreTaskResult { id, outcome }: StoreTaskResult) {
         let mut tasks = self.tasks();
         if tasks.get(&id).is_some_and(|pending| pending.is_taken_by(node_id))
             && let Some(pending) = tasks.remove(&id)

@@ -13,7 +13,7 @@ use crate::store::ledger::Tx;
 use crate::store::{StoreError, Want, row};
 
 /// A change of the settings, and what the running brokers report.
-pub struct Change<'a> {
+pub(crate) struct Change<'a> {
     pub old: &'a Values,
     pub new: &'a Values,
     pub holders: &'a [Holder],
@@ -22,11 +22,11 @@ pub struct Change<'a> {
 }
 
 /// The warnings about a change that is allowed, or why it is not.
-pub type Verdict = Result<Vec<String>, String>;
+pub(crate) type Verdict = Result<Vec<String>, String>;
 
 impl Change<'_> {
     /// Judges the change, and forgets the ids of the stores that start over in another place.
-    pub fn prepare(&self, tx: &mut Tx<'_>) -> Result<Verdict, StoreError> {
+    pub(crate) fn prepare(&self, tx: &mut Tx<'_>) -> Result<Verdict, StoreError> {
         let (old, new, mut warnings) = (self.old.stores(), self.new.stores(), Vec::new());
         let streams =
             Vec::from_iter(tx.list::<Stream>(&row::streams())?.into_iter().map(|(_, stream)| stream));

@@ -14,13 +14,13 @@ use crate::store::{StoreError, row};
 
 /// A stream or cache that a broker knows better than the catalog.
 #[derive(Clone, Debug)]
-pub struct Newer {
+pub(crate) struct Newer {
     catalog: Definition,
     brokers: Definition,
 }
 
 /// The newest of the `reported` copies that are ahead of the catalog, one for each stream or cache.
-pub fn find(tx: &mut Tx<'_>, reported: &[Definition]) -> Result<Vec<Newer>, StoreError> {
+pub(crate) fn find(tx: &mut Tx<'_>, reported: &[Definition]) -> Result<Vec<Newer>, StoreError> {
     let mut found = BTreeMap::<u64, Newer>::new();
     for brokers in reported {
         let (incarnation, number) = (brokers.incarnation(), brokers.revision().number);
@@ -41,7 +41,7 @@ pub fn find(tx: &mut Tx<'_>, reported: &[Definition]) -> Result<Vec<Newer>, Stor
 
 impl Newer {
     /// Empty if a change was undone later.
-    pub fn differences(&self) -> Vec<SettingDifference> {
+    pub(crate) fn differences(&self) -> Vec<SettingDifference> {
         let subject = self.catalog.id().rsplit_once('@').map(|(name, _)| name.to_owned()).unwrap_or_default();
         let pairs = shown(&self.catalog).into_iter().zip(shown(&self.brokers));
         pairs
@@ -56,7 +56,7 @@ impl Newer {
     }
 
     /// The settings to keep, with the brokers' revision.
-    pub fn resolve(&self, source: SettingsSource) -> Definition {
+    pub(crate) fn resolve(&self, source: SettingsSource) -> Definition {
         match (&self.catalog, &self.brokers) {
             (Definition::Stream(catalog), Definition::Stream(brokers)) => {
                 let chosen = if source == SettingsSource::Brokers { brokers } else { catalog };

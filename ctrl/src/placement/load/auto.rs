@@ -41,7 +41,7 @@ const COUNT_MOVES_MAX: usize = 8;
 
 /// The state of automatic balancing.
 #[derive(Debug, Default)]
-pub struct Balancer {
+pub(crate) struct Balancer {
     /// How long each move has looked helpful.
     evidence: BTreeMap<Choice, Duration>,
     checked_at: Duration,
@@ -58,7 +58,7 @@ struct Moved {
 
 /// What to write.
 #[derive(Debug, Default)]
-pub struct Round {
+pub(crate) struct Round {
     pub moves: Vec<Move>,
     /// The new value of `Policy::balanced_by_load`.
     pub balanced_by_load: bool,
@@ -66,7 +66,7 @@ pub struct Round {
 
 impl Balancer {
     /// Call it every second or so. Unless `enabled`, it only spreads each stream's leaders over the cores.
-    pub fn round(
+    pub(crate) fn round(
         &mut self,
         loads: &Loads,
         supervisor: &mut Supervisor,

@@ -39,7 +39,7 @@ pub struct Rules {
 
 impl Rules {
     /// For `felix shard balance --cores`.
-    pub const CORES: Rules = Rules {
+    pub(crate) const CORES: Rules = Rules {
         between_cores: true,
         between_brokers: false,
         keeps_pins: false,
@@ -121,7 +121,7 @@ struct Cores<'a>(BTreeMap<&'a str, Vec<Core>>);
 
 impl Loads {
     /// Describes the move that a pin causes, unless the shard cannot move now.
-    pub fn check_pin(
+    pub(crate) fn check_pin(
         &self,
         supervisor: &Supervisor,
         shard: ShardRef,
@@ -149,7 +149,7 @@ impl Loads {
     }
 
     /// The pins that even out each broker's cores. With `node_id`, only the shards that this broker holds are moved.
-    pub fn balance(&self, supervisor: &Supervisor, node_id: Option<&str>, now: Duration) -> CorePlan {
+    pub(crate) fn balance(&self, supervisor: &Supervisor, node_id: Option<&str>, now: Duration) -> CorePlan {
         let before = self.core_loads(supervisor, now);
         let (mut after, mut plan) = (before.clone(), CorePlan::default());
         let held = |Choice { shard, .. }| {
@@ -205,7 +205,7 @@ impl Loads {
     }
 
     /// The load of the busiest core over the last few seconds.
-    pub fn peak_percent(&self, supervisor: &Supervisor, now: Duration) -> f64 {
+    pub(crate) fn peak_percent(&self, supervisor: &Supervisor, now: Duration) -> f64 {
         self.core_loads(supervisor, now).0.values().flatten().map(|core| core.percent).fold(0.0, f64::max)
     }
 

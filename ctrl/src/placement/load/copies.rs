@@ -91,7 +91,7 @@ impl Window {
 
 impl Served {
     /// Takes a report.
-    pub fn add(&mut self, cores: &[CoreLoad], now: Duration) {
+    pub(crate) fn add(&mut self, cores: &[CoreLoad], now: Duration) {
         let samples = || cores.iter().map(|core| core.copies);
         let sum = |part: fn(CopySample) -> ClientWork| Rate {
             bytes: samples().map(|sample| part(sample).bytes as f64).sum(),

@@ -11,14 +11,14 @@ use crate::placement::supervisor::{ShardState, Supervisor};
 
 /// The new state of a stream's growth.
 #[derive(Debug)]
-pub struct GrowthStep {
+pub(crate) struct GrowthStep {
     pub stream: Stream,
     pub next: Growth,
 }
 
 impl Loads {
     /// The steps that are due. There are none in a restored catalog, because brokers may be further along.
-    pub fn growth_steps(&self, supervisor: &Supervisor, now: Duration) -> Vec<GrowthStep> {
+    pub(crate) fn growth_steps(&self, supervisor: &Supervisor, now: Duration) -> Vec<GrowthStep> {
         let streams = supervisor
             .growing
             .values()
@@ -43,7 +43,12 @@ impl Loads {
     }
 
     /// The first shard of the stream that would not accept a record now.
-    pub fn unready_shard(&self, supervisor: &Supervisor, stream: &Stream, now: Duration) -> Option<u32> {
+    pub(crate) fn unready_shard(
+        &self,
+        supervisor: &Supervisor,
+        stream: &Stream,
+        now: Duration,
+    ) -> Option<u32> {
         let is_ready = |shard| {
             let sample = &self.measured(&supervisor.row(shard)?.leader, shard, now)?.sample;
             let serves = supervisor.condition(shard, now)?.state == ShardState::Serving;
@@ -54,7 +59,7 @@ impl Loads {
     }
 
     /// How many reports a broker's current process has sent.
-    pub fn report_count(&self, node_id: &str) -> u64 {
+    pub(crate) fn report_count(&self, node_id: &str) -> u64 {
         self.brokers.get(node_id).map_or(0, |reported| reported.seq)
     }
 

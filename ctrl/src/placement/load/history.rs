@@ -19,7 +19,7 @@ const SERIES_MAX: usize = 1_000;
 
 /// What a series is about.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Subject {
+pub(crate) enum Subject {
     Cluster,
     Broker(String),
     /// A stream or cache, by the key of its first shard.
@@ -29,14 +29,14 @@ pub enum Subject {
 
 /// Response of `GET /v1/cluster/load/history`.
 #[derive(Debug, Serialize, JsonSchema)]
-pub struct LoadHistory {
+pub(crate) struct LoadHistory {
     /// Oldest first.
     pub items: Vec<LoadPoint>,
 }
 
 /// Ten seconds of load.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, JsonSchema)]
-pub struct LoadPoint {
+pub(crate) struct LoadPoint {
     /// How long ago they ended.
     pub age_ms: u64,
     /// The mean.
@@ -67,7 +67,7 @@ struct Sums {
 }
 
 impl Subject {
-    pub fn key(tenant: &str, namespace: &str, name: &str, kind: ResourceKind) -> AssignmentKey {
+    pub(crate) fn key(tenant: &str, namespace: &str, name: &str, kind: ResourceKind) -> AssignmentKey {
         let [tenant_id, namespace, stream] = [tenant, namespace, name].map(str::to_owned);
         AssignmentKey { tenant_id, namespace, stream, kind, shard: 0 }
     }
@@ -94,7 +94,7 @@ impl History {
 
 impl Loads {
     /// A subject's points, oldest first.
-    pub fn history(&self, subject: &Subject, now: Duration) -> Vec<LoadPoint> {
+    pub(crate) fn history(&self, subject: &Subject, now: Duration) -> Vec<LoadPoint> {
         let points = self.history.series.get(subject).into_iter().flatten();
         let aged = points.map(|(at, point)| (now.saturating_sub(*at), point)).filter(|(age, _)| *age <= SPAN);
         aged.map(|(age, point)| LoadPoint { age_ms: age.as_millis() as u64, ..*point }).collect()

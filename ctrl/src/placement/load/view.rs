@@ -15,7 +15,7 @@ use super::{Loads, Measured, cost, rounded};
 use crate::placement::supervisor::Supervisor;
 
 /// What the caller wants, and may see.
-pub struct Selection<'a> {
+pub(crate) struct Selection<'a> {
     pub brokers: bool,
     /// Called once for each stream or cache, with the key of any of its shards.
     pub streams: &'a dyn Fn(&AssignmentKey) -> bool,
@@ -33,7 +33,12 @@ struct Led<'a> {
 
 impl Loads {
     /// The load of the cluster.
-    pub fn view(&self, supervisor: &Supervisor, selection: &Selection<'_>, now: Duration) -> ClusterLoad {
+    pub(crate) fn view(
+        &self,
+        supervisor: &Supervisor,
+        selection: &Selection<'_>,
+        now: Duration,
+    ) -> ClusterLoad {
         let mut lags = BTreeMap::<&str, u64>::new();
         let mut shards = Vec::new();
         for row in supervisor.rows() {

@@ -24,7 +24,7 @@ pub(super) struct Edit<'a> {
 
 impl<'a> Edit<'a> {
     /// An unreplicated shard becomes a replicated one, whose first voter is its leader.
-    pub fn new(old: &'a Assignment) -> Edit<'a> {
+    pub(crate) fn new(old: &'a Assignment) -> Edit<'a> {
         let mut row = old.clone();
         let quorum = row.quorum.take().unwrap_or_else(|| {
             row.replicas.clear();
@@ -33,13 +33,13 @@ impl<'a> Edit<'a> {
         Edit { old, row, quorum }
     }
 
-    pub fn add(&mut self, node_id: &str) {
+    pub(crate) fn add(&mut self, node_id: &str) {
         self.row.replicas.push(node_id.to_owned());
         self.salt(node_id);
     }
 
     /// Removes a follower that does not vote.
-    pub fn remove(&mut self, node_id: &str) {
+    pub(crate) fn remove(&mut self, node_id: &str) {
         let Edit { row, quorum, .. } = self;
         row.replicas.retain(|member| member != node_id);
         quorum.deletions.push(quorum.current(node_id));
@@ -52,13 +52,13 @@ impl<'a> Edit<'a> {
         self.delete_set_aside(node_id);
     }
 
-    pub fn delete_set_aside(&mut self, node_id: &str) {
+    pub(crate) fn delete_set_aside(&mut self, node_id: &str) {
         let Quorum { deletions, set_aside, .. } = &mut self.quorum;
         deletions.extend(set_aside.extract_if(.., |salted| salted.node_id == node_id));
     }
 
     /// Starts a term under a member.
-    pub fn appoint(&mut self, node_id: &str, process: RandomId) {
+    pub(crate) fn appoint(&mut self, node_id: &str, process: RandomId) {
         let Edit { row, quorum, .. } = self;
         row.replicas.insert(0, std::mem::replace(&mut row.leader, node_id.to_owned()));
         row.replicas.retain(|member| member != node_id);
@@ -71,7 +71,7 @@ impl<'a> Edit<'a> {
         }
     }
 
-    pub fn finish(mut self, cause: Cause, from: &str, to: &str) -> Decision {
+    pub(crate) fn finish(mut self, cause: Cause, from: &str, to: &str) -> Decision {
         let followers: Vec<Salted> = self.row.replicas.iter().map(|id| self.quorum.current(id)).collect();
         self.quorum.forfeited.retain(|replica| followers.contains(replica));
         let old = self.old.quorum.as_ref();
@@ -97,7 +97,7 @@ impl<'a> Edit<'a> {
     }
 
     /// Gives a member the files back that its rebuild set aside, and deletes the new ones.
-    pub fn reinstate(&mut self, old: &Salted) {
+    pub(crate) fn reinstate(&mut self, old: &Salted) {
         let quorum = &mut self.quorum;
         quorum.deletions.push(quorum.current(&old.node_id));
         quorum.set_aside.retain(|kept| kept != old);
@@ -133,7 +133,7 @@ impl Change {
     }
 
     /// The brokers that gain something.
-    pub fn to(&self) -> Vec<String> {
+    pub(crate) fn to(&self) -> Vec<String> {
         match self.add.is_empty() {
             true => self.leader.iter().chain(&self.rebuild).cloned().collect(),
             false => self.add.clone(),

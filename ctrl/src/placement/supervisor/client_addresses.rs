@@ -15,7 +15,7 @@ const SILENT_ROUNDS: u32 = 5;
 
 /// One probe of a broker's client address.
 #[derive(Clone, Debug)]
-pub struct ClientProbe {
+pub(crate) struct ClientProbe {
     pub node_id: String,
     pub address: String,
     pub responded: bool,
@@ -48,7 +48,7 @@ pub(super) struct Unreachable {
 
 impl Supervisor {
     /// The probes to send now.
-    pub fn client_probes(&self, now: Duration) -> Vec<ClientProbe> {
+    pub(crate) fn client_probes(&self, now: Duration) -> Vec<ClientProbe> {
         let reporting = self.nodes().filter(|node| self.is_reporting(&node.node_id, now));
         let probes = reporting.filter_map(|node| {
             let address = node.spec.client_addr.clone()?;
@@ -58,7 +58,7 @@ impl Supervisor {
     }
 
     /// Takes the results of one round.
-    pub fn take_client_probes(&mut self, mut probes: Vec<ClientProbe>, now: Duration) {
+    pub(crate) fn take_client_probes(&mut self, mut probes: Vec<ClientProbe>, now: Duration) {
         probes.retain(|probe| probe.responded || self.is_reporting(&probe.node_id, now));
         let ClientAddresses { histories, responding } = &mut self.client_addresses;
         histories.retain(|node_id, _| self.brokers.contains_key(node_id));
@@ -75,7 +75,7 @@ impl Supervisor {
 
     /// The broker's client address, if it does not respond although it should: it did before, or two others do. One
     /// other broker is not enough, because it may share the control plane's machine.
-    pub fn unreachable_client_address(&self, node_id: &str) -> Option<&str> {
+    pub(crate) fn unreachable_client_address(&self, node_id: &str) -> Option<&str> {
         let history = self.client_addresses.histories.get(node_id)?;
         (history.silent_rounds >= SILENT_ROUNDS
             && (history.has_responded || self.client_addresses.responding >= 2)
@@ -84,7 +84,7 @@ impl Supervisor {
     }
 
     /// Whether the broker should lead nothing, because clients cannot reach it but can reach another.
-    pub fn is_cut_off_from_clients(&self, node_id: &str) -> bool {
+    pub(crate) fn is_cut_off_from_clients(&self, node_id: &str) -> bool {
         self.client_addresses.responding > 0 && self.unreachable_client_address(node_id).is_some()
     }
 

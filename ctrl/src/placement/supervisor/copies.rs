@@ -28,14 +28,14 @@ struct Mark {
 
 impl Supervisor {
     /// Describes a step of the plan for operators.
-    pub fn plan_item(&self, step: &Step<'_>, now: Duration) -> PlanItem {
+    pub(crate) fn plan_item(&self, step: &Step<'_>, now: Duration) -> PlanItem {
         let running = self.shards[&step.row.shard_ref()].copies(now);
         let copy = CopyEstimate::total(running.chain(self.planned_copies(step)));
         PlanItem { copy, ..PlanItem::from(step) }
     }
 
     /// All the copies that are running or waiting, if any is running.
-    pub fn copies_left(&self, now: Duration) -> Option<CopyEstimate> {
+    pub(crate) fn copies_left(&self, now: Duration) -> Option<CopyEstimate> {
         let running = CopyEstimate::total(self.shards.values().flat_map(|shard| shard.copies(now)))?;
         let steps = self.plan(None, now);
         CopyEstimate::total(steps.iter().flat_map(|step| self.planned_copies(step)).chain([running]))

@@ -5,7 +5,7 @@ use felix_wire::control::{Assignment, MoveReason};
 /// A row to write, if the stored row still has `row.generation`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Decision {
-    /// [`crate::placement::assignment::advance`] gives it its new generation, and a new term if its term is 0.
+    /// `assignment::advance` gives it its new generation, and a new term if its term is 0.
     pub row: Assignment,
     pub cause: Cause,
     /// The brokers that lose and gain something. Either may be empty.
@@ -80,12 +80,12 @@ impl Cause {
     }
 
     /// Whether it appoints a leader.
-    pub fn starts_term(self) -> bool {
+    pub(crate) fn starts_term(self) -> bool {
         self <= Cause::Forced || self == Cause::VotersRecovered
     }
 
     /// The kind and message of the event for this many shards, if the cause has an event.
-    pub fn event(self, to: &str, shards: u64) -> Option<(&'static str, String)> {
+    pub(crate) fn event(self, to: &str, shards: u64) -> Option<(&'static str, String)> {
         let why = self.as_str();
         Some(match self {
             Cause::Created | Cause::Progress => return None,

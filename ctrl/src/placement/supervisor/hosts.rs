@@ -17,7 +17,7 @@ const SETTLE_AFTER_SILENCE: Duration = Duration::from_secs(60);
 
 /// Why a broker cannot take a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Obstacle {
+pub(crate) enum Obstacle {
     NotLive,
     CannotReplicate,
     Region,
@@ -30,7 +30,7 @@ pub enum Obstacle {
 
 impl Obstacle {
     /// Completes "broker-1 ...".
-    pub fn describe(self) -> &'static str {
+    pub(crate) fn describe(self) -> &'static str {
         match self {
             Obstacle::NotLive => "is down, draining or shutting down",
             Obstacle::CannotReplicate => "has no storage or no peer certificate",
@@ -80,7 +80,7 @@ pub(super) struct Hosts<'a> {
 
 impl<'a> Hosts<'a> {
     /// `draining` is treated as if it were being drained.
-    pub fn new(supervisor: &'a Supervisor, draining: Option<&str>, now: Duration) -> Hosts<'a> {
+    pub(crate) fn new(supervisor: &'a Supervisor, draining: Option<&str>, now: Duration) -> Hosts<'a> {
         let (mut all, mut zones) = (Vec::new(), HashMap::new());
         for (at, (node_id, broker)) in supervisor.brokers.iter().enumerate() {
             let (node, contact) = (&broker.node, supervisor.contact(node_id, now));
@@ -117,16 +117,16 @@ impl<'a> Hosts<'a> {
         hosts
     }
 
-    pub fn find(&self, node_id: &str) -> Option<usize> {
+    pub(crate) fn find(&self, node_id: &str) -> Option<usize> {
         self.index.get(node_id).copied()
     }
 
-    pub fn name(&self, at: usize) -> String {
+    pub(crate) fn name(&self, at: usize) -> String {
         self.all[at].node.node_id.clone()
     }
 
     /// The brokers that will hold the shard when its move has finished.
-    pub fn members(&self, shard: &Shard) -> impl Iterator<Item = usize> {
+    pub(crate) fn members(&self, shard: &Shard) -> impl Iterator<Item = usize> {
         let leaving = shard.row.quorum.as_ref().and_then(|quorum| quorum.leaving.as_ref());
         shard
             .row
@@ -136,20 +136,20 @@ impl<'a> Hosts<'a> {
     }
 
     /// The broker that will lead the shard when its move has finished.
-    pub fn leader(&self, shard: &Shard) -> Option<usize> {
+    pub(crate) fn leader(&self, shard: &Shard) -> Option<usize> {
         self.find(shard.row.successor.as_ref().unwrap_or(&shard.row.leader))
     }
 
-    pub fn count_zones(&self, members: impl Iterator<Item = usize>) -> usize {
+    pub(crate) fn count_zones(&self, members: impl Iterator<Item = usize>) -> usize {
         members.map(|at| self.all[at].zone).collect::<std::collections::BTreeSet<_>>().len()
     }
 
-    pub fn is_allowed(&self, at: usize, spec: &Spec) -> bool {
+    pub(crate) fn is_allowed(&self, at: usize, spec: &Spec) -> bool {
         self.supervisor.policy.bridges.allows(spec.region.as_deref(), &self.all[at].node.spec.region)
     }
 
     /// Why a broker that is not a member cannot become one.
-    pub fn obstacle(&self, at: usize, shard: &Shard, spec: &Spec) -> Option<Obstacle> {
+    pub(crate) fn obstacle(&self, at: usize, shard: &Shard, spec: &Spec) -> Option<Obstacle> {
         let Host { node, live, replicas, free_bytes, .. } = self.all[at];
         let mut deletions = shard.row.quorum.iter().flat_map(|quorum| &quorum.deletions);
         Some(match () {
@@ -171,14 +171,14 @@ impl<'a> Hosts<'a> {
     }
 
     /// Whether the broker can start copying the shard now.
-    pub fn has_slot(&self, at: usize, shard: &Shard) -> bool {
+    pub(crate) fn has_slot(&self, at: usize, shard: &Shard) -> bool {
         let host = &self.all[at];
         let cores = u32::from(self.supervisor.cores(&host.node.node_id).max(1));
         let large_max = self.supervisor.policy.limits.copies.unwrap_or(LARGE_COPIES_PER_CORE * cores);
         host.copies < COPIES_MAX && (host.large_copies < large_max || !is_large(shard))
     }
 
-    pub fn add_copy(&mut self, at: usize, shard: &Shard) {
+    pub(crate) fn add_copy(&mut self, at: usize, shard: &Shard) {
         let host = &mut self.all[at];
         host.copies += 1;
         host.large_copies += u32::from(is_large(shard));
@@ -187,7 +187,7 @@ impl<'a> Hosts<'a> {
     }
 
     /// Counts the space that a broker gets back when it has given up the shard.
-    pub fn remove_copy(&mut self, at: usize, shard: &Shard) {
+    pub(crate) fn remove_copy(&mut self, at: usize, shard: &Shard) {
         let host = &mut self.all[at];
         host.shortfall_bytes = host.shortfall_bytes.saturating_sub(shard.bytes().unwrap_or(0));
     }

@@ -21,14 +21,14 @@ const VERIFYING: &str = "verifying";
 
 /// Why an order cannot be carried out.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refusal {
+pub(crate) struct Refusal {
     pub code: &'static str,
     pub message: String,
 }
 
 /// An accepted order.
 #[derive(Clone, Debug)]
-pub struct Order {
+pub(crate) struct Order {
     pub decision: Decision,
     pub response: MoveAnswer,
 }
@@ -70,12 +70,22 @@ impl Order {
 
 impl Supervisor {
     /// Makes `destination` the leader. If it has no replica, it takes the place of the leader's, or of the one in its zone.
-    pub fn start_move(&self, shard: ShardRef, destination: &str, now: Duration) -> Result<Order, Refusal> {
+    pub(crate) fn start_move(
+        &self,
+        shard: ShardRef,
+        destination: &str,
+        now: Duration,
+    ) -> Result<Order, Refusal> {
         self.move_for(MoveReason::Operator, shard, destination, now)
     }
 
     /// Like `start_move`, unless that would lose records, a zone or an operator's choice, or leave the home region.
-    pub fn move_for_load(&self, shard: ShardRef, destination: &str, now: Duration) -> Option<Decision> {
+    pub(crate) fn move_for_load(
+        &self,
+        shard: ShardRef,
+        destination: &str,
+        now: Duration,
+    ) -> Option<Decision> {
         let (known, spec) = self.known(shard).ok()?;
         let region = &self.node(destination)?.spec.region;
         let is_free = known.row.quorum.as_ref().is_none_or(|quorum| !quorum.pinned)
@@ -89,7 +99,7 @@ impl Supervisor {
     }
 
     /// Whether every broker that has not left is up, has been for a moment, and stays.
-    pub fn is_settled(&self, now: Duration) -> bool {
+    pub(crate) fn is_settled(&self, now: Duration) -> bool {
         let has_settled = |broker: &Broker| {
             broker.node.status.lifecycle == Lifecycle::Live
                 && self.is_up(&broker.node.node_id, now)
@@ -171,7 +181,7 @@ impl Supervisor {
     }
 
     /// Undoes a move that has not handed the leadership over.
-    pub fn cancel_move(&self, shard: ShardRef) -> Result<Order, Refusal> {
+    pub(crate) fn cancel_move(&self, shard: ShardRef) -> Result<Order, Refusal> {
         let row = &self.known(shard)?.0.row;
         let pending =
             row.successor.is_some() || row.joining.as_ref().is_some_and(|joining| *joining != row.leader);
@@ -191,7 +201,7 @@ impl Supervisor {
     }
 
     /// Restarts a shard that has lost its majority from the best logs of its surviving replicas.
-    pub fn promote(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
+    pub(crate) fn promote(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
         let (shard, _) = self.stranded(shard, now)?;
         let row = &shard.row;
         let Some(quorum) = row.quorum.as_ref() else {
@@ -246,17 +256,17 @@ impl Supervisor {
     }
 
     /// How long `promote` and `abandon` are still refused, because a broker that is running may not have reported yet.
-    pub fn startup_wait(&self, now: Duration) -> Duration {
+    pub(crate) fn startup_wait(&self, now: Duration) -> Duration {
         (self.started_at + super::REPORT_TTL).saturating_sub(now)
     }
 
     /// Whether `promote` would find a replica to keep.
-    pub fn has_survivor(&self, shard: ShardRef, now: Duration) -> bool {
+    pub(crate) fn has_survivor(&self, shard: ShardRef, now: Duration) -> bool {
         self.shards.get(&shard).is_some_and(|shard| self.best_survivors(shard, now).is_some())
     }
 
     /// Deletes the replicas that were kept because they conflict with the shard's leader.
-    pub fn discard(&self, shard: ShardRef, _: Duration) -> Result<Order, Refusal> {
+    pub(crate) fn discard(&self, shard: ShardRef, _: Duration) -> Result<Order, Refusal> {
         let (shard, _) = self.known(shard)?;
         let row = &shard.row;
         let mut edit = Edit::new(row);
@@ -290,7 +300,7 @@ impl Supervisor {
     }
 
     /// Restarts a shard that has no usable replica, empty, on another broker.
-    pub fn abandon(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
+    pub(crate) fn abandon(&self, shard: ShardRef, now: Duration) -> Result<Order, Refusal> {
         let ((shard, spec), hosts) = (self.stranded(shard, now)?, Hosts::new(self, None, now));
         let row = &shard.row;
         if let Some(survivor) =
@@ -341,7 +351,7 @@ impl Supervisor {
 
     /// Whether a shard's replicas can change cores together: all are in sync, none is still loading or short of disk
     /// space, and the shard is not moving between brokers.
-    pub fn is_steady(&self, shard: ShardRef, now: Duration) -> bool {
+    pub(crate) fn is_steady(&self, shard: ShardRef, now: Duration) -> bool {
         let Some((known, condition)) = self.shards.get(&shard).zip(self.condition(shard, now)) else {
             return false;
         };
@@ -356,19 +366,19 @@ impl Supervisor {
     }
 
     /// Whether the shard is steady, and its row has not changed for a moment.
-    pub fn is_at_rest(&self, shard: ShardRef, now: Duration) -> bool {
+    pub(crate) fn is_at_rest(&self, shard: ShardRef, now: Duration) -> bool {
         let is_old = self.shards.get(&shard).is_some_and(|known| now >= known.written_at + super::REPORT_TTL);
         is_old && self.is_steady(shard, now)
     }
 
     /// The moves in progress.
-    pub fn moves(&self, now: Duration) -> Vec<MoveView> {
+    pub(crate) fn moves(&self, now: Duration) -> Vec<MoveView> {
         let moving = self.shards.values().filter(|shard| shard.row.move_reason.is_some());
         moving.filter_map(|shard| self.describe_move(shard, now)).collect()
     }
 
     /// What keeps a broker from being empty. If it is not draining, this is what a drain would do.
-    pub fn drain_status(&self, node_id: &str, now: Duration) -> DrainStatus {
+    pub(crate) fn drain_status(&self, node_id: &str, now: Duration) -> DrainStatus {
         let draining = self
             .brokers
             .get(node_id)
@@ -400,7 +410,7 @@ impl Supervisor {
     }
 
     /// Checks that a drain can move every replicated shard or, if `strict`, every shard, and that none loses a zone.
-    pub fn check_drain(&self, node_id: &str, strict: bool, now: Duration) -> Result<(), Refusal> {
+    pub(crate) fn check_drain(&self, node_id: &str, strict: bool, now: Duration) -> Result<(), Refusal> {
         let mut stuck = self
             .plan_drain(node_id, now)
             .filter(|step| strict || step.row.quorum.is_some())

@@ -107,7 +107,7 @@ impl Supervisor {
     }
 
     /// The first writes of the moves that can start now.
-    pub fn start_moves(&self, now: Duration) -> Vec<Decision> {
+    pub(crate) fn start_moves(&self, now: Duration) -> Vec<Decision> {
         let start = |step: Step<'_>| {
             Some(self.guard(step.change.start(step.row, self.specs.get(&step.row.incarnation)?, step.reason)))
         };

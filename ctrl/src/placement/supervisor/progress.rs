@@ -35,7 +35,7 @@ pub(super) struct Serving<'a> {
 }
 
 impl<'a> Serving<'a> {
-    pub fn next_step(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
+    pub(crate) fn next_step(self, loads: &mut Option<BTreeMap<&'a str, NodeLoad>>) -> Option<Decision> {
         if !self.quorum.next_voters.is_empty() {
             return self.end_voter_change();
         }
@@ -46,12 +46,12 @@ impl<'a> Serving<'a> {
     }
 
     /// The id of a member's replica, if that is sound and receives every batch.
-    pub fn in_sync(self, node_id: &str) -> Option<RandomId> {
+    pub(crate) fn in_sync(self, node_id: &str) -> Option<RandomId> {
         self.follows(node_id).filter(|status| !status.damaged)?.replica
     }
 
     /// Whether the member votes and receives every batch, even if older records are damaged.
-    pub fn acknowledges(self, node_id: &str) -> bool {
+    pub(crate) fn acknowledges(self, node_id: &str) -> bool {
         self.follows(node_id).is_some_and(|status| status.replica == self.quorum.replica_of(node_id))
     }
 
@@ -66,12 +66,12 @@ impl<'a> Serving<'a> {
     }
 
     /// Whether the member votes, and is in sync.
-    pub fn is_current(self, node_id: &str) -> bool {
+    pub(crate) fn is_current(self, node_id: &str) -> bool {
         self.in_sync(node_id).is_some_and(|id| self.quorum.replica_of(node_id) == Some(id))
     }
 
     /// Whether the member could take the leadership now.
-    pub fn can_succeed(self, node_id: &str) -> bool {
+    pub(crate) fn can_succeed(self, node_id: &str) -> bool {
         let Serving { supervisor, shard, now, .. } = self;
         node_id != shard.row.leader
             && self.is_current(node_id)
@@ -84,7 +84,7 @@ impl<'a> Serving<'a> {
     }
 
     /// The best member to hand over to.
-    pub fn successor(self, loads: &BTreeMap<&str, NodeLoad>) -> Option<&'a String> {
+    pub(crate) fn successor(self, loads: &BTreeMap<&str, NodeLoad>) -> Option<&'a String> {
         let rank = |node_id: &&String| {
             let lifecycle = self.supervisor.brokers.get(*node_id).map(|broker| broker.node.status.lifecycle);
             let leaves = self.quorum.leaving.as_ref() == Some(*node_id);

@@ -28,7 +28,7 @@ const FAULTY_HANDOVER_WAIT: Duration = Duration::from_secs(2);
 
 impl Supervisor {
     /// The rows to write now, apart from new moves. It returns a decision again until `set_row` confirms the write.
-    pub fn decide(&mut self, now: Duration) -> Vec<Decision> {
+    pub(crate) fn decide(&mut self, now: Duration) -> Vec<Decision> {
         let (mut decisions, mut blocked, mut loads) = (Vec::new(), Vec::new(), None);
         for shard in self.shards.values() {
             let Some(quorum) = shard.row.quorum.as_ref().filter(|quorum| !quorum.frozen) else {

@@ -13,7 +13,7 @@ const SLOW_LOAD_BYTES: u64 = 16 << 20;
 
 /// A broker that lacks the key memory to lead the shards of another.
 #[derive(Clone, Copy, Debug)]
-pub struct Shortage<'a> {
+pub(crate) struct Shortage<'a> {
     pub node_id: &'a str,
     /// The broker whose loss would cost it the most.
     pub lost: &'a str,
@@ -23,13 +23,13 @@ pub struct Shortage<'a> {
 
 impl Supervisor {
     /// What a member has last reported about a shard.
-    pub fn shard_condition(&self, shard: ShardRef, node_id: &str) -> ShardCondition {
+    pub(crate) fn shard_condition(&self, shard: ShardRef, node_id: &str) -> ShardCondition {
         let logs = self.storage(node_id).and_then(|storage| storage.logs.get(&shard));
         logs.map(|logs| logs.condition).unwrap_or_default()
     }
 
     /// Whether a member serves without delay, or would as the new leader.
-    pub fn readiness(&self, shard: ShardRef, node_id: &str) -> Readiness {
+    pub(crate) fn readiness(&self, shard: ShardRef, node_id: &str) -> Readiness {
         let Some(known) = self.shards.get(&shard) else { return Readiness::Loaded };
         let logs = self.storage(node_id).and_then(|storage| storage.logs.get(&shard));
         let status = self.replica(known, node_id).filter(|_| known.row.leader != node_id);
@@ -46,7 +46,7 @@ impl Supervisor {
 
     /// What a rolling restart must wait for on this broker. It never waits for a copy that only moves a shard, or for a
     /// shard that cannot survive any broker's stop.
-    pub fn sync_status(&self, node_id: &str, now: Duration) -> SyncStatus {
+    pub(crate) fn sync_status(&self, node_id: &str, now: Duration) -> SyncStatus {
         let mut status = SyncStatus::default();
         let is_shared =
             |shard: &&super::Shard| shard.row.has_member(node_id) && !shard.row.replicas.is_empty();
@@ -78,7 +78,7 @@ impl Supervisor {
 
     /// The brokers that might have to lead more keys than they can hold. Any follower may win an election, so each needs room
     /// for all the shards that it follows from one broker.
-    pub fn key_shortages(&self) -> Vec<Shortage<'_>> {
+    pub(crate) fn key_shortages(&self) -> Vec<Shortage<'_>> {
         let mut led = BTreeMap::<&str, u64>::new();
         let mut followed = BTreeMap::<&str, BTreeMap<&str, u64>>::new();
         for row in self.rows() {

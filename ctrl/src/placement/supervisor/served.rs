@@ -8,7 +8,7 @@ use super::{Broker, ShardState, Supervisor};
 
 impl Supervisor {
     /// Takes a report, unless it is from a process that has been replaced.
-    pub fn report_routes(&mut self, node_id: &str, report: RoutesReport) {
+    pub(crate) fn report_routes(&mut self, node_id: &str, report: RoutesReport) {
         if let Some(broker) =
             self.brokers.get_mut(node_id).filter(|broker| broker.process() == Some(report.process))
         {
@@ -16,17 +16,17 @@ impl Supervisor {
         }
     }
 
-    pub fn is_serving(&self, shard: ShardRef, now: Duration) -> bool {
+    pub(crate) fn is_serving(&self, shard: ShardRef, now: Duration) -> bool {
         self.condition(shard, now).is_some_and(|condition| condition.state == ShardState::Serving)
     }
 
     /// Whether every running broker routes by the assignment changes below `next_seq`.
-    pub fn is_routed(&self, next_seq: u64, now: Duration) -> bool {
+    pub(crate) fn is_routed(&self, next_seq: u64, now: Duration) -> bool {
         self.have_all_reported(now, |report| report.next_seq >= next_seq)
     }
 
     /// Whether every running broker applies the changes to streams or caches below `next_seq`.
-    pub fn is_applied(&self, kind: ResourceKind, next_seq: u64, now: Duration) -> bool {
+    pub(crate) fn is_applied(&self, kind: ResourceKind, next_seq: u64, now: Duration) -> bool {
         self.have_all_reported(now, |report| {
             let applied = match kind {
                 ResourceKind::Stream => report.streams_next_seq,

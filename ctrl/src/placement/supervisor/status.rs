@@ -13,7 +13,7 @@ const FIRST_REPORTS_WAIT: Duration = Duration::from_secs(5);
 
 /// Whether a shard accepts requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ShardState {
+pub(crate) enum ShardState {
     Serving,
     /// It has no voters yet.
     Creating,
@@ -28,7 +28,7 @@ pub enum ShardState {
 
 /// Whether a replica is up to date.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ReplicaState {
+pub(crate) enum ReplicaState {
     InSync,
     CatchingUp,
     /// Its broker is up but has not reported it yet.
@@ -53,7 +53,7 @@ pub enum ReplicaState {
 
 /// The state of a shard and its replicas.
 #[derive(Clone, Debug)]
-pub struct Condition<'a> {
+pub(crate) struct Condition<'a> {
     pub state: ShardState,
     /// Leader first.
     pub replicas: Vec<ReplicaCondition<'a>>,
@@ -61,7 +61,7 @@ pub struct Condition<'a> {
 
 /// The state of one member's replica.
 #[derive(Clone, Copy, Debug)]
-pub struct ReplicaCondition<'a> {
+pub(crate) struct ReplicaCondition<'a> {
     pub node_id: &'a str,
     pub state: ReplicaState,
     pub lag: Option<u64>,
@@ -72,7 +72,7 @@ pub struct ReplicaCondition<'a> {
 
 impl Supervisor {
     /// The brokers that have found records of the shard damaged on every replica, and have not restarted since.
-    pub fn gap_reporters(&self, shard: ShardRef) -> impl Iterator<Item = &str> {
+    pub(crate) fn gap_reporters(&self, shard: ShardRef) -> impl Iterator<Item = &str> {
         let reporters = self.shards.get(&shard).into_iter().flat_map(|shard| &shard.contents.gap_reporters);
         let is_current =
             |broker: &super::Broker, process| broker.node.is_serving() && broker.process() == Some(process);
@@ -84,7 +84,7 @@ impl Supervisor {
     }
 
     /// Describes the lost records in a broker's report that its earlier reports did not count.
-    pub fn new_losses(&self, node_id: &str, replicas: &[ReplicaStatus]) -> Vec<String> {
+    pub(crate) fn new_losses(&self, node_id: &str, replicas: &[ReplicaStatus]) -> Vec<String> {
         let describe = |status: &ReplicaStatus| {
             let shard = self.shards.get(&status.shard).filter(|shard| shard.row.has_member(node_id))?;
             let gap = shard.contents.gap_reporters.get(node_id);
@@ -99,7 +99,7 @@ impl Supervisor {
     }
 
     /// The load of every broker that has a shard.
-    pub fn loads(&self) -> BTreeMap<&str, NodeLoad> {
+    pub(crate) fn loads(&self) -> BTreeMap<&str, NodeLoad> {
         let mut loads = BTreeMap::<&str, NodeLoad>::new();
         for row in self.rows() {
             loads.entry(&row.leader).or_default().leaders += 1;
@@ -109,7 +109,7 @@ impl Supervisor {
     }
 
     /// Whether a broker is running. One that has neither a peer listener nor load reports is up until it expires.
-    pub fn is_up(&self, node_id: &str, now: Duration) -> bool {
+    pub(crate) fn is_up(&self, node_id: &str, now: Duration) -> bool {
         let Some(broker) = self.brokers.get(node_id).filter(|_| !self.is_silent(node_id, now)) else {
             return false;
         };
@@ -120,7 +120,7 @@ impl Supervisor {
     }
 
     /// Whether a broker that was serving before this instance started may be about to report, wholly or in part.
-    pub fn awaits_first_reports(&self, now: Duration, wall_millis: u64) -> bool {
+    pub(crate) fn awaits_first_reports(&self, now: Duration, wall_millis: u64) -> bool {
         let age = now.saturating_sub(self.started_at);
         let started_millis = wall_millis.saturating_sub(age.as_millis() as u64);
         let is_expected = |node_id: &str| {
@@ -141,7 +141,7 @@ impl Supervisor {
     }
 
     /// The state of a shard, if it is assigned.
-    pub fn condition(&self, shard: ShardRef, now: Duration) -> Option<Condition<'_>> {
+    pub(crate) fn condition(&self, shard: ShardRef, now: Duration) -> Option<Condition<'_>> {
         let shard = self.shards.get(&shard)?;
         let node_id = &shard.row.leader;
         let Some(quorum) = &shard.row.quorum else { return Some(self.unreplicated_condition(shard, now)) };
@@ -251,7 +251,7 @@ impl Supervisor {
 
 impl ReplicaState {
     /// Whether it counts towards a majority, or is about to.
-    pub fn can_vote(self) -> bool {
+    pub(crate) fn can_vote(self) -> bool {
         matches!(
             self,
             ReplicaState::InSync

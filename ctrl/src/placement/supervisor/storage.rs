@@ -47,23 +47,23 @@ pub struct Logs {
 
 /// What is wrong with one replica's logs.
 #[derive(Clone, Copy, Debug)]
-pub struct Fault<'a> {
+pub(crate) struct Fault<'a> {
     pub kind: StorageFault,
     pub volume: Option<&'a str>,
 }
 
 impl Fault<'_> {
-    pub fn blocks_reads(self) -> bool {
+    pub(crate) fn blocks_reads(self) -> bool {
         matches!(self.kind, StorageFault::Missing | StorageFault::Refused)
     }
 
-    pub fn blocks_writes(self) -> bool {
+    pub(crate) fn blocks_writes(self) -> bool {
         self.impairs()
             && !matches!(self.kind, StorageFault::Damaged | StorageFault::Unreadable | StorageFault::Other)
     }
 
     /// Whether the replica may fail some requests.
-    pub fn impairs(self) -> bool {
+    pub(crate) fn impairs(self) -> bool {
         self.kind != StorageFault::Uncompacted
     }
 }
@@ -93,7 +93,7 @@ impl Supervisor {
     }
 
     /// The volumes of a broker, as it last reported them.
-    pub fn volumes(&self, node_id: &str) -> &[VolumeSample] {
+    pub(crate) fn volumes(&self, node_id: &str) -> &[VolumeSample] {
         self.storage(node_id).map_or(&[], |storage| &storage.volumes)
     }
 
@@ -121,7 +121,7 @@ impl Supervisor {
 
     /// Adds the shards that a broker must not let grow. A write that no majority can store would cost its shard the leader,
     /// and with it reads and trims, so the leader refuses it first.
-    pub fn order_holds(&self, node_id: &str, now: Duration, ack: &mut LoadAck) {
+    pub(crate) fn order_holds(&self, node_id: &str, now: Duration, ack: &mut LoadAck) {
         let storages = self.brokers.values().filter_map(|broker| broker.storage.as_ref());
         let faults = storages.flat_map(|storage| &storage.faults);
         let full: BTreeSet<ShardRef> =
@@ -170,7 +170,7 @@ impl Supervisor {
 
     /// The largest new replica that a broker can take, if that is known. Until its first load report, only the free
     /// space of its fullest volume is.
-    pub fn room_bytes(&self, node_id: &str, now: Duration) -> Option<u64> {
+    pub(crate) fn room_bytes(&self, node_id: &str, now: Duration) -> Option<u64> {
         let roomiest = self.volumes(node_id).iter().filter_map(VolumeSample::room_bytes).max();
         roomiest.or_else(|| self.contact(node_id, now)?.free_bytes)
     }

@@ -14,7 +14,7 @@ use super::{Cause, Decision, Shard, Supervisor};
 
 impl Supervisor {
     /// The members that are verifying their logs, so that another one can leave.
-    pub fn verifying(&self, shard: ShardRef) -> impl Iterator<Item = &String> {
+    pub(crate) fn verifying(&self, shard: ShardRef) -> impl Iterator<Item = &String> {
         let row = self.row(shard);
         let quorum = row.and_then(|row| row.quorum.as_ref()).filter(|quorum| quorum.verification != 0);
         quorum.into_iter().flat_map(|quorum| {

@@ -28,7 +28,7 @@ const BALANCED_WITHIN: f64 = 0.9;
 /// The stored orders for one broker's volumes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct VolumeQueue {
+pub(crate) struct VolumeQueue {
     /// By volume id: whether the broker has reported it empty, so that it may start without it.
     pub draining: BTreeMap<String, bool>,
     pub balancing: bool,
@@ -36,7 +36,7 @@ pub struct VolumeQueue {
 }
 
 impl VolumeQueue {
-    pub fn orders(&self) -> VolumeOrders {
+    pub(crate) fn orders(&self) -> VolumeOrders {
         VolumeOrders { draining: self.draining.keys().cloned().collect(), moves: self.moves.clone() }
     }
 }
@@ -73,18 +73,18 @@ struct Planner<'a> {
 
 impl Supervisor {
     /// The stored orders of a broker, as last passed to `set_volume_queue`.
-    pub fn volume_queue(&self, node_id: &str) -> Option<&VolumeQueue> {
+    pub(crate) fn volume_queue(&self, node_id: &str) -> Option<&VolumeQueue> {
         self.brokers.get(node_id).map(|broker| &broker.queue)
     }
 
-    pub fn set_volume_queue(&mut self, node_id: &str, queue: VolumeQueue) {
+    pub(crate) fn set_volume_queue(&mut self, node_id: &str, queue: VolumeQueue) {
         if let Some(broker) = self.brokers.get_mut(node_id) {
             broker.queue = queue;
         }
     }
 
     /// `queue` after the broker's latest report: without the finished moves, and with the next ones.
-    pub fn advance_volume_queue(&self, node_id: &str, queue: &VolumeQueue) -> VolumeQueue {
+    pub(crate) fn advance_volume_queue(&self, node_id: &str, queue: &VolumeQueue) -> VolumeQueue {
         let Some(storage) = self.storage(node_id) else { return queue.clone() };
         let failing = storage.moves.values().filter(|progress| progress.error.is_some()).count();
         let planner =
@@ -109,7 +109,7 @@ impl Supervisor {
     }
 
     /// The moves that `queue` leads to, in order.
-    pub fn volume_moves(&self, node_id: &str, queue: &VolumeQueue) -> Vec<VolumeMoveView> {
+    pub(crate) fn volume_moves(&self, node_id: &str, queue: &VolumeQueue) -> Vec<VolumeMoveView> {
         let Some(storage) = self.storage(node_id) else { return Vec::new() };
         let view = |planned: &Planned| {
             let progress = storage.moves.get(&planned.shard);
@@ -167,7 +167,7 @@ impl Supervisor {
     }
 
     /// Adds a drain to `queue`.
-    pub fn drain_volume(
+    pub(crate) fn drain_volume(
         &self,
         node_id: &str,
         volume: &VolumeSample,
@@ -187,7 +187,7 @@ impl Supervisor {
     }
 
     /// Adds one shard's move to `queue`, in place of any other of that shard.
-    pub fn move_to_volume(
+    pub(crate) fn move_to_volume(
         &self,
         node_id: &str,
         shard: ShardRef,
@@ -216,7 +216,7 @@ impl Supervisor {
     }
 
     /// Whether a broker that is up has been given a shard, but has not reported its log yet.
-    pub fn awaits_log(&self, node_id: &str, shard: ShardRef, now: Duration) -> bool {
+    pub(crate) fn awaits_log(&self, node_id: &str, shard: ShardRef, now: Duration) -> bool {
         self.is_up(node_id, now)
             && self.row(shard).is_some_and(|row| row.has_member(node_id))
             && self.storage(node_id).is_none_or(|storage| !storage.logs.contains_key(&shard))
@@ -255,7 +255,7 @@ impl Supervisor {
 }
 
 /// Finds one of a broker's `volumes` by its path, or by the end of its path.
-pub fn find_volume<'a>(
+pub(crate) fn find_volume<'a>(
     volumes: &'a [VolumeSample],
     node_id: &str,
     path: &str,

@@ -26,7 +26,7 @@ struct Reading {
 
 /// The state of one volume.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VolumeState {
+pub(crate) enum VolumeState {
     Ok,
     /// At its recent rate, it will be full within an hour.
     Filling,
@@ -40,14 +40,14 @@ pub enum VolumeState {
 
 /// One volume, as its broker last reported it.
 #[derive(Clone, Copy, Debug)]
-pub struct VolumeCondition<'a> {
+pub(crate) struct VolumeCondition<'a> {
     pub sample: &'a VolumeSample,
     pub state: VolumeState,
     pub full_in: Option<Duration>,
 }
 
 impl Trend {
-    pub fn add(&mut self, volume: &VolumeSample, at: Duration) {
+    pub(crate) fn add(&mut self, volume: &VolumeSample, at: Duration) {
         let is_due = self.0.back().is_none_or(|last| at >= last.at + INTERVAL);
         let Some(free_bytes) = volume.free_bytes.filter(|_| is_due) else { return };
         if self.0.len() > 2 * HALF {
@@ -69,7 +69,7 @@ impl Trend {
 
 impl Supervisor {
     /// The volumes of one broker, in its own order.
-    pub fn volume_conditions(&self, node_id: &str) -> impl Iterator<Item = VolumeCondition<'_>> {
+    pub(crate) fn volume_conditions(&self, node_id: &str) -> impl Iterator<Item = VolumeCondition<'_>> {
         let trends = self.brokers.get(node_id).map_or(&[][..], |broker| &broker.trends);
         let queue = self.volume_queue(node_id);
         let faults = self.storage(node_id).into_iter().flat_map(|storage| storage.faults.values());
@@ -99,7 +99,7 @@ impl Supervisor {
     }
 
     /// What a broker must give up before one of its volumes is no longer short of space. 0 if one has enough.
-    pub fn shortfall_bytes(&self, node_id: &str) -> u64 {
+    pub(crate) fn shortfall_bytes(&self, node_id: &str) -> u64 {
         let shortfall = |VolumeCondition { sample, state, .. }| match state {
             VolumeState::Ok => Some(0),
             VolumeState::Filling | VolumeState::Low | VolumeState::Faulty(StorageFault::Full) => {
@@ -119,7 +119,7 @@ impl Supervisor {
     }
 
     /// The volumes of one broker, with the shards on them.
-    pub fn volume_views(&self, node_id: &str, now: Duration) -> Vec<VolumeView> {
+    pub(crate) fn volume_views(&self, node_id: &str, now: Duration) -> Vec<VolumeView> {
         let up = self.is_up(node_id, now);
         let view = |VolumeCondition { sample, state, full_in }| VolumeView {
             node_id: node_id.to_owned(),

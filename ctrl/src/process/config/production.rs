@@ -150,16 +150,16 @@ impl Config {
         }
     }
 
-    pub fn postgres(&self) -> Option<PostgresSettings> {
+    pub(crate) fn postgres(&self) -> Option<PostgresSettings> {
         self.postgres_url.clone().map(|url| PostgresSettings { url, ca_file: self.postgres_ca.clone() })
     }
 
     /// [`Config::settings`] with the store key.
-    pub fn settings_with_key(&self) -> Result<Settings, String> {
+    pub(crate) fn settings_with_key(&self) -> Result<Settings, String> {
         Ok(Settings { vault: Vault::read(self.store_key_file.as_deref())?, ..self.settings() })
     }
 
-    pub fn serves_tls(&self) -> bool {
+    pub(crate) fn serves_tls(&self) -> bool {
         self.tls_auto || self.tls_cert.is_some() || self.join_token_file.is_some()
     }
 
@@ -185,7 +185,7 @@ impl Config {
     }
 
     /// The names in the instance's own certificate.
-    pub fn certificate_names(&self) -> Vec<String> {
+    pub(crate) fn certificate_names(&self) -> Vec<String> {
         let bound =
             self.peer_bind.iter().chain([&self.bind]).map(SocketAddr::ip).filter(|ip| !ip.is_unspecified());
         let listed = self

@@ -136,25 +136,25 @@ fn check_numbers(config: &Config) -> Result<(), ConfigError> {
 
 impl Config {
     /// The directory of the durable store, or `None` for memory and PostgreSQL.
-    pub fn store_folder(&self) -> Option<PathBuf> {
+    pub(crate) fn store_folder(&self) -> Option<PathBuf> {
         self.data_dir
             .clone()
             .filter(|_| matches!(self.backend(), StorageBackend::Sled | StorageBackend::Raft))
     }
 
     /// The pause between the signal and draining.
-    pub fn predrain(&self) -> Duration {
+    pub(crate) fn predrain(&self) -> Duration {
         let default = if self.dev { 0 } else { PREDRAIN_MS };
         Duration::from_millis(self.shutdown_predrain_ms.unwrap_or(default))
     }
 
     /// How long requests in flight have to finish once draining begins.
-    pub fn drain_timeout(&self) -> Duration {
+    pub(crate) fn drain_timeout(&self) -> Duration {
         Duration::from_millis(self.shutdown_drain_timeout_ms)
     }
 
     /// Address of the bootstrap listener, if there is one.
-    pub fn bootstrap_listener(&self) -> Option<SocketAddr> {
+    pub(crate) fn bootstrap_listener(&self) -> Option<SocketAddr> {
         self.bootstrap_enabled.then_some(self.bootstrap_bind)
     }
 

@@ -20,7 +20,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 const JOIN_RETRY: Duration = Duration::from_millis(250);
 
 /// A store that is open, or can be once the instance knows its address.
-pub enum Backend {
+pub(crate) enum Backend {
     /// With its embedded store, if it has one.
     Standalone(Arc<ControlPlane>, Option<Arc<StandaloneStore>>),
     Raft(Box<SledStore>),
@@ -28,7 +28,7 @@ pub enum Backend {
 }
 
 impl Backend {
-    pub fn open(config: &Config, settings: &Settings) -> Result<Backend, ServiceError> {
+    pub(crate) fn open(config: &Config, settings: &Settings) -> Result<Backend, ServiceError> {
         if config.postgres().is_some() {
             // Not a rule of the configuration, because `restore` and `recover` listen nowhere.
             if config.bind.ip().is_unspecified() && config.advertise_host.is_none() {
@@ -63,7 +63,7 @@ impl Backend {
     }
 
     /// Starts a shared store on `runtime`. Returns `None` for a standalone one.
-    pub async fn start(
+    pub(crate) async fn start(
         self,
         config: &Config,
         address: &Instance,

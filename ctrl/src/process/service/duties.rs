@@ -32,7 +32,7 @@ const HANDOVER_POLL: Duration = Duration::from_millis(5);
 const EXPIRY_CHECK: Duration = Duration::from_secs(60);
 
 /// Starts the loops of an active instance. They end when its control plane drains.
-pub fn start_loops(plane: &Arc<ControlPlane>) -> Vec<JoinHandle<()>> {
+pub(crate) fn start_loops(plane: &Arc<ControlPlane>) -> Vec<JoinHandle<()>> {
     vec![
         tokio::spawn(reconcile::place_shards(Arc::clone(plane))),
         tokio::spawn(reconcile::sweep_leases(Arc::clone(plane))),
@@ -43,7 +43,7 @@ pub fn start_loops(plane: &Arc<ControlPlane>) -> Vec<JoinHandle<()>> {
 }
 
 /// Serves while this instance is active and forwards while it is not. Returns only if it must exit.
-pub async fn follow_role(
+pub(crate) async fn follow_role(
     front: Arc<Front>,
     group: Group,
     settings: Settings,
@@ -77,7 +77,7 @@ pub async fn follow_role(
 
 /// Moves the catalog of a standalone instance into a Raft group when another instance asks to join. Requests wait
 /// meanwhile, as they do during a takeover. Returns only if the instance must exit.
-pub async fn become_member(
+pub(crate) async fn become_member(
     front: Arc<Front>,
     store: Arc<StandaloneStore>,
     config: Config,
@@ -163,7 +163,7 @@ async fn tend_group(plane: Arc<ControlPlane>, group: Group) {
 }
 
 /// Stores the addresses that brokers follow.
-pub async fn announce_instances(plane: &ControlPlane, mut instances: Vec<Instance>) {
+pub(crate) async fn announce_instances(plane: &ControlPlane, mut instances: Vec<Instance>) {
     instances.retain(|instance| !instance.peer_url.is_empty());
     instances.sort();
     instances.dedup();
@@ -215,7 +215,7 @@ fn note(plane: &ControlPlane, outcome: Result<(), WriteError>) {
 }
 
 /// Loads changed certificate files and renews the instance's own certificate. Returns if that is impossible.
-pub async fn keep_certificates(
+pub(crate) async fn keep_certificates(
     front: Arc<Front>,
     mut certificates: Certificates,
     settings: Settings,

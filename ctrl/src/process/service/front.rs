@@ -34,13 +34,13 @@ const RETRY_GAP: Duration = Duration::from_millis(25);
 /// Carries the client's [`Origin`] in a forwarded request.
 const ORIGIN_HEADER: &str = "x-felix-origin";
 /// Bodies above the usual limit that a standby holds at once.
-pub const LARGE_BODIES_MAX: usize = 8;
+pub(crate) const LARGE_BODIES_MAX: usize = 8;
 /// The deletion of a tenant is one entry, however many shards it has.
 const RAFT_BYTES_MAX: usize = 512 << 20;
 
 /// A listener.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Door {
+pub(crate) enum Door {
     Api,
     Peers,
     Bootstrap,
@@ -49,7 +49,7 @@ pub enum Door {
 
 /// Who serves requests.
 #[derive(Clone, Default)]
-pub enum Serving {
+pub(crate) enum Serving {
     #[default]
     Nobody,
     Here(Arc<Active>),
@@ -58,7 +58,7 @@ pub enum Serving {
 }
 
 /// The routes of the active instance.
-pub struct Active {
+pub(crate) struct Active {
     pub plane: Arc<ControlPlane>,
     /// `None` for a standalone instance.
     pub confirmer: Option<Arc<Confirmer>>,
@@ -68,13 +68,13 @@ pub struct Active {
 }
 
 impl Active {
-    pub fn new(plane: Arc<ControlPlane>, confirmer: Option<Arc<Confirmer>>) -> Arc<Active> {
+    pub(crate) fn new(plane: Arc<ControlPlane>, confirmer: Option<Arc<Confirmer>>) -> Arc<Active> {
         let [public, bootstrap, operations] =
             [api::public, api::bootstrap, api::operations].map(|routes| routes(Arc::clone(&plane)));
         Arc::new(Active { plane, confirmer, public, bootstrap, operations })
     }
 
-    pub async fn confirm(&self) -> bool {
+    pub(crate) async fn confirm(&self) -> bool {
         match &self.confirmer {
             Some(confirmer) => confirmer.confirm().await,
             None => true,
@@ -83,7 +83,7 @@ impl Active {
 }
 
 /// What all listeners share.
-pub struct Front {
+pub(crate) struct Front {
     pub serving: watch::Sender<Serving>,
     pub draining: watch::Sender<bool>,
     /// A standalone instance gets one when a second instance joins it.
@@ -102,7 +102,7 @@ struct Buffered<'a> {
 }
 
 impl Front {
-    pub async fn handle(&self, door: Door, origin: Origin, request: Request) -> Response {
+    pub(crate) async fn handle(&self, door: Door, origin: Origin, request: Request) -> Response {
         let id = request::request_id(request.headers());
         self.route(door, origin, request).await.unwrap_or_else(|error| request::error_response(error, &id))
     }

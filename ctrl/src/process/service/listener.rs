@@ -40,14 +40,14 @@ const USE_HTTPS: &[u8] =
     {\"code\":\"validation_error\",\"message\":\"this port serves TLS; use https://\"}";
 
 /// One listener and its connections.
-pub struct Listening {
+pub(crate) struct Listening {
     closing: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl Listening {
     /// Serves on the current runtime.
-    pub fn begin(
+    pub(crate) fn begin(
         listener: std::net::TcpListener,
         door: Door,
         front: &Arc<Front>,
@@ -63,13 +63,13 @@ impl Listening {
     }
 
     /// Stops accepting connections and requests, and waits for those in flight.
-    pub async fn close(self) {
+    pub(crate) async fn close(self) {
         self.closing.send_replace(true);
         let _ = self.task.await;
     }
 
     /// Ends it without waiting.
-    pub fn stop(self) {
+    pub(crate) fn stop(self) {
         self.task.abort();
     }
 }

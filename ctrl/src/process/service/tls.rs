@@ -28,12 +28,12 @@ use crate::process::plane::Settings;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `None` until there is a certificate.
-pub type ServerWatch = watch::Receiver<Option<Arc<ServerConfig>>>;
+pub(crate) type ServerWatch = watch::Receiver<Option<Arc<ServerConfig>>>;
 type Outcome<T> = Result<T, Box<dyn Error + Send + Sync>>;
 
 /// What listeners and clients use.
 #[derive(Clone)]
-pub struct Tls {
+pub(crate) struct Tls {
     api: Option<ServerWatch>,
     peers: ServerWatch,
     /// For other instances.
@@ -44,7 +44,7 @@ pub struct Tls {
 
 impl Tls {
     /// `None` for plain HTTP.
-    pub fn server(&self, door: Door) -> Option<ServerWatch> {
+    pub(crate) fn server(&self, door: Door) -> Option<ServerWatch> {
         match door {
             Door::Api => self.api.clone(),
             Door::Peers => Some(self.peers.clone()),
@@ -54,7 +54,7 @@ impl Tls {
 }
 
 /// Keeps a [`Tls`] up to date.
-pub struct Certificates {
+pub(crate) struct Certificates {
     api: watch::Sender<Option<Arc<ServerConfig>>>,
     peers: watch::Sender<Option<Arc<ServerConfig>>>,
     http: watch::Sender<Option<reqwest::Client>>,
@@ -68,7 +68,7 @@ pub struct Certificates {
 }
 
 impl Certificates {
-    pub fn new(config: &Config) -> Result<(Certificates, Tls), String> {
+    pub(crate) fn new(config: &Config) -> Result<(Certificates, Tls), String> {
         let mut certificates = Certificates {
             api: watch::Sender::default(),
             peers: watch::Sender::default(),
@@ -91,7 +91,7 @@ impl Certificates {
     }
 
     /// Uses `tls_cert` and `tls_key` if they have changed. An unusable pair is reported once.
-    pub fn reload_files(&mut self) -> Result<(), String> {
+    pub(crate) fn reload_files(&mut self) -> Result<(), String> {
         let Some([cert, key]) = &self.files else { return Ok(()) };
         let read = |path: &Path| read_pem(path).map_err(|error| format!("{}: {error}", path.display()));
         let found = [read(cert), read(key)];
@@ -114,12 +114,12 @@ impl Certificates {
         Ok(())
     }
 
-    pub fn has_own(&self) -> bool {
+    pub(crate) fn has_own(&self) -> bool {
         self.ca_version > 0
     }
 
     /// Issues this instance a certificate if one is due.
-    pub fn renew(&mut self, authority: &Authority, settings: &Settings) -> Outcome<()> {
+    pub(crate) fn renew(&mut self, authority: &Authority, settings: &Settings) -> Outcome<()> {
         let (issued_at, lifetime_s) = (clock::wall().as_secs(), settings.certificate_ttl.as_secs());
         if authority.version == self.ca_version && issued_at < self.renew_at {
             return Ok(());
@@ -157,7 +157,7 @@ impl Certificates {
 }
 
 /// A client for the instances under this CA.
-pub fn client(ca_pem: &str) -> reqwest::Result<reqwest::ClientBuilder> {
+pub(crate) fn client(ca_pem: &str) -> reqwest::Result<reqwest::ClientBuilder> {
     let builder = reqwest::Client::builder()
         .no_proxy()
         .redirect(reqwest::redirect::Policy::none())
@@ -181,7 +181,7 @@ fn has_expired(chain: &[u8]) -> bool {
 }
 
 /// Who a certificate belongs to. The handshake has verified it, and with it the name of its issuer.
-pub fn identify(leaf: &CertificateDer<'_>) -> Option<Peer> {
+pub(crate) fn identify(leaf: &CertificateDer<'_>) -> Option<Peer> {
     let (_, leaf) = x509_parser::parse_x509_certificate(leaf).ok()?;
     if leaf.issuer().iter_common_name().next()?.as_str().ok()?.starts_with(Purpose::ControlPlane.issuer()) {
         return Some(Peer::Instance);

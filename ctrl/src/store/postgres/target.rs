@@ -23,7 +23,7 @@ const INVALID: &str = "postgres_url: expected postgres://USER:PASSWORD@HOST/DATA
 
 /// How to reach the database.
 #[derive(Clone)]
-pub struct PostgresSettings {
+pub(crate) struct PostgresSettings {
     pub url: String,
     /// Replaces the system's CAs, and the URL's `sslrootcert`.
     pub ca_file: Option<PathBuf>,

@@ -21,7 +21,7 @@ use crate::store::{Batch, MemoryStore, SledStore, Store, StoreError, Want, row};
 const AUTHORITY_FILE: &str = "authority";
 
 /// An open member that does not run yet.
-pub struct RaftFiles {
+pub(crate) struct RaftFiles {
     pub(super) log: Log,
     pub(super) machine: Machine,
     directory: PathBuf,
@@ -31,7 +31,7 @@ pub struct RaftFiles {
 
 impl RaftFiles {
     /// Whether this store belongs to a Raft member.
-    pub fn exist(sled: &SledStore) -> Result<bool, StoreError> {
+    pub(crate) fn exist(sled: &SledStore) -> Result<bool, StoreError> {
         match sled.path().join("raft").exists() {
             false if has(sled, row::moved_to_raft())? => Err(super::damaged(&sled.path().join("raft"))),
             exists => Ok(exists),
@@ -39,7 +39,7 @@ impl RaftFiles {
     }
 
     /// Opens the member. A new one founds a group with the store's catalog at `founder`, or else waits to be added.
-    pub fn open(sled: SledStore, founder: Option<&Instance>) -> Result<RaftFiles, StoreError> {
+    pub(crate) fn open(sled: SledStore, founder: Option<&Instance>) -> Result<RaftFiles, StoreError> {
         let directory = sled.path().join("raft");
         if !RaftFiles::exist(&sled)? {
             if founder.is_none() && has(&sled, row::cluster_id())? {
@@ -75,17 +75,17 @@ impl RaftFiles {
         Ok(files)
     }
 
-    pub fn member(&self) -> u64 {
+    pub(crate) fn member(&self) -> u64 {
         self.log.contents().member
     }
 
     /// The term and index of the last entry. After a lost majority, the highest is the best to recover from.
-    pub fn last_entry(&self) -> Option<[u64; 2]> {
+    pub(crate) fn last_entry(&self) -> Option<[u64; 2]> {
         self.log.contents().last().map(|id| [id.leader_id.term, id.index])
     }
 
     /// The catalog with every logged entry applied, committed or not.
-    pub fn replay(&self) -> Result<MemoryStore, StoreError> {
+    pub(crate) fn replay(&self) -> Result<MemoryStore, StoreError> {
         for entry in
             self.log.contents().entries.values().filter(|entry| Some(entry.log_id) > self.machine.applied)
         {
@@ -97,14 +97,14 @@ impl RaftFiles {
     }
 
     /// Makes this a standalone store with `rows`. The Raft files are moved aside, and their new path is returned.
-    pub fn leave(self, rows: &MemoryStore) -> Result<PathBuf, StoreError> {
+    pub(crate) fn leave(self, rows: &MemoryStore) -> Result<PathBuf, StoreError> {
         self.sled.replace(rows)?;
         let aside = self.directory.with_file_name(format!("raft-{}", clock::wall_micros()));
         fs::rename(&self.directory, &aside).and_then(|()| sync_parent(&aside)).map_err(io_error)?;
         Ok(aside)
     }
 
-    pub fn authority_file(&self) -> AuthorityFile {
+    pub(crate) fn authority_file(&self) -> AuthorityFile {
         AuthorityFile(self.directory.join(AUTHORITY_FILE))
     }
 
@@ -114,10 +114,10 @@ impl RaftFiles {
 }
 
 /// A copy of the newest CAs. A member needs its certificate before it can learn which entries are committed.
-pub struct AuthorityFile(PathBuf);
+pub(crate) struct AuthorityFile(PathBuf);
 
 impl AuthorityFile {
-    pub fn read(&self) -> Result<Option<Authority>, StoreError> {
+    pub(crate) fn read(&self) -> Result<Option<Authority>, StoreError> {
         match fs::read(&self.0) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             read => super::record::decode(&read.map_err(io_error)?)
@@ -126,7 +126,7 @@ impl AuthorityFile {
         }
     }
 
-    pub fn write(&self, authority: &Authority) -> Result<(), StoreError> {
+    pub(crate) fn write(&self, authority: &Authority) -> Result<(), StoreError> {
         write_private(&self.0, &super::record::encode(authority)).map_err(io_error)
     }
 }

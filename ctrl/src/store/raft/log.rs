@@ -23,7 +23,7 @@ use crate::store::StoreError;
 const FILE_NAME: &str = "log";
 
 #[derive(Clone)]
-pub struct Log {
+pub(crate) struct Log {
     path: PathBuf,
     contents: Arc<Mutex<Contents>>,
     /// The last entry in the snapshot on disk, once the log is paired with its state machine.
@@ -31,7 +31,7 @@ pub struct Log {
 }
 
 #[derive(Default)]
-pub struct Contents {
+pub(crate) struct Contents {
     pub member: u64,
     vote: Option<Vote<u64>>,
     pub purged: Option<LogId<u64>>,
@@ -42,7 +42,7 @@ pub struct Contents {
 
 impl Log {
     /// Writes the log of a new member. A founder's first entry is in its snapshot.
-    pub fn create(directory: &Path, member: u64, first: Option<LogId<u64>>) -> io::Result<()> {
+    pub(crate) fn create(directory: &Path, member: u64, first: Option<LogId<u64>>) -> io::Result<()> {
         let vote = first.map(|first| Vote::new(first.leader_id.term, member));
         write_private(
             &directory.join(FILE_NAME),
@@ -50,7 +50,7 @@ impl Log {
         )
     }
 
-    pub fn open(directory: &Path) -> Result<Log, StoreError> {
+    pub(crate) fn open(directory: &Path) -> Result<Log, StoreError> {
         let path = directory.join(FILE_NAME);
         let failed = |error: io::Error| StoreError::Open(format!("{}: {error}", path.display()));
         let bytes = fs::read(&path).map_err(failed)?;
@@ -75,7 +75,7 @@ impl Log {
         Ok(Log { path, contents: Arc::new(Mutex::new(contents)), snapshot: None })
     }
 
-    pub fn contents(&self) -> MutexGuard<'_, Contents> {
+    pub(crate) fn contents(&self) -> MutexGuard<'_, Contents> {
         self.contents.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -98,7 +98,7 @@ impl Log {
 }
 
 impl Contents {
-    pub fn last(&self) -> Option<LogId<u64>> {
+    pub(crate) fn last(&self) -> Option<LogId<u64>> {
         self.entries.last_key_value().map(|(_, entry)| entry.log_id).or(self.purged)
     }
 

@@ -33,7 +33,7 @@ type Failure<E> = RPCError<u64, Instance, RaftError<u64, E>>;
 type Outcome<T, E = openraft::error::Infallible> = Result<T, Failure<E>>;
 
 #[derive(Clone)]
-pub struct Network {
+pub(crate) struct Network {
     /// A client with this instance's certificate, once it has one.
     pub http: watch::Receiver<Option<reqwest::Client>>,
     /// When each member last responded, since boot.
@@ -41,7 +41,7 @@ pub struct Network {
 }
 
 impl Network {
-    pub fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
+    pub(crate) fn heard(&self) -> MutexGuard<'_, BTreeMap<u64, Duration>> {
         self.heard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -53,7 +53,7 @@ struct Target {
     url: String,
 }
 
-pub struct Connection {
+pub(crate) struct Connection {
     target: Target,
     append: Option<Append>,
 }
@@ -160,7 +160,7 @@ impl Target {
 }
 
 /// Serves a request of another instance. Returns `None` if it is not understood, or its sender is ignored.
-pub async fn serve(raft: &Raft<Types>, senders: &Senders, name: &str, body: &[u8]) -> Option<Vec<u8>> {
+pub(crate) async fn serve(raft: &Raft<Types>, senders: &Senders, name: &str, body: &[u8]) -> Option<Vec<u8>> {
     let admit = |vote: &Vote<u64>| {
         let (sender, members) =
             (vote.leader_id.voted_for(), Arc::clone(&raft.metrics().borrow().membership_config));

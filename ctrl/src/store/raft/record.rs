@@ -17,12 +17,12 @@ use super::Entry;
 use crate::access::vault::fingerprint;
 
 /// The version of this encoding.
-pub const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 1;
 
 /// A line of the file `log`.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Record {
+pub(crate) enum Record {
     /// The first line.
     Header {
         format: u32,
@@ -45,39 +45,39 @@ pub enum Record {
 
 /// The first line of the file `snapshot`. A dump of the rows follows it.
 #[derive(Serialize, Deserialize)]
-pub struct SnapshotHeader {
+pub(crate) struct SnapshotHeader {
     pub last: Option<Position>,
     pub members_at: Option<Position>,
     pub members: Members,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
-pub struct Position {
+pub(crate) struct Position {
     term: u64,
     leader: u64,
     index: u64,
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct Members {
+pub(crate) struct Members {
     /// Two sets during a change.
     voters: Vec<BTreeSet<u64>>,
     instances: BTreeMap<u64, Instance>,
 }
 
-pub fn encode(line: &impl Serialize) -> Vec<u8> {
+pub(crate) fn encode(line: &impl Serialize) -> Vec<u8> {
     let json = serde_json::to_vec(line).expect("records have string or integer keys");
     [&fingerprint(&json).as_bytes()[..16], b" ", &json, b"\n"].concat()
 }
 
 /// Returns `None` unless the line is complete and intact.
-pub fn decode<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
+pub(crate) fn decode<T: DeserializeOwned>(line: &[u8]) -> Option<T> {
     let (checksum, json) = line.strip_suffix(b"\n")?.split_at_checked(17)?;
     serde_json::from_slice(json).ok().filter(|_| fingerprint(json).as_bytes()[..16] == checksum[..16])
 }
 
 impl Record {
-    pub fn into_entry(self) -> Option<Entry> {
+    pub(crate) fn into_entry(self) -> Option<Entry> {
         let (at, payload) = match self {
             Record::Blank(at) => (at, EntryPayload::Blank),
             Record::Commit(at, line) => (at, EntryPayload::Normal(line)),

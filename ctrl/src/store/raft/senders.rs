@@ -27,11 +27,11 @@ struct Probes {
 
 /// By member.
 #[derive(Clone, Default)]
-pub struct Senders(Arc<Mutex<BTreeMap<u64, Probes>>>);
+pub(crate) struct Senders(Arc<Mutex<BTreeMap<u64, Probes>>>);
 
 impl Senders {
     /// Whether to serve a request from `member`. Starts a probe of its address if one is due.
-    pub fn admit(&self, member: u64, peer_url: &str) -> bool {
+    pub(crate) fn admit(&self, member: u64, peer_url: &str) -> bool {
         let (mut members, now) = (self.lock(), clock::since_boot());
         members.retain(|_, probes| probes.in_flight || now < probes.ended_at + MEMORY);
         let probes = members.entry(member).or_insert(Probes { in_flight: false, ended_at: now, failures: 0 });

@@ -24,7 +24,7 @@ const FILE_NAME: &str = "snapshot";
 type Members = StoredMembership<u64, Instance>;
 
 /// What openraft drives.
-pub struct Machine {
+pub(crate) struct Machine {
     pub state: Arc<State>,
     pub applied: Option<LogId<u64>>,
     members: Members,
@@ -33,7 +33,7 @@ pub struct Machine {
 }
 
 /// What the rest of the process reads.
-pub struct State {
+pub(crate) struct State {
     pub rows: MemoryStore,
     /// Bytes applied since the last snapshot began.
     pub unsaved_bytes: AtomicUsize,
@@ -42,14 +42,14 @@ pub struct State {
     saving: Mutex<()>,
 }
 
-pub struct Builder {
+pub(crate) struct Builder {
     state: Arc<State>,
     meta: SnapshotMeta,
     image: Image,
     saved: watch::Sender<Option<LogId<u64>>>,
 }
 
-pub fn meta(last_log_id: Option<LogId<u64>>, last_membership: Members) -> SnapshotMeta {
+pub(crate) fn meta(last_log_id: Option<LogId<u64>>, last_membership: Members) -> SnapshotMeta {
     SnapshotMeta {
         snapshot_id: last_log_id.map(|id| id.to_string()).unwrap_or_default(),
         last_log_id,
@@ -58,7 +58,7 @@ pub fn meta(last_log_id: Option<LogId<u64>>, last_membership: Members) -> Snapsh
 }
 
 /// Writes the snapshot that a group starts from.
-pub fn create(directory: &Path, meta: &SnapshotMeta, image: &Image) -> io::Result<()> {
+pub(crate) fn create(directory: &Path, meta: &SnapshotMeta, image: &Image) -> io::Result<()> {
     write(&directory.join(FILE_NAME), meta, &dump::encode(image.version, image.rows.iter()))
 }
 
@@ -75,7 +75,7 @@ fn read(path: &Path) -> io::Result<(SnapshotMeta, Vec<u8>)> {
 }
 
 impl Machine {
-    pub fn open(directory: &Path) -> Result<Machine, StoreError> {
+    pub(crate) fn open(directory: &Path) -> Result<Machine, StoreError> {
         let path = directory.join(FILE_NAME);
         let (meta, dump) = read(&path).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData | io::ErrorKind::NotFound => super::damaged(&path),
@@ -97,7 +97,7 @@ impl Machine {
 
 impl State {
     /// Returns false if another commit came first.
-    pub fn apply(&self, line: &str) -> io::Result<bool> {
+    pub(crate) fn apply(&self, line: &str) -> io::Result<bool> {
         self.unsaved_bytes.fetch_add(line.len(), Ordering::Relaxed);
         dump::apply_commit(&self.rows, line).map_err(io::Error::other)
     }

@@ -2,7 +2,6 @@
 
 use felix_wire::control::PlanItem;
 
-use super::moves::FIRST;
 use super::*;
 
 impl TestCluster {

@@ -2,6 +2,7 @@
 
 use felix_wire::storage::{ShardFault, StorageFault, VolumeMove, VolumeMoveReason, VolumeSample};
 
+use super::moves::FIRST;
 use super::*;
 
 const GIB: u64 = 1 << 30;
