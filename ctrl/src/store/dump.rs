@@ -2,7 +2,7 @@
 //! A file is a sequence of JSON lines. The first holds every row; each later line holds the writes of one commit.
 //! Invariants: the checksum covers a line's content rather than its text, so reformatting a backup does not break it.
 //!
-//! A line has the fields `format` (1), `full`, `commit`, `rows` and `sha256`. A row has a base64 `key`, a `version`, and a
+//! A line has the fields `format` (1 or 2), `full`, `commit`, `rows` and `sha256`. A row has a base64 `key`, a `version`, and a
 //! base64 `value` or null for a deletion.
 
 use aws_lc_rs::digest::{Context, SHA256};

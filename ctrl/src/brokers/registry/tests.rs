@@ -20,7 +20,11 @@ fn request(node_id: &str, addr: &str) -> RegisterNode {
             labels: BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: vec!["majority_ack".into()],
+        features: felix_wire::control::BASELINE_FEATURES
+            .into_iter()
+            .chain(["formats_0_2"])
+            .map(str::to_owned)
+            .collect(),
     }
 }
 
