@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from support.cluster import Cluster
+from support.trio import Trio
 from support.doctors import shim  # A fixture.
 from support.everyday import three  # A fixture.
 from support.client_forms import FACES
@@ -54,7 +54,7 @@ def pytest_runtest_setup(item):
 
 @pytest.fixture(scope="session")
 def broker_kind(pytestconfig):
-    return Cluster if pytestconfig.getoption("cluster") else Broker
+    return Trio if pytestconfig.getoption("cluster") else Broker
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,8 @@ import urllib.request
 import pytest
 from confluent_kafka import TopicPartition
 
-from support.bridged import SMALL, WAIT_S, Bridge, Region, copied, lines
+from support.bridged import SMALL, WAIT_S, Bridge, copied, in_region, lines, side
+from support.cluster import DEFAULT_SLOTS
 from support.kafka_dev import take, values
 from support.monitoring import FILES, prometheus_program
 from support.object_stores import Directory
@@ -20,13 +21,13 @@ from support.waiting import suspend, until
 
 @pytest.fixture(scope="module")
 def eu(tmp_path_factory):
-    with Region(tmp_path_factory.mktemp("bridge"), "eu", *SMALL) as region:
+    with in_region(tmp_path_factory.mktemp("bridge"), "eu", *SMALL) as region:
         yield region
 
 
 @pytest.fixture(scope="module")
 def us(tmp_path_factory):
-    with Region(tmp_path_factory.mktemp("bridge"), "us", *SMALL) as region:
+    with in_region(tmp_path_factory.mktemp("bridge"), "us", *SMALL) as region:
         yield region
 
 
@@ -50,12 +51,12 @@ def test_listed_records_cross_with_their_metadata_on_the_least_permissions(eu, u
     source += on("stream", "trail", "publish", "subscribe") + ["cache.read:cache:main/__kafka/groups"]
     destination = on("stream", "copy", "publish", "subscribe") + on("group", "copy/*", "manage")
     destination += on("cache", "felix-bridge", "read", "write", "manage")
-    sides = {"source": eu.options(*source), "destination": us.options(*destination)}
+    sides = {"source": side(eu, *source), "destination": side(us, *destination)}
     bridge = Bridge(eu, us, [[stream, "copy"]], audit_stream="trail", listen=address, **sides)
     us.run("stream", "create", "copy", "--durable")
     with bridge.agent():
         until("the audit stream is missed", lambda: "cannot create the stream" in bridge.log.read_text(), WAIT_S)
-        assert us.replay("copy") == [] and bridge("status")[0]["lag_records"] == 4
+        assert us.records("copy") == [] and bridge("status")[0]["lag_records"] == 4
         with pytest.raises(urllib.error.HTTPError, match="503"):
             urllib.request.urlopen(f"http://{address}/ready")
         eu.run("stream", "create", "trail", "--durable")
@@ -80,7 +81,7 @@ def test_listed_records_cross_with_their_metadata_on_the_least_permissions(eu, u
     assert bridge("promote")[0]["groups"] == 1
     us.run("pub", "copy", "--key=k", "--id=7", stdin="a duplicate\n")
     us.run("pub", "copy", stdin="its own\n")
-    assert len(us.replay("copy")) == 5 and bridge("verify")[0]["records"] == 4
+    assert len(us.records("copy")) == 5 and bridge("verify")[0]["records"] == 4
 
 
 def test_a_region_that_the_source_does_not_allow_gets_nothing(eu, us):
@@ -113,12 +114,12 @@ def test_each_fault_stops_only_its_pair_until_an_operator_accepts_it(eu, us):
         for stream in streams:
             eu.run("pub", stream, stdin="last\n")
         bridge.until_copied(f"--stream={healthy}")
-        assert us.replay(foreign) == ["first", "foreign"] and us.replay(trimmed) == ["first"]
+        assert us.records(foreign) == ["first", "foreign"] and us.records(trimmed) == ["first"]
         eu.refused("--yes", "bridge", "resume", bridge.file)
         assert [own["skipped_records"] for own in bridge("resume", "--yes")] == [0, 1, 0, 0, 0]
         bridge.until_copied()
     expected = ["last", "first last", "first new last", "first foreign last", "first last"]
-    assert [" ".join(us.replay(stream)) for stream in streams] == expected
+    assert [" ".join(us.records(stream)) for stream in streams] == expected
     assert [len(own["accepted"]) for own in bridge("verify")] == [0, 1, 1, 1, 1]
     (promoted,) = bridge("promote", "--wait=0s", f"--stream={trimmed}")
     assert (promoted["missing_records"], promoted["skipped_records"]) == (1, 1)
@@ -137,7 +138,7 @@ def test_a_cycle_a_second_source_and_another_layout_are_refused(eu):
                 wrong.until_stopped(name, reason)
             wrong.until_stopped("table", "compacted")
         eu.refused("cycle", "bridge", "resume", wrong.file, f"--stream={stream}", "--yes")
-    assert eu.replay(stream) == eu.replay("hop-2") == ["first"]
+    assert eu.records(stream) == eu.records("hop-2") == ["first"]
 
 
 def test_a_growing_source_keeps_each_key_in_order(eu, us):
@@ -157,10 +158,10 @@ def test_a_growing_source_keeps_each_key_in_order(eu, us):
         eu.run("stream", "set", "growing", "--shards=12")
         publish()
         bridge.until_copied()
-    by_key = [sorted(records, key=lambda line: line.split()[0]) for records in [us.replay("growing"), sent]]
+    by_key = [sorted(records, key=lambda line: line.split()[0]) for records in [us.records("growing"), sent]]
     assert by_key[0] == by_key[1] and bridge("verify")[0]["records"] == len(sent)
     assert [own["from"] for own in us.json("stream", "info", "growing")["growth"]] == [2, 3]
-    assert us.replay("growing", "--shard=11") == eu.replay("growing", "--shard=11") != []
+    assert us.records("growing", "--shard=11") == eu.records("growing", "--shard=11") != []
 
 
 def test_groups_continue_at_translated_positions_without_the_source(eu, us):
@@ -238,7 +239,7 @@ def test_an_agent_that_starts_on_a_backlog_repeats_the_writes_that_overtook_othe
     """The first writes race while their connections open, so it takes several starts to see each order."""
     records, file = 20_000, tmp_path / "records"
     file.write_text(lines(["x" * 1024] * records))
-    with Region(tmp_path, "eu") as eu, Region(tmp_path, "us") as us:
+    with in_region(tmp_path, "eu", DEFAULT_SLOTS) as eu, in_region(tmp_path, "us", DEFAULT_SLOTS) as us:
         eu.run("stream", "create", "bulk", "--durable")
         eu.run("pub", "bulk", file)
         for copy in (f"copy-{number}" for number in range(25)):
@@ -261,7 +262,7 @@ def test_a_promotion_fences_an_agent_whose_writes_are_in_flight(eu, us):
         agent.send_signal(signal.SIGCONT)
         assert agent.wait(WAIT_S) == 0
     eu.run("bridge", "run", bridge.file)
-    assert (promoted["missing_records"], us.replay(stream)) == (1, ["first"])
+    assert (promoted["missing_records"], us.records(stream)) == (1, ["first"])
     assert bridge("status")[0]["state"] == "promoted" and bridge("verify")[0]["passed"]
 
 
@@ -279,7 +280,7 @@ def test_a_promotion_names_the_missing_records_of_shards_that_no_agent_has_seen(
         saved += eu.out("sub", stream, f"--shard={shard}", f"--from={offset}", "--until-end").split()
     assert (promoted["missing_records"], sorted(map(int, saved))) == (30, list(range(30)))
     assert bridge("recover")[0]["recovered_records"] == 30
-    assert sorted(us.replay(stream)) == sorted(eu.replay(stream))
+    assert sorted(us.records(stream)) == sorted(eu.records(stream))
 
 
 def test_records_that_expire_before_they_are_recovered_stay_missing(eu, us):
@@ -303,7 +304,7 @@ def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):
         until("both follow", lambda: [own["lag"] for own in us.json("group", "ls", stream)] == [7, 7], WAIT_S)
         eu.run("stream", "trim", stream, "--before=8", "--yes")
         eu.run("group", "rm", stream, "deleted", "--yes")
-        blind = Bridge(eu, us, [stream], source=eu.options("stream.subscribe:stream:main/default/*"))
+        blind = Bridge(eu, us, [stream], source=side(eu, "stream.subscribe:stream:main/default/*"))
         eu.refused("nothing was promoted", "bridge", "promote", blind.file, "--wait=0s")
         bridge("promote", "--wait=1m")
     assert [us.out("group", "poll", stream, own, "--ack", "--count=1") for own in ["deleted", "slow"]] == ["first", "3"]
@@ -312,7 +313,7 @@ def test_a_trim_or_a_deleted_group_at_the_source_makes_no_consumer_skip(eu, us):
 
 
 def test_the_copy_of_a_tiered_stream_keeps_as_much_as_the_tier(us, tmp_path):
-    with Region(tmp_path, "eu", *SMALL, f"--offload-dir={tmp_path / 'store'}") as home:
+    with in_region(tmp_path, "eu", *SMALL, f"--offload-dir={tmp_path / 'store'}") as home:
         until("the store is known", lambda: home.json("store", "ls"))
         limits = ["--retention-bytes=1MiB", "--retention-age=1h", "--tier-retention-age=30d"]
         home.run("stream", "create", "tiered", "--durable", "--tier=default", *limits)
@@ -326,7 +327,7 @@ def test_the_copy_of_a_tiered_stream_keeps_as_much_as_the_tier(us, tmp_path):
 
 def test_the_copy_of_a_stream_that_awaits_the_default_tier_has_its_limit(us, tmp_path):
     store = Directory(tmp_path / "store")
-    with Region(tmp_path, "eu", *SMALL, f"--offload-dir={store.root}") as home:
+    with in_region(tmp_path, "eu", *SMALL, f"--offload-dir={store.root}") as home:
         until("the store is ready", lambda: store.get("felix-store-id") and home.json("store", "ls"))
         with store.outage():
             home.run("stream", "create", "awaiting", "--durable", "--retention-age=1h")
@@ -375,7 +376,7 @@ def test_a_pair_stops_if_it_may_have_missed_tombstones(eu, us):
         keep_tombstones("1d", "table-resumed")
         bridge("resume", "--stream=table-resumed", "--yes")
         bridge.until_copied("--stream=table-resumed")
-    assert us.replay("table-resumed") == eu.replay("table-resumed")
+    assert us.records("table-resumed") == eu.records("table-resumed")
 
 
 def test_a_pair_stops_if_tombstones_had_a_shorter_retention_while_no_agent_ran(eu, us):
@@ -400,7 +401,7 @@ def test_a_pair_stops_if_tombstones_had_a_shorter_retention_while_no_agent_ran(e
 def test_a_restored_copy_of_a_compacted_stream_continues_only_if_that_is_accepted(eu, tmp_path):
     eu.run("stream", "create", "table-restored", "--compact")
     eu.run("pub", "table-restored", "--key=k", stdin="value\n")
-    with Region(tmp_path, "us", *SMALL, f"--offload-dir={tmp_path / 'store'}") as away:
+    with in_region(tmp_path, "us", *SMALL, f"--offload-dir={tmp_path / 'store'}") as away:
         bridge = Bridge(eu, away, ["table-restored"])
         with bridge.agent():
             bridge.until_copied()
@@ -421,13 +422,13 @@ def test_an_intent_may_follow_one_that_was_lost(eu, us):
         eu.run("pub", stream, stdin="second\n")
         bridge.until_copied()
     orphan = json.dumps(bridge.trail("intent")[1] | {"writer": 1})
-    recreate(eu, bridge.audit, chained([orphan, *eu.replay(bridge.audit)]))
+    recreate(eu, bridge.audit, chained([orphan, *eu.records(bridge.audit)]))
     (report,) = bridge("verify", check=False)
     assert report["records"] == 2 and not any("record" in problem for problem in report["problems"]), report
     misplaced = Bridge(eu, us, [[eu.stream(), "unaudited"]], audit_stream=stream)
     with misplaced.agent():
         until("it stops", lambda: "has other records" in misplaced.log.read_text(), WAIT_S)
-    assert eu.replay(stream) == ["first", "second"]
+    assert eu.records(stream) == ["first", "second"]
 
 
 def chained(entries):
@@ -444,7 +445,7 @@ def test_verify_fails_when_the_trail_or_the_copy_is_changed(eu, us):
     with bridge.agent():
         bridge.until_copied()
         until("the trail has a result", lambda: bridge.trail("result"), WAIT_S)
-    entries = eu.replay(bridge.audit)
+    entries = eu.records(bridge.audit)
     edited = [entry.replace("main/admin", "main/other") for entry in entries]
     digest = bridge.trail("intent")[0]["sha256"]
     for trail, problem in [

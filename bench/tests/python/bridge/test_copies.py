@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from support import jobs
-from support.bridged import SMALL, WAIT_S, Bridge, Region, lines
+from support.bridged import SMALL, WAIT_S, Bridge, in_region, lines, side
 from support.kafka_dev import take
 from support.object_stores import Directory
 from support.waiting import Job, until
@@ -19,14 +19,14 @@ FLAGS, DAY_S = [*SMALL, "--retention-check-ms=100"], 86_400
 
 @pytest.fixture(scope="module")
 def plain(tmp_path_factory):
-    with Region(tmp_path_factory.mktemp("plain"), "eu", *FLAGS, f"--retention-seconds={7 * DAY_S}") as region:
+    with in_region(tmp_path_factory.mktemp("plain"), "eu", *FLAGS, f"--retention-seconds={7 * DAY_S}") as region:
         yield region
 
 
 @pytest.fixture(scope="module")
 def tiered(tmp_path_factory):
     directory = tmp_path_factory.mktemp("tiered")
-    with Region(directory, "eu", *FLAGS, f"--offload-dir={directory / 'store'}") as region:
+    with in_region(directory, "eu", *FLAGS, f"--offload-dir={directory / 'store'}") as region:
         until("the store is known", lambda: region.json("store", "ls"))
         region.store = directory / "store"
         yield region
@@ -56,7 +56,7 @@ def test_a_size_limit_removes_from_the_copy_only_what_the_source_has_removed(pla
         for _ in range(3):
             fill(plain, "sized", 25_000)
             bridge.until_copied()
-        until("both hold the same", lambda: len(plain.replay("sized-copy")) == len(plain.replay("sized")) < 75_000)
+        until("both hold the same", lambda: len(plain.records("sized-copy")) == len(plain.records("sized")) < 75_000)
     (promoted,) = bridge.migrate()
     assert "--retention-bytes 2MB" in promoted["warnings"][0] and "origin headers" in promoted["warnings"][0]
     held = plain.json("stream", "stats", "sized-copy")["total"]["bytes"]
@@ -112,7 +112,7 @@ def offloaded(tmp_path):
         total = region.json("stream", "stats", "copy")["total"]
         return total.get("upload_lag_bytes") == 0 and total["bytes"] < 3_000_000
 
-    with Region(tmp_path, "eu", *FLAGS, f"--offload-dir={tmp_path / 'store'}", "--offload-after-ms=100") as region:
+    with in_region(tmp_path, "eu", *FLAGS, f"--offload-dir={tmp_path / 'store'}", "--offload-after-ms=100") as region:
         until("the store is known", lambda: region.json("store", "ls"))
         limits = ["--retention-bytes=1MiB", "--tier-retention-bytes=6MB"]
         region.run("stream", "create", "source", "--durable", "--tier=default", *limits)
@@ -129,9 +129,9 @@ def restarted_without_its_store(region):
         stats = (region.run("stream", "stats", stream, "--output=json", check=False) for stream in ["source", "copy"])
         return all(done.returncode == 0 and field in json.loads(done.stdout)["total"] for done in stats)
 
-    region.node.stop()
+    region.brokers[0].stop()
     with Directory(region.store).outage():
-        region.node.start()
+        region.brokers[0].start()
         until("the streams are served", lambda: have("bytes"), WAIT_S)
         yield
     until("the leaders have read the store", lambda: have("remote_bytes"), WAIT_S)
@@ -148,7 +148,7 @@ def test_a_history_of_unknown_size_is_not_taken_for_an_empty_one(offloaded):
         assert "no broker reported how much that is" in warning
         assert "not been able to read the store" in offloaded.run("stream", "stats", "copy", "-ojson").stderr
     assert "the size limit is raised" in failover("promote")[0]["warnings"][0]
-    assert len(offloaded.replay("copy")) == 100_000
+    assert len(offloaded.records("copy")) == 100_000
     offloaded.refused("the streams are not compared", "bridge", "promote", failover.file, "--wait=0s")
 
 
@@ -164,7 +164,7 @@ def test_a_promotion_without_the_store_hides_no_earlier_loss(offloaded):
 
 def test_a_delayed_job_keeps_its_due_time_when_it_is_copied_or_recovered(plain):
     def headers(stream):
-        records = map(json.loads, plain.replay(stream, "-o", "json"))
+        records = map(json.loads, plain.records(stream, "-o", "json"))
         return [{header["name"]: header["value"] for header in record["headers"]} for record in records]
 
     stream, published = "delayed", []
@@ -209,7 +209,7 @@ def test_a_copy_without_saved_settings_is_raised_with_permission_and_never_lower
     for stream in "raised", "archive":
         plain.run("stream", "set", stream, "--retention-age=30d")
     actions = ["stream.publish:stream", "stream.subscribe:stream", "cache.read:cache", "cache.write:cache"]
-    key = plain.options(*[f"{action}:main/default/*" for action in actions])
+    key = side(plain, *[f"{action}:main/default/*" for action in actions])
     limited = Bridge(plain, plain, pairs, audit_stream=audit, destination=key)
     with limited.agent():
         until("it warns", lambda: "settings are not copied" in str(limited("status")[0]["warnings"]), WAIT_S)
@@ -290,12 +290,12 @@ def test_failing_back_restores_the_tier_and_compaction(plain, tiered):
     tiered.run("stream", "set", "table", "--compact-max-lag=200ms")
     before = list(map(settings, streams))
     assert "whole history on disk" in away.migrate()[0]["warnings"][0]
-    until("the copy is compacted", lambda: plain.replay("table") == ["new"], WAIT_S)
+    until("the copy is compacted", lambda: plain.records("table") == ["new"], WAIT_S)
     away("verify")
     for stream in streams:
         tiered.run("stream", "rm", stream, "--yes")
     assert [report["warnings"] for report in Bridge(plain, tiered, streams).migrate()] == [[], []]
-    assert list(map(settings, streams)) == before and tiered.replay("table") == ["new"]
+    assert list(map(settings, streams)) == before and tiered.records("table") == ["new"]
 
 
 @pytest.mark.slow
@@ -312,7 +312,7 @@ def test_verify_passes_while_a_promoted_copy_removes_records(tmp_path, removal):
         return report["records"] <= 1
 
     # With segments of the default size, compaction removes many transfers at once.
-    with Region(tmp_path, "eu", "--commit-slot-bytes=4MiB", "--retention-check-ms=100") as region:
+    with in_region(tmp_path, "eu", "--retention-check-ms=100") as region:
         region.run("stream", "create", "table", "--compact", "--compact-min-lag=1h")
         region.run("pub", "table", "--key=k", stdin=lines(["x" * 100] * 60_000))
         bridge = Bridge(region, region, [["table", "copy"]])
@@ -347,7 +347,7 @@ def test_recover_publishes_each_missing_record_once_with_its_metadata(plain, tie
     assert recover() == [[2, 1, 0], [1, 0, 1]]
     tiered.run("cache", "put", "felix-bridge", "late/state", json.dumps(interrupted))
     assert recover() == [[0, 3, 0], [0, 0, 0]]
-    assert tiered.replay("prices") == ["tea\t2", "coffee\t1"]
+    assert tiered.records("prices") == ["tea\t2", "coffee\t1"]
     with tiered.consumer("readers") as consumer:
         consumer.assign([TopicPartition("late", shard, 0) for shard in (0, 1)])
         records = [record for record in take(consumer, 3) if record.key() == b"k"]

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.processes import program
 
 CAMPAIGN = """
@@ -32,9 +32,8 @@ def test_a_publisher_with_rotating_keys_fills_every_shard_evenly(tmp_path):
     shape = SHARED | {"name": "x", "keys": "rotate", "acks": "batch", "subscribers": 1, "mtu": 1452}
     shape |= {"inflight": 8, "connections": 1, "streams": 1, "warmup_s": 0.0, "duration_s": 0.3}
     (tmp_path / "shape.toml").write_text(toml(shape))
-    with Deployment(tmp_path) as cluster:
-        cluster.ctrl()
-        broker = cluster.broker("--commit-slot-bytes=1MiB")
+    with Cluster(tmp_path) as cluster:
+        (broker,) = cluster.brokers
         (tmp_path / "token").write_text(cluster.admin_token("felix-broker"))
         load = [program("felix-bench"), "load", "--shape=shape.toml", "--json", "--tenant=main", "--token-file=token"]
         load += [f"--addr={broker.ready['broker_addr']}", f"--ca={cluster.files / 'ca.pem'}"]

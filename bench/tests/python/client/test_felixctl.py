@@ -8,8 +8,8 @@ import subprocess
 
 import pytest
 
+from support.cluster import Cluster
 from support.kafka_dev import kafka_dev  # noqa: F401
-from support.tuned import Tuned
 from support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.install]
@@ -94,8 +94,8 @@ def test_every_felixctl_command_family_works(tmp_path):
     def leader():
         return cluster.http("GET", "/v1/shard-assignments", token=cluster.admin)[1]["items"][-1]["leader"]
 
-    with Tuned(tmp_path) as cluster:
-        felixctl = connect(cluster.start(2))
+    with Cluster(tmp_path, brokers=2, cores="0,1") as cluster:
+        felixctl = connect(cluster)
         felixctl("cache create sessions")
         felixctl("stream create orders --shards 1 --durable true")
         until("the stream is served", lambda: felixctl("inspect shard orders", check=False).returncode == 0)
@@ -138,8 +138,8 @@ def test_the_counts_of_each_loadgen_scenario_match_the_brokers(tmp_path):
     def until_metric(name, count):
         until(f"{name} is {count}", lambda: cluster.metric(name) == count)
 
-    with Tuned(tmp_path) as cluster:
-        felixctl = connect(cluster.start(1))
+    with Cluster(tmp_path, cores="0,1") as cluster:
+        felixctl = connect(cluster)
         cluster.run("cache", "create", "keys")
         result = bench("cache keys --total 400 --warmup 0")
         assert result["put"]["n"] == result["get"]["n"] == 400

@@ -38,19 +38,18 @@ from compat.recordings import (
     unexpected,
 )
 from compat.releases import RELEASED
-from support import deployment
+from support.cluster import WAIT_S, Cluster
 from support.gateways import Gateway
-from support.instances import WAIT_S
 from support.kafka_dev import take
 from support.ports import free_block
 from support.processes import ROOT, end, program
-from support.production import Production
 from support.waiting import in_time, move_leader, until
 
 # A Raft member keeps its address, so each stored cluster has one that no other test uses.
 HOSTS = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2", "2d0b7c67": "127.0.18.3", "e888d5c4": "127.0.18.4"}
 LAST = list(HOSTS)[-1]
 PORT = 9443
+UNSTARTED = {"instances": 0, "kafka": True, "store": True}
 # OpenSSL's X509_V_FLAG_NO_CHECK_TIME, which the ssl module does not export.
 IGNORE_DATES = 0x200000
 # These are prose, or depend on elections, timing or the directory, even where several runs happen to agree.
@@ -61,11 +60,11 @@ OPAQUE = re.compile(
 )
 
 
-class Backdated(Production):
+class Backdated(Cluster):
     """A cluster that runs under `clock_of`. This process keeps today's date, so its clients ignore expiry."""
 
-    def __init__(self, directory, store="raft"):
-        super().__init__(directory, store)
+    def __init__(self, directory, catalog="raft"):
+        super().__init__(directory, catalog=catalog, **UNSTARTED)
         self.trust_ca()
 
     def trust_ca(self):
@@ -113,7 +112,7 @@ def unpack(cluster, release, *parts):
 
 
 def start(cluster):
-    cluster.start(1).start_nodes("--fsync=on_commit")
+    cluster.start(1).start_brokers(3, "--fsync=on_commit")
     until("the store is known", lambda: cluster.get("/v1/stores")["items"], WAIT_S)
     return cluster
 
@@ -295,9 +294,9 @@ def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_pat
 @pytest.mark.upgrade
 def test_the_released_cli_works_with_the_current_servers(tmp_path, monkeypatch):
     released = json.loads((COMPAT / LAST / "write.json").read_text())
-    with Production(tmp_path, "raft") as cluster:
+    with Cluster(tmp_path, catalog="raft", **UNSTARTED) as cluster:
         start(cluster)
-        monkeypatch.setattr(deployment, "program", lambda name: f"{RELEASED}/{name}")
+        monkeypatch.setattr("support.cluster.program", lambda name: f"{RELEASED}/{name}")
         found = play(cluster, LAST, "write")
     broken = unexpected("write", differences({line: released[line] for line in found}, found))
     assert not broken, "\n".join(broken)
@@ -364,7 +363,7 @@ def record(release, scratch):
         runs = [observe_cluster(release, case, directory()) for _ in range(3)]
         results = {key: opaque(value) if is_result(key) else value for key, value in stable(runs).items()}
         save_recording(COMPAT / release / f"{case}.json", results)
-    with Production(directory()) as cluster:
+    with Cluster(directory(), **UNSTARTED) as cluster:
         documents = {"openapi": start(cluster).get("/v1/openapi.json")}
         documents["gateway-openapi"] = Script(cluster).gateway.ok("GET /v1/openapi.json")
     for api, document in documents.items():

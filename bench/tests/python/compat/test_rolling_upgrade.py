@@ -14,10 +14,9 @@ import threading
 import pytest
 
 from compat.releases import RELEASED, by_key
-from support import deployment
-from support.instances import STREAMS, WAIT_S
+from support.cluster import WAIT_S, Cluster
+from support.instances import STREAMS
 from support.processes import ROOT, end, program, start
-from support.production import Production
 from support.waiting import Job, until
 
 pytestmark = [pytest.mark.long, pytest.mark.upgrade]
@@ -193,11 +192,8 @@ def use_packed_stream(cluster, number):
 
 @pytest.mark.parametrize("first", ["control plane", "brokers"])
 def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path, monkeypatch):
-    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
-    with Production(tmp_path, "raft") as cluster:
-        cluster.start(3)
-        until("every instance is announced", lambda: len(cluster.get("/v1/auth/snapshot")["instances"]) == 3)
-        cluster.start_nodes()
+    monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
+    with Cluster(tmp_path, catalog="raft", instances=3, brokers=3, kafka=True, store=True) as cluster:
         cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--tier=default", "--retention-bytes=1MiB")
         cluster.run("cache", "create", "totals")
         released_features = features(cluster)
@@ -242,10 +238,8 @@ def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path,
 
 @pytest.mark.parametrize("first", ["control plane", "brokers"])
 def test_many_clients_of_both_builds_keep_every_key_in_order_through_an_upgrade(first, tmp_path, monkeypatch):
-    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
-    with Production(tmp_path, cores="0-1") as cluster:
-        cluster.start(1)
-        cluster.start_nodes()
+    monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
+    with Cluster(tmp_path, brokers=3, cores="0-1", kafka=True, store=True) as cluster:
         replicated = ["--durable", "--replication-factor=3", "--consistency=quorum"]
         cluster.run("stream", "create", "orders", "--shards=48", *replicated)
         cluster.healthy(48)
@@ -277,10 +271,8 @@ def test_many_clients_of_both_builds_keep_every_key_in_order_through_an_upgrade(
 
 
 def test_the_current_clients_work_with_the_release(tmp_path, monkeypatch):
-    monkeypatch.setattr(deployment, "program", lambda name: str(pathlib.Path(RELEASED) / name))
-    with deployment.Deployment(tmp_path) as cluster:
-        cluster.ctrl()
-        cluster.broker()
+    monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
+    with Cluster(tmp_path) as cluster:
         cluster.run("stream", "create", "orders", "--durable", "--shards=3")
         cluster.run("stream", "create", "payments", "--durable")
         cluster.run("cache", "create", "values")

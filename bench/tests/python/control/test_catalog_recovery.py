@@ -12,18 +12,16 @@ import pytest
 
 from support import health_watch
 from support.catalogs import NUMBERS, beside, replace_catalog, restore
-from support.deployment import Deployment
-from support.instances import WAIT_S
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.kafka_dev import take, values
 from support.processes import program, start
-from support.production import NAMES, Production
 from support.waiting import in_time, until
 
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Production(tmp_path) as made:
-        yield made.start(1)
+    with Cluster(tmp_path, brokers=0, kafka=True, store=True) as made:
+        yield made
 
 
 def start_of(cluster, stream):
@@ -45,7 +43,7 @@ def copies(cluster, stream):
 @pytest.mark.parametrize("how", ["restore", "old copy", "old copy and restarted brokers"])
 def test_an_outdated_catalog_keeps_records_and_replicas_until_it_is_confirmed(cluster, watch_health, how, tmp_path):
     cluster.offloads = how == "restore"
-    cluster.start_nodes()
+    cluster.start_brokers(3)
     limits = ["--retention-age=1s", *["--tier=default"] * cluster.offloads]
     cluster.run("stream", "create", "keep", "--durable", "--replication-factor=1", *limits)
     cluster.run("stream", "create", "expiring", "--durable", *limits)
@@ -176,7 +174,7 @@ def test_a_file_survives_a_restore_a_drill_and_a_power_cut_with_a_lost_machine(c
         command = [program("felix"), "sub", "file", "--from=earliest", "--until-end", "--output=raw"]
         return subprocess.run(command, env=through.client_env(), capture_output=True, timeout=120).stdout
 
-    cluster.start_nodes()
+    cluster.start_brokers(3)
     cluster.run("stream", "create", "file", "--durable", "--tier=default", "--local-retention-bytes=1MiB")
     assert copies(cluster, "file") == 3
     watch_health(cluster, "file")
@@ -258,7 +256,7 @@ def test_an_in_memory_shard_is_emptied_only_by_a_confirmed_move(cluster):
 
 def test_a_worker_whose_key_is_deleted_reports_the_cause(cluster, tmp_path):
     cluster.offloads = False
-    cluster.start_nodes()
+    cluster.start_brokers(3)
     cluster.run("stream", "create", "jobs", "--durable", "--shards=3")
     cluster.run("pub", "jobs", stdin="first\n")
     key = cluster.json("key", "create", "worker", "--permission=stream.subscribe:stream:main/default/*")
@@ -276,7 +274,7 @@ def test_a_worker_whose_key_is_deleted_reports_the_cause(cluster, tmp_path):
 def test_the_last_replica_of_a_shard_is_repaired_as_health_advises_and_can_be_copied_again(cluster, watch_health):
     # A store would still serve the damaged records that it received before the stop.
     cluster.offloads = False
-    cluster.start_nodes()
+    cluster.start_brokers(3)
     cluster.run("stream", "create", "last", "--durable")
     cluster.run("stream", "set", "last", "--replication-factor=1")
     until("one replica is left", lambda: not cluster.json("shard", "info", "last", "0")["replicas"], WAIT_S)
@@ -363,7 +361,7 @@ def test_every_broker_of_a_new_cluster_gets_its_fsync_mode(flags, mode, tmp_path
         printed = subprocess.run(command, env={}, capture_output=True, text=True).stdout
         return re.search(r'^fsync = "(.*)"', printed, re.M)[1]
 
-    with Deployment(tmp_path, *flags) as cluster:
+    with Cluster(tmp_path, instances=0, init=[*flags]) as cluster:
         assert f'fsync = "{mode}"' in (cluster.files / "broker.toml").read_text()
         cluster.ctrl()
         invited = cluster.broker(name="broker-2")

@@ -10,8 +10,8 @@ import time
 import felix
 
 from conftest import ALL_RIGHTS, Brokers
-from support.cluster import NODES, Cluster
 from support.processes import NAMESPACE, TENANT
+from support.trio import NODES, Trio
 from support.waiting import suspend, until
 
 LEASE_S = 3
@@ -74,7 +74,7 @@ def publish_for(seconds, clients):
 
 
 def test_a_broker_that_is_cut_off_never_acknowledges_beside_a_new_leader(make_folder):
-    relays, brokers = [], Brokers(make_folder, Cluster)
+    relays, brokers = [], Brokers(make_folder, Trio)
 
     def relay(plane):
         relays.append(Relay(plane))

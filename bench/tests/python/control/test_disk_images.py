@@ -9,8 +9,8 @@ import time
 
 import pytest
 
-from support.instances import NAMESPACES, WAIT_S, url_of
-from support.production import Production
+from support.cluster import WAIT_S, Cluster, url_of
+from support.instances import NAMESPACES, create_namespace, namespaces
 from support.waiting import suspend, until
 
 TIMERS = {"FELIX_NODE_HEARTBEAT_INTERVAL_MS": "300", "FELIX_NODE_EXPIRY_TIMEOUT_MS": "6000"}
@@ -25,9 +25,8 @@ def copy_while_running(server, source, target):
 @pytest.mark.slow
 @pytest.mark.parametrize("taken", ["stopped", "running"])
 def test_an_image_replaces_a_broker_only_on_the_operators_order(tmp_path, taken):
-    with Production(tmp_path) as cluster:
-        cluster.server_env |= TIMERS
-        original = cluster.start(1).node("broker-2").start()
+    with Cluster(tmp_path, brokers=0, env=TIMERS) as cluster:
+        original = cluster.node("broker-2").start()
         cluster.run("stream", "create", "events", "--durable")
         cluster.run("pub", "events", stdin="before\n")
         shutil.copy(cluster.files / "broker-2.token", cluster.files / "image.token")
@@ -57,9 +56,8 @@ def test_an_image_replaces_a_broker_only_on_the_operators_order(tmp_path, taken)
 
 
 def test_a_restart_or_a_move_does_not_wait_for_the_lease(tmp_path):
-    with Production(tmp_path) as cluster:
-        cluster.server_env["FELIX_NODE_EXPIRY_TIMEOUT_MS"] = "600000"
-        cluster.start(1).node("broker-2").start().kill()
+    with Cluster(tmp_path, brokers=0, env={"FELIX_NODE_EXPIRY_TIMEOUT_MS": "600000"}) as cluster:
+        cluster.node("broker-2").start().kill()
         # Each of these processes has other ports.
         cluster.node("broker-2").start().stop()
         shutil.copy(cluster.files / "broker-2.token", cluster.files / "moved.token")
@@ -70,11 +68,10 @@ def test_a_restart_or_a_move_does_not_wait_for_the_lease(tmp_path):
 
 @pytest.mark.slow
 def test_an_image_of_the_raft_leader_does_not_lead(tmp_path):
-    with Production(tmp_path, "raft") as cluster:
-        cluster.start(3)
+    with Cluster(tmp_path, catalog="raft", instances=3, brokers=0) as cluster:
         leader = cluster.active()
         copy_while_running(leader, cluster.data_dir(leader), cluster.files / "image")
-        cluster.create("after-the-image")
+        create_namespace(cluster, "after-the-image")
         # Like another machine with the same configuration, it advertises the leader's address.
         port = int(url_of(leader).rpartition(":")[2])
         image = cluster.instance(f"--data-dir={cluster.files / 'image'}", "--storage-backend=raft", port=port)
@@ -87,7 +84,7 @@ def test_an_image_of_the_raft_leader_does_not_lead(tmp_path):
         def status():
             connection = http.client.HTTPSConnection("127.0.0.2", port, timeout=WAIT_S, context=tls)
             with contextlib.closing(connection), contextlib.suppress(OSError):
-                connection.request("GET", NAMESPACES, headers={"authorization": f"Bearer {cluster.token}"})
+                connection.request("GET", NAMESPACES, headers={"authorization": f"Bearer {cluster.admin}"})
                 return connection.getresponse().status
 
         until("the image responds", status, WAIT_S)
@@ -95,4 +92,4 @@ def test_an_image_of_the_raft_leader_does_not_lead(tmp_path):
         end = time.monotonic() + 3
         while time.monotonic() < end:
             assert status() == 503, "the image serves its outdated catalog"
-        assert "after-the-image" in cluster.names()
+        assert "after-the-image" in namespaces(cluster)

@@ -2,16 +2,14 @@
 
 import pytest
 
-from support.production import NAMES, Production
+from support.cluster import NAMES, Cluster
 from support.waiting import move_leader
 
 
 @pytest.mark.slow
 def test_a_handover_waits_for_a_slow_disk_to_store_the_claims(shim, tmp_path):
-    with Production(tmp_path) as site:
-        site.offloads = False
-        site.server_env = {"LD_PRELOAD": str(shim), "FAKE_HOST": str(tmp_path)}
-        site.start(1).start_nodes("--group-visibility-timeout-ms=600000")
+    env = {"LD_PRELOAD": str(shim), "FAKE_HOST": str(tmp_path)}
+    with Cluster(tmp_path, "--group-visibility-timeout-ms=600000", brokers=3, env=env) as site:
         site.run("stream", "create", "jobs", "--durable", "--replication-factor=3")
         site.run("pub", "jobs", stdin="claimed\n")
         # Nothing has been written to the group log, so the claims need its first segment.

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.ports import free_block
 from support.waiting import until
 
@@ -15,7 +15,7 @@ QUICK_EXPIRY = ["--heartbeat-interval-ms=200", "--expiry-timeout-ms=3000", "--ex
 
 
 def test_a_dead_broker_keeps_its_last_heartbeat_and_its_volumes(tmp_path):
-    with Deployment(tmp_path) as site:
+    with Cluster(tmp_path, instances=0) as site:
 
         def status():
             return site.json("node", "info", "broker-1")["node"]["status"]
@@ -44,7 +44,7 @@ def test_a_dead_broker_keeps_its_last_heartbeat_and_its_volumes(tmp_path):
 
 
 def test_an_unreachable_broker_stays_in_health_with_its_shards(tmp_path):
-    with Deployment(tmp_path) as site:
+    with Cluster(tmp_path, instances=0) as site:
 
         def health():
             report = site.json("cluster", "health", check=False)

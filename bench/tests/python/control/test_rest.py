@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from support.deployment import Deployment
+from support.cluster import Cluster
 
 pytestmark = pytest.mark.stores
 NAMES = {"tenant_id": "main", "namespace": "default", "stream": "s", "cache": "c", "node_id": "b", "shard": "0"}
@@ -26,10 +26,9 @@ KNOWN_NAMES = ANY_NAMES + "".join(f'"path.{name}" = "{value}"\n' for name, value
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Deployment(tmp_path) as cluster:
-        # The fuzzer uses one token, which must outlast the longest deadline.
-        cluster.ctrl("--token-requests-per-second=100000", "--token-ttl-seconds=3600")
-        cluster.token = cluster.admin_token()
+    # The fuzzer uses one token, which must outlast the longest deadline.
+    flags = ["--token-requests-per-second=100000", "--token-ttl-seconds=3600"]
+    with Cluster(tmp_path, brokers=0, ctrl_flags=flags) as cluster:
         stream = {"stream": "s", "kind": "Stream", "shards": 1, "retention": {}, "durable": False}
         stream |= {"consistency": "Leader", "delivery": "AtLeastOnce"}
         features = cluster.http("GET", "/v1/fleet/features", token=cluster.token)[1]["supported"]
@@ -38,7 +37,7 @@ def cluster(tmp_path):
             ("/v1/tenants/main/namespaces/default/caches", {"cache": "c"}),
             ("/v1/nodes", BODIES["/v1/nodes"] | {"features": features}),
         ]:
-            assert cluster.http("POST", path, body, cluster.token)[0] < 300
+            assert cluster.http("POST", path, body, cluster.admin)[0] < 300
         yield cluster
 
 
@@ -51,12 +50,12 @@ def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, na
         faulthandler.dump_traceback_later(2000, exit=True)  # Five times the examples, so five times the deadline.
     # Left to itself, schemathesis takes a key's id from the list of keys, and deletes the one behind its own token.
     spare = {"principal": "spare", "permissions": ["stream.publish:stream:main/default/s"]}
-    status, key = cluster.http("POST", "/v1/tenants/main/service-keys", spare, cluster.token)
+    status, key = cluster.http("POST", "/v1/tenants/main/service-keys", spare, cluster.admin)
     assert status == 201, key
     (cluster.directory / "schemathesis.toml").write_text(f'{names}"path.id" = "{key["id"]}"\n')
     command = [pathlib.Path(sys.executable).with_name("schemathesis"), "run", f"{cluster.url}/v1/openapi.json"]
     command += [f"--tls-verify={cluster.files / 'controlplane-ca.pem'}"]
-    command += [f"--header=Authorization: Bearer {cluster.token}"]
+    command += [f"--header=Authorization: Bearer {cluster.admin}"]
     command += ["--checks=not_a_server_error,response_schema_conformance,content_type_conformance", "--seed=1"]
     command += [f"--phases={'coverage,' * long}fuzzing", f"--max-examples={20 if long else 4}"]
     command += ["--suppress-health-check=all", "--generation-database=none", "--max-redirects=0"]
@@ -68,12 +67,12 @@ def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, na
     result = subprocess.run(command, cwd=cluster.directory, env={"no_proxy": "*"}, capture_output=True, text=True)
     assert result.returncode == 0, result.stdout[:8000] + result.stderr
     assert int(re.search(r"Tested: (\d+)", result.stdout)[1]) > 80
-    assert cluster.http("GET", "/v1/nodes", token=cluster.token)[0] == 200, "the run lost its access"
+    assert cluster.http("GET", "/v1/nodes", token=cluster.admin)[0] == 200, "the run lost its access"
 
 
 def test_a_field_of_the_wrong_type_is_named_and_changes_nothing(cluster):
     def get(path):
-        return cluster.http("GET", path, token=cluster.token)[1]
+        return cluster.http("GET", path, token=cluster.admin)[1]
 
     document, before, failures, fields = get("/v1/openapi.json"), get("/v1/audit"), [], 0
     for template, operations in document["paths"].items():
@@ -84,7 +83,7 @@ def test_a_field_of_the_wrong_type_is_named_and_changes_nothing(cluster):
                 continue
             schema = operation["requestBody"]["content"]["application/json"]["schema"]
             for field in document["components"]["schemas"][schema["$ref"].rpartition("/")[2]]["properties"]:
-                status, error = cluster.http(method.upper(), path, BODIES.get(path, {}) | {field: 1.5}, cluster.token)
+                status, error = cluster.http(method.upper(), path, BODIES.get(path, {}) | {field: 1.5}, cluster.admin)
                 fields += 1
                 if status != 400 or field not in error["message"]:
                     failures.append((method, template, field, status, error and error.get("message")))

@@ -6,9 +6,9 @@ import felix
 import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
+from support.cluster import NAMES, Cluster
 from support.kafka_dev import result
 from support.processes import stream_definition
-from support.production import NAMES, Production
 from support.waiting import suspend
 
 PATH = "/v1/tenants/main/namespaces/default"
@@ -16,9 +16,8 @@ PATH = "/v1/tenants/main/namespaces/default"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Production(tmp_path_factory.mktemp("served"), cores="0,1") as cluster:
-        cluster.offloads = False
-        yield cluster.start(1).start_nodes()
+    with Cluster(tmp_path_factory.mktemp("served"), brokers=3, cores="0,1", kafka=True) as cluster:
+        yield cluster
 
 
 def test_a_client_that_never_retries_can_use_every_broker_at_once(cluster):

@@ -7,7 +7,7 @@ import pytest
 
 from deploy.test_machines import HEALTHY, JOIN, until_three_vote
 from support.clouds import MockS3
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.fleet import Fleet
 from support.manual import commands
 from support.object_stores import SECRET
@@ -97,9 +97,7 @@ def refused(cluster, status, cause, *arguments):
 
 @pytest.mark.slow
 def test_a_store_is_checked_when_it_is_set_and_keeps_its_place_while_it_has_a_history(tmp_path):
-    with Deployment(tmp_path) as cluster:
-        cluster.ctrl()
-        cluster.broker("--offload-after-ms=100")
+    with Cluster(tmp_path, "--offload-after-ms=100") as cluster:
         first, second = tmp_path / "first", tmp_path / "second"
         refused(cluster, 2, "did you mean `backup_dir`", "cluster", "set", f"bakup_dir={first}")
         refused(cluster, 2, "did you mean `backup_dir`", "init", tmp_path / "other", "--set", f"bakup_dir={first}")
@@ -139,7 +137,7 @@ def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
         cluster.run("pub", "clicks", stdin=record)
         until("it is uploaded", lambda: any(record.encode() in body for body in bucket.stored.copy().values()), 60)
 
-    with MockS3() as bucket, Deployment(tmp_path, f"--set={define(bucket.key_id)}") as cluster:
+    with MockS3() as bucket, Cluster(tmp_path, instances=0, init=[f"--set={define(bucket.key_id)}"]) as cluster:
         file.unlink()
         cluster.ctrl()
         cluster.broker("--offload-after-ms=100")
@@ -153,9 +151,7 @@ def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
 
 
 def test_a_join_warns_of_what_a_new_machine_does_not_get(tmp_path):
-    with Deployment(tmp_path, "--zone=a", "--set=region_id=eu") as cluster:
-        cluster.ctrl()
-        cluster.broker(f"--offload-dir={tmp_path / 'own'}")
+    with Cluster(tmp_path, f"--offload-dir={tmp_path / 'own'}", init=["--zone=a", "--set=region_id=eu"]) as cluster:
         assert cluster.json("store", "ls")
         token, port = cluster.run("invite", "second").stdout, free_block(6)
         join = ["join", tmp_path / "second", "--token-file=-", f"--port={port}", f"--broker-port={port + 3}"]

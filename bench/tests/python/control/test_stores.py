@@ -16,7 +16,8 @@ import time
 
 import pytest
 
-from support.instances import NAMESPACES, STREAMS, WAIT_S, Instances, Postgres, StandIns, url_of
+from support.cluster import WAIT_S, Cluster, url_of
+from support.instances import NAMESPACES, STREAMS, Postgres, StandIns, create_namespace, keep_connected, namespaces
 from support.processes import stream_definition
 from support.waiting import Job, suspend, until
 
@@ -34,8 +35,8 @@ def postgres():
 def cluster(request, tmp_path):
     """Three instances."""
     store = "raft" if request.param == "raft" else request.getfixturevalue("postgres").new_database()
-    with Instances(tmp_path, store) as instances:
-        yield instances.start()
+    with Cluster(tmp_path, catalog=store, instances=3, brokers=0) as cluster:
+        yield cluster
 
 
 def only(store):
@@ -67,7 +68,7 @@ class Writer:
         self.present, self.unknown, self.acknowledged, self.incarnation = {}, set(), 0, 0
 
     def run(self, stop):
-        calls = [self.cluster.connect(url_of(instance)) for instance in self.cluster.instances]
+        calls = [self.keep_connected(cluster, url_of(instance)) for instance in self.cluster.instances]
         while not stop.is_set():
             if len(self.present) > 20:
                 name = next(iter(self.present))
@@ -98,7 +99,7 @@ def test_kills_during_writes_lose_nothing_acknowledged(cluster, postgres):
     seed = int(os.environ.get("SEED", random.randrange(1 << 32)))
     print(f"SEED={seed}")
     rng, writers = random.Random(seed), [Writer(cluster, f"w{number}") for number in range(4)]
-    kinds = ["active", "all", "random"] + ([] if cluster.store == "raft" else ["database"])
+    kinds = ["active", "all", "random"] + ([] if cluster.catalog == "raft" else ["database"])
     kinds = rng.choices(kinds, [4, 1, 4, 3][: len(kinds)], k=200) if LONG else kinds
 
     def acknowledged():
@@ -146,10 +147,10 @@ def test_kills_during_writes_lose_nothing_acknowledged(cluster, postgres):
 def test_a_paused_active_instance_serves_and_writes_nothing_stale(cluster):
     old = cluster.active()
     other = next(url for url in cluster.urls() if url != url_of(old))
-    write, read = cluster.connect(url_of(old)), cluster.connect(url_of(old))
+    write, read = keep_connected(cluster, url_of(old)), keep_connected(cluster, url_of(old))
     assert write("GET", NAMESPACES)[0] == read("GET", NAMESPACES)[0] == 200
     suspend(old.process.pid)
-    cluster.create("newer", other)
+    create_namespace(cluster, "newer", other)
     status, created = cluster.call("POST", STREAMS, stream_definition("contested", 2), other)
     assert status == 201
     # These wait in the paused process's sockets, so it reads them while it still believes that it is active.
@@ -165,10 +166,9 @@ def test_a_paused_active_instance_serves_and_writes_nothing_stale(cluster):
 
 
 def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(cluster, watch_health):
-    brokers = cluster.brokers(3)
+    brokers = cluster.start_brokers(3).brokers
     cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--replication-factor=3")
     cluster.healthy(3)
-    cluster.broker_addresses = [broker.ready["broker_addr"] for broker in brokers]
     watch_health(cluster, "orders")
     publisher, first = cluster.spawn("pub", "orders", "--linger=0"), cluster.active()
     publisher.stdin.write("before\n")
@@ -177,7 +177,7 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
     first.kill()
     publisher.communicate("during\n", WAIT_S)
     assert publisher.returncode == 0
-    cluster.create("after-takeover")
+    create_namespace(cluster, "after-takeover")
     cluster.run("stream", "create", "later", "--durable", "--replication-factor=3")
     cluster.run("pub", "later", stdin="followed\n")
     first.start()
@@ -189,7 +189,7 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
     for server in killed:
         server.kill()
     cluster.broker_addresses = [broker.ready["broker_addr"] for broker in brokers]
-    cluster.create("after-both")
+    create_namespace(cluster, "after-both")
     cluster.run("pub", "orders", stdin="after\n")
     assert records(cluster, "orders") == ["before", "during", "after"]
     for server in killed:
@@ -198,11 +198,11 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
 
 @pytest.mark.long
 def test_a_broker_leaves_an_instance_that_hangs(cluster):
-    cluster.brokers(1)
+    cluster.start_brokers(1)
     hung = cluster.active()
     suspend(hung.process.pid)
     cluster.instances.remove(hung)
-    cluster.create("after-takeover")
+    create_namespace(cluster, "after-takeover")
     cluster.run("stream", "create", "later", "--durable")
     cluster.run("pub", "later", stdin="followed\n")
     assert records(cluster, "later") == ["followed"]
@@ -211,15 +211,15 @@ def test_a_broker_leaves_an_instance_that_hangs(cluster):
 def test_a_rolling_restart_keeps_the_catalog(cluster):
     for number, instance in enumerate(cluster.instances if LONG else [cluster.active()]):
         assert instance.stop() == 0
-        cluster.create(f"round-{number}")
+        create_namespace(cluster, f"round-{number}")
         instance.start()
         cluster.settle()
-        assert f"round-{number}" in cluster.names(url_of(instance))
+        assert f"round-{number}" in namespaces(cluster, url_of(instance))
 
 
 @only("raft")
 def test_a_member_with_a_wiped_disk_is_replaced_at_its_old_address(cluster):
-    cluster.create("kept")
+    create_namespace(cluster, "kept")
     wiped = cluster.instances.pop()
     old = next(member["id"] for member in cluster.members() if member["url"] == url_of(wiped))
     wiped.kill()
@@ -232,8 +232,8 @@ def test_a_member_with_a_wiped_disk_is_replaced_at_its_old_address(cluster):
     cluster.settle()
     # The remaining majority needs the new member's vote.
     cluster.instances[0].kill()
-    cluster.create("afterwards", url_of(new))
-    assert {"kept", "afterwards"} <= cluster.names()
+    create_namespace(cluster, "afterwards", url_of(new))
+    assert {"kept", "afterwards"} <= namespaces(cluster)
 
 
 @only("raft")
@@ -241,7 +241,7 @@ def test_the_active_member_can_be_removed(cluster):
     old = cluster.active()
     cluster.run("cluster", "member", "rm", "--yes", next(m["id"] for m in cluster.members() if m["role"] == "active"))
     cluster.instances.remove(old)
-    cluster.create("afterwards")
+    create_namespace(cluster, "afterwards")
     cluster.settle()
 
 
@@ -259,20 +259,20 @@ def test_members_catch_up_from_a_snapshot_of_several_chunks(cluster):
 
     with StandIns(cluster, 1) as stand_ins:
         stand_ins.fill(3, 16_384)  # More than the 32 MiB of log that cause a snapshot.
-        cluster.create("missed")
+        create_namespace(cluster, "missed")
         until("the missed entries are purged", lambda: min(map(purged, logs[:2])) > last_index, WAIT_S)
         behind.start()
         cluster.grow(5)
         assert logs[2].with_name("snapshot").stat().st_size > 8 << 20
         for instance in cluster.instances[:2]:
             instance.kill()
-        assert "missed" in cluster.names()
+        assert "missed" in namespaces(cluster)
         assert not cluster.get("/v1/placement/plan")["items"]
 
 
 @only("raft")
 def test_one_member_recovers_the_cluster_after_the_majority_is_lost(cluster):
-    cluster.brokers(1)
+    cluster.start_brokers(1)
     cluster.run("stream", "create", "orders", "--durable")
     cluster.run("pub", "orders", stdin="before\n")
     survivor = cluster.instances[2]
@@ -301,21 +301,21 @@ def test_a_minority_refuses_requests(cluster):
     status, body = cluster.call("GET", NAMESPACES)
     assert status == 503 and "no instance is active" in body["message"]
     others[0].start()
-    cluster.create("afterwards")
+    create_namespace(cluster, "afterwards")
 
 
 @only("postgres")
 def test_instances_stop_when_the_database_goes_back_and_serve_after_recover(cluster, postgres):
-    cluster.create("kept")
+    create_namespace(cluster, "kept")
     active = cluster.active()
-    postgres.sql(cluster.store, "UPDATE felix_head SET commit_seq = 1")
+    postgres.sql(cluster.catalog, "UPDATE felix_head SET commit_seq = 1")
     assert active.process.wait(WAIT_S) == 1 and "felix-ctrl recover" in active.log.read_text()
     for instance in cluster.instances:
         instance.kill()
     assert active.spawn().process.wait(20) == 1, "a restart must not serve the older catalog"
-    offline(cluster, f"--postgres-url={cluster.store}", "recover")
+    offline(cluster, f"--postgres-url={cluster.catalog}", "recover")
     active.start()
-    assert "kept" in cluster.names()
+    assert "kept" in namespaces(cluster)
 
 
 def test_the_certificate_of_postgres_is_verified(tmp_path, postgres):
@@ -324,7 +324,7 @@ def test_the_certificate_of_postgres_is_verified(tmp_path, postgres):
     def flag(query, host="127.0.0.1"):
         return f"--postgres-url={url.replace('?sslmode=disable', query).replace('127.0.0.1', host)}"
 
-    with Instances(tmp_path, url) as cluster:
+    with Cluster(tmp_path, catalog=url, instances=0) as cluster:
         other_ca = f"--postgres-ca={cluster.files / 'ca.pem'}"
         assert "does not support TLS" in refusal(cluster.instance(flag(""), other_ca))
         ca_file = postgres.enable_tls()
@@ -337,17 +337,17 @@ def test_the_certificate_of_postgres_is_verified(tmp_path, postgres):
         cluster.add(flag(f"?sslrootcert={ca_file}&sslmode=verify-full"))
         cluster.add(flag("?sslmode=verify-ca", "localhost"), ca)
         cluster.renew_token()
-        cluster.create("encrypted")
+        create_namespace(cluster, "encrypted")
         cluster.settle()
 
 
 def test_a_frozen_postgres_host_does_not_hide_the_next(tmp_path, postgres):
     url = postgres.new_database()
-    with Instances(tmp_path, url) as cluster, socket.create_server(("127.0.0.1", 0)) as frozen:
+    with Cluster(tmp_path, catalog=url, instances=0) as cluster, socket.create_server(("127.0.0.1", 0)) as frozen:
         both = url.replace("@", f"@127.0.0.1:{frozen.getsockname()[1]},")
         cluster.add(f"--postgres-url={both}")
         cluster.renew_token()
-        cluster.create("reached")
+        create_namespace(cluster, "reached")
 
 
 def test_timeouts_leave_no_backends_while_the_synchronous_standby_is_down(tmp_path, postgres):
@@ -362,8 +362,7 @@ def test_timeouts_leave_no_backends_while_the_synchronous_standby_is_down(tmp_pa
         seen.update(found)
         return found
 
-    with Instances(tmp_path, url) as cluster:
-        cluster.start(2)
+    with Cluster(tmp_path, catalog=url, instances=2, brokers=0) as cluster:
         seen = set()
         require_standby("gone")
         try:
@@ -372,12 +371,11 @@ def test_timeouts_leave_no_backends_while_the_synchronous_standby_is_down(tmp_pa
             assert len(backends()) <= 6
         finally:
             require_standby("")
-        cluster.create("afterwards")
+        create_namespace(cluster, "afterwards")
 
 
 def test_a_backup_moves_a_running_cluster_through_every_store(tmp_path, postgres):
-    with Instances(tmp_path, "sled") as cluster:
-        cluster.start(1).brokers(1)
+    with Cluster(tmp_path) as cluster:
         port, backup = int(cluster.url.rpartition(":")[2]), tmp_path / "catalog.backup"
         cluster.run("stream", "create", "orders", "--durable")
         stores = {
@@ -399,19 +397,20 @@ def test_a_backup_moves_a_running_cluster_through_every_store(tmp_path, postgres
 
 
 def test_a_standalone_store_becomes_a_raft_group_in_place(tmp_path):
-    with Instances(tmp_path, "sled") as cluster:
-        cluster.start(1).create("kept")
+    with Cluster(tmp_path, brokers=0) as cluster:
+        create_namespace(cluster, "kept")
         cluster.instances.pop().stop()
-        cluster.store, cluster.instances = "raft", [cluster.ctrl("--storage-backend=raft")]
+        cluster.catalog = "raft"
+        cluster.ctrl("--storage-backend=raft")
         cluster.grow(3).active().kill()
-        assert "kept" in cluster.names()
+        assert "kept" in namespaces(cluster)
 
 
 def test_wrong_settings_are_explained(tmp_path, postgres):
     wrong_key = tmp_path / "wrong.key"
     wrong_key.write_text("0" * 64)
-    with Instances(tmp_path, "raft") as cluster:
-        [first] = cluster.start(1).instances
+    with Cluster(tmp_path, catalog="raft", brokers=0) as cluster:
+        [first] = cluster.instances
         token, data_dir = cluster.invite()
         assert "store_key_file is not the key" in refusal(cluster.instance(token, data_dir, key=wrong_key))
         own = f"--data-dir={cluster.data_dir(first)}"
@@ -447,8 +446,7 @@ def test_no_write_fails_at_a_stricter_isolation_level(tmp_path, postgres, level)
     url = postgres.new_database()
     database = postgres.sql(url, "SELECT current_database()")
     postgres.sql(url, f"ALTER DATABASE {database} SET default_transaction_isolation = '{level}'")
-    with Instances(tmp_path, url) as cluster:
-        cluster.start(1)
+    with Cluster(tmp_path, catalog=url, brokers=0) as cluster:
         # Each update of the head is slow, so commits and renewals of the lease overlap.
         pause = "'BEGIN PERFORM pg_sleep(0.05); RETURN NEW; END'"
         postgres.sql(url, f"CREATE FUNCTION pause() RETURNS trigger AS {pause} LANGUAGE plpgsql")

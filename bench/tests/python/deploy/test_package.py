@@ -14,7 +14,7 @@ import time
 import pytest
 
 from support.certificates import write_authority_and_leaf
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.machines import ENV, Machine, network, sh
 from support.manual import PAGES, commands, dead_links
 from support.needs import need
@@ -123,7 +123,7 @@ def test_the_servers_report_readiness_and_shutdown_to_systemd(tmp_path, monkeypa
         threading.Thread(target=lambda: [inbox.put(sent) for sent in iter(lambda: own.recv(4096), b"")]).start()
         return inbox
 
-    with Deployment(tmp_path) as cluster, contextlib.ExitStack() as sockets:
+    with Cluster(tmp_path, instances=0) as cluster, contextlib.ExitStack() as sockets:
         inboxes, servers, began = {}, {}, time.monotonic()
         for name in ["broker", "ctrl"]:
             inboxes[name] = listen(tmp_path / name)

@@ -7,7 +7,7 @@ import urllib.request
 import pytest
 
 from deploy.test_machines import HEALTHY, JOIN, SETUP, until_three_vote
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.fleet import NOBODY, Fleet
 from support.processes import program, start
 from support.waiting import until
@@ -23,7 +23,7 @@ def as_journal(path):
 
 @pytest.mark.parametrize("log_format", ["text", "json"])
 def test_the_servers_give_the_journal_the_priority_of_each_line(tmp_path, log_format):
-    with Deployment(tmp_path) as cluster:
+    with Cluster(tmp_path, instances=0) as cluster:
         for name in ["broker", "ctrl"]:
             server = cluster.server(f"felix-{name}", name, f"--config={cluster.files / name}.toml")
             server.env |= as_journal(server.log)
@@ -56,9 +56,8 @@ def test_a_gateway_without_brokers_names_their_variable(tmp_path):
 
 @pytest.mark.slow
 def test_metrics_follow_a_store_and_its_backups_and_a_fixed_store_is_checked_afresh(tmp_path):
-    with Deployment(tmp_path) as cluster:
-        plane, store = cluster.ctrl(), tmp_path / "store"
-        cluster.broker()
+    with Cluster(tmp_path) as cluster:
+        plane, store = cluster.plane, tmp_path / "store"
 
         def metrics():
             with urllib.request.urlopen(plane.ready["metrics_url"] + "/metrics", timeout=20) as response:

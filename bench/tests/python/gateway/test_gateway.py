@@ -17,10 +17,11 @@ import pytest
 
 from measure.polls import POLL, Poller
 from support.certificates import write_authority_and_leaf
+from support.cluster import Cluster, granting
 from support.gateways import WAIT_S, Gateway, broker_connections, finish
 from support.monitoring import FILES, prometheus_program
 from support.processes import ROOT
-from support.secured import PUBLISH, SUBSCRIBE, Secured, granting
+from support.secured import PUBLISH, SUBSCRIBE
 from support.waiting import Job, suspend, until
 
 ORIGIN = "https://app.example.com"
@@ -51,9 +52,7 @@ _NAMES = (f"n{number}" for number in itertools.count())
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Secured(tmp_path_factory.mktemp("gateway")) as cluster:
-        cluster.ctrl()
-        cluster.node = cluster.broker("--commit-slot-bytes=4MiB")
+    with Cluster(tmp_path_factory.mktemp("gateway")) as cluster:
         cluster.run("tenant", "create", "acme")
         cluster.acme = cluster.out("key", "create", "boss", "--tenant=acme", *granting("tenant.manage:tenant:acme"))
         as_boss = ["--tenant=acme", f"--credential-file={cluster.file(cluster.acme)}"]
@@ -305,7 +304,7 @@ def test_dead_letters_are_paged_across_shards(cluster, one):
 
 def test_empty_shards_add_few_requests_to_a_poll_and_do_not_starve(cluster, one):
     shards = 8
-    with contextlib.closing(Poller(cluster, cluster.node, one, shards)) as poller:
+    with contextlib.closing(Poller(cluster, cluster.brokers[0], one, shards)) as poller:
         poller.empty()
         assert poller.measure(Poller.backlog, 40).requests <= 1.5
     stream = f"streams/{poller.stream}"
@@ -692,19 +691,18 @@ def test_a_slow_broker_does_not_reorder_the_jobs_of_one_shard(cluster, one):
         return payloads(one.ok(f"POST {stream}/groups/g/poll?max=1&wait_ms=20000"))
 
     assert poll() == ["a"]
-    suspend(cluster.node.process.pid)
+    suspend(cluster.brokers[0].process.pid)
     delayed = Job(poll)
     # Longer than the gateway waits for one shard before it tries the next.
     time.sleep(0.6)
-    cluster.node.process.send_signal(signal.SIGCONT)
+    cluster.brokers[0].process.send_signal(signal.SIGCONT)
     assert delayed.result() + poll() + poll() == ["b", "c", "d"]
 
 
 @pytest.mark.slow
 def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_written(tmp_path):
-    with Secured(tmp_path) as cluster:
-        cluster.ctrl()
-        broker, gateway = cluster.broker("--commit-slot-bytes=1MiB"), Gateway(cluster)
+    with Cluster(tmp_path) as cluster:
+        broker, gateway = cluster.brokers[0], Gateway(cluster)
         gateway.ok(route := f"POST streams/{cluster.stream()}/records", b"a")
         cluster.run("stream", "create", "memory", "--memory")
         cursor = gateway.ok("GET streams/memory/records")["cursor"]
@@ -723,8 +721,7 @@ def test_a_write_without_an_ack_is_unknown_and_one_without_a_broker_is_not_writt
 
 @pytest.mark.long
 def test_callers_share_connections_only_if_the_broker_allows_enough_streams(tmp_path):
-    with Secured(tmp_path) as cluster:
-        cluster.ctrl()
+    with Cluster(tmp_path, brokers=0) as cluster:
         flags = [f"--config={cluster.files / 'broker.toml'}", "--cores=0", "--pin=false", "--spin-us=0"]
         broker = cluster.server("felix-broker", "broker-1", *flags, "--max-streams-per-conn=512")
         broker.start()

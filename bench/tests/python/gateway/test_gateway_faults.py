@@ -9,11 +9,11 @@ import threading
 
 import pytest
 
+from support.cluster import Cluster
 from support.gateways import ROOT, WAIT_S, Gateway
 from support.needs import find_tool
 from support.processes import ROOT as REPOSITORY
 from support.processes import end, program, start
-from support.production import Production
 from support.waiting import Job, move_leader, until
 
 KEYS, DAY_MS, DELAY_MS = 12, 24 * 3_600_000, 700
@@ -137,9 +137,7 @@ def faults(cluster, gateways):
 
 @pytest.mark.slow
 def test_rust_and_node_workers_share_an_ordered_group_through_growth_moves_and_kills(tmp_path):
-    with Production(tmp_path) as cluster:
-        cluster.offloads = False
-        cluster.start(1).start_nodes()
+    with Cluster(tmp_path, brokers=3, small=True) as cluster:
         cluster.run("stream", "create", "jobs", "--durable", "--shards=2", "--dedup-window=1h")
         cluster.run("stream", "create", "done", "--durable")
         cluster.run("cache", "create", "totals")

@@ -10,8 +10,8 @@ import threading
 import pytest
 
 from measure.gateway import peak_mib
+from support.cluster import Cluster
 from support.gateways import WAIT_S, Gateway
-from support.secured import Secured
 from support.waiting import Job, until
 
 RECORD = "x" * 100_000
@@ -19,9 +19,7 @@ RECORD = "x" * 100_000
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Secured(tmp_path_factory.mktemp("gateway-reads")) as cluster:
-        cluster.ctrl()
-        cluster.node = cluster.broker("--commit-slot-bytes=4MiB")
+    with Cluster(tmp_path_factory.mktemp("gateway-reads")) as cluster:
         yield cluster
 
 
@@ -103,7 +101,7 @@ def test_a_page_from_a_slow_broker_ends_early_while_others_wait(cluster):
         replies = pool.map(gateway.call, [f"GET {path}"] * readers)
         return next((reply.json for reply in replies if reply.status == 200 and reply.json["more"]), None)
 
-    with concurrent.futures.ThreadPoolExecutor(readers) as pool, crawling(cluster.node.process.pid):
+    with concurrent.futures.ThreadPoolExecutor(readers) as pool, crawling(cluster.brokers[0].process.pid):
         first = until("a page ends early", short_page, within=WAIT_S)
     rest = gateway.ok(f"GET {path}?cursor={first['cursor']}")
     assert first["records"] and not rest["more"]

@@ -5,12 +5,13 @@ import socket
 import pytest
 from playwright.sync_api import expect
 
+from support.cluster import Cluster, granting
 from support.gateways import Gateway
 from support.javascript import HERE, node_env, run
 from support.needs import find_tool
 from support.ports import free_block
 from support.processes import ROOT, end, start
-from support.secured import PUBLISH, Secured, granting
+from support.secured import PUBLISH
 from support.viewers import WAIT_S, chromium
 from support.waiting import until
 
@@ -36,9 +37,7 @@ http {{
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Secured(tmp_path_factory.mktemp("javascript")) as cluster:
-        cluster.ctrl()
-        cluster.broker("--commit-slot-bytes=4MiB")
+    with Cluster(tmp_path_factory.mktemp("javascript")) as cluster:
         yield cluster
 
 

@@ -8,13 +8,13 @@ import tempfile
 import pytest
 
 from support.certificates import write_authority_and_leaf, write_peer_certificates
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.doctors import checks, doctor, statuses
 from support.processes import ROOT, program
 
 
 def test_a_new_cluster_passes_before_and_after_its_first_start(tmp_path):
-    with Deployment(tmp_path) as cluster:
+    with Cluster(tmp_path, instances=0) as cluster:
         config, files = f"--config={cluster.files}/broker.toml", sorted(cluster.files.rglob("*"))
         before = checks(config)
         assert "will join as broker-1" in before["identity"]["message"]

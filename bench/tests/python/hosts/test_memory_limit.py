@@ -19,7 +19,7 @@ import zlib
 
 import pytest
 
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.doctors import shim  # noqa: F401
 from support.gateways import Gateway
 from support.needs import find_tool
@@ -54,10 +54,9 @@ def digest(lines):
     return len(sums), sum(sums)
 
 
-class Limited(Deployment):
+class Limited(Cluster):
     def __init__(self, directory, library):
-        super().__init__(directory)
-        self.ctrl()
+        super().__init__(directory, brokers=0)
         self.kafka = f"127.0.0.1:{free_block()}"
         command = [program("felix-broker"), f"--config={self.files / 'broker.toml'}", f"--kafka-listen={self.kafka}"]
         if group := os.environ.get("FELIX_CGROUP"):

@@ -7,10 +7,11 @@ import pytest
 from confluent_kafka import KafkaError, Producer, TopicCollection, TopicPartition
 from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
 
-from support.bridged import Region
+from support.bridged import in_region
+from support.cluster import granting
 from support.kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
 from support.kafka_frames import call, connect, frame
-from support.secured import PUBLISH, granting
+from support.secured import PUBLISH
 from support.waiting import DEADLINE_S, until
 
 
@@ -90,7 +91,7 @@ def test_the_oldest_login_and_topic_requests_work(dev):
 
 @pytest.fixture
 def region(tmp_path):
-    with Region(tmp_path, "eu", "--commit-slot-bytes=4MiB") as region:
+    with in_region(tmp_path, "eu") as region:
         yield region
 
 
@@ -123,7 +124,7 @@ def test_a_service_key_is_a_password_until_it_is_deleted(region):
     # Longer than a token and its leeway.
     time.sleep(9)
     deliver(producer, topic)
-    assert errors == [] and "token expired" not in region.node.log.read_text()
+    assert errors == [] and "token expired" not in region.brokers[0].log.read_text()
     forger, refusals = producer_with(region, key + "0")
     until("a wrong key is refused", lambda: forger.poll(0.05) and KafkaError._AUTHENTICATION in refusals)
     region.run("key", "rm", key.partition(".")[0], "--yes")

@@ -16,13 +16,13 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 from compat.releases import RELEASED
 from conftest import Scoped, connect
 from support.client_forms import SyncFace
-from support.cluster import NODES
 from support.kafka_dev import fails_with, kafka_dev, result, take, values  # noqa: F401
 from support.object_stores import Directory
 from support.processes import Broker, program
 from support.text import payloads
 from support.tier_checks import running
 from support.tiered import MIB, RECOVERY_S, Stream, TieredCluster
+from support.trio import NODES
 from support.waiting import DEADLINE_S, until
 
 

@@ -14,11 +14,11 @@ from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
 from conftest import ALL_RIGHTS, Brokers
-from support.cluster import Cluster
 from support.health_watch import health_agrees
 from support.kafka_dev import Clients, result, take
 from support.kafka_frames import call, frame
 from support.processes import NAMESPACE, TENANT, Broker
+from support.trio import Trio
 from support.waiting import DEADLINE_S, Job, until
 
 KILLS = 50 if "FELIX_TEST_LONG" in os.environ else 3
@@ -26,7 +26,7 @@ PARTITIONS = 3
 RECOVERY_S = 60
 
 
-class KafkaCluster(Cluster, Clients):
+class KafkaCluster(Trio, Clients):
     user = f"{TENANT}/{NAMESPACE}"
 
     def __init__(self, plane, folder):

@@ -11,12 +11,11 @@ import pytest
 from confluent_kafka import ConsumerGroupTopicPartitions
 from confluent_kafka.admin import AdminClient
 
-from support.bridged import Region
-from support.instances import WAIT_S
+from support.bridged import in_region
+from support.cluster import WAIT_S, Cluster, granting
 from support.kafka_dev import result, take, values
 from support.processes import ROOT, end, start
-from support.production import Production
-from support.secured import PUBLISH, granting
+from support.secured import PUBLISH
 from support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.install]
@@ -75,10 +74,7 @@ def test_quix_streams_counts_across_broker_kills_and_the_loss_of_its_state(tmp_p
         counts = [sum(own["leader"] == name for own in shards) for name in cluster.nodes]
         return max(counts) - min(counts) <= 1 and not any(own.get("successor") for own in shards)
 
-    with Production(tmp_path) as cluster:
-        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
-        cluster.start(1).offloads = False
-        cluster.start_nodes()
+    with Cluster(tmp_path, brokers=3, kafka=True, small=True, ctrl_flags=["--kafka-admin"]) as cluster:
         login = json.dumps(cluster.config())
         cluster.topic(3, "clicks")
         # Quix Streams would create it with one replica.
@@ -96,7 +92,7 @@ def test_quix_streams_counts_across_broker_kills_and_the_loss_of_its_state(tmp_p
             until("the restarted broker leads again", is_balanced, WAIT_S)
             # The next run restores its state from a changelog that has been compacted.
             cluster.run("stream", "set", CHANGELOG, "--compact-max-lag=100ms")
-            until("the changelog is compacted", lambda: len(cluster.replay(CHANGELOG).splitlines()) == len(expected))
+            until("the changelog is compacted", lambda: len(cluster.records(CHANGELOG).splitlines()) == len(expected))
         assert cluster.json("stream", "show", CHANGELOG)["cleanup"]["policy"] == "compact"
 
 
@@ -104,9 +100,10 @@ def test_rsyslog_ships_a_file_with_a_service_key(tmp_path):
     root, lines = ROOT / "target/rsyslog", [f"line {number}" for number in range(100)]
     (libraries,) = root.glob("usr/lib/*-linux-gnu")
     (tmp_path / "app.log").write_text("".join(f"{line}\n" for line in lines))
-    with Region(tmp_path, "eu", "--commit-slot-bytes=4MiB") as region:
+    with in_region(tmp_path, "eu") as region:
         topic, key = region.stream(), region.out("key", "create", "shipper", *granting(PUBLISH))
         login = json.dumps([f"{name}={value}" for name, value in region.config({"sasl.password": key}).items()])
+        address = region.brokers[0].ready["kafka_addr"]
         (tmp_path / "rsyslog.conf").write_text(f"""
             global(workDirectory="{tmp_path}")
             module(load="imfile")
@@ -114,7 +111,7 @@ def test_rsyslog_ships_a_file_with_a_service_key(tmp_path):
             template(name="bare" type="string" string="%msg%")
             input(type="imfile" file="{tmp_path}/app.log" tag="app" ruleset="ship")
             ruleset(name="ship") {{
-                action(type="omkafka" broker="{region.kafka}" topic="{topic}" template="bare" confParam={login})
+                action(type="omkafka" broker="{address}" topic="{topic}" template="bare" confParam={login})
             }}
         """)
         command = [root / "usr/sbin/rsyslogd", "-n", "-iNONE", f"-f{tmp_path}/rsyslog.conf", f"-M{libraries}/rsyslog"]

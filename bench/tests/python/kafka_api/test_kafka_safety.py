@@ -9,11 +9,10 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
+from support.cluster import WAIT_S, Cluster
 from support.drives import VOLUMES, Drives
-from support.instances import WAIT_S
 from support.kafka_dev import KafkaDev, fails_with, kafka_dev, result, values  # noqa: F401
 from support.processes import end
-from support.production import Production
 from support.waiting import DEADLINE_S, until
 
 
@@ -100,10 +99,8 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
             return error.args[0].code()
         return None
 
-    with Production(tmp_path) as cluster:
-        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
-        cluster.start(1).offloads = False
-        admin = AdminClient(cluster.start_nodes().config())
+    with Cluster(tmp_path, brokers=3, kafka=True, ctrl_flags=["--kafka-admin"]) as cluster:
+        admin = AdminClient(cluster.config())
         until("all brokers are known", lambda: len(admin.list_topics(timeout=DEADLINE_S).brokers) == 3)
         result(admin.create_topics([NewTopic("safe", 1, 3, config={"min.insync.replicas": 2})]))
         with fails_with(KafkaError.INVALID_REPLICATION_FACTOR) as raised:
@@ -132,8 +129,7 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
 @pytest.mark.slow
 @pytest.mark.root
 def test_a_stalled_disk_does_not_reorder_a_producer(tmp_path):
-    with Drives(tmp_path) as cluster:
-        cluster.start_on("ext4")
+    with Drives(tmp_path, "ext4", kafka=True) as cluster:
         # One producer outlasts the stall, and the requests of the other time out.
         timeouts, reports = {"patient": 30_000, "hasty": 5_000}, []
         producers = {topic: Producer(cluster.config({"request.timeout.ms": ms})) for topic, ms in timeouts.items()}

@@ -6,9 +6,8 @@ import pytest
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from support.instances import WAIT_S
+from support.cluster import WAIT_S, Cluster
 from support.kafka_dev import fails_with, result
-from support.production import NAMES, Production
 from support.waiting import until
 
 DAY_S = 86_400
@@ -18,12 +17,9 @@ DAY, OFF = {"retention.ms": f"{DAY_S}000"}, {"remote.storage.enable": "false"}
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
     """One broker, which had the topics `earlier` and `earlier-local` before it got a default store."""
-    with Production(tmp_path_factory.mktemp("kafka-tiers")) as cluster:
-        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
-        cluster.start(1)
-        cluster.offloads = False
-        node = cluster.node(NAMES[0]).spawn()
-        node.wait()
+    directory = tmp_path_factory.mktemp("kafka-tiers")
+    with Cluster(directory, kafka=True, small=True, ctrl_flags=["--kafka-admin"]) as cluster:
+        (node,) = cluster.brokers
         create(cluster, "earlier", DAY | {"local.retention.ms": "5000"})
         create(cluster, "earlier-local", DAY | OFF)
         node.kill()
@@ -114,7 +110,7 @@ def test_each_config_changes_its_own_limit(cluster):
     alter(cluster, "altered", {"remote.storage.enable": "true"})
     assert limits(cluster, "altered", "max_size_bytes") == (2_000_000, 9_000_000)
     cluster.until_uploaded("altered")
-    assert len(cluster.replay("altered").splitlines()) == 100
+    assert len(cluster.records("altered")) == 100
 
 
 def test_a_limit_from_before_the_upgrade_deletes_nothing_until_the_command_from_health_applies_it(cluster):
@@ -128,7 +124,7 @@ def test_a_limit_from_before_the_upgrade_deletes_nothing_until_the_command_from_
     cluster.run("stream", "set", "old", "--dedup-window=1m")
     assert describe(cluster, "old") == ["-1", "1000", "true"]
     findings = cluster.until_findings("retention_not_applied", "uploads_not_stopped")
-    assert len(cluster.replay("old").splitlines()) == 100
+    assert len(cluster.records("old")) == 100
 
     for code in ["retention_not_applied", "uploads_not_stopped"]:
         assert findings[code]["subject"] == "stream:main/default/old"

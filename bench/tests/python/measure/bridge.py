@@ -12,7 +12,8 @@ import subprocess
 import tempfile
 import time
 
-from support.bridged import Bridge, Region, copied
+from support.bridged import Bridge, copied, in_region
+from support.cluster import DEFAULT_SLOTS, Cluster
 from support.ports import free_block
 from support.processes import end, program, start
 
@@ -23,7 +24,7 @@ def peak_mib(agent: "subprocess.Popen[bytes]") -> float:
     return int(re.findall(r"VmHWM:\s+(\d+)", pathlib.Path(f"/proc/{agent.pid}/status").read_text())[0]) / 1024
 
 
-def rates(eu: Region, us: Region, options: argparse.Namespace) -> None:
+def rates(eu: Cluster, us: Cluster, options: argparse.Namespace) -> None:
     """Both times run from the start of the process until its last ack."""
     count, file, ratios = options.mb * 10**6 // options.size, eu.directory / "records", []
     file.write_bytes((b"x" * options.size + b"\n") * count)
@@ -50,7 +51,7 @@ def rates(eu: Region, us: Region, options: argparse.Namespace) -> None:
     print(f"ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
 
 
-def lag(eu: Region, us: Region) -> None:
+def lag(eu: Cluster, us: Cluster) -> None:
     """The time between a record's two appends, at 100 records a second."""
     stream = eu.stream()
     bridge = Bridge(eu, us, [stream], audit_stream="audit")
@@ -74,7 +75,8 @@ def main() -> None:
             link = [f"--listen={relay}", f"--to={broker}", f"--rtt={options.rtt}ms", f"--loss={options.loss}"]
             stack.callback(end, start([program("felix-bench"), "link", *link], directory / "link.log"))
             flags = [f"--quic-bind={broker}", f"--client-advertise-addr={relay}"]
-        eu, us = stack.enter_context(Region(directory, "eu")), stack.enter_context(Region(directory, "us", *flags))
+        eu = stack.enter_context(in_region(directory, "eu", DEFAULT_SLOTS))
+        us = stack.enter_context(in_region(directory, "us", DEFAULT_SLOTS, *flags))
         if options.rtt:
             us.env["FELIX_BROKERS"] = relay
         lag(eu, us)

@@ -11,7 +11,8 @@ import time
 
 from confluent_kafka import Producer
 
-from support.bridged import Region
+from support.bridged import in_region
+from support.cluster import DEFAULT_SLOTS, Cluster
 from support.processes import end
 from support.waiting import until
 
@@ -22,7 +23,7 @@ UPDATES_PER_ROUND = 1_000_000
 WINDOW_S = 3
 
 
-def size(region: Region) -> int:
+def size(region: Cluster) -> int:
     return int(region.json("stream", "stats", "table")["total"]["bytes"])
 
 
@@ -37,7 +38,7 @@ def waits_ms(producer: Producer) -> list[float]:
     return waits
 
 
-def measure(region: Region, updates: pathlib.Path) -> None:
+def measure(region: Cluster, updates: pathlib.Path) -> None:
     def publish() -> None:
         process = region.spawn("pub", "table", str(updates), "--key-column=1")
         assert process.wait() == 0
@@ -64,7 +65,8 @@ def measure(region: Region, updates: pathlib.Path) -> None:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as name, Region(pathlib.Path(name), "eu", "--segment-bytes=16MiB") as region:
+    flags = [DEFAULT_SLOTS, "--segment-bytes=16MiB"]
+    with tempfile.TemporaryDirectory() as name, in_region(pathlib.Path(name), "eu", *flags) as region:
         updates, rng = pathlib.Path(name) / "updates", random.Random(1)
         updates.write_text("".join(f"{rng.randrange(KEYS):06}\t{VALUE}\n" for _ in range(UPDATES_PER_ROUND)))
         measure(region, updates)

@@ -23,9 +23,10 @@ import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from http.client import HTTPSConnection
 
+from support.cluster import DEFAULT_SLOTS, Cluster
 from support.gateways import ROOT, WAIT_S, Gateway, broker_connections
 from support.processes import Server, program
-from support.secured import SUBSCRIBE, Secured
+from support.secured import SUBSCRIBE
 from support.waiting import until
 
 ROUNDS, SECONDS = 5, 2
@@ -38,7 +39,7 @@ end
 """
 
 
-def sdk_load(cluster: Secured, broker: Server, stream: str) -> list[str]:
+def sdk_load(cluster: Cluster, broker: Server, stream: str) -> list[str]:
     token = cluster.file(cluster.admin_token("felix-broker"))
     command = [program("felix-bench"), "load", "--client=sdk", "--json", "--tenant=main", f"--stream={stream}"]
     command += [f"--addr={broker.ready['broker_addr']}", f"--ca={cluster.files / 'ca.pem'}"]
@@ -54,7 +55,7 @@ def peak_mib(pid: int) -> float:
 class Comparison:
     """Each method returns the median latency in microseconds and the records per second."""
 
-    def __init__(self, cluster: Secured, broker: Server, gateway: Gateway) -> None:
+    def __init__(self, cluster: Cluster, broker: Server, gateway: Gateway) -> None:
         self.cluster, self.broker, self.gateway = cluster, broker, gateway
 
     def sdk(self, stream: str, size: int, batch: int, in_flight: int) -> tuple[float, float]:
@@ -87,7 +88,7 @@ class Comparison:
         )
 
 
-def idle_streams(cluster: Secured, count: int, shards: int) -> None:
+def idle_streams(cluster: Cluster, count: int, shards: int) -> None:
     cluster.run("stream", "create", name := f"idle-{shards}", "--durable", f"--shards={shards}")
     gateway = Gateway(cluster)
     with contextlib.ExitStack() as stack:
@@ -98,7 +99,7 @@ def idle_streams(cluster: Secured, count: int, shards: int) -> None:
     gateway.stop()
 
 
-def user_tokens(cluster: Secured, count: int) -> list[str]:
+def user_tokens(cluster: Cluster, count: int) -> list[str]:
     headers = {"authorization": f"Bearer {cluster.admin_token()}", "content-type": "application/json"}
     tls = ssl.create_default_context(cafile=cluster.files / "controlplane-ca.pem")
     with contextlib.closing(HTTPSConnection(cluster.url.removeprefix("https://"), context=tls)) as connection:
@@ -111,7 +112,7 @@ def user_tokens(cluster: Secured, count: int) -> list[str]:
         return [create(number) for number in range(count)]
 
 
-def users(cluster: Secured, count: int = 5_000, brokers: int = 1) -> None:
+def users(cluster: Cluster, count: int = 5_000, brokers: int = 1) -> None:
     """Prints the gateway's peak memory once every user has received a record, and again after the brokers restart."""
     servers = [cluster.broker(name=f"broker-{number + 1}") for number in range(brokers)]
     cluster.run("stream", "create", "idle", "--durable", f"--replication-factor={brokers}")
@@ -138,7 +139,7 @@ def users(cluster: Secured, count: int = 5_000, brokers: int = 1) -> None:
         report("restarted")
 
 
-def connections(cluster: Secured) -> None:
+def connections(cluster: Cluster) -> None:
     """Each client has one connection, and publishes and receives batches. The first ones also get a socket each."""
     broker = cluster.broker()
     cluster.run("stream", "create", "memory", "--memory")
@@ -157,7 +158,7 @@ def connections(cluster: Secured) -> None:
         print(f"{few} to {many} connections: {low:.0f} to {high:.0f} MiB, {(high - low) / (many - few):.2f} MiB each")
 
 
-def speed(cluster: Secured) -> None:
+def speed(cluster: Cluster) -> None:
     os.sched_setaffinity(0, {0})
     broker = cluster.broker()
     os.sched_setaffinity(0, {1})
@@ -175,8 +176,7 @@ def speed(cluster: Secured) -> None:
 def main(mode: str = "speed", *numbers: str) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     measure = {"speed": speed, "users": users, "connections": connections}[mode]
-    with tempfile.TemporaryDirectory() as directory, Secured(pathlib.Path(directory)) as cluster:
-        cluster.ctrl()
+    with tempfile.TemporaryDirectory() as name, Cluster(pathlib.Path(name), DEFAULT_SLOTS, brokers=0) as cluster:
         measure(cluster, *map(int, numbers))
 
 

@@ -13,15 +13,15 @@ import sys
 import tempfile
 import time
 
+from support.cluster import DEFAULT_SLOTS, Cluster
 from support.ports import free_block
 from support.processes import end, program, start
-from support.secured import Secured
 
 ROUNDS, SECONDS, SIZE = 3, 4, 4096
 CONTROLLERS = ["cubic", "bbr"]
 
 
-def rate(cluster: Secured, controller: str) -> float:
+def rate(cluster: Cluster, controller: str) -> float:
     """MB/s from the start of the process until its last ack."""
     command = [program("felix"), "pub", "bulk", f"--congestion-control={controller}", "--output=json"]
     began = time.monotonic()
@@ -38,9 +38,8 @@ def rate(cluster: Secured, controller: str) -> float:
 def main() -> None:
     port = free_block(2)
     relay, broker = f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"
-    with tempfile.TemporaryDirectory() as directory, Secured(pathlib.Path(directory)) as cluster:
-        cluster.ctrl()
-        cluster.broker(f"--quic-bind={broker}", f"--client-advertise-addr={relay}")
+    own = [DEFAULT_SLOTS, f"--quic-bind={broker}", f"--client-advertise-addr={relay}"]
+    with tempfile.TemporaryDirectory() as name, Cluster(pathlib.Path(name), *own) as cluster:
         cluster.env["FELIX_BROKERS"] = relay
         for rtt_ms, loss in itertools.product([1, 20], [0, 0.1]):
             flags = [f"--listen={relay}", f"--to={broker}", f"--rtt={rtt_ms}ms", f"--loss={loss}"]

@@ -5,6 +5,7 @@
 It prints the figures in docs/reference/performance.md. FELIX_BIN_DIR names the binaries, as for the tests.
 """
 
+import contextlib
 import pathlib
 import statistics
 import sys
@@ -13,8 +14,9 @@ import time
 
 import felix
 
+from support.cluster import DEFAULT_SLOTS, Cluster
+from support.cores import KINDS, move_to_core, repeating, shard_load
 from support.processes import end
-from support.tuned import KINDS, Tuned, repeating
 
 ROUNDS = 20
 WINDOW_S = 0.5
@@ -22,7 +24,7 @@ WINDOW_S = 0.5
 
 def longest_waits(cluster, name, replicas):
     """The longest wait for an ack, in ms, in windows with a move and in the windows between them."""
-    client, core = cluster.connect(), cluster.shard(name)["core"]
+    client, core = cluster.connect(), shard_load(cluster, name)["core"]
 
     def publish(_):
         began = time.monotonic()
@@ -37,7 +39,7 @@ def longest_waits(cluster, name, replicas):
                 first = len(waits)
                 if label == "with a move":
                     core = 1 - core
-                    cluster.move(name, core, replicas=replicas)
+                    move_to_core(cluster, name, core, replicas=replicas)
                 time.sleep(WINDOW_S)
                 longest.append(max(waits[first:]))
     return windows
@@ -69,10 +71,16 @@ def growth_waits(cluster, name, flags):
     return max(waits[first:second]), max(waits[second:])
 
 
+@contextlib.contextmanager
+def started(brokers):
+    with tempfile.TemporaryDirectory() as directory:
+        with Cluster(pathlib.Path(directory), DEFAULT_SLOTS, brokers=brokers, cores="0,1") as cluster:
+            yield cluster
+
+
 def growth():
     for kind, flags in KINDS.items():
-        with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
-            cluster.start(3 if kind == "replicated" else 1, slot_bytes="64MiB")
+        with started(3 if kind == "replicated" else 1) as cluster:
             rounds = [growth_waits(cluster, f"s{number}", flags) for number in range(ROUNDS // 4)]
             for label, longest in zip(["while it grows", "afterwards"], zip(*rounds, strict=True), strict=True):
                 print(f"{kind}, {label}: median {statistics.median(longest):.1f} ms, worst {max(longest):.1f} ms")
@@ -81,8 +89,8 @@ def growth():
 def main(rate):
     for kind, flags in KINDS.items():
         replicas = 3 if kind == "replicated" else 1
-        with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
-            cluster.start(replicas, slot_bytes="64MiB").run("stream", "create", kind, "--shards=1", *flags)
+        with started(replicas) as cluster:
+            cluster.run("stream", "create", kind, "--shards=1", *flags)
             records = cluster.directory / "records"
             records.write_bytes((b"x" * 9_999 + b"\n") * 1_000)
             load = cluster.spawn("pub", kind, f"--rate={rate * 100}", *[records] * 500) if rate else None

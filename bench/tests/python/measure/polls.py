@@ -13,9 +13,9 @@ import urllib.request
 from collections.abc import Callable
 from http.client import HTTPSConnection
 
+from support.cluster import DEFAULT_SLOTS, Cluster
 from support.gateways import ROOT, Gateway
 from support.processes import Server
-from support.secured import Secured
 
 ROUNDS, POLLS, SHARDS = 5, 200, 32
 POLL = "groups/g/poll?visibility_ms=3600000"
@@ -34,7 +34,7 @@ class Cost:
 class Poller:
     """Polls a new stream. Each load is a method that makes one poll."""
 
-    def __init__(self, cluster: Secured, broker: Server, gateway: Gateway, shards: int) -> None:
+    def __init__(self, cluster: Cluster, broker: Server, gateway: Gateway, shards: int) -> None:
         self.broker, self.gateway, self.stream = broker, gateway, f"polled-{shards}"
         cluster.run("stream", "create", self.stream, "--durable", f"--shards={shards}")
         self.polls, self.publishes = gateway.connect(), gateway.connect()
@@ -86,9 +86,8 @@ class Poller:
 
 
 def main() -> None:
-    with tempfile.TemporaryDirectory() as directory, Secured(pathlib.Path(directory)) as cluster:
-        cluster.ctrl()
-        broker, gateway = cluster.broker(), Gateway(cluster)
+    with tempfile.TemporaryDirectory() as directory, Cluster(pathlib.Path(directory), DEFAULT_SLOTS) as cluster:
+        broker, gateway = cluster.brokers[0], Gateway(cluster)
         pollers = [Poller(cluster, broker, gateway, shards) for shards in (1, SHARDS)]
         for load, polls in (Poller.empty, POLLS // 10), (Poller.backlog, POLLS), (Poller.trickle, POLLS // 2):
             pairs = [[poller.measure(load, polls) for poller in pollers] for _ in range(ROUNDS)]

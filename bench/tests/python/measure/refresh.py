@@ -9,7 +9,7 @@ import sys
 import tempfile
 import time
 
-from support.tuned import Tuned
+from support.cluster import Cluster
 from support.viewers import Console, chromium
 from support.waiting import until
 
@@ -35,8 +35,7 @@ def timed(call):
 
 
 def main(streams="100", shards="100"):
-    with tempfile.TemporaryDirectory() as directory, Tuned(pathlib.Path(directory)) as cluster:
-        cluster.start(3)
+    with tempfile.TemporaryDirectory() as name, Cluster(pathlib.Path(name), brokers=3, cores="0,1") as cluster:
         for number in range(int(streams)):
             cluster.run("stream", "create", f"s{number}", f"--shards={shards}", "--memory")
 

@@ -12,7 +12,8 @@ import tempfile
 import threading
 import time
 
-from support.instances import STREAMS, WAIT_S, Instances, Postgres, StandIns, url_of
+from support.cluster import WAIT_S, Cluster, url_of
+from support.instances import STREAMS, Postgres, StandIns, keep_connected
 from support.processes import stream_definition
 from support.waiting import Job, until
 
@@ -23,8 +24,9 @@ NAMES = (f"s{number}" for number in itertools.count())
 @contextlib.contextmanager
 def three_instances(store, postgres):
     with tempfile.TemporaryDirectory() as directory:
-        with Instances(pathlib.Path(directory), store if store == "raft" else postgres.new_database()) as cluster:
-            yield cluster.start()
+        catalog = store if store == "raft" else postgres.new_database()
+        with Cluster(pathlib.Path(directory), catalog=catalog, instances=3, brokers=0) as cluster:
+            yield cluster
 
 
 def longest_pauses(attempts, victims):
@@ -52,7 +54,7 @@ def takeover_round(cluster, brokers, with_broker):
     """Kills the active instance, and the leader of the published shard if asked to."""
     cluster.healthy(1)
     active, leader = cluster.active(), brokers[int(cluster.get("/v1/shard-assignments")["items"][0]["leader"][-1]) - 1]
-    call = cluster.connect(next(url for url in cluster.urls() if url != url_of(active)))
+    call = keep_connected(cluster, next(url for url in cluster.urls() if url != url_of(active)))
     cluster.broker_addresses = [broker.ready["broker_addr"] for broker in brokers if broker is not leader]
     token = {"FELIX_AUTH_TOKEN": cluster.admin_token("felix-broker")}
 
@@ -72,7 +74,7 @@ def takeover_round(cluster, brokers, with_broker):
 
 def takeover(store, postgres):
     with three_instances(store, postgres) as cluster:
-        brokers = cluster.brokers(3)
+        brokers = cluster.start_brokers(3).brokers
         cluster.run("stream", "create", "orders", "--durable", "--replication-factor=3")
         for lost, with_broker in [("the active instance", False), ("it and the shard's leader", True)]:
             rounds = [takeover_round(cluster, brokers, with_broker) for _ in range(ROUNDS)]
@@ -93,7 +95,7 @@ def scale(store, postgres):
             stack.enter_context(StandIns(cluster, 3)).fill(streams, 1_000)
         latencies = {streams: [] for streams in clusters}
         for _, (streams, cluster) in itertools.product(range(5), clusters.items()):
-            call = cluster.connect(url_of(cluster.active()))
+            call = keep_connected(cluster, url_of(cluster.active()))
             for name in itertools.islice(NAMES, 20):
                 for request in [("POST", STREAMS, stream_definition(name)), ("DELETE", f"{STREAMS}/{name}")]:
                     began = time.monotonic()

@@ -4,9 +4,9 @@ import datetime
 
 import pytest
 
-from support.cluster import NODES
 from support.everyday import deployed
 from support.processes import Broker
+from support.trio import NODES
 from support.waiting import Job, until
 
 

@@ -6,9 +6,9 @@ import signal
 
 import pytest
 
-from support.cluster import NODES
 from support.dev_operator import Operator
 from support.processes import TENANT, Broker
+from support.trio import NODES
 from support.waiting import suspend, until
 
 

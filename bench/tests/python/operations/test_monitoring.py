@@ -18,12 +18,11 @@ import pytest
 import yaml
 from playwright.sync_api import expect
 
-from support.instances import Instances
+from support.cluster import Cluster, granting
+from support.cores import load_of
 from support.monitoring import FILES, prometheus_program
 from support.ports import free_block
 from support.processes import end, http, program, start
-from support.secured import granting
-from support.tuned import Tuned
 from support.viewers import WAIT_S, Console, Top, chromium
 from support.waiting import in_time, suspend, until
 
@@ -34,8 +33,7 @@ VIEW = "node.view:cluster:*"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Tuned(tmp_path_factory.mktemp("monitored")) as cluster:
-        cluster.start(3)
+    with Cluster(tmp_path_factory.mktemp("monitored"), brokers=3, cores="0,1") as cluster:
         cluster.run("cluster", "set", f"backup_dir={tmp_path_factory.mktemp('backups')}")
         cluster.run("stream", "create", "orders", "--durable")
         cluster.run("stream", "create", "clicks", "--shards=6", "--memory")
@@ -44,7 +42,7 @@ def cluster(tmp_path_factory):
         cluster.run("stream", "create", "local", "--durable", "--shards=3", "--replication-factor=1")
         cluster.run("group", "poll", "orders", MARKUP, "--ack", "--count=1")
         cluster.run("group", "create", "local", "idle")
-        until("the groups are reported", lambda: [own["lag"] for own in cluster.load()["groups"]] == [RECORDS - 1, 0])
+        until("the groups are reported", lambda: [own["lag"] for own in load_of(cluster)["groups"]] == [RECORDS - 1, 0])
         yield cluster
 
 
@@ -302,8 +300,8 @@ def test_figures_are_stale_while_the_control_plane_is_down(cluster, browser, que
 
 @pytest.mark.long
 def test_both_renew_their_tokens_and_the_console_works_through_a_standby(tmp_path, browser):
-    with Instances(tmp_path, "raft") as cluster:
-        cluster.instances.append(cluster.ctrl("--token-ttl-seconds=3"))
+    with Cluster(tmp_path, catalog="raft", instances=0) as cluster:
+        cluster.ctrl("--token-ttl-seconds=3")
         cluster.add(*cluster.invite())
         key = cluster.run("key", "create", "console", *granting(VIEW)).stdout.strip()
         with Top(cluster) as top, Console(browser, cluster.urls()[1]) as console:

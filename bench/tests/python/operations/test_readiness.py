@@ -8,17 +8,16 @@ import pytest
 
 from conftest import Brokers, connect
 from support.client_forms import SyncFace
-from support.cluster import Cluster
-from support.instances import WAIT_S
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.processes import NAMESPACE, TENANT
-from support.production import NAMES, Production
+from support.trio import Trio
 from support.waiting import until
 
 
 @pytest.fixture
 def cluster(make_folder):
     """Broker 3 has 655 KiB of key memory. The others have enough."""
-    brokers = Brokers(make_folder, Cluster)
+    brokers = Brokers(make_folder, Trio)
     yield brokers(cores=1, settings={"memory": "64MiB", "key_memory_percent": [20, 20, 1]})
     brokers.end()
 
@@ -62,9 +61,7 @@ def test_the_probes_hold_up_restarts_while_a_broker_rebuilds_or_the_control_plan
     def until_all_pass():
         until("every probe passes", lambda: not failing("/ready?in_sync") and not failing("/can-stop"), WAIT_S)
 
-    with Production(tmp_path) as site:
-        site.offloads = False
-        site.start(1).start_nodes()
+    with Cluster(tmp_path, brokers=3, small=True) as site:
         until_all_pass()
         site.run("placement", "limits", "--bytes-per-sec=1MiB")
         site.run("stream", "create", "big", "--durable", "--replication-factor=3")
@@ -91,8 +88,7 @@ def test_the_probes_hold_up_restarts_while_a_broker_rebuilds_or_the_control_plan
 
 
 def test_an_instance_is_in_sync_only_once_it_votes(tmp_path):
-    with Production(tmp_path, "raft") as site:
-        site.start(1)
+    with Cluster(tmp_path, catalog="raft", brokers=0) as site:
         # A group keeps an odd number of voters.
         second = site.add(*site.invite())
         until("the learner is ready", lambda: probe(second, "/ready") == 200, WAIT_S)

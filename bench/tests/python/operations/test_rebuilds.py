@@ -6,16 +6,13 @@ import shutil
 
 import pytest
 
-from support.instances import WAIT_S
-from support.production import NAMES, Production
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.waiting import until
 
 
 @pytest.mark.slow
 def test_a_limit_survives_the_control_plane_shows_progress_and_is_lifted_live(tmp_path):
-    with Production(tmp_path) as site:
-        site.offloads = False
-        site.start(1)
+    with Cluster(tmp_path, brokers=0, small=True) as site:
         assert site.run("placement", "limits").stdout.split()[-2:] == ["auto", "auto"]
         for flag, error in [("--bytes-per-sec=5", "at least 1MiB"), ("--copies=0", "use 1 to 64")]:
             assert error in site.run("placement", "limits", flag, check=False).stderr
@@ -26,7 +23,7 @@ def test_a_limit_survives_the_control_plane_shows_progress_and_is_lifted_live(tm
         assert site.get("/v1/placement/limits") == {"bytes_per_sec": 1 << 20, "copies": 3}
 
         # At that limit, the copy would take longer than any wait below.
-        site.start_nodes().run("stream", "create", "big", "--durable", "--replication-factor=3")
+        site.start_brokers(3).run("stream", "create", "big", "--durable", "--replication-factor=3")
         site.run("pub", "big", stdin=("x" * 500_000 + "\n") * 200)
         site.until_findings()
         leader = site.get("/v1/shard-assignments")["items"][0]["leader"]

@@ -4,14 +4,14 @@ import json
 import socket
 import urllib.request
 
-from support.bridged import SMALL, Bridge, Region
+from support.bridged import SMALL, Bridge, in_region
+from support.cluster import Cluster
 from support.collector import Collector, traceparent
-from support.deployment import Deployment
 from support.waiting import until
 
 
 def test_a_request_of_a_broker_is_one_trace_across_both_servers(tmp_path):
-    with Collector() as collector, Deployment(tmp_path) as cluster:
+    with Collector() as collector, Cluster(tmp_path, instances=0) as cluster:
         cluster.server_env = {"OTEL_EXPORTER_OTLP_ENDPOINT": collector.url, "OTEL_BSP_SCHEDULE_DELAY": "100"}
         cluster.ctrl()
         broker = cluster.broker()
@@ -42,8 +42,8 @@ def test_a_kafka_record_keeps_its_trace_in_fetches_groups_and_across_the_bridge(
     with (
         Collector() as home,
         Collector() as away,
-        Region(tmp_path, "eu", *SMALL, f"--trace-endpoint={home.url}") as eu,
-        Region(tmp_path, "us", *SMALL, f"--trace-endpoint={away.url}") as us,
+        in_region(tmp_path, "eu", *SMALL, f"--trace-endpoint={home.url}") as eu,
+        in_region(tmp_path, "us", *SMALL, f"--trace-endpoint={away.url}") as us,
     ):
         eu.run("stream", "create", stream := "traced", "--durable")
         eu.produce(stream, [{"value": "x", "headers": {"traceparent": traceparent(1, False)}}, *sampled([2])])
@@ -57,17 +57,16 @@ def test_a_kafka_record_keeps_its_trace_in_fetches_groups_and_across_the_bridge(
         with bridge.agent():
             bridge.until_copied()
         until("the commit of the copy", lambda: f"commit {stream}" in away.names(2))
-        assert traceparent(2) in json.dumps(us.replay(stream, "--output=json"))
+        assert traceparent(2) in json.dumps(us.records(stream, "--output=json"))
 
-        assert dropped(eu.node, "export_failed") == 0
+        assert dropped(eu.brokers[0], "export_failed") == 0
         home.rejected = 300
         eu.produce(stream, sampled([3]))
-        until("the rejected span is counted", lambda: dropped(eu.node, "export_failed") == 1)
+        until("the rejected span is counted", lambda: dropped(eu.brokers[0], "export_failed") == 1)
 
 
 def test_the_standard_variables_name_the_collector_and_a_client_causes_only_so_many_spans(tmp_path):
-    with Collector() as collector, Deployment(tmp_path) as cluster:
-        cluster.ctrl()
+    with Collector() as collector, Cluster(tmp_path, brokers=0) as cluster:
         cluster.server_env = {
             "OTEL_EXPORTER_OTLP_ENDPOINT": collector.url,
             "OTEL_EXPORTER_OTLP_HEADERS": "authorization=Bearer%20key",
@@ -89,13 +88,13 @@ def test_the_standard_variables_name_the_collector_and_a_client_causes_only_so_m
 def test_a_collector_that_hangs_or_is_down_costs_only_spans(tmp_path):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         flags = [f"--trace-endpoint=http://127.0.0.1:{silent.getsockname()[1]}", "--trace-client-spans-per-sec=1000000"]
-        with Region(tmp_path, "eu", *flags) as region:
+        with in_region(tmp_path, "eu", *flags) as region:
             region.run("stream", "create", stream := "traced", "--durable")
             assert len(region.produce(stream, sampled(range(1, 15_001)))) == 15_000
-            assert len(region.replay(stream)) == 15_000
-            assert dropped(region.node, "queue_full") > 0
+            assert len(region.records(stream)) == 15_000
+            assert dropped(region.brokers[0], "queue_full") > 0
             silent.close()
-            until("the requests fail", lambda: dropped(region.node, "export_failed") > 4_096)
+            until("the requests fail", lambda: dropped(region.brokers[0], "export_failed") > 4_096)
             assert region.produce(stream, sampled([1])) == [15_000]
-            assert region.node.stop() == 0
-            assert region.node.log.read_text().count("the trace collector fails") == 1
+            assert region.brokers[0].stop() == 0
+            assert region.brokers[0].log.read_text().count("the trace collector fails") == 1

@@ -7,8 +7,9 @@ import threading
 
 import pytest
 
+from support.cluster import Cluster
+from support.cores import KINDS, S, load_of, move_to_core, repeating, shard_load
 from support.processes import end
-from support.tuned import KINDS, S, Tuned, repeating
 from support.waiting import Job, until
 
 MOVES = 8
@@ -16,20 +17,20 @@ MOVES = 8
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
-    with Tuned(tmp_path_factory.mktemp("three")) as cluster:
-        yield cluster.start(3, "--sub-queue-policy=block")
+    with Cluster(tmp_path_factory.mktemp("three"), "--sub-queue-policy=block", brokers=3, cores="0,1") as cluster:
+        yield cluster
 
 
 @pytest.fixture
 def one(tmp_path):
-    with Tuned(tmp_path) as cluster:
+    with Cluster(tmp_path, brokers=0, cores="0,1") as cluster:
         yield cluster
 
 
 def move_back_and_forth(cluster, name, progress, **how):
-    first = 1 - cluster.shard(name)["core"]
+    first = 1 - shard_load(cluster, name)["core"]
     for core in itertools.islice(itertools.cycle([first, 1 - first]), MOVES):
-        cluster.move(name, core, **how)
+        move_to_core(cluster, name, core, **how)
         wanted = len(progress) + 5
         until("the clients continue", lambda wanted=wanted: len(progress) > wanted)
 
@@ -57,7 +58,7 @@ def test_a_moving_stream_loses_and_reorders_nothing(three, kind):
 def test_a_bulk_publisher_follows_a_move_when_its_first_broker_has_no_replica(three):
     three.run("stream", "create", "followed", "--shards=1", "--memory")
     three.run("pub", "followed", stdin="first\n")
-    shard = three.shard("followed")
+    shard = shard_load(three, "followed")
     at = int(shard["node_id"].removeprefix("broker-")) - 1
     leader, entry = three.brokers[at], f"--brokers={three.brokers[at - 1].ready['broker_addr']}"
     old_core = f'felix_udp_datagrams_total{{core="{shard["core"]}"'
@@ -71,7 +72,7 @@ def test_a_bulk_publisher_follows_a_move_when_its_first_broker_has_no_replica(th
 
     try:
         until("the publisher uses the shard's core", lambda: datagrams_per_record() > 0.5)
-        three.move("followed", 1 - shard["core"])
+        move_to_core(three, "followed", 1 - shard["core"])
         until("it has left that core", lambda: datagrams_per_record() < 0.15, 60)
     finally:
         end(publisher)
@@ -101,37 +102,37 @@ def test_a_moving_cache_answers_every_request(three, replicas):
 
 
 def test_claims_and_pins_outlive_a_move_and_a_restart(one):
-    one.start(1)
+    one.start_brokers(1)
     name = one.stream()
-    core = 1 - one.shard(name)["core"]
+    core = 1 - shard_load(one, name)["core"]
     assert one.out("group", "poll", name, "workers").endswith("first")
     one.refused("has no core 2", "shard", "pin", name, 0, "--core=2")
     one.refused("does not exist", "shard", "pin", name, 0, "--core=0", "--cache")
     assert one.json("shard", "pin", name, 0, f"--core={core}", "--dry-run")["to"] == core
-    assert one.shard(name)["pinned_core"] is None
+    assert shard_load(one, name)["pinned_core"] is None
     one.run("shard", "pin", name, 0, f"--core={core}")
-    assert one.shard(name)["core"] == core
-    assert one.load()["groups"][0]["in_flight"] == 1, "the claim has moved with the shard"
+    assert shard_load(one, name)["core"] == core
+    assert load_of(one)["groups"][0]["in_flight"] == 1, "the claim has moved with the shard"
 
     one.brokers[0].kill()
-    until("the broker is unreachable", lambda: not one.load()["brokers"][0]["reachable"])
-    load = one.load()
+    until("the broker is unreachable", lambda: not load_of(one)["brokers"][0]["reachable"])
+    load = load_of(one)
     assert load["brokers"][0]["cores"] == [] and load["groups"][0]["lag"] is None
     assert (load["streams"][0]["size_bytes"], load["streams"][0]["unreachable_shards"]) == (None, 1)
     one.refused("retry", "shard", "pin", name, 0, "--core=0")
     one.brokers[0].start()
-    assert one.shard(name)["core"] == core
+    assert shard_load(one, name)["core"] == core
     assert one.out("sub", name, "--from=earliest", "--until-end") == "first"
     assert one.json("shard", "unpin", name, 0)["to"] is None
 
 
 def test_figures_follow_permissions_and_the_label_limit(one):
-    one.start(1, "--stream-metrics-max=1", "--shards-per-core=1")
+    one.start_brokers(1, "--stream-metrics-max=1", "--shards-per-core=1")
     names = [one.stream() for _ in range(3)]
     one.run("pub", names[0], stdin="ab\n" * 9)
     group = 'a"b\\'
     one.run("group", "create", names[0], group, "--at=earliest")
-    until("the lag is reported", lambda: [own["lag"] for own in one.load()["groups"]] == [10])
+    until("the lag is reported", lambda: [own["lag"] for own in load_of(one)["groups"]] == [10])
     assert one.metric('felix_group_lag{tenant="main"', [one.plane]) == 10
     until("every record is counted", lambda: one.metric("felix_stream_records_total") == 12)
     # Any one of the streams, with 10 records or 1, may have taken the label.
@@ -159,11 +160,11 @@ def start_hot_publishers(cluster, stack, keys):
 @pytest.mark.long
 @pytest.mark.exclusive
 def test_the_advice_for_a_saturated_shard_works_as_printed(one):
-    one.start(1).run("stream", "create", "hot", "--shards=1", "--memory")
+    one.start_brokers(1).run("stream", "create", "hot", "--shards=1", "--memory")
     with contextlib.ExitStack() as stack:
         start_hot_publishers(one, stack, ["a", "b"])
         # A shard's figure is an average, which takes a few seconds longer than its core's to show a new load.
-        until("the shard's load is known", lambda: one.shard("hot")["busy_percent"] > 70, 120)
+        until("the shard's load is known", lambda: shard_load(one, "hot")["busy_percent"] > 70, 120)
         command = one.json("shard", "advise", "hot")[0]["command"]
         assert command.startswith("felix stream set hot --shards ")
         one.run(*shlex.split(command)[1:])
@@ -173,16 +174,16 @@ def test_the_advice_for_a_saturated_shard_works_as_printed(one):
 @pytest.mark.long
 @pytest.mark.exclusive
 def test_a_lasting_imbalance_is_evened_out_without_an_operator(one):
-    one.start(1).run("stream", "create", "hot", "--shards=8", "--memory")
+    one.start_brokers(1).run("stream", "create", "hot", "--shards=8", "--memory")
     by_core = {0: {}, 1: {}}
     for key in map(str, range(40)):
         shard = shard_of(one, key)
-        by_core[one.shard("hot", shard)["core"]][shard] = key
+        by_core[shard_load(one, "hot", shard)["core"]][shard] = key
     with contextlib.ExitStack() as stack:
         start_hot_publishers(one, stack, list(by_core[0].values())[:2])
         until("a move", lambda: "shard_balanced" in one.out("cluster", "events"), 120)
-        until("both cores work", lambda: min(own["busy_percent"] for own in one.load()["brokers"][0]["cores"]) > 20, 60)
-    assert not any(shard["pinned_core"] is not None for shard in one.load()["shards"])
+        until("both work", lambda: min(own["busy_percent"] for own in load_of(one)["brokers"][0]["cores"]) > 20, 60)
+    assert not any(shard["pinned_core"] is not None for shard in load_of(one)["shards"])
 
 
 def shard_of(cluster, key):

@@ -5,18 +5,18 @@ import socket
 import subprocess
 
 from conftest import Brokers
-from support.cluster import Cluster
-from support.instances import Instances, url_of
+from support.cluster import Cluster, url_of
+from support.instances import namespaces
 from support.ports import free_block
 from support.processes import TENANT, program
-from support.tuned import Tuned
+from support.trio import Trio
 from support.waiting import suspend, until
 
 UNREACHABLE = 3
 
 
 def test_requests_are_forwarded_when_only_the_path_to_a_leader_is_cut(make_folder):
-    brokers, port = Brokers(make_folder, Cluster), free_block(3)
+    brokers, port = Brokers(make_folder, Trio), free_block(3)
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
         cut, binds = f"127.0.0.1:{silent.getsockname()[1]}", [f"127.0.0.1:{port + at}" for at in range(3)]
@@ -40,8 +40,8 @@ def test_requests_are_forwarded_when_only_the_path_to_a_leader_is_cut(make_folde
 
 
 def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
-    with Instances(tmp_path, "raft") as cluster:
-        first, *others = cluster.start().instances
+    with Cluster(tmp_path, catalog="raft", instances=3, brokers=0) as cluster:
+        first, *others = cluster.instances
         old = next(member["id"] for member in cluster.members() if member["url"] == url_of(first))
         first.kill()
         cluster.add(*cluster.invite())
@@ -59,7 +59,7 @@ def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
         forget_tokens()
         cluster.run("node", "ls")
         cluster.run("namespace", "create", "written")
-        assert "written" in cluster.names(url_of(others[0]))
+        assert "written" in namespaces(cluster, url_of(others[0]))
 
         # A command that knows only that instance fails, without the key's lock while it waits.
         forget_tokens()
@@ -72,12 +72,12 @@ def test_clients_pass_over_an_instance_without_a_majority(tmp_path):
         # A frozen instance takes a write and never responds.
         suspend(first.process.pid)
         cluster.run("namespace", "create", "later")
-        until("the write is visible", lambda: "later" in cluster.names(url_of(others[0])))
+        until("the write is visible", lambda: "later" in namespaces(cluster, url_of(others[0])))
 
 
 def test_the_sdk_learns_the_brokers_although_its_token_is_cached(tmp_path):
-    with Tuned(tmp_path) as cluster:
-        stream = cluster.start(1).stream()
+    with Cluster(tmp_path) as cluster:
+        stream = cluster.stream()
         assert list(cluster.files.glob("admin.key.felix-broker")) and not list(cluster.files.glob("*.addresses"))
         env = {"FELIX_CONTROLPLANE_URL": url_of(cluster.plane), "FELIX_CA_FILE": str(cluster.files / "ca.pem")}
         subprocess.run([program("examples/publish"), stream], env=env | own(cluster), check=True, timeout=60)

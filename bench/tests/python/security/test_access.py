@@ -12,9 +12,10 @@ import pytest
 from confluent_kafka import Consumer, TopicPartition
 
 from support.certificates import write_authority_and_leaf
+from support.cluster import Cluster, granting
 from support.kafka_frames import call, frame
 from support.processes import stream_definition
-from support.secured import Secured, granting
+from support.secured import subscribed
 from support.waiting import DEADLINE_S, Job, until
 
 _NUMBERS = itertools.count()
@@ -23,9 +24,8 @@ KEYS = [f"key-{number}" for number in range(8)]
 
 @pytest.fixture(scope="module")
 def d(make_folder):
-    with Secured(make_folder("access")) as d:
-        d.ctrl()
-        kafka = ["--kafka-listen=127.0.0.1:0", "--kafka-tls=false", "--commit-slot-bytes=1MiB"]
+    with Cluster(make_folder("access"), brokers=0) as d:
+        kafka = ["--kafka-listen=127.0.0.1:0", "--kafka-tls=false"]
         (d.files / "store").mkdir()
         store = f"--offload-dir={d.files / 'store'}"
         d.first = d.broker(*kafka, store).ready
@@ -172,7 +172,7 @@ def test_a_subscription_ends_when_its_token_is_replaced_by_one_that_may_not_read
 
     stream = d.stream()
     publish_only, file = token("publish", "1h"), d.file(token("subscribe", "8s"))
-    with d.subscriber(stream, f"--token-file={file}") as subscriber:
+    with subscribed(d, stream, f"--token-file={file}") as subscriber:
         file.write_text(publish_only)
         assert subscriber.wait(DEADLINE_S) != 0
         assert "stream.subscribe" in subscriber.stderr.read()
@@ -250,8 +250,8 @@ def test_an_unusable_replacement_certificate_shows_in_the_metrics(tmp_path):
     files.mkdir()
     write_authority_and_leaf(files)
     flags = [f"--tls-cert={files}/leaf.pem", f"--tls-key={files}/leaf.key"]
-    with Secured(tmp_path) as d:
-        servers = [d.ctrl(*flags), d.broker(*flags, "--commit-slot-bytes=1MiB")]
+    with Cluster(tmp_path, instances=0) as d:
+        servers = [d.ctrl(*flags), d.broker(*flags)]
         for replace, expected in [
             (lambda: None, "0"),
             (lambda: (files / "leaf.pem").write_text("garbage"), "1"),

@@ -7,9 +7,9 @@ import ssl
 import struct
 import urllib.parse
 
+from support.cluster import Cluster
 from support.gateways import Gateway
 from support.kafka_frames import call, frame
-from support.production import Production
 
 HEADER = '{"alg":"EdDSA","kid":"k"%s}'
 CLAIMS = '{"iss":"felix-auth","aud":"felix-broker","sub":"s","tid":"main","iat":1,"exp":99999999999,"perms":[]%s}'
@@ -53,10 +53,9 @@ def is_kafka_login_refused(cluster, broker, mechanism, message):
 
 
 def test_every_server_refuses_deep_nesting_and_keeps_serving(tmp_path):
-    with Production(tmp_path) as cluster:
-        broker = cluster.start(1).node("broker-1").start()
+    with Cluster(tmp_path, kafka=True) as cluster:
+        (broker,) = cluster.brokers
         cluster.run("stream", "create", "orders")
-        cluster.env = cluster.client_env()
         gateway, token_file = Gateway(cluster), tmp_path / "token"
         for token in tokens():
             token_file.write_text(token)

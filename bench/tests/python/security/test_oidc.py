@@ -13,12 +13,12 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import rsa
 from jwt.algorithms import RSAAlgorithm
 
-from support.deployment import Deployment
+from support.cluster import Cluster, granting
 from support.gateways import Gateway
 from support.needs import find_tool, missing
 from support.ports import free_block
 from support.processes import end, start
-from support.secured import PUBLISH, SUBSCRIBE, Secured, claims, granting
+from support.secured import PUBLISH, SUBSCRIBE, claims, cuts_off
 from support.waiting import in_time, until
 
 EXCHANGE = "token", "exchange"
@@ -72,9 +72,7 @@ def trust(d, provider):
 
 @pytest.fixture(scope="module")
 def d(make_folder):
-    with Secured(make_folder("oidc")) as d:
-        d.ctrl("--oidc-allow-private-addresses")
-        d.broker()
+    with Cluster(make_folder("oidc"), ctrl_flags=["--oidc-allow-private-addresses"]) as d:
         d.run("rbac", "policy", "add", "role:writer", "stream:main/default/*", "stream.publish")
         d.run("rbac", "policy", "add", "role:reader", "stream:main/default/*", "stream.subscribe")
         yield d
@@ -216,7 +214,7 @@ def test_only_the_named_gateway_can_delegate_and_only_once(d, idp):
     by_second = d.out("token", "delegate", f"--credential-file={d.file(second['key'])}", stdin=user)
     d.run("key", "rm", second["id"], "--yes")
     until("the key's token is void", lambda: not d.works("sub", stream, "--until-end", f"--token={by_second}"))
-    d.cuts_off(stream, f"--token={delegated}", "token", "revoke", "gateway")
+    cuts_off(d, stream, f"--token={delegated}", "token", "revoke", "gateway")
 
 
 def test_sign_in_survives_a_providers_outage_and_key_rotation(d):
@@ -258,7 +256,7 @@ def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp,
             self.end_headers()
             self.wfile.write(urllib.request.build_opener(urllib.request.ProxyHandler({})).open(self.path).read())
 
-    with http.server.HTTPServer(("127.0.0.1", 0), Proxy) as proxy, Secured(tmp_path) as own:
+    with http.server.HTTPServer(("127.0.0.1", 0), Proxy) as proxy, Cluster(tmp_path, instances=0) as own:
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         url = f"http://127.0.0.1:{proxy.server_port}"
         if is_cluster_wide:
@@ -274,7 +272,7 @@ def test_keys_are_fetched_through_the_proxy_and_with_a_user_agent(tmp_path, idp,
 
 
 def test_a_machine_that_joins_gets_the_settings_that_signing_in_needs(tmp_path):
-    with Deployment(tmp_path) as first:
+    with Cluster(tmp_path, instances=0) as first:
         ca, proxy, gateway = first.files / "ca.pem", "http://user:secret@127.0.0.1:1", "https://127.0.0.1:2"
         first.ctrl(f"--oidc-ca={ca}", f"--oidc-proxy={proxy}", f"--gateway-url={gateway}")
         token, port, second = first.run("invite", "second").stdout, free_block(6), tmp_path / "second"

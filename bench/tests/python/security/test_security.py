@@ -7,7 +7,8 @@ from pathlib import Path
 import jwt
 import pytest
 
-from support.secured import PUBLISH, SUBSCRIBE, Secured, claims, granting
+from support.cluster import Cluster, granting
+from support.secured import PUBLISH, SUBSCRIBE, claims, cuts_off, delivers, subscribed
 from support.waiting import until
 
 TENANT_ADMIN = "tenant.manage:tenant:main"
@@ -15,9 +16,7 @@ TENANT_ADMIN = "tenant.manage:tenant:main"
 
 @pytest.fixture(scope="module")
 def d(make_folder):
-    with Secured(make_folder("security")) as d:
-        d.ctrl()
-        d.broker()
+    with Cluster(make_folder("security")) as d:
         yield d
 
 
@@ -122,12 +121,12 @@ def test_a_recreated_tenant_inherits_no_credentials(d):
 
 
 def test_revocation_ends_open_connections_of_that_principal_only(d, orders):
-    with d.subscriber(orders) as bystander:
-        d.cuts_off(d.stream(), f"--token={d.token('thief', SUBSCRIBE)}", "token", "revoke", "thief", "--allow-unknown")
-        d.delivers(orders, bystander)
+    with subscribed(d, orders) as bystander:
+        cuts_off(d, d.stream(), f"--token={d.token('thief', SUBSCRIBE)}", "token", "revoke", "thief", "--allow-unknown")
+        delivers(d, orders, bystander)
     key = d.out("key", "create", "thief", *granting(SUBSCRIBE))
     assert d.json("token", "revoke", "thief", "--yes") == {"revoked": 1} and d.refresh(key)[0] == 403
-    with d.subscriber(orders, d.key("thief", SUBSCRIBE)):
+    with subscribed(d, orders, d.key("thief", SUBSCRIBE)):
         d.refused("lock you out", "token", "revoke", "admin", "--yes")
 
 
@@ -144,13 +143,13 @@ def test_a_revocation_outlives_both_servers(d, orders):
 
 def test_signing_keys_rotate_under_a_running_client(d, orders):
     old, token = d.json("signing-key", "ls")["current"], f"--token={d.token('fixed', SUBSCRIBE)}"
-    with d.subscriber(orders, d.key("app", SUBSCRIBE)) as renewing:
+    with subscribed(d, orders, d.key("app", SUBSCRIBE)) as renewing:
         new = d.out("signing-key", "stage")
         d.refused("activate another", "signing-key", "retire", old, "--yes")
         until("the broker has the key", lambda: d.works("signing-key", "activate", new))
         assert jwt.get_unverified_header(d.token("fresh", SUBSCRIBE))["kid"] == new
-        d.cuts_off(d.stream(), token, "signing-key", "retire", old)
-        d.delivers(orders, renewing)
+        cuts_off(d, d.stream(), token, "signing-key", "retire", old)
+        delivers(d, orders, renewing)
     assert d.json("signing-key", "ls")["verify_only"] == []
 
 
@@ -184,9 +183,7 @@ def test_quotas_limit_streams_shards_and_reserved_bytes(d):
 
 
 def test_a_quota_does_not_lower_the_default_replication_factor(tmp_path):
-    with Secured(tmp_path) as d:
-        d.ctrl()
-        d.broker()
+    with Cluster(tmp_path) as d:
         d.run("tenant", "quota", "main", "--stored-bytes=200MB")
         early = [("stream", "create", "early", "--durable", "--retention-bytes=70MB"), ("cache", "create", "keys")]
         for command in early:
@@ -208,7 +205,7 @@ def test_the_connection_quota_refuses_new_connections_of_that_tenant(d, orders):
     def used():
         return d.json("tenant", "quota", "few")["used"].get("connections")
 
-    with d.subscriber(stream, *few) as subscriber:
+    with subscribed(d, stream, *few) as subscriber:
         d.run("tenant", "quota", "few", "--connections=1")
         until("the connection is counted", lambda: used() == 1)
         read = "sub", stream, "--from=earliest", "--count=1", *few

@@ -4,8 +4,8 @@ import itertools
 
 import pytest
 
+from support.cluster import Cluster
 from support.gateways import Gateway
-from support.secured import Secured
 
 KEYS = ["c7/a", "c8/a", "all", "c70", "allowed", None, "c7/b", "c8/b"]
 OWN = ["all", "c7/a", "c7/b"]
@@ -13,9 +13,7 @@ OWN = ["all", "c7/a", "c7/b"]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Secured(tmp_path_factory.mktemp("read")) as cluster:
-        cluster.ctrl()
-        cluster.broker("--commit-slot-bytes=4MiB")
+    with Cluster(tmp_path_factory.mktemp("read")) as cluster:
         cluster.gateway = Gateway(cluster)
         cluster.run("stream", "create", "orders", "--durable", "--shards=3")
         publish(cluster, "orders")

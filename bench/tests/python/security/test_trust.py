@@ -7,9 +7,10 @@ import subprocess
 
 import pytest
 
+from support.cluster import Cluster
 from support.ports import free_block
 from support.processes import program
-from support.secured import PUBLISH, Secured
+from support.secured import PUBLISH, delivers, rotate_ca, subscribed
 from support.waiting import until
 
 pytestmark = pytest.mark.stores
@@ -17,7 +18,7 @@ pytestmark = pytest.mark.stores
 
 @pytest.fixture
 def d(tmp_path):
-    with Secured(tmp_path) as d:
+    with Cluster(tmp_path, instances=0) as d:
         yield d
 
 
@@ -110,13 +111,13 @@ def test_the_cas_rotate_under_running_brokers_and_clients(d):
     stream = replicated(d)
     d.run("cluster", "ca", "export", "old")
     read = "sub", stream, "--from=earliest", "--count=1"
-    with d.subscriber(stream) as subscriber:
+    with subscribed(d, stream) as subscriber:
         for state in "staged", "activated", "stable":
-            assert d.rotate_ca() == state
+            assert rotate_ca(d) == state
             if state == "staged":
                 d.refused("lock you out", "cluster", "ca", "rotate")
             d.run("cluster", "ca", "export", d.files)
-            d.delivers(stream, subscriber)
+            delivers(d, stream, subscriber)
     d.refused("certificate", *read, "--ca-file=old/ca.pem")
     d.refused("certificate", "node", "ls", "--controlplane-ca-file=old/controlplane-ca.pem")
     # New connections between brokers use the new CA too.
@@ -134,7 +135,7 @@ def test_a_ca_rotation_voids_old_client_certificates(d):
     read = "sub", d.stream("--client-cert-file=old.pem"), "--from=earliest", "--count=1"
     for _ in range(3):
         d.run(*read, "--client-cert-file=old.pem")
-        d.rotate_ca()
+        rotate_ca(d)
         d.run("cluster", "ca", "export", d.files)
     d.run("token", "certificate", "admin", "new.pem")
     until("the old certificate is rejected", lambda: not d.works(*read, "--client-cert-file=old.pem"))

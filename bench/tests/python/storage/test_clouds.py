@@ -1,12 +1,13 @@
 """S3, Azure Blob Storage and Google Cloud Storage, and stores that are slow, throttled or billed by request."""
 
+import contextlib
 import re
 import shutil
 
 import pytest
 
 from support.clouds import ACCOUNT_KEY, TOKEN, Azurite, MockAzure, MockGoogle, MockS3
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.object_stores import SECRET, Bucket, SeaweedFS
 from support.processes import ROOT
 from support.tier_checks import running, until_problem
@@ -41,15 +42,15 @@ def test_a_file_is_read_back_after_the_whole_cluster_is_lost(tmp_path, store):
     setting = f"offload_stores={stores_file(tmp_path, store.definition)}"
     text = (ROOT / "Cargo.lock").read_text() * 4
 
-    def started(cluster):
-        cluster.ctrl()
-        cluster.broker("--offload-after-ms=100")
-        until("the store is known", lambda: cluster.json("store", "ls"))
+    @contextlib.contextmanager
+    def started(directory):
+        with Cluster(directory, "--offload-after-ms=100", init=[f"--set={setting}"]) as cluster:
+            until("the store is known", lambda: cluster.json("store", "ls"))
+            yield cluster
 
     for name in ["lost", "new"]:
         (tmp_path / name).mkdir()
-    with Deployment(tmp_path / "lost", f"--set={setting}") as lost:
-        started(lost)
+    with started(tmp_path / "lost") as lost:
         lost.run("stream", "create", "lines", "--durable", "--tier=archive")
         lost.run("pub", "lines", stdin=text[: len(text) // 2])
         lost.run("cluster", "backup", "--store=archive")
@@ -67,8 +68,7 @@ def test_a_file_is_read_back_after_the_whole_cluster_is_lost(tmp_path, store):
     shutil.rmtree(tmp_path / "lost")
 
     stores_file(tmp_path, store.definition)
-    with Deployment(tmp_path / "new", f"--set={setting}") as new:
-        started(new)
+    with started(tmp_path / "new") as new:
         new.run("cluster", "restore", "--store=archive")
         assert new.run("sub", "lines", "--from=earliest", "--until-end").stdout == text
         new.run("stream", "backup", "lines", "--name=mine", "--store=archive")

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from support import jobs
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.processes import ROOT
 from support.waiting import until
 
@@ -17,7 +17,7 @@ pytestmark = pytest.mark.slow
 GOLDEN = ROOT / "shardcore/tests/golden/cluster"
 
 
-class Site(Deployment):
+class Site(Cluster):
     """Its store is not named `default`, which would give every stream a tier."""
 
     def __init__(self, directory):
@@ -27,9 +27,7 @@ class Site(Deployment):
         stores = directory / "stores.toml"
         stores.touch(0o600)
         stores.write_text(f'[nas]\ndirectory = "{self.store}"\n')
-        super().__init__(directory, f"--set=offload_stores={stores}", "--set=offload_after_ms=100")
-        self.ctrl()
-        self.node = self.broker()
+        super().__init__(directory, init=[f"--set=offload_stores={stores}", "--set=offload_after_ms=100"])
         until("the store is known", lambda: self.json("store", "ls"))
 
     def spawn(self, *arguments, **options):
@@ -119,7 +117,7 @@ def test_no_other_user_can_read_what_a_cluster_stores(site):
         old.felix("stream create log --durable")
         old.felix("pub log", stdin="a\n")
         old.felix("cluster backup")
-        Deployment.spawn(old, "cluster", "backup", old.files / "catalog.json").communicate(timeout=60)
+        Cluster.spawn(old, "cluster", "backup", old.files / "catalog.json").communicate(timeout=60)
     finally:
         os.umask(mask)
     assert old.chunks() and (old.files / "catalog.json").exists()

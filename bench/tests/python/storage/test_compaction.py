@@ -9,9 +9,8 @@ import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
-from support.instances import WAIT_S
+from support.cluster import WAIT_S, Cluster
 from support.kafka_dev import fails_with, result, take
-from support.production import Production
 from support.waiting import DEADLINE_S, move_leader, until
 
 SOON = ["--compact", "--compact-max-lag=200ms", "--tombstone-retention=200ms"]
@@ -19,10 +18,9 @@ SOON = ["--compact", "--compact-max-lag=200ms", "--tombstone-retention=200ms"]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Production(tmp_path_factory.mktemp("compaction")) as cluster:
-        cluster.server_env = {"FELIX_CONTROLPLANE_KAFKA_ADMIN": "true"}
-        cluster.start(1)
-        yield cluster.start_nodes()
+    directory = tmp_path_factory.mktemp("compaction")
+    with Cluster(directory, brokers=3, kafka=True, store=True, ctrl_flags=["--kafka-admin"]) as cluster:
+        yield cluster
 
 
 def records(cluster, stream):

@@ -6,12 +6,11 @@ import pathlib
 
 import pytest
 
-from support.bridged import Bridge, Region
+from support.bridged import Bridge, in_region
+from support.cluster import NAMES, WAIT_S
 from support.damage import Site, overwrite
-from support.instances import WAIT_S
 from support.ports import free_block
 from support.processes import program
-from support.production import NAMES
 from support.waiting import in_time, move_leader, until
 
 pytestmark = pytest.mark.slow
@@ -22,10 +21,9 @@ BLANK_BLOCK = bytes(4096)
 
 @pytest.fixture
 def site(tmp_path, request):
-    with Site(tmp_path) as site:
-        site.offloads = getattr(request, "param", None) == "tiered"
-        site.start(1)
-        site.start_nodes("--scrub-bytes-per-sec=0").run("placement", "pause")
+    is_tiered = getattr(request, "param", None) == "tiered"
+    with Site(tmp_path, "--scrub-bytes-per-sec=0", brokers=3, small=True, store=is_tiered) as site:
+        site.run("placement", "pause")
         yield site
 
 
@@ -58,7 +56,7 @@ def test_a_file_survives_damage_on_every_replica_with_a_kill_a_wipe_and_a_migrat
     damage_every_replica(0)
     leader = site.nodes[site.roles("file")[0]]
     leader.kill()
-    assert_whole(site.replay("file").splitlines(), original)
+    assert_whole(site.records("file"), original)
     leader.start()
     site.until_findings()
 
@@ -68,12 +66,12 @@ def test_a_file_survives_damage_on_every_replica_with_a_kill_a_wipe_and_a_migrat
     site.start_wiped(wiped)
     until("the wiped broker votes again", lambda: site.events("voters_changed"), WAIT_S)
     site.until_findings()
-    assert_whole(site.replay("file").splitlines(), original)
+    assert_whole(site.records("file"), original)
 
     site.restart(lambda: damage_every_replica(2))
-    with Region(tmp_path, site.get("/v1/nodes")["items"][0]["node"]["spec"]["region"]) as destination:
+    with in_region(tmp_path, site.get("/v1/nodes")["items"][0]["node"]["spec"]["region"]) as destination:
         Bridge(site, destination, ["file"]).migrate()
-        assert_whole(destination.replay("file"), original)
+        assert_whole(destination.records("file"), original)
     assert site.events("rebuild_started") == site.events("records_lost") == []
 
 
@@ -114,7 +112,7 @@ def test_a_gap_stops_neither_counters_nor_a_reader_of_the_last_batch(site, lines
 
     site.restart(damage_every_replica, ["records_lost"])
     assert site.run("counter", "get", "totals", "page-views").stdout.strip() == "3"
-    assert site.replay("file").splitlines() == lines[:1]
+    assert site.records("file") == lines[:1]
 
 
 def test_a_bad_byte_in_every_segment_header_of_every_replica_loses_nothing(site, lines):
@@ -128,7 +126,7 @@ def test_a_bad_byte_in_every_segment_header_of_every_replica_loses_nothing(site,
                 overwrite(path, position)
 
     site.restart(damage_headers_and_batches)
-    assert site.replay("file").splitlines() == lines
+    assert site.records("file") == lines
     assert site.events("rebuild_started") == []
     assert not site.find(NAMES[0], "?LXSEG")
 
@@ -143,7 +141,7 @@ def test_erased_segment_headers_on_two_replicas_heal_by_themselves(site, lines):
 
     site.restart(erase_headers)
     site.nodes[NAMES[2]].kill()
-    assert site.replay("file").splitlines() == lines
+    assert site.records("file") == lines
     assert site.events("rebuild_started") == []
 
 
@@ -174,7 +172,7 @@ def test_lowering_the_replication_factor_repairs_the_remaining_replica_first(sit
     until("health explains the wait", lambda: {"removal_pending", "repair_blocked"} <= site.findings().keys(), WAIT_S)
     site.nodes[sound].start()
     until("one replica is left", lambda: sum(bool(site.find(node, lines[10])) for node in NAMES) == 1, WAIT_S)
-    assert site.replay("file").splitlines() == lines
+    assert site.records("file") == lines
     site.until_findings()
 
 
@@ -208,7 +206,7 @@ def test_a_shard_whose_logs_are_all_refused_is_promoted_after_an_offline_repair(
     site.run("placement", "resume")
     site.until_findings()
     site.nodes[repaired].kill()
-    assert site.replay("file").splitlines() == lines
+    assert site.records("file") == lines
 
 
 def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
@@ -233,7 +231,7 @@ def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
         site.start_wiped(node)
     until("health advises a repair", lambda: "repair log" in str(site.findings().get("no_majority")), WAIT_S)
     site.salvage(survivor)
-    assert site.replay("file").splitlines() == lines
+    assert site.records("file") == lines
 
 
 def test_a_damaged_unreplicated_stream_gains_replicas_and_keeps_accepting_writes(site, lines):
@@ -248,7 +246,7 @@ def test_a_damaged_unreplicated_stream_gains_replicas_and_keeps_accepting_writes
     site.until_findings("records_lost")
     site.run("pub", "file", stdin="after\n")
     site.nodes[first].kill()
-    assert site.replay("file").splitlines() == [lines[0], lines[2], "after"]
+    assert site.records("file") == [lines[0], lines[2], "after"]
 
 
 def test_a_gap_that_a_drain_finds_stays_in_health(site, lines):
@@ -269,7 +267,7 @@ def test_caches_and_compacted_streams_are_repaired(site):
         site.run("cache", "put", "settings", f"key-{index}", f"cached-{value}")
         site.run("pub", "prices", f"--key={index}", stdin=f"superseded\nlatest-{value}\n")
     latest = [f"latest-{value}" for value in values]
-    until("the stream is compacted", lambda: site.replay("prices").splitlines() == latest, WAIT_S)
+    until("the stream is compacted", lambda: site.records("prices") == latest, WAIT_S)
 
     def damage_every_replica():
         for (node, value), kind in itertools.product(zip(NAMES, values, strict=True), ["cached", "latest"]):
@@ -279,7 +277,7 @@ def test_caches_and_compacted_streams_are_repaired(site):
     for index, (node, value) in enumerate(zip(NAMES, values, strict=True)):
         assert site.run("cache", "get", "settings", f"key-{index}").stdout.strip() == f"cached-{value}"
         site.until_repaired(node, f"cached-{value}")
-    assert [line for line in site.replay("prices").splitlines() if line != "superseded"] == latest
+    assert [line for line in site.records("prices") if line != "superseded"] == latest
     leader = site.roles("prices")[0]
     site.until_repaired(leader, latest[NAMES.index(leader)])
     assert site.events("rebuild_started") == []
@@ -297,7 +295,7 @@ def test_a_batch_that_only_the_tier_has_is_repaired_from_there(site, lines):
     for node, line in damaged:
         site.damage(node, line)
     for stream, published in streams.items():
-        assert site.replay(stream).splitlines() == published
+        assert site.records(stream) == published
     for node, line in damaged:
         site.until_repaired(node, line)
     site.until_findings()

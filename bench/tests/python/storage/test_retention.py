@@ -2,8 +2,7 @@
 
 import pytest
 
-from support.instances import WAIT_S
-from support.production import NAMES, Production
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.waiting import move_leader, until
 
 
@@ -27,9 +26,7 @@ def leader(cluster, stream):
 @pytest.mark.slow
 @pytest.mark.parametrize("offloads", [False, True], ids=["local", "default store"])
 def test_records_expire_but_commit_state_stays_until_a_purge(tmp_path, offloads):
-    with Production(tmp_path) as cluster:
-        cluster.offloads = offloads
-        cluster.start(1).start_nodes()
+    with Cluster(tmp_path, brokers=3, small=True, store=offloads) as cluster:
         (tmp_path / "backups").mkdir()
         cluster.run("cluster", "set", f"backup_dir={tmp_path / 'backups'}")
         cluster.run("stream", "create", "cm", "--durable", "--replication-factor=1", "--retention-age=2s")

@@ -9,11 +9,10 @@ import threading
 
 import pytest
 
+from support.cluster import DEFAULT_SLOTS, NAMES, WAIT_S
 from support.damage import Site, overwrite
 from support.health_watch import health_agrees
-from support.instances import WAIT_S
 from support.processes import program
-from support.production import NAMES
 from support.waiting import Job, until
 
 LINE_BYTES = 100_000
@@ -21,9 +20,8 @@ LINE_BYTES = 100_000
 
 @pytest.fixture
 def site(tmp_path):
-    with Site(tmp_path) as site:
-        site.offloads = False
-        yield site.start(1)
+    with Site(tmp_path, brokers=0, small=True) as site:
+        yield site
 
 
 @contextlib.contextmanager
@@ -46,7 +44,7 @@ def steady_load(site):
     finally:
         stop.set()
     job.result(WAIT_S)
-    assert site.replay("live").splitlines() == published
+    assert site.records("live") == published
 
 
 def scrubs(site):
@@ -55,7 +53,7 @@ def scrubs(site):
 
 @pytest.mark.slow
 def test_the_scrub_finds_cold_damage_beside_a_busy_stream_at_a_rate_that_follows_the_period(site):
-    site.start_nodes("--scrub-bytes-per-sec=1", "--scrub-period-seconds=30").run("placement", "pause")
+    site.start_brokers(3, "--scrub-bytes-per-sec=1", "--scrub-period-seconds=30").run("placement", "pause")
     cold, alone = ([f"{name}-{index}:" * 5_000 for index in range(60)] for name in ["cold", "alone"])
     site.fill("cold", cold, "--replication-factor=3")
     site.fill("alone", alone, "--replication-factor=1")
@@ -111,8 +109,7 @@ def count_records(site, stream):
 @pytest.mark.deadline(3_600)
 def test_twenty_gigabytes_survive_cold_damage_a_wiped_broker_and_a_rolling_restart(site):
     period_s = 600
-    site.settings = site.settings | {"segment-bytes": "256MiB", "commit-slot-bytes": "64MiB"}
-    site.start_nodes(f"--scrub-period-seconds={period_s}")
+    site.start_brokers(3, "--segment-bytes=256MiB", DEFAULT_SLOTS, f"--scrub-period-seconds={period_s}")
     records = fill(site, "cold", int(float(os.environ.get("FELIX_STORED_GB", "20")) * 1e9) // len(NAMES))
 
     def until_healthy():

@@ -6,8 +6,8 @@ import pytest
 
 from conftest import Brokers, connect
 from support.client_forms import SyncFace
-from support.cluster import Cluster
 from support.processes import NAMESPACE, TENANT, Broker
+from support.trio import Trio
 from support.waiting import until
 
 KEYS = 400
@@ -16,7 +16,7 @@ VALUE_BYTES = 16 << 10
 
 @pytest.fixture
 def cluster(make_folder):
-    brokers = Brokers(make_folder, Cluster)
+    brokers = Brokers(make_folder, Trio)
     yield brokers(cores=1, settings={"scrub_bytes_per_sec": 0})
     brokers.end()
 

@@ -9,9 +9,9 @@ import pytest
 
 from support.catalogs import NUMBERS, beside
 from support.clouds import MockS3
+from support.cluster import NAMES, Cluster
 from support.object_stores import Directory
 from support.processes import program
-from support.production import NAMES, Production
 from support.tier_checks import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
 from support.tiered import MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster
 from support.waiting import until
@@ -104,8 +104,8 @@ def test_a_purge_by_another_cluster_removes_no_local_record(broker):
 
 
 def test_a_read_only_history_stays_as_it_was_found_until_the_catalog_is_confirmed(tmp_path):
-    with Production(tmp_path) as live:
-        node = live.start(1).node(NAMES[0]).start()
+    with Cluster(tmp_path, store=True) as live:
+        (node,) = live.brokers
         for stream in ["moved", "idle"]:
             live.run("stream", "create", stream, "--durable", "--tier=default")
             live.run("pub", stream, stdin=NUMBERS)

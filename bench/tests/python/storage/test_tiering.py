@@ -11,7 +11,6 @@ import time
 import pytest
 from confluent_kafka import TopicPartition
 
-from support.cluster import NODES
 from support.health_watch import health_agrees
 from support.kafka_dev import take
 from support.object_stores import Bucket, Directory, SeaweedFS
@@ -27,6 +26,7 @@ from support.tier_checks import (
     until_problem,
 )
 from support.tiered import KEYS, MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster, define
+from support.trio import NODES
 from support.waiting import DEADLINE_S, Job, until
 
 LONG = "FELIX_TEST_LONG" in os.environ

@@ -12,8 +12,8 @@ import time
 
 import pytest
 
+from support.cluster import Cluster
 from support.needs import missing, need, need_root
-from support.production import Production
 from support.waiting import suspend, until
 
 FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
@@ -26,9 +26,8 @@ def sh(*command):
 @contextlib.contextmanager
 def broker_on(directory, volume):
     """Yields a broker that never syncs, and a function that publishes a record and returns its offset."""
-    with Production(directory) as cluster:
-        cluster.offloads = False
-        broker = cluster.start(1).node("broker-1", "--fsync=none", f"--storage-dir={volume}").start()
+    with Cluster(directory, "--fsync=none", f"--storage-dir={volume}", small=True) as cluster:
+        (broker,) = cluster.brokers
         cluster.run("stream", "create", "events", "--durable")
 
         def publish():

@@ -8,9 +8,8 @@ import urllib.request
 
 import pytest
 
+from support.cluster import WAIT_S, Cluster
 from support.drives import KEYED, VOLUMES, Drives
-from support.instances import WAIT_S
-from support.production import Production
 from support.waiting import until
 
 
@@ -27,7 +26,6 @@ def add_tenant(cluster, *flags):
 
 def test_a_shard_can_be_moved_before_its_broker_has_reported_it(tmp_path):
     with Drives(tmp_path) as cluster:
-        cluster.start_on("tmpfs")
         for stream in ["one", "two", "three"]:
             cluster.run("stream", "create", stream, "--durable")
             cluster.run("volume", "move", stream, "0", "--node=broker-2", "--to=broker-2-a")
@@ -35,7 +33,7 @@ def test_a_shard_can_be_moved_before_its_broker_has_reported_it(tmp_path):
 
 def test_a_volume_can_take_shards_as_soon_as_it_is_undrained(tmp_path):
     with Drives(tmp_path) as cluster:
-        cluster.start_on("tmpfs").run("stream", "create", "one", "--durable")
+        cluster.run("stream", "create", "one", "--durable")
         cluster.run("volume", "drain", "broker-2", "broker-2-a", "--wait")
         cluster.run("volume", "undrain", "broker-2", "broker-2-a")
         cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-a", "--wait")
@@ -43,7 +41,7 @@ def test_a_volume_can_take_shards_as_soon_as_it_is_undrained(tmp_path):
 
 def test_a_drain_can_be_ended_before_its_broker_reports_again(tmp_path):
     with Drives(tmp_path) as cluster:
-        cluster.start_on("tmpfs").run("stream", "create", "one", "--durable")
+        cluster.run("stream", "create", "one", "--durable")
         cluster.publish("one")
         cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-b", "--wait")
         cluster.run("volume", "drain", "broker-2", "broker-2-a", "--wait")
@@ -54,8 +52,8 @@ def test_a_drain_can_be_ended_before_its_broker_reports_again(tmp_path):
 
 
 def test_a_restarted_control_plane_ends_a_drain_while_its_broker_is_down(tmp_path):
-    with Production(tmp_path) as cluster:
-        node = cluster.start(1).node("broker-1", f"--storage-dir={cluster.files}/a,{cluster.files}/b").start()
+    with Cluster(tmp_path, brokers=0) as cluster:
+        node = cluster.node("broker-1", f"--storage-dir={cluster.files}/a,{cluster.files}/b").start()
 
         def states():
             return [own["state"] for own in cluster.json("volume", "ls")]
@@ -73,7 +71,7 @@ def test_a_restarted_control_plane_ends_a_drain_while_its_broker_is_down(tmp_pat
 
 def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
     with Drives(tmp_path) as cluster:
-        cluster.start_on("tmpfs").run("stream", "create", "even", "--durable", "--shards=4")
+        cluster.run("stream", "create", "even", "--durable", "--shards=4")
         for name in cluster.volumes():
             cluster.until_volume(name, state="ok", replicas=2)
 
@@ -96,8 +94,8 @@ def test_new_shards_spread_over_the_volumes_and_avoid_a_full_one(tmp_path):
 @pytest.mark.slow
 @pytest.mark.parametrize(("fault", "file_system"), [("full", "tmpfs"), ("stalled", "ext4")])
 def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, fault, file_system):
-    with Drives(tmp_path) as cluster:
-        cluster.start_on(file_system).run("stream", "create", "orders", "--durable", "--shards=12")
+    with Drives(tmp_path, file_system) as cluster:
+        cluster.run("stream", "create", "orders", "--durable", "--shards=12")
         cluster.publish("orders")
         volume = cluster.busiest("broker-1")
 
@@ -113,8 +111,8 @@ def test_a_volume_that_cannot_be_written_gives_up_its_leaderships(tmp_path, faul
 @pytest.mark.long
 @pytest.mark.root
 def test_the_replicas_of_a_volume_that_stays_stalled_are_rebuilt_on_another(tmp_path):
-    with Drives(tmp_path) as cluster:
-        cluster.start_on("ext4").run("stream", "create", "orders", "--durable", "--shards=12")
+    with Drives(tmp_path, "ext4") as cluster:
+        cluster.run("stream", "create", "orders", "--durable", "--shards=12")
         cluster.publish("orders")
         volume = cluster.busiest("broker-1")
         (other,) = set(VOLUMES) - {volume}
@@ -131,7 +129,7 @@ def test_the_replicas_of_a_volume_that_stays_stalled_are_rebuilt_on_another(tmp_
 @pytest.mark.parametrize("crowded", [2, 1])
 def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_can_be_trimmed(tmp_path, crowded):
     with Drives(tmp_path) as cluster:
-        cluster.start_on("tmpfs").run("stream", "create", "greedy", "--durable", "--shards=1")
+        cluster.run("stream", "create", "greedy", "--durable", "--shards=1")
         add_tenant(cluster, "--memory", "--shards=1")
         cluster.publish("greedy")
         followers = cluster.json("shard", "ls", "--name=greedy")[0]["replicas"]
@@ -160,7 +158,7 @@ def test_a_replicated_stream_at_its_share_of_the_followers_stays_readable_and_ca
 @pytest.mark.parametrize("tenants", [1, 2])
 def test_followers_that_fill_at_full_speed_leave_their_shard_readable_and_room_for_another_tenant(tmp_path, tenants):
     with Drives(tmp_path) as cluster:
-        cluster.start_on("tmpfs").run("stream", "create", "greedy", "--durable", "--shards=1")
+        cluster.run("stream", "create", "greedy", "--durable", "--shards=1")
         small = add_tenant(cluster, "--durable", "--shards=6") if tenants == 2 else None
         cluster.publish("greedy")
         before = cluster.json("shard", "ls", "--name=greedy")[0]

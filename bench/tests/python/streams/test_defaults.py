@@ -5,7 +5,7 @@ import subprocess
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from support.bridged import SMALL, WAIT_S, Bridge, Region, lines
+from support.bridged import SMALL, WAIT_S, Bridge, in_region, lines
 from support.kafka_dev import result
 from support.processes import program
 from support.waiting import until
@@ -16,10 +16,10 @@ PATH = "/v1/tenants/main/namespaces/default"
 @pytest.fixture(scope="module")
 def us(tmp_path_factory):
     """Three brokers. The stream `early` is from when there was one."""
-    with Region(tmp_path_factory.mktemp("defaults"), "us", *SMALL, kafka_admin=True) as region:
+    with in_region(tmp_path_factory.mktemp("defaults"), "us", *SMALL, kafka_admin=True) as region:
         region.run("stream", "create", "early")
         for name in "broker-2", "broker-3":
-            region.broker("--region-id=us", *SMALL, name=name)
+            region.broker("--region-id=us", name=name)
         yield region
 
 
@@ -44,7 +44,7 @@ def test_every_interface_gets_the_same_safe_settings(us, tmp_path):
         result(admin.create_topics([NewTopic("kafka")]))
 
     def bridge():
-        with Region(tmp_path, "eu", *SMALL) as eu:
+        with in_region(tmp_path, "eu", *SMALL) as eu:
             eu.run("stream", "create", "bridged", "--replication-factor=1", "--consistency=leader")
             link = Bridge(eu, us, ["bridged"])
             with link.agent():
@@ -79,5 +79,5 @@ def test_an_in_memory_stream_becomes_durable_while_it_is_served(us):
     us.refused("--yes", "stream", "set", "ticks", "--durable")
     assert safety(us.json("stream", "set", "ticks", "--durable", "--yes")) == (True, 3, "Quorum")
     us.run("pub", "ticks", stdin=lines(range(5_000)))
-    assert us.replay("ticks") == lines(range(5_000)).split()
+    assert us.records("ticks") == lines(range(5_000)).split()
     us.refused("cannot move to memory", "stream", "set", "ticks", "--memory")

@@ -6,11 +6,11 @@ import random
 
 import pytest
 
+from support.cluster import Cluster
 from support.gateways import WAIT_S, Gateway
 from support.javascript import node_env
 from support.needs import find_tool
 from support.processes import end, program, start
-from support.production import Production
 from support.waiting import until
 
 # Each filter's flags, its form in JavaScript, and what it means.
@@ -27,9 +27,7 @@ FIELDS = "key", "shard", "offset", "payload", "appended_at_ms"
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Production(tmp_path_factory.mktemp("filters")) as cluster:
-        cluster.has_kafka = False
-        cluster.start(1).start_nodes()
+    with Cluster(tmp_path_factory.mktemp("filters"), brokers=3, store=True) as cluster:
         cluster.gateway = Gateway(cluster)
         yield cluster
 

@@ -14,9 +14,9 @@ import pytest
 
 from compat.releases import RELEASED, by_key
 from support.catalogs import restore
-from support.instances import STREAMS, WAIT_S
+from support.cluster import WAIT_S, Cluster
+from support.instances import STREAMS
 from support.processes import program, start
-from support.production import Production
 from support.waiting import Job, until
 
 S = ("main", "default")
@@ -25,20 +25,14 @@ KEYS = 40
 
 @pytest.fixture
 def cluster(tmp_path):
-    with Production(tmp_path, cores="0,1") as made:
-        yield made.start(1).start_nodes()
+    with Cluster(tmp_path, brokers=3, cores="0,1", store=True) as made:
+        yield made
 
 
 @pytest.fixture(scope="module")
 def shared(tmp_path_factory):
-    with Production(tmp_path_factory.mktemp("growth"), cores="0,1") as made:
-        yield made.start(1).start_nodes()
-
-
-def connect(cluster):
-    token = cluster.admin_token("felix-broker")
-    addresses = cluster.broker_addresses
-    return felix.Client(addresses, tenant_id="main", token=token, server_name="127.0.0.1", ca_file=cluster.ca_file)
+    with Cluster(tmp_path_factory.mktemp("growth"), brokers=3, cores="0,1", store=True) as made:
+        yield made
 
 
 def records(first, last, writer="key"):
@@ -115,7 +109,7 @@ class Load(contextlib.ExitStack):
 
     def publish_in_python(self):
         """This client is not idempotent. A record in doubt may still be stored, so later ones get other keys."""
-        client = connect(self.cluster)
+        client = self.cluster.connect()
         for number in self.numbers():
             (line,) = records(number, number + 1, f"python{len(self.unknown)}")
             self.sent["python"].append(line)
@@ -141,7 +135,7 @@ class Load(contextlib.ExitStack):
         self.stopping.set()
         for job in self.jobs:
             job.result(2 * WAIT_S)
-        stored = self.cluster.replay("orders").splitlines()
+        stored = self.cluster.records("orders")
         sent = list(itertools.chain(*self.sent.values()))
         assert set(sent) - self.unknown <= set(stored)
         assert by_key(stored) == by_key(filter(set(stored).__contains__, sent))
@@ -212,7 +206,7 @@ def test_every_kind_of_stream_grows_and_replays_each_key_in_order(shared, kind):
 
 def test_a_client_that_would_miss_the_new_shards_gets_an_error(shared):
     shared.run("stream", "create", "old", "--durable", "--shards=1")
-    client = connect(shared)
+    client = shared.connect()
     subscription = client.subscribe(*S, "old")
     shared.run("stream", "set", "old", "--shards=2")
     with pytest.raises(felix.FelixError, match="shards"):
@@ -240,7 +234,7 @@ def test_growth_that_would_lose_or_reorder_something_is_refused(shared):
     shared.run("stream", "create", "entities", "--durable", "--shards=2")
     assert "2" in refusal("entities", "--shards=1") and refusal("entities", "--shards=4000000000")
     operations = [felix.CommitOp.publish("entities", b"e"), felix.CommitOp.put("entities", "k", b"v")]
-    connect(shared).commit(*S, b"cart", operations)
+    shared.connect().commit(*S, b"cart", operations)
     assert "--accept-state-loss" in refusal("entities", "--shards=3")
     shared.run("stream", "set", "entities", "--shards=3", "--accept-state-loss")
 
@@ -275,7 +269,7 @@ def test_a_catalog_from_before_the_growth_takes_the_new_shards_from_the_brokers(
     until("it is confirmed", lambda: cluster.run(*confirm, check=False).returncode == 0, WAIT_S)
     cluster.until_findings()
     publish(cluster, "orders", records(600, 900))
-    assert by_key(cluster.replay("orders").splitlines()) == by_key(records(0, 900))
+    assert by_key(cluster.records("orders")) == by_key(records(0, 900))
 
 
 def test_unkeyed_records_go_to_shard_0_unless_they_are_spread_or_given_a_shard(shared):

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
+from support.cluster import WAIT_S, Cluster
 from support.gateways import Gateway
-from support.instances import STREAMS, WAIT_S
-from support.production import Production
+from support.instances import STREAMS
 from support.waiting import Job, until
 
 KEYS = [f"key-{number}" for number in range(100)]
@@ -15,8 +15,8 @@ HELD = KEYS[:12]
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Production(tmp_path_factory.mktemp("growth-queues"), cores="0,1") as made:
-        yield made.start(1).start_nodes()
+    with Cluster(tmp_path_factory.mktemp("growth-queues"), brokers=3, cores="0,1", store=True) as made:
+        yield made
 
 
 @pytest.fixture(scope="module")
@@ -141,6 +141,6 @@ def test_ids_hold_across_added_shards(cluster, gateway):
     leader.start()
     assert write() == (places, 204)
     assert publish(cluster, "once", KEYS + KEYS, "new")["duplicates"] == 100
-    stored = cluster.replay("once").splitlines()
+    stored = cluster.records("once")
     assert len(stored) == len(set(stored)) == 604
     cluster.until_findings()

@@ -6,16 +6,15 @@ import struct
 
 import pytest
 
+from support.cluster import Cluster
 from support.gateways import Gateway
 from support.kafka_frames import call, frame
-from support.secured import Secured
 from support.waiting import DEADLINE_S
 
 
 @pytest.fixture(scope="module")
 def d(make_folder):
-    with Secured(make_folder("names")) as d:
-        d.ctrl()
+    with Cluster(make_folder("names"), brokers=0) as d:
         d.kafka_addr = d.broker("--kafka-listen=127.0.0.1:0", "--kafka-tls=false").ready["kafka_addr"]
         yield d
 

@@ -6,11 +6,11 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from conftest import Brokers
-from support.cluster import NODES
 from support.kafka_dev import take, values
 from support.object_stores import Directory
 from support.processes import Broker
 from support.tiered import MIB, RECOVERY_S, Stream, TieredCluster
+from support.trio import NODES
 from support.waiting import DEADLINE_S, until
 
 

@@ -8,10 +8,9 @@ import subprocess
 
 import pytest
 
-from support.instances import WAIT_S
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.needs import missing, need, need_root
 from support.processes import end
-from support.production import NAMES, Production
 from support.waiting import until
 
 FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, 2
@@ -62,11 +61,10 @@ class Drive(contextlib.AbstractContextManager):
 def test_every_job_runs_through_two_power_cuts_and_two_killed_workers(tmp_path):
     with contextlib.ExitStack() as stack:
         drives = {name: stack.enter_context(Drive(tmp_path / name)) for name in NAMES}
-        cluster = stack.enter_context(Production(tmp_path))
-        cluster.start(1).offloads = False
+        cluster = stack.enter_context(Cluster(tmp_path, brokers=0, small=True))
         for name in NAMES:
             cluster.node(name, f"--storage-dir={drives[name].mount / 'log'}").start()
-        until("three brokers are live", lambda: cluster.run("node", "ls").stdout.count(" live ") == 3, WAIT_S)
+        cluster.until_live(3)
         cluster.run("stream", "create", "jobs", "--shards=3")
         (tmp_path / "jobs.txt").write_text("".join(f"{job}\n" for job in JOBS))
         (done := tmp_path / "done").touch()

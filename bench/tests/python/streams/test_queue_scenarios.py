@@ -6,10 +6,10 @@ import time
 
 import pytest
 
+from support.cluster import Cluster
 from support.gateways import WAIT_S, Gateway
 from support.processes import end, program, start
 from support.queue_clients import GROUP, CliClient, HttpClient, PythonClient, Refused, SdkClient
-from support.tuned import Tuned
 from support.waiting import move_leader, until
 
 CLIENTS = {"sdk": SdkClient, "cli": CliClient, "http": HttpClient, "python": PythonClient}
@@ -21,8 +21,7 @@ _NAMES = (f"q{number}" for number in itertools.count())
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Tuned(tmp_path_factory.mktemp("queues")) as cluster:
-        cluster.start(2)
+    with Cluster(tmp_path_factory.mktemp("queues"), brokers=2, cores="0,1") as cluster:
         cluster.gateways = [Gateway(cluster), Gateway(cluster)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         sdk = start([program("examples/queue_client")], cluster.directory / "sdk.log", env=cluster.env, **pipes)

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from support.instances import STREAMS, WAIT_S
-from support.production import NAMES, Production
+from support.cluster import NAMES, WAIT_S, Cluster
+from support.instances import STREAMS
 from support.waiting import move_leader, until
 
 RECORDS = 4_000
@@ -14,8 +14,8 @@ LINES = "".join(json.dumps({"id": number, "text": "x" * 1_000}) + "\n" for numbe
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory):
-    with Production(tmp_path_factory.mktemp("saved-ids")) as made:
-        yield made.start(1).start_nodes()
+    with Cluster(tmp_path_factory.mktemp("saved-ids"), brokers=3, store=True) as made:
+        yield made
 
 
 def publish(cluster, name):

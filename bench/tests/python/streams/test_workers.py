@@ -9,8 +9,8 @@ import subprocess
 import pytest
 
 from support.bridged import lines
+from support.cluster import Cluster
 from support.processes import end, program, start
-from support.secured import Secured
 from support.waiting import in_time, until
 
 WAIT_S = 60
@@ -21,9 +21,7 @@ ESCAPED = "hello\\n0/1\tforged\\u{1b}[2J\n"
 
 @pytest.fixture(scope="module")
 def d(make_folder):
-    with Secured(make_folder("workers")) as d:
-        d.ctrl()
-        d.broker("--group-max-in-flight=1000")
+    with Cluster(make_folder("workers"), "--group-max-in-flight=1000") as d:
         yield d
 
 

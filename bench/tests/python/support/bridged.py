@@ -10,51 +10,38 @@ import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
-from support.kafka_dev import Clients
-from support.ports import free_block
+from support.cluster import Cluster
 from support.processes import end, program, start
-from support.secured import Secured
 from support.waiting import until
 
-SMALL = ["--commit-slot-bytes=4MiB", "--segment-bytes=1MiB"]
+SMALL = ["--segment-bytes=1MiB"]
 WAIT_S = 90
 _NUMBERS = itertools.count()
 
 
-class Region(Secured, Clients):
-    user = "main/default"
+def in_region(directory: pathlib.Path, name: str, *flags: str, kafka_admin: bool = False) -> Cluster:
+    (directory / name).mkdir()
+    ctrl_flags = ["--region-bridges=eu>us", *["--kafka-admin"] * kafka_admin]
+    return Cluster(directory / name, *flags, init=[f"--set=region_id={name}"], ctrl_flags=ctrl_flags, kafka=True)
 
-    def __init__(self, directory: pathlib.Path, name: str, *flags: str, kafka_admin: bool = False) -> None:
-        (directory / name).mkdir()
-        super().__init__(directory / name, f"--set=region_id={name}")
-        self.kafka, self.ca_file = f"127.0.0.1:{free_block(1)}", str(self.files / "ca.pem")
-        self.plane = self.ctrl("--region-bridges=eu>us", *["--kafka-admin"] * kafka_admin)
-        self.node = self.broker(f"--kafka-listen={self.kafka}", *flags)
 
-    def config(self, settings: dict[str, Any] | None = None) -> dict[str, Any]:
-        login = {"bootstrap.servers": self.kafka, "sasl.password": self.admin_token("felix-broker")}
-        return super().config(login | (settings or {}))
-
-    def options(self, *permissions: str) -> dict[str, str]:
-        """A table of a bridge's file. Without permissions, it has the administrator's key."""
-        key = self.key("bridge", *permissions).partition("=")[2] if permissions else str(self.files / "admin.key")
-        files = {"ca_file": self.ca_file, "controlplane_ca_file": str(self.files / "controlplane-ca.pem")}
-        return {"controlplane_url": self.url, "tenant": "main", "credential_file": key} | files
-
-    def replay(self, stream: str, *flags: str) -> list[str]:
-        return self.run("sub", stream, "--from=earliest", "--until-end", *flags).stdout.splitlines()
+def side(cluster: Cluster, *permissions: str) -> dict[str, str]:
+    """A table of a bridge's file. Without permissions, it has the administrator's key."""
+    key = cluster.key("bridge", *permissions).partition("=")[2] if permissions else str(cluster.files / "admin.key")
+    files = {"ca_file": cluster.ca_file, "controlplane_ca_file": str(cluster.files / "controlplane-ca.pem")}
+    return {"controlplane_url": cluster.url, "tenant": "main", "credential_file": key} | files
 
 
 class Bridge:
     """A file with its own audit stream. `settings` replace its keys and tables."""
 
-    def __init__(self, home: Region, away: Region, streams: list[Any], **settings: Any) -> None:
+    def __init__(self, home: Cluster, away: Cluster, streams: list[Any], **settings: Any) -> None:
         name = f"bridge-{next(_NUMBERS)}"
         self.home, self.file, self.log = home, home.directory / f"{name}.toml", home.directory / f"{name}.log"
-        own = {"streams": streams, "audit_stream": name, "source": home.options(), "destination": away.options()}
+        own = {"streams": streams, "audit_stream": name, "source": side(home), "destination": side(away)}
         own |= settings
         self.audit = own["audit_stream"]
-        own |= {f"{side}.{key}": value for side in ["source", "destination"] for key, value in own.pop(side).items()}
+        own |= {f"{table}.{key}": value for table in ["source", "destination"] for key, value in own.pop(table).items()}
         self.file.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in own.items()))
 
     @contextlib.contextmanager
@@ -85,7 +72,7 @@ class Bridge:
         assert status["state"] == "stopped" and reason in status["reason"], status
 
     def trail(self, kind: str) -> list[dict[str, Any]]:
-        return [entry for entry in map(json.loads, self.home.replay(self.audit)) if entry["type"] == kind]
+        return [entry for entry in map(json.loads, self.home.records(self.audit)) if entry["type"] == kind]
 
     def migrate(self) -> list[dict[str, Any]]:
         """Copies, promotes and verifies every pair. Returns what `promote` reports."""

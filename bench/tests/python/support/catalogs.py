@@ -2,7 +2,7 @@
 
 import shutil
 
-from support.production import Production
+from support.cluster import Cluster
 
 NUMBERS = "".join(f"{n}\n" for n in range(1_000))
 
@@ -26,7 +26,7 @@ def restore(cluster, backup):
 def beside(live, directory, backup, *flags):
     """A second control plane from the backup, with its own context and one empty broker on the same store."""
     directory.mkdir()
-    other = Production(directory)
+    other = Cluster(directory, instances=0, store=True, kafka=live.has_kafka)
     other.history = live.history
     shutil.rmtree(other.files / "ctrl")
     (other.files / "broker.toml").unlink()

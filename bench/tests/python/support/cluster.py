@@ -1,82 +1,384 @@
-"""Three brokers behind the interface of one, so that `pytest --cluster` can run the same tests against them."""
+"""A cluster on loopback, set up with `felix init` as an operator would."""
 
+import contextlib
+import http.client
+import itertools
+import json
+import os
+import pathlib
 import shutil
+import ssl
+import subprocess
+import uuid
 
-from support.certificates import write_peer_certificates
-from support.processes import Broker
+import felix
+
+from support import processes
+from support.health_watch import RISKS
+from support.kafka_dev import Clients
+from support.needs import need_namespaces
+from support.ports import free_block
+from support.processes import QUICK_GROUPS, Server, program, start
 from support.waiting import until
 
-NODES = ["node-1", "node-2", "node-3"]
+NAMES = ["broker-1", "broker-2", "broker-3"]
+WAIT_S = 60
+# Small files and short timers, so that a few megabytes are offloaded and evicted within seconds.
+SMALL_FILES = ["--segment-bytes=1MiB", "--retention-check-ms=100", "--offload-after-ms=100", "--offload-cache=32MiB"]
+# A cluster has small commit slots unless it is given this flag.
+DEFAULT_SLOTS = "--commit-slot-bytes=64MiB"
+_NUMBERS = itertools.count()
 
 
-class Cluster(Broker):
-    """Clients connect to the first broker. Metrics are sums, and a kill, stop or start applies to all three.
+def granting(*permissions):
+    return [f"--permission={permission}" for permission in permissions]
 
-    A setting that is a list has one value for each broker.
+
+def url_of(instance):
+    return instance.ready["controlplane_url"]
+
+
+def overridden(*flags):
+    """Keeps the last flag of each name."""
+    return list({flag.partition("=")[0]: flag for flag in flags}.values())
+
+
+class Cluster(contextlib.AbstractContextManager, Clients):
+    """Tenant `main` with an admin context, and its running servers.
+
+    - `flags` go to every broker, `ctrl_flags` to the first control-plane instance, and `init` to `felix init`.
+    - `env` is added to the environment of every server.
+    - `instances` and `brokers` are the numbers to start now. With `instances=0`, nothing runs yet.
+    - `catalog` is "sled", "raft" or the URL of an empty PostgreSQL database.
+    - `kafka` gives each broker a Kafka listener, and `small` gives it `SMALL_FILES`.
+    - `store` makes the directory `history` the default store, and implies `small`.
     """
 
-    def __init__(self, plane, folder, settings=(), **options):
-        def settings_of(node):
-            files = {"peer_cert": f"{node}.pem", "peer_key": f"{node}.key", "peer_ca": "peer-ca.pem"}
-            peer = {"peer_bind": "127.0.0.1:0", **{key: folder / name for key, name in files.items()}}
-            own = {key: value[NODES.index(node)] for key, value in dict(settings).items() if isinstance(value, list)}
-            return {"commit_slot_bytes": "4MiB", **dict(settings), **own, "node_id": node, **peer}
+    user = "main/default"
 
-        write_peer_certificates(folder, NODES)
-        self._others = []
-        if options.get("stored", True):
-            self.replication = {"replication_factor": len(NODES), "consistency": "Quorum"}
-        super().__init__(plane, folder, settings=settings_of(NODES[0]), **options)
-        for node in NODES[1:]:
-            (folder / node).mkdir()
-            for name in ["ca.pem", "leaf.pem", "leaf.key"]:
-                shutil.copy(folder / name, folder / node)
-            self._others.append(Broker(plane, folder / node, settings=settings_of(node), **options))
+    def __init__(
+        self,
+        directory,
+        *flags,
+        instances=1,
+        brokers=1,
+        cores="0",
+        catalog="sled",
+        kafka=False,
+        small=False,
+        store=False,
+        init=(),
+        ctrl_flags=(),
+        env=(),
+    ):
+        self.directory, self.files = directory, directory / "cluster"
+        self.history, self.ca_file = self.files / "history", str(self.files / "ca.pem")
+        self.flags = [f"--cores={cores}", *SMALL_FILES * (small or store), *flags]
+        self.catalog, self.has_kafka, self.offloads = catalog, kafka, store
+        self.env, self.server_env = {"HOME": str(directory), "XDG_CONFIG_HOME": ""}, dict(env)
+        self.servers, self.instances, self.nodes, self.broker_addresses = [], [], {}, []
+        self._port = free_block(6)
+        self.url = f"https://127.0.0.1:{self._port}"
+        init = [*init, *{"sled": [], "raft": ["--raft"]}.get(catalog, [f"--postgres-url={catalog}"])]
+        self.run("init", self.files, f"--port={self._port}", f"--broker-port={self._port + 3}", *init)
+        self._tls = ssl.create_default_context(cafile=self.files / "controlplane-ca.pem")
+        with contextlib.ExitStack() as on_failure:
+            on_failure.push(self)
+            if instances:
+                self.start(instances, *ctrl_flags).start_brokers(brokers)
+            on_failure.pop_all()
+
+    def __exit__(self, *_):
+        for server in reversed(self.servers):
+            server.kill()
+        shutil.rmtree(self.files)
+
+    def server(self, binary, name, *flags):
+        """A server that has not started yet."""
+        arguments = [program(binary), "--shutdown-predrain-ms=0", *flags]
+        self.servers.append(Server(self.directory, name, arguments, QUICK_GROUPS | self.server_env))
+        return self.servers[-1]
+
+    # The control plane
+
+    def ctrl(self, *flags):
+        """Starts the instance that `felix init` configured."""
+        # Tests poll faster than the default limit allows.
+        flags = overridden(f"--config={self.files / 'ctrl.toml'}", "--token-requests-per-second=1000", *flags)
+        self.instances.append(self.server("felix-ctrl", "ctrl", *flags).start())
+        return self.instances[-1]
 
     @property
+    def plane(self):
+        return self.instances[0]
+
+    def start(self, count=1, *flags):
+        """Starts `count` instances, and signs in as the administrator."""
+        self.ctrl(*flags)
+        self.renew_token()
+        return self.grow(count)
+
+    def grow(self, count):
+        while len(self.instances) < count:
+            self.add(*(self.invite() if self.catalog == "raft" else [f"--postgres-url={self.catalog}"]))
+        self.settle()
+        return self
+
+    def invite(self):
+        """The flags of a new Raft member."""
+        path = self.files / f"ctrl-{len(self.servers)}"
+        path.with_suffix(".token").write_text(self.run("cluster", "invite").stdout)
+        return [f"--join-token-file={path}.token", f"--data-dir={path}"]
+
+    def instance(self, *flags, port=None, key=None):
+        """A further instance that has not started yet."""
+        port = port or free_block()
+        binds = [f"--{name}=127.0.0.1:{port + at}" for at, name in enumerate(["bind", "peer-bind", "metrics-bind"])]
+        key = f"--store-key-file={key or self.files / 'store.key'}"
+        return self.server("felix-ctrl", f"ctrl-{len(self.servers)}", *binds, "--tls-auto", key, *flags)
+
+    def add(self, *flags, port=None):
+        self.instances.append(self.instance(*flags, port=port).start())
+        self.run("context", "add", "main", f"--controlplane-url={','.join(map(url_of, self.instances))}")
+        return self.instances[-1]
+
+    def urls(self):
+        return [url_of(instance) for instance in self.instances if instance.process.poll() is None]
+
     def members(self):
-        """To address only one of them, call the method of `Broker`."""
-        return [self, *self._others]
+        return self.get("/v1/cluster/members")["items"]
 
-    def start(self):
-        super().start()
-        for other in self._others:
-            other.start()
+    def settle(self):
+        """Waits until exactly the known instances are members, and all are reachable, caught up and voting."""
 
-    def serves_all(self):
-        self._until_healthy()
-        super().serves_all()
+        def settled():
+            members = self.members()
+            well = all(own["reachable"] and own["role"] != "learner" and not own.get("lag") for own in members)
+            return well and sorted(own["url"] for own in members) == sorted(map(url_of, self.instances))
 
-    def serves_caches(self):
-        self._until_healthy()
-        super().serves_caches()
+        until("every instance is a healthy member", settled, WAIT_S)
 
-    def is_replicated(self):
-        health = self.plane.operate("GET", "cluster/health")
-        return health["under_replicated_shards"] == health["unavailable_shards"] == 0
+    def active(self):
+        url = until("an instance is active", lambda: [m["url"] for m in self.members() if m["role"] == "active"])[0]
+        return next(instance for instance in self.instances if url_of(instance) == url)
 
-    def _until_healthy(self):
-        def healthy():
-            health = self.plane.operate("GET", "cluster/health")
-            return health["healthy"] and health["shards"] == self._shards + self._cache_shards
+    def offline(self, *arguments):
+        """Runs a felix-ctrl command to its end."""
+        pipes = dict.fromkeys(["stdout", "stderr"], subprocess.PIPE)
+        process = start([program("felix-ctrl"), *arguments], os.devnull, text=True, **pipes)
+        output = process.communicate(timeout=WAIT_S)
+        return subprocess.CompletedProcess(arguments, process.returncode, *output)
 
-        until("every replica is in sync", healthy)
+    def data_dir(self, server):
+        flags = [flag.removeprefix("--data-dir=") for flag in server.arguments if flag.startswith("--data-dir=")]
+        return pathlib.Path(flags[0]) if flags else self.files / ("ctrl" if server.log.stem == "ctrl" else "broker")
 
-    def metric(self, name):
-        return super().metric(name) + sum(other.metric(name) for other in self._others)
+    # Brokers
 
-    def kill(self):
-        super().kill()
-        for other in self._others:
-            other.kill()
+    def node(self, name, *flags):
+        """A broker that has not started yet. It is invited unless it has been before."""
+        token = self.files / f"{name}.token"
+        if name == NAMES[0] and (self.files / "broker.toml").exists():
+            port = self._port + 3
+            own = [f"--config={self.files / 'broker.toml'}", f"--client-advertise-addr=127.0.0.1:{port}"]
+        else:
+            if not token.exists():
+                token.write_text(self.run("node", "invite", name).stdout)
+            port, own = free_block(), [f"--join-token-file={token}", f"--data-dir={self.files / name}"]
+        own += [f"--{kind}-bind=127.0.0.1:{port + at}" for at, kind in enumerate(["quic", "peer", "metrics"])]
+        own += ["--pin=false", "--spin-us=0", "--commit-slot-bytes=4MiB"]
+        own += [f"--kafka-listen=127.0.0.1:{free_block(1)}"] if self.has_kafka else []
+        own += [f"--offload-dir={self.history}"] if self.offloads else []
+        self.nodes[name] = self.server("felix-broker", name, *overridden(*own, *self.flags, *flags))
+        if f"127.0.0.1:{port}" not in self.broker_addresses:
+            self.broker_addresses.append(f"127.0.0.1:{port}")
+        return self.nodes[name]
 
-    def stop(self):
-        for other in self._others:
-            other.process.terminate()
-        statuses = [super().stop(), *(other.process.wait(30) for other in self._others)]
-        return max(statuses, key=abs)
+    def broker(self, *flags, name=NAMES[0]):
+        return self.node(name, *flags).start()
 
-    def discard(self):
-        super().discard()
-        for other in self._others:
-            other.discard()
+    @property
+    def brokers(self):
+        return list(self.nodes.values())
+
+    def start_brokers(self, count, *flags):
+        # A running broker would learn of a new instance only after a second or two.
+        if len(self.instances) > 1:
+            announced = "every instance is announced"
+            until(announced, lambda: len(self.get("/v1/auth/snapshot")["instances"]) == len(self.instances), WAIT_S)
+        for node in [self.node(f"broker-{number + 1}", *flags).spawn() for number in range(count)]:
+            node.wait()
+        self.until_live(count)
+        return self
+
+    def until_live(self, count):
+        def live():
+            return sum(own["node"]["status"]["lifecycle"] == "live" for own in self.get("/v1/nodes")["items"])
+
+        until(f"{count} brokers are live", lambda: live() >= count, WAIT_S)
+
+    def reboot(self, node):
+        """Starts a broker that was killed under a new boot id, as after a power cut."""
+        need_namespaces()
+        boot_id = self.directory / f"boot-{uuid.uuid4()}"
+        boot_id.write_text(f"{uuid.uuid4()}\n")
+        mount = f'mount --bind {boot_id} /proc/sys/kernel/random/boot_id && exec "$@"'
+        node.arguments = ["unshare", "-rm", "sh", "-c", mount, "sh", *node.arguments]
+        return node.spawn()
+
+    # `felix` commands
+
+    def client_env(self):
+        """The environment of a `felix` command that the administrator runs."""
+        return ({"FELIX_BROKERS": ",".join(self.broker_addresses)} if self.broker_addresses else {}) | self.env
+
+    def spawn(self, *arguments, env=()):
+        """Starts a command with text pipes."""
+        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+        command = [program("felix"), *map(str, arguments)]
+        return start(command, os.devnull, env=self.client_env() | dict(env), cwd=self.directory, text=True, **pipes)
+
+    def run(self, *arguments, stdin="", env=(), check=True):
+        process = self.spawn(*arguments, env=env)
+        stdout, stderr = process.communicate(stdin, 120)
+        assert not check or process.returncode == 0, (arguments, stderr, stdout[-2000:])
+        return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
+
+    def json(self, *arguments, **more):
+        return json.loads(self.run(*arguments, "--output=json", **more).stdout)
+
+    def out(self, *arguments, **more):
+        return self.run(*arguments, **more).stdout.strip()
+
+    def works(self, *arguments, **more):
+        return self.run(*arguments, check=False, **more).returncode == 0
+
+    def refused(self, why, *arguments, **more):
+        done = self.run(*arguments, check=False, **more)
+        assert done.returncode != 0 and why in done.stderr, done
+
+    def stream(self, *flags):
+        """Creates a durable stream whose first record is `first`."""
+        name = f"s{next(_NUMBERS)}"
+        self.run("stream", "create", name, "--durable", *flags)
+        self.run("pub", name, *flags, stdin="first\n")
+        return name
+
+    def replay(self, stream, *flags):
+        return self.run("sub", stream, "--from=earliest", "--until-end", *flags).stdout
+
+    def records(self, stream, *flags):
+        return self.replay(stream, *flags).splitlines()
+
+    # Credentials and clients
+
+    def file(self, text):
+        path = self.directory / f"secret-{next(_NUMBERS)}"
+        path.write_text(text)
+        return path
+
+    def token(self, principal, *permissions):
+        return self.out("token", "create", f"--principal={principal}", *granting(*permissions))
+
+    def key(self, principal, *permissions, flags=()):
+        """The flag for acting with a new service key."""
+        key = self.out("key", "create", principal, *granting(*permissions), *flags)
+        return f"--credential-file={self.file(key)}"
+
+    def refresh(self, secret, **body):
+        return self.http("POST", "/v1/tenants/main/token/refresh", {"refresh_token": secret.strip(), **body})
+
+    def admin_token(self, audience="felix-controlplane"):
+        status, issued = self.refresh((self.files / "admin.key").read_text(), audience=audience)
+        assert status == 200, issued
+        return issued["felix_token"]
+
+    def renew_token(self):
+        """Gets the token for `call`, once an instance is active."""
+        body = {"refresh_token": (self.files / "admin.key").read_text().strip(), "audience": "felix-controlplane"}
+        self.admin = None
+        self.admin = self.retry("POST", "/v1/tenants/main/token/refresh", body)["felix_token"]
+
+    def connect(self):
+        """The published Python client, as the administrator."""
+        login = {"tenant_id": "main", "token": self.admin_token("felix-broker")}
+        return felix.Client(self.broker_addresses, **login, server_name="127.0.0.1", ca_file=self.ca_file)
+
+    def kafka_login(self):
+        addresses = [node.ready["kafka_addr"] for node in self.brokers if node.process.poll() is None]
+        return ",".join(addresses), self.admin_token("felix-broker")
+
+    # The REST API and metrics
+
+    def http(self, method, path, body=None, token=None, url=None):
+        """Returns the status and the JSON body, if there is one."""
+        headers = {"authorization": f"Bearer {token}"} if token else {}
+        return processes.http(method, (url or self.url) + path, body, headers, self._tls)
+
+    def call(self, method, path, body=None, url=None):
+        """Like `http` as the administrator, with status 0 for a lost connection."""
+        try:
+            return self.http(method, path, body, self.admin, url or self.urls()[0])
+        except (OSError, http.client.HTTPException):
+            return 0, None
+
+    def retry(self, method, path, body=None, url=None, accept=(200,)):
+        """Repeats a request until an instance is active, and returns the response's body."""
+
+        def attempt():
+            status, response = self.call(method, path, body, url)
+            assert status in (0, 503, *accept), (path, status, response)
+            return status in accept and [response]
+
+        return until(f"{method} {path} succeeds", attempt, WAIT_S)[0]
+
+    def get(self, path, url=None):
+        return self.retry("GET", path, url=url)
+
+    def metric(self, prefix, servers=None):
+        """The sum of the series that start with `prefix`, over all brokers."""
+        return sum(sum(processes.series(own.ready["metrics_url"], prefix)) for own in servers or self.brokers)
+
+    def healthy(self, shards):
+        def look():
+            health = self.get("/v1/cluster/health")
+            return health["healthy"] and health["shards"] == shards
+
+        until(f"{shards} shards are healthy", look, WAIT_S)
+
+    def findings(self):
+        """One finding of each code, apart from the risks that these clusters are set up with."""
+        findings = self.get("/v1/cluster/health")["findings"]
+        return {own["code"]: own for own in findings if own["code"] not in RISKS}
+
+    def until_findings(self, *codes):
+        """Waits until health has exactly these codes."""
+        found = {}
+
+        def match():
+            found.clear()
+            found.update(self.findings())
+            return set(found) == set(codes)
+
+        try:
+            until(f"health reports {codes}", match, WAIT_S)
+        except AssertionError as error:
+            raise AssertionError(found) from error
+        return found
+
+    # The store
+
+    def until_uploaded(self, stream):
+        def is_uploaded():
+            done = self.run("stream", "stats", stream, "--output=json", check=False)
+            total = done.returncode == 0 and json.loads(done.stdout)["total"]
+            return total and total.get("remote_bytes") and total.get("upload_lag_bytes") == 0
+
+        until(f"{stream} is uploaded", is_uploaded, WAIT_S)
+
+    def paths(self):
+        """The files in the store. Unlike `rglob`, this tolerates a directory that is being deleted."""
+        return [f"{directory}/{name}" for directory, _, names in os.walk(self.history) for name in names]
+
+    def objects(self):
+        return {path: pathlib.Path(path).read_bytes() for path in self.paths()}

@@ -5,10 +5,8 @@ import pathlib
 import shutil
 import subprocess
 
-from support.bridged import Region
-from support.instances import WAIT_S
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.processes import program
-from support.production import NAMES, Production
 from support.waiting import until
 
 
@@ -18,9 +16,7 @@ def overwrite(path, position, data=b"?"):
         file.write(data)
 
 
-class Site(Production):
-    options = Region.options
-
+class Site(Cluster):
     def findings(self):
         return {code: finding for code, finding in super().findings().items() if code != "placement_paused"}
 
@@ -33,7 +29,7 @@ class Site(Production):
         return sorted(NAMES, key=lambda node: node != leader)
 
     def data_dir(self, node):
-        return self.files / ("broker" if node == NAMES[0] else node)
+        return super().data_dir(self.nodes[node])
 
     def find(self, node, text):
         """The segments of a broker that hold the text, with its position in each."""

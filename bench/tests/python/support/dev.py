@@ -5,11 +5,10 @@ import json
 import os
 import pathlib
 import shutil
-import urllib.request
 
 from conftest import Scoped
 from support.client_forms import SyncFace
-from support.processes import Server, end, program, start
+from support.processes import Server, end, program, series, start
 
 
 class Dev:
@@ -48,9 +47,7 @@ class Dev:
         return Scoped(client, ready["tenant"], ready["namespace"])
 
     def metric(self, name):
-        with urllib.request.urlopen(self.ready["metrics_url"].rstrip("/") + "/metrics", timeout=20) as answer:
-            lines = answer.read().decode().splitlines()
-        return sum(float(line.rsplit(" ", 1)[1]) for line in lines if line.startswith(f"felix_{name}{{"))
+        return sum(series(self.ready["metrics_url"], f"felix_{name}{{"))
 
     def stop(self):
         """Ends it and removes what it kept on the disk, but for its log; the status."""

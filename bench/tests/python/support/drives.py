@@ -6,21 +6,20 @@ import os
 import subprocess
 import sys
 
-from support.instances import WAIT_S
+from support.cluster import NAMES, WAIT_S, Cluster
 from support.needs import need_namespaces, need_root
-from support.production import NAMES, Production
 from support.waiting import until
 
 VOLUMES = ["a", "b"]
 KEYED = "".join(f"{number}\n" for number in range(200))
 
 
-class Drives(Production):
+class Drives(Cluster):
     """Each broker mounts its volumes in a namespace of its own, so they end with it."""
 
-    def start_on(self, file_system):
+    def __init__(self, directory, file_system="tmpfs", **options):
         (need_root if file_system == "ext4" else need_namespaces)()
-        self.start(1).offloads = False
+        super().__init__(directory, brokers=0, small=True, **options)
         for name in NAMES:
             paths = [self.files / f"{name}-{volume}" for volume in VOLUMES]
             node = self.node(name, f"--storage-dir={','.join(map(str, paths))}", "--disk-low=16MiB")
@@ -34,7 +33,6 @@ class Drives(Production):
         for name in NAMES:
             self.nodes[name].wait()
         until("every volume is listed", lambda: len(self.volumes()) == len(NAMES) * len(VOLUMES), WAIT_S)
-        return self
 
     def volumes(self):
         return {os.path.basename(volume["path"]): volume for volume in self.json("volume", "ls")}

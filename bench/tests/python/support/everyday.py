@@ -4,8 +4,8 @@ import json
 
 import pytest
 
-from support.cluster import Cluster
 from support.processes import TENANT, ControlPlane
+from support.trio import Trio
 
 
 class Operator:
@@ -47,4 +47,4 @@ def deployed(kind, folder):
 
 @pytest.fixture
 def three(tmp_path):
-    yield from deployed(Cluster, tmp_path)
+    yield from deployed(Trio, tmp_path)

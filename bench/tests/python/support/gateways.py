@@ -1,18 +1,17 @@
-"""Gateways in front of a deployment, and an HTTP client for them."""
+"""Gateways in front of a cluster, and an HTTP client for them."""
 
 import contextlib
 import dataclasses
 import http.client
 import json
 import ssl
-import urllib.request
 from collections.abc import Iterator
 from typing import Any
 
 from support.certificates import write_authority_and_leaf
-from support.deployment import Deployment
+from support.cluster import Cluster
 from support.ports import free_block
-from support.processes import Server, program
+from support.processes import Server, program, series
 
 WAIT_S = 60
 ROOT = "/v1/namespaces/default/"
@@ -34,9 +33,9 @@ class Reply:
 
 
 class Gateway(Server):
-    """Serves HTTPS for the deployment's context, and ends with the deployment."""
+    """Serves HTTPS for the cluster's context, and ends with the cluster."""
 
-    def __init__(self, cluster: Deployment, *flags: str) -> None:
+    def __init__(self, cluster: Cluster, *flags: str) -> None:
         self.port = free_block(2)
         self.files = cluster.directory / f"gateway-{self.port}"
         self.files.mkdir()
@@ -85,19 +84,14 @@ class Gateway(Server):
             yield parse_events(response)
 
     def metric(self, prefix: str) -> float:
-        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", self.port + 1, timeout=WAIT_S)) as connection:
-            connection.request("GET", "/metrics")
-            lines = connection.getresponse().read().decode().splitlines()
-        return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith(f"felix_gateway_{prefix}"))
+        return sum(series(f"http://127.0.0.1:{self.port + 1}", f"felix_gateway_{prefix}"))
 
     def used(self, pool: str) -> float:
         return self.metric(f'pool_used{{pool="{pool}"')
 
 
 def broker_connections(broker: Server) -> float:
-    with urllib.request.urlopen(f"{broker.ready['metrics_url']}/metrics", timeout=WAIT_S) as response:
-        lines = response.read().decode().splitlines()
-    return sum(float(line.rpartition(" ")[2]) for line in lines if line.startswith("felix_connections{"))
+    return sum(series(broker.ready["metrics_url"], "felix_connections{"))
 
 
 def finish(connection: http.client.HTTPSConnection) -> Reply:

@@ -22,17 +22,22 @@ QUICK = {"heartbeat.interval.ms": 100, "fetch.wait.max.ms": 50}
 
 
 class Clients:
-    """Makes clients for a subclass's `servers`, `ca_file`, `user` and `token`."""
+    """Makes clients for a subclass's `ca_file`, `user` and `kafka_login`."""
+
+    def kafka_login(self):
+        """The brokers' addresses and the password."""
+        return self.servers, self.token
 
     def config(self, settings=None):
         """A setting with the value `None` is left out."""
+        servers, password = self.kafka_login()
         config = {
-            "bootstrap.servers": self.servers,
+            "bootstrap.servers": servers,
             "security.protocol": "SASL_SSL",
             "ssl.ca.location": self.ca_file,
             "sasl.mechanism": "PLAIN",
             "sasl.username": self.user,
-            "sasl.password": self.token,
+            "sasl.password": password,
         }
         return {key: value for key, value in (config | (settings or {})).items() if value is not None}
 

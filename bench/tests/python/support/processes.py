@@ -2,7 +2,7 @@
 
 Owns: starting, finding, signalling and ending them, and asking them over HTTP.
 A process is always ended by its own id, and by the system when the test run dies first.
-Not here: tokens (`tokens`), the client under test (`faces`).
+Not here: tokens (`tokens`), the client under test (`client_forms`).
 """
 
 import json
@@ -80,6 +80,13 @@ def http(method, url, body=None, headers=None, tls=None):
     return status, json.loads(text) if text else None
 
 
+def series(url, prefix):
+    """The values of the metrics at a server's `metrics_url` whose lines start with `prefix`."""
+    with urllib.request.urlopen(url.rstrip("/") + "/metrics", timeout=60) as response:
+        lines = response.read().decode().splitlines()
+    return [float(line.rpartition(" ")[2]) for line in lines if line.startswith(prefix)]
+
+
 def stream_definition(name, shards=1, durable=False, retention_bytes=None):
     return {
         "stream": name,
@@ -110,7 +117,7 @@ class Server:
     """One process that writes a ready file. It can be restarted."""
 
     def __init__(self, directory, name, arguments, env=()):
-        self.env = dict(env)
+        self.env, self.process = dict(env), None
         self.arguments, self.log, self.ready_file = arguments, directory / f"{name}.log", directory / f"{name}.json"
 
     def spawn(self, **options):
@@ -127,8 +134,9 @@ class Server:
         return Server.spawn(self).wait()
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        if self.process:
+            self.process.kill()
+            self.process.wait()
 
     def stop(self):
         return end(self.process)
@@ -339,10 +347,7 @@ class Broker(Server):
 
     def metric(self, name):
         """Sum of one metric over all cores, by its name without `felix_`."""
-        with urllib.request.urlopen(self.metrics_url + "/metrics", timeout=20) as answer:
-            lines = answer.read().decode().splitlines()
-        wanted = (f"felix_{name}{{", f"felix_{name} ")
-        values = [float(line.rsplit(" ", 1)[1]) for line in lines if line.startswith(wanted)]
+        values = series(self.metrics_url, (f"felix_{name}{{", f"felix_{name} "))
         assert values, f"no metric felix_{name}"
         return sum(values)
 

@@ -11,8 +11,9 @@ from typing import Any
 
 import felix
 
+from support.cluster import Cluster
+from support.cores import S
 from support.gateways import Gateway
-from support.tuned import S, Tuned
 from support.waiting import in_time
 
 GROUP = "g"
@@ -73,7 +74,7 @@ class SdkClient:
 class CliClient:
     lacks: frozenset[str] = frozenset()
 
-    def __init__(self, cluster: Tuned, stream: str) -> None:
+    def __init__(self, cluster: Cluster, stream: str) -> None:
         self.cluster, self.stream = cluster, stream
 
     def run(self, verb: str, *arguments: str) -> subprocess.CompletedProcess[str]:

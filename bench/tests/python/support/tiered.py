@@ -4,9 +4,9 @@ import contextlib
 import json
 import random
 
-from support.cluster import Cluster
 from support.kafka_dev import Clients
 from support.processes import NAMESPACE, TENANT, Broker
+from support.trio import Trio
 from support.waiting import until
 
 MIB = 1 << 20
@@ -74,7 +74,7 @@ class TieredBroker(Broker, Clients):
         return next((found for found in own if code in (None, found["code"])), None)
 
 
-class TieredCluster(TieredBroker, Cluster):
+class TieredCluster(TieredBroker, Trio):
     pass
 
 
