@@ -9,17 +9,15 @@ import pytest
 from support.trio import Trio
 from support.doctors import shim  # A fixture.
 from support.everyday import three  # A fixture.
-from support.client_forms import FACES
+from support.client_forms import FACES, Scoped, connect
 from support.health_watch import health_agrees
 from support.javascript import application  # A fixture.
 from support.machines import debian, package, scratch  # Fixtures.
 from support.needs import need_root
-from support.processes import NAMESPACE, TENANT, Broker, ControlPlane
+from support.processes import ALL_RIGHTS, Broker, Brokers
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
 _TEST_S = 400
-
-ALL_RIGHTS = [f"stream.publish:stream:{TENANT}/*/*", f"stream.subscribe:stream:{TENANT}/*/*"]
 
 
 def pytest_addoption(parser):
@@ -68,29 +66,6 @@ def _deadline(request):
 @pytest.fixture(scope="session")
 def make_folder(tmp_path_factory):
     return tmp_path_factory.mktemp
-
-
-class Brokers:
-    """Starts brokers, each with a control plane of its own, and ends them together. What one of them kept on the disk is
-    removed then: logs are made ahead, and the brokers of a whole run need more than a small machine has."""
-
-    def __init__(self, make_folder, kind=Broker):
-        self._kind = kind
-        self._make_folder = make_folder
-        self._started = []
-
-    def __call__(self, plane_env=(), **options):
-        folder = self._make_folder("broker")
-        plane = ControlPlane(folder, plane_env)
-        self._started.append(plane)
-        broker = self._kind(plane, folder, **options)
-        self._started.append(broker)
-        return broker
-
-    def end(self):
-        for process in reversed(self._started):
-            process.discard()
-        self._started.clear()
 
 
 @pytest.fixture(scope="module")
@@ -167,23 +142,3 @@ def stream(new_stream):
 @pytest.fixture
 def client(face, broker, token):
     return Scoped(connect(face, broker, token))
-
-
-def connect(face, broker, token, **options):
-    return face.connect(broker.addr, tenant_id=TENANT, token=token, ca_file=broker.ca_file, **options)
-
-
-class Scoped:
-    """A client whose stream calls are about one tenant and namespace."""
-
-    _SCOPED = {"publish", "subscribe", "subscribe_sharded", "stream_shards"}
-
-    def __init__(self, inner, tenant=TENANT, namespace=NAMESPACE):
-        self.inner = inner
-        self._scope = tenant, namespace
-
-    def __getattr__(self, call):
-        method = getattr(self.inner, call)
-        if call not in self._SCOPED:
-            return method
-        return lambda *arguments, **options: method(*self._scope, *arguments, **options)

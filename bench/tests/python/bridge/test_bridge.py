@@ -12,7 +12,7 @@ from confluent_kafka import TopicPartition
 
 from support.bridged import SMALL, WAIT_S, Bridge, copied, in_region, lines, side
 from support.cluster import DEFAULT_SLOTS
-from support.kafka_dev import take, values
+from support.kafka_clients import take, values
 from support.monitoring import FILES, prometheus_program
 from support.object_stores import Directory
 from support.ports import free_block

@@ -10,7 +10,7 @@ from confluent_kafka import TopicPartition
 
 from support import jobs
 from support.bridged import SMALL, WAIT_S, Bridge, in_region, lines, side
-from support.kafka_dev import take
+from support.kafka_clients import take
 from support.object_stores import Directory
 from support.waiting import Job, until
 

@@ -6,8 +6,7 @@ import time
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS
-from support.processes import NAMESPACE, TENANT
+from support.processes import ALL_RIGHTS, NAMESPACE, TENANT
 from support.text import payloads
 from support.tokens import CACHE_RIGHTS
 from support.waiting import in_time, until

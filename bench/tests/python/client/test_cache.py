@@ -7,7 +7,7 @@ import time
 import felix
 import pytest
 
-from conftest import connect
+from support.client_forms import connect
 from support.client_forms import SyncFace
 from support.processes import NAMESPACE, OTHER_TENANT, TENANT
 from support.waiting import Job, until

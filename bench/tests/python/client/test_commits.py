@@ -7,7 +7,8 @@ import time
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS, connect
+from support.processes import ALL_RIGHTS
+from support.client_forms import connect
 from support.client_forms import SyncFace
 from support.processes import NAMESPACE, TENANT
 from support.waiting import Job, until

@@ -13,7 +13,8 @@ import urllib.request
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS, Scoped, connect
+from support.processes import ALL_RIGHTS
+from support.client_forms import Scoped, connect
 from support.client_forms import SyncFace
 from support.processes import NAMESPACE, TENANT
 from support.waiting import Job, until

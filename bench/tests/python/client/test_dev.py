@@ -22,9 +22,8 @@ PACED_LINES = 40_000
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory):
-    made = Dev(tmp_path_factory.mktemp("dev"))
-    yield made
-    assert made.stop() == 0
+    with Dev(tmp_path_factory.mktemp("dev")) as made:
+        yield made
 
 
 def subscribe_to_file(dev, stream, count, path):

@@ -6,7 +6,8 @@ import time
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS, Scoped, connect
+from support.processes import ALL_RIGHTS
+from support.client_forms import Scoped, connect
 from support.client_forms import SyncFace
 from support.text import payloads
 from support.waiting import Job, until

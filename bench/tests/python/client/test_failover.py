@@ -16,7 +16,7 @@ KEYS = [f"key-{n}" for n in range(12)]
 
 @pytest.fixture
 def dev(tmp_path):
-    made = Dev(tmp_path, "--nodes=3", "--set=commit_slot_bytes=1MiB")
+    made = Dev(tmp_path, "--nodes=3")
     try:
         with health_agrees({"FELIX_DEV_FILE": str(made.ready_file)}, "orders"):
             yield made

@@ -9,7 +9,7 @@ import subprocess
 import pytest
 
 from support.cluster import Cluster
-from support.kafka_dev import kafka_dev  # noqa: F401
+from support.dev import kafka_dev  # noqa: F401
 from support.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.install]

@@ -5,7 +5,7 @@ import os
 import felix
 import pytest
 
-from conftest import Scoped, connect
+from support.client_forms import Scoped, connect
 from support.processes import NAMESPACE, OTHER_TENANT, TENANT
 from support.waiting import until
 from support.text import payloads

@@ -11,7 +11,8 @@ import time
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS, Scoped
+from support.processes import ALL_RIGHTS
+from support.client_forms import Scoped
 from support.client_forms import AsyncFace, SyncFace
 from support.processes import TENANT
 from support.waiting import Job

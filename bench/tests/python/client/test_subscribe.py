@@ -3,7 +3,8 @@
 import felix
 import pytest
 
-from conftest import ALL_RIGHTS, Scoped, connect
+from support.processes import ALL_RIGHTS
+from support.client_forms import Scoped, connect
 from support.processes import NAMESPACE, OTHER_TENANT, TENANT
 from support.text import payloads
 from support.waiting import until

@@ -6,7 +6,8 @@ import felix
 import pytest
 
 from support import tokens
-from conftest import ALL_RIGHTS, Scoped, connect
+from support.processes import ALL_RIGHTS
+from support.client_forms import Scoped, connect
 from support.processes import OTHER_TENANT, TENANT
 from support.waiting import until
 

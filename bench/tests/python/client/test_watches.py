@@ -8,7 +8,7 @@ import time
 import felix
 import pytest
 
-from conftest import connect
+from support.client_forms import connect
 from support.processes import NAMESPACE, TENANT
 from support.waiting import until
 from support.tokens import CACHE_RIGHTS

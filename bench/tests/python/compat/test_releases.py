@@ -40,7 +40,7 @@ from compat.recordings import (
 from compat.releases import RELEASED
 from support.cluster import WAIT_S, Cluster
 from support.gateways import Gateway
-from support.kafka_dev import take
+from support.kafka_clients import take
 from support.ports import free_block
 from support.processes import ROOT, end, program
 from support.waiting import in_time, move_leader, until

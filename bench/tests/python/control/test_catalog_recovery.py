@@ -13,7 +13,7 @@ import pytest
 from support import health_watch
 from support.catalogs import NUMBERS, beside, replace_catalog, restore
 from support.cluster import NAMES, WAIT_S, Cluster
-from support.kafka_dev import take, values
+from support.kafka_clients import take, values
 from support.processes import program, start
 from support.waiting import in_time, until
 

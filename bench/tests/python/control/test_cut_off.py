@@ -9,8 +9,7 @@ import time
 
 import felix
 
-from conftest import ALL_RIGHTS, Brokers
-from support.processes import NAMESPACE, TENANT
+from support.processes import ALL_RIGHTS, NAMESPACE, TENANT, Brokers
 from support.trio import NODES, Trio
 from support.waiting import suspend, until
 

@@ -7,7 +7,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
 from support.cluster import NAMES, Cluster
-from support.kafka_dev import result
+from support.kafka_clients import result
 from support.processes import stream_definition
 from support.waiting import suspend
 

@@ -10,7 +10,8 @@ import pytest
 from confluent_kafka import TIMESTAMP_CREATE_TIME, KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
-from support.kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
+from support.dev import kafka_dev  # noqa: F401
+from support.kafka_clients import fails_with, result, values
 from support.kafka_frames import call, connect, frame
 from support.needs import find_tool, need
 from support.processes import NAMESPACE, TENANT
@@ -51,7 +52,7 @@ def test_ids_are_remembered_but_never_drop_a_kafka_record_and_bad_directives_are
     topic = dev.topic()
     record = {"value": b"v", "headers": [("felix-id", b"a"), ("felix-delay", b"5")]}
     assert dev.produce(topic, [record, record], {"enable.idempotence": True}) == [0, 1]
-    assert json.loads(dev.felix(f"pub {topic} --id a -o json", "v"))["duplicates"] == 1
+    assert json.loads(dev.out(f"pub {topic} --id a -o json", "v"))["duplicates"] == 1
     for header in [("felix-id", b"a" * 129), ("felix-delay", b"soon")]:
         with fails_with(KafkaError.INVALID_RECORD):
             dev.produce(topic, [{"value": b"v", "headers": [header]}])
@@ -83,9 +84,9 @@ def test_keys_headers_timestamps_and_nulls_survive_a_restart_after_which_kcat_st
 
 def test_native_and_kafka_clients_read_each_others_records(dev):
     topic = dev.topic()
-    dev.felix(f"pub {topic}", "native\n")
+    dev.out(f"pub {topic}", "native\n")
     dev.kcat("-P", "-t", topic, "-K:", "-H", "h=1", stdin="key:kafka\n")
-    assert dev.felix(f"sub {topic} --from earliest --until-end") == "native\nkafka\n"
+    assert dev.out(f"sub {topic} --from earliest --until-end") == "native\nkafka\n"
     native, _ = messages = dev.read(topic, 2)
     assert values(messages) == [b"native", b"kafka"]
     assert abs(native.timestamp()[1] / 1000 - time.time()) < 60
@@ -118,7 +119,7 @@ def test_a_wrong_login_is_reported_as_an_authentication_failure(dev, wrong):
 
 def test_a_token_allows_only_what_it_grants(dev):
     mine, other = dev.topic(), dev.topic()
-    token = dev.felix(f"token create --permission stream.publish:stream:demo/default/{mine}").strip()
+    token = dev.out(f"token create --permission stream.publish:stream:demo/default/{mine}").strip()
     login = {"sasl.password": token}
     admin = AdminClient(dev.config(login))
     dev.produce(mine, [b"v"], login)
@@ -149,7 +150,7 @@ def test_an_anonymous_plaintext_listener_needs_only_its_address_and_changes_no_t
 def test_quotas_refuse_topics_and_throttle_producers(dev):
     topic, throttles = dev.topic(), []
     admin = AdminClient(dev.config())
-    dev.felix("tenant quota --streams 1 --publish-rate 400KB")
+    dev.out("tenant quota --streams 1 --publish-rate 400KB")
     try:
         with fails_with(KafkaError.POLICY_VIOLATION) as raised:
             result(admin.create_topics([NewTopic("too-many", 1)]))
@@ -157,7 +158,7 @@ def test_quotas_refuse_topics_and_throttle_producers(dev):
         settings = {"throttle_cb": throttles.append, "batch.num.messages": 1}
         until("a producer is throttled", lambda: dev.produce(topic, [b"x" * 50_000] * 4, settings) and throttles)
     finally:
-        dev.felix("tenant quota --streams unlimited --publish-rate unlimited")
+        dev.out("tenant quota --streams unlimited --publish-rate unlimited")
 
 
 def test_topics_are_created_described_altered_and_deleted(dev):
@@ -178,7 +179,7 @@ def test_topics_are_created_described_altered_and_deleted(dev):
     entry = ConfigEntry("retention.bytes", "5000000", incremental_operation=AlterConfigOpType.SET)
     result(admin.incremental_alter_configs([ConfigResource("topic", "managed", incremental_configs=[entry])]))
     until("the change shows", lambda: retention() == ("60000", "5000000"))
-    stream = json.loads(dev.felix("stream info managed -o json"))
+    stream = json.loads(dev.out("stream info managed -o json"))
     assert stream["retention"] == {"max_age_seconds": 60, "max_size_bytes": 5_000_000}
 
     for refused, code in [

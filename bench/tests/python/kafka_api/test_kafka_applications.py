@@ -9,14 +9,15 @@ from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, Ne
 
 from support.bridged import in_region
 from support.cluster import granting
-from support.kafka_dev import fails_with, kafka_dev, result, values  # noqa: F401
+from support.dev import kafka_dev  # noqa: F401
+from support.kafka_clients import fails_with, result, values
 from support.kafka_frames import call, connect, frame
 from support.secured import PUBLISH
 from support.waiting import DEADLINE_S, until
 
 
 def test_a_topic_is_created_on_first_use_only_by_those_who_may_and_want_to(dev):
-    token = dev.felix("token create --permission stream.publish:stream:demo/default/*").strip()
+    token = dev.out("token create --permission stream.publish:stream:demo/default/*").strip()
     for settings in [{"sasl.password": token}, {"allow.auto.create.topics": False}]:
         topic = Producer(dev.config(settings)).list_topics("fresh", DEADLINE_S).topics["fresh"]
         assert topic.error.code() == KafkaError.UNKNOWN_TOPIC_OR_PART
@@ -48,7 +49,7 @@ def test_harmless_configs_are_accepted_and_promises_that_would_be_broken_are_not
 def test_every_legal_topic_name_works(dev, name):
     dev.produce(name, [b"v"])
     assert values(dev.read(name, 1)) == [b"v"]
-    assert dev.felix(f"sub --from earliest --until-end -- {name}") == "v\n"
+    assert dev.out(f"sub --from earliest --until-end -- {name}") == "v\n"
 
 
 def test_topics_have_ids_gain_partitions_and_lose_records(dev):
@@ -63,7 +64,7 @@ def test_topics_have_ids_gain_partitions_and_lose_records(dev):
     with fails_with(KafkaError.OFFSET_OUT_OF_RANGE):
         result(admin.delete_records([TopicPartition(topic, 2, offsets[2] + 2)]))
     assert result(admin.delete_records([TopicPartition(topic, 2, offsets[2])])).low_watermark == offsets[2]
-    assert dev.felix(f"sub {topic} --from earliest --until-end") == "2\n"
+    assert dev.out(f"sub {topic} --from earliest --until-end") == "2\n"
     assert result(admin.delete_records([TopicPartition(topic, 2, -1)])).low_watermark == offsets[2] + 1
 
 
@@ -138,7 +139,7 @@ def test_a_service_key_is_a_password_until_it_is_deleted(region):
 
 def test_a_full_connection_quota_closes_the_connection_without_blaming_the_password(dev):
     plain = f"\0demo/default\0{dev.token}".encode()
-    dev.felix("tenant quota --connections 1")
+    dev.out("tenant quota --connections 1")
     held = []
 
     def is_closed():
@@ -152,4 +153,4 @@ def test_a_full_connection_quota_closes_the_connection_without_blaming_the_passw
     try:
         until("the quota is full", is_closed)
     finally:
-        dev.felix("tenant quota --connections unlimited")
+        dev.out("tenant quota --connections unlimited")

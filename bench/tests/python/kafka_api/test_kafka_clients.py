@@ -12,7 +12,7 @@ import sys
 import pytest
 from confluent_kafka import TopicPartition
 
-from support.kafka_dev import kafka_dev  # noqa: F401
+from support.dev import kafka_dev  # noqa: F401
 from support.processes import ROOT
 from support.waiting import DEADLINE_S
 

@@ -14,9 +14,9 @@ from confluent_kafka import KafkaError, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from compat.releases import RELEASED
-from conftest import Scoped, connect
-from support.client_forms import SyncFace
-from support.kafka_dev import fails_with, kafka_dev, result, take, values  # noqa: F401
+from support.client_forms import Scoped, SyncFace, connect
+from support.dev import kafka_dev  # noqa: F401
+from support.kafka_clients import fails_with, result, take, values
 from support.object_stores import Directory
 from support.processes import Broker, program
 from support.text import payloads
@@ -71,7 +71,7 @@ class Traffic:
 
 
 def stored_bytes(dev, topic):
-    return json.loads(dev.felix(f"stream stats {topic} -o json"))["shards"][0]["bytes"]
+    return json.loads(dev.out(f"stream stats {topic} -o json"))["shards"][0]["bytes"]
 
 
 @pytest.mark.parametrize(
@@ -112,7 +112,7 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
         return result(admin.describe_configs([ConfigResource("topic", "typed")]))["compression.type"].value
 
     def setting():
-        return json.loads(dev.felix("stream info typed -o json")).get("compression")
+        return json.loads(dev.out("stream info typed -o json")).get("compression")
 
     def alter(value, operation=AlterConfigOpType.SET):
         entry = ConfigEntry("compression.type", value, incremental_operation=operation)
@@ -134,7 +134,7 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
         assert values(take(consumer, 1_000)) == some * 2
         assert traffic.bytes(consumer, "rx", 1_000) > 2 * sum(map(len, some)), "earlier batches are served plain too"
 
-    dev.felix("stream set typed --compression lz4")
+    dev.out("stream set typed --compression lz4")
     until("Kafka clients see the setting", lambda: described() == "lz4")
     alter(None, AlterConfigOpType.DELETE)
     assert (described(), setting(), is_stored_compressed()) == ("producer", None, True)

@@ -13,11 +13,10 @@ import pytest
 from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from conftest import ALL_RIGHTS, Brokers
 from support.health_watch import health_agrees
-from support.kafka_dev import Clients, result, take
+from support.kafka_clients import Clients, result, take
 from support.kafka_frames import call, frame
-from support.processes import NAMESPACE, TENANT, Broker
+from support.processes import ALL_RIGHTS, NAMESPACE, TENANT, Broker, Brokers
 from support.trio import Trio
 from support.waiting import DEADLINE_S, Job, until
 

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from support.kafka_dev import default_dev  # noqa: F401
+from support.dev import default_dev  # noqa: F401
 from support.needs import find_tool, missing
 from support.processes import ROOT
 
@@ -36,7 +36,7 @@ def command(default_dev, tmp_path_factory):  # noqa: F811
     subprocess.run([find_tool("javac"), "-cp", f"{JARS}/*", "-d", directory, source], check=True)
     login = f'username="{default_dev.user}" password="{default_dev.token}"'
     properties = {
-        "bootstrap.servers": default_dev.servers,
+        "bootstrap.servers": default_dev.ready["kafka_addr"],
         "security.protocol": "SASL_SSL",
         "ssl.truststore.type": "PEM",
         "ssl.truststore.location": default_dev.ca_file,

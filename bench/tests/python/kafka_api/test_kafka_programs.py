@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 
 from support.bridged import in_region
 from support.cluster import WAIT_S, Cluster, granting
-from support.kafka_dev import result, take, values
+from support.kafka_clients import result, take, values
 from support.processes import ROOT, end, start
 from support.secured import PUBLISH
 from support.waiting import until

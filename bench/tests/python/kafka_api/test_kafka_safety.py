@@ -10,8 +10,9 @@ from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from support.cluster import WAIT_S, Cluster
+from support.dev import QUICK_KAFKA, Dev, kafka_dev  # noqa: F401
 from support.drives import VOLUMES, Drives
-from support.kafka_dev import KafkaDev, fails_with, kafka_dev, result, values  # noqa: F401
+from support.kafka_clients import fails_with, result, values
 from support.processes import end
 from support.waiting import DEADLINE_S, until
 
@@ -34,22 +35,22 @@ def alter(admin, topic, name, value, operation=AlterConfigOpType.SET):
 
 
 def test_unlimited_retention_overrides_a_default_that_is_added_later(tmp_path):
-    dev, kept = KafkaDev(tmp_path), ["native", "created", "altered"]
+    dev, kept = Dev(tmp_path, *QUICK_KAFKA), ["native", "created", "altered"]
     try:
         admin = AdminClient(dev.config())
-        dev.felix("stream create native --durable --retention-age unlimited")
+        dev.out("stream create native --durable --retention-age unlimited")
         result(admin.create_topics([NewTopic("created", 1, config={"retention.ms": -1})]))
         alter(admin, dev.topic(name="altered"), "retention.ms", "-1")
         for topic in [*kept, dev.topic(name="plain")]:
             dev.produce(topic, [b"v"])
     finally:
         assert end(dev.process, within=30) == 0
-    dev = KafkaDev(tmp_path, "--set=retention_seconds=1", "--set=retention_check_ms=300")
+    dev = Dev(tmp_path, *QUICK_KAFKA, "--set=retention_seconds=1", "--set=retention_check_ms=300")
     try:
         # A read would fail if the record expired while it ran.
-        until("the default applies", lambda: not json.loads(dev.felix("stream stats plain -ojson"))["total"]["records"])
-        assert dev.felix("sub plain --from earliest --until-end") == ""
-        assert [dev.felix(f"sub {topic} --from earliest --until-end") for topic in kept] == ["v\n"] * 3
+        until("the default applies", lambda: not json.loads(dev.out("stream stats plain -ojson"))["total"]["records"])
+        assert dev.out("sub plain --from earliest --until-end") == ""
+        assert [dev.out(f"sub {topic} --from earliest --until-end") for topic in kept] == ["v\n"] * 3
     finally:
         assert dev.stop() == 0
 
@@ -65,7 +66,7 @@ def test_configs_are_described_as_they_were_set_until_they_change(dev):
         assert explicit_configs(admin, topic) == config
     alter(admin, "rounded", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
     alter(admin, "rounded", "retention.bytes", None, AlterConfigOpType.DELETE)
-    stream = json.loads(dev.felix("stream set rounded --retention-age 1h --yes -o json"))
+    stream = json.loads(dev.out("stream set rounded --retention-age 1h --yes -o json"))
     assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
     changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
     until("the changes show", lambda: explicit_configs(admin, "rounded") == changed)

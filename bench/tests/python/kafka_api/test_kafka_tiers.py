@@ -7,7 +7,7 @@ from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from support.cluster import WAIT_S, Cluster
-from support.kafka_dev import fails_with, result
+from support.kafka_clients import fails_with, result
 from support.waiting import until
 
 DAY_S = 86_400

@@ -12,15 +12,15 @@ from confluent_kafka import (
 )
 from confluent_kafka.admin import AdminClient, ConfigResource, NewTopic
 
-from support.kafka_dev import KafkaDev, fails_with, result
+from support.dev import QUICK_KAFKA, Dev
+from support.kafka_clients import fails_with, result
 from support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory):
-    dev = KafkaDev(tmp_path_factory.mktemp("kafka"), "--set=kafka_default_partitions=3")
-    yield dev
-    assert dev.stop() == 0
+    with Dev(tmp_path_factory.mktemp("kafka"), *QUICK_KAFKA, "--set=kafka_default_partitions=3") as dev:
+        yield dev
 
 
 def create(dev, topic, config):

@@ -8,9 +8,8 @@ import signal
 
 import pytest
 
-from conftest import ALL_RIGHTS
 from support.certificates import write_authority_and_leaf
-from support.processes import NAMESPACE, ControlPlane, stream_definition
+from support.processes import ALL_RIGHTS, NAMESPACE, ControlPlane, stream_definition
 from support.waiting import Job, in_time, suspend, until
 
 SHORT_LEASE = {

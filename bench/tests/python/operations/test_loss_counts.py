@@ -6,7 +6,7 @@ import signal
 
 import pytest
 
-from support.dev_operator import Operator
+from support.dev import Dev
 from support.processes import TENANT, Broker
 from support.trio import NODES
 from support.waiting import suspend, until
@@ -14,7 +14,7 @@ from support.waiting import suspend, until
 
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = Operator(tmp_path)
+    cluster = Dev(tmp_path, "--nodes=3")
     yield cluster
     cluster.stop()
 

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from support.dev_operator import Operator
+from support.dev import Dev
 from support.processes import end, program, start
 from support.waiting import suspend, until
 
@@ -16,7 +16,7 @@ QUORUM = "--replication-factor 3 --consistency quorum"
 
 @pytest.fixture
 def cluster(tmp_path):
-    cluster = Operator(tmp_path)
+    cluster = Dev(tmp_path, "--nodes=3")
     yield cluster
     cluster.stop()
 
@@ -64,7 +64,7 @@ def test_replicas_survive_a_restart_of_everything(cluster):
     cluster.felix(f"cache create c {QUORUM}")
     cluster.felix("cache put c key value")
     assert end(cluster.process, within=60) == 0
-    again = Operator(cluster.folder)
+    again = Dev(cluster.folder, "--nodes=3")
     try:
         again.wait_for("")
         assert again.felix("cache get c key").stdout == "value"

@@ -6,10 +6,9 @@ import urllib.request
 
 import pytest
 
-from conftest import Brokers, connect
-from support.client_forms import SyncFace
+from support.client_forms import SyncFace, connect
 from support.cluster import NAMES, WAIT_S, Cluster
-from support.processes import NAMESPACE, TENANT
+from support.processes import NAMESPACE, TENANT, Brokers
 from support.trio import Trio
 from support.waiting import until
 

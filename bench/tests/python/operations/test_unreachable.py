@@ -4,11 +4,10 @@ import fcntl
 import socket
 import subprocess
 
-from conftest import Brokers
 from support.cluster import Cluster, url_of
 from support.instances import namespaces
 from support.ports import free_block
-from support.processes import TENANT, program
+from support.processes import TENANT, Brokers, program
 from support.trio import Trio
 from support.waiting import suspend, until
 

@@ -8,8 +8,8 @@ import struct
 import felix
 import pytest
 
-from conftest import Brokers
 from support.kafka_frames import call, frame
+from support.processes import Brokers
 from support.tenants import POOLS, Shared
 from support.tiered import MIB, Stream
 from support.waiting import until

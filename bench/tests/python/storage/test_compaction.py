@@ -10,7 +10,7 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
 
 from support.cluster import WAIT_S, Cluster
-from support.kafka_dev import fails_with, result, take
+from support.kafka_clients import fails_with, result, take
 from support.waiting import DEADLINE_S, move_leader, until
 
 SOON = ["--compact", "--compact-max-lag=200ms", "--tombstone-retention=200ms"]

@@ -4,9 +4,8 @@ import contextlib
 
 import pytest
 
-from conftest import Brokers, connect
-from support.client_forms import SyncFace
-from support.processes import NAMESPACE, TENANT, Broker
+from support.client_forms import SyncFace, connect
+from support.processes import NAMESPACE, TENANT, Broker, Brokers
 from support.trio import Trio
 from support.waiting import until
 

@@ -12,7 +12,7 @@ import pytest
 from confluent_kafka import TopicPartition
 
 from support.health_watch import health_agrees
-from support.kafka_dev import take
+from support.kafka_clients import take
 from support.object_stores import Bucket, Directory, SeaweedFS
 from support.processes import NAMESPACE, OTHER_TENANT, Broker, stream_definition
 from support.tier_checks import (

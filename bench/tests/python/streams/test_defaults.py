@@ -6,7 +6,7 @@ import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from support.bridged import SMALL, WAIT_S, Bridge, in_region, lines
-from support.kafka_dev import result
+from support.kafka_clients import result
 from support.processes import program
 from support.waiting import until
 

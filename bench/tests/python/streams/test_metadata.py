@@ -13,25 +13,13 @@ from support.waiting import until
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory):
-    made = Dev(
-        tmp_path_factory.mktemp("dev"), "--nodes=3", "--set=commit_slot_bytes=1MiB", "--set=record_publishers=true"
-    )
-    yield made
-    assert made.stop() == 0
-
-
-def felix(dev, command, text=""):
-    """Runs the CLI with `text` as its input and returns its output."""
-    given, printed = dev.folder / "input", dev.folder / "output"
-    given.write_text(text)
-    with given.open("rb") as stdin, printed.open("wb") as stdout:
-        dev.run(*command.split(), stdin=stdin, stdout=stdout)
-    return printed.read_text()
+    with Dev(tmp_path_factory.mktemp("dev"), "--nodes=3", "--set=record_publishers=true") as made:
+        yield made
 
 
 def records(dev, command):
     """The JSON records that a command prints, without their positions and append times."""
-    documents = map(json.loads, felix(dev, f"{command} --output json").splitlines())
+    documents = map(json.loads, dev.out(f"{command} --output json").splitlines())
     assigned = "shard", "offset", "appended_at_ms"
     return [{name: value for name, value in one.items() if name not in assigned} for one in documents]
 
@@ -41,9 +29,9 @@ def records(dev, command):
 )
 def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options):
     name = "memory" if options == "--memory" else "log"
-    felix(dev, f"stream create {name} --shards=1 {options}")
-    felix(dev, f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", "one\n")
-    felix(dev, f"pub {name} --key-column 1 --null", "gone\tignored\n")
+    dev.out(f"stream create {name} --shards=1 {options}")
+    dev.out(f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", "one\n")
+    dev.out(f"pub {name} --key-column 1 --null", "gone\tignored\n")
     client = dev.connect()
     client.publish(name, b"old", key=b"routes")
 
@@ -75,8 +63,8 @@ def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options
 
 
 def test_the_keys_of_the_old_client_are_ordered_filtered_and_compacted(dev):
-    felix(dev, "stream create parcels --shards=4 --compact --compact-min-lag=1h")
-    felix(dev, "group create parcels couriers --ordered")
+    dev.out("stream create parcels --shards=4 --compact --compact-min-lag=1h")
+    dev.out("group create parcels couriers --ordered")
     client, keys = dev.connect(), [f"parcel-{number}" for number in range(24)]
     states = ["packed", "shipped", "delivered"]
 
@@ -90,7 +78,7 @@ def test_the_keys_of_the_old_client_are_ordered_filtered_and_compacted(dev):
     assert sorted((own["key"], own["payload"]) for own in stored) == sorted(
         (key, f"{key} {state}") for key in keys for state in states
     )
-    filtered = felix(dev, "sub parcels --key parcel-7 --from earliest --until-end")
+    filtered = dev.out("sub parcels --key parcel-7 --from earliest --until-end")
     assert filtered.splitlines() == [f"parcel-7 {state}" for state in states]
     polled = records(dev, "group poll parcels couriers --max 100")
     assert sorted(own["payload"] for own in polled) == sorted(f"{key} packed" for key in keys)

@@ -5,10 +5,9 @@ import os
 import pytest
 from confluent_kafka import TopicPartition
 
-from conftest import Brokers
-from support.kafka_dev import take, values
+from support.kafka_clients import take, values
 from support.object_stores import Directory
-from support.processes import Broker
+from support.processes import Broker, Brokers
 from support.tiered import MIB, RECOVERY_S, Stream, TieredCluster
 from support.trio import NODES
 from support.waiting import DEADLINE_S, until

@@ -9,6 +9,7 @@ import threading
 
 import felix
 
+from support.processes import NAMESPACE, TENANT
 from support.waiting import in_time
 
 CALL_S = 45.0
@@ -140,3 +141,23 @@ def _awaitable(provider):
 
 
 FACES = {face.name: face for face in (SyncFace, AsyncFace)}
+
+
+def connect(face, broker, token, **options):
+    return face.connect(broker.addr, tenant_id=TENANT, token=token, ca_file=broker.ca_file, **options)
+
+
+class Scoped:
+    """A client whose stream calls are about one tenant and namespace."""
+
+    _SCOPED = {"publish", "subscribe", "subscribe_sharded", "stream_shards"}
+
+    def __init__(self, inner, tenant=TENANT, namespace=NAMESPACE):
+        self.inner = inner
+        self._scope = tenant, namespace
+
+    def __getattr__(self, call):
+        method = getattr(self.inner, call)
+        if call not in self._SCOPED:
+            return method
+        return lambda *arguments, **options: method(*self._scope, *arguments, **options)

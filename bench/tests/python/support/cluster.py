@@ -15,7 +15,7 @@ import felix
 
 from support import processes
 from support.health_watch import RISKS
-from support.kafka_dev import Clients
+from support.kafka_clients import Clients
 from support.needs import need_namespaces
 from support.ports import free_block
 from support.processes import QUICK_GROUPS, Server, program, start

@@ -1,56 +1,133 @@
 """A running `felix dev`."""
 
+import contextlib
 import itertools
 import json
 import os
 import pathlib
 import shutil
+import signal
+import subprocess
 
-from conftest import Scoped
-from support.client_forms import SyncFace
+import pytest
+
+from support.client_forms import Scoped, SyncFace
+from support.health_watch import RISKS
+from support.kafka_clients import Clients
 from support.processes import Server, end, program, series, start
+from support.waiting import until
+
+KAFKA = ["--kafka", "--token-ttl=1h"]
+# Without it, an empty group waits 3 s for more members.
+QUICK_KAFKA = [*KAFKA, "--set=kafka_initial_rebalance_delay_ms=0"]
 
 
-class Dev:
-    """A running `felix dev`, and the `felix` commands against it."""
+class Dev(contextlib.AbstractContextManager, Clients):
+    """A running `felix dev`, and the `felix` commands against it. As a context manager, it must stop with status 0."""
 
-    def __init__(self, folder, *options, cores="0,1,2,3", **more):
+    user = "demo/default"
+
+    def __init__(self, folder, *options, cores="0,1,2,3"):
         self.folder = pathlib.Path(folder)
-        self._commands = itertools.count()
+        self.output, self._commands = self.folder / "dev.out", itertools.count()
         self.environment = {
             "FELIX_CONTEXT_DIR": str(self.folder / "context"),
             "FELIX_BIN_DIR": os.path.dirname(program("felix")),
         }
         arguments = [program("felix"), "dev", f"--data-dir={self.folder / 'data'}", f"--cores={cores}", "--port=0"]
         arguments += ["--set=pin=false", "--set=spin_us=0", *options]
-        server = Server(self.folder, "dev", arguments, self.environment).spawn(**more).wait()
+        with self.output.open("wb") as output:
+            server = Server(self.folder, "dev", arguments, self.environment).spawn(stdout=output).wait()
         self.process, self.log, self.ready_file = server.process, server.log, server.ready_file
+        self.ca_file = self.ready["ca_file"]
+
+    def __exit__(self, error, *_):
+        assert self.stop() == 0 or error
 
     @property
     def ready(self):
         return json.loads(self.ready_file.read_text())
 
+    @property
+    def token(self):
+        return pathlib.Path(self.ready["token_file"]).read_text().strip()
+
     def command(self, *arguments, **more):
-        """Starts `felix` with these arguments; the process, and the file with what it says beside its output."""
+        """Starts `felix` with these arguments. Returns the process, and the file with its standard error."""
         log = self.folder / f"command-{next(self._commands)}.log"
-        arguments = [program("felix"), *arguments, f"--dev={self.ready_file}"]
+        arguments = [program("felix"), f"--dev={self.ready_file}", *arguments]
         return start(arguments, log, env=self.environment, **more), log
 
     def run(self, *arguments, within=60.0, **more):
         process, log = self.command(*arguments, **more)
         assert process.wait(within) == 0, log.read_text()
 
+    def felix(self, line, stdin="", check=True):
+        process, log = self.command(*line.split(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        stdout, _ = process.communicate(stdin, 60)
+        assert not check or process.returncode == 0, log.read_text()
+        return subprocess.CompletedProcess(line, process.returncode, stdout, log.read_text())
+
+    def out(self, line, stdin=""):
+        return self.felix(line, stdin).stdout
+
+    def table(self, line):
+        header, *rows = (row.split() for row in self.out(line).splitlines())
+        return [dict(zip(header, row, strict=True)) for row in rows]
+
+    def client_env(self):
+        return {"FELIX_DEV_FILE": str(self.ready_file)}
+
     def connect(self, face=SyncFace, **options):
-        ready = self.ready
-        options = options or {"token": pathlib.Path(ready["token_file"]).read_text().strip()}
-        client = face.connect(ready["broker_addr"], tenant_id=ready["tenant"], ca_file=ready["ca_file"], **options)
+        ready, options = self.ready, options or {"token": self.token}
+        client = face.connect(ready["broker_addr"], tenant_id=ready["tenant"], ca_file=self.ca_file, **options)
         return Scoped(client, ready["tenant"], ready["namespace"])
+
+    def kafka_login(self):
+        return self.ready["kafka_addr"], self.token
 
     def metric(self, name):
         return sum(series(self.ready["metrics_url"], f"felix_{name}{{"))
 
+    def codes(self, subject):
+        """The codes of health's findings about the subject, or `None` if there is no response."""
+        health = self.felix("cluster health -o json", check=False).stdout
+        if not health:
+            return None
+        findings = [found for found in json.loads(health)["findings"] if found["code"] not in RISKS]
+        return tuple(found["code"] for found in findings if found["subject"].endswith(subject))
+
+    def wait_for(self, subject, *codes):
+        """Waits until health has exactly these findings about the subject."""
+        until(f"health shows {codes}", lambda: self.codes(subject) == codes, within=60)
+
+    def pid_of(self, node_id):
+        return next(node["pid"] for node in self.ready["nodes"] if node["node_id"] == node_id)
+
+    def signal(self, node_id, number):
+        os.kill(self.pid_of(node_id), number)
+
+    def restart(self):
+        """Kills the broker and waits until `felix dev` has started it again."""
+        pid = self.ready["pids"]["broker"]
+        os.kill(pid, signal.SIGKILL)
+        until("the broker is back", lambda: self.ready["pids"]["broker"] != pid, within=60)
+
     def stop(self):
-        """Ends it and removes what it kept on the disk, but for its log; the status."""
+        """Stops it, removes its data, and returns its status."""
         status = end(self.process, within=30)
         shutil.rmtree(self.folder / "data", ignore_errors=True)
         return status
+
+
+@pytest.fixture(scope="module", name="dev")
+def kafka_dev(tmp_path_factory):
+    with Dev(tmp_path_factory.mktemp("kafka"), *QUICK_KAFKA) as dev:
+        yield dev
+
+
+@pytest.fixture(scope="module")
+def default_dev(tmp_path_factory):
+    """Like `dev`, but an empty group waits for members as it does by default."""
+    with Dev(tmp_path_factory.mktemp("kafka"), *KAFKA) as dev:
+        yield dev

@@ -24,6 +24,7 @@ BOOTSTRAP_TOKEN = "bootstrap-of-a-test-run"
 TENANT = "t1"
 OTHER_TENANT = "t2"
 NAMESPACE = "default"
+ALL_RIGHTS = [f"stream.publish:stream:{TENANT}/*/*", f"stream.subscribe:stream:{TENANT}/*/*"]
 # Saves 3 s for each Kafka group. It is a variable because released brokers would reject the flag.
 QUICK_GROUPS = {"FELIX_KAFKA_INITIAL_REBALANCE_DELAY_MS": "0"}
 
@@ -362,3 +363,26 @@ class Broker(Server):
             command.wait()
         self.stop()
         shutil.rmtree(self.folder / "data", ignore_errors=True)
+
+
+class Brokers:
+    """Starts brokers, each with a control plane of its own, and ends them together. What one of them kept on the disk is
+    removed then: logs are made ahead, and the brokers of a whole run need more than a small machine has."""
+
+    def __init__(self, make_folder, kind=Broker):
+        self._kind = kind
+        self._make_folder = make_folder
+        self._started = []
+
+    def __call__(self, plane_env=(), **options):
+        folder = self._make_folder("broker")
+        plane = ControlPlane(folder, plane_env)
+        self._started.append(plane)
+        broker = self._kind(plane, folder, **options)
+        self._started.append(broker)
+        return broker
+
+    def end(self):
+        for process in reversed(self._started):
+            process.discard()
+        self._started.clear()

@@ -2,7 +2,7 @@
 
 import contextlib
 
-from conftest import Brokers
+from support.processes import Brokers
 from support.tiered import RECOVERY_S
 from support.waiting import in_time, until
 

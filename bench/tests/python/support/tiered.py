@@ -4,7 +4,7 @@ import contextlib
 import json
 import random
 
-from support.kafka_dev import Clients
+from support.kafka_clients import Clients
 from support.processes import NAMESPACE, TENANT, Broker
 from support.trio import Trio
 from support.waiting import until

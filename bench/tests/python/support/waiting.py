@@ -3,12 +3,18 @@
 import contextlib
 import os
 import pathlib
+import resource
 import signal
 import threading
 import time
 
 DEADLINE_S = 20.0
-_POLL_S, _POLL_MAX_S = 0.01, 0.1
+
+
+def _cpu_s():
+    """The CPU time of this thread and of the commands that have ended."""
+    children = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return time.thread_time() + children.ru_utime + children.ru_stime
 
 
 def until(what, look, within=DEADLINE_S, progress=lambda: 0):
@@ -19,15 +25,16 @@ def until(what, look, within=DEADLINE_S, progress=lambda: 0):
     began = advanced = time.monotonic()
     highest = 0
     while True:
-        found = look()
+        cpu_before, found = _cpu_s(), look()
         if found:
             return found
         now, count = time.monotonic(), progress()
         if count > highest:
             highest, advanced = count, now
         assert now < min(advanced + within, began + 10 * within), f"not within {within} s: {what}"
-        # Many probes start a process, so a long wait would otherwise take a whole CPU from the servers.
-        time.sleep(min(max((now - began) / 10, _POLL_S), _POLL_MAX_S))
+        # A probe that runs `felix` costs 30 ms of CPU. In a long wait, probes get about 5% of a CPU.
+        longest = min(max(20 * (_cpu_s() - cpu_before), 0.1), 0.6)
+        time.sleep(min(max((now - began) / 5, 0.01), longest))
 
 
 def move_leader(cluster, stream, target, shard=0, within=60):

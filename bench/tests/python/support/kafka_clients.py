@@ -1,19 +1,14 @@
-"""`felix dev --kafka`, and librdkafka clients that are configured with only its address, CA and credentials."""
+"""librdkafka clients that are configured with only an address, a CA and credentials."""
 
 import contextlib
 import itertools
-import os
-import pathlib
-import signal
 import subprocess
 
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from support.dev import Dev
 from support.needs import find_tool
-from support.processes import program
 from support.waiting import DEADLINE_S, until
 
 _NUMBERS = itertools.count()
@@ -83,50 +78,6 @@ class Clients:
         with self.consumer("unused", {"enable.auto.commit": False} | (settings or {})) as consumer:
             consumer.assign([TopicPartition(topic, 0, 0)])
             return take(consumer, count)
-
-
-class KafkaDev(Dev, Clients):
-    user = "demo/default"
-
-    def __init__(self, folder, *options, delays_groups=False, **more):
-        if not delays_groups:
-            options = ("--set=kafka_initial_rebalance_delay_ms=0", *options)
-        self.output = pathlib.Path(folder) / "dev.out"
-        with open(self.output, "wb") as output:
-            super().__init__(folder, "--kafka", "--token-ttl=1h", *options, stdout=output, **more)
-        self.servers, self.ca_file = self.ready["kafka_addr"], self.ready["ca_file"]
-
-    @property
-    def token(self):
-        return pathlib.Path(self.ready["token_file"]).read_text().strip()
-
-    def felix(self, line, stdin=""):
-        """Runs a `felix` command, which must succeed, and returns its output."""
-        command = [program("felix"), f"--dev={self.ready_file}", *line.split()]
-        done = subprocess.run(command, input=stdin, capture_output=True, text=True, timeout=60, env=self.environment)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
-
-    def restart(self):
-        """Kills the broker and waits until `felix dev` has started it again."""
-        pid = self.ready["pids"]["broker"]
-        os.kill(pid, signal.SIGKILL)
-        until("the broker is back", lambda: self.ready["pids"]["broker"] != pid)
-
-
-@pytest.fixture(scope="module", name="dev")
-def kafka_dev(tmp_path_factory):
-    dev = KafkaDev(tmp_path_factory.mktemp("kafka"))
-    yield dev
-    assert dev.stop() == 0
-
-
-@pytest.fixture(scope="module")
-def default_dev(tmp_path_factory):
-    """Like `dev`, but an empty group waits for members as it does by default."""
-    dev = KafkaDev(tmp_path_factory.mktemp("kafka"), delays_groups=True)
-    yield dev
-    assert dev.stop() == 0
 
 
 def take(consumer, count):
