@@ -1,6 +1,5 @@
 """A bridge between two clusters of three machines each. Two agents run on a seventh."""
 
-import os
 import random
 import re
 import time
@@ -8,10 +7,11 @@ import time
 import pytest
 
 from support.fleet import Fleet
+from support.processes import LONG
 from support.text import write_text
 from support.waiting import until
 
-KILLS, PARTITION_S = (50, 120) if os.environ.get("FELIX_TEST_LONG") else (3, 8)
+KILLS, PARTITION_S = (50, 120) if LONG else (3, 8)
 FIRST, AGENTS, LINES_PER_S, WAIT_S = {"eu": 1, "us": 4}, 7, 200, 180
 SIDE = """
 [{}]

@@ -10,11 +10,12 @@ import time
 import felix
 import pytest
 
+from support.processes import LONG
 from support.text import numbers_by_key, write_text
 from support.waiting import until
 from support.dev import Dev
 
-LINES = 1_000_000
+LINES = 1_000_000 if LONG else 100_000
 # The Python client silently drops records once 256 of a shard wait for the application, so fewer are kept in flight.
 WINDOW = 200
 PACED_LINES = 40_000
@@ -43,12 +44,12 @@ def test_the_ready_file_is_all_a_client_needs(dev, face):
 
 
 @pytest.mark.slow
-def test_a_million_lines_of_text_published_by_key_over_four_shards_arrive_complete_and_in_order(dev, tmp_path):
-    dev.run("stream", "create", "million", "--shards", "4", "--memory")
+def test_many_lines_of_text_published_by_key_over_four_shards_arrive_complete_and_in_order(dev, tmp_path):
+    dev.run("stream", "create", "text", "--shards", "4", "--memory")
     expected = write_text(tmp_path / "lines", LINES)
-    reading = subscribe_to_file(dev, "million", LINES, tmp_path / "got")
+    reading = subscribe_to_file(dev, "text", LINES, tmp_path / "got")
     # The unoptimized binaries share two CPUs with six other tests.
-    dev.run("pub", "million", str(tmp_path / "lines"), "--key-column=1", "--framing=line", within=300)
+    dev.run("pub", "text", str(tmp_path / "lines"), "--key-column=1", "--framing=line", within=300)
     assert reading.wait(60) == 0
     with open(tmp_path / "got", "rb") as got:
         assert numbers_by_key(got) == expected

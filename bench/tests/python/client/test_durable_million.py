@@ -1,16 +1,15 @@
-"""A million lines published by `felix pub` to a durable stream whose broker is killed on the way."""
+"""Many lines published by `felix pub` to a durable stream whose broker is killed on the way."""
 
-import os
 import pathlib
-import signal
 
 import pytest
 
+from support.processes import LONG
 from support.dev import Dev
 from support.text import write_text
 from support.waiting import until
 
-LINES = int(os.environ.get("FELIX_LINES", "1000000"))
+LINES = 1_000_000 if LONG else 200_000
 KILLS = 3
 # What one machine's disk needs for all of it, many times over.
 LONGEST_S = 300
@@ -29,28 +28,26 @@ def numbered_lines(path):
 
 
 @pytest.mark.slow
-def test_a_million_lines_survive_three_kills_of_the_broker_complete_in_order_and_once(tmp_path):
+def test_many_lines_survive_three_kills_of_the_broker_complete_in_order_and_once(tmp_path):
     dev = Dev(tmp_path, "--set=fsync=on_commit")
     try:
-        dev.run("stream", "create", "million", "--shards", "4", "--durable")
+        dev.run("stream", "create", "text", "--shards", "4", "--durable")
         write_text(tmp_path / "lines", LINES)
-        publishing, log = dev.command("pub", "million", str(tmp_path / "lines"), "--key-column=1", "--framing=line")
+        publishing, log = dev.command("pub", "text", str(tmp_path / "lines"), "--key-column=1", "--framing=line")
         size = (tmp_path / "lines").stat().st_size
         for kill in range(1, KILLS + 1):
             written = lambda: sum(file.stat().st_blocks * 512 for file in stored(dev.folder))
             # A quarter of the text more than at the kill before; publishing must not be over by then.
             until("more is on the disk", lambda: written() > kill * size / (KILLS + 1), within=LONGEST_S)
             assert publishing.poll() is None, f"it was over before kill {kill}: {log.read_text()}"
-            before = dev.ready["pids"]["broker"]
-            os.kill(before, signal.SIGKILL)
-            until("another broker", lambda: dev.ready["pids"]["broker"] != before, within=60)
+            dev.restart()
         assert publishing.wait(LONGEST_S) == 0, log.read_text()
         with open(tmp_path / "got", "wb") as out:
-            reading, log = dev.command("sub", "million", "--from", "earliest", "--count", str(LINES), stdout=out)
+            reading, log = dev.command("sub", "text", "--from", "earliest", "--count", str(LINES), stdout=out)
         assert reading.wait(LONGEST_S) == 0, log.read_text()
         # Nothing follows: what was there at the start is all there is.
         with open(tmp_path / "all", "wb") as out:
-            reading, log = dev.command("sub", "million", "--from", "earliest", "--until-end", stdout=out)
+            reading, log = dev.command("sub", "text", "--from", "earliest", "--until-end", stdout=out)
         assert reading.wait(LONGEST_S) == 0, log.read_text()
     finally:
         stopped = dev.stop()

@@ -1,7 +1,6 @@
 """The REST API against its OpenAPI document. No broker runs, so nothing dials the addresses that are generated."""
 
 import faulthandler
-import os
 import pathlib
 import re
 import subprocess
@@ -10,6 +9,7 @@ import sys
 import pytest
 
 from support.cluster import Cluster
+from support.processes import LONG
 
 pytestmark = pytest.mark.stores
 NAMES = {"tenant_id": "main", "namespace": "default", "stream": "s", "cache": "c", "node_id": "b", "shard": "0"}
@@ -45,8 +45,7 @@ def cluster(tmp_path):
     "names", [KNOWN_NAMES, pytest.param(ANY_NAMES, marks=pytest.mark.long)], ids=["known names", "any names"]
 )
 def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, names):
-    long = "FELIX_TEST_LONG" in os.environ
-    if long:
+    if LONG:
         faulthandler.dump_traceback_later(2000, exit=True)  # Five times the examples, so five times the deadline.
     # Left to itself, schemathesis takes a key's id from the list of keys, and deletes the one behind its own token.
     spare = {"principal": "spare", "permissions": ["stream.publish:stream:main/default/s"]}
@@ -57,7 +56,7 @@ def test_schemathesis_finds_no_server_error_or_undocumented_response(cluster, na
     command += [f"--tls-verify={cluster.files / 'controlplane-ca.pem'}"]
     command += [f"--header=Authorization: Bearer {cluster.admin}"]
     command += ["--checks=not_a_server_error,response_schema_conformance,content_type_conformance", "--seed=1"]
-    command += [f"--phases={'coverage,' * long}fuzzing", f"--max-examples={20 if long else 4}"]
+    command += [f"--phases={'coverage,' * LONG}fuzzing", f"--max-examples={20 if LONG else 4}"]
     command += ["--suppress-health-check=all", "--generation-database=none", "--max-redirects=0"]
     # These would void the client's own token, or replace the certificate that it trusts.
     command += ["--exclude-path=/v1/cluster/ca/rotate", "--exclude-name=DELETE /v1/tenants/{tenant_id}"]

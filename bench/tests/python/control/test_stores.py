@@ -18,10 +18,9 @@ import pytest
 
 from support.cluster import WAIT_S, Cluster, url_of
 from support.instances import NAMESPACES, STREAMS, Postgres, StandIns, create_namespace, keep_connected, namespaces
-from support.processes import stream_definition
+from support.processes import LONG, stream_definition
 from support.waiting import Job, suspend, until
 
-LONG = bool(os.environ.get("FELIX_TEST_LONG"))
 pytestmark = pytest.mark.stores
 
 
@@ -68,7 +67,7 @@ class Writer:
         self.present, self.unknown, self.acknowledged, self.incarnation = {}, set(), 0, 0
 
     def run(self, stop):
-        calls = [self.keep_connected(cluster, url_of(instance)) for instance in self.cluster.instances]
+        calls = [keep_connected(self.cluster, url_of(instance)) for instance in self.cluster.instances]
         while not stop.is_set():
             if len(self.present) > 20:
                 name = next(iter(self.present))

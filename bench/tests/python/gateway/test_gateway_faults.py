@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import socket
 import subprocess
 import threading
@@ -12,8 +11,8 @@ import pytest
 from support.cluster import Cluster
 from support.gateways import ROOT, WAIT_S, Gateway
 from support.needs import find_tool
+from support.processes import LONG, end, program, start
 from support.processes import ROOT as REPOSITORY
-from support.processes import end, program, start
 from support.waiting import Job, move_leader, until
 
 KEYS, DAY_MS, DELAY_MS = 12, 24 * 3_600_000, 700
@@ -131,7 +130,7 @@ def faults(cluster, gateways):
     yield move_leader(cluster, "jobs", min(set(cluster.nodes) - {leader(0)}))
     yield from kill(cluster.nodes[leader(0)])
     yield cluster.run("stream", "set", "jobs", "--shards=6")
-    for turn in range(12 if "FELIX_TEST_LONG" in os.environ else 1):
+    for turn in range(12 if LONG else 1):
         yield from kill(cluster.nodes[leader((turn + 4) % 6)], *gateways)
 
 

@@ -2,7 +2,6 @@
 
 import contextlib
 import faulthandler
-import os
 import socket
 import ssl
 import struct
@@ -16,11 +15,11 @@ from confluent_kafka.admin import AdminClient
 from support.health_watch import health_agrees
 from support.kafka_clients import Clients, result, take
 from support.kafka_frames import call, frame
-from support.processes import ALL_RIGHTS, NAMESPACE, TENANT, Broker, Brokers
+from support.processes import ALL_RIGHTS, LONG, NAMESPACE, TENANT, Broker, Brokers
 from support.trio import Trio
 from support.waiting import DEADLINE_S, Job, until
 
-KILLS = 50 if "FELIX_TEST_LONG" in os.environ else 3
+KILLS = 50 if LONG else 3
 PARTITIONS = 3
 RECOVERY_S = 60
 

@@ -18,7 +18,7 @@ import pytest
 from support.manual import PAGES, checked, commands, dead_links
 from support.needs import need, need_namespaces
 from support.ports import free_block
-from support.processes import BIN_DIR, ROOT, ReadyFile, end, program, start
+from support.processes import BIN_DIR, LONG, ROOT, ReadyFile, end, program, start
 
 DEVELOPMENT = ["README", "getting-started", "streams", "queues", "caches", "deduplication", "clients"]
 # The sections of the manual setup that come before any broker.
@@ -239,7 +239,7 @@ def test_the_tuning_guide_evens_out_the_cores(terminal):
     plans = [json.loads((terminal["cwd"] / f"{name}.json").read_text()) for name in ("before", "after")]
     before, after = ([core["before_percent"] for core in plan["cores"]] for plan in plans)
     assert before[0] > 10 * before[1]
-    assert min(after) > (0.8 if "FELIX_TEST_LONG" in os.environ else 0.1) * max(after)
+    assert min(after) > (0.8 if LONG else 0.1) * max(after)
 
 
 def test_three_brokers_can_be_started_by_hand(terminal):

@@ -17,10 +17,10 @@ import pytest
 
 from support import processes
 from support.certificates import write_authority_and_leaf
-from support.processes import NAMESPACE, ROOT, TENANT, Broker, ControlPlane, end, start
+from support.processes import LONG, NAMESPACE, ROOT, TENANT, Broker, ControlPlane, end, start
 from support.waiting import Job, until
 
-RESTARTS = 20
+RESTARTS = 20 if LONG else 8
 SHARDS = 2
 
 
@@ -72,14 +72,14 @@ def start_against_another_cluster(broker, directory):
 
 
 @pytest.mark.slow
-def test_a_file_survives_a_slow_consumer_twenty_restarts_and_the_wrong_control_plane(home, request):
+def test_a_file_survives_a_slow_consumer_restarts_and_the_wrong_control_plane(home, request):
     # When the tests run as root, this is a volume that the control plane can write but does not own.
     (home / "ctrl").mkdir()
     plane = ControlPlane(home)
     request.addfinalizer(plane.stop)
     # Clients notice a kill after 2 s instead of 6, and claims expire while records wait for the consumer.
     settings = {"max_idle_timeout_ms": 2000, "keepalive_ms": 500, "group_visibility_timeout_ms": 2000}
-    broker = Broker(plane, home, cores=2, settings={} if os.environ.get("FELIX_TEST_LONG") else settings)
+    broker = Broker(plane, home, cores=2, settings={} if LONG else settings)
     request.addfinalizer(broker.stop)
     broker.create_stream("lines", shards=SHARDS, durable=True)
     token = plane.mint([f"stream.{action}:stream:{TENANT}/*/*" for action in ["publish", "subscribe", "manage"]])

@@ -10,6 +10,7 @@ import pytest
 from support.cluster import Cluster
 from support.cores import KINDS, S, load_of, move_to_core, repeating, shard_load
 from support.processes import end
+from support.secured import subscribed
 from support.waiting import Job, until
 
 MOVES = 8
@@ -39,7 +40,7 @@ def move_back_and_forth(cluster, name, progress, **how):
 def test_a_moving_stream_loses_and_reorders_nothing(three, kind):
     three.run("stream", "create", kind, "--shards=1", *KINDS[kind])
     three.run("pub", kind, stdin="first\n")
-    with three.subscriber(kind) as subscriber, three.spawn("pub", kind, "--no-idempotent", "--linger=0") as publisher:
+    with subscribed(three, kind) as subscriber, three.spawn("pub", kind, "--no-idempotent", "--linger=0") as publisher:
         received = Job(lambda: list(itertools.takewhile(lambda line: line != "last\n", subscriber.stdout)))
 
         def publish(round_):

@@ -14,7 +14,7 @@ from confluent_kafka import TopicPartition
 from support.health_watch import health_agrees
 from support.kafka_clients import take
 from support.object_stores import Bucket, Directory, SeaweedFS
-from support.processes import NAMESPACE, OTHER_TENANT, Broker, stream_definition
+from support.processes import LONG, NAMESPACE, OTHER_TENANT, Broker, stream_definition
 from support.tier_checks import (
     CONFLICT,
     NOT_FOUND,
@@ -29,7 +29,6 @@ from support.tiered import KEYS, MIB, RECOVERY_S, Stream, TieredBroker, TieredCl
 from support.trio import NODES
 from support.waiting import DEADLINE_S, Job, until
 
-LONG = "FELIX_TEST_LONG" in os.environ
 pytestmark = pytest.mark.stores
 # The position of a native and a Kafka group in each shard of `history`.
 POSITIONS = [7, 11]
@@ -551,10 +550,11 @@ def kills(quick, *others):
 def test_kills_during_uploads_lose_and_repeat_nothing(cluster, failpoint):
     stream = Stream.create(cluster, "uploads")
     stream.offload(MIB // 4)
-    # It blocks on its output, so it falls behind the local records.
-    follower = cluster.spawn("sub uploads --from earliest --show-offsets")
 
     def upload():
+        # It blocks on its output, so it falls behind the local records.
+        follower = cluster.spawn("sub uploads --from earliest --show-offsets")
+        assert follower.stderr.readline().startswith("reading")
         stream.offload(5 * MIB, steps=3)
         stream.until_evicted()
         followed = "".join(follower.stdout.readline() for _ in stream.sent[0])

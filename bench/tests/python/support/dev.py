@@ -62,14 +62,14 @@ class Dev(contextlib.AbstractContextManager, Clients):
         process, log = self.command(*arguments, **more)
         assert process.wait(within) == 0, log.read_text()
 
-    def felix(self, line, stdin="", check=True):
+    def felix(self, line, check=True, stdin=""):
         process, log = self.command(*line.split(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         stdout, _ = process.communicate(stdin, 60)
         assert not check or process.returncode == 0, log.read_text()
         return subprocess.CompletedProcess(line, process.returncode, stdout, log.read_text())
 
     def out(self, line, stdin=""):
-        return self.felix(line, stdin).stdout
+        return self.felix(line, stdin=stdin).stdout
 
     def table(self, line):
         header, *rows = (row.split() for row in self.out(line).splitlines())

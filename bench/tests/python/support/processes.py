@@ -20,6 +20,9 @@ from support.waiting import until
 ROOT = pathlib.Path(__file__).resolve().parents[4]
 BIN_DIR = pathlib.Path(os.environ.get("FELIX_BIN_DIR") or ROOT / "target/ci")
 
+# `make test-long` sets it, to raise the numbers of records, kills and restarts.
+LONG = "FELIX_TEST_LONG" in os.environ
+
 BOOTSTRAP_TOKEN = "bootstrap-of-a-test-run"
 TENANT = "t1"
 OTHER_TENANT = "t2"
