@@ -1,5 +1,6 @@
 """Fixtures: one broker for each file, brokers of a test's own, and the client in both forms."""
 
+import collections
 import contextlib
 import faulthandler
 import itertools
@@ -43,6 +44,27 @@ def pytest_collection_modifyitems(config, items):
     if on_cluster:
         config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
         items[:] = filter(applies, items)
+    if config.getoption("loadgroup", False):
+        schedule(items)
+
+
+def schedule(items):
+    """For `--dist loadgroup`: one worker runs all tests of a file that share servers, and any worker runs the others.
+
+    The longest groups start first, so that the workers finish together.
+    """
+
+    def group_of(item):
+        fixtures = item._fixtureinfo.name2fixturedefs
+        shares = "package" in fixtures or any(own[-1].scope == "module" for own in fixtures.values())
+        return item.path.stem if shares else item.nodeid
+
+    weights = collections.Counter()
+    for item in items:
+        weights[group_of(item)] += 10 if item.get_closest_marker("slow") or item.get_closest_marker("long") else 1
+        if group_of(item) != item.nodeid:
+            item.add_marker(pytest.mark.xdist_group(group_of(item)))
+    items.sort(key=lambda item: -weights[group_of(item)])
 
 
 def pytest_runtest_setup(item):

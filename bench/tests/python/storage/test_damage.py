@@ -27,14 +27,14 @@ def site(tmp_path, request):
         yield site
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def original():
     """The first 4 MB of an executable."""
     with pathlib.Path(program("felix-broker")).open("rb") as file:
         return file.read(4_000_000)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="session")
 def lines(original):
     parts = [original[start : start + 40_000] for start in range(0, len(original), 40_000)]
     return [f"{index}:{base64.b64encode(part).decode()}" for index, part in enumerate(parts)]

@@ -9,7 +9,7 @@ import os
 import random
 import socket
 
-_FIRST, _PARTS, _PART_SIZE = 20_000, 8, 1_500
+_FIRST, _PARTS, _PART_SIZE = 20_000, 12, 1_000
 _BASE = _FIRST + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % _PARTS * _PART_SIZE
 # Separate test runs on one machine start at different places.
 _cursor = random.SystemRandom().randrange(_PART_SIZE)
