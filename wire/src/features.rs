@@ -1,8 +1,12 @@
 //! Feature bits: two 32-bit words exchanged in `auth` and `auth_ok`.
 //! Owns: the bits, and the rule that the second word counts only with the marker `EXTENDED` in the first.
+//! Invariants: no private bit is added or changed. A new extension raises [`PRIVATE_VERSION`] instead.
 //! Not here: what a broker serves, and to whom (the session decides).
 
 use std::ops::BitOr;
+
+/// The newest version of the private extensions. Version 1 is the private bits of [`Features`].
+pub const PRIVATE_VERSION: u32 = 1;
 
 /// A set of feature bits, both words.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, Hash)]
@@ -112,7 +116,7 @@ impl Features {
         ZSTD = (0, 0x0000_1000);
         /// Private: serves `writer` on `publish_if`.
         EXCLUSIVE_WRITER = (0, 0x0000_2000);
-        /// Private, brokers only: the cluster has enabled the fleet feature `queues`.
+        /// Private, brokers only: tagged cache writes, deduplication ids and delays are accepted.
         QUEUES_ENABLED = (0, 0x0000_4000);
         /// Private: group settings, reasserted claims, delays, deduplication ids and idempotent cache writes. It adds the
         /// extensions `group_claims` and `group_details`, and `holder` on `group_poll`.
@@ -122,7 +126,7 @@ impl Features {
         BACKLOG_SAFE = (0, 0x0001_0000);
         /// Private: reads annotated frames (`client::annotated`). Needs `BINARY_MESSAGES` and `LARGE_READS`.
         RECORD_METADATA = (0, 0x0002_0000);
-        /// Private, brokers only: the cluster has enabled metadata, so annotated publishes are accepted.
+        /// Private, brokers only: annotated publishes are accepted.
         METADATA_ENABLED = (0, 0x0004_0000);
         /// Private: serves `counter_delete`, with the fields of `counter_get`. Its `counter_value` has the last sum.
         COUNTER_DELETE = (0, 0x0008_0000);
@@ -159,6 +163,8 @@ impl Features {
 
     /// Every public bit, without the marker.
     pub const KNOWN: Self = Self { lo: 0x7fff_ffff, hi: 0x0000_000f };
+    /// The private bits that the SDK always offers. It adds its codecs, and `SHARED_CONNECTIONS` if it shares connections.
+    pub const SDK: Self = Self { lo: 0, hi: 0xfffb_a300 };
 
     /// The set a peer announced. The second word counts only when the first has the marker; absent words are
     /// empty. The marker itself is not part of the result.

@@ -147,14 +147,7 @@ pub(crate) fn auth_frame(target: &Target) -> Bytes {
 }
 
 pub(crate) fn auth_frame_with(target: &Target, flags: Flags, features: Features) -> Bytes {
-    let (lo, hi) = features.words(true);
-    encode(&Message::Auth(Auth {
-        tenant_id: target.tenant.as_str().into(),
-        token: target.token.as_str().into(),
-        client_flags: Some(flags),
-        client_features: Some(lo),
-        client_features_hi: hi,
-    }))
+    encode(&Message::Auth(Auth::new(&target.tenant, &target.token, flags, features)))
 }
 
 /// The request for one shard from `start` on.

@@ -12,7 +12,6 @@ mod sharing;
 mod socket;
 mod stream;
 
-use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -54,25 +53,7 @@ fn client_features() -> Features {
     Features::KNOWN
         .without(Features::ACK_ON_COMMIT)
         .without(Features::GROUP_PUBLISHER)
-        .union(Features::BACKLOG_SAFE)
-        .union(Features::CORE_HINTS)
-        .union(Features::POSITIONS)
-        .union(Features::ORDERED_ANSWERS)
-        .union(Features::NUMBERED_WRITES)
-        .union(Features::BINARY_MESSAGES)
-        .union(Features::GROUP_STATUS)
-        .union(Features::LARGE_READS)
-        .union(Features::GROUP_LEASES)
-        .union(Features::GROUP_RANGES)
-        .union(Features::STREAM_EXTENT)
-        .union(Features::LISTINGS)
-        .union(Features::COUNTER_DELETE)
-        .union(Features::SHARD_GROWTH)
-        .union(Features::QUEUES)
-        .union(Features::EXCLUSIVE_WRITER)
-        .union(Features::RECORD_METADATA)
-        .union(Features::PUBLISH_BUNDLES)
-        .union(Features::TIMED_EVENTS)
+        .union(Features::SDK)
         .union(Codec::available())
 }
 
@@ -432,14 +413,7 @@ impl Link {
         let recv = self.bind(FrameRecv::new(recv, self.conn.backlog.clone()));
         let mut stream = AuthedStream { send, recv, granted: Granted::SILENT, _seat: None, _permit: None };
         let sharing = if self.number.is_some() { Features::SHARED_CONNECTIONS } else { Features::NONE };
-        let (lo, hi) = client_features().union(sharing).words(true);
-        let auth = Auth {
-            tenant_id: Cow::Borrowed(&self.identity.tenant),
-            token: Cow::Borrowed(token),
-            client_flags: Some(CLIENT_FLAGS),
-            client_features: Some(lo),
-            client_features_hi: hi,
-        };
+        let auth = Auth::new(&*self.identity.tenant, token, CLIENT_FLAGS, client_features() | sharing);
         let mut out = BytesMut::new();
         auth.encode_frame_for(self.number, &mut out);
         stream.send.write_chunk(out.freeze()).await.map_err(Error::lost_by)?;
@@ -451,7 +425,7 @@ impl Link {
                 flags: ok.server_flags,
                 features: ok.features(),
                 publish_window: ok.publish_window,
-                bundle_window: BundleWindow::announced(&frame.payload),
+                bundle_window: ok.bundle_window,
                 cores: ok.cores,
                 core: ok.core,
             },

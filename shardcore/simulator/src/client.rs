@@ -18,7 +18,6 @@ use felix_runtime::quic::{
     VarInt, WriteState,
 };
 use felix_runtime::sim::{Delivery, SimNet, SimRng};
-use felix_wire::client::bundle::BundleWindow;
 use felix_wire::client::{Auth, AuthOk, Message};
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
@@ -315,13 +314,12 @@ impl Client {
         let hi = if bundles { hi | bundles::FEATURES.hi } else { hi };
         let has_entries = around.filters && matches!(role, Role::Publish(_) | Role::Ask(_));
         let hi = if has_entries { hi | filters::FEATURES.hi } else { hi };
-        let auth = Auth {
-            tenant_id: TENANT.into(),
-            token: (&*token).into(),
-            client_flags: Some(Flags(PYTHON_FLAGS)),
-            client_features: Some(PYTHON_FEATURES),
-            client_features_hi: Some(hi),
-        };
+        let auth = Auth::new(
+            TENANT,
+            &*token,
+            Flags(PYTHON_FLAGS),
+            Features::announced(Some(PYTHON_FEATURES), Some(hi)),
+        );
         let mut wire = Wire { expires_s: self.token.0, ..Wire::new(role) };
         Message::Auth(auth).encode_frame(&mut wire.out);
         self.wires.insert((conn, stream), wire);
@@ -570,7 +568,7 @@ impl Client {
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
         let Some(wire) = self.wires.get_mut(&key) else { return Ok(()) };
         match message {
-            Message::AuthOk(AuthOk { publish_window, cores, .. }) => {
+            Message::AuthOk(AuthOk { publish_window, bundle_window, cores, .. }) => {
                 wire.ready = true;
                 self.auths += 1;
                 if self.plan.ours != cores.is_some() {
@@ -578,8 +576,8 @@ impl Client {
                 }
                 match wire.role {
                     Role::Publish(p) => {
-                        let bundled = || BundleWindow::announced(&frame.payload).map(|window| window.batches);
-                        let window = if self.publishers[p].plan.bundles { bundled() } else { publish_window };
+                        let bundled = bundle_window.map(|window| window.batches);
+                        let window = if self.publishers[p].plan.bundles { bundled } else { publish_window };
                         let window = window.ok_or("no publish window")?;
                         self.publishers[p].ready(window as usize, around.model);
                     }

@@ -6,8 +6,8 @@
 //! The inner frame is a binary publish, `publish_if`, an event batch, `group_records` or `stream_records`. Acks are
 //! unchanged. A broker annotates only batches and pages that contain metadata.
 //!
-//! A malformed entry, an entry with a publisher, or any annotated publish before the cluster has enabled metadata gets
-//! `invalid_request`. If a client offers `RECORD_METADATA` or `CORE_HINTS`, the routing key of its frames only selects
+//! A malformed entry, or an entry with a publisher, gets `invalid_request`.
+//! If a client offers `RECORD_METADATA` or `CORE_HINTS`, the routing key of its frames only selects
 //! the shard. For any other client, the broker also stores that key with each record of the frame.
 //!
 //! Other clients receive only values, with null as empty. They also get the publisher on events if they offered the flag

@@ -51,7 +51,7 @@ use serde::{Deserialize, Serialize};
 
 use super::annotated::BAD_ENTRY;
 use super::compressed::CORRUPT;
-use super::{AuthOk, EncodeError, Message, RecordRun, Records, finish_frame};
+use super::{EncodeError, RecordRun, Records, finish_frame};
 use crate::compression::{Codec, Compressed, Format, padded_len};
 use crate::cursor::Cursor;
 use crate::flags::Flags;
@@ -79,30 +79,6 @@ pub struct BundleWindow {
     pub batches: u32,
     /// Bytes of their uncompressed runs.
     pub bytes: u32,
-}
-
-/// The member is kept outside [`AuthOk`] because a new field would break code that constructs it.
-impl BundleWindow {
-    /// The member in the payload of an `auth_ok` frame.
-    #[must_use]
-    pub fn announced(payload: &[u8]) -> Option<Self> {
-        #[derive(Deserialize)]
-        struct Member {
-            bundle_window: BundleWindow,
-        }
-        serde_json::from_slice::<Member>(payload).ok().map(|member| member.bundle_window)
-    }
-
-    /// Appends `response` as a frame that has this member.
-    pub fn announce(self, response: AuthOk, out: &mut BytesMut) {
-        let (start, Self { batches, bytes }) = (out.len(), self);
-        Message::AuthOk(response).encode_frame(out);
-        // Replaces the closing brace.
-        out.truncate(out.len() - 1);
-        let member = format!(r#","bundle_window":{{"batches":{batches},"bytes":{bytes}}}}}"#);
-        out.extend_from_slice(member.as_bytes());
-        finish_frame(out, start, Flags::JSON);
-    }
 }
 
 /// What the batches of a bundle have in common.

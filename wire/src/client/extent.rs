@@ -54,7 +54,7 @@ pub struct ShardStatsInfo {
     pub tail: Offset,
     /// Bytes stored for the records, including their headers.
     pub bytes: u64,
-    /// What `bytes` would be without compression; absent from older brokers.
+    /// What `bytes` would be without compression; absent for an in-memory stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uncompressed_bytes: Option<u64>,
     /// The size of the leader's segment files; absent for an in-memory stream.
@@ -66,7 +66,7 @@ pub struct ShardStatsInfo {
     /// Local bytes that the object store does not have yet; absent unless the stream is tiered.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upload_lag_bytes: Option<u64>,
-    /// The records from `from` to the tail, counted without reading the log; absent from older brokers.
+    /// The records from `from` to the tail, counted without reading the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining_records: Option<u64>,
     /// Records counted. One response covers a few megabytes of the log at most.

@@ -61,7 +61,7 @@ pub struct GroupView<'a> {
     /// Everything below is finished; absent for a group without a position.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub committed: Option<Offset>,
-    /// Records from the position to the tail; absent from older brokers.
+    /// Records from the position to the tail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
     /// Records claimed now.

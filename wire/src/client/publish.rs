@@ -2,7 +2,7 @@
 //! one record run.
 //! Not here: the binary forms (`publish_frame`, `publish_ack`).
 //!
-//! Deduplication ids need `Features::QUEUES`, and are refused until the cluster has enabled the fleet feature `queues`.
+//! Deduplication ids need `Features::QUEUES`.
 //! `counter_add` and `commit` take a base64 `id` in their JSON form. The response to a repeat has `duplicate: true`, and the
 //! repeat uses no sequence number.
 //!

@@ -2,8 +2,8 @@
 //! Owns: its layout, a prefix of a binary message: four bytes 0xff, which are no valid head length, then the writer (8), the
 //! sequence number (8), and 1 for a retry or else 0 (4).
 //!
-//! A binary cache put or delete may have a tag once the cluster has enabled the fleet feature `queues`. Repeating a writer's
-//! newest sequence number returns the first result, and an older number gets `limit_exceeded`.
+//! A binary cache put or delete may have a tag. Repeating a writer's newest sequence number returns the first result, and an
+//! older number gets `limit_exceeded`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::num::NonZeroU64;

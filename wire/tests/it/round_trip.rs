@@ -179,6 +179,7 @@ proptest! {
             client_flags: numbers.map(|(flags, ..)| Flags(flags)),
             client_features: numbers.map(|(_, features, _)| features),
             client_features_hi: None,
+ private_version: None,
         }));
         assert_json_survives(&Message::Error(Error::coded(ErrorCode::from_name(&b), a.clone())));
         assert_json_survives(&Message::Subscribed(Subscribed {

@@ -164,7 +164,7 @@ pub fn application_close(error: &quinn::ConnectionError) -> Option<(u64, String)
 pub fn auth(tenant: &str, token: &str) -> Value {
     let (lo, hi) = announced();
     json!({"type": "auth", "tenant_id": tenant, "token": token, "client_flags": 8191,
-        "client_features": lo, "client_features_hi": hi})
+        "client_features": lo, "client_features_hi": hi, "private_version": 1})
 }
 
 /// A frame of any header and payload.

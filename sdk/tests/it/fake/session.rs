@@ -239,14 +239,11 @@ impl Session {
                 publish_window: common.contains(Features::PUBLISH_PIPELINE).then_some(s.window),
                 cores: hints,
                 core,
+                bundle_window: s.bundle_window,
+                private_version: auth.common_version(),
             }
         };
-        let mut out = BytesMut::new();
-        match self.state.lock().bundle_window {
-            Some(window) => window.announce(ok, &mut out),
-            None => _ = Message::AuthOk(ok).encode_frame(&mut out),
-        }
-        send.write_all(&out).await?;
+        write(send, &Message::AuthOk(ok)).await?;
         Ok(true)
     }
 

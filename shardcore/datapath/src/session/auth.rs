@@ -26,48 +26,13 @@ use crate::logging::log;
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x3fff);
 
-/// What this broker serves; a bit is added by the code that serves it.
-pub const SERVER_FEATURES: Features = Features::TOPOLOGY
-    .union(Features::REDIRECT)
-    .union(Features::STREAM_SHARDS)
-    .union(Features::CACHE_DELETE)
-    .union(Features::COUNTERS)
-    .union(Features::CACHE_SHARDS)
-    .union(Features::CACHE_CONDITIONAL)
-    .union(Features::CACHE_WATCH)
-    .union(Features::CACHE_WATCH_RETAINED)
-    .union(Features::ERROR_CODES)
-    .union(Features::SHARD_MOVED)
-    .union(Features::UNSUPPORTED)
-    .union(Features::PUBLISH_PIPELINE)
-    .union(Features::STREAM_PUBLISH_WINDOW)
-    .union(Features::SHARD_OWNERS)
-    .union(Features::SUBSCRIBE_QUEUE)
-    .union(Features::STREAM_DELETED)
-    .union(Features::SUBSCRIPTION_LAGGED)
-    .union(Features::IDEMPOTENT_PRODUCER)
-    .union(Features::SEQUENCE_REUSED)
-    .union(Features::PUBLISH_WIDTH)
-    .union(Features::EXPLICIT_SHARD)
-    .union(Features::INSPECT)
-    .union(Features::CORE_HINTS)
-    .union(Features::POSITIONS)
-    .union(Features::ORDERED_ANSWERS)
-    .union(Features::NUMBERED_WRITES)
-    .union(Features::BINARY_MESSAGES)
-    .union(Features::GROUP_STATUS)
-    .union(Features::LARGE_READS)
-    .union(Features::GROUP_LEASES)
-    .union(Features::GROUP_RANGES)
-    .union(Features::STREAM_EXTENT)
-    .union(Features::RECORD_METADATA)
-    .union(Features::LISTINGS)
-    .union(Features::COUNTER_DELETE)
-    .union(Features::QUEUES)
-    .union(Features::EXCLUSIVE_WRITER)
-    .union(Features::SHARD_GROWTH)
-    .union(Features::PUBLISH_BUNDLES)
-    .union(Features::TIMED_EVENTS)
+/// What every broker serves. Only a client with a private version learns of the private bits.
+const SERVED: Features = Features::KNOWN
+    .without(Features::ACK_ON_COMMIT)
+    .without(LOGGED)
+    .union(Features::SDK.without(Features::BACKLOG_SAFE))
+    .union(Features::METADATA_ENABLED)
+    .union(Features::QUEUES_ENABLED)
     .union(Codec::available());
 
 /// The time for a refusal to reach a client. Its retries would otherwise take the slots that are kept for other tenants.
@@ -81,38 +46,10 @@ const LOGGED: Features = Features::CONSUMER_GROUP
     .union(Features::GROUP_PUBLISHER)
     .union(Features::GROUP_ADMIN)
     .union(Features::GROUP_CLAIM_CONTROL)
-    .union(Features::GROUP_STATUS)
-    .union(Features::LARGE_READS)
-    .union(Features::GROUP_LEASES)
-    .union(Features::GROUP_RANGES)
     .union(Features::ATOMIC_COMMIT)
     .union(Features::PUBLISH_CONDITIONAL)
     .union(Features::STREAM_READ)
     .union(Features::RECORD_TIMESTAMPS);
-
-/// Bits only our own clients know; not announced to others.
-const PRIVATE: Features = Features::CORE_HINTS
-    .union(Features::PUBLISH_BUNDLES)
-    .union(Features::TIMED_EVENTS)
-    .union(Features::KAFKA_ENABLED)
-    .union(Features::POSITIONS)
-    .union(Features::ORDERED_ANSWERS)
-    .union(Features::NUMBERED_WRITES)
-    .union(Features::BINARY_MESSAGES)
-    .union(Features::GROUP_STATUS)
-    .union(Features::LARGE_READS)
-    .union(Features::GROUP_LEASES)
-    .union(Features::GROUP_RANGES)
-    .union(Features::STREAM_EXTENT)
-    .union(Features::RECORD_METADATA)
-    .union(Features::METADATA_ENABLED)
-    .union(Features::LISTINGS)
-    .union(Features::QUEUES)
-    .union(Features::QUEUES_ENABLED)
-    .union(Features::EXCLUSIVE_WRITER)
-    .union(Features::COUNTER_DELETE)
-    .union(Features::LZ4)
-    .union(Features::ZSTD);
 
 impl Session {
     /// Handles the first frame of a stream.
@@ -281,9 +218,8 @@ impl Session {
         if words.features.contains(Features::BINARY_MESSAGES) {
             stream.reader.take_binary_messages();
         }
-        let ordered = words.features.contains(Features::PUBLISH_PIPELINE);
         stream.dialect = AckDialect {
-            ordered,
+            ordered: words.features.contains(Features::PUBLISH_PIPELINE),
             codes: words.features.contains(Features::ERROR_CODES),
             flags: words.flags.map_or(Flags::UNANNOUNCED, |f| f),
             reads_reused: words.features.contains(Features::SEQUENCE_REUSED),
@@ -297,32 +233,7 @@ impl Session {
             Message::Ok.encode_frame(stream.responses());
             return;
         }
-        let hints = words.features.contains(Features::CORE_HINTS);
-        let served = if cx.limits.has_logs { SERVER_FEATURES.union(LOGGED) } else { SERVER_FEATURES };
-        let served = if words.caller.is_some() { served | Features::SHARED_CONNECTIONS } else { served };
-        let served =
-            if cx.routes.cluster.record_metadata { served | Features::METADATA_ENABLED } else { served };
-        let served = if cx.routes.cluster.queues { served | Features::QUEUES_ENABLED } else { served };
-        let served = if cx.routes.cluster.has_kafka() { served | Features::KAFKA_ENABLED } else { served };
-        let offered_features = if words.features.intersection(PRIVATE) == Features::NONE {
-            served.without(PRIVATE)
-        } else {
-            served
-        };
-        let (lo, hi) = offered_features.words(words.extended);
-        let response = AuthOk {
-            server_flags: SERVER_FLAGS,
-            server_features: Some(lo),
-            server_features_hi: hi,
-            listener_ports: None,
-            publish_window: ordered.then_some(cx.limits.publish_window),
-            cores: hints.then_some(u32::from(cx.cores)),
-            core: hints.then_some(cx.core),
-        };
-        if words.features.contains(Features::PUBLISH_BUNDLES | Features::BINARY_MESSAGES) {
-            return bundle::window(cx.limits).announce(response, stream.responses());
-        }
-        Message::AuthOk(response).encode_frame(stream.responses());
+        Message::AuthOk(auth_ok(words, cx)).encode_frame(stream.responses());
     }
 
     fn refuse_auth(&mut self, id: StreamId, refusal: &Refusal, why: &'static str, cx: &mut Cx<'_>) {
@@ -342,8 +253,32 @@ fn client_words(auth: &Auth<'_>, payload: &[u8], cx: &Cx<'_>) -> ClientWords {
         auth.features().contains(Features::SHARED_CONNECTIONS) && cx.limits.streams_max >= SHARED_STREAMS_MIN;
     ClientWords {
         flags: auth.client_flags,
-        features: Features::announced(auth.client_features, auth.client_features_hi),
-        extended: auth.client_features.is_some_and(|lo| lo & Features::EXTENDED.lo != 0),
+        features: auth.features(),
+        private_version: auth.common_version(),
+        extended: auth.reads_features_hi(),
         caller: shares.then(|| Auth::identity(payload)).flatten(),
+    }
+}
+
+fn auth_ok(words: ClientWords, cx: &Cx<'_>) -> AuthOk {
+    let only_if = |condition, features| if condition { features } else { Features::NONE };
+    let served = SERVED
+        | only_if(cx.limits.has_logs, LOGGED)
+        | only_if(words.caller.is_some(), Features::SHARED_CONNECTIONS)
+        | only_if(cx.routes.cluster.has_kafka(), Features::KAFKA_ENABLED);
+    let served = if words.private_version.is_some() { served } else { served.intersection(Features::KNOWN) };
+    let (lo, hi) = served.words(words.extended);
+    let offers = |features| words.features.contains(features);
+    AuthOk {
+        server_flags: SERVER_FLAGS,
+        server_features: Some(lo),
+        server_features_hi: hi,
+        listener_ports: None,
+        publish_window: offers(Features::PUBLISH_PIPELINE).then_some(cx.limits.publish_window),
+        cores: offers(Features::CORE_HINTS).then_some(u32::from(cx.cores)),
+        core: offers(Features::CORE_HINTS).then_some(cx.core),
+        bundle_window: offers(Features::PUBLISH_BUNDLES | Features::BINARY_MESSAGES)
+            .then(|| bundle::window(cx.limits)),
+        private_version: words.private_version,
     }
 }

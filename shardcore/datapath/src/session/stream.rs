@@ -54,6 +54,8 @@ pub enum Phase {
 pub struct ClientWords {
     pub flags: Option<Flags>,
     pub features: Features,
+    /// The version of the private extensions, if the client speaks one.
+    pub private_version: Option<u32>,
     /// The client set the marker of the second word.
     pub extended: bool,
     /// The client's number for one of the callers that share the connection.

@@ -72,14 +72,13 @@ impl Link {
             ..QuicSettings::new([1; KEY_BYTES], [2; KEY_BYTES])
         };
         let permissions = ["stream.publish", "stream.subscribe", "stream.manage"];
-        let (low, high) = (Features::KNOWN | Features::BINARY_MESSAGES | Features::QUEUES).words(true);
-        let auth = Auth {
-            tenant_id: TENANT.into(),
-            token: Credentials::get().token_for("queue", UNIX_S + 1_000, &permissions).into(),
-            client_flags: Some(Flags::KNOWN),
-            client_features: Some(low),
-            client_features_hi: high,
-        };
+        let token = Credentials::get().token_for("queue", UNIX_S + 1_000, &permissions);
+        let auth = Auth::new(
+            TENANT,
+            token,
+            Flags::KNOWN,
+            Features::KNOWN | Features::BINARY_MESSAGES | Features::QUEUES,
+        );
         Link {
             addr: SocketAddr::from(([10, machine.index, 1, 2], 40_000 + index)),
             quic: Quic::new(plan.quic(settings), None, machine.zero).expect("settings of a client"),

@@ -148,14 +148,3 @@ fn the_layout_is_as_documented() {
         assert!(Batch { head, ..batch }.records(&frame.payload, 5).is_err());
     }
 }
-
-#[test]
-fn the_window_is_a_member_that_older_clients_ignore() {
-    let (window, response) = (BundleWindow { batches: 7, bytes: 9 }, AuthOk::default());
-    let mut out = BytesMut::new();
-    window.announce(response.clone(), &mut out);
-    let frame = frame_of(&out);
-    assert_eq!(BundleWindow::announced(&frame.payload), Some(window));
-    assert_eq!(Message::decode(&frame.payload), Ok(Message::AuthOk(response)));
-    assert_eq!(BundleWindow::announced(br#"{"type":"auth_ok","server_flags":0}"#), None);
-}

@@ -16,7 +16,6 @@ pub const NAME: &str = "group_claims";
 /// The most claims in one request.
 pub const CLAIMS_MAX: usize = 16_384;
 /// The holder in a report on claims that no worker holds. `Ack` settles one, and `Hold` only asks whether it is a suspect.
-/// Older brokers report such claims as lost.
 pub const NO_HOLDER: HolderId = HolderId(0);
 /// The longest time between two requests that list all of a worker's claims.
 pub const HEARTBEAT: Duration = Duration::from_millis(500);

@@ -116,7 +116,7 @@ pub struct Details {
     /// The first record that can be delivered now, or that this connection or a member with a lease has claimed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub first_pending: Option<Offset>,
-    /// This shard has no such group. Older brokers never set it.
+    /// This shard has no such group.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub missing: bool,
     /// The response to [`DetailsRequest::progress`].

@@ -19,7 +19,7 @@ pub enum JobsRequest {
     /// Finishes an unclaimed record without delivering it.
     Cancel {
         offset: Offset,
-        /// If the shard lacks the group, respond with `missing` instead of creating it. Older brokers ignore this.
+        /// If the shard lacks the group, respond with `missing` instead of creating it.
         #[serde(default)]
         if_exists: bool,
     },

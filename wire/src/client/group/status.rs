@@ -52,7 +52,7 @@ pub struct ShardStatus {
     pub visibility_ms: u64,
     /// Failed deliveries after which a record is dead-lettered.
     pub attempts_max: u32,
-    /// Records from the group's position to the tail; absent from older brokers.
+    /// Records from the group's position to the tail.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lag: Option<u64>,
     /// Records that retention removed before the group finished them.
@@ -62,7 +62,7 @@ pub struct ShardStatus {
     /// Where this broker process moved the group after finding it past the end of the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rewound_to: Option<Offset>,
-    /// Absent from older brokers.
+    /// The unfinished records by state.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub counts: Option<RecordCounts>,
 }

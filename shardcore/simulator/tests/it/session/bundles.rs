@@ -88,8 +88,8 @@ impl Broker {
         let stream = self.pair.open();
         self.pair.send(stream, &auth_with(&token(&actions.concat(), actions), private));
         let response = self.pair.next(stream).unwrap();
-        assert!(matches!(Message::decode(&response.payload), Ok(Message::AuthOk(_))), "{response:?}");
-        (stream, BundleWindow::announced(&response.payload))
+        let Ok(Message::AuthOk(ok)) = Message::decode(&response.payload) else { panic!("{response:?}") };
+        (stream, ok.bundle_window)
     }
 
     fn stream(&mut self) -> StreamId {

@@ -12,15 +12,7 @@ use super::*;
 
 /// `auth` of a client that offers these private bits.
 pub fn auth_with(token: &str, private: Features) -> Message<'_> {
-    let features = Features::KNOWN.union(private);
-    let (lo, hi) = features.words(true);
-    Message::Auth(Auth {
-        tenant_id: TENANT.into(),
-        token: token.into(),
-        client_flags: Some(Flags(8_191)),
-        client_features: Some(lo),
-        client_features_hi: hi,
-    })
+    Message::Auth(Auth::new(TENANT, token, Flags(8_191), Features::KNOWN | private))
 }
 
 const BOTH_OF_CACHES: [&str; 2] = ["cache.read", "cache.write"];
@@ -111,14 +103,41 @@ pub fn take_replies(pair: &mut Pair, stream: StreamId) -> Vec<String> {
     found
 }
 
+/// The response to an `auth` with this second word and private version.
+fn handshake(pair: &mut Pair, hi: u32, private_version: Option<u32>) -> felix_wire::client::AuthOk {
+    let (stream, token) = (pair.open(), token("c", &BOTH_OF_CACHES));
+    let Message::Auth(auth) = auth(&token) else { unreachable!() };
+    pair.send(stream, &Message::Auth(Auth { client_features_hi: Some(hi), private_version, ..auth }));
+    let reply = pair.next(stream).expect("a response to auth");
+    let Ok(Message::AuthOk(ok)) = Message::decode(&reply.payload) else { panic!("{reply:?}") };
+    ok
+}
+
 #[test]
-fn the_bit_is_announced_only_to_clients_that_know_private_bits() {
+fn later_published_bits_are_not_taken_for_private_ones() {
     let mut pair = Pair::new(CoreLimits::default(), true);
-    for (private, received) in
-        [(Features::BINARY_MESSAGES, true), (Features::ORDERED_ANSWERS, true), (Features::NONE, false)]
-    {
-        let (_, features) = stream_of(&mut pair, private, &BOTH_OF_CACHES);
-        assert_eq!(features.contains(Features::BINARY_MESSAGES), received, "{private:?}");
+    let published = handshake(&mut pair, 0xf, None);
+    assert_eq!((published.server_features_hi, published.private_version), (Some(0xf), None));
+    for bit in 4..32 {
+        for hi in [0xf | 1 << bit, u32::MAX >> (31 - bit)] {
+            assert_eq!(handshake(&mut pair, hi, None), published, "{hi:#x}");
+        }
+    }
+    assert_eq!(handshake(&mut pair, u32::MAX, Some(0)), published);
+}
+
+#[test]
+fn private_bits_count_with_a_version_and_for_every_build_of_the_released_sdk() {
+    let mut pair = Pair::new(CoreLimits::default(), true);
+    // Each combination of the two codecs and shared connections.
+    let released = (0..8).map(|optional| (0xfffb_a30f | optional << 10, None));
+    for (hi, version) in released.chain([(0x1100_0200, Some(1)), (0x1100_0200, Some(u32::MAX))]) {
+        let ok = handshake(&mut pair, hi, version);
+        assert_eq!(
+            (ok.private_version, ok.cores.is_some(), ok.bundle_window.is_some()),
+            (Some(1), true, true)
+        );
+        assert_eq!(ok.server_features_hi, Some(0xfffe_fb0f), "{hi:#x}, {version:?}");
     }
 }
 

@@ -77,7 +77,10 @@ impl Pair {
     fn offset_publisher(&mut self) -> StreamId {
         let (stream, token) = (self.open(), token("p", &BOTH));
         let Message::Auth(auth) = auth(&token) else { unreachable!() };
-        self.send(stream, &Message::Auth(Auth { client_features_hi: Some(u32::MAX), ..auth }));
+        self.send(
+            stream,
+            &Message::Auth(Auth { client_features_hi: Some(u32::MAX), private_version: Some(1), ..auth }),
+        );
         self.next(stream).unwrap();
         stream
     }

@@ -25,7 +25,10 @@ impl Pair {
         let (stream, Message::Auth(auth)) = (self.open(), auth(token)) else { unreachable!() };
         let client_features_hi = Some((features | Features::POSITIONS).hi);
         let client_flags = Some(Flags(0x1fff) | flags);
-        self.send(stream, &Message::Auth(Auth { client_flags, client_features_hi, ..auth }));
+        self.send(
+            stream,
+            &Message::Auth(Auth { client_flags, client_features_hi, private_version: Some(1), ..auth }),
+        );
         self.next(stream).unwrap();
         stream
     }

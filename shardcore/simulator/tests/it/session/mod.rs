@@ -319,6 +319,7 @@ fn auth(token: &str) -> Message<'_> {
         client_flags: Some(Flags(8_191)),
         client_features: Some(4_218_945_535),
         client_features_hi: Some(15),
+        private_version: None,
     })
 }
 
