@@ -6,9 +6,9 @@ use crate::fake::requests::RequestTrick;
 use crate::fake::{DEADLINE, Ending, FakeBroker, SHORT_TIMEOUT};
 use felix_sdk::{
     Bytes, Cache, Change, Client, Condition, Conditional, Counters, CursorReason, Deadlines, Entry, Error,
-    ErrorCode, Offset, RequestError, RetryClass, Watch, WatchError, WatchItem, WatchNotice, WatchStart,
+    ErrorCode, Offset, RequestError, RetryClass, Target, Watch, WatchError, WatchItem, WatchNotice,
+    WatchStart,
 };
-use felix_wire::features::Features;
 use tokio::task::JoinSet;
 
 fn cache(client: &Client) -> Cache {
@@ -21,15 +21,6 @@ fn entry(value: &'static str, version: u64) -> Option<Entry> {
 
 fn trick(broker: &FakeBroker, trick: RequestTrick) {
     broker.state.change(|s| s.requests.tricks.push_back(trick));
-}
-
-/// A broker that supports idempotent adds.
-async fn idempotent_broker() -> FakeBroker {
-    let broker = FakeBroker::start(2).await;
-    broker
-        .state
-        .change(|s| s.features = s.features | Features::NUMBERED_WRITES | Features::IDEMPOTENT_PRODUCER);
-    broker
 }
 
 #[tokio::test]
@@ -80,29 +71,6 @@ async fn what_cannot_be_sent_is_refused_before_anything_is() {
     ));
 }
 
-#[tokio::test]
-async fn many_requests_are_on_their_way_at_once_each_on_a_stream_of_its_own() {
-    let broker = FakeBroker::start(2).await;
-    let cache = cache(&broker.connect().await);
-    cache.shard_count().await.unwrap();
-    let before = broker.state.lock().auths.len();
-    broker.state.change(|s| s.requests.held = true);
-    let mut puts = JoinSet::new();
-    for number in 0..200 {
-        let cache = cache.clone();
-        puts.spawn(async move { cache.put(&format!("k{number}"), number.to_string(), None).await });
-    }
-    broker.state.when("as many as there are streams", |s| (s.requests.waiting == 64).then_some(())).await;
-    broker.state.change(|s| s.requests.held = false);
-    while let Some(put) = puts.join_next().await {
-        put.unwrap().unwrap();
-    }
-    let state = broker.state.lock();
-    assert_eq!((state.requests.waiting_most_on_one, state.caches.values.len()), (1, 200));
-    assert!(state.auths.len() - before <= 65, "streams are used again: {}", state.auths.len() - before);
-    assert!(state.caches.values.iter().all(|(key, (value, ..))| key.as_bytes()[1..] == *value));
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_one_after_the_other_share_one_stream() {
     let broker = FakeBroker::start(1).await;
@@ -116,9 +84,8 @@ async fn requests_one_after_the_other_share_one_stream() {
 }
 
 #[tokio::test]
-async fn a_broker_that_answers_in_order_gets_many_requests_on_one_stream() {
+async fn many_requests_are_in_flight_on_one_stream() {
     let broker = FakeBroker::start(2).await;
-    broker.state.change(|s| s.features = s.features | Features::ORDERED_ANSWERS);
     let cache = cache(&broker.connect().await);
     cache.shard_count().await.unwrap();
     let before = broker.state.lock().auths.len();
@@ -155,19 +122,22 @@ async fn a_broker_that_answers_in_order_gets_many_requests_on_one_stream() {
 }
 
 #[tokio::test]
-async fn a_write_is_repeated_only_when_it_was_certainly_not_applied() {
+async fn a_write_is_applied_once_however_often_it_is_retried() {
     let mut broker = FakeBroker::start(1).await;
     let cache = cache(&broker.connect().await);
     trick(&broker, RequestTrick::Refuse(ErrorCode::Overloaded, Some(10)));
     trick(&broker, RequestTrick::Refuse(ErrorCode::ShardUnavailable, None));
     cache.put("k", "one", None).await.unwrap();
     assert_eq!(broker.state.lock().requests.seen.len(), 3);
+    trick(&broker, RequestTrick::Refuse(ErrorCode::Forbidden, Some(7)));
+    let refused = cache.put("k", "no", None).await.unwrap_err();
+    assert_eq!(refused.refusal().unwrap().retry_after, Some(Duration::from_millis(7)));
     for lost in [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt] {
-        let before = broker.state.lock().requests.seen.len();
+        let writes = || broker.state.lock().caches.log[0].len();
+        let before = writes();
         trick(&broker, lost.clone());
-        let error = cache.put("k", "two", None).await.unwrap_err();
-        assert!(error.is_outcome_unknown(), "{lost:?}: {error:?}");
-        assert_eq!(broker.state.lock().requests.seen.len(), before + 1, "{lost:?}");
+        cache.put("k", "two", None).await.unwrap();
+        assert_eq!(writes(), before + 1, "{lost:?}");
         // Reads are retried.
         trick(&broker, lost.clone());
         assert!(cache.get("k").await.unwrap().is_some(), "{lost:?}");
@@ -185,8 +155,9 @@ async fn a_response_that_cannot_be_ends_its_stream_and_no_other() {
     cache.put("k", "v", None).await.unwrap();
     for lie in [RequestTrick::WrongId, RequestTrick::Nonsense] {
         trick(&broker, lie.clone());
-        let error = cache.put("k", "w", None).await.unwrap_err();
-        assert!(error.is_outcome_unknown() && error.to_string().contains("protocol"), "{lie:?}: {error:?}");
+        let before = broker.state.lock().requests.seen.len();
+        assert_eq!(cache.put("other", "w", None).await, Ok(()), "{lie:?}");
+        assert_eq!(broker.state.lock().requests.seen.len(), before + 2, "{lie:?}");
         trick(&broker, lie);
         assert_eq!(cache.get("k").await, Ok(entry("v", 0)), "asked again on another stream");
     }
@@ -216,11 +187,13 @@ async fn concurrent_calls_share_failed_connection_attempts() {
 async fn a_response_that_does_not_come_is_given_up_in_time() {
     let broker = FakeBroker::start(1).await;
     let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
-    let cache = cache(&broker.client().deadlines(deadlines).connect().await.unwrap());
-    cache.shard_count().await.unwrap();
+    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+    let (cache, log) = (cache(&client), client.log("s").unwrap());
     trick(&broker, RequestTrick::Swallow);
-    let error = cache.put("k", "v", None).await.unwrap_err();
-    assert!(error.is_outcome_unknown() && error.to_string().contains("cache_put timed out"), "{error}");
+    let error = log.publish_if(Target::Shard(0), &["v".into()], Offset(0)).await.unwrap_err();
+    assert!(error.is_outcome_unknown() && error.to_string().contains("publish_if timed out"), "{error}");
+    trick(&broker, RequestTrick::Swallow);
+    cache.put("k", "v", None).await.expect("it is retried");
     trick(&broker, RequestTrick::Swallow);
     let error = cache.get("k").await.unwrap_err();
     let timed_out = matches!(error, RequestError::Unavailable(Error::TimedOut { what: "cache_get", .. }));
@@ -291,25 +264,21 @@ async fn only_busy_requests_go_over_connections_to_the_cores_of_their_shards() {
 }
 
 #[tokio::test]
-async fn unsupported_requests_and_unknown_names_are_reported() {
+async fn a_path_that_does_not_keep_the_choice_of_core_is_not_aimed_at_again() {
+    let broker = FakeBroker::start(4).await;
+    broker.state.change(|s| (s.cores, s.ignore_aim) = (Some(4), true));
+    let cache = cache(&broker.connect().await);
+    for number in 0..40 {
+        cache.put(&format!("k{number}"), vec![b'v'; 600 << 10], None).await.unwrap();
+    }
+    let aims = broker.state.lock().aims.clone();
+    assert!(aims.len() <= 3, "the home connection, one that missed its core and one for all cores: {aims:?}");
+}
+
+#[tokio::test]
+async fn unknown_names_are_reported() {
     let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| {
-        s.features = s
-            .features
-            .without(Features::CACHE_DELETE)
-            .without(Features::CACHE_CONDITIONAL)
-            .without(Features::CACHE_WATCH)
-            .without(Features::COUNTERS);
-    });
     let client = broker.connect().await;
-    let cache = cache(&client);
-    let not_served = |what| RequestError::Unavailable(Error::NotServed { what });
-    assert_eq!(cache.delete("k").await, Err(not_served("cache_delete")));
-    assert_eq!(cache.delete_if("k", 1).await, Err(not_served("cache_delete_if")));
-    assert_eq!(cache.put_if("k", "v", None, Condition::Absent).await, Err(not_served("cache_put_if")));
-    assert_eq!(client.counters("c").unwrap().get("k").await, Err(not_served("counter_get")));
-    let error = cache.watch("k").open().await.err().unwrap();
-    assert_eq!(error, WatchError::Failed { shard: 0, error: Error::NotServed { what: "cache_watch" } });
     broker.state.change(|s| s.caches.known = false);
     assert!(client.cache("other").unwrap().get("k").await.unwrap_err().is_not_found());
     let error = client.cache("other").unwrap().watch_prefix("").open().await.err();
@@ -322,7 +291,7 @@ async fn add(counters: &Counters, key: &str, delta: i64) -> i64 {
 
 #[tokio::test]
 async fn counters_tell_zero_from_never_written_and_refuse_what_does_not_fit() {
-    let broker = idempotent_broker().await;
+    let broker = FakeBroker::start(2).await;
     let counters = broker.connect().await.counters("c").unwrap();
     assert_eq!(counters.get("n").await, Ok(None));
     assert_eq!(add(&counters, "n", 5).await, 5);
@@ -337,7 +306,7 @@ async fn counters_tell_zero_from_never_written_and_refuse_what_does_not_fit() {
 
 #[tokio::test]
 async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
-    let mut broker = idempotent_broker().await;
+    let mut broker = FakeBroker::start(2).await;
     let counters = broker.connect().await.counters("c").unwrap();
     for lost in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt, RequestTrick::WrongId]
@@ -369,14 +338,13 @@ async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
     }
     let state = broker.state.lock();
     assert_eq!(state.producer_inits, inits);
-    let last: std::collections::HashSet<u64> =
-        state.caches.adds.iter().rev().take(10).map(|(_, number)| number.unwrap().0).collect();
+    let last: std::collections::HashSet<u64> = state.caches.adders.iter().rev().take(10).copied().collect();
     assert_eq!(last.len(), 1);
 }
 
 #[tokio::test]
 async fn a_producer_that_the_shard_has_forgotten_is_replaced() {
-    let broker = idempotent_broker().await;
+    let broker = FakeBroker::start(2).await;
     let counters = broker.connect().await.counters("c").unwrap();
     assert_eq!(add(&counters, "n", 1).await, 1);
     broker.state.change(|s| s.caches.producers.clear());
@@ -391,7 +359,7 @@ async fn a_producer_that_the_shard_has_forgotten_is_replaced() {
 #[tokio::test]
 async fn whatever_becomes_of_responses_and_producers_each_add_counts_as_it_says() {
     for seed in 1..=6_u64 {
-        let broker = idempotent_broker().await;
+        let broker = FakeBroker::start(2).await;
         let counters = broker.connect().await.counters("c").unwrap();
         let mut random = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
         let mut pick = |below: u64| {
@@ -444,17 +412,6 @@ async fn whatever_becomes_of_responses_and_producers_each_add_counts_as_it_says(
             );
         }
     }
-}
-
-#[tokio::test]
-async fn an_add_without_idempotence_is_not_repeated() {
-    let broker = FakeBroker::start(1).await;
-    let counters = broker.connect().await.counters("c").unwrap();
-    assert_eq!(add(&counters, "n", 1).await, 1);
-    trick(&broker, RequestTrick::ApplyAndCut);
-    assert!(counters.add("n", 1).await.unwrap_err().is_outcome_unknown());
-    assert_eq!(counters.get("n").await, Ok(Some(2)));
-    assert!(broker.state.lock().caches.adds.iter().all(|(_, number)| number.is_none()));
 }
 
 async fn item(watch: &mut Watch) -> WatchItem {
@@ -648,10 +605,7 @@ async fn a_busy_watcher_stops_the_broker_and_loses_nothing() {
 #[tokio::test]
 async fn a_request_on_the_home_connection_does_not_queue_behind_another_shards() {
     let broker = FakeBroker::start(2).await;
-    broker.state.change(|s| {
-        s.features = s.features.union(Features::ORDERED_ANSWERS);
-        s.cores = Some(2);
-    });
+    broker.state.change(|s| s.cores = Some(2));
     let client = broker.connect().await;
     let (cache, mapping) = (cache(&client), felix_sdk::KeyMapping::Modulo);
     let shard_of = |key: &String| felix_sdk::shard_for(Some(key.as_bytes()), 2, mapping).get();

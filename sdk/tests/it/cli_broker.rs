@@ -134,8 +134,6 @@ async fn sub_ends_with_the_last_record_that_was_there_and_shows_offsets() {
     assert_eq!(of_shard[1], ["1/0\tother"]);
     let from = ended(rig.felix(&["sub", "s", "--from", "38", "--shard", "0", "--until-end"])).await;
     assert_eq!(from.ok(), "38\n39\n");
-    rig.broker.state.change(|s| s.reports_offsets = false);
-    ended(rig.felix(&until_end)).await.fails(4, "does not report where this stream ends");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

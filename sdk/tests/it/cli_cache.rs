@@ -1,4 +1,4 @@
-//! `felix cache` and `felix counter` against a scripted broker.
+//! `felix cache`, `felix counter`, `felix commit` and `felix state` against a scripted broker.
 
 use std::io::{BufReader, Read};
 
@@ -6,7 +6,6 @@ use crate::cli::Process;
 use crate::fake::requests::RequestTrick;
 use crate::rig::{Rig, line};
 use felix_sdk::ErrorCode;
-use felix_wire::features::Features;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn values_come_and_go_as_text_files_and_standard_input_byte_for_byte() {
@@ -45,7 +44,7 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
     let gone = rig.run(&["cache", "delete", "c", "k", "--output", "json"]).await.json();
     assert_eq!(gone, serde_json::json!({ "key": "k", "value": "v" }));
     rig.broker.state.change(|s| s.requests.tricks.push_back(RequestTrick::ApplyAndCut));
-    rig.run(&["cache", "put", "c", "k", "v"]).await.fails(6, "outcome unknown");
+    rig.run(&["cache", "put", "c", "k", "v", "--if-absent"]).await.ok();
     rig.broker.state.change(|s| {
         s.requests.tricks.push_back(RequestTrick::Refuse(ErrorCode::Forbidden, None));
     });
@@ -53,8 +52,6 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
     assert_eq!((refused.status, refused.stdout.as_str()), (4, ""));
     let error: serde_json::Value = serde_json::from_str(&refused.stderr).unwrap();
     assert_eq!(error["error"]["kind"], "refused");
-    rig.broker.state.change(|s| s.features = s.features.without(Features::CACHE_DELETE));
-    rig.run(&["cache", "delete", "c", "k"]).await.fails(4, "does not support cache_delete");
     rig.broker.state.change(|s| s.caches.known = false);
     rig.run(&["cache", "get", "c", "k"]).await.fails(5, "there is no cache `");
     rig.broker.state.change(|s| s.caches.known = true);
@@ -64,7 +61,6 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn counters_are_added_to_and_read() {
     let rig = Rig::start(1).await;
-    rig.broker.state.change(|s| s.features = s.features | Features::NUMBERED_WRITES);
     rig.run(&["counter", "get", "c", "n"]).await.fails(5, "nothing was ever added");
     assert_eq!(rig.run(&["counter", "add", "c", "n"]).await.ok(), "1\n");
     rig.broker.state.change(|s| s.requests.tricks.push_back(RequestTrick::ApplyAndCut));
@@ -145,4 +141,35 @@ async fn the_refusal_of_a_retried_request_is_printed_unless_a_script_expects_jso
         let done = rig.run(&["cache", "put", "c", "k", "v", "--output", format]).await;
         assert_eq!((done.status, done.stderr.matches("; retrying").count()), (0, lines), "{done:?}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn commits_apply_once_and_their_state_is_read() {
+    let rig = Rig::start(1).await;
+    rig.run(&["state", "get", "s", "e", "k"]).await.fails(5, "`k` has no value");
+    rig.broker.state.change(|s| s.requests.tricks.push_back(RequestTrick::ApplyAndCut));
+    let file = rig.file("value", b"\xffv");
+    let put = format!("k={file}");
+    let commit = ["commit", "s", "e", "@event", "--put-file", &put, "--put", "l=@a=b", "--output", "json"];
+    assert_eq!(rig.run(&commit).await.json(), serde_json::json!({ "shard": 0, "offset": 0 }));
+    let piped = rig
+        .run_with_input(&["commit", "s", "e", "--delete", "l", "--expect-offset", "1"], b"from a pipe")
+        .await;
+    assert_eq!(piped.ok(), "0/1\n");
+    assert_eq!(rig.log(), ["@event", "from a pipe"]);
+    let value = rig.run(&["state", "get", "s", "e", "k", "--output", "json"]).await.json();
+    let expected = serde_json::json!({ "key": "k", "value_base64": "/3Y=", "version": 0, "as_of": 1 });
+    assert_eq!(value, expected);
+    rig.run(&["state", "get", "s", "e", "l"]).await.fails(5, "`l` has no value");
+    rig.run(&["commit", "s", "e", "event", "--expect-offset", "1"]).await.fails(4, "next offset is 2");
+    rig.run(&["commit", "s", "e", "event", "--put", "novalue"]).await.fails(2, "KEY=VALUE");
+    rig.run(&["commit", "s", "e", "--put-file", "k=-"]).await.fails(2, "read only once");
+    rig.run(&["commit", "s", "e", "event", "--put", "k=1", "--delete", "k"]).await.fails(2, "named twice");
+    let tricks = [RequestTrick::ApplyAndCut, RequestTrick::Refuse(ErrorCode::Forbidden, None)];
+    rig.broker.state.change(|s| s.requests.tricks.extend(tricks));
+    rig.run(&["commit", "s", "e", "event"]).await.fails(6, "outcome unknown");
+    rig.broker.state.change(|s| {
+        s.requests.tricks.push_back(RequestTrick::Refuse(ErrorCode::Forbidden, None));
+    });
+    rig.run(&["commit", "s", "e", "event"]).await.fails(4, "refused");
 }

@@ -4,22 +4,11 @@ use std::time::Duration;
 
 use felix_harness::Signal;
 use felix_sdk::{
-    Client, ClientBuilder, Deadlines, GroupSettings, Item, Offset, PageLimits, Poll, Record, Refusal, Settle,
-    Start, SubscribeError, Target, WatchError, WatchItem,
+    Deadlines, GroupSettings, Item, Offset, PageLimits, Poll, Record, Refusal, Settle, Start, SubscribeError,
+    Target, WatchError, WatchItem,
 };
 
-use crate::cli::{DEADLINE, Dev, Place, wait_for};
-
-fn builder(dev: &Dev<'_>) -> ClientBuilder {
-    let file = dev.file();
-    let field = |name: &str| file[name].as_str().unwrap();
-    Client::builder()
-        .broker(field("broker_addr"))
-        .ca_file(field("ca_file"))
-        .token_file(field("token_file"))
-        .tenant(field("tenant"))
-        .namespace(field("namespace"))
-}
+use crate::cli::{DEADLINE, Place, wait_for};
 
 async fn soon<T>(next: impl Future<Output = Option<T>>) -> T {
     tokio::time::timeout(DEADLINE, next).await.expect("an item in time").expect("an item")
@@ -31,7 +20,7 @@ async fn a_paused_subscriber_and_watch_get_every_record_of_mixed_sizes() {
     let dev = place.start(&["--memory"]);
     place.run(&["stream", "create", "s", "--shards", "1", "--memory"]).ok();
     place.run(&["cache", "create", "c"]).ok();
-    let connect = async || builder(&dev).connect().await.unwrap();
+    let connect = async || dev.client().connect().await.unwrap();
     let (writer, subscriber, watcher) = (connect().await, connect().await, connect().await);
     let mut events = subscriber.subscribe("s").open().await.unwrap();
     let mut changes = watcher.cache("c").unwrap().watch("k").open().await.unwrap();
@@ -67,7 +56,7 @@ async fn readers_that_were_disconnected_notice_a_recreated_stream_or_cache() {
         }
     };
     create(&["old"]);
-    let client = builder(&dev).connect().await.unwrap();
+    let client = dev.client().connect().await.unwrap();
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
     assert_eq!(soon(events.next()).await.unwrap().payload, "old");
     let mut changes = client.cache("c").unwrap().watch_prefix("").open().await.unwrap();
@@ -102,8 +91,8 @@ async fn a_worker_keeps_its_settings_or_fails_when_its_stream_is_recreated() {
     create("1");
     let consume = |group| format!("group.consume:group:demo/default/s/{group}");
     let token = place.run(&["token", "create", "--principal", "w", "--permission", &consume("plain")]).ok();
-    let client = builder(&dev).connect().await.unwrap();
-    let consumer = builder(&dev).token(token.trim()).connect().await.unwrap();
+    let client = dev.client().connect().await.unwrap();
+    let consumer = dev.client().token(token.trim()).connect().await.unwrap();
     let settings = GroupSettings::default().ordered(true).max_attempts(20);
     let mut workers = Vec::new();
     for (name, reader) in [("managed", &client), ("plain", &consumer)] {
@@ -135,7 +124,7 @@ async fn an_idle_publisher_outlives_the_retention_of_its_records() {
     let place = Place::new();
     let dev = place.start(&["--set", "retention_check_ms=100"]);
     place.run(&["stream", "create", "s", "--durable", "--shards", "1", "--retention-age", "1s"]).ok();
-    let client = builder(&dev).connect().await.unwrap();
+    let client = dev.client().connect().await.unwrap();
     let publisher = client.publisher("s").open().await.unwrap();
     publisher.send("a", None).await.unwrap().await.unwrap();
     let removed = async {
@@ -154,7 +143,7 @@ async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
     let place = Place::new();
     let dev = place.start(&[]);
     place.run(&["stream", "create", "s", "--durable", "--shards", "1"]).ok();
-    let client = builder(&dev).connect().await.unwrap();
+    let client = dev.client().connect().await.unwrap();
     let (publisher, log) = (client.publisher("s").open().await.unwrap(), client.log("s").unwrap());
     let mut events = client.subscribe("s").open().await.unwrap();
     let sent = [
@@ -206,7 +195,7 @@ async fn a_stream_of_records_resumes_from_saved_text() {
     let place = Place::new();
     let dev = place.start(&["--memory"]);
     place.run(&["stream", "create", "s", "--shards", "1", "--memory"]).ok();
-    let client = builder(&dev).connect().await.unwrap();
+    let client = dev.client().connect().await.unwrap();
     let mut records = client.subscribe("s").open().await.unwrap().records();
     let sent = ["created", "paid"].map(|value| Record::new(value).key("order-7").header("step", value));
     let publisher = client.publisher("s").open().await.unwrap();
@@ -229,7 +218,7 @@ async fn every_call_reports_a_missing_stream_or_cache_as_not_found() {
     let place = Place::new();
     let dev = place.start(&[]);
     let deadlines = Deadlines { not_found: Duration::ZERO, ..Deadlines::default() };
-    let client = builder(&dev).deadlines(deadlines).connect().await.unwrap();
+    let client = dev.client().deadlines(deadlines).connect().await.unwrap();
     let (log, cache, group) =
         (client.log("x").unwrap(), client.cache("x").unwrap(), client.group("x", "g").unwrap());
     assert!(client.subscribe("x").open().await.unwrap_err().is_not_found());

@@ -64,7 +64,11 @@ async fn a_provider_is_called_again_once_when_its_token_is_refused() {
     assert_eq!(client.stream_shards("s").await.unwrap().shards, 1);
     assert_eq!(calls.load(Ordering::SeqCst), 2);
     let state = broker.state.lock();
-    assert_eq!(state.auths, ["stale", TOKEN, TOKEN]);
+    assert!(
+        state.auths[0] == "stale" && state.auths[1..].iter().all(|token| token == TOKEN),
+        "{:?}",
+        state.auths
+    );
     assert_eq!(state.aims.len(), 1, "on the same connection");
 }
 
@@ -109,12 +113,13 @@ async fn an_expired_subscription_goes_on_with_a_newer_token() {
     let client = broker.client().token_file(&path).connect().await.unwrap();
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
     // The broker ends what the old token opened, as when it expires, and takes only the newer one.
-    broker.state.change(|s| {
+    let accepted = broker.state.change(|s| {
         s.tokens = ["newer".to_owned()].into();
         s.ending = Some((s.next_id + 1, fake::Ending::Moved));
         s.records[0].push("after".into());
+        s.auths.len()
     });
-    broker.state.when("the old token is refused", |s| (s.auths.len() > 4).then_some(())).await;
+    broker.state.when("the old token is refused", |s| (s.auths.len() > accepted).then_some(())).await;
     std::fs::write(&path, "newer").unwrap();
     let event = tokio::time::timeout(DEADLINE, events.next()).await.unwrap().unwrap().unwrap();
     assert_eq!(&event.payload[..], b"after");

@@ -37,7 +37,8 @@ async fn deliveries_end_if_one_shard_fails() {
     let broker = FakeBroker::start(SHARDS).await;
     let group = broker.connect().await.group("s", "g").unwrap();
     refuse_one_poll(&broker);
-    let mut deliveries = group.deliveries().wait(Duration::from_millis(20)).open().await.unwrap();
+    let mut deliveries =
+        group.deliveries().leased(false).wait(Duration::from_millis(20)).open().await.unwrap();
     let failed = soon(deliveries.next()).await.unwrap().unwrap_err();
     assert_eq!(failed.error.code(), Some(&ErrorCode::Revoked));
     assert_eq!(soon(deliveries.next()).await, None);

@@ -19,6 +19,8 @@ mod cli_dev_clock;
 #[cfg(feature = "cli")]
 mod cli_dev_commits;
 #[cfg(feature = "cli")]
+mod cli_dev_groups;
+#[cfg(feature = "cli")]
 mod cli_dev_ids;
 #[cfg(feature = "cli")]
 mod cli_dev_listing;
@@ -37,7 +39,6 @@ mod cli_usage;
 mod connect;
 mod coverage;
 mod fake;
-mod forms;
 mod group;
 mod lifecycle;
 mod publish;

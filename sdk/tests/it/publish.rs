@@ -3,12 +3,11 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use crate::fake::{AckTiming, DEADLINE, FakeBroker, SHORT_TIMEOUT};
+use crate::fake::{AckTiming, DEADLINE, FakeBroker, SHORT_TIMEOUT, State};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Deadlines, Error, ErrorCode, KeyMapping, Offset, PublishError, Receipt,
     RetryClass, TryPublishError, shard_for,
 };
-use felix_wire::features::Features;
 
 pub fn key(text: &str) -> Option<Bytes> {
     Some(Bytes::copy_from_slice(text.as_bytes()))
@@ -35,7 +34,7 @@ pub fn by_key(broker: &FakeBroker) -> HashMap<String, Vec<u32>> {
 }
 
 #[tokio::test]
-pub async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
+async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
     let broker = FakeBroker::start(4).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -57,7 +56,7 @@ pub async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() 
 }
 
 #[tokio::test]
-pub async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
+async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("ns/s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
@@ -70,25 +69,23 @@ pub async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
 }
 
 #[tokio::test]
-pub async fn responses_out_of_order_reach_their_receipts_when_no_pipeline_was_granted() {
+async fn bundled_responses_out_of_order_reach_their_receipts() {
     let broker = FakeBroker::start(1).await;
-    broker.state.change(|s| {
-        s.features = s.features.without(Features::PUBLISH_PIPELINE);
-        s.ack_timing = AckTiming::ReversedInGroups(5);
-    });
+    broker.state.change(|s| s.ack_timing = AckTiming::ReversedInGroups(4));
     let client = broker.connect().await;
     let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
     let mut receipts = Vec::new();
-    for number in 0..20 {
+    for number in 0..12 {
         receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
     }
     let offsets: Vec<_> = all_ok(receipts).await.into_iter().map(|p| p.offset.unwrap().get()).collect();
-    assert_eq!(offsets, (0..20).collect::<Vec<_>>());
+    assert_eq!(offsets, (0..12).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn a_response_out_of_order_under_a_granted_pipeline_ends_the_stream_as_unknown() {
+async fn a_response_out_of_order_on_a_shards_own_stream_ends_the_stream_as_unknown() {
     let broker = FakeBroker::start(1).await;
+    broker.state.change(State::force_own_streams);
     broker.state.change(|s| s.ack_timing = AckTiming::ReversedInGroups(2));
     let client = broker.connect().await;
     let publisher = client.publisher("s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
@@ -101,6 +98,7 @@ async fn a_response_out_of_order_under_a_granted_pipeline_ends_the_stream_as_unk
 #[tokio::test]
 async fn no_more_than_the_granted_window_is_unanswered() {
     let broker = FakeBroker::start(1).await;
+    broker.state.change(State::force_own_streams);
     broker.state.change(|s| {
         s.window = 3;
         s.ack_timing = AckTiming::Held;
@@ -118,7 +116,7 @@ async fn no_more_than_the_granted_window_is_unanswered() {
 }
 
 #[tokio::test]
-pub async fn a_full_budget_fails_a_try_and_makes_a_send_wait() {
+async fn a_full_budget_fails_a_try_and_makes_a_send_wait() {
     let broker = FakeBroker::start(1).await;
     broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let client = broker.connect().await;
@@ -157,7 +155,7 @@ async fn what_can_never_be_sent_is_refused_here() {
 }
 
 #[tokio::test]
-pub async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
+async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
     let broker = FakeBroker::start(2).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -189,7 +187,7 @@ pub async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered(
 }
 
 #[tokio::test]
-pub async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
+async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
     let broker = FakeBroker::start(2).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -200,7 +198,7 @@ pub async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
 }
 
 #[tokio::test]
-pub async fn transient_refusals_are_retried_and_final_ones_are_reported() {
+async fn transient_refusals_are_retried_and_final_ones_are_reported() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -219,7 +217,7 @@ pub async fn transient_refusals_are_retried_and_final_ones_are_reported() {
 }
 
 #[tokio::test]
-pub async fn without_retries_an_overloaded_broker_is_reported_at_once() {
+async fn without_retries_an_overloaded_broker_is_reported_at_once() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").retry_refused(Duration::ZERO).open().await.unwrap();
@@ -229,7 +227,7 @@ pub async fn without_retries_an_overloaded_broker_is_reported_at_once() {
 }
 
 #[tokio::test]
-pub async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on() {
+async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on() {
     let mut broker = FakeBroker::start(1).await;
     broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let client = broker.connect().await;
@@ -264,7 +262,7 @@ async fn an_unreachable_broker_is_reported_with_nothing_written() {
 }
 
 #[tokio::test]
-pub async fn a_partial_batch_lingers_and_a_full_one_does_not() {
+async fn a_partial_batch_lingers_and_a_full_one_does_not() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let hour = BatchLimits { max_records: 10, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
@@ -281,7 +279,7 @@ pub async fn a_partial_batch_lingers_and_a_full_one_does_not() {
 }
 
 #[tokio::test]
-pub async fn a_frame_that_cannot_become_full_does_not_linger() {
+async fn a_frame_that_cannot_become_full_does_not_linger() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let limits = BatchLimits { max_records: 1_000, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
@@ -350,6 +348,7 @@ pub async fn one_for_each_shard(publisher: &felix_sdk::Publisher, shards: u32) -
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn more_shards_than_a_connection_has_streams_get_another_connection() {
     let broker = FakeBroker::start(1_600).await;
+    broker.state.change(State::force_own_streams);
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
     let receipts = one_for_each_shard(&publisher, 1_600).await;
@@ -361,6 +360,7 @@ async fn more_shards_than_a_connection_has_streams_get_another_connection() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_that_allows_few_streams_gets_more_connections() {
     let broker = FakeBroker::start_with_streams(20, 8).await;
+    broker.state.change(State::force_own_streams);
     let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
     let publisher = client.publisher("s").retry_refused(DEADLINE).open().await.unwrap();
@@ -371,11 +371,12 @@ async fn a_broker_that_allows_few_streams_gets_more_connections() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn at_the_connection_limit_the_error_names_what_was_awaited() {
-    let broker = FakeBroker::start_with_streams(12, 1).await;
+    let broker = FakeBroker::start_with_streams(24, 2).await;
+    broker.state.change(State::force_own_streams);
     let deadlines = Deadlines { request: SHORT_TIMEOUT / 2, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
     let publisher = client.publisher("s").retry_refused(2 * SHORT_TIMEOUT).open().await.unwrap();
-    let receipts = one_for_each_shard(&publisher, 12).await;
+    let receipts = one_for_each_shard(&publisher, 24).await;
     let mut errors = Vec::new();
     for receipt in receipts {
         errors.extend(tokio::time::timeout(DEADLINE, receipt).await.expect("answered").err());
@@ -408,7 +409,7 @@ async fn unacknowledged_records_have_all_arrived_when_a_flush_returns() {
 }
 
 #[tokio::test]
-pub async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
+async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -438,7 +439,7 @@ pub async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
 }
 
 #[tokio::test]
-pub async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
+async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
     let mut broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
@@ -470,7 +471,7 @@ async fn flush_reports_unacknowledged_records_on_a_lost_connection() {
 }
 
 #[tokio::test]
-pub async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it() {
+async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
     let linger = BatchLimits { linger: Duration::from_secs(3_600), ..BatchLimits::default() };
@@ -502,49 +503,13 @@ async fn a_stream_that_is_created_a_moment_later_is_found() {
     let patient = Deadlines::default();
     let client = broker.client().deadlines(patient).connect().await.unwrap();
     let opening = tokio::spawn(async move { client.publisher("s").open().await.map(|p| p.shard_count()) });
-    broker.state.when("asked", |s| (s.auths.len() >= 2).then_some(())).await;
+    broker.state.when("a failed lookup", |s| (s.failed_lookups > 0).then_some(())).await;
     broker.state.change(|s| s.stream_known = true);
     assert_eq!(opening.await.unwrap().unwrap(), 1);
 }
 
 #[tokio::test]
-async fn shards_are_published_over_a_connection_to_their_core() {
-    let broker = FakeBroker::start(4).await;
-    broker.state.change(|s| s.cores = Some(4));
-    let client = broker.connect().await;
-    let publisher = client.publisher("s").open().await.unwrap();
-    let mut receipts = Vec::new();
-    for number in 0..40 {
-        receipts.push(publisher.send("r", key(&format!("k{number}"))).await.unwrap());
-    }
-    all_ok(receipts).await;
-    let mut aims = broker.state.lock().aims.clone();
-    let first = aims.remove(0);
-    aims.sort_unstable();
-    let expected: Vec<u8> = (0..4).filter(|core| *core != first % 4).collect();
-    assert_eq!(aims, expected, "one connection per core, the first one included");
-    assert_eq!(client.connection_count(), 4);
-}
-
-#[tokio::test]
-async fn a_way_that_does_not_keep_the_choice_of_core_is_not_aimed_at_again() {
-    let broker = FakeBroker::start(4).await;
-    broker.state.change(|s| {
-        s.cores = Some(4);
-        s.ignore_aim = true;
-    });
-    let client = broker.connect().await;
-    let publisher = client.publisher("s").open().await.unwrap();
-    let mut receipts = Vec::new();
-    for number in 0..40 {
-        receipts.push(publisher.send("r", key(&format!("k{number}"))).await.unwrap());
-    }
-    all_ok(receipts).await;
-    assert_eq!(client.connection_count(), 1);
-}
-
-#[tokio::test]
-pub async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_is_away() {
+async fn an_owner_on_another_broker_is_published_to_directly_and_around_when_it_is_away() {
     let entry = FakeBroker::start(1).await;
     let mut owner = entry.sibling(1);
     let address = owner.addr.to_string();
@@ -574,10 +539,7 @@ async fn an_old_leader_that_is_shutting_down_gets_time_to_answer_a_write_that_ca
     });
     let successor = FakeBroker::start(2).await;
     let old = successor.sibling(2);
-    successor.state.change(|s| {
-        s.features = s.features.union(Features::TOPOLOGY);
-        s.owner = Some(("old".to_owned(), old.addr.to_string()));
-    });
+    successor.state.change(|s| s.owner = Some(("old".to_owned(), old.addr.to_string())));
     let publisher = successor.connect().await.publisher("s").open().await.unwrap();
     let [first, second] = [0, 1].map(|shard| {
         let mut keys = (0..).map(|number: u32| Bytes::from(number.to_string()));

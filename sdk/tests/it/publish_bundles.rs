@@ -1,64 +1,14 @@
-//! Publishing against a scripted broker that reads bundles.
+//! How publishes share streams and connections, against a scripted broker that stalls shards.
 
 use std::collections::HashSet;
 
 use felix_sdk::{AckMode, Bytes, Deadlines, KeyMapping, Publisher, Receipt};
-use felix_wire::client::bundle::BundleWindow;
 use felix_wire::routing::key_for;
 
-use crate::fake::{BUNDLE_WINDOW, DEADLINE, FakeBroker, SHORT_TIMEOUT, State};
+use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT, State};
 use crate::publish::{all_ok, by_key, key, one_for_each_shard};
 
-/// Each shard's share is 16 batches and 16 KiB.
-const WINDOW: BundleWindow = BundleWindow { batches: 256, bytes: 256 << 10 };
-
-/// Repeats tests whose outcome must not depend on whether the broker reads bundles.
-macro_rules! with_bundles {
-    ($($module:ident::$name:ident)*) => {$(
-        #[test]
-        fn $name() {
-            BUNDLE_WINDOW.set(Some(WINDOW));
-            crate::$module::$name();
-        }
-    )*};
-}
-
-with_bundles! {
-    publish::records_reach_the_shard_of_their_key_in_order_with_their_offsets
-    publish::a_batch_is_one_frame_and_its_receipt_names_the_first_offset
-    publish::responses_out_of_order_reach_their_receipts_when_no_pipeline_was_granted
-    publish::a_full_budget_fails_a_try_and_makes_a_send_wait
-    publish::a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered
-    publish::a_width_refused_once_is_declared_again_for_the_same_shards
-    publish::transient_refusals_are_retried_and_final_ones_are_reported
-    publish::without_retries_an_overloaded_broker_is_reported_at_once
-    publish::a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_on
-    publish::a_partial_batch_lingers_and_a_full_one_does_not
-    publish::a_frame_that_cannot_become_full_does_not_linger
-    publish::a_flush_reports_the_failures_that_no_receipt_has_reported
-    publish::close_prefers_an_unknown_outcome_to_an_earlier_refusal
-    publish::what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it
-    publish::an_owner_on_another_broker_is_published_to_directly_and_around_when_it_is_away
-    publish_idempotent::only_durable_streams_of_brokers_that_serve_producers_are_idempotent
-    publish_idempotent::one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero
-    publish_idempotent::idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails
-    publish_idempotent::a_stream_that_keeps_no_producers_is_published_to_without_idempotence
-    publish_idempotent::responses_lost_with_the_connection_cost_nothing_twice_and_no_order
-    publish_idempotent::publishes_go_on_through_restarts_of_the_broker
-    publish_idempotent::unsolicited_acks_end_the_stream_and_lose_nothing
-    publish_idempotent::a_publish_that_is_never_acked_is_resent
-    publish_idempotent::refusals_for_now_and_unknown_outcomes_are_tried_again_in_order
-    publish_idempotent::one_record_that_is_refused_for_good_does_not_stop_the_others
-    publish_idempotent::a_refused_number_ends_the_producer_and_a_new_publisher_begins_again
-    publish_idempotent::a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept
-    publish_idempotent::a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unknown
-    publish_idempotent::a_producer_that_is_refused_fails_the_sends_that_need_it
-    publish_idempotent::a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numbers
-    publish_idempotent::ids_and_delays_are_never_sent_to_a_broker_that_would_ignore_them
-}
-
 async fn start(shards: u32, cores: u32) -> FakeBroker {
-    BUNDLE_WINDOW.set(Some(WINDOW));
     let broker = FakeBroker::start(shards).await;
     broker.state.change(|s| s.cores = Some(cores));
     broker

@@ -7,17 +7,26 @@ use std::time::Duration;
 use crate::fake::{AckTiming, DEADLINE, FakeBroker, Trick};
 use felix_sdk::{
     AckMode, BatchLimits, Bytes, Client, Deadlines, Error, ErrorCode, Idempotence, Offset, ProducerEnd,
-    PublishError, Published, Publisher, PublisherBuilder, Receipt, Record, RequestError,
+    PublishError, Published, Publisher, PublisherBuilder, Receipt,
 };
 use felix_wire::client::RefusalReason;
-use felix_wire::features::Features;
-use felix_wire::flags::Flags;
 use felix_wire::id::Sequence;
 
 async fn durable(shards: u32) -> FakeBroker {
     let broker = FakeBroker::start(shards).await;
     broker.state.change(fake::State::serve_durable);
     broker
+}
+
+/// Each trick with a broker that gets bundles, and with one that gets a stream for each shard.
+async fn on_both_paths(tricks: &[Trick]) -> Vec<(Trick, FakeBroker)> {
+    let mut cases = Vec::new();
+    for trick in tricks {
+        let (bundled, own) = (durable(1).await, durable(1).await);
+        own.state.change(fake::State::force_own_streams);
+        cases.extend([(trick.clone(), bundled), (trick.clone(), own)]);
+    }
+    cases
 }
 
 fn one_by_one(client: &Client) -> PublisherBuilder {
@@ -47,33 +56,25 @@ fn assert_log(broker: &FakeBroker, numbers: std::ops::Range<u32>) {
 }
 
 #[tokio::test]
-pub async fn only_durable_streams_of_brokers_that_serve_producers_are_idempotent() {
-    type Change = fn(&mut fake::State);
-    let cases: [(&str, Change, bool); 5] = [
-        ("durable", |_| {}, true),
-        ("in memory", |s| s.durable = Some(false), false),
-        ("no feature", |s| s.features = s.features.without(Features::IDEMPOTENT_PRODUCER), false),
-        ("no flag", |s| s.flags = Flags(s.flags.bits() & !Flags::PUBLISH_IDEMPOTENT.bits()), false),
-        ("not told", |s| s.durable = None, true),
-    ];
-    for (name, change, expect_idempotent) in cases {
-        let broker = durable(1).await;
-        broker.state.change(change);
+async fn only_durable_streams_are_idempotent() {
+    for is_durable in [true, false] {
+        let broker = FakeBroker::start(1).await;
+        broker.state.change(|s| s.durable = is_durable);
         let client = broker.connect().await;
         let publisher = one_by_one(&client).open().await.unwrap();
         for receipt in send(&publisher, 0..3).await {
             outcome(receipt).await.unwrap();
         }
-        assert_eq!(publisher.is_idempotent(), expect_idempotent, "{name}");
+        assert_eq!(publisher.is_idempotent(), is_durable);
         let state = broker.state.lock();
         let numbers: Vec<_> = state.publishes.iter().map(|p| p.number.map(|(_, n)| n)).collect();
-        let expected = if expect_idempotent { vec![Some(0), Some(1), Some(2)] } else { vec![None; 3] };
-        assert_eq!(numbers, expected, "{name}");
+        let expected = if is_durable { vec![Some(0), Some(1), Some(2)] } else { vec![None; 3] };
+        assert_eq!(numbers, expected);
     }
 }
 
 #[tokio::test]
-pub async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero() {
+async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero() {
     let broker = durable(4).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -97,7 +98,7 @@ pub async fn one_producer_serves_all_shards_and_each_shard_is_numbered_from_zero
 }
 
 #[tokio::test]
-pub async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
+async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails() {
     let broker = durable(1).await;
     let client = broker.connect().await;
     let off = one_by_one(&client).idempotent(Idempotence::Off).open().await.unwrap();
@@ -113,20 +114,12 @@ pub async fn idempotence_can_be_disabled_and_requiring_it_reports_why_it_fails()
     let on = insisting().open().await.unwrap();
     let refused = outcome(on.send("c", None).await.unwrap()).await.unwrap_err();
     assert_eq!(refused.refusal().unwrap().reason.as_deref(), Some("not_durable"));
-    broker.state.change(|s| s.features = s.features.without(Features::IDEMPOTENT_PRODUCER));
-    let client = broker.connect().await;
-    let on = one_by_one(&client).idempotent(Idempotence::On).open().await.unwrap();
-    let refused = outcome(on.send("d", None).await.unwrap()).await.unwrap_err();
-    assert!(matches!(refused, PublishError::Unavailable(Error::NotServed { .. })), "{refused:?}");
 }
 
 #[tokio::test]
-pub async fn a_stream_that_keeps_no_producers_is_published_to_without_idempotence() {
+async fn a_stream_that_keeps_no_producers_is_published_to_without_idempotence() {
     let broker = durable(1).await;
-    broker.state.change(|s| {
-        s.durable = None;
-        s.keeps_producers = false;
-    });
+    broker.state.change(|s| s.keeps_producers = false);
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
     for (number, receipt) in send(&publisher, 0..20).await.into_iter().enumerate() {
@@ -136,9 +129,8 @@ pub async fn a_stream_that_keeps_no_producers_is_published_to_without_idempotenc
 }
 
 #[tokio::test]
-pub async fn responses_lost_with_the_connection_cost_nothing_twice_and_no_order() {
-    for trick in [Trick::StoreAndCut, Trick::Cut] {
-        let broker = durable(1).await;
+async fn responses_lost_with_the_connection_cost_nothing_twice_and_no_order() {
+    for (trick, broker) in on_both_paths(&[Trick::StoreAndCut, Trick::Cut]).await {
         broker.state.change(|s| s.tricks = std::iter::repeat_n(trick.clone(), 5).collect());
         let client = broker.connect().await;
         let publisher = one_by_one(&client).open().await.unwrap();
@@ -151,7 +143,7 @@ pub async fn responses_lost_with_the_connection_cost_nothing_twice_and_no_order(
 }
 
 #[tokio::test]
-pub async fn publishes_go_on_through_restarts_of_the_broker() {
+async fn publishes_go_on_through_restarts_of_the_broker() {
     let mut broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -166,11 +158,10 @@ pub async fn publishes_go_on_through_restarts_of_the_broker() {
         // A broker that has just been started does not know the stream yet.
         broker.state.change(|s| {
             s.ack_timing = AckTiming::Prompt;
-            s.stream_known = false;
+            (s.stream_known, s.failed_lookups) = (false, 0);
         });
-        let auths_before = broker.state.lock().auths.len();
         broker.restart().await;
-        broker.state.when("a client that asks", |s| (s.auths.len() > auths_before + 2).then_some(())).await;
+        broker.state.when("a failed lookup", |s| (s.failed_lookups > 0).then_some(())).await;
         broker.state.change(|s| s.stream_known = true);
         for (number, receipt) in receipts.drain(..).enumerate() {
             assert_eq!(offset(receipt).await, u64::from(round) * 30 + number as u64);
@@ -180,9 +171,8 @@ pub async fn publishes_go_on_through_restarts_of_the_broker() {
 }
 
 #[tokio::test]
-pub async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
-    for trick in [Trick::AckTwice, Trick::AckUnknown, Trick::AckAt(0)] {
-        let broker = durable(1).await;
+async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
+    for (trick, broker) in on_both_paths(&[Trick::AckTwice, Trick::AckUnknown, Trick::AckAt(0)]).await {
         let client = broker.connect().await;
         let publisher = one_by_one(&client).open().await.unwrap();
         outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
@@ -195,19 +185,20 @@ pub async fn unsolicited_acks_end_the_stream_and_lose_nothing() {
 }
 
 #[tokio::test]
-pub async fn a_publish_that_is_never_acked_is_resent() {
-    let broker = durable(1).await;
-    broker.state.change(|s| s.tricks.push_back(Trick::Swallow));
-    let deadlines = Deadlines { ack: Duration::from_millis(200), ..Deadlines::default() };
-    let client = broker.client().deadlines(deadlines).connect().await.unwrap();
-    let publisher = one_by_one(&client).open().await.unwrap();
-    let receipt = publisher.send("0", None).await.unwrap();
-    assert_eq!(offset(receipt).await, 0);
-    assert_log(&broker, 0..1);
+async fn a_publish_that_is_never_acked_is_resent() {
+    for (trick, broker) in on_both_paths(&[Trick::Swallow]).await {
+        broker.state.change(|s| s.tricks.push_back(trick));
+        let deadlines = Deadlines { ack: Duration::from_millis(200), ..Deadlines::default() };
+        let client = broker.client().deadlines(deadlines).connect().await.unwrap();
+        let publisher = one_by_one(&client).open().await.unwrap();
+        let receipt = publisher.send("0", None).await.unwrap();
+        assert_eq!(offset(receipt).await, 0);
+        assert_log(&broker, 0..1);
+    }
 }
 
 #[tokio::test]
-pub async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
+async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
     let broker = durable(1).await;
     let codes = [
         ErrorCode::Overloaded,
@@ -231,7 +222,7 @@ pub async fn refusals_for_now_and_unknown_outcomes_are_tried_again_in_order() {
 }
 
 #[tokio::test]
-pub async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
+async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
     let broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -248,7 +239,7 @@ pub async fn one_record_that_is_refused_for_good_does_not_stop_the_others() {
 }
 
 #[tokio::test]
-pub async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
+async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again() {
     let cases = [
         (RefusalReason::SequenceGap { expected: Sequence(0) }, ProducerEnd::SequenceGap { expected: 0 }),
         (RefusalReason::SequenceExpired, ProducerEnd::SequenceExpired),
@@ -271,7 +262,7 @@ pub async fn a_refused_number_ends_the_producer_and_a_new_publisher_begins_again
 }
 
 #[tokio::test]
-pub async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept() {
+async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is_kept() {
     let broker = durable(1).await;
     let publisher = one_by_one(&broker.connect().await).open().await.unwrap();
     for first in [0, 100, 200] {
@@ -284,7 +275,7 @@ pub async fn a_forgotten_producer_with_nothing_in_doubt_is_replaced_and_order_is
 }
 
 #[tokio::test]
-pub async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unknown() {
+async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unknown() {
     let mut broker = durable(1).await;
     let client = broker.connect().await;
     let publisher = one_by_one(&client).open().await.unwrap();
@@ -305,7 +296,7 @@ pub async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_u
 }
 
 #[tokio::test]
-pub async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
+async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
     let broker = durable(1).await;
     broker.state.change(|s| s.refuse_producer = Some(ErrorCode::Forbidden));
     let client = broker.connect().await;
@@ -348,7 +339,7 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
 }
 
 #[tokio::test]
-pub async fn a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numbers() {
+async fn a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_numbers() {
     let old = durable(1).await;
     let new = old.sibling(1);
     new.state.change(fake::State::serve_durable);
@@ -366,24 +357,4 @@ pub async fn a_shard_led_elsewhere_is_published_to_there_with_the_same_sequence_
     assert_eq!(outcome(receipt).await.unwrap().offset, Some(Offset(1)));
     assert_log(&new, 0..2);
     assert_eq!(new.state.lock().publishes[0].number.unwrap().1, 1);
-}
-
-#[tokio::test]
-pub async fn ids_and_delays_are_never_sent_to_a_broker_that_would_ignore_them() {
-    let broker = durable(1).await;
-    broker.state.change(|state| {
-        state.features = state.features | Features::RECORD_METADATA | Features::ATOMIC_COMMIT
-    });
-    let client = broker.client().connect().await.unwrap();
-    let publisher = client.publisher("s").open().await.unwrap();
-    for record in [Record::new("x").id("a"), Record::new("x").delay(DEADLINE)] {
-        let refused = outcome(publisher.send_record(&record).await.unwrap()).await;
-        assert_eq!(refused, Err(Error::NotServed { what: "deduplication ids and delays" }.into()));
-    }
-    let refused = client.state("s").unwrap().commit("entity", "x").send_once("a").await;
-    assert_eq!(
-        refused,
-        Err(RequestError::Unavailable(Error::NotServed { what: "commit with an id" }).into())
-    );
-    assert_log(&broker, 0..0);
 }

@@ -14,11 +14,9 @@ fn trick(broker: &FakeBroker, trick: RequestTrick) {
     broker.state.change(|s| s.requests.tricks.push_back(trick));
 }
 
-async fn idempotent_broker(shards: u32) -> FakeBroker {
+async fn durable(shards: u32) -> FakeBroker {
     let broker = FakeBroker::start(shards).await;
-    broker
-        .state
-        .change(|s| s.features = s.features | Features::NUMBERED_WRITES | Features::IDEMPOTENT_PRODUCER);
+    broker.state.change(crate::fake::State::serve_durable);
     broker
 }
 
@@ -28,7 +26,7 @@ fn committed(offset: u64) -> Committed {
 
 #[tokio::test]
 async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
-    let broker = idempotent_broker(1).await;
+    let broker = durable(1).await;
     let client = broker.connect().await;
     let state = client.state("s").unwrap();
     let entry = |value: Option<&'static str>, version: Option<u64>, as_of: Option<u64>| StateEntry {
@@ -50,7 +48,7 @@ async fn a_commit_is_an_event_and_its_changes_at_one_offset() {
 
 #[tokio::test]
 async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
-    let broker = idempotent_broker(1).await;
+    let broker = durable(1).await;
     let state = broker.connect().await.state("s").unwrap();
     assert_eq!(state.commit("e", "a").expect_offset(Offset(0)).send().await, Ok(committed(0)));
     let mismatch = Err(ConditionError::OffsetMismatch { tail: Offset(1) });
@@ -64,8 +62,8 @@ async fn a_conditional_commit_applies_at_its_offset_or_not_at_all() {
 }
 
 #[tokio::test]
-async fn an_idempotent_commit_survives_lost_responses_and_a_plain_one_is_unknown() {
-    let broker = idempotent_broker(1).await;
+async fn a_commit_survives_lost_responses() {
+    let broker = durable(1).await;
     let state = broker.connect().await.state("s").unwrap();
     for (applied, lost) in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt].iter().enumerate()
@@ -75,16 +73,11 @@ async fn an_idempotent_commit_survives_lost_responses_and_a_plain_one_is_unknown
         assert_eq!(outcome, Ok(committed(applied as u64)), "{lost:?}");
     }
     assert_eq!(broker.state.lock().record_count(), 3);
-    broker.state.change(|s| s.features = s.features.without(Features::NUMBERED_WRITES));
-    let other = broker.connect().await.state("s").unwrap();
-    trick(&broker, RequestTrick::ApplyAndCut);
-    assert!(other.commit("e", "event").send().await.unwrap_err().is_outcome_unknown());
-    assert_eq!(broker.state.lock().record_count(), 4);
 }
 
 #[tokio::test]
 async fn commits_go_to_the_shard_of_their_entity_or_the_one_that_is_named() {
-    let broker = idempotent_broker(4).await;
+    let broker = durable(4).await;
     let state = broker.connect().await.state("s").unwrap();
     let mut shards = std::collections::BTreeSet::new();
     for entity in 0..20 {
@@ -105,7 +98,6 @@ async fn commits_go_to_the_shard_of_their_entity_or_the_one_that_is_named() {
 async fn what_keeps_no_state_says_so() {
     let broker = FakeBroker::start(1).await;
     let client = broker.connect().await;
-    broker.state.change(|s| s.durable = Some(false));
     let ConditionError::Request(error) =
         client.state("s").unwrap().commit("e", "v").send().await.unwrap_err()
     else {
@@ -113,10 +105,11 @@ async fn what_keeps_no_state_says_so() {
     };
     assert_eq!(error.code(), Some(&ErrorCode::InvalidRequest));
     assert_eq!(error.refusal().unwrap().reason.as_deref(), Some("not_durable"));
-    let old = FakeBroker::start(1).await;
-    old.state
+    let without_storage = FakeBroker::start(1).await;
+    without_storage
+        .state
         .change(|s| s.features = s.features.without(Features::ATOMIC_COMMIT).without(Features::STREAM_READ));
-    let client = old.connect().await;
+    let client = without_storage.connect().await;
     let not_served = |what| RequestError::Unavailable(Error::NotServed { what });
     assert_eq!(client.state("s").unwrap().get("e", "k").await, Err(not_served("state_get")));
     let read = client.log("s").unwrap().read(0, Offset(0), PageLimits::default()).await;

@@ -36,26 +36,6 @@ fn end(state: &Shared, ending: Ending) {
 }
 
 #[tokio::test]
-async fn the_client_filters_for_a_broker_that_cannot() {
-    let broker = FakeBroker::start(2).await;
-    broker.state.change(|s| (s.keys_events, s.event_frame_records) = (true, 8));
-    put(&broker.state, 0, 0..100);
-    put(&broker.state, 1, 100..200);
-    let (client, filter) =
-        (broker.connect().await, felix_sdk::Filter::new().key("7").key("41").key_prefix("4"));
-    let mut events = client.subscribe("s").from(Start::Earliest).filter(filter).open().await.unwrap();
-    let mut seen = Vec::new();
-    while events.progress().any(|shard| shard.is_caught_up() == Some(false)) {
-        match tokio::time::timeout(DEADLINE, events.next_item()).await.unwrap().unwrap() {
-            Item::Event(event) => seen.push((event.offset, event.payload, events.appended_at())),
-            other => assert!(matches!(other, Item::Notice(Notice::Passed { .. })), "{other:?}"),
-        }
-    }
-    assert_eq!(seen, [(Some(Offset(41)), "41".into(), None)]);
-    assert_eq!(events.positions().to_string(), "0/100,1/100");
-}
-
-#[tokio::test]
 async fn history_and_live_records_come_in_order_from_every_shard() {
     let broker = FakeBroker::start(3).await;
     for shard in 0..3u32 {
@@ -278,21 +258,6 @@ async fn a_shorter_stream_in_memory_after_a_restart_is_a_gap_too() {
 }
 
 #[tokio::test]
-async fn without_offsets_a_lost_connection_is_an_unknown_gap() {
-    let mut broker = FakeBroker::start(1).await;
-    broker.state.change(|s| s.reports_offsets = false);
-    let client = broker.connect().await;
-    let mut events = client.subscribe("s").open().await.unwrap();
-    put(&broker.state, 0, 0..2);
-    assert_eq!(take(&mut events, 2).await, [0, 1]);
-    broker.restart().await;
-    assert_eq!(item(&mut events).await, Err(SubscribeError::Gap(Gap { shard: 0, from: None, to: None })));
-    put(&broker.state, 0, 2..3);
-    let event = item(&mut events).await.unwrap();
-    assert_eq!((event.offset, &event.payload[..]), (None, &b"2"[..]));
-}
-
-#[tokio::test]
 async fn positions_go_on_where_an_earlier_subscription_was() {
     let broker = FakeBroker::start(2).await;
     put(&broker.state, 0, 0..6);
@@ -384,9 +349,8 @@ async fn an_outage_is_reported_in_order_and_loses_no_records() {
     put(&broker.state, 0, 5..8);
     // A broker that has just been started does not know the stream for a while, longer than a new stream may take.
     broker.state.change(|s| s.stream_known = false);
-    let auths_before = broker.state.lock().auths.len();
     broker.restart().await;
-    broker.state.when("a client that asks", |s| (s.auths.len() > auths_before + 4).then_some(())).await;
+    broker.state.when("failed lookups", |s| (s.failed_lookups > 2).then_some(())).await;
     broker.state.change(|s| s.stream_known = true);
     let Notice::Back { shard: 0, next, live, away } = notice(&mut events).await else { panic!("back") };
     assert_eq!((next, live), (Some(Offset(5)), Some(Offset(8))));
@@ -430,24 +394,23 @@ async fn a_subscription_knows_when_it_has_everything_that_was_there() {
     assert_eq!(caught_up(&events), [false, true]);
     take(&mut events, 1).await;
     assert_eq!(caught_up(&events), [true, true]);
-    broker.state.change(|s| s.reports_offsets = false);
-    let unnumbered = client.subscribe("s").open().await.unwrap();
-    assert!(unnumbered.progress().all(|shard| shard.is_caught_up().is_none()));
 }
 
 #[tokio::test]
-async fn offsets_without_records_at_the_end_are_passed_and_counted() {
+async fn offsets_without_records_at_the_end_are_passed() {
     let broker = FakeBroker::start(1).await;
     put(&broker.state, 0, 0..10);
     broker.state.change(|s| s.empty_from = Some(6));
     let client = broker.connect().await;
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
     assert_eq!(take(&mut events, 6).await, range(0..6));
+    assert_eq!(notice(&mut events).await, Notice::Passed { shard: 0 });
+    assert_eq!(only(&events).next.unwrap().next, Offset(10));
     broker.state.change(|s| s.empty_from = None);
     put(&broker.state, 0, 10..11);
     assert_eq!(take(&mut events, 1).await, [10]);
     let progress = only(&events);
-    assert_eq!((progress.skipped, progress.missing), (4, 0));
+    assert_eq!(progress.missing, 0);
     assert_eq!(progress.next.unwrap().next, Offset(11));
 }
 

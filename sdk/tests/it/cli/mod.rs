@@ -7,6 +7,7 @@ use std::process::{Child, Command, Output, Stdio};
 
 use felix_harness::Server;
 pub use felix_harness::{DEADLINE, Process, is_running, private_address, signal, wait_for};
+use felix_sdk::{Client, ClientBuilder};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -180,6 +181,18 @@ impl Dev<'_> {
     pub fn file(&self) -> Value {
         let text = std::fs::read(self.place.ready_file()).unwrap();
         serde_json::from_slice(&text).expect("the ready file is complete whenever it is there")
+    }
+
+    /// A client that is configured for this cluster.
+    pub fn client(&self) -> ClientBuilder {
+        let file = self.file();
+        let field = |name: &str| file[name].as_str().unwrap();
+        Client::builder()
+            .broker(field("broker_addr"))
+            .ca_file(field("ca_file"))
+            .token_file(field("token_file"))
+            .tenant(field("tenant"))
+            .namespace(field("namespace"))
     }
 
     pub fn pid(&self, server: &str) -> u64 {

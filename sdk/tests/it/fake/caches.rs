@@ -38,8 +38,8 @@ pub struct Caches {
     pub counters: HashMap<String, i64>,
     /// By shard and producer, in the order of its numbers.
     pub producers: HashMap<(u32, u64), Vec<Added>>,
-    /// Adds in arrival order: key, and producer and sequence.
-    pub adds: Vec<(String, Option<(u64, u64)>)>,
+    /// The producer of each add, in arrival order.
+    pub adders: Vec<u64>,
     /// Each watch's start offset, and whether it requested current values.
     pub watches: Vec<(Option<u64>, bool)>,
     /// Current values of a watch that are sent before it is cut off, once.
@@ -56,7 +56,7 @@ impl Caches {
             compacted: 0,
             counters: HashMap::new(),
             producers: HashMap::new(),
-            adds: Vec::new(),
+            adders: Vec::new(),
             watches: Vec::new(),
             cut_after: None,
         }
@@ -92,28 +92,24 @@ impl Caches {
 
     /// The sum, or why there is none.
     fn add(&mut self, add: &CounterAdd<'_>) -> Result<i64, No> {
-        let number = add.producer_id.zip(add.sequence).map(|(id, sequence)| (id.get(), sequence.get()));
-        self.adds.push((add.key.to_string(), number));
-        let sum = self.counters.get(&*add.key).copied().unwrap_or(0).checked_add(add.delta);
-        let overflow = || No::Code(ErrorCode::InvalidRequest, Some("overflow"));
-        if let Some((producer, sequence)) = number {
-            let shard = self.shard(&add.key);
-            let known = self.producers.get(&(shard, producer)).map_or(0, Vec::len) as u64;
-            if known == 0 && sequence > 0 {
-                return Err(No::Number(RefusalReason::UnknownProducer));
-            }
-            if sequence > known {
-                return Err(No::Number(RefusalReason::SequenceGap { expected: Sequence(known) }));
-            }
-            if sequence < known {
-                let (key, delta, first_sum) = &self.producers[&(shard, producer)][sequence as usize];
-                let same = *key == add.key && *delta == add.delta;
-                return if same { Ok(*first_sum) } else { Err(No::Number(RefusalReason::SequenceReused)) };
-            }
-            let sum = sum.ok_or_else(overflow)?;
-            self.producers.entry((shard, producer)).or_default().push((add.key.to_string(), add.delta, sum));
+        let (producer, sequence) = add.producer_id.zip(add.sequence).expect("adds are idempotent");
+        let (producer, sequence) = (producer.get(), sequence.get());
+        self.adders.push(producer);
+        let shard = self.shard(&add.key);
+        let known = self.producers.entry((shard, producer)).or_default();
+        if known.is_empty() && sequence > 0 {
+            return Err(No::Number(RefusalReason::UnknownProducer));
         }
-        let sum = sum.ok_or_else(overflow)?;
+        if sequence > known.len() as u64 {
+            return Err(No::Number(RefusalReason::SequenceGap { expected: Sequence(known.len() as u64) }));
+        }
+        if let Some((key, delta, first_sum)) = known.get(sequence as usize) {
+            let same = *key == add.key && *delta == add.delta;
+            return if same { Ok(*first_sum) } else { Err(No::Number(RefusalReason::SequenceReused)) };
+        }
+        let sum = self.counters.get(&*add.key).copied().unwrap_or(0).checked_add(add.delta);
+        let sum = sum.ok_or(No::Code(ErrorCode::InvalidRequest, Some("overflow")))?;
+        known.push((add.key.to_string(), add.delta, sum));
         self.counters.insert(add.key.to_string(), sum);
         Ok(sum)
     }

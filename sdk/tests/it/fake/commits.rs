@@ -10,7 +10,7 @@ use felix_wire::client::{
 use felix_wire::id::{Sequence, ShardIndex};
 
 use super::State;
-use super::session::No;
+use super::session::{No, values};
 
 /// Records of one page.
 const PAGE: usize = 4;
@@ -105,7 +105,7 @@ fn publish_if(s: &mut State, m: &PublishIf<'_>) -> Result<Message<'static>, No> 
     if m.expected_offset != tail {
         return Err(No::Number(RefusalReason::OffsetMismatch { tail }));
     }
-    s.records[shard].extend(m.payloads.iter().map(Bytes::copy_from_slice));
+    s.records[shard].extend(values(&m.payloads));
     Ok(Message::PublishOk(PublishOk { request_id: m.request_id, offset: Some(tail) }))
 }
 

@@ -1,16 +1,14 @@
-//! A small broker for tests: one process, in memory, scripted through its state.
+//! A small broker that loses, delays and falsifies responses: one process, in memory, scripted through its state.
 //! Owns: a QUIC endpoint on the loopback, its certificate, the records published to it, and what it saw.
 //! Invariants: the state records only what really happened; dropping the broker closes the endpoint.
-//! Not here: anything a real broker does beyond the requests the client makes.
+//! Not here: the rules of a real broker. Test those against `felix dev`.
 
 pub mod caches;
 pub mod commits;
-pub mod groups;
 mod producers;
 pub mod requests;
 mod session;
 
-use std::cell::Cell;
 use std::collections::{HashSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +18,6 @@ use felix_sdk::{Bytes, Client, ClientBuilder, Deadlines, ErrorCode, KeyMapping};
 use felix_wire::client::RefusalReason;
 use felix_wire::client::bundle::BundleWindow;
 use felix_wire::features::Features;
-use felix_wire::flags::Flags;
 use quinn::crypto::rustls::QuicServerConfig;
 use quinn::{Endpoint, ServerConfig, TransportConfig, VarInt};
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
@@ -39,10 +36,8 @@ pub const DEADLINE: Duration = Duration::from_secs(20);
 /// For a timeout that a test waits out, but that healthy requests must meet on a busy machine.
 pub const SHORT_TIMEOUT: Duration = Duration::from_secs(2);
 
-thread_local! {
-    /// The window of the brokers that this thread starts. Without one they read no bundles, like older brokers.
-    pub static BUNDLE_WINDOW: Cell<Option<BundleWindow>> = const { Cell::new(None) };
-}
+/// Each shard's share is 16 batches and 16 KiB.
+const BUNDLE_WINDOW: BundleWindow = BundleWindow { batches: 256, bytes: 256 << 10 };
 
 /// When publishes are acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,10 +96,9 @@ pub enum Trick {
 pub struct State {
     pub tokens: HashSet<String>,
     pub auths: Vec<String>,
-    pub flags: Flags,
     pub features: Features,
     pub window: u32,
-    pub bundle_window: Option<BundleWindow>,
+    pub bundle_window: BundleWindow,
     /// The connection and stream of each bundle, and of each other publish frame.
     pub bundles: Vec<(usize, quinn::StreamId)>,
     pub plain_frames: Vec<(usize, quinn::StreamId)>,
@@ -118,6 +112,8 @@ pub struct State {
     pub aims: Vec<u8>,
     pub draining: bool,
     pub stream_known: bool,
+    /// Lookups that did not find the stream.
+    pub failed_lookups: usize,
     pub shards: u32,
     pub mapping: KeyMapping,
     /// Node id and address of every shard's owner, when it is another broker.
@@ -130,16 +126,12 @@ pub struct State {
     pub held_from: u64,
     /// Set for a stream in memory.
     pub boot: Option<u64>,
-    /// Offsets are reported.
-    pub reports_offsets: bool,
-    /// Each event has its value as its key.
-    pub keys_events: bool,
     pub ack_timing: AckTiming,
     pub refuse_next: VecDeque<ErrorCode>,
     /// For the publishes that come next, in order.
     pub tricks: VecDeque<Trick>,
     /// The reported durability of the stream.
-    pub durable: Option<bool>,
+    pub durable: bool,
     /// Sequence numbers are tracked; otherwise they are refused.
     pub keeps_producers: bool,
     pub producers: Producers,
@@ -164,26 +156,17 @@ pub struct State {
     pub next_id: u64,
     pub caches: Caches,
     pub requests: Requests,
-    pub groups: groups::Groups,
     pub commits: commits::Commits,
 }
 
 impl State {
     fn new(shards: u32) -> Self {
-        let features = Features::KNOWN
-            .union(Features::CORE_HINTS)
-            .union(Features::POSITIONS)
-            .union(Features::BINARY_MESSAGES)
-            .union(Features::LISTINGS)
-            .without(Features::TOPOLOGY)
-            .without(Features::IDEMPOTENT_PRODUCER);
         Self {
             tokens: HashSet::from([TOKEN.to_owned()]),
             auths: Vec::new(),
-            flags: Flags(0x1fff),
-            features,
+            features: Features::KNOWN | Features::SDK | Features::METADATA_ENABLED | Features::QUEUES_ENABLED,
             window: 32,
-            bundle_window: BUNDLE_WINDOW.get(),
+            bundle_window: BUNDLE_WINDOW,
             bundles: Vec::new(),
             plain_frames: Vec::new(),
             stalled: HashSet::new(),
@@ -192,6 +175,7 @@ impl State {
             aims: Vec::new(),
             draining: false,
             stream_known: true,
+            failed_lookups: 0,
             shards,
             mapping: KeyMapping::JumpHash,
             owner: None,
@@ -200,12 +184,10 @@ impl State {
             records: vec![Vec::new(); shards as usize],
             held_from: 0,
             boot: None,
-            reports_offsets: true,
-            keys_events: false,
             ack_timing: AckTiming::Prompt,
             refuse_next: VecDeque::new(),
             tricks: VecDeque::new(),
-            durable: None,
+            durable: false,
             keeps_producers: true,
             producers: Producers::default(),
             producer_inits: 0,
@@ -226,15 +208,18 @@ impl State {
             next_id: 1,
             caches: Caches::new(shards),
             requests: Requests::default(),
-            groups: groups::Groups::default(),
             commits: commits::Commits::default(),
         }
     }
 
     /// Serves a stream on disk and the producers that publish to it.
     pub fn serve_durable(&mut self) {
-        self.features = self.features.union(Features::IDEMPOTENT_PRODUCER);
-        self.durable = Some(true);
+        self.durable = true;
+    }
+
+    /// Leaves no room for bundles, so that every shard gets a stream of its own, as it does under heavy load.
+    pub fn force_own_streams(&mut self) {
+        self.bundle_window.bytes = 0;
     }
 
     pub fn record_count(&self) -> usize {

@@ -1,16 +1,18 @@
 //! How the test broker handles data requests: injected faults, held responses, and a record of what it saw.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
+use std::num::NonZeroU64;
+use std::time::Duration;
 
 use felix_sdk::ErrorCode;
-use felix_wire::client::{CacheOk, Error, Message, NotLeader};
+use felix_wire::client::{CacheOk, Error, GroupRecords, Message, NotLeader, WriteTag};
 use felix_wire::error_code::{ErrorDetail, RetryClass};
 use felix_wire::frame::Frame;
 use felix_wire::id::{Generation, RequestId};
 use quinn::SendStream;
 
 use super::session::{No, Outcome, Session, write};
-use super::{caches, commits, groups};
+use super::{State, caches, commits};
 
 /// A fault to inject for one request.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,8 +47,10 @@ pub struct Requests {
     pub waiting_most_on_one: usize,
     /// Names of the requests that were read.
     pub seen: Vec<String>,
-    /// How many of them came in their binary form.
-    pub binary: usize,
+    /// The shard of each poll that took over claims.
+    pub reclaims: Vec<u32>,
+    /// The latest sequence number of each cache writer, and the response to it.
+    writes: HashMap<NonZeroU64, (u64, Message<'static>)>,
     /// Every request is answered `not_leader`, pointing here.
     pub leader: Option<(String, String)>,
 }
@@ -71,19 +75,54 @@ pub fn request_id(message: &Message<'_>) -> Option<RequestId> {
         Message::StreamRead(m) => Some(m.request_id),
         Message::OffsetForTime(m) => Some(m.request_id),
         Message::GroupPoll(m) => Some(m.request_id),
-        Message::GroupAck(m)
-        | Message::GroupDeadLetter(m)
-        | Message::GroupDiscard(m)
-        | Message::GroupRedrive(m) => Some(m.request_id),
+        Message::GroupAck(m) => Some(m.request_id),
         Message::GroupNack(m) => Some(m.request_id),
-        Message::GroupExtend(m) => Some(m.request_id),
-        Message::GroupSeek(m) => Some(m.request_id),
-        Message::GroupList(m) => Some(m.request_id),
-        Message::GroupDeadLetters(m) | Message::GroupDescribe(m) | Message::GroupDelete(m) => {
-            Some(m.request_id)
-        }
         _ => None,
     }
+}
+
+/// Removes the tag of a cache write from its frame.
+pub fn untag(mut frame: Frame) -> (Frame, Option<WriteTag>) {
+    let mut payload = &frame.payload[..];
+    let tag = WriteTag::take(&mut payload);
+    frame.payload = frame.payload.slice_ref(payload);
+    (frame, tag)
+}
+
+/// Applies a request. A group never has a record, and accepts every settlement.
+fn apply(s: &mut State, message: &Message<'_>, request_id: RequestId) -> Result<Message<'static>, No> {
+    match message {
+        Message::Commit(_) | Message::StateGet(_) if !s.durable => Err(commits::not_durable()),
+        Message::GroupPoll(_) => {
+            Ok(Message::GroupRecords(GroupRecords { annotated: false, records: Vec::new(), request_id }))
+        }
+        Message::GroupAck(_) | Message::GroupNack(_) => Ok(Message::CacheOk(CacheOk { request_id })),
+        _ => commits::respond(s, message)
+            .or_else(|| caches::respond(s, message))
+            .expect("a request that is served"),
+    }
+}
+
+/// Applies a request, unless its tag shows that it was applied before.
+fn apply_once(
+    s: &mut State,
+    message: &Message<'_>,
+    id: RequestId,
+    tag: Option<WriteTag>,
+) -> Result<Message<'static>, No> {
+    let Some(WriteTag { writer, sequence, .. }) = tag else { return apply(s, message, id) };
+    let mut response = match s.requests.writes.remove(&writer) {
+        Some((latest, response)) if latest == sequence => response,
+        _ => apply(s, message, id)?,
+    };
+    match &mut response {
+        Message::CacheOk(ok) => ok.request_id = id,
+        Message::CacheValue(value) => value.request_id = Some(id),
+        Message::CacheConditionResult(result) => result.request_id = id,
+        other => panic!("only cache writes have tags: {other:?}"),
+    }
+    s.requests.writes.insert(writer, (sequence, response.clone()));
+    Ok(response)
 }
 
 /// It is about the stream, not about a cache.
@@ -118,15 +157,24 @@ impl Session {
         }
     }
 
-    pub async fn respond_to_held(&self, held: &mut VecDeque<Frame>, send: &mut SendStream) -> Outcome<()> {
-        while let Some(frame) = held.pop_front() {
+    pub async fn respond_to_held(
+        &self,
+        held: &mut VecDeque<(Frame, Option<WriteTag>)>,
+        send: &mut SendStream,
+    ) -> Outcome<()> {
+        while let Some((frame, tag)) = held.pop_front() {
             self.state.change(|s| s.requests.waiting -= 1);
-            self.data(&Message::decode_frame(&frame)?, send).await?;
+            self.data(&Message::decode_frame(&frame)?, tag, send).await?;
         }
         Ok(())
     }
 
-    pub async fn data(&self, message: &Message<'_>, send: &mut SendStream) -> Outcome<()> {
+    pub async fn data(
+        &self,
+        message: &Message<'_>,
+        tag: Option<WriteTag>,
+        send: &mut SendStream,
+    ) -> Outcome<()> {
         let id = request_id(message).expect("a request about data");
         let (trick, leader) = self.state.change(|s| {
             s.requests.seen.push(message.type_name().to_owned());
@@ -134,7 +182,7 @@ impl Session {
         });
         if let Some((node_id, addr)) = leader {
             let addr = Some(addr.into());
-            let leader = NotLeader { node_id: node_id.into(), addr, generation: Generation(1) };
+            let leader = NotLeader { node_id: node_id.into(), addr, generation: Generation(2) };
             return write(send, &Message::NotLeader(leader)).await;
         }
         match trick {
@@ -153,18 +201,10 @@ impl Session {
             return write(send, &coded(ErrorCode::NotFound, None, None)).await;
         }
         if let Message::GroupPoll(poll) = message {
-            return self.poll(poll, send).await;
+            self.state.change(|s| s.requests.reclaims.extend(poll.reclaim.then_some(poll.shard.get())));
+            tokio::time::sleep(Duration::from_millis(poll.wait_ms)).await;
         }
-        let response = self.state.change(|s| {
-            let durable = s.durable != Some(false);
-            let commit = matches!(message, Message::Commit(_) | Message::StateGet(_));
-            if commit && !durable {
-                return Some(Err(commits::not_durable()));
-            }
-            let response = groups::respond(s, message).or_else(|| commits::respond(s, message));
-            response.or_else(|| caches::respond(s, message))
-        });
-        let response = response.expect("a request that is served");
+        let response = self.state.change(|s| apply_once(s, message, id, tag));
         match trick {
             Some(RequestTrick::ApplyAndCut) => return self.cut(),
             Some(RequestTrick::Swallow) => return Ok(()),

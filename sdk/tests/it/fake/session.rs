@@ -6,22 +6,26 @@ use std::collections::VecDeque;
 
 use bytes::BytesMut;
 use felix_sdk::{Bytes, CoreId, ErrorCode, Offset, shard_for};
-use felix_wire::client::bundle;
+use felix_wire::client::group::details::{self, Details, DetailsRequest};
+use felix_wire::client::group::jobs::{JobsResponse, ListedDeadLetter};
+use felix_wire::client::group::status::{self, Body};
+use felix_wire::client::timed::{self, Run};
 use felix_wire::client::{
     AckCode, AckOutcome, AuthOk, BinaryPublish, Broker, CacheShardsView, CursorErrorReason, Error,
-    EventBatch, EventStreamHello, Form, Message, NotLeader, ProducerInitOk, PublishAck, PublishRefused,
+    EventStreamHello, Extension, Form, Message, NotLeader, ProducerInitOk, PublishAck, PublishRefused,
     Records, RefusalReason, ShardKind, ShardMoved, ShardOwner, ShardOwnersView, StartPosition, StreamDeleted,
     StreamShardsView, Subscribe, SubscribeCursorError, Subscribed, SubscriptionLagged, TopologyView,
     encode_ok,
 };
+use felix_wire::client::{annotated, bundle};
 use felix_wire::error_code::ErrorDetail;
-use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 use felix_wire::id::{Generation, ProducerId, RequestId, Sequence, ShardIndex, SubscriptionId};
 use quinn::{Connection, Endpoint, RecvStream, SendStream, VarInt};
+use serde_json::json;
 
-use super::requests::is_data;
+use super::requests::{is_data, untag};
 use super::{AckTiming, Ending, SeenPublish, Shared, State, TENANT, Trick};
 
 /// Any failure ends the stream it happened on.
@@ -113,8 +117,11 @@ impl Publish {
     fn read(frame: &Frame, width: Option<(u32, felix_sdk::KeyMapping)>) -> Outcome<Vec<Publish>> {
         let number = |(producer, sequence): (ProducerId, Sequence)| (producer.get(), sequence.get());
         let Some((head, batches)) = bundle::open(frame).transpose()? else {
-            let BinaryPublish { key, acked, producer, records, .. } =
-                BinaryPublish::decode(frame.flags, &frame.payload)?;
+            let inner = annotated::inner(frame);
+            let BinaryPublish { key, acked, producer, records, .. } = match &inner {
+                Some(inner) => annotated::decode_publish(inner)?,
+                None => BinaryPublish::decode(frame.flags, &frame.payload)?,
+            };
             let (request, key) = (acked.map(|(request, _)| request), key.map(Bytes::copy_from_slice));
             let (routed, number) = (key.is_some(), producer.map(number));
             return Ok(vec![Publish { request, shard: None, key, width, routed, number, records }]);
@@ -152,12 +159,10 @@ impl Session {
             send.finish()?;
             return Ok(());
         }
-        if self.state.lock().features.contains(Features::BINARY_MESSAGES) {
-            frames.reader.take_binary_messages();
-        }
+        frames.reader.take_binary_messages();
         let mut width = None;
         let mut owed: Vec<Owed> = Vec::new();
-        let mut held: VecDeque<Frame> = VecDeque::new();
+        let mut held = VecDeque::new();
         loop {
             let frame = tokio::select! {
                 frame = frames.next() => match frame? {
@@ -177,7 +182,8 @@ impl Session {
             let form = if frame.flags == Flags::BINARY_MESSAGE.bits() { Form::Binary } else { Form::Json };
             FORM.with(|last| last.set(form));
             let is_bundle = bundle::is_bundle(frame.flags, &frame.payload);
-            if is_bundle || form == Form::Json && frame.flags != 0 {
+            let flags = Flags(annotated::inner(&frame).map_or(frame.flags, |inner| inner.flags));
+            if is_bundle || flags.contains(Flags::PUBLISH_BATCH) {
                 let path = (self.connection.stable_id(), send.id());
                 self.state
                     .change(|s| if is_bundle { s.bundles.push(path) } else { s.plain_frames.push(path) });
@@ -187,18 +193,22 @@ impl Session {
                 }
                 continue;
             }
-            if form == Form::Binary {
-                self.state.change(|s| s.requests.binary += 1);
-            }
+            let (frame, tag) = untag(frame);
             match Message::decode_frame(&frame)? {
                 Message::PublishWidth(declared) => width = Some((declared.shards, declared.routing)),
                 Message::Subscribe(subscribe) => self.subscribe(subscribe, &mut send).await?,
                 Message::CacheWatch(watch) => self.watch(watch, &mut send).await?,
+                Message::Extension(request) => self.extension(&request, &mut send).await?,
+                Message::CacheGet(_) | Message::CounterAdd(_) | Message::GroupPoll(_)
+                    if form == Form::Json =>
+                {
+                    return Err("the client sends these in their binary form".into());
+                }
                 other if is_data(&other) && self.hold() => {
-                    held.push_back(frame.clone());
+                    held.push_back((frame.clone(), tag));
                     self.holding(held.len());
                 }
-                other if is_data(&other) => self.data(&other, &mut send).await?,
+                other if is_data(&other) => self.data(&other, tag, &mut send).await?,
                 other => self.request(&other, &mut send).await?,
             }
         }
@@ -225,35 +235,49 @@ impl Session {
         }
         let ok = {
             let s = self.state.lock();
-            let offered = auth.features();
-            let common = s.features;
-            let (lo, hi) = common.words(auth.reads_features_hi());
-            let hints = s.cores.filter(|_| offered.contains(Features::CORE_HINTS));
+            let (lo, hi) = s.features.words(true);
             let core = if s.ignore_aim { 0 } else { u16::from(self.aim) };
-            let core = hints.map(|cores| CoreId(core % u16::try_from(cores).expect("few cores")));
+            let core = s.cores.map(|cores| CoreId(core % u16::try_from(cores).expect("few cores")));
             AuthOk {
-                server_flags: s.flags,
+                server_flags: Flags(0x1fff),
                 server_features: Some(lo),
                 server_features_hi: hi,
                 listener_ports: None,
-                publish_window: common.contains(Features::PUBLISH_PIPELINE).then_some(s.window),
-                cores: hints,
+                publish_window: Some(s.window),
+                cores: s.cores,
                 core,
-                bundle_window: s.bundle_window,
-                private_version: auth.common_version(),
+                bundle_window: Some(s.bundle_window),
+                private_version: None,
             }
         };
         write(send, &Message::AuthOk(ok)).await?;
         Ok(true)
     }
 
+    /// Sends no notices of new leaders. Every group has the default settings, and every record is its dead letter.
+    async fn extension(&self, request: &Extension<'_>, send: &mut SendStream) -> Outcome<()> {
+        let Some(id) = request.request_id else { return Ok(()) };
+        if let Some((_, DetailsRequest { jobs, .. })) = status::decode_named(details::NAME, request) {
+            let dead = (0..self.state.lock().record_count() as u64)
+                .map(|offset| ListedDeadLetter { offset: Offset(offset), failure: None });
+            let jobs = jobs.map(|_| JobsResponse::DeadLetters(dead.collect()));
+            return write(send, &Body::new(&Details { jobs, ..Details::default() }).named(details::NAME, id))
+                .await;
+        }
+        if request.name != status::NAME {
+            return Ok(());
+        }
+        let shard = json!({ "start": 0, "visibility_ms": 30_000, "attempts_max": 3, "lost_records": 0, "lost_dead_letters": 0 });
+        write(send, &Body::new(&json!({ "incarnation": 1, "shard": shard })).message(id)).await
+    }
+
     async fn request(&self, message: &Message<'_>, send: &mut SendStream) -> Outcome<()> {
         match message {
             Message::StreamShards(request) => {
-                let (shards, routing, durable) = {
-                    let s = self.state.lock();
-                    (if s.stream_known { s.shards } else { 0 }, s.mapping, s.durable)
-                };
+                let (shards, routing, durable) = self.state.change(|s| {
+                    s.failed_lookups += usize::from(!s.stream_known);
+                    (if s.stream_known { s.shards } else { 0 }, s.mapping, Some(s.durable))
+                });
                 let view = StreamShardsView {
                     compression: None,
                     missing_codec: None,
@@ -327,7 +351,7 @@ impl Session {
             Err(no) => return no.say(request, send).await,
             Ok(base) => base,
         };
-        let offset = self.state.lock().reports_offsets.then_some(base);
+        let offset = Some(base);
         let ack = Owed {
             request,
             offset,
@@ -419,8 +443,8 @@ impl Session {
             let s = self.state.lock();
             let response = Subscribed {
                 subscription_id: id,
-                start_offset: (s.boot.is_none() && s.reports_offsets).then_some(Offset(start)),
-                live_offset: s.reports_offsets.then_some(Offset(s.records[shard as usize].len() as u64)),
+                start_offset: s.boot.is_none().then_some(Offset(start)),
+                live_offset: Some(Offset(s.records[shard as usize].len() as u64)),
                 queue_capacity: None,
                 boot: s.boot,
             };
@@ -473,6 +497,11 @@ impl No {
     }
 }
 
+/// The records without their metadata.
+pub fn values(records: &Records) -> Vec<Bytes> {
+    records.entries().map(|entry| Bytes::copy_from_slice(entry.value.unwrap_or_default())).collect()
+}
+
 /// Appends a publish, unless its producer has sent it before.
 fn store(s: &mut State, publish: &Publish) -> Result<Offset, No> {
     let Publish { width, number, .. } = *publish;
@@ -486,7 +515,7 @@ fn store(s: &mut State, publish: &Publish) -> Result<Offset, No> {
         return Err(No::Code(ErrorCode::StaleWidth, None));
     }
     let shard = publish.shard(s);
-    let records: Vec<_> = publish.records.iter().map(Bytes::copy_from_slice).collect();
+    let records = values(&publish.records);
     s.publishes.push(SeenPublish {
         shard,
         records: records.len(),
@@ -566,61 +595,38 @@ async fn deliver(
     let mut changes = state.changed.subscribe();
     loop {
         changes.borrow_and_update();
-        let (batch, ending) = {
-            let s = state.lock();
-            let log = &s.records[shard as usize];
-            let full = s.empty_from.map_or(log.len(), |from| log.len().min(from as usize));
-            let end = (next as usize + s.event_frame_records).min(full);
-            let ending = s.ending.clone().filter(|(before, _)| id.get() < *before);
-            let records = log.get(next as usize..end).unwrap_or_default().to_vec();
-            let reports_offsets = s.reports_offsets;
-            ((!records.is_empty()).then_some((records, reports_offsets)), ending)
-        };
+        let ending = state.lock().ending.clone().filter(|(before, _)| id.get() < *before);
         if let Some((_, ending)) = ending {
             return end_stream(&mut events, ending, id, next).await;
         }
-        let skip = {
-            let s = state.lock();
-            let end = s.records[shard as usize].len() as u64;
-            s.empty_from.filter(|from| *from == next && *from < end).map(|from| (end, end - from))
-        };
-        if let Some((end, skipped)) = skip {
-            let mut batch = EventBatch::new(Records::from_payloads(std::iter::empty::<&[u8]>()));
-            (batch.base_offset, batch.skipped_before) = (Some(Offset(end)), skipped);
-            let mut out = BytesMut::new();
-            batch.encode_frame(&mut out);
-            events.write_chunk(out.freeze()).await?;
-            next = end;
-            continue;
-        }
-        let Some((records, reports_offsets)) = batch else {
+        let Some((frame, end)) = next_frame(&state.lock(), shard, next) else {
             tokio::select! {
                 changed = changes.changed() => changed?,
                 _ = events.stopped() => return Ok(()),
             }
             continue;
         };
-        let is_keyed = state.lock().keys_events;
-        let keyed = records.iter().map(|record| felix_wire::client::Entry {
-            key: Some(record),
-            ..felix_wire::client::Entry::plain(record)
-        });
-        let mut batch = EventBatch::new(if is_keyed {
-            Records::from_entries(keyed)
-        } else {
-            Records::from_payloads(&records)
-        });
-        batch.base_offset = reports_offsets.then_some(Offset(next));
-        next += records.len() as u64;
-        let mut out = BytesMut::new();
-        match is_keyed {
-            true => felix_wire::client::annotated::wrap(&mut out, 0, |out| batch.encode_frame(out)),
-            false => batch.encode_frame(&mut out),
-        }
-        let bytes = out.len();
-        events.write_chunk(out.freeze()).await?;
+        let bytes = frame.len();
+        events.write_chunk(frame).await?;
         state.change(|s| s.event_bytes_written += bytes);
+        next = end;
     }
+}
+
+/// The timed frame that starts at `next`, and its end; `None` at the end of the log.
+fn next_frame(s: &State, shard: u32, next: u64) -> Option<(Bytes, u64)> {
+    let log = &s.records[shard as usize];
+    let (start, full) = (next as usize, s.empty_from.map_or(log.len(), |from| from as usize));
+    let used = log.get(start..full.min(start + s.event_frame_records)).unwrap_or_default();
+    let end = if used.is_empty() { log.len() } else { start + used.len() } as u64;
+    let (records, mut out) = (Records::from_payloads(used), BytesMut::new());
+    let run = Run { base: Offset(next), count: records.count(), skipped: 0, appended_ms: 1 };
+    let body = timed::Body::plain(false, records.encoded_len());
+    (next < end).then(|| {
+        timed::encode_head(&mut out, Offset(next)..Offset(end), (run.count > 0).then_some(run), body);
+        out.extend_from_slice(records.bytes());
+        (out.freeze(), end)
+    })
 }
 
 async fn end_stream(events: &mut SendStream, ending: Ending, id: SubscriptionId, next: u64) -> Outcome<()> {
