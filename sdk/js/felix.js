@@ -106,11 +106,9 @@ export class Felix {
   async add(cache, key, delta, options) {
     const { id: given, signal } = known("add", options, "id", "signal");
     const id = wellFormed(`${given ?? randomId()}`);
-    // An older gateway takes the id only as a header.
-    const [inHeaders, inBody] = /^[!-~]{1,120}$/.test(id) ? [{ "idempotency-key": id }, {}] : [{}, { id }];
     const path = pathOf("caches", cache, "counters", key);
-    const body = JSON.stringify({ delta: `${BigInt(delta)}`, ...inBody });
-    return BigInt((await this.#send({ method: "POST", path, body, headers: inHeaders, signal }, true)).value);
+    const body = JSON.stringify({ delta: `${BigInt(delta)}`, id });
+    return BigInt((await this.#send({ method: "POST", path, body, signal }, true)).value);
   }
 
   /** @type {Api.Felix["counter"]} */
@@ -181,8 +179,6 @@ export class Felix {
     for await (const { event, data } of this.#reconnect(open, this.#options.retryMs, signal)) {
       if (event === "start") {
         missing = data.current_values;
-        const message = "this gateway does not report when a watch has all current values; upgrade the gateway";
-        if (missing === undefined) throw new FelixError({ message, code: "not_supported", outcome: "not_written" });
         yield { type: "reset" };
         if (missing === 0) yield { type: "ready" };
       } else if (!event) {
@@ -225,12 +221,12 @@ export class Felix {
   async *#records(path, cursor, filter, { signal, onConnect, onCursor }) {
     const open = () => {
       const headers = { accept: "text/event-stream; ids=shard", "last-event-id": cursor.text() ?? "" };
-      return this.#filtered({ method: "GET", path, headers, signal }, filter.query());
+      return this.#events({ method: "GET", path: path + filter.query(), headers, signal });
     };
     for await (const { event, id, data } of this.#reconnect(open, undefined, signal)) {
       if (id) cursor.advance(id);
       const record = event ? undefined : decodeRecord(data);
-      // The gateway may have applied only some of the conditions, or none.
+      // The query cannot express every condition.
       if (record && filter.matches(record)) {
         this.#stats.received++;
         yield record;
@@ -244,16 +240,6 @@ export class Felix {
       }
       // The next connection gets a status that shows whether any other failure is permanent.
       if (event === "failure" && data.code === "position_gone") throw new FelixError({ ...data, status: 410 });
-    }
-  }
-
-  /** Returns all records if the gateway is too old to filter them. @param {Call} call @param {string} query */
-  async *#filtered(call, query) {
-    try {
-      yield* this.#events({ ...call, path: call.path + query });
-    } catch (error) {
-      if (!(error instanceof FelixError && error.status === 400 && /unknown field/.test(error.message))) throw error;
-      yield* this.#events(call);
     }
   }
 
@@ -316,8 +302,7 @@ export class Felix {
           /** @type {Promise<unknown>} */
           let alone = Promise.resolve();
           for (const polled of records) {
-            // An older gateway cannot tell a crash from a nack.
-            const isSuspect = polled.run_alone ?? (polled.last_attempt && polled.attempt > 1);
+            const isSuspect = polled.run_alone;
             const turn = isSuspect ? Promise.all(running) : alone;
             const run = this.#run(queue, polled, handler, turn).catch(this.#options.onError);
             running.add(run);
@@ -371,11 +356,7 @@ export class Felix {
     const { verb, fields = {}, counter } = settlement;
     const late = deadlineAfter(stopping, SETTLE_AT_STOP_MS, `the worker stopped before a job's ${verb} was confirmed`);
     try {
-      await send(verb, fields, late.signal).catch((refusal) => {
-        if (verb !== "nack" || refusal.status !== 400) throw refusal;
-        // An older gateway takes no reason.
-        return send(verb, { ...fields, reason: undefined }, late.signal);
-      });
+      await send(verb, fields, late.signal);
       this.#stats[counter]++;
     } catch (error) {
       this.#stats[error instanceof FelixError && error.status === 409 ? "lost" : "unsettled"]++;

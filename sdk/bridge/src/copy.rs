@@ -25,7 +25,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::audit::{Event, Intent, Receipt, Trail, sha256};
 use super::checkpoint::{Checkpoint, ORIGIN_HEADER, cycle, offset_in};
-use super::due::{AppendTimes, is_timing};
+use super::due::{due_ms, is_timing};
 use super::link::Link;
 use super::monitor::Live;
 use super::side::{DESTINATION, SOURCE};
@@ -92,7 +92,6 @@ struct Reader {
     /// When a batch may leave without being full.
     due: Instant,
     capacity: usize,
-    append_times: AppendTimes,
 }
 
 struct Batch {
@@ -235,13 +234,7 @@ impl Copier {
         let options = source.cluster.bulk.subscribe(&pair.source).shards(Shards::One(self.shard));
         let options = options.from(Start::Offset(Offset(from))).incarnation(Some(source.stream.incarnation));
         let subscription = step(SOURCE, options.buffer_bytes(READ_BUFFER_BYTES).open()).await?;
-        Ok(Reader {
-            subscription,
-            held: None,
-            due: Instant::now(),
-            capacity: 0,
-            append_times: AppendTimes::default(),
-        })
+        Ok(Reader { subscription, held: None, due: Instant::now(), capacity: 0 })
     }
 
     /// Sends each batch once its intent is stored, without waiting for the previous ack.
@@ -348,9 +341,7 @@ impl Reader {
                 Item::Event(event) => {
                     let (entry, offset) =
                         (self.subscription.entry_of(event), event.offset.unwrap_or_default().0);
-                    let appended_at = self.subscription.appended_at();
-                    let due_ms =
-                        self.append_times.due_ms(&entry, appended_at, &link.source, shard, offset).await?;
+                    let due_ms = due_ms(&entry, self.subscription.appended_at());
                     let mut has_returned = false;
                     headers.clear();
                     for (name, value) in

@@ -61,16 +61,10 @@ impl End {
         End::new(cluster, &info, stream)
     }
 
-    /// Its current settings. An older control plane reports neither the tier nor the brokers' defaults.
+    /// Its current settings.
     pub async fn settings(&self) -> Outcome<StreamView> {
-        let get = async |part| {
-            let route = ["namespaces", &self.stream.namespace, "streams", &self.stream.stream, part];
-            self.cluster.call(&route, |api, path| api.get::<StreamView>(path)).await
-        };
-        let view = match get("settings").await {
-            Err(failure) if failure.kind == Kind::NotFound => get("layout").await?,
-            view => view?,
-        };
+        let route = ["namespaces", &self.stream.namespace, "streams", &self.stream.stream, "settings"];
+        let view = self.cluster.call(&route, |api, path| api.get::<StreamView>(path)).await?;
         match view.stream.incarnation == self.stream.incarnation {
             true => Ok(view),
             false => Err(Failure::other(format!("the {} stream was replaced", self.cluster.role))),

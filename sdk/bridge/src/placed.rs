@@ -120,8 +120,8 @@ impl Target<'_> {
                 let position = info.committed.map(Offset::get);
                 // A delayed record is owed too, although no consumer has seen it.
                 let export = ProgressRequest::Export { from: position.unwrap_or(0) };
-                let progress = if info.owed > 0 { group.progress(info.shard, export).await? } else { None };
-                let has_retries = progress.is_some_and(|progress| !progress.retries.is_empty());
+                let has_retries =
+                    info.owed > 0 && !group.progress(info.shard, export).await?.retries.is_empty();
                 shards.insert(info.shard, Found { position, has_claims: info.in_flight > 0, has_retries });
             }
         }

@@ -103,8 +103,6 @@ pub struct PubArgs {
 /// How to read the input, where to show progress through it, and when to stop early.
 struct Input {
     layout: Layout,
-    /// See [`MetadataArgs::template`].
-    template: Option<Record>,
     progress: ProgressBar,
     interrupted: Interrupt,
 }
@@ -144,14 +142,13 @@ impl PubArgs {
             connect_with(Client::builder().congestion_control(self.congestion_control), settings).await?;
         let publisher =
             Named::stream(&self.stream, settings).run_request(&client, self.open(&client)).await?;
-        let template = self.metadata.template(&client).await?;
         let started = Instant::now();
         let progress = self.progress();
         let (failing, failed) = watch::channel(false);
         let interrupt = interrupt::first()?;
         let (receipts, settling) = Receipts::start(failing, interrupt.clone());
         let mut summary = Summary::default();
-        let input = Input { layout, template, progress: progress.clone(), interrupted: interrupt.clone() };
+        let input = Input { layout, progress: progress.clone(), interrupted: interrupt.clone() };
         let sent = self.send_all(&publisher, receipts, failed, input, &mut summary).await;
         summary.idempotent = publisher.is_idempotent();
         let shards = publisher.shard_count();
@@ -218,7 +215,7 @@ impl PubArgs {
         publisher: &Publisher,
         receipts: Receipts,
         mut failed: watch::Receiver<bool>,
-        Input { layout, mut template, progress, mut interrupted }: Input,
+        Input { layout, progress, mut interrupted }: Input,
         summary: &mut Summary,
     ) -> Outcome {
         let framing_bytes = match layout.syntax {
@@ -227,6 +224,7 @@ impl PubArgs {
             _ => 1,
         };
         let started = Instant::now();
+        let mut template = self.metadata.template();
         let mut pace = self.rate.map(Pace::new);
         // One send for many records saves a receipt and a thread wakeup for each.
         let joins = self.metadata.is_empty() && pace.is_none() && self.batch.is_none() && !self.spread;
@@ -262,7 +260,7 @@ impl PubArgs {
                 summary.has_keys |= run[0].key.is_some() || self.metadata.has_ids();
                 let (count, bytes) =
                     (run.len() as u64, run.iter().map(|record| record.payload.len() as u64).sum::<u64>());
-                let receipt = self.send(publisher, run, template.as_mut(), &mut failed).await?;
+                let receipt = self.send(publisher, run, &mut template, &mut failed).await?;
                 summary.sent += count;
                 summary.bytes += if self.metadata.null { 0 } else { bytes };
                 progress.inc(bytes + count * framing_bytes);
@@ -280,7 +278,7 @@ impl PubArgs {
         &self,
         publisher: &Publisher,
         run: &mut [source::Record],
-        template: Option<&mut Record>,
+        template: &mut Record,
         failed: &mut watch::Receiver<bool>,
     ) -> Outcome<Option<Receipt>> {
         let send = async {
@@ -290,9 +288,8 @@ impl PubArgs {
                 [record] => take(record),
                 _ => return publisher.send_batch(run.iter_mut().map(take).collect(), key).await,
             };
-            let Some(record) = template else { return publisher.send(payload, key).await };
-            (record.value, record.key) = ((!self.metadata.null).then_some(payload), key);
-            publisher.send_record(record).await
+            (template.value, template.key) = ((!self.metadata.null).then_some(payload), key);
+            publisher.send_record(template).await
         };
         tokio::select! {
             biased;

@@ -15,7 +15,6 @@ use bytes::Bytes;
 use felix_wire::client::{
     CacheCondition, CacheDelete, CacheDeleteIf, CacheGet, CachePut, CachePutIf, Message, ShardKind,
 };
-use felix_wire::features::Features;
 use felix_wire::id::RequestId;
 use felix_wire::limits::KEY_LEN_MAX;
 
@@ -32,8 +31,7 @@ use crate::request::{Call, Place, Read, Repeat, RequestError};
 pub struct Entry {
     /// The value.
     pub value: Bytes,
-    /// Changes with every write to the key, and does not repeat if the cache is recreated. It is `None`
-    /// if the broker does not report versions.
+    /// Changes with every write to the key, and does not repeat if the cache is recreated. It is always set.
     pub version: Option<u64>,
 }
 
@@ -58,7 +56,7 @@ pub struct Conditional {
 /// A handle to a cache. Clones share their state.
 ///
 /// If the response to a write is lost, the write is retried for up to a minute. It is applied once and returns its first
-/// result. In a cluster that has not finished its upgrade, the outcome is unknown instead.
+/// result.
 ///
 /// ```no_run
 /// # async fn example(client: felix_sdk_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -101,7 +99,7 @@ impl Cache {
     /// # Errors
     /// See [`RequestError`]. A key over 65,535 bytes is `Invalid`.
     pub async fn get(&self, key: &str) -> Result<Option<Entry>, RequestError> {
-        let call = self.call("cache_get", Features::NONE, key, Repeat::Read).await?;
+        let call = self.call("cache_get", key).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheGet(CacheGet { tenant_id, namespace, cache, key, request_id: Some(id) })
@@ -142,7 +140,7 @@ impl Cache {
         ttl: impl Into<Option<Duration>>,
     ) -> Result<(), RequestError> {
         let (value, ttl_ms) = (value.into(), ttl_ms(ttl.into())?);
-        let call = self.call("cache_put", Features::NONE, key, Repeat::Twice).await?;
+        let call = self.call("cache_put", key).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             let (value, request_id) = (value.clone(), Some(id));
@@ -182,7 +180,7 @@ impl Cache {
         condition: Condition,
     ) -> Result<Conditional, RequestError> {
         let (value, ttl_ms) = (value.into(), ttl_ms(ttl.into())?);
-        let call = self.call("cache_put_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
+        let call = self.call("cache_put_if", key).await?;
         let condition = match condition {
             Condition::Absent => CacheCondition::Absent,
             Condition::Version(version) => CacheCondition::Version(version),
@@ -218,7 +216,7 @@ impl Cache {
     /// # Cancellation
     /// As [`Cache::put`].
     pub async fn delete(&self, key: &str) -> Result<Option<Bytes>, RequestError> {
-        let call = self.call("cache_delete", Features::CACHE_DELETE, key, Repeat::Twice).await?;
+        let call = self.call("cache_delete", key).await?;
         let message = |id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDelete(CacheDelete { tenant_id, namespace, cache, key, request_id: Some(id) })
@@ -252,7 +250,7 @@ impl Cache {
     /// # Cancellation
     /// As [`Cache::put`].
     pub async fn delete_if(&self, key: &str, version: u64) -> Result<Conditional, RequestError> {
-        let call = self.call("cache_delete_if", Features::CACHE_CONDITIONAL, key, Repeat::Twice).await?;
+        let call = self.call("cache_delete_if", key).await?;
         let message = |request_id| {
             let (tenant_id, namespace, cache, key) = self.names(key);
             Message::CacheDeleteIf(CacheDeleteIf { tenant_id, namespace, cache, key, version, request_id })
@@ -293,29 +291,20 @@ impl Cache {
         self.place.shard_count().await
     }
 
-    /// Sends a write, with a tag if the cluster accepts that.
+    /// Sends a write with a tag, which makes it safe to retry.
     async fn write<'m, T: Send + 'static>(
         &self,
-        mut call: Call,
+        call: Call,
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<T, RequestError> {
         let writer = self.place.shared().identity.writers.take();
-        if let Some(writer) = &writer {
-            (call.repeat, call.needs) = (Repeat::Tagged(writer.tag), call.needs.union(Features::QUEUES));
-        }
-        self.place.send(call, message, read).await
+        self.place.send(Call { repeat: Repeat::Tagged(writer.tag), ..call }, message, read).await
     }
 
-    async fn call(
-        &self,
-        what: &'static str,
-        needs: Features,
-        key: &str,
-        repeat: Repeat,
-    ) -> Result<Call, RequestError> {
+    async fn call(&self, what: &'static str, key: &str) -> Result<Call, RequestError> {
         check_key(key)?;
-        Ok(Call::new(what, needs, self.place.shard_of(key.as_bytes()).await?, repeat))
+        Ok(Call::new(what, self.place.shard_of(key.as_bytes()).await?, Repeat::Read))
     }
 
     fn names<'a>(&'a self, key: &'a str) -> (Cow<'a, str>, Cow<'a, str>, Cow<'a, str>, Cow<'a, str>) {

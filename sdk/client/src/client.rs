@@ -17,7 +17,6 @@ use std::task::Poll;
 use std::time::Duration;
 
 use felix_wire::error_code::ErrorCode;
-use felix_wire::features::Features;
 use felix_wire::id::CoreId;
 use tokio::time::Instant;
 
@@ -164,7 +163,6 @@ pub(crate) struct Shared {
     pub(crate) codec_warning: Once,
     status: status::Status,
     closed: AtomicBool,
-    stores_headers: AtomicBool,
 }
 
 struct Brokers {
@@ -209,18 +207,7 @@ impl Shared {
             codec_warning: Once::new(),
             status: status::Status::new(on_event),
             closed: AtomicBool::new(false),
-            stores_headers: AtomicBool::new(false),
         })
-    }
-
-    /// Whether a connection has shown that the cluster stores record metadata, which is never disabled again.
-    pub(crate) fn stores_headers(&self) -> bool {
-        if self.stores_headers.load(Ordering::Relaxed) {
-            return true;
-        }
-        let is_enabled = |link: &Arc<Link>| link.granted().features.contains(Features::METADATA_ENABLED);
-        let stores = self.live_links().iter().any(is_enabled);
-        self.stores_headers.fetch_or(stores, Ordering::Relaxed) || stores
     }
 
     /// `name` with its namespace.
@@ -555,5 +542,5 @@ async fn keep_identity_fresh(shared: Weak<Shared>) {
 
 /// Whether a connection failed although the broker may be reachable, so that another broker would not help.
 fn is_refusal(error: &Error) -> bool {
-    matches!(error, Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. })
+    matches!(error, Error::Auth(_) | Error::Token { .. } | Error::NoStream { .. } | Error::NotServed { .. })
 }

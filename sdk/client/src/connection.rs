@@ -1,7 +1,8 @@
 //! One identity's link to one broker, over a connection that it may share. Scope: per identity and connection.
 //! Owns: the capabilities that the broker granted, and the identity's request streams.
 //! Invariants: every stream starts with `auth`, and nothing else is written before the response; every wait has a
-//! deadline; a refused token is replaced once, on a new stream.
+//! deadline; a refused token is replaced once, on a new stream; a broker older than 0.1.3 is refused here, so no other
+//! module has to allow for one.
 //! Not here: choosing a broker and reconnecting (`broker`).
 
 mod conn;
@@ -19,7 +20,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use felix_wire::client::bundle::BundleWindow;
-use felix_wire::client::{Auth, Error as WireError, Form, Message};
+use felix_wire::client::{Auth, AuthOk, Error as WireError, Message};
 use felix_wire::compression::Codec;
 use felix_wire::error_code::{ErrorCode, ErrorDetail, RetryClass};
 use felix_wire::features::Features;
@@ -48,14 +49,18 @@ pub(crate) use stream::{AuthedStream, FrameRecv};
 /// Binary layouts this client reads: all but publisher, which annotated frames carry, and append time.
 const CLIENT_FLAGS: Flags = Flags(0x1fff);
 
-/// Requests and responses this client understands, with the private hints of our own brokers.
-fn client_features() -> Features {
-    Features::KNOWN
-        .without(Features::ACK_ON_COMMIT)
-        .without(Features::GROUP_PUBLISHER)
-        .union(Features::SDK)
-        .union(Codec::available())
-}
+/// Requests and responses this client understands.
+const CLIENT_FEATURES: Features = Features::KNOWN
+    .without(Features::ACK_ON_COMMIT)
+    .without(Features::GROUP_PUBLISHER)
+    .union(Features::SDK)
+    .union(Codec::available());
+
+/// The private bits that every broker since 0.1.3 announces.
+const REQUIRED_FEATURES: Features = Features::SDK.without(Features::BACKLOG_SAFE);
+
+const BROKER_TOO_OLD: Error =
+    Error::NotServed { what: "this client; upgrade the broker to version 0.1.3 or later" };
 
 /// The client's timeouts.
 #[derive(Debug, Clone, Copy)]
@@ -106,15 +111,12 @@ impl Identity {
 
 /// The capabilities that a broker reported in `auth_ok`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Granted {
-    /// Binary layouts the broker reads.
-    pub(crate) flags: Flags,
-    /// Requests it serves.
-    pub features: Features,
-    /// Publishes allowed in flight per stream, if the broker responds in order.
-    pub(crate) publish_window: Option<u32>,
-    /// Set if the broker reads publish bundles.
-    pub(crate) bundle_window: Option<BundleWindow>,
+pub(crate) struct Granted {
+    /// Brokers differ in their codecs, in whether they have logs, and in whether they share connections.
+    pub(crate) features: Features,
+    /// Publishes allowed in flight per stream.
+    pub(crate) publish_window: u32,
+    pub(crate) bundle_window: BundleWindow,
     /// The broker's core count, if reported.
     pub(crate) cores: Option<u32>,
     /// The core that this connection is on, if reported.
@@ -122,25 +124,24 @@ pub struct Granted {
 }
 
 impl Granted {
-    /// The capabilities assumed of a broker that responds with a plain `ok`.
-    const SILENT: Self = Self {
-        flags: Flags::UNANNOUNCED,
+    /// Before the response to `auth`.
+    const NOTHING: Self = Self {
         features: Features::NONE,
-        publish_window: None,
-        bundle_window: None,
+        publish_window: 0,
+        bundle_window: BundleWindow { batches: 0, bytes: 0 },
         cores: None,
         core: None,
     };
 
-    /// The encoding for requests that have both a binary and a JSON form.
-    pub(crate) fn form(&self) -> Form {
-        if self.features.contains(Features::BINARY_MESSAGES) { Form::Binary } else { Form::Json }
-    }
-
-    /// # Errors
-    /// [`Error::NotServed`] naming `what` when the bit is missing.
-    pub fn require(&self, bit: Features, what: &'static str) -> Result<(), Error> {
-        if self.features.contains(bit) { Ok(()) } else { Err(Error::NotServed { what }) }
+    /// `None` for a broker that is older than 0.1.3.
+    fn of(ok: &AuthOk) -> Option<Self> {
+        Some(Self {
+            features: Some(ok.features()).filter(|features| features.contains(REQUIRED_FEATURES))?,
+            publish_window: ok.publish_window?,
+            bundle_window: ok.bundle_window?,
+            cores: ok.cores,
+            core: ok.core,
+        })
     }
 }
 
@@ -222,8 +223,8 @@ impl Link {
             counted: Mutex::new(conn.traffic()),
             conn,
             identity,
-            granted: Granted::SILENT,
-            pools: Pools::new(&Granted::SILENT, false),
+            granted: Granted::NOTHING,
+            pools: Pools::new(false),
             member: None,
             seats: Arc::default(),
             closed: AtomicBool::new(false),
@@ -250,7 +251,7 @@ impl Link {
         if self.number.is_some() && self.granted.features.contains(Features::SHARED_CONNECTIONS) {
             self.share();
         }
-        self.pools = Pools::new(&self.granted, self.is_shared());
+        self.pools = Pools::new(self.is_shared());
         Ok(())
     }
 
@@ -267,7 +268,7 @@ impl Link {
         self.member.is_some()
     }
 
-    pub fn granted(&self) -> &Granted {
+    pub(crate) fn granted(&self) -> &Granted {
         &self.granted
     }
 
@@ -352,8 +353,8 @@ impl Link {
     /// Opens a stream and authenticates it, with one newer token when the first is refused.
     ///
     /// # Errors
-    /// [`Error::Auth`] when the identity is refused, [`Error::Refused`] for any other coded response, else
-    /// transport errors. Nothing but `auth` was written.
+    /// [`Error::Auth`] when the identity is refused, [`Error::Refused`] for any other coded response,
+    /// [`Error::NotServed`] if the broker is too old, else transport errors. Nothing but `auth` was written.
     pub(crate) fn open(&self) -> impl Future<Output = Result<AuthedStream, Error>> {
         self.open_on(Seat::default())
     }
@@ -411,9 +412,9 @@ impl Link {
         token: &str,
     ) -> Result<AuthedStream, Error> {
         let recv = self.bind(FrameRecv::new(recv, self.conn.backlog.clone()));
-        let mut stream = AuthedStream { send, recv, granted: Granted::SILENT, _seat: None, _permit: None };
+        let mut stream = AuthedStream { send, recv, granted: Granted::NOTHING, _seat: None, _permit: None };
         let sharing = if self.number.is_some() { Features::SHARED_CONNECTIONS } else { Features::NONE };
-        let auth = Auth::new(&*self.identity.tenant, token, CLIENT_FLAGS, client_features() | sharing);
+        let auth = Auth::new(&*self.identity.tenant, token, CLIENT_FLAGS, CLIENT_FEATURES | sharing);
         let mut out = BytesMut::new();
         auth.encode_frame_for(self.number, &mut out);
         stream.send.write_chunk(out.freeze()).await.map_err(Error::lost_by)?;
@@ -421,15 +422,8 @@ impl Link {
             return Err(Error::lost("the broker ended the stream without responding to auth"));
         };
         stream.granted = match decode(&frame)? {
-            Message::AuthOk(ok) => Granted {
-                flags: ok.server_flags,
-                features: ok.features(),
-                publish_window: ok.publish_window,
-                bundle_window: ok.bundle_window,
-                cores: ok.cores,
-                core: ok.core,
-            },
-            Message::Ok => Granted::SILENT,
+            Message::AuthOk(ok) => Granted::of(&ok).ok_or(BROKER_TOO_OLD)?,
+            Message::Ok => return Err(BROKER_TOO_OLD),
             Message::Error(error) => {
                 let refusal = explain_refusal(refusal_of(&error), token);
                 let about_us = refusal.code.is_none() || refusal.is_about_identity();
@@ -437,10 +431,6 @@ impl Link {
             }
             other => return Err(unexpected("auth", &other)),
         };
-        self.identity.writers.learn(stream.granted.features);
-        if stream.granted.form() == Form::Binary {
-            stream.recv.take_binary_messages();
-        }
         Ok(stream)
     }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_wire::client::{CounterAdd, CounterGet, Message, ShardKind};
-use felix_wire::features::Features;
 use felix_wire::id::RequestId;
 
 use crate::cache::{check_key, names};
@@ -57,7 +56,7 @@ impl Client {
 
 impl Counters {
     /// Adds to a counter, which starts at 0, and returns the new sum. If the response is lost, the add is retried and
-    /// counts once; with a broker that lacks idempotent adds, its outcome is unknown.
+    /// counts once.
     ///
     /// ```no_run
     /// # async fn example(counters: felix_sdk_client::Counters) -> Result<(), Box<dyn std::error::Error>> {
@@ -98,13 +97,9 @@ impl Counters {
     async fn send_add(&self, key: &str, delta: i64, id: Option<Bytes>) -> Result<Added, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
-        let call = match id {
-            Some(_) => Call::new("counter_add with an id", Features::QUEUES, shard, Repeat::Twice),
-            None => Call::new("counter_add", Features::COUNTERS, shard, Repeat::Twice),
-        };
-        let message = |request_id, number: Option<_>| {
+        let call = Call::new("counter_add", shard, Repeat::Same);
+        let message = |request_id, (producer_id, sequence)| {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
-            let (producer_id, sequence) = number.unzip();
             Message::CounterAdd(CounterAdd {
                 tenant_id,
                 namespace,
@@ -112,8 +107,8 @@ impl Counters {
                 key,
                 delta,
                 request_id,
-                producer_id,
-                sequence,
+                producer_id: Some(producer_id),
+                sequence: Some(sequence),
                 id: id.clone(),
             })
         };
@@ -140,7 +135,7 @@ impl Counters {
     pub async fn get(&self, key: &str) -> Result<Option<i64>, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
-        let call = Call::new("counter_get", Features::COUNTERS, shard, Repeat::Read);
+        let call = Call::new("counter_get", shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             Message::CounterGet(CounterGet { tenant_id, namespace, cache, key, request_id })
@@ -164,7 +159,7 @@ impl Counters {
     pub async fn delete(&self, key: &str) -> Result<Option<i64>, RequestError> {
         check_key(key)?;
         let shard = self.place.shard_of(key.as_bytes()).await?;
-        let call = Call::new("counter_delete", Features::COUNTER_DELETE, shard, Repeat::Twice);
+        let call = Call::new("counter_delete", shard, Repeat::Twice);
         let message = |request_id| {
             let (tenant_id, namespace, cache, key) = names(&self.place, key);
             Message::CounterDelete(CounterGet { tenant_id, namespace, cache, key, request_id })

@@ -124,7 +124,7 @@ pub enum Error {
         /// A description of the violation.
         message: String,
     },
-    /// The broker does not support this request.
+    /// The broker does not support this request because it has no storage, or it is older than version 0.1.3.
     #[error("the broker does not support {what}")]
     NotServed {
         /// The request.

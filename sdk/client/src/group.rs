@@ -37,7 +37,6 @@ use felix_wire::client::{
     Entry, GroupExtend, GroupNack, GroupOffset, GroupPoll, GroupRequest, Message, ShardKind,
 };
 use felix_wire::error_code::ErrorCode;
-use felix_wire::features::Features;
 use felix_wire::id::{ClaimToken, LeaseId, Offset, RequestId, ShardIndex};
 use felix_wire::limits::{CONSUMER_LEN_MAX, GROUP_POLL_RECORDS_MAX};
 
@@ -308,17 +307,10 @@ impl Group {
         if poll.reclaim && self.member.is_none() {
             return Err(RequestError::invalid("reclaiming needs a member name"));
         }
-        let mut needs = Features::CONSUMER_GROUP;
-        if self.member.is_some() {
-            needs = needs.union(Features::GROUP_CONSUMER);
-        }
-        if self.visibility.is_some() {
-            needs = needs.union(Features::GROUP_CLAIM_CONTROL);
-        }
         let mut call = match lease {
             // The broker leased this shard, so it exists even if the cached shard count is out of date.
-            Some(_) => Call::new("group_poll", needs, shard, Repeat::Twice),
-            None => self.call("group_poll", needs, shard, Repeat::Twice).await?,
+            Some(_) => Call::with_storage("group_poll", shard, Repeat::Twice),
+            None => self.call("group_poll", shard, Repeat::Twice).await?,
         };
         // On another connection, a member would reclaim its own records.
         (call.waits, call.stays_home) = (Some(poll.wait), poll.reclaim);
@@ -376,7 +368,7 @@ impl Group {
     pub async fn ack(&self, claim: Claim) -> Result<(), RequestError> {
         let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let acked = async {
-            let call = self.call("group_ack", Features::CONSUMER_GROUP, claim.shard, Repeat::Same).await?;
+            let call = self.call("group_ack", claim.shard, Repeat::Same).await?;
             self.place.send(call, |id| Message::GroupAck(self.claimed(&stream, claim, token, id)), done).await
         };
         self.settled(claim, acked).await
@@ -403,8 +395,7 @@ impl Group {
         delay.or(self.backoff.map(|backoff| backoff.delay(claim.attempts)))
     }
 
-    /// Returns an unprocessed record for immediate redelivery without using an attempt. Other broker implementations
-    /// may count the attempt.
+    /// Returns an unprocessed record for immediate redelivery without using an attempt.
     ///
     /// ```no_run
     /// # async fn example(group: felix_sdk_client::Group, delivery: felix_sdk_client::Delivery)
@@ -449,11 +440,7 @@ impl Group {
     ) -> Result<(), RequestError> {
         let (token, backoff) = (self.tokens.get(claim), reason.map(|_| delay.is_none()));
         let delay = delay.filter(|delay| !delay.is_zero());
-        let controls = Features::GROUP_CLAIM_CONTROL;
-        let named = self.place.features().await?.contains(controls);
-        let needs = if delay.is_some() { controls } else { Features::NONE };
-        let needs = needs.union(Features::CONSUMER_GROUP);
-        let call = self.call("group_nack", needs, claim.shard, Repeat::Twice).await?;
+        let call = self.call("group_nack", claim.shard, Repeat::Twice).await?;
         let stream = self.claimed_stream();
         let message = |request_id| {
             let (tenant_id, namespace, _) = self.names();
@@ -466,7 +453,7 @@ impl Group {
                 offset: claim.offset,
                 request_id,
                 delay_ms: delay.map_or(0, millis),
-                attempts: if named { claim.attempts } else { 0 },
+                attempts: claim.attempts,
                 lease: claim.lease,
                 unread: reason.is_none(),
                 token,
@@ -490,8 +477,7 @@ impl Group {
     /// # Errors
     /// As [`Group::nack`].
     pub async fn extend(&self, claim: Claim, by: Duration) -> Result<Duration, RequestError> {
-        let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-        let call = self.call("group_extend", needs, claim.shard, Repeat::Read).await?;
+        let call = self.call("group_extend", claim.shard, Repeat::Read).await?;
         let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let message = |request_id| {
             let (tenant_id, namespace, _) = self.names();
@@ -521,12 +507,11 @@ impl Group {
     /// # Errors
     /// See [`RequestError`].
     pub async fn dead_letter(&self, shard: u32, offset: Offset) -> Result<(), RequestError> {
-        let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-        let call = self.call("group_dead_letter", needs, shard, Repeat::Same).await?;
+        let call = self.call("group_dead_letter", shard, Repeat::Same).await?;
         self.place.send(call, |id| Message::GroupDeadLetter(self.record(shard, offset, id)), done).await
     }
 
-    /// Lists all of one shard's dead letters, lowest offset first. Brokers older than 0.1.3 list the first 65,536.
+    /// Lists all of one shard's dead letters, lowest offset first.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -541,7 +526,7 @@ impl Group {
 
     /// The dead letters that fit one response.
     async fn first_dead_letters(&self, shard: u32) -> Result<Vec<Offset>, RequestError> {
-        let call = self.call("group_dead_letters", Features::GROUP_DEAD_LETTERS, shard, Repeat::Read).await?;
+        let call = self.call("group_dead_letters", shard, Repeat::Read).await?;
         let read = |response: &Message<'_>| match response {
             Message::GroupDeadLetterList(list) => Some((Some(list.request_id), list.offsets.clone())),
             _ => None,
@@ -599,20 +584,14 @@ impl Group {
         WorkerBuilder::new(self.clone())
     }
 
-    async fn call(
-        &self,
-        what: &'static str,
-        needs: Features,
-        shard: u32,
-        repeat: Repeat,
-    ) -> Result<Call, RequestError> {
+    async fn call(&self, what: &'static str, shard: u32, repeat: Repeat) -> Result<Call, RequestError> {
         self.place.checked_shard(shard).await?;
-        Ok(Call::new(what, needs, shard, repeat))
+        Ok(Call::with_storage(what, shard, repeat))
     }
 
     /// A call about one dead letter. A stream that is too new to be found has none, so `not_found` is final.
     async fn dead_letter_call(&self, what: &'static str, shard: u32) -> Result<Call, RequestError> {
-        let call = self.call(what, Features::GROUP_DEAD_LETTERS, shard, Repeat::Twice).await?;
+        let call = self.call(what, shard, Repeat::Twice).await?;
         Ok(Call { awaits_creation: false, ..call })
     }
 

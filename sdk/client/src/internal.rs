@@ -46,11 +46,6 @@ pub fn has_own_connection(client: &Client) -> bool {
     client.shared.live_links().iter().any(|link| !link.is_shared())
 }
 
-/// Whether the cluster is known to store headers. Headers that the application has not asked for are added only then.
-pub fn stores_headers(client: &Client) -> bool {
-    client.shared.stores_headers()
-}
-
 /// Whether the client watches the cluster's brokers.
 pub fn watches_brokers(client: &Client) -> bool {
     client.shared.monitor.is_running()

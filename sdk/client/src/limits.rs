@@ -146,12 +146,11 @@ const _: () = assert!(
 /// CPU, within these bounds. Each has a receive buffer of 2.2 MiB.
 pub(crate) const SOCKETS_MIN: usize = 4;
 pub(crate) const SOCKETS_MAX: usize = 64;
-/// Requests in flight per stream, if the broker responds in order.
+/// Requests in flight per stream.
 pub const ORDERED_REQUESTS_PER_STREAM: usize = 64;
-/// Request streams per connection to such a broker, so that packet loss on one does not delay all requests.
+/// Request streams per connection, so that packet loss on one does not delay all requests.
 pub const ORDERED_STREAMS_PER_CONNECTION: usize = 4;
-/// Request streams per connection to other brokers, each carrying one request at a time. Together with publish and
-/// long-poll streams, this stays below the broker's limit.
+/// Has no effect; see [`ORDERED_STREAMS_PER_CONNECTION`].
 pub const REQUEST_STREAMS_PER_CONNECTION: usize = 64;
 /// Streams per connection for long polls.
 pub const WAITING_STREAMS_PER_CONNECTION: usize = 128;
@@ -174,7 +173,7 @@ pub const GROUP_POLL_WAIT: Duration = Duration::from_secs(2);
 pub const GROUP_LEAVE_PATIENCE: Duration = Duration::from_secs(2);
 /// Default number of concurrent handlers in a worker.
 pub const WORKER_CONCURRENCY: usize = 16;
-/// Duration of a worker's claims on older brokers.
+/// How long a consumer assumes that claims last, until the broker has reported the group's timeout.
 pub const WORKER_VISIBILITY: Duration = Duration::from_secs(30);
 /// Default time that a stopping worker waits for its handlers.
 pub const WORKER_STOP_PATIENCE: Duration = Duration::from_secs(30);

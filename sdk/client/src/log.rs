@@ -17,7 +17,6 @@ use felix_wire::client::{
 };
 use felix_wire::compression::{Codec, Compressed, Format};
 use felix_wire::error_code::ErrorCode;
-use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 use felix_wire::limits::BATCH_RECORDS_MAX;
 
@@ -27,7 +26,7 @@ use crate::error::{CursorReason, Error};
 use crate::group::time;
 use crate::name::StreamName;
 use crate::publish::Published;
-use crate::record::{METADATA, Record};
+use crate::record::Record;
 use crate::request::{Call, ConditionError, Place, ReadError, Repeat, RequestError, Said};
 use crate::spans::Spans;
 use crate::state::check;
@@ -181,7 +180,7 @@ impl Log {
 
     async fn read_stored(&self, shard: u32, from: Offset, limits: PageLimits) -> Result<Stored, ReadError> {
         let shard = self.place.checked_shard(shard).await?;
-        let call = Call::new("stream_read", Features::STREAM_READ, shard, Repeat::Read);
+        let call = Call::with_storage("stream_read", shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::StreamRead(StreamRead {
@@ -223,7 +222,7 @@ impl Log {
         let shard = self.place.checked_shard(shard).await?;
         let since = at.duration_since(UNIX_EPOCH).unwrap_or_default();
         let at_micros = u64::try_from(since.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
-        let call = Call::new("offset_for_time", Features::RECORD_TIMESTAMPS, shard, Repeat::Read);
+        let call = Call::with_storage("offset_for_time", shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             let shard = ShardIndex(shard);
@@ -276,8 +275,7 @@ impl Log {
     /// is stored only with the records that have none.
     ///
     /// # Errors
-    /// As [`Log::publish_if`]. It fails if the broker is too old for metadata or the cluster has not enabled it.
-    /// Records with ids are refused.
+    /// As [`Log::publish_if`]. Records with ids are refused.
     ///
     /// # Cancellation
     /// As [`Log::publish_if`].
@@ -343,16 +341,13 @@ impl Log {
         mut run: Records,
         expected: Offset,
     ) -> Result<Published, ConditionError> {
-        let client = self.place.shared();
-        if let Target::Key(key) = &target
-            && client.stores_headers()
-        {
+        if let Target::Key(key) = &target {
             check(key.len())?;
             run = Records::from_entries(
                 run.entries().map(|entry| Entry { key: entry.key.or(Some(&key[..])), ..entry }),
             );
         }
-        let (run, mut span) = Spans::of_sends(client, self.place.name()).send_run(client, run);
+        let (run, mut span) = Spans::of_sends(self.place.shared(), self.place.name()).send_run(run);
         let result = self.publish_run_if(target, run, expected, None).await;
         match &result {
             Ok(published) => span.stored(published.shard, published.offset),
@@ -381,23 +376,10 @@ impl Log {
             }
             Target::Shard(shard) => (self.place.checked_shard(shard).await?, None, Some(ShardIndex(shard))),
         };
-        let mut needs = Features::PUBLISH_CONDITIONAL;
-        if writer.is_some() {
-            needs = needs.union(Features::EXCLUSIVE_WRITER);
-        } else if payloads.entries().any(|entry| entry.has_directives()) {
-            needs = needs.union(Features::QUEUES);
-        }
+        let mut call = Call::with_storage("publish_if", shard, Repeat::Twice);
         if let Some(Compressed { format: Format::Run(codec), .. }) = payloads.compressed() {
-            needs = needs.union(codec.feature());
+            call.needs = call.needs.union(codec.feature());
         }
-        if named.is_some() {
-            needs = needs.union(Features::EXPLICIT_SHARD);
-        }
-        let call = match payloads.is_annotated() {
-            true if writer.is_some() => Call::new("a bridge's writes", needs, shard, Repeat::Twice),
-            true => Call::new(METADATA, needs | Features::RECORD_METADATA, shard, Repeat::Twice),
-            false => Call::new("publish_if", needs, shard, Repeat::Twice),
-        };
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::PublishIf(PublishIf {

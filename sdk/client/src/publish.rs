@@ -114,7 +114,7 @@ pub enum Unkeyed {
 #[derive(Debug, Clone)]
 pub(crate) struct Options {
     /// `None` stores them if the cluster can.
-    store_keys: Option<bool>,
+    store_keys: bool,
     unkeyed: Unkeyed,
     ack: AckMode,
     budget_bytes: u32,
@@ -157,7 +157,7 @@ debug_fields!(PublisherBuilder { stream });
 impl PublisherBuilder {
     pub(crate) fn new(shared: Arc<Shared>, stream: StreamName) -> Self {
         let options = Options {
-            store_keys: None,
+            store_keys: true,
             unkeyed: Unkeyed::Shard(0),
             ack: AckMode::default(),
             budget_bytes: limits::PUBLISH_BUDGET_BYTES,
@@ -185,10 +185,8 @@ impl PublisherBuilder {
 
     /// Sets whether [`Publisher::send`] and the other sends of bare payloads store their key with each record, as they do
     /// by default. With `false`, the key only selects the shard, so ordered groups, filters and compaction do not see it.
-    ///
-    /// A cluster that has not enabled record metadata stores no keys. With `true`, keyed sends fail there.
     pub fn store_keys(mut self, store: bool) -> Self {
-        self.options.store_keys = Some(store);
+        self.options.store_keys = store;
         self
     }
 
@@ -262,8 +260,6 @@ impl PublisherBuilder {
         let name = self.shared.resolve(self.stream).map_err(PublishError::Unavailable)?;
         let core = Core::open(self.shared, name, self.options).await?;
         core.shared().work.add_publisher(&core)?;
-        // Reads the answer while a connection is certain to be open.
-        core.shared().stores_headers();
         let budget = Arc::new(Semaphore::new(core.options().budget_bytes as usize));
         let handle = Arc::new(CloseOnDrop(core.clone()));
         let spans = Arc::new(Spans::of_sends(core.shared(), core.name()));
@@ -354,8 +350,7 @@ impl Publisher {
     /// ```
     ///
     /// # Errors
-    /// As [`Publisher::send`]. The receipt fails with [`Error::NotServed`] if the broker is too old for metadata, and
-    /// with [`PublishError::Refused`] if the cluster has not enabled it.
+    /// As [`Publisher::send`].
     ///
     /// # Cancellation
     /// As [`Publisher::send`].
@@ -539,18 +534,16 @@ impl Publisher {
     /// Decides whether to store the key, adds the trace context, and checks the limits.
     #[inline]
     fn prepare(&self, payloads: Payloads, key: Option<Bytes>) -> Result<Prepared, PublishError> {
-        let (shared, options) = (self.core.shared(), self.core.options());
-        let stored_key = key.as_deref().filter(|_| {
-            !payloads.is_annotated() && options.store_keys.unwrap_or_else(|| shared.stores_headers())
-        });
-        let (payloads, mut span) = self.spans.send(shared, payloads, stored_key);
+        let stored_key =
+            key.as_deref().filter(|_| !payloads.is_annotated() && self.core.options().store_keys);
+        let (payloads, mut span) = self.spans.send(payloads, stored_key);
         let added_key = stored_key.filter(|_| !payloads.is_annotated());
         let adds_key = added_key.is_some();
         payloads
             .check(key.as_deref(), adds_key, self.core.names_len())
             .inspect_err(|error| span.failed(None, error))?;
         let bytes = payloads.run_len(added_key) + limits::PUBLISH_ITEM_OVERHEAD_BYTES;
-        let charge = u32::try_from(bytes).unwrap_or(u32::MAX).min(options.budget_bytes);
+        let charge = u32::try_from(bytes).unwrap_or(u32::MAX).min(self.core.options().budget_bytes);
         Ok(Prepared { payloads, key, adds_key, charge, span })
     }
 

@@ -11,9 +11,6 @@ use felix_wire::client::{Entry, Headers};
 
 use crate::group::ids::InheritedId;
 
-/// What a broker lacks if it cannot read annotated publishes.
-pub(crate) const METADATA: &str = "record keys, headers, event times and null values";
-
 /// A value and its metadata.
 ///
 /// ```no_run

@@ -64,8 +64,6 @@ pub(crate) struct SendSpan(Option<BoxedSpan>);
 
 impl Spans {
     pub(crate) fn of_sends(client: &Shared, stream: &StreamName) -> Spans {
-        // Reads the answer while a connection is certain to be open.
-        client.stores_headers();
         Spans::new("send", client, stream)
     }
 
@@ -92,29 +90,23 @@ impl Spans {
 
     /// Starts the span of a send in the current context, and gives its context to the records that have none. If that
     /// turns bare values into entries, they get `key` too.
-    pub(crate) fn send(
-        &self,
-        client: &Shared,
-        payloads: Payloads,
-        key: Option<&[u8]>,
-    ) -> (Payloads, SendSpan) {
+    pub(crate) fn send(&self, payloads: Payloads, key: Option<&[u8]>) -> (Payloads, SendSpan) {
         let records = payloads.as_slice().iter().map(|record| &record[..]);
-        match self.start_send(client, records, payloads.is_annotated(), key) {
+        match self.start_send(records, payloads.is_annotated(), key) {
             (Some(entries), span) => (Payloads::Entries(entries), span),
             (None, span) => (payloads, span),
         }
     }
 
     /// Like `send`, for a conditional publish.
-    pub(crate) fn send_run(&self, client: &Shared, run: Records) -> (Records, SendSpan) {
-        let (entries, span) = self.start_send(client, run.iter(), run.is_annotated(), None);
+    pub(crate) fn send_run(&self, run: Records) -> (Records, SendSpan) {
+        let (entries, span) = self.start_send(run.iter(), run.is_annotated(), None);
         (entries.and_then(|entries| Records::from_payloads(entries).into_annotated()).unwrap_or(run), span)
     }
 
     /// Returns the entries to send instead of `records`, if a context was added.
     fn start_send<'a>(
         &self,
-        client: &Shared,
         records: impl ExactSizeIterator<Item = &'a [u8]> + Clone,
         annotated: bool,
         key: Option<&[u8]>,
@@ -134,7 +126,7 @@ impl Spans {
                     .chain(count.map(|count| KeyValue::new("messaging.batch.message_count", count))),
             )
             .start(&tracer());
-        let is_needed = creates_context && span.span_context().is_valid() && client.stores_headers();
+        let is_needed = creates_context && span.span_context().is_valid();
         let entries = is_needed.then(|| {
             let added = encode(span.span_context());
             let convert = |record: &[u8]| match has_context(record) {

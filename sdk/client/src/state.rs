@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use felix_wire::client::{Change as WireChange, Commit as WireCommit, Message, ShardKind, StateGet};
-use felix_wire::features::Features;
 use felix_wire::id::{Offset, RequestId, ShardIndex};
 use felix_wire::limits::KEY_LEN_MAX;
 use felix_wire::routing::shard_for;
@@ -124,7 +123,7 @@ impl State {
         check(entity_key.len())?;
         check(key.len())?;
         let shard = self.place.shard_of(&entity_key).await?;
-        let call = Call::new("state_get", Features::ATOMIC_COMMIT, shard, Repeat::Read);
+        let call = Call::with_storage("state_get", shard, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             let (entity_key, key) = (entity_key.clone(), Cow::Borrowed(key));
@@ -196,8 +195,7 @@ impl CommitBuilder {
         self
     }
 
-    /// Sends the commit. If the response is lost, the commit is retried and applied once; with a broker that lacks
-    /// idempotent commits, its outcome is unknown.
+    /// Sends the commit. If the response is lost, the commit is retried and applied once.
     ///
     /// # Errors
     /// [`ConditionError::OffsetMismatch`] if the shard's next offset is not the expected one; otherwise see
@@ -273,21 +271,10 @@ impl CommitBuilder {
         routed_shards: Option<u32>,
         id: Option<&Bytes>,
     ) -> Result<Written<Once<Placed>>, RequestError> {
-        let mut needs = Features::ATOMIC_COMMIT;
-        if self.expected.is_some() {
-            needs = needs.union(Features::PUBLISH_CONDITIONAL);
-        }
-        if self.shard.is_some() {
-            needs = needs.union(Features::EXPLICIT_SHARD);
-        }
-        let call = match id {
-            Some(_) => Call::new("commit with an id", needs.union(Features::QUEUES), shard, Repeat::Twice),
-            None => Call::new("commit", needs, shard, Repeat::Twice),
-        };
+        let call = Call::with_storage("commit", shard, Repeat::Same);
         let call = Call { declares_shards: routed_shards.is_some(), ..call };
-        let message = |request_id, number: Option<_>| {
+        let message = |request_id, (producer_id, sequence)| {
             let (tenant_id, namespace, stream) = self.state.names();
-            let (producer_id, sequence) = number.unzip();
             Message::Commit(WireCommit {
                 tenant_id,
                 namespace,
@@ -298,8 +285,8 @@ impl CommitBuilder {
                 request_id,
                 expected_offset: self.expected,
                 shard: self.shard.map(ShardIndex),
-                producer_id,
-                sequence,
+                producer_id: Some(producer_id),
+                sequence: Some(sequence),
                 id: id.cloned(),
                 routed_shards,
             })

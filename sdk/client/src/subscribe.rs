@@ -78,7 +78,7 @@ pub struct Position {
     pub boot: Option<u64>,
 }
 
-/// The position of each shard, where known. In-memory streams have none if the broker does not report their offsets.
+/// The position of each shard, where known.
 ///
 /// `Display` and `FromStr` use the form `SHARD/OFFSET,...`, such as `0/12,1/7`, or `none`. A position in an in-memory
 /// stream ends in `@BOOT`. The `serde` feature serializes the same string.
@@ -90,7 +90,7 @@ pub struct Positions(pub BTreeMap<u32, Position>);
 pub struct Event {
     /// The shard it belongs to.
     pub shard: u32,
-    /// Its offset; `None` if the broker does not report offsets for this in-memory stream.
+    /// Its offset. It is always set.
     pub offset: Option<Offset>,
     /// The payload, which shares memory with the other events of its frame.
     pub payload: Bytes,
@@ -213,7 +213,7 @@ impl SubscribeBuilder {
         self
     }
 
-    /// Delivers only the records that match. The broker applies the filter; if it is too old for that, the client does.
+    /// Delivers only the records that match. The broker applies the filter.
     pub fn filter(mut self, filter: Filter) -> Self {
         self.filter = (!filter.is_empty()).then(|| Arc::new(filter));
         self
@@ -299,7 +299,6 @@ impl SubscribeBuilder {
         }
         let open_gate = || gate.add_permits(if may_replay { OPENING_MAX - 1 } else { 0 });
         let mut subscription = Subscription::start(rx, opening, open_gate).await?;
-        subscription.filter.clone_from(&filter);
         if self.shards == Shards::All {
             let (queue, incarnation) = (queue.downgrade(), subscription.incarnation);
             let follower = Follower { leaders, log, order, queue, buffer, incarnation, filter };
@@ -360,7 +359,6 @@ pub struct Subscription {
     entry: Option<Bytes>,
     /// The append time of that event, or 0.
     appended_ms: u64,
-    filter: Option<Arc<Filter>>,
     progress: BTreeMap<u32, ShardProgress>,
     removed: Vec<Gap>,
     incarnation: Option<u64>,
@@ -405,7 +403,6 @@ impl Subscription {
             current: None,
             entry: None,
             appended_ms: 0,
-            filter: None,
             progress,
             removed,
             incarnation,
@@ -457,7 +454,7 @@ impl Subscription {
         SubscriptionRecords(self)
     }
 
-    /// When the broker appended the event that was returned last, in whole milliseconds. Older brokers do not report it.
+    /// When the broker appended the event that was returned last, in whole milliseconds.
     ///
     /// ```no_run
     /// # async fn example(mut events: felix_sdk_client::Subscription) -> Result<(), Box<dyn std::error::Error>> {
@@ -518,7 +515,7 @@ impl Subscription {
     }
 
     /// Distinguishes a durable stream from earlier and later streams of the same name. Save it with
-    /// [`Subscription::positions`] and pass it to [`SubscribeBuilder::incarnation`]. `None` for older brokers and for
+    /// [`Subscription::positions`] and pass it to [`SubscribeBuilder::incarnation`]. `None` for
     /// in-memory streams, whose positions carry [`Position::boot`] instead.
     pub fn incarnation(&self) -> Option<u64> {
         self.incarnation
@@ -580,11 +577,8 @@ impl Subscription {
             let progress = self.progress.get_mut(&parcel.shard);
             match parcel.content {
                 Content::Batch(batch) => {
-                    // A broker also leaves out the keys that the token may not read.
-                    let is_filtered = self.filter.is_some() || batch.received.timeline.is_some();
-                    let current =
-                        self.current.insert(Current::new(parcel.shard, batch, self.filter.as_deref()));
-                    if is_filtered && current.events.as_slice().is_empty() {
+                    // The broker has left out what the filter does not match, or what the token may not read.
+                    if self.current.insert(Current::new(parcel.shard, batch)).events.as_slice().is_empty() {
                         self.next_of_current();
                         return Poll::Ready(Some(Item::Notice(Notice::Passed { shard: parcel.shard })));
                     }
@@ -619,11 +613,11 @@ impl Subscription {
         let event = current.events.next();
         let is_last = current.events.as_slice().is_empty();
         if let Some(progress) = self.progress.get_mut(&shard) {
-            let offset = event.as_ref().and_then(|event| event.offset).filter(|_| !is_last);
+            let offset = event.as_ref().map(|event| event.offset).filter(|_| !is_last);
             let boot = after.and_then(|after| after.boot);
             let next = offset.map(|offset| Position { next: Offset(offset.get().saturating_add(1)), boot });
             progress.next = next.or(after).or(progress.next);
-            progress.skipped += event.as_ref().map_or(current.skipped, |event| event.skipped);
+            progress.skipped += event.as_ref().map_or(0, |event| event.skipped);
         }
         if is_last {
             self.current = None;
@@ -631,7 +625,7 @@ impl Subscription {
         let Pending { offset, record, skipped, appended_ms } = event?;
         let (payload, entry) = Entry::split(record, annotated);
         (self.entry, self.appended_ms) = (entry, appended_ms);
-        Some(Event { shard, offset, payload, skipped })
+        Some(Event { shard, offset: Some(offset), payload, skipped })
     }
 }
 

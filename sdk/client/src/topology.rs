@@ -29,9 +29,6 @@ use crate::name::StreamName;
 /// The only request of its stream.
 const FIRST_REQUEST: RequestId = RequestId(1);
 
-/// The layout assumed if a broker does not report one.
-const ONE_SHARD: StreamShards = StreamShards { shards: 1, mapping: KeyMapping::Modulo };
-
 /// A stream's shard layout.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StreamShards {
@@ -146,11 +143,10 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// [`Error::NotServed`] if the broker does not support this request, or any connection or request error.
+    /// Any connection or request error.
     pub async fn shard_owners(&self, stream: impl Into<StreamName>) -> Result<Vec<ShardOwner>, Error> {
         let name = &self.shared.resolve(stream.into())?;
         let fetch = |link: Arc<Link>| async move {
-            link.granted().require(Features::SHARD_OWNERS, "shard_owners")?;
             fetch_owners(&link, self.tenant(), name, ShardKind::Stream).await
         };
         self.shared.query(fetch).await
@@ -183,8 +179,7 @@ impl Client {
     }
 }
 
-/// The shards and owners of `name` according to `link`'s broker. A broker that supports neither lookup is treated as a
-/// single broker with one shard.
+/// The shards and owners of `name` according to `link`'s broker.
 pub(crate) async fn fetch_route(
     link: &Link,
     tenant: &str,
@@ -192,22 +187,13 @@ pub(crate) async fn fetch_route(
     kind: ShardKind,
 ) -> Result<Route, Error> {
     let route = match kind {
-        ShardKind::Stream => Some(fetch_shards(link, tenant, name).await?),
-        ShardKind::Cache => fetch_cache_shards(link, tenant, name).await?.map(Route::new),
+        ShardKind::Stream => fetch_shards(link, tenant, name).await?,
+        ShardKind::Cache => Route::new(fetch_cache_shards(link, tenant, name).await?),
     };
-    let reports_owners = link.granted().features.contains(Features::SHARD_OWNERS);
-    let mut owners = match reports_owners && route.as_ref().is_none_or(|route| route.shards.shards > 0) {
-        true => fetch_owners(link, tenant, name, kind).await?,
-        false => Vec::new(),
-    };
-    let route = route.unwrap_or_else(|| {
-        // Without a shard count, count the owners: there is one per shard, and none for an unknown name.
-        let counted = u32::try_from(owners.len()).unwrap_or(0);
-        Route::new(StreamShards {
-            shards: if reports_owners { counted } else { 1 },
-            mapping: KeyMapping::Modulo,
-        })
-    });
+    if route.shards.shards == 0 {
+        return Ok(route);
+    }
+    let mut owners = fetch_owners(link, tenant, name, kind).await?;
     // The stream may have gained shards between the two requests.
     owners.truncate(route.shards.shards as usize);
     let complete = owners.len() == route.shards.shards as usize;
@@ -228,9 +214,6 @@ pub(crate) async fn fetch_producer(link: &Link) -> Result<ProducerId, Error> {
 }
 
 pub(crate) async fn fetch_brokers(link: &Link) -> Result<Vec<BrokerInfo>, Error> {
-    if !link.granted().features.contains(Features::TOPOLOGY) {
-        return Ok(Vec::new());
-    }
     let frame = link.request("topology", &Message::Topology).await?;
     match decode(&frame)? {
         Message::TopologyView(view) => Ok(view
@@ -244,9 +227,6 @@ pub(crate) async fn fetch_brokers(link: &Link) -> Result<Vec<BrokerInfo>, Error>
 
 /// A stream's route without its owners.
 async fn fetch_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<Route, Error> {
-    if !link.granted().features.contains(Features::STREAM_SHARDS) {
-        return Ok(Route::new(ONE_SHARD));
-    }
     let request = ShardsRequest {
         tenant_id: Cow::Borrowed(tenant),
         namespace: Cow::Borrowed(name.namespace()),
@@ -259,9 +239,7 @@ async fn fetch_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<Ro
             let shards = StreamShards { shards: view.shards, mapping: view.routing };
             let (durable, growth, compression) = (view.durable, view.growth.into(), view.compression);
             let missing_codec = view.missing_codec.as_deref().and_then(Codec::from_name);
-            let reported =
-                link.granted().features.intersection(Features::TIMED_EVENTS | Features::KAFKA_ENABLED);
-            let keys_select_shards = reported == Features::TIMED_EVENTS;
+            let keys_select_shards = !link.granted().features.contains(Features::KAFKA_ENABLED);
             Ok(Route {
                 shards,
                 owners: Vec::new(),
@@ -276,15 +254,8 @@ async fn fetch_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<Ro
     }
 }
 
-/// The cache's shards; `None` if the broker does not report them. Caches map keys by modulo.
-async fn fetch_cache_shards(
-    link: &Link,
-    tenant: &str,
-    name: &StreamName,
-) -> Result<Option<StreamShards>, Error> {
-    if !link.granted().features.contains(Features::CACHE_SHARDS) {
-        return Ok(None);
-    }
+/// The cache's shards. Caches map keys by modulo.
+async fn fetch_cache_shards(link: &Link, tenant: &str, name: &StreamName) -> Result<StreamShards, Error> {
     let request = CacheShardsRequest {
         tenant_id: Cow::Borrowed(tenant),
         namespace: Cow::Borrowed(name.namespace()),
@@ -294,7 +265,7 @@ async fn fetch_cache_shards(
     let frame = link.request("cache_shards", &Message::CacheShards(request)).await?;
     match decode(&frame)? {
         Message::CacheShardsView(view) if view.request_id == FIRST_REQUEST => {
-            Ok(Some(StreamShards { shards: view.shards, mapping: KeyMapping::Modulo }))
+            Ok(StreamShards { shards: view.shards, mapping: KeyMapping::Modulo })
         }
         other => Err(unexpected("cache_shards", &other)),
     }
@@ -341,7 +312,7 @@ pub(crate) async fn known_route(
     let mut backoff = Backoff::default();
     loop {
         let fetch = |link: Arc<Link>| async move {
-            if kind == ShardKind::Stream && link.granted().features.contains(Features::SHARD_GROWTH) {
+            if kind == ShardKind::Stream {
                 shared.watch_brokers(1);
             }
             fetch_route(&link, &shared.identity.tenant, name, kind).await

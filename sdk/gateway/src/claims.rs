@@ -66,7 +66,8 @@ pub struct Settlement {
     visibility_ms: Option<u64>,
 }
 
-/// What a claim's text says: `SCOPE:INCARNATION:SHARD/OFFSET/ATTEMPT/TOKEN`. Older brokers and gateways have no token.
+/// What a claim's text says: `SCOPE:INCARNATION:SHARD/OFFSET/ATTEMPT/TOKEN`. The token is left out if the gateway no
+/// longer knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     pub incarnation: Option<Incarnation>,

@@ -71,7 +71,7 @@ struct ShardState {
     shard: u32,
     /// Records from the group's position to the end.
     lag: Option<u64>,
-    /// Records that a poll could claim now. Older brokers report neither this nor the next four figures.
+    /// Records that a poll could claim now.
     ready: Option<u64>,
     /// How long the oldest of them has been ready; 0 if there is none.
     oldest_ready_age_ms: Option<u64>,

@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use felix_sdk_client::internal::{effect_id, stores_headers};
+use felix_sdk_client::internal::effect_id;
 use felix_sdk_client::limits::BATCH_RECORDS_MAX;
 use felix_sdk_client::{BatchLimits, Publisher, Record, Unkeyed};
 use felix_wire::client::directive::{
@@ -131,7 +131,7 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
         Ok(builder.unkeyed(if spread { Unkeyed::Spread } else { Unkeyed::Shard(0) }).open().await?)
     };
     let publisher: Publisher = caller.handle(&call.name, format!("{is_delayed} {spread}"), open).await?;
-    if !context.is_empty() && stores_headers(&caller.client) {
+    if !context.is_empty() {
         trace::add(&context, &mut records);
     }
     let results = send(&publisher, &records, &keeps_order).await;

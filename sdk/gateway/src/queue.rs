@@ -35,17 +35,9 @@ pub struct Queue {
     /// The shards that `order` has allowed.
     opened: Mutex<HashSet<u32>>,
     rotation: Mutex<ShardRotation>,
-    broker: Mutex<Option<BrokerState>>,
+    status_read_at: Mutex<Option<Instant>>,
     /// The request that has waited longest holds the lock.
     watch: tokio::sync::Mutex<Watch>,
-}
-
-/// What the last status response showed.
-#[derive(Clone, Copy)]
-struct BrokerState {
-    read_at: Instant,
-    /// Until then claims have no token, so that gateways can be upgraded one at a time ahead of the brokers.
-    checks_tokens: bool,
 }
 
 #[derive(Default)]
@@ -72,7 +64,7 @@ impl Queue {
     pub async fn open(group: Group, settings: Arc<KeptSettings>) -> Result<Arc<Queue>, RequestError> {
         let order = Order::new(original_shard_count(&group).await?, false);
         let rotation = Mutex::new(ShardRotation::new(jitter_seed() as u16));
-        let (settings_read_at, broker, watch) = Default::default();
+        let (settings_read_at, status_read_at, watch) = Default::default();
         Ok(Arc::new(Queue {
             group,
             settings,
@@ -80,7 +72,7 @@ impl Queue {
             order,
             opened: Mutex::default(),
             rotation,
-            broker,
+            status_read_at,
             watch,
         }))
     }
@@ -134,10 +126,10 @@ impl Queue {
 
     /// The token for a claim's text. Call it for every claim that leaves the gateway.
     pub fn take_token(&self, claim: Claim) -> Option<ClaimToken> {
-        self.group.take_token(claim).filter(|_| self.broker().is_some_and(|broker| broker.checks_tokens))
+        self.group.take_token(claim)
     }
 
-    /// The claims of one poll that must run alone. If the broker cannot tell, that is every last retry. Call it before
+    /// The claims of one poll that must run alone. If the broker does not respond, that is every last retry. Call it before
     /// [`Queue::take_token`].
     pub async fn suspects(&self, mut claims: Vec<Claim>) -> Vec<Claim> {
         claims.retain(|claim| claim.attempts > 1 && self.group.is_last_attempt(*claim));
@@ -158,18 +150,13 @@ impl Queue {
         }
     }
 
-    /// Notices upgraded brokers, and updates the attempt limit that [`Group::is_last_attempt`] uses.
+    /// Updates the attempt limit that [`Group::is_last_attempt`] uses.
     async fn refresh(&self, shard: u32) {
-        let is_due = self.broker().is_none_or(|broker| broker.read_at.elapsed() >= STATUS_TTL);
-        if is_due && let Ok(Ok(status)) = timeout(BROKER_WAIT, self.group.status(shard)).await {
-            // The release that added tokens also counts ready records.
-            *self.broker() =
-                Some(BrokerState { read_at: Instant::now(), checks_tokens: status.ready.is_some() });
+        let read_at = || self.status_read_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_due = read_at().is_none_or(|at| at.elapsed() >= STATUS_TTL);
+        if is_due && let Ok(Ok(_)) = timeout(BROKER_WAIT, self.group.status(shard)).await {
+            *read_at() = Some(Instant::now());
         }
-    }
-
-    fn broker(&self) -> MutexGuard<'_, Option<BrokerState>> {
-        self.broker.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn rotation(&self) -> MutexGuard<'_, ShardRotation> {

@@ -72,7 +72,7 @@ pub struct ReadQuery {
 pub struct StoredRecord {
     pub shard: u32,
     pub offset: Option<u64>,
-    /// When the broker appended the record, in milliseconds since 1970. An older broker may not report it.
+    /// When the broker appended the record, in milliseconds since 1970.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub appended_at_ms: Option<u64>,
     #[serde(flatten, serialize_with = "fields")]

@@ -4,7 +4,10 @@ use std::pin::pin;
 use std::time::Duration;
 
 use felix_harness::until;
-use felix_sdk::{AckMode, ConnectionEvent, ConnectionState, Deadlines, Error, ErrorCode, PublishError};
+use felix_sdk::{
+    AckMode, ConnectionEvent, ConnectionState, Deadlines, Error, ErrorCode, PublishError, SubscribeError,
+};
+use felix_wire::features::Features;
 use tokio::sync::mpsc::unbounded_channel;
 
 use crate::fake::{DEADLINE, FakeBroker, SHORT_TIMEOUT};
@@ -35,6 +38,24 @@ async fn connect_does_not_retry_a_rejected_token_or_certificate() {
     for builder in [broker.client().token("bad"), broker.client().server_name("elsewhere.example")] {
         soon(builder.retry_connect(Duration::MAX).connect()).await.unwrap_err();
     }
+}
+
+#[tokio::test]
+async fn a_broker_older_than_the_release_is_refused_for_good() {
+    let mut broker = FakeBroker::start(1).await;
+    let client = broker.connect().await;
+    let (publisher, mut events) =
+        (client.publisher("s").open().await.unwrap(), client.subscribe("s").open().await.unwrap());
+    broker.stop().await;
+    // Version 0.1.2 lacks this bit.
+    broker.state.change(|s| s.features = s.features.without(Features::TIMED_EVENTS));
+    broker.restart().await;
+    let error = soon(broker.client().retry_connect(Duration::MAX).connect()).await.unwrap_err();
+    assert!(error.to_string().contains("upgrade the broker to version 0.1.3"), "{error}");
+    let ended = soon(events.next()).await.unwrap().unwrap_err();
+    assert_eq!(ended, SubscribeError::Failed { shard: 0, error: error.clone() });
+    let receipt = publisher.send("x", None).await.unwrap();
+    assert_eq!(soon(receipt).await, Err(PublishError::Unavailable(error)));
 }
 
 #[tokio::test]

@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use felix_sdk_client::{Client, Error, ShardOwner, StreamName};
+use felix_sdk_client::{Client, ShardOwner, StreamName};
 use felix_wire::client::ShardKind;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -82,7 +82,7 @@ pub fn patch_and_wait<T: DeserializeOwned>(
 }
 
 /// Runs `look` until it succeeds or times out. `look` stores its latest observation in the string that it gets.
-/// That shows that these credentials work, also with older servers. The control plane then confirms every other core.
+/// That shows that these credentials work. The control plane then confirms every other core.
 fn wait(settings: &Settings, resource: [&str; 2], look: impl AsyncFnOnce(&mut String) -> Outcome) {
     if settings.brokers().is_err() || settings.token().is_err() || settings.tenant().is_err() {
         return;
@@ -128,12 +128,7 @@ async fn connected(settings: &Settings, last: &mut String) -> Outcome<Client> {
 async fn look(settings: &Settings, stream: &str, shards: u32, last: &mut String) -> Outcome {
     let client = connected(settings, last).await?;
     loop {
-        let seen = match owners(&client, stream).await? {
-            // If the broker does not report owners, there is nothing to wait for.
-            None => return Ok(()),
-            Some(owners) => missing(settings, stream, shards, &owners).await?,
-        };
-        let Some(why) = seen else {
+        let Some(why) = missing(settings, stream, shards, &owners_of(&client, stream).await?).await? else {
             client.close().await;
             return Ok(());
         };
@@ -181,16 +176,10 @@ fn unserved(owner: &ShardOwner) -> Option<String> {
     owner.unavailable.as_ref().map(|reason| format!("no broker serves shard {} ({reason})", owner.shard))
 }
 
-/// `None` if the broker does not report owners.
-async fn owners(client: &Client, stream: &str) -> Outcome<Option<Vec<ShardOwner>>> {
-    match client.shard_owners(StreamName::from(stream)).await {
-        Ok(owners) => Ok(Some(owners)),
-        Err(Error::NotServed { .. }) => Ok(None),
-        Err(error) if error.is_worth_another_read() => Ok(Some(Vec::new())),
-        Err(error) => Err(error.into()),
-    }
-}
-
+/// The list is empty if the request is worth repeating.
 async fn owners_of(client: &Client, stream: &str) -> Outcome<Vec<ShardOwner>> {
-    Ok(owners(client, stream).await?.unwrap_or_default())
+    match client.shard_owners(StreamName::from(stream)).await {
+        Err(error) if error.is_worth_another_read() => Ok(Vec::new()),
+        owners => Ok(owners?),
+    }
 }

@@ -13,7 +13,6 @@ use felix_sdk_tools::settings::Settings;
 use felix_wire::client::inspect::SubscriptionFilter;
 use felix_wire::client::{Message, ShardInspect, ShardKind, SubscriptionsList};
 use felix_wire::control::{Lifecycle, NodeView};
-use felix_wire::features::Features;
 use felix_wire::id::{RequestId, ShardIndex};
 use felix_wire::input;
 use futures::future::join_all;
@@ -223,11 +222,7 @@ impl Survey {
         client: &Client,
         request: impl AsyncFn(&Link) -> Outcome<Vec<Value>>,
     ) -> Outcome<Survey> {
-        let query = async |client: &Client| {
-            let link = entry_link(client).await?;
-            link.granted().require(Features::INSPECT, "inspection")?;
-            request(&link).await
-        };
+        let query = async |client: &Client| request(&*entry_link(client).await?).await;
         let brokers = client.topology().await?;
         let mut survey = Survey::default();
         if brokers.is_empty() {

@@ -4,12 +4,10 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
-use felix_sdk_client::internal::entry_link;
-use felix_sdk_client::{Client, Record};
-use felix_sdk_tools::failure::{Failure, Kind, Outcome};
+use felix_sdk_client::Record;
+use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::moment;
 use felix_wire::client::directive::ID_HEADER;
-use felix_wire::features::Features;
 use felix_wire::input;
 
 use super::key::json_id;
@@ -72,45 +70,26 @@ impl MetadataArgs {
     ///
     /// # Errors
     /// `Usage` if the record has no valid id.
-    pub fn set_id(&self, template: &mut Option<Record>, input: &source::Record, number: u64) -> Outcome {
+    pub fn set_id(&self, template: &mut Record, input: &source::Record, number: u64) -> Outcome {
         let id = match (input.id.as_ref().or(self.id.as_ref()), &self.id_field) {
             (_, Some(field)) => json_id(&input.payload, field)
                 .map_err(|why| Failure::usage(format!("record {number}: {why}")))?,
             (Some(id), None) => id.clone(),
             (None, None) => return Ok(()),
         };
-        *template = template.take().map(|record| record.id(id));
+        *template = std::mem::replace(template, Record::null()).id(id);
         Ok(())
     }
 
-    /// The metadata that all records share, or `None` if the cluster cannot store any. Keys then only select shards.
-    ///
-    /// # Errors
-    /// `Refused` if the flags ask for metadata that the cluster cannot store.
-    pub async fn template(&self, client: &Client) -> Outcome<Option<Record>> {
-        let features = entry_link(client).await?.granted().features;
-        if self.has_directives() && !features.contains(Features::QUEUES_ENABLED) {
-            let message = "ids and delays are not enabled; upgrade every broker, then run `felix cluster upgrade finish`";
-            return Err(Failure::new(Kind::Refused, message));
+    /// The metadata that all records share.
+    pub fn template(&self) -> Record {
+        let mut record = Record::null();
+        (record.headers, record.event_time) = (self.headers.clone(), self.event_time);
+        match (self.delay, self.deliver_at) {
+            (Some(delay), _) => record.delay(delay),
+            (None, Some(at)) => record.deliver_at(at),
+            (None, None) => record,
         }
-        if features.contains(Features::METADATA_ENABLED) {
-            let (headers, event_time) = (self.headers.clone(), self.event_time);
-            let mut record = Record::null();
-            (record.headers, record.event_time) = (headers, event_time);
-            return Ok(Some(match (self.delay, self.deliver_at) {
-                (Some(delay), _) => record.delay(delay),
-                (None, Some(at)) => record.deliver_at(at),
-                (None, None) => record,
-            }));
-        }
-        if self.is_empty() {
-            return Ok(None);
-        }
-        Err(Failure::new(
-            Kind::Refused,
-            "--header, --event-time and --null need record metadata; upgrade every broker, then run \
-             `felix cluster upgrade finish`",
-        ))
     }
 }
 

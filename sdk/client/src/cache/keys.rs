@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use felix_wire::client::{KeyList, KeyListPage, KeyPlace, KeyView, Message};
-use felix_wire::features::Features;
 use felix_wire::id::{RequestId, ShardIndex};
 
 use super::Cache;
@@ -142,7 +141,7 @@ impl Pages {
                 request_id,
             })
         };
-        let call = Call::new("key_list", Features::LISTINGS, shard, Repeat::Read);
+        let call = Call::new("key_list", shard, Repeat::Read);
         self.place.send(call, message, listed).await
     }
 }

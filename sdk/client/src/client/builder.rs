@@ -284,8 +284,6 @@ impl ClientBuilder {
         let server_name = self.server_name.map(Into::into);
         let shared = Shared::new(identity, self.namespace.map(Into::into), server_name, seeds, self.on_event);
         let link = retries.run(|| shared.entry()).await?;
-        // Reads the answer while a connection is certain to be open.
-        shared.stores_headers();
         // After a failure, the first route that names another broker triggers a new attempt.
         if let (Ok(mut found), Some(learned)) = (shared.discover(&link).await, self.learned) {
             // Those that are down stay, unless the list gets too long.

@@ -49,6 +49,7 @@ impl FrameRecv {
     pub(crate) fn new(recv: RecvStream, backlog: Arc<Backlog>) -> Self {
         let mut reader = FrameReader::new(FRAME_PAYLOAD_MAX);
         reader.trust(TRUSTED_BYTES);
+        reader.take_binary_messages();
         let chunks = Box::new(std::array::from_fn(|_| Bytes::new()));
         Self {
             recv,
@@ -65,15 +66,7 @@ impl FrameRecv {
 
     /// The event stream of a subscription or watch.
     pub(crate) fn for_events(recv: RecvStream, backlog: Arc<Backlog>) -> Self {
-        let mut events =
-            Self { carries_events: true, busy: Some(backlog.busy()), ..Self::new(recv, backlog) };
-        events.take_binary_messages();
-        events
-    }
-
-    /// Accepts binary messages, once the broker has announced them.
-    pub(crate) fn take_binary_messages(&mut self) {
-        self.reader.take_binary_messages();
+        Self { carries_events: true, busy: Some(backlog.busy()), ..Self::new(recv, backlog) }
     }
 
     /// The next frame; `None` when the broker finished the stream between two frames.

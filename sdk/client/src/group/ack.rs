@@ -5,7 +5,6 @@
 
 use felix_wire::client::{GroupOffset, Message};
 use felix_wire::error_code::ErrorCode;
-use felix_wire::features::Features;
 use felix_wire::id::ClaimToken;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use tokio::task::JoinSet;
@@ -60,7 +59,7 @@ fn runs(claims: &[Claim], most: usize, token: impl Fn(Claim) -> Option<ClaimToke
 }
 
 impl Group {
-    /// Acknowledges many records, with one request for up to 1,000 records of a shard if the broker supports it.
+    /// Acknowledges many records, with one request for up to 1,000 records of a shard.
     /// Returns a result for each claim, in order, as [`Group::ack`] would. A stale claim does not affect the others.
     ///
     /// ```no_run
@@ -76,18 +75,10 @@ impl Group {
     /// ```
     pub async fn ack_all(&self, claims: &[Claim]) -> Vec<Result<(), RequestError>> {
         let mut results: Vec<Option<Result<(), RequestError>>> = vec![None; claims.len()];
-        let features = match self.place.features().await {
-            Ok(features) => features,
-            Err(error) => return vec![Err(error); claims.len()],
-        };
-        let ranges = features.contains(Features::GROUP_RANGES);
-        let most = if ranges { GROUP_POLL_RECORDS_MAX as usize } else { 1 };
-        let runs = runs(claims, most, |claim| self.tokens.get(claim));
-        if features.contains(Features::QUEUES) {
-            for place in self.ack_scattered(claims, &runs).await {
-                self.unsettled.settled(claims[place]);
-                results[place] = Some(Ok(()));
-            }
+        let runs = runs(claims, GROUP_POLL_RECORDS_MAX as usize, |claim| self.tokens.get(claim));
+        for place in self.ack_scattered(claims, &runs).await {
+            self.unsettled.settled(claims[place]);
+            results[place] = Some(Ok(()));
         }
         let is_left = |run: &Run| run.places.iter().any(|place| results[*place].is_none());
         let mut left = Vec::from_iter(runs.into_iter().filter(is_left)).into_iter();
@@ -168,8 +159,7 @@ impl Group {
         count: u32,
         token: Option<ClaimToken>,
     ) -> Result<(), RequestError> {
-        let needs = Features::CONSUMER_GROUP.union(Features::GROUP_RANGES);
-        let call = self.call("group_ack", needs, first.shard, Repeat::Same).await?;
+        let call = self.call("group_ack", first.shard, Repeat::Same).await?;
         let stream = self.claimed_stream();
         let message = |id| {
             let one = self.claimed(&stream, first, token, id);

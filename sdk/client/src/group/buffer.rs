@@ -17,7 +17,6 @@ use crate::group::limit::Limit;
 use crate::group::prefetch::{CHECKS_PER_TIMEOUT, Held, Prefetch, SURPLUS_AGE, Taker, Ticket};
 use crate::group::room::Room;
 use crate::group::{Claim, Group};
-use crate::limits::WORKER_VISIBILITY;
 
 /// The longest claim that brokers grant.
 const VISIBILITY_MAX: Duration = Duration::from_secs(12 * 3_600);
@@ -32,7 +31,6 @@ struct State {
 /// A consumer's prefetch buffer, shared between its tasks.
 pub(crate) struct Buffer {
     group: Group,
-    taker: Taker,
     pub(super) room: Room,
     state: Mutex<State>,
     /// Wakes tasks that wait for a ticket or for releases.
@@ -47,8 +45,8 @@ impl Buffer {
     pub(super) fn new(group: Group, taker: Taker, limit: Limit) -> Arc<Self> {
         let state = Mutex::new(State { prefetch: Prefetch::new(taker), taker: None, polled: false });
         let (changed, check) = (Notify::new(), Notify::new());
-        let room = Room::new(limit, group.worker.iter().any(|worker| worker.reserves_handlers));
-        Arc::new(Self { group, taker, room, state, changed, check, runtime: Handle::current() })
+        let room = Room::new(limit, group.worker.is_some());
+        Arc::new(Self { group, room, state, changed, check, runtime: Handle::current() })
     }
 
     /// Waits until a poll may start.
@@ -103,10 +101,7 @@ impl Buffer {
     pub(super) async fn hold_claims(self: Arc<Self>) {
         let mut stale = self.group.unsettled.watch_stale();
         loop {
-            let Some(visibility) = self.visibility() else {
-                self.check.notified().await;
-                continue;
-            };
+            let visibility = self.group.claim_time().min(VISIBILITY_MAX);
             if let Some(base) = self.room.growing_base() {
                 self.change(|prefetch| prefetch.release_surplus(base, Instant::now()));
             }
@@ -122,13 +117,6 @@ impl Buffer {
                 _ = stale.changed() => self.change(Prefetch::doubt),
             }
         }
-    }
-
-    /// Older brokers do not report their default. A guess could shorten a claim that the application relies on.
-    fn visibility(&self) -> Option<Duration> {
-        let default = self.group.pinned().as_ref().map(|pinned| pinned.visibility);
-        let guess = (self.taker == Taker::Managed).then_some(WORKER_VISIBILITY);
-        self.group.visibility.or(default).or(guess).map(|visibility| visibility.min(VISIBILITY_MAX))
     }
 
     /// Returns the claims that the broker does not know.

@@ -12,7 +12,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll as Polled, ready};
 use std::time::Duration;
 
-use felix_wire::features::Features;
 use felix_wire::limits::{GROUP_TERM_MS_MAX, GROUP_TERM_MS_MIN};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet};
@@ -96,7 +95,7 @@ impl DeliveriesBuilder {
     /// and grows to 2,000 records or 4 MiB while the application takes that many within about 50 ms.
     ///
     /// Time in this buffer does not count as an attempt: the client extends the claims, and releases the records if the
-    /// application takes none for a whole visibility timeout. With older brokers this needs [`Group::visibility`].
+    /// application takes none for a whole visibility timeout.
     pub fn prefetch(mut self, records: usize) -> Self {
         self.prefetch = records.clamp(1, Semaphore::MAX_PERMITS);
         self.prefetch_max = self.prefetch;
@@ -125,9 +124,8 @@ impl DeliveriesBuilder {
         self
     }
 
-    /// Sets whether the broker assigns each shard to one consumer. On by default if the broker supports leases and
-    /// the stream has several shards; an unnamed consumer gets a random name. When off, every consumer polls all
-    /// shards.
+    /// Sets whether the broker assigns each shard to one consumer. On by default if the stream has several shards; an
+    /// unnamed consumer gets a random name. When off, every consumer polls all shards.
     pub fn leased(mut self, leased: bool) -> Self {
         self.leased = leased;
         self
@@ -171,10 +169,7 @@ impl DeliveriesBuilder {
         let count = route.shards.shards.max(1);
         let order = Order::new(route.growth.first().map_or(count, |growth| growth.from), self.keep_order);
         if self.leased && self.shards.is_none() && count > 1 {
-            let features = self.group.place.features().await?;
-            if features.contains(Features::GROUP_LEASES) {
-                return Ok(self.open_leased(count, order));
-            }
+            return Ok(self.open_leased(count, order));
         }
         let shards = self.shards.clone().unwrap_or_else(|| (0..count).collect());
         if shards.is_empty() || shards.iter().any(|shard| *shard >= count) {

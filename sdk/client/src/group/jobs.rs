@@ -8,7 +8,6 @@ use felix_wire::client::group::jobs::{
 };
 use felix_wire::client::{GroupOffset, Message};
 use felix_wire::error_code::{ErrorCode, RetryClass};
-use felix_wire::features::Features;
 use felix_wire::id::Offset;
 
 use super::{Claim, Group, done, time};
@@ -17,7 +16,7 @@ use crate::request::{Repeat, RequestError};
 
 /// A record that a group has given up on.
 ///
-/// Its details are `None` if an older broker listed it or dead-lettered it, if it was restored from a backup, or if the
+/// Its details are `None` if it became a dead letter before version 0.1.3, if it was restored from a backup, or if the
 /// shard has so many dead letters that it has dropped the details of the first ones.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -88,8 +87,7 @@ impl Group {
     pub async fn reject(&self, claim: Claim, reason: &str) -> Result<(), RequestError> {
         let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let rejected = async {
-            let needs = Features::CONSUMER_GROUP.union(Features::GROUP_CLAIM_CONTROL);
-            let call = self.call("group_dead_letter", needs, claim.shard, Repeat::Same).await?;
+            let call = self.call("group_dead_letter", claim.shard, Repeat::Same).await?;
             let message = |id| {
                 let reason = (!reason.is_empty()).then(|| cut_reason(reason).into());
                 Message::GroupDeadLetter(GroupOffset { reason, ..self.claimed(&stream, claim, token, id) })
@@ -126,11 +124,7 @@ impl Group {
             let request = JobsRequest::DeadLetters { from, limit: left.min(DEAD_LETTERS_PAGE_MAX) };
             let Some(JobsResponse::DeadLetters(page)) = self.jobs(shard, request, Repeat::Read).await?.jobs
             else {
-                let offsets =
-                    self.first_dead_letters(shard).await?.into_iter().filter(|offset| *offset >= from);
-                let bare = |offset| DeadLetter::new(shard, ListedDeadLetter { offset, failure: None });
-                found.extend(offsets.take(left).map(bare));
-                break;
+                return Err(Error::protocol("the response lacks the dead letters").into());
             };
             let next =
                 page.get(DEAD_LETTERS_PAGE_MAX - 1).map(|last| Offset(last.offset.0.saturating_add(1)));
@@ -159,7 +153,7 @@ impl Group {
     ///
     /// # Errors
     /// See [`RequestError`]. The code is `not_found` if the group does not [exist](Group::exists), and `invalid_request`
-    /// for an offset past the end. Older brokers cause [`Error::NotServed`].
+    /// for an offset past the end.
     pub async fn cancel(&self, shard: u32, offset: Offset) -> Result<CancelOutcome, RequestError> {
         // A repeat would report that the record was already finished.
         let cancel = |if_exists| self.jobs(shard, JobsRequest::Cancel { offset, if_exists }, Repeat::Twice);
@@ -171,12 +165,12 @@ impl Group {
         }
         match response.jobs {
             Some(JobsResponse::Cancel(outcome)) => Ok(outcome),
-            _ => Err(RequestError::Unavailable(Error::NotServed { what: "cancelling a record" })),
+            _ => Err(Error::protocol("the response lacks the outcome of the cancellation").into()),
         }
     }
 
     /// Whether any shard has the group. A poll, [`Group::create`], [`Group::configure`] and [`Group::seek`] all create
-    /// it. Brokers older than 0.1.3 cannot tell, and the result is then true.
+    /// it.
     ///
     /// ```no_run
     /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
@@ -215,13 +209,9 @@ impl Group {
         }))
     }
 
-    /// The response has no `jobs` if the broker is too old for the request.
     async fn jobs(&self, shard: u32, request: JobsRequest, repeat: Repeat) -> Result<Details, RequestError> {
         self.place.checked_shard(shard).await?;
         let request = DetailsRequest { jobs: Some(request), ..self.details_request(shard) };
-        match self.send_details(&request, repeat).await {
-            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(Details::default()),
-            details => details,
-        }
+        self.send_details(&request, repeat).await
     }
 }

@@ -10,7 +10,6 @@ use felix_wire::client::{
     GroupHeartbeat, GroupJoin, GroupLeases, GroupLeave, GroupMemberList, GroupMembers, LeaseView, Message,
     ShardLease,
 };
-use felix_wire::features::Features;
 use felix_wire::id::{LeaseId, MembershipId, RequestId};
 
 use crate::group::{Group, done, millis};
@@ -66,19 +65,13 @@ impl Group {
     /// # Errors
     /// See [`RequestError`].
     pub async fn members(&self) -> Result<Vec<GroupMember>, RequestError> {
-        let call = Call::new("group_members", Features::GROUP_LEASES, DEALER, Repeat::Read);
+        let call = Call::new("group_members", DEALER, Repeat::Read);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             let group = Cow::Borrowed(&*self.name);
             Message::GroupMembers(GroupMembers { tenant_id, namespace, stream, group, request_id })
         };
         self.place.send(call, message, members).await
-    }
-
-    /// Whether the broker in use supports shard leases.
-    #[doc(hidden)]
-    pub async fn is_leased_by_brokers(&self) -> Result<bool, RequestError> {
-        Ok(self.place.features().await?.contains(Features::GROUP_LEASES))
     }
 
     /// Joins the group. Idempotent for the same `instance`.
@@ -88,7 +81,7 @@ impl Group {
         instance: u64,
         term: Option<Duration>,
     ) -> Result<GroupLeases, RequestError> {
-        let call = Call::new("group_join", Features::GROUP_LEASES, DEALER, Repeat::Same);
+        let call = Call::new("group_join", DEALER, Repeat::Same);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::GroupJoin(GroupJoin {
@@ -113,7 +106,7 @@ impl Group {
         released: &[ShardLease],
         (seen, wait): (Option<u64>, Duration),
     ) -> Result<GroupLeases, RequestError> {
-        let mut call = Call::new("group_heartbeat", Features::GROUP_LEASES, DEALER, Repeat::Same);
+        let mut call = Call::new("group_heartbeat", DEALER, Repeat::Same);
         call.waits = (!wait.is_zero()).then_some(wait);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
@@ -135,7 +128,7 @@ impl Group {
 
     /// Ends a membership and frees its leases.
     pub(crate) async fn leave(&self, stay: Stay<'_>) -> Result<(), RequestError> {
-        let call = Call::new("group_leave", Features::GROUP_LEASES, DEALER, Repeat::Same);
+        let call = Call::new("group_leave", DEALER, Repeat::Same);
         let message = |request_id| {
             let (tenant_id, namespace, stream) = self.names();
             Message::GroupLeave(GroupLeave {

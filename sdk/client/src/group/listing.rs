@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use felix_wire::client::{GroupList, GroupView, Message, ShardKind};
-use felix_wire::features::Features;
 use felix_wire::id::{RequestId, ShardIndex};
 
 use super::position::GroupInfo;
@@ -125,7 +124,7 @@ async fn page(place: &Place, shard: u32, after: &str) -> Result<RowPage, Request
             request_id,
         })
     };
-    let call = Call::new("group_list", Features::LISTINGS, shard, Repeat::Read);
+    let call = Call::new("group_list", shard, Repeat::Read);
     let mut page = place.send(call, message, groups).await?;
     // An empty page that claims more would be requested forever.
     page.1 &= !page.0.is_empty();

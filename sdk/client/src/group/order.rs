@@ -3,7 +3,7 @@
 //! Brokers give such a shard the group's settings, and keep each key of an ordered group in order. In an unordered group, a
 //! consumer that handles one record at a time still waits for the older records that it would get first from a single shard.
 //!
-//! Brokers without the fleet feature `key_handover` do neither. The consumer then copies the settings, and in an ordered group
+//! Brokers do neither while one of them has no peer port. The consumer then copies the settings, and in an ordered group
 //! waits until every older record is settled.
 
 use std::ops::Range;
@@ -87,7 +87,7 @@ impl Order {
                     if polls == QUIET_POLLS {
                         group.emit(|| WorkerEvent::AddedShardsWait { older_shard: shard });
                     }
-                    // The cluster's upgrade may have been finished meanwhile.
+                    // Every broker may have a peer port by now.
                     if ordered && polls.is_multiple_of(QUIET_POLLS) && follows_keys(group, open..to).await {
                         break;
                     }
@@ -141,7 +141,7 @@ impl Group {
                     return Ok(Some(format!(
                         "warning: the ordered group `{}` reads the shards from {} on only after every older record is \
                          settled, even a delayed one or a blocking dead letter; the first is {shard}/{first}. To hold back only its \
-                         key, upgrade all brokers and run `felix cluster upgrade finish`",
+                         key, give every broker a peer port",
                         self.name, step.from
                     )));
                 }

@@ -4,7 +4,6 @@ use std::borrow::Cow;
 use std::time::SystemTime;
 
 use felix_wire::client::{GroupSeek, Message, StartPosition};
-use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 
 use super::Group;
@@ -122,7 +121,7 @@ impl Group {
     /// # Errors
     /// See [`RequestError`].
     pub async fn describe(&self, shard: u32) -> Result<GroupInfo, RequestError> {
-        let call = self.call("group_describe", Features::GROUP_ADMIN, shard, Repeat::Read).await?;
+        let call = self.call("group_describe", shard, Repeat::Read).await?;
         let read = |response: &Message<'_>| match response {
             Message::GroupInfo(info) => {
                 let &felix_wire::client::GroupInfo {
@@ -153,7 +152,7 @@ impl Group {
         };
         let mut existed = false;
         for shard in 0..self.shard_count().await? {
-            let call = self.call("group_delete", Features::GROUP_ADMIN, shard, Repeat::Twice).await?;
+            let call = self.call("group_delete", shard, Repeat::Twice).await?;
             existed |=
                 self.place.send(call, |id| Message::GroupDelete(self.request(shard, id)), read).await?;
         }
@@ -164,7 +163,7 @@ impl Group {
     pub async fn seek_to(&self, shard: u32, to: SeekTo, if_new: bool) -> Result<GroupPosition, RequestError> {
         // Setting a position only for a new group is idempotent.
         let repeat = if if_new { Repeat::Same } else { Repeat::Twice };
-        let call = self.call("group_seek", Features::GROUP_ADMIN, shard, repeat).await?;
+        let call = self.call("group_seek", shard, repeat).await?;
         let start = match to {
             SeekTo::Earliest => StartPosition::Earliest,
             SeekTo::Latest => StartPosition::Latest,

@@ -7,7 +7,6 @@ use felix_wire::client::Message;
 use felix_wire::client::group::details::{self, BlockingKey, Details, DetailsRequest, GroupOptions};
 use felix_wire::client::group::progress::{Progress, ProgressRequest};
 use felix_wire::client::group::status::{Body, read_response};
-use felix_wire::features::Features;
 use felix_wire::id::Offset;
 
 use super::{Group, millis, time};
@@ -105,7 +104,7 @@ impl Group {
         .await
     }
 
-    /// Returns the group's settings. Groups on older brokers have none.
+    /// Returns the group's settings.
     ///
     /// # Errors
     /// See [`RequestError`].
@@ -121,7 +120,7 @@ impl Group {
         })
     }
 
-    /// Reports the delayed and blocked records of one shard. Older brokers report none.
+    /// Reports the delayed and blocked records of one shard.
     ///
     /// ```no_run
     /// # async fn example(group: felix_sdk_client::Group) -> Result<(), Box<dyn std::error::Error>> {
@@ -159,25 +158,16 @@ impl Group {
 
     #[doc(hidden)]
     pub async fn details(&self, shard: u32) -> Result<Details, RequestError> {
-        match self.request_details(shard, None, false).await {
-            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(Details::default()),
-            details => details,
-        }
+        self.request_details(shard, None, false).await
     }
 
-    /// Returns `None` if the broker is too old for the request.
+    /// Exports or imports the state of the group's records on one shard.
     #[doc(hidden)]
-    pub async fn progress(
-        &self,
-        shard: u32,
-        request: ProgressRequest,
-    ) -> Result<Option<Progress>, RequestError> {
+    pub async fn progress(&self, shard: u32, request: ProgressRequest) -> Result<Progress, RequestError> {
         let repeat = if matches!(request, ProgressRequest::Import(_)) { Repeat::Same } else { Repeat::Read };
         let request = DetailsRequest { progress: Some(request), ..self.details_request(shard) };
-        match self.send_details(&request, repeat).await {
-            Err(RequestError::Unavailable(Error::NotServed { .. })) => Ok(None),
-            details => Ok(details?.progress),
-        }
+        let progress = self.send_details(&request, repeat).await?.progress;
+        Ok(progress.ok_or_else(|| Error::protocol("the response lacks the group's progress"))?)
     }
 
     #[doc(hidden)]
@@ -221,7 +211,7 @@ impl Group {
         stays_home: bool,
     ) -> Result<Details, RequestError> {
         let body = Body::new(request);
-        let call = Call::new("group settings", Features::QUEUES, request.target.shard.0, repeat);
+        let call = Call::new("group settings", request.target.shard.0, repeat);
         let call = Call { stays_home, ..call };
         let read = |response: &Message<'_>| read_response(details::NAME, response);
         self.place.send(call, |id| body.named(details::NAME, id), read).await

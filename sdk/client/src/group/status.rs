@@ -1,17 +1,15 @@
 //! A group's losses, and the stream incarnation that its claims belong to. Scope: per group handle, shared by its clones.
-//! Invariants: from the first poll on, polls and settlements name one incarnation, if the broker supports that.
+//! Invariants: from the first poll on, polls and settlements name one incarnation.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use felix_wire::client::Message;
 use felix_wire::client::group::status::{self, Body, StatusRequest, StatusResponse};
-use felix_wire::features::Features;
 use felix_wire::id::{Incarnation, Offset, ShardIndex};
 use tokio::time::Instant;
 
 use super::Group;
-use crate::error::Error;
 use crate::request::{Call, Repeat, RequestError};
 
 /// A group's backlog and losses on one shard.
@@ -22,7 +20,7 @@ pub struct GroupStatus {
     pub shard: u32,
     /// The oldest available offset. A group without a position starts here.
     pub start: Offset,
-    /// Records from the group's position to the tail. Unused offsets do not count. `None` from older brokers.
+    /// Records from the group's position to the tail. Unused offsets do not count. It is always set.
     pub lag: Option<u64>,
     /// Records that retention or a trim removed before the group finished them, since the group was created.
     pub lost_records: u64,
@@ -32,7 +30,7 @@ pub struct GroupStatus {
     /// until the broker restarts.
     pub rewound_to: Option<Offset>,
     /// Records that wait only for a consumer. Those after the first count as ready until a poll finds them delayed or
-    /// blocked. This and the following fields are `None` from older brokers.
+    /// blocked. This and the next four fields are always set.
     pub ready: Option<u64>,
     /// Records that are claimed.
     pub in_flight: Option<u64>,
@@ -78,7 +76,7 @@ impl Group {
     /// ```
     ///
     /// # Errors
-    /// See [`RequestError`]. Older brokers cause [`Error::NotServed`].
+    /// See [`RequestError`].
     pub async fn status(&self, shard: u32) -> Result<GroupStatus, RequestError> {
         let status = self.request_status(shard).await?.shard;
         if let Some(pinned) = self.pinned().as_mut() {
@@ -142,7 +140,7 @@ impl Group {
     pub(super) async fn request_status(&self, shard: u32) -> Result<StatusResponse, RequestError> {
         let body = Body::new(&self.target(shard));
         let read = |response: &Message<'_>| status::read_response(status::NAME, response);
-        let call = Call::new(status::NAME, Features::GROUP_STATUS, shard, Repeat::Read);
+        let call = Call::new(status::NAME, shard, Repeat::Read);
         self.place.send(call, |id| body.message(id), read).await
     }
 
@@ -151,10 +149,7 @@ impl Group {
         if self.pinned().is_some() {
             return Ok(());
         }
-        let StatusResponse { incarnation, shard: status } = match self.request_status(shard).await {
-            Err(RequestError::Unavailable(Error::NotServed { .. })) => return Ok(()),
-            response => response?,
-        };
+        let StatusResponse { incarnation, shard: status } = self.request_status(shard).await?;
         let visibility = Duration::from_millis(status.visibility_ms);
         self.pinned().get_or_insert_with(|| self.pin_for(incarnation, visibility, status.attempts_max));
         Ok(())

@@ -13,7 +13,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use felix_wire::client::group::claims::CLAIMS_MAX;
-use felix_wire::features::Features;
 use felix_wire::id::HolderId;
 
 use self::job::{Job, WorkerEvent};
@@ -24,7 +23,7 @@ use crate::backoff::jitter_seed;
 use crate::debug::debug_fields;
 use crate::group::kept::KeptSettings;
 use crate::group::{Delivery, Group};
-use crate::limits::{GROUP_POLL_WAIT, WORKER_CONCURRENCY, WORKER_STOP_PATIENCE, WORKER_VISIBILITY};
+use crate::limits::{GROUP_POLL_WAIT, WORKER_CONCURRENCY, WORKER_STOP_PATIENCE};
 use crate::record::Record;
 use crate::request::RequestError;
 
@@ -142,8 +141,8 @@ impl WorkerBuilder {
     /// Sets whether the broker assigns each shard to one worker; see
     /// [`DeliveriesBuilder::leased`](crate::DeliveriesBuilder::leased). A worker whose shards are empty then stays idle.
     ///
-    /// Leases are off unless [`WorkerBuilder::term`] is set. [`WorkerBuilder::run`] and `run_records` also use them on older
-    /// brokers, and in an unordered group if the worker has a member name or a concurrency of 1.
+    /// Leases are off unless [`WorkerBuilder::term`] is set. [`WorkerBuilder::run`] and `run_records` also use them in an
+    /// unordered group if the worker has a member name or a concurrency of 1.
     pub fn leased(mut self, leased: bool) -> Self {
         self.leased = Some(leased);
         self
@@ -287,20 +286,14 @@ impl WorkerBuilder {
         H: Fn(Start) -> F + Send + Sync + 'static,
         F: Future<Output = Handled> + Send + 'static,
     {
-        let features = self.group.place.features().await?;
-        let has_queues = features.contains(Features::QUEUES);
-        if !has_queues && features.contains(Features::GROUP_CLAIM_CONTROL) {
-            self.group.visibility.get_or_insert(WORKER_VISIBILITY);
-        }
         let leased = match self.leased {
             Some(leased) => leased,
-            None if !has_queues || self.term.is_some() => true,
+            None if self.term.is_some() => true,
             None if self.concurrency > 1 && self.group.member.is_none() || self.shards.is_some() => false,
             None => !self.group.settings().await.is_ok_and(|settings| settings.ordered),
         };
         self.group.worker = Some(Arc::new(Worker {
             holder: HolderId(jitter_seed()),
-            reserves_handlers: has_queues,
             on_event: self.on_event.take(),
             stopping: AtomicBool::new(false),
         }));
@@ -339,8 +332,6 @@ async fn infallible(handler: impl Future<Output = Settle>) -> Handled {
 /// What the tasks of a running worker share, through their group handle.
 pub(super) struct Worker {
     pub holder: HolderId,
-    /// False on older brokers, where the worker prefetches like any other consumer.
-    pub reserves_handlers: bool,
     on_event: Option<Callback>,
     stopping: AtomicBool,
 }

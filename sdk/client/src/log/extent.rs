@@ -5,7 +5,6 @@ use std::ops::Range;
 use std::time::SystemTime;
 
 use felix_wire::client::{self, Message, ShardStatsInfo, StreamTrim, TrimState};
-use felix_wire::features::Features;
 use felix_wire::id::{Offset, ShardIndex};
 
 use super::Log;
@@ -19,13 +18,13 @@ pub struct ShardStats {
     pub start: Offset,
     /// One past the last record. Some offsets below it may be unused; [`Log::count`] gives the number of records.
     pub tail: Offset,
-    /// The available records, counted without reading the log. It can be too high after a repair, for history that an
-    /// older version offloaded, and with older brokers; [`Log::count`] is exact.
+    /// The available records, counted without reading the log. It can be too high after a repair, and for history that an
+    /// older version offloaded; [`Log::count`] is exact.
     pub records: u64,
     /// Bytes stored, including headers and any removed records that share a segment with available ones.
     pub bytes: u64,
     /// What `bytes` would be without compression. It is an estimate for segments from before the leader's last start.
-    /// `None` for an in-memory stream, and with older brokers.
+    /// `None` for an in-memory stream.
     pub uncompressed_bytes: Option<u64>,
     /// The size of the leader's segment files, including preallocated space. `None` for an in-memory stream.
     pub disk_bytes: Option<u64>,
@@ -40,7 +39,7 @@ impl Log {
     /// to manage it, like [`Log::count`], [`Log::offset_of_last`] and [`Log::offset_since`].
     ///
     /// # Errors
-    /// See [`RequestError`]. Older brokers cause [`Error::NotServed`](crate::Error::NotServed).
+    /// See [`RequestError`].
     pub async fn stats(&self, shard: u32) -> Result<ShardStats, RequestError> {
         self.stats_from(shard, Offset(0)).await
     }
@@ -147,7 +146,7 @@ impl Log {
     #[doc(hidden)]
     pub async fn remove(&self, shard: u32, before: Offset, state: TrimState) -> Result<Offset, RequestError> {
         let shard = self.place.checked_shard(shard).await?;
-        let call = Call::new("stream_trim", Features::STREAM_EXTENT, shard, Repeat::Same);
+        let call = Call::new("stream_trim", shard, Repeat::Same);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
             Message::StreamTrim(StreamTrim { tenant_id, namespace, stream, shard, before, state, request_id })
@@ -204,7 +203,7 @@ impl Log {
         max_records: Option<u64>,
     ) -> Result<ShardStatsInfo, RequestError> {
         let shard = self.place.checked_shard(shard).await?;
-        let call = Call::new("shard_stats", Features::STREAM_EXTENT, shard, Repeat::Read);
+        let call = Call::new("shard_stats", shard, Repeat::Read);
         let message = |request_id| {
             let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
             Message::ShardStats(client::ShardStats {

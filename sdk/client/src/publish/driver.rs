@@ -13,8 +13,6 @@ use std::time::Duration;
 use felix_wire::client::bundle::BundleWindow;
 use felix_wire::compression::Codec;
 use felix_wire::control::Compression;
-use felix_wire::features::Features;
-use felix_wire::flags::Flags;
 use felix_wire::id::ProducerId;
 use felix_wire::routing::key_for;
 use tokio::sync::oneshot;
@@ -29,11 +27,11 @@ use crate::limits::{
 };
 use crate::publish::encode::Encoder;
 use crate::publish::inbox::{Inbox, Look, Retirement};
-use crate::publish::queue::{PublishQueue, QueueRules, Reply, StreamGrant};
+use crate::publish::queue::{PublishQueue, QueueRules, Reply};
 use crate::publish::response::{Response, read_response};
 use crate::publish::table::Core;
 use crate::publish::traffic::Traffic;
-use crate::publish::{Idempotence, Options, Unkeyed};
+use crate::publish::{Idempotence, Unkeyed};
 use crate::topology::{ShardOwner, StreamShards};
 pub(crate) use bundler::Call;
 pub(crate) use path::Paths;
@@ -143,9 +141,9 @@ impl Driver {
                     owner.clone_from(&path.owner);
                     Box::pin(self.use_stream(stream, &path)).await
                 }
-                Ok((path, Carrier::Shared(calls, granted))) => {
+                Ok((path, Carrier::Shared(calls, window))) => {
                     owner.clone_from(&path.owner);
-                    let Some((driver, leave)) = self.use_bundler(calls, &granted, &path).await else {
+                    let Some((driver, leave)) = self.use_bundler(calls, window, &path).await else {
                         return;
                     };
                     self = driver;
@@ -233,31 +231,25 @@ impl Driver {
                 true => self.find_bundler(&path.link, seat).await?,
                 false => Carrier::Own(Box::new(path.link.open_on(seat).await?)),
             };
-            self.prepare(carrier.granted()).await.map(|()| carrier)
+            self.prepare().await.map(|()| carrier)
         };
         let carrier = opened.await.inspect_err(|error| self.core.shared().note(error, &path.link))?;
         self.is_switching = false;
         Ok((path, carrier))
     }
 
-    /// Checks what the broker has granted, and gets a producer if the queue needs one.
-    async fn prepare(&mut self, granted: &Granted) -> Result<(), Error> {
-        if self.core.options().acked() && !granted.flags.contains(Flags::PUBLISH_ACKED) {
-            return Err(Error::NotServed { what: "acknowledged binary publishes" });
-        }
-        let idempotent = idempotent(self.core.options(), granted, self.core.durable())?;
-        self.queue.set_idempotent(idempotent);
+    /// Decides whether frames are idempotent, and gets a producer if the queue needs one.
+    async fn prepare(&mut self) -> Result<(), Error> {
+        let options = self.core.options();
+        self.queue.set_idempotent(match options.idempotence {
+            Idempotence::Off => false,
+            Idempotence::Auto => options.acked() && self.core.durable() != Some(false),
+            Idempotence::On => true,
+        });
         if self.queue.wants_producer() {
-            match self.core.producer(self.producer).await {
-                Ok(producer) => {
-                    self.producer = Some(producer);
-                    self.queue.start_producer(producer);
-                }
-                Err(Error::NotServed { .. }) if self.core.options().idempotence == Idempotence::Auto => {
-                    self.queue.set_idempotent(false);
-                }
-                Err(error) => return Err(error),
-            }
+            let producer = self.core.producer(self.producer).await?;
+            self.producer = Some(producer);
+            self.queue.start_producer(producer);
         }
         Ok(())
     }
@@ -343,7 +335,7 @@ impl Driver {
 
     async fn use_stream(&mut self, mut stream: Box<AuthedStream>, path: &QueuePath) -> Leave {
         let (granted, link, owner) = (stream.granted, &path.link, path.owner.as_ref());
-        self.queue.stream_opened(grant(&granted, self.core.options()));
+        self.queue.stream_opened(self.core.options().in_flight_max.min(granted.publish_window as usize));
         self.queue.set_backlog(self.core.backlog(link));
         let mut encoder = self.encoder(&granted);
         self.has_compressed = false;
@@ -399,7 +391,7 @@ impl Driver {
         let timer = tokio::time::sleep(Duration::MAX);
         tokio::pin!(timer, outdated);
         let mut is_current = true;
-        let window = stream.granted.bundle_window.filter(|_| self.core.options().acked());
+        let window = self.core.options().acked().then_some(stream.granted.bundle_window);
         loop {
             self.take_mail();
             if let Err(error) = self.fill(encoder, window) {
@@ -566,44 +558,6 @@ impl Driver {
         let is_needed = self.shard > 0 && self.core.options().unkeyed != Unkeyed::Shard(0);
         let stand_in = is_needed.then(|| key_for(self.shard, shards, mapping)).flatten();
         self.core.encoder(self.shards, stand_in, granted)
-    }
-}
-
-fn grant(granted: &Granted, options: &Options) -> StreamGrant {
-    let pipelined = granted.features.contains(Features::PUBLISH_PIPELINE);
-    let window = granted.publish_window.filter(|window| pipelined && *window > 0);
-    let per_stream = granted.features.contains(Features::STREAM_PUBLISH_WINDOW);
-    let granted_frames = window.map_or(usize::MAX, |window| {
-        // A connection-wide window is shared with other streams, whose usage is unknown here.
-        let share = if per_stream { window } else { (window / 8).max(1) };
-        usize::try_from(share).unwrap_or(usize::MAX)
-    });
-    StreamGrant {
-        window: options.in_flight_max.min(granted_frames),
-        ordered: window.is_some(),
-        merge_keys: granted.features.contains(Features::PUBLISH_WIDTH),
-        metadata: granted.features.contains(Features::RECORD_METADATA),
-        // With acks the broker decides, which also covers a feature that is enabled after the stream has opened.
-        directives: granted.features.contains(if options.acked() {
-            Features::QUEUES
-        } else {
-            Features::QUEUES_ENABLED
-        }),
-    }
-}
-
-/// Whether frames are idempotent, given the options and the broker's capabilities.
-///
-/// # Errors [`Error::NotServed`] if idempotence is required and the broker does not support it.
-fn idempotent(options: &Options, granted: &Granted, durable: Option<bool>) -> Result<bool, Error> {
-    let served = granted.features.contains(Features::IDEMPOTENT_PRODUCER)
-        && granted.flags.contains(Flags::PUBLISH_IDEMPOTENT);
-    match options.idempotence {
-        Idempotence::Off => Ok(false),
-        // If the broker does not report durability, the first frame finds out.
-        Idempotence::Auto => Ok(served && options.acked() && durable != Some(false)),
-        Idempotence::On if served => Ok(true),
-        Idempotence::On => Err(Error::NotServed { what: "idempotent publishes" }),
     }
 }
 

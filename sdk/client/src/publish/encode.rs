@@ -41,7 +41,7 @@ pub(crate) struct Encoder {
     must_declare: bool,
     /// The routing key of unkeyed frames, which would otherwise go to shard 0.
     stand_in: Option<[u8; 4]>,
-    /// What the broker accepts.
+    /// Includes the broker's codecs.
     features: Features,
     ready: VecDeque<Bytes>,
     ready_bytes: usize,
@@ -64,7 +64,7 @@ impl Encoder {
             name,
             ack,
             shards,
-            must_declare: features.contains(Features::PUBLISH_WIDTH),
+            must_declare: true,
             stand_in,
             features,
             ready: VecDeque::new(),

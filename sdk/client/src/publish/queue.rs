@@ -1,6 +1,6 @@
 //! The publish state machine for one shard, without any I/O. Scope: per publisher and shard.
 //! Owns: the accepted items that wait, the frames in flight, and applying responses to them.
-//! Invariants: items reach the wire in acceptance order; ordered responses match the oldest flight; an item is resent
+//! Invariants: items reach the wire in acceptance order; responses match the oldest flight; an item is resent
 //! only if it was certainly not written or its frame has a sequence number, and then before every later item still
 //! queued; after a frame is returned for retry, nothing is sent until every flight has ended.
 //! Not here: streams, timers, encoding (`driver`), sequence numbers (`producer`), choosing an item's shard (`table`).
@@ -24,7 +24,6 @@ use crate::publish::BatchLimits;
 use crate::publish::backlog::{Backlog, InFlight};
 use crate::publish::item::{Item, Items};
 use crate::publish::producer::{Batch, ProducerState, Sequencer};
-use crate::record::METADATA;
 
 /// The refusal reason of a stream that does not track producers.
 const NOT_DURABLE: &str = "not_durable";
@@ -45,22 +44,6 @@ pub(crate) struct QueueRules {
     pub(crate) unknown_for: Duration,
     /// Fall back to plain frames if the stream does not track producers.
     pub(crate) may_fall_back: bool,
-}
-
-/// What the current stream allows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct StreamGrant {
-    /// Maximum frames in flight.
-    pub(crate) window: usize,
-    /// Responses come in the order of the publishes.
-    pub(crate) ordered: bool,
-    /// Different keys of one shard may share a frame, because the broker refuses a stale shard count instead of
-    /// misrouting.
-    pub(crate) merge_keys: bool,
-    /// The broker reads annotated frames.
-    pub(crate) metadata: bool,
-    /// The broker acts on ids and delays, or refuses them.
-    pub(crate) directives: bool,
 }
 
 /// The broker's response to one frame.
@@ -120,8 +103,7 @@ impl Load {
 #[derive(Debug)]
 struct Flight {
     request: RequestId,
-    /// `None` once answered out of order.
-    batch: Option<Batch>,
+    batch: Batch,
     /// Position in the stream after the frame's last byte; `u64::MAX` until encoded.
     end: u64,
     reply_due: Instant,
@@ -132,12 +114,12 @@ struct Flight {
 #[derive(Debug)]
 pub(crate) struct PublishQueue {
     rules: QueueRules,
-    grant: StreamGrant,
+    /// The most frames in flight on the current stream.
+    window: usize,
     waiting: VecDeque<Item>,
     waiting_bytes: usize,
     waiting_records: usize,
     flights: VecDeque<Flight>,
-    unanswered: usize,
     /// The length of the runs in flight, if they are acked.
     unanswered_bytes: usize,
     /// Frames to retry once every flight has ended.
@@ -180,18 +162,11 @@ impl PublishQueue {
     pub(crate) fn new(rules: QueueRules) -> Self {
         Self {
             rules,
-            grant: StreamGrant {
-                window: 0,
-                ordered: true,
-                merge_keys: false,
-                metadata: false,
-                directives: false,
-            },
+            window: 0,
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             waiting_records: 0,
             flights: VecDeque::new(),
-            unanswered: 0,
             unanswered_bytes: 0,
             returned: Vec::new(),
             producer: ProducerState::Plain,
@@ -236,7 +211,7 @@ impl PublishQueue {
             (ProducerState::Plain, true) => self.producer = ProducerState::Wanted,
             (ProducerState::Plain, false) | (ProducerState::Wanted | ProducerState::Of(_), true) => {}
             (ProducerState::Wanted | ProducerState::Of(_), false) => {
-                self.forsake(ProducerState::Plain, "the broker no longer supports idempotent publishing");
+                self.forsake(ProducerState::Plain, "the stream is no longer durable");
             }
         }
     }
@@ -265,10 +240,10 @@ impl PublishQueue {
         (!matches!(self.producer, ProducerState::Plain)).then(|| oldest + self.rules.retry_idempotent_for)
     }
 
-    /// A new stream is ready. Nothing may be in flight.
-    pub(crate) fn stream_opened(&mut self, grant: StreamGrant) {
+    /// A new stream is ready for `window` frames in flight. Nothing may be in flight.
+    pub(crate) fn stream_opened(&mut self, window: usize) {
         assert!(self.flights.is_empty(), "a stream is opened after the flights of the last one have ended");
-        self.grant = grant;
+        self.window = window;
         self.next_request = 1;
         self.encoded = 0;
         self.written = 0;
@@ -314,7 +289,6 @@ impl PublishQueue {
         let request = RequestId(self.next_request);
         self.next_request += 1;
         if self.rules.acked {
-            self.unanswered += 1;
             self.unanswered_bytes += batch.items.run_len();
         }
         let mut reply_due = now + self.rules.ack_timeout;
@@ -323,14 +297,8 @@ impl PublishQueue {
             reply_due = reply_due.min(last.max(now + ATTEMPT_MIN));
         }
         let producer = self.producer.sequencer().map(Sequencer::producer).zip(batch.number);
-        self.flights.push_back(Flight {
-            request,
-            batch: Some(batch),
-            end: u64::MAX,
-            reply_due,
-            _counted: counted,
-        });
-        let batch = self.flights.back_mut().and_then(|flight| flight.batch.as_mut())?;
+        self.flights.push_back(Flight { request, batch, end: u64::MAX, reply_due, _counted: counted });
+        let batch = &mut self.flights.back_mut()?.batch;
         Some(NewFrame { request, producer, items: batch.items.as_slice(), compressed: &mut batch.compressed })
     }
 
@@ -374,19 +342,14 @@ impl PublishQueue {
         now: Instant,
         random: fn() -> u64,
     ) -> Result<(), UnexpectedReply> {
-        let position = if self.grant.ordered {
-            self.flights.front().filter(|flight| flight.request == request).map(|_| 0)
-        } else {
-            self.flights.binary_search_by_key(&request, |flight| flight.request).ok()
-        };
-        let flight = position
-            .and_then(|position| self.flights.get(position))
-            .filter(|flight| flight.end <= self.written && flight.batch.is_some())
-            .ok_or(UnexpectedReply::NotOwed(request))?;
-        if flight.batch.as_ref().is_some_and(|batch| self.contradicts(batch, &reply)) {
+        let is_due =
+            |flight: &&Flight| self.rules.acked && flight.request == request && flight.end <= self.written;
+        let oldest = self.flights.front().filter(is_due).ok_or(UnexpectedReply::NotOwed(request))?;
+        if self.contradicts(&oldest.batch, &reply) {
             return Err(UnexpectedReply::Contradiction(request));
         }
-        let Some(batch) = self.take_flight(request) else { return Err(UnexpectedReply::NotOwed(request)) };
+        let Flight { batch, .. } = self.flights.pop_front().ok_or(UnexpectedReply::NotOwed(request))?;
+        self.unanswered_bytes -= batch.items.run_len();
         match reply {
             Reply::Stored { offset } => {
                 self.fail_overtaken(request);
@@ -423,18 +386,6 @@ impl PublishQueue {
         }
     }
 
-    /// Removes an answered flight and returns its batch.
-    fn take_flight(&mut self, request: RequestId) -> Option<Batch> {
-        let position = self.flights.binary_search_by_key(&request, |flight| flight.request).ok()?;
-        let batch = self.flights.get_mut(position)?.batch.take()?;
-        self.unanswered -= 1;
-        self.unanswered_bytes -= batch.items.run_len();
-        while self.flights.front().is_some_and(|flight| flight.batch.is_none()) {
-            self.flights.pop_front();
-        }
-        Some(batch)
-    }
-
     fn stored(&mut self, batch: Batch, offset: Option<Offset>, duplicates: &[Duplicate]) {
         self.backoff.reset();
         self.unknown_since = None;
@@ -451,7 +402,7 @@ impl PublishQueue {
         self.lost += std::mem::take(&mut self.unconfirmed);
         let unknown = PublishError::unknown(cause);
         for flight in std::mem::take(&mut self.flights) {
-            let Some(mut batch) = flight.batch else { continue };
+            let mut batch = flight.batch;
             let whole = flight.end <= self.written;
             if whole && batch.number.is_none() {
                 batch.items.settle_failed(&unknown);
@@ -460,7 +411,7 @@ impl PublishQueue {
                 self.returned.push((flight.request, batch));
             }
         }
-        (self.unanswered, self.unanswered_bytes) = (0, 0);
+        self.unanswered_bytes = 0;
         self.requeue_if_landed();
     }
 
@@ -528,8 +479,9 @@ impl PublishQueue {
     /// What is unanswered or still to send. Waiting items count only as the full batches that they make.
     pub(crate) fn load(&self) -> Load {
         let again = self.producer.sequencer().into_iter().flat_map(Sequencer::again);
+        let unanswered = if self.rules.acked { self.flights.len() } else { 0 };
         Load {
-            batches: self.unanswered + self.waiting_records / self.rules.batch.max_records.max(1),
+            batches: unanswered + self.waiting_records / self.rules.batch.max_records.max(1),
             bytes: self.unanswered_bytes
                 + self.waiting_bytes
                 + again.map(|batch| batch.items.run_len()).sum::<usize>(),
@@ -613,7 +565,7 @@ impl PublishQueue {
             || self.next_producer.is_some()
             || self.ended.is_some()
             || !self.has_number()
-            || self.rules.acked && self.unanswered >= self.grant.window
+            || self.rules.acked && self.flights.len() >= self.window
     }
 
     /// Whether the next frame can get a sequence number, or needs none.
@@ -622,8 +574,7 @@ impl PublishQueue {
             ProducerState::Plain => true,
             ProducerState::Wanted => false,
             ProducerState::Of(sequencer) => {
-                let oldest = self.flights.front().and_then(|flight| flight.batch.as_ref());
-                sequencer.has_room(oldest.and_then(|batch| batch.number))
+                sequencer.has_room(self.flights.front().and_then(|flight| flight.batch.number))
             }
         }
     }
@@ -651,13 +602,6 @@ impl PublishQueue {
     }
 
     fn take_batch(&mut self) -> Option<Items> {
-        if !self.grant.metadata && self.waiting.front()?.is_annotated() {
-            self.fail_waiting(&Error::NotServed { what: METADATA }.into(), Item::is_annotated);
-        }
-        if !self.grant.directives && self.waiting.front()?.payloads.has_directives() {
-            let error = Error::NotServed { what: "deduplication ids and delays" }.into();
-            self.fail_waiting(&error, |item| item.payloads.has_directives());
-        }
         let first = self.pop_waiting()?;
         let mut records = first.records();
         let mut bytes = first.run_len;
@@ -679,12 +623,12 @@ impl PublishQueue {
         let Some(next) = self.waiting.front() else { return false };
         let batch = &self.rules.batch;
         let fits = records + next.records() <= batch.max_records && bytes + next.run_len <= batch.max_bytes;
-        let merges = self.grant.merge_keys && next.key.is_some() && first.key.is_some();
         // Without a producer, resending part of a refused frame could reorder records.
-        let can_split = self.grant.directives && self.producer.sequencer().is_some();
+        let can_split = self.producer.sequencer().is_some();
         fits && !first.isolated
             && !next.isolated
-            && (merges || next.key == first.key)
+            // Keys may differ, because the broker refuses an outdated shard count instead of misrouting.
+            && next.key.is_some() == first.key.is_some()
             && next.is_annotated() == first.is_annotated()
             && (can_split || next.payloads.has_directives() == first.payloads.has_directives())
     }

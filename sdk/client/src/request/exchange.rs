@@ -6,7 +6,7 @@
 use std::borrow::Cow;
 
 use bytes::{Bytes, BytesMut};
-use felix_wire::client::{Form, Message, NotLeader, RefusalReason, WriteTag};
+use felix_wire::client::{Message, NotLeader, RefusalReason, WriteTag};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::frame::{Frame, HEADER_LEN};
 use felix_wire::id::RequestId;
@@ -89,7 +89,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     };
     let (stream, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;
     let id = stream.next_id();
-    let (frame, tail) = encode(&message(id), stream.form(), tag);
+    let (frame, tail) = encode(&message(id), tag);
     let bytes = frame.len() + tail.len();
     if bytes > FRAME_PAYLOAD_MAX as usize + HEADER_LEN {
         return Err(Failed::TooLarge { bytes });
@@ -115,13 +115,13 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     }
 }
 
-/// Encodes a request as a frame, plus a zero-copy tail if it ends in a large payload.
-fn encode(message: &Message<'_>, form: Form, tag: Option<WriteTag>) -> (BytesMut, Bytes) {
+/// Encodes a request as a frame, plus a zero-copy tail if it ends in a large payload. A request without a binary
+/// form is JSON.
+fn encode(message: &Message<'_>, tag: Option<WriteTag>) -> (BytesMut, Bytes) {
     let mut frame = BytesMut::new();
-    let tail = match form {
-        _ if let Some(tag) = tag => tag.encode(message, &mut frame),
-        Form::Binary => message.encode_binary(&mut frame),
-        Form::Json => None,
+    let tail = match tag {
+        Some(tag) => tag.encode(message, &mut frame),
+        None => message.encode_binary(&mut frame),
     };
     match tail {
         Some(tail) if tail.len() >= ZERO_COPY_BYTES => (frame, tail),

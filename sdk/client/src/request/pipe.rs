@@ -1,7 +1,7 @@
 //! The requests in flight on one request stream, without any I/O. Scope: per request stream.
 //! Owns: the requests in write order, with their reply callbacks.
-//! Invariants: a response belongs to the oldest request in flight, since a stream's responses are ordered (or it has
-//! only one request); every callback runs exactly once, with a response or an error.
+//! Invariants: a response belongs to the oldest request in flight, since a stream's responses are ordered;
+//! every callback runs exactly once, with a response or an error.
 //! Not here: I/O (`stream`), choosing a stream (`pool`), interpreting responses (`exchange`).
 
 use std::collections::VecDeque;

@@ -33,7 +33,7 @@ use crate::topology::ShardOwner;
 pub(crate) struct Call {
     /// The request's name in error messages.
     pub(crate) what: &'static str,
-    /// Features that the broker must support.
+    /// Features that only some brokers have.
     pub(crate) needs: Features,
     pub(crate) shard: u32,
     pub(crate) repeat: Repeat,
@@ -48,10 +48,10 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    pub(crate) fn new(what: &'static str, needs: Features, shard: u32, repeat: Repeat) -> Self {
+    pub(crate) fn new(what: &'static str, shard: u32, repeat: Repeat) -> Self {
         Self {
             what,
-            needs,
+            needs: Features::NONE,
             shard,
             repeat,
             waits: None,
@@ -59,6 +59,11 @@ impl Call {
             awaits_creation: true,
             stays_home: false,
         }
+    }
+
+    /// A request that only a broker with storage serves. Such a broker has all the features that need logs.
+    pub(crate) fn with_storage(what: &'static str, shard: u32, repeat: Repeat) -> Self {
+        Self { needs: Features::STREAM_READ, ..Self::new(what, shard, repeat) }
     }
 }
 
@@ -243,7 +248,9 @@ impl Place {
         let (link, seat) = connected
             .unwrap_or_else(|_| Err(self.shared.connect_timed_out(owner)))
             .map_err(Failed::unsent)?;
-        link.granted().require(call.needs, call.what).map_err(Failed::unsent)?;
+        if !link.granted().features.contains(call.needs) {
+            return Err(Failed::unsent(Error::NotServed { what: call.what }));
+        }
         let pace = if call.waits.is_some() { Pace::Waiting } else { Pace::Prompt };
         let patience = self.shared.identity.deadlines.request + call.waits.unwrap_or_default();
         let tag = if let Repeat::Tagged(tag) = call.repeat { Some(tag) } else { None };
@@ -297,11 +304,6 @@ impl Place {
 
     fn path(&self) -> MutexGuard<'_, RequestPath> {
         self.path.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The features of the broker in use.
-    pub(crate) async fn features(&self) -> Result<Features, RequestError> {
-        Ok(self.shared.entry().await?.granted().features)
     }
 
     /// Refreshes the route, unless a lookup has started after `since`. Keeps the known route on failure.

@@ -1,20 +1,19 @@
 //! The request streams of one connection. Scope: per connection and kind of request.
 //! Owns: the streams, and their limits on requests in flight.
-//! Invariants: a stream has one request in flight, or a window of them if the broker responds in order; requests beyond
+//! Invariants: a stream has a window of prompt requests in flight, or one that may wait; requests beyond
 //! the pool's capacity wait in their callers' tasks, so nothing queues here; a request that names its shard shares a
 //! stream with another shard's only if no stream is left.
 //! Not here: what a stream's task does (`stream`).
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use felix_wire::features::Features;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::connection::{Granted, Link, Seat};
+use crate::connection::{Link, Seat};
 use crate::error::Error;
 use crate::limits::{
-    ORDERED_REQUESTS_PER_STREAM, ORDERED_STREAMS_PER_CONNECTION, REQUEST_STREAMS_PER_CONNECTION,
-    SHARED_OWN_STREAMS, WAITING_STREAMS_PER_CONNECTION,
+    ORDERED_REQUESTS_PER_STREAM, ORDERED_STREAMS_PER_CONNECTION, SHARED_OWN_STREAMS,
+    WAITING_STREAMS_PER_CONNECTION,
 };
 use crate::request::stream::{RequestStream, Room};
 
@@ -114,14 +113,13 @@ pub(crate) struct Pools {
 }
 
 impl Pools {
-    /// Sizes the pools for the broker's capabilities. On a shared connection, they leave a guaranteed stream for lookups.
-    pub(crate) fn new(granted: &Granted, is_shared: bool) -> Self {
-        let prompt = match granted.features.contains(Features::ORDERED_ANSWERS) {
-            true if is_shared => Pool::new(SHARED_OWN_STREAMS - 1, ORDERED_REQUESTS_PER_STREAM),
-            true => Pool::new(ORDERED_STREAMS_PER_CONNECTION, ORDERED_REQUESTS_PER_STREAM),
-            false => Pool::new(REQUEST_STREAMS_PER_CONNECTION, 1),
-        };
-        Self { prompt, waiting: Pool::new(WAITING_STREAMS_PER_CONNECTION, 1) }
+    /// On a shared connection, the pools leave a guaranteed stream for lookups.
+    pub(crate) fn new(is_shared: bool) -> Self {
+        let streams = if is_shared { SHARED_OWN_STREAMS - 1 } else { ORDERED_STREAMS_PER_CONNECTION };
+        Self {
+            prompt: Pool::new(streams, ORDERED_REQUESTS_PER_STREAM),
+            waiting: Pool::new(WAITING_STREAMS_PER_CONNECTION, 1),
+        }
     }
 
     /// Whether the connection has carried a poll.

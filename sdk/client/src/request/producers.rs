@@ -8,7 +8,6 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use felix_wire::client::{Message, RefusalReason};
-use felix_wire::features::Features;
 use felix_wire::id::{ProducerId, RequestId, Sequence};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
@@ -66,32 +65,25 @@ impl Default for Producers {
 }
 
 impl Producers {
-    /// Sends a write, with a sequence number if the broker supports that. `message` builds it in either case.
+    /// Sends a write. `message` builds it for a request id, a producer and a sequence number.
     ///
     /// # Errors See [`RequestError`].
     pub(crate) async fn write<'m, T: Send + 'static>(
         &self,
         place: &Place,
         call: Call,
-        message: impl Fn(RequestId, Option<(ProducerId, Sequence)>) -> Message<'m> + Sync,
+        message: impl Fn(RequestId, (ProducerId, Sequence)) -> Message<'m> + Sync,
         read: Read<Once<T>>,
     ) -> Result<Written<Once<T>>, RequestError> {
         let _in_flight = place.shared().work.begin_request()?;
-        let served = Features::NUMBERED_WRITES.union(Features::IDEMPOTENT_PRODUCER);
-        if !place.features().await?.contains(served) {
-            let call = Call { repeat: Repeat::Twice, ..call };
-            let outcome = place.call(call, |id| message(id, None), read).await?;
-            return settled(outcome, call.what);
-        }
         let waited = RETRY_IDEMPOTENT;
         let late = RequestError::Unavailable(Error::TimedOut { what: call.what, waited });
         let _permit = timeout(waited, self.gate.acquire()).await.map_err(|_| late)?;
-        let call = Call { needs: call.needs.union(served), repeat: Repeat::Same, ..call };
         for _producer in 0..NEW_PRODUCERS_MAX {
             let mut producer = self.take(place).await?;
             let number = producer.number(call.shard);
             // If the caller cancels here, the producer is dropped along with its number.
-            let outcome = match place.call(call, |id| message(id, Some(number)), read).await {
+            let outcome = match place.call(call, |id| message(id, number), read).await {
                 Ok(outcome) => outcome,
                 Err(error) => {
                     if !error.is_outcome_unknown() {

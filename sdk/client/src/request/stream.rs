@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use felix_wire::client::Form;
 use felix_wire::id::RequestId;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
@@ -42,7 +41,6 @@ pub(crate) struct RequestStream {
     held: Arc<AtomicUsize>,
     last_id: AtomicU64,
     window: usize,
-    form: Form,
 }
 
 /// A request's slot on a stream, held until the response arrives.
@@ -61,9 +59,8 @@ impl RequestStream {
     /// Starts the task of a stream that allows `window` requests in flight.
     pub(crate) fn start(stream: AuthedStream, window: usize) -> Self {
         let (queue, requests) = mpsc::channel(window);
-        let form = stream.granted.form();
         tokio::spawn(run(stream, requests));
-        Self { queue, held: Arc::default(), last_id: AtomicU64::new(0), window, form }
+        Self { queue, held: Arc::default(), last_id: AtomicU64::new(0), window }
     }
 
     /// Whether the stream is still believed to accept requests.
@@ -89,11 +86,6 @@ impl RequestStream {
             Ok(_) => Ok(Room { held: self.held.clone(), _permit: permit }),
             Err(_) => Err(permit),
         }
-    }
-
-    /// The encoding for requests that support it.
-    pub(crate) fn form(&self) -> Form {
-        self.form
     }
 
     /// A request id that is unique on this stream.

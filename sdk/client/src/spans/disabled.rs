@@ -26,11 +26,11 @@ impl Spans {
     }
 
     #[inline]
-    pub(crate) fn send(&self, _: &Shared, payloads: Payloads, _: Option<&[u8]>) -> (Payloads, SendSpan) {
+    pub(crate) fn send(&self, payloads: Payloads, _: Option<&[u8]>) -> (Payloads, SendSpan) {
         (payloads, SendSpan(()))
     }
 
-    pub(crate) fn send_run(&self, _: &Shared, run: Records) -> (Records, SendSpan) {
+    pub(crate) fn send_run(&self, run: Records) -> (Records, SendSpan) {
         (run, SendSpan(()))
     }
 

@@ -21,7 +21,7 @@ pub(crate) struct Cursor {
     next: Option<Offset>,
     /// For an in-memory stream, the broker run that the offsets belong to.
     boot: Option<u64>,
-    /// Set for a durable stream, unless the broker is too old to report it.
+    /// Set for a durable stream.
     incarnation: Option<u64>,
     /// It has subscribed before, so any later `subscribed` is a resumption.
     resumed: bool,
@@ -177,26 +177,10 @@ impl Cursor {
         Gap { shard: self.shard, from, to: self.next }
     }
 
-    /// Handles a batch of `count` events that starts at `base` and follows `skipped` unused offsets.
-    pub(crate) fn batch(&mut self, base: Option<Offset>, skipped: u64, count: u32) -> Take {
-        let Some(base) = base else {
-            self.fresh = false;
-            return Take::Deliver { duplicates: 0, gap: None };
-        };
-        let covers =
-            Offset(base.get().saturating_sub(skipped))..Offset(base.get().saturating_add(count.into()));
-        // The cast is safe: the result is at most `count`, a `u32`.
-        self.advance(covers, |next| next.get().saturating_sub(base.get()).min(count.into()) as u32)
-    }
-
     /// Handles a timed frame.
     pub(crate) fn timed(&mut self, timeline: &Timeline) -> Take {
         let count_below = |next| timeline.records().take_while(|record| record.base < next).count() as u32;
-        self.advance(timeline.covers.clone(), count_below)
-    }
-
-    /// Moves past a frame that accounts for these offsets. `count_below` counts its events below an offset.
-    fn advance(&mut self, covers: Range<Offset>, count_below: impl FnOnce(Offset) -> u32) -> Take {
+        let covers = &timeline.covers;
         let (fresh, next) = (std::mem::replace(&mut self.fresh, false), self.next);
         let gap = next.filter(|next| covers.start > *next).map(|_| self.gap_to(covers.start));
         if gap.is_some() && self.boot.is_none() && !fresh {

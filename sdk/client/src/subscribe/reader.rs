@@ -7,14 +7,10 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use felix_wire::client::{
-    CursorErrorReason, EventBatch, Message, NotLeader, Records, SubscribeCursorError, annotated, compressed,
-    timed,
-};
+use felix_wire::client::{CursorErrorReason, Message, NotLeader, SubscribeCursorError, timed};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
-use felix_wire::id::{Offset, SubscriptionId};
+use felix_wire::id::Offset;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -28,7 +24,7 @@ use crate::path::ReaderPath;
 use crate::read_buffer::{ReadBuffer, Stage};
 use crate::request::owner_of;
 use crate::retry::Patience;
-use crate::subscribe::batch::{Batch, Received};
+use crate::subscribe::batch::Batch;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
 use crate::subscribe::growth::Order;
 use crate::subscribe::source::{Opener, Reply, Source};
@@ -281,11 +277,10 @@ impl Reader {
                 Some(Ok(None)) => return End::Lost(Error::lost("the broker ended the subscription")),
                 Some(Err(error)) => return End::Lost(error),
             };
-            let offsets =
-                match source.recv.during(self.take(&frame, source.id, source.live, &source.link)).await {
-                    Ok(offsets) => offsets,
-                    Err(end) => return end,
-                };
+            let offsets = match source.recv.during(self.take(&frame, source.live, &source.link)).await {
+                Ok(offsets) => offsets,
+                Err(end) => return end,
+            };
             self.path.count(
                 now,
                 frame.payload.len(),
@@ -297,109 +292,66 @@ impl Reader {
     }
 
     /// Delivers the new events of a frame, and returns how many offsets it covers.
-    async fn take(
-        &mut self,
-        frame: &Frame,
-        id: SubscriptionId,
-        live: Option<Offset>,
-        link: &Link,
-    ) -> Result<u64, End> {
-        let received = self.events(frame, id, link).await?;
+    async fn take(&mut self, frame: &Frame, live: Option<Offset>, link: &Link) -> Result<u64, End> {
+        // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
+        let Some(envelope) = timed::open(frame).transpose().map_err(unreadable)? else {
+            return Err(self.end_by(frame, link).await);
+        };
+        let room = self.outlet.buffer.room(Stage::Queued, envelope.run_len().max(frame.payload.len())).await;
+        let (timeline, records) = envelope.events().map_err(unreadable)?;
         if let Some(since) = self.unreadable_since.take() {
             self.resumed(since, live).await;
         }
-        let (before, batch) = (self.cursor.position(), &received.events);
-        let records = batch.count();
-        let (take, offsets) = match &received.timeline {
-            Some(timeline) => (
-                self.cursor.timed(timeline),
-                timeline.covers.end.get().saturating_sub(timeline.covers.start.get()),
-            ),
-            None => (self.cursor.batch(batch.base_offset, batch.skipped_before, records), records.into()),
+        let (before, count) = (self.cursor.position(), records.count());
+        let offsets = timeline.covers.end.get().saturating_sub(timeline.covers.start.get());
+        let Take::Deliver { duplicates, gap } = self.cursor.timed(&timeline) else {
+            return Err(End::Again(None));
         };
-        let Take::Deliver { duplicates, gap } = take else { return Err(End::Again(None)) };
         self.backoff.reset();
         self.report_gap(gap).await;
         // An empty batch may still advance the position, past unused offsets or records that the filter leaves out.
         let after = self.cursor.position();
-        if duplicates < records || after != before {
-            self.shared.identity.stats.records_received.add(records.saturating_sub(duplicates).into());
-            self.hand_on(Content::Batch(Batch { received, duplicates, after }))
+        if duplicates < count || after != before {
+            self.shared.identity.stats.records_received.add(count.saturating_sub(duplicates).into());
+            self.hand_on(Content::Batch(Batch { records, timeline, duplicates, after, room }))
                 .await
                 .map_err(|Gone| End::Gone)?;
         }
         Ok(offsets)
     }
 
-    /// The events of a frame, once there is room for them. Any other frame ends the source.
-    async fn events(&mut self, frame: &Frame, id: SubscriptionId, link: &Link) -> Result<Received, End> {
-        // Undecodable bytes will not improve on a retry, but the retry may reach a different broker.
-        if let Some(envelope) = timed::open(frame).transpose().map_err(unreadable)? {
-            let room =
-                self.outlet.buffer.room(Stage::Queued, envelope.run_len().max(frame.payload.len())).await;
-            let (timeline, records) = envelope.events().map_err(unreadable)?;
-            let annotated = records.is_annotated();
-            let mut events = EventBatch::new(records);
-            events.annotated = annotated;
-            return Ok(Received { events, timeline: Some(timeline), room });
-        }
-        let envelope = compressed::open(frame).transpose().map_err(unreadable)?;
-        let bytes = envelope.as_ref().map_or(frame.payload.len(), |envelope| envelope.run_len());
-        let room = self.outlet.buffer.room(Stage::Queued, bytes).await;
-        if frame.flags != 0 {
-            let batch = if let Some(envelope) = envelope {
-                envelope.events()
-            } else if let Some(inner) = annotated::inner(frame) {
-                annotated::decode_events(&inner)
-            } else {
-                EventBatch::decode(frame.flags, &frame.payload)
-            };
-            let batch = batch.map_err(unreadable)?;
-            let ours = batch.subscription_id.is_none_or(|named| named == id);
-            return if ours {
-                Ok(Received { events: batch, timeline: None, room })
-            } else {
-                Err(unreadable("received events for another subscription"))
-            };
-        }
-        match decode(frame).map_err(End::Lost)? {
-            Message::Event(event) => {
-                Ok(Received { events: json_batch(&[event.payload], event.offset), timeline: None, room })
-            }
-            Message::EventBatch(batch) => {
-                let mut events = EventBatch::new(batch.payloads);
-                events.base_offset = batch.base_offset;
-                Ok(Received { events, timeline: None, room })
-            }
+    /// Any frame but a timed one ends the source.
+    async fn end_by(&mut self, frame: &Frame, link: &Link) -> End {
+        let message = match decode(frame) {
+            Ok(message) => message,
+            Err(error) => return End::Lost(error),
+        };
+        match message {
             Message::ShardMoved(moved) => {
                 self.cursor.resume_from(moved.resume_from);
                 if moved.node_id.is_none()
                     && let Some(error) = Box::pin(link.void_token()).await
                 {
-                    return Err(End::Lost(error));
+                    return End::Lost(error);
                 }
                 self.notify(Notice::Moved { shard: self.shard }).await;
                 let owner = moved.node_id.map(|node_id| {
                     let leader = NotLeader { node_id, addr: moved.addr, generation: moved.generation };
                     owner_of(self.shard, leader)
                 });
-                Err(End::Again(owner.map(Box::new)))
+                End::Again(owner.map(Box::new))
             }
             Message::SubscriptionLagged(lagged) => {
                 self.cursor.resume_from(Some(lagged.resume_from));
                 self.notify(Notice::Lagged { shard: self.shard, from: lagged.resume_from }).await;
-                Err(End::Again(None))
+                End::Again(None)
             }
-            Message::StreamDeleted(_) => Err(End::Over(SubscribeError::StreamDeleted { shard: self.shard })),
+            Message::StreamDeleted(_) => End::Over(SubscribeError::StreamDeleted { shard: self.shard }),
             Message::Error(error) => {
                 let error = Error::Refused(refusal_of(&error));
-                if error.is_worth_another_read() {
-                    Err(End::Lost(error))
-                } else {
-                    Err(End::Over(self.failed(error)))
-                }
+                if error.is_worth_another_read() { End::Lost(error) } else { End::Over(self.failed(error)) }
             }
-            other => Err(End::Lost(unexpected("subscribe", &other))),
+            other => End::Lost(unexpected("subscribe", &other)),
         }
     }
 
@@ -444,10 +396,4 @@ impl Reader {
 
 fn unreadable(what: impl ToString) -> End {
     End::Lost(Error::protocol(what.to_string()))
-}
-
-fn json_batch(payloads: &[Bytes], base: Option<Offset>) -> EventBatch {
-    let mut events = EventBatch::new(Records::from_payloads(payloads.iter().map(|payload| &**payload)));
-    events.base_offset = base;
-    events
 }

@@ -7,9 +7,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use felix_wire::client::{Message, StartPosition, Subscribe, SubscribeCursorError, Subscribed};
-use felix_wire::features::Features;
-use felix_wire::flags::Flags;
-use felix_wire::id::{Offset, ShardIndex, SubscriptionId};
+use felix_wire::id::{Offset, ShardIndex};
 use tokio::time::timeout;
 
 use crate::client::Via;
@@ -26,7 +24,6 @@ use crate::topology::ShardOwner;
 
 /// A registered subscription and its event stream.
 pub(crate) struct Source {
-    pub(super) id: SubscriptionId,
     pub(super) recv: ReadAhead,
     pub(super) incarnation: Option<u64>,
     /// The start and live offsets from the broker's response.
@@ -110,9 +107,6 @@ impl Opener {
         start: StartPosition,
         path: Path,
     ) -> Result<Reply, Error> {
-        if start != StartPosition::Latest && !link.granted().flags.contains(Flags::EVENT_OFFSETS) {
-            return Err(Error::NotServed { what: "subscribing from an offset" });
-        }
         let (mut stream, identity) = (link.open().await?, &self.leaders.shared.identity);
         let request = Subscribe {
             tenant_id: Cow::Borrowed(&identity.tenant),
@@ -124,7 +118,7 @@ impl Opener {
             queue_capacity: None,
         };
         let (request, mut frame) = (Message::Subscribe(request), BytesMut::new());
-        match self.filter.as_ref().filter(|_| link.granted().features.contains(Features::TIMED_EVENTS)) {
+        match &self.filter {
             Some(filter) => filter.conditions.encode_subscribe(&request, &mut frame),
             None => _ = request.encode_frame(&mut frame),
         }
@@ -142,7 +136,6 @@ impl Opener {
             Message::Subscribed(response) => {
                 let recv = link.events(response.subscription_id, &self.buffer).await?;
                 let source = Source {
-                    id: response.subscription_id,
                     recv: ReadAhead::new(recv, self.buffer.read_ahead_bytes(path)),
                     incarnation: Message::incarnation(&frame.payload),
                     start: response.start_offset,

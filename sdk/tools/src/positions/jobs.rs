@@ -1,21 +1,15 @@
 //! Reads and recreates the state of one group's records on one shard. Scope: functions.
-//! Invariants: every record before a saved position is acknowledged or a saved dead letter. So whatever is left out, for lack
-//! of room or by an older broker, only causes repeats.
+//! Invariants: every record before a saved position is acknowledged or a saved dead letter. So whatever is left out for lack
+//! of room only causes repeats.
 
-use std::collections::BTreeSet;
 use std::ops::Range;
 
-use felix_sdk_client::{Group, GroupInfo, Poll, SeekTo};
+use felix_sdk_client::{Group, GroupInfo};
 use felix_wire::client::group::progress::{ENTRIES_MAX, Progress, ProgressRequest};
 use felix_wire::control::BackupGroup;
-use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 
 use crate::failure::Outcome;
-
-/// The most dead letters that a broker lists for one group and shard.
-const LISTED_MAX: usize = 65_536;
-const POLL_RECORDS_MAX: usize = 256;
 
 /// How much more may be saved for a stream.
 #[derive(Clone, Copy)]
@@ -36,9 +30,7 @@ impl Room {
 pub async fn read(group: &Group, info: &GroupInfo, room: &mut Room) -> Outcome<BackupGroup> {
     let (mut saved, mut next) = (BackupGroup { shard: info.shard, ..BackupGroup::default() }, Some(0));
     while let Some(from) = next {
-        let Some(page) = group.progress(info.shard, ProgressRequest::Export { from }).await? else {
-            return read_summary(group, info, room).await;
-        };
+        let page = group.progress(info.shard, ProgressRequest::Export { from }).await?;
         // Later pages matter only while they can move the position or add something.
         let page_end = page.next.filter(|end| *end > from);
         add_page(&mut saved, page, room);
@@ -72,27 +64,6 @@ fn add_page(saved: &mut BackupGroup, page: Progress, room: &mut Room) {
     saved.retries.append(&mut retries);
 }
 
-/// For brokers that cannot export a group.
-async fn read_summary(group: &Group, info: &GroupInfo, room: &mut Room) -> Outcome<BackupGroup> {
-    let (shard, mut position) = (info.shard, info.committed.map_or(0, Offset::get));
-    let listed = group.dead_letters(shard).await?;
-    let dead_letters = Vec::from_iter(listed.iter().map(|offset| offset.get()).take(room.dead_letters));
-    room.dead_letters -= dead_letters.len();
-    if listed.len() > dead_letters.len() || listed.len() >= LISTED_MAX {
-        room.left_out += info.dead_letters.saturating_sub(dead_letters.len() as u64);
-        position = position.min(listed[dead_letters.len().min(listed.len() - 1)].get());
-    }
-    // Redriven records lie before the position. A blocking dead letter hides those after it.
-    let details = group.details(shard).await?;
-    if let Some(Offset(first)) = details.first_dead_holder {
-        let now = group.describe(shard).await?;
-        if now.owed + now.in_flight + details.blocked > 0 || !dead_letters.contains(&first) {
-            position = position.min(first);
-        }
-    }
-    Ok(BackupGroup { shard, position, dead_letters, ..BackupGroup::default() })
-}
-
 /// Where a group must be before [`write()`], on a shard that has the records in `held`.
 pub fn start(saved: &BackupGroup, held: &Range<u64>) -> Offset {
     let first_dead = saved.dead_letters.iter().find(|offset| held.contains(offset));
@@ -108,11 +79,7 @@ pub async fn write(group: &Group, saved: &BackupGroup, held: &Range<u64>) -> Out
     let runs = dead_letters.chunk_by(|offset, next| offset + 1 == *next);
     let dead = Vec::from_iter(runs.map(|run| run[0]..run[0] + run.len() as u64));
     for chunk in dead.chunks(ENTRIES_MAX) {
-        if import(Progress { dead: chunk.to_vec(), ..Progress::default() }).await?.is_none() {
-            bury_by_polling(group, saved.shard, BTreeSet::from_iter(dead_letters)).await?;
-            group.seek(saved.shard, SeekTo::Offset(Offset(position))).await?;
-            return Ok(());
-        }
+        import(Progress { dead: chunk.to_vec(), ..Progress::default() }).await?;
     }
     let later = saved.settled.iter().map(|range| range.start..range.end.min(held.end));
     let acked = std::iter::once(start(saved, held).get()..position).chain(later);
@@ -122,28 +89,6 @@ pub async fn write(group: &Group, saved: &BackupGroup, held: &Range<u64>) -> Out
     let retries = Vec::from_iter(saved.retries.iter().copied().filter(|retry| held.contains(&retry.offset)));
     for chunk in retries.chunks(ENTRIES_MAX) {
         import(Progress { retries: chunk.to_vec(), ..Progress::default() }).await?;
-    }
-    Ok(())
-}
-
-/// For brokers that cannot import a group. There, only a record that a poll has reached can become a dead letter.
-async fn bury_by_polling(group: &Group, shard: u32, mut missing: BTreeSet<u64>) -> Outcome {
-    group.dead_letters(shard).await?.iter().for_each(|offset| _ = missing.remove(&offset.get()));
-    while let Some(first) = missing.pop_first() {
-        let run =
-            (first + 1..).take_while(|offset| missing.contains(offset)).take(POLL_RECORDS_MAX - 1).count()
-                + 1;
-        group.seek(shard, SeekTo::Offset(Offset(first))).await?;
-        let polled = group.poll(shard, Poll { max_records: run as u32, ..Poll::default() }).await?;
-        // A delayed record is reached without being delivered.
-        match group.dead_letter(shard, Offset(first)).await {
-            // The record is gone.
-            Err(error) if matches!(error.code(), Some(ErrorCode::StaleClaim | ErrorCode::InvalidRequest)) => {
-            }
-            buried => buried?,
-        }
-        let others = polled.iter().map(|job| job.claim.offset).filter(|offset| missing.remove(&offset.get()));
-        futures::future::try_join_all(others.map(|offset| group.dead_letter(shard, offset))).await?;
     }
     Ok(())
 }

@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::or_dash;
 
-/// The records that a poll could take now. Older brokers and Kafka groups report nothing.
+/// The records that a poll could take now. Kafka groups report nothing.
 #[derive(Clone, Copy, Default, Serialize)]
 pub struct Ready {
     ready: Option<u64>,

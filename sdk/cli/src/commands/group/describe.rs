@@ -108,9 +108,6 @@ async fn gather(group: &Group) -> Outcome<Vec<Info>> {
 
 /// Which member holds each shard. Also prints a summary of the members.
 async fn holders(group: &Group) -> Outcome<HashMap<u32, String>> {
-    if !group.is_leased_by_brokers().await? {
-        return Ok(HashMap::new());
-    }
     let members = group.members().await?;
     if !members.is_empty() {
         let shown = |member: &GroupMember| format!("{} ({})", member.name, member.leases.len());

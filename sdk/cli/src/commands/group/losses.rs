@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_sdk_client::{Error, Group, GroupStatus, RequestError};
+use felix_sdk_client::{Group, GroupStatus, RequestError};
 use felix_sdk_tools::output::remark;
 use serde::Serialize;
 use tokio::task::JoinSet;
@@ -13,7 +13,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const REQUESTS_AT_ONCE: usize = 64;
 
-/// The status of each shard whose broker can report one.
+/// The status of each shard.
 ///
 /// # Errors
 /// The first request that fails.
@@ -25,11 +25,8 @@ pub async fn statuses(group: &Group, shards: &[u32]) -> Result<BTreeMap<u32, Gro
             async move { group.status(shard).await }
         };
         for response in shards.iter().map(request).collect::<JoinSet<_>>().join_all().await {
-            match response {
-                Ok(status) => statuses.extend([(status.shard, status)]),
-                Err(RequestError::Unavailable(Error::NotServed { .. })) => {}
-                Err(error) => return Err(error),
-            }
+            let status = response?;
+            statuses.insert(status.shard, status);
         }
     }
     Ok(statuses)

@@ -12,7 +12,6 @@ use felix_wire::client::{
     CacheEvent, CacheWatch, CacheWatchStarted, CursorErrorReason, Message, NotLeader, SubscribeCursorError,
 };
 use felix_wire::error_code::{ErrorCode, RetryClass};
-use felix_wire::features::Features;
 use felix_wire::frame::Frame;
 use felix_wire::id::ShardIndex;
 use tokio::sync::mpsc;
@@ -233,10 +232,6 @@ impl Reader {
         leader: Option<ShardOwner>,
         wanted: Wanted,
     ) -> Result<Reply, Error> {
-        link.granted().require(Features::CACHE_WATCH, "cache_watch")?;
-        if wanted.current {
-            link.granted().require(Features::CACHE_WATCH_RETAINED, "current values of a watch")?;
-        }
         let mut stream = link.open().await?;
         let waited = self.place.shared().identity.deadlines.request;
         let exchange = async {
@@ -264,7 +259,6 @@ impl Reader {
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
             Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
             Message::Error(error) => Err(Error::Refused(refusal_of(&error))),
-            Message::Unsupported(_) => Err(Error::NotServed { what: "cache_watch" }),
             other => Err(unexpected("cache_watch", &other)),
         }
     }

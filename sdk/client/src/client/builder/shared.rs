@@ -17,7 +17,7 @@ use crate::tls::Transport;
 /// permissions, even if their tokens name the same principal. One that is slow, closed, expired or revoked does not hold up
 /// the others. Different tenants get different connections.
 ///
-/// If a broker cannot keep identities apart, because it is older or allows fewer than 1,024 streams per connection, each
+/// If a broker cannot keep identities apart, because it allows fewer than 1,024 streams per connection, each
 /// identity gets its own connections to it.
 ///
 /// ```no_run

@@ -1,5 +1,4 @@
 //! Sends a worker's extensions and settlements to one shard. Scope: functions of a group.
-//! Invariants: a broker without `group_claims` gets the same updates as separate requests.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,14 +7,11 @@ use felix_wire::client::Message;
 use felix_wire::client::group::claims::{
     self, ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate, ClaimsRequest, ClaimsResponse,
 };
-use felix_wire::client::group::details::Backoff;
 use felix_wire::client::group::status::{Body, StatusRequest, read_response};
 use felix_wire::error_code::ErrorCode;
-use felix_wire::features::Features;
 use felix_wire::id::ClaimToken;
 use tokio::task::JoinSet;
 
-use crate::error::Error;
 use crate::group::{Claim, Group, millis};
 use crate::limits::{GROUP_LEAVE_PATIENCE, WORKER_VISIBILITY};
 use crate::request::{Call, Repeat, RequestError};
@@ -54,28 +50,17 @@ pub(super) fn fitting_reasons(mut reasons: Vec<(Claim, &str)>) -> BTreeMap<u64, 
 
 #[derive(Default)]
 pub(super) struct Response {
-    /// In the order of the updates. One that is missing has failed with `error`.
-    pub outcomes: Vec<Option<ClaimOutcome>>,
+    /// In the order of the updates, or empty if the request has failed.
+    pub outcomes: Vec<ClaimOutcome>,
     pub error: Option<RequestError>,
     pub visibility: Option<Duration>,
     pub awaited: bool,
     pub lacks_keys: bool,
-    /// The broker needs a request for each claim, so heartbeats should be rare.
-    pub per_claim: bool,
-}
-
-impl Response {
-    fn push(&mut self, result: Result<ClaimOutcome, RequestError>) {
-        self.outcomes.push(match result {
-            Err(error) if error.code() == Some(&ErrorCode::StaleClaim) => Some(ClaimOutcome::Lost),
-            result => result.map_err(|error| self.error = Some(error)).ok(),
-        });
-    }
 }
 
 impl Group {
     /// How long this handle's claims last, as far as it knows.
-    pub(super) fn claim_time(&self) -> Duration {
+    pub(crate) fn claim_time(&self) -> Duration {
         self.visibility
             .or(self.pinned().as_ref().map(|pinned| pinned.visibility))
             .unwrap_or(WORKER_VISIBILITY)
@@ -83,13 +68,16 @@ impl Group {
 
     /// Returns records that a consumer has no room for. If that fails, their claims expire.
     pub(crate) async fn decline(&self, shard: u32, claims: Vec<Claim>) {
-        let updates =
-            Vec::from_iter(claims.iter().map(|&claim| Update { claim, action: ClaimAction::Release }));
-        match self.worker {
-            // The broker ignores `leave` while the worker holds other claims.
-            Some(_) => self.report(&Report { shard, updates, leave: true, ..Report::default() }).await,
-            None => self.report_each(&updates).await,
-        };
+        if self.worker.is_none() {
+            let release = |claim| {
+                let group = self.clone();
+                async move { group.release(claim).await }
+            };
+            return drop(JoinSet::from_iter(claims.into_iter().map(release)).join_all().await);
+        }
+        let updates = claims.iter().map(|&claim| Update { claim, action: ClaimAction::Release }).collect();
+        // The broker ignores `leave` while the worker holds other claims.
+        self.report(&Report { shard, updates, leave: true, ..Report::default() }).await;
         claims.into_iter().for_each(|claim| self.unsettled.settled(claim));
     }
 
@@ -110,8 +98,7 @@ impl Group {
         Ok(settled)
     }
 
-    /// Takes one or more claims of one poll, and leaves out those that the broker knows did not crash a consumer. An older
-    /// broker vouches for none.
+    /// Takes one or more claims of one poll, and leaves out those that the broker knows did not crash a consumer.
     #[doc(hidden)]
     pub async fn suspects(&self, claims: &[Claim]) -> Result<Vec<Claim>, RequestError> {
         let updates = claims.iter().map(|&claim| Update { claim, action: ClaimAction::Hold }).collect();
@@ -134,19 +121,17 @@ impl Group {
         };
         match sent {
             Ok(ClaimsResponse { outcomes, visible_ms, awaited, lacks_keys }) => Response {
-                outcomes: outcomes.into_iter().map(Some).collect(),
+                outcomes,
                 visibility: Some(Duration::from_millis(visible_ms)),
                 awaited,
                 lacks_keys,
-                ..Response::default()
+                error: None,
             },
-            Err(RequestError::Unavailable(Error::NotServed { .. })) => {
-                self.report_each(&report.updates).await
+            Err(error) if error.code() == Some(&ErrorCode::StaleClaim) => {
+                Response { outcomes: vec![ClaimOutcome::Lost; report.updates.len()], ..Response::default() }
             }
             Err(error) => {
-                let mut response = Response::default();
-                report.updates.iter().for_each(|_| response.push(Err(error.clone())));
-                response
+                Response { error: (!report.updates.is_empty()).then_some(error), ..Response::default() }
             }
         }
     }
@@ -171,58 +156,8 @@ impl Group {
                 token: report.token,
             },
         });
-        let call = Call::new(claims::NAME, Features::QUEUES, report.shard, Repeat::Read);
+        let call = Call::new(claims::NAME, report.shard, Repeat::Read);
         let read = |response: &Message<'_>| read_response(claims::NAME, response);
         self.place.send(call, |id| body.named(claims::NAME, id), read).await
-    }
-
-    async fn report_each(&self, updates: &[Update]) -> Response {
-        let is_ack = |update: &Update| update.action == ClaimAction::Ack;
-        let mut others = JoinSet::new();
-        for (place, update) in updates.iter().copied().enumerate().filter(|(_, update)| !is_ack(update)) {
-            let group = self.clone();
-            others.spawn(async move { (place, group.send_update(update).await) });
-        }
-        let acks: Vec<Claim> =
-            updates.iter().filter(|update| is_ack(update)).map(|update| update.claim).collect();
-        let mut acked = self.ack_all(&acks).await.into_iter().map(|acked| acked.map(|()| None));
-        let mut others = others.join_all().await;
-        others.sort_unstable_by_key(|(place, _)| *place);
-        let mut others = others.into_iter().map(|(_, result)| result);
-        let mut response = Response { per_claim: true, ..Response::default() };
-        for update in updates {
-            let Some(result) = (if is_ack(update) { acked.next() } else { others.next() }) else { break };
-            let is_last = self.is_last_attempt(update.claim);
-            let outcome = result.map(|extended| {
-                response.visibility = extended.or(response.visibility);
-                match update.action {
-                    ClaimAction::Hold | ClaimAction::Isolate => ClaimOutcome::Held,
-                    ClaimAction::DeadLetter => ClaimOutcome::DeadLettered,
-                    ClaimAction::Nack(_) if is_last => ClaimOutcome::DeadLettered,
-                    _ => ClaimOutcome::Settled,
-                }
-            });
-            response.push(outcome);
-        }
-        response
-    }
-
-    /// Returns how long the claim lasts, if it was extended.
-    async fn send_update(&self, Update { claim, action }: Update) -> Result<Option<Duration>, RequestError> {
-        let controlled = self.place.features().await?.contains(Features::GROUP_CLAIM_CONTROL);
-        match action {
-            ClaimAction::Hold | ClaimAction::Isolate if controlled => {
-                return self.extend(claim, self.claim_time()).await.map(Some);
-            }
-            ClaimAction::Hold | ClaimAction::Isolate => {}
-            ClaimAction::Ack => self.ack(claim).await?,
-            ClaimAction::Nack(delay_ms) => {
-                let backoff = controlled.then(|| Backoff::WORKER.delay(claim.attempts));
-                self.nack(claim, delay_ms.map(Duration::from_millis).or(backoff)).await?;
-            }
-            ClaimAction::Release => self.release(claim).await?,
-            ClaimAction::DeadLetter => self.reject(claim, "").await?,
-        }
-        Ok(None)
     }
 }

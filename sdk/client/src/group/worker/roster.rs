@@ -120,11 +120,6 @@ impl Roster {
         self.shards.values().map(|shard| shard.entries.len()).sum()
     }
 
-    /// The number of records that run or wait to.
-    pub fn busy(&self) -> usize {
-        self.running.len() + self.waiting.len()
-    }
-
     /// Adds a record that a poll has just claimed for `visibility`.
     pub fn claimed(&mut self, held: Held, visibility: Duration, now: Instant) {
         let Held { delivery, entry, source, place } = held;
@@ -286,9 +281,8 @@ impl Roster {
         let Some(shard) = self.shards.get_mut(&report.shard) else { return };
         let Some(InFlight { serials, sent_at }) = shard.in_flight.take() else { return };
         if let Some(visibility) = response.visibility {
-            let longest = if response.per_claim { Duration::from_secs(15) } else { HEARTBEAT };
             (shard.visibility, shard.interval) =
-                (visibility, (visibility / 3).clamp(Duration::from_millis(1), longest));
+                (visibility, (visibility / 3).clamp(Duration::from_millis(1), HEARTBEAT));
             shard.heartbeat_at = shard.heartbeat_at.min(sent_at + shard.interval);
         }
         shard.awaited = response.awaited;
@@ -302,7 +296,7 @@ impl Roster {
         let mut ended = Vec::new();
         for (place, (serial, sent)) in serials.into_iter().zip(&report.updates).enumerate() {
             let Some(entry) = shard.entries.get_mut(&serial) else { continue };
-            let outcome = response.outcomes.get(place).copied().flatten();
+            let outcome = response.outcomes.get(place).copied();
             entry.check = match (outcome, sent.action) {
                 (None, _) => entry.check,
                 (Some(ClaimOutcome::Held | ClaimOutcome::Suspect), ClaimAction::Isolate) => Check::Isolated,
@@ -381,8 +375,7 @@ mod tests {
     fn respond(roster: &mut Roster, outcomes: &[ClaimOutcome], now: Instant) -> Vec<ClaimAction> {
         let report = roster.due(now).remove(0);
         assert!(roster.due(now).is_empty());
-        let response =
-            Response { outcomes: outcomes.iter().copied().map(Some).collect(), ..Response::default() };
+        let response = Response { outcomes: outcomes.to_vec(), ..Response::default() };
         roster.handle_response(&report, &response, now);
         report.updates.iter().map(|update| update.action).collect()
     }

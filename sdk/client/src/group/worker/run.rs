@@ -60,7 +60,6 @@ where
 {
     let mut guard = Guard(Work::new(options.group.clone(), *report), Handle::current());
     let (work, group) = (&mut guard.0, &options.group);
-    let is_shared = group.worker.iter().any(|worker| worker.reserves_handlers);
     let spans = Spans::of_handlers(group.place.shared(), group.place.name(), &group.name);
     let (mut failed, mut polling, mut forced) = (None, true, false);
     // Set when stopping begins. No handler starts after that.
@@ -81,8 +80,6 @@ where
                 work.handlers.spawn(span.run(async move { within(limit, claim, handler(start)).await }));
             work.jobs.insert(task.id(), (key, claim));
         }
-        // On older brokers, surplus records stay in the buffer, where a rebalance can release them.
-        let takes = polling && (is_shared || deadline.is_some() || work.roster.busy() < options.concurrency);
         tokio::select! {
             biased;
             () = &mut stop, if deadline.is_none() => {
@@ -90,7 +87,7 @@ where
                 group.worker.iter().for_each(|worker| worker.stop());
                 deliveries.request_stop();
             }
-            item = deliveries.next_held(), if takes => match item {
+            item = deliveries.next_held(), if polling => match item {
                 Some(Ok(held)) => work.roster.claimed(held, group.claim_time(), Instant::now()),
                 Some(Err(PollError { error, .. })) => failed = deadline.is_none().then_some(*error),
                 None => polling = false,

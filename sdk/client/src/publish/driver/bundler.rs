@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::{Change, Driver, Leave, far_future};
-use crate::connection::{AuthedStream, Granted, Link, Seat};
+use crate::connection::{AuthedStream, Link, Seat};
 use crate::error::Error;
 use crate::limits::{ATTEMPT_MIN, GATHER_TIME, WRITE_AHEAD_BYTES};
 use crate::publish::burst::Burst;
@@ -44,7 +44,7 @@ pub(crate) enum Call {
 #[derive(Clone)]
 pub(super) enum State {
     Opening,
-    Open(Granted),
+    Open(BundleWindow),
     Failed(Error),
     /// Queues must use another stream.
     Sealed,
@@ -110,11 +110,12 @@ pub(super) async fn run(
     state: watch::Sender<State>,
     mut calls: mpsc::UnboundedReceiver<Call>,
 ) {
-    let (mut stream, window) = match Box::pin(open(&link, seat)).await {
+    let mut stream = match Box::pin(link.open_on(seat)).await {
         Ok(opened) => opened,
         Err(error) => return drop(state.send_replace(State::Failed(error))),
     };
-    state.send_replace(State::Open(stream.granted));
+    let window = stream.granted.bundle_window;
+    state.send_replace(State::Open(window));
     let now = Instant::now();
     let mut bundler = Bundler {
         encoder: core.encoder(shards, None, &stream.granted),
@@ -149,12 +150,6 @@ pub(super) async fn run(
             member.leave(Leave::Lost(error.clone()));
         }
     }
-}
-
-async fn open(link: &Link, seat: Seat) -> Result<(AuthedStream, BundleWindow), Error> {
-    let stream = link.open_on(seat).await?;
-    let window = stream.granted.bundle_window.ok_or(Error::NotServed { what: "publish bundles" })?;
-    Ok((stream, window))
 }
 
 impl Bundler {

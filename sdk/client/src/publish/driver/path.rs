@@ -4,7 +4,7 @@
 //!
 //! A queue uses the client's *home* connection to the broker, or one to the shard's own core if the traffic pays for it.
 //! On either, it joins the publisher's bundler. It gets its own stream if it carries bulk, or if it has no acks, because
-//! then only flow control can slow it down. With a broker that reads no bundles, it gets its own stream to the shard's core.
+//! then only flow control can slow it down.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,13 +16,13 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::bundler::{self, Call, Member, State};
-use super::{Driver, Leave, grant};
+use super::{Driver, Leave};
 use crate::client::Via;
-use crate::connection::{AuthedStream, Granted, Link, Seat, Use};
+use crate::connection::{AuthedStream, Link, Seat, Use};
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::path::Path;
-use crate::publish::queue::{Load, StreamGrant};
+use crate::publish::queue::Load;
 use crate::publish::traffic::Traffic;
 use crate::publish::window::share;
 use crate::topology::ShardOwner;
@@ -59,7 +59,7 @@ pub(super) struct QueuePath {
 /// The stream that a queue uses.
 pub(super) enum Carrier {
     Own(Box<AuthedStream>),
-    Shared(mpsc::UnboundedSender<Call>, Granted),
+    Shared(mpsc::UnboundedSender<Call>, BundleWindow),
 }
 
 /// Why a queue should leave its path.
@@ -72,22 +72,11 @@ pub(crate) enum Change {
 impl Paths {
     /// The traffic to the core of `owner`, if the broker has a choice of cores and the queue may stay at home.
     fn traffic(&self, owner: Option<&ShardOwner>, link: &Link, is_heavy: bool) -> Option<Arc<Traffic>> {
-        let granted = link.granted();
-        let (owner, cores) =
-            owner.zip(granted.cores.filter(|cores| *cores > 1 && granted.bundle_window.is_some()))?;
+        let (owner, cores) = owner.zip(link.granted().cores.filter(|cores| *cores > 1))?;
         let cores = if owner.core.is_some() { 1 } else { cores as usize };
         let mut traffic = self.traffic.lock().unwrap_or_else(PoisonError::into_inner);
         let new = || Arc::new(Traffic::new(cores, is_heavy, Instant::now()));
         Some(traffic.entry((owner.node_id.clone(), owner.core)).or_insert_with(new).clone())
-    }
-}
-
-impl Carrier {
-    pub(super) fn granted(&self) -> &Granted {
-        match self {
-            Self::Own(stream) => &stream.granted,
-            Self::Shared(_, granted) => granted,
-        }
     }
 }
 
@@ -126,11 +115,9 @@ impl Driver {
         let leaders = self.core.leaders.clone();
         let via = if self.queue.is_idempotent() { Via::Leader } else { Via::AnyBroker };
         let (home, _) = leaders.link_by(owner, Use::Requests, via, Path::Home).await?;
-        let window = home.granted().bundle_window;
-        let is_heavy = self.paths.traffic(owner, &home, false).is_some_and(|traffic| traffic.is_heavy());
-        let is_direct = is_heavy || window.is_none();
+        let is_direct = self.paths.traffic(owner, &home, false).is_some_and(|traffic| traffic.is_heavy());
         let shares =
-            window.is_some_and(|window| self.core.options().acked() && !self.is_bulk(window, Instant::now()));
+            self.core.options().acked() && !self.is_bulk(home.granted().bundle_window, Instant::now());
         let (link, seat) = match is_direct {
             true => leaders.link_to(owner, Use::Publishes, via).await?,
             false => leaders.link_by(owner, Use::Publishes, via, Path::Home).await?,
@@ -140,13 +127,11 @@ impl Driver {
             .owner(self.shard, None)
             .filter(|known| owner.is_some_and(|owner| owner.node_id == known.node_id));
         let target = known.or_else(|| owner.cloned());
-        self.traffic = self.paths.traffic(target.as_ref(), &link, is_heavy);
+        self.traffic = self.paths.traffic(target.as_ref(), &link, is_direct);
         let owner = owner.map(|owner| match is_direct {
             true => owner.reached_by(&link),
             false => ShardOwner { core: None, ..owner.clone() },
         });
-        // After a fallback, the link may lead to an older broker.
-        let shares = shares && link.granted().bundle_window.is_some();
         Ok((QueuePath { link, owner, target, is_direct }, seat, shares))
     }
 
@@ -168,7 +153,7 @@ impl Driver {
         loop {
             let (calls, mut state) = self.running_bundler(link, seat);
             match state.wait_for(|state| !matches!(state, State::Opening)).await.as_deref() {
-                Ok(State::Open(granted)) => return Ok(Carrier::Shared(calls, *granted)),
+                Ok(State::Open(window)) => return Ok(Carrier::Shared(calls, *window)),
                 Ok(State::Failed(error)) => return Err(error.clone()),
                 Ok(State::Opening | State::Sealed) if link.is_live() => {}
                 _ => return Err(Error::lost("the connection was closed")),
@@ -202,15 +187,10 @@ impl Driver {
     pub(super) async fn use_bundler(
         mut self: Box<Self>,
         calls: mpsc::UnboundedSender<Call>,
-        granted: &Granted,
+        window: BundleWindow,
         path: &QueuePath,
     ) -> Option<(Box<Self>, Leave)> {
-        let window = self.core.options().in_flight_max.min(share(granted.bundle_window?).batches);
-        self.queue.stream_opened(StreamGrant {
-            window,
-            ordered: true,
-            ..grant(granted, self.core.options())
-        });
+        self.queue.stream_opened(self.core.options().in_flight_max.min(share(window).batches));
         let (leaders, inbox, shard) = (self.core.leaders.clone(), self.inbox.clone(), self.shard);
         let (shards, traffic) = (self.retiring.is_none().then_some(self.shards.shards), self.traffic.clone());
         let unrepeatable = (!self.queue.is_idempotent()).then_some(&*path.link);

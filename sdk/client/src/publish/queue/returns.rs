@@ -60,7 +60,7 @@ impl PublishQueue {
 
     /// Whether a frame that is unanswered, or waits for a retry, may have been stored by an earlier attempt.
     pub(crate) fn has_doubt(&self) -> bool {
-        let flying = self.flights.iter().filter_map(|flight| flight.batch.as_ref());
+        let flying = self.flights.iter().map(|flight| &flight.batch);
         let again =
             self.producer.sequencer().and_then(|sequencer| sequencer.find_again(|batch| batch.maybe_written));
         again.is_some()
@@ -69,7 +69,7 @@ impl PublishQueue {
 
     /// The lowest sequence number in flight or returned.
     fn oldest_number(&self) -> Option<Sequence> {
-        let flying = self.flights.iter().filter_map(|flight| flight.batch.as_ref());
+        let flying = self.flights.iter().map(|flight| &flight.batch);
         let returned = self.returned.iter().map(|(_, batch)| batch);
         flying.chain(returned).filter_map(|batch| batch.number).min()
     }

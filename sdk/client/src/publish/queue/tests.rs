@@ -42,7 +42,7 @@ struct Rig {
 }
 
 impl Rig {
-    fn new(acked: bool, batch: BatchLimits, grant: StreamGrant) -> Self {
+    fn new(acked: bool, batch: BatchLimits, window: usize) -> Self {
         let rules = QueueRules {
             shard: SHARD,
             acked,
@@ -54,13 +54,12 @@ impl Rig {
             may_fall_back: true,
         };
         let mut queue = PublishQueue::new(rules);
-        queue.stream_opened(grant);
+        queue.stream_opened(window);
         Self { queue, now: Instant::now(), receipts: Vec::new() }
     }
 
-    fn acked(window: usize, ordered: bool) -> Self {
-        let grant = StreamGrant { window, ordered, merge_keys: true, metadata: true, directives: true };
-        Self::new(true, BatchLimits::one_send_per_frame(), grant)
+    fn acked(window: usize) -> Self {
+        Self::new(true, BatchLimits::one_send_per_frame(), window)
     }
 
     fn offer(&mut self, record: &str) {
@@ -112,13 +111,7 @@ impl Rig {
     }
 
     fn reopen(&mut self) {
-        self.queue.stream_opened(StreamGrant {
-            window: 64,
-            ordered: true,
-            merge_keys: true,
-            metadata: true,
-            directives: true,
-        });
+        self.queue.stream_opened(64);
     }
 }
 
@@ -128,7 +121,7 @@ fn names(frames: &[(u64, Vec<String>)]) -> Vec<&str> {
 
 #[test]
 fn the_window_bounds_what_is_unanswered_and_a_response_makes_room() {
-    let mut rig = Rig::acked(2, true);
+    let mut rig = Rig::acked(2);
     for record in ["a", "b", "c", "d"] {
         rig.offer(record);
     }
@@ -141,7 +134,7 @@ fn the_window_bounds_what_is_unanswered_and_a_response_makes_room() {
 
 #[test]
 fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     ["a", "b", "c"].into_iter().for_each(|record| rig.offer(record));
     rig.send_whole();
     rig.reply(1, refuse(ErrorCode::ShardUnavailable)).unwrap();
@@ -154,8 +147,8 @@ fn a_plain_batch_that_was_overtaken_in_a_failover_is_not_retried() {
 }
 
 #[test]
-fn ordered_responses_must_match_the_oldest() {
-    let mut rig = Rig::acked(8, true);
+fn responses_must_match_the_oldest() {
+    let mut rig = Rig::acked(8);
     rig.offer("a");
     rig.offer("b");
     rig.send_whole();
@@ -166,25 +159,8 @@ fn ordered_responses_must_match_the_oldest() {
 }
 
 #[test]
-fn responses_in_any_order_reach_their_own_receipts() {
-    let mut rig = Rig::acked(8, false);
-    for record in ["a", "b", "c"] {
-        rig.offer(record);
-    }
-    rig.send_whole();
-    for request in [3, 1, 2] {
-        rig.reply(request, stored(request * 10)).unwrap();
-        assert_eq!(rig.reply(request, stored(0)), Err(UnexpectedReply::NotOwed(RequestId(request))));
-    }
-    for (index, offset) in [10, 20, 30].into_iter().enumerate() {
-        assert_eq!(rig.result(index).unwrap().unwrap().offset, Some(Offset(offset)));
-    }
-    assert!(!rig.queue.has_flights());
-}
-
-#[test]
 fn a_response_to_a_frame_that_was_not_sent_whole_is_a_violation() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     rig.offer("a");
     rig.send();
     rig.queue.bytes_written(FRAME - 1);
@@ -196,11 +172,7 @@ fn a_response_to_a_frame_that_was_not_sent_whole_is_a_violation() {
 #[test]
 fn merged_sends_get_the_offsets_of_their_own_records() {
     let batch = BatchLimits { max_records: 3, max_bytes: 1 << 20, linger: Duration::ZERO };
-    let mut rig = Rig::new(
-        true,
-        batch,
-        StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true, directives: true },
-    );
+    let mut rig = Rig::new(true, batch, 8);
     for record in ["a", "b", "c", "d"] {
         rig.offer(record);
     }
@@ -213,32 +185,19 @@ fn merged_sends_get_the_offsets_of_their_own_records() {
 }
 
 #[test]
-fn keys_share_a_frame_only_when_a_wrong_width_would_be_refused() {
-    let batch = BatchLimits::default();
-    for merge_keys in [true, false] {
-        let mut rig = Rig::new(
-            true,
-            batch,
-            StreamGrant { window: 8, ordered: true, merge_keys, metadata: true, directives: true },
-        );
-        rig.offer_keyed("a", Some("k1"));
-        rig.offer_keyed("b", Some("k1"));
-        rig.offer_keyed("c", Some("k2"));
-        rig.offer("d");
-        let sizes: Vec<_> = rig.send_whole().iter().map(|(_, records)| records.len()).collect();
-        let expected: &[usize] = if merge_keys { &[3, 1] } else { &[2, 1, 1] };
-        assert_eq!(sizes, expected);
-    }
+fn different_keys_share_a_frame_but_not_with_unkeyed_records() {
+    let mut rig = Rig::new(true, BatchLimits::default(), 8);
+    rig.offer_keyed("a", Some("k1"));
+    rig.offer_keyed("b", Some("k1"));
+    rig.offer_keyed("c", Some("k2"));
+    rig.offer("d");
+    assert_eq!(Vec::from_iter(rig.send_whole().iter().map(|(_, records)| records.len())), [3, 1]);
 }
 
 #[test]
 fn a_full_frame_goes_at_once_and_a_partial_one_lingers() {
     let batch = BatchLimits { max_records: 2, max_bytes: 1 << 20, linger: Duration::from_millis(5) };
-    let mut rig = Rig::new(
-        true,
-        batch,
-        StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true, directives: true },
-    );
+    let mut rig = Rig::new(true, batch, 8);
     rig.offer("a");
     assert!(rig.send_whole().is_empty());
     assert_eq!(rig.queue.next_timeout(), Some(rig.now + batch.linger));
@@ -254,7 +213,7 @@ fn a_full_frame_goes_at_once_and_a_partial_one_lingers() {
 
 #[test]
 fn a_lost_stream_leaves_whole_frames_unknown_and_sends_the_rest_again_in_order() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     for record in ["a", "b", "c", "d"] {
         rig.offer(record);
     }
@@ -270,7 +229,7 @@ fn a_lost_stream_leaves_whole_frames_unknown_and_sends_the_rest_again_in_order()
 
 #[test]
 fn a_stale_width_stops_sending_until_every_flight_has_landed_and_keeps_the_order() {
-    let mut rig = Rig::acked(3, true);
+    let mut rig = Rig::acked(3);
     for record in ["a", "b", "c", "d"] {
         rig.offer_keyed(record, Some("k"));
     }
@@ -289,7 +248,7 @@ fn a_stale_width_stops_sending_until_every_flight_has_landed_and_keeps_the_order
 
 #[test]
 fn a_width_that_never_fits_is_given_up() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     rig.offer_keyed("a", Some("k"));
     for round in 0..=REROUTES_MAX {
         assert_eq!(rig.send_whole().len(), 1, "round {round}");
@@ -304,7 +263,7 @@ fn a_width_that_never_fits_is_given_up() {
 
 #[test]
 fn an_overloaded_broker_is_tried_again_after_the_time_it_named_and_given_up_in_the_end() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     rig.offer("a");
     rig.send_whole();
     let wait = Duration::from_secs(2);
@@ -323,7 +282,7 @@ fn an_overloaded_broker_is_tried_again_after_the_time_it_named_and_given_up_in_t
 
 #[test]
 fn a_refused_identity_is_presented_again_once() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     rig.offer("a");
     rig.send_whole();
     rig.reply(1, refuse(ErrorCode::Unauthenticated)).unwrap();
@@ -344,7 +303,7 @@ fn refusals_that_stay_are_final_and_say_whether_something_was_written() {
         (ErrorCode::Storage, true),
     ];
     for (code, unknown) in cases {
-        let mut rig = Rig::acked(8, true);
+        let mut rig = Rig::acked(8);
         rig.offer("a");
         rig.offer("b");
         rig.send_whole();
@@ -358,7 +317,7 @@ fn refusals_that_stay_are_final_and_say_whether_something_was_written() {
 
 #[test]
 fn a_response_that_does_not_come_is_overdue_at_its_deadline() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     rig.offer("a");
     rig.send_whole();
     let due = rig.queue.next_timeout().unwrap();
@@ -369,7 +328,7 @@ fn a_response_that_does_not_come_is_overdue_at_its_deadline() {
 
 #[test]
 fn unreachable_brokers_fail_only_what_has_waited_long_enough_and_a_bad_token_fails_all() {
-    let mut rig = Rig::acked(8, true);
+    let mut rig = Rig::acked(8);
     rig.offer("old");
     rig.now += Duration::from_secs(5);
     rig.offer("new");
@@ -385,8 +344,7 @@ fn unreachable_brokers_fail_only_what_has_waited_long_enough_and_a_bad_token_fai
 
 #[test]
 fn unacknowledged_frames_leave_when_the_transport_has_them_and_count_as_lost_with_it() {
-    let grant = StreamGrant { window: 1, ordered: true, merge_keys: true, metadata: true, directives: true };
-    let mut rig = Rig::new(false, BatchLimits::one_send_per_frame(), grant);
+    let mut rig = Rig::new(false, BatchLimits::one_send_per_frame(), 1);
     for record in ["a", "b", "c"] {
         rig.offer(record);
     }
@@ -418,7 +376,7 @@ impl Xorshift {
 fn arbitrary_responses_and_losses_settle_every_send_once_and_keep_the_order_of_what_is_stored() {
     for seed in 1..=300u64 {
         let mut random = Xorshift(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        let mut rig = Rig::acked(4, true);
+        let mut rig = Rig::acked(4);
         let mut outstanding: VecDeque<(u64, Vec<String>)> = VecDeque::new();
         let mut written_log: Vec<String> = Vec::new();
         let mut offered = 0;
@@ -474,8 +432,7 @@ fn arbitrary_responses_and_losses_settle_every_send_once_and_keep_the_order_of_w
 
 #[test]
 fn without_a_producer_records_with_ids_share_no_frame_with_others() {
-    let grant = StreamGrant { window: 8, ordered: true, merge_keys: true, metadata: true, directives: true };
-    let mut rig = Rig::new(true, BatchLimits::default(), grant);
+    let mut rig = Rig::new(true, BatchLimits::default(), 8);
     rig.queue.hurry(true);
     let plain = || crate::Record::new("a");
     for record in [plain(), plain(), plain().id("1"), plain().id("2"), plain()] {

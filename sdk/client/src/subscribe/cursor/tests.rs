@@ -1,3 +1,4 @@
+use felix_wire::client::timed::Run;
 use felix_wire::id::SubscriptionId;
 
 use super::*;
@@ -22,6 +23,12 @@ fn at(offset: u64) -> Option<Offset> {
     Some(Offset(offset))
 }
 
+/// A frame of `count` records from `base` on, which follow `skipped` unused offsets.
+fn frame(base: u64, skipped: u64, count: u32) -> Timeline {
+    let runs = vec![Run { base: Offset(base), count, skipped, appended_ms: 1 }];
+    Timeline { covers: Offset(base - skipped)..Offset(base + u64::from(count)), runs }
+}
+
 fn clean() -> Take {
     Take::Deliver { duplicates: 0, gap: None }
 }
@@ -35,7 +42,7 @@ fn a_durable_subscription_goes_on_after_its_last_event() {
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(5)));
     cursor.subscribed(&response(Some(5), None));
-    assert_eq!(cursor.batch(at(5), 0, 3), clean());
+    assert_eq!(cursor.timed(&frame(5, 0, 3)), clean());
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(8)));
     assert_eq!(cursor.position(), Some(Position { next: Offset(8), boot: None }));
@@ -45,11 +52,11 @@ fn a_durable_subscription_goes_on_after_its_last_event() {
 fn events_that_come_twice_are_handed_on_once() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Offset(Offset(10)));
     cursor.subscribed(&response(Some(10), None));
-    cursor.batch(at(10), 0, 5);
+    cursor.timed(&frame(10, 0, 5));
     cursor.lost();
     cursor.subscribed(&response(Some(13), None));
-    assert_eq!(cursor.batch(at(13), 0, 4), Take::Deliver { duplicates: 2, gap: None });
-    assert_eq!(cursor.batch(at(11), 0, 2), Take::Deliver { duplicates: 2, gap: None });
+    assert_eq!(cursor.timed(&frame(13, 0, 4)), Take::Deliver { duplicates: 2, gap: None });
+    assert_eq!(cursor.timed(&frame(11, 0, 2)), Take::Deliver { duplicates: 2, gap: None });
     assert_eq!(cursor.position().unwrap().next, Offset(17));
 }
 
@@ -57,29 +64,32 @@ fn events_that_come_twice_are_handed_on_once() {
 fn declared_empty_offsets_are_no_gap() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&response(Some(0), None));
-    cursor.batch(at(0), 0, 2);
-    assert_eq!(cursor.batch(at(5), 3, 1), clean());
+    cursor.timed(&frame(0, 0, 2));
+    assert_eq!(cursor.timed(&frame(5, 3, 1)), clean());
 }
 
 #[test]
 fn a_jump_on_a_log_is_reread_and_reported_if_it_persists() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&response(Some(0), None));
-    cursor.batch(at(0), 0, 2);
-    assert_eq!(cursor.batch(at(7), 0, 1), Take::ReadAgain);
+    cursor.timed(&frame(0, 0, 2));
+    assert_eq!(cursor.timed(&frame(7, 0, 1)), Take::ReadAgain);
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(2)));
     cursor.subscribed(&response(Some(2), None));
-    assert_eq!(cursor.batch(at(4), 0, 1), Take::Deliver { duplicates: 0, gap: Some(gap(Some(2), Some(4))) });
-    assert_eq!(cursor.batch(at(5), 0, 1), clean());
+    assert_eq!(
+        cursor.timed(&frame(4, 0, 1)),
+        Take::Deliver { duplicates: 0, gap: Some(gap(Some(2), Some(4))) }
+    );
+    assert_eq!(cursor.timed(&frame(5, 0, 1)), clean());
 }
 
 #[test]
 fn a_jump_in_memory_is_reported_at_once() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
     cursor.subscribed(&response(None, Some(9)));
-    assert_eq!(cursor.batch(at(100), 0, 1), clean());
+    assert_eq!(cursor.timed(&frame(100, 0, 1)), clean());
     assert_eq!(
-        cursor.batch(at(105), 0, 2),
+        cursor.timed(&frame(105, 0, 2)),
         Take::Deliver { duplicates: 0, gap: Some(gap(Some(101), Some(105))) }
     );
 }
@@ -88,17 +98,17 @@ fn a_jump_in_memory_is_reported_at_once() {
 fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&response(Some(0), Some(1)));
-    cursor.batch(at(0), 0, 10);
+    cursor.timed(&frame(0, 0, 10));
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Offset(Offset(10)));
     assert_eq!(cursor.subscribed(&response(Some(10), Some(1))), Joined::Read { gap: None });
-    assert_eq!(cursor.batch(at(10), 0, 1), clean());
+    assert_eq!(cursor.timed(&frame(10, 0, 1)), clean());
     cursor.lost();
     // The broker was restarted: its offset 11 is another record.
     assert_eq!(cursor.subscribed(&response(Some(11), Some(2))), Joined::Again { gap: gap(None, None) });
     assert_eq!(cursor.request(), StartPosition::Earliest);
     assert_eq!(cursor.subscribed(&response(Some(0), Some(2))), Joined::Read { gap: None });
-    assert_eq!(cursor.batch(at(0), 0, 1), clean());
+    assert_eq!(cursor.timed(&frame(0, 0, 1)), clean());
     assert_eq!(cursor.position(), Some(Position { next: Offset(1), boot: Some(2) }));
 }
 
@@ -106,7 +116,7 @@ fn an_in_memory_stream_resumes_only_in_the_same_incarnation() {
 fn an_evicted_offset_is_a_gap_and_a_future_offset_starts_over() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Earliest);
     cursor.subscribed(&response(Some(0), Some(1)));
-    cursor.batch(at(0), 0, 10);
+    cursor.timed(&frame(0, 0, 10));
     cursor.lost();
     let too_old = SubscribeCursorError {
         reason: CursorErrorReason::TooOld,
@@ -141,7 +151,7 @@ fn a_cursor_error_on_a_log_ends_the_shard() {
     assert_eq!(cursor.missed(&error), Missed::Fail);
     let mut resumed = Cursor::new(SHARD, StartPosition::Earliest);
     resumed.subscribed(&response(Some(0), None));
-    resumed.batch(at(0), 0, 1);
+    resumed.timed(&frame(0, 0, 1));
     assert_eq!(resumed.missed(&error), Missed::Fail);
 }
 
@@ -156,10 +166,9 @@ fn a_position_from_another_incarnation_is_not_reused() {
 }
 
 #[test]
-fn without_numbers_a_lost_connection_is_an_unknown_gap() {
+fn before_any_offset_is_known_a_lost_connection_is_an_unknown_gap() {
     let mut cursor = Cursor::new(SHARD, StartPosition::Latest);
     assert_eq!(cursor.subscribed(&response(None, None)), Joined::Read { gap: None });
-    assert_eq!(cursor.batch(None, 0, 3), clean());
     cursor.lost();
     assert_eq!(cursor.request(), StartPosition::Latest);
     assert_eq!(cursor.subscribed(&response(None, None)), Joined::Read { gap: Some(gap(None, None)) });

@@ -3,7 +3,7 @@ use super::*;
 fn queues(count: usize) -> Vec<Rig> {
     let backlog = Arc::<Backlog>::default();
     let queue = |_| {
-        let mut rig = Rig::acked(64, true);
+        let mut rig = Rig::acked(64);
         rig.queue.rules.batch = BatchLimits::default();
         rig.queue.set_backlog(backlog.clone());
         rig

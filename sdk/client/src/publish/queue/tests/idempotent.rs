@@ -15,9 +15,7 @@ impl Rig {
     }
 
     fn idempotent_in(batch: BatchLimits) -> Self {
-        let grant =
-            StreamGrant { window: 1_024, ordered: true, merge_keys: true, metadata: true, directives: true };
-        let mut rig = Self::new(true, batch, grant);
+        let mut rig = Self::new(true, batch, 1_024);
         rig.queue.set_idempotent(true);
         rig.queue.start_producer(P1);
         rig
@@ -116,22 +114,6 @@ fn no_more_frames_are_open_than_the_shard_remembers() {
     assert_eq!(rig.send_idempotent().len(), 64);
     rig.reply(1, stored(0)).unwrap();
     assert_eq!(rig.send_idempotent().len(), 1);
-    // With unordered responses, the oldest unanswered frame sets the limit.
-    rig.queue.stream_lost("lost");
-    rig.queue.stream_opened(StreamGrant {
-        window: 1_024,
-        ordered: false,
-        merge_keys: true,
-        metadata: true,
-        directives: true,
-    });
-    assert_eq!(rig.send_idempotent().len(), 64);
-    for request in 2..=64 {
-        rig.reply(request, stored(request)).unwrap();
-    }
-    assert!(rig.send_idempotent().is_empty());
-    rig.reply(1, stored(1)).unwrap();
-    assert_eq!(rig.send_idempotent().len(), 35);
 }
 
 #[test]
@@ -255,7 +237,7 @@ fn responses_that_contradict_themselves_are_violations_and_change_nothing() {
     assert_eq!(sequences(&rig.send_idempotent()), [(1, "b")]);
     rig.reply(1, stored(51)).unwrap();
     assert_eq!(rig.offset(1), 51);
-    let mut plain = Rig::acked(8, true);
+    let mut plain = Rig::acked(8);
     plain.offer("a");
     plain.send_whole();
     let handled = plain.reply(1, Reply::Ended(ProducerEnd::UnknownProducer));
