@@ -42,6 +42,7 @@ mod spans;
 mod state;
 mod stats;
 mod subscribe;
+mod timer;
 mod tls;
 mod token;
 mod topology;

@@ -126,7 +126,7 @@ impl FrameRecv {
     /// The next frame, if it is already fully buffered.
     ///
     /// # Errors [`Error::Protocol`] for a malformed frame.
-    pub(crate) fn buffered(&mut self) -> Result<Option<Frame>, Error> {
+    pub(super) fn buffered(&mut self) -> Result<Option<Frame>, Error> {
         match self.reader.next() {
             Ok(Some(frame)) if !self.reader.knows(Flags(frame.flags)) => {
                 Err(Error::protocol(format!("a frame with unknown flags {:#06x}", frame.flags)))
@@ -134,6 +134,21 @@ impl FrameRecv {
             Ok(frame) => Ok(frame),
             Err(e) => Err(Error::protocol(e.to_string())),
         }
+    }
+
+    /// Passes the result of [`FrameRecv::next`] to `handle`, followed by every frame that is already buffered.
+    ///
+    /// # Errors The first error of either. The end of the stream is [`Error::Lost`].
+    pub(crate) fn handle_responses(
+        &mut self,
+        first: Result<Option<Frame>, Error>,
+        mut handle: impl FnMut(&Frame) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        handle(&first?.ok_or_else(|| Error::lost("the broker ended the stream"))?)?;
+        while let Some(frame) = self.buffered()? {
+            handle(&frame)?;
+        }
+        Ok(())
     }
 
     /// Reads and drops everything until the broker finishes its half.

@@ -8,7 +8,6 @@ mod bundler;
 mod path;
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use felix_wire::client::bundle::BundleWindow;
 use felix_wire::compression::Codec;
@@ -32,6 +31,7 @@ use crate::publish::response::{Response, read_response};
 use crate::publish::table::Core;
 use crate::publish::traffic::Traffic;
 use crate::publish::{Idempotence, Unkeyed};
+use crate::timer::Timer;
 use crate::topology::{ShardOwner, StreamShards};
 pub(crate) use bundler::Call;
 pub(crate) use path::Paths;
@@ -344,10 +344,9 @@ impl Driver {
         let shards = self.retiring.is_none().then_some(self.shards.shards);
         let outdated = path.outdated(&leaders, shards, traffic.as_deref());
         let served = async {
-            match self.serve(&mut stream, &mut encoder, outdated, || leaders.check_cores(owner, link)).await {
-                Leave::Lost(error) => Err(error),
-                leave => self.confirm(&mut stream).await.map(|()| leave),
-            }
+            let leave =
+                self.serve(&mut stream, &mut encoder, outdated, || leaders.check_cores(owner, link)).await?;
+            self.confirm(&mut stream).await.map(|()| leave)
         };
         let leave = tokio::select! {
             biased;
@@ -387,69 +386,44 @@ impl Driver {
         encoder: &mut Encoder,
         outdated: impl Future<Output = Change>,
         check_cores: impl Fn(),
-    ) -> Leave {
-        let timer = tokio::time::sleep(Duration::MAX);
-        tokio::pin!(timer, outdated);
-        let mut is_current = true;
+    ) -> Result<Leave, Error> {
+        let (mut timer, mut outdated, mut is_current) = (Timer::new(), std::pin::pin!(outdated), true);
         let window = self.core.options().acked().then_some(stream.granted.bundle_window);
+        let AuthedStream { send, recv, .. } = stream;
         loop {
             self.take_mail();
-            if let Err(error) = self.fill(encoder, window) {
-                return Leave::Lost(error);
-            }
+            self.fill(encoder, window)?;
             if let Some(leave) = encoder.is_empty().then(|| self.reason_to_leave()).flatten() {
-                return leave;
+                return Ok(leave);
             }
-            // The timer only moves earlier here. Firing too early just causes another check.
-            if let Some(due) = self.next_timeout().filter(|due| *due < timer.deadline()) {
-                timer.as_mut().reset(due);
-            }
+            timer.arm(self.next_timeout());
             let gathering = self.queue.gathering();
-            let AuthedStream { send, recv, .. } = &mut *stream;
             tokio::select! {
                 biased;
-                frame = recv.next() => {
-                    let mut next = frame;
-                    loop {
-                        match next {
-                            Ok(Some(frame)) => {
-                                let response = read_response(&frame, self.shard);
-                                if let Err(error) = response.and_then(|next| self.handle_response(next, Instant::now())) {
-                                    return Leave::Lost(error);
-                                }
-                            }
-                            Ok(None) => return Leave::Lost(Error::lost("the broker ended the stream")),
-                            Err(error) => return Leave::Lost(error),
-                        }
-                        match recv.buffered() {
-                            Ok(None) => break,
-                            more => next = more,
-                        }
-                    }
+                first = recv.next() => recv.handle_responses(first, |frame| {
+                    self.handle_response(read_response(frame, self.shard)?, Instant::now())
+                })?,
+                written = send.write_chunks(encoder.chunks()), if !encoder.is_empty() => {
+                    self.queue.bytes_written(encoder.written(written.map_err(Error::lost)?));
+                    check_cores();
+                    self.let_transport_send().await;
                 }
-                written = send.write_chunks(encoder.chunks()), if !encoder.is_empty() => match written {
-                    Ok(written) => {
-                        self.queue.bytes_written(encoder.written(written));
-                        check_cores();
-                        self.let_transport_send().await;
-                    }
-                    Err(e) => return Leave::Lost(Error::lost(e)),
-                },
                 () = self.inbox.bell.notified() => {}
                 Some(()) = async { gathering?.changed().await.ok() } => {}
                 change = &mut outdated, if is_current => {
                     is_current = false;
                     self.apply(change);
                 }
-                () = timer.as_mut() => {
-                    if self.queue.is_overdue(Instant::now()) {
-                        let waited = self.queue.ack_timeout();
-                        return Leave::Lost(Error::TimedOut { what: "publish", waited });
-                    }
-                    let due = self.next_timeout().unwrap_or_else(far_future);
-                    timer.as_mut().reset(due);
-                }
+                () = timer.fired() => self.check_acks(Instant::now())?,
             }
+        }
+    }
+
+    /// # Errors The oldest ack is overdue, so the stream must be abandoned.
+    fn check_acks(&self, now: Instant) -> Result<(), Error> {
+        match self.queue.is_overdue(now) {
+            true => Err(Error::TimedOut { what: "publish", waited: self.queue.ack_timeout() }),
+            false => Ok(()),
         }
     }
 
@@ -559,8 +533,4 @@ impl Driver {
         let stand_in = is_needed.then(|| key_for(self.shard, shards, mapping)).flatten();
         self.core.encoder(self.shards, stand_in, granted)
     }
-}
-
-fn far_future() -> Instant {
-    Instant::now() + Duration::from_secs(86_400)
 }

@@ -17,6 +17,7 @@ use crate::connection::AuthedStream;
 use crate::error::Error;
 use crate::limits::{REQUEST_STREAM_IDLE, WRITE_AHEAD_BYTES};
 use crate::request::pipe::{NoReply, Pipe, ReplyFn};
+use crate::timer::Timer;
 
 /// One request, encoded.
 pub(crate) struct Request {
@@ -129,31 +130,18 @@ async fn serve(
     let mut out_bytes = 0;
     let mut closing = false;
     let mut busy = Instant::now();
-    let timer = tokio::time::sleep(REQUEST_STREAM_IDLE);
-    tokio::pin!(timer);
+    let mut timer = Timer::new();
     loop {
         if (closing || pipe.is_retired()) && pipe.is_empty() {
             return Ok(());
         }
-        // The timer only moves earlier here. Firing too early just causes another check.
-        if let Some(due) = pipe.next_timeout().filter(|due| *due < timer.deadline()) {
-            timer.as_mut().reset(due);
-        }
+        timer.arm(pipe.next_timeout().or(Some(busy + REQUEST_STREAM_IDLE)));
         let takes = !closing && !pipe.is_retired() && out_bytes < WRITE_AHEAD_BYTES;
         let AuthedStream { send, recv, .. } = &mut *stream;
         tokio::select! {
             biased;
-            frame = recv.next() => {
-                let Some(mut frame) = frame? else {
-                    return Err(Error::lost("the broker ended the stream"));
-                };
-                loop {
-                    pipe.handle_response(&frame)?;
-                    match recv.buffered()? {
-                        Some(more) => frame = more,
-                        None => break,
-                    }
-                }
+            first = recv.next() => {
+                recv.handle_responses(first, |frame| pipe.handle_response(frame))?;
                 busy = Instant::now();
             }
             written = send.write_chunks(out.make_contiguous()), if !out.is_empty() => {
@@ -173,7 +161,7 @@ async fn serve(
                 }
                 None => closing = true,
             },
-            () = timer.as_mut() => {
+            () = timer.fired() => {
                 let now = Instant::now();
                 if let Some((what, waited)) = pipe.overdue(now) {
                     return Err(Error::TimedOut { what, waited });
@@ -181,8 +169,6 @@ async fn serve(
                 if pipe.is_empty() && now >= busy + REQUEST_STREAM_IDLE {
                     return Ok(());
                 }
-                let idle = if pipe.is_empty() { busy } else { now } + REQUEST_STREAM_IDLE;
-                timer.as_mut().reset(pipe.next_timeout().map_or(idle, |due| due.min(idle)));
             }
         }
     }

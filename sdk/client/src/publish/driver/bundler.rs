@@ -15,7 +15,7 @@ use felix_wire::frame::Frame;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
-use super::{Change, Driver, Leave, far_future};
+use super::{Change, Driver, Leave};
 use crate::connection::{AuthedStream, Link, Seat};
 use crate::error::Error;
 use crate::limits::{ATTEMPT_MIN, GATHER_TIME, WRITE_AHEAD_BYTES};
@@ -25,6 +25,7 @@ use crate::publish::queue::{Load, Reply};
 use crate::publish::response::{Response, read_response};
 use crate::publish::table::Core;
 use crate::publish::window::{Window, share};
+use crate::timer::Timer;
 use crate::topology::{ShardOwner, StreamShards};
 
 /// A request about the queue of one shard. The bundler ends once no queue can send it any.
@@ -158,8 +159,7 @@ impl Bundler {
         stream: &mut AuthedStream,
         calls: &mut mpsc::UnboundedReceiver<Call>,
     ) -> Result<(), Error> {
-        let timer = tokio::time::sleep_until(far_future());
-        tokio::pin!(timer);
+        let mut timer = Timer::new();
         let AuthedStream { send, recv, .. } = stream;
         let mut taken = Vec::new();
         loop {
@@ -167,13 +167,8 @@ impl Bundler {
             taken.drain(..).for_each(|call| self.handle(call, now));
             self.expire(now)?;
             let due = self.fill(now)?;
-            let next = [due, self.reset_at, self.timers.peek().map(|Reverse((at, _))| *at)]
-                .into_iter()
-                .flatten()
-                .min();
-            if let Some(next) = next.filter(|next| *next < timer.deadline()) {
-                timer.as_mut().reset(next);
-            }
+            let of_queues = self.timers.peek().map(|Reverse((at, _))| *at);
+            timer.arm([due, self.reset_at, of_queues].into_iter().flatten().min());
             tokio::select! {
                 biased;
                 written = send.write_chunks(self.encoder.chunks()), if !self.encoder.is_empty() => {
@@ -182,16 +177,12 @@ impl Bundler {
                 count = calls.recv_many(&mut taken, usize::MAX) => if count == 0 {
                     return Ok(());
                 },
-                frame = recv.next() => {
-                    let mut next = Some(frame?.ok_or_else(|| Error::lost("the broker ended the stream"))?);
+                first = recv.next() => {
                     let now = Instant::now();
-                    while let Some(frame) = next {
-                        self.read(&frame, now)?;
-                        next = recv.buffered()?;
-                    }
+                    recv.handle_responses(first, |frame| self.read(frame, now))?;
                 }
                 () = tokio::task::yield_now(), if self.burst.is_holding() => self.burst.turn_ended(),
-                () = timer.as_mut() => timer.as_mut().reset(far_future()),
+                () = timer.fired() => {}
             }
         }
     }
@@ -271,11 +262,9 @@ impl Bundler {
                 continue;
             };
             member.timer = None;
-            if member.driver.queue.is_overdue(now) {
-                let waited = member.driver.queue.ack_timeout();
-                self.fail(shard, Error::TimedOut { what: "publish", waited }, now);
-            } else {
-                self.update(shard, now, |_| {});
+            match member.driver.check_acks(now) {
+                Ok(()) => self.update(shard, now, |_| {}),
+                Err(error) => self.fail(shard, error, now),
             }
         }
         let have_all_failed = || self.members.iter().flatten().all(|member| member.failure.is_some());
