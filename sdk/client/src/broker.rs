@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use crate::address::HostPort;
 use crate::backoff::{Backoff, jitter_seed};
-use crate::connection::{Hub, Identity, Link, Seat, Target, Use};
+use crate::connection::{Hub, Identity, Link, StreamPermit, Target, Use};
 use crate::error::Error;
 use crate::limits::{CONNECTIONS_PER_CORE, EVENT_STREAMS_PER_CONNECTION, HOME_WINDOW_BYTES, PATH_QUIET};
 use crate::path::Path;
@@ -88,7 +88,7 @@ impl Broker {
 
     /// A connection for requests, if there is one already.
     pub(crate) fn connected(&self) -> Option<Arc<Link>> {
-        self.home.seat(Use::Requests).map(|(link, _)| link)
+        self.home.permit(Use::Requests).map(|(link, _)| link)
     }
 
     /// Returns the home connection, and dials it first if it is not live.
@@ -108,14 +108,14 @@ impl Broker {
         core: Option<CoreId>,
         what: Use,
         path: Path,
-    ) -> Result<(Arc<Link>, Seat), Error> {
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         let home = self.link().await?;
         let allowed = what.narrow_window().unwrap_or(self.identity.transport.stream_window);
         let window = if path == Path::Home { allowed.min(HOME_WINDOW_BYTES) } else { allowed };
         if path == Path::Core
-            && let Some(seated) = self.on_core(&home, core, window, what).await?
+            && let Some(reserved) = self.on_core(&home, core, window, what).await?
         {
-            return Ok(seated);
+            return Ok(reserved);
         }
         match self.on_home_core(&home, window, what).await {
             Err(full @ Error::NoStream { .. }) if path != Path::Core => {
@@ -132,22 +132,27 @@ impl Broker {
         core: Option<CoreId>,
         window: u32,
         what: Use,
-    ) -> Result<Option<(Arc<Link>, Seat)>, Error> {
+    ) -> Result<Option<(Arc<Link>, StreamPermit)>, Error> {
         let is_other = |core: &CoreId| {
             home.granted().core.is_some_and(|here| here != *core)
                 && home.granted().cores > Some(core.get().into())
         };
         let Some(aim) = self.aim(core.filter(is_other)) else { return Ok(None) };
-        let seated = self.if_accepted(home, SlotKey { core: Some(aim), window }, what).await?;
-        if seated.as_ref().is_some_and(|(link, _)| link.granted().core != core) {
+        let reserved = self.if_accepted(home, SlotKey { core: Some(aim), window }, what).await?;
+        if reserved.as_ref().is_some_and(|(link, _)| link.granted().core != core) {
             self.aimable.store(false, Ordering::Relaxed);
             lock(&self.others).retain(|key, _| key.core.is_none());
             return Ok(None);
         }
-        Ok(seated)
+        Ok(reserved)
     }
 
-    async fn on_home_core(&self, home: &Link, window: u32, what: Use) -> Result<(Arc<Link>, Seat), Error> {
+    async fn on_home_core(
+        &self,
+        home: &Link,
+        window: u32,
+        what: Use,
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         let (key, home_window) = (SlotKey { core: None, window }, self.home_key().window);
         if window < home_window {
             return self.in_slot(&self.slot(key), key, what).await;
@@ -155,9 +160,9 @@ impl Broker {
         // Publishers receive only acks.
         if window > home_window
             && what != Use::Publishes
-            && let Some(seated) = self.if_accepted(home, key, what).await?
+            && let Some(reserved) = self.if_accepted(home, key, what).await?
         {
-            return Ok(seated);
+            return Ok(reserved);
         }
         self.at_home(what).await
     }
@@ -168,11 +173,11 @@ impl Broker {
         home: &Link,
         key: SlotKey,
         what: Use,
-    ) -> Result<Option<(Arc<Link>, Seat)>, Error> {
+    ) -> Result<Option<(Arc<Link>, StreamPermit)>, Error> {
         let slot = self.slot(key);
         // A publisher keeps its stream, so it waits for the next attempt.
         if what != Use::Publishes && slot.is_backing_off() {
-            return Ok(slot.seat(what));
+            return Ok(slot.permit(what));
         }
         match self.in_slot(&slot, key, what).await {
             Err(Error::Unreachable { .. } | Error::Auth(_)) if home.is_live() => Ok(None),
@@ -181,11 +186,16 @@ impl Broker {
         }
     }
 
-    async fn at_home(&self, what: Use) -> Result<(Arc<Link>, Seat), Error> {
+    async fn at_home(&self, what: Use) -> Result<(Arc<Link>, StreamPermit), Error> {
         self.in_slot(&self.home, self.home_key(), what).await
     }
 
-    async fn in_slot(&self, slot: &LinkSlot, key: SlotKey, what: Use) -> Result<(Arc<Link>, Seat), Error> {
+    async fn in_slot(
+        &self,
+        slot: &LinkSlot,
+        key: SlotKey,
+        what: Use,
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         slot.get(what, &self.identity.cluster_changed, || Box::pin(self.connect(key, what))).await
     }
 
@@ -219,7 +229,11 @@ impl Broker {
     }
 
     /// Callers box this, so that the tasks that may have to reconnect stay small.
-    async fn connect(&self, SlotKey { core, window }: SlotKey, what: Use) -> Result<(Link, Seat), Error> {
+    async fn connect(
+        &self,
+        SlotKey { core, window }: SlotKey,
+        what: Use,
+    ) -> Result<(Link, StreamPermit), Error> {
         let core = core.or_else(|| self.aim(self.home.live().first()?.granted().core));
         let narrow_window = (window < self.identity.transport.stream_window).then_some(window);
         let target =
@@ -241,7 +255,7 @@ async fn close_unused(slot: Weak<LinkSlot>) {
         let Some(slot) = slot.upgrade() else { return };
         if !slot.was_used.swap(false, Ordering::Relaxed) {
             let is_needed = |link: &Arc<Link>| {
-                Arc::strong_count(link) > 1 || link.seat_count() > 0 || link.pools().has_polled()
+                Arc::strong_count(link) > 1 || link.permit_count() > 0 || link.pools().has_polled()
             };
             lock(&slot.links).retain(is_needed);
         }
@@ -283,8 +297,8 @@ impl LinkSlot {
     }
 
     /// Reserves a stream on the first link that has room.
-    fn seat(&self, what: Use) -> Option<(Arc<Link>, Seat)> {
-        self.live().into_iter().find_map(|link| link.seat(what).map(|seat| (link, seat)))
+    fn permit(&self, what: Use) -> Option<(Arc<Link>, StreamPermit)> {
+        self.live().into_iter().find_map(|link| link.permit(what).map(|permit| (link, permit)))
     }
 
     /// The number of links, if no other may be added. Other identities may have filled a shared connection, so there only
@@ -292,7 +306,7 @@ impl LinkSlot {
     fn exhausted(&self) -> Option<usize> {
         let (links, whole) = (self.live(), EVENT_STREAMS_PER_CONNECTION as usize);
         let used: usize =
-            links.iter().map(|link| if link.is_shared() { link.seat_count() } else { whole }).sum();
+            links.iter().map(|link| if link.is_shared() { link.permit_count() } else { whole }).sum();
         (used >= CONNECTIONS_PER_CORE * whole).then_some(links.len())
     }
 
@@ -308,17 +322,17 @@ impl LinkSlot {
         what: Use,
         redial: &Notify,
         connect: impl FnOnce() -> F,
-    ) -> Result<(Arc<Link>, Seat), Error>
+    ) -> Result<(Arc<Link>, StreamPermit), Error>
     where
-        F: Future<Output = Result<(Link, Seat), Error>>,
+        F: Future<Output = Result<(Link, StreamPermit), Error>>,
     {
-        if let Some(seated) = self.seat(what) {
-            return Ok(seated);
+        if let Some(reserved) = self.permit(what) {
+            return Ok(reserved);
         }
         let called = Instant::now();
         let mut attempts = self.attempts.lock().await;
-        if let Some(seated) = self.seat(what) {
-            return Ok(seated);
+        if let Some(reserved) = self.permit(what) {
+            return Ok(reserved);
         }
         if let Some(links) = self.exhausted() {
             let message =
@@ -333,11 +347,11 @@ impl LinkSlot {
         }
         let started = Instant::now();
         match connect().await {
-            Ok((link, seat)) => {
+            Ok((link, permit)) => {
                 *attempts = Attempts::default();
                 let link = Arc::new(link);
                 lock(&self.links).push(link.clone());
-                Ok((link, seat))
+                Ok((link, permit))
             }
             Err(error) => {
                 let delay = attempts.backoff.next_delay(jitter_seed());

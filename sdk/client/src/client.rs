@@ -22,7 +22,7 @@ use tokio::time::Instant;
 
 use crate::address::HostPort;
 use crate::broker::Broker;
-use crate::connection::{Identity, Link, Seat, Use};
+use crate::connection::{Identity, Link, StreamPermit, Use};
 use crate::error::{Error, Refusal};
 use crate::limits::{DIAL_STAGGER, LEADER_DIAL_WAIT, OWNER_PAUSE};
 use crate::name::StreamName;
@@ -305,7 +305,7 @@ impl Shared {
         owner: Option<&ShardOwner>,
         what: Use,
         via: Via,
-    ) -> Result<(Arc<Link>, Seat), Error> {
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         self.link_by(owner, what, via, Path::Core).await
     }
 
@@ -316,7 +316,7 @@ impl Shared {
         what: Use,
         via: Via,
         path: Path,
-    ) -> Result<(Arc<Link>, Seat), Error> {
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::Closed);
         }
@@ -337,7 +337,7 @@ impl Shared {
                 broker.refuses.store(outcome.as_ref().is_err_and(is_refusal), Ordering::Release);
             }
             match connected {
-                Ok(Ok(seated)) => return Ok(seated),
+                Ok(Ok(reserved)) => return Ok(reserved),
                 Ok(Err(error)) if is_refusal(&error) => return Err(error),
                 Ok(Err(_)) => self.avoid(&broker),
                 Err(_) => {

@@ -42,7 +42,7 @@ use crate::token::{Tokens, explain_refusal};
 use crate::trace::event;
 
 use conn::Conn;
-pub(crate) use conn::Seat;
+pub(crate) use conn::StreamPermit;
 pub(crate) use sharing::{Hub, Sharing};
 pub(crate) use stream::{AuthedStream, FrameRecv};
 
@@ -188,7 +188,7 @@ pub struct Link {
     granted: Granted,
     pools: Pools,
     member: Option<Member>,
-    seats: Arc<()>,
+    permits: Arc<()>,
     closed: AtomicBool,
     /// The part of [`Conn::traffic`] that is in the identity's statistics, or was before its time.
     counted: Mutex<[u64; 3]>,
@@ -196,7 +196,7 @@ pub struct Link {
 
 /// What a link has only if its connection is shared.
 struct Member {
-    /// The streams without a seat that it can open whatever the others do.
+    /// The streams without a permit that it can open whatever the others do.
     streams: Arc<Semaphore>,
     /// Has no permits. Closing it ends the link's streams, since the connection stays open.
     open: Arc<Semaphore>,
@@ -210,7 +210,7 @@ impl Link {
         identity: &Arc<Identity>,
         target: Target<'_>,
         what: Use,
-    ) -> Result<(Link, Seat), Error> {
+    ) -> Result<(Link, StreamPermit), Error> {
         Link::new(Conn::dial(target, &identity.transport, identity).await?, identity.clone())
             .start(what)
             .await
@@ -226,19 +226,19 @@ impl Link {
             granted: Granted::NOTHING,
             pools: Pools::new(false),
             member: None,
-            seats: Arc::default(),
+            permits: Arc::default(),
             closed: AtomicBool::new(false),
         }
     }
 
     /// Authenticates the first identity of a connection.
-    async fn start(mut self, what: Use) -> Result<(Link, Seat), Error> {
+    async fn start(mut self, what: Use) -> Result<(Link, StreamPermit), Error> {
         self.introduce().await?;
         event!(DEBUG, broker = %self.remote(), core = ?self.granted.core, "connected");
-        let seat = self.seat(what);
+        let permit = self.permit(what);
         Ok((
             self,
-            seat.ok_or_else(|| Error::NoStream { message: "a new connection has no room".to_owned() })?,
+            permit.ok_or_else(|| Error::NoStream { message: "a new connection has no room".to_owned() })?,
         ))
     }
 
@@ -339,15 +339,15 @@ impl Link {
     }
 
     /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
-    pub(crate) fn seat(&self, what: Use) -> Option<Seat> {
-        let mut seat = self.conn.seat(what, self.is_shared())?;
-        seat.counted = seat.is_reserved().then(|| self.seats.clone());
-        Some(seat)
+    pub(crate) fn permit(&self, what: Use) -> Option<StreamPermit> {
+        let mut permit = self.conn.permit(what, self.is_shared())?;
+        permit.counted = permit.is_reserved().then(|| self.permits.clone());
+        Some(permit)
     }
 
     /// The long-lived streams that this link has reserved.
-    pub(crate) fn seat_count(&self) -> usize {
-        Arc::strong_count(&self.seats) - 1
+    pub(crate) fn permit_count(&self) -> usize {
+        Arc::strong_count(&self.permits) - 1
     }
 
     /// Opens a stream and authenticates it, with one newer token when the first is refused.
@@ -356,30 +356,30 @@ impl Link {
     /// [`Error::Auth`] when the identity is refused, [`Error::Refused`] for any other coded response,
     /// [`Error::NotServed`] if the broker is too old, else transport errors. Nothing but `auth` was written.
     pub(crate) fn open(&self) -> impl Future<Output = Result<AuthedStream, Error>> {
-        self.open_on(Seat::default())
+        self.open_on(StreamPermit::default())
     }
 
-    /// As [`Link::open`], for a stream that holds `seat`.
-    pub(crate) async fn open_on(&self, seat: Seat) -> Result<AuthedStream, Error> {
-        let opened = self.open_with_any_token(seat).await;
+    /// As [`Link::open`], for a stream that holds `permit`.
+    pub(crate) async fn open_on(&self, permit: StreamPermit) -> Result<AuthedStream, Error> {
+        let opened = self.open_with_any_token(permit).await;
         self.identity.tokens.note(opened.as_ref().err());
         opened
     }
 
-    async fn open_with_any_token(&self, seat: Seat) -> Result<AuthedStream, Error> {
+    async fn open_with_any_token(&self, permit: StreamPermit) -> Result<AuthedStream, Error> {
         let token = self.identity.tokens.current().await?;
-        let _permit = if seat.is_bidirectional() { None } else { self.stream_permit().await? };
+        let _share = if permit.is_bidirectional() { None } else { self.stream_share().await? };
         let stream = match self.authenticate(&token).await {
             Err(Error::Auth(refusal)) => {
                 self.authenticate(&self.identity.tokens.replacement(&token, refusal).await?).await?
             }
             outcome => outcome?,
         };
-        Ok(AuthedStream { _seat: Some(seat), _permit, ..stream })
+        Ok(AuthedStream { _permit: Some(permit), _share, ..stream })
     }
 
-    /// On a shared connection, waits until this identity may have another stream without a seat.
-    async fn stream_permit(&self) -> Result<Option<OwnedSemaphorePermit>, Error> {
+    /// On a shared connection, waits until this identity may have another stream without a permit.
+    async fn stream_share(&self) -> Result<Option<OwnedSemaphorePermit>, Error> {
         let Some(member) = &self.member else { return Ok(None) };
         let waited = self.identity.deadlines.request;
         tokio::select! {
@@ -412,7 +412,7 @@ impl Link {
         token: &str,
     ) -> Result<AuthedStream, Error> {
         let recv = self.bind(FrameRecv::new(recv, self.conn.backlog.clone()));
-        let mut stream = AuthedStream { send, recv, granted: Granted::NOTHING, _seat: None, _permit: None };
+        let mut stream = AuthedStream { send, recv, granted: Granted::NOTHING, _permit: None, _share: None };
         let sharing = if self.number.is_some() { Features::SHARED_CONNECTIONS } else { Features::NONE };
         let auth = Auth::new(&*self.identity.tenant, token, CLIENT_FLAGS, CLIENT_FEATURES | sharing);
         let mut out = BytesMut::new();
@@ -473,7 +473,7 @@ impl Link {
         }
         let token = self.identity.tokens.held()?;
         let probe = async {
-            let _permit = self.stream_permit().await?;
+            let _share = self.stream_share().await?;
             self.authenticate(&token).await
         };
         let error = tokio::time::timeout(ATTEMPT_MIN, probe).await.ok()?.err()?;

@@ -15,7 +15,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::client::{Shared, Via};
-use crate::connection::{Link, Seat, Use, refusal};
+use crate::connection::{Link, StreamPermit, Use, refusal};
 use crate::error::{Error, Refusal};
 use crate::limits::{
     BACKOFF_MAX, CORE_CHECK, DEPOSED_GRACE, DIAL_STAGGER, FAILOVER_RETRY, HANDOVER_GRACE, OWNER_PAUSE,
@@ -178,7 +178,7 @@ impl Leaders {
         owner: Option<&ShardOwner>,
         what: Use,
         via: Via,
-    ) -> Result<(Arc<Link>, Seat), Error> {
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         self.link_by(owner, what, via, Path::Core).await
     }
 
@@ -189,7 +189,7 @@ impl Leaders {
         what: Use,
         via: Via,
         path: Path,
-    ) -> Result<(Arc<Link>, Seat), Error> {
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         let Some(owner) = owner.filter(|_| self.is_followed()) else {
             return self.shared.link_by(owner, what, via, path).await;
         };
@@ -199,11 +199,11 @@ impl Leaders {
             let unavailable = refusal(code, RetryClass::Retry, "the shard is not available", None);
             return Err(Error::Refused(Refusal { reason: Some(reason), ..unavailable }));
         }
-        let (link, seat) = self.shared.link_by(Some(owner), what, via, path).await?;
+        let (link, permit) = self.shared.link_by(Some(owner), what, via, path).await?;
         if path != Path::Core || owner.core.is_some() || link.granted().cores <= Some(1) {
-            return Ok((link, seat));
+            return Ok((link, permit));
         }
-        drop(seat);
+        drop(permit);
         Box::pin(self.learn_cores(owner, &link)).await;
         let known = self.owner(owner.shard, None).filter(|known| known.node_id == owner.node_id);
         self.shared.link_to(known.as_ref().or(Some(owner)), what, via).await

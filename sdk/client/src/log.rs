@@ -27,7 +27,7 @@ use crate::group::time;
 use crate::name::StreamName;
 use crate::publish::Published;
 use crate::record::Record;
-use crate::request::{Call, ConditionError, Place, ReadError, Repeat, RequestError, Said};
+use crate::request::{Call, ConditionError, Place, ReadError, Repeat, Reply, RequestError};
 use crate::spans::Spans;
 use crate::state::check;
 
@@ -398,9 +398,9 @@ impl Log {
             Message::PublishOk(ok) => Some((Some(ok.request_id), ok.offset)),
             _ => None,
         };
-        match self.place.call(call, message, read).await?.said {
-            Said::Success(offset) => Ok(Published { shard, offset }),
-            Said::Number(RefusalReason::OffsetMismatch { tail }) => {
+        match self.place.call(call, message, read).await?.result {
+            Reply::Success(offset) => Ok(Published { shard, offset }),
+            Reply::Number(RefusalReason::OffsetMismatch { tail }) => {
                 Err(ConditionError::OffsetMismatch { tail })
             }
             other => {

@@ -16,7 +16,7 @@ mod stream;
 mod writers;
 
 pub use error::{ConditionError, ReadError, RequestError};
-pub(crate) use exchange::{Read, Said, owner_of};
+pub(crate) use exchange::{Read, Reply, owner_of};
 pub(crate) use place::{Call, Place};
 pub(crate) use plan::Repeat;
 pub(crate) use pool::Pools;

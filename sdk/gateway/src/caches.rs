@@ -72,20 +72,20 @@ pub struct Sum {
 
 async fn cache(call: &Call) -> Result<Cache, Problem> {
     let open = async || {
-        let cache = call.seat.caller.client.cache(&call.name)?;
+        let cache = call.admission.caller.client.cache(&call.name)?;
         cache.shard_count().await?;
         Ok(cache)
     };
-    call.seat.caller.handle(&call.name, String::new(), open).await
+    call.admission.caller.handle(&call.name, String::new(), open).await
 }
 
 async fn counters(call: &Call) -> Result<Counters, Problem> {
     let open = async || {
-        let counters = call.seat.caller.client.counters(&call.name)?;
+        let counters = call.admission.caller.client.counters(&call.name)?;
         require_cache(&counters).await?;
         Ok(counters)
     };
-    call.seat.caller.handle(&call.name, String::new(), open).await
+    call.admission.caller.handle(&call.name, String::new(), open).await
 }
 
 pub async fn get(call: Call, query: GetQuery) -> Reply {
@@ -188,12 +188,13 @@ fn tagged(mut response: Response, tag: Option<Tag>) -> Response {
 }
 
 pub async fn watch(call: Call, query: WatchQuery) -> Reply {
-    follow(call.seat.caller.client.cache(&call.name)?.watch_prefix(query.prefix), call).await
+    follow(call.admission.caller.client.cache(&call.name)?.watch_prefix(query.prefix), call).await
 }
 
 /// Always starts with the current values, so a client that reconnects misses no state.
 async fn follow(builder: WatchBuilder, call: Call) -> Reply {
-    let mut watch = builder.from(WatchStart::Current).shared_memory(call.seat.reader_memory()).open().await?;
+    let mut watch =
+        builder.from(WatchStart::Current).shared_memory(call.admission.reader_memory()).open().await?;
     let start = json!({"current_values": count_values(&mut watch).await?});
     let encode = |change: Change| {
         let mut data = json!({"key": change.key, "current": change.current});
@@ -210,7 +211,7 @@ async fn follow(builder: WatchBuilder, call: Call) -> Reply {
         }
         event(None, None, &data)
     };
-    Ok(events::respond(call.seat, None, &start, watch.map(move |change| Ok(encode(change?))).boxed()))
+    Ok(events::respond(call.admission, None, &start, watch.map(move |change| Ok(encode(change?))).boxed()))
 }
 
 /// Every shard announces its count while the watch opens, so these notices precede all values.

@@ -38,7 +38,7 @@ const RESERVED_BYTES: usize = 512 << 10;
 pub type Reply = Result<Response, Problem>;
 
 pub struct Call {
-    pub seat: Arc<Seat>,
+    pub admission: Arc<Admission>,
     /// The stream or cache.
     pub name: StreamName,
     /// The group or key, if the route has one.
@@ -50,7 +50,7 @@ pub struct Call {
 }
 
 /// What a request holds while it is in flight.
-pub struct Seat {
+pub struct Admission {
     pub gateway: Arc<Gateway>,
     pub caller: Arc<Caller>,
     _share: Share,
@@ -68,7 +68,7 @@ struct Reading {
 struct Charged {
     bytes: Bytes,
     _share: Share,
-    _seat: Option<Arc<Seat>>,
+    _admission: Option<Arc<Admission>>,
 }
 
 impl AsRef<[u8]> for Charged {
@@ -103,9 +103,9 @@ impl Call {
         let (namespace, name, item) = (part("namespace"), part("name"), part("group") + &part("key"));
         check_name(NameKind::Namespace, &namespace).map_err(Problem::invalid)?;
         check_name(NameKind::Stream, &name).map_err(Problem::invalid)?;
-        let seat = Arc::new(Seat { gateway, caller, _share, _reading, _busy: busy });
+        let admission = Arc::new(Admission { gateway, caller, _share, _reading, _busy: busy });
         Ok(Call {
-            seat,
+            admission,
             name: (namespace, name).into(),
             item,
             body: Bytes::new(),
@@ -124,7 +124,7 @@ impl Call {
         if expected > BODY_BYTES_MAX {
             return Err(too_large(BODY_BYTES_MAX));
         }
-        let mut share = self.seat.gateway.body_memory.charge(&self.seat.caller.tenant, 0);
+        let mut share = self.admission.gateway.body_memory.charge(&self.admission.caller.tenant, 0);
         let (mut chunks, mut bytes) =
             (body.into_data_stream(), Vec::with_capacity(expected.min(RESERVED_BYTES)));
         let read = async {
@@ -144,7 +144,7 @@ impl Call {
             Problem::new(StatusCode::REQUEST_TIMEOUT, "too_slow", message)
         };
         tokio::time::timeout(BODY_TIMEOUT, read).await.map_err(slow)??;
-        self.body = Bytes::from_owner(Charged { bytes: bytes.into(), _share: share, _seat: None });
+        self.body = Bytes::from_owner(Charged { bytes: bytes.into(), _share: share, _admission: None });
         Ok(())
     }
 
@@ -232,18 +232,18 @@ impl Call {
 
     /// The response to a read, which is refused if there is no memory for it.
     pub fn reply_to_read(&self, media_type: &'static str, bytes: Bytes) -> Reply {
-        let share = self.seat.gateway.body_memory.take(&self.seat.caller.tenant, bytes.len())?;
-        let charged = Charged { bytes, _share: share, _seat: Some(self.seat.clone()) };
+        let share = self.admission.gateway.body_memory.take(&self.admission.caller.tenant, bytes.len())?;
+        let charged = Charged { bytes, _share: share, _admission: Some(self.admission.clone()) };
         Ok(([(CONTENT_TYPE, media_type)], Bytes::from_owner(charged)).into_response())
     }
 
     /// A JSON response that is never refused.
     pub fn reply(&self, document: &impl Serialize) -> Reply {
-        Ok(([(CONTENT_TYPE, JSON)], self.seat.charge(encode(document))).into_response())
+        Ok(([(CONTENT_TYPE, JSON)], self.admission.charge(encode(document))).into_response())
     }
 }
 
-impl Seat {
+impl Admission {
     /// Keeps the request in flight, and counts the bytes, until they have been written.
     pub fn charge(self: &Arc<Self>, bytes: Bytes) -> Bytes {
         self.charge_to(&self.gateway.body_memory, bytes)
@@ -251,7 +251,7 @@ impl Seat {
 
     pub fn charge_to(self: &Arc<Self>, pool: &Arc<Pool>, bytes: Bytes) -> Bytes {
         let share = pool.charge(&self.caller.tenant, bytes.len());
-        Bytes::from_owner(Charged { bytes, _share: share, _seat: Some(self.clone()) })
+        Bytes::from_owner(Charged { bytes, _share: share, _admission: Some(self.clone()) })
     }
 }
 

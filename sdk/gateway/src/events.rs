@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::call::{EVENT_STREAM, Seat};
+use super::call::{Admission, EVENT_STREAM};
 use super::limits::KEEP_ALIVE;
 use super::problem::Problem;
 
@@ -36,19 +36,19 @@ pub fn event(name: Option<&str>, id: Option<&str>, data: &impl Serialize) -> Vec
 }
 
 /// A large record counts as a read, so that slow readers of such records cannot make the gateway refuse requests.
-fn charge(seat: &Arc<Seat>, mut chunk: Vec<u8>) -> Bytes {
+fn charge(admission: &Arc<Admission>, mut chunk: Vec<u8>) -> Bytes {
     if chunk.len() <= 2 * CHUNK_BYTES {
-        return seat.charge(chunk.into());
+        return admission.charge(chunk.into());
     }
     chunk.shrink_to_fit();
-    seat.charge_to(&seat.gateway.read_memory.queued, chunk.into())
+    admission.charge_to(&admission.gateway.read_memory.queued, chunk.into())
 }
 
 /// Sends a `start` event with this id and data, then the source's events, until the client leaves or the gateway shuts down.
-pub fn respond(seat: Arc<Seat>, id: Option<&str>, data: &Value, source: Source) -> Response {
+pub fn respond(admission: Arc<Admission>, id: Option<&str>, data: &Value, source: Source) -> Response {
     let start = [b"retry: 1000\n", &event(Some("start"), id, data)[..]].concat();
-    let rest = futures::stream::unfold((seat, Some(source)), async |(seat, mut source)| {
-        let (mut interrupt, events) = (seat.gateway.interrupt.clone(), source.as_mut()?);
+    let rest = futures::stream::unfold((admission, Some(source)), async |(admission, mut source)| {
+        let (mut interrupt, events) = (admission.gateway.interrupt.clone(), source.as_mut()?);
         let mut next = tokio::select! {
             biased;
             () = interrupt.wait() => return None,
@@ -64,12 +64,12 @@ pub fn respond(seat: Arc<Seat>, id: Option<&str>, data: &Value, source: Source) 
                     chunk.extend(
                         end.and_then(Result::err).iter().flat_map(|why| event(Some("failure"), None, why)),
                     );
-                    return Some((charge(&seat, chunk), (seat, None)));
+                    return Some((charge(&admission, chunk), (admission, None)));
                 }
             }
             next = if chunk.len() < CHUNK_BYTES { events.next().now_or_never() } else { None };
         }
-        Some((charge(&seat, chunk), (seat, source)))
+        Some((charge(&admission, chunk), (admission, source)))
     });
     let body = futures::stream::iter([Bytes::from(start)]).chain(rest).map(Ok::<_, Infallible>);
     // The second header keeps nginx from buffering.

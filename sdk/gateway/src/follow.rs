@@ -12,7 +12,7 @@ use felix_sdk_client::{
 };
 use futures::{FutureExt, StreamExt};
 
-use super::call::Seat;
+use super::call::Admission;
 use super::events::{Source, event};
 use super::limits::PARK_CHECK;
 use super::problem::Problem;
@@ -23,7 +23,7 @@ use super::streams::{Missed, Step, cursor, next_step};
 pub struct Followers(Mutex<Vec<Weak<Mutex<State>>>>);
 
 pub struct Follower {
-    pub seat: Arc<Seat>,
+    pub admission: Arc<Admission>,
     pub name: StreamName,
     pub shards: Shards,
     pub filter: Filter,
@@ -84,7 +84,7 @@ impl Follower {
         let removed = Vec::from_iter(subscription.removed().iter().map(|gap| Ok(gap_event(gap))));
         let state = Arc::new(Mutex::new(State::reading(subscription)));
         if incarnation.is_some() {
-            lock(&self.seat.gateway.followers.0).push(Arc::downgrade(&state));
+            lock(&self.admission.gateway.followers.0).push(Arc::downgrade(&state));
         }
         let next = move |(this, state): (Follower, Arc<Mutex<State>>)| async move {
             let event = loop {
@@ -140,10 +140,15 @@ impl Follower {
         incarnation: Option<u64>,
     ) -> Result<Subscription, SubscribeError> {
         loop {
-            let builder =
-                self.seat.caller.client.subscribe(&self.name).shards(self.shards).filter(self.filter.clone());
+            let builder = self
+                .admission
+                .caller
+                .client
+                .subscribe(&self.name)
+                .shards(self.shards)
+                .filter(self.filter.clone());
             let builder = builder.from(Start::Positions(positions.clone())).incarnation(incarnation);
-            match builder.shared_memory(self.seat.reader_memory()).open().await {
+            match builder.shared_memory(self.admission.reader_memory()).open().await {
                 Err(error) if error.retry_class() == RetryClass::Retry => {
                     tokio::time::sleep(PARK_CHECK).await
                 }

@@ -89,7 +89,7 @@ struct ShardState {
 }
 
 pub async fn queue(call: &Call, visibility_ms: Option<u64>) -> Result<Arc<Queue>, Problem> {
-    let caller = &call.seat.caller;
+    let caller = &call.admission.caller;
     let open = async || {
         let group = || caller.client.group(&call.name, &call.item);
         let keep = async || Ok(Arc::new(KeptSettings::new(group()?)));
@@ -113,12 +113,12 @@ pub async fn poll(call: Call, query: PollQuery) -> Reply {
             "a poll takes `max`, `wait_ms` and a `visibility_ms` above 0 in its query",
         ));
     }
-    let (deadline, mut interrupt) = (Instant::now() + wait, call.seat.gateway.interrupt.clone());
+    let (deadline, mut interrupt) = (Instant::now() + wait, call.admission.gateway.interrupt.clone());
     let mut queue = self::queue(&call, query.visibility_ms).await?;
     let mut claimed = queue.poll(max, deadline, interrupt.wait()).await;
     if claimed.as_ref().is_err_and(RequestError::is_stream_recreated) {
         let restored = queue.settings.restore().await;
-        call.seat.caller.forget(&call.name);
+        call.admission.caller.forget(&call.name);
         restored.inspect_err(|_| queue.settings.clear())?;
         queue = self::queue(&call, query.visibility_ms).await?;
         claimed = queue.poll(max, deadline, interrupt.wait()).await;
@@ -160,7 +160,7 @@ pub async fn each<I, T: Serialize, F: Future<Output = Result<T, Problem>>>(
 }
 
 pub async fn describe(call: Call, _: NoQuery) -> Reply {
-    let group = &call.seat.caller.client.group(&call.name, &call.item)?;
+    let group = &call.admission.caller.client.group(&call.name, &call.item)?;
     let state = |shard| async move {
         let status = group.status(shard).await?;
         let limit = if status.dead_letters.is_some() { DEAD_LETTERS_SHOWN } else { usize::MAX };

@@ -118,11 +118,11 @@ pub async fn publish(call: Call, query: PublishQuery) -> Reply {
     if let Some(key) = call.idempotency_key()? {
         add_ids(&mut records, key, is_batch);
     }
-    let caller = &call.seat.caller;
+    let caller = &call.admission.caller;
     let context = trace::context(&call.headers);
     let each = size_of::<Record>() + size_of_val(&context[..]);
     let parsed = records.iter().map(|record| each + size_of_val(&record.headers[..])).sum();
-    let _share = call.seat.gateway.body_memory.take(&caller.tenant, parsed)?;
+    let _share = call.admission.gateway.body_memory.take(&caller.tenant, parsed)?;
     // A broker refuses a whole frame for one invalid record, and on an in-memory stream the SDK cannot resend the others.
     let is_delayed = records.iter().any(|record| has_header(record, &[DELAY_HEADER, DELIVER_AT_HEADER]));
     let open = async || {

@@ -10,7 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use tokio::time::Instant;
 
-use super::call::Seat;
+use super::call::Admission;
 use super::limits::{NARROW_BUFFER_BYTES, PAGE_MEMORY_BYTES, PAGE_WAIT, WIDE_BUFFER_BYTES};
 use super::pool::{Pool, Share};
 use super::problem::Problem;
@@ -30,7 +30,7 @@ pub struct ReadMemory {
 
 /// The memory of one subscription or watch.
 struct Reader {
-    seat: Arc<Seat>,
+    admission: Arc<Admission>,
     windows: OnceLock<Share>,
 }
 
@@ -57,16 +57,16 @@ impl ReadMemory {
     }
 }
 
-impl Seat {
+impl Admission {
     /// The budget for one subscription or watch.
     pub fn reader_memory(self: &Arc<Self>) -> Arc<dyn SharedMemory> {
-        Arc::new(Reader { seat: self.clone(), windows: OnceLock::new() })
+        Arc::new(Reader { admission: self.clone(), windows: OnceLock::new() })
     }
 }
 
 impl SharedMemory for Reader {
     fn buffer_bytes(&self, shards: u32) -> u32 {
-        let (pool, caller) = (&self.seat.gateway.read_memory.windows, &self.seat.caller);
+        let (pool, caller) = (&self.admission.gateway.read_memory.windows, &self.admission.caller);
         let wide = WIDE_BUFFER_BYTES.saturating_mul(shards);
         let share = match pool.take(&caller.tenant, wide as usize) {
             Ok(share) => share,
@@ -79,9 +79,11 @@ impl SharedMemory for Reader {
     }
 
     fn reserve(&self, stage: Stage, bytes: usize) -> BoxFuture<'_, Reservation> {
-        let ReadMemory { arriving, queued, .. } = &self.seat.gateway.read_memory;
+        let ReadMemory { arriving, queued, .. } = &self.admission.gateway.read_memory;
         let pool = if stage == Stage::Arriving { arriving } else { queued };
-        pool.wait_for(&self.seat.caller.tenant, bytes).map(|share| Box::new(share) as Reservation).boxed()
+        pool.wait_for(&self.admission.caller.tenant, bytes)
+            .map(|share| Box::new(share) as Reservation)
+            .boxed()
     }
 }
 

@@ -150,7 +150,7 @@ impl Route {
         let mut call = begun.map_err(|_| Problem::unavailable(silent()))??;
         call.read_body(body).await?;
         call.check_felix_headers(self.operation.headers)?;
-        let (caller, name) = (call.seat.caller.clone(), call.name.clone());
+        let (caller, name) = (call.admission.caller.clone(), call.name.clone());
         let reply =
             timeout(REQUEST_TIMEOUT, (self.handler)(call, self.raw_parameters)).await.unwrap_or_else(|_| {
                 match self.method {

@@ -134,11 +134,11 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
     let mut subscription = open().await?;
     if follows {
         let id = cursor(subscription.incarnation(), subscription.positions(), selection);
-        let (seat, has_shard_ids) = (call.seat.clone(), call.accepts(SHARD_IDS));
+        let (admission, has_shard_ids) = (call.admission.clone(), call.accepts(SHARD_IDS));
         let follower =
-            Follower { seat, name: call.name, shards: query.shards(), filter, selection, has_shard_ids };
+            Follower { admission, name: call.name, shards: query.shards(), filter, selection, has_shard_ids };
         return Ok(events::respond(
-            call.seat,
+            call.admission,
             Some(&id),
             &serde_json::json!({}),
             follower.events(subscription),
@@ -169,7 +169,7 @@ pub async fn read(call: Call, query: ReadQuery) -> Reply {
 }
 
 fn respond(call: &Call, page: &Page) -> Reply {
-    let body = call.seat.charge_to(&call.seat.gateway.read_memory.pages, encode(page));
+    let body = call.admission.charge_to(&call.admission.gateway.read_memory.pages, encode(page));
     Ok(([(CONTENT_TYPE, JSON)], body).into_response())
 }
 
@@ -203,8 +203,8 @@ fn start(
     resumed: Option<&Cursor>,
     follows: bool,
 ) -> Result<SubscribeBuilder, Problem> {
-    let builder = call.seat.caller.client.subscribe(&call.name).shards(query.shards());
-    let builder = builder.shared_memory(call.seat.reader_memory());
+    let builder = call.admission.caller.client.subscribe(&call.name).shards(query.shards());
+    let builder = builder.shared_memory(call.admission.reader_memory());
     if let Some(Cursor { incarnation, positions, .. }) = resumed {
         return Ok(builder.from(Start::Positions(positions.clone())).incarnation(*incarnation));
     }
@@ -293,9 +293,9 @@ async fn read_log(
     let gaps = subscription.removed().iter().map(Missed::from).collect();
     drop(subscription);
     let memory = memory_for(call, &shards, requested_at).await?;
-    let log = call.seat.caller.client.log(&call.name)?;
+    let log = call.admission.caller.client.log(&call.name)?;
     let (mut records, mut bytes, mut more) = (Vec::new(), 0, false);
-    let (pool, started) = (&call.seat.gateway.read_memory.pages, Instant::now());
+    let (pool, started) = (&call.admission.gateway.read_memory.pages, Instant::now());
     for progress in shards {
         let (shard, end) = (progress.shard, progress.live_offset);
         let Some(Position { next, .. }) = positions.0.get_mut(&shard) else { continue };
@@ -351,9 +351,13 @@ async fn memory_for(
     requested_at: Instant,
 ) -> Result<Option<Share>, Problem> {
     match shards.iter().any(|shard| shard.is_caught_up() == Some(false)) {
-        true => {
-            call.seat.gateway.read_memory.for_page(&call.seat.caller.tenant, requested_at).await.map(Some)
-        }
+        true => call
+            .admission
+            .gateway
+            .read_memory
+            .for_page(&call.admission.caller.tenant, requested_at)
+            .await
+            .map(Some),
         false => Ok(None),
     }
 }

@@ -86,7 +86,7 @@ pub async fn dead_letters(call: Call, query: ListQuery) -> Reply {
     let start = cursor.split_once('/').and_then(|(shard, offset)| {
         Some(Location { shard: shard.parse().ok()?, offset: offset.parse().ok()? })
     });
-    let group = call.seat.caller.client.group(&call.name, &call.item)?;
+    let group = call.admission.caller.client.group(&call.name, &call.item)?;
     let shards = group.shard_count().await?;
     let start = start.filter(|start| start.shard < shards).ok_or_else(invalid)?;
     let mut found = Vec::new();
@@ -112,7 +112,7 @@ pub async fn dead_letters(call: Call, query: ListQuery) -> Reply {
 fn chosen(call: &Call) -> Result<(Group, Vec<Location>), Problem> {
     let Chosen { records } = call.json()?;
     check_count("records", records.len())?;
-    Ok((call.seat.caller.client.group(&call.name, &call.item)?, records))
+    Ok((call.admission.caller.client.group(&call.name, &call.item)?, records))
 }
 
 pub async fn redrive(call: Call, _: NoQuery) -> Reply {

@@ -1,6 +1,6 @@
 //! One QUIC connection, which one identity uses or several share. Scope: per connection.
 //! Owns: the connection, the router of its event streams, and the counts of its long-lived streams and its identities.
-//! Invariants: a long-lived stream has a seat, so other streams always find room; the connection closes when its last
+//! Invariants: a long-lived stream has a permit, so other streams always find room; the connection closes when its last
 //! identity leaves, and admits none after that.
 //! Not here: tokens and requests (`Link`), choosing a connection to share (`sharing`).
 
@@ -33,7 +33,7 @@ pub(super) struct Conn {
     pub(super) quic: Connection,
     pub(super) backlog: Arc<Backlog>,
     pub(super) router: EventRouter,
-    /// Streams without a seat that any identity of a shared connection may use.
+    /// Streams without a permit that any identity of a shared connection may use.
     pub(super) spare: Arc<Semaphore>,
     narrow_window: Option<u32>,
     pulse: Arc<Pulse>,
@@ -56,9 +56,9 @@ pub(super) struct Conn {
 
 /// A long-lived stream's reservation on its connection, including an event stream's share of the receive window.
 #[derive(Default)]
-pub(crate) struct Seat {
+pub(crate) struct StreamPermit {
     of: Option<(Use, Arc<Conn>)>,
-    /// Lets the link count its seats.
+    /// Lets the link count its permits.
     pub(super) counted: Option<Arc<()>>,
 }
 
@@ -137,7 +137,7 @@ impl Conn {
     }
 
     /// Reserves room for one more stream of this kind; `None` if the connection is at its limit.
-    pub(super) fn seat(self: &Arc<Self>, what: Use, is_shared: bool) -> Option<Seat> {
+    pub(super) fn permit(self: &Arc<Self>, what: Use, is_shared: bool) -> Option<StreamPermit> {
         let most = match what {
             Use::Events { .. } => EVENT_STREAMS_PER_CONNECTION,
             Use::Publishes => self.long_streams_max.load(Relaxed),
@@ -145,7 +145,7 @@ impl Conn {
             Use::Waiting if is_shared => self.long_streams_max.load(Relaxed),
             Use::Requests | Use::Waiting => {
                 return (self.long_streams.load(Relaxed) <= self.long_streams_max.load(Relaxed))
-                    .then(Seat::default);
+                    .then(StreamPermit::default);
             }
         };
         let before = self.held(what).fetch_update(Relaxed, Relaxed, |n| (n < most).then_some(n + 1)).ok()?;
@@ -155,7 +155,7 @@ impl Conn {
                 self.quic.set_max_concurrent_uni_streams(VarInt::from_u32(EVENT_STREAMS_MAX));
             }
         }
-        Some(Seat { of: Some((what, self.clone())), counted: None })
+        Some(StreamPermit { of: Some((what, self.clone())), counted: None })
     }
 
     /// Opens a stream as soon as the broker allows it. A timeout lowers this connection's limit on publish streams.
@@ -203,7 +203,7 @@ impl Conn {
     }
 }
 
-impl Seat {
+impl StreamPermit {
     /// Whether it has reserved a bidirectional stream.
     pub(super) fn is_bidirectional(&self) -> bool {
         self.of.as_ref().is_some_and(|(what, _)| !what.is_events())
@@ -215,7 +215,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for StreamPermit {
     fn drop(&mut self) {
         let Some((what, conn)) = &self.of else { return };
         let left = conn.held(*what).fetch_sub(1, Relaxed) - 1;

@@ -14,7 +14,7 @@ use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
 use super::conn::Conn;
-use super::{Identity, Link, Seat, Target, Use, lock};
+use super::{Identity, Link, StreamPermit, Target, Use, lock};
 use crate::address::HostPort;
 use crate::error::Error;
 use crate::limits::DIAL_STAGGER;
@@ -112,12 +112,12 @@ impl Hub {
         identity: &Arc<Identity>,
         target: Target<'_>,
         what: Use,
-    ) -> Result<(Link, Seat), Error> {
+    ) -> Result<(Link, StreamPermit), Error> {
         // A slow token source must not hold the turn.
         identity.tokens.current().await?;
         let called = Instant::now();
         loop {
-            let (mut link, seat) = match self.join(identity, target, what) {
+            let (mut link, permit) = match self.join(identity, target, what) {
                 Some(joined) => joined,
                 None if self.declined.load(Ordering::Relaxed) => {
                     return self.offer(self.dial(identity, target).await?, what).await;
@@ -146,13 +146,13 @@ impl Hub {
             match link.introduce().await {
                 // The connection had ended without our knowledge, for example in a restart of the broker.
                 Err(Error::Lost { .. }) if !link.is_live() => {}
-                outcome => return outcome.map(|()| (link, seat)),
+                outcome => return outcome.map(|()| (link, permit)),
             }
         }
     }
 
     /// Takes a place on the oldest connection that is on the right core and has room.
-    fn join(&self, identity: &Arc<Identity>, target: Target<'_>, what: Use) -> Option<(Link, Seat)> {
+    fn join(&self, identity: &Arc<Identity>, target: Target<'_>, what: Use) -> Option<(Link, StreamPermit)> {
         let mut conns = lock(&self.conns);
         conns.retain(|listed| listed.conn.strong_count() > 0);
         let fits = |listed: &&Listed| target.core.is_none_or(|core| listed.core == Some(CoreId(core.into())));
@@ -161,7 +161,7 @@ impl Hub {
                 listed.conn.upgrade().filter(|conn| conn.suits(target) && conn.is_live() && conn.enter())?;
             let mut link = Link::new(conn, identity.clone());
             link.share();
-            link.seat(what).map(|seat| (link, seat))
+            link.permit(what).map(|permit| (link, permit))
         })
     }
 
@@ -172,12 +172,12 @@ impl Hub {
     }
 
     /// Authenticates a new connection, and lists it if the broker lets it be shared.
-    async fn offer(&self, link: Link, what: Use) -> Result<(Link, Seat), Error> {
-        let (link, seat) = link.start(what).await?;
+    async fn offer(&self, link: Link, what: Use) -> Result<(Link, StreamPermit), Error> {
+        let (link, permit) = link.start(what).await?;
         self.declined.store(!link.is_shared(), Ordering::Relaxed);
         if link.is_shared() {
             lock(&self.conns).push(Listed { conn: Arc::downgrade(&link.conn), core: link.granted.core });
         }
-        Ok((link, seat))
+        Ok((link, permit))
     }
 }

@@ -18,7 +18,7 @@ use felix_wire::quic::{Backlog, Busy};
 use quinn::{ConnectionError, ReadError, RecvStream, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::connection::{Granted, Seat};
+use crate::connection::{Granted, StreamPermit};
 use crate::error::Error;
 use crate::limits::READ_CHUNKS;
 use crate::read_buffer::{ReadBuffer, Room, Stage};
@@ -168,15 +168,15 @@ pub(crate) struct AuthedStream {
     /// What the response to this stream's `auth` granted.
     pub(crate) granted: Granted,
     /// Set for a long-lived stream, to hold its reservation on the connection.
-    pub(super) _seat: Option<Seat>,
+    pub(super) _permit: Option<StreamPermit>,
     /// Set for any other stream of a shared connection.
-    pub(super) _permit: Option<OwnedSemaphorePermit>,
+    pub(super) _share: Option<OwnedSemaphorePermit>,
 }
 
 impl AuthedStream {
     /// The stream as part of the connection, which outlives the link that opened it.
     pub(super) fn detached(mut self) -> AuthedStream {
-        (self.recv.open, self._permit) = (None, None);
+        (self.recv.open, self._share) = (None, None);
         self
     }
 

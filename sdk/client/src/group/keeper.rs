@@ -47,7 +47,7 @@ struct Response {
     sent_at: Instant,
     sent_releases: Vec<ShardLease>,
     seen: Option<u64>,
-    said: Result<GroupLeases, RequestError>,
+    result: Result<GroupLeases, RequestError>,
 }
 
 /// The events that a keeper waits for.
@@ -183,20 +183,20 @@ impl Keeper {
             group.place.leaders.back_off(after).await;
             let sent_at = Instant::now();
             let Some(Membership { session, version }) = membership else {
-                let said = group.join(&member, instance, requested_term).await;
-                return Response { sent_at, sent_releases: Vec::new(), seen: None, said };
+                let result = group.join(&member, instance, requested_term).await;
+                return Response { sent_at, sent_releases: Vec::new(), seen: None, result };
             };
             let seen = Some(version);
             let stay = Stay { member: &member, session };
             let beat = group.heartbeat(stay, &sent_releases, (seen, term / 3));
-            let said = match tokio::time::timeout(term * 2 / 3, beat).await {
-                Ok(said) => said,
+            let result = match tokio::time::timeout(term * 2 / 3, beat).await {
+                Ok(result) => result,
                 Err(_) => {
                     let waited = sent_at.elapsed();
                     Err(RequestError::Unavailable(Error::TimedOut { what: "group_heartbeat", waited }))
                 }
             };
-            Response { sent_at, sent_releases, seen, said }
+            Response { sent_at, sent_releases, seen, result }
         })
     }
 
@@ -204,8 +204,8 @@ impl Keeper {
     ///
     /// # Errors An error that ends the membership permanently.
     fn handle_response(&mut self, response: Response) -> Result<Duration, RequestError> {
-        let Response { sent_at, sent_releases, seen, said } = response;
-        let error = match said {
+        let Response { sent_at, sent_releases, seen, result } = response;
+        let error = match result {
             Ok(view) => {
                 self.failing = None;
                 self.backoff.reset();

@@ -225,11 +225,11 @@ impl Driver {
     }
 
     async fn open_stream(&mut self, owner: Option<&ShardOwner>) -> Result<(QueuePath, Carrier), Error> {
-        let (path, seat, shares) = self.choose_path(owner).await?;
+        let (path, permit, shares) = self.choose_path(owner).await?;
         let opened = async {
             let carrier = match shares {
-                true => self.find_bundler(&path.link, seat).await?,
-                false => Carrier::Own(Box::new(path.link.open_on(seat).await?)),
+                true => self.find_bundler(&path.link, permit).await?,
+                false => Carrier::Own(Box::new(path.link.open_on(permit).await?)),
             };
             self.prepare().await.map(|()| carrier)
         };

@@ -14,7 +14,7 @@ use felix_wire::limits::FRAME_PAYLOAD_MAX;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use crate::connection::{Link, Seat, decode, refusal, refusal_of, unexpected};
+use crate::connection::{Link, StreamPermit, decode, refusal, refusal_of, unexpected};
 use crate::error::{Error, Refusal};
 use crate::limits::ZERO_COPY_BYTES;
 use crate::request::pipe::{Keep, NoReply};
@@ -24,7 +24,7 @@ use crate::topology::ShardOwner;
 
 /// A broker's response.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Said<T> {
+pub(crate) enum Reply<T> {
     /// The requested result.
     Success(T),
     /// Nothing was applied: another broker leads the shard.
@@ -72,19 +72,19 @@ impl Failed {
 /// # Errors No response arrived. The error states whether anything was sent.
 pub(crate) async fn exchange<'m, T: Send + 'static>(
     link: &Link,
-    seat: Seat,
+    permit: StreamPermit,
     terms: Terms,
     message: &(impl Fn(RequestId) -> Message<'m> + Sync),
     read: Read<T>,
     deposed: impl Future<Output = Error>,
-) -> Result<(Said<T>, usize), Failed> {
+) -> Result<(Reply<T>, usize), Failed> {
     let Terms { what, shard, pace, keeps_apart, due, tag } = terms;
     let began = Instant::now();
     let late = || Failed::unsent(Error::TimedOut { what, waited: due.saturating_duration_since(began) });
     tokio::pin!(deposed);
     let room = tokio::select! {
         biased;
-        room = timeout_at(due, link.pools().of(pace).room(link, seat, keeps_apart.then_some(shard))) => room,
+        room = timeout_at(due, link.pools().of(pace).room(link, permit, keeps_apart.then_some(shard))) => room,
         error = &mut deposed => return Err(Failed::unsent(error)),
     };
     let (stream, room) = room.map_err(|_| late())?.map_err(Failed::unsent)?;
@@ -94,23 +94,23 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     if bytes > FRAME_PAYLOAD_MAX as usize + HEADER_LEN {
         return Err(Failed::TooLarge { bytes });
     }
-    let (reply, response) = oneshot::channel();
+    let (sender, response) = oneshot::channel();
     let reply = Box::new(move |received: Result<&Frame, NoReply>| {
         let bytes = bytes + received.as_ref().map_or(0, |frame| frame.payload.len());
-        let (said, outcome) = match received.map(|frame| understand(frame, (what, shard), id, read)) {
-            Ok(Ok((said, keep))) => (Ok((said, bytes)), Ok(keep)),
+        let (result, outcome) = match received.map(|frame| understand(frame, (what, shard), id, read)) {
+            Ok(Ok((result, keep))) => (Ok((result, bytes)), Ok(keep)),
             Ok(Err(error)) => (Err(NoReply { error: error.clone(), sent: true }), Err(error)),
             Err(none) => (Err(none), Ok(Keep::Yes)),
         };
         // A caller that has gone away is no error.
-        drop(reply.send(said));
+        drop(sender.send(result));
         outcome
     });
     stream.send(Request { what, frame: frame.freeze(), tail, due, reply, room });
     let gone = || NoReply { error: Error::lost("the client was shut down"), sent: true };
     tokio::select! {
         biased;
-        said = response => said.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoReply),
+        result = response => result.unwrap_or_else(|_| Err(gone())).map_err(Failed::NoReply),
         error = deposed => Err(Failed::NoReply(NoReply { error, sent: true })),
     }
 }
@@ -142,11 +142,11 @@ fn understand<T>(
     (what, shard): (&'static str, u32),
     id: RequestId,
     read: Read<T>,
-) -> Result<(Said<T>, Keep), Error> {
+) -> Result<(Reply<T>, Keep), Error> {
     let message = decode(frame)?;
     if let Some((named, result)) = read(&message) {
         check_id(what, named, id)?;
-        return Ok((Said::Success(result), Keep::Yes));
+        return Ok((Reply::Success(result), Keep::Yes));
     }
     match message {
         Message::Error(error) => {
@@ -155,15 +155,15 @@ fn understand<T>(
                 || refusal.is(&ErrorCode::Revoked)
                 || refusal.is(&ErrorCode::Draining);
             let keep = if going { Keep::Retire } else { Keep::Yes };
-            Ok((Said::Refused(refusal), keep))
+            Ok((Reply::Refused(refusal), keep))
         }
         Message::Unsupported(unsupported) => {
             check_id(what, unsupported.request_id, id)?;
             let message = format!("the broker does not support {what}");
             let code = Some(ErrorCode::InvalidRequest);
-            Ok((Said::Refused(refusal(code, RetryClass::Fatal, &message, None)), Keep::Yes))
+            Ok((Reply::Refused(refusal(code, RetryClass::Fatal, &message, None)), Keep::Yes))
         }
-        Message::NotLeader(leader) => Ok((Said::Elsewhere(owner_of(shard, leader)), Keep::Yes)),
+        Message::NotLeader(leader) => Ok((Reply::Elsewhere(owner_of(shard, leader)), Keep::Yes)),
         Message::PublishRefused(refused) => {
             check_id(what, Some(refused.request_id), id)?;
             Ok((number(refused.reason, shard), Keep::Yes))
@@ -181,17 +181,17 @@ fn check_id(what: &'static str, named: Option<RequestId>, id: RequestId) -> Resu
     }
 }
 
-fn number<T>(reason: RefusalReason<'_>, shard: u32) -> Said<T> {
+fn number<T>(reason: RefusalReason<'_>, shard: u32) -> Reply<T> {
     match reason {
         RefusalReason::NotLeader { node_id, addr } => {
             let generation = felix_wire::id::Generation(0);
-            Said::Elsewhere(owner_of(shard, NotLeader { node_id, addr, generation }))
+            Reply::Elsewhere(owner_of(shard, NotLeader { node_id, addr, generation }))
         }
-        RefusalReason::SequenceGap { expected } => Said::Number(RefusalReason::SequenceGap { expected }),
-        RefusalReason::UnknownProducer => Said::Number(RefusalReason::UnknownProducer),
-        RefusalReason::SequenceExpired => Said::Number(RefusalReason::SequenceExpired),
-        RefusalReason::SequenceReused => Said::Number(RefusalReason::SequenceReused),
-        RefusalReason::OffsetMismatch { tail } => Said::Number(RefusalReason::OffsetMismatch { tail }),
+        RefusalReason::SequenceGap { expected } => Reply::Number(RefusalReason::SequenceGap { expected }),
+        RefusalReason::UnknownProducer => Reply::Number(RefusalReason::UnknownProducer),
+        RefusalReason::SequenceExpired => Reply::Number(RefusalReason::SequenceExpired),
+        RefusalReason::SequenceReused => Reply::Number(RefusalReason::SequenceReused),
+        RefusalReason::OffsetMismatch { tail } => Reply::Number(RefusalReason::OffsetMismatch { tail }),
     }
 }
 

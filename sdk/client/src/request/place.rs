@@ -16,14 +16,14 @@ use tokio::time::{Instant, timeout};
 
 use crate::backoff::jitter_seed;
 use crate::client::{Shared, Via};
-use crate::connection::{Link, Seat, Use};
+use crate::connection::{Link, StreamPermit, Use};
 use crate::debug::debug_fields;
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::name::StreamName;
 use crate::path::{Path, RequestPath};
 use crate::request::error::RequestError;
-use crate::request::exchange::{Failed, Read, Said, Terms, exchange};
+use crate::request::exchange::{Failed, Read, Reply, Terms, exchange};
 use crate::request::plan::{Next, Plan, Repeat};
 use crate::request::pool::Pace;
 use crate::topology::ShardOwner;
@@ -69,7 +69,7 @@ impl Call {
 
 /// The result of a request.
 pub(crate) struct Outcome<T> {
-    pub(crate) said: Said<T>,
+    pub(crate) result: Reply<T>,
     /// An earlier attempt may have been applied.
     pub(crate) maybe_applied: bool,
 }
@@ -140,8 +140,8 @@ impl Place {
     /// Sends a request to the shard's owner, following redirects and retrying where allowed. `message` builds it for a
     /// request id.
     ///
-    /// # Errors See [`RequestError`]. A refused sequence number is left to the caller, as [`Said::Number`]. So is an
-    /// outdated shard count, as [`Said::Refused`], once it is certain that no attempt was applied.
+    /// # Errors See [`RequestError`]. A refused sequence number is left to the caller, as [`Reply::Number`]. So is an
+    /// outdated shard count, as [`Reply::Refused`], once it is certain that no attempt was applied.
     pub(crate) async fn call<'m, T: Send + 'static>(
         &self,
         call: Call,
@@ -178,20 +178,20 @@ impl Place {
             let outcome = self.attempt(owner, call, plan.connect_wait(Instant::now()), message, read).await;
             let (now, random) = (Instant::now(), jitter_seed());
             let cause = match &outcome {
-                Ok(Said::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
+                Ok(Reply::Refused(refusal)) => Some(Error::Refused(refusal.clone())),
                 Err(Failed::NoReply(none)) => Some(none.error.clone()),
                 _ => None,
             };
             let next = match outcome {
-                Ok(Said::Elsewhere(owner)) => match self.leaders.unreachable(&owner) {
+                Ok(Reply::Elsewhere(owner)) => match self.leaders.unreachable(&owner) {
                     Some(refusal) => plan.refused(refusal, now, random),
                     None => plan.elsewhere(owner, now, random),
                 },
-                Ok(Said::Refused(refusal)) if call.declares_shards && plan.may_reroute(&refusal) => {
-                    return Ok(Outcome { said: Said::Refused(refusal), maybe_applied: false });
+                Ok(Reply::Refused(refusal)) if call.declares_shards && plan.may_reroute(&refusal) => {
+                    return Ok(Outcome { result: Reply::Refused(refusal), maybe_applied: false });
                 }
-                Ok(Said::Refused(refusal)) => plan.refused(refusal, now, random),
-                Ok(said) => return Ok(Outcome { said, maybe_applied: plan.maybe_applied() }),
+                Ok(Reply::Refused(refusal)) => plan.refused(refusal, now, random),
+                Ok(result) => return Ok(Outcome { result, maybe_applied: plan.maybe_applied() }),
                 Err(Failed::NoReply(none)) => plan.handle_no_reply(none, now, random),
                 Err(Failed::TooLarge { bytes }) => {
                     let limit = FRAME_PAYLOAD_MAX as usize + HEADER_LEN;
@@ -226,8 +226,8 @@ impl Place {
         message: impl Fn(RequestId) -> Message<'m> + Sync,
         read: Read<T>,
     ) -> Result<T, RequestError> {
-        match self.call(call, message, read).await?.said {
-            Said::Success(result) => Ok(result),
+        match self.call(call, message, read).await?.result {
+            Reply::Success(result) => Ok(result),
             _ => Err(RequestError::OutcomeUnknown {
                 cause: format!("unexpected sequence error in response to {}", call.what),
                 refusal: None,
@@ -242,10 +242,10 @@ impl Place {
         connect_wait: Duration,
         message: &(impl Fn(RequestId) -> Message<'m> + Sync),
         read: Read<T>,
-    ) -> Result<Said<T>, Failed> {
+    ) -> Result<Reply<T>, Failed> {
         let (leaders, owner) = (&self.leaders, owner.as_ref());
         let connected = timeout(connect_wait, leaders.unless_deposed(owner, self.link(owner, call))).await;
-        let (link, seat) = connected
+        let (link, permit) = connected
             .unwrap_or_else(|_| Err(self.shared.connect_timed_out(owner)))
             .map_err(Failed::unsent)?;
         if !link.granted().features.contains(call.needs) {
@@ -265,36 +265,37 @@ impl Place {
             due: Instant::now() + patience,
         };
         let unrepeatable = matches!(call.repeat, Repeat::Twice).then_some(&*link);
-        let said = exchange(&link, seat, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
-        let said = said.map(|(said, bytes)| {
+        let result =
+            exchange(&link, permit, terms, message, read, leaders.abandoned(owner, unrepeatable)).await;
+        let result = result.map(|(result, bytes)| {
             self.path().count(Instant::now(), bytes, call.waits.is_some());
-            match said {
-                Said::Refused(refusal) => Said::Refused(refusal.naming(&self.name)),
-                said => said,
+            match result {
+                Reply::Refused(refusal) => Reply::Refused(refusal.naming(&self.name)),
+                result => result,
             }
         });
-        match &said {
-            Ok(Said::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
+        match &result {
+            Ok(Reply::Refused(refusal)) => self.shared.note(&Error::Refused(refusal.clone()), &link),
             Err(Failed::NoReply(none)) => self.shared.note(&none.error, &link),
             _ => {}
         }
-        said
+        result
     }
 
     /// The connection for one attempt.
-    async fn link(&self, owner: Option<&ShardOwner>, call: Call) -> Result<(Arc<Link>, Seat), Error> {
+    async fn link(&self, owner: Option<&ShardOwner>, call: Call) -> Result<(Arc<Link>, StreamPermit), Error> {
         let via = if self.leaders.kind == ShardKind::Cache { Via::AnyBroker } else { Via::Leader };
         let what = if call.waits.is_some() { Use::Waiting } else { Use::Requests };
         if call.stays_home || self.is_at_home() {
-            let (link, seat) = self.leaders.link_by(owner, what, via, Path::Home).await?;
+            let (link, permit) = self.leaders.link_by(owner, what, via, Path::Home).await?;
             if what != Use::Waiting || !link.pools().is_crowded() {
-                return Ok((link, seat));
+                return Ok((link, permit));
             }
             self.path().leave_home();
         }
-        let (link, seat) = self.leaders.link_to(owner, what, via).await?;
+        let (link, permit) = self.leaders.link_to(owner, what, via).await?;
         self.leaders.check_cores(owner, &link);
-        Ok((link, seat))
+        Ok((link, permit))
     }
 
     /// Whether requests use the home connection now.

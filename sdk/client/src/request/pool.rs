@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::connection::{Link, Seat};
+use crate::connection::{Link, StreamPermit};
 use crate::error::Error;
 use crate::limits::{
     ORDERED_REQUESTS_PER_STREAM, ORDERED_STREAMS_PER_CONNECTION, SHARED_OWN_STREAMS,
@@ -55,35 +55,35 @@ impl Pool {
         }
     }
 
-    /// A stream with room for one more request. Waits if the pool is full. A new stream keeps `seat`.
+    /// A stream with room for one more request. Waits if the pool is full. A new stream keeps `permit`.
     ///
     /// # Errors The error from opening a stream.
     pub(crate) async fn room(
         &self,
         link: &Link,
-        seat: Seat,
+        permit: StreamPermit,
         shard: Option<u32>,
     ) -> Result<(Arc<RequestStream>, Room), Error> {
-        let mut permit = self.gate.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
-        match self.find(permit, shard) {
+        let mut slot = self.gate.clone().acquire_owned().await.map_err(|_| Error::Closed)?;
+        match self.find(slot, shard) {
             Ok(found) => return Ok(found),
-            Err(back) => permit = back,
+            Err(back) => slot = back,
         }
         let _opening = self.opening.acquire().await.map_err(|_| Error::Closed)?;
-        match self.find(permit, shard) {
+        match self.find(slot, shard) {
             Ok(found) => return Ok(found),
-            Err(back) => permit = back,
+            Err(back) => slot = back,
         }
-        let stream = Arc::new(RequestStream::start(link.open_on(seat).await?, self.window));
+        let stream = Arc::new(RequestStream::start(link.open_on(permit).await?, self.window));
         let no_room = |_| Error::NoStream { message: "a new stream has no room".to_owned() };
-        let room = stream.room(permit).map_err(no_room)?;
+        let room = stream.room(slot).map_err(no_room)?;
         self.lock().push(Entry { stream: stream.clone(), shard });
         Ok((stream, room))
     }
 
     fn find(
         &self,
-        permit: OwnedSemaphorePermit,
+        slot: OwnedSemaphorePermit,
         shard: Option<u32>,
     ) -> Result<(Arc<RequestStream>, Room), OwnedSemaphorePermit> {
         let mut entries = self.lock();
@@ -92,13 +92,13 @@ impl Pool {
         let of_shard = entries.iter().rposition(|entry| entry.shard == shard && entry.stream.has_room());
         let found = of_shard.or_else(|| entries.iter().rposition(|entry| entry.stream.is_idle()));
         let found = found.or_else(|| entries.iter().rposition(|entry| may_share && entry.stream.has_room()));
-        let Some(at) = found else { return Err(permit) };
+        let Some(at) = found else { return Err(slot) };
         let stream = entries[at].stream.clone();
         if stream.is_idle() {
             entries[at].shard = shard;
             entries[at..].rotate_left(1);
         }
-        stream.room(permit).map(|room| (stream, room))
+        stream.room(slot).map(|room| (stream, room))
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Entry>> {

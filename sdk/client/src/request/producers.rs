@@ -17,7 +17,7 @@ use crate::connection::Deadlines;
 use crate::error::{Error, Refusal};
 use crate::limits::{NEW_PRODUCERS_MAX, NUMBERED_WRITES_MAX, RETRY_IDEMPOTENT};
 use crate::request::error::RequestError;
-use crate::request::exchange::{Read, Said};
+use crate::request::exchange::{Read, Reply};
 use crate::request::pipe::NoReply;
 use crate::request::place::{Call, Outcome, Place};
 use crate::request::plan::{Next, Plan, Repeat};
@@ -92,18 +92,18 @@ impl Producers {
                     return Err(error);
                 }
             };
-            match &outcome.said {
-                Said::Success(Once { duplicate: true, .. })
-                | Said::Number(RefusalReason::OffsetMismatch { .. })
-                | Said::Refused(_) => self.put_back(producer),
-                Said::Success(_) => {
+            match &outcome.result {
+                Reply::Success(Once { duplicate: true, .. })
+                | Reply::Number(RefusalReason::OffsetMismatch { .. })
+                | Reply::Refused(_) => self.put_back(producer),
+                Reply::Success(_) => {
                     producer.next.insert(call.shard, number.1.get() + 1);
                     self.put_back(producer);
                 }
 
                 // Nothing was written, and the shard does not know the producer's state: it evicted the producer, or
                 // serves an older state.
-                Said::Number(_) if !outcome.maybe_applied => continue,
+                Reply::Number(_) if !outcome.maybe_applied => continue,
                 _ => {}
             }
             return settled(outcome, call.what);
@@ -146,17 +146,17 @@ impl Producers {
 }
 
 fn settled<T>(outcome: Outcome<T>, what: &str) -> Result<Written<T>, RequestError> {
-    match outcome.said {
-        Said::Success(result) => Ok(Written::Success(result)),
-        Said::Number(RefusalReason::OffsetMismatch { tail }) if !outcome.maybe_applied => {
+    match outcome.result {
+        Reply::Success(result) => Ok(Written::Success(result)),
+        Reply::Number(RefusalReason::OffsetMismatch { tail }) if !outcome.maybe_applied => {
             Ok(Written::OffsetMismatch(tail))
         }
-        Said::Number(reason) => Err(RequestError::OutcomeUnknown {
+        Reply::Number(reason) => Err(RequestError::OutcomeUnknown {
             cause: format!("an earlier {what} got no response, and its retry was refused: {reason:?}"),
             refusal: None,
         }),
-        Said::Refused(refusal) => Ok(Written::Outdated(refusal)),
-        Said::Elsewhere(_) => {
+        Reply::Refused(refusal) => Ok(Written::Outdated(refusal)),
+        Reply::Elsewhere(_) => {
             Err(RequestError::OutcomeUnknown { cause: format!("{what} was interrupted"), refusal: None })
         }
     }

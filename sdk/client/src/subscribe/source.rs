@@ -11,7 +11,7 @@ use felix_wire::id::{Offset, ShardIndex};
 use tokio::time::timeout;
 
 use crate::client::Via;
-use crate::connection::{Link, Seat, decode, refusal_of, unexpected};
+use crate::connection::{Link, StreamPermit, decode, refusal_of, unexpected};
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::limits::REDIRECT_HOPS_MAX;
@@ -33,7 +33,7 @@ pub(crate) struct Source {
     pub(super) path: Path,
     /// Keeps the connection open while the stream is read.
     pub(super) link: Arc<Link>,
-    _seat: Seat,
+    _permit: StreamPermit,
 }
 
 /// A broker's reply to `subscribe`.
@@ -64,8 +64,8 @@ impl Opener {
         for _hop in 0..=REDIRECT_HOPS_MAX {
             let leader = self.leaders.owner(self.shard, owner);
             let attempt = async {
-                let (link, seat) = self.link(leader.as_ref(), path).await?;
-                self.subscribe((&link, seat), leader.as_ref(), start, path)
+                let (link, permit) = self.link(leader.as_ref(), path).await?;
+                self.subscribe((&link, permit), leader.as_ref(), start, path)
                     .await
                     .inspect_err(|e| self.leaders.shared.note(e, &link))
             };
@@ -89,20 +89,24 @@ impl Opener {
         path: Path,
     ) -> Option<Reply> {
         let leader = self.leaders.owner(self.shard, None);
-        let (link, seat) = self.link(leader.as_ref(), path).await.ok()?;
+        let (link, permit) = self.link(leader.as_ref(), path).await.ok()?;
         if Arc::ptr_eq(&link, current) {
             return None;
         }
-        self.subscribe((&link, seat), leader.as_ref(), start, path).await.ok()
+        self.subscribe((&link, permit), leader.as_ref(), start, path).await.ok()
     }
 
-    async fn link(&self, leader: Option<&ShardOwner>, path: Path) -> Result<(Arc<Link>, Seat), Error> {
+    async fn link(
+        &self,
+        leader: Option<&ShardOwner>,
+        path: Path,
+    ) -> Result<(Arc<Link>, StreamPermit), Error> {
         self.leaders.link_by(leader, self.buffer.connection(), Via::Leader, path).await
     }
 
     async fn subscribe(
         &self,
-        (link, seat): (&Arc<Link>, Seat),
+        (link, permit): (&Arc<Link>, StreamPermit),
         leader: Option<&ShardOwner>,
         start: StartPosition,
         path: Path,
@@ -143,7 +147,7 @@ impl Opener {
                     leader: leader.map(|leader| leader.reached_by(link)),
                     path,
                     link: link.clone(),
-                    _seat: seat,
+                    _permit: permit,
                 };
                 Ok(Reply::Subscribed(response, Box::new(source)))
             }

@@ -122,12 +122,12 @@ impl Verb {
             }
             Verb::Discard { chosen, yes } => {
                 let GroupArgs { stream, group } = &chosen.group;
-                let ask = |count| {
+                let request_consent = |count| {
                     let what =
                         format!("discard all {count} dead letter(s) of the group `{group}` of `{stream}`");
                     confirm(&what, yes || !chosen.all)
                 };
-                chosen.each(context, "discarded", ask, Group::discard)
+                chosen.each(context, "discarded", request_consent, Group::discard)
             }
             Verb::Redrive(chosen) => {
                 chosen.each(context, "queued for redelivery", |_| Ok(()), Group::redrive)
@@ -155,7 +155,7 @@ impl Chosen {
         &self,
         context: &Context,
         done: &str,
-        ask: impl FnOnce(usize) -> Outcome,
+        request_consent: impl FnOnce(usize) -> Outcome,
         request: impl AsyncFn(&Group, u32, Offset) -> Result<(), RequestError>,
     ) -> Outcome {
         let mut records = self.records.clone();
@@ -171,7 +171,7 @@ impl Chosen {
             if records.is_empty() {
                 return Ok(group.require().await?);
             }
-            ask(records.len())?;
+            request_consent(records.len())?;
             each(group, &records, async |group, claim| Ok(request(group, claim.shard, claim.offset).await?))
                 .await
         })?;

@@ -21,7 +21,7 @@ use super::cursor::{Cursor, Missed, Take, Wanted};
 use super::{Change, Parcel, WatchError, WatchItem, WatchNotice, Watched};
 use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Via;
-use crate::connection::{Link, Seat, decode, refusal, refusal_of, unexpected};
+use crate::connection::{Link, StreamPermit, decode, refusal, refusal_of, unexpected};
 use crate::error::{CursorReason, Error};
 use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
 use crate::path::Path;
@@ -49,7 +49,7 @@ pub(crate) struct Source {
     leader: Option<ShardOwner>,
     /// Keeps the connection open while the stream is read.
     link: Arc<Link>,
-    _seat: Seat,
+    _permit: StreamPermit,
 }
 
 /// A broker's reply to `cache_watch`.
@@ -208,9 +208,9 @@ impl Reader {
             let leader = self.place.leaders.owner(self.shard, owner);
             let attempt = async {
                 let what = self.outlet.buffer.connection();
-                let (link, seat) =
+                let (link, permit) =
                     self.place.leaders.link_by(leader.as_ref(), what, Via::Leader, self.path).await?;
-                self.register((&link, seat), leader.clone(), wanted)
+                self.register((&link, permit), leader.clone(), wanted)
                     .await
                     .inspect_err(|e| shared.note(e, &link))
             };
@@ -228,7 +228,7 @@ impl Reader {
 
     async fn register(
         &self,
-        (link, seat): (&Arc<Link>, Seat),
+        (link, permit): (&Arc<Link>, StreamPermit),
         leader: Option<ShardOwner>,
         wanted: Wanted,
     ) -> Result<Reply, Error> {
@@ -253,7 +253,7 @@ impl Reader {
                 let incarnation = Message::incarnation(&frame.payload);
                 Ok(Reply::Started(
                     response,
-                    Box::new(Source { recv, incarnation, leader, link: link.clone(), _seat: seat }),
+                    Box::new(Source { recv, incarnation, leader, link: link.clone(), _permit: permit }),
                 ))
             }
             Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),

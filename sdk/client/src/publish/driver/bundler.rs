@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 
 use super::{Change, Driver, Leave};
-use crate::connection::{AuthedStream, Link, Seat};
+use crate::connection::{AuthedStream, Link, StreamPermit};
 use crate::error::Error;
 use crate::limits::{ATTEMPT_MIN, GATHER_TIME, WRITE_AHEAD_BYTES};
 use crate::publish::burst::Burst;
@@ -106,12 +106,12 @@ impl Member {
 pub(super) async fn run(
     core: Arc<Core>,
     link: Arc<Link>,
-    seat: Seat,
+    permit: StreamPermit,
     shards: StreamShards,
     state: watch::Sender<State>,
     mut calls: mpsc::UnboundedReceiver<Call>,
 ) {
-    let mut stream = match Box::pin(link.open_on(seat)).await {
+    let mut stream = match Box::pin(link.open_on(permit)).await {
         Ok(opened) => opened,
         Err(error) => return drop(state.send_replace(State::Failed(error))),
     };

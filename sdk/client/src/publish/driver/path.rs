@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use super::bundler::{self, Call, Member, State};
 use super::{Driver, Leave};
 use crate::client::Via;
-use crate::connection::{AuthedStream, Link, Seat, Use};
+use crate::connection::{AuthedStream, Link, StreamPermit, Use};
 use crate::error::Error;
 use crate::leaders::Leaders;
 use crate::path::Path;
@@ -107,18 +107,18 @@ impl QueuePath {
 }
 
 impl Driver {
-    /// Connects to `owner`, and returns the path, a seat for a stream on it, and whether the queue shares that stream.
+    /// Connects to `owner`, and returns the path, a permit for a stream on it, and whether the queue shares that stream.
     pub(super) async fn choose_path(
         &mut self,
         owner: Option<&ShardOwner>,
-    ) -> Result<(QueuePath, Seat, bool), Error> {
+    ) -> Result<(QueuePath, StreamPermit, bool), Error> {
         let leaders = self.core.leaders.clone();
         let via = if self.queue.is_idempotent() { Via::Leader } else { Via::AnyBroker };
         let (home, _) = leaders.link_by(owner, Use::Requests, via, Path::Home).await?;
         let is_direct = self.paths.traffic(owner, &home, false).is_some_and(|traffic| traffic.is_heavy());
         let shares =
             self.core.options().acked() && !self.is_bulk(home.granted().bundle_window, Instant::now());
-        let (link, seat) = match is_direct {
+        let (link, permit) = match is_direct {
             true => leaders.link_to(owner, Use::Publishes, via).await?,
             false => leaders.link_by(owner, Use::Publishes, via, Path::Home).await?,
         };
@@ -132,7 +132,7 @@ impl Driver {
             true => owner.reached_by(&link),
             false => ShardOwner { core: None, ..owner.clone() },
         });
-        Ok((QueuePath { link, owner, target, is_direct }, seat, shares))
+        Ok((QueuePath { link, owner, target, is_direct }, permit, shares))
     }
 
     /// Whether the queue has recently needed a good part of its share of `window`.
@@ -148,10 +148,14 @@ impl Driver {
         self.bulk_at.is_some()
     }
 
-    /// Waits until the publisher has a stream of bundles on `link`. A new one takes `seat`.
-    pub(super) async fn find_bundler(&self, link: &Arc<Link>, mut seat: Seat) -> Result<Carrier, Error> {
+    /// Waits until the publisher has a stream of bundles on `link`. A new one takes `permit`.
+    pub(super) async fn find_bundler(
+        &self,
+        link: &Arc<Link>,
+        mut permit: StreamPermit,
+    ) -> Result<Carrier, Error> {
         loop {
-            let (calls, mut state) = self.running_bundler(link, seat);
+            let (calls, mut state) = self.running_bundler(link, permit);
             match state.wait_for(|state| !matches!(state, State::Opening)).await.as_deref() {
                 Ok(State::Open(window)) => return Ok(Carrier::Shared(calls, *window)),
                 Ok(State::Failed(error)) => return Err(error.clone()),
@@ -160,14 +164,14 @@ impl Driver {
             }
             let full =
                 || Error::NoStream { message: "the connection has no room for another stream".to_owned() };
-            seat = link.seat(Use::Publishes).ok_or_else(full)?;
+            permit = link.permit(Use::Publishes).ok_or_else(full)?;
         }
     }
 
     fn running_bundler(
         &self,
         link: &Arc<Link>,
-        seat: Seat,
+        permit: StreamPermit,
     ) -> (mpsc::UnboundedSender<Call>, watch::Receiver<State>) {
         let mut bundlers = self.paths.bundlers.lock().unwrap_or_else(PoisonError::into_inner);
         bundlers.retain(|running| matches!(*running.state.borrow(), State::Opening | State::Open(_)));
@@ -179,7 +183,7 @@ impl Driver {
         let ((calls, received), (sender, state)) =
             (mpsc::unbounded_channel(), watch::channel(State::Opening));
         bundlers.push(Running { link: Arc::downgrade(link), calls: calls.downgrade(), state: state.clone() });
-        tokio::spawn(bundler::run(self.core.clone(), link.clone(), seat, self.shards, sender, received));
+        tokio::spawn(bundler::run(self.core.clone(), link.clone(), permit, self.shards, sender, received));
         (calls, state)
     }
 
