@@ -136,7 +136,7 @@ pub struct FleetFeatures {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct FeatureView {
     pub feature: String,
-    /// `enabled`, `automatic` (enabled on first use), `ready`, `blocked` or `optional` (not part of an upgrade).
+    /// `enabled`, `automatic` (a new cluster enables it by itself), `ready`, `blocked` or `optional` (not part of an upgrade).
     pub state: String,
     /// The live or draining brokers without it.
     pub lacking: Vec<String>,

@@ -9,7 +9,7 @@ pub const CLUSTER_HEADER: &str = "x-felix-cluster-id";
 /// Stands for a volume that was last used before volumes had ids.
 pub const UNKNOWN_VOLUME: &str = "unknown";
 
-/// Body of `POST /v1/nodes`. Older brokers send no identity.
+/// Body of `POST /v1/nodes`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Registration {

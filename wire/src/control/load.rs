@@ -213,7 +213,7 @@ impl ShardSample {
     }
 }
 
-/// What health checks need to know about one broker's part in a shard. Older brokers leave it out.
+/// What health checks need to know about one broker's part in a shard.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
@@ -255,7 +255,7 @@ pub struct GroupSample {
     pub lag: u64,
     pub in_flight: u64,
     pub dead_letters: u64,
-    /// Older brokers leave it out.
+    /// Its unfinished records, by state.
     #[serde(default, skip_serializing_if = "is_default")]
     pub counts: Option<RecordCounts>,
 }
@@ -287,7 +287,7 @@ pub struct LoadReport {
 pub struct LoadAck {
     /// The control plane lacks the previous report, so the broker must start again at `seq` 0.
     pub restart: bool,
-    /// Absent until the cluster has enabled `storage_moves`.
+    /// Which volumes to drain, and which shards to move between them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub volumes: Option<VolumeOrders>,
     /// Shards that the broker leads, and that must refuse writes because no majority has space for them.
@@ -386,7 +386,7 @@ pub struct GroupLoad {
     pub lag: Option<u64>,
     pub in_flight: Option<u64>,
     pub dead_letters: Option<u64>,
-    /// Records that wait only for a consumer. This and the next figures are also absent while an older broker leads a shard.
+    /// Records that wait only for a consumer.
     #[serde(default)]
     pub ready: Option<u64>,
     /// Records that are not due yet.

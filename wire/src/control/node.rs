@@ -80,7 +80,7 @@ pub struct NodeStatus {
     pub incarnation: u64,
     #[serde(default)]
     pub features: Vec<String>,
-    /// Absent for brokers of older releases.
+    /// Absent if the registration had none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub process: Option<NodeProcess>,
     #[serde(default, skip_serializing_if = "is_default")]

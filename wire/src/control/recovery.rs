@@ -75,7 +75,7 @@ pub enum SettingsSource {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(default)]
 pub struct Revision {
-    /// Rises with every change of the settings. An older control plane sends 0.
+    /// Rises with every change of the settings.
     pub number: u64,
     /// The settings may be outdated, so they must not delete anything.
     #[serde(skip_serializing_if = "is_default")]
@@ -83,7 +83,7 @@ pub struct Revision {
 }
 
 impl Stream {
-    /// Makes the settings harmless: no retention, and no writes to the store. Older brokers obey the first part.
+    /// Makes the settings harmless: no retention, and no writes to the store.
     pub fn suspend_deletions(&mut self) {
         let unlimited = Some(Retention::UNLIMITED);
         self.revision.unconfirmed = true;

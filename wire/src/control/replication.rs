@@ -90,7 +90,7 @@ pub struct RoutesReport {
     pub process: RandomId,
     /// Every core routes by the assignment changes below this sequence number.
     pub next_seq: u64,
-    /// Every core applies the changes to streams below this sequence number. Older brokers omit it.
+    /// Every core applies the changes to streams below this sequence number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub streams_next_seq: Option<u64>,
     /// The same for caches.
@@ -141,7 +141,7 @@ pub struct ReplicaStatus {
     pub intact: bool,
     /// The sum of its logs' end offsets.
     pub end: u64,
-    /// Where each of its logs ends. Older brokers leave it out.
+    /// Where each of its logs ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tails: Option<[LogTail; 2]>,
     /// Empty unless it leads.

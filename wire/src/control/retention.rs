@@ -6,7 +6,7 @@ use super::{Retention, StoreFailure, Stream, Tier};
 
 impl Retention {
     /// A limit that is never reached, which overrides the broker's default. It is the largest integer that every JSON
-    /// parser keeps exact, and older servers treat it as an ordinary limit.
+    /// parser keeps exact.
     pub const UNLIMITED: u64 = (1 << 53) - 1;
 
     /// Reads Kafka's `retention.ms` or `retention.bytes` as a number of `unit`s, rounded up. `None` for a bad value.

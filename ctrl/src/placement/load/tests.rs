@@ -94,19 +94,21 @@ fn a_missed_report_makes_the_broker_start_again() {
 }
 
 #[test]
-fn a_group_has_counts_only_if_every_leader_reports_them() {
+fn a_groups_counts_are_summed_over_its_shards() {
     let counts =
         RecordCounts { ready: 2, delayed: 3, blocked: 4, oldest_ready_age_ms: Some(7), ..Default::default() };
-    for (other, wanted) in [(Some(counts), [4, 6, 8, 7].map(Some)), (None, [None; 4])] {
-        let (supervisor, mut loads) = (cluster(2, 0), Loads::default());
-        let mut report = report(0, &[(0, 30), (0, 10)]);
-        for (shard, counts) in report.shards.iter_mut().zip([Some(counts), other]) {
-            shard.groups = vec![GroupSample { group: "g".into(), counts, ..GroupSample::default() }];
-        }
-        loads.report(&supervisor, "b", report, NOW);
-        let group = view(&loads, &supervisor, NOW).groups.remove(0);
-        assert_eq!([group.ready, group.delayed, group.blocked, group.oldest_ready_age_ms], wanted);
+    let (supervisor, mut loads) = (cluster(2, 0), Loads::default());
+    let mut report = report(0, &[(0, 30), (0, 10)]);
+    for shard in &mut report.shards {
+        shard.groups =
+            vec![GroupSample { group: "g".into(), counts: Some(counts), ..GroupSample::default() }];
     }
+    loads.report(&supervisor, "b", report, NOW);
+    let group = view(&loads, &supervisor, NOW).groups.remove(0);
+    assert_eq!(
+        [group.ready, group.delayed, group.blocked, group.oldest_ready_age_ms],
+        [4, 6, 8, 7].map(Some)
+    );
 }
 
 #[test]

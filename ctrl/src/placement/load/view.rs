@@ -120,7 +120,7 @@ impl Loads {
             groups.entry(&group.group).or_insert_with(|| GroupTotals::new(held)).add(group, sample.items);
         }
         groups.into_iter().map(move |(group, totals)| {
-            let counts = totals.counts.filter(|_| complete);
+            let counts = complete.then_some(totals.counts);
             GroupLoad {
                 tenant_id: key.tenant_id.clone(),
                 namespace: key.namespace.clone(),
@@ -143,14 +143,13 @@ struct GroupTotals {
     lag: u64,
     in_flight: u64,
     dead_letters: u64,
-    /// `None` if an older broker leads a shard.
-    counts: Option<RecordCounts>,
+    counts: RecordCounts,
 }
 
 impl GroupTotals {
     /// The totals of a group that has not started on a stream with `held` records.
     fn new(held: u64) -> GroupTotals {
-        let counts = Some(RecordCounts { ready: held, ..RecordCounts::default() });
+        let counts = RecordCounts { ready: held, ..RecordCounts::default() };
         GroupTotals { lag: held, in_flight: 0, dead_letters: 0, counts }
     }
 
@@ -159,13 +158,14 @@ impl GroupTotals {
         self.lag = self.lag.saturating_sub(held).saturating_add(sample.lag);
         self.in_flight = self.in_flight.saturating_add(sample.in_flight);
         self.dead_letters = self.dead_letters.saturating_add(sample.dead_letters);
-        self.counts = self.counts.zip(sample.counts).map(|(total, more)| RecordCounts {
+        let (total, more) = (self.counts, sample.counts.unwrap_or_default());
+        self.counts = RecordCounts {
             ready: total.ready.saturating_sub(held).saturating_add(more.ready),
             delayed: total.delayed.saturating_add(more.delayed),
             blocked: total.blocked.saturating_add(more.blocked),
             oldest_ready_age_ms: total.oldest_ready_age_ms.max(more.oldest_ready_age_ms),
             ..total
-        });
+        };
     }
 }
 
