@@ -37,7 +37,7 @@ const DATAPATH: &str = "shardcore/datapath/src/";
 const MODULE_ORDER: &[(&str, &str)] = &[
     (
         DATAPATH,
-        "projection logging id budgets count logs cluster growth admin_messages admin env spans access route shard maintenance replication host session kafka peer turn fixtures released lib",
+        "projection id budgets count logs cluster growth admin_messages admin env spans access route shard maintenance replication host session kafka peer turn fixtures lib",
     ),
     ("shardcore/src/", "tier node bin lib"),
     (
@@ -52,7 +52,6 @@ const DECISIONS: &[(&str, &str)] = &[
     (".settled_end()", "logs/commit.rs"),
     ("::settled_end", "logs/commit.rs"),
     ("Admission::", "host/serve.rs"),
-    ("tracing::event!", "logging.rs"),
 ];
 
 /// The files of `host/` with methods of `Hosts`. Those can change everything on a core, so a new feature gets its own type.

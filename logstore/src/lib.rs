@@ -18,7 +18,6 @@ pub mod log;
 pub mod names;
 pub mod record;
 pub mod recovery;
-mod released;
 pub mod repair;
 pub mod retention;
 pub mod script;

@@ -40,9 +40,6 @@ pub struct DiskQueue {
     volume: Reservations,
 }
 
-#[doc(hidden)]
-pub use DiskQueue as Desk;
-
 /// A point in time before a directory entry was created; see [`DiskQueue::sync_name`].
 #[derive(Debug, Clone, Copy)]
 pub struct NameSince(u64);

@@ -14,7 +14,6 @@ pub mod overlap;
 pub mod planted;
 pub mod probe;
 pub mod quic;
-mod released;
 #[cfg(any(test, feature = "sim"))]
 pub mod sim;
 pub mod tcp;

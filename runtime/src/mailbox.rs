@@ -18,7 +18,6 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crossbeam::queue::ArrayQueue;
 use crossbeam::utils::CachePadded;
 
-pub use crate::released::mailbox::*;
 use crate::waker::CoreWaker;
 pub use channel::{
     AsyncReceiver, ChannelError, ChannelSender, CoreReceiver, channel_from_core, channel_to_core,

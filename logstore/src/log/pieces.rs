@@ -362,12 +362,6 @@ impl Log {
         })
     }
 
-    /// Released, and replaced by [`Log::take_runs`].
-    #[doc(hidden)]
-    pub fn close_runs(&mut self, slot: u64) {
-        self.runs.iter_mut().filter(|run| run.slot == Some(slot)).for_each(|run| run.open = false);
-    }
-
     pub(super) fn close_runs_of(&mut self, segment: SegmentSeq) {
         for run in self.runs.iter_mut().filter(|run| run.segment == segment) {
             run.open = false;

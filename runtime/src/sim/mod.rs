@@ -11,7 +11,6 @@ mod disk;
 mod net;
 mod rng;
 
-pub use crate::released::sim::*;
 pub use clock::SimClock;
 pub use disk::{
     DiskCounts, DiskFaults, DiskImage, Fault, OpKind, OpRequest, Replay, SECTOR_BYTES, SimDisk, Trace,

@@ -28,13 +28,11 @@ use crate::cluster::{Cluster, PeerReport, ReplicaReport};
 use crate::count::load::CoreSample;
 use crate::count::tenants::TenantReport;
 use crate::growth::RouteGrowth;
+use crate::id::{LogRole, Resource, ShardId, StreamUid};
 use crate::logs::{LogSource, VolumeStart};
 use crate::projection::group::GroupSettings;
 use crate::projection::hash::HashState;
-
-// Released paths.
-pub use crate::id::{LogRole, Resource, ShardId, StreamUid};
-pub use crate::projection::stream::subscription::SlowSubscriber;
+use crate::projection::stream::subscription::SlowSubscriber;
 
 /// Tenant, namespace and name of a stream or cache.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]

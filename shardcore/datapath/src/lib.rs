@@ -14,11 +14,9 @@ pub mod growth;
 pub mod host;
 pub mod id;
 pub mod kafka;
-mod logging;
 pub mod logs;
 mod maintenance;
 pub mod peer;
-mod released;
 mod replication;
 pub mod route;
 pub mod session;
@@ -27,4 +25,3 @@ pub mod spans;
 pub mod turn;
 
 pub use felix_projection as projection;
-pub use released::*;

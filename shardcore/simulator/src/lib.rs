@@ -57,8 +57,6 @@ mod world;
 pub use self::health::{Faults, Judge, judge_health_with};
 pub use self::history::register;
 pub use plan::{Kind, Plan};
-#[doc(hidden)]
-pub use request_plan as ask_plan;
 pub use requests::repeats;
 pub use world::{Failure, Report, World};
 

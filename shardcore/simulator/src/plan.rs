@@ -17,7 +17,8 @@ use crate::requests::repeats;
 use crate::storage_plan::StoragePlan;
 use crate::table::{self, TablePlan};
 use crate::{mixed, pins, rough};
-use felix_datapath::admin_messages::{CoreLimits, SlowSubscriber};
+use felix_datapath::admin_messages::CoreLimits;
+use felix_datapath::projection::stream::subscription::SlowSubscriber;
 
 const MS: Duration = Duration::from_millis(1);
 
@@ -66,9 +67,6 @@ pub enum ScheduledEvent {
         pin: pins::Pin,
     },
 }
-
-#[doc(hidden)]
-pub use ScheduledEvent as Happening;
 
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

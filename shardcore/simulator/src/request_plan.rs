@@ -34,9 +34,6 @@ pub enum WorkloadPlan {
     Commit(CommitPlan),
 }
 
-#[doc(hidden)]
-pub use WorkloadPlan as ErrandPlan;
-
 /// Requests about the keys of a cache.
 #[derive(Clone, Copy, Debug)]
 pub struct CachePlan {
@@ -124,9 +121,6 @@ pub struct RequesterPlan {
     pub repeats: bool,
 }
 
-#[doc(hidden)]
-pub use RequesterPlan as AskerPlan;
-
 /// The caches and groups that a plan's requests use.
 #[derive(Clone, Debug)]
 pub struct RequestPlan {
@@ -137,9 +131,6 @@ pub struct RequestPlan {
     /// The groups that the clients use.
     pub groups: Vec<GroupPlan>,
 }
-
-#[doc(hidden)]
-pub use RequestPlan as AskPlan;
 
 /// Turns a durable plan into a plan of requests.
 pub fn add(plan: &mut Plan) {

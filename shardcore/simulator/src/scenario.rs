@@ -28,9 +28,9 @@ use crate::replica_check::ReplicaCheck;
 use crate::table::Table;
 use crate::trace::Trace;
 use crate::world::Report;
-use felix_datapath::admin_messages::SlowSubscriber;
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
+use felix_datapath::projection::stream::subscription::SlowSubscriber;
 
 pub use self::durable::{DOWN, Excuses};
 

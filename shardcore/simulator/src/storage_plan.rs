@@ -59,9 +59,6 @@ pub enum ScheduledStorageEvent {
     },
 }
 
-#[doc(hidden)]
-pub use ScheduledStorageEvent as StorageHappening;
-
 /// Read faults, in parts per million of reads. The bytes on the disk stay intact.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadFaults {

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
-use felix_runtime::sim::{Asked, Fault, OpKind, SimDisk, SimRng};
+use felix_runtime::sim::{Fault, OpKind, OpRequest, SimDisk, SimRng};
 
 use crate::plan::{Plan, before, chance};
 use crate::storage::Orders;
@@ -159,7 +159,7 @@ impl Volumes {
 }
 
 impl Faults {
-    fn choose(&mut self, Asked { kind, path, .. }: Asked<'_>) -> Option<Fault> {
+    fn choose(&mut self, OpRequest { kind, path, .. }: OpRequest<'_>) -> Option<Fault> {
         let path = path?;
         if kind == OpKind::Rename || path.as_str().contains(".moving") && kind != OpKind::Open {
             self.trap_after = self.trap_after.and_then(|left| left.checked_sub(1));

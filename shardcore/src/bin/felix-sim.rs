@@ -14,8 +14,8 @@ use felix_ctrl::health::{self, Facts};
 use felix_ctrl::placement::load::Loads;
 use felix_ctrl::placement::supervisor::Supervisor;
 use felix_runtime::planted::{Defect, plant};
-use felix_shardcore::sim;
-use felix_shardcore::sim::mixed::{self, Feature};
+use felix_simulator as sim;
+use felix_simulator::mixed::{self, Feature};
 use felix_wire::control::{Assignment, BrokerReport, ClusterHealth, Definition, LoadReport, Node};
 
 /// The health checks that have found a problem.

@@ -7,6 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::admin_messages::{FromCore, ToCore};
+use felix_datapath::count::load::CoreSample;
 use felix_runtime::mailbox::AsyncReceiver;
 use felix_runtime::{Clock, Tick};
 use felix_wire::input::systemd;
@@ -24,9 +27,6 @@ use super::status::{NodeStatus, Readiness};
 use super::tenants::SharedTenants;
 use super::tier::TierLink;
 use super::tls::{CertificateFiles, FileWatch};
-use crate::admin::logs::LogRegistry;
-use crate::admin_messages::{FromCore, ToCore};
-use crate::count::load::CoreSample;
 
 /// How soon a full channel is retried.
 const CHANNEL_RETRY: Duration = Duration::from_millis(2);

@@ -34,6 +34,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::admin::transfers::VolumeMoves;
+use felix_datapath::admin_messages::{MoveId, MoveReport, Routes, StreamName};
+use felix_datapath::count::load::CoreSample;
+use felix_datapath::id::Resource;
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
 use felix_wire::control::{
@@ -65,11 +70,6 @@ use super::succession::Succession;
 use super::sync_probe::SyncProbe;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
-use crate::admin::logs::LogRegistry;
-use crate::admin::transfers::VolumeMoves;
-use crate::admin_messages::{MoveId, MoveReport, Routes, StreamName};
-use crate::count::load::CoreSample;
-use crate::id::Resource;
 
 pub use self::api::{ApiError, ControlPlane};
 pub use self::credential::Credential;

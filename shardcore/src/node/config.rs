@@ -29,11 +29,11 @@ pub use self::settings::{SETTINGS, Setting, Settings};
 pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, Size};
 
 use self::memory::ClientShares;
-use crate::admin_messages::{CoreLimits, KafkaLimits};
-use crate::logs::{OPS_PER_VOLUME, RebuildRate, StoreSettings};
-use crate::projection::compact::keys_in;
-use crate::projection::group::GroupSettings;
 use crate::tier::config::StoreConfig;
+use felix_datapath::admin_messages::{CoreLimits, KafkaLimits};
+use felix_datapath::logs::{OPS_PER_VOLUME, RebuildRate, StoreSettings};
+use felix_datapath::projection::compact::keys_in;
+use felix_datapath::projection::group::GroupSettings;
 
 /// Names the configuration file when no flag does.
 pub const CONFIG_ENV: &str = "FELIX_BROKER_CONFIG";

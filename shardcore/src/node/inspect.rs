@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use felix_datapath::id::LogRole;
 use felix_logstore::id::{Fsync, ShardKey};
 use felix_logstore::inspect::{
     BATCH_ROWS_MAX, BatchRange, InspectError, Options, SegmentRole, Severity, ShardState, inspect,
@@ -18,7 +19,6 @@ use felix_logstore::record::BatchKind;
 use felix_wire::id::Offset;
 
 use super::log_names::{self, LogOf};
-use crate::id::LogRole;
 
 /// Batches shown when no limit is named.
 const BATCH_ROWS: &str = "100";

@@ -4,9 +4,10 @@ use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
+use felix_datapath::turn::KafkaListener;
+
 use super::NodeError;
 use super::config::Settings;
-use crate::turn::KafkaListener;
 
 /// The kernel releases a killed broker's port shortly after the process is gone.
 const BIND_RETRIES: u32 = 20;

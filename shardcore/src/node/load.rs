@@ -9,6 +9,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::admin_messages::{LogUse, Owner, Routes, StreamName};
+use felix_datapath::count::load::{CoreSample, ShardWork, Timings, merge};
+use felix_datapath::host::tenants::HEADROOM_MAX;
+use felix_datapath::id::{Resource, ShardId};
 use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
@@ -19,11 +24,6 @@ use felix_wire::id::ShardIndex;
 use felix_wire::storage::{MoveProgress, ScrubProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::storage;
-use crate::admin::logs::LogRegistry;
-use crate::admin_messages::{LogUse, Owner, Routes, StreamName};
-use crate::count::load::{CoreSample, ShardWork, Timings, merge};
-use crate::host::tenants::HEADROOM_MAX;
-use crate::id::{Resource, ShardId};
 
 const INTERVAL: Duration = Duration::from_secs(1);
 
@@ -374,7 +374,7 @@ impl LoadReporter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::id::StreamUid;
+    use felix_datapath::id::StreamUid;
 
     const ID: ShardId = ShardId { stream: StreamUid(1), shard: ShardIndex(0) };
     const SHARD: ShardRef = ShardRef { incarnation: 1, index: 0 };

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use felix_datapath::admin_messages::{Routes, StreamName, log_key, salted, unsalted};
+use felix_datapath::id::{LogRole, Resource};
 use felix_logstore::id::ShardKey;
 use felix_wire::control::{KAFKA_NAMESPACE, NameKind, check_name};
 use felix_wire::id::{Incarnation, ShardIndex};
 use tokio::task::JoinHandle;
 
 use super::ready_file;
-use crate::admin_messages::{Routes, StreamName, log_key, salted, unsalted};
-use crate::id::{LogRole, Resource};
 
 /// The file in a volume's directory. It is hidden, so that it is not taken for one of the log's files.
 const FILE: &str = ".stream-names";
@@ -191,7 +191,8 @@ mod tests {
     use felix_wire::routing::KeyMapping;
 
     use super::*;
-    use crate::admin_messages::{Owner, StreamRoute, StreamUid};
+    use felix_datapath::admin_messages::{Owner, StreamRoute};
+    use felix_datapath::id::StreamUid;
 
     fn name(stream: &str) -> StreamName {
         StreamName { tenant: "t".into(), namespace: "n".into(), stream: stream.into() }

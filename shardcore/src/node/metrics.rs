@@ -11,6 +11,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
+use felix_datapath::count::counters::{Counter, Kind};
+use felix_datapath::count::kafka::{self, Refused};
+use felix_datapath::count::tenants::TenantCount;
 use felix_runtime::counters::CounterReader;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -23,9 +26,6 @@ use super::load::SharedTotals;
 use super::spans::SpanExport;
 use super::status::{FAILURE_KINDS, NodeStatus, Readiness, ReplicaGauges};
 use super::tenants::SharedTenants;
-use crate::count::counters::{Counter, Kind};
-use crate::count::kafka::{self, Refused};
-use crate::count::tenants::TenantCount;
 
 /// Media type of the text that `Metrics::text` returns.
 pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -294,7 +294,7 @@ mod tests {
     use felix_wire::id::CoreId;
 
     use super::*;
-    use crate::turn::tenants::{TENANT_COUNTS, TenantReport, TenantRow};
+    use felix_datapath::count::tenants::{TENANT_COUNTS, TenantReport, TenantRow};
 
     #[test]
     fn every_counter_of_every_core_is_exported_under_its_name() {

@@ -78,8 +78,8 @@ use self::tenants::SharedTenants;
 use self::tls::{CertificateFiles, FileWatch, TlsError};
 use self::transport::TransportKeys;
 use self::volumes::Volumes;
-use crate::admin::logs::LogRegistry;
-use crate::turn::CoreStart;
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::turn::CoreStart;
 
 /// How long the metrics listener may take to finish its open requests once everything else has stopped.
 const HTTP_END: Duration = Duration::from_secs(1);

@@ -4,6 +4,8 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use felix_datapath::peer::{PeerIdentity, PeerTls};
+use felix_datapath::turn::PeerListener;
 use felix_runtime::udp::{PortSocket, ReusePortGroup, Steering};
 use felix_wire::control::NodeSpec;
 use felix_wire::id::NodeId;
@@ -13,8 +15,6 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 use super::NodeError;
 use super::config::Settings;
 use super::tls::{self, FileWatch};
-use crate::peer::{PeerIdentity, PeerTls};
-use crate::turn::PeerListener;
 
 /// What a broker with peer settings starts with. Without them, everything is empty.
 #[derive(Default)]

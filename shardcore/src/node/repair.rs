@@ -6,12 +6,12 @@ use std::io::{Write, stderr};
 use std::path::PathBuf;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use felix_datapath::id::LogRole;
 use felix_logstore::repair::{Options, RepairError, Repaired, Report, repair_with};
 use serde_json::json;
 
 use super::inspect::{Names, Shown, log_role_name};
 use super::log_names;
-use crate::id::LogRole;
 
 const DETAILS: &str = "Readable records keep their offsets, and lost offsets are skipped. Replaced files are moved to \
 DIR/set-aside; none is deleted.\n\nExit status: 0 success or nothing to repair, 2 wrong usage, in use, or failed";

@@ -11,6 +11,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::{CoreLimits, FromCore};
+use felix_datapath::budgets::Ledger;
+use felix_datapath::logs::StoreSettings;
+use felix_datapath::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
 use felix_runtime::Clock;
 use felix_runtime::counters::{CounterReader, counters};
 use felix_runtime::executor::{Background, CoreJoin};
@@ -31,10 +35,6 @@ use super::storage::DriveProbes;
 use super::tier::TierLink;
 use super::transport::{TransportKeys, boot_number};
 use super::watchdog::Watchdog;
-use crate::admin_messages::{CoreLimits, FromCore};
-use crate::logs::StoreSettings;
-use crate::turn::{CoreArgs, CoreStorage, KafkaListener, PeerListener, run_core};
-use felix_datapath::budgets::Ledger;
 
 /// The slots in the channel from each core to the admin thread. A core repeats key requests that do not fit.
 const FROM_CORE_SLOTS: u32 = 256;
@@ -238,7 +238,7 @@ impl Cores<'_> {
         let sockets = group.sockets.into_iter().zip(mesh(&wakers, slots)).zip(&wakers);
         for ((core, tier), ((socket, mailboxes), waker)) in (0..cores).zip(tier_channels).zip(sockets) {
             let (to_core, from_admin) = channel_to_core(CHANNEL_SLOTS, waker);
-            let (counters, reader) = counters(crate::count::kafka::CELLS);
+            let (counters, reader) = counters(felix_datapath::count::kafka::CELLS);
             let cpu = self.machine.cpus.get(usize::from(core)).copied().filter(|_| self.machine.pin);
             channels.push(to_core);
             if self.settings.has_peers() {

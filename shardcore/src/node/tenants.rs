@@ -7,7 +7,7 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::count::tenants::{SHARED_LABEL, TENANT_COUNTS, TenantReport};
+use felix_datapath::count::tenants::{SHARED_LABEL, TENANT_COUNTS, TenantReport};
 
 /// What is exported for one label.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -113,7 +113,7 @@ mod tests {
     use felix_wire::id::CoreId;
 
     use super::*;
-    use crate::turn::tenants::TenantRow;
+    use felix_datapath::count::tenants::TenantRow;
 
     fn report(core: u16, rows: &[(&str, u64)]) -> TenantReport {
         let row = |(tenant, count): &(&str, u64)| {

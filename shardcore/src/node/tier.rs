@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::Routes;
+use felix_datapath::turn::TierChannels;
 use felix_runtime::mailbox::{channel_from_core, channel_to_core};
 use felix_runtime::waker::CoreWaker;
 use felix_wire::control::{ClusterStores, StoreOutcome, StoreTaskResult, TierReport};
@@ -13,9 +15,7 @@ use tokio::sync::{Notify, mpsc, oneshot, watch};
 use super::NodeError;
 use super::agent::{Agent, ControlPlane};
 use super::config::Settings;
-use crate::admin_messages::Routes;
 use crate::tier::{self, Order, Overview, TierArgs};
-use crate::turn::TierChannels;
 
 /// Slots of each core's channels.
 const CHANNEL_SLOTS: u32 = 256;

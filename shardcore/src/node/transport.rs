@@ -7,6 +7,8 @@ use std::io::{self, Read};
 use std::path::Path;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::CoreLimits;
+use felix_datapath::session::STREAMS_FIRST;
 use felix_runtime::clock::Clock;
 use felix_runtime::quic::{KEY_BYTES, QuicSettings};
 use rand::RngCore;
@@ -14,8 +16,6 @@ use rand::rngs::OsRng;
 
 use super::config::Settings;
 use super::ready_file::{create_dirs, write_private};
-use crate::admin_messages::CoreLimits;
-use crate::session::STREAMS_FIRST;
 
 /// The key file in the data directory.
 const KEY_FILE: &str = "quic-keys";

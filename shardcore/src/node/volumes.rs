@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use felix_datapath::admin::logs::LogRegistry;
 use felix_logstore::names::{LABEL, LOCK, SHARDS, SLOTS};
 use felix_wire::control::{NodeIdentity, NodeVolume, UNKNOWN_VOLUME};
 use felix_wire::input::read_text;
@@ -16,7 +17,6 @@ use serde::{Deserialize, Serialize};
 use super::config::Settings;
 use super::ready_file::write_private;
 use super::volume_counter::{self, Stored, VolumeCounter};
-use crate::admin::logs::LogRegistry;
 
 /// In `data_dir`: the storage directories, one per line. Older releases read it too.
 const PATHS_FILE: &str = "storage-folders";

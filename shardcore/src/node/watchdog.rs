@@ -5,11 +5,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::count::counters::Counter;
 use felix_runtime::counters::CounterReader;
 use felix_runtime::waker::CoreWaker;
 
 use super::status::{NodeStatus, Readiness};
-use crate::count::counters::Counter;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Generous, because a client would retry a merely slow request at the next broker and abort that one too.

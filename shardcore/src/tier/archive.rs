@@ -23,6 +23,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_datapath::logs::history::Filter;
 use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_runtime::failpoint;
@@ -37,7 +38,6 @@ use super::cache::Cache;
 use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
 use super::uploads::UploadSettings;
-use crate::logs::history::Filter;
 pub use compact::Rewrite;
 pub use relocate::Destination;
 pub use repair::{Salvaged, gap};

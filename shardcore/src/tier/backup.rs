@@ -12,6 +12,8 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
+use felix_datapath::admin_messages::Owner;
+use felix_datapath::id::ShardId;
 use felix_runtime::failpoint;
 use felix_wire::control::{
     Backup, BackupShard, CopyProgress, StoreAction, StoreOutcome, StoreTask, StreamKey, VerifyProgress,
@@ -28,8 +30,6 @@ use super::manifest::Manifest;
 use super::streams::open;
 use super::uploads::OBJECT_BYTES;
 use super::{Tier, layout};
-use crate::admin_messages::Owner;
-use crate::id::ShardId;
 
 /// Backups and manifests that are read at once.
 const READS_AT_ONCE: usize = OPERATIONS_MAX;

@@ -6,6 +6,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::host::tier::Compaction;
+use felix_datapath::projection::compact::HistorySurvey;
 use felix_logstore::checksum::Epoch;
 use felix_wire::id::Offset;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -13,8 +15,6 @@ use tokio::time::Instant;
 
 use super::archive::{Archive, Rewrite, Source};
 use super::error::{Error, Result};
-use crate::host::tier::Compaction;
-use crate::projection::compact::HistorySurvey;
 
 /// A survey lets the shard's other work run this often.
 const SURVEY_FOR: Duration = Duration::from_secs(1);

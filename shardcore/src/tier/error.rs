@@ -2,10 +2,9 @@
 
 use std::ops::Range;
 
+use felix_datapath::logs::PageLoss;
 use felix_wire::control::{StoreFailure, StoreFailureKind};
 use felix_wire::id::Offset;
-
-use crate::shard::mail::PageLoss;
 
 pub type Result<T> = std::result::Result<T, Error>;
 

@@ -10,14 +10,13 @@
 
 use std::ops::Range;
 
+use felix_datapath::logs::history::Summary;
+use felix_datapath::projection::compact::HistoryCleaned;
 use felix_logstore::holes::Holes;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_logstore::segment::compacted::{Checkpoint, Cleaned};
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
-
-use crate::logs::history::Summary;
-use crate::projection::compact::HistoryCleaned;
 
 pub const FORMAT: u32 = 1;
 /// This many extents move into an index, which keeps a manifest small at any length of history.

@@ -7,6 +7,11 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use felix_datapath::cluster::TierRoute;
+use felix_datapath::host::tier::{FromTier, Status};
+use felix_datapath::id::ShardId;
+use felix_datapath::logs::history::{Filter, Query, Summary};
+use felix_datapath::projection::compact::HistoryCleaned;
 use felix_logstore::record::Batch;
 use felix_wire::control::Retention;
 use felix_wire::id::{CoreId, Offset};
@@ -18,11 +23,6 @@ use super::compaction::Compactor;
 use super::error::{Error, Result};
 use super::streams::absent_history;
 use super::{Backoff, Tier, key_of, layout};
-use crate::cluster::TierRoute;
-use crate::host::tier::{FromTier, Status};
-use crate::id::ShardId;
-use crate::logs::history::{Filter, Query, Summary};
-use crate::projection::compact::HistoryCleaned;
 
 /// A reader gets a retryable error after this long.
 const READ_DEADLINE: Duration = Duration::from_secs(10);

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::Routes;
 use felix_wire::control::{ClusterStores, StoreCheck, StoreDefinition};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -16,7 +17,6 @@ use super::config::StoreConfig;
 use super::error::Error;
 use super::supervisor::Running;
 use super::{Backoff, Tier, UploadSettings};
-use crate::admin_messages::Routes;
 
 /// How often a store that has histories is checked again.
 const CHECK_EVERY: Duration = Duration::from_secs(3);

@@ -8,6 +8,8 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::cluster::TierRoute;
+use felix_datapath::logs::history::Filter;
 use felix_runtime::failpoint;
 use felix_wire::control::{RestoreSource, Stream, StreamKey, TierMove, TierRef};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -19,8 +21,6 @@ use super::bucket::{Bucket, to_document};
 use super::error::{Error, Result};
 use super::uploads::OBJECT_BYTES;
 use super::{Backoff, Tier, key_of, layout};
-use crate::cluster::TierRoute;
-use crate::logs::history::Filter;
 
 const SHARDS_AT_ONCE: usize = 4;
 /// A move stops the uploads after a pass over the shards that was this short, or after this many passes.

@@ -7,6 +7,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::Owner;
+use felix_datapath::cluster::TierRoute;
+use felix_datapath::host::tier::{FromTier, ToTier};
+use felix_datapath::id::StreamUid;
+use felix_datapath::logs::PageLoss;
+use felix_datapath::logs::history::{Query, RemoteRead};
 use felix_wire::control::{
     RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TIER_REVISION, TierProblem, TierRef, TierReport,
     TierTotals,
@@ -22,12 +28,6 @@ use super::offload::Offload;
 use super::stores::Stores;
 use super::streams::{self, Setup, reference};
 use super::{Backoff, Order, Overview, Tier, TierArgs, backup, key_of};
-use crate::admin_messages::Owner;
-use crate::cluster::TierRoute;
-use crate::host::tier::{FromTier, ToTier};
-use crate::id::StreamUid;
-use crate::logs::history::{Query, RemoteRead};
-use crate::shard::mail::PageLoss;
 
 const OVERVIEW_EVERY: Duration = Duration::from_millis(500);
 const RECHECK_EVERY: Duration = Duration::from_secs(5);

@@ -3,17 +3,15 @@
 use std::num::{NonZeroU32, NonZeroU64};
 
 use bytes::Bytes;
-use felix_shardcore::projection::cache::expiry::Expiry;
-use felix_shardcore::projection::cache::receipts::Receipt;
-use felix_shardcore::projection::cache::record::{
-    CacheRecord, encode_delete_tag, encode_put_tag, receipt_of,
-};
-use felix_shardcore::projection::commit::kept::{KeptRecord, KeptValue};
-use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
-use felix_shardcore::projection::counter::record::CounterRecord;
-use felix_shardcore::projection::dedup::{Fingerprint, IdWindow, SavedIds};
-use felix_shardcore::projection::group::record::{self, Change, SavedClaims, Setting};
-use felix_shardcore::projection::producer::{
+use felix_datapath::projection::cache::expiry::Expiry;
+use felix_datapath::projection::cache::receipts::Receipt;
+use felix_datapath::projection::cache::record::{CacheRecord, encode_delete_tag, encode_put_tag, receipt_of};
+use felix_datapath::projection::commit::kept::{KeptRecord, KeptValue};
+use felix_datapath::projection::commit::record::{CommitRecord, StateChange};
+use felix_datapath::projection::counter::record::CounterRecord;
+use felix_datapath::projection::dedup::{Fingerprint, IdWindow, SavedIds};
+use felix_datapath::projection::group::record::{self, Change, SavedClaims, Setting};
+use felix_datapath::projection::producer::{
     Digest, IdempotentBatch, ProducerCore, SavedProducers, kafka_sequence,
 };
 use felix_wire::client::WriteTag;

@@ -24,12 +24,7 @@ use crate::admin_messages::{
     LogOrder, Owner, RecoveredVolume, Routes, StreamName, TransferOrder, log_key, salted, unsalted,
 };
 use crate::id::{LogRole, Resource, ShardId};
-use crate::logging::log;
 use crate::logs::{LogSource, REPAIR_HINT, VolumeStart};
-
-// Released names.
-#[doc(hidden)]
-pub use LogRegistry as LogBook;
 
 /// Why a log that no volume has is not created.
 pub(crate) const VOLUME_MISSING: &str = "it may be on a volume that is missing; see `felix cluster health`";
@@ -236,7 +231,7 @@ impl LogRegistry {
                 "log {key} is on two volumes; a replica is rebuilt by itself, otherwise stop the broker and move one copy \
                  of its directory away"
             );
-            log!(ERROR, "{why}; its shard is not served");
+            tracing::error!("{why}; its shard is not served");
             self.refused.insert(key, why);
         } else if !copies.is_empty() {
             self.spares.insert(key, copies.iter().map(|copy| copy.volume).collect());
@@ -246,7 +241,7 @@ impl LogRegistry {
     }
 
     fn refuse(&mut self, key: ShardKey, volume: u16, why: String) {
-        log!(ERROR, "a log was refused and its shard is not served: {why}");
+        tracing::error!("a log was refused and its shard is not served: {why}");
         self.refused.insert(key, why);
         self.unopened.insert(key, volume);
     }
@@ -483,9 +478,9 @@ impl LogRegistry {
         let now = !cores.is_empty();
         match (before, now) {
             (false, true) => {
-                log!(ERROR, folder, "the volume is nearly full: writes to durable streams are refused");
+                tracing::error!(folder, "the volume is nearly full: writes to durable streams are refused");
             }
-            (true, false) => log!(INFO, folder, "the volume has space again; writes resume"),
+            (true, false) => tracing::info!(folder, "the volume has space again; writes resume"),
             _ => {}
         }
         before != now

@@ -11,7 +11,6 @@ use felix_wire::id::CoreId;
 use super::logs::CarriesOrders;
 use crate::admin_messages::{LogOrder, MoveId, MoveOrder, MoveReport, Routes};
 use crate::id::ShardId;
-use crate::logging::log;
 
 /// The delay before a failed move is retried. It doubles up to five times.
 const RETRY_FIRST: Duration = Duration::from_millis(500);
@@ -123,8 +122,7 @@ impl CoreMoves {
                 (*step, self.stale) = (if stays { Step::Stays } else { Step::Packed }, true);
             }
             (Step::Sent { failed: true }, MoveReport::Arrived) => {
-                log!(
-                    WARN,
+                tracing::warn!(
                     "a shard cannot move to another core or volume, because its disk is slow or has failed; retrying"
                 );
                 let failures = self.shards.get_mut(&id.shard).map_or(0, |placed| {

@@ -17,7 +17,6 @@ use super::logs::{CarriesOrders, LocalShard, LogRegistry};
 use super::moves::CoreMoves;
 use crate::admin_messages::{LogOrder, Routes, TransferOrder, TransferReport};
 use crate::id::ShardId;
-use crate::logging::log;
 
 /// Shards that are copied at a time.
 const MOVES_MAX: usize = 2;
@@ -180,7 +179,7 @@ impl VolumeMoves {
 impl Failure {
     fn add(&mut self, error: TransferError, now: Tick) {
         if error != TransferError::Cancelled {
-            log!(WARN, %error, shard = ?self.shard, "a shard cannot move to another volume; retrying");
+            tracing::warn!(%error, shard = ?self.shard, "a shard cannot move to another volume; retrying");
             (self.error, self.count) = (Some(error), self.count.saturating_add(1));
         }
         self.retry_at = Some(now + RETRY_FIRST * (1 << self.count.saturating_sub(1).min(4)));

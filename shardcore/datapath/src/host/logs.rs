@@ -16,13 +16,12 @@ use crate::admin_messages::FromCore;
 use crate::count::load::Stage;
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
-use crate::logging::log;
 use crate::logs::commit::Committed;
 use crate::logs::history::Checked;
-use crate::logs::{Grant, LogAt, LogSource, Logs, PageFor, PageReader};
+use crate::logs::{Grant, LogAt, LogSource, Logs, PageFor, PageLoss, PageReader};
 use crate::maintenance::{self, Damage, Scheduler};
 use crate::shard::log::Failure;
-use crate::shard::mail::{Ending, PageLoss, Served};
+use crate::shard::mail::{Ending, Served};
 
 /// A change in a log other than a commit.
 #[derive(Clone, Copy)]
@@ -148,7 +147,7 @@ impl Hosts {
             Event::StartMoved { log, start } => self.log_changed(at(log), Change::Start(start), env),
             Event::Stopped { log, reason, unknown_from } => {
                 logs.note_stopped(volume);
-                log!(ERROR, %reason, %unknown_from, key = %logs.name_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
+                tracing::error!(%reason, %unknown_from, key = %logs.name_of(at(log)), "a log stopped and is read-only; check the drive and restart the broker");
                 self.log_changed(at(log), Change::Stopped, env);
             }
             Event::Page { read, batches, .. } => match logs.check_page(read, &batches) {
@@ -190,7 +189,13 @@ impl Hosts {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })
             }
             Event::Unanswered { kind, count, oldest } => {
-                log!(ERROR, volume, kind, count, oldest_s = oldest.as_secs(), "the disk is not responding");
+                tracing::error!(
+                    volume,
+                    kind,
+                    count,
+                    oldest_s = oldest.as_secs(),
+                    "the disk is not responding"
+                );
             }
             Event::DiskTrouble { what, error } => logs.report_trouble(env.now, volume, what, error),
             Event::Created { log } => logs.end_creation(at(log)),

@@ -13,7 +13,6 @@ use super::{Host, Hosts, memory};
 use crate::cluster::{Envelope, LinkEvent};
 use crate::count::counters::Counter;
 use crate::env::Env;
-use crate::logging::log;
 use crate::logs::{LogAt, Logs};
 use crate::maintenance::Event;
 use crate::replication::{ForShard, Lead, LocalReplica, RepairEvent, Replicas};
@@ -262,7 +261,7 @@ impl Hosts {
         env.counters.add(Counter::QuorumTimeouts, 1);
         let is_stored = self.store().is_some_and(|logs| replica.is_stored(logs));
         let late = if is_stored { "its followers" } else { "the local disk" };
-        log!(WARN, shard = replica.name(), "a leader resigned after waiting 5 s for {late}");
+        tracing::warn!(shard = replica.name(), "a leader resigned after waiting 5 s for {late}");
     }
 
     /// Closes the machine of a replica that has stopped serving. Returns whether it did.

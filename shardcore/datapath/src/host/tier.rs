@@ -24,11 +24,11 @@ use crate::env::Env;
 use crate::id::ShardId;
 use crate::logs::commit::{committed_by, committed_in};
 use crate::logs::history::{History, RemoteRead, Summary};
-use crate::logs::{LogAt, Logs, PageFor, PageReader};
+use crate::logs::{LogAt, Logs, PageFor, PageLoss, PageReader};
 use crate::projection::compact::{self, HistoryPlan};
 use crate::replication::Replicas;
 use crate::shard::Shard;
-use crate::shard::mail::{PageLoss, Served, ShardInput, Start};
+use crate::shard::mail::{Served, ShardInput, Start};
 use crate::shard::request::{Request, StreamRequest};
 
 /// Bytes that the core reads and checks at once for an upload.

@@ -9,7 +9,6 @@ use super::{Host, Hosts, Machine, dedup, memory};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::ShardId;
-use crate::logging::log;
 use crate::logs::commit::committed_in;
 use crate::maintenance::Event;
 use crate::projection::group::Notice;
@@ -198,8 +197,7 @@ fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: b
     let (stream, shard) = (format!("{}/{}/{}", name.tenant, name.namespace, name.stream), id.shard.get());
     let (records, dead_letters) = (lost.records, lost.dead_letters);
     if !lost.is_empty() && trimmed {
-        log!(
-            INFO,
+        tracing::info!(
             stream,
             shard,
             group,
@@ -210,8 +208,7 @@ fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: b
     } else if !lost.is_empty() {
         env.counters.add(Counter::GroupRecordsLost, records);
         env.counters.add(Counter::GroupDeadLettersLost, dead_letters);
-        log!(
-            WARN,
+        tracing::warn!(
             stream,
             shard,
             group,
@@ -222,11 +219,10 @@ fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: b
     }
     if expired {
         env.counters.add(Counter::GroupsExpired, 1);
-        log!(INFO, stream, shard, group, "deleted a group that was unused for group_expiry_seconds");
+        tracing::info!(stream, shard, group, "deleted a group that was unused for group_expiry_seconds");
     }
     if lacks_keys {
-        log!(
-            WARN,
+        tracing::warn!(
             stream,
             shard,
             group,
@@ -235,8 +231,7 @@ fn report_notice(env: &Env, id: ShardId, group: &str, notice: Notice, trimmed: b
     }
     if let Some(rewind) = rewind {
         env.counters.add(Counter::GroupRewinds, 1);
-        log!(
-            WARN,
+        tracing::warn!(
             stream,
             shard,
             group,

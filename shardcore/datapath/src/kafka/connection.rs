@@ -22,7 +22,6 @@ use crate::admin_messages::Keys;
 use crate::count::counters::Counter;
 use crate::count::kafka::request_cell;
 use crate::env::Env;
-use crate::logging::log;
 
 const LENGTH_BYTES: usize = 4;
 /// The largest request that is buffered whole. A larger Produce request is handled batch by batch.
@@ -290,7 +289,7 @@ impl Connection {
         // Anyone can cause these, so only a sample is logged.
         let closed = cx.core.env.counters.get(Counter::KafkaClosed);
         if closed <= 100 || closed.is_multiple_of(100) {
-            log!(WARN, client = %self.ip(), closed, "closed a Kafka connection: {why}");
+            tracing::warn!(client = %self.ip(), closed, "closed a Kafka connection: {why}");
         }
     }
 
@@ -549,7 +548,7 @@ impl Connection {
             _ => {}
         }
         let frame = frame.map_err(|error| {
-            log!(DEBUG, error, "cannot encode a Kafka response");
+            tracing::debug!(error, "cannot encode a Kafka response");
             Close::Refused("the response does not fit the version of its request")
         })?;
         self.output.push_back(frame);

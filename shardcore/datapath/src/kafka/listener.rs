@@ -19,7 +19,6 @@ use crate::budgets;
 use crate::count::counters::Counter;
 use crate::count::kafka::Refused;
 use crate::env::Env;
-use crate::logging::log;
 use crate::projection::hash::Map;
 use crate::session::acks;
 use crate::shard::request::Request;
@@ -320,7 +319,7 @@ impl Listener {
             env.counters.add_kafka(why.cell());
             if !self.shared.draining && env.now >= self.next_warning {
                 self.next_warning = env.now + WARNING_EVERY;
-                log!(WARN, client = %ip, "refused a Kafka connection at kafka_max_connections or kafka_max_connections_per_ip");
+                tracing::warn!(client = %ip, "refused a Kafka connection at kafka_max_connections or kafka_max_connections_per_ip");
             }
             return self.closed.push(key);
         }

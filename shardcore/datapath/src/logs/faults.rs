@@ -15,7 +15,6 @@ use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
 use super::{LogAt, Logs, NotWritten, PageLoss, REPAIR_HINT};
 use crate::count::counters::{CoreCounters, Counter};
-use crate::logging::log;
 
 /// How long a failed read is reported. Longer than the longest pause between a replay's retries.
 const UNREADABLE_FOR: Duration = Duration::from_secs(15);
@@ -96,8 +95,8 @@ impl Logs {
         if !self.faults.logged.as_ref().is_some_and(repeats) {
             self.faults.logged = Some(LoggedError { log, loss, at: now });
             let hint = if has_replica { "see `felix cluster health`" } else { REPAIR_HINT };
-            log!(
-                in "host::logs", ERROR, %error, key = %self.name_of(log),
+            tracing::error!(
+                %error, key = %self.name_of(log),
                 "a range of a log cannot be read; if this persists, {hint}"
             );
         }
@@ -112,7 +111,7 @@ impl Logs {
             _ => "",
         };
         if self.note_trouble(now, volume, error) {
-            log!(in "host::logs", ERROR, volume, %error, "disk trouble: {what}{hint}");
+            tracing::error!(volume, %error, "disk trouble: {what}{hint}");
         }
     }
 

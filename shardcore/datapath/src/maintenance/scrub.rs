@@ -25,7 +25,6 @@ use super::job::{Job, JobCx};
 use super::pace::time_for;
 use super::{Damage, Output};
 use crate::count::counters::Counter;
-use crate::logging::log;
 use crate::logs::commit::committed_in;
 use crate::logs::{LogAt, Logs, PageLoss};
 use checks::Checks;
@@ -141,8 +140,8 @@ impl Scrub {
             scan.take_verified(verified, bad_header.as_ref().map(|damage| damage.offsets.start));
         }
         if let Some(damage) = bad_header {
-            log!(
-                in "host::scrub", ERROR, key = %cx.logs.name_of(at), segment = damage.segment.0,
+            tracing::error!(
+                key = %cx.logs.name_of(at), segment = damage.segment.0,
                 "a segment header is damaged; check the drive"
             );
             cx.env.counters.add(Counter::LogReadErrors, 1);

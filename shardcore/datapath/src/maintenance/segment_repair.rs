@@ -22,7 +22,6 @@ use super::pace::{after, backoff, time_for};
 use super::{Damage, Output};
 use crate::count::counters::Counter;
 use crate::id::ShardId;
-use crate::logging::log;
 use crate::logs::{LogAt, LogView, PageFor, PageReader};
 
 /// The core's clients wait while a page is encoded again.
@@ -173,8 +172,8 @@ impl SegmentRepair {
                 if repair.disk_errors >= DISK_ERRORS_MAX {
                     cx.emit(Output::Unrepairable(at));
                 }
-                log!(
-                    in "host::repair::rewrite", WARN, %error, key = %cx.logs.name_of(at),
+                tracing::warn!(
+                    %error, key = %cx.logs.name_of(at),
                     "cannot replace a damaged segment; retrying"
                 );
             }
@@ -279,8 +278,8 @@ impl Repair {
         self.segments.remove(&self.attempted);
         cx.env.counters.add(Counter::LogRepairedSegments, 1);
         let Some(key) = cx.logs.log(self.at).map(|log| log.key()) else { return };
-        log!(
-            in "host::repair::rewrite", WARN, %key, segment = self.attempted.0,
+        tracing::warn!(
+            %key, segment = self.attempted.0,
             "replaced a damaged segment; check the drive"
         );
         if self.segments.is_empty() {

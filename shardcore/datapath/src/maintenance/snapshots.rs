@@ -18,7 +18,6 @@ use felix_wire::id::Offset;
 
 use super::Shards;
 use super::job::{Job, JobCx};
-use crate::logging::log;
 use crate::logs::{LogAt, Logs};
 use crate::projection::snapshot::{Keyed, Walk};
 use crate::shard::keyed::Savable;
@@ -84,8 +83,8 @@ impl Job for Snapshots {
         let is_late = self.next_timeout().is_some_and(|deadline| now >= deadline);
         if is_late {
             let left = self.running.len() + std::mem::take(&mut self.waiting).len();
-            log!(
-                in "host::snapshots", WARN, left,
+            tracing::warn!(
+                left,
                 "some snapshots were not saved before shutdown; the next start will replay more"
             );
         }

@@ -18,7 +18,6 @@ use super::leases::{Access, LogLease, Status};
 use super::pace::{after, backoff, time_for};
 use crate::count::counters::Counter;
 use crate::id::{LogRole, ShardId};
-use crate::logging::log;
 use crate::logs::commit::committed_in;
 use crate::logs::{LogAt, LogView, PageFor, PageLoss, PageReader};
 use crate::projection::compact::{Due, Pass, Plan, Rules, Schedule, Standing, Step, Surveyed};
@@ -239,10 +238,7 @@ impl StreamCompaction {
             cx.env.counters.add(Counter::LogCompactionFailures, 1);
             let (name, shard) = (&route.name, running.shard.shard.get());
             let stream = format!("{}/{}/{}", name.tenant, name.namespace, name.stream);
-            log!(
-                in "host::cleaner", WARN, stream, shard, volume,
-                "compaction failed, and will be retried: {why}"
-            );
+            tracing::warn!(stream, shard, volume, "compaction failed, and will be retried: {why}");
         }
     }
 }

@@ -16,7 +16,6 @@ use super::{ForwardEvent, Peers, tls};
 use crate::cluster::{LinkEvent, PeerCore, PeerHealth};
 use crate::count::counters::Counter;
 use crate::env::Env;
-use crate::logging::log;
 
 /// Anyone can cause a rejection, so at most one is logged in this time.
 const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -97,7 +96,7 @@ impl Peers {
             _ => return Err(Failure::new(Cause::Rejected, "the hello is for another link")),
         }
         self.links.entry(id.clone()).or_insert(fresh).establish(key, dialled.is_some());
-        log!(INFO, node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, version, "peer link is up");
+        tracing::info!(node = %id.peer.node, core = %id.peer.core, purpose = ?id.purpose, version, "peer link is up");
         match id.purpose {
             Purpose::Replication => self.reset(&id.peer),
             purpose => self.forward_events.push_back(ForwardEvent::Up {
@@ -153,7 +152,7 @@ impl Peers {
         env.counters.add(Counter::PeerRejections, 1);
         if env.now >= self.next_rejection_log {
             self.next_rejection_log = env.now + REJECTION_LOG_INTERVAL;
-            log!(WARN, %remote, why, "rejected a peer connection");
+            tracing::warn!(%remote, why, "rejected a peer connection");
         }
     }
 
@@ -253,6 +252,6 @@ fn log_failure(id: &LinkId, link: &mut Link, why: &str) {
     if link.failure != why {
         why.clone_into(&mut link.failure);
         let (PeerCore { node, core }, addr) = (&id.peer, link.addr.map(tracing::field::display));
-        log!(WARN, %node, %core, addr, purpose = ?id.purpose, why, "peer link is down");
+        tracing::warn!(%node, %core, addr, purpose = ?id.purpose, why, "peer link is down");
     }
 }

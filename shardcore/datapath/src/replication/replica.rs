@@ -17,7 +17,6 @@ use crate::cluster::{Phase, ReplicaReport, ReplicaRoute};
 use crate::count::load::request_work;
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
-use crate::logging::log;
 use crate::logs::commit::committed_by;
 use crate::logs::replica_disk::{DiskEvent, Identity, ReplicaDisk};
 use crate::logs::{LogAt, Logs};
@@ -338,10 +337,7 @@ impl LocalReplica {
     /// Requests a rebuild. A leader stops at once if it can, so that its readers resume on a sound replica.
     pub fn mark_damaged(&mut self) {
         if !std::mem::replace(&mut self.damaged, true) {
-            log!(
-                in "host::scrub", WARN, shard = self.name(),
-                "a replica is damaged, and will be rebuilt from the others"
-            );
+            tracing::warn!(shard = self.name(), "a replica is damaged, and will be rebuilt from the others");
         }
         if self.serving && self.protocol.as_ref().is_some_and(Replica::is_dispensable) {
             self.fail("its log is damaged");
@@ -358,7 +354,7 @@ impl LocalReplica {
 
     pub(super) fn fail(&mut self, why: &str) {
         let until = if self.damaged { "it is rebuilt" } else { "the broker restarts" };
-        log!(in "host::replica", ERROR, shard = self.name(), "a replica has stopped until {until}: {why}");
+        tracing::error!(shard = self.name(), "a replica has stopped until {until}: {why}");
         self.failed = true;
         if let Some(protocol) = &mut self.protocol {
             protocol.halt(Halt::DiskFailed);

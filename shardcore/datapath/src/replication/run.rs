@@ -12,7 +12,6 @@ use crate::cluster::{Envelope, PeerCore};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::{LogRole, ShardId};
-use crate::logging::log;
 use crate::logs::commit::{Committed, visible_at};
 use crate::logs::replica_disk::{DiskEvent, size};
 use crate::logs::{LogAt, Logs};
@@ -155,14 +154,14 @@ impl Replicas {
             Output::Confirmed { round } => return Some(ForShard::Confirmed(replica.id, round)),
             Output::PowerLost => {
                 env.counters.add(Counter::QuorumLostPower, 1);
-                log!(
-                    in "host::replicate", WARN, shard = replica.name(),
+                tracing::warn!(
+                    shard = replica.name(),
                     "a majority of replicas lost power; records that none had synced are gone"
                 );
             }
             Output::Halted(Halt::Diverged) => {
-                log!(
-                    in "host::replicate", ERROR, shard = replica.name(),
+                tracing::error!(
+                    shard = replica.name(),
                     "a replica has stopped, because a peer's log contradicts its committed records; see `felix cluster health`"
                 );
             }

@@ -13,7 +13,6 @@ use super::Replicas;
 use super::replica::LocalReplica;
 use crate::budgets::Budget;
 use crate::env::Env;
-use crate::logging::log;
 use crate::shard::standby::Standby;
 
 /// A cold follower cannot tell whether its keys were deleted or its drive has recovered, so it tries again this often.
@@ -74,8 +73,8 @@ impl Replicas {
             .max_by_key(|replica| (replica.tracked.unloaded.is_some(), key_bytes(replica)));
         let Some(replica) = largest else { return };
         if replica.tracked.unloaded.is_none() {
-            log!(
-                in "host::standbys", WARN, shard = replica.name(),
+            tracing::warn!(
+                shard = replica.name(),
                 "a follower dropped its keys and will need longer to take over; raise key_memory_percent"
             );
         }

@@ -21,7 +21,6 @@ use crate::access::certificate::names_presenter;
 use crate::access::{Principal, TokenClock, Verdict};
 use crate::admin_messages::Keys;
 use crate::count::counters::Counter;
-use crate::logging::log;
 
 /// Flag bits this broker reads or writes.
 const SERVER_FLAGS: Flags = Flags(0x3fff);
@@ -238,7 +237,7 @@ impl Session {
 
     fn refuse_auth(&mut self, id: StreamId, refusal: &Refusal, why: &'static str, cx: &mut Cx<'_>) {
         cx.counters.add(Counter::AuthRefused, 1);
-        log!(DEBUG, why, "a stream was not authenticated");
+        tracing::debug!(why, "a stream was not authenticated");
         let Some(stream) = self.streams.get_mut(&id) else { return };
         write_error(stream, refusal);
         if !stream.read_done {

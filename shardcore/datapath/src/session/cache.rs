@@ -28,7 +28,6 @@ use crate::access::{Granted, Principal};
 use crate::admin_messages::{StreamName, StreamRoute};
 use crate::cluster::Cluster;
 use crate::count::counters::Counter;
-use crate::logging::log;
 use crate::projection::cache::Condition;
 use crate::projection::cache::versions::Versions;
 use crate::projection::dedup::Fingerprint;
@@ -38,10 +37,6 @@ use crate::route::{ELSEWHERE, Place, Placing, place_or_forward};
 use crate::shard::cache::{KeyReply, Seen};
 use crate::shard::mail::Served;
 use crate::shard::request::{OnceBy, Reply, Request};
-
-// Released names.
-#[doc(hidden)]
-pub use {ReplyFormat as Answering, write_response as write_answer};
 
 /// Frames with larger payloads are not taken in place.
 const IN_PLACE_BYTES_MAX: usize = 32 << 10;
@@ -394,7 +389,7 @@ pub fn write_response(format: &ReplyFormat, reply: &Reply, wording: Wording, out
             message
         }
         (_, _) => {
-            log!(ERROR, "a shard's reply does not fit its request");
+            tracing::error!("a shard's reply does not fit its request");
             Refusal::internal().to_message(wording.codes).encode_frame_as(wording.form, out);
             return;
         }

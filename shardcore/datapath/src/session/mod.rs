@@ -65,10 +65,6 @@ use refusal::Refusal;
 use replies::{ReplySlot, ReplyTo};
 use stream::{OUT_BYTES_MAX, Phase, Stream};
 
-// Released names.
-#[doc(hidden)]
-pub use replies as answers;
-
 /// Violations within the window that close the connection.
 const VIOLATIONS_MAX: u32 = 8;
 const VIOLATIONS_WINDOW: Duration = Duration::from_secs(10);

@@ -10,10 +10,6 @@ use bytes::BytesMut;
 use felix_runtime::quic::StreamId;
 use felix_wire::client::Form;
 
-// Released names.
-#[doc(hidden)]
-pub use {ReplyRing as AnswerRing, ReplySlot as AnswerSlot};
-
 /// Identifies an unanswered request on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplySlot {

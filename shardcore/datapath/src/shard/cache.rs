@@ -22,12 +22,11 @@ use slab::Slab;
 use super::ShardCx;
 use super::instance::Instance;
 use super::log::{Committed, Failure, NoClaim, ShardLog, Timeouts};
-use super::mail::{Ending, PageLoss};
+use super::mail::Ending;
 use super::request::{Once, OnceBy, Parked, Reply, Request, RequestRefused};
 use super::standby::Projection;
 use crate::id::{LogRole, Requester, ShardId};
-use crate::logging::log;
-use crate::logs::{LogAt, Logs, NotWritten, NumberRefusal, PageReader};
+use crate::logs::{LogAt, Logs, NotWritten, NumberRefusal, PageLoss, PageReader};
 use crate::projection::cache::expiry::Expiry;
 use crate::projection::cache::receipts::{Attempt, Receipt};
 use crate::projection::cache::record::{encode_delete_tag, encode_put_tag};
@@ -610,7 +609,7 @@ impl CacheShard {
         let value = match self.cache.read_back(key, at, &record.payload) {
             Ok(value) => value,
             Err(error) => {
-                log!(ERROR, %error, "cannot read a cache value from the log");
+                tracing::error!(%error, "cannot read a cache value from the log");
                 return self.instance.refuse(requester, RequestRefused::Unreadable, cx.out);
             }
         };

@@ -13,14 +13,13 @@ use felix_wire::client::{Records, RecordsBuilder};
 use felix_wire::id::{Offset, ProducerId, Sequence};
 
 use super::log::{BatchInfo, Committed, Failure, NoClaim, ShardLog, Writer};
-use super::mail::{PageLoss, Reader, ShardOutput};
+use super::mail::{Reader, ShardOutput};
 use super::producers::Producers;
 use super::standby::Projection;
 use super::{Shard, ShardCx};
 use crate::count::load::append_work;
-use crate::logging::log;
 use crate::logs::history::Summary;
-use crate::logs::{Logs, PageFor, PageReader};
+use crate::logs::{Logs, PageFor, PageLoss, PageReader};
 use crate::projection::commit::record::event_of;
 use crate::projection::producer::{Digest, OwnIds};
 use crate::projection::stream::ring::{CompressedSlot, Page, Ring, RingLimits, Slot};
@@ -393,7 +392,7 @@ fn joined(batches: &[Batch]) -> Slot {
 /// A commit's event. A commit that passes its checksum but cannot be decoded keeps its offset and appears empty.
 fn event_seen(record: &Record) -> Bytes {
     event_of(&record.payload).unwrap_or_else(|fault| {
-        log!(ERROR, offset = %record.offset, %fault, "the event of a commit cannot be read");
+        tracing::error!(offset = %record.offset, %fault, "the event of a commit cannot be read");
         Bytes::new()
     })
 }

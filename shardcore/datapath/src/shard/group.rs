@@ -30,12 +30,11 @@ use slab::Slab;
 use super::ShardCx;
 use super::instance::Instance;
 use super::log::{Committed, Failure, ShardLog, Timeouts, Writer};
-use super::mail::PageLoss;
 use super::request::{GroupRequest, GroupWhat, Parked, Reply, Request, RequestRefused};
 use super::standby::Projection;
 use crate::env::Env;
 use crate::id::{RequestToken, Requester};
-use crate::logs::LogAt;
+use crate::logs::{LogAt, PageLoss};
 use crate::projection::group::{
     Clock, GroupOutput, GroupPage, GroupRefused, GroupsCore, Notice, Poll, PollId,
 };

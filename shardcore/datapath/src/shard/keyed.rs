@@ -5,9 +5,6 @@ use felix_wire::id::Offset;
 
 use crate::projection::snapshot::Keyed;
 
-// Released paths.
-pub use crate::logs::loader::{Part, Restored};
-
 /// A loaded projection of which a snapshot can be taken.
 pub struct Savable<'a> {
     pub projection: &'a mut dyn Keyed,

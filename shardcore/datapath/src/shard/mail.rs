@@ -8,13 +8,10 @@ use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 use super::cache::watch::{WatchReply, WatchRequest};
 use super::request::{Reply, Request, RequestRefused};
 use crate::growth::ANY_COUNT;
-use crate::id::{RequestToken, ShardId};
+use crate::id::{JobToken, RequestToken, ShardId, SubToken};
+use crate::logs::{NotWritten, PageLoss};
 use crate::projection::lineage::{Answer, Inquiry};
 use crate::projection::stream::ring::Page;
-
-// Released paths.
-pub use crate::id::{JobToken, SubToken};
-pub use crate::logs::{NotWritten, NumberRefusal, PageLoss};
 
 /// A publish's position in its publish queue. The owner accepts only an unbroken run from `seq` 0, so every publish sent after a
 /// bounced one bounces too, no matter who bounced the first.
@@ -186,13 +183,6 @@ pub enum UnknownOutcome {
     /// The object store has not recorded a trim in time.
     StoreUnconfirmed,
 }
-
-#[doc(hidden)]
-pub use UnknownOutcome as Doubt;
-
-// Released names.
-#[doc(hidden)]
-pub use QueuePosition as LanePos;
 
 impl From<PageLoss> for RequestRefused {
     fn from(loss: PageLoss) -> RequestRefused {

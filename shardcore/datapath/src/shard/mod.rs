@@ -18,7 +18,6 @@ pub mod membership;
 mod older_ids;
 mod producers;
 mod records;
-mod released;
 pub mod request;
 mod saved_ids;
 pub(crate) mod snapshots;
@@ -61,8 +60,6 @@ use request::Request;
 use saved_ids::IdKeeper;
 use snapshots::Snapshots;
 use split::Splitting;
-
-pub use released::*;
 
 /// One reading core's position in the shard.
 #[derive(Debug)]

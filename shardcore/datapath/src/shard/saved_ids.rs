@@ -13,7 +13,6 @@ use felix_wire::id::Offset;
 
 use super::group::GroupShard;
 use super::{Shard, ShardCx};
-use crate::logging::log;
 use crate::logs::Logs;
 
 /// How long a removal or a write waits for a group log that makes no progress.
@@ -128,7 +127,7 @@ impl Shard {
             && let Some(newest_ms) =
                 self.id_keeper.doubt_ms.take().filter(|newest_ms| *newest_ms >= oldest_ms)
         {
-            log!(WARN, shard = ?self.instance.id, "the ids of removed records are lost, so a repeat may be stored again");
+            tracing::warn!(shard = ?self.instance.id, "the ids of removed records are lost, so a repeat may be stored again");
             self.producers.ids.mark_lost(newest_ms);
         }
         let due = self.end_to_save(oldest_ms, cx);

@@ -15,11 +15,10 @@ use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
-use super::mail::PageLoss;
 use super::producers::Decision;
 use super::{Shard, ShardCx};
 use crate::logs::loader::PAGE_BYTES;
-use crate::logs::{Logs, PageFor, PageReader};
+use crate::logs::{Logs, PageFor, PageLoss, PageReader};
 
 /// A smaller backlog is replayed about as fast as a snapshot is loaded.
 pub const BACKLOG_BYTES_MIN: u64 = 128 << 10;

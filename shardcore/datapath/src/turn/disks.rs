@@ -18,7 +18,6 @@ use felix_wire::id::CoreId;
 
 use super::core::Core;
 use crate::admin_messages::RecoveredVolume;
-use crate::logging::log;
 use crate::logs::{StoreSettings, VolumeStart};
 
 /// Recovery polls at least this often; completions wake it earlier.
@@ -153,8 +152,7 @@ fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> Rec
             wait_unserved(io, io.now() + LOOK_AGAIN);
         };
         let took = io.now().saturating_since(began);
-        log!(INFO,
-            volume = %root.display(),
+        tracing::info!(volume = %root.display(),
             logs = found.logs.len(),
             refused = found.refused.len(),
             torn = found.torn.len(),
@@ -162,12 +160,11 @@ fn recover_all(storage: &CoreStorage, files: &mut Files, io: &mut CoreIo) -> Rec
             "recovered"
         );
         for segment in &found.corrected {
-            log!(WARN, volume = %root.display(), %segment, "corrected a damaged segment header; check the drive");
+            tracing::warn!(volume = %root.display(), %segment, "corrected a damaged segment header; check the drive");
         }
         if !found.refused.is_empty() {
             let root = root.display();
-            log!(
-                ERROR,
+            tracing::error!(
                 "some logs were refused; stop the broker, list their streams with `felix-broker inspect log {root}` \
                  and keep what is readable with `felix-broker repair log {root}`"
             );

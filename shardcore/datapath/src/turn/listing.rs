@@ -13,14 +13,12 @@ use slab::Slab;
 
 use super::context::Context;
 use super::readers::Readers;
-use crate::admin_messages::SlowSubscriber;
+use crate::projection::stream::subscription::SlowSubscriber;
 use crate::session::ListAction;
+use crate::session::inspect::{ListPlace, ListQuery};
 use crate::session::refusal::Refusal;
 use crate::session::replies::{ReplySlot, ReplyTo};
 use crate::turn::core::Mail;
-
-// Released paths.
-pub use crate::session::inspect::{ListPlace, ListQuery};
 
 /// The most listings that one core may have in flight.
 const LISTINGS_MAX: usize = 16;

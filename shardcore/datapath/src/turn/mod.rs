@@ -18,8 +18,3 @@ mod traced;
 
 pub use self::disks::CoreStorage;
 pub use self::run::{CoreArgs, CoreStart, KafkaListener, PeerListener, TierChannels, run_core};
-
-// Released paths.
-pub use crate::count::{counters, tenants};
-#[doc(hidden)]
-pub use {TierChannels as TierLanes, publish_queue as lane};

@@ -17,10 +17,6 @@ use felix_wire::id::{CoreId, Generation};
 use crate::id::JobToken;
 use crate::shard::mail::{Bounce, Job, QueuePosition};
 
-// Released names.
-#[doc(hidden)]
-pub use PublishQueue as Lane;
-
 /// After a `Moved` bounce, a queue retries the same route after this long unless a newer route arrives.
 const MOVED_RETRY: Duration = Duration::from_millis(5);
 

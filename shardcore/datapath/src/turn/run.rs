@@ -19,12 +19,11 @@ use felix_runtime::waker::CoreWaker;
 use felix_wire::id::CoreId;
 
 use super::core::{Core, CoreParts, Datagram, Mail};
-use super::counters::CoreCounters;
 use super::disks::{CoreStorage, Disks, wait_unserved};
 use crate::admin_messages::{CoreLimits, FromCore, ToCore};
+use crate::count::counters::CoreCounters;
 use crate::count::load::Stage;
 use crate::host::tier::{FromTier, ToTier};
-use crate::logging::log;
 use crate::peer::{self, PeerParts, PeerTls};
 use crate::spans::SpanQueue;
 
@@ -156,7 +155,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     Ok(spawn_core(spec, args.socket, move |io| async move {
         let (mut links, mut io, mut disks) = (links, io, None);
         if let Some(Err(error)) = args.local_memory.then(topology::keep_memory_local) {
-            log!(INFO, %error, "cannot set the memory policy; the kernel's default applies");
+            tracing::info!(%error, "cannot set the memory policy; the kernel's default applies");
         }
         if let Some(storage) = storage {
             match Disks::open(storage, core, &mut io) {
@@ -400,7 +399,9 @@ fn close(mut core: Core, mut io: CoreIo, mut disks: Option<Disks>) {
         wait_unserved(&mut io, timeout);
     }
     if !core.is_store_closed() {
-        log!(ERROR, "the logs were not closed in time; the next start will recover them as after a crash");
+        tracing::error!(
+            "the logs were not closed in time; the next start will recover them as after a crash"
+        );
     }
     if let Some(disks) = disks {
         disks.close();

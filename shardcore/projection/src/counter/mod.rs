@@ -161,9 +161,6 @@ pub enum IdempotentAdd {
     },
 }
 
-#[doc(hidden)]
-pub use IdempotentAdd as NumberedAdd;
-
 /// The counters of one cache shard, with the producer state that deduplicates adds.
 ///
 /// Memory: a counter costs its key and [`COUNTER_BYTES`]. Producers cost what [`ProducerCore`] documents, plus under 40

@@ -119,9 +119,6 @@ pub struct IdempotentBatch {
     pub digest: Digest,
 }
 
-#[doc(hidden)]
-pub use IdempotentBatch as Numbered;
-
 impl IdempotentBatch {
     /// A batch, whose `digest` is computed only for a native producer. Kafka identifies a retry by its sequence alone.
     pub fn new(

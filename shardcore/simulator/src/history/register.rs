@@ -55,9 +55,6 @@ pub enum KeyOp {
     Wipe,
 }
 
-#[doc(hidden)]
-pub use KeyOp as KeyAsk;
-
 /// The response to a key request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyOpReply {
@@ -70,9 +67,6 @@ pub enum KeyOpReply {
     },
 }
 
-#[doc(hidden)]
-pub use KeyOpReply as KeyTold;
-
 /// A request for a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SumOp {
@@ -82,9 +76,6 @@ pub enum SumOp {
     Wipe,
 }
 
-#[doc(hidden)]
-pub use SumOp as SumAsk;
-
 /// The response to a counter request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SumOpReply {
@@ -92,9 +83,6 @@ pub enum SumOpReply {
     /// The sum would not fit: nothing was added.
     Overflow,
 }
-
-#[doc(hidden)]
-pub use SumOpReply as SumTold;
 
 pub type KeyHistory = Vec<Entry<KeyOp, KeyOpReply>>;
 pub type SumHistory = Vec<Entry<SumOp, SumOpReply>>;

@@ -3,7 +3,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use felix_datapath::snapshot::SlowSubscriber;
+use felix_datapath::projection::stream::subscription::SlowSubscriber;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::DiskFaults;

@@ -7,8 +7,9 @@ use felix_runtime::clock::Tick;
 use felix_runtime::planted::Defect;
 use felix_runtime::sim::Faults;
 
+use felix_datapath::admin_messages::CoreLimits;
 use felix_datapath::count::counters::Counter;
-use felix_datapath::snapshot::{CoreLimits, SlowSubscriber};
+use felix_datapath::projection::stream::subscription::SlowSubscriber;
 use felix_simulator::cluster_plan::ClusterFault;
 use felix_simulator::plan::{ClientPlan, PublisherPlan, ScheduledEvent, SubscriberPlan};
 use felix_simulator::request_plan::{CachePlan, RequesterPlan, WorkloadPlan};

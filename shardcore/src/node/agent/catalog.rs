@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::cluster::Broker;
+use felix_datapath::id::Resource;
 use felix_runtime::Tick;
 use felix_wire::control::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, Changes, Definition, Namespace, Node,
@@ -19,8 +21,6 @@ use felix_wire::id::NodeId;
 use super::backoff::Backoff;
 use super::feed::{Feed, FeedItem, Taken};
 use super::routed::Position;
-use crate::cluster::Broker;
-use crate::id::Resource;
 
 /// How long a long poll for assignment changes may wait.
 pub const LONG_POLL: Duration = Duration::from_secs(20);

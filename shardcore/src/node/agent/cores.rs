@@ -6,11 +6,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_datapath::admin_messages::StreamName;
+use felix_datapath::id::{ShardId, StreamUid};
 use felix_wire::id::{CoreId, ShardIndex};
 use felix_wire::routing::{core_seed, key_hash};
-
-use crate::admin_messages::StreamName;
-use crate::id::{ShardId, StreamUid};
 
 /// The shards of one stream that are led here.
 pub struct Led<'a> {

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use felix_datapath::admin_messages::{ToCore, TopicError};
 use felix_wire::control::{KeyLogin, TopicRequest};
 use felix_wire::id::{CoreId, NodeId};
 use felix_wire::routing::PartitionerClaim;
@@ -15,7 +16,6 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use super::api::{ApiError, ControlPlane};
-use crate::admin_messages::{ToCore, TopicError};
 
 /// The control plane writes one change at a time, so more would only delay other writers.
 const TOPICS_IN_FLIGHT_MAX: usize = 4;

@@ -8,15 +8,15 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
+use felix_datapath::admin_messages::{log_key, salted};
+use felix_datapath::id::{LogRole, Resource};
 use felix_runtime::Tick;
 use felix_wire::control::{Assignment, Membership, Quorum, ResourceKind, ShardRef};
 use felix_wire::id::{Incarnation, NodeId, ShardIndex};
 
 use super::definitions::read_lines;
 use super::stream_name;
-use crate::admin::logs::{CarriesOrders, LogRegistry};
-use crate::admin_messages::{log_key, salted};
-use crate::id::{LogRole, Resource};
 use crate::node::ready_file::write_private;
 
 /// One JSON document per line, on every volume.
@@ -190,7 +190,7 @@ mod tests {
     use felix_wire::id::CoreId;
 
     use super::*;
-    use crate::admin_messages::LogOrder;
+    use felix_datapath::admin_messages::LogOrder;
 
     const GOLDEN: &str = include_str!("tests/replica-voters.jsonl");
 

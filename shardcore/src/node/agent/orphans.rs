@@ -6,6 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use felix_datapath::admin::logs::{LogRegistry, variants};
+use felix_datapath::admin_messages::{Owner, Routes, log_key};
+use felix_datapath::id::{LogRole, Resource};
 use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
 use felix_wire::control::{
@@ -16,9 +19,6 @@ use felix_wire::id::{Incarnation, ShardIndex};
 
 use super::routes::SHARDS_MAX;
 use super::stream_name;
-use crate::admin::logs::{LogRegistry, variants};
-use crate::admin_messages::{Owner, Routes, log_key};
-use crate::id::{LogRole, Resource};
 use crate::node::log_names::{LogNames, LogOf};
 
 struct Entry {

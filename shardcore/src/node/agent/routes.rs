@@ -7,6 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::admin::moves::CoreMoves;
+use felix_datapath::admin_messages::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
+use felix_datapath::cluster::{Cluster, ReplicaRoute, TierRoute, TopicSettings};
+use felix_datapath::growth::RouteGrowth;
+use felix_datapath::id::{LogRole, Resource, ShardId, StreamUid};
 use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
 use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
@@ -21,12 +27,6 @@ use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
 use super::memberships::Memberships;
 use super::tenure::{Tenure, is_in_memory};
-use crate::admin::logs::LogRegistry;
-use crate::admin::moves::CoreMoves;
-use crate::admin_messages::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
-use crate::cluster::{Cluster, ReplicaRoute, TierRoute, TopicSettings};
-use crate::growth::RouteGrowth;
-use crate::id::{LogRole, Resource, ShardId, StreamUid};
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
 pub const SHARDS_MAX: u32 = 65_536;

@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::{Owner, Routes, StreamRoute};
+use felix_datapath::id::Resource;
 use felix_runtime::Tick;
 use felix_wire::id::NodeId;
 
 use super::catalog::{FeedReply, Fetch, Kind, Reply};
-use crate::admin_messages::{Owner, Routes, StreamRoute};
-use crate::id::Resource;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum State {

@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
+use felix_datapath::admin_messages::{LogOrder, TransferReport};
 use felix_logstore::id::ShardKey;
 use felix_wire::control::LoadAck;
 use felix_wire::id::CoreId;
@@ -10,8 +12,6 @@ use felix_wire::storage::{VolumeMove, VolumeSample};
 use super::Agent;
 use super::definitions::Definitions;
 use super::memberships::Memberships;
-use crate::admin::logs::{CarriesOrders, LogRegistry};
-use crate::admin_messages::{LogOrder, TransferReport};
 use crate::node::log_names::LogNames;
 use crate::node::volumes::Volumes;
 

@@ -11,7 +11,7 @@ use felix_wire::quic::CongestionControl;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 
-use crate::admin_messages::SlowSubscriber;
+use felix_datapath::projection::stream::subscription::SlowSubscriber;
 
 pub use felix_runtime::mailbox::CORES_MAX;
 

@@ -4,13 +4,13 @@
 
 use std::path::Path;
 
+use felix_datapath::admin_messages::StreamName;
+use felix_datapath::id::LogRole;
 use felix_logstore::commit::ReplicaState;
 use felix_logstore::inspect::{BatchRow, Finding, Report, SegmentRow, ShardRow, SlotRow};
 use serde_json::{Value, json};
 
 use super::{LogOf, Names, kind_name, log_role_name, policy_name, role_name, severity_name, state_name};
-use crate::admin_messages::StreamName;
-use crate::id::LogRole;
 
 /// Renders one JSON object and a newline.
 pub(super) fn render(dir: &Path, (report, names): (&Report, &Names), with_batches: bool) -> String {

@@ -4,12 +4,12 @@
 use std::fmt::Write;
 use std::path::Path;
 
+use felix_datapath::admin_messages::StreamName;
+use felix_datapath::id::LogRole;
 use felix_logstore::commit::ReplicaState;
 use felix_logstore::inspect::{Report, ShardState, What};
 
 use super::{LogOf, Names, Show, kind_name, role_name, severity_name, state_name};
-use crate::admin_messages::StreamName;
-use crate::id::LogRole;
 
 /// Renders the whole report, with newlines.
 pub(super) fn render(

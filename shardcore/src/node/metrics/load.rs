@@ -2,15 +2,15 @@
 
 use std::fmt;
 
+use felix_datapath::count::load::Stage;
+use felix_datapath::count::tenants::SHARED_LABEL;
+use felix_datapath::id::Resource;
 use felix_logstore::engine::Histogram;
 use felix_wire::storage::VolumeSample;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 
-use crate::count::load::Stage;
-use crate::count::tenants::SHARED_LABEL;
-use crate::id::Resource;
 use crate::node::load::{SharedTotals, StreamTotal};
 
 /// The buckets end at 2^23 µs, about 8 s.

@@ -1,9 +1,9 @@
 //! Fits the number of cores and the size of their mailboxes to the CPU quota and the memory limit.
 
+use felix_datapath::turn::core::Mail;
 use felix_runtime::mailbox::MAILBOX_SLOTS;
 
 use crate::node::config::Settings;
-use crate::turn::core::Mail;
 
 /// Mailboxes may take one part in this many of the memory budget.
 const MAILBOX_SHARE: u64 = 32;

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_datapath::projection::compact::{HistoryCleaned, HistoryFilter};
 use felix_logstore::checksum::Epoch;
 use felix_logstore::record::Batch;
 use felix_logstore::segment::compacted::Rewriter;
@@ -13,7 +14,6 @@ use felix_runtime::failpoint;
 use felix_wire::id::Offset;
 
 use super::Archive;
-use crate::projection::compact::{HistoryCleaned, HistoryFilter};
 use crate::tier::bucket::to_document;
 use crate::tier::error::Result;
 use crate::tier::manifest::{Extent, Manifest, replacement_name};

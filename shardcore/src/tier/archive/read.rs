@@ -6,10 +6,10 @@ use std::ops::Range;
 use std::rc::Rc;
 
 use bytes::Bytes;
+use felix_datapath::logs::history::Filter;
 use felix_logstore::record::Batch;
 
 use super::Archive;
-use crate::logs::history::Filter;
 use crate::tier::bucket::from_document;
 use crate::tier::cache::Object;
 use crate::tier::error::{Error, Result};

@@ -5,6 +5,7 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use felix_datapath::logs::history::Filter;
 use felix_logstore::checksum::Epoch;
 use felix_logstore::holes::Holes;
 use felix_logstore::id::Lineage;
@@ -16,7 +17,6 @@ use tokio::time::Instant;
 
 use super::read::decode;
 use super::{APPEND_FOR, Archive, Packed, Source, load, versions};
-use crate::logs::history::Filter;
 use crate::tier::bucket::{Bucket, to_document};
 use crate::tier::cache::Cache;
 use crate::tier::error::{Error, Result};

@@ -1,13 +1,13 @@
 //! The state of atomic commits as of an archive's end. Scope: part of [`Archive`].
 //! Invariants: a snapshot is only a hint; without a usable one, the objects that have commits are replayed.
 
+use felix_datapath::projection::commit::StateCore;
 use felix_logstore::engine::Snapshot;
 use felix_logstore::sidecar::SNAPSHOT_BYTES_MAX;
 use felix_wire::id::Offset;
 use object_store::PutMode;
 
 use super::Archive;
-use crate::projection::commit::StateCore;
 use crate::tier::bucket::{seal, unseal};
 use crate::tier::error::{Error, Result};
 use crate::tier::manifest::{Extent, number_of, sortable};

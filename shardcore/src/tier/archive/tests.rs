@@ -3,6 +3,10 @@ mod compaction;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use felix_datapath::logs::history::Filter;
+use felix_datapath::projection::commit::record::{CommitRecord, StateChange};
+use felix_datapath::projection::commit::{Found, StateCore};
+use felix_datapath::projection::test_log::TestLog;
 use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
 use felix_wire::control::{Backup, Retention, StoreDefinition, StoreInfo};
@@ -14,10 +18,6 @@ use tokio::time::timeout;
 
 use super::read::SEQUENTIAL_BYTES;
 use super::*;
-use crate::logs::history::Filter;
-use crate::projection::commit::record::{CommitRecord, StateChange};
-use crate::projection::commit::{Found, StateCore};
-use crate::projection::test_log::TestLog;
 use crate::tier::config::StoreConfig;
 use crate::tier::uploads::{OBJECT_BYTES, SLOW_AFTER};
 
@@ -515,7 +515,7 @@ fn many_readers_download_each_object_once() {
 fn the_golden_manifest_of_a_compacted_history_is_read_whole() {
     let golden = include_str!("../../../tests/golden/compacted-manifest.json").trim_end();
     let manifest: crate::tier::manifest::Manifest = serde_json::from_str(golden).unwrap();
-    let history = crate::projection::compact::HistoryCleaned::from(manifest.cleaned.unwrap());
+    let history = felix_datapath::projection::compact::HistoryCleaned::from(manifest.cleaned.unwrap());
     assert_eq!((manifest.rewritten, history.overdue_end.0, history.cleaned.tombstone_end.0), (7, 6, 5));
     assert_eq!(serde_json::to_string(&manifest).unwrap(), golden);
 }

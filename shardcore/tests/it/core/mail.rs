@@ -3,21 +3,20 @@
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
+use felix_datapath::admin_messages::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
+use felix_datapath::count::counters::Counter;
+use felix_datapath::count::tenants::TenantCount;
+use felix_datapath::fixtures::cores::{bare_core, conn_key, granted};
+use felix_datapath::id::{Resource, ShardId, StreamUid, SubToken};
+use felix_datapath::route::Place;
+use felix_datapath::session::Publish;
+use felix_datapath::shard::mail::{Ids, ShardInput, Start, ToShard};
+use felix_datapath::turn::core::{Core, Mail};
 use felix_runtime::clock::Tick;
 use felix_runtime::quic::{ConnKey, Dir, Side, StreamId};
 use felix_wire::client::Records;
 use felix_wire::id::{CoreId, Generation, Incarnation, ShardIndex};
 use felix_wire::routing::KeyMapping;
-
-use felix_shardcore::count::counters::Counter;
-use felix_shardcore::count::tenants::TenantCount;
-use felix_shardcore::fixtures::cores::{bare_core, conn_key, granted};
-use felix_shardcore::id::{Resource, ShardId, StreamUid, SubToken};
-use felix_shardcore::route::Place;
-use felix_shardcore::session::Publish;
-use felix_shardcore::shard::mail::{Ids, ShardInput, Start, ToShard};
-use felix_shardcore::snapshot::{CoreLimits, FromCore, Owner, Routes, StreamName, StreamRoute, ToCore};
-use felix_shardcore::turn::core::{Core, Mail};
 
 /// Cores of one broker and their mail, delivered in order.
 struct Node {

@@ -19,7 +19,6 @@ use crate::count::counters::Counter;
 use crate::id::ShardId;
 use crate::kafka::calls::Caller;
 use crate::kafka::{Action, CallToken, Cx, Name, Outcome};
-use crate::logging::log;
 use crate::projection::cache::Condition;
 use crate::route::Place;
 use crate::shard::request::{Reply, Request};
@@ -223,7 +222,7 @@ impl Slot {
                 self.versions[document as usize] = version;
                 self.group.restore(document, &value, cx.core.env.now).map_err(|error| {
                     // Treating it as empty would reset the group's offsets.
-                    log!(ERROR, key = ?self.keys[document as usize], %error, "cannot read a stored Kafka group");
+                    tracing::error!(key = ?self.keys[document as usize], %error, "cannot read a stored Kafka group");
                     ResponseError::UnknownServerError
                 })?;
             }

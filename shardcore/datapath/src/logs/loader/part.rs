@@ -5,7 +5,6 @@
 use felix_logstore::engine::Snapshot;
 use felix_wire::id::Offset;
 
-use crate::logging::log;
 use crate::logs::{LogAt, Logs, PageFor};
 use crate::projection::snapshot::{Keyed, Restoring};
 
@@ -35,7 +34,7 @@ impl Part<'_> {
         let Some((snapshot, stored)) = usable.zip(logs.log(self.at)) else { return Restored::Unusable };
         let restoring = Restoring { start, reflected: snapshot.end..snapshot.reach, holes: stored.holes() };
         if let Err(fault) = projection.restore_part(&snapshot.body, &restoring) {
-            log!(in "shard::keyed", INFO, %fault, key = %stored.key(), "a snapshot does not fit its log; replaying the log");
+            tracing::info!(%fault, key = %stored.key(), "a snapshot does not fit its log; replaying the log");
             return Restored::Unusable;
         }
         if let Some(next) = snapshot.next {

@@ -15,7 +15,6 @@ use felix_wire::id::{NodeId, Offset};
 use super::{Exchange, RepairEvent, Repairs};
 use crate::count::counters::Counter;
 use crate::env::Env;
-use crate::logging::log;
 use crate::logs::replica_disk::{TermSearch, to_stored};
 use crate::logs::{LogAt, Logs, PageLoss, PageReader, ParkedRead};
 use crate::replication::{ReplicaLog, Replicas};
@@ -292,8 +291,8 @@ impl Replicas {
         if records > 0 {
             replica.lost_records += records;
             env.counters.add(Counter::LogLostRecords, records);
-            log!(
-                in "host::repair::borrow", ERROR, shard = replica.name(), log, %from, %until, records,
+            tracing::error!(
+                shard = replica.name(), log, %from, %until, records,
                 "records are damaged on every replica, and are now a gap"
             );
             self.wake(slot);

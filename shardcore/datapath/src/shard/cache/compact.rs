@@ -8,13 +8,11 @@ use felix_wire::id::Offset;
 
 use super::CacheShard;
 use crate::id::LogRole;
-use crate::logging::log;
-use crate::logs::PageReader;
+use crate::logs::{PageLoss, PageReader};
 use crate::projection::cache::compact::{CompactStep, LogShape};
 use crate::projection::counter::CounterStep;
 use crate::shard::ShardCx;
 use crate::shard::log::compact::{COPY_BATCH_BYTES, CompactionMetrics, CompactionProgress, LOG_BYTES_MIN};
-use crate::shard::mail::PageLoss;
 
 /// Log bytes per record in addition to its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
@@ -81,7 +79,7 @@ impl CacheShard {
             Err(PageLoss::TooOld(start)) => return self.cache.copies_put_off(*start),
             Err(PageLoss::Repairing) => return self.cache.copies_put_off(from),
             Err(PageLoss::Damaged { .. } | PageLoss::Unreadable | PageLoss::Offline) => {
-                log!(ERROR, %from, "cannot read a cache log; its compaction has stopped");
+                tracing::error!(%from, "cannot read a cache log; its compaction has stopped");
                 return self.cache.compaction_failed();
             }
         };
@@ -92,7 +90,7 @@ impl CacheShard {
         let copies = match self.cache.compact_page(batches, end, cx.unix_ms) {
             Ok(copies) => copies,
             Err(error) => {
-                log!(ERROR, %error, "compaction of a cache log has stopped");
+                tracing::error!(%error, "compaction of a cache log has stopped");
                 return;
             }
         };

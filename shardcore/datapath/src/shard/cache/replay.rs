@@ -12,11 +12,10 @@ use felix_logstore::record::Batch;
 use super::{CacheShard, ShardLog};
 use crate::id::LogRole;
 use crate::logs::loader::{Part, Restored};
-use crate::logs::{PageFor, PageReader};
+use crate::logs::{PageFor, PageLoss, PageReader};
 use crate::projection::snapshot::Keyed;
 use crate::shard::ShardCx;
 use crate::shard::keyed::Savable;
-use crate::shard::mail::PageLoss;
 
 /// Bytes of batches applied in one step.
 const STEP_BYTES: usize = 512 << 10;

@@ -17,14 +17,14 @@ use felix_wire::id::Offset;
 
 use super::CacheShard;
 use crate::id::Recipient;
-use crate::logs::PageReader;
+use crate::logs::{PageLoss, PageReader};
 use crate::projection::cache::event::KeyEvent;
 use crate::projection::cache::interest::Interest;
 use crate::projection::cache::watch::{Next, Started, WatchFrom, WatchId, WatchLimits, WatchRefused};
 use crate::projection::hash::HashState;
 use crate::projection::record::BadRecord;
 use crate::shard::ShardCx;
-use crate::shard::mail::{Ending, PageLoss, ShardOutput};
+use crate::shard::mail::{Ending, ShardOutput};
 
 /// The limits of a watch's queue while the core has enough memory.
 pub const QUEUE_LIMITS: WatchLimits = WatchLimits { events_max: 1_024, bytes_max: 256 << 10 };
@@ -60,9 +60,6 @@ pub enum WatchReply {
     /// The last message of the watch.
     Ended(WatchEnd),
 }
-
-#[doc(hidden)]
-pub use WatchReply as WatchTold;
 
 /// Why a watch was refused.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -15,7 +15,6 @@ use felix_wire::limits::{GROUP_POLL_RECORDS_MAX, READ_ANSWER_BYTES_MAX};
 use super::GroupShard;
 use super::ahead::Plan;
 use super::blocked::{Blocked, Cached};
-use crate::logging::log;
 use crate::logs::cursor::{Cursor, Page, PageLoss};
 use crate::logs::{Logs, PageReader};
 use crate::projection::commit::record::event_of;
@@ -376,7 +375,7 @@ impl GroupShard {
         let group = self.polls.get(&poll).map(|open| open.group.clone());
         group.iter().for_each(|group| self.failed_reads.succeeded(group));
         for offset in fetching.which(&Found::Dead) {
-            log!(ERROR, %offset, group = group.as_deref(), "dead-lettered a damaged record");
+            tracing::error!(%offset, group = group.as_deref(), "dead-lettered a damaged record");
             if let Some(group) = &group {
                 // If the list is full, the record stays unfinished and is tried again.
                 let _ = self.groups.dead_letter(group, offset, DAMAGED, cx.now, &mut self.outputs);
@@ -395,7 +394,7 @@ impl GroupShard {
                  read it with a subscription, or run `felix group dead redrive` and `felix group poll`",
                 open.record_bytes_max
             );
-            log!(WARN, group = &*open.group, "{why}");
+            tracing::warn!(group = &*open.group, "{why}");
             let refused =
                 match self.groups.dead_letter(&open.group, offset, TOO_LARGE, cx.now, &mut self.outputs) {
                     Ok(()) => RequestRefused::Limit(why.into()),

@@ -16,10 +16,6 @@ use crate::id::LogRole;
 use crate::projection::cache::compact::{LogShape, may_have};
 use crate::shard::ShardCx;
 
-// Released names.
-#[doc(hidden)]
-pub use {CompactionMetrics as ShortenFigures, CompactionProgress as Shortened};
-
 /// A log up to this many bytes is not compacted.
 pub const LOG_BYTES_MIN: u64 = 1 << 20;
 /// A segment is sized to one part in this many of the log's live bytes, so that each removal is small.

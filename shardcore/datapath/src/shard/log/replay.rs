@@ -11,7 +11,6 @@ use felix_wire::id::Offset;
 
 use super::{Committed, ShardLog};
 use crate::id::LogRole;
-use crate::logging::log;
 use crate::logs::cursor::{Page, PageLoss};
 use crate::logs::loader::{Loader, OnDamage, PAGE_BYTES, Restored};
 use crate::logs::{PageReader, REPAIR_HINT};
@@ -64,8 +63,8 @@ impl ShardLog {
     /// Takes the machine out of service.
     pub fn break_down(&mut self, why: String) {
         match self.role {
-            LogRole::Groups => log!(ERROR, why, "cannot serve a shard's consumer groups"),
-            _ => log!(ERROR, why, "cannot serve a cache shard"),
+            LogRole::Groups => tracing::error!(why, "cannot serve a shard's consumer groups"),
+            _ => tracing::error!(why, "cannot serve a cache shard"),
         }
         self.broken.get_or_insert(why.into());
     }
@@ -92,7 +91,7 @@ impl ShardLog {
             }
             Some(Page::Failed(_)) => {
                 let pause = self.loader.pause();
-                log!(ERROR, ?pause, log = self.role.word(), "cannot read a shard's log; retrying");
+                tracing::error!(?pause, log = self.role.word(), "cannot read a shard's log; retrying");
             }
             _ => {}
         }

@@ -30,10 +30,6 @@ use crate::id::{Requester, StreamUid};
 use crate::shard::request::{Reply, RequestRefused};
 use roster::{Roster, RosterReply};
 
-// Released names.
-#[doc(hidden)]
-pub use MemberReply as LeaseAnswer;
-
 /// The most members in one group.
 pub const MEMBERS_MAX: usize = 256;
 /// The most groups with members on one core.

@@ -11,7 +11,6 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use super::Producers;
-use crate::logging::log;
 use crate::projection::producer::ProducerCore;
 use crate::shard::group::GroupShard;
 use crate::shard::saved_ids::PATIENCE;
@@ -137,8 +136,8 @@ impl Shard {
         if bytes > bytes_max {
             self.producers.forget_removed(|core| core.shrink_below(start, bytes_max));
             if !std::mem::replace(&mut self.producers.removed.has_warned, true) {
-                log!(
-                    WARN, shard = ?self.instance.id,
+                tracing::warn!(
+                    shard = ?self.instance.id,
                     "a shard forgot its oldest removed batches, so a late retry may be stored again; raise key_memory_percent"
                 );
             }

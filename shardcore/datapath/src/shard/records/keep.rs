@@ -16,7 +16,6 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use super::Requests;
-use crate::logging::log;
 use crate::logs::cursor::{Cursor, Page, PageLoss};
 use crate::logs::{Logs, PageReader};
 use crate::projection::commit::kept::{KeptRecord, Oldest};
@@ -122,7 +121,7 @@ impl Shard {
         if cx.now >= keeper.load_at {
             keeper.load_at = cx.now + RELOAD_AFTER;
             if state.has_failed() {
-                log!(WARN, shard = ?self.instance.id, "retention waits, because the commit state is unreadable or exceeds its memory budget");
+                tracing::warn!(shard = ?self.instance.id, "retention waits, because the commit state is unreadable or exceeds its memory budget");
             }
             let held = self.readable(cx);
             if self.requests.as_mut().is_some_and(|requests| requests.state.load(held, cx.now)) {

@@ -18,7 +18,6 @@ use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
 
 use super::Step;
-use crate::logging::log;
 use crate::logs::Logs;
 use crate::logs::cursor::{Page, PageLoss};
 use crate::logs::loader::{Loader, OnDamage, Part, Restored, Status};
@@ -148,8 +147,7 @@ impl ShardState {
         let restored = part.restore(&mut **core, start, logs);
         if restored == Restored::Unusable {
             if is_offloaded {
-                log!(
-                    WARN,
+                tracing::warn!(
                     "a tiered shard has no usable snapshot of its commit state; replaying its whole history"
                 );
             }
@@ -243,7 +241,7 @@ impl ShardState {
     }
 
     fn refuse(&mut self, why: RequestRefused) {
-        log!(ERROR, ?why, "cannot serve a shard's commit state");
+        tracing::error!(?why, "cannot serve a shard's commit state");
         self.loader.break_down(why);
     }
 }

@@ -7,7 +7,7 @@ use felix_wire::id::Offset;
 
 use super::{Reading, Step, What};
 use crate::id::Requester;
-use crate::shard::mail::PageLoss;
+use crate::logs::PageLoss;
 use crate::shard::request::{Reply, Stats, StreamRequest};
 use crate::shard::{Shard, ShardCx};
 

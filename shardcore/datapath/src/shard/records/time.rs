@@ -11,10 +11,9 @@ use felix_logstore::record::{Batch, BatchKind};
 use felix_wire::id::Offset;
 
 use super::Step;
-use crate::logs::LogAt;
 use crate::logs::history::Filter;
+use crate::logs::{LogAt, PageLoss};
 use crate::shard::ShardCx;
-use crate::shard::mail::PageLoss;
 use crate::shard::request::Reply;
 
 /// A binary search of the log by append time.

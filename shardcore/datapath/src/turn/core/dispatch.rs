@@ -8,7 +8,6 @@ use super::Core;
 use crate::admin_messages::{FromCore, LogOrder, ToCore};
 use crate::count::counters::Counter;
 use crate::kafka::{CallToken, Outcome};
-use crate::logging::log;
 use crate::session::Action;
 use crate::shard::mail::{FromShard, ShardOutput};
 use crate::turn::context::{Context, Datagram, Mail};
@@ -67,8 +66,7 @@ impl Core {
                     && env.routes.cluster.replicas.is_empty()
                     && !routes.cluster.replicas.is_empty()
                 {
-                    log!(
-                        ERROR,
+                    tracing::error!(
                         "this broker holds replicas but cannot replicate; set peer_cert, peer_key and peer_ca"
                     );
                 }
@@ -112,12 +110,12 @@ impl Core {
             ToCore::Measure => self.measure(),
             ToCore::Tls(tls) => {
                 if let Err(error) = clients.quic().set_server_tls(&tls) {
-                    log!(ERROR, %error, "cannot use the new certificate; keeping the old one");
+                    tracing::error!(%error, "cannot use the new certificate; keeping the old one");
                 }
             }
             ToCore::PeerTls(tls) => {
                 if let Some(Err(error)) = peers.as_mut().map(|peers| peers.set_tls(tls)) {
-                    log!(ERROR, %error, "cannot use the new peer certificate; keeping the old one");
+                    tracing::error!(%error, "cannot use the new peer certificate; keeping the old one");
                 }
             }
             ToCore::Drain => self.begin_drain(),

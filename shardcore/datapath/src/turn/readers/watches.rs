@@ -14,7 +14,7 @@ use super::{Outlet, RESET_LAGGED, Readers, WATCH_BIT, Wrote, encode};
 use crate::count::counters::Counter;
 use crate::env::Env;
 use crate::id::{Resource, SubToken};
-use crate::logging::log;
+use crate::logs::PageLoss;
 use crate::projection::cache::delivery::{Delivery, PULL_BYTES};
 use crate::projection::cache::versions::Versions;
 use crate::projection::cache::watch::{Started, WatchFrom, WatchRefused};
@@ -22,7 +22,7 @@ use crate::session::WatchAction;
 use crate::session::refusal::Refusal;
 use crate::session::replies::ReplyTo;
 use crate::shard::cache::watch::{WatchEnd, WatchNo, WatchReply, WatchRequest};
-use crate::shard::mail::{Ending, PageLoss, ShardInput};
+use crate::shard::mail::{Ending, ShardInput};
 use crate::turn::context::Context;
 
 /// The minimum bytes that a watch may request at once.
@@ -224,7 +224,7 @@ impl Readers {
             }
             WatchEnd::Lost(loss) => outlet.loss_frame(loss),
             WatchEnd::Unreadable(error) => {
-                log!(ERROR, %error, "cannot deliver a cache record to a watch");
+                tracing::error!(%error, "cannot deliver a cache record to a watch");
                 outlet.loss_frame(PageLoss::Unreadable)
             }
             WatchEnd::Shard(Ending::Deleted) => {

@@ -36,13 +36,13 @@ use felix_wire::id::{CoreId, Generation, Incarnation, RequestId};
 use felix_wire::routing::KeyMapping;
 
 use crate::cost::counted;
+use felix_datapath::admin_messages::{
+    CoreLimits, FromCore, Keys, Owner, Routes, StreamName, StreamRoute, TenantKeys, ToCore,
+};
 use felix_datapath::count::counters::{CoreCounters, Counter};
 use felix_datapath::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 use felix_datapath::id::{Resource, StreamUid};
 use felix_datapath::session::{CLOSE_AUTH, CLOSE_PROTOCOL, STREAMS_FIRST};
-use felix_datapath::snapshot::{
-    CoreLimits, FromCore, Keys, Owner, Routes, StreamName, StreamRoute, TenantKeys, ToCore,
-};
 use felix_datapath::turn::core::{Core, CoreParts, Datagram};
 
 const MS: Duration = Duration::from_millis(1);

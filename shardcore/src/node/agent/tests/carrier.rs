@@ -9,6 +9,8 @@ use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::admin_messages::{Keys, Owner, Routes, ToCore};
 use felix_runtime::Clock;
 use felix_runtime::mailbox::{CoreReceiver, channel_to_core};
 use felix_runtime::waker::CoreWaker;
@@ -18,8 +20,6 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::admin::logs::LogRegistry;
-use crate::admin_messages::{Keys, Owner, Routes, ToCore};
 use crate::node::agent::{Agent, AgentSettings, ControlPlane, Credential};
 use crate::node::links::Links;
 use crate::node::status::NodeStatus;

@@ -3,6 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
+use felix_datapath::admin_messages::{LogOrder, Owner, RecoveredVolume, Routes};
+use felix_datapath::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use felix_logstore::id::Run;
 use felix_replica::ReplicaId;
 use felix_runtime::Tick;
@@ -11,9 +14,6 @@ use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::routes::{TestRouter, node, route};
 use super::*;
-use crate::admin::logs::{CarriesOrders, LogRegistry};
-use crate::admin_messages::{LogOrder, Owner, RecoveredVolume, Routes};
-use crate::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use crate::node::agent::catalog::Reply;
 use crate::node::agent::reports::Reporter;
 

@@ -1,6 +1,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::admin::logs::LogRegistry;
+use felix_datapath::admin_messages::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
+use felix_datapath::id::LogRole;
 use felix_logstore::id::Run;
 use felix_runtime::Tick;
 use felix_wire::control::{
@@ -10,9 +13,6 @@ use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 
 use super::*;
-use crate::admin::logs::LogRegistry;
-use crate::admin_messages::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
-use crate::id::LogRole;
 use crate::node::agent::catalog::{Catalog, FeedReply, Reply};
 use crate::node::agent::routes::RouteMaker;
 

@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use felix_datapath::host::tier::Compaction;
+use felix_datapath::projection::compact::{History, Rules};
 use felix_logstore::checksum::Epoch;
 use felix_logstore::id::Lineage;
 use felix_logstore::record::{BatchHead, Encoder};
@@ -11,8 +13,6 @@ use felix_wire::id::Generation;
 use tokio::sync::Semaphore;
 
 use super::*;
-use crate::host::tier::Compaction;
-use crate::projection::compact::{History, Rules};
 use crate::tier::compaction::Compactor;
 
 const STORED: u64 = 400;

@@ -1,18 +1,18 @@
 //! Durable cache shards, as another core sees them.
 
 use bytes::Bytes;
+use felix_datapath::count::counters::Counter;
+use felix_datapath::id::RequestToken;
+use felix_datapath::logs::NumberRefusal;
+use felix_datapath::projection::cache::Condition;
+use felix_datapath::route::Place;
+use felix_datapath::shard::mail::Served;
+use felix_datapath::shard::request::{
+    KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused,
+};
 use felix_wire::id::{ProducerId, Sequence};
 
 use super::*;
-use felix_shardcore::count::counters::Counter;
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::cache::Condition;
-use felix_shardcore::route::Place;
-use felix_shardcore::shard::mail::Served;
-use felix_shardcore::shard::request::{
-    KeysPage, KeysPlace, KeysRequest, ListedKey, Reply, Request, RequestRefused,
-};
-use felix_shardcore::store::NumberRefusal;
 
 pub(super) const CACHE: ShardId = ShardId { stream: StreamUid(77), shard: ShardIndex(0) };
 
@@ -374,7 +374,7 @@ fn what_expires_stays_away_after_a_restart_and_bad_requests_say_why() {
     let Reply::Refused(RequestRefused::Invalid(why)) = call(&mut broker, add(1)) else { panic!() };
     assert!(why.contains("64 bits"), "{why}");
     assert_eq!(call(&mut broker, add(i64::MIN)), Reply::Sum(Some(-1)));
-    let huge = vec![0; felix_shardcore::projection::cache::VALUE_BYTES_MAX + 1];
+    let huge = vec![0; felix_datapath::projection::cache::VALUE_BYTES_MAX + 1];
     assert!(matches!(call(&mut broker, put(2, &huge)), Reply::Refused(RequestRefused::Limit(_))));
     let mut broker = restart(broker, Fsync::OnCommit);
     assert_eq!(value(&mut broker, 1), Some(b"v".to_vec()));
@@ -601,8 +601,8 @@ fn immediate_and_queued_gets_are_admitted_alike() {
     use felix_wire::client::{KeyRequest, KeyWhat};
 
     let served = |broker: &mut TestBroker| {
-        let place = felix_shardcore::fixtures::cores::granted(Place {
-            routed_by: felix_shardcore::growth::ANY_COUNT,
+        let place = felix_datapath::fixtures::cores::granted(Place {
+            routed_by: felix_datapath::growth::ANY_COUNT,
             shard: CACHE,
             core: CoreId(0),
             generation: Generation(1),

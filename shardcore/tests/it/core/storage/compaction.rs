@@ -1,11 +1,12 @@
 //! Compaction of cache, counter and group logs under writes, kills and power losses.
 
+use felix_datapath::count::counters::Counter;
+use felix_datapath::projection::cache::Condition;
+use felix_datapath::projection::group::Seek;
+use felix_datapath::shard::request::{GroupWhat, Reply, Request, RequestRefused};
+
 use super::caches::{call, delete, get, key, put, send, serve, take_replies};
 use super::*;
-use felix_shardcore::count::counters::Counter;
-use felix_shardcore::projection::cache::Condition;
-use felix_shardcore::projection::group::Seek;
-use felix_shardcore::shard::request::{GroupWhat, Reply, Request, RequestRefused};
 
 const KEYS: usize = 100;
 const KIB: u64 = 1 << 10;

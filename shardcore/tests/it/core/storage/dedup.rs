@@ -2,12 +2,12 @@
 
 use std::num::NonZeroU64;
 
-use felix_shardcore::count::counters::Counter;
-use felix_shardcore::projection::cache::Condition;
-use felix_shardcore::projection::cache::receipts::WRITERS_MAX;
-use felix_shardcore::projection::dedup::{Fingerprint, ID_BYTES};
-use felix_shardcore::shard::mail::Ids;
-use felix_shardcore::shard::request::{OnceBy, Reply, Request, RequestRefused};
+use felix_datapath::count::counters::Counter;
+use felix_datapath::projection::cache::Condition;
+use felix_datapath::projection::cache::receipts::WRITERS_MAX;
+use felix_datapath::projection::dedup::{Fingerprint, ID_BYTES};
+use felix_datapath::shard::mail::Ids;
+use felix_datapath::shard::request::{OnceBy, Reply, Request, RequestRefused};
 use felix_wire::client::{Entry, Headers, RecordsBuilder, WriteTag};
 
 use super::caches::{call, delete, get, key, open, put, restart, send, take_replies};

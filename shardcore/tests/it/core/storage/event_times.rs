@@ -1,10 +1,10 @@
 //! Searches by event time, compared with a list of every record's time.
 
+use felix_datapath::shard::request::{Reply, RequestRefused, StreamRequest};
 use felix_wire::client::Entry;
 
 use super::streams::{call, commit};
 use super::*;
-use felix_shardcore::shard::request::{Reply, RequestRefused, StreamRequest};
 
 const POLICY: Fsync = Fsync::OnCommit;
 const APPENDED_MS: u64 = 5_000;

@@ -2,6 +2,13 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use felix_datapath::access::Principal;
+use felix_datapath::count::counters::Counter;
+use felix_datapath::id::RequestToken;
+use felix_datapath::projection::group::{
+    ConnectionId, Fence, GRACE_MAX, GroupInfo, GroupRefused, Nack, Report, Seek,
+};
+use felix_datapath::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 use felix_wire::client::group::claims::{ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate};
 use felix_wire::compression::{Codec, Compressed};
 use felix_wire::control::{Grants, Permission};
@@ -9,13 +16,6 @@ use felix_wire::id::{HolderId, LeaseId};
 use felix_wire::limits::GROUP_LIST_MAX;
 
 use super::*;
-use felix_shardcore::access::Principal;
-use felix_shardcore::count::counters::Counter;
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::group::{
-    ConnectionId, Fence, GRACE_MAX, GroupInfo, GroupRefused, Nack, Report, Seek,
-};
-use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
 

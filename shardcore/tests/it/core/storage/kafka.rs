@@ -8,6 +8,8 @@ mod order;
 mod records;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use felix_datapath::cluster::{Broker, Cluster};
+use felix_datapath::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 use felix_runtime::tcp::{Flow, Streams, TcpEvent, TcpKey};
 use felix_wire::control::{KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE};
 use felix_wire::id::NodeId;
@@ -16,8 +18,6 @@ use felix_wire::kafka::{APIS, ResponseError, StrBytes};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 
 use super::*;
-use felix_shardcore::cluster::{Broker, Cluster};
-use felix_shardcore::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
 
 const ALL: &[&str] = &["stream.publish", "stream.subscribe", "stream.manage"];
 /// The broker's clocks start at 1 s.

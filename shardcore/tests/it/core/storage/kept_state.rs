@@ -2,9 +2,9 @@
 
 use std::ops::Range;
 
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::commit::record::StateChange;
-use felix_shardcore::shard::request::{Reply, Request, StreamRequest};
+use felix_datapath::id::RequestToken;
+use felix_datapath::projection::commit::record::StateChange;
+use felix_datapath::shard::request::{Reply, Request, StreamRequest};
 
 use super::streams::{call, commit, put, state};
 use super::*;

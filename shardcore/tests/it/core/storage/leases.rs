@@ -1,16 +1,16 @@
 //! Group membership on the core that leads a stream's shard 0, as another core sees it, and the effect of leases on
 //! polls.
 
+use felix_datapath::id::RequestToken;
+use felix_datapath::projection::group::{Fence, GroupRefused, Nack};
+use felix_datapath::shard::membership::{
+    Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, LeasesView, MemberName,
+};
+use felix_datapath::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 use felix_wire::id::LeaseId;
 
 use super::groups::{broker, poll, poll_from, take_replies};
 use super::*;
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::group::{Fence, GroupRefused, Nack};
-use felix_shardcore::shard::membership::{
-    Heartbeat, Join, LeaseRefused, LeaseRequest, LeaseWhat, LeasesView, MemberName,
-};
-use felix_shardcore::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 
 const MS: Duration = Duration::from_millis(1);
 const TERM: Duration = Duration::from_secs(2);

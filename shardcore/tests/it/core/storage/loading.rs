@@ -1,11 +1,11 @@
 //! What a core reads after a restart, and when it reports ready.
 
+use felix_datapath::shard::request::{Reply, Request, StreamRequest};
 use felix_runtime::file::DiskPath;
 use felix_runtime::sim::DiskImage;
 
 use super::streams::{call, commit, is, put, state};
 use super::*;
-use felix_shardcore::shard::request::{Reply, Request, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 /// Long enough for a due snapshot to be written.

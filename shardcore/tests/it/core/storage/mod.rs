@@ -23,6 +23,20 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_datapath::admin_messages::{
+    CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
+};
+use felix_datapath::fixtures::cores::bare_core;
+use felix_datapath::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
+use felix_datapath::logs::{
+    LogSource, NotWritten, NumberRefusal, PageLoss, RebuildRate, StoreSettings, VolumeStart,
+};
+use felix_datapath::projection::producer::ProducerIds;
+use felix_datapath::session::refusal::Refusal;
+use felix_datapath::shard::mail::{
+    Bounce, Job, QueuePosition, Reader, ShardInput, ShardOutput, Start, ToShard, UnknownOutcome,
+};
+use felix_datapath::turn::core::{Core, Mail};
 use felix_logstore::driver::Driver;
 use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Fsync, Run, ShardKey};
@@ -36,19 +50,6 @@ use felix_wire::client::{Records, TrimState};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{CoreId, Generation, Incarnation, Offset, ProducerId, Sequence, ShardIndex};
 use felix_wire::routing::KeyMapping;
-
-use felix_shardcore::fixtures::cores::bare_core;
-use felix_shardcore::id::{JobToken, LogRole, Resource, ShardId, StreamUid, SubToken};
-use felix_shardcore::projection::producer::ProducerIds;
-use felix_shardcore::session::refusal::Refusal;
-use felix_shardcore::shard::mail::{
-    Bounce, Job, PageLoss, QueuePosition, Reader, ShardInput, ShardOutput, Start, ToShard, UnknownOutcome,
-};
-use felix_shardcore::snapshot::{
-    CoreLimits, FromCore, KafkaLimits, LogOrder, Owner, Routes, StreamName, StreamRoute, ToCore,
-};
-use felix_shardcore::store::{LogSource, NotWritten, NumberRefusal, RebuildRate, StoreSettings, VolumeStart};
-use felix_shardcore::turn::core::{Core, Mail};
 
 const CORES: u16 = 3;
 /// The core that the test plays.

@@ -2,11 +2,11 @@
 //! shards.
 
 use bytes::Bytes;
+use felix_datapath::projection::cache::Condition;
+use felix_datapath::shard::request::{Reply, Request};
 
 use super::caches::{cache_route, call, open};
 use super::*;
-use felix_shardcore::projection::cache::Condition;
-use felix_shardcore::shard::request::{Reply, Request};
 
 /// Orders the first core to release a shard's `logs` logs while its disk is slow, then makes it the leader again before
 /// it has finished.

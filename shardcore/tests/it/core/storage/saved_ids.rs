@@ -1,9 +1,9 @@
 //! Deduplication ids whose records have left the log.
 
-use felix_shardcore::count::counters::Counter;
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::shard::mail::Ids;
-use felix_shardcore::shard::request::{Reply, Request, StreamRequest};
+use felix_datapath::count::counters::Counter;
+use felix_datapath::id::RequestToken;
+use felix_datapath::shard::mail::Ids;
+use felix_datapath::shard::request::{Reply, Request, StreamRequest};
 use felix_wire::client::{Entry, Headers, RecordsBuilder};
 
 use super::dedup::{limit_ids, publish};

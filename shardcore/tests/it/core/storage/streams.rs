@@ -1,11 +1,11 @@
 //! Requests about the records of a durable shard, as another core sends them.
 
 use bytes::Bytes;
+use felix_datapath::id::RequestToken;
+use felix_datapath::projection::commit::record::{CommitRecord, StateChange};
+use felix_datapath::shard::request::{ExclusiveWriter, Reply, Request, RequestRefused, StreamRequest};
 
 use super::*;
-use felix_shardcore::id::RequestToken;
-use felix_shardcore::projection::commit::record::{CommitRecord, StateChange};
-use felix_shardcore::shard::request::{ExclusiveWriter, Reply, Request, RequestRefused, StreamRequest};
 
 const MS: Duration = Duration::from_millis(1);
 

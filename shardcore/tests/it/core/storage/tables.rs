@@ -1,7 +1,7 @@
 //! What the passes over a compacted stream read and write.
 
-use felix_shardcore::cluster::TopicSettings;
-use felix_shardcore::count::counters::Counter;
+use felix_datapath::cluster::TopicSettings;
+use felix_datapath::count::counters::Counter;
 use felix_wire::client::{Entry, RecordsBuilder};
 use felix_wire::control::{Cleanup, CleanupPolicy};
 

@@ -1,13 +1,13 @@
 //! Watches on a durable cache shard, as another core sees them.
 
 use bytes::Bytes;
+use felix_datapath::projection::cache::interest::Interest;
+use felix_datapath::projection::cache::watch::{Started, WatchFrom, WatchRefused};
+use felix_datapath::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchReply, WatchRequest};
+use felix_datapath::shard::mail::Ending;
 
 use super::caches::{CACHE, call, delete, open, put, restart, send, serve};
 use super::*;
-use felix_shardcore::projection::cache::interest::Interest;
-use felix_shardcore::projection::cache::watch::{Started, WatchFrom, WatchRefused};
-use felix_shardcore::shard::cache::watch::{QUEUE_LIMITS, WatchEnd, WatchNo, WatchReply, WatchRequest};
-use felix_shardcore::shard::mail::Ending;
 
 const ALL: &[u8] = b"";
 

@@ -1,6 +1,6 @@
 //! The configs that decide which batches a topic takes, and which times its records have.
 
-use felix_shardcore::cluster::TopicSettings;
+use felix_datapath::cluster::TopicSettings;
 use felix_wire::client::{Entry, Headers};
 use felix_wire::control::CleanupPolicy;
 use felix_wire::kafka::BatchWriter;

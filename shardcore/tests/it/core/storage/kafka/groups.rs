@@ -1,8 +1,9 @@
 //! Consumer groups.
 
+use felix_datapath::projection::cache::Condition;
+use felix_datapath::shard::request::{self, Reply};
+
 use super::*;
-use felix_shardcore::projection::cache::Condition;
-use felix_shardcore::shard::request::{self, Reply};
 
 pub fn join(member: &str, topics: &[&str]) -> JoinGroupRequest {
     let mut metadata = [[0, 0].as_slice(), &(topics.len() as u32).to_be_bytes()].concat();

@@ -1,6 +1,6 @@
 //! The order of a producer without idempotence, while its shard is busy or unavailable.
 
-use felix_shardcore::growth::RouteGrowth;
+use felix_datapath::growth::RouteGrowth;
 use felix_wire::control::{Growth, GrowthState};
 use kafka_protocol::records::RecordBatchDecoder;
 

@@ -1,11 +1,11 @@
 //! Produce, Fetch and ListOffsets.
 
+use felix_datapath::count::counters::Counter;
 use felix_wire::client::Entry;
 use felix_wire::kafka::BatchWriter;
 use kafka_protocol::records::RecordBatchDecoder;
 
 use super::*;
-use felix_shardcore::count::counters::Counter;
 
 /// A batch whose records have the timestamps 10, 11 and so on. `producer` is an id, an epoch and a sequence.
 pub fn batch(values: &[&[u8]], producer: Option<(i64, i16, i32)>) -> Bytes {
