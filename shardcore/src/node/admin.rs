@@ -10,6 +10,7 @@ use std::time::Duration;
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin_messages::{FromCore, ToCore};
 use felix_datapath::count::load::CoreSample;
+use felix_datapath::logs::VolumeStart;
 use felix_runtime::mailbox::AsyncReceiver;
 use felix_runtime::{Clock, Tick};
 use felix_wire::input::systemd;
@@ -77,6 +78,8 @@ pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub links: Links,
     pub tier: TierLink,
     pub logs: LogRegistry,
+    /// What each core needs to open its store, from the end of recovery until the agent's gate opens.
+    pub volume_starts: Option<Vec<Vec<VolumeStart>>>,
     pub scrub: ScrubFile,
     pub from_cores: AsyncReceiver<FromCore>,
     pub tenants: SharedTenants,
@@ -118,6 +121,9 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             self.publish_times(now);
             if self.shutdown.step() < Step::Stop {
                 self.agent.start_calls(&self.logs);
+                if let Some(starts) = self.volume_starts.take_if(|_| self.agent.is_gate_open()) {
+                    self.links.volumes(starts);
+                }
                 self.agent.notify_cores(&mut self.links, &mut self.logs);
                 self.tier.follow(&self.agent);
                 if now >= count_due {
@@ -249,8 +255,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
             Event::Core(FromCore::Tenants(report)) => self.tenants.take(report),
             Event::Core(FromCore::Usage { core, tenants }) => self.agent.auth.take_usage(core, tenants),
             Event::Core(FromCore::Recovered(Ok(volumes))) => {
-                let starts = self.logs.recovered(volumes, self.status.cores(), rand::random);
-                self.links.volumes(starts);
+                self.volume_starts = Some(self.logs.recovered(volumes, self.status.cores(), rand::random));
                 self.status.logs_refused.store(self.logs.refused() as u64, Relaxed);
             }
             Event::Core(FromCore::Recovered(Err(why)) | FromCore::StoreFailed { why, .. }) => {

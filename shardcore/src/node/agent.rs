@@ -15,6 +15,7 @@ mod credential;
 mod definitions;
 mod endpoints;
 mod feed;
+mod gate;
 mod kafka;
 mod keys;
 mod membership;
@@ -656,9 +657,10 @@ impl Agent {
         {
             self.catalog.touch();
         }
+        self.report_gate();
         // Without the cluster's stores, retention could remove records that belong in the default one.
-        let has_feeds = self.catalog.is_synced() && self.auth.is_loaded();
-        if has_feeds && logs.is_up() && self.catalog.take_changed() {
+        let may_route = self.catalog.is_synced() && self.auth.is_loaded() && self.is_gate_open();
+        if may_route && logs.is_up() && self.catalog.take_changed() {
             let newer = self.catalog.prefer_newer(self.definitions.iter());
             self.routes.memberships.unconfirmed = self.catalog.unconfirmed();
             self.orphans.set_newer(newer, !self.routes.memberships.unconfirmed.is_empty());
@@ -696,7 +698,7 @@ impl Agent {
             let reports = self.routes.memberships.obey(&self.node, self.catalog.assignments(), logs, links);
             self.reporter.set_memberships(reports);
         }
-        if let Some(position) = self.catalog.routed_position().filter(|_| has_feeds) {
+        if let Some(position) = self.catalog.routed_position().filter(|_| may_route) {
             self.routed.sent(self.routes.last.version, position);
         }
         self.names.write();

@@ -128,7 +128,7 @@ async fn show_ready(State(app): State<Arc<App>>, RawQuery(query): RawQuery) -> R
         },
         Readiness::Ready => "ready\n".into_response(),
         Readiness::Draining => unavailable("draining"),
-        Readiness::Starting(missing) => unavailable(missing),
+        Readiness::Starting(missing) => unavailable(&missing),
     }
 }
 

@@ -267,6 +267,7 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
         links,
         tier,
         logs: LogRegistry::for_volumes(roots.clone()),
+        volume_starts: None,
         scrub,
         from_cores,
         tenants,

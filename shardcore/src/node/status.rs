@@ -5,16 +5,17 @@
 //! Not here: the cores' counters (`count::counters`), how it is shown (`metrics`, `http`).
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The failure kinds that are counted separately, as `ApiError::kind` names them.
 pub const FAILURE_KINDS: [&str; 5] = ["credential", "unreachable", "unauthorized", "refused", "answer"];
 
 /// Whether the broker can take traffic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Readiness {
     Ready,
     /// What is still missing.
-    Starting(&'static str),
+    Starting(String),
     Draining,
 }
 
@@ -26,6 +27,8 @@ pub struct NodeStatus {
     synced: AtomicBool,
     registered: AtomicBool,
     draining: AtomicBool,
+    /// What an operator must do before this node can serve.
+    obstacle: Mutex<Option<String>>,
     /// The control plane counts this node as serving.
     pub member_live: AtomicBool,
     pub heartbeats: AtomicU64,
@@ -104,6 +107,15 @@ impl NodeStatus {
         self.registered.store(true, Relaxed);
     }
 
+    /// Notes what an operator must do before this node can serve. Returns whether that has changed.
+    pub fn set_obstacle(&self, obstacle: Option<&str>) -> bool {
+        std::mem::replace(&mut *self.obstacle(), obstacle.map(str::to_owned)).as_deref() != obstacle
+    }
+
+    fn obstacle(&self) -> MutexGuard<'_, Option<String>> {
+        self.obstacle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     /// Notes that this node is shutting down.
     pub fn set_draining(&self) {
         self.draining.store(true, Relaxed);
@@ -114,11 +126,15 @@ impl NodeStatus {
         if self.draining.load(Relaxed) {
             Readiness::Draining
         } else if !self.registered.load(Relaxed) {
-            Readiness::Starting("recovering logs, or waiting for the control plane to accept this node")
+            Readiness::Starting(
+                "recovering logs, or waiting for the control plane to accept this node".into(),
+            )
+        } else if let Some(obstacle) = self.obstacle().clone() {
+            Readiness::Starting(obstacle)
         } else if !self.synced.load(Relaxed) {
-            Readiness::Starting("loading the catalog from the control plane")
+            Readiness::Starting("loading the catalog from the control plane".into())
         } else if self.cores_ready.load(Relaxed) < self.cores {
-            Readiness::Starting("cores are starting")
+            Readiness::Starting("cores are starting".into())
         } else {
             Readiness::Ready
         }

@@ -4,14 +4,27 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
+use axum::extract::State;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use felix_harness::{Server, Signal, call, wait_for};
+use felix_wire::control::BASELINE_FEATURES;
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
-/// A control plane that knows one tenant and accepts any node.
+/// The fleet features that a control plane has enabled.
+type Enabled = watch::Receiver<Vec<&'static str>>;
+
+/// A control plane that accepts any node.
 async fn control_plane() -> SocketAddr {
+    control_plane_with(watch::channel(BASELINE_FEATURES.into()).1).await
+}
+
+async fn control_plane_with(enabled: Enabled) -> SocketAddr {
+    async fn nodes(State(enabled): State<Enabled>) -> Json<Value> {
+        Json(json!({"items": [], "fleet_features": *enabled.borrow()}))
+    }
     async fn register(Json(body): Json<Value>) -> Json<Value> {
         let spec = json!({"advertise_addr": body["advertise_addr"]});
         let status = json!({"lifecycle": "live", "last_heartbeat_at_millis": 0, "registered_at_millis": 0,
@@ -30,8 +43,9 @@ async fn control_plane() -> SocketAddr {
         .route("/v1/auth/snapshot", get(|| async { axum::http::StatusCode::NOT_FOUND }))
         .route("/v1/{kind}/snapshot", get(nothing))
         .route("/v1/{kind}/changes", get(nothing))
-        .route("/v1/nodes", get(nothing).post(register))
-        .route("/v1/nodes/{id}/heartbeat", post(heartbeat));
+        .route("/v1/nodes", get(nodes).post(register))
+        .route("/v1/nodes/{id}/heartbeat", post(heartbeat))
+        .with_state(enabled);
     let listener = tokio::net::TcpListener::bind(felix_harness::private_address()).await.unwrap();
     let addr = listener.local_addr().unwrap();
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
@@ -100,6 +114,24 @@ async fn a_broker_becomes_ready_is_measured_and_ends_in_order() {
     );
     broker.stop();
     assert!(!folder.path().join("ready.json").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_starts_no_commit_file_until_the_required_features_are_enabled() {
+    let (folder, (enable, enabled)) = (tempfile::tempdir().unwrap(), watch::channel(Vec::new()));
+    let plane = control_plane_with(enabled).await;
+    let log = || std::fs::read_to_string(folder.path().join("log")).unwrap_or_default();
+    let slots = || std::fs::read_dir(folder.path().join("data/log/slots")).unwrap().count();
+    std::thread::scope(|scope| {
+        let starting = scope.spawn(|| start(&folder, plane, &[]).unwrap());
+        wait_for("the reason", || log().contains("upgrade the control plane first"));
+        let (slots_before, was_ready) = (slots(), starting.is_finished());
+        enable.send_replace(BASELINE_FEATURES.into());
+        let mut broker = starting.join().unwrap();
+        assert_eq!((slots_before, was_ready), (1, false), "only recovery has written a slot");
+        wait_for("the core's slots", || slots() > 1);
+        broker.stop();
+    });
 }
 
 #[tokio::test(flavor = "multi_thread")]

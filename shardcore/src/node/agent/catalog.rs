@@ -20,6 +20,7 @@ use felix_wire::id::NodeId;
 
 use super::backoff::Backoff;
 use super::feed::{Feed, FeedItem, Taken};
+use super::gate::holds_gate;
 use super::routed::Position;
 
 /// How long a long poll for assignment changes may wait.
@@ -115,6 +116,7 @@ pub struct Catalog {
     bridges: RegionBridges,
     /// The enabled fleet features. Enabling is permanent, so the set only grows.
     features: BTreeSet<String>,
+    outdated_brokers: Vec<String>,
     /// `None` if the control plane cannot wait for node changes.
     nodes_version: Option<u64>,
     paces: [Pace; KINDS.len()],
@@ -138,6 +140,7 @@ impl Catalog {
             regions: BTreeMap::new(),
             bridges: RegionBridges::default(),
             features: BTreeSet::new(),
+            outdated_brokers: Vec::new(),
             nodes_version: None,
             paces: [Pace::default(); KINDS.len()],
             changed: false,
@@ -410,6 +413,11 @@ impl Catalog {
         self.features.contains(name)
     }
 
+    /// The serving brokers that lack a feature which this one requires.
+    pub fn outdated_brokers(&self) -> &[String] {
+        &self.outdated_brokers
+    }
+
     /// Ends all backoffs, because the control plane is reachable again.
     pub fn retry_now(&mut self) {
         self.paces.iter_mut().for_each(|pace| pace.due = Tick::ZERO);
@@ -462,6 +470,8 @@ impl Catalog {
 
     fn take_nodes(&mut self, page: NodePage) -> Taken {
         self.add_features(&page.fleet_features);
+        let outdated = page.items.iter().filter(|view| holds_gate(&view.node));
+        self.outdated_brokers = outdated.map(|view| view.node.node_id.clone()).collect();
         let entry = |view: &NodeView| Some((view.node.node_id.parse().ok()?, broker(&view.node)));
         let brokers = page.items.iter().filter_map(entry).collect();
         let region = |view: &NodeView| Some((view.node.node_id.parse().ok()?, view.node.spec.region.clone()));

@@ -14,15 +14,16 @@ use felix_datapath::admin_messages::{Keys, Owner, Routes, ToCore};
 use felix_runtime::Clock;
 use felix_runtime::mailbox::{CoreReceiver, channel_to_core};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::control::{AssignmentChange, AssignmentOp, Jwk, RegisterNode};
+use felix_wire::control::{AssignmentChange, AssignmentOp, Jwk, NodeView, RegisterNode};
 use felix_wire::id::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
+use crate::node::agent::gate::REQUIRED_FEATURES;
 use crate::node::agent::{Agent, AgentSettings, ControlPlane, Credential};
 use crate::node::links::Links;
-use crate::node::status::NodeStatus;
+use crate::node::status::{NodeStatus, Readiness};
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
@@ -38,6 +39,9 @@ struct MockControlPlane {
     down: bool,
     /// The token that is accepted.
     token: String,
+    /// The enabled fleet features.
+    features: Vec<&'static str>,
+    nodes: Vec<NodeView>,
 }
 
 type Shared = Arc<Mutex<MockControlPlane>>;
@@ -95,8 +99,9 @@ async fn changes_of(
 }
 
 async fn nodes(State(plane): State<Shared>, headers: HeaderMap) -> Reply {
-    plane.lock().unwrap().check(&headers)?;
-    Ok(Json(json!({"items": []})))
+    let plane = plane.lock().unwrap();
+    plane.check(&headers)?;
+    Ok(Json(json!({"items": plane.nodes, "fleet_features": plane.features})))
 }
 
 async fn register(State(plane): State<Shared>, headers: HeaderMap, Json(body): Json<RegisterNode>) -> Reply {
@@ -245,6 +250,7 @@ fn plane(token: &str) -> MockControlPlane {
     let mut plane = MockControlPlane {
         token: token.to_owned(),
         streams: vec![stream("s", 1, 1)],
+        features: REQUIRED_FEATURES.into(),
         ..MockControlPlane::default()
     };
     plane.assign(assignment("s", 0, "me", 1, 1));
@@ -325,4 +331,37 @@ async fn a_renewed_token_file_is_taken_without_a_restart() {
     assert!(!node.serves("s"));
     std::fs::write(&path, "new").unwrap();
     node.until("serving", |w| w.serves("s")).await;
+}
+
+fn peer(id: &str, lifecycle: &str, features: &[&str]) -> NodeView {
+    let status = json!({"lifecycle": lifecycle, "last_heartbeat_at_millis": 0, "registered_at_millis": 0,
+        "incarnation": 1, "features": features});
+    let node = json!({"node_id": id, "spec": {"advertise_addr": "127.0.0.1:2"}, "status": status});
+    let placement = json!({"eligible": true, "routable": true, "heartbeat_age_ms": 0});
+    serde_json::from_value(json!({"node": node, "placement": placement})).unwrap()
+}
+
+#[tokio::test]
+async fn a_node_gets_no_routes_and_says_why_until_the_required_features_are_enabled() {
+    let all_but_one = &REQUIRED_FEATURES[1..];
+    let nodes = vec![
+        peer("a", "live", all_but_one),
+        peer("b", "draining", &[]),
+        peer("c", "down", &[]),
+        peer("d", "live", &REQUIRED_FEATURES),
+    ];
+    let plane = MockControlPlane { features: all_but_one.into(), nodes, ..plane("a") };
+    let mut node = TestAgent::start(fixed("a"), plane).await;
+    let says = |node: &TestAgent, remedy| {
+        node.agent.auth.is_loaded()
+            && matches!(node.status.readiness(), Readiness::Starting(why) if why.ends_with(remedy))
+    };
+    node.until("the brokers are named", |node| says(node, "stop or upgrade a, b")).await;
+    node.plane.lock().unwrap().nodes.drain(..2);
+    node.until("the control plane is named", |node| says(node, "upgrade the control plane first")).await;
+    assert!(node.routes.is_none() && !node.agent.is_gate_open());
+
+    node.plane.lock().unwrap().features = REQUIRED_FEATURES.into();
+    node.until("serving", |node| node.serves("s")).await;
+    assert!(!says(&node, "upgrade the control plane first"));
 }
