@@ -39,8 +39,6 @@ pub struct Cluster {
     pub id_mask: u64,
     /// For each stream or cache with a region, the brokers that its data must not pass through.
     pub barred: BTreeMap<StreamUid, Arc<[NodeId]>>,
-    /// Every broker can store records with metadata, so this one may write them.
-    pub record_metadata: bool,
     /// Every broker can read a counter log that has deletes.
     pub counter_delete: bool,
     /// Every broker can store group settings, delays, deduplication ids and idempotent cache writes.

@@ -281,7 +281,6 @@ impl View {
         let mut cluster = Cluster {
             node: Some(node.clone()),
             brokers: self.brokers.clone(),
-            record_metadata: true,
             counter_delete: true,
             batch_repair: true,
             packed_batches: true,

@@ -49,10 +49,6 @@ const NO_TRANSACTIONS: BatchError = BatchError {
     code: ResponseError::TransactionalIdAuthorizationFailed,
     message: "Felix does not support transactions",
 };
-const NOT_UPGRADED: BatchError = BatchError {
-    code: ResponseError::UnsupportedForMessageFormat,
-    message: "the cluster cannot store Kafka records until `felix cluster upgrade finish` has run",
-};
 
 struct Batch {
     part: usize,
@@ -91,7 +87,7 @@ struct Produce {
 pub(super) fn start(request: ProduceRequest, client: &Client, cx: &mut Cx<'_>) -> Step {
     let refusal = match request.acks {
         _ if request.transactional_id.is_some_and(|id| !id.is_empty()) => Some(NO_TRANSACTIONS),
-        -1..=1 => Some(NOT_UPGRADED).filter(|_| !cx.core.env.routes.cluster.record_metadata),
+        -1..=1 => None,
         _ => {
             Some(BatchError { code: ResponseError::InvalidRequiredAcks, message: "acks must be 0, 1 or all" })
         }

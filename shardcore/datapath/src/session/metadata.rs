@@ -1,6 +1,5 @@
 //! Record metadata at the edge: what a client may publish, and how much of it a client reads. Scope: functions.
-//! Invariants: only a broker sets the publisher; no metadata is stored until the cluster has enabled it; an entry that is
-//! accepted fits one frame.
+//! Invariants: only a broker sets the publisher; an entry that is accepted fits one frame.
 
 use std::borrow::Cow;
 
@@ -43,7 +42,6 @@ fn lacks_keys(records: &Records) -> bool {
 #[inline]
 pub(super) fn stores_routing_key(features: Features, is_idempotent: bool, cluster: &Cluster) -> bool {
     features.intersection(Features::RECORD_METADATA | Features::CORE_HINTS) == Features::NONE
-        && cluster.record_metadata
         && (cluster.formats_0_2 || !is_idempotent)
 }
 
@@ -73,7 +71,7 @@ pub fn admit(
     if cluster.is_compacted(route.uid) && lacks_keys(records) {
         return Err(Refusal::invalid(NEEDS_KEYS));
     }
-    if records.is_annotated() && check(records, cluster)? {
+    if records.is_annotated() && check(records)? {
         ids =
             check_directives(records, route, features.contains(Features::QUEUES), cx.hosts.store(), cx.env)?;
     }
@@ -179,12 +177,7 @@ pub fn admit_forwarded(records: Records, subject: &str, cluster: &Cluster) -> Re
 }
 
 /// Returns whether a record may have a header that brokers act on.
-fn check(records: &Records, cluster: &Cluster) -> Result<bool, Refusal> {
-    if !cluster.record_metadata {
-        return Err(Refusal::invalid(
-            "record metadata is not enabled; upgrade every broker, then run `felix cluster upgrade finish`",
-        ));
-    }
+fn check(records: &Records) -> Result<bool, Refusal> {
     let mut has_directives = false;
     for record in records {
         let entry = Entry::stored(record, true);

@@ -18,7 +18,7 @@ use felix_logstore::retention::Retention;
 use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
 use felix_wire::control::{
     self, Assignment, AssignmentState, Cache, DEFAULT_STORE, Growth, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
-    RECORD_METADATA_FEATURE, Stream, StreamKey, Tier,
+    Stream, StreamKey, Tier,
 };
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
@@ -215,7 +215,6 @@ impl RouteMaker {
 
     /// The parts of the cluster that do not come from the specs.
     fn cluster(&mut self, catalog: &Catalog) -> Cluster {
-        let record_metadata = catalog.has_feature(RECORD_METADATA_FEATURE);
         let namespaces = catalog.namespaces().filter(|_| self.serves_kafka);
         Cluster {
             namespaces: namespaces
@@ -225,7 +224,6 @@ impl RouteMaker {
             brokers: catalog.brokers().clone(),
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
-            record_metadata,
             counter_delete: catalog.has_feature(felix_wire::storage::COUNTER_DELETE_FEATURE),
             queues: catalog.has_feature(felix_wire::control::QUEUES_FEATURE),
             saved_ids: catalog.has_feature(control::SAVED_IDS_FEATURE),
@@ -241,8 +239,7 @@ impl RouteMaker {
                 .filter_map(|stream| Some(self.incarnations.get(&Spec::of_stream(stream).key)?.uid))
                 .collect(),
             deleted_streams: self.deleted_streams(catalog),
-            record_publishers: record_metadata
-                && (self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE)),
+            record_publishers: self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE),
             id: Arc::clone(&self.cluster_id),
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
             history_compaction: catalog.has_feature(control::HISTORY_COMPACTION_FEATURE),

@@ -15,9 +15,9 @@ fn keyed() -> Entry<'static> {
 }
 
 impl Pair {
-    fn enable(&mut self, version: u64, metadata: bool, publishers: bool) {
+    fn record_publishers(&mut self, version: u64, publishers: bool) {
         let mut routes = Routes::new(version, Pair::streams(), [Arc::from(TENANT)]);
-        (routes.cluster.record_metadata, routes.cluster.record_publishers) = (metadata, publishers);
+        routes.cluster.record_publishers = publishers;
         self.core.handle_admin(self.now, ToCore::Routes(Arc::new(routes)));
     }
 
@@ -74,16 +74,11 @@ fn payloads(batches: &[EventBatch]) -> Vec<Bytes> {
 }
 
 #[test]
-fn metadata_needs_the_fleet_feature_the_permission_and_valid_entries_without_a_publisher() {
+fn metadata_needs_the_permission_and_valid_entries_without_a_publisher() {
     let mut pair = Pair::new(CoreLimits::default(), true);
     let writer = pair.negotiate(&token("w", &BOTH), Flags::JSON, READS_ENTRIES);
     let reader = pair.negotiate(&token("r", &["stream.subscribe"]), Flags::JSON, READS_ENTRIES);
     let good = Records::from_entries([keyed()]);
-    pair.write(writer, &publish_run(&good, None));
-    let refusal = pair.next(writer).unwrap().payload;
-    assert!(String::from_utf8_lossy(&refusal).contains("felix cluster upgrade finish"), "{refusal:?}");
-
-    pair.enable(2, true, false);
     let forged = Records::from_entries([keyed(), Entry { publisher: Some(b"admin"), ..keyed() }]);
     let mut malformed = felix_wire::client::RecordsBuilder::default();
     malformed.push(b"\x02\xff");
@@ -103,7 +98,7 @@ fn metadata_needs_the_fleet_feature_the_permission_and_valid_entries_without_a_p
 #[test]
 fn live_and_late_subscribers_see_only_what_they_negotiated() {
     let mut pair = Pair::new(CoreLimits::default(), true);
-    pair.enable(2, true, true);
+    pair.record_publishers(2, true);
     let views = [
         (Flags::JSON, Features::NONE),
         (Flags::EVENT_PUBLISHER, Features::NONE),
@@ -140,7 +135,6 @@ fn live_and_late_subscribers_see_only_what_they_negotiated() {
 #[test]
 fn the_routing_key_is_stored_unless_the_client_stores_keys_itself() {
     let mut pair = Pair::new(CoreLimits::default(), true);
-    pair.enable(2, true, false);
     let shards = Pair::streams()[0].shards();
     let mut keys =
         (0_u8..).map(|byte| [byte]).filter(|key| shard_for(Some(key), shards, KeyMapping::JumpHash).0 == 0);
@@ -186,7 +180,7 @@ fn a_retry_is_a_duplicate_after_publishers_are_enabled_unless_its_metadata_diffe
     let writer = pair.negotiate(&token("w", &BOTH), Flags::JSON, READS_ENTRIES);
     let runs = [Records::from_payloads(["plain"]), Records::from_entries([keyed()])];
     let mut send = |version, publishers, records: &Records, sequence| {
-        pair.enable(version, true, publishers);
+        pair.record_publishers(version, publishers);
         pair.write(writer, &publish_run(records, Some((ProducerId(9), Sequence(sequence)))));
         let frame = pair.next(writer).unwrap();
         match PublishAck::decode(frame.flags, &frame.payload).map(|ack| ack.outcome) {

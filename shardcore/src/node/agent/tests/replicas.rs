@@ -179,19 +179,17 @@ fn only_a_kafka_broker_learns_the_replicas_of_shards_that_it_does_not_hold() {
 }
 
 #[test]
-fn publishers_are_recorded_by_setting_or_feature_but_never_without_record_metadata() {
-    let flags = |setting: bool, features: &[&str]| {
+fn publishers_are_recorded_by_setting_or_feature() {
+    let records = |setting: bool, features: &[&str]| {
         let mut router = router();
         router.maker.record_publishers = setting;
         let fleet_features = features.iter().map(ToString::to_string).collect();
         router
             .catalog
             .handle_reply(Reply::Nodes(NodePage { fleet_features, ..NodePage::default() }), Tick::ZERO);
-        let cluster = &router.say(Vec::new(), Vec::new()).cluster;
-        (cluster.record_metadata, cluster.record_publishers)
+        router.say(Vec::new(), Vec::new()).cluster.record_publishers
     };
-    assert_eq!(flags(true, &[]), (false, false));
-    assert_eq!(flags(false, &["record_metadata"]), (true, false));
-    assert_eq!(flags(true, &["record_metadata"]), (true, true));
-    assert_eq!(flags(false, &["record_metadata", "publisher_principal"]), (true, true));
+    assert!(!records(false, &[]));
+    assert!(records(true, &[]));
+    assert!(records(false, &["publisher_principal"]));
 }

@@ -158,7 +158,7 @@ impl Rig {
             has_left: false,
         };
         (routes.cluster.node, routes.cluster.brokers) = (Some(node.clone()), [(node, broker)].into());
-        (routes.cluster.record_metadata, routes.cluster.packed_batches) = (true, true);
+        routes.cluster.packed_batches = true;
         self.routes = Arc::new(routes);
         self.reroute(|_| {});
     }
