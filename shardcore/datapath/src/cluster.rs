@@ -41,10 +41,6 @@ pub struct Cluster {
     pub barred: BTreeMap<StreamUid, Arc<[NodeId]>>,
     /// Every broker can read a counter log that has deletes.
     pub counter_delete: bool,
-    /// Every broker can store group settings, delays, deduplication ids and idempotent cache writes.
-    pub queues: bool,
-    /// Every broker reads group logs with failure reasons and handed-over claims.
-    pub job_state: bool,
     /// Every broker applies `first_versions`, and deletes a key on the condition that it is present.
     pub cache_versions: bool,
     /// The durable caches whose versions do not start at 0.

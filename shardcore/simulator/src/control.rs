@@ -285,8 +285,6 @@ impl View {
             batch_repair: true,
             packed_batches: true,
             key_handover: true,
-            queues: true,
-            job_state: true,
             cache_versions: true,
             saved_ids: true,
             formats_0_2: true,

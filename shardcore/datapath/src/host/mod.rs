@@ -328,7 +328,7 @@ impl Shared {
         env: &Env,
         call: impl FnOnce(&mut GroupShard, &mut ShardCx<'_>) -> T,
     ) -> T {
-        groups.set_conditions(env);
+        groups.set_clock(env);
         let result = call(groups, &mut self.cx(env));
         while let Some(inquiry) = groups.poll_inquiry() {
             self.inquiries.push((groups.instance().id, inquiry));

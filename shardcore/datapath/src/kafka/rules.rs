@@ -60,7 +60,7 @@ pub(super) fn check_records(
     env: &Env,
 ) -> Result<(), Invalid> {
     let cluster = &env.routes.cluster;
-    let route = if has_directives && cluster.queues { env.routes.route(stream) } else { None };
+    let route = if has_directives { env.routes.route(stream) } else { None };
     let rules = Rules {
         needs_key: cluster.is_compacted(stream),
         times_ms: allowed_times(stream, env),

@@ -175,7 +175,7 @@ fn authorize(
         return Err(Refusal::key_too_long());
     }
     let route = cx.routes.cache(name, cx.scratch).ok_or_else(|| Refusal::no_cache(cx.routes))?;
-    id.map_or(Ok(()), |id| check_id(id, &cx.routes.cluster))?;
+    id.map_or(Ok(()), check_id)?;
     let is_known = |memo: &CacheMemo| memo.holds(principal, cx.routes.version) && memo.is_named(request);
     if !stream.cache_memo.as_ref().is_some_and(is_known) {
         let every_key = |right| principal.cache_prefix(right, name, b"", ()).ok();
@@ -233,13 +233,10 @@ fn submit(
     if request.what == KeyWhat::CounterDelete && !cx.routes.cluster.counter_delete {
         return Err(Refusal::invalid("counters cannot be deleted before `felix cluster upgrade finish`"));
     }
-    if stream.tag.is_some() {
-        if request.what.is_read() || matches!(request.what, KeyWhat::Add { .. } | KeyWhat::CounterDelete) {
-            return Err(Refusal::invalid("only cache puts and deletes can have a write tag"));
-        } else if !cx.routes.cluster.queues {
-            // Another broker has already reported the feature as enabled.
-            return Err(Refusal::unavailable("stale"));
-        }
+    if stream.tag.is_some()
+        && (request.what.is_read() || matches!(request.what, KeyWhat::Add { .. } | KeyWhat::CounterDelete))
+    {
+        return Err(Refusal::invalid("only cache puts and deletes can have a write tag"));
     }
     if place.get().core == ELSEWHERE || !reply_now(stream, request, &place, cx) {
         // A slice of the receive buffer would keep all of it alive.

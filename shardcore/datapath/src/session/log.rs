@@ -163,7 +163,7 @@ fn hand_on(
         Err(error) => return Err(Refusal::from_route(&error)),
     };
     if let Message::Commit(Commit { id: Some(id), .. }) = message {
-        metadata::check_id(id, &cx.routes.cluster)?;
+        metadata::check_id(id)?;
     }
     if let Message::PublishIf(m) = message
         && m.payloads.encoded_len() > stream.reader.max_payload()

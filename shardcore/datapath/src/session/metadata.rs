@@ -19,8 +19,6 @@ use crate::logs::Logs;
 use crate::projection::stream::frame::View;
 use crate::shard::mail::Ids;
 
-const NOT_ENABLED: &str =
-    "ids and delays are not enabled; upgrade every broker, then run `felix cluster upgrade finish`";
 const MALFORMED_DELAY: &str =
     "the headers felix-delay and felix-deliver-at must be decimal numbers of milliseconds";
 
@@ -93,9 +91,6 @@ pub fn check_directives(
     env: &Env,
 ) -> Result<Ids, Refusal> {
     let (cluster, mut has_ids) = (&env.routes.cluster, false);
-    if !cluster.queues && !negotiated {
-        return Ok(Ids::None);
-    }
     let age_ms = retention_age_ms(route, cluster, store);
     for entry in records.entries() {
         has_ids |= check_directive(&entry, route, age_ms, env)?;
@@ -119,13 +114,12 @@ pub fn check_directive(
     env: &Env,
 ) -> Result<bool, Refusal> {
     let (cluster, id) = (&env.routes.cluster, entry.id());
-    id.map_or(Ok(()), |id| check_id(id, cluster))?;
+    id.map_or(Ok(()), check_id)?;
     let due_ms = entry.due_ms(env.unix_ms).map_err(|_| Refusal::invalid(MALFORMED_DELAY))?;
     if due_ms.is_some() {
         entry.check_times().map_err(Refusal::invalid)?;
     }
     match (due_ms, age_ms) {
-        (Some(_), _) if !cluster.queues => Err(Refusal::invalid(NOT_ENABLED)),
         (Some(_), _) if !route.is_durable() => Err(Refusal::invalid(DELAYS_NEED_GROUPS)),
         (Some(_), _) if cluster.is_compacted(route.uid) => Err(Refusal::invalid(NO_DELAYS)),
         // `due_ms` rounds up by a millisecond.
@@ -155,15 +149,7 @@ pub(super) fn delay_too_long(age_ms: u64) -> Refusal {
     Refusal { message: message.into(), ..Refusal::invalid("") }
 }
 
-pub(super) fn check_id(id: &[u8], cluster: &Cluster) -> Result<(), Refusal> {
-    if !cluster.queues {
-        // A broker learns the fleet features when it registers.
-        return Err(if cluster.node.is_none() {
-            Refusal::unavailable("stale")
-        } else {
-            Refusal::invalid(NOT_ENABLED)
-        });
-    }
+pub(super) fn check_id(id: &[u8]) -> Result<(), Refusal> {
     if is_valid_id(id) { Ok(()) } else { Err(Refusal::invalid(INVALID_ID)) }
 }
 

@@ -175,7 +175,6 @@ impl Refusal {
             | GroupRefused::MemberName
             | GroupRefused::NoRecords
             | GroupRefused::AckCount
-            | GroupRefused::NotEnabled
             | GroupRefused::Setting(_)
             | GroupRefused::TooShort
             | GroupRefused::TooLong { .. }

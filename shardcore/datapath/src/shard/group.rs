@@ -97,7 +97,7 @@ impl GroupShard {
     pub fn open(log: ShardLog, records: RecordsAt, env: &Env) -> GroupShard {
         let mut groups = GroupsCore::new(env.limits.groups, records.start, records.end);
         groups.set_holes(&records.holes);
-        set_conditions(&mut groups, env);
+        set_clock(&mut groups, env);
         if !log.is_replaying() {
             groups.replayed();
         }
@@ -123,9 +123,9 @@ impl GroupShard {
         }
     }
 
-    /// Takes the time and the fleet features. Call it before anything that may change a group.
-    pub fn set_conditions(&mut self, env: &Env) {
-        set_conditions(&mut self.groups, env);
+    /// Takes the time. Call it before anything that may change a group.
+    pub fn set_clock(&mut self, env: &Env) {
+        set_clock(&mut self.groups, env);
     }
 
     /// See [`GroupsCore::stalled_at`].
@@ -510,8 +510,6 @@ impl GroupShard {
     }
 }
 
-fn set_conditions(groups: &mut GroupsCore, env: &Env) {
-    let clock = Clock { now: env.now, steady_ms: env.steady_ms };
-    groups.set_conditions(clock, &env.timeline, env.routes.cluster.queues);
-    groups.set_job_state(env.routes.cluster.job_state);
+fn set_clock(groups: &mut GroupsCore, env: &Env) {
+    groups.set_clock(Clock { now: env.now, steady_ms: env.steady_ms }, &env.timeline);
 }

@@ -12,8 +12,7 @@
 //! | 5 tagged delete | writer (8), sequence (8), offset of the value that it returned (8), a whole payload of kind 2 |
 //! | 6 receipt | applied (1), writer (8), sequence (8), the key's version (8), time (8), the value that a delete returned |
 //!
-//! In tags and receipts, a missing offset is all ones, and writer 0 means that receipts were evicted. Kinds 4 to 6 need the
-//! fleet feature `queues`.
+//! In tags and receipts, a missing offset is all ones, and writer 0 means that receipts were evicted.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::client::WriteTag;

@@ -1,8 +1,8 @@
 //! The record of an atomic commit. Scope: values.
 //! Owns: the layout: version 1, kind 1, event length (4), number of changes (4), the event, then for each change: code (1
 //! byte: 1 put, 2 delete), key length (2), value length (4, puts only), key, value. These records are stored in batches of
-//! kind 3 (commit) in a stream's log. Kind 2, which needs the fleet feature `queues`, has a deduplication id before the
-//! event length: its length (1), then its bytes.
+//! kind 3 (commit) in a stream's log. Kind 2 has a deduplication id before the event length:
+//! its length (1), then its bytes.
 //! Invariants: no input causes a panic; a decoded record encodes to the same bytes.
 //! Not here: what the changes do (`super`).
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]

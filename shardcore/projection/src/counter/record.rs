@@ -12,8 +12,6 @@
 //! | 5 delete | key length (2), key |
 //! | 6 add with an id | the fields of kind 1, fingerprint (16) |
 //! | 7 ids | up to 8,192 stored ids |
-//!
-//! Kinds 6 and 7 need the fleet feature `queues`.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::Offset;

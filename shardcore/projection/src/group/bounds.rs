@@ -62,8 +62,8 @@ impl GroupsCore {
     /// Ends the replay with the groups that `other` replayed from the same log.
     pub fn adopt(&mut self, other: GroupsCore) {
         let (holes, lineage) = (std::mem::take(&mut self.holes), self.lineage.take());
-        let GroupsCore { extent, found_end, clock, enabled, job_state, .. } = *self;
-        *self = GroupsCore { extent, holes, found_end, clock, enabled, job_state, lineage, ..other };
+        let GroupsCore { extent, found_end, clock, .. } = *self;
+        *self = GroupsCore { extent, holes, found_end, clock, lineage, ..other };
         self.replayed();
     }
 

@@ -113,7 +113,7 @@ impl GroupsCore {
             let snapshot = group.durable.snapshot();
             changes += snapshot.len().max(group.durable.changes());
             run.step_bytes += bytes_of(&group.durable, name);
-            drafts.push(Draft::new(name, snapshot, self.enabled));
+            drafts.push(Draft::new(name, snapshot));
         }
         if drafts.is_empty() {
             run.durable = Some(self.claimed_end);

@@ -358,8 +358,7 @@ impl Durable {
     pub fn snapshot(&self) -> Vec<Change> {
         let mut changes = vec![Change::Forget];
         if !self.lost.is_empty() {
-            // The totals are written as one loss of the same size. That needs no new kind of change, so older brokers can
-            // still read the log.
+            // The totals are written as one loss of the same size, which needs no further kind of change.
             let Lost { records, dead_letters } = self.lost;
             changes.push(Change::Position { at: 0 });
             changes.extend((dead_letters > 0).then_some(Change::Dead { base: 0, count: dead_letters }));

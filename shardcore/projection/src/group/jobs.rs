@@ -1,21 +1,15 @@
 //! Fencing, handovers, cancelling and the failures of dead letters. Sans-io. Scope: functions of [`GroupsCore`].
-//! Invariants: until the cluster has enabled `job_state`, the log gets neither failures nor claims.
 
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::jobs::{CancelOutcome, DEAD_LETTERS_PAGE_MAX, ListedDeadLetter};
 use felix_wire::id::Offset;
 
-use super::{Draft, Fence, GroupOutput, GroupRefused, GroupsCore, check_group_name};
+use super::{Fence, GroupOutput, GroupRefused, GroupsCore, check_group_name};
 
 /// The most bytes of claims that a shard saves at a handover. They share one batch.
 const SAVED_CLAIMS_BYTES_MAX: usize = 4 << 20;
 
 impl GroupsCore {
-    /// Takes whether the cluster has enabled `job_state`.
-    pub fn set_job_state(&mut self, enabled: bool) {
-        self.job_state = enabled;
-    }
-
     /// Checks that a request about `count` records from `offset` comes from the consumer that holds them.
     ///
     /// # Errors
@@ -40,14 +34,9 @@ impl GroupsCore {
         self.durable(group).is_some_and(|durable| durable.dead().contains(offset.0))
     }
 
-    /// A record that changes nothing, or `None` if the cluster does not save claims.
-    pub fn empty_draft(&self, group: &str) -> Option<Draft> {
-        self.job_state.then(|| Draft::new(group, Vec::new(), self.enabled))
-    }
-
     /// Logs the claims for the next leader. It will not know of later claims, extensions or releases.
     pub fn save_claims(&mut self, now: Tick, out: &mut Vec<GroupOutput>) {
-        let mut bytes_left = if self.job_state { SAVED_CLAIMS_BYTES_MAX } else { 0 };
+        let mut bytes_left = SAVED_CLAIMS_BYTES_MAX;
         for at in Vec::from_iter(self.names.values().copied()) {
             self.with(at, now, out, |group, extent, _, _| group.save_claims(&mut bytes_left, now, extent));
         }

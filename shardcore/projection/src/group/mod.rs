@@ -196,21 +196,21 @@ pub enum Seek {
 pub struct Draft {
     group: Box<str>,
     changes: Vec<Change>,
-    packed: bool,
 }
 
 impl Draft {
-    /// Unless `queues` is `enabled`, due times and workers stay in memory.
-    fn new(group: &str, mut changes: Vec<Change>, enabled: bool) -> Draft {
-        if !enabled {
-            changes.retain(|change| !matches!(change, Change::Due { .. } | Change::Holder { .. }));
-        }
-        Draft { group: group.into(), packed: enabled && changes.len() > UNPACKED_MAX, changes }
+    fn new(group: &str, changes: Vec<Change>) -> Draft {
+        Draft { group: group.into(), changes }
+    }
+
+    /// A record that changes nothing.
+    pub fn empty(group: &str) -> Draft {
+        Draft::new(group, Vec::new())
     }
 
     /// Appends the payload of its record to `out`.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let encode = if self.packed { record::encode_packed } else { record::encode };
+        let encode = if self.changes.len() > UNPACKED_MAX { record::encode_packed } else { record::encode };
         encode(&self.group, &self.changes, out);
     }
 }
@@ -246,13 +246,9 @@ pub struct GroupsCore {
     notices: BTreeMap<Box<str>, Notice>,
     clock: Clock,
     timeline: Timeline,
-    /// The cluster has enabled the fleet feature `queues`.
-    enabled: bool,
     /// Present if the shard was added to its stream.
     lineage: Option<Arc<Lineage>>,
     inquiries: Vec<Inquiry>,
-    /// The cluster has enabled the fleet feature `job_state`.
-    job_state: bool,
     scout: Scout,
     /// The deduplication ids that the replay has found, until a leader takes them.
     pub saved_ids: SavedIds,
@@ -283,10 +279,8 @@ impl GroupsCore {
             notices: BTreeMap::new(),
             clock: Clock::default(),
             timeline: Timeline::default(),
-            enabled: false,
             lineage: None,
             inquiries: Vec::new(),
-            job_state: false,
             scout: Scout::default(),
             saved_ids: SavedIds::default(),
             saved_producers: SavedProducers::default(),
@@ -413,7 +407,7 @@ impl GroupsCore {
         let (extent, settings) = (self.extent, self.settings.with(group.durable.options()));
         group.set_conditions(self.clock, self.full);
         let wall_ms = self.clock.steady_ms.saturating_sub_signed(self.timeline.skew_ms());
-        group.failure_time_ms = (self.job_state && !self.full).then_some(wall_ms);
+        group.failure_time_ms = (!self.full).then_some(wall_ms);
         let mut outcomes = Vec::new();
         let done = work(group, extent, &settings, &mut outcomes);
         let in_flight_max =
@@ -744,7 +738,7 @@ impl GroupsCore {
         let mut drafts = Vec::new();
         for at in std::mem::take(&mut self.changed) {
             let Some((name, group)) = self.groups.get_mut(at) else { continue };
-            drafts.push(Draft::new(name, group.take_changes(), self.enabled));
+            drafts.push(Draft::new(name, group.take_changes()));
             // The group was deleted and has no polls.
             if group.durable == Durable::default() && group.idle_since().is_some() {
                 self.remove(at);

@@ -29,7 +29,7 @@ impl GroupsCore {
         Ok(Details { progress: Some(page), ..Details::default() })
     }
 
-    /// Adds to a group's progress. Until the cluster has enabled `queues`, it ignores the request, as older brokers do.
+    /// Adds to a group's progress.
     ///
     /// # Errors
     /// `GroupName`, or the import exceeds a limit.
@@ -40,13 +40,10 @@ impl GroupsCore {
         now: Tick,
         out: &mut Vec<GroupOutput>,
     ) -> Result<Details, GroupRefused> {
-        if self.enabled {
-            let changes =
-                self.import_changes(self.durable(group).unwrap_or(&Durable::default()), progress)?;
-            let at = self.at(group)?;
-            self.with(at, now, out, |group, extent, _, _| group.import(changes, now, extent));
-        }
-        Ok(Details { progress: self.enabled.then(Progress::default), ..Details::default() })
+        let changes = self.import_changes(self.durable(group).unwrap_or(&Durable::default()), progress)?;
+        let at = self.at(group)?;
+        self.with(at, now, out, |group, extent, _, _| group.import(changes, now, extent));
+        Ok(Details { progress: Some(Progress::default()), ..Details::default() })
     }
 
     fn import_changes(&self, durable: &Durable, progress: &Progress) -> Result<Vec<Change>, GroupRefused> {

@@ -1,6 +1,4 @@
 //! Group settings, backlogs and workers' reports. Sans-io. Scope: functions of [`GroupsCore`].
-//! Invariants: until the cluster has enabled `queues`, settings are refused and the log gets only changes that older
-//! brokers can read.
 
 use std::time::Duration;
 
@@ -53,10 +51,10 @@ impl GroupSettings {
 }
 
 impl GroupsCore {
-    /// Takes the time, and whether the cluster has enabled `queues`.
+    /// Takes the time.
     #[inline]
-    pub fn set_conditions(&mut self, clock: Clock, timeline: &Timeline, enabled: bool) {
-        (self.clock, self.enabled) = (clock, enabled);
+    pub fn set_clock(&mut self, clock: Clock, timeline: &Timeline) {
+        self.clock = clock;
         if self.timeline != *timeline {
             self.timeline.clone_from(timeline);
         }
@@ -110,7 +108,7 @@ impl GroupsCore {
     /// Replaces a group's settings, and creates it if necessary. With `if_unset`, existing settings stay.
     ///
     /// # Errors
-    /// An invalid setting, `NotEnabled`, `GroupName` or `TooManyGroups`.
+    /// An invalid setting, `GroupName` or `TooManyGroups`.
     pub fn configure(
         &mut self,
         group: &str,
@@ -119,9 +117,6 @@ impl GroupsCore {
         now: Tick,
         out: &mut Vec<GroupOutput>,
     ) -> Result<(), GroupRefused> {
-        if !self.enabled {
-            return Err(GroupRefused::NotEnabled);
-        }
         self.settings.check(options)?;
         let at = self.at(group)?;
         self.with(at, now, out, |group, extent, _, _| {

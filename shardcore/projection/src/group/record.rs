@@ -9,7 +9,7 @@
 //! redrive and 8 set the shard's start. The number is a record count for 3, 5 and 6, and the attempt count for 4. Replaying
 //! code 8 counts a group's losses, and compaction preserves the totals as a leading sequence of codes 2, 5 and 8.
 //!
-//! Kind 2 and three more codes need the fleet feature `queues`:
+//! Three more codes store delays, workers and settings:
 //!
 //! | Code | Offset field | Number |
 //! |---|---|---|
@@ -17,7 +17,7 @@
 //! | 10 worker | A worker's id | The milliseconds that a new leader waits for it; 0 removes it |
 //! | 11 setting | 1 ordered, 2 block on dead letter, 3 attempts, 4 visibility, 5 backoff, 6 longest backoff | The value, with times in milliseconds; all bits set for the default |
 //!
-//! Three more need the fleet feature `job_state`. Further fields follow the number, with the same layout in both kinds:
+//! The last three store failures and claims. Further fields follow the number, with the same layout in both kinds:
 //!
 //! | Code | Offset field | Number | Further fields |
 //! |---|---|---|---|

@@ -50,8 +50,6 @@ pub enum GroupRefused {
     InFuture { tail: Offset },
     #[error("the shard begins at {start}")]
     TooOld { start: Offset },
-    #[error("group settings are not enabled; upgrade every broker, then run `felix cluster upgrade finish`")]
-    NotEnabled,
     #[error("{0}")]
     Setting(&'static str),
     #[error("a group's visibility timeout must be at least {VISIBILITY_MIN:?}")]

@@ -32,7 +32,6 @@ struct Shard {
 impl Shard {
     fn new(records: u64, settings: GroupSettings) -> Shard {
         let mut core = GroupsCore::new(settings, Offset(0), Offset(0));
-        (core.enabled, core.job_state) = (true, true);
         let mut out = Vec::new();
         core.shard_ends(Offset(records), Tick::ZERO, &mut out);
         Shard { core, log: TestLog::default(), now: Tick::ZERO, polls: 0, out, entries: Vec::new() }
@@ -159,8 +158,7 @@ impl Shard {
     fn restarted_with(&self, extent: Extent) -> Shard {
         let mut core = GroupsCore::new(self.core.settings, Offset(extent.start), Offset(extent.end));
         let clock = Clock { now: self.now, steady_ms: self.now.as_micros() / 1_000 };
-        core.set_conditions(clock, &Timeline::default(), true);
-        core.set_job_state(true);
+        core.set_clock(clock, &Timeline::default());
         self.log.batches.iter().for_each(|batch| core.replay(batch).unwrap());
         core.replayed();
         Shard {

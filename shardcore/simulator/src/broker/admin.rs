@@ -133,7 +133,6 @@ impl Broker {
         let mut routes = Routes::new(self.version, streams.into_iter().map(Arc::new), [Arc::from(TENANT)]);
         routes.cluster = cluster;
         routes.cluster.id_mask = self.id_mask;
-        routes.cluster.queues = true;
         if let Some(table) = self.plan.table {
             routes
                 .cluster

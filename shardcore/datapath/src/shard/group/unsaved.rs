@@ -95,7 +95,7 @@ impl GroupShard {
         let log = self.log.stored(cx);
         let lacks_segment = log.is_some_and(|log| !log.is_replicated() && log.open().next().is_none());
         if lacks_segment && self.unsaved.is_empty() && !self.has_no_space(cx) {
-            self.unsaved.drafts.extend(self.groups.empty_draft(group));
+            self.unsaved.drafts.push(Draft::empty(group));
         }
     }
 

@@ -126,8 +126,7 @@ impl Stream {
         shard.log.batches.iter().for_each(|batch| standby.replay(batch).unwrap());
         let mut leader = GroupsCore::new(shard.core.settings, Offset(0), shard.core.records_end());
         let clock = Clock { now: shard.now, steady_ms: shard.now.as_micros() / 1_000 };
-        leader.set_conditions(clock, &Timeline::default(), true);
-        leader.set_job_state(true);
+        leader.set_clock(clock, &Timeline::default());
         leader.set_lineage(shard.core.lineage.as_ref());
         leader.adopt(standby);
         shard.core = leader;

@@ -51,11 +51,7 @@ impl Shard {
     /// Lets time pass on the steady clock too.
     fn wait(&mut self, by: Duration) {
         let now = self.now + by;
-        self.core.set_conditions(
-            Clock { now, steady_ms: now.as_micros() / 1_000 },
-            &Timeline::default(),
-            true,
-        );
+        self.core.set_clock(Clock { now, steady_ms: now.as_micros() / 1_000 }, &Timeline::default());
         self.pass(by);
     }
 
@@ -157,16 +153,6 @@ fn a_new_lease_or_connection_takes_adopted_claims_without_using_an_attempt() {
         assert_eq!(poll(&mut shard, first, false), []);
         assert_eq!(poll(&mut shard, second, second.is_none()), [(0, 1)]);
     }
-}
-
-#[test]
-fn until_the_feature_is_enabled_neither_claims_nor_failures_are_logged() {
-    let mut shard = Shard::new(2, GroupSettings::default());
-    shard.core.set_job_state(false);
-    shard.take();
-    shard.bury(0);
-    let mut shard = shard.moved();
-    assert_eq!((shard.failures(0), shard.take()), (vec![None], vec![1]));
 }
 
 /// A consumer that polls until it gets nothing, and dies if it then holds record 3.

@@ -143,17 +143,6 @@ fn imports_are_bounded_and_exports_are_paged() {
 }
 
 #[test]
-fn until_the_feature_is_enabled_the_log_has_no_new_changes() {
-    let mut shard = Shard::new(2, GroupSettings::default());
-    shard.core.enabled = false;
-    assert_eq!(shard.configure(GroupOptions::default()), Err(GroupRefused::NotEnabled));
-    shard.work(1, 2);
-    assert_eq!(shard.report(1, &[(0, 1, Nack(None))]), [Settled]);
-    assert_eq!(shard.poll(9), []);
-    assert_eq!(shard.restarted().poll(9), [(0, 2), (1, 1)]);
-}
-
-#[test]
 fn a_poll_passes_delayed_records_and_wakes_when_one_is_due() {
     let mut shard = Shard::new(5_001, GroupSettings::default());
     shard.entries = (0..=5_000).rev().map(|seconds| entry(None, Some(seconds * SECOND))).collect();
@@ -194,7 +183,7 @@ fn the_largest_snapshot_fits_a_batch() {
     let failed = (0..failures::FAILURE_BYTES_MAX as u64 / 512)
         .map(|at| Change::Failed { at, failure: failure.clone() });
     let (changes, mut bytes) = (Vec::from_iter(done.chain(retries).chain(failed)), Vec::new());
-    Draft::new("g", changes.clone(), true).encode(&mut bytes);
+    Draft::new("g", changes.clone()).encode(&mut bytes);
     assert!(bytes.len() < 12 << 20 && record::decode(&bytes) == Ok(("g", changes)));
 }
 

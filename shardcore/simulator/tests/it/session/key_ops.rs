@@ -176,10 +176,6 @@ fn an_in_memory_cache_applies_a_tagged_write_once() {
         pair.write(stream, &[&frame[..], &tail].concat());
         take_replies(pair, stream).concat().replace("binary ", "")
     };
-    assert_eq!(send(&mut pair, 1, Some("a")), "ShardUnavailable", "the fleet feature is off");
-    let mut routes = Routes::new(9, Pair::streams(), [Arc::from(TENANT)]);
-    routes.cluster.queues = true;
-    pair.core.handle_admin(pair.now, ToCore::Routes(Arc::new(routes)));
     for _ in 0..2 {
         for (writer, value) in [(1, "a"), (2, "bb"), (1, "a")] {
             assert_eq!(send(&mut pair, writer, Some(value)), "ok 1");

@@ -46,6 +46,12 @@ fn under(broker: &mut TestBroker, token: u64, lease: LeaseId, what: GroupWhat) -
     }));
     broker.submit(0, ShardInput::Ask { token: RequestToken(token), ask: request });
     broker.run(MS * 30);
+    for _ in 0..10 {
+        // The first poll waits for a segment of the groups log.
+        if broker.outputs.is_empty() {
+            broker.run(MS * 30);
+        }
+    }
     take_replies(broker)
 }
 

@@ -16,7 +16,6 @@ fn configure(rig: &mut Rig, policy: CleanupPolicy, configs: &[(&str, &str)]) {
     let mut settings = TopicSettings { kafka_configs, ..TopicSettings::default() };
     settings.cleanup.policy = policy;
     rig.change_cluster(|cluster| {
-        cluster.queues = true;
         cluster.topics.insert(StreamUid(1), settings);
     });
 }
