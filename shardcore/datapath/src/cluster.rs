@@ -39,10 +39,6 @@ pub struct Cluster {
     pub id_mask: u64,
     /// For each stream or cache with a region, the brokers that its data must not pass through.
     pub barred: BTreeMap<StreamUid, Arc<[NodeId]>>,
-    /// Every broker can read a counter log that has deletes.
-    pub counter_delete: bool,
-    /// Every broker applies `first_versions`, and deletes a key on the condition that it is present.
-    pub cache_versions: bool,
     /// The durable caches whose versions do not start at 0.
     pub first_versions: BTreeMap<StreamUid, u64>,
     /// Every namespace, after its tenant. Empty without a Kafka listener.

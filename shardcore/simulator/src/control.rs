@@ -281,11 +281,9 @@ impl View {
         let mut cluster = Cluster {
             node: Some(node.clone()),
             brokers: self.brokers.clone(),
-            counter_delete: true,
             batch_repair: true,
             packed_batches: true,
             key_handover: true,
-            cache_versions: true,
             saved_ids: true,
             formats_0_2: true,
             ..Cluster::default()

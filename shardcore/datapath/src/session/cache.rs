@@ -230,9 +230,6 @@ fn submit(
     let place = route
         .try_map(|route| place_or_forward(route, by, &cx.routes.cluster))
         .map_err(|error| Refusal::from_route(&error))?;
-    if request.what == KeyWhat::CounterDelete && !cx.routes.cluster.counter_delete {
-        return Err(Refusal::invalid("counters cannot be deleted before `felix cluster upgrade finish`"));
-    }
     if stream.tag.is_some()
         && (request.what.is_read() || matches!(request.what, KeyWhat::Add { .. } | KeyWhat::CounterDelete))
     {
@@ -279,8 +276,7 @@ fn understood(
             let name = (&*route.name.tenant, &*route.name.namespace, &*route.name.stream);
             let withheld = principal.cache_key(Right::CacheRead, name, &key, ()).is_err();
             // The shard would otherwise keep the value for a retry, which may come with other permissions.
-            let condition =
-                if withheld && cluster.cache_versions { Condition::Present } else { Condition::Always };
+            let condition = if withheld { Condition::Present } else { Condition::Always };
             (Request::CacheDelete { key, condition }, value_format(false, withheld))
         }
         KeyWhat::PutIf { ttl_ms, condition } => {
