@@ -43,8 +43,6 @@ pub struct Cluster {
     pub first_versions: BTreeMap<StreamUid, u64>,
     /// Every namespace, after its tenant. Empty without a Kafka listener.
     pub namespaces: BTreeSet<(String, String)>,
-    /// Every broker reads group logs with the deduplication ids of removed records.
-    pub saved_ids: bool,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
     /// Every broker can hold compacted streams, and the catalog can store Kafka configs.

@@ -284,7 +284,6 @@ impl View {
             batch_repair: true,
             packed_batches: true,
             key_handover: true,
-            saved_ids: true,
             formats_0_2: true,
             ..Cluster::default()
         };

@@ -30,7 +30,6 @@ impl Host {
         let Some(key) = self.log_key(LogRole::Groups) else { return };
         self.keep_producers(key, shared, env);
         let Machine::Stream { records, groups } = &mut self.machine else { return };
-        records.enable_saved_ids(env.routes.cluster.saved_ids);
         if !records.has_ids_to_keep() && !groups.as_ref().is_some_and(|groups| groups.keeps_ids()) {
             return;
         }

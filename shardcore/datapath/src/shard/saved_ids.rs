@@ -3,8 +3,8 @@
 //! shard; a write with an id waits until the saved ids are loaded; ids that may be missing are marked as lost.
 //! Not here: writing the group log (`group::ids`), expiring ids (`host::dedup`).
 //!
-//! The start moves without the ids if the cluster has not enabled `saved_ids`, or if the group log takes none for
-//! [`PATIENCE`], because retention must still free a disk. They are then saved later, unless the shard closes first.
+//! The start moves without the ids if the group log takes none for [`PATIENCE`], because retention must still free a
+//! disk. They are then saved later, unless the shard closes first.
 
 use std::time::Duration;
 
@@ -21,7 +21,6 @@ pub(super) const PATIENCE: Duration = Duration::from_secs(5);
 /// How far a shard's ids are saved.
 #[derive(Debug, Default)]
 pub(super) struct IdKeeper {
-    is_enabled: bool,
     /// The window has whatever the group log could give it.
     is_loaded: bool,
     /// A write waits for that.
@@ -38,17 +37,11 @@ pub(super) struct IdKeeper {
 }
 
 impl Shard {
-    /// Takes whether the cluster has enabled `saved_ids`.
-    pub(crate) fn enable_saved_ids(&mut self, is_enabled: bool) {
-        self.id_keeper.is_enabled = is_enabled;
-    }
-
     /// How far towards `start` the log's start may move now. The remaining ids and producers are saved meanwhile, so call
     /// it again.
     pub(crate) fn removable_end(&mut self, start: Offset, now: Tick) -> Offset {
         let keeper = &mut self.id_keeper;
         let limit = match self.producers.is_loaded() {
-            _ if !keeper.is_enabled => return start,
             true => {
                 let limit = self.producers.removable_end(start);
                 self.producers.ids.first_from(keeper.saved_end).map_or(limit, |first| first.min(limit))
@@ -144,7 +137,7 @@ impl Shard {
         keeper.is_loaded = true;
         ids.date_gap(cx.unix_ms);
         // A leader logs nothing for a stream without ids, so a gap is normal there.
-        let is_suspect = !is_read || !keeper.is_enabled || !ids.is_empty();
+        let is_suspect = !is_read || !ids.is_empty();
         let gap = ids.gap().filter(|gap| is_suspect && gap.end > keeper.saved_end);
         keeper.doubt_ms = keeper.doubt_ms.max(gap.map(|gap| gap.newest_ms));
         self.log_has_room(cx);
@@ -152,7 +145,7 @@ impl Shard {
 
     /// The offset up to which the group log must cover the ids, if it does not yet.
     fn end_to_save(&mut self, oldest_ms: u64, cx: &ShardCx<'_>) -> Option<Offset> {
-        let log = self.stored_log(cx).filter(|_| self.id_keeper.is_enabled)?;
+        let log = self.stored_log(cx)?;
         let (IdKeeper { saved_end, wanted, .. }, start) = (&self.id_keeper, log.start());
         let end = start.max(*wanted);
         if end <= *saved_end || self.producers.ids.is_empty() {

@@ -25,7 +25,7 @@
 //! | 13 claims | The first claimed record | The record count | Attempts (4), milliseconds left (8), flags (1), token (8) if flag 1, lease (8) if flag 2, member's length (2), member. Flag 4: polled alone |
 //! | 14 forget claims | 0 | 0 | |
 //!
-//! Kind 3 needs the fleet feature `saved_ids`, and belongs to no group. It keeps the deduplication ids of records that leave
+//! Kind 3 belongs to no group. It keeps the deduplication ids of records that leave
 //! the shard's log: version 1, kind 3, the offset below which all ids are saved (8), then stored ids.
 //!
 //! Kind 4 needs the fleet feature `formats_0_2`, and belongs to no group. It keeps the idempotent batches that leave the

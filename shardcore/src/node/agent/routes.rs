@@ -224,7 +224,6 @@ impl RouteMaker {
             brokers: catalog.brokers().clone(),
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
-            saved_ids: catalog.has_feature(control::SAVED_IDS_FEATURE),
             compaction: catalog.has_feature(control::COMPACTION_FEATURE),
             batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
             packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),

@@ -247,7 +247,6 @@ impl TestBroker {
         let order = LogOrder::Open { key, volume: 0, source };
         self.cores[usize::from(core)].handle_admin(self.now, ToCore::Logs([order].into()));
         let mut routes = Routes::new(u64::from(core) + self.incarnation, [route], [Arc::from("t")]);
-        routes.cluster.saved_ids = true;
         routes.cluster.formats_0_2 = true;
         let routes = Arc::new(routes);
         for core in &mut self.cores {
