@@ -45,8 +45,6 @@ pub struct Cluster {
     pub namespaces: BTreeSet<(String, String)>,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
-    /// Every broker can hold compacted streams, and the catalog can store Kafka configs.
-    pub compaction: bool,
     /// Every broker can lend batches to a damaged replica.
     pub batch_repair: bool,
     /// Every broker reads packed batches, so logs may store them.
@@ -67,8 +65,6 @@ pub struct Cluster {
     pub leader_acked: BTreeSet<StreamUid>,
     /// The streams that keep their history in an object store, or are about to.
     pub tiers: BTreeMap<StreamUid, Arc<TierRoute>>,
-    /// Every broker can move and clean a history whose objects compaction has replaced.
-    pub history_compaction: bool,
     /// Every broker reads the stored formats and peer messages that 0.2.0 adds.
     pub formats_0_2: bool,
     /// This broker tiers every durable stream that has no tier of its own.

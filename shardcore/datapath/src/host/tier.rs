@@ -429,8 +429,7 @@ fn compaction(
     env: &Env,
 ) -> Option<Compaction> {
     let (cluster, settings) = (&env.routes.cluster, store.settings());
-    let is_allowed =
-        cluster.history_compaction && route.tier.moving.is_none() && settings.compact_bytes_per_sec > 0;
+    let is_allowed = route.tier.moving.is_none() && settings.compact_bytes_per_sec > 0;
     let rules = cluster.compaction(id.stream, settings.compact_keys_max).filter(|_| is_allowed)?;
     let Summary { start, end, records, bytes, newest_ms, cleaned, .. } =
         store.history(at)?.summary.filter(|summary| !summary.doubted)?;

@@ -45,7 +45,6 @@ pub(super) const TIME_BEFORE_MAX: &str = "message.timestamp.before.max.ms";
 /// The older config for both directions.
 pub(super) const TIME_DIFFERENCE_MAX: &str = "message.timestamp.difference.max.ms";
 const TIME_BOUNDS: [&str; 3] = [TIME_AFTER_MAX, TIME_BEFORE_MAX, TIME_DIFFERENCE_MAX];
-const NOT_UPGRADED: &str = "upgrade all brokers, then run `felix cluster upgrade finish`";
 
 /// The default of `local.retention.*`.
 const SAME_AS_RETENTION: i64 = -2;
@@ -100,7 +99,6 @@ pub(super) fn apply(
     name: &str,
     value: Option<&str>,
     replicas: u32,
-    cx: &Cx<'_>,
 ) -> Result<(), Failure> {
     let value = value.map(str::trim);
     let refusal = |why: &str| {
@@ -120,7 +118,6 @@ pub(super) fn apply(
         Ok(number) if number >= min => Ok(()),
         _ => Err(refusal(&format!("expected a whole number of at least {min}"))),
     };
-    let can_store = cx.core.env.routes.cluster.compaction;
     match name {
         _ if value.is_some_and(|value| value.len() > VALUE_BYTES_MAX) => {
             return Err(refusal("the value is too long"));
@@ -128,21 +125,10 @@ pub(super) fn apply(
         "retention.ms" => retention.max_age_seconds = limit(1_000)?,
         "retention.bytes" => retention.max_size_bytes = limit(1)?,
         "local.retention.ms" | "local.retention.bytes" => at_least(SAME_AS_RETENTION)?,
-        KAFKA_REMOTE_STORAGE
-            if !can_store && value.is_some_and(|value| value.eq_ignore_ascii_case("true")) =>
-        {
-            return Err(refusal(NOT_UPGRADED));
-        }
-        "cleanup.policy" => match CleanupPolicy::from_kafka(value.unwrap_or("delete")) {
-            None => return Err(refusal("expected delete, compact or both")),
-            Some(policy) if policy.compacts() && !can_store => return Err(refusal(NOT_UPGRADED)),
-            Some(_) => {}
-        },
-        TIME_TYPE if !can_store && value.is_some_and(|value| value.eq_ignore_ascii_case(APPEND_TIME)) => {
-            return Err(refusal(NOT_UPGRADED));
-        }
-        _ if TIME_BOUNDS.contains(&name) && !can_store && value.is_some_and(|value| value != NEVER) => {
-            return Err(refusal(NOT_UPGRADED));
+        "cleanup.policy" => {
+            if CleanupPolicy::from_kafka(value.unwrap_or("delete")).is_none() {
+                return Err(refusal("expected delete, compact or both"));
+            }
         }
         _ if TIME_BOUNDS.contains(&name) => at_least(0)?,
         "delete.retention.ms" | "min.compaction.lag.ms" | MESSAGE_BYTES_MAX => at_least(0)?,
@@ -168,7 +154,7 @@ pub(super) fn apply(
             }
         }
     }
-    configs.extend(can_store.then(|| (name.to_owned(), value.map(str::to_owned))));
+    configs.insert(name.to_owned(), value.map(str::to_owned));
     Ok(())
 }
 

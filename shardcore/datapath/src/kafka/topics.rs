@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use felix_wire::control::{
     Action as Right, ConfigChanges, NameKind, Retention, TopicChange, TopicChanged, TopicRequest, check_name,
-    is_short_name,
 };
 use felix_wire::kafka::messages::create_partitions_request::CreatePartitionsTopic;
 use felix_wire::kafka::messages::create_partitions_response::CreatePartitionsTopicResult;
@@ -228,7 +227,7 @@ pub(super) fn replace(request: AlterConfigsRequest, client: &Client, cx: &mut Cx
         let mut wanted = Wanted::default();
         let replicas = replicas_of(&resource.resource_name, client, cx);
         let applied = resource.configs.iter().try_for_each(|config| {
-            configs::apply(&mut wanted, &config.name, config.value.as_deref(), replicas, cx)
+            configs::apply(&mut wanted, &config.name, config.value.as_deref(), replicas)
         });
         let what = TopicChange::Alter { retention: wanted.retention, sets_age: true, sets_size: true };
         let change = applied.map(|()| Change { what, configs: wanted.configs, replaces_configs: true });
@@ -277,7 +276,7 @@ fn creation(topic: &CreatableTopic, client: &Client, cx: &mut Cx<'_>) -> Result<
     let mut wanted = Wanted::default();
     let replicas = replication_factor.unwrap_or(metadata::replicas(None, cx));
     for config in &topic.configs {
-        configs::apply(&mut wanted, &config.name, config.value.as_deref(), replicas, cx)?;
+        configs::apply(&mut wanted, &config.name, config.value.as_deref(), replicas)?;
     }
     let Wanted { retention, configs } = wanted;
     Ok(Change { configs, ..TopicChange::Create { shards, replication_factor, retention }.into() })
@@ -307,7 +306,7 @@ fn alteration(resource: &AlterConfigsResource, client: &Client, cx: &mut Cx<'_>)
             SUBTRACT if is_list => Some(Vec::from_iter(kept).join(",")),
             _ => return Err((ResponseError::InvalidConfig, "this config can only be set or deleted".into())),
         };
-        configs::apply(&mut wanted, &config.name, value.as_deref(), replicas, cx)?;
+        configs::apply(&mut wanted, &config.name, value.as_deref(), replicas)?;
     }
     let sets = |name| resource.configs.iter().any(|config| config.name.as_str() == name);
     let Wanted { retention, configs } = wanted;
@@ -367,10 +366,6 @@ impl Topic {
             (Some((.., stream)), Err(_)) if RESERVED.contains(&stream) => Err((
                 ResponseError::InvalidTopicException,
                 "this name is reserved; Felix has no internal topics, so read group offsets with an admin client".into(),
-            )),
-            (Some((.., stream)), Err(_)) if !is_short_name(stream) && !cx.core.env.routes.cluster.compaction => Err((
-                ResponseError::InvalidTopicException,
-                "until `felix cluster upgrade finish`, a name has at most 128 bytes and starts with a letter or digit".into(),
             )),
             (Some((tenant, namespace, stream)), _) => change.map(|change| TopicRequest {
                 tenant_id: tenant.to_owned(),
