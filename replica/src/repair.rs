@@ -4,7 +4,7 @@
 //! Not here: reading and checking the batches, which the host does.
 //!
 //! These messages need no leader and no session: two batches with the same term and offset hold the same records, so
-//! the receiver can check a batch against its own history. Brokers send them only with the fleet feature `batch_repair`.
+//! the receiver can check a batch against its own history.
 
 use std::collections::BTreeSet;
 use std::ops::Range;

@@ -45,12 +45,8 @@ pub struct Cluster {
     pub namespaces: BTreeSet<(String, String)>,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
-    /// Every broker can lend batches to a damaged replica.
-    pub batch_repair: bool,
     /// Every broker reads packed batches, so logs may store them.
     pub packed_batches: bool,
-    /// Every broker answers the questions of added shards.
-    pub key_handover: bool,
     /// The streams that have a cleanup policy, a codec or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// The incarnations of the latest streams whose deletion this process has read in the catalog's feed.
@@ -101,7 +97,7 @@ impl Cluster {
     /// Whether an added shard can ask the older ones, wherever they are led.
     pub fn hands_over_keys(&self) -> bool {
         let brokers = || self.brokers.values().filter(|broker| !broker.has_left);
-        self.key_handover && (brokers().count() < 2 || brokers().all(|broker| broker.peer_addr.is_some()))
+        brokers().count() < 2 || brokers().all(|broker| broker.peer_addr.is_some())
     }
 
     /// The codec that the stream's publishers should use.

@@ -281,9 +281,7 @@ impl View {
         let mut cluster = Cluster {
             node: Some(node.clone()),
             brokers: self.brokers.clone(),
-            batch_repair: true,
             packed_batches: true,
-            key_handover: true,
             formats_0_2: true,
             ..Cluster::default()
         };

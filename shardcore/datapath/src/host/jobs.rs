@@ -53,10 +53,7 @@ impl Hosts {
             Output::HeaderDamaged(damage) => {
                 let loss = PageLoss::Damaged { from: damage.offsets.start, next: damage.offsets.end };
                 self.read_failed(damage.at, loss, env);
-                match env.routes.cluster.batch_repair {
-                    true => self.note_damage(damage, env),
-                    false => self.replica_damaged(damage.at, env),
-                }
+                self.note_damage(damage, env);
             }
             Output::Repairing { at, is_repairing } => self.replicas.set_repairing(at, is_repairing),
             Output::Unrepairable(at) => self.replica_damaged(at, env),

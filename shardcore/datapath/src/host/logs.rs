@@ -209,7 +209,7 @@ impl Hosts {
 
     /// Starts a repair if a read has failed on damage. Returns whether that also takes care of the reader.
     fn start_repair(&mut self, at: LogAt, read: ReadId, error: &ReadError, env: &Env) -> bool {
-        let Some(damage) = self.damage_of(at, error).filter(|_| env.routes.cluster.batch_repair) else {
+        let Some(damage) = self.damage_of(at, error) else {
             return false;
         };
         let offsets = damage.offsets.clone();
@@ -280,9 +280,6 @@ impl Hosts {
         let loss = logs.report_read_error(at, error, self.replicas.has_log(at), &env.counters, env.now);
         self.read_failed(at, loss, env);
         if let PageLoss::Damaged { next, .. } = loss {
-            if !env.routes.cluster.batch_repair {
-                self.replica_damaged(at, env);
-            }
             if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
                 return;
             }

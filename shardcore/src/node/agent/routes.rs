@@ -224,9 +224,7 @@ impl RouteMaker {
             brokers: catalog.brokers().clone(),
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
-            batch_repair: catalog.has_feature(control::BATCH_REPAIR_FEATURE),
             packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
-            key_handover: catalog.has_feature(control::KEY_HANDOVER_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             leader_acked: (catalog.streams())
                 .filter(|stream| self.serves_kafka && stream.consistency == control::Consistency::Leader)

@@ -204,17 +204,12 @@ impl TermSearch {
     /// Continues although no member has proved the hidden terms. Fails instead if this log may have diverged from another.
     pub fn assume_hidden(&mut self) {
         match self.hidden() {
-            Some(_) if self.is_disputed && !self.identity.alone => self.give_up(),
+            Some(_) if self.is_disputed && !self.identity.alone => self.failure = Some(Failure::Damaged),
             Some(hidden) => {
                 self.extend(self.unproven.unwrap_or(Position { term: self.assumed_term(), end: hidden.end }))
             }
             None => {}
         }
-    }
-
-    /// Fails the replica, so that it is rebuilt.
-    pub fn give_up(&mut self) {
-        self.failure = Some(Failure::Damaged);
     }
 
     /// A term that neither lengthens an earlier term that has ended, nor makes the log look more recent than it is.

@@ -141,11 +141,9 @@ impl Replicas {
     pub fn run_searches(&mut self, logs: &mut Logs, env: &Env) {
         // A replica that changes cores gets no responses until it has arrived, and its move waits for these reads.
         let is_leaving = |at| self.by_log.get(&at).is_none_or(|log| self.all[log.slot].leaving);
-        let is_over = |need: &mut Need| {
-            need.deadline <= env.now || is_leaving(need.at) || !env.routes.cluster.batch_repair
-        };
+        let is_over = |need: &mut Need| need.deadline <= env.now || is_leaving(need.at);
         for need in self.repairs.needs.extract_if(.., is_over).collect::<Vec<_>>() {
-            self.give_up(&need, logs, env);
+            self.give_up(&need, logs);
         }
         let mut searched = Vec::new();
         // A step that ends needs also makes the next run due, so none is passed over for long.
@@ -206,7 +204,7 @@ impl Replicas {
         Some(members.filter(may_lend).collect())
     }
 
-    fn give_up(&mut self, need: &Need, logs: &mut Logs, env: &Env) {
+    fn give_up(&mut self, need: &Need, logs: &mut Logs) {
         match need.waiter {
             Waiter::Reader(ParkedRead { page, .. }) => {
                 let start = logs.start(need.at);
@@ -215,11 +213,7 @@ impl Replicas {
             }
             // The member gets a short page, and fetches again.
             Waiter::Page(_) => self.resume(need, Vec::new(), logs),
-            Waiter::Terms => {
-                if let Some(search) = self.term_search(need.at).filter(|_| !env.routes.cluster.batch_repair) {
-                    search.give_up();
-                }
-            }
+            Waiter::Terms => {}
         }
     }
 

@@ -59,7 +59,7 @@ pub enum Work {
     },
     /// A cache or counter request.
     Request(Request),
-    /// A question of an added shard. Its binding has no token. It needs the fleet feature `key_handover`.
+    /// A question of an added shard. Its binding has no token.
     Inquiry(Question),
 }
 
