@@ -45,8 +45,6 @@ pub struct Cluster {
     pub namespaces: BTreeSet<(String, String)>,
     /// The streams and caches that set their own deduplication window.
     pub dedup_window_seconds: BTreeMap<StreamUid, u32>,
-    /// Every broker reads packed batches, so logs may store them.
-    pub packed_batches: bool,
     /// The streams that have a cleanup policy, a codec or Kafka configs.
     pub topics: BTreeMap<StreamUid, TopicSettings>,
     /// The incarnations of the latest streams whose deletion this process has read in the catalog's feed.

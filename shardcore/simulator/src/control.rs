@@ -281,7 +281,6 @@ impl View {
         let mut cluster = Cluster {
             node: Some(node.clone()),
             brokers: self.brokers.clone(),
-            packed_batches: true,
             formats_0_2: true,
             ..Cluster::default()
         };

@@ -35,7 +35,6 @@ impl Hosts {
     /// Closes the hosts that the new routes no longer name, and opens those that they add.
     pub fn apply_routes(&mut self, env: &Env) {
         if let Some(store) = self.store_mut() {
-            store.packs_batches = env.routes.cluster.packed_batches;
             store.keeps_state = env.routes.cluster.formats_0_2;
         }
         let stays = |host: &Host| {

@@ -286,9 +286,7 @@ impl Produce {
             BatchReader::new(batch.bytes.clone(), publisher.cloned())?.with_bytes_max(batch.bytes_max);
         match configs::compression(batch.place.get().shard.stream, cx) {
             Compression::Off => reader.with_codec(None),
-            Compression::Named(codec) if cx.core.env.routes.cluster.packed_batches => {
-                reader.with_codec(Some(codec))
-            }
+            Compression::Named(codec) => reader.with_codec(Some(codec)),
             _ => Ok(reader),
         }
     }
@@ -329,7 +327,7 @@ impl Produce {
         counters.add(Counter::KafkaProduceBytes, bytes as u64);
         cx.core.tenants.quotas.charge(&self.client.principal.tenant, bytes);
         let mut held_bytes = records.encoded_len();
-        let compresses = cx.core.env.routes.cluster.packed_batches && reader.compresses();
+        let compresses = reader.compresses();
         let split = (!fits_batch(records.count(), records.payload_bytes())).then_some(if compresses {
             Split::Compressed
         } else {

@@ -329,8 +329,7 @@ fn changed(mut settings: TopicSettings, request: &TopicRequest) -> TopicSettings
         TopicChange::Delete | TopicChange::Grow { .. } => {}
     }
     request.apply_configs(&mut settings.cleanup, &mut settings.kafka_configs);
-    // An unfinished upgrade stores a first codec only as a config.
-    settings.compression = settings.compression.and(request.compression(settings.compression));
+    settings.compression = request.compression(settings.compression);
     settings
 }
 

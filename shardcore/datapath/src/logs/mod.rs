@@ -214,8 +214,6 @@ pub struct Logs {
     pub refused: BTreeMap<ShardKey, Arc<str>>,
     /// Starts that replicated logs are to move to, once their replicas agree.
     pub trims: Vec<(LogAt, Offset)>,
-    /// Streams may append packed batches.
-    pub packs_batches: bool,
     /// Every broker reads state batches.
     pub keeps_state: bool,
     /// The totals of the counters `PublishCopiedBytes` and `PublishHashedBytes`.
@@ -270,7 +268,6 @@ impl Logs {
         }
         Ok(Logs {
             settings,
-            packs_batches: false,
             keeps_state: false,
             copied_bytes: 0,
             hashed_bytes: 0,

@@ -148,7 +148,6 @@ impl Shard {
             annotated,
         };
         let stored = |batch: Batch| (batch.head().base, Some(batch));
-        let packs = || cx.logs().packs_batches && packed_len(records).is_some();
         let (base, batch) = match (&*commit, records.iter().next()) {
             (Some(commit), _) => stored(log.append_batch(
                 info(BatchKind::Commit, commit.len()),
@@ -160,7 +159,7 @@ impl Shard {
                 let append = if annotated { ShardLog::append_annotated } else { ShardLog::append };
                 (append(log, producer, record, cx)?, None)
             }
-            _ if packs() => stored(log.append_packed(producer, records, cx)?),
+            _ if packed_len(records).is_some() => stored(log.append_packed(producer, records, cx)?),
             _ => stored(log.append_batch(
                 info(BatchKind::Data, records.payload_bytes()),
                 records.iter(),

@@ -224,7 +224,6 @@ impl RouteMaker {
             brokers: catalog.brokers().clone(),
             replicas: self.incarnations.values().flat_map(|known| known.replicas.clone()).collect(),
             id_mask: self.id_mask,
-            packed_batches: catalog.has_feature(control::PACKED_BATCHES_FEATURE),
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             leader_acked: (catalog.streams())
                 .filter(|stream| self.serves_kafka && stream.consistency == control::Consistency::Leader)

@@ -20,7 +20,6 @@ impl Core {
         now: Tick,
     ) -> Result<(), &'static str> {
         let mut store = Logs::open(settings, self.cx.env.core, volumes, pool, now)?;
-        store.packs_batches = self.cx.env.routes.cluster.packed_batches;
         store.keeps_state = self.cx.env.routes.cluster.formats_0_2;
         self.cx.hosts.open_store(store, now);
         Ok(())

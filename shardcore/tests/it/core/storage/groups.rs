@@ -149,13 +149,6 @@ fn single_polls_read_and_decompress_a_batch_only_a_few_times_however_large_it_is
     // Each is the bytes of a batch and the part (1/n) that does not compress. The last is kept in two pieces.
     for (bytes, part) in [(420_000, 1), (630_000, 1), (1_200_000, 1), (1_260_000, 2), (6_000_000, 8)] {
         let (mut broker, mut rng) = (broker(Fsync::OnCommit, 0), SimRng::new(bytes));
-        let mut routes = Routes::new(
-            9,
-            [broker.route(Owner::Here { core: CoreId(0), generation: Generation(1) })],
-            [Arc::from("t")],
-        );
-        routes.cluster.packed_batches = true;
-        broker.cores[0].handle_admin(broker.now, ToCore::Routes(Arc::new(routes)));
         for batch in 0..3 {
             let mut records = Records::from_payloads((batch * COUNT..).take(COUNT as usize).map(|offset| {
                 let noise = (0..bytes / COUNT / part / 8).flat_map(|_| rng.below(u64::MAX).to_le_bytes());

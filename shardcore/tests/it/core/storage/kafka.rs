@@ -158,7 +158,6 @@ impl Rig {
             has_left: false,
         };
         (routes.cluster.node, routes.cluster.brokers) = (Some(node.clone()), [(node, broker)].into());
-        routes.cluster.packed_batches = true;
         self.routes = Arc::new(routes);
         self.reroute(|_| {});
     }
