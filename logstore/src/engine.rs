@@ -148,7 +148,6 @@ impl Engine {
             return None;
         }
         self.commit.marks.forget_departure(key);
-        self.commit.allow_replicated(log.is_replicated());
         Some(self.logs.insert(log, allocation))
     }
 

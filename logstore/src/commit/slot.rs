@@ -18,12 +18,13 @@
 //!   80     8  in a reused slot, the first round that was still needed then; otherwise 0
 //! ```
 //!
-//! A core writes version 2 slots from its first replicated log or version 2 batch on, and version 3 slots from its first
-//! packed batch on. A volume returns to version 1 slots at the first start after its last replicated log was deleted.
+//! Rounds may hold replica states and version 2 batches from version 2 on, and packed batches from version 3 on. Cores
+//! write version 3. Recovery's slot holds only marks, and has the lowest version that allows them.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use felix_wire::id::CoreId;
 
+use super::Mark;
 use crate::checksum::{Epoch, extend};
 use crate::field::{Fields, Writer, patch_u32};
 use crate::id::Run;
@@ -31,12 +32,8 @@ use crate::limits::BLOCK;
 
 /// First bytes of a slot.
 pub const SLOT_MAGIC: [u8; 8] = *b"FLXSLOT\0";
-/// Version of the slot and round layout without replica states.
-pub const SLOT_VERSION: u32 = 1;
-/// Version of a slot whose rounds may hold replica states.
-pub const REPLICATED_SLOT_VERSION: u32 = 2;
-/// Version of a slot whose rounds may also hold packed batches.
-pub const PACKED_SLOT_VERSION: u32 = 3;
+/// The version that cores write.
+pub const SLOT_VERSION: u32 = 3;
 /// Significant bytes in each copy of the header.
 pub const SLOT_HEAD_BYTES: usize = 128;
 /// Where the first round begins.
@@ -49,6 +46,7 @@ const CHECKSUM_AT: usize = 12;
 /// The header of a slot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SlotHead {
+    pub version: u32,
     pub epoch: Epoch,
     pub run: Run,
     /// The volume's boot id when the process began.
@@ -61,10 +59,6 @@ pub struct SlotHead {
     pub first_round: u64,
     /// Earlier rounds were no longer needed when this header replaced some of them. The newest round may not say so yet.
     pub live_from: u64,
-    /// Its rounds may hold replica states or annotated batches, so 0.1.0 must refuse it instead of dropping them as torn.
-    pub replicated: bool,
-    /// Its rounds may also hold packed batches, which 0.1.1 would drop as torn.
-    pub packed: bool,
 }
 
 /// Why blocks are not a valid slot header.
@@ -80,17 +74,36 @@ pub enum SlotFault {
 }
 
 impl SlotHead {
+    /// The header of recovery's slot. Recovery runs before the broker knows whether it may use newer formats, so the
+    /// version is the lowest that allows `marks`.
+    pub(crate) fn of_recovery(
+        epoch: Epoch,
+        run: Run,
+        boot: [u8; 16],
+        size_bytes: u64,
+        marks: &[Mark],
+    ) -> SlotHead {
+        let version = if marks.iter().any(|mark| mark.replica.is_some()) { 2 } else { 1 };
+        SlotHead {
+            version,
+            epoch,
+            run,
+            boot,
+            core: RECOVERY_CORE,
+            number: 0,
+            size_bytes,
+            first_round: 1,
+            live_from: 0,
+        }
+    }
+
     /// Both copies: two blocks.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(ROUNDS_AT as usize);
         Writer::new(&mut out)
             .bytes(&SLOT_MAGIC)
-            .u32(match (self.packed, self.replicated) {
-                (true, _) => PACKED_SLOT_VERSION,
-                (false, true) => REPLICATED_SLOT_VERSION,
-                (false, false) => SLOT_VERSION,
-            })
+            .u32(self.version)
             .u32(0)
             .u64(self.epoch.0)
             .u64(self.run.0)
@@ -145,7 +158,7 @@ impl SlotHead {
             return Err(SlotFault::Damaged);
         }
         match version {
-            Some(version @ SLOT_VERSION..=PACKED_SLOT_VERSION) => {
+            Some(version @ 1..=SLOT_VERSION) => {
                 SlotHead::fields(&mut fields, epoch, version).ok_or(SlotFault::Damaged)
             }
             later => Err(SlotFault::Version(later.unwrap_or(0))),
@@ -158,6 +171,7 @@ impl SlotHead {
         let core = CoreId(fields.u16()?);
         fields.bytes(6)?;
         Some(SlotHead {
+            version,
             epoch,
             run,
             boot,
@@ -166,8 +180,6 @@ impl SlotHead {
             size_bytes: fields.u64()?,
             first_round: fields.u64()?,
             live_from: fields.u64()?,
-            replicated: version >= REPLICATED_SLOT_VERSION,
-            packed: version == PACKED_SLOT_VERSION,
         })
     }
 }

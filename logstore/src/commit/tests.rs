@@ -72,6 +72,7 @@ fn every_flipped_bit_and_every_truncation_of_a_round_is_seen() {
 
 fn slot() -> SlotHead {
     SlotHead {
+        version: slot::SLOT_VERSION,
         epoch: EPOCH,
         run: Run(3),
         boot: [9; 16],
@@ -80,8 +81,6 @@ fn slot() -> SlotHead {
         size_bytes: 1 << 20,
         first_round: 40,
         live_from: 38,
-        replicated: true,
-        packed: false,
     }
 }
 

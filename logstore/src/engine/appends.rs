@@ -71,7 +71,6 @@ impl Engine {
         meta: AppendMeta,
         records: impl Iterator<Item = (u64, &'a [u8])>,
     ) -> Option<Batch> {
-        self.commit.allow_replicated(meta.annotated);
         let batch = self.logs.with(log, |log| log.append(claim, meta, records))?;
         self.logs.mark_due(log);
         Some(batch)
@@ -84,7 +83,6 @@ impl Engine {
     /// # Errors
     /// Nothing was appended; as [`Engine::claim`].
     pub fn write(&mut self, log: LogId, meta: AppendMeta, payload: &[u8]) -> Result<Offset, ClaimError> {
-        self.commit.allow_replicated(meta.annotated);
         if let Some(at) = self.grow(log, meta, payload) {
             return Ok(at);
         }
@@ -111,7 +109,6 @@ impl Engine {
         let has_space = self.has_space() && !self.refuses(log);
         // Like a skip, it has a size that does not follow from its number of offsets.
         let claim = self.claim_if(has_space, log, BatchKind::Skip, (count, len - BATCH_HEAD_BYTES))?;
-        self.commit.allow_packed();
         self.logs.with(log, |log| log.append_packed(claim, meta, records, digest)).ok_or(ClaimError::Unknown)
     }
 
@@ -139,9 +136,6 @@ impl Engine {
             true => (BatchKind::Skip, batch.bytes().len() - BATCH_HEAD_BYTES),
             false => (head.kind, batch.record_refs().map(|record| record.payload.len()).sum()),
         };
-        if is_packed {
-            self.commit.allow_packed();
-        }
         self.logs.get_mut(&log).ok_or(ClaimError::Unknown)?.space.copy_waits = Some(match head.kind {
             BatchKind::Data | BatchKind::Commit | BatchKind::State => Reserve::Copy,
             BatchKind::Skip | BatchKind::GenerationStart => Reserve::Term,

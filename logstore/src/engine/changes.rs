@@ -98,9 +98,7 @@ impl Engine {
 
     /// Makes a log replicated, permanently. Returns false if it is unknown, or has records and is not [`Log::is_at_rest`].
     pub fn replicate(&mut self, log: LogId) -> bool {
-        let replicated = self.logs.with(log, Log::replicate).unwrap_or(false);
-        self.commit.allow_replicated(replicated);
-        replicated
+        self.logs.with(log, Log::replicate).unwrap_or(false)
     }
 
     /// Stores the protocol's state with a replicated log. `Event::Saved` follows, unless the log or the engine is closing.
@@ -400,7 +398,6 @@ impl Engine {
     }
 
     fn record_move(&mut self, mark: Mark) {
-        self.commit.allow_replicated(mark.replica.is_some());
         self.commit.marks.remember_departure(mark);
         self.commit.marks.note(mark, NoteThen::Moving { key: mark.key });
     }

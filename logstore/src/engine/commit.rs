@@ -28,7 +28,7 @@ use crate::names;
 use crate::script::Handles;
 use flush::Flushes;
 use rounds::RoundInFlight;
-use slots::{Contents, SlotState, Slots};
+use slots::{SlotState, Slots};
 use spill::{SpilledRun, Spills};
 
 pub(super) use flush::LogFlush;
@@ -165,16 +165,6 @@ impl CommitFile {
     /// Whether a slot could mark this log too.
     pub fn has_room_for(&self, key: ShardKey, logs: &Logs) -> bool {
         logs.len() + self.marks.tombstones_besides(key) < self.config.logs_max()
-    }
-
-    /// Lets rounds hold replica states and annotated batches from now on, if `is_needed`.
-    pub fn allow_replicated(&mut self, is_needed: bool) {
-        self.slots.contents.replicated |= is_needed;
-    }
-
-    /// Lets rounds hold packed batches from now on.
-    pub fn allow_packed(&mut self) {
-        self.slots.contents = Contents::PACKED;
     }
 
     /// Whether a slot is available for the next rounds.

@@ -17,7 +17,7 @@ use super::slots::{SlotRead, read_slot};
 use super::{Recovered, RecoveryConfig, RecoveryError, Refusal, Refused};
 use super::{merge, reclaim};
 use crate::checksum::Epoch;
-use crate::commit::slot::{RECOVERY_CORE, ROUNDS_AT};
+use crate::commit::slot::ROUNDS_AT;
 use crate::commit::{Mark, MarkKind, Round, SlotHead};
 use crate::engine::remove_log;
 use crate::id::{Place, RoundNumber, Run, SegmentSeq, ShardKey};
@@ -308,18 +308,7 @@ async fn write_rounds(
         byte += round.total_len() as u64;
     }
     disk_queue.sync(file).await?;
-    let head = SlotHead {
-        epoch,
-        run,
-        boot: config.boot,
-        core: RECOVERY_CORE,
-        number: 0,
-        size_bytes: byte.next_multiple_of(BLOCK),
-        first_round: 1,
-        live_from: 0,
-        replicated: marks.iter().any(|mark| mark.replica.is_some()),
-        packed: false,
-    };
+    let head = SlotHead::of_recovery(epoch, run, config.boot, byte.next_multiple_of(BLOCK), marks);
     disk_queue.write_bytes(file, 0, &head.encode()).await?;
     disk_queue.sync(file).await
 }

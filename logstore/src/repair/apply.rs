@@ -14,7 +14,7 @@ use felix_wire::id::{Generation, Offset};
 use super::plan::{Part, Plan, empty_end};
 use super::salvage::Reader;
 use crate::checksum::Epoch;
-use crate::commit::slot::{RECOVERY_CORE, ROUNDS_AT};
+use crate::commit::slot::ROUNDS_AT;
 use crate::commit::{Mark, SlotHead};
 use crate::id::Run;
 use crate::inspect::files::{Tree, VOLUME};
@@ -82,19 +82,7 @@ impl<'a> Volume<'a> {
             size_bytes += round.total_len() as u64;
         }
         let boot = survey.evidence.boot.unwrap_or_default();
-        let replicated = marks.iter().any(|mark| mark.replica.is_some());
-        let head = SlotHead {
-            epoch,
-            run,
-            boot,
-            core: RECOVERY_CORE,
-            number: 0,
-            size_bytes,
-            first_round: 1,
-            live_from: 0,
-            replicated,
-            packed: false,
-        };
+        let head = SlotHead::of_recovery(epoch, run, boot, size_bytes, &marks);
         file.write_all_at(&head.encode(), 0)?;
         self.install(&file, size_bytes, &path)
     }

@@ -119,13 +119,14 @@ fn example_slot(replica: Option<ReplicaState>) -> Vec<u8> {
 
 fn packed_slot() -> Vec<u8> {
     let mut slot = example_slot(Some(REPLICA));
-    let head = SlotHead { packed: true, ..SlotHead::decode(&slot).expect("a head") };
+    let head = SlotHead { version: 3, ..SlotHead::decode(&slot).expect("a head") };
     slot[..8_192].copy_from_slice(&head.encode());
     slot
 }
 
 fn slot_with_mark(kind: MarkKind, replica: Option<ReplicaState>) -> Vec<u8> {
     let head = SlotHead {
+        version: if replica.is_some() { 2 } else { 1 },
         epoch: Epoch(99),
         run: Run(4),
         boot: [7; 16],
@@ -134,8 +135,6 @@ fn slot_with_mark(kind: MarkKind, replica: Option<ReplicaState>) -> Vec<u8> {
         size_bytes: 1 << 20,
         first_round: 0,
         live_from: 0,
-        replicated: replica.is_some(),
-        packed: false,
     };
     let batch = example_batch();
     let round = Round {
@@ -224,7 +223,7 @@ fn this_version_writes_and_reads_the_golden_slot_with_replica_state() {
     assert_eq!(to_text(&example_slot(Some(REPLICA))), golden("v2-slot.txt"));
     let slot = from_text(&golden("v2-slot.txt"));
     let head = SlotHead::decode(&slot).expect("a head");
-    assert!(head.replicated);
+    assert_eq!(head.version, 2);
     let found = round::decode(&slot[8_192..], head.epoch).expect("a round");
     assert_eq!(found.round.marks[0].replica, Some(REPLICA));
 }
@@ -232,9 +231,7 @@ fn this_version_writes_and_reads_the_golden_slot_with_replica_state() {
 #[test]
 fn this_version_writes_and_reads_the_golden_slot_for_packed_batches() {
     assert_eq!(to_text(&packed_slot()), golden("v3-slot.txt"));
-    assert!(
-        SlotHead::decode(&from_text(&golden("v3-slot.txt"))).is_ok_and(|head| head.packed && head.replicated)
-    );
+    assert!(SlotHead::decode(&from_text(&golden("v3-slot.txt"))).is_ok_and(|head| head.version == 3));
 }
 
 #[test]

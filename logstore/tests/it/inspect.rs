@@ -536,8 +536,7 @@ fn well_formed(rng: &mut SimRng) -> Dir {
     std::fs::create_dir_all(dir.0.join("slots")).expect("a directory");
     some_segments(&dir, key, epoch, rng);
     let head = SlotHead {
-        replicated: false,
-        packed: false,
+        version: 1,
         epoch,
         run: Run(number(rng)),
         boot: [0; 16],

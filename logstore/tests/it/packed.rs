@@ -2,7 +2,6 @@
 
 use bytes::Bytes;
 use felix_logstore::checksum::Epoch;
-use felix_logstore::commit::SlotHead;
 use felix_logstore::engine::LogId;
 use felix_logstore::id::Fsync;
 use felix_logstore::log::{AppendMeta, ClaimError};
@@ -166,7 +165,7 @@ fn a_follower_stores_a_compressed_batch_without_decompressing_it() {
 }
 
 #[test]
-fn packed_batches_survive_a_kill_in_a_slot_that_older_releases_refuse_and_report_their_size() {
+fn packed_batches_survive_a_kill_and_report_their_size() {
     let mut volume = TestVolume::empty(1);
     let log = volume.create(key(1, 1), Fsync::OnCommit);
     let batches = examples().map(|records| write(&mut volume, log, &records));
@@ -180,11 +179,8 @@ fn packed_batches_survive_a_kill_in_a_slot_that_older_releases_refuse_and_report
     assert_eq!(saved_bytes(&volume, log), Some(saved));
     volume.disk.sim().kill();
     let image = volume.disk.sim().image();
-    let mut heads =
-        image.files().into_iter().filter_map(|(path, _)| SlotHead::decode(&image.read(&path).unwrap()).ok());
-    assert_eq!(heads.find(|head| head.packed).unwrap().encode()[8..12], 3_u32.to_le_bytes());
 
-    let mut volume = TestVolume::start(from_image(1, image.clone()), 1);
+    let mut volume = TestVolume::start(from_image(1, image), 1);
     let log = volume.engine.find(key(1, 1)).unwrap();
     assert_eq!(saved_bytes(&volume, log), None);
     let payloads = volume.read_log(log).unwrap().into_values().map(Option::unwrap);

@@ -12,8 +12,7 @@ use felix_logstore::id::Fsync;
 use felix_logstore::log::{AppendMeta, ClaimError};
 use felix_logstore::record::BatchKind;
 use felix_runtime::file::{DiskError, DiskPath};
-use felix_runtime::sim::{Fault, OpKind, SimRng};
-use felix_wire::client::Entry;
+use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
 use felix_wire::id::{Generation, Offset};
 
 /// Switches that inject disk faults.
@@ -245,18 +244,15 @@ fn writes_resume_although_failed_attempts_left_their_slot_files_behind() {
 }
 
 #[test]
-fn an_annotated_batch_goes_to_a_slot_that_older_releases_refuse() {
-    let mut entry = Vec::new();
-    Entry { key: Some(b"key"), ..Entry::default() }.encode(&mut entry);
-    let (mut volume, logs, _) = new_volume(1);
-    for annotated in [false, true] {
-        volume.publish_as(logs[0], &[entry.clone()], annotated);
-        volume.settle(logs[0]);
-        let image = volume.disk.sim().image();
-        let mut versions = Vec::new();
-        for (path, _) in image.files() {
-            versions.extend(SlotHead::decode(&image.read(&path).unwrap()).map(|head| head.replicated));
-        }
-        assert_eq!(versions.contains(&true), annotated);
-    }
+fn a_volume_gets_slots_of_the_newest_version_only_when_an_engine_starts() {
+    let newest_version = |image: DiskImage| {
+        let heads = image.files().into_iter().map(|(path, _)| SlotHead::decode(&image.read(&path).unwrap()));
+        heads.flatten().map(|head| head.version).max()
+    };
+    let mut disk = fresh_disk(1);
+    let recovered = recover(&mut disk, 1);
+    assert_eq!(newest_version(disk.sim().image()), Some(1));
+    let mut volume = TestVolume::over(disk, recovered, 1, |_| {});
+    volume.pass(Duration::from_secs(1));
+    assert_eq!(newest_version(volume.disk.sim().image()), Some(3));
 }

@@ -99,7 +99,7 @@ impl CommitFile {
     /// unusable or full, or if the piece of the first log does not fit.
     fn slot_end(&self, ids: &[LogId], logs: &Logs) -> Option<Syncs> {
         let slot = &self.slots.all[self.slots.open()?];
-        if slot.failed || slot.contents != self.slots.contents {
+        if slot.failed {
             return Some(Syncs::Due);
         }
         let first = ids.first().and_then(|log| logs.log(*log)).map_or(0, |log| log.submittable() as u64);
@@ -189,7 +189,6 @@ impl CommitFile {
             slot.first_round < self.next_round || self.slots.owes_marks,
             "a slot's first round marks every log"
         );
-        assert_eq!(slot.contents, self.slots.contents, "the slot's version allows the round's contents");
     }
 
     /// Settles the pieces of the round in flight. If it succeeded, the caller acts on the returned notes and then calls

@@ -12,7 +12,7 @@ use felix_runtime::file::{DiskError, FileId};
 use super::{CommitCompletion, CommitFile};
 use crate::checksum::Epoch;
 use crate::commit::SlotHead;
-use crate::commit::slot::ROUNDS_AT;
+use crate::commit::slot::{ROUNDS_AT, SLOT_VERSION};
 use crate::engine::io::Io;
 use crate::engine::logs::Logs;
 use crate::engine::space::Space;
@@ -90,21 +90,6 @@ pub(super) struct Slot {
     pub marked: bool,
     /// Why the last attempt to create its file failed.
     pub create_error: Option<DiskError>,
-    /// What its header allows.
-    pub contents: Contents,
-}
-
-/// What rounds may hold that an earlier release cannot read.
-#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Contents {
-    /// Replica states or annotated batches.
-    pub replicated: bool,
-    pub packed: bool,
-}
-
-impl Contents {
-    /// The version of a slot that allows packed batches allows everything.
-    pub const PACKED: Contents = Contents { replicated: true, packed: true };
 }
 
 /// Whether a slot is available for rounds.
@@ -163,8 +148,6 @@ pub(super) struct Slots {
     pub closed: VecDeque<usize>,
     /// Slots that could not be created. They are retried when there is space.
     pub missing: Vec<usize>,
-    /// What the engine has had so far. Rounds go only to slots that allow it.
-    pub contents: Contents,
 }
 
 impl Slots {
@@ -305,7 +288,6 @@ impl CommitFile {
             failed: false,
             marked: false,
             create_error: None,
-            contents: Contents::default(),
         });
         self.start_slot(at, io);
     }
@@ -378,16 +360,14 @@ impl CommitFile {
         slot.epoch = epoch;
         slot.number = number;
         slot.marked = false;
-        slot.contents = self.slots.contents;
         let head = SlotHead {
+            version: SLOT_VERSION,
             epoch,
             run: config.run,
             boot: config.boot,
             core: config.core,
             number,
             size_bytes: config.slot_bytes,
-            replicated: slot.contents.replicated,
-            packed: slot.contents.packed,
             first_round: 0,
             live_from,
         };
@@ -413,17 +393,11 @@ impl CommitFile {
         }
     }
 
-    /// Opens the standing slot for rounds. Returns false if no usable slot is standing.
+    /// Opens the standing slot for rounds. Returns false if no slot is standing.
     pub(super) fn open_standing(&mut self, io: &mut Io) -> bool {
         debug_assert!(self.slots.open().is_none(), "one slot is open");
         let Some(index) = self.slots.find(SlotState::Standing) else { return false };
         let slot = &mut self.slots.all[index];
-        if slot.contents != self.slots.contents {
-            // It has no rounds yet, so it can simply get another header.
-            slot.state = SlotState::Free;
-            self.stand_slot(io);
-            return false;
-        }
         slot.state = SlotState::Open;
         slot.at = ROUNDS_AT;
         slot.first_round = self.next_round;

@@ -9,7 +9,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_logstore::checksum::Epoch;
-use felix_logstore::commit::SlotHead;
 use felix_logstore::engine::{ReadId, Snapshot};
 use felix_logstore::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 use felix_logstore::log::{AppendMeta, LogState};
@@ -306,29 +305,19 @@ fn a_replica_that_found_damage_never_opens_again() {
 }
 
 #[test]
-fn slots_are_version_2_only_while_the_volume_has_a_replica() {
-    let has_version_2 = |rig: &mut TestVolume| {
-        let image = rig.disk.inner().image();
-        image
-            .files()
-            .iter()
-            .any(|(path, _)| SlotHead::decode(&image.read(path).unwrap()).is_ok_and(|head| head.replicated))
-    };
+fn an_unreplicated_log_with_records_opens_as_no_replica_and_outlasts_one_that_is_deleted() {
     let mut rig = TestVolume::boot(empty(), Fsync::OnCommit, 1);
     let unreplicated = rig.bring(1);
     write(&mut rig, unreplicated, b"value");
     assert!(rig.open(1).unwrap_err().contains("no replica state"));
     rig.pass(1);
-    assert!(!has_version_2(&mut rig));
     rig.events.clear();
     rig.open(1).unwrap();
-    assert!(has_version_2(&mut rig));
     for at in rig.replicas[1].logs {
         rig.store.engine_for_work(at).delete(at.log);
     }
     rig.pass(1);
-    let mut rig = rig.restart(1);
-    assert!(!has_version_2(&mut rig));
+    let rig = rig.restart(1);
     assert_eq!(rig.recovered.iter().map(|log| log.end.0).collect::<Vec<_>>(), [0, 1]);
 }
 
