@@ -19,7 +19,6 @@ mod gate;
 mod kafka;
 mod keys;
 mod membership;
-mod memberships;
 mod orphans;
 mod reports;
 mod routed;
@@ -29,6 +28,7 @@ mod tenure;
 mod tests;
 mod trouble;
 mod volumes;
+mod voters;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

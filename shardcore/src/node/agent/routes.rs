@@ -25,8 +25,8 @@ use felix_wire::routing::KeyMapping;
 
 use super::catalog::Catalog;
 use super::cores::{CorePlan, Led, name_hash};
-use super::memberships::Memberships;
 use super::tenure::{Tenure, is_in_memory};
+use super::voters::Memberships;
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
 pub const SHARDS_MAX: u32 = 65_536;

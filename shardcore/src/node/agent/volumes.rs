@@ -11,7 +11,7 @@ use felix_wire::storage::{VolumeMove, VolumeSample};
 
 use super::Agent;
 use super::definitions::Definitions;
-use super::memberships::Memberships;
+use super::voters::Memberships;
 use crate::node::log_names::LogNames;
 use crate::node::volumes::Volumes;
 
