@@ -17,9 +17,9 @@ const EDGES: &[(&str, &[&str])] = &[
     ("replica", &["wire", "runtime"]),
     ("shardcore/projection", &["wire", "runtime", "logstore"]),
     ("shardcore/datapath", &["wire", "runtime", "logstore", "replica", "projection"]),
-    ("shardcore/simulator", &["wire", "runtime", "logstore", "replica", "datapath"]),
-    // Only the binary `felix-sim` uses the last two. `.ci/release-features` keeps them out of the broker.
-    ("shardcore", &["wire", "runtime", "logstore", "replica", "datapath", "simulator", "ctrl"]),
+    // Only the binary `felix-sim` uses `ctrl`.
+    ("shardcore/simulator", &["wire", "runtime", "logstore", "replica", "datapath", "ctrl"]),
+    ("shardcore", &["wire", "runtime", "logstore", "replica", "datapath"]),
     ("ctrl", &["wire"]),
     ("sdk/client", &["wire"]),
     ("sdk/tools", &["wire", "sdk-client"]),

@@ -5,5 +5,3 @@ mod inspect_log;
 mod process;
 mod record_formats;
 mod settings;
-#[cfg(feature = "sim")]
-mod simulated_health;

@@ -4,6 +4,7 @@
 
 mod cost;
 mod defects;
+mod health;
 mod mixed;
 mod queues;
 mod seeds;
