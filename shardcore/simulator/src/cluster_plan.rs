@@ -101,7 +101,6 @@ pub(crate) fn add_with(plan: &mut Plan, extras: Extras) -> u8 {
     let mut rng = SimRng::new(plan.seed ^ 0xc105_fe11);
     let rng = &mut rng;
     plan.brokers = [3, 3, 3, 3, 3, 3, 2, 5][rng.below(8) as usize];
-    plan.old_brokers = if plan.seed % 5 == 4 { plan.brokers / 2 } else { 0 };
     plan.cores = plan.cores.min(2);
     plan.heal_at += MS * rng.below(extras.longer_ms_max) as u32;
     let outage_at = extras.long_outage.then_some(plan.heal_at);

@@ -200,8 +200,6 @@ pub struct Plan {
     pub seed: u64,
     /// Two or more brokers form a cluster.
     pub brokers: u8,
-    /// This many brokers speak only the oldest peer protocol, until they restart.
-    pub old_brokers: u8,
     /// The cluster's shards have `leader` consistency.
     pub leased: bool,
     pub cores: u16,
@@ -245,7 +243,6 @@ impl Plan {
         Plan {
             seed: 1,
             brokers: 1,
-            old_brokers: 0,
             leased: false,
             cores: 1,
             limits: CoreLimits::default(),

@@ -1,14 +1,14 @@
-//! Encodes the messages of a replication link in its version. Scope: one per connection.
+//! Encodes the messages of a replication link. Scope: one per connection.
 //! Owns: the slots of both directions, each with what a shard last sent.
 //! Invariants: the receiver gets exactly the messages that were put, in order; nothing waits for a later message; a large
 //! batch has its own frame, and is not copied here; bytes from a peer never panic.
 //!
-//! In version 3, a replication frame is one message. In version 4, it is a series of entries, so the messages that a turn
-//! has for all shards share a frame, up to about 16 KiB. An entry starts with a tag (1):
+//! A replication frame is a series of entries, so the messages that a turn has for all shards share a frame, up to about
+//! 16 KiB. An entry starts with a tag (1):
 //!
 //! | Tag | Entry | Fields |
 //! |---|---|---|
-//! | 0 | Any message | As in version 3. It has its own frame |
+//! | 0 | Any message | Shard name (16), incarnation (8), the message. It has its own frame |
 //! | 1 | Assign a slot | Slot, shard name (16), incarnation (8), session (24) |
 //! | 2 | The leader's status | Slot, changes |
 //! | 3 | A follower's ack | Slot, changes |
@@ -27,17 +27,17 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::Offset;
 use felix_wire::peer::{Field, Malformed, Varint, Writer, decode};
 
-use super::frame::{APPENDED_BATCH_AT, Replicate};
+use super::frame::Replicate;
 use crate::projection::hash::Map;
 
-/// The first version with entries.
-const ENTRIES_VERSION: u16 = 4;
 /// Bounds what a link remembers, at about 1 MiB for each direction. A sender that runs out starts again at slot 0.
 pub(super) const SLOTS_MAX: usize = 4_096;
 /// A frame takes no further entry from this size on, because its first message waits for its last byte.
 pub(super) const SHARED_FRAME_BYTES: usize = 16 << 10;
 /// From this size on, a batch would gain under 2% from an entry.
 pub(super) const LARGE_BATCH_BYTES: usize = 4 << 10;
+/// Where a large appended batch begins in its frame.
+pub(super) const LARGE_BATCH_AT: usize = 83;
 
 const WHOLE: u8 = 0;
 const ASSIGN: u8 = 1;
@@ -50,7 +50,6 @@ const APPEND_END: u8 = APPEND + LOGS as u8;
 /// The encoder and the decoder of one connection.
 #[derive(Debug, Default)]
 pub(super) struct Codec {
-    has_entries: bool,
     sent: Vec<Slot>,
     /// Indexes into `sent`.
     by_shard: Map<ShardKey, usize>,
@@ -73,19 +72,9 @@ struct Numbers {
 }
 
 impl Codec {
-    pub fn new(version: u16) -> Codec {
-        Codec { has_entries: version >= ENTRIES_VERSION, ..Codec::default() }
-    }
-
-    /// Where a large appended batch begins in its frame.
-    pub fn large_batch_at(&self) -> usize {
-        APPENDED_BATCH_AT + usize::from(self.has_entries)
-    }
-
     /// Appends a message to the frames in `out`.
     pub fn put(&mut self, frame: Replicate, out: &mut Writer) {
         match &frame.message.body {
-            _ if !self.has_entries => out.frame(&frame),
             Body::Status(status) => {
                 put_changes(&mut self.start_entry(STATUS, &frame, out).status, status_numbers(status), out);
             }
@@ -105,9 +94,6 @@ impl Codec {
 
     /// Passes each message of a frame to `take`. After an error, the connection cannot be read further.
     pub fn read(&mut self, mut frame: Bytes, mut take: impl FnMut(Replicate)) -> Result<(), Malformed> {
-        if !self.has_entries {
-            return decode(frame).map(take);
-        }
         while !frame.is_empty() {
             let tag = u8::get(&mut frame)?;
             if tag == WHOLE {

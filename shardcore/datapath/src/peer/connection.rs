@@ -7,7 +7,7 @@ use felix_runtime::quic::{ConnKey, Dir, Port, Quic, ReadOutcome, Side, StreamId,
 use felix_wire::peer::{FRAME_BYTES_MAX, Field, Reader, Writer};
 
 use super::burst::Burst;
-use super::codec::Codec;
+use super::codec::{Codec, LARGE_BATCH_AT};
 use super::frame::{HELLO_BYTES_MAX, Hello, Replicate};
 use super::lifecycle::{Cause, Failure};
 use super::link::{LinkId, Purpose, SILENT_PINGS};
@@ -207,7 +207,7 @@ impl Peers {
             let link = conn.link.as_ref().filter(|_| conn.stage == Stage::Up);
             let max = if link.is_some() { FRAME_BYTES_MAX } else { HELLO_BYTES_MAX };
             if link.is_some_and(|link| link.purpose == Purpose::Replication) {
-                conn.reader.align(conn.codec.large_batch_at());
+                conn.reader.align(LARGE_BATCH_AT);
             }
             let Some(mut frame) = conn.reader.next(chunk, max)? else { break };
             conn.quiet = 0;

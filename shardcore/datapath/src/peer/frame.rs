@@ -1,9 +1,9 @@
 //! The first frame of every link, and the frames of a replication link. Scope: values.
 //!
 //! Each end first sends `Hello` with its range of versions, the link's purpose, its node id, core and process id, and the
-//! process id that it expects. The link uses the newest version that both speak, 3 or 4. The node id must match the
-//! certificate, and the process must be the one registered with the control plane. If both ends dial at once, the connection
-//! from the lower node id stays.
+//! process id that it expects. The link uses the newest version that both speak; this release speaks only version 4. The
+//! node id must match the certificate, and the process must be the one registered with the control plane. If both ends dial
+//! at once, the connection from the lower node id stays.
 //!
 //! | Close code | Meaning |
 //! |---|---|
@@ -20,14 +20,12 @@ use felix_wire::peer_layout;
 use super::link::Purpose;
 
 /// The protocol versions that this release speaks.
-pub const VERSIONS: Versions = Versions { oldest: 3, newest: 4 };
+pub(super) const VERSIONS: Versions = Versions { oldest: 4, newest: 4 };
 pub(super) const HELLO_BYTES_MAX: usize = 4 << 10;
-/// Where the stored batch begins in a [`Replicate`] that appends it.
-pub(super) const APPENDED_BATCH_AT: usize = 82;
 
 /// A range of peer protocol versions, with both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Versions {
+pub(super) struct Versions {
     pub oldest: u16,
     pub newest: u16,
 }

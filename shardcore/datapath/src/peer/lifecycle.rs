@@ -8,9 +8,8 @@ use std::time::Duration;
 use felix_runtime::quic::{CloseReason, ConnKey, VarInt};
 use felix_wire::peer::Malformed;
 
-use super::codec::Codec;
 use super::connection::{Connection, Stage};
-use super::frame::{Hello, Versions};
+use super::frame::{Hello, VERSIONS, Versions};
 use super::link::{Link, LinkId, Purpose};
 use super::{ForwardEvent, Peers, tls};
 use crate::cluster::{LinkEvent, PeerCore, PeerHealth};
@@ -106,7 +105,7 @@ impl Peers {
             }),
         }
         if let Some(conn) = self.conns.get_mut(&key) {
-            (conn.link, conn.stage, conn.codec) = (Some(id), Stage::Up, Codec::new(version));
+            (conn.link, conn.stage) = (Some(id), Stage::Up);
         }
         if dialled.is_none() {
             self.send_hello(key, env);
@@ -163,7 +162,7 @@ impl Peers {
         {
             let (purpose, to_process) = (id.purpose, link.process);
             writer.frame(&Hello {
-                versions: self.versions,
+                versions: VERSIONS,
                 purpose,
                 node,
                 core: env.core,
@@ -180,10 +179,10 @@ impl Peers {
         let reject = |why: String| Failure::new(Cause::Rejected, why);
         tls::check_name(&self.quic.peer_certificates(key).unwrap_or_default(), node)
             .map_err(|error| reject(error.to_string()))?;
-        let Some(version) = self.versions.common(hello.versions) else {
+        let Some(version) = VERSIONS.common(hello.versions) else {
             return Err(reject(format!(
                 "{node} speaks peer protocol {oldest} to {newest}, not {} to {}; upgrade the older broker",
-                self.versions.oldest, self.versions.newest
+                VERSIONS.oldest, VERSIONS.newest
             )));
         };
         if hello.to_process != env.boot {

@@ -31,7 +31,6 @@ use felix_wire::peer::{Field, Malformed};
 use self::burst::BURST_BYTES;
 use self::connection::{CONGESTED_BYTES, Connection, Stage};
 use self::frame::Replicate;
-pub use self::frame::{VERSIONS, Versions};
 use self::lifecycle::{Cause, Failure};
 pub use self::link::Purpose;
 use self::link::{Link, LinkId, PING_INTERVAL};
@@ -89,8 +88,6 @@ pub struct PeerParts {
     /// Created with [`quic_settings`] and `tls.server`.
     pub quic: Quic,
     pub tls: PeerTls,
-    /// [`VERSIONS`], unless the core stands in for an older release.
-    pub versions: Versions,
 }
 
 /// What happens on the forwarding links, in order.
@@ -105,7 +102,6 @@ pub enum ForwardEvent {
 pub struct Peers {
     quic: Quic,
     tls: Arc<rustls::ClientConfig>,
-    versions: Versions,
     links: BTreeMap<LinkId, Link>,
     conns: BTreeMap<ConnKey, Connection>,
     events: VecDeque<LinkEvent>,
@@ -136,7 +132,6 @@ impl Peers {
         Peers {
             quic: parts.quic,
             tls: parts.tls.client,
-            versions: parts.versions,
             links: BTreeMap::new(),
             conns: BTreeMap::new(),
             events: VecDeque::new(),

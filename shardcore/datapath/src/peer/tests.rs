@@ -11,7 +11,7 @@ use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 
 use super::connection::{BACKLOG_BYTES_MAX, frame_stream};
-use super::frame::Hello;
+use super::frame::{Hello, VERSIONS, Versions};
 use super::*;
 use crate::admin_messages::Routes;
 use crate::cluster::PeerHealth::{Dead, Silent, Up};
@@ -73,13 +73,7 @@ impl Pair {
     }
 
     fn connected() -> Pair {
-        Pair::speaking([VERSIONS.newest; 2])
-    }
-
-    /// A connected pair, given the newest version of each end.
-    fn speaking(versions: [u16; 2]) -> Pair {
         let mut pair = Pair::new();
-        pair.ends.iter_mut().zip(versions).for_each(|(end, newest)| end.peers.versions.newest = newest);
         (0..2).for_each(|index| pair.route(index, true));
         pair.run(250);
         for end in &mut pair.ends {
@@ -189,10 +183,7 @@ fn crossing_dials_leave_one_ordered_link_on_a_rough_network() {
 
 #[test]
 fn large_batches_arrive_ready_for_direct_io_and_are_gathered_before_the_turn() {
-    [[4, 4], [3, 4], [4, 3]].map(Pair::speaking).into_iter().for_each(check_large_batches);
-}
-
-fn check_large_batches(mut pair: Pair) {
+    let mut pair = Pair::connected();
     // Opens the congestion window.
     pair.send(0, 0, &vec![0; 4 << 20].into());
     pair.run(200);
@@ -391,6 +382,7 @@ fn a_wrong_hello_is_rejected_with_the_reason() {
     let good =
         Hello { versions: VERSIONS, purpose, node: node(1), core: CoreId(0), process: 2, to_process: 1 };
     for (hello, why) in [
+        (Hello { versions: Versions { oldest: 3, newest: 3 }, ..good.clone() }, "peer protocol 3 to 3"),
         (Hello { versions: Versions { oldest: 8, newest: 9 }, ..good.clone() }, "peer protocol 8 to 9"),
         (Hello { core: CoreId(1), ..good.clone() }, "has no core 1"),
         (Hello { purpose: Purpose::ForwardIn, ..good }, "another link"),

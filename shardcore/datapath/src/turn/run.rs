@@ -126,7 +126,7 @@ pub fn run_core(args: CoreArgs) -> Result<CoreJoin<()>, CoreStart> {
     let mut peers = None;
     if let Some(PeerListener { socket, own, tls }) = args.peers {
         let quic = Quic::new(peer::quic_settings(args.quic.clone()), Some(tls.server.clone()), zero)?;
-        peers = Some(([socket, own], PeerParts { quic, tls, versions: peer::VERSIONS }));
+        peers = Some(([socket, own], PeerParts { quic, tls }));
     }
     let kafka = args.kafka.map(|listener| (listener.socket, listener.tls.then(|| Arc::clone(&args.tls))));
     let kafka = kafka.map(|(socket, tls)| Tcp::new(socket, tls.as_deref())).transpose()?;

@@ -90,11 +90,7 @@ impl CoreThread {
             let settings = peer::quic_settings(QuicSettings { seed: Some(rng.seed_bytes()), ..settings });
             let quic = Quic::new(settings, Some(Arc::clone(&tls.server)), machine.zero)
                 .expect("settings of the plan");
-            let mut versions = peer::VERSIONS;
-            if machine.index < plan.old_brokers && restarts == 0 {
-                versions.newest = versions.oldest;
-            }
-            core.enable_peers(PeerParts { quic, tls, versions });
+            core.enable_peers(PeerParts { quic, tls });
             core.take_replica_steps();
         }
         CoreThread {

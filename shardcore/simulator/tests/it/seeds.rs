@@ -144,7 +144,7 @@ fn isolated_broker(seed: u64) -> Plan {
 /// The lead moves among three brokers whose links stay up. Random plans rarely return it to a broker before a link fails.
 fn changing_leaders(seed: u64) -> Plan {
     let (mut plan, at) = (Plan::of(2 * seed, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
-    (plan.brokers, plan.old_brokers, plan.heal_at) = (3, 0, at(7_000));
+    (plan.brokers, plan.heal_at) = (3, at(7_000));
     plan.storage.as_mut().unwrap().happenings.clear();
     let appoint = |step: u8| ScheduledEvent::Cluster { broker: step % 3, fault: ClusterFault::Appoint };
     plan.happenings = (0..12).map(|step| (at(1_500 + 400 * u32::from(step)), appoint(step))).collect();

@@ -1,4 +1,4 @@
-//! The entries of version 4, and links between different versions.
+//! The entries of replication frames.
 
 use felix_replica::{Ack, LogAck, LogStatus, Status};
 use felix_runtime::sim::SimRng;
@@ -6,7 +6,7 @@ use felix_wire::peer::{FRAME_BYTES_MAX, Reader, Varint, Writer};
 
 use super::decoders::{batch, flushed, fuzz, replicate, samples};
 use super::*;
-use crate::peer::codec::{Codec, LARGE_BATCH_BYTES, SHARED_FRAME_BYTES, SLOTS_MAX};
+use crate::peer::codec::{Codec, LARGE_BATCH_AT, LARGE_BATCH_BYTES, SHARED_FRAME_BYTES, SLOTS_MAX};
 
 /// The chunks that one turn writes for these messages.
 fn encode(codec: &mut Codec, messages: &[Replicate]) -> Vec<Bytes> {
@@ -78,7 +78,7 @@ fn draw(rng: &mut SimRng, shards: u64) -> Replicate {
 #[test]
 fn any_messages_survive_a_round_trip_even_with_more_shards_than_slots() {
     for shards in [1, 50, 3 * SLOTS_MAX as u64] {
-        let (rng, mut sender, mut receiver) = (&mut SimRng::new(shards), Codec::new(4), Codec::new(4));
+        let (rng, mut sender, mut receiver) = (&mut SimRng::new(shards), Codec::default(), Codec::default());
         for _ in 0..200 {
             let messages: Vec<_> = (0..rng.below(200)).map(|_| draw(rng, shards)).collect();
             let stream = encode(&mut sender, &messages).concat();
@@ -108,28 +108,13 @@ fn both_versions_keep_their_layouts() {
         Body::Status(Status { round: 3, ..status }),
         Body::Ack(ack),
         Body::Fence,
+        Body::Append { log: 0, batch: Batch { term: Generation(2), ..batch(Content::Records("ab".into())) } },
     ]
     .map(replicate);
     let words = |words: &[u64]| words.iter().flat_map(|word| word.to_le_bytes()).collect::<Vec<_>>();
     // The shard's name and incarnation, then the session.
     let head = &words(&[7, 0, 9, 3, 2, 1])[..];
-    let old: [&[u8]; 14] = [
-        &[84, 0, 0, 0],
-        head,
-        &[10, 0, 0, 0, 0],
-        &words(&[3, 4, 5]),
-        b"\0\x02\0\0\0ab",
-        &[113, 0, 0, 0],
-        head,
-        &[4],
-        &words(&[1, 300, 10, 11, 12, 14, 15, 16]),
-        &[122, 0, 0, 0],
-        head,
-        &[5, 1],
-        &words(&[2]),
-        &words(&[20, 21, 22, 23, 24, 25, 26, 27]),
-    ];
-    let new: [&[u8]; 11] = [
+    let golden: [&[u8]; 16] = [
         &[100, 0, 0, 0, 1, 0],
         head,
         b"\x04\0\x04\x01\x02ab",
@@ -141,21 +126,23 @@ fn both_versions_keep_their_layouts() {
         &[50, 0, 0, 0, 0],
         head,
         &[0],
+        &[85, 0, 0, 0, 0],
+        head,
+        &[10, 0, 0, 0, 0],
+        &words(&[2, 4, 5]),
+        b"\0\x02\0\0\0ab",
     ];
-    let some = [0, 3, 5].map(|index| messages[index].clone());
-    for (version, messages, golden) in [(3, &some[..], old.concat()), (4, &messages[..], new.concat())] {
-        assert_eq!(encode(&mut Codec::new(version), messages).concat(), golden);
-        assert_eq!(decode(&mut Codec::new(version), &golden).unwrap(), messages);
-    }
+    assert_eq!(encode(&mut Codec::default(), &messages).concat(), golden.concat());
+    assert_eq!(decode(&mut Codec::default(), &golden.concat()).unwrap(), messages);
 }
 
 #[test]
 fn a_truncated_frame_is_rejected_or_yields_only_its_first_messages() {
     let messages: Vec<_> = messages_of_a_record(1, 1_000).into_iter().chain(samples()).collect();
-    let frames = frames(&encode(&mut Codec::new(4), &messages).concat()).unwrap();
+    let frames = frames(&encode(&mut Codec::default(), &messages).concat()).unwrap();
     for (index, frame) in frames.iter().enumerate() {
         for end in 0..frame.len() {
-            let (mut codec, mut taken) = (Codec::new(4), Vec::new());
+            let (mut codec, mut taken) = (Codec::default(), Vec::new());
             for frame in &frames[..index] {
                 codec.read(frame.clone(), |message| taken.push(message)).unwrap();
             }
@@ -177,17 +164,17 @@ fn arbitrary_bytes_are_rejected_or_decode_to_messages_that_survive_a_round_trip(
         matches!(sample.message.body, Body::Status(_) | Body::Ack(_) | Body::Append { .. })
     };
     let entries: Vec<_> = samples().into_iter().filter(is_entry).cycle().take(12).collect();
-    let sound = encode(&mut Codec::new(4), &entries).concat();
+    let sound = encode(&mut Codec::default(), &entries).concat();
     for _ in 0..20_000 {
         let mut stream = sound.clone();
         for _ in 0..1 << rng.below(8) {
             let bound = if rng.below(2) == 0 { 8 } else { 256 };
             stream[4 + rng.below(sound.len() as u64 - 4) as usize] = rng.below(bound) as u8;
         }
-        if let Ok(messages) = decode(&mut Codec::new(4), &stream) {
+        if let Ok(messages) = decode(&mut Codec::default(), &stream) {
             decoded += 1;
             assert_eq!(
-                decode(&mut Codec::new(4), &encode(&mut Codec::new(4), &messages).concat()),
+                decode(&mut Codec::default(), &encode(&mut Codec::default(), &messages).concat()),
                 Ok(messages)
             );
         }
@@ -210,10 +197,10 @@ fn invalid_entries_are_rejected_with_the_reason() {
         ([&[4, 0, 0, 1], &highest[..]].concat(), Malformed::Truncated),
         ([&[2][..], &[0xff; 10]].concat(), Malformed::Value("varint")),
     ] {
-        let result = Codec::new(4).read([assign(&[0]), entry].concat().into(), |_| panic!("a message"));
+        let result = Codec::default().read([assign(&[0]), entry].concat().into(), |_| panic!("a message"));
         assert_eq!(result, Err(expected));
     }
-    let mut codec = Codec::new(4);
+    let mut codec = Codec::default();
     for slot in 0..=SLOTS_MAX {
         let result = codec.read(assign(&[slot as u8 | 0x80, (slot >> 7) as u8]).into(), drop);
         assert_eq!(result.is_ok(), slot < SLOTS_MAX);
@@ -222,7 +209,7 @@ fn invalid_entries_are_rejected_with_the_reason() {
 
 #[test]
 fn a_turn_of_many_shards_is_one_frame_up_to_the_limit() {
-    let mut codec = Codec::new(4);
+    let mut codec = Codec::default();
     let mut turn = |shards: u128, offset| {
         let messages: Vec<_> = (0..shards).flat_map(|name| messages_of_a_record(name, offset)).collect();
         frames(&encode(&mut codec, &messages).concat()).unwrap().iter().map(Bytes::len).collect::<Vec<_>>()
@@ -236,23 +223,20 @@ fn a_turn_of_many_shards_is_one_frame_up_to_the_limit() {
 fn a_large_batch_has_its_own_frame_and_is_sent_without_a_copy() {
     let [append_small, status, _] = messages_of_a_record(1, 0);
     for bytes in [LARGE_BATCH_BYTES, 64 << 10] {
-        let (records, mut codec) = (Bytes::from(vec![7; bytes]), Codec::new(4));
+        let (records, mut codec) = (Bytes::from(vec![7; bytes]), Codec::default());
         let messages = [append_small.clone(), replicate(append(1, records.clone())), status.clone()];
         let chunks = encode(&mut codec, &messages);
         assert!(bytes == LARGE_BATCH_BYTES || chunks.iter().any(|chunk| chunk.as_ptr() == records.as_ptr()));
         let frames = frames(&chunks.concat()).unwrap();
-        assert_eq!((frames.len(), frames[1].slice(codec.large_batch_at()..)), (3, records));
+        assert_eq!((frames.len(), frames[1].slice(LARGE_BATCH_AT..)), (3, records));
     }
 }
 
 #[test]
-fn a_link_uses_the_newest_version_of_both_ends_whichever_dials() {
+fn a_link_carries_every_message_in_entries_whichever_end_dials() {
     let messages: Vec<_> = messages_of_a_record(1, 5).into_iter().chain(samples()).collect();
-    for (versions, dialler) in
-        [[3, 4], [4, 4]].into_iter().flat_map(|versions| [(versions, 0), (versions, 1)])
-    {
+    for dialler in 0..2 {
         let mut pair = Pair::new();
-        pair.ends.iter_mut().zip(versions).for_each(|(end, newest)| end.peers.versions.newest = newest);
         (0..2).for_each(|index| pair.route(index, index == dialler));
         pair.run(250);
         for from in 0..2 {
@@ -270,7 +254,7 @@ fn a_link_uses_the_newest_version_of_both_ends_whichever_dials() {
                 other => panic!("{other:?}"),
             });
             assert!(received.eq(messages.iter().map(|frame| (frame.shard(), &frame.message))));
-            assert_eq!(sent(&pair) - before, encode(&mut Codec::new(versions[0]), &messages).concat().len());
+            assert_eq!(sent(&pair) - before, encode(&mut Codec::default(), &messages).concat().len());
         }
     }
 }

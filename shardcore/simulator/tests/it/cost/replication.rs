@@ -45,18 +45,15 @@ fn settle(world: &mut World) -> Tick {
 /// The load of the benchmark cell with 10,000 records a second, and the metric that it reports.
 #[test]
 fn three_replicas_send_at_most_850_peer_bytes_for_a_record_of_256() {
-    for (old_brokers, expected) in [(0, 2 * 376..=850), (3, 1_100..=1_500)] {
-        let mut world = World::new(Plan { old_brokers, ..replicated(48, MS * 48 / 10) });
-        let at = settle(&mut world);
-        let counts =
-            |world: &World| [Counter::PeerSentBytes, Counter::PublishRecords].map(|of| total(world, of));
-        let before = counts(&world);
-        world.until(at + MS * 500).unwrap();
-        let [bytes, records] = [0, 1].map(|index| counts(&world)[index] - before[index]);
-        println!("{old_brokers} old brokers: {} peer bytes for each of {records} records", bytes / records);
-        assert!((4_500..5_500).contains(&records), "{records} records");
-        assert!(expected.contains(&bytes.div_ceil(records)), "{bytes} bytes for {records} records");
-    }
+    let mut world = World::new(replicated(48, MS * 48 / 10));
+    let at = settle(&mut world);
+    let counts = |world: &World| [Counter::PeerSentBytes, Counter::PublishRecords].map(|of| total(world, of));
+    let before = counts(&world);
+    world.until(at + MS * 500).unwrap();
+    let [bytes, records] = [0, 1].map(|index| counts(&world)[index] - before[index]);
+    println!("{} peer bytes for each of {records} records", bytes / records);
+    assert!((4_500..5_500).contains(&records), "{records} records");
+    assert!((2 * 376..=850).contains(&bytes.div_ceil(records)), "{bytes} bytes for {records} records");
 }
 
 mod slow {
@@ -67,11 +64,11 @@ mod slow {
     const INSTRUCTIONS_MAX: f64 = 93_000.0;
 
     /// The simulator's checks of a cluster cost more than the brokers, so only the turns count. That leaves out
-    /// the packets of QUIC. `FELIX_COST_CASE` is the number of old brokers, for comparing profiles.
+    /// the packets of QUIC.
     #[test]
     fn a_replicated_record_takes_no_more_instructions_than_its_ceiling() {
-        if let Some(case) = case() {
-            let mut world = World::new(Plan { old_brokers: case as u8, ..replicated(16, MS * 4) });
+        if case().is_some() {
+            let mut world = World::new(replicated(16, MS * 4));
             // The full load starts late, because the warm-up is slow under callgrind too.
             let at = settle(&mut world) + MS * 8;
             world.scenarios[0].clients[0]
