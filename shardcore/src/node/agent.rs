@@ -113,7 +113,7 @@ pub enum Done {
     Heartbeat(Result<Said, ApiError>, Option<u64>),
     Memberships(std::io::Result<()>),
     Keys(Arc<str>, Result<Jwks, ApiError>),
-    Auth(Result<Option<AuthSnapshot>, ApiError>),
+    Auth(Result<AuthSnapshot, ApiError>),
     Usage(Result<PerCore<Allowance>, ApiError>),
 }
 
@@ -450,11 +450,10 @@ impl Agent {
         Ok(())
     }
 
-    fn take_auth(&mut self, mut snapshot: Option<AuthSnapshot>, now: Tick) {
+    fn take_auth(&mut self, mut snapshot: AuthSnapshot, now: Tick) {
         self.auth_trouble.over();
         // The cores get the snapshot, but have no use for credentials.
-        let stores = snapshot.as_mut().and_then(|snapshot| snapshot.stores.take());
-        if let Some(stores) = stores.filter(|stores| *stores != self.stores) {
+        if let Some(stores) = snapshot.stores.take().filter(|stores| *stores != self.stores) {
             self.routes.default_store =
                 self.has_own_default_store || stores.definitions.contains_key(DEFAULT_STORE);
             self.stores = stores;

@@ -8,7 +8,7 @@ use axum::extract::State;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use felix_harness::{Server, Signal, call, wait_for};
-use felix_wire::control::BASELINE_FEATURES;
+use felix_wire::control::{AuthSnapshot, BASELINE_FEATURES};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -39,8 +39,7 @@ async fn control_plane_with(enabled: Enabled) -> SocketAddr {
     }
     let nothing = || async { Json(json!({"items": [], "next_seq": 1})) };
     let app = Router::new()
-        // Like the first release, it has no auth feed. A broker is not ready while that feed is unreadable.
-        .route("/v1/auth/snapshot", get(|| async { axum::http::StatusCode::NOT_FOUND }))
+        .route("/v1/auth/snapshot", get(|| async { Json(AuthSnapshot::default()) }))
         .route("/v1/{kind}/snapshot", get(nothing))
         .route("/v1/{kind}/changes", get(nothing))
         .route("/v1/nodes", get(nodes).post(register))

@@ -183,21 +183,18 @@ impl ControlPlane {
         read(self.send(&Call::post("/v1/join".to_owned(), request)).await?).await
     }
 
-    /// Waits for the auth feed to pass `since`, and confirms that version. An older control plane has no feed.
+    /// Waits for the auth feed to pass `since`, and confirms that version.
     ///
     /// # Errors
     /// As `register`.
-    pub async fn auth(&self, node_id: &str, since: u64) -> Result<Option<AuthSnapshot>, ApiError> {
+    pub async fn auth(&self, node_id: &str, since: u64) -> Result<AuthSnapshot, ApiError> {
         let call = Call::poll(&format!("/v1/auth/snapshot?node_id={node_id}&since={since}"), LONG_POLL);
-        let snapshot: AuthSnapshot = match self.call(call).await {
-            Err(ApiError::Refused { status: 404, .. }) => return Ok(None),
-            outcome => outcome?,
-        };
+        let snapshot: AuthSnapshot = self.call(call).await?;
         let (ca_version, instances) = (snapshot.ca_version, snapshot.instances.clone());
         self.renewal.send_modify(|renewal| {
             *renewal = Renewal { rejected: false, moved: renewal.moved, ca_version, instances }
         });
-        Ok(Some(snapshot))
+        Ok(snapshot)
     }
 
     /// `POST /v1/nodes/{id}/usage`.

@@ -16,13 +16,11 @@ use super::backoff::Backoff;
 const POLL_GAP: Duration = Duration::from_millis(100);
 /// A longer backoff would delay revocations after an outage.
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// How often to check whether an older control plane has been upgraded.
-const UNSUPPORTED_GAP: Duration = Duration::from_secs(3);
 const USAGE_GAP: Duration = Duration::from_secs(1);
 
 /// The auth feed's latest snapshot and polling schedule, and the cores' quota usage and shares.
 pub struct AuthFeed {
-    /// `None` until the control plane has answered. An older one has no feed, which counts as empty.
+    /// `None` until the control plane has answered.
     snapshot: Option<Arc<AuthSnapshot>>,
     /// `None` while a request is in flight.
     due: Option<Tick>,
@@ -60,10 +58,9 @@ impl AuthFeed {
     }
 
     /// Takes a response, and returns the snapshot if it is new.
-    pub fn polled(&mut self, snapshot: Option<AuthSnapshot>, now: Tick) -> Option<Arc<AuthSnapshot>> {
+    pub fn polled(&mut self, snapshot: AuthSnapshot, now: Tick) -> Option<Arc<AuthSnapshot>> {
         self.backoff.succeeded();
-        self.due = Some(now + if snapshot.is_some() { POLL_GAP } else { UNSUPPORTED_GAP });
-        let snapshot = snapshot.or_else(|| self.snapshot.is_none().then(AuthSnapshot::default))?;
+        self.due = Some(now + POLL_GAP);
         let is_new = self.snapshot.as_deref() != Some(&snapshot);
         is_new.then(|| Arc::clone(self.snapshot.insert(Arc::new(snapshot))))
     }

@@ -14,7 +14,7 @@ use felix_datapath::admin_messages::{Keys, Owner, Routes, ToCore};
 use felix_runtime::Clock;
 use felix_runtime::mailbox::{CoreReceiver, channel_to_core};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::control::{AssignmentChange, AssignmentOp, Jwk, NodeView, RegisterNode};
+use felix_wire::control::{AssignmentChange, AssignmentOp, AuthSnapshot, Jwk, NodeView, RegisterNode};
 use felix_wire::id::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -35,6 +35,9 @@ struct MockControlPlane {
     registrations: u64,
     heartbeats: u64,
     key_fetches: u64,
+    auth_fetches: u64,
+    /// The auth feed answers 404, as a misconfigured proxy might.
+    lacks_auth_feed: bool,
     /// Every route answers 503.
     down: bool,
     /// The token that is accepted.
@@ -71,11 +74,12 @@ impl MockControlPlane {
 }
 
 async fn snapshot_of(State(plane): State<Shared>, Path(kind): Path<String>, headers: HeaderMap) -> Reply {
-    let plane = plane.lock().unwrap();
+    let mut plane = plane.lock().unwrap();
     plane.check(&headers)?;
+    plane.auth_fetches += u64::from(kind == "auth");
     Ok(Json(match kind.as_str() {
-        // A control plane from before the auth feed.
-        "auth" => return Err(StatusCode::NOT_FOUND),
+        "auth" if plane.lacks_auth_feed => return Err(StatusCode::NOT_FOUND),
+        "auth" => json!(AuthSnapshot::default()),
         "tenants" => json!({"items": [tenant("t")], "next_seq": 1}),
         "streams" => json!({"items": plane.streams, "next_seq": 1}),
         "shard-assignments" => json!({"items": plane.assignments, "next_seq": 1 + plane.changes.len()}),
@@ -331,6 +335,21 @@ async fn a_renewed_token_file_is_taken_without_a_restart() {
     assert!(!node.serves("s"));
     std::fs::write(&path, "new").unwrap();
     node.until("serving", |w| w.serves("s")).await;
+}
+
+#[tokio::test]
+async fn no_token_is_accepted_while_the_auth_feed_is_not_found() {
+    let mut node =
+        TestAgent::start(fixed("a"), MockControlPlane { lacks_auth_feed: true, ..plane("a") }).await;
+    node.agent.request_keys(&"t".into(), &"k1".into());
+    let has_key = |node: &TestAgent| {
+        node.keys.iter().filter_map(|keys| keys.tenants.get("t")).any(|tenant| !tenant.keys.is_empty())
+    };
+    node.until("retries", |node| node.plane.lock().unwrap().auth_fetches >= 3).await;
+    assert!(!has_key(&node) && node.routes.is_none(), "the revocations are unknown");
+
+    node.plane.lock().unwrap().lacks_auth_feed = false;
+    node.until("keys and routes", |node| has_key(node) && node.serves("s")).await;
 }
 
 fn peer(id: &str, lifecycle: &str, features: &[&str]) -> NodeView {
