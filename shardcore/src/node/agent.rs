@@ -351,7 +351,7 @@ impl Agent {
             caches_next_seq: Some(position.caches),
         };
         self.calls.spawn(async move {
-            // The heartbeat logs an outage, and an older control plane lacks the route.
+            // The heartbeat logs an outage.
             let _ = api.report_routes(node.as_str(), &report).await;
             Done::Routes
         });
@@ -417,7 +417,7 @@ impl Agent {
                     self.catalog.retry_now();
                 }
             }
-            // The heartbeat logs an outage, and an older control plane lacks the route.
+            // The heartbeat logs an outage.
             Done::Load(outcome) => self.take_load_ack(outcome.ok()),
             Done::Routes => self.routed.completed(),
             Done::Orphans(outcome) => {
@@ -507,7 +507,7 @@ impl Agent {
                 self.succession.admitted();
                 self.take_storage(&admission.reply.node.status.storage);
                 self.set_draining(&admission.reply.draining_volumes);
-                self.join(admission.cluster.as_deref())?;
+                self.join(&admission.cluster)?;
                 self.registered_api.send_replace(Some(self.api()));
             }
             Err(ApiError::Rejected(rejection, why)) => match rejection {
@@ -553,8 +553,8 @@ impl Agent {
         (self.routes.id_mask, self.missing_below) = (self.volumes.id_mask, storage.missing_below);
     }
 
-    fn join(&mut self, cluster: Option<&str>) -> Result<(), NodeError> {
-        let is_new = cluster.is_some() && cluster != self.api.cluster.as_deref();
+    fn join(&mut self, cluster: &str) -> Result<(), NodeError> {
+        let is_new = self.api.cluster.as_deref() != Some(cluster);
         if is_new || self.phase != Phase::Joined {
             self.volumes.join(cluster).map_err(NodeError::Storage)?;
         }
@@ -576,8 +576,8 @@ impl Agent {
             self.auth.restart();
             self.owes_keys = true;
         }
-        self.routes.cluster_id = cluster.unwrap_or_default().into();
-        Arc::make_mut(&mut self.api).cluster = cluster.map(str::to_owned);
+        self.routes.cluster_id = cluster.into();
+        Arc::make_mut(&mut self.api).cluster = Some(cluster.to_owned());
         Ok(())
     }
 

@@ -118,7 +118,6 @@ async fn show_metrics(State(app): State<Arc<App>>) -> Response {
     }
 }
 
-/// `in_sync` is a query, because an older broker then responds as it does without it.
 async fn show_ready(State(app): State<Arc<App>>, RawQuery(query): RawQuery) -> Response {
     match app.status.readiness() {
         Readiness::Ready if query.as_deref().is_some_and(asks_in_sync) => match app.sync.behind().await {

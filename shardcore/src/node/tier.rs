@@ -20,7 +20,7 @@ use crate::tier::{self, Order, Overview, TierArgs};
 /// Slots of each core's channels.
 const CHANNEL_SLOTS: u32 = 256;
 const ORDERS_MAX: usize = 64;
-/// After a failed report. The heartbeat logs an outage, and an older control plane lacks the route.
+/// After a failed report. The heartbeat logs an outage.
 const REPORT_RETRY: Duration = Duration::from_secs(1);
 /// The least time between two reports, unless the first brought tasks.
 const REPORT_GAP: Duration = Duration::from_millis(100);

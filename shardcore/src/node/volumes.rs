@@ -120,16 +120,14 @@ impl Volumes {
         }
     }
 
-    /// Records that the control plane accepted these volumes. An older control plane has no `cluster` id.
+    /// Records that the control plane accepted these volumes.
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn join(&mut self, cluster: Option<&str>) -> Result<(), String> {
-        if let Some(cluster) = cluster {
-            for (root, label) in &mut self.labels {
-                label.cluster_id = Some(cluster.to_owned());
-                save_json(&root.join(LABEL), label)?;
-            }
+    pub fn join(&mut self, cluster: &str) -> Result<(), String> {
+        for (root, label) in &mut self.labels {
+            label.cluster_id = Some(cluster.to_owned());
+            save_json(&root.join(LABEL), label)?;
         }
         self.save_list()
     }
@@ -266,7 +264,7 @@ mod tests {
         fs::create_dir_all(&root).unwrap();
         let mut volumes = Volumes::open(&settings, std::slice::from_ref(&root))?;
         fs::create_dir_all(root.join(SHARDS)).unwrap();
-        volumes.join(Some("c1"))?;
+        volumes.join("c1")?;
         Ok(volumes.labels[&root].id.clone())
     }
 

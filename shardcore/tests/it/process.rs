@@ -5,10 +5,12 @@ use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 
 use axum::extract::State;
+use axum::middleware::map_response;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use felix_harness::{Server, Signal, call, wait_for};
-use felix_wire::control::{AuthSnapshot, BASELINE_FEATURES};
+use felix_wire::control::{AuthSnapshot, BASELINE_FEATURES, CLUSTER_HEADER};
 use rcgen::{CertificateParams, KeyPair};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -44,6 +46,8 @@ async fn control_plane_with(enabled: Enabled) -> SocketAddr {
         .route("/v1/{kind}/changes", get(nothing))
         .route("/v1/nodes", get(nodes).post(register))
         .route("/v1/nodes/{id}/heartbeat", post(heartbeat))
+        .route("/v1/nodes/{id}/orphans", post(|| async { Json(json!({"delete": []})) }))
+        .layer(map_response(|response: Response| async { ([(CLUSTER_HEADER, "c1")], response) }))
         .with_state(enabled);
     let listener = tokio::net::TcpListener::bind(felix_harness::private_address()).await.unwrap();
     let addr = listener.local_addr().unwrap();

@@ -78,8 +78,7 @@ impl ApiError {
 /// An accepted registration.
 pub struct Admission {
     pub reply: Box<RegisterAnswer>,
-    /// Older control planes have no cluster id.
-    pub cluster: Option<String>,
+    pub cluster: String,
 }
 
 /// What the control plane's responses say about the broker's certificates.
@@ -231,6 +230,9 @@ impl ControlPlane {
             }
         }
         let (reply, discovered) = (reply?, identity::discovered(configured, &body.node.spec));
+        let cluster = cluster.ok_or_else(|| {
+            ApiError::Answer(format!("it lacks the header {CLUSTER_HEADER}; upgrade the control plane, or let its proxy pass the header"))
+        })?;
         let before = self.discovered.send_replace(discovered.clone());
         if !before.is_empty() && before != discovered {
             tracing::info!(client_addr = body.node.spec.client_addr, "registered with a new address");
@@ -256,7 +258,7 @@ impl ControlPlane {
         ApiError::Rejected(Rejection::ClusterMismatch, message)
     }
 
-    /// `POST /v1/nodes/{id}/orphans`. A control plane without this route orders nothing.
+    /// `POST /v1/nodes/{id}/orphans`.
     ///
     /// # Errors
     /// As `register`.
@@ -265,11 +267,7 @@ impl ControlPlane {
         node_id: &str,
         report: &OrphanReport,
     ) -> Result<OrphanOrders, ApiError> {
-        let path = format!("/v1/nodes/{node_id}/orphans");
-        match self.call(Call::post(path, report)).await {
-            Err(ApiError::Refused { status: 404, .. }) => Ok(OrphanOrders::default()),
-            outcome => outcome,
-        }
+        self.call(Call::post(format!("/v1/nodes/{node_id}/orphans"), report)).await
     }
 
     /// `POST /v1/nodes/{id}/replicas`.
@@ -281,15 +279,12 @@ impl ControlPlane {
         self.call(Call::post(path, report)).await
     }
 
-    /// `GET /v1/nodes/{id}/sync`. A control plane without this route holds up no restart.
+    /// `GET /v1/nodes/{id}/sync`.
     ///
     /// # Errors
     /// As `register`.
     pub async fn sync_status(&self, node_id: &str) -> Result<SyncStatus, ApiError> {
-        match self.call(Call::get(format!("/v1/nodes/{node_id}/sync"), CALL)).await {
-            Err(ApiError::Refused { status: 404, .. }) => Ok(SyncStatus::default()),
-            outcome => outcome,
-        }
+        self.call(Call::get(format!("/v1/nodes/{node_id}/sync"), CALL)).await
     }
 
     /// `POST /v1/nodes/{id}/load`.

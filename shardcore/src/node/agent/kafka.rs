@@ -116,7 +116,7 @@ impl KafkaCalls {
             let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
             let outcome = match (traded, known.remove(&login)) {
                 (Ok(Ok(issued)), _) => Ok(issued.felix_token),
-                // The key is unknown, or an older control plane lacks the route.
+                // The key is unknown.
                 (Ok(Err(ApiError::Refused { status: status @ 404, message })), _) => {
                     Err(TopicError { status, message })
                 }

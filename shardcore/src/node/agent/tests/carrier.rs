@@ -7,6 +7,8 @@ use std::time::Duration;
 
 use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::map_response;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use felix_datapath::admin::logs::LogRegistry;
@@ -14,7 +16,9 @@ use felix_datapath::admin_messages::{Keys, Owner, Routes, ToCore};
 use felix_runtime::Clock;
 use felix_runtime::mailbox::{CoreReceiver, channel_to_core};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::control::{AssignmentChange, AssignmentOp, AuthSnapshot, Jwk, NodeView, RegisterNode};
+use felix_wire::control::{
+    AssignmentChange, AssignmentOp, AuthSnapshot, CLUSTER_HEADER, Jwk, NodeView, RegisterNode,
+};
 use felix_wire::id::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
@@ -173,6 +177,7 @@ impl TestAgent {
             .route("/v1/nodes", get(nodes).post(register))
             .route("/v1/nodes/{id}/heartbeat", post(heartbeat))
             .route("/v1/tenants/{tenant}/.well-known/jwks.json", get(jwks))
+            .layer(map_response(|response: Response| async { ([(CLUSTER_HEADER, "c1")], response) }))
             .with_state(Arc::clone(&plane));
         let listener = TcpListener::bind(felix_harness::private_address()).await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());
