@@ -88,7 +88,7 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::SpillNotSynced, Kind::Durable, 0..10),
     (Defect::FailedWriteIgnored, Kind::Durable, 260..270),
     (Defect::LastRoundDropped, Kind::Durable, 10..20),
-    (Defect::CeilingIgnored, Kind::Durable, 10..20),
+    (Defect::CeilingIgnored, Kind::Durable, 0..10),
     (Defect::ProducersForgotten, Kind::Durable, 0..10),
     (Defect::UnsettledServed, Kind::Durable, 0..20),
     (Defect::NamesakeLog, Kind::Durable, 0..20),

@@ -46,8 +46,8 @@ const CEILINGS: [(u32, bool, f64, f64); 4] = [
     (128, false, 97_000.0, 1_530.0),
     // Measured: 5,414.
     (1, true, 5_800.0, 5_800.0),
-    // Measured: 138,067 and 2,150.
-    (128, true, 147_500.0, 2_300.0),
+    // Measured: 108,946 and 1,697.
+    (128, true, 116_500.0, 1_815.0),
 ];
 
 /// Runs `work` while callgrind collects instructions. Callgrind finds this function by name.
