@@ -12,7 +12,7 @@ SLOW := test(/(^|::)slow::/)
 LONG := test(/(^|::)long::/)
 # Runs the Rust tests that match a filter, except those that need a tool or a permission which is missing.
 nextest = $(CARGO) nextest run --cargo-profile ci $(ALL) -E "($(1)) and $$(.ci/permitted)"
-PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider --durations 20 -n 4 --dist loadfile bench/tests/python
+PYTEST := .venv/bin/python -m pytest -q -p no:cacheprovider --durations 20 -n 4 --dist loadgroup bench/tests/python
 
 .PHONY: demo deb build build-demo build-servers check test test-slow test-fallback test-long test-upgrade soak
 .PHONY: long-tools long-sim long-seeds long-cluster-seeds long-mixed-seeds long-cluster long-cloud long-clients long-stores long-compat long-advisories long-platforms long-install
@@ -63,7 +63,7 @@ test:
 test-slow:
 	.ci/tools
 	FELIX_KILLS=30 $(call nextest,$(SLOW) and not $(LONG))
-	$(PYTEST) -n 7 --dist load -m 'slow and not (exclusive or long)'
+	$(PYTEST) -n 7 -m 'slow and not (exclusive or long)'
 	$(PYTEST) -n 0 -m 'slow and exclusive'
 	$(PYTEST) --cluster -m 'cluster and not long'
 
