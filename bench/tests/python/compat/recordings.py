@@ -76,6 +76,8 @@ def command(dev, line):
 
 
 def request(dev, line):
+    if "$FEATURES" in line:
+        line = line.replace("$FEATURES", json.dumps(request(dev, "GET /v1/fleet/features")[1]["enabled"]))
     if "$INCARNATION" in line:
         node = request(dev, "GET /v1/nodes/extra")[1]["node"]
         line = line.replace("$INCARNATION", str(node["status"]["incarnation"]))
@@ -147,7 +149,7 @@ def differences(released, current, path=""):
     if isinstance(released, dict) and isinstance(current, dict):
         for key, value in released.items():
             yield from differences(value, current[key], f"{path}/{key}") if key in current else [f"{path}/{key}: gone"]
-    elif path.endswith("/status/features"):
+    elif path.endswith(("/status/features", "/fleet_features")):
         yield from (f"{path}/{feature}: gone" for feature in released if feature not in current)
     elif (name := GROWING_TABLES.get(path.partition(": ")[2])) and len(current) > len(released):
         known = {row[name] for row in released}

@@ -29,40 +29,50 @@ def test_the_data_of_the_preview_opens_whole(stop, tmp_path):
     assert list(differences(released, observe(stop, tmp_path))) == []
 
 
-def test_an_upgraded_cluster_admits_released_brokers_until_the_upgrade_is_finished(tmp_path):
-    register = 'POST /v1/nodes {"node_id": "extra", "advertise_addr": "127.0.0.1:1", "features": []}'
-    with cluster(tmp_path, stored="clean") as dev:
-        assert request(dev, register)[0] == 200
-        assert request(dev, "POST /v1/nodes/extra/deregister")[0] == 200
-        for line in ["counter add sessions k --id a", "commit orders k e --id a", "pub orders --delay 1s"]:
-            assert "upgrade finish" in str(command(dev, f"{line} -o json")), line
-        assert command(dev, "cluster upgrade finish")[0] == 0
-        added = ["replication", "record_metadata", "tiering", "storage_moves", "counter_delete", "shard_scaling"]
-        added += ["queues", "compaction", "key_handover"]
-        fleet = request(dev, "GET /v1/fleet/features")[1]
-        assert set(added) <= set(fleet["enabled"])
-        assert [row["feature"] for row in fleet["features"] if row["state"] != "enabled"] == ["publisher_principal"]
-        assert request(dev, register)[0] == 409
-
-
-def test_finishing_an_upgrade_enables_nothing_while_a_broker_lacks_any_feature(tmp_path):
-    with cluster(tmp_path, stored="clean") as dev:
-        before = request(dev, "GET /v1/fleet/features")[1]
-        features = [row["feature"] for row in before["features"] if row["feature"] != "job_state"]
+def test_an_operator_enables_only_the_newest_formats_once_no_broker_lacks_them(tmp_path):
+    def register(features):
         node = {"node_id": "extra", "advertise_addr": "127.0.0.1:1", "features": features}
-        assert request(dev, f"POST /v1/nodes {json.dumps(node)}")[0] == 200
+        return request(dev, f"POST /v1/nodes {json.dumps(node)}")[0]
+
+    def off():
+        rows = request(dev, "GET /v1/fleet/features")[1]["features"]
+        return {row["feature"] for row in rows if row["state"] != "enabled"}
+
+    with cluster(tmp_path, stored="clean") as dev:
+        assert off() == {"formats_0_2", "publisher_principal"}
+        for line in ["counter add sessions k --id a", "commit ledger k e --id a", "pub ledger --delay 1s"]:
+            assert command(dev, f"{line} -o json")[0] == 0, line
+        released = request(dev, "GET /v1/fleet/features")[1]["enabled"]
+        assert [register([]), register(released)] == [409, 200]
         assert command(dev, "cluster upgrade finish")[0] == 4
-        assert request(dev, "GET /v1/fleet/features")[1]["enabled"] == before["enabled"]
+        assert "formats_0_2" in off()
+        assert request(dev, "POST /v1/nodes/extra/deregister")[0] == 200
+        assert command(dev, "cluster upgrade finish")[0] == 0
+        assert off() == {"publisher_principal"}
+        assert register(released) == 409
+
+
+def test_a_store_that_the_preview_ignored_starts_to_get_its_streams(tmp_path):
+    def is_uploaded():
+        status, stats = command(dev, "stream stats ledger -o json")
+        return status == 0 and stats["total"].get("remote_bytes")
+
+    with cluster(tmp_path, f"--set=offload_dir={tmp_path}/store", "--set=offload_after_ms=100", stored="clean") as dev:
+        until("the stream is uploaded", is_uploaded, within=60)
+
+
+def replicas_of(dev, stream):
+    (shard,) = command(dev, f"shard ls --name {stream} -o json")[1]
+    return len({shard["leader"], *shard["replicas"]})
 
 
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_released_stream_that_asked_for_three_replicas_keeps_serving(nodes, tmp_path):
+def test_a_released_stream_that_asked_for_three_replicas_serves_and_gets_them(nodes, tmp_path):
     with cluster(tmp_path, f"--nodes={nodes}", stored="replicated") as dev:
-        for copies, line in enumerate(["cluster upgrade", "cluster upgrade finish"], start=2):
-            assert command(dev, line)[0] == 0
-            assert command(dev, "pub payments")[0] == 0
-            read = run("felix", f"--dev={dev.ready_file}", "sub", "payments", "--from=earliest", "--until-end")
-            assert read.stdout == LINES * copies, read.stderr
+        assert command(dev, "pub payments")[0] == 0
+        read = run("felix", f"--dev={dev.ready_file}", "sub", "payments", "--from=earliest", "--until-end")
+        assert read.stdout == LINES * 2, read.stderr
+        until("it has its replicas", lambda: replicas_of(dev, "payments") == nodes, within=60)
 
 
 @pytest.mark.parametrize("stop", [pytest.param("clean", marks=pytest.mark.long), "killed"])
@@ -72,7 +82,6 @@ def test_released_data_grows_to_three_brokers_and_outlives_the_first(stop, tmp_p
         return done.returncode == 0 and json.loads(done.stdout)["under_replicated_shards"] == 0
 
     with cluster(tmp_path, "--nodes=3", stored=stop) as dev:
-        assert command(dev, "cluster upgrade finish")[0] == 0
         for name in ["stream set parcels", "stream set ledger", "cache set sessions"]:
             assert command(dev, f"{name} --replication-factor 3 --consistency quorum")[0] == 0
         until("every shard has three replicas", replicated, within=60)

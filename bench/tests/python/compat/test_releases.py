@@ -290,6 +290,18 @@ def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_pat
     assert not broken, "\n".join(broken)
 
 
+@pytest.mark.slow
+def test_a_stopped_cluster_opens_although_an_old_broker_never_returns(tmp_path):
+    release = "cb1a8af"
+    released = json.loads((COMPAT / release / "read.json").read_text())
+    line, digest = next((line.partition(": ")[2], digest) for line, digest in released.items() if "sub events" in line)
+    with clock_of(archive_of(release)), Stored(tmp_path, release) as cluster:
+        unpack(cluster, release)
+        cluster.start(1).start_brokers(2, "--fsync=on_commit")
+        until("the stream is served", lambda: cluster.works("stream", "stats", "events"), WAIT_S)
+        assert Script(cluster).step(line) == digest
+
+
 @pytest.mark.long
 @pytest.mark.upgrade
 def test_the_released_cli_works_with_the_current_servers(tmp_path, monkeypatch):
