@@ -50,17 +50,14 @@ pub use catalog::{
     KeyRouting, Namespace, NamespaceChange, NamespaceCreate, NamespaceKey, Retention, Stream, StreamChange,
     StreamCreate, StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
-pub use cleanup::{COMPACTION_FEATURE, Cleanup, CleanupPolicy, ConfigChanges};
+pub use cleanup::{Cleanup, CleanupPolicy, ConfigChanges};
 pub use compression::Compression;
 pub use copies::{COPIES_MAX, ClientWork, CopyEstimate, CopyLimits, CopyOrders, CopySample};
 pub use grants::Grants;
-pub use growth::{
-    BOUNDARIES_MAX, Boundary, Growth, GrowthState, KEY_HANDOVER_FEATURE, SHARD_SCALING_FEATURE, UnlistedShard,
-};
+pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, UnlistedShard};
 pub use health::{
-    BASELINE_FEATURES, CACHE_VERSIONS_FEATURE, ClusterEvent, ClusterHealth, FORMATS_0_2_FEATURE, FeatureView,
-    Finding, FleetFeatures, JOB_STATE_FEATURE, PUBLISHER_PRINCIPAL_FEATURE, QUEUES_FEATURE,
-    RECORD_METADATA_FEATURE, ReplicaView, SAVED_IDS_FEATURE, ShardStatus, ShardView,
+    BASELINE_FEATURES, ClusterEvent, ClusterHealth, FORMATS_0_2_FEATURE, FeatureView, Finding, FleetFeatures,
+    PUBLISHER_PRINCIPAL_FEATURE, ReplicaView, ShardStatus, ShardView,
 };
 pub use identity::{
     CLUSTER_HEADER, Drive, NodeIdentity, NodeVolume, Registration, Rejection, UNKNOWN_VOLUME,
@@ -90,7 +87,6 @@ pub use moves::{
 };
 pub use name::{
     NAME_BYTES_MAX, NODE_ID_BYTES_MAX, NameError, NameKind, STREAM_NAME_BYTES_MAX, check_name, check_node_id,
-    is_short_name,
 };
 pub use node::{
     Capacity, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement, NodeProcess,
@@ -109,9 +105,8 @@ pub use recovery::{
 };
 pub use region::RegionBridges;
 pub use replication::{
-    BATCH_REPAIR_FEATURE, BrokerReport, FollowerStatus, Membership, PACKED_BATCHES_FEATURE,
-    REPLICATION_FEATURE, REPORT_REPLICAS_MAX, ROUTES_REPORT_FEATURE, RandomId, ReplicaPhase, ReplicaStatus,
-    ReportAck, RoutesReport, Salvage, ShardRef, Suspect, VERIFICATION_FEATURE,
+    BrokerReport, FollowerStatus, Membership, REPORT_REPLICAS_MAX, ROUTES_REPORT_FEATURE, RandomId,
+    ReplicaPhase, ReplicaStatus, ReportAck, RoutesReport, Salvage, ShardRef, Suspect, VERIFICATION_FEATURE,
 };
 pub use retention::StreamView;
 pub use settings::{
@@ -124,11 +119,10 @@ pub use snapshot::{
 };
 pub use tier::{
     BACKUP_FORMAT, Backup, BackupDamage, BackupGroup, BackupKafkaGroup, BackupRequest, BackupShard,
-    CopyProgress, DEFAULT_STORE, DELETION_UNFINISHED, HISTORY_COMPACTION_FEATURE, OFFLOAD_BACKUP_PREFIX,
-    RESTORE_GAPS_MAX, RestoreGap, RestoreHistory, RestoreProgress, RestoreSource, StoreAction, StoreCheck,
-    StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, StoreView,
-    TIER_ITEMS_MAX, TIER_REVISION, TIERING_FEATURE, Tier, TierMove, TierOrders, TierProblem, TierRef,
-    TierReport, TierTotals, VerifyProgress,
+    CopyProgress, DEFAULT_STORE, DELETION_UNFINISHED, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap,
+    RestoreHistory, RestoreProgress, RestoreSource, StoreAction, StoreCheck, StoreFailure, StoreFailureKind,
+    StoreInfo, StoreOutcome, StoreTask, StoreTaskResult, StoreView, TIER_ITEMS_MAX, TIER_REVISION, Tier,
+    TierMove, TierOrders, TierProblem, TierRef, TierReport, TierTotals, VerifyProgress,
 };
 pub use token::{
     ActClaim, Audience, BootstrapAnswer, BootstrapRequest, ClaimMappings, Claims, DevTokenAnswer,

@@ -4,11 +4,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::control::{AssignmentKey, ShardRef};
 
-/// The fleet feature of brokers that can move logs between volumes and histories between stores, and stop tiering.
-pub const STORAGE_MOVES_FEATURE: &str = "storage_moves";
-/// The fleet feature of brokers that can read a counter log with deletes.
-pub const COUNTER_DELETE_FEATURE: &str = "counter_delete";
-
 /// What is wrong with one broker's logs of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

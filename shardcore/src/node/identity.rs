@@ -5,11 +5,20 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
 use felix_wire::control::{
-    Capacity, NodeSpec, PUBLISHER_PRINCIPAL_FEATURE, RECORD_METADATA_FEATURE, REPLICATION_FEATURE,
-    RegisterNode, TIERING_FEATURE,
+    BASELINE_FEATURES, CLUSTER_STORES_FEATURE, Capacity, FORMATS_0_2_FEATURE, NodeSpec,
+    PUBLISHER_PRINCIPAL_FEATURE, ROUTES_REPORT_FEATURE, RegisterNode, VERIFICATION_FEATURE,
 };
 
 use super::config::Settings;
+
+/// The newer fleet features, and three names that a control plane of version 0.1.3 looks for before it relies on a report.
+const OTHER_FEATURES: [&str; 5] = [
+    PUBLISHER_PRINCIPAL_FEATURE,
+    FORMATS_0_2_FEATURE,
+    ROUTES_REPORT_FEATURE,
+    VERIFICATION_FEATURE,
+    CLUSTER_STORES_FEATURE,
+];
 
 /// The node's registration, with `bound` as its client address. Wildcards remain until [`resolve`].
 pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> RegisterNode {
@@ -24,30 +33,7 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
             labels: std::collections::BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: [
-            REPLICATION_FEATURE,
-            RECORD_METADATA_FEATURE,
-            PUBLISHER_PRINCIPAL_FEATURE,
-            TIERING_FEATURE,
-            felix_wire::storage::STORAGE_MOVES_FEATURE,
-            felix_wire::storage::COUNTER_DELETE_FEATURE,
-            felix_wire::control::SHARD_SCALING_FEATURE,
-            felix_wire::control::QUEUES_FEATURE,
-            felix_wire::control::JOB_STATE_FEATURE,
-            felix_wire::control::CACHE_VERSIONS_FEATURE,
-            felix_wire::control::SAVED_IDS_FEATURE,
-            felix_wire::control::COMPACTION_FEATURE,
-            felix_wire::control::BATCH_REPAIR_FEATURE,
-            felix_wire::control::PACKED_BATCHES_FEATURE,
-            felix_wire::control::KEY_HANDOVER_FEATURE,
-            felix_wire::control::HISTORY_COMPACTION_FEATURE,
-            felix_wire::control::FORMATS_0_2_FEATURE,
-            felix_wire::control::ROUTES_REPORT_FEATURE,
-            felix_wire::control::VERIFICATION_FEATURE,
-            felix_wire::control::CLUSTER_STORES_FEATURE,
-        ]
-        .map(str::to_owned)
-        .to_vec(),
+        features: BASELINE_FEATURES.into_iter().chain(OTHER_FEATURES).map(str::to_owned).collect(),
     }
 }
 

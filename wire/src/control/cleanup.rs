@@ -7,9 +7,6 @@ use serde::{Deserialize, Serialize};
 use super::{Retention, Stream, TopicRequest};
 use crate::routing::Partitioners;
 
-/// The fleet feature for compacted streams, stored Kafka configs, and stream names that only Kafka's rules allow.
-pub const COMPACTION_FEATURE: &str = "compaction";
-
 /// Kafka's `cleanup.policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]

@@ -20,10 +20,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{ShardRef, Stream};
 
-/// The fleet feature of brokers that can add shards to a stream, and that follow `Assignment::placed_core`.
-pub const SHARD_SCALING_FEATURE: &str = "shard_scaling";
-/// The fleet feature of brokers whose added shards ask the older ones for the ids and unsettled records of their keys.
-pub const KEY_HANDOVER_FEATURE: &str = "key_handover";
 /// The most boundaries of one stream, over all its growth. Clients receive them with every route.
 pub const BOUNDARIES_MAX: usize = 65_536;
 

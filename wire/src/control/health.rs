@@ -87,7 +87,7 @@ pub struct ClusterEvent {
 }
 
 /// The fleet features of version 0.1.3, which this version cannot run without. The control plane enables them as soon as no
-/// serving broker lacks one, and until then a broker opens no shard.
+/// serving broker lacks one.
 pub const BASELINE_FEATURES: [&str; 15] = [
     "replication",
     "record_metadata",
@@ -105,16 +105,6 @@ pub const BASELINE_FEATURES: [&str; 15] = [
     "saved_ids",
     "history_compaction",
 ];
-/// The fleet feature that lets brokers store keys, headers and event times, in a format that 0.1.0 cannot read.
-pub const RECORD_METADATA_FEATURE: &str = "record_metadata";
-/// The fleet feature of brokers that store group settings, delays, deduplication ids and idempotent cache writes.
-pub const QUEUES_FEATURE: &str = "queues";
-/// The fleet feature of brokers whose group logs store failure reasons, and claims at a handover.
-pub const JOB_STATE_FEATURE: &str = "job_state";
-/// The fleet feature of brokers that apply a cache's `first_version`, and can delete a key without keeping its value.
-pub const CACHE_VERSIONS_FEATURE: &str = "cache_versions";
-/// The fleet feature of brokers whose group logs store the deduplication ids of removed records.
-pub const SAVED_IDS_FEATURE: &str = "saved_ids";
 /// The fleet feature for every stored format and peer message that 0.2.0 adds.
 pub const FORMATS_0_2_FEATURE: &str = "formats_0_2";
 /// The fleet feature that makes every broker store the subject of the publisher's token with each record.

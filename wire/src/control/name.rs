@@ -64,12 +64,6 @@ pub fn check_name(kind: NameKind, name: &str) -> Result<(), NameError> {
     }
 }
 
-/// Whether a name is valid for every kind of resource, and so for the streams of every release.
-#[must_use]
-pub fn is_short_name(name: &str) -> bool {
-    check_name(NameKind::Cache, name).is_ok()
-}
-
 /// Accepts 1 to 253 lowercase letters, digits, `-`, `.`, `_`.
 pub fn check_node_id(id: &str) -> Result<(), NameError> {
     let kind = NameKind::Node;

@@ -5,12 +5,6 @@ use serde::{Deserialize, Serialize};
 use super::{Quorum, is_default};
 use crate::storage::LogTail;
 
-/// The fleet feature of brokers that repair damaged batches from each other's replicas.
-pub const BATCH_REPAIR_FEATURE: &str = "batch_repair";
-/// The fleet feature of brokers that read batch version 4, which holds records as they were sent, compressed or not.
-pub const PACKED_BATCHES_FEATURE: &str = "packed_batches";
-/// The fleet feature of brokers that understand [`Quorum`].
-pub const REPLICATION_FEATURE: &str = "replication";
 /// A broker with this feature carries out [`Quorum::verification`].
 pub const VERIFICATION_FEATURE: &str = "verification";
 /// Most replicas, and most memberships, in one [`BrokerReport`].

@@ -6,10 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use super::{KafkaStreamOffsets, Retention, SnapshotAction, StoredObject, Stream, StreamKey};
 
-/// The fleet feature that lets brokers delete local records that only an object store still has.
-pub const TIERING_FEATURE: &str = "tiering";
-/// The fleet feature that lets brokers replace the objects in a compacted stream's history.
-pub const HISTORY_COMPACTION_FEATURE: &str = "history_compaction";
 /// The store that a broker's `offload_dir` defines. Every durable stream without a tier of its own uses it.
 pub const DEFAULT_STORE: &str = "default";
 /// Begins the name under which a stream's offloaded history is listed. No backup can have such a name.

@@ -3,7 +3,6 @@
 
 use std::time::Duration;
 
-use felix_wire::control::REPLICATION_FEATURE;
 use reqwest::{Client, Identity, RequestBuilder, Response, StatusCode};
 use tokio::sync::watch;
 
@@ -39,7 +38,8 @@ impl Route {
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .pool_max_idle_per_host(8)
-            .user_agent(format!("felix-broker/{} ({REPLICATION_FEATURE})", env!("CARGO_PKG_VERSION")));
+            // A control plane of version 0.1.3 refuses a broker whose name lacks the suffix.
+            .user_agent(format!("felix-broker/{} (replication)", env!("CARGO_PKG_VERSION")));
         if let Some(pem) = ca_pem {
             builder = builder.tls_certs_only(reqwest::Certificate::from_pem_bundle(pem).map_err(setup)?);
         } else if urls.iter().all(|url| url.starts_with("http://")) {

@@ -2,38 +2,28 @@
 //! Invariants: while the gate is closed, the cores get no routes and start no commit file, so no shard is open and the
 //! logs keep their formats. The broker still registers, because that replaces a registration without those features.
 
-use felix_wire::control::{self, Node};
+use felix_wire::control::{BASELINE_FEATURES, Node};
 use felix_wire::input::systemd;
-use felix_wire::storage::COUNTER_DELETE_FEATURE;
 
 use super::{Agent, Phase};
 
-/// A broker without these could not read what this one stores and sends. It uses every other feature only after the
-/// control plane has enabled or ordered it.
-pub(super) const REQUIRED_FEATURES: [&str; 11] = [
-    control::RECORD_METADATA_FEATURE,
-    COUNTER_DELETE_FEATURE,
-    control::QUEUES_FEATURE,
-    control::COMPACTION_FEATURE,
-    control::BATCH_REPAIR_FEATURE,
-    control::PACKED_BATCHES_FEATURE,
-    control::KEY_HANDOVER_FEATURE,
-    control::JOB_STATE_FEATURE,
-    control::CACHE_VERSIONS_FEATURE,
-    control::SAVED_IDS_FEATURE,
-    control::HISTORY_COMPACTION_FEATURE,
-];
+/// The features whose absence closes the gate. The broker uses the other four only on the control plane's orders, and a
+/// control plane of version 0.1.3 enables them at their first use.
+pub(super) fn required_features() -> impl Iterator<Item = &'static str> {
+    let on_demand = ["replication", "tiering", "storage_moves", "shard_scaling"];
+    BASELINE_FEATURES.into_iter().filter(move |name| !on_demand.contains(name))
+}
 
 /// Whether a broker keeps the control plane from enabling a required feature.
 pub(super) fn holds_gate(node: &Node) -> bool {
-    let has = |name: &&str| node.status.features.iter().any(|feature| feature == name);
-    node.is_serving() && !REQUIRED_FEATURES.iter().all(has)
+    let has = |name: &str| node.status.features.iter().any(|feature| feature == name);
+    node.is_serving() && !required_features().all(has)
 }
 
 impl Agent {
     /// Whether the cores may open their stores and shards.
     pub fn is_gate_open(&self) -> bool {
-        REQUIRED_FEATURES.iter().all(|name| self.catalog.has_feature(name))
+        required_features().all(|name| self.catalog.has_feature(name))
     }
 
     /// Tells the operator what keeps the gate closed, whenever that changes.

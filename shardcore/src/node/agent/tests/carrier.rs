@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
 use super::*;
-use crate::node::agent::gate::REQUIRED_FEATURES;
+use crate::node::agent::gate::required_features;
 use crate::node::agent::{Agent, AgentSettings, ControlPlane, Credential};
 use crate::node::links::Links;
 use crate::node::status::{NodeStatus, Readiness};
@@ -259,7 +259,7 @@ fn plane(token: &str) -> MockControlPlane {
     let mut plane = MockControlPlane {
         token: token.to_owned(),
         streams: vec![stream("s", 1, 1)],
-        features: REQUIRED_FEATURES.into(),
+        features: required_features().collect(),
         ..MockControlPlane::default()
     };
     plane.assign(assignment("s", 0, "me", 1, 1));
@@ -367,12 +367,13 @@ fn peer(id: &str, lifecycle: &str, features: &[&str]) -> NodeView {
 
 #[tokio::test]
 async fn a_node_gets_no_routes_and_says_why_until_the_required_features_are_enabled() {
-    let all_but_one = &REQUIRED_FEATURES[1..];
+    let required: Vec<_> = required_features().collect();
+    let all_but_one = &required[1..];
     let nodes = vec![
         peer("a", "live", all_but_one),
         peer("b", "draining", &[]),
         peer("c", "down", &[]),
-        peer("d", "live", &REQUIRED_FEATURES),
+        peer("d", "live", &required),
     ];
     let plane = MockControlPlane { features: all_but_one.into(), nodes, ..plane("a") };
     let mut node = TestAgent::start(fixed("a"), plane).await;
@@ -385,7 +386,7 @@ async fn a_node_gets_no_routes_and_says_why_until_the_required_features_are_enab
     node.until("the control plane is named", |node| says(node, "upgrade the control plane first")).await;
     assert!(node.routes.is_none() && !node.agent.is_gate_open());
 
-    node.plane.lock().unwrap().features = REQUIRED_FEATURES.into();
+    node.plane.lock().unwrap().features = required_features().collect();
     node.until("serving", |node| node.serves("s")).await;
     assert!(!says(&node, "upgrade the control plane first"));
 }
