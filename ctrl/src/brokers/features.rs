@@ -14,9 +14,10 @@ use crate::store::{StoreError, row};
 /// Every release has these, so brokers do not register with them, and they have no rows.
 const BUILT_IN: [&str; 3] = ["jump_hash_routing", "stream_incarnations", "cache_incarnations"];
 
-/// The features that have a row once they are enabled.
+/// The features that have a row once they are enabled, in the order of their introduction, which listings keep.
 fn switched() -> impl Iterator<Item = &'static str> {
-    BASELINE_FEATURES.into_iter().chain([FORMATS_0_2_FEATURE, PUBLISHER_PRINCIPAL_FEATURE])
+    let (first, rest) = BASELINE_FEATURES.split_at(3);
+    first.iter().chain(&[PUBLISHER_PRINCIPAL_FEATURE]).chain(rest).chain(&[FORMATS_0_2_FEATURE]).copied()
 }
 
 fn is_enabled(tx: &mut Tx<'_>, feature: &str) -> Result<bool, StoreError> {
