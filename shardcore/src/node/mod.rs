@@ -221,8 +221,7 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
     let machine = Machine::look(&config.settings)?;
     let settings = &config.fitted(machine.cores(), machine.memory_bytes);
     let (clock, node_id) = (Clock::start(), settings.node_id.as_deref().unwrap_or_default());
-    let node = NodeId::new(node_id)
-        .map_err(|error| NodeError::Config(ConfigError::Refused(vec![format!("node_id: {error}")])))?;
+    let node = parse_node_id(node_id)?;
     let (cores, spans) = (machine.cores(), SpanExport::start(settings, clock));
     let (certificate, tls) = certificate(settings)?;
     let group = machine.bind(settings)?;
@@ -288,6 +287,11 @@ async fn serve(config: Config, api: ControlPlane, signals: EndSignals) -> Result
     let _ = end_http.send(());
     let _ = tokio::time::timeout(HTTP_END, http).await;
     outcome
+}
+
+fn parse_node_id(id: &str) -> Result<NodeId, NodeError> {
+    NodeId::new(id)
+        .map_err(|error| NodeError::Config(ConfigError::Refused(vec![format!("node_id: {error}")])))
 }
 
 fn transport_keys(settings: &Settings) -> Result<TransportKeys, NodeError> {

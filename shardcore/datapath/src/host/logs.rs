@@ -189,13 +189,8 @@ impl Hosts {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })
             }
             Event::Unanswered { kind, count, oldest } => {
-                tracing::error!(
-                    volume,
-                    kind,
-                    count,
-                    oldest_s = oldest.as_secs(),
-                    "the disk is not responding"
-                );
+                let oldest_s = oldest.as_secs();
+                tracing::error!(volume, kind, count, oldest_s, "the disk is not responding");
             }
             Event::DiskTrouble { what, error } => logs.report_trouble(env.now, volume, what, error),
             Event::Created { log } => logs.end_creation(at(log)),
