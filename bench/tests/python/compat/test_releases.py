@@ -88,6 +88,10 @@ class Stored(Backdated):
             self.url = f"https://{HOSTS[self.release]}:{PORT}"
         return super().run(*arguments, **more)
 
+    def ctrl(self, *flags):
+        # Metrics listen on 127.0.0.1 whatever the host, and these clusters have the same port.
+        return super().ctrl(f"--metrics-bind=127.0.0.1:{free_block(1)}", *flags)
+
     def pack(self):
         with tarfile.open(archive_of(self.release), "w:xz", preset=6) as archive:
             for path in sorted(self.files.iterdir()):
@@ -280,7 +284,12 @@ def observe_cluster(release, case, directory, expected=()):
         return found
 
 
-RECORDINGS = [(release, path.stem) for release in HOSTS for path in sorted((COMPAT / release).glob("*.json"))]
+# The tests that start one stored cluster need the same address, so they run one after another.
+RECORDINGS = [
+    pytest.param(release, path.stem, marks=[pytest.mark.xdist_group(release)] if path.stem == "read" else [])
+    for release in HOSTS
+    for path in sorted((COMPAT / release).glob("*.json"))
+]
 
 
 @pytest.mark.parametrize(("release", "case"), RECORDINGS)
@@ -291,6 +300,7 @@ def test_a_released_cluster_and_its_interfaces_still_work(release, case, tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.xdist_group("cb1a8af")
 def test_a_stopped_cluster_opens_although_an_old_broker_never_returns(tmp_path):
     release = "cb1a8af"
     released = json.loads((COMPAT / release / "read.json").read_text())

@@ -31,7 +31,7 @@ def cluster(tmp_path):
     with Cluster(tmp_path, brokers=0, ctrl_flags=flags) as cluster:
         stream = {"stream": "s", "kind": "Stream", "shards": 1, "retention": {}, "durable": False}
         stream |= {"consistency": "Leader", "delivery": "AtLeastOnce"}
-        features = cluster.http("GET", "/v1/fleet/features", token=cluster.token)[1]["supported"]
+        features = cluster.get("/v1/fleet/features")["supported"]
         for path, body in [
             ("/v1/tenants/main/namespaces/default/streams", stream),
             ("/v1/tenants/main/namespaces/default/caches", {"cache": "c"}),

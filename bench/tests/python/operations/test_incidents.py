@@ -38,7 +38,9 @@ def plane(tmp_path):
 
 
 def register(plane, name, port):
-    return plane.operate("POST", "nodes", {"node_id": name, "advertise_addr": f"127.0.0.1:{port}"})["node"]["status"]
+    features = plane.operate("GET", "fleet/features")["supported"]
+    node = {"node_id": name, "advertise_addr": f"127.0.0.1:{port}", "features": features}
+    return plane.operate("POST", "nodes", node)["node"]["status"]
 
 
 def leaders(plane, stream):

@@ -20,6 +20,7 @@ from support.processes import TENANT
 
 CACHE_RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
 ISSUER = "felix-auth"
+CLUSTER_HEADER = "x-felix-cluster-id"
 
 
 class SigningKey:
@@ -87,9 +88,11 @@ class KeyAddingPlane:
 
             def _relay(self):
                 length = int(self.headers.get("content-length") or 0)
-                status, kind, body = relay._ask(self.command, self.path, self.headers, self.rfile.read(length))
+                status, headers, body = relay._ask(self.command, self.path, self.headers, self.rfile.read(length))
                 self.send_response(status)
-                self.send_header("content-type", kind)
+                self.send_header("content-type", headers["content-type"] or "application/json")
+                if CLUSTER_HEADER in headers:
+                    self.send_header(CLUSTER_HEADER, headers[CLUSTER_HEADER])
                 self.send_header("content-length", str(len(body)))
                 self.end_headers()
                 self.wfile.write(body)
@@ -110,14 +113,14 @@ class KeyAddingPlane:
         request = urllib.request.Request(self._target + path, method=method, data=body or None, headers=passed)
         try:
             with urllib.request.urlopen(request, timeout=60) as answer:
-                status, kind, text = answer.status, answer.headers["content-type"], answer.read()
+                status, returned, text = answer.status, answer.headers, answer.read()
         except urllib.error.HTTPError as refusal:
-            status, kind, text = refusal.code, refusal.headers["content-type"], refusal.read()
+            status, returned, text = refusal.code, refusal.headers, refusal.read()
         if path.endswith("/jwks.json") and status == 200:
             keys = json.loads(text)
             keys["keys"].append(self._key.jwk())
             text = json.dumps(keys).encode()
-        return status, kind or "application/json", text
+        return status, returned, text
 
     def stop(self):
         self._server.shutdown()

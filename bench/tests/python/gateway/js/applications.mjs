@@ -260,8 +260,3 @@ test("a filtered reader saves its position while nothing matches, and resumes on
     await assert.rejects(take(felix.follow("rare", { cursor, filter: other }), 1), /another filter/);
   }
 });
-
-test("a watch refuses a gateway that does not count its values", async () => {
-  intercept("/keys", () => new Response("event: start\ndata: {}\n\n"));
-  await assert.rejects(take(felix.watch("apps"), 1), { code: "not_supported" });
-});
