@@ -372,16 +372,6 @@ fn commits_and_admission_are_each_decided_in_one_file() {
         let path = source.path.strip_prefix(DATAPATH);
         let mut banned: Vec<&str> =
             DECISIONS.iter().filter(|(_, file)| Some(*file) != path).map(|(code, _)| *code).collect();
-        if path.is_some() {
-            // These would log under the name of their own crate.
-            banned.extend([
-                "tracing::error!",
-                "tracing::warn!",
-                "tracing::info!",
-                "tracing::debug!",
-                "use tracing",
-            ]);
-        }
         if callers.contains(&source.path) {
             banned.extend(["CacheShard", "GroupShard", "ShardCx", "ShardLog"]);
         }

@@ -7,13 +7,14 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use axum::extract::Path;
+use axum::response::IntoResponse;
 use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_wire::control::{
-    Assignment, AssignmentKey, AssignmentState, Claims, Consistency, Delivery, Jwk, Jwks, RegisterNode,
-    ResourceKind, Retention, Stream, StreamKind, TOKEN_ISSUER, Tenant,
+    Assignment, AssignmentKey, AssignmentState, BASELINE_FEATURES, CLUSTER_HEADER, Claims, Consistency,
+    Delivery, Jwk, Jwks, RegisterNode, ResourceKind, Retention, Stream, StreamKind, TOKEN_ISSUER, Tenant,
 };
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
@@ -175,10 +176,11 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
     })
 }
 
-async fn register(Json(body): Json<RegisterNode>) -> Json<Value> {
+async fn register(Json(body): Json<RegisterNode>) -> impl IntoResponse {
     let status = json!({"lifecycle": "live", "last_heartbeat_at_millis": 0, "registered_at_millis": 0, "incarnation": 1});
-    Json(json!({"node": {"node_id": body.node_id, "spec": body.spec, "status": status},
-        "heartbeat_interval_ms": 500, "expiry_timeout_ms": 15_000}))
+    let reply = json!({"node": {"node_id": body.node_id, "spec": body.spec, "status": status},
+        "heartbeat_interval_ms": 500, "expiry_timeout_ms": 15_000, "fleet_features": BASELINE_FEATURES});
+    ([(CLUSTER_HEADER, "issuer")], Json(reply))
 }
 
 async fn heartbeat(Path(id): Path<String>) -> Json<Value> {
