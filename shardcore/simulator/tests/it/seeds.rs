@@ -96,7 +96,7 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::AnswerBeforeSettled, Kind::Asks, 0..20),
     (Defect::DeleteForgotten, Kind::Asks, 0..10),
     (Defect::LifeForgotten, Kind::Asks, 20..50),
-    (Defect::AddCountedTwice, Kind::Asks, 30..70),
+    (Defect::AddCountedTwice, Kind::Asks, 0..10),
     (Defect::AckForgotten, Kind::Asks, 0..10),
     (Defect::ClaimNotHeld, Kind::Asks, 0..10),
     (Defect::NamesakeLog, Kind::Asks, 30..40),
