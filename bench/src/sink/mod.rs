@@ -105,11 +105,13 @@ pub(crate) enum SinkError {
     Core(#[from] ExecutorError),
     #[error("{path}: {error}")]
     Write { path: PathBuf, error: io::Error },
+    #[cfg(feature = "peers")]
     #[error("{what}: {error}")]
     Io { what: &'static str, error: io::Error },
     /// An echo's commit file could not be created or written.
     #[error(transparent)]
     File(#[from] RawError),
+    #[cfg(feature = "peers")]
     #[error("{0}")]
     Other(&'static str),
 }
