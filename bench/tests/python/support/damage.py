@@ -20,8 +20,11 @@ class Site(Cluster):
     def findings(self):
         return {code: finding for code, finding in super().findings().items() if code != "placement_paused"}
 
+    def assignments(self):
+        return self.get("/v1/shard-assignments")["items"]
+
     def shard(self, name):
-        return next(row for row in self.get("/v1/shard-assignments")["items"] if row["stream"] == name)
+        return next(row for row in self.assignments() if row["stream"] == name)
 
     def roles(self, name):
         """The leader, and then the other brokers."""
@@ -63,6 +66,9 @@ class Site(Cluster):
         for node in [node.spawn() for node in self.nodes.values()]:
             node.wait()
         self.until_findings(*findings)
+        if not findings:
+            # A leader may have begun a handover as it stopped, which continues although placement is paused.
+            until("no leader is moving", lambda: not any(row.get("successor") for row in self.assignments()), WAIT_S)
 
     def fill(self, stream, lines, *flags):
         self.run("stream", "create", stream, "--durable", *flags)
