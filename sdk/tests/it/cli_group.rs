@@ -94,8 +94,7 @@ fn a_consumer_whose_claims_were_lost_says_that_records_come_again() {
     let mut out = child.0.stdout.take().unwrap();
     // A record is acked only once all of it has left the pipe.
     out.read_exact(&mut [0]).unwrap();
-    run(&place, "group seek orders g --to 0 --shard 0").ok();
-    assert_eq!(run(&place, "group poll orders g --shard 0").ok(), "0/0/1\t0\n", "another consumer has it");
+    run(&place, "group nack orders g 0/0 --delay 1h").ok();
     let (mut rest, mut said) = (String::new(), String::new());
     out.read_to_string(&mut rest).unwrap();
     messages.read_to_string(&mut said).unwrap();

@@ -193,7 +193,9 @@ def use_packed_stream(cluster, number):
 @pytest.mark.parametrize("first", ["control plane", "brokers"])
 def test_a_cluster_under_load_is_upgraded_one_process_at_a_time(first, tmp_path, monkeypatch):
     monkeypatch.setattr("support.cluster.program", lambda name: str(pathlib.Path(RELEASED) / name))
-    with Cluster(tmp_path, catalog="raft", instances=3, brokers=3, kafka=True, store=True) as cluster:
+    # Health compares the instances, and the others have this default.
+    flags = ["--token-requests-per-second=20"]
+    with Cluster(tmp_path, catalog="raft", instances=3, brokers=3, kafka=True, store=True, ctrl_flags=flags) as cluster:
         cluster.run("stream", "create", "orders", "--durable", "--shards=3", "--tier=default", "--retention-bytes=1MiB")
         cluster.run("cache", "create", "totals")
         released_features = features(cluster)
