@@ -27,7 +27,7 @@ pub struct NodeStatus {
     synced: AtomicBool,
     registered: AtomicBool,
     draining: AtomicBool,
-    /// What an operator must do before this node can serve.
+    /// What an operator must do before this node can serve. The agent shares it with the HTTP task; no core locks it.
     obstacle: Mutex<Option<String>>,
     /// The control plane counts this node as serving.
     pub member_live: AtomicBool,
