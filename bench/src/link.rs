@@ -37,7 +37,7 @@ pub(crate) struct Link {
 }
 
 fn round_trip(text: &str) -> Result<Duration, String> {
-    let time = felix_wire::input::duration(text).map_err(|error| error.to_string())?;
+    let time = felix_process::input::duration(text).map_err(|error| error.to_string())?;
     if time <= Duration::from_secs(60) { Ok(time) } else { Err("expected at most 60s".to_owned()) }
 }
 

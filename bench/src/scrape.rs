@@ -7,7 +7,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use felix_wire::input::{excerpt, socket_addr};
+use felix_wire::text::{excerpt, socket_addr};
 
 use crate::target::Ready;
 

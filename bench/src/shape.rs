@@ -228,7 +228,7 @@ impl Shape {
             let known = BUILT_IN.iter().map(|(name, _)| *name).collect();
             return Err(ShapeError::Unknown { name: name.to_owned(), known });
         }
-        let text = felix_wire::input::read_text(name)
+        let text = felix_wire::text::read_text(name)
             .map_err(|error| ShapeError::File { path: name.to_owned(), reason: error.to_string() })?;
         parse(name, &text)
     }

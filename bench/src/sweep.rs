@@ -4,7 +4,7 @@
 //! values indistinguishable from the best, the smallest is chosen, and only if its cell is trustworthy.
 //! Not here: running them (`campaign`).
 
-use felix_wire::input::shell_quote;
+use felix_wire::text::shell_quote;
 
 use crate::campaign::CampaignError;
 use crate::campaign::server::list;

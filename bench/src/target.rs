@@ -49,7 +49,7 @@ pub struct Node {
 }
 
 fn resolve<'de, D: Deserializer<'de>>(from: D) -> Result<SocketAddr, D::Error> {
-    felix_wire::input::socket_addr(&String::deserialize(from)?).map_err(serde::de::Error::custom)
+    felix_wire::text::socket_addr(&String::deserialize(from)?).map_err(serde::de::Error::custom)
 }
 
 /// Which broker of a cluster a publisher connects to.
@@ -153,7 +153,7 @@ impl Target {
 /// # Errors
 /// It cannot be read or holds none.
 pub(crate) fn read_roots(path: &Path) -> Result<Vec<CertificateDer<'static>>, TargetError> {
-    let pem = felix_wire::input::read_pem(path)
+    let pem = felix_wire::text::read_pem(path)
         .map_err(|error| TargetError::Read { path: path.to_owned(), error })?;
     parse_roots(&String::from_utf8_lossy(&pem))
         .map_err(|reason| TargetError::Content { path: path.to_owned(), reason })
@@ -177,7 +177,7 @@ pub(crate) fn parse_roots(text: &str) -> Result<Vec<CertificateDer<'static>>, St
 /// # Errors
 /// It cannot be read.
 pub(crate) fn read(path: &Path) -> Result<String, TargetError> {
-    felix_wire::input::read_text(path).map_err(|error| TargetError::Read { path: path.to_owned(), error })
+    felix_wire::text::read_text(path).map_err(|error| TargetError::Read { path: path.to_owned(), error })
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
 //! Parses shape and campaign files, accepting the same units, spellings and host names as the command line.
 
-use felix_wire::input::settings::from_toml;
-use felix_wire::input::{self, excerpt};
+use felix_process::input;
+use felix_process::input::settings::from_toml;
+use felix_wire::text::{self, excerpt};
 use serde::de::DeserializeOwned;
 use toml::Value;
 
@@ -41,7 +42,7 @@ fn canonical(key: &str, text: &str) -> Result<Value, String> {
             i64::try_from(input::size(text)?).map_err(|error| error.to_string())?.into()
         }
         "warmup_s" | "duration_s" | "lead_s" => crate::values::duration(text.trim())?.into(),
-        "agents" => input::socket_addr(text)?.to_string().into(),
+        "agents" => text::socket_addr(text)?.to_string().into(),
         "with_sink" | "with_nats" | "ordered" | "unbatched" | "ids" => input::boolean(text)?.into(),
         "acks" | "client" | "storage" | "keys" | "landing" | "route" | "kind" | "system" => {
             text.trim().to_lowercase().replace('-', "_").into()

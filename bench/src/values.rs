@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use felix_wire::input::{self, TimeUnit};
+use felix_process::input::{self, TimeUnit};
 
 pub(crate) fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
     T::try_from(input::size(text)?).map_err(|_| "the size is too large".to_owned())

@@ -12,23 +12,26 @@ const LINES_MAX: usize = 800;
 /// Crates and what each may depend on, of ours. Development dependencies may point up and are not looked at.
 const EDGES: &[(&str, &[&str])] = &[
     ("wire", &[]),
+    ("wire/control", &["wire"]),
+    ("wire/kafka", &["wire"]),
+    ("wire/process", &["wire", "control"]),
     ("runtime", &["wire"]),
     ("logstore", &["wire", "runtime"]),
     ("replica", &["wire", "runtime"]),
-    ("shardcore/projection", &["wire", "runtime", "logstore"]),
-    ("shardcore/datapath", &["wire", "runtime", "logstore", "replica", "projection"]),
+    ("shardcore/projection", &["wire", "control", "runtime", "logstore"]),
+    ("shardcore/datapath", &["wire", "control", "kafka", "runtime", "logstore", "replica", "projection"]),
     // Only the binary `felix-sim` uses `ctrl`.
-    ("shardcore/simulator", &["wire", "runtime", "logstore", "replica", "datapath", "ctrl"]),
-    ("shardcore", &["wire", "runtime", "logstore", "replica", "datapath"]),
-    ("ctrl", &["wire"]),
-    ("sdk/client", &["wire"]),
-    ("sdk/tools", &["wire", "sdk-client"]),
-    ("sdk/gateway", &["wire", "sdk-client", "sdk-tools"]),
-    ("sdk/bridge", &["wire", "sdk-client", "sdk-tools"]),
-    ("sdk/cli", &["wire", "sdk-client", "sdk-tools", "sdk-gateway", "sdk-bridge"]),
+    ("shardcore/simulator", &["wire", "control", "runtime", "logstore", "replica", "datapath", "ctrl"]),
+    ("shardcore", &["wire", "control", "process", "runtime", "logstore", "replica", "datapath"]),
+    ("ctrl", &["wire", "control", "process"]),
+    ("sdk/client", &["wire", "control"]),
+    ("sdk/tools", &["wire", "control", "process", "sdk-client"]),
+    ("sdk/gateway", &["wire", "control", "process", "sdk-client", "sdk-tools"]),
+    ("sdk/bridge", &["wire", "control", "process", "sdk-client", "sdk-tools"]),
+    ("sdk/cli", &["wire", "control", "process", "sdk-client", "sdk-tools", "sdk-gateway", "sdk-bridge"]),
     ("sdk", &["sdk-client", "sdk-cli"]),
     ("bench/harness", &[]),
-    ("bench", &["sdk", "wire", "runtime"]),
+    ("bench", &["sdk", "wire", "kafka", "process", "runtime"]),
 ];
 
 const DATAPATH: &str = "shardcore/datapath/src/";

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use felix_control::{Assignment, BrokerReport, Node, ReplicaStatus};
 use felix_ctrl::placement::supervisor::{Spec, Supervisor};
 use felix_ctrl::placement::{self, NodeFacts, PlannedPlacement, ShardFacts, Standing};
-use felix_wire::control::{Assignment, BrokerReport, Node, ReplicaStatus};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 

@@ -36,7 +36,7 @@ pub(crate) use tier::{
     stop_default_tier, with_directory,
 };
 
-use felix_wire::control::{
+use felix_control::{
     AssignmentChange, AssignmentOp, CatalogOp, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, NameError, NameKind,
     Namespace, NamespaceChange, NamespaceCreate, NamespaceKey, ResourceKind, Stream, Tenant, TenantChange,
     TenantCreate, check_name,
@@ -181,7 +181,7 @@ pub(crate) fn delete_namespace(tx: &mut Tx<'_>, tenant: &str, namespace: &str) -
     for (_, stream) in tx.list::<Stream>(&row::streams_in(tenant, namespace))? {
         delete_stream(tx, tenant, namespace, &stream.stream)?;
     }
-    for (_, cache) in tx.list::<felix_wire::control::Cache>(&row::caches_in(tenant, namespace))? {
+    for (_, cache) in tx.list::<felix_control::Cache>(&row::caches_in(tenant, namespace))? {
         delete_cache(tx, tenant, namespace, &cache.cache)?;
     }
     tx.delete(row::namespace(tenant, namespace));
@@ -218,8 +218,7 @@ fn release_shards(
     kind: ResourceKind,
     name: &str,
 ) -> Result<(), CatalogError> {
-    let rows =
-        tx.list::<felix_wire::control::Assignment>(&row::assignments_of(tenant, namespace, kind, name))?;
+    let rows = tx.list::<felix_control::Assignment>(&row::assignments_of(tenant, namespace, kind, name))?;
     let mut floor = tx.counter(Counter::GenerationFloor)?;
     for (key, assignment) in rows {
         floor = floor.max(assignment.generation);

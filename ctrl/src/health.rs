@@ -25,9 +25,7 @@ pub(crate) use tiers::check_tiers;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use felix_wire::control::{
-    Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem,
-};
+use felix_control::{Assignment, ClusterHealth, Definition, Finding, Lifecycle, Node, OrphanView, PlanItem};
 
 use crate::brokers::features;
 use crate::placement::load::Loads;

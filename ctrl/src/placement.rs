@@ -19,7 +19,7 @@ pub mod supervisor;
 use std::cmp::Reverse;
 use std::collections::HashMap;
 
-use felix_wire::control::{AssignmentKey, AssignmentState, KeyRouting, PlanItem, Quorum, ResourceKind};
+use felix_control::{AssignmentKey, AssignmentState, KeyRouting, PlanItem, Quorum, ResourceKind};
 
 use self::share::{Load, Share};
 use crate::limits::VOTERS_MAX;

@@ -4,6 +4,7 @@
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
 use std::fmt;
+use std::str::FromStr;
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -131,6 +132,67 @@ impl Codec {
 impl fmt::Display for Codec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
+    }
+}
+
+/// How a publisher compresses its batches. Small and incompressible batches are sent uncompressed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum Compression {
+    /// No compression.
+    #[default]
+    None,
+    /// LZ4, which costs less CPU time.
+    Lz4,
+    /// Zstandard, which makes batches smaller.
+    Zstd,
+}
+
+impl Compression {
+    #[doc(hidden)]
+    pub const ALL: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
+
+    /// `none`, `lz4` or `zstd`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.codec().map_or("none", Codec::name)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn codec(self) -> Option<Codec> {
+        match self {
+            Compression::None => None,
+            Compression::Lz4 => Some(Codec::Lz4),
+            Compression::Zstd => Some(Codec::Zstd),
+        }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn of(codec: Option<Codec>) -> Compression {
+        match codec {
+            None => Compression::None,
+            Some(Codec::Lz4) => Compression::Lz4,
+            Some(Codec::Zstd) => Compression::Zstd,
+        }
+    }
+}
+
+impl fmt::Display for Compression {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(self.name())
+    }
+}
+
+impl FromStr for Compression {
+    type Err = String;
+
+    fn from_str(name: &str) -> Result<Compression, String> {
+        let found = Compression::ALL.into_iter().find(|codec| codec.name() == name);
+        found.ok_or_else(|| format!("unknown compression `{name}`; use none, lz4 or zstd"))
     }
 }
 

@@ -1,13 +1,13 @@
-//! Every layout two processes share. No async, no clock, and no I/O outside `input` and `trace`.
+//! The layouts that clients and brokers share. No async, no clock, and no I/O outside `text`.
 //!
 //! A stream is a run of frames (`frame`); a frame's `flags` choose between one JSON message (`client::Message`) and a
 //! binary layout (`client::BinaryPublish`, `client::PublishAck`, `client::EventBatch`). Both ends must agree on ids,
 //! limits, feature bits, error codes and on which shard a key belongs to; this crate defines those and nothing else.
 //! Input from a peer never causes a panic, or an allocation larger than a small multiple of its size.
 
+pub mod addresses;
 pub mod client;
 pub mod compression;
-pub mod control;
 mod cursor;
 pub mod error_code;
 pub mod features;
@@ -15,8 +15,6 @@ pub mod flags;
 pub mod frame;
 pub mod generated;
 pub mod id;
-#[doc(hidden)]
-pub mod input;
 #[cfg(feature = "kafka")]
 #[doc(hidden)]
 pub mod kafka;
@@ -27,10 +25,8 @@ pub mod peer;
 #[cfg(feature = "quic")]
 pub mod quic;
 pub mod routing;
-pub mod storage;
-#[cfg(feature = "peer")]
 #[doc(hidden)]
-pub mod trace;
+pub mod text;
 #[doc(hidden)]
 pub mod unverified;
 

@@ -2,11 +2,13 @@
 //! on every bit.
 //! Not here: which node or core owns the shard.
 
+mod growth;
 mod partitioners;
 
 use serde::{Deserialize, Serialize};
 
 use crate::id::ShardIndex;
+pub use growth::{Growth, GrowthState};
 pub use partitioners::{Partitioner, PartitionerClaim, Partitioners};
 
 /// How a key hash becomes a shard. Fixed when a stream is created; caches always use `Modulo`.

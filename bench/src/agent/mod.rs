@@ -71,7 +71,7 @@ pub(crate) struct Agent {
 /// # Errors
 /// The file is unreadable, or the secret is too short.
 pub(crate) fn read_token(path: &Path) -> Result<String, AgentError> {
-    let text = felix_wire::input::read_text(path)
+    let text = felix_wire::text::read_text(path)
         .map_err(|error| AgentError::Token { path: path.to_owned(), error })?;
     let token = text.trim().to_owned();
     if token.len() < TOKEN_MIN {

@@ -13,7 +13,7 @@ use std::process::{Child, Command};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 use serde::de::DeserializeOwned;
 use socket2::Socket;
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::str::FromStr;
 
-use felix_wire::input::shell_quote;
+use felix_wire::text::shell_quote;
 
 use super::remote::{Remote, RemoteError};
 

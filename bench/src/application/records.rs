@@ -120,7 +120,7 @@ pub(crate) fn read_payloads(path: &Path) -> Result<Vec<String>, String> {
     let failed = |why: &dyn std::fmt::Display| format!("--payloads {}: {why}", path.display());
     let mut bytes = Vec::new();
     File::open(path)
-        .and_then(|file| felix_wire::input::decoded(file).take(SAMPLE_BYTES as u64).read_to_end(&mut bytes))
+        .and_then(|file| felix_wire::text::decoded(file).take(SAMPLE_BYTES as u64).read_to_end(&mut bytes))
         .map_err(|error| failed(&error))?;
     if bytes.len() == SAMPLE_BYTES {
         bytes.truncate(bytes.iter().rposition(|byte| *byte == b'\n').unwrap_or(0));

@@ -6,7 +6,8 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_wire::input;
+use felix_process::input;
+use felix_wire::text;
 
 use super::running::Running;
 use super::server::{exec, mismatch};
@@ -203,7 +204,7 @@ impl Site {
         let version = exec(host, &[&nats, "--version"]).unwrap_or_else(|error| error.why);
         let numbers = version.strip_prefix("nats-server: v").unwrap_or_default().split('.');
         if numbers.map_while(|number| number.parse::<u32>().ok()).lt(NATS_MIN) {
-            let found = input::excerpt(version.trim());
+            let found = text::excerpt(version.trim());
             return Err(format!(
                 "pass nats-server 2.14 or later with --nats-server; this one reports `{found}`"
             )

@@ -204,7 +204,7 @@ impl Campaign {
     /// A file is unreadable or invalid.
     pub(crate) fn read(path: &Path, site: Option<&Path>, remote: bool) -> Result<Campaign, FileError> {
         let read = |path: &Path| {
-            felix_wire::input::read_text(path)
+            felix_wire::text::read_text(path)
                 .map_err(|error| FileError::Read { path: path.to_owned(), error })
         };
         let text = match built_in::text(&path.to_string_lossy().to_lowercase()) {
@@ -213,7 +213,7 @@ impl Campaign {
             _ => read(path)?,
         };
         let table = |path: &Path, text: &str| {
-            felix_wire::input::settings::from_toml::<toml::Table>(text)
+            felix_process::input::settings::from_toml::<toml::Table>(text)
                 .map_err(|reason| FileError::Parse { path: path.to_owned(), reason })
         };
         let mut merged = toml::Table::from_iter(remote.then(|| ("server_cores".to_owned(), "auto".into())));

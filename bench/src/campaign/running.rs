@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_wire::input;
+use felix_process::input;
 
 use super::server::{merge_settings, mismatch};
 use super::{Campaign, CampaignError, Distributed};

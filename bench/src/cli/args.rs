@@ -39,7 +39,7 @@ impl Args {
         {
             respell_json(&mut words);
         }
-        Args::from_arg_matches(&felix_wire::input::command::lenient(command).try_get_matches_from(words)?)
+        Args::from_arg_matches(&felix_process::input::command::lenient(command).try_get_matches_from(words)?)
     }
 }
 
@@ -96,7 +96,7 @@ pub(crate) enum Command {
     /// Relay UDP to a broker with added delay and loss, until interrupted.
     Link(crate::link::Link),
     #[command(flatten)]
-    Manual(felix_wire::input::manual::Manual),
+    Manual(felix_process::input::manual::Manual),
 }
 
 /// What a load is sent to.
@@ -186,7 +186,7 @@ pub(crate) struct LoadArgs {
     #[arg(long, value_name = "FILE", conflicts_with = "addr")]
     pub dev: Option<PathBuf>,
     /// Address of a running broker; needs --ca and --token-file.
-    #[arg(long, visible_alias = "brokers", value_name = "HOST:PORT", requires_all = ["ca", "token_file"], value_parser = felix_wire::input::socket_addr)]
+    #[arg(long, visible_alias = "brokers", value_name = "HOST:PORT", requires_all = ["ca", "token_file"], value_parser = felix_wire::text::socket_addr)]
     addr: Option<SocketAddr>,
     /// Certificates to trust (PEM).
     #[arg(long, visible_alias = "ca-file", value_name = "FILE")]
@@ -262,7 +262,7 @@ impl LoadArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct ServerArgs {
     /// Address to listen on.
-    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::input::socket_addr)]
+    #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:0", value_parser = felix_wire::text::socket_addr)]
     pub bind: SocketAddr,
     /// CPU to pin the server to.
     #[arg(long)]
@@ -320,7 +320,7 @@ mod tests {
 
     #[test]
     fn every_argument_has_help() {
-        assert_eq!(felix_wire::input::command::lint(&Args::command()), [""; 0]);
+        assert_eq!(felix_process::input::command::lint(&Args::command()), [""; 0]);
     }
 
     #[test]

@@ -29,7 +29,9 @@ type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
 #[must_use]
 pub fn run(commit: &str) -> ExitCode {
     let args = Args::read(std::env::args_os());
-    let outcome = match args.unwrap_or_else(|error| felix_wire::input::command::exit(&error, commit)).command
+    let outcome = match args
+        .unwrap_or_else(|error| felix_process::input::command::exit(&error, commit))
+        .command
     {
         None => two_numbers(),
         Some(Command::Load(args)) => run_load(&args),

@@ -30,7 +30,7 @@ const DEADLINE: Duration = Duration::from_secs(300);
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Restart {
     /// Instead of a cache, time the first publish to a stream of this size, such as 200MB, and of ten times this size.
-    #[arg(long, value_name = "SIZE", conflicts_with = "keys", value_parser = felix_wire::input::size)]
+    #[arg(long, value_name = "SIZE", conflicts_with = "keys", value_parser = felix_process::input::size)]
     stream_bytes: Option<u64>,
     /// Number of keys.
     #[arg(long, default_value_t = 10_000_000, value_parser = clap::value_parser!(u32).range(1..=100_000_000))]

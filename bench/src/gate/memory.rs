@@ -2,9 +2,9 @@
 
 use std::{fmt, io};
 
+use felix_process::input;
 use felix_runtime::probe::Facts;
 use felix_runtime::udp::BufferSizes;
-use felix_wire::input;
 use serde::Serialize;
 
 use crate::proc;

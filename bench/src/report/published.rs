@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_wire::input::show_size;
+use felix_process::input::show_size;
 
 use super::charts::{Bar, bars, figure};
 use super::{heading, shown, table};

@@ -1,6 +1,6 @@
 //! Describes a cell in words: its workload, its result, its limit, and any reason to doubt that result. Scope: one cell.
 
-use felix_wire::input::show_size;
+use felix_process::input::show_size;
 
 use super::charts::figure;
 use super::{counted, median};

@@ -1,6 +1,6 @@
 //! How tenants share a core's group members.
 
-use felix_wire::control::StreamCreate;
+use felix_control::StreamCreate;
 use serde_json::json;
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};

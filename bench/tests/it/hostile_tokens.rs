@@ -9,7 +9,7 @@ use crate::support::raw::{Event, Line, Raw, application_close, auth};
 use crate::support::within;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use felix_wire::control::Claims;
+use felix_control::Claims;
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
 

@@ -2,9 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use felix_control::StreamCreate;
 use felix_harness::Signal;
 use felix_sdk::Client;
-use felix_wire::control::StreamCreate;
 
 use crate::support::DEADLINE;
 use crate::support::cluster::{Broker, NAMESPACE, NODE, TENANT, TestCluster};

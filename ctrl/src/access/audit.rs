@@ -1,6 +1,6 @@
 //! The record of who changed what. Invariants: an entry is written in the batch of its change, and holds no secret.
 
-use felix_wire::control::{AuditEntry, Backup};
+use felix_control::{AuditEntry, Backup};
 use serde::{Deserialize, Serialize};
 
 use crate::limits::AUDIT_ENTRIES_MAX;

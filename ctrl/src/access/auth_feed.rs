@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{AuthSnapshot, Node, TenantAuth};
+use felix_control::{AuthSnapshot, Node, TenantAuth};
 use tokio::sync::watch;
 
 use crate::access::ca::Authority;

@@ -3,7 +3,7 @@
 //! only after it is trusted everywhere, and an old one is dropped only after its certificates were replaced.
 //! Not here: who may get a certificate (`join`, `api`).
 
-use felix_wire::control::Authorities;
+use felix_control::Authorities;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PublicKeyData, SanType,

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_wire::control::{Audience, Claims, Permission, ServiceKey, expand_implied};
+use felix_control::{Audience, Claims, Permission, ServiceKey, expand_implied};
 use felix_wire::unverified::{HEADER_BYTES_MAX, is_token_bounded};
 use serde::{Deserialize, Serialize};
 

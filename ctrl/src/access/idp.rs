@@ -9,8 +9,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::IdpIssuer;
-use felix_wire::input::excerpt;
+use felix_control::IdpIssuer;
+use felix_wire::text::excerpt;
 use jsonwebtoken::jwk::{Jwk, PublicKeyUse};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 use reqwest::Url;
@@ -281,7 +281,7 @@ async fn fetch(settings: &IdpSettings, url: &str) -> Result<Value, String> {
         // The client must use the addresses that were checked, not resolve the name again.
         None => client.resolve_to_addrs(&host, &addresses),
     };
-    let from_file = settings.ca_file.as_ref().map(felix_wire::input::read_pem).transpose();
+    let from_file = settings.ca_file.as_ref().map(felix_wire::text::read_pem).transpose();
     let from_file = from_file.map_err(|error| format!("oidc_ca: {error}"))?;
     if let Some(pem) = from_file.or_else(|| settings.ca.clone().map(String::into_bytes)) {
         client = client.tls_certs_merge(reqwest::Certificate::from_pem_bundle(&pem).map_err(failed)?);

@@ -2,7 +2,8 @@
 //! Invariants: a join token admits one key or one instance; an evicted name stays unusable until its certificates expire.
 //! Not here: the certificates themselves (`ca`).
 
-use felix_wire::control::{ADDRESSES_MAX, Addresses, Instance, JoinToken, Lifecycle, Node};
+use felix_control::{Instance, JoinToken, Lifecycle, Node};
+use felix_wire::addresses::{ADDRESSES_MAX, Addresses};
 use serde::{Deserialize, Serialize};
 
 use crate::access::ca::Authority;
@@ -126,7 +127,7 @@ pub(crate) fn evict(tx: &mut Tx<'_>, node_id: &str, until: u64, now: u64) -> Res
 pub(crate) fn check_not_evicted(tx: &mut Tx<'_>, node_id: &str, now: u64) -> Result<(), RegistryError> {
     match tx.get::<u64>(&row::eviction(node_id))? {
         Some(until) if now < until => Err(RegistryError::Rejected(
-            felix_wire::control::Rejection::Evicted,
+            felix_control::Rejection::Evicted,
             "this node id was evicted and its certificates have not expired; use another id".to_owned(),
         )),
         _ => Ok(()),

@@ -3,7 +3,7 @@
 
 pub(crate) mod scope;
 
-use felix_wire::control::{
+use felix_control::{
     Action, BootstrapRequest, GroupingRule, ObjectPattern, Permission, PermissionError, PolicyRule,
     expand_implied,
 };

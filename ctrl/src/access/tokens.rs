@@ -9,7 +9,7 @@ use aws_lc_rs::digest;
 use aws_lc_rs::signature::{Ed25519KeyPair, KeyPair};
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, URL_SAFE_NO_PAD};
-use felix_wire::control::{Audience, Claims, Grants, Jwk, Jwks, SigningKeyIds, TOKEN_ISSUER};
+use felix_control::{Audience, Claims, Grants, Jwk, Jwks, SigningKeyIds, TOKEN_ISSUER};
 use felix_wire::unverified::{
     HEADER_BYTES_MAX, PROVIDER_HEADER_BYTES_MAX, is_token_bounded, unverified_claims,
 };

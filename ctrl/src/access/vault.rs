@@ -30,7 +30,7 @@ impl Vault {
     pub fn read(path: Option<&Path>) -> Result<Vault, String> {
         let Some(path) = path else { return Ok(Vault(None)) };
         let invalid = |why: String| format!("store_key_file {}: {why}", path.display());
-        let text = felix_wire::input::read_token(path)
+        let text = felix_wire::text::read_token(path)
             .map_err(|error| invalid(error.to_string().replace("a token", "a store key")))?;
         if text.len() < KEY_CHARACTERS_MIN {
             return Err(invalid(format!("expected at least {KEY_CHARACTERS_MIN} random characters")));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{Action, Assignment, AssignmentChange, Changes, Object, Page, ShardView, Snapshot};
+use felix_control::{Action, Assignment, AssignmentChange, Changes, Object, Page, ShardView, Snapshot};
 use serde_json::value::RawValue;
 
 use super::auth::Caller;

@@ -10,7 +10,7 @@ use axum::extract::{FromRequestParts, RawPathParams};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
-use felix_wire::control::{Action, Audience, Claims, Grants, Object, ObjectKind, Permission, PolicyRule};
+use felix_control::{Action, Audience, Claims, Grants, Object, ObjectKind, Permission, PolicyRule};
 
 use super::author::{Author, Origin, Peer};
 use super::error::ApiError;

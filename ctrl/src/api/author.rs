@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::http::StatusCode;
 use axum::http::request::Parts;
-use felix_wire::control::AuditEntry;
+use felix_control::AuditEntry;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

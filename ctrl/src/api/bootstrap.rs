@@ -9,7 +9,7 @@ use axum::Json;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::HeaderName;
 use axum::http::request::Parts;
-use felix_wire::control::{
+use felix_control::{
     Action, BootstrapAnswer, BootstrapRequest, DevTokenAnswer, DevTokenRequest, GroupingRule, ObjectPattern,
     PolicyRule, Tenant,
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use felix_wire::control::{
+use felix_control::{
     Action, Cache, CacheCreate, CachePatch, CacheView, KAFKA_NAMESPACE, Namespace, Object, ObjectKind, Page,
     ResourceKind,
 };

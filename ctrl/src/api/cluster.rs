@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{
+use felix_control::{
     Action, AuditEntry, BrokerReport, ClusterEvent, ClusterHealth, NODE_ID_BYTES_MAX, Object, Page, Quorum,
     REPORT_REPLICAS_MAX, ReplicaStatus, ReportAck, check_node_id,
 };

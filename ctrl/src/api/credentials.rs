@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{
+use felix_control::{
     ClientCertificate, ClientCertificateRequest, DevTokenAnswer, DevTokenRequest, KeyRequest, PRINCIPAL_URI,
     Page, Permission, RevokeRequest, Revoked, ServiceKey, TENANT_URI, percent_encode,
 };

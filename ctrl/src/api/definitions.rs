@@ -6,9 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
-use felix_wire::control::{
-    Cache, ClusterRestore, Definitions, NamespaceCreate, Stream, Tenant, TenantDefinition,
-};
+use felix_control::{Cache, ClusterRestore, Definitions, NamespaceCreate, Stream, Tenant, TenantDefinition};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 

@@ -2,7 +2,7 @@
 
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
-use felix_wire::control::{StoreFailure, StoreFailureKind};
+use felix_control::{StoreFailure, StoreFailureKind};
 
 use crate::access::idp::IdpError;
 use crate::access::tokens::SigningError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{
+use felix_control::{
     Action, Cache, CacheChange, Changes, Namespace, NamespaceChange, Object, Snapshot, Stream, StreamChange,
     Tenant, TenantChange,
 };

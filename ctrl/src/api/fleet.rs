@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{Action, FleetFeatures, Object};
+use felix_control::{Action, FleetFeatures, Object};
 use serde::Serialize;
 
 use super::auth::Caller;

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{LoadReport, ShardRef, Stream, StreamPatch};
+use felix_control::{LoadReport, ShardRef, Stream, StreamPatch};
 use tokio::time::{Instant, sleep};
 
 use super::error::ApiError;

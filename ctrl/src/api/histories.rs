@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::Stream;
+use felix_control::Stream;
 
 use super::auth::TenantCaller;
 use super::error::ApiError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{
+use felix_control::{
     Action, AuthSnapshot, Authorities, Enrollment, Invite, InviteRequest, JoinRequest, Lifecycle, Node,
     Object, Rejection, check_node_id,
 };

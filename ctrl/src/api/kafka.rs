@@ -7,11 +7,12 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{
-    Action, Audience, Cache, Cleanup, Compression, Grants, IssuedToken, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
+use felix_control::{
+    Action, Audience, Cache, Cleanup, Grants, IssuedToken, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE,
     KafkaGroupsRequest, KeyLogin, Object, Retention, Stream, StreamCreate, StreamPatch, TopicChange,
     TopicChanged, TopicRequest,
 };
+use felix_wire::compression::Compression;
 
 use super::auth::{self, Caller, TenantCaller};
 use super::author::Author;
@@ -231,7 +232,7 @@ fn create(
         Ok(Creation::Created(stream) | Creation::Unchanged(stream)) => Ok(stream),
         Err(CatalogError::NotFound(_)) => Err(ApiError::not_found(format!(
             "the namespace `{}` does not exist; create it with `felix namespace create`",
-            felix_wire::input::excerpt(&body.namespace)
+            felix_wire::text::excerpt(&body.namespace)
         ))),
         Err(error) => Err(error.into()),
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{
+use felix_control::{
     Action, Assignment, AssignmentKey, AutoBalance, BalancePlan, BalanceRequest, BrokerMove, ClusterLoad,
     CoreMove, CorePlan, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, Object, ObjectKind, PinRequest,
     ResourceKind,

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{
+use felix_control::{
     InstanceAdmission, MachineAdmission, MachineCheck, MachineLayout, MachineRequest, MemberView, Node,
     check_node_id,
 };
-use felix_wire::input::show_seconds;
+use felix_process::input::show_seconds;
 use tokio::net::{TcpStream, UdpSocket};
 
 use super::auth::Anonymous;
@@ -138,7 +138,7 @@ impl Applicant {
 }
 
 fn read_oidc_ca(path: &Path) -> Result<String, ApiError> {
-    felix_wire::input::cluster::read_certificates(path)
+    felix_process::input::cluster::read_certificates(path)
         .map_err(|why| ApiError::conflict(format!("the control plane cannot read its oidc_ca: {why}")))
 }
 

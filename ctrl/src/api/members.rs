@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, Finding, MemberRemoval, MemberView, Object, Page};
+use felix_control::{Action, Finding, MemberRemoval, MemberView, Object, Page};
 
 use super::auth::{Anonymous, Caller};
 use super::error::ApiError;

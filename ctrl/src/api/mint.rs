@@ -1,6 +1,6 @@
 //! Signs tokens for the routes that issue them, and checks what those routes have in common.
 
-use felix_wire::control::{
+use felix_control::{
     ActClaim, Audience, Claims, DevTokenAnswer, DevTokenRequest, Permission, PermissionError, TOKEN_ISSUER,
     expand_implied,
 };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, Namespace, NamespaceCreate, Object, ObjectKind, Page};
+use felix_control::{Action, Namespace, NamespaceCreate, Object, ObjectKind, Page};
 
 use super::auth::TenantCaller;
 use super::error::ApiError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{
+use felix_control::{
     Action, DrainStatus, Heartbeat, HeartbeatAnswer, Lifecycle, Node, NodeLoad, NodePage, NodePlacement,
     NodeSpec, NodeView, Object, RegisterAnswer, RegisterNode, Registration, SyncStatus,
 };

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{
+use felix_control::{
     Action, Lifecycle, Node, ORPHANS_MAX, Object, Orphan, OrphanOrders, OrphanReport, OrphanRequest,
     OrphanView, Page,
 };

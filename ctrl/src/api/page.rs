@@ -5,7 +5,7 @@ use axum::extract::Query;
 use axum::http::request::Parts;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use felix_wire::control::Page;
+use felix_control::Page;
 use serde::de::DeserializeOwned;
 
 use super::error::ApiError;

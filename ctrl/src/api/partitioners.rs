@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{Cleanup, Stream, StreamPatch};
+use felix_control::{Cleanup, Stream, StreamPatch};
 use felix_wire::routing::PartitionerClaim;
 
 use super::auth::Caller;

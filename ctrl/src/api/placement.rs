@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{
+use felix_control::{
     Action, Assignment, AssignmentKey, COPIES_MAX, CopyLimits, MoveAnswer, MoveRequest, MoveView, Object,
     PlacementList, PlanItem, ResourceKind, ShardRef,
 };
-use felix_wire::input::show_size;
+use felix_process::input::show_size;
 use serde_json::{Value, json};
 
 use super::auth::Caller;

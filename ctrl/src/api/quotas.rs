@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{Action, Allowance, Object, PerCore, Quota, QuotaView, Usage};
+use felix_control::{Action, Allowance, Object, PerCore, Quota, QuotaView, Usage};
 
 use super::auth::Caller;
 use super::error::ApiError;

@@ -6,9 +6,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{
-    Action, GroupingRule, ObjectPattern, Page, Permission, PermissionError, PolicyRule,
-};
+use felix_control::{Action, GroupingRule, ObjectPattern, Page, Permission, PermissionError, PolicyRule};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -179,7 +177,7 @@ fn check_grouping(
     mint::check_name("role", &rule.role)?;
     let policies = plane.ledger.view(|tx| rbac::policies_of(tx, tenant, &rule.role))?;
     if policies.is_empty() {
-        return caller.require(Action::RbacAssignmentManage, felix_wire::control::Object::Tenant { tenant });
+        return caller.require(Action::RbacAssignmentManage, felix_control::Object::Tenant { tenant });
     }
     policies
         .iter()

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{
+use felix_control::{
     Action, Definition, Lifecycle, Node, Object, RecoveryCause, RecoveryConfirmation, RecoveryView,
     Retention, SettingsSource, TierRef, UnlistedShard,
 };

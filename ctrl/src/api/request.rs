@@ -11,9 +11,9 @@ use axum::http::header::{HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use axum::http::{HeaderMap, HeaderName, Method, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use felix_wire::control::{ADDRESSES_HEADER, CLUSTER_HEADER, ErrorBody};
-use felix_wire::input::excerpt;
-use felix_wire::trace::{self, Span};
+use felix_control::{ADDRESSES_HEADER, CLUSTER_HEADER, ErrorBody};
+use felix_process::trace::{self, Span};
+use felix_wire::text::excerpt;
 use felix_wire::unverified::is_nested_too_deep;
 use serde::de::DeserializeOwned;
 use serde_path_to_error::{Deserializer, Track};
@@ -192,7 +192,7 @@ impl RawDocument {
     /// Parses the body, which may start with a byte order mark. A field that is neither in `T` nor `known` is unknown.
     pub(crate) fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
         let mut json = Vec::with_capacity(self.bytes.len());
-        std::io::copy(&mut felix_wire::input::decoded(&self.bytes[..]), &mut json)
+        std::io::copy(&mut felix_wire::text::decoded(&self.bytes[..]), &mut json)
             .map_err(|error| ApiError::invalid(error.to_string()))?;
         let (mut parser, mut track, mut unknown) =
             (serde_json::Deserializer::from_slice(&json), Track::new(), Vec::new());
@@ -263,7 +263,7 @@ fn describe(error: &serde_json::Error) -> String {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::StreamCreate;
+    use felix_control::StreamCreate;
 
     use super::*;
 

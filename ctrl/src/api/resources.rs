@@ -6,7 +6,7 @@ use std::sync::Arc;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
-use felix_wire::control::{Action, Cache, CacheCreate, Object, Stream, StreamCreate};
+use felix_control::{Action, Cache, CacheCreate, Object, Stream, StreamCreate};
 use serde::{Deserialize, Serialize};
 
 use super::auth::TenantCaller;

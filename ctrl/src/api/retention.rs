@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
+use felix_control::{Assignment, Node, ResourceKind, Retention, Stream, StreamView};
 
 use crate::catalog::recovery::Hold;
 use crate::catalog::redundancy::Redundancy;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{ResourceKind, RoutesReport, ShardRef};
+use felix_control::{ResourceKind, RoutesReport, ShardRef};
 use tokio::time::Instant;
 
 use super::auth::Caller;

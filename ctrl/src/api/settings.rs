@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use axum::extract::State;
 use axum::{Extension, Json};
-use felix_wire::control::{Action, ClusterSetting, ClusterSettings, MemberView, Object, SettingsChange};
-use felix_wire::input::cluster::{STORE_KEYS, keys};
+use felix_control::{Action, ClusterSetting, ClusterSettings, MemberView, Object, SettingsChange};
+use felix_process::input::cluster::{STORE_KEYS, keys};
 use tokio::time::Instant;
 
 use super::auth::Caller;

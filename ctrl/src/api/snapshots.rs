@@ -7,7 +7,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{
+use felix_control::{
     BackupRunRequest, BackupRunStatus, BackupRunStep, NameKind, RandomId, SNAPSHOT_OBJECT_BYTES_MAX,
     SnapshotAction, StoreAction, StoreOutcome, StoredObject, StreamKey, check_name,
 };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{
+use felix_control::{
     Action, Assignment, AssignmentKey, BACKUP_FORMAT, Backup, BackupRequest, CopyProgress, DEFAULT_STORE,
     NameKind, OFFLOAD_BACKUP_PREFIX, Object, Page, ResourceKind, RestoreSource, StoreAction, StoreOutcome,
     Stream, StreamKey, VerifyProgress, check_name,

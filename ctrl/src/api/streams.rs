@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::http::header::USER_AGENT;
 use axum::http::request::Parts;
 use axum::{Extension, Json};
-use felix_wire::control::{
+use felix_control::{
     Action, Namespace, Object, ObjectKind, Page, ResourceKind, Retention, Stream, StreamCreate, StreamPatch,
     StreamView, Tier,
 };

@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
-use felix_wire::control::{DEFAULT_STORE, SystemFeatures, SystemHealth, SystemInfo};
+use felix_control::{DEFAULT_STORE, SystemFeatures, SystemHealth, SystemInfo};
 
 use super::error::ApiError;
 use crate::catalog::backup_runs::BackupRuns;

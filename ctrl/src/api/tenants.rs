@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, Object, Page, Tenant, TenantCreate};
+use felix_control::{Action, Object, Page, Tenant, TenantCreate};
 
 use super::auth::Caller;
 use super::error::ApiError;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Path, State};
-use felix_wire::control::{
+use felix_control::{
     Action, DEFAULT_STORE, NameKind, Node, Object, ObjectKind, Page, RegionBridges, StoreTaskResult,
     StoreView, Stream, StreamCreate, StreamKey, TIER_ITEMS_MAX, Tier, TierOrders, TierRef, TierReport,
     check_name,

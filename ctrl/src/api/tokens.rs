@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;
-use felix_wire::control::{
+use felix_control::{
     Action, Audience, DelegateRequest, DelegatedToken, ExchangeRequest, IdpIssuer, IssuedToken,
     KUBERNETES_ISSUER, Object, ObjectPattern, Permission, RefreshRequest, TOKEN_EXCHANGE_GRANT,
 };

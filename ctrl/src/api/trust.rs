@@ -5,7 +5,7 @@ use std::sync::Arc;
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
-use felix_wire::control::{Action, IdpIssuer, Jwks, KUBERNETES_ISSUER, Object, Page, SigningKeyIds};
+use felix_control::{Action, IdpIssuer, Jwks, KUBERNETES_ISSUER, Object, Page, SigningKeyIds};
 
 use super::auth::Caller;
 use super::error::ApiError;

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use axum::Json;
 use axum::extract::State;
-use felix_wire::control::{Action, NodeVolume, Object, Page, ShardRef};
-use felix_wire::storage::{
+use felix_control::storage::{
     VolumeAction, VolumeMoveReason, VolumeMoveView, VolumeOrders, VolumeRequest, VolumeSample, VolumeView,
 };
+use felix_control::{Action, NodeVolume, Object, Page, ShardRef};
 
 use super::auth::Caller;
 use super::error::ApiError;

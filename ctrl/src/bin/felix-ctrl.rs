@@ -7,10 +7,10 @@ use anyhow::Context;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use felix_ctrl::process::config::{self, Config, Flags, LogFormat, StorageBackend};
 use felix_ctrl::process::{offline, service};
-use felix_wire::input::command;
-use felix_wire::input::journal::{self, Priority};
-use felix_wire::input::manual::Manual;
-use felix_wire::trace::Exporter;
+use felix_process::input::command;
+use felix_process::input::manual::Manual;
+use felix_process::journal::{self, Priority};
+use felix_process::trace::Exporter;
 use tracing_subscriber::EnvFilter;
 
 const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{VERSION_PROBE_BYTES, version_probe};
+use felix_control::{VERSION_PROBE_BYTES, version_probe};
 use futures::StreamExt;
 use tokio::net::{UdpSocket, lookup_host};
 use tokio::time::{sleep, timeout};

@@ -2,7 +2,7 @@
 //! Invariants: enabling is permanent; no serving broker lacks an enabled feature; no shard is placed or moved by the
 //! control plane's loops until the baseline, the features of version 0.1.3, is enabled.
 
-use felix_wire::control::{
+use felix_control::{
     BASELINE_FEATURES, FORMATS_0_2_FEATURE, FeatureView, FleetFeatures, Node, PUBLISHER_PRINCIPAL_FEATURE,
 };
 

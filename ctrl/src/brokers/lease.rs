@@ -8,7 +8,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use felix_wire::control::{Lifecycle, Node};
+use felix_control::{Lifecycle, Node};
 
 /// The timeouts for a silent broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

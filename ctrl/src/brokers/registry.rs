@@ -10,7 +10,7 @@ pub(crate) use admission::{admit, registered_drives, registered_volumes, store_c
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, Capacity, Lifecycle, NameError, Node, NodeSpec, NodeStatus, NodeStorage, RegisterNode,
     Rejection, check_node_id, kafka_broker_id,
 };

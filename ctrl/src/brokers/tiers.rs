@@ -9,7 +9,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{
+use felix_control::{
     Node, RegionBridges, StoreCheck, StoreFailure, StoreInfo, StoreView, Stream, StreamKey, StreamView,
     TierReport,
 };

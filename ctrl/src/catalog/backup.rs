@@ -7,7 +7,7 @@ use std::io::Read;
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_wire::control::RecoveryCause;
+use felix_control::RecoveryCause;
 
 use crate::catalog::feed::Feed;
 use crate::catalog::recovery;
@@ -99,6 +99,6 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
         return Err(std::io::Error::other("the file is larger than 512 MiB"));
     }
     let mut bytes = Vec::new();
-    felix_wire::input::decoded(file).take(BACKUP_BYTES_MAX).read_to_end(&mut bytes)?;
+    felix_wire::text::decoded(file).take(BACKUP_BYTES_MAX).read_to_end(&mut bytes)?;
     Ok(bytes)
 }

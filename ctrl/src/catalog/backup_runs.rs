@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{BackupRunRequest, BackupRunStatus, BackupRunStep, RandomId};
+use felix_control::{BackupRunRequest, BackupRunStatus, BackupRunStep, RandomId};
 use serde::{Deserialize, Serialize};
 
 use crate::store::ledger::Tx;

@@ -1,6 +1,6 @@
 //! Creating, changing and deleting one cache.
 
-use felix_wire::control::{
+use felix_control::{
     Cache, CacheChange, CacheCreate, CacheKey, CachePatch, CatalogOp, KAFKA_GROUP_SHARDS, KAFKA_GROUPS_CACHE,
     KAFKA_NAMESPACE, NameKind, ResourceKind, Revision, check_name, incarnation_id,
 };

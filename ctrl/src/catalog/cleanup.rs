@@ -1,7 +1,7 @@
 //! The checks of a stream's cleanup policy and Kafka configs.
 //! Invariants: a compacted stream is durable and gets a tier only from a restore.
 
-use felix_wire::control::{Cleanup, Stream};
+use felix_control::{Cleanup, Stream};
 use felix_wire::routing::{Partitioner, Partitioners};
 
 use super::CatalogError;

@@ -1,13 +1,13 @@
 //! The cluster-wide settings in the catalog, and how they combine with this instance's own.
 //! Invariants: secrets are stored only encrypted, and leave only for brokers; an instance's own value overrides the cluster's.
-//! Not here: the syntax of values (`felix_wire::input::cluster`), which changes are safe (`guard`).
+//! Not here: the syntax of values (`felix_process::input::cluster`), which changes are safe (`guard`).
 
 pub(crate) mod guard;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_wire::control::{BACKUP_STORE, ClusterStores, DEFAULT_STORE, RegionBridges, StoreDefinition};
-use felix_wire::input::cluster::{STORE_KEYS, canonical, check_key};
+use felix_control::{BACKUP_STORE, ClusterStores, DEFAULT_STORE, RegionBridges, StoreDefinition};
+use felix_process::input::cluster::{STORE_KEYS, canonical, check_key};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

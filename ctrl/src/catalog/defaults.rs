@@ -3,7 +3,7 @@
 //! Invariants: a setting is weaker than its default only if a request named it, or if it is older than that default;
 //! without a record, nothing counts as named.
 
-use felix_wire::control::{
+use felix_control::{
     Cache, CacheCreate, CachePatch, ClusterRestore, Consistency, Node, Stream, StreamCreate, StreamPatch,
 };
 use serde::{Deserialize, Serialize};

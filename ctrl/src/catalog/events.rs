@@ -1,6 +1,6 @@
 //! A bounded history of leader changes, moves and repairs for operators. Invariants: an event is written in the batch of its change.
 
-use felix_wire::control::ClusterEvent;
+use felix_control::ClusterEvent;
 
 use crate::limits::EVENTS_MAX;
 use crate::store::ledger::Tx;

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{Changes, Snapshot};
+use felix_control::{Changes, Snapshot};
 use serde::de::DeserializeOwned;
 use tokio::sync::watch::Receiver;
 

@@ -3,10 +3,10 @@
 //! new count, so no later leader accepts what an earlier one refused.
 //! Not here: when a step is due (`load::growth`).
 
-use felix_wire::control::{
-    Assignment, AssignmentKey, BOUNDARIES_MAX, CatalogOp, Growth, GrowthState, ResourceKind, Stream,
-    StreamCreate, StreamPatch,
+use felix_control::{
+    Assignment, AssignmentKey, BOUNDARIES_MAX, CatalogOp, ResourceKind, Stream, StreamCreate, StreamPatch,
 };
+use felix_wire::routing::{Growth, GrowthState};
 
 use super::stream::announce;
 use super::{CatalogError, check_shape};

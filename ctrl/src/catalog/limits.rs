@@ -4,7 +4,7 @@
 //! Invariants: a stream gets the mark only when it is created, so no older stream's local limit ever deletes a record.
 //! Not here: Kafka's configs (`topic`).
 
-use felix_wire::control::{Retention, Stream, StreamCreate, StreamPatch, Tier};
+use felix_control::{Retention, Stream, StreamCreate, StreamPatch, Tier};
 
 use super::{CatalogError, Creation};
 use crate::brokers::features;

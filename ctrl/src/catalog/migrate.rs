@@ -1,7 +1,7 @@
 //! Brings a catalog that an earlier release wrote up to date.
 //! Invariants: every step can run again, because an instance of version 0.1.3 may be active between two starts of this one.
 
-use felix_wire::control::{
+use felix_control::{
     AuditEntry, BootstrapRequest, CacheChange, CatalogOp, ResourceKind, StreamChange, incarnation_id,
 };
 

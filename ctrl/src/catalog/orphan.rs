@@ -6,7 +6,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, AssignmentKey, AssignmentState, Definition, KAFKA_NAMESPACE, Namespace, NamespaceCreate,
     Orphan, OrphanView, Quorum, ResourceKind, ShardRef, Stream, Tenant, Tier, UnlistedShard,
 };

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Allowance, Cache, CleanupPolicy, KAFKA_NAMESPACE, PerCore, Quota, Stream, Usage};
+use felix_control::{Allowance, Cache, CleanupPolicy, KAFKA_NAMESPACE, PerCore, Quota, Stream, Usage};
 
 use crate::catalog::CatalogError;
 use crate::store::ledger::Tx;

@@ -7,7 +7,7 @@ pub(crate) mod newer;
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, Cache, CatalogOp, Definition, Node, Recovery, RecoveryCause, Revision, Snapshot, Stream,
     TierRef,
 };

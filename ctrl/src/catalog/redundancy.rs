@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_wire::control::{Assignment, Cache, Consistency, Node, RegionBridges, ResourceKind, Stream};
+use felix_control::{Assignment, Cache, Consistency, Node, RegionBridges, ResourceKind, Stream};
 
 use crate::limits::VOTERS_MAX;
 use crate::placement::supervisor::Spec;

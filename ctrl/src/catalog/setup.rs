@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use felix_wire::control::{
+use felix_control::{
     Initialized, Instance, NamespaceCreate, Permission, Tenant, check_node_id, expand_implied,
 };
 

@@ -1,10 +1,10 @@
 //! Creating, changing and deleting one stream.
 
-use felix_wire::control::{
-    Assignment, CatalogOp, Compression, KAFKA_COMPRESSION_TYPE, KeyRouting, NameKind, ResourceKind,
-    Retention, Revision, Stream, StreamChange, StreamCreate, StreamPatch, Tier, TopicLimit, check_name,
-    incarnation_id,
+use felix_control::{
+    Assignment, CatalogOp, KAFKA_COMPRESSION_TYPE, KeyRouting, NameKind, ResourceKind, Retention, Revision,
+    Stream, StreamChange, StreamCreate, StreamPatch, Tier, TopicLimit, check_name, incarnation_id,
 };
+use felix_wire::compression::Compression;
 
 use super::defaults::{Requested, Safety};
 use super::{

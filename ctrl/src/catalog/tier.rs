@@ -4,7 +4,7 @@
 //! move and the copy of a cancelled one leave none.
 //! Not here: which stores exist (`tiers`).
 
-use felix_wire::control::{
+use felix_control::{
     AssignmentKey, CatalogOp, NameKind, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, ResourceKind, RestoreSource,
     Stream, StreamKey, Tier, TierMove, TierRef, TopicLimit, check_name,
 };

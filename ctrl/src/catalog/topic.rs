@@ -1,9 +1,9 @@
 //! What a Kafka client's configs do to a stream's limits and tier.
 //! Invariants: only a config that the request names changes a limit of the whole log; a history is deleted only if the
 //! request turns remote storage off and the topic's configs allow that deletion.
-//! Not here: which limit a config stands for (`felix_wire::control::TopicLimit`).
+//! Not here: which limit a config stands for (`felix_control::TopicLimit`).
 
-use felix_wire::control::{
+use felix_control::{
     CleanupPolicy, DEFAULT_STORE, KAFKA_REMOTE_COPY_DISABLE, KAFKA_REMOTE_STORAGE, Retention, Stream,
     StreamPatch, Tier, TopicChange, TopicLimit, TopicRequest,
 };

@@ -1,6 +1,6 @@
 //! Findings about the Kafka configs of a stream. Not here: replicas that are requested but missing (`shards`).
 
-use felix_wire::control::{CleanupPolicy, Consistency, Definition, Finding, Retention, Stream, TopicLimit};
+use felix_control::{CleanupPolicy, Consistency, Definition, Finding, Retention, Stream, TopicLimit};
 
 use super::{Kind, WARNING};
 use crate::limits::VOTERS_MAX;

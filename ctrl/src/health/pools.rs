@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Finding, Pool, PoolUse};
+use felix_control::{Finding, Pool, PoolUse};
 
 use super::{Kind, WARNING};
 use crate::placement::load::Loads;

@@ -1,6 +1,6 @@
 //! Findings about brokers that could not take over from another, and about shards that are outgrowing a limit.
 
-use felix_wire::control::{Finding, Readiness, ShardRef};
+use felix_control::{Finding, Readiness, ShardRef};
 use felix_wire::limits::SHARD_GROUPS_MAX;
 
 use super::{Kind, WARNING};

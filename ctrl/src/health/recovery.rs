@@ -1,6 +1,6 @@
 //! Findings about a catalog that was restored or rolled back.
 
-use felix_wire::control::{ClusterHealth, RecoveryCause, RecoveryView, SettingDifference};
+use felix_control::{ClusterHealth, RecoveryCause, RecoveryView, SettingDifference};
 
 use super::{INFO, Kind, WARNING};
 

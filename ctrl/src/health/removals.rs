@@ -1,6 +1,6 @@
 //! Findings about a replica that is kept until another one has been verified.
 
-use felix_wire::control::ShardRef;
+use felix_control::ShardRef;
 
 use super::{INFO, Kind};
 use crate::placement::supervisor::Supervisor;

@@ -1,8 +1,8 @@
 //! Finds the streams whose retention limit deletes nothing.
 //! Invariants: the finding is a risk, and leaves the cluster healthy.
 
-use felix_wire::control::{DEFAULT_STORE, Definition, Finding, Retention, Stream, TopicLimit};
-use felix_wire::input::show_seconds;
+use felix_control::{DEFAULT_STORE, Definition, Finding, Retention, Stream, TopicLimit};
+use felix_process::input::show_seconds;
 
 use super::{Kind, WARNING};
 use crate::catalog::limits_whole_log;

@@ -1,10 +1,10 @@
 //! Findings about what the cluster would not survive.
 //! Invariants: a risk leaves the cluster healthy, because nothing has failed yet and a rolling upgrade waits for health.
 
-use felix_wire::control::{
+use felix_control::{
     ClusterHealth, ClusterRestore, Consistency, Definition, Finding, KAFKA_NAMESPACE, Node, Stream,
 };
-use felix_wire::input::show_seconds;
+use felix_process::input::show_seconds;
 
 use super::{Kind, WARNING};
 use crate::catalog::backup_runs::BackupRuns;

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_wire::control::Finding;
-use felix_wire::input::excerpt;
+use felix_control::Finding;
+use felix_wire::text::excerpt;
 
 use super::{Kind, WARNING};
 use crate::catalog::cluster_settings::{InstanceSettings, Values};

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, ResourceKind, ShardRef};
-use felix_wire::storage::VolumeSample;
+use felix_control::storage::VolumeSample;
+use felix_control::{ClusterHealth, Definition, Finding, KAFKA_NAMESPACE, ResourceKind, ShardRef};
 
 use super::{CRITICAL, INFO, Kind, WARNING, readiness, removals, storage};
 use crate::limits::VOTERS_MAX;

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{CoreLoad, Finding, StallCause, StalledGroup};
+use felix_control::{CoreLoad, Finding, StallCause, StalledGroup};
 
 use super::{Kind, WARNING};
 use crate::placement::load::Loads;

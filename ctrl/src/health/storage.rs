@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use felix_wire::control::Finding;
-use felix_wire::storage::StorageFault;
+use felix_control::Finding;
+use felix_control::storage::StorageFault;
 
 use super::{CRITICAL, Kind, WARNING};
 use crate::placement::supervisor::{Supervisor, VolumeCondition, VolumeState};

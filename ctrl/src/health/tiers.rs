@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{ClusterHealth, Definition, StoreFailureKind, StreamKey, TierTotals};
+use felix_control::{ClusterHealth, Definition, StoreFailureKind, StreamKey, TierTotals};
 
 use super::{CRITICAL, Facts, Kind, WARNING};
 use crate::brokers::tiers::{Reported, Tiers};

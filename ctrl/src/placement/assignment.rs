@@ -4,7 +4,7 @@
 //! generation, and a shard never reuses a generation, even after a deletion.
 //! Not here: where shards should go (`placement`), ending assignments (`catalog`).
 
-use felix_wire::control::{Assignment, AssignmentChange, AssignmentOp, Cache, ResourceKind, Stream};
+use felix_control::{Assignment, AssignmentChange, AssignmentOp, Cache, ResourceKind, Stream};
 
 use crate::catalog::feed::Feed;
 use crate::catalog::redundancy::Redundancy;

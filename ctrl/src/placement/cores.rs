@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{Assignment, AssignmentKey};
+use felix_control::{Assignment, AssignmentKey};
 use felix_wire::routing::core_seed;
 
 /// A replicated shard, as far as its core is concerned.
@@ -109,7 +109,7 @@ impl Table<'_> {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::ResourceKind;
+    use felix_control::ResourceKind;
     use proptest::prelude::*;
 
     use super::*;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, AssignmentChange, Cache, DEFAULT_STORE, ShardRef, Stream};
+use felix_control::{Assignment, AssignmentChange, Cache, DEFAULT_STORE, ShardRef, Stream};
 
 use crate::catalog::cluster_settings::Resolved;
 use crate::catalog::events;

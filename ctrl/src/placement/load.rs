@@ -16,10 +16,10 @@ pub(crate) mod view;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{
+use felix_control::storage::{MoveProgress, VolumeSample};
+use felix_control::{
     Boundary, CopyOrders, CoreLoad, LoadAck, LoadReport, RandomId, ShardRef, ShardSample, Traffic,
 };
-use felix_wire::storage::{MoveProgress, VolumeSample};
 
 use crate::placement::supervisor::{Logs, Storage, Supervisor};
 

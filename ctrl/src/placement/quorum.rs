@@ -2,7 +2,7 @@
 //! Invariants: brokers that are down still count, so an outage never lowers a shard's replica count; a member is replaced
 //! only while the shard has no voters. Not here: voters and leader changes (`supervisor`).
 
-use felix_wire::control::{AssignmentState, Quorum};
+use felix_control::{AssignmentState, Quorum};
 
 use super::{Placement, PlannedPlacement, Planner, ShardFacts, Standing, Unplaceable};
 use crate::limits::VOTERS_MAX;

@@ -5,7 +5,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stream};
+use felix_control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stream};
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::brokers::features;
@@ -228,7 +228,7 @@ fn facts_of(node: &Node, leases: &Leases, supervisor: &Supervisor, now: Duration
 
 fn shards_of_stream(stream: &Stream, once_durable: bool) -> impl Iterator<Item = ShardFacts> {
     let fact = |shard| ShardFacts {
-        key: felix_wire::control::AssignmentKey {
+        key: felix_control::AssignmentKey {
             tenant_id: stream.tenant_id.clone(),
             namespace: stream.namespace.clone(),
             kind: ResourceKind::Stream,
@@ -249,7 +249,7 @@ fn shards_of_stream(stream: &Stream, once_durable: bool) -> impl Iterator<Item =
 
 fn shards_of_cache(cache: &Cache) -> impl Iterator<Item = ShardFacts> {
     let fact = |shard| ShardFacts {
-        key: felix_wire::control::AssignmentKey {
+        key: felix_control::AssignmentKey {
             tenant_id: cache.tenant_id.clone(),
             namespace: cache.namespace.clone(),
             kind: ResourceKind::Cache,

@@ -30,7 +30,7 @@ mod volumes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, BrokerReport, CopyLimits, Lifecycle, Membership, Node, Quorum, RandomId, RegionBridges,
     ReplicaPhase, ReplicaStatus, RoutesReport, Salted, ShardRef, Stream, Suspect, Voter,
 };

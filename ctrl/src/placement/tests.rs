@@ -1,4 +1,4 @@
-use felix_wire::control::{RandomId, Voter};
+use felix_control::{RandomId, Voter};
 use proptest::prelude::*;
 
 use super::*;

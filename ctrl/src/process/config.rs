@@ -12,9 +12,9 @@ use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 
-use felix_wire::input::cluster::INSTANCE_KEYS;
-use felix_wire::input::settings::{Parser, from_toml, nearest};
-use felix_wire::input::{excerpt, read_text};
+use felix_process::input::cluster::INSTANCE_KEYS;
+use felix_process::input::settings::{Parser, from_toml, nearest};
+use felix_wire::text::{excerpt, read_text};
 use figment::Figment;
 use figment::providers::Serialized;
 use serde::{Deserialize, Serialize};

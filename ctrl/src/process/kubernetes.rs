@@ -5,8 +5,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_wire::control::{Authorities, KUBERNETES_ISSUER};
-use felix_wire::input::{excerpt, read_pem, read_token};
+use felix_control::{Authorities, KUBERNETES_ISSUER};
+use felix_wire::text::{excerpt, read_pem, read_token};
 use reqwest::Method;
 use serde_json::{Value, json};
 

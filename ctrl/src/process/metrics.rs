@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicI64;
 
-use felix_wire::control::{ClusterHealth, ClusterLoad, GroupLoad};
+use felix_control::{ClusterHealth, ClusterLoad, GroupLoad};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::encoding::text::encode;
 use prometheus_client::metrics::counter::Counter;

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use felix_wire::control::RandomId;
+use felix_control::RandomId;
 
 use crate::catalog::backup::{self, Restored};
 use crate::catalog::setup::{self, First};
@@ -27,7 +27,7 @@ pub async fn init(
 ) -> Outcome<String> {
     let instance = config.instance(config.bind, Some(config.peer_bind.ok_or("init needs peer_bind")?));
     let settings = config.settings_with_key()?;
-    let text = cluster_settings.map(felix_wire::input::read_text).transpose()?;
+    let text = cluster_settings.map(felix_wire::text::read_text).transpose()?;
     let first = First {
         tenant,
         node_id,

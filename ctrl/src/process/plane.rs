@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{Definition, Instance, OrphanView, RandomId, UnlistedShard};
+use felix_control::{Definition, Instance, OrphanView, RandomId, UnlistedShard};
 use governor::{DefaultKeyedRateLimiter, RateLimiter};
 use tokio::sync::{Notify, watch};
 

@@ -14,7 +14,8 @@ use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::sync::{Arc, OnceLock};
 
-use felix_wire::input::{systemd, write_private};
+use felix_process::systemd;
+use felix_wire::text::write_private;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde::Serialize;
 use tokio::runtime::{Handle, Runtime};

@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicI64};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{Instance, MemberView};
+use felix_control::{Instance, MemberView};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio_postgres::types::Type;
@@ -108,7 +108,7 @@ impl PostgresStore {
     pub(crate) async fn open(settings: &PostgresSettings) -> Result<Arc<PostgresStore>, StoreError> {
         let store = PostgresStore {
             role: watch::Sender::new(Role::Unknown),
-            id: felix_wire::control::RandomId(rand::random()).into(),
+            id: felix_control::RandomId(rand::random()).into(),
             control: Connection::new(settings)?,
             data: Connection::new(settings)?,
             highest: AtomicI64::new(0),

@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLockReadGuard};
 use std::time::Duration;
 
-use felix_wire::control::{Instance, MemberView, RandomId};
+use felix_control::{Instance, MemberView, RandomId};
 use openraft::{ChangeMembers, Raft, RaftMetrics, ServerState, SnapshotPolicy, StorageIOError};
 use tokio::runtime::Handle;
 use tokio::sync::watch;

@@ -2,7 +2,7 @@
 //! Invariants: parts are joined by a zero byte, which no valid name holds, so byte order is the order of names part by
 //! part, and no name given in a request can reach the row of another resource.
 
-use felix_wire::control::{AssignmentKey, GroupingRule, PolicyRule, ResourceKind};
+use felix_control::{AssignmentKey, GroupingRule, PolicyRule, ResourceKind};
 
 use crate::catalog::feed::Feed;
 use crate::store::Key;

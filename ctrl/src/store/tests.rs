@@ -1,6 +1,6 @@
 use std::path::Path;
 
-use felix_wire::control::Assignment;
+use felix_control::Assignment;
 
 use super::*;
 use crate::store::row;

@@ -7,10 +7,10 @@ use axum::body::Body;
 use axum::http::Request;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use felix_control::{Action, Claims, Grants};
 use felix_ctrl::api;
 use felix_ctrl::process::plane::{BootstrapSettings, ControlPlane, Settings};
 use felix_ctrl::store::MemoryStore;
-use felix_wire::control::{Action, Claims, Grants};
 use serde_json::{Value, json};
 
 const INITIALIZE: &str = "/internal/bootstrap/tenants/new/initialize";

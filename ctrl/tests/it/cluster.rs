@@ -6,11 +6,11 @@ use std::time::Duration;
 use crate::harness::{TestApi, call, eventually, stream};
 use axum::body::Body;
 use axum::http::Request;
+use felix_control::{Assignment, AssignmentChange, Changes, Snapshot, StreamChange};
 use felix_ctrl::clock;
 use felix_ctrl::placement::reconcile;
 use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::{MemoryStore, SledStore};
-use felix_wire::control::{Assignment, AssignmentChange, Changes, Snapshot, StreamChange};
 use serde_json::{Value, json};
 
 const CHANGES: &str = "/v1/shard-assignments/changes";

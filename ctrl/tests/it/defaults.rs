@@ -1,8 +1,8 @@
 //! The durability, replicas and consistency that a request leaves out, and what health says about older defaults.
 
+use felix_control::BASELINE_FEATURES;
 use felix_ctrl::store::ledger::WriteError;
 use felix_ctrl::store::row;
-use felix_wire::control::BASELINE_FEATURES;
 use serde_json::{Value, json};
 
 use crate::harness::TestApi;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::BASELINE_FEATURES;
 use felix_ctrl::clock;
 use felix_ctrl::placement::reconcile;
 use felix_ctrl::process::plane::Settings;
 use felix_ctrl::store::ledger::{Ledger, WriteError};
 use felix_ctrl::store::{MemoryStore, row};
-use felix_wire::control::BASELINE_FEATURES;
 use serde_json::{Value, json};
 
 use crate::harness::{Reply, TestApi, stream};

@@ -1,6 +1,6 @@
 //! A catalog that brokers show to be outdated, with the test acting as a broker.
 
-use felix_wire::control::TIER_REVISION;
+use felix_control::TIER_REVISION;
 use serde_json::{Value, json};
 
 use crate::harness::{TestApi, stream};

@@ -4,10 +4,10 @@ use crate::harness::{ADMIN, TestApi, stream};
 use crate::revocation::key_token;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use felix_control::Claims;
 use felix_ctrl::access::tokens::SigningKeys;
 use felix_ctrl::clock;
 use felix_ctrl::store::row;
-use felix_wire::control::Claims;
 use serde_json::{Value, json};
 
 struct Route {

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use felix_control::StreamCreate;
 use felix_sdk_client::{ConditionError, Target};
-use felix_wire::control::StreamCreate;
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};

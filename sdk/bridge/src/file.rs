@@ -5,9 +5,10 @@ use std::fmt;
 use std::path::Path;
 use std::sync::Arc;
 
+use felix_control::{NameKind, check_name};
+use felix_process::input;
 use felix_sdk_client::StreamName;
-use felix_wire::control::{NameKind, check_name};
-use felix_wire::input::{self, excerpt};
+use felix_wire::text::{self, excerpt};
 use serde::{Deserialize, Serialize};
 
 use super::audit::Trail;
@@ -56,7 +57,7 @@ impl BridgeFile {
     /// # Errors
     /// `Usage` if the file is invalid. No cluster is contacted.
     pub fn load(path: &Path) -> Outcome<Bridge> {
-        let text = input::read_text(path).map_err(|error| error.to_string());
+        let text = text::read_text(path).map_err(|error| error.to_string());
         text.and_then(|text| {
             input::settings::from_toml::<Self>(&text)?.resolve(path.parent().unwrap_or(path))
         })
@@ -97,7 +98,7 @@ impl BridgeFile {
         if pairs.is_empty() {
             return Err("`streams` is empty; list each stream to copy".to_owned());
         }
-        let listen = self.listen.as_deref().map(input::socket_addr).transpose();
+        let listen = self.listen.as_deref().map(text::socket_addr).transpose();
         Ok(Bridge {
             listen: listen.map_err(|why| format!("`listen`: {why}"))?,
             trail: Trail::start(source.clone(), audit),

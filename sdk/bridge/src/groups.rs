@@ -8,11 +8,11 @@ use std::convert::Infallible;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use felix_control::{BackupGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE};
 use felix_sdk_client::SeekTo;
 use felix_sdk_tools::positions::jobs::{self, Room};
 use felix_sdk_tools::positions::{self, Captured};
 use felix_wire::client::ShardKind;
-use felix_wire::control::{BackupGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE};
 use felix_wire::id::Offset;
 use serde_json::Value;
 

@@ -30,12 +30,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use clap::{Args, Subcommand};
+use felix_process::input;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::moment;
 use felix_sdk_tools::output::OutputArgs;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::TargetArgs;
-use felix_wire::input;
+use felix_wire::text;
 use futures::{StreamExt, TryStreamExt};
 
 use self::audit::Trail;
@@ -54,7 +55,7 @@ pub enum Verb {
         /// The bridge's TOML file
         file: PathBuf,
         /// Serve /metrics, /live and /ready at this address, instead of the file's `listen`
-        #[arg(long, value_name = "ADDRESS", value_parser = input::socket_addr)]
+        #[arg(long, value_name = "ADDRESS", value_parser = text::socket_addr)]
         listen: Option<SocketAddr>,
     },
     /// Show each pair's lag, and why it has stopped (exit status 1 if a destination has lost records)
@@ -149,7 +150,7 @@ impl Selection {
             return Err(Failure::usage(format!(
                 "{} does not list `{}`",
                 self.file.display(),
-                input::excerpt(name)
+                text::excerpt(name)
             )));
         }
         bridge.pairs.retain(|pair| self.streams.is_empty() || self.streams.iter().any(|name| pair.has(name)));

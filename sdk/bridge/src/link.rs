@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use felix_control::{Consistency, KeyRouting, RegionBridges, Stream, StreamView, SystemInfo};
 use felix_sdk_client::{Log, LogRecord, PageLimits, Record, RecordPage, ShardStats};
-use felix_wire::control::{Consistency, KeyRouting, RegionBridges, Stream, StreamView, SystemInfo};
 use felix_wire::id::Offset;
 use serde_json::Value;
 

@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use felix_control::{BackupKafkaGroup, KafkaOffsets};
 use felix_sdk_tools::positions::{Captured, jobs, kafka_offsets};
 use felix_wire::client::group::progress::ProgressRequest;
-use felix_wire::control::{BackupKafkaGroup, KafkaOffsets};
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
 

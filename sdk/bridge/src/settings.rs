@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 
+use felix_control::{Cleanup, CleanupPolicy, Delivery, Retention, StreamPatch, StreamView, Tier};
 use felix_wire::compression::Codec;
-use felix_wire::control::{
-    Cleanup, CleanupPolicy, Compression, Delivery, Retention, StreamPatch, StreamView, Tier,
-};
+use felix_wire::compression::Compression;
 use felix_wire::routing::{Partitioner, Partitioners};
 use serde::{Deserialize, Serialize};
 

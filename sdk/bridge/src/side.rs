@@ -5,13 +5,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{Stream, StreamCreate, SystemInfo};
 use felix_sdk_client::{Client, CongestionControl, Deadlines};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::claims::claims;
 use felix_sdk_tools::connect::{connect, connect_with};
 use felix_sdk_tools::failure::NO_CLUSTER;
 use felix_sdk_tools::settings::{DEFAULT_NAMESPACE, Settings, variable};
-use felix_wire::control::{Stream, StreamCreate, SystemInfo};
 use serde_json::Value;
 use tokio::sync::Mutex;
 

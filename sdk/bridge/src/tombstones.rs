@@ -2,7 +2,7 @@
 //! Invariants: a tombstone stays for its retention after it is appended, and after compaction has removed its key's older
 //! records. So a copy lacks no deletion as long as it never falls that far behind.
 
-use felix_wire::control::{Cleanup, Stream};
+use felix_control::{Cleanup, Stream};
 use serde::{Deserialize, Serialize};
 
 use super::link::End;

@@ -5,11 +5,11 @@
 use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
+use felix_control::{DEFAULT_STORE, StoreView, Stream, StreamCreate, StreamPatch};
+use felix_process::input::show_size;
 use felix_sdk_client::ShardStats;
 use felix_sdk_tools::shard_size::{total_bytes, wait_for_history};
-use felix_wire::control::{DEFAULT_STORE, StoreView, Stream, StreamCreate, StreamPatch};
 use felix_wire::id::Offset;
-use felix_wire::input::show_size;
 use serde_json::Value;
 use ureq::http::Method;
 

@@ -7,10 +7,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use felix_process::input;
 use felix_sdk_client::Compression;
 use felix_sdk_client::internal::check_id;
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_wire::input;
 use felix_wire::limits::FRAME_PAYLOAD_MAX;
 
 /// A value: the text as it is, or else the bytes of the file. No file, or `-`, means standard input.

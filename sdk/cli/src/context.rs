@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use clap::Subcommand;
+use felix_control::{Audience, ExchangeRequest, NameKind, check_name};
 use felix_sdk_client::internal::{
     DEFAULT_CONTEXT, Learned, context_path, current_context, current_context_path,
 };
@@ -12,8 +13,7 @@ use felix_sdk_tools::output::{OutputArgs, remark};
 use felix_sdk_tools::private_file;
 use felix_sdk_tools::saved::Saved;
 use felix_sdk_tools::settings::{Secret, Settings, TargetArgs, variable};
-use felix_wire::control::{Audience, ExchangeRequest, NameKind, check_name};
-use felix_wire::input::read_text;
+use felix_wire::text::read_text;
 use serde_json::json;
 
 use super::commands::token::exchange;

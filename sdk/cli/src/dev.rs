@@ -21,13 +21,14 @@ mod tokens;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 
+use felix_process::input;
 use felix_sdk_tools::dev_file::{
     DEFAULT_CONTEXT, DevFile, DevNode, context_path, find_context, running_path,
 };
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::interrupt::Signals;
 use felix_sdk_tools::output::remark;
-use felix_wire::input;
+use felix_wire::text;
 use tokio::sync::oneshot;
 
 use self::cluster::{BrokerKiller, Cluster};
@@ -156,7 +157,7 @@ fn print(text: &str) {
 fn console_link(file: &DevFile) -> String {
     let url = format!("{}/ui", file.controlplane_url);
     let has_links = std::io::stdout().is_terminal() && std::env::var("TERM").is_ok_and(|term| term != "dumb");
-    match [&file.controlplane_token_file, &file.token_file].map(input::read_token) {
+    match [&file.controlplane_token_file, &file.token_file].map(text::read_token) {
         [Ok(token), Ok(broker)] if has_links => {
             let records =
                 file.gateway_url.as_ref().map(|_| format!("&broker_token={broker}")).unwrap_or_default();

@@ -4,7 +4,7 @@
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueEnum};
-use felix_wire::input::command::lenient;
+use felix_process::input::command::lenient;
 
 use super::Line;
 
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn every_argument_has_help() {
-        assert_eq!(felix_wire::input::command::lint(&Line::command()), [""; 0]);
+        assert_eq!(felix_process::input::command::lint(&Line::command()), [""; 0]);
     }
 
     #[test]

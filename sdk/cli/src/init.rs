@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use clap::Args;
+use felix_control::{Initialized, NameKind, check_name};
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line};
 use felix_sdk_tools::settings::TargetArgs;
-use felix_wire::control::{Initialized, NameKind, check_name};
 use serde_json::json;
 
 use super::context;

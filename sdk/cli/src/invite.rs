@@ -1,9 +1,9 @@
 //! `felix invite`: the token with which a machine runs `felix join`.
 
 use clap::Args;
+use felix_control::InviteRequest;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::Outcome;
-use felix_wire::control::InviteRequest;
 
 use super::commands::cluster::members::InviteArgs;
 

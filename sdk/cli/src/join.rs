@@ -8,14 +8,15 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use clap::Args;
+use felix_control::{JoinToken, MachineAdmission, MachineCheck, MachineRequest, RandomId};
+use felix_process::input::show_seconds;
 use felix_sdk_client::internal::{Http, NoResponse};
 use felix_sdk_tools::api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
 use felix_sdk_tools::saved::Saved;
 use felix_sdk_tools::settings::TargetArgs;
-use felix_wire::control::{JoinToken, MachineAdmission, MachineCheck, MachineRequest, RandomId};
-use felix_wire::input::{host_port, read_text, show_seconds};
+use felix_wire::text::{host_port, read_text};
 use rustls::CertificateError;
 use serde::de::DeserializeOwned;
 use serde_json::json;

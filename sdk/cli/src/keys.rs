@@ -8,7 +8,7 @@ use felix_sdk_client::{CacheKey, CounterSum, KeyListing};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::{Outcome, output_failed};
 use felix_sdk_tools::settings::Settings;
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 use serde::Serialize;
 
 use super::named::Named;

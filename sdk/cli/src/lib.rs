@@ -33,11 +33,11 @@ mod watch;
 use std::process::ExitCode;
 
 use clap::{CommandFactory, Parser, Subcommand};
+use felix_process::input::manual::Manual;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::Format;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::{Settings, TargetArgs, variable};
-use felix_wire::input::manual::Manual;
 
 use self::commands::{
     Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
@@ -181,7 +181,8 @@ pub fn run() -> ExitCode {
 pub fn run_as(commit: &str) -> ExitCode {
     // A usage error exits here with status 2; help and version exit with 0.
     let words: Vec<_> = std::env::args_os().collect();
-    let line = front::parse(&words).unwrap_or_else(|error| felix_wire::input::command::exit(&error, commit));
+    let line =
+        front::parse(&words).unwrap_or_else(|error| felix_process::input::command::exit(&error, commit));
     let json = line.fails_in_json();
     felix_sdk_tools::retries::set_json(json);
     match line.command.run(line.target) {

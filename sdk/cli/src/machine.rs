@@ -15,12 +15,13 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use clap::{Args, ValueEnum};
+use felix_control::{Authorities, Instance};
+use felix_process::input::cluster;
+use felix_process::input::settings::is_typo;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::private_file;
 use felix_sdk_tools::saved::Saved;
-use felix_wire::control::{Authorities, Instance};
-use felix_wire::input::settings::is_typo;
-use felix_wire::input::{cluster, excerpt, read_text};
+use felix_wire::text::{excerpt, read_text};
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};
 

@@ -17,6 +17,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use clap::{Args, ValueEnum};
+use felix_process::input;
 use felix_sdk_client::{
     AckMode, BatchLimits, Client, Compression, CongestionControl, Idempotence, PublishError, Publisher,
     Receipt, Record, Unkeyed,
@@ -26,7 +27,6 @@ use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::interrupt::{self, Interrupt};
 use felix_sdk_tools::output::{Format, OutputArgs, remark};
 use felix_sdk_tools::settings::Settings;
-use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
 use tokio::sync::watch;
 

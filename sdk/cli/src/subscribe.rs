@@ -12,6 +12,7 @@ use std::time::SystemTime;
 
 use bytes::Bytes;
 use clap::Args;
+use felix_process::input;
 use felix_sdk_client::internal::watches_brokers;
 use felix_sdk_client::{Event, Filter, Item, ShardProgress, Shards, Start, SubscribeError, Subscription};
 use felix_sdk_tools::connect::connect;
@@ -20,7 +21,6 @@ use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped};
 use felix_sdk_tools::settings::Settings;
 use felix_sdk_tools::{interrupt, moment};
 use felix_wire::id::Offset;
-use felix_wire::input;
 
 use self::remarks::Remarks;
 pub use self::render::Rendering;

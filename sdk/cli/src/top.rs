@@ -10,10 +10,10 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_control::{ClusterHealth, ClusterLoad};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line};
-use felix_wire::control::{ClusterHealth, ClusterLoad};
 use serde::Serialize;
 
 use super::commands::Context;

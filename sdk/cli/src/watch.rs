@@ -14,7 +14,7 @@ use felix_sdk_tools::interrupt;
 use felix_sdk_tools::output::{Shown, output_closed, remark, write_escaped};
 use felix_sdk_tools::settings::Settings;
 use felix_wire::id::Offset;
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 use serde::Serialize;
 
 use super::named::Named;

@@ -23,7 +23,7 @@ impl HostPort {
     /// # Errors
     /// [`Error::Config`] when the text is not `host:port`.
     pub fn parse(text: &str) -> Result<Self, Error> {
-        let (host, port) = felix_wire::input::host_port(text, None).map_err(Error::config)?;
+        let (host, port) = felix_wire::text::host_port(text, None).map_err(Error::config)?;
         if port == 0 {
             return Err(Error::config(format!("`{text}` is not host:port with a port above 0")));
         }

@@ -18,7 +18,8 @@ mod change;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_wire::control::{self as wire, Audience, Compression, Page, Retention, percent_encode};
+use felix_control::{self as wire, Audience, Page, Retention, percent_encode};
+use felix_wire::compression::Compression;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use ureq::http::Method;
@@ -469,7 +470,7 @@ impl Token {
     fn get(&self, spent: Option<&str>) -> Result<String, AdminError> {
         match self {
             Token::Fixed(token) => Ok(token.trim().to_owned()),
-            Token::File(path) => felix_wire::input::read_token(path)
+            Token::File(path) => felix_wire::text::read_token(path)
                 .map_err(|error| AdminError::Config(format!("{}: {error}", path.display()))),
             Token::Credential(credential) => {
                 credential.token(Audience::ControlPlane, spent).map_err(|error| match error {

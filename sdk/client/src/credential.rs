@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
-use felix_wire::control::{Audience, Claims, ExchangeRequest, IssuedToken, RefreshRequest, TOKEN_ISSUER};
-use felix_wire::input::{read_text, read_token, write_private};
+use felix_control::{Audience, Claims, ExchangeRequest, IssuedToken, RefreshRequest, TOKEN_ISSUER};
+use felix_wire::text::{read_text, read_token, write_private};
 use felix_wire::unverified::unverified_claims;
 use ureq::http::Method;
 

@@ -6,8 +6,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use felix_wire::control::{ADDRESSES_HEADER, Addresses, percent_encode};
-use felix_wire::input::{excerpt, host_port, read_pem};
+use felix_control::{ADDRESSES_HEADER, percent_encode};
+use felix_wire::addresses::Addresses;
+use felix_wire::text::{excerpt, host_port, read_pem};
 use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use ureq::http::{Method, Request};
@@ -277,7 +278,7 @@ impl Response {
     }
 
     /// The control plane's error, if this is one.
-    pub fn error(&self) -> Option<felix_wire::control::ErrorBody> {
+    pub fn error(&self) -> Option<felix_control::ErrorBody> {
         if self.is_success() { None } else { serde_json::from_slice(&self.body).ok() }
     }
 

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use felix_wire::client::ShardKind;
 use felix_wire::compression::Codec;
-use felix_wire::control::GrowthState;
 use felix_wire::error_code::{ErrorCode, RetryClass};
+use felix_wire::routing::GrowthState;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use felix_wire::control::{ADDRESSES_MAX, Addresses};
-use felix_wire::input::{read_text, write_private};
+use felix_wire::addresses::{ADDRESSES_MAX, Addresses};
+use felix_wire::text::{read_text, write_private};
 use serde_json::{Value, json};
 
 use crate::address::HostPort;

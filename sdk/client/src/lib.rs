@@ -60,7 +60,7 @@ pub use credential::Credential;
 pub use error::{CursorReason, Error, ProducerEnd, PublishError, Refusal, SubscribeError, TryPublishError};
 pub use felix_wire::client::group::details::BlockingKey;
 pub use felix_wire::client::group::jobs::CancelOutcome;
-pub use felix_wire::control::Compression;
+pub use felix_wire::compression::Compression;
 pub use felix_wire::error_code::{ErrorCode, RetryClass};
 pub use felix_wire::id::ClaimToken;
 pub use felix_wire::id::{CoreId, LeaseId, Offset};

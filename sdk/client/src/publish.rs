@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use felix_wire::client::directive::{DELAY_HEADER, DELIVER_AT_HEADER, ID_HEADER};
-use felix_wire::control::Compression;
+use felix_wire::compression::Compression;
 use felix_wire::id::Offset;
 use felix_wire::limits::BATCH_RECORDS_MAX;
 use tokio::sync::{Semaphore, TryAcquireError, oneshot};

@@ -55,12 +55,12 @@ impl Trust {
                 return Ok(Arc::new(verifier));
             }
             Self::File(path) => {
-                let pem = felix_wire::input::read_pem(path)
+                let pem = felix_wire::text::read_pem(path)
                     .map_err(|e| Error::config(format!("CA file {}: {e}", path.display())))?;
                 roots(&pem)?
             }
             Self::Pem(pem) => {
-                let pem = felix_wire::input::read_pem_from(&pem[..])
+                let pem = felix_wire::text::read_pem_from(&pem[..])
                     .map_err(|e| Error::config(format!("CA certificates: {e}")))?;
                 roots(&pem)?
             }

@@ -46,7 +46,7 @@ impl TokenSource {
             Self::File(path) => {
                 let path = path.clone();
                 let shown = path.display().to_string();
-                let read = tokio::task::spawn_blocking(move || felix_wire::input::read_token(path));
+                let read = tokio::task::spawn_blocking(move || felix_wire::text::read_token(path));
                 match read.await {
                     Ok(Ok(text)) => {
                         one_token(&text).map(str::to_owned).map_err(|why| format!("{shown}: {why}"))

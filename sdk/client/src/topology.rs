@@ -11,11 +11,11 @@ use felix_wire::client::{
     StreamShards as ShardsRequest,
 };
 use felix_wire::compression::Codec;
-use felix_wire::control::{Growth, GrowthState};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::id::{CoreId, ProducerId, RequestId};
 use felix_wire::routing::KeyMapping;
+use felix_wire::routing::{Growth, GrowthState};
 
 use tokio::time::Instant;
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Instant;
 
 use aws_lc_rs::digest::{Context, SHA256};
+use felix_control::{Audience, IssuedToken, NameKind, RefreshRequest, check_name};
 use felix_sdk_client::internal::{
     HostPort, Http, KeptSettings, REFUSED, check_tls_files, expiry_refusal, has_own_connection, path,
 };
@@ -18,7 +19,6 @@ use felix_sdk_client::{
 use felix_sdk_tools::claims::claims;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::settings::Settings;
-use felix_wire::control::{Audience, IssuedToken, NameKind, RefreshRequest, check_name};
 use tokio::sync::{OnceCell, Semaphore};
 use ureq::http::Method;
 

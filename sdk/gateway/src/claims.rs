@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use felix_sdk_client::{Claim, ClaimToken, Group, Offset, RequestError};
 use felix_wire::id::Incarnation;
-use felix_wire::input::excerpt;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
 use felix_wire::routing::key_hash;
+use felix_wire::text::excerpt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

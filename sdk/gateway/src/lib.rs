@@ -35,13 +35,14 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use clap::Args;
+use felix_process::input;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::interrupt::{self, Interrupt};
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::private_file;
 use felix_sdk_tools::runtime::on_threads;
 use felix_sdk_tools::settings::{Settings, TargetArgs, variable};
-use felix_wire::input;
+use felix_wire::text;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::net::TcpSocket;
 
@@ -64,7 +65,7 @@ const OTHER_FILES: u64 = 512;
 #[derive(Clone, Debug, Args)]
 pub struct GatewayArgs {
     /// Address to serve at
-    #[arg(long, env = "FELIX_GATEWAY_LISTEN", value_name = "ADDRESS", value_parser = input::socket_addr,
+    #[arg(long, env = "FELIX_GATEWAY_LISTEN", value_name = "ADDRESS", value_parser = text::socket_addr,
           default_value_t = SocketAddr::from(([127, 0, 0, 1], DEFAULT_PORT)))]
     listen: SocketAddr,
     /// Certificate chain for HTTPS (PEM); reloaded when it changes
@@ -80,7 +81,7 @@ pub struct GatewayArgs {
     #[arg(long, env = "FELIX_GATEWAY_ALLOW_ORIGIN", value_name = "LIST", value_delimiter = ',', value_parser = origin)]
     allow_origin: Vec<String>,
     /// Serve /metrics, /live and /ready at this address
-    #[arg(long, env = "FELIX_GATEWAY_METRICS_LISTEN", value_name = "ADDRESS", value_parser = input::socket_addr)]
+    #[arg(long, env = "FELIX_GATEWAY_METRICS_LISTEN", value_name = "ADDRESS", value_parser = text::socket_addr)]
     metrics_listen: Option<SocketAddr>,
     /// The most HTTP connections
     #[arg(long, env = "FELIX_GATEWAY_MAX_CONNECTIONS", value_name = "N", default_value_t = 10_000,

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 
 use axum::http::StatusCode;
 use felix_sdk_client::{CancelOutcome, Group, Offset, RequestError};
-use felix_wire::input::excerpt;
 use felix_wire::limits::GROUP_POLL_RECORDS_MAX;
+use felix_wire::text::excerpt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 

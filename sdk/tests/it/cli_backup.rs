@@ -71,7 +71,7 @@ fn a_backup_keeps_its_end_through_an_outage_and_finishes_with_what_the_store_hol
     let held = |end: u64| (200, json!({"held": {"start": 0, "end": end, "bytes": end * 10}, "until": 9}));
     let source = (200, stream(&json!({"store": "far"})));
     let outage = error(503, "store_unavailable");
-    let system = json!({"region_id": "local", "api_version": "v1", "features": felix_wire::control::SystemFeatures::default()});
+    let system = json!({"region_id": "local", "api_version": "v1", "features": felix_control::SystemFeatures::default()});
     let responses = vec![
         (200, system),
         source.clone(),

@@ -3,10 +3,10 @@
 //! Invariants: a write that may have happened is never reported as refused.
 //! Not here: the documents (`felix_wire::control`), connections and retries (`felix_sdk_client`).
 
+pub use felix_control::percent_encode as encode;
+use felix_control::{ErrorBody, Page};
 use felix_sdk_client::internal::{Http, NoResponse, Response, path};
-pub use felix_wire::control::percent_encode as encode;
-use felix_wire::control::{ErrorBody, Page};
-use felix_wire::input::excerpt;
+use felix_wire::text::excerpt;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

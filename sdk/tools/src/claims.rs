@@ -1,6 +1,6 @@
 //! Decodes a token's claims without verifying them, for display only. Scope: pure functions.
 
-use felix_wire::control::Claims;
+use felix_control::Claims;
 use felix_wire::unverified::unverified_claims;
 
 use crate::date;

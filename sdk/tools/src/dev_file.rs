@@ -82,7 +82,7 @@ impl DevFile {
     /// unreadable or malformed.
     pub fn read(path: &Path) -> Outcome<DevFile> {
         let shown = path.display();
-        let text = felix_wire::input::read_text(path).map_err(|error| match error.kind() {
+        let text = felix_wire::text::read_text(path).map_err(|error| match error.kind() {
             std::io::ErrorKind::NotFound => Failure::new(
                 Kind::Unreachable,
                 format!(
@@ -94,7 +94,7 @@ impl DevFile {
         serde_json::from_str(&text).map_err(|error| {
             Failure::usage(format!(
                 "{shown} is not a ready file of `felix dev`: {}",
-                felix_wire::input::excerpt(&error.to_string())
+                felix_wire::text::excerpt(&error.to_string())
             ))
         })
     }

@@ -5,12 +5,12 @@
 use std::io;
 use std::process::ExitCode;
 
+use felix_process::journal::{self, Priority};
 use felix_sdk_client::internal::{REFUSED, TIMED_OUT, UNREACHABLE};
 use felix_sdk_client::{
     ConditionError, Error, PublishError, ReadError, RequestError, SubscribeError, WatchError,
 };
 use felix_wire::error_code::ErrorCode;
-use felix_wire::input::journal::{self, Priority};
 
 /// Tells the user that a cluster must be started first.
 pub const NO_CLUSTER: &str = "no cluster is running here";

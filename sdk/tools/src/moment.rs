@@ -3,8 +3,9 @@
 
 use std::time::{Duration, SystemTime};
 
+use felix_process::input;
 use felix_wire::id::Offset;
-use felix_wire::input::{self, excerpt};
+use felix_wire::text::excerpt;
 use time::{Date, Month, Time, UtcOffset};
 
 use crate::date;

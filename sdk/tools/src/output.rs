@@ -11,9 +11,9 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::{Args, ValueEnum};
 use comfy_table::{Table, presets};
-use felix_wire::input::escape;
-use felix_wire::input::journal::{self, Priority};
-pub use felix_wire::input::{scaled, show_bytes};
+use felix_process::journal::{self, Priority};
+use felix_wire::text::escape;
+pub use felix_wire::text::{scaled, show_bytes};
 use serde::Serialize;
 use serde_json::Value;
 

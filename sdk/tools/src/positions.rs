@@ -7,13 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use felix_sdk_client::internal::resolve;
-use felix_sdk_client::{Cache, CacheKey, Client, Condition, Group, GroupInfo, RequestError, SeekTo};
-use felix_wire::client::ShardKind;
-use felix_wire::control::{
+use felix_control::{
     Backup, BackupGroup, BackupKafkaGroup, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets,
     KafkaStreamOffsets, RestoreGap, Stream,
 };
+use felix_sdk_client::internal::resolve;
+use felix_sdk_client::{Cache, CacheKey, Client, Condition, Group, GroupInfo, RequestError, SeekTo};
+use felix_wire::client::ShardKind;
 use futures::{StreamExt, TryStreamExt};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

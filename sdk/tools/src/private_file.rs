@@ -6,7 +6,7 @@ use std::fs::DirBuilder;
 use std::io;
 use std::path::Path;
 
-pub use felix_wire::input::write_private as write;
+pub use felix_wire::text::write_private as write;
 
 use crate::failure::{Failure, Outcome};
 

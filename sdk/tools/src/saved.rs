@@ -5,7 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use felix_sdk_client::internal::Learned;
-use felix_wire::input::{excerpt, read_text};
+use felix_wire::text::{excerpt, read_text};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 

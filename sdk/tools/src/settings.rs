@@ -9,10 +9,10 @@
 use std::path::{Path, PathBuf};
 
 use clap::Args;
+use felix_control::Audience;
 use felix_sdk_client::Credential;
 use felix_sdk_client::internal::{CredentialError, Learned, current_context, one_token};
-use felix_wire::control::Audience;
-use felix_wire::input::host_port;
+use felix_wire::text::host_port;
 use serde::{Deserialize, Deserializer};
 
 use crate::dev_file::{DEFAULT_CONTEXT, DevFile, context_path, find_context};
@@ -164,7 +164,7 @@ impl Secret {
         match self {
             Secret::Text(text) => one_token(text).map(str::to_owned).map_err(Failure::usage),
             Secret::File(path) => {
-                let text = felix_wire::input::read_text(path).map_err(|error| error.to_string());
+                let text = felix_wire::text::read_text(path).map_err(|error| error.to_string());
                 let token = text.and_then(|text| Ok(one_token(&text)?.to_owned()));
                 token.map_err(|why| Failure::usage(format!("{}: {why}", path.display())))
             }

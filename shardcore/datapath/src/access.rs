@@ -14,9 +14,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA256, digest};
-use felix_wire::control::{
-    Action, Audience, Claims, Grants, KAFKA_NAMESPACE, Object, Permission, TOKEN_ISSUER,
-};
+use felix_control::{Action, Audience, Claims, Grants, KAFKA_NAMESPACE, Object, Permission, TOKEN_ISSUER};
 use felix_wire::unverified::{HEADER_BYTES_MAX, is_token_bounded};
 use jsonwebtoken::{Algorithm, DecodingKey, Validation};
 

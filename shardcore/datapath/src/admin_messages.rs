@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use aws_lc_rs::digest::{SHA256, digest};
+use felix_control::{Allowance, AuthSnapshot, Boundary, CopyOrders, TopicChanged, TopicRequest, Usage};
 use felix_logstore::id::{Run, ShardKey};
 use felix_logstore::log::LogState;
 use felix_logstore::recovery::Recovered;
@@ -17,7 +18,6 @@ use felix_logstore::transfer::{Progress, TransferError};
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
-use felix_wire::control::{Allowance, AuthSnapshot, Boundary, CopyOrders, TopicChanged, TopicRequest, Usage};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::limits;
 use felix_wire::routing::{KeyMapping, PartitionerClaim};
@@ -719,7 +719,7 @@ pub enum FromCore {
     Login {
         core: CoreId,
         token: u64,
-        login: Box<felix_wire::control::KeyLogin>,
+        login: Box<felix_control::KeyLogin>,
     },
     /// A Kafka client changes a topic. `ToCore::Topic` follows exactly once.
     Topic {

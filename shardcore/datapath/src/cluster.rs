@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use felix_logstore::id::ShardKey;
-use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
-use felix_wire::compression::Codec;
-use felix_wire::control::{
+use felix_control::storage::LogTail;
+use felix_control::{
     Cleanup, FollowerStatus, RandomId, RegionBridges, ReplicaPhase, ReplicaStatus, Retention, Salvage,
     ShardRef, Stream, Tier,
 };
+use felix_logstore::id::ShardKey;
+use felix_replica::{Assignment, Halt, LOGS, Message, ReplicaId};
+use felix_wire::compression::Codec;
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, Offset};
-use felix_wire::storage::LogTail;
 
 use crate::id::{ShardId, StreamUid};
 use crate::projection::cache::versions::Versions;

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use felix_wire::control::{Growth, GrowthState};
 use felix_wire::id::ShardIndex;
+use felix_wire::routing::{Growth, GrowthState};
 
 use crate::projection::lineage::Lineage;
 

@@ -6,9 +6,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
+use felix_control::Boundary;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::SimRng;
-use felix_wire::control::{Boundary, Growth, GrowthState};
+use felix_wire::routing::{Growth, GrowthState};
 
 use crate::catalog::stream_name;
 use crate::check::{Fate, Model};

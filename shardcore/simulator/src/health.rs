@@ -6,14 +6,14 @@ use std::collections::BTreeMap;
 use std::sync::OnceLock;
 use std::time::Duration;
 
-use felix_replica::{Assignment, LOGS};
-use felix_runtime::clock::Tick;
-use felix_wire::control::{
+use felix_control::storage::ShardFault;
+use felix_control::{
     self, BrokerReport, ClusterHealth, Definition, Finding, LoadReport, Node, Quorum, RandomId, Salted,
     ShardRef, ShardSample, Suspect,
 };
+use felix_replica::{Assignment, LOGS};
+use felix_runtime::clock::Tick;
 use felix_wire::id::{Incarnation, NodeId, Offset, ShardIndex};
-use felix_wire::storage::ShardFault;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
@@ -36,7 +36,7 @@ static JUDGE: OnceLock<fn() -> Box<dyn Judge>> = OnceLock::new();
 /// The control plane's supervisor and health check. Only `felix-sim` links them: in the `ci` profile this library would
 /// otherwise reuse their unoptimized generics.
 pub trait Judge {
-    fn set_cluster(&mut self, nodes: Vec<Node>, rows: Vec<control::Assignment>, now: Duration);
+    fn set_cluster(&mut self, nodes: Vec<Node>, rows: Vec<felix_control::Assignment>, now: Duration);
     fn report(&mut self, node_id: &str, report: BrokerReport, faults: Option<Faults>, now: Duration);
     /// Takes the whole measurement that the faults of the last `report` came from.
     fn report_load(&mut self, _node_id: &str, _load: LoadReport, _now: Duration) {}
@@ -116,7 +116,7 @@ impl HealthCheck {
         }
         if let Some(judge) = &mut self.judge {
             let assigned = shards.iter().filter_map(|shard| view.assignments.get_key_value(shard));
-            let rows = assigned.map(|(shard, assignment)| control::Assignment {
+            let rows = assigned.map(|(shard, assignment)| felix_control::Assignment {
                 generation: self.checks,
                 ..row(*shard, assignment, view.frozen.contains(shard))
             });
@@ -271,8 +271,8 @@ fn node(view: &View, id: &NodeId) -> Node {
     parse(json!({"node_id": id.as_str(), "spec": {"advertise_addr": "", "region": ""}, "status": status}))
 }
 
-fn row(shard: ShardId, assignment: &Assignment, frozen: bool) -> control::Assignment {
-    let voter = |voter: &felix_replica::Voter| control::Voter {
+fn row(shard: ShardId, assignment: &Assignment, frozen: bool) -> felix_control::Assignment {
+    let voter = |voter: &felix_replica::Voter| felix_control::Voter {
         node_id: voter.node.to_string(),
         replica: Some(RandomId(voter.replica.0)),
     };

@@ -10,6 +10,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_control::{Cleanup, CleanupPolicy};
 use felix_datapath::cluster::TopicSettings;
 use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 use felix_logstore::id::Fsync;
@@ -17,7 +18,6 @@ use felix_runtime::clock::Tick;
 use felix_runtime::sim::{Delivery, SimNet, SimRng};
 use felix_wire::client::{AckMode, AckOutcome, Message, PublishAck, PublishHead, StreamRead};
 use felix_wire::compression::Codec;
-use felix_wire::control::{Cleanup, CleanupPolicy};
 use felix_wire::frame::Frame;
 use felix_wire::id::{Offset, ProducerId, RequestId, Sequence, ShardIndex};
 

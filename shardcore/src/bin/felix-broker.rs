@@ -5,8 +5,8 @@
 use std::io::Write;
 use std::process::ExitCode;
 
+use felix_process::journal::{self, Priority};
 use felix_shardcore::node::{ArgsError, Invocation, Node, Shown, parse};
-use felix_wire::input::journal::{self, Priority};
 use rustix::fs::Mode;
 
 const COMMIT: &str = git_version::git_version!(args = ["--always", "--exclude=*"], fallback = "");
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
         Ok(Invocation::Manual(manual, command)) => {
             manual.run(*command).map_or_else(|error| complain(&error, 1), |()| ExitCode::SUCCESS)
         }
-        Err(ArgsError::Usage(usage)) => felix_wire::input::command::exit(&usage, COMMIT),
+        Err(ArgsError::Usage(usage)) => felix_process::input::command::exit(&usage, COMMIT),
         Err(ArgsError::Config(error)) => complain(&error, 2),
     }
 }

@@ -11,9 +11,9 @@ use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin_messages::{FromCore, ToCore};
 use felix_datapath::count::load::CoreSample;
 use felix_datapath::logs::VolumeStart;
+use felix_process::systemd;
 use felix_runtime::mailbox::AsyncReceiver;
 use felix_runtime::{Clock, Tick};
-use felix_wire::input::systemd;
 use felix_wire::routing::PartitionerClaim;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

@@ -35,6 +35,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use felix_control::{
+    Allowance, AuthSnapshot, ClusterStores, DEFAULT_STORE, Heartbeat, Jwks, LoadAck, NodeProcess,
+    NodeStorage, OrphanOrders, PerCore, RandomId, RegisterNode, Registration, Rejection, ReportAck,
+    Retention, RoutesReport,
+};
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin::transfers::VolumeMoves;
 use felix_datapath::admin_messages::{MoveId, MoveReport, Routes, StreamName};
@@ -42,11 +47,6 @@ use felix_datapath::count::load::CoreSample;
 use felix_datapath::id::Resource;
 use felix_logstore::id::ShardKey;
 use felix_runtime::{Clock, Tick};
-use felix_wire::control::{
-    Allowance, AuthSnapshot, ClusterStores, DEFAULT_STORE, Heartbeat, Jwks, LoadAck, NodeProcess,
-    NodeStorage, OrphanOrders, PerCore, RandomId, RegisterNode, Registration, Rejection, ReportAck,
-    Retention, RoutesReport,
-};
 use felix_wire::id::{Incarnation, NodeId};
 use tokio::sync::watch;
 use tokio::task::JoinSet;

@@ -7,7 +7,7 @@
 use std::ffi::OsString;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, Subcommand};
-use felix_wire::input::manual::Manual;
+use felix_process::input::manual::Manual;
 
 use super::config::{self, CONFIG_ENV, Config, ConfigError, FileText, Kind, SETTINGS, Sources};
 use super::doctor::Doctor;
@@ -135,7 +135,7 @@ fn load_file(
 ) -> Result<Config, ConfigError> {
     let text = match &path {
         Some(path) => Some(
-            felix_wire::input::read_text(path)
+            felix_wire::text::read_text(path)
                 .map_err(|error| ConfigError::File { path: path.clone(), reason: error.to_string() })?,
         ),
         None => None,
@@ -169,7 +169,7 @@ mod tests {
 
     #[test]
     fn every_argument_has_help() {
-        assert_eq!(felix_wire::input::command::lint(&command()), [""; 0]);
+        assert_eq!(felix_process::input::command::lint(&command()), [""; 0]);
     }
 
     #[test]

@@ -19,10 +19,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::Enrollment;
 use felix_logstore::limits::SEGMENT_BYTES_MIN;
 use felix_logstore::retention::Retention;
 use felix_runtime::file::FilesSettings;
-use felix_wire::control::Enrollment;
 
 pub use self::load::{FileText, Sources, load};
 pub use self::settings::{SETTINGS, Setting, Settings};
@@ -143,8 +143,8 @@ impl Settings {
     }
 
     /// The retention defaults, as reported to the control plane.
-    pub fn default_retention(&self) -> felix_wire::control::Retention {
-        felix_wire::control::Retention {
+    pub fn default_retention(&self) -> felix_control::Retention {
+        felix_control::Retention {
             max_age_seconds: Some(self.retention_seconds),
             max_size_bytes: Some(self.retention_bytes.0),
         }

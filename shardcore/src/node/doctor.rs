@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use felix_runtime::probe::{Finding, Fix, Severity};
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 use serde::Serialize;
 
 use super::Shown;

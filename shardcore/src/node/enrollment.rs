@@ -8,8 +8,8 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use felix_wire::control::{Enrollment, JoinRequest, JoinToken, Rejection};
-use felix_wire::input::{host_port, read_text, read_token};
+use felix_control::{Enrollment, JoinRequest, JoinToken, Rejection};
+use felix_wire::text::{host_port, read_text, read_token};
 use rcgen::{CertificateParams, KeyPair};
 
 use super::agent::{ApiError, ControlPlane, Credential, Endpoints, Route};
@@ -210,7 +210,7 @@ fn node_id(settings: &Settings, saved: Option<&Enrollment>) -> Result<String, St
     match invited.iter().chain(&settings.node_id).find(|other| **other != node_id) {
         Some(other) => Err(format!(
             "this broker is `{node_id}`, but node_id or the join token names `{}`; check data_dir and join_token_file",
-            felix_wire::input::excerpt(other)
+            felix_wire::text::excerpt(other)
         )),
         None => Ok(node_id),
     }

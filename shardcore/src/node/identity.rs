@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 
-use felix_wire::control::{
+use felix_control::{
     BASELINE_FEATURES, CLUSTER_STORES_FEATURE, Capacity, FORMATS_0_2_FEATURE, NodeSpec,
     PUBLISHER_PRINCIPAL_FEATURE, ROUTES_REPORT_FEATURE, RegisterNode, VERIFICATION_FEATURE,
 };

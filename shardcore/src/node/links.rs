@@ -8,12 +8,12 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
+use felix_control::{Allowance, PerCore};
 use felix_datapath::admin::logs::CarriesOrders;
 use felix_datapath::admin_messages::{Keys, LogOrder, Routes, ToCore};
 use felix_datapath::logs::VolumeStart;
 use felix_datapath::peer::PeerTls;
 use felix_runtime::mailbox::{ChannelError, ChannelSender};
-use felix_wire::control::{Allowance, PerCore};
 use felix_wire::id::CoreId;
 
 /// The slots in a core's channel: a few per kind of message, since older snapshots would be superseded anyway.

@@ -9,6 +9,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use felix_control::storage::{MoveProgress, ScrubProgress, ShardFault, StorageFault, VolumeSample};
+use felix_control::{
+    Boundary, CopyOrders, CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef,
+    ShardSample, Traffic,
+};
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin_messages::{LogUse, Owner, Routes, StreamName};
 use felix_datapath::count::load::{CoreSample, ShardWork, Timings, merge};
@@ -16,12 +21,7 @@ use felix_datapath::host::tenants::HEADROOM_MAX;
 use felix_datapath::id::{Resource, ShardId};
 use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
-use felix_wire::control::{
-    Boundary, CopyOrders, CoreLoad, LOAD_REPORT_ITEMS_MAX, LoadAck, LoadReport, RandomId, ShardRef,
-    ShardSample, Traffic,
-};
 use felix_wire::id::ShardIndex;
-use felix_wire::storage::{MoveProgress, ScrubProgress, ShardFault, StorageFault, VolumeSample};
 
 use super::storage;
 

@@ -9,10 +9,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
+use felix_control::{KAFKA_NAMESPACE, NameKind, check_name};
 use felix_datapath::admin_messages::{Routes, StreamName, log_key, salted, unsalted};
 use felix_datapath::id::{LogRole, Resource};
 use felix_logstore::id::ShardKey;
-use felix_wire::control::{KAFKA_NAMESPACE, NameKind, check_name};
 use felix_wire::id::{Incarnation, ShardIndex};
 use tokio::task::JoinHandle;
 

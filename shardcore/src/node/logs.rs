@@ -3,7 +3,8 @@
 //! installed once.
 //! Not here: what is logged.
 
-use felix_wire::input::{excerpt, journal};
+use felix_process::journal;
+use felix_wire::text::excerpt;
 use tracing_appender::non_blocking::WorkerGuard;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::util::SubscriberInitExt;

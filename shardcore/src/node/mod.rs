@@ -46,12 +46,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{DEFAULT_STORE, RegisterNode};
+use felix_process::systemd;
+use felix_process::trace::Exporter;
 use felix_runtime::Clock;
 use felix_runtime::udp::BindError;
-use felix_wire::control::{DEFAULT_STORE, RegisterNode};
 use felix_wire::id::NodeId;
-use felix_wire::input::systemd;
-use felix_wire::trace::Exporter;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
@@ -352,9 +352,9 @@ fn certificate(settings: &Settings) -> Result<(Option<Certificate>, Arc<rustls::
 
 fn control_plane(settings: &Settings) -> Result<ControlPlane, NodeError> {
     let ca = match &settings.controlplane_ca {
-        Some(path) => Some(
-            felix_wire::input::read_pem(path).map_err(NodeError::io(format!("controlplane_ca {path}")))?,
-        ),
+        Some(path) => {
+            Some(felix_wire::text::read_pem(path).map_err(NodeError::io(format!("controlplane_ca {path}")))?)
+        }
         None => None,
     };
     let credential = match (&settings.node_token, &settings.node_token_file) {

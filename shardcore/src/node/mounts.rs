@@ -6,9 +6,10 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use felix_control::Drive;
 use felix_logstore::names::LABEL;
-use felix_wire::control::Drive;
-use felix_wire::input::{mount_point, read_text, systemd, write_private};
+use felix_process::systemd;
+use felix_wire::text::{mount_point, read_text, write_private};
 
 use super::config::Settings;
 

@@ -4,10 +4,10 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
+use felix_control::NodeSpec;
 use felix_datapath::peer::{PeerIdentity, PeerTls};
 use felix_datapath::turn::PeerListener;
 use felix_runtime::udp::{PortSocket, ReusePortGroup, Steering};
-use felix_wire::control::NodeSpec;
 use felix_wire::id::NodeId;
 use rustls::{CertificateError, Error, RootCertStore};
 use rustls_pki_types::{CertificateDer, UnixTime};

@@ -5,8 +5,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
-use felix_wire::input::sync_parent;
-pub use felix_wire::input::write_private;
+use felix_wire::text::sync_parent;
+pub use felix_wire::text::write_private;
 use serde::Serialize;
 
 /// The contents of the file.

@@ -1,7 +1,7 @@
 //! Sends the cores' spans to an OpenTelemetry collector, over OTLP/HTTP. Scope: per process, on a thread of its own.
 //! Invariants: one request is in flight at most; a request that fails is not repeated, and its spans are counted as dropped;
 //! a slow collector delays only this thread, and the exit by `FLUSH_WAIT` at most.
-//! Not here: creating spans (`datapath::spans`), the traces of control-plane requests (`wire::trace`).
+//! Not here: creating spans (`datapath::spans`), the traces of control-plane requests (`felix_process::trace`).
 
 mod collector;
 mod otlp;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU8;
 use std::sync::atomic::Ordering::Relaxed;
 
-use felix_wire::storage::VolumeSample;
+use felix_control::storage::VolumeSample;
 use rustix::io::Errno;
 
 use super::config::Settings;

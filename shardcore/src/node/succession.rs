@@ -9,9 +9,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use felix_control::{NodeIdentity, Rejection};
 use felix_runtime::Tick;
-use felix_wire::control::{NodeIdentity, Rejection};
-use felix_wire::input::{read_text, write_private};
+use felix_wire::text::{read_text, write_private};
 
 use super::NodeError;
 use super::config::Settings;

@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::SyncStatus;
+use felix_control::SyncStatus;
 use felix_wire::id::NodeId;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;

@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{ClusterStores, StoreOutcome, StoreTaskResult, TierReport};
 use felix_datapath::admin_messages::Routes;
 use felix_datapath::turn::TierChannels;
 use felix_runtime::mailbox::{channel_from_core, channel_to_core};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::control::{ClusterStores, StoreOutcome, StoreTaskResult, TierReport};
 use felix_wire::id::NodeId;
 use tokio::sync::{Notify, mpsc, oneshot, watch};
 

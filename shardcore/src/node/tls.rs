@@ -220,5 +220,5 @@ pub fn parent(path: &Path) -> PathBuf {
 
 /// The content of a PEM file.
 pub fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
-    felix_wire::input::read_pem(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
+    felix_wire::text::read_pem(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }

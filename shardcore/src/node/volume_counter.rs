@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use felix_wire::input::read_text;
+use felix_wire::text::read_text;
 
 use super::ready_file::write_private;
 

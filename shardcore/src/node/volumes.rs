@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
+use felix_control::{NodeIdentity, NodeVolume, UNKNOWN_VOLUME};
 use felix_datapath::admin::logs::LogRegistry;
 use felix_logstore::names::{LABEL, LOCK, SHARDS, SLOTS};
-use felix_wire::control::{NodeIdentity, NodeVolume, UNKNOWN_VOLUME};
-use felix_wire::input::read_text;
+use felix_wire::text::read_text;
 use serde::{Deserialize, Serialize};
 
 use super::config::Settings;
@@ -42,7 +42,7 @@ pub struct Volumes {
     data_dir: Option<PathBuf>,
     adopt_cluster: Option<String>,
     pub lost: Vec<String>,
-    drives: Vec<felix_wire::control::Drive>,
+    drives: Vec<felix_control::Drive>,
     /// What each volume had stored at the start.
     counters: BTreeMap<PathBuf, Stored>,
     /// Has no volumes unless the broker replicates.

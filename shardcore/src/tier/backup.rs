@@ -12,12 +12,12 @@ use std::ops::Range;
 use std::pin::pin;
 use std::rc::Rc;
 
+use felix_control::{
+    Backup, BackupShard, CopyProgress, StoreAction, StoreOutcome, StoreTask, StreamKey, VerifyProgress,
+};
 use felix_datapath::admin_messages::Owner;
 use felix_datapath::id::ShardId;
 use felix_runtime::failpoint;
-use felix_wire::control::{
-    Backup, BackupShard, CopyProgress, StoreAction, StoreOutcome, StoreTask, StreamKey, VerifyProgress,
-};
 use felix_wire::id::{CoreId, ShardIndex};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;

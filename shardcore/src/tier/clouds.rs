@@ -5,7 +5,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Cloud, StoreDefinition};
+use felix_control::{Cloud, StoreDefinition};
 use object_store::aws::{AmazonS3Builder, AmazonS3ConfigKey, Checksum};
 use object_store::azure::{AzureConfigKey, MicrosoftAzureBuilder};
 use object_store::gcp::{GoogleCloudStorageBuilder, GoogleConfigKey};

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-use felix_wire::control::{DEFAULT_STORE, StoreDefinition, StoreInfo};
-use felix_wire::input::cluster::read_stores;
-use felix_wire::input::excerpt;
+use felix_control::{DEFAULT_STORE, StoreDefinition, StoreInfo};
+use felix_process::input::cluster::read_stores;
+use felix_wire::text::excerpt;
 use object_store::ObjectStore;
 
 use super::clouds;
@@ -83,7 +83,7 @@ mod tests {
     const GOOGLE_KEY: &str = r#"{"private_key": "hunter2", "private_key_id": "1", "client_email": "a@b"}"#;
 
     fn parse(text: &str, base: &Path, region: &str) -> Result<Vec<StoreConfig>, String> {
-        open_all(felix_wire::input::cluster::parse_stores(text, base)?, region)
+        open_all(felix_process::input::cluster::parse_stores(text, base)?, region)
     }
 
     #[test]

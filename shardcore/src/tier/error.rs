@@ -2,8 +2,8 @@
 
 use std::ops::Range;
 
+use felix_control::{StoreFailure, StoreFailureKind};
 use felix_datapath::logs::PageLoss;
-use felix_wire::control::{StoreFailure, StoreFailureKind};
 use felix_wire::id::Offset;
 
 pub type Result<T> = std::result::Result<T, Error>;

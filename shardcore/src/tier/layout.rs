@@ -1,7 +1,7 @@
 //! Where things are in a store (`docs/reference/log-format.md`). Scope: functions.
 //! Invariants: each name is one escaped path component, so no request reaches outside its stream's directories.
 
-use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, StreamKey};
+use felix_control::{OFFLOAD_BACKUP_PREFIX, StreamKey};
 use object_store::path::Path;
 
 use super::error::{Error, Result};

@@ -31,12 +31,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{ClusterStores, StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
 use felix_datapath::admin_messages::Routes;
 use felix_datapath::host::tier::{FromTier, ShardPage, ToTier};
 use felix_datapath::id::ShardId;
 use felix_logstore::record::Batch;
 use felix_runtime::mailbox::{AsyncReceiver, ChannelError, ChannelSender};
-use felix_wire::control::{ClusterStores, StoreOutcome, StoreTask, Stream, StreamKey, TierRef, TierReport};
 use felix_wire::id::{CoreId, Offset};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 

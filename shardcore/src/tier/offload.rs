@@ -7,13 +7,13 @@ use std::cell::{Cell, RefCell};
 use std::rc::Rc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use felix_control::Retention;
 use felix_datapath::cluster::TierRoute;
 use felix_datapath::host::tier::{FromTier, Status};
 use felix_datapath::id::ShardId;
 use felix_datapath::logs::history::{Filter, Query, Summary};
 use felix_datapath::projection::compact::HistoryCleaned;
 use felix_logstore::record::Batch;
-use felix_wire::control::Retention;
 use felix_wire::id::{CoreId, Offset};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};

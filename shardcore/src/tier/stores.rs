@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+use felix_control::{ClusterStores, StoreCheck, StoreDefinition};
 use felix_datapath::admin_messages::Routes;
-use felix_wire::control::{ClusterStores, StoreCheck, StoreDefinition};
 use tokio::sync::watch;
 use tokio::time::Instant;
 

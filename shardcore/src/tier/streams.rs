@@ -8,10 +8,10 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{RestoreSource, Stream, StreamKey, TierMove, TierRef};
 use felix_datapath::cluster::TierRoute;
 use felix_datapath::logs::history::Filter;
 use felix_runtime::failpoint;
-use felix_wire::control::{RestoreSource, Stream, StreamKey, TierMove, TierRef};
 use futures::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use tokio::time::Instant;

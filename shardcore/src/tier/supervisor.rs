@@ -7,16 +7,16 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{
+    RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TIER_REVISION, TierProblem, TierRef, TierReport,
+    TierTotals,
+};
 use felix_datapath::admin_messages::Owner;
 use felix_datapath::cluster::TierRoute;
 use felix_datapath::host::tier::{FromTier, ToTier};
 use felix_datapath::id::StreamUid;
 use felix_datapath::logs::PageLoss;
 use felix_datapath::logs::history::{Query, RemoteRead};
-use felix_wire::control::{
-    RestoreProgress, StoreOutcome, TIER_ITEMS_MAX, TIER_REVISION, TierProblem, TierRef, TierReport,
-    TierTotals,
-};
 use felix_wire::id::CoreId;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::{JoinHandle, spawn_local};

@@ -11,8 +11,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{Extension, Message, json};
 use crate::compression::Codec;
-use crate::control::Growth;
 use crate::id::{CoreId, Generation, RequestId, ShardIndex};
+use crate::routing::Growth;
 use crate::routing::KeyMapping;
 
 /// The reason of a `stale_width` error from a shard whose stream has gained shards. For an idempotent publish, it also

@@ -111,7 +111,7 @@ impl BatchError {
 
 /// Takes an unsigned varint of at most `len_max` bytes from the start of `rest`.
 #[inline]
-pub(super) fn take_unsigned(rest: &mut &[u8], len_max: u32) -> Option<u64> {
+pub fn take_unsigned(rest: &mut &[u8], len_max: u32) -> Option<u64> {
     let mut value = 0;
     for index in 0..len_max {
         let byte = *rest.split_off_first()?;

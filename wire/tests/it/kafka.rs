@@ -3,11 +3,12 @@
 use std::io::{Read, Write};
 
 use bytes::Bytes;
+use felix_kafka::messages::*;
+use felix_kafka::{APIS, RequestError, ResponseError, decode};
 use felix_wire::Offset;
 use felix_wire::client::{Entry, Headers, Records};
 use felix_wire::compression::{Codec, Format};
-use felix_wire::kafka::messages::*;
-use felix_wire::kafka::{self, APIS, BatchReader, BatchWriter, RequestError, ResponseError, decode};
+use felix_wire::kafka::{BatchReader, BatchWriter};
 use kafka_protocol::protocol::{Encodable, Request};
 use kafka_protocol::records::RecordBatchDecoder;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
@@ -74,9 +75,7 @@ fn legacy_requests() -> [(Vec<u8>, usize); 7] {
 #[test]
 fn an_old_commit_keeps_its_fields_and_every_produce_splits_into_its_batches() {
     let [(commit, _), ..] = legacy_requests();
-    let felix_wire::kafka::Request::OffsetCommit(commit) = decode(commit.into()).unwrap().request else {
-        panic!()
-    };
+    let felix_kafka::Request::OffsetCommit(commit) = decode(commit.into()).unwrap().request else { panic!() };
     let partition = &commit.topics[0].partitions[0];
     assert_eq!(
         (partition.partition_index, partition.committed_offset, partition.committed_metadata.as_deref()),
@@ -340,7 +339,7 @@ fn decompression_stops_at_the_limit() {
 #[test]
 fn any_encoding_converts_to_any_codec_in_steps() {
     let plain = batch([entries(); 2_000].concat());
-    let targets = kafka::Codec::NAMED.map(|(codec, _)| Some(codec));
+    let targets = felix_wire::kafka::Codec::NAMED.map(|(codec, _)| Some(codec));
     for (sent, target) in encodings(&plain).iter().flat_map(|sent| targets.map(|target| (sent, target))) {
         let mut reader = BatchReader::new(sent.clone().into(), None).unwrap().with_codec(target).unwrap();
         let records = std::iter::repeat_with(|| reader.step(&mut 10_000).unwrap()).flatten().next().unwrap();
@@ -353,7 +352,7 @@ fn any_encoding_converts_to_any_codec_in_steps() {
 }
 
 /// The batch with another body.
-fn with_body(plain: &[u8], codec: kafka::Codec, body: &[u8]) -> Vec<u8> {
+fn with_body(plain: &[u8], codec: felix_wire::kafka::Codec, body: &[u8]) -> Vec<u8> {
     seal([&plain[..22], &[codec as u8], &plain[23..61], body].concat())
 }
 
@@ -363,7 +362,7 @@ fn a_wide_zstd_window_is_accepted_but_never_stored() {
         let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
         encoder.window_log(log).and_then(|()| encoder.include_checksum(true)).unwrap();
         encoder.write_all(&plain[61..]).unwrap();
-        with_body(plain, kafka::Codec::Zstd, &encoder.finish().unwrap())
+        with_body(plain, felix_wire::kafka::Codec::Zstd, &encoder.finish().unwrap())
     };
     let small = batch([entries(); 100].concat());
     for log in [23, 25, 27] {
@@ -382,7 +381,7 @@ fn a_wide_zstd_window_is_accepted_but_never_stored() {
 fn lz4_batch(plain: &[u8], frame: FrameInfo) -> Vec<u8> {
     let mut encoder = FrameEncoder::with_frame_info(frame, Vec::new());
     encoder.write_all(&plain[61..]).unwrap();
-    with_body(plain, kafka::Codec::Lz4, &encoder.finish().unwrap())
+    with_body(plain, felix_wire::kafka::Codec::Lz4, &encoder.finish().unwrap())
 }
 
 #[test]

@@ -147,7 +147,7 @@ pub(crate) struct PreflightArgs {
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct AgentArgs {
     /// Address to listen on for a driver.
-    #[arg(long, value_name = "HOST:PORT", value_parser = felix_wire::input::socket_addr)]
+    #[arg(long, value_name = "HOST:PORT", value_parser = felix_wire::text::socket_addr)]
     pub listen: SocketAddr,
     /// File with the secret shared with the driver, at least 16 characters.
     #[arg(long, value_name = "FILE")]

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use felix_kafka::ResponseError;
+use felix_kafka::messages::fetch_request::{FetchPartition, FetchTopic};
+use felix_kafka::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
+use felix_kafka::messages::produce_request::{PartitionProduceData, TopicProduceData};
+use felix_kafka::messages::*;
 use felix_wire::Offset;
 use felix_wire::client::Entry;
-use felix_wire::kafka::messages::fetch_request::{FetchPartition, FetchTopic};
-use felix_wire::kafka::messages::list_offsets_request::{ListOffsetsPartition, ListOffsetsTopic};
-use felix_wire::kafka::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use felix_wire::kafka::messages::*;
-use felix_wire::kafka::{BatchWriter, ResponseError};
+use felix_wire::kafka::BatchWriter;
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 use rustls::{ClientConnection, StreamOwned};
 

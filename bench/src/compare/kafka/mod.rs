@@ -188,7 +188,7 @@ fn fetch(client: &mut Client, _: &Shape, until: Instant, _: &mut Latency) -> io:
 fn connect(broker: &Cluster, stream: &str) -> Result<Client, Error> {
     let addr =
         broker.ready().kafka_addr.as_deref().ok_or(Error::Usage("the broker has no Kafka listener"))?;
-    let addr = felix_wire::input::socket_addr(addr).map_err(|error| io::Error::other(error.to_string()))?;
+    let addr = felix_wire::text::socket_addr(addr).map_err(|error| io::Error::other(error.to_string()))?;
     Ok(Client::connect(addr, &Target::from_ready(broker.ready(), stream)?)?)
 }
 

@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
+use felix_control::{Retention, StreamCreate};
 pub use felix_harness::{DEADLINE, Server};
 use felix_sdk::Client;
-use felix_wire::control::{Retention, StreamCreate};
 use rustix::process::{Pid, Resource, Rlimit, Signal, prlimit};
 use tempfile::TempDir;
 

@@ -2,7 +2,7 @@
 //! lost, and clients that stall hold up nobody.
 
 use bytes::Bytes;
-use felix_wire::control::StreamCreate;
+use felix_control::StreamCreate;
 use futures::future::join_all;
 use serde_json::json;
 

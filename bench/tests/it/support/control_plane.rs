@@ -5,9 +5,9 @@ use std::process::Command;
 use std::sync::Arc;
 
 use felix_bench::binary;
+use felix_control::StreamCreate;
 pub use felix_harness::call;
 use felix_harness::{BOOTSTRAP_TOKEN, Server, Signal, UNTIL_SERVED};
-use felix_wire::control::StreamCreate;
 use serde_json::{Value, json};
 
 use super::port::Port;

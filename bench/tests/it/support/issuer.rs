@@ -12,7 +12,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use felix_wire::control::{
+use felix_control::{
     Assignment, AssignmentKey, AssignmentState, BASELINE_FEATURES, CLUSTER_HEADER, Claims, Consistency,
     Delivery, Jwk, Jwks, RegisterNode, ResourceKind, Retention, Stream, StreamKind, TOKEN_ISSUER, Tenant,
 };
@@ -168,7 +168,7 @@ async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
         routed_shards: None,
     };
     Json(match kind.as_str() {
-        "auth" => json!(felix_wire::control::AuthSnapshot::default()),
+        "auth" => json!(felix_control::AuthSnapshot::default()),
         "tenants" => json!({"items": [tenant], "next_seq": 1}),
         "streams" => json!({"items": [stream], "next_seq": 1}),
         "shard-assignments" => json!({"items": [assignment], "next_seq": 1}),

@@ -112,7 +112,7 @@ def test_every_http_error_is_documented():
     codes = found(api, with_status, r'against_policy\(\s*"(\w+)"', r'Refusal \{ code: "(\w+)"')
     codes |= found(source("ctrl/src/placement/supervisor/*.rs"), r'refuse\(\s*"(\w+)",', r'Refusal \{ code: "(\w+)"')
     codes |= found(source("ctrl/src/placement/supervisor/operator.rs"), r'Obstacle::\w+ => .*"(\w+)"')
-    codes |= set(arms(source("wire/src/control/identity.rs"), "code").values())
+    codes |= set(arms(source("wire/control/src/identity.rs"), "code").values())
     assert names("Control plane error codes") == codes
     assert names("Gateway error codes") == found(source("sdk/gateway/src/*.rs"), with_status)
 

@@ -1,7 +1,7 @@
 //! Which objects lie inside which, and narrowing permissions to some of them. Pure.
 //! Invariants: a narrowed set never allows a request that the original refuses.
 
-use felix_wire::control::{Action, ObjectKind, ObjectPattern, Permission};
+use felix_control::{Action, ObjectKind, ObjectPattern, Permission};
 use serde::{Deserialize, Serialize};
 
 /// The permissions that an exchange requested. An absent list keeps everything.
@@ -148,7 +148,7 @@ fn segments(object: &ObjectPattern) -> Vec<String> {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::{Grants, Object, expand_implied};
+    use felix_control::{Grants, Object, expand_implied};
     use proptest::prelude::*;
     use proptest::sample::{select, subsequence};
 

@@ -39,7 +39,7 @@ fn a_signed_token_verifies_and_carries_its_grants() {
     let token = keys.sign(&claims()).unwrap();
     let (read, grants) = keys.verify(&token, "t", Audience::ControlPlane, NOW).unwrap();
     assert_eq!(read, claims());
-    assert!(grants.allows_stream(felix_wire::control::Action::StreamManage, "t", "n", "s"));
+    assert!(grants.allows_stream(felix_control::Action::StreamManage, "t", "n", "s"));
     assert_eq!(unverified_tenant(&token), Ok("t".into()));
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::Mutex;
 
-use felix_wire::control::{Assignment, Lifecycle, Node, RandomId};
+use felix_control::{Assignment, Lifecycle, Node, RandomId};
 use serde_json::json;
 
 use super::*;

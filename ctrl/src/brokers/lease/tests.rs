@@ -1,4 +1,4 @@
-use felix_wire::control::{Capacity, NodeProcess, NodeSpec, NodeStatus};
+use felix_control::{Capacity, NodeProcess, NodeSpec, NodeStatus};
 
 use super::*;
 

@@ -9,7 +9,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, Cache, Drive, Lifecycle, Node, NodeIdentity, NodeStorage, NodeVolume, RandomId, RegisterNode,
     Registration, Rejection, ResourceKind, Stream, UNKNOWN_VOLUME,
 };

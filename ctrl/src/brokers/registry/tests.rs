@@ -20,7 +20,7 @@ fn request(node_id: &str, addr: &str) -> RegisterNode {
             labels: BTreeMap::new(),
             capacity: Capacity::default(),
         },
-        features: felix_wire::control::BASELINE_FEATURES
+        features: felix_control::BASELINE_FEATURES
             .into_iter()
             .chain(["formats_0_2"])
             .map(str::to_owned)

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use felix_wire::control::{
+use felix_control::{
     StoreAction, StoreFailure, StoreFailureKind, StoreInfo, StoreOutcome, StoreTask, StoreTaskResult,
     StreamKey,
 };

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeSet;
 
-use felix_wire::control::{DEFAULT_STORE, Node, Retention, StoreDefinition, Stream};
+use felix_control::{DEFAULT_STORE, Node, Retention, StoreDefinition, Stream};
 
 use super::Values;
 use crate::brokers::tiers::{Holder, takes_default_tier};

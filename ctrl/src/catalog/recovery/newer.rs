@@ -4,10 +4,9 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{
-    Cache, Compression, Definition, Retention, SettingDifference, SettingsSource, Stream, Tier,
-};
-use felix_wire::input::{show_seconds, show_size};
+use felix_control::{Cache, Definition, Retention, SettingDifference, SettingsSource, Stream, Tier};
+use felix_process::input::{show_seconds, show_size};
+use felix_wire::compression::Compression;
 
 use crate::store::ledger::Tx;
 use crate::store::{StoreError, row};

@@ -1,6 +1,6 @@
 use std::sync::Arc;
 
-use felix_wire::control::*;
+use felix_control::*;
 
 use super::*;
 use crate::access::tokens::SigningKeys;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, ShardRef};
+use felix_control::{Assignment, ShardRef};
 
 use super::Loads;
 use super::balance::{Choice, Destination, Move, Rules};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, CoreForecast, CoreMove, CorePlan, ShardRef};
+use felix_control::{Assignment, CoreForecast, CoreMove, CorePlan, ShardRef};
 
 use super::{Loads, Measured, rounded};
 use crate::placement::supervisor::{Decision, Refusal, Supervisor};

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{ClientWork, CopySample, CoreLoad};
+use felix_control::{ClientWork, CopySample, CoreLoad};
 
 use super::Loads;
 

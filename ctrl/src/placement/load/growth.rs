@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{Boundary, Growth, GrowthState, ShardRef, Stream};
+use felix_control::{Boundary, ShardRef, Stream};
+use felix_wire::routing::{Growth, GrowthState};
 
 use super::Loads;
 use crate::placement::supervisor::{ShardState, Supervisor};

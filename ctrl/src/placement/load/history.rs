@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use felix_wire::control::{AssignmentKey, CoreLoad, ResourceKind, ShardRef, Traffic};
+use felix_control::{AssignmentKey, CoreLoad, ResourceKind, ShardRef, Traffic};
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -1,5 +1,5 @@
+use felix_control::{AssignmentKey, ClientWork, ClusterLoad, CopySample, GroupSample, ResourceKind};
 use felix_wire::client::group::status::RecordCounts;
-use felix_wire::control::{AssignmentKey, ClientWork, ClusterLoad, CopySample, GroupSample, ResourceKind};
 use serde_json::{from_value, json};
 
 use super::history::Subject;

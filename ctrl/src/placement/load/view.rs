@@ -5,11 +5,11 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::client::group::status::RecordCounts;
-use felix_wire::control::{
+use felix_control::{
     Assignment, AssignmentKey, BrokerLoad, ClusterLoad, GroupLoad, GroupSample, Lifecycle, ShardLoad,
     ShardSample, StreamLoad,
 };
+use felix_wire::client::group::status::RecordCounts;
 
 use super::{Loads, Measured, cost, rounded};
 use crate::placement::supervisor::Supervisor;

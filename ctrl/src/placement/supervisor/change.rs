@@ -1,7 +1,7 @@
 //! Edits the members and leader of a row. Pure.
 //! Invariants: every member that is removed gets a deletion order; a salt is never used twice for a shard.
 
-use felix_wire::control::{Assignment, AssignmentState, MoveReason, Quorum, RandomId, Salted};
+use felix_control::{Assignment, AssignmentState, MoveReason, Quorum, RandomId, Salted};
 
 use super::{Cause, Decision, Spec};
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{CopyEstimate, PlanItem, ReplicaStatus};
+use felix_control::{CopyEstimate, PlanItem, ReplicaStatus};
 
 use super::planner::Step;
 use super::{Reported, Shard, Supervisor};

@@ -1,6 +1,6 @@
 //! A change to an assignment row, and the event that reports it. Scope: values.
 
-use felix_wire::control::{Assignment, MoveReason};
+use felix_control::{Assignment, MoveReason};
 
 /// A row to write, if the stored row still has `row.generation`.
 #[derive(Clone, Debug, PartialEq, Eq)]

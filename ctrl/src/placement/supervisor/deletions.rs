@@ -2,7 +2,7 @@
 //! Invariants: none does while a restored catalog is unconfirmed; a replica that conflicts with its leader may hold the
 //! last copy of acknowledged records, and is deleted only after an operator has accepted that loss.
 
-use felix_wire::control::{Lifecycle, Quorum, ReplicaPhase, Salted};
+use felix_control::{Lifecycle, Quorum, ReplicaPhase, Salted};
 
 use super::change::Edit;
 use super::{Cause, Decision, Shard, Supervisor};

@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use felix_wire::control::{COPIES_MAX, Lifecycle, MoveReason, Node};
+use felix_control::{COPIES_MAX, Lifecycle, MoveReason, Node};
 
 use super::{Contact, Policy, Shard, Spec, Supervisor};
 use crate::placement::share::Load;

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{RandomId, ReplicaStatus, ResourceKind, Salted};
-use felix_wire::storage::LogTail;
+use felix_control::storage::LogTail;
+use felix_control::{RandomId, ReplicaStatus, ResourceKind, Salted};
 use serde::{Deserialize, Serialize};
 
 use super::{Shard, fault};

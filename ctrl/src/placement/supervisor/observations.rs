@@ -2,7 +2,7 @@
 //! Invariants: it changes only when a finding appears or ends, so a healthy cluster never writes it.
 //! Not here: storing it (`reconcile`), and reading it at the start (`failover`).
 
-use felix_wire::control::ShardRef;
+use felix_control::ShardRef;
 use serde::{Deserialize, Serialize};
 
 use super::Supervisor;

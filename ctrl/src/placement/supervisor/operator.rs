@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, CopyEstimate, DrainStatus, Lifecycle, MoveAnswer, MoveReason, MoveView, Quorum, ReplicaPhase,
     ReplicaStatus, ShardRef, Takeover, Voter,
 };

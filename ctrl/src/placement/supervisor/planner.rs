@@ -8,8 +8,8 @@ mod chain;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, MoveReason, PlanItem, ReplicaPhase};
-use felix_wire::storage::StorageFault;
+use felix_control::storage::StorageFault;
+use felix_control::{Assignment, MoveReason, PlanItem, ReplicaPhase};
 
 use super::change::{Change, is_moving};
 use super::hosts::{Hosts, Obstacle};

@@ -14,9 +14,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{
-    Lifecycle, MoveReason, NodeLoad, Quorum, RandomId, ReplicaStatus, Takeover, Voter,
-};
+use felix_control::{Lifecycle, MoveReason, NodeLoad, Quorum, RandomId, ReplicaStatus, Takeover, Voter};
 
 use super::change::{Edit, is_moving};
 use super::{Cause, Decision, Shard, Supervisor, is_majority};

@@ -9,8 +9,8 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Lifecycle, NodeLoad, Quorum, ReplicaPhase, ReplicaStatus, Takeover, Voter};
-use felix_wire::storage::StorageFault;
+use felix_control::storage::StorageFault;
+use felix_control::{Lifecycle, NodeLoad, Quorum, ReplicaPhase, ReplicaStatus, Takeover, Voter};
 
 use super::change::Edit;
 use super::{Cause, Decision, REPORT_TTL, Shard, Supervisor, fault};

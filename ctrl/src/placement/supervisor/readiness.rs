@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{Readiness, ShardCondition, ShardRef, SyncStatus};
+use felix_control::{Readiness, ShardCondition, ShardRef, SyncStatus};
 
 use super::{Condition, ReplicaCondition, ReplicaState, ShardState, Supervisor};
 

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use felix_wire::control::{Quorum, Salted, Voter};
+use felix_control::{Quorum, Salted, Voter};
 
 use super::change::Edit;
 use super::{Cause, Decision, Shard, Supervisor, is_majority};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{ResourceKind, RoutesReport, ShardRef};
+use felix_control::{ResourceKind, RoutesReport, ShardRef};
 
 use super::{Broker, ShardState, Supervisor};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use felix_wire::control::{CopyEstimate, NodeLoad, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
-use felix_wire::storage::StorageFault;
+use felix_control::storage::StorageFault;
+use felix_control::{CopyEstimate, NodeLoad, ReplicaStatus, ReplicaView, ShardRef, ShardStatus};
 
 use super::{Fault, Shard, Supervisor, fault, is_serving};
 

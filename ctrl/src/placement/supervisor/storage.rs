@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::{Assignment, LoadAck, RandomId, ShardCondition, ShardRef, Voter};
-use felix_wire::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
+use felix_control::storage::{MoveProgress, ShardFault, StorageFault, VolumeSample};
+use felix_control::{Assignment, LoadAck, RandomId, ShardCondition, ShardRef, Voter};
 
 use super::Supervisor;
 use super::volumes::Trend;

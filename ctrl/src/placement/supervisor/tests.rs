@@ -10,8 +10,8 @@ mod volumes;
 
 use std::collections::BTreeSet;
 
-use felix_wire::control::{FollowerStatus, Lifecycle};
-use felix_wire::storage::LogTail;
+use felix_control::storage::LogTail;
+use felix_control::{FollowerStatus, Lifecycle};
 use proptest::prelude::*;
 use serde_json::{from_value, json};
 

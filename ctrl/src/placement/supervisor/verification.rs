@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{Lifecycle, ShardRef, Voter};
+use felix_control::{Lifecycle, ShardRef, Voter};
 
 use super::change::Edit;
 use super::progress::Serving;

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use felix_wire::control::ShardRef;
-use felix_wire::storage::{
+use felix_control::ShardRef;
+use felix_control::storage::{
     StorageFault, VolumeMove, VolumeMoveReason as Reason, VolumeMoveView, VolumeOrders, VolumeSample,
 };
 use serde::{Deserialize, Serialize};
@@ -269,7 +269,7 @@ pub(crate) fn find_volume<'a>(
             let paths: Vec<&str> = volumes.iter().map(|volume| &*volume.path).collect();
             let message = format!(
                 "`{}` must match exactly one of the volumes of {node_id}; give one of these paths: {}",
-                felix_wire::input::excerpt(path),
+                felix_wire::text::excerpt(path),
                 paths.join(", ")
             );
             Err(Refusal { code: "unknown_volume", message })

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use felix_wire::storage::{StorageFault, VolumeSample, VolumeView};
+use felix_control::storage::{StorageFault, VolumeSample, VolumeView};
 
 use super::Supervisor;
 

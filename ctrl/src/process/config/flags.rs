@@ -4,8 +4,8 @@ use std::path::PathBuf;
 
 use clap::builder::{NonEmptyStringValueParser, PossibleValuesParser};
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, value_parser};
-use felix_wire::input::settings::Kind;
-use felix_wire::input::socket_addr;
+use felix_process::input::settings::Kind;
+use felix_wire::text::socket_addr;
 
 use super::settings::{SETTINGS, Setting};
 

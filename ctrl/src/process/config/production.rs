@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use felix_wire::control::Instance;
-use felix_wire::input::cluster::read_certificates;
-use felix_wire::input::excerpt;
+use felix_control::Instance;
+use felix_process::input::cluster::read_certificates;
+use felix_wire::text::excerpt;
 use jsonwebtoken::Algorithm;
 use rustls_pki_types::ServerName;
 use serde_json::{Value, json};

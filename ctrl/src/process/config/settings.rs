@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
-use felix_wire::input::settings::Kind;
+use felix_process::input::settings::Kind;
 use serde::{Deserialize, Serialize};
 
 use super::{LogFormat, StorageBackend};

@@ -15,7 +15,7 @@ fn file(text: &str) -> tempfile::NamedTempFile {
 }
 
 fn parse(line: &str) -> Flags {
-    let command = felix_wire::input::command::lenient(Flags::augment_args(clap::Command::new("ctrl")));
+    let command = felix_process::input::command::lenient(Flags::augment_args(clap::Command::new("ctrl")));
     Flags::from_arg_matches(
         &command.try_get_matches_from(["ctrl"].into_iter().chain(line.split(' '))).unwrap(),
     )

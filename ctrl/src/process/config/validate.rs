@@ -5,8 +5,8 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use felix_wire::control::RegionBridges;
-use felix_wire::input::excerpt;
+use felix_control::RegionBridges;
+use felix_wire::text::excerpt;
 
 use super::{Config, StorageBackend};
 use crate::access::idp::IdpSettings;

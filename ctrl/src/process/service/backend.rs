@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use felix_wire::control::{ErrorBody, Instance, JoinToken, RandomId};
+use felix_control::{ErrorBody, Instance, JoinToken, RandomId};
 use tokio::runtime::Handle;
 
 use super::ServiceError;
@@ -112,8 +112,8 @@ fn read_token(config: &Config) -> Result<JoinToken, ServiceError> {
         .join_token_file
         .as_ref()
         .ok_or_else(|| failed("this instance has not joined yet, so it needs one".to_owned()))?;
-    let text = felix_wire::input::read_token(path)
-        .map_err(|error| failed(format!("{}: {error}", path.display())))?;
+    let text =
+        felix_wire::text::read_token(path).map_err(|error| failed(format!("{}: {error}", path.display())))?;
     let token = JoinToken::decode(&text).filter(|token| token.node_id.is_none());
     token.ok_or_else(|| {
         failed("not an instance's join token; create one with `felix cluster invite`".to_owned())

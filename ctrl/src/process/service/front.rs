@@ -134,7 +134,7 @@ impl Front {
             }
             (_, Some(Group::Raft(raft)))
                 if is_probe
-                    && parts.uri.query().is_some_and(felix_wire::control::asks_in_sync)
+                    && parts.uri.query().is_some_and(felix_control::asks_in_sync)
                     && !raft.is_voter() =>
             {
                 return Err(ApiError::not_ready("this instance does not vote yet"));

@@ -151,7 +151,7 @@ fn tls(ca_file: Option<&Path>, mode: SslMode, any_name: bool) -> Result<ClientCo
     match ca_file {
         Some(path) => {
             let pem =
-                felix_wire::input::read_pem(path).map_err(|error| format!("{}: {error}", path.display()))?;
+                felix_wire::text::read_pem(path).map_err(|error| format!("{}: {error}", path.display()))?;
             CertificateDer::pem_slice_iter(&pem).flatten().try_for_each(|root| roots.add(root))?;
         }
         None if mode == SslMode::Disable => {}

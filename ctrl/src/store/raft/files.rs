@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fs, io};
 
-use felix_wire::control::Instance;
-use felix_wire::input::{sync_parent, write_private};
+use felix_control::Instance;
+use felix_wire::text::{sync_parent, write_private};
 use openraft::{CommittedLeaderId, EntryPayload, LogId, Membership, StoredMembership};
 
 use super::log::Log;

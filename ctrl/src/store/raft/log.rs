@@ -11,7 +11,7 @@ use std::ops::RangeBounds;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use felix_wire::input::write_private;
+use felix_wire::text::write_private;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{EntryPayload, LogId, LogState, RaftLogReader, StorageIOError, Vote};
 use tokio::sync::watch;

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use felix_wire::control::Instance;
+use felix_control::Instance;
 use openraft::{CommittedLeaderId, EntryPayload, LogId, Membership, StoredMembership, Vote};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use felix_wire::control::Instance;
-use felix_wire::input::write_private;
+use felix_control::Instance;
+use felix_wire::text::write_private;
 use openraft::storage::RaftStateMachine;
 use openraft::{EntryPayload, LogId, RaftSnapshotBuilder, Snapshot, StoredMembership};
 use tokio::sync::watch;

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::http::{HeaderMap, Request, StatusCode};
+use felix_control::{BASELINE_FEATURES, FORMATS_0_2_FEATURE, PUBLISHER_PRINCIPAL_FEATURE};
 use felix_ctrl::api;
 use felix_ctrl::placement::reconcile;
 use felix_ctrl::process::plane::{BootstrapSettings, ControlPlane, Settings};
 use felix_ctrl::store::{MemoryStore, Store};
-use felix_wire::control::{BASELINE_FEATURES, FORMATS_0_2_FEATURE, PUBLISHER_PRINCIPAL_FEATURE};
 use serde_json::{Value, json};
 use tower::ServiceExt;
 

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::Args;
+use felix_control::{BrokerLoad, ClusterLoad, ResourceKind, ShardLoad, Stream};
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::output::print_line;
-use felix_wire::control::{BrokerLoad, ClusterLoad, ResourceKind, ShardLoad, Stream};
-use felix_wire::input::shell_quote;
+use felix_wire::text::shell_quote;
 use serde::Serialize;
 
 use super::cores::percent;

@@ -4,12 +4,12 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use felix_control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use felix_sdk_client::{Cache, Condition, Conditional, ErrorCode};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{Shown, write_value};
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_known};
-use felix_wire::control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use serde::Serialize;
 
 use super::loss::{self, confirm_loss};
@@ -128,7 +128,7 @@ pub struct PutArgs {
     #[arg(long, conflicts_with = "value")]
     file: Option<PathBuf>,
     /// Expire the value after this long, such as 90s or 15m [default: never]
-    #[arg(long, value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
+    #[arg(long, value_name = "TIME", value_parser = felix_process::input::positive_duration)]
     ttl: Option<Duration>,
     /// Only when the key has no value
     #[arg(long, conflicts_with = "if_version")]

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use clap::Args;
-use felix_sdk_tools::api::encode;
-use felix_wire::control::{
+use felix_control::{
     AssignmentKey, BalancePlan, BalanceRequest, ClusterLoad, CoreMove, CorePlan, PinRequest, ShardLoad,
 };
+use felix_sdk_tools::api::encode;
 
 use super::placement::ShardArgs;
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark};

@@ -17,13 +17,13 @@ mod values;
 use std::time::{Duration, SystemTime};
 
 use clap::{Args, Subcommand};
+use felix_process::input;
 use felix_sdk_client::{CancelOutcome, Claim, Group, GroupPosition, RequestError, SeekTo};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::Kind;
 use felix_sdk_tools::moment::{self, Point};
 use felix_sdk_tools::output::print_line;
 use felix_sdk_tools::runtime::on_runtime;
-use felix_wire::input;
 use serde::Serialize;
 
 use self::claim::{ClaimArg, each};

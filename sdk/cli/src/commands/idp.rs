@@ -1,7 +1,7 @@
 //! `felix idp`: the OpenID Connect providers that a tenant trusts.
 
 use clap::Subcommand;
-use felix_wire::control::{ClaimMappings, IdpIssuer};
+use felix_control::{ClaimMappings, IdpIssuer};
 use ureq::http::Method;
 
 use super::{Api, Context, Outcome, OutputArgs, confirm, joined, remark};

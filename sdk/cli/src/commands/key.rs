@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use felix_control::{KeyRequest, ServiceKey};
+use felix_process::input;
 use felix_sdk_tools::date;
-use felix_wire::control::{KeyRequest, ServiceKey};
-use felix_wire::input;
 
 use super::token::{RIGHTS, permission};
 use super::{Api, Context, Outcome, OutputArgs, confirm, remark};

@@ -4,6 +4,8 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use felix_control::{Lifecycle, NodeView};
+use felix_process::input;
 use felix_sdk_client::internal::{Link, decode, entry_link, resolve, unexpected};
 use felix_sdk_client::{Client, StreamName};
 use felix_sdk_tools::connect::{connect, connect_to};
@@ -12,9 +14,7 @@ use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::Settings;
 use felix_wire::client::inspect::SubscriptionFilter;
 use felix_wire::client::{Message, ShardInspect, ShardKind, SubscriptionsList};
-use felix_wire::control::{Lifecycle, NodeView};
 use felix_wire::id::{RequestId, ShardIndex};
-use felix_wire::input;
 use futures::future::join_all;
 use serde_json::{Value, json};
 

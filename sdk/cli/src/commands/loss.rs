@@ -5,13 +5,13 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use felix_control::{ClusterLoad, ResourceKind, StreamLoad};
 use felix_sdk_client::ShardStats;
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
 use felix_sdk_tools::settings::{Settings, spare_pipe};
 use felix_sdk_tools::shard_size::total_bytes;
-use felix_wire::control::{ClusterLoad, ResourceKind, StreamLoad};
 
 use super::{Api, Failure, Outcome, confirm, remark};
 

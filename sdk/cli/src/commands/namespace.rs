@@ -1,7 +1,7 @@
 //! `felix namespace`: the namespaces of the tenant in use.
 
 use clap::Subcommand;
-use felix_wire::control::{Namespace, NamespaceCreate};
+use felix_control::{Namespace, NamespaceCreate};
 
 use super::loss::{self, confirm_loss};
 use super::{Api, Context, Outcome, OutputArgs, remark, show_created};

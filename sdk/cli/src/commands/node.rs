@@ -3,9 +3,9 @@
 mod drain;
 
 use clap::Subcommand;
+use felix_control::storage::VolumeView;
+use felix_control::{ClusterHealth, Finding, Node, NodeView};
 use felix_sdk_tools::output::print_line;
-use felix_wire::control::{ClusterHealth, Finding, Node, NodeView};
-use felix_wire::storage::VolumeView;
 use serde::Serialize;
 use serde_json::json;
 

@@ -1,12 +1,12 @@
 //! `felix placement`, `felix shard move` and `felix shard promote`: an operator's control over where shards live.
 
 use clap::{Args, Subcommand};
-use felix_sdk_tools::failure::{Failure, Kind};
-use felix_wire::control::{
+use felix_control::{
     AssignmentKey, AutoBalance, CopyLimits, MoveAnswer, MoveRequest, PlacementList, PlanItem, ResourceKind,
     ShardView,
 };
-use felix_wire::input;
+use felix_process::input;
+use felix_sdk_tools::failure::{Failure, Kind};
 use serde_json::Value;
 use ureq::http::Method;
 

@@ -1,8 +1,8 @@
 //! `felix tenant quota`: shows and changes a tenant's limits.
 
 use clap::Args;
-use felix_wire::control::{Quota, QuotaView};
-use felix_wire::input::{self, is_unlimited, show_size};
+use felix_control::{Quota, QuotaView};
+use felix_process::input::{self, is_unlimited, show_size};
 use ureq::http::Method;
 
 use super::{Api, Context, Format, Outcome, OutputArgs};

@@ -1,7 +1,7 @@
 //! `felix rbac`: policies and role assignments.
 
 use clap::{Args, Subcommand};
-use felix_wire::control::{GroupingRule, PolicyRule};
+use felix_control::{GroupingRule, PolicyRule};
 use ureq::http::Method;
 
 use super::{Api, Context, Outcome, OutputArgs, remark};

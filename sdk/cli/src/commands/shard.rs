@@ -1,6 +1,7 @@
 //! `felix shard`: which broker serves which shard of the tenant in use.
 
 use clap::Subcommand;
+use felix_control::{Assignment, CopyEstimate, ResourceKind, ShardView};
 use felix_sdk_client::StreamName;
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::connect::connect;
@@ -8,7 +9,6 @@ use felix_sdk_tools::output::{show_bytes, show_roughly};
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::settings::{DEFAULT_NAMESPACE, Settings};
 use felix_wire::client::ShardKind;
-use felix_wire::control::{Assignment, CopyEstimate, ResourceKind, ShardView};
 use serde::Serialize;
 
 use super::advise::AdviseArgs;

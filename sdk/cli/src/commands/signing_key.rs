@@ -1,7 +1,7 @@
 //! `felix signing-key`: rotating the keys that sign a tenant's tokens.
 
 use clap::Subcommand;
-use felix_wire::control::SigningKeyIds;
+use felix_control::SigningKeyIds;
 
 use super::{Api, Context, Format, Outcome, OutputArgs, confirm, remark};
 

@@ -1,7 +1,7 @@
 //! `felix store`: the object stores that the brokers are configured with.
 
 use clap::Subcommand;
-use felix_wire::control::StoreView;
+use felix_control::StoreView;
 
 use super::{Api, Context, Format, Outcome, OutputArgs, joined, remark};
 

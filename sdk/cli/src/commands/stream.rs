@@ -15,17 +15,18 @@ pub(super) mod verify;
 use std::collections::BTreeMap;
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_control::{
+    Cleanup, CleanupPolicy, ClusterLoad, Consistency, Delivery, KeyRouting, ResourceKind, Retention, Stream,
+    StreamCreate, StreamLoad, StreamPatch, StreamView, Tier,
+};
+use felix_process::input;
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::{Answer, encode};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
-use felix_wire::control::{
-    Cleanup, CleanupPolicy, ClusterLoad, Compression, Consistency, Delivery, KeyRouting, ResourceKind,
-    Retention, Stream, StreamCreate, StreamLoad, StreamPatch, StreamView, Tier,
-};
-use felix_wire::input;
+use felix_wire::compression::Compression;
 use serde_json::{Value, json};
 
 use self::compaction::CompactionArgs;

@@ -1,7 +1,7 @@
 //! `felix tenant`.
 
 use clap::Subcommand;
-use felix_wire::control::{Tenant, TenantCreate};
+use felix_control::{Tenant, TenantCreate};
 
 use super::loss::{self, confirm_loss};
 use super::{Api, Context, Outcome, OutputArgs, remark, show_created};

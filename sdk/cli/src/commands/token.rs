@@ -7,15 +7,16 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Subcommand, ValueEnum};
+use felix_control::{
+    Audience, Claims, DelegateRequest, DelegatedToken, DevTokenAnswer, DevTokenRequest, ExchangeRequest,
+    IssuedToken, Permission, RevokeRequest, Revoked, TOKEN_EXCHANGE_GRANT,
+};
+use felix_process::input;
 use felix_sdk_client::internal::one_token;
 use felix_sdk_tools::claims::claims;
 use felix_sdk_tools::settings::{Secret, Settings};
 use felix_sdk_tools::{date, private_file};
-use felix_wire::control::{
-    Audience, Claims, DelegateRequest, DelegatedToken, DevTokenAnswer, DevTokenRequest, ExchangeRequest,
-    IssuedToken, Permission, RevokeRequest, Revoked, TOKEN_EXCHANGE_GRANT,
-};
-use felix_wire::input;
+use felix_wire::text;
 
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, confirm};
 
@@ -247,8 +248,8 @@ pub fn exchange(settings: &Settings, id_token: &Secret, request: &ExchangeReques
 /// `Usage` when that holds anything else.
 pub fn read(file: Option<&Path>) -> Outcome<String> {
     let text = match file.filter(|path| path.as_os_str() != "-") {
-        Some(path) => input::read_text(path).map_err(|error| format!("{}: {error}", path.display())),
-        None => input::read_text_from(io::stdin()).map_err(|error| format!("standard input: {error}")),
+        Some(path) => text::read_text(path).map_err(|error| format!("{}: {error}", path.display())),
+        None => text::read_text_from(io::stdin()).map_err(|error| format!("standard input: {error}")),
     };
     text.and_then(|text| Ok(one_token(&text)?.to_owned())).map_err(Failure::usage)
 }
@@ -290,7 +291,7 @@ fn readable(claims: &Claims, now_s: u64) -> Outcome<serde_json::Value> {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::Action;
+    use felix_control::Action;
 
     use super::*;
 

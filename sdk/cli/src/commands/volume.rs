@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use felix_control::storage::{VolumeAction, VolumeMoveView, VolumeRequest, VolumeView};
+use felix_control::{AssignmentKey, Page};
 use felix_sdk_tools::api::encode;
 use felix_sdk_tools::output::{show_bytes, show_roughly};
-use felix_wire::control::{AssignmentKey, Page};
-use felix_wire::storage::{VolumeAction, VolumeMoveView, VolumeRequest, VolumeView};
 
 use super::placement::key_of;
 use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark};
@@ -92,7 +92,7 @@ pub struct Options {
     #[arg(long, conflicts_with = "dry_run")]
     wait: bool,
     /// Stop waiting after this long, such as 30m; the moves continue [default: no limit]
-    #[arg(long, requires = "wait", value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
+    #[arg(long, requires = "wait", value_name = "TIME", value_parser = felix_process::input::positive_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
     output: OutputArgs,

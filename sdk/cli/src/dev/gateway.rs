@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use felix_sdk_tools::dev_file::DevFile;
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_wire::input::shell_quote;
+use felix_wire::text::shell_quote;
 use serde::de::IgnoredAny;
 
 use super::certificates::Certificates;

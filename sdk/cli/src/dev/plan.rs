@@ -7,8 +7,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use felix_process::input::{self, TimeUnit};
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_wire::input::{self, TimeUnit};
 use rustix::thread::{CpuSet, sched_getaffinity};
 
 use super::node::Node;

@@ -1,12 +1,10 @@
 //! Seeds a development cluster with a tenant, a namespace, an in-memory stream and a durable one. Scope: per start.
 //! Invariants: existing resources are left unchanged. All functions block.
 
+use felix_control::{BootstrapAnswer, BootstrapRequest, Namespace, NamespaceCreate, Stream, StreamCreate};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Kind, Outcome};
 use felix_sdk_tools::output::remark;
-use felix_wire::control::{
-    BootstrapAnswer, BootstrapRequest, Namespace, NamespaceCreate, Stream, StreamCreate,
-};
 
 use super::{NAMESPACE, TENANT};
 

@@ -7,10 +7,10 @@
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
+use felix_control::{Audience, DevTokenRequest};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::private_file;
-use felix_wire::control::{Audience, DevTokenRequest};
 
 use super::TENANT;
 use super::folder::Folder;

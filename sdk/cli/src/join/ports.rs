@@ -4,8 +4,8 @@ use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs, UdpSocket};
 use std::time::Duration;
 
+use felix_control::{MachineCheck, MachineRequest, VERSION_PROBE_BYTES, version_probe};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
-use felix_wire::control::{MachineCheck, MachineRequest, VERSION_PROBE_BYTES, version_probe};
 
 use crate::machine::Machine;
 

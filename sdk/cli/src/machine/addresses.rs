@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
-use felix_wire::input::{host_port, read_text};
+use felix_wire::text::{host_port, read_text};
 use serde_json::json;
 
 use super::Host;

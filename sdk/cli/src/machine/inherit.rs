@@ -5,10 +5,10 @@
 use std::net::IpAddr;
 use std::path::Path;
 
+use felix_control::{DEFAULT_STORE, Drive, MachineCheck, MachineLayout};
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
-use felix_wire::control::{DEFAULT_STORE, Drive, MachineCheck, MachineLayout};
-use felix_wire::input::{mount_point, shell_quote};
+use felix_wire::text::{mount_point, shell_quote};
 use serde_json::json;
 
 use super::{DEFAULT_NAME, Machine};

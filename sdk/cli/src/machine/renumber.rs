@@ -11,13 +11,13 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_control::{Invite, InviteRequest, JoinToken, MemberRemoval, MemberView};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
 use felix_sdk_tools::saved::Saved;
 use felix_sdk_tools::settings::{Settings, TargetArgs};
-use felix_wire::control::{Invite, InviteRequest, JoinToken, MemberRemoval, MemberView};
-use felix_wire::input::{host_port, read_text};
+use felix_wire::text::{host_port, read_text};
 use serde_json::json;
 use ureq::http::Method;
 

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use felix_sdk_tools::failure::{Failure, Outcome};
-use felix_wire::input::{read_text, shell_quote};
+use felix_wire::text::{read_text, shell_quote};
 
 use super::{Machine, PACKAGE_CONFIG_DIR};
 use crate::dev::{find_program, forget_settings};

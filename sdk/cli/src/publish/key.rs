@@ -6,7 +6,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use felix_sdk_client::internal::check_id;
-use felix_wire::input::excerpt;
+use felix_wire::text::excerpt;
 use serde::de::{IgnoredAny, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;

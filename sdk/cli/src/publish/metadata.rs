@@ -4,11 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use clap::Args;
+use felix_process::input;
 use felix_sdk_client::Record;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::moment;
 use felix_wire::client::directive::ID_HEADER;
-use felix_wire::input;
 
 use super::key::json_id;
 use super::layout::{Column, column};

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use felix_sdk_client::limits::{BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_wire::client::RECORD_PREFIX_LEN;
-use felix_wire::input::decoded;
+use felix_wire::text::decoded;
 use tokio::sync::mpsc;
 
 use super::framing::{Framer, Framing, FramingError};

@@ -6,8 +6,8 @@ use std::io::{self, Read};
 use bytes::{Bytes, BytesMut};
 use csv::{ByteRecord, ReaderBuilder};
 use felix_sdk_client::internal::check_id;
-use felix_wire::input::excerpt;
 use felix_wire::limits::RECORD_LEN_MAX;
+use felix_wire::text::excerpt;
 
 use super::key::{non_empty, too_few_columns};
 use super::layout::{Column, Separator};

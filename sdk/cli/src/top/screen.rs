@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use felix_sdk_tools::failure::Outcome;
 use felix_sdk_tools::interrupt::Interrupt;
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Style, Stylize};

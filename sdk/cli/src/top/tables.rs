@@ -2,11 +2,9 @@
 //! Invariants: an unknown metric is a dash, never zero. Columns are in order of importance, because a narrow terminal
 //! drops the last ones. Cells are not escaped yet.
 
+use felix_control::storage::VolumeView;
+use felix_control::{BrokerLoad, CoreLoad, Finding, GroupLoad, ResourceKind, ShardLoad, StreamLoad, Traffic};
 use felix_sdk_tools::output::{scaled, show_age, show_bytes as bytes, show_roughly};
-use felix_wire::control::{
-    BrokerLoad, CoreLoad, Finding, GroupLoad, ResourceKind, ShardLoad, StreamLoad, Traffic,
-};
-use felix_wire::storage::VolumeView;
 
 use super::Snapshot;
 

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use felix_wire::control::{self as wire, Cleanup, CleanupPolicy, Compression, Retention, StreamPatch};
+use felix_control::{self as wire, Cleanup, CleanupPolicy, Retention, StreamPatch};
+use felix_wire::compression::Compression;
 use serde::de::IgnoredAny;
 use serde_json::json;
 use tokio::time::{Instant, sleep};

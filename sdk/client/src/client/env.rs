@@ -185,7 +185,7 @@ fn saved_path(variable: Variables<'_>, server: &str) -> Result<Option<PathBuf>, 
 
 fn read_saved(path: &Path) -> Result<Value, Error> {
     let shown = path.display();
-    let text = felix_wire::input::read_text(path)
+    let text = felix_wire::text::read_text(path)
         .map_err(|error| Error::config(format!("{shown}: {error}; is `felix dev` running?")))?;
     serde_json::from_str(&text).map_err(|error| {
         Error::config(format!("{shown} is not a context or a ready file of `felix dev`: {error}"))
@@ -194,7 +194,7 @@ fn read_saved(path: &Path) -> Result<Value, Error> {
 
 /// The name that `felix context use` selected.
 pub fn current_context(variable: Variables<'_>) -> String {
-    let selected = current_context_path(variable).and_then(|path| felix_wire::input::read_token(path).ok());
+    let selected = current_context_path(variable).and_then(|path| felix_wire::text::read_token(path).ok());
     selected.unwrap_or_else(|| DEFAULT_CONTEXT.to_owned())
 }
 

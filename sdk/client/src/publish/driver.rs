@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use felix_wire::client::bundle::BundleWindow;
 use felix_wire::compression::Codec;
-use felix_wire::control::Compression;
+use felix_wire::compression::Compression;
 use felix_wire::id::ProducerId;
 use felix_wire::routing::key_for;
 use tokio::sync::oneshot;

@@ -18,7 +18,7 @@ pub struct CertificateFiles {
 impl CertificateFiles {
     pub fn load(&self) -> Result<CertifiedKey, String> {
         let invalid = |path: &Path, why: String| format!("{}: {why}", path.display());
-        let read = |path| felix_wire::input::read_pem(path).map_err(|error| invalid(path, error.to_string()));
+        let read = |path| felix_wire::text::read_pem(path).map_err(|error| invalid(path, error.to_string()));
         let chain = CertificateDer::pem_slice_iter(&read(&self.chain)?).flatten().collect();
         let key = PrivateKeyDer::from_pem_slice(&read(&self.key)?)
             .map_err(|_| invalid(&self.key, "it has no private key".to_owned()))?;

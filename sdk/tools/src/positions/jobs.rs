@@ -4,9 +4,9 @@
 
 use std::ops::Range;
 
+use felix_control::BackupGroup;
 use felix_sdk_client::{Group, GroupInfo};
 use felix_wire::client::group::progress::{ENTRIES_MAX, Progress, ProgressRequest};
-use felix_wire::control::BackupGroup;
 use felix_wire::id::Offset;
 
 use crate::failure::Outcome;

@@ -1,6 +1,6 @@
 //! Binds a token to the client certificate of its connection, so that a stolen token is useless without that key.
 
-use felix_wire::control::{PRINCIPAL_URI, TENANT_URI, percent_encode};
+use felix_control::{PRINCIPAL_URI, TENANT_URI, percent_encode};
 use rustls_pki_types::CertificateDer;
 use x509_parser::extensions::GeneralName;
 

@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
+use felix_control::{Action, Object};
 use felix_wire::client::filter::Filter;
-use felix_wire::control::{Action, Object};
 
 use super::{Forbidden, Granted, Principal};
 

@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use felix_control::ShardRef;
+use felix_control::storage::VolumeSample;
 use felix_logstore::engine::Reservations;
 use felix_logstore::id::{Run, ShardKey};
 use felix_logstore::log::LogState;
 use felix_logstore::transfer::TransferError;
 use felix_replica::LOGS;
-use felix_wire::control::ShardRef;
 use felix_wire::id::{CoreId, Incarnation, ShardIndex};
-use felix_wire::storage::VolumeSample;
 
 use super::spread::Spread;
 use crate::admin_messages::{

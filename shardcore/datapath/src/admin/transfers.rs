@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_control::ShardRef;
+use felix_control::storage::MoveProgress;
 use felix_logstore::id::ShardKey;
 use felix_logstore::transfer::{Progress, TransferError};
 use felix_runtime::Tick;
-use felix_wire::control::ShardRef;
 use felix_wire::id::CoreId;
-use felix_wire::storage::MoveProgress;
 
 use super::logs::{CarriesOrders, LocalShard, LogRegistry};
 use super::moves::CoreMoves;

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{Allowance, Usage};
 use felix_runtime::clock::Tick;
-use felix_wire::control::{Allowance, Usage};
 
 use crate::budgets::shares::{Capacity, Holdings};
 

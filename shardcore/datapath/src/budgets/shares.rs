@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use felix_wire::control::{Pool, PoolUse};
+use felix_control::{Pool, PoolUse};
 
 /// A tenant must leave free one part in this many of what it holds. Alone, it thus gets eight ninths of a pool.
 pub const HELD_PER_FREE: u64 = 8;

@@ -2,8 +2,8 @@
 
 use std::ops::RangeInclusive;
 
-use felix_wire::kafka::messages::ApiKey;
-use felix_wire::kafka::{APIS, ResponseError};
+use felix_kafka::messages::ApiKey;
+use felix_kafka::{APIS, ResponseError};
 
 use super::counters::Counter;
 

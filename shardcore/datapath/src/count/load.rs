@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use std::collections::BTreeMap;
 
+use felix_control::storage::VolumeSample;
+use felix_control::{CoreLoad, ShardSample, Traffic};
 use felix_logstore::engine::{Histogram, ScrubMark};
 use felix_logstore::id::ShardKey;
 use felix_wire::client::Records;
-use felix_wire::control::{CoreLoad, ShardSample, Traffic};
-use felix_wire::storage::VolumeSample;
 
 use crate::id::ShardId;
 

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
+use felix_control::{Pool, PoolUse};
 use felix_logstore::id::ShardKey;
-use felix_wire::control::{Pool, PoolUse};
 
 use super::{Host, HostMap, Machine, Shared};
 use crate::admin_messages::StreamRoute;

@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use felix_wire::control::{Boundary, ShardRef};
+use felix_control::{Boundary, ShardRef};
 
 use super::{Host, HostMap, Machine, Shared};
 use crate::admin_messages::FromCore;

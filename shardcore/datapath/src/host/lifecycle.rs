@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
+use felix_control::Traffic;
 use felix_logstore::id::ShardKey;
-use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, Offset, ShardIndex};
 
 use super::memory::CACHE_BYTES_MIN;

@@ -3,15 +3,15 @@
 
 use std::time::Duration;
 
-use felix_logstore::engine::Histogram;
-use felix_logstore::log::Log;
-use felix_runtime::clock::Tick;
-use felix_wire::control::{
+use felix_control::storage::{ShardFault, StorageFault, VolumeSample};
+use felix_control::{
     CoreLoad, LOAD_GROUPS_MAX, Readiness, ShardCondition, ShardRef, ShardSample, StalledGroup, StreamShard,
     Traffic,
 };
+use felix_logstore::engine::Histogram;
+use felix_logstore::log::Log;
+use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
-use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
 use super::{Host, Hosts, Machine, memory};
 use crate::admin::logs::VOLUME_MISSING;

@@ -24,9 +24,9 @@ mod views;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
+use felix_control::Traffic;
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
-use felix_wire::control::Traffic;
 use felix_wire::id::{Generation, ShardIndex};
 
 use crate::admin_messages::{FromCore, StreamRoute};

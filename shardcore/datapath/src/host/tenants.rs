@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{KAFKA_NAMESPACE, Pool, PoolUse};
 use felix_logstore::engine::{Engine, SpaceLimit};
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
-use felix_wire::control::{KAFKA_NAMESPACE, Pool, PoolUse};
 
 use super::{Host, HostMap, Machine};
 use crate::admin_messages::LogUse;

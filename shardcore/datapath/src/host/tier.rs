@@ -7,6 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_control::Retention;
 use felix_logstore::engine::Snapshot;
 use felix_logstore::holes::Holes;
 use felix_logstore::log::Log;
@@ -15,7 +16,6 @@ use felix_logstore::record::Batch;
 use felix_replica::Replica;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::{DiskPath, VolumeId};
-use felix_wire::control::Retention;
 use felix_wire::id::Offset;
 
 use super::{Host, Machine, Shared};

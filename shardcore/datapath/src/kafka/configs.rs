@@ -2,16 +2,17 @@
 //! Invariants: a config is refused if it is unknown, or promises something that Felix does not do; a description has the
 //! values in effect, written as they were set if that is true.
 
-use felix_wire::control::{
+use felix_control::{
     Cleanup, CleanupPolicy, ConfigChanges, KAFKA_COMPRESSION_TYPE, KAFKA_REMOTE_COPY_DISABLE,
     KAFKA_REMOTE_STORAGE, Retention, Stream, TopicLimit,
 };
-use felix_wire::input::excerpt;
-use felix_wire::kafka::messages::describe_configs_response::{
+use felix_kafka::ResponseError;
+use felix_kafka::messages::describe_configs_response::{
     DescribeConfigsResourceResult, DescribeConfigsResult, DescribeConfigsSynonym,
 };
-use felix_wire::kafka::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
-use felix_wire::kafka::{BATCH_BYTES_MAX, Codec, ResponseError};
+use felix_kafka::messages::{DescribeConfigsRequest, DescribeConfigsResponse};
+use felix_wire::kafka::{BATCH_BYTES_MAX, Codec};
+use felix_wire::text::excerpt;
 
 use super::login::Client;
 use super::request::Step;

@@ -8,10 +8,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
+use felix_kafka::messages::{ApiKey, SaslAuthenticateRequest};
+use felix_kafka::{Decoded, Header, LargeProduce, Piece, Request, RequestError, ResponseError};
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::{Flow, Streams, TcpKey};
-use felix_wire::kafka::messages::{ApiKey, SaslAuthenticateRequest};
-use felix_wire::kafka::{self, Decoded, Header, LargeProduce, Piece, Request, RequestError, ResponseError};
 
 use super::calls::Budget;
 use super::login::Login;
@@ -31,7 +31,7 @@ pub(super) const PRODUCE_BYTES_MAX: usize = 100 << 20;
 const FRAME_BYTES_BEFORE_LOGIN_MAX: usize = 64 << 10;
 /// Input that needs no budget, so that heartbeats pass when memory is short.
 const FREE_INPUT_BYTES: usize = 16 << 10;
-const _: () = assert!(FREE_INPUT_BYTES >= kafka::FIELDS_BYTES_MAX);
+const _: () = assert!(FREE_INPUT_BYTES >= felix_kafka::FIELDS_BYTES_MAX);
 /// Input that is read while memory is plentiful, so that pipelined requests share a turn and a disk write.
 const READ_AHEAD_BYTES: usize = 128 << 10;
 /// A partial request of this size or more is still arriving in whole segments, which no client holds back.
@@ -464,7 +464,7 @@ impl Connection {
                 Request::SaslAuthenticate(SaslAuthenticateRequest::default().with_auth_bytes(frame));
             return Ok(pending(header(ApiKey::SaslAuthenticate, 0), Framing::Bare, start(request)));
         }
-        match kafka::decode(frame) {
+        match felix_kafka::decode(frame) {
             Ok(Decoded { header, request, elements }) => Ok(Pending {
                 bytes: len + elements * ELEMENT_BYTES,
                 ..pending(header, Framing::Whole, start(request))
@@ -473,7 +473,7 @@ impl Connection {
             Err(RequestError::Unsupported { api_key, correlation_id, .. })
                 if api_key == ApiKey::ApiVersions as i16 =>
             {
-                let step = Step::respond(kafka::api_versions(Some(ResponseError::UnsupportedVersion)));
+                let step = Step::respond(felix_kafka::api_versions(Some(ResponseError::UnsupportedVersion)));
                 Ok(pending(header(ApiKey::ApiVersions, correlation_id), Framing::Whole, step))
             }
             Err(error) => Err(Close::Invalid(error)),

@@ -2,9 +2,9 @@
 //! Invariants: a write whose outcome is unknown gets a retriable error that does not claim that nothing was written; a
 //! passing failure leaves the broker as a code that clients retry for that API.
 
+use felix_kafka::{Response, ResponseError};
 use felix_wire::client::RefusalReason;
 use felix_wire::error_code::{ErrorCode, RetryClass};
-use felix_wire::kafka::{Response, ResponseError};
 
 use super::Outcome;
 use crate::route::RouteError;
@@ -187,7 +187,7 @@ pub(super) fn first(response: &Response) -> i16 {
 mod tests {
     use std::collections::BTreeSet;
 
-    use felix_wire::kafka::messages::*;
+    use felix_kafka::messages::*;
 
     use super::*;
 

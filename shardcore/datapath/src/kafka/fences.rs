@@ -8,9 +8,10 @@
 use std::hash::BuildHasher;
 use std::time::Duration;
 
+use felix_kafka::ResponseError;
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::TcpKey;
-use felix_wire::kafka::{BatchError, ResponseError};
+use felix_wire::kafka::BatchError;
 
 use super::Current;
 use crate::projection::hash::{HashState, Map};

@@ -8,13 +8,14 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_control::Action as Right;
+use felix_kafka::ResponseError;
+use felix_kafka::messages::fetch_response::{FetchableTopicResponse, PartitionData};
+use felix_kafka::messages::{FetchRequest, FetchResponse};
 use felix_runtime::clock::Tick;
 use felix_wire::client::Entry;
-use felix_wire::control::Action as Right;
 use felix_wire::id::Offset;
-use felix_wire::kafka::messages::fetch_response::{FetchableTopicResponse, PartitionData};
-use felix_wire::kafka::messages::{FetchRequest, FetchResponse};
-use felix_wire::kafka::{BatchWriter, Codec, KeptBatch, ResponseError};
+use felix_wire::kafka::{BatchWriter, Codec, KeptBatch};
 
 use super::calls::Caller;
 use super::configs::Compression;

@@ -6,13 +6,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_runtime::clock::Tick;
-use felix_wire::control::{Action as Right, Claims, NameKind, check_name};
-use felix_wire::id::ShardIndex;
-use felix_wire::kafka::messages::{
+use felix_control::{Action as Right, Claims, NameKind, check_name};
+use felix_kafka::messages::{
     SaslAuthenticateRequest, SaslAuthenticateResponse, SaslHandshakeRequest, SaslHandshakeResponse,
 };
-use felix_wire::kafka::{Request, Response, ResponseError};
+use felix_kafka::{Request, Response, ResponseError};
+use felix_runtime::clock::Tick;
+use felix_wire::id::ShardIndex;
 use felix_wire::unverified::unverified_claims;
 use rustls_pki_types::CertificateDer;
 

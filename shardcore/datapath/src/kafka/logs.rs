@@ -3,20 +3,20 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use felix_wire::client::TrimState;
-use felix_wire::control::{Action as Right, CleanupPolicy};
-use felix_wire::id::Offset;
-use felix_wire::kafka::ResponseError;
-use felix_wire::kafka::messages::delete_records_response::{
+use felix_control::{Action as Right, CleanupPolicy};
+use felix_kafka::ResponseError;
+use felix_kafka::messages::delete_records_response::{
     DeleteRecordsPartitionResult, DeleteRecordsTopicResult,
 };
-use felix_wire::kafka::messages::describe_log_dirs_request::DescribableLogDirTopic;
-use felix_wire::kafka::messages::describe_log_dirs_response::{
+use felix_kafka::messages::describe_log_dirs_request::DescribableLogDirTopic;
+use felix_kafka::messages::describe_log_dirs_response::{
     DescribeLogDirsPartition, DescribeLogDirsResult, DescribeLogDirsTopic,
 };
-use felix_wire::kafka::messages::{
+use felix_kafka::messages::{
     DeleteRecordsRequest, DeleteRecordsResponse, DescribeLogDirsRequest, DescribeLogDirsResponse,
 };
+use felix_wire::client::TrimState;
+use felix_wire::id::Offset;
 
 use super::login::{Client, partition};
 use super::request::{Step, Work};

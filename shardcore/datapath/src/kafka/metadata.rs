@@ -4,17 +4,17 @@
 use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-use felix_wire::control::{Action as Right, kafka_broker_id};
-use felix_wire::id::{NodeId, ShardIndex};
-use felix_wire::kafka::messages::describe_cluster_response::DescribeClusterBroker;
-use felix_wire::kafka::messages::metadata_request::MetadataRequestTopic;
-use felix_wire::kafka::messages::metadata_response::{
+use felix_control::{Action as Right, kafka_broker_id};
+use felix_kafka::messages::describe_cluster_response::DescribeClusterBroker;
+use felix_kafka::messages::metadata_request::MetadataRequestTopic;
+use felix_kafka::messages::metadata_response::{
     MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic,
 };
-use felix_wire::kafka::messages::{
+use felix_kafka::messages::{
     BrokerId, DescribeClusterRequest, DescribeClusterResponse, MetadataRequest, MetadataResponse, TopicName,
 };
-use felix_wire::kafka::{ResponseError, StrBytes, Uuid};
+use felix_kafka::{ResponseError, StrBytes, Uuid};
+use felix_wire::id::{NodeId, ShardIndex};
 
 use super::login::Client;
 use super::request::Step;

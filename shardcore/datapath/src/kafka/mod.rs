@@ -31,12 +31,12 @@ mod traced;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::TopicChanged;
+use felix_kafka::{Response, ResponseError, StrBytes};
 use felix_runtime::clock::Tick;
 use felix_runtime::tcp::TcpKey;
 use felix_wire::client::Records;
-use felix_wire::control::TopicChanged;
 use felix_wire::id::{CoreId, ProducerId, Sequence};
-use felix_wire::kafka::{Response, ResponseError, StrBytes};
 
 use crate::access::{Access, Granted};
 use crate::admin_messages::{FromCore, Keys, TopicError};

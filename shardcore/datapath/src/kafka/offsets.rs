@@ -5,12 +5,10 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use felix_kafka::ResponseError;
+use felix_kafka::messages::list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse};
+use felix_kafka::messages::{ListOffsetsRequest, ListOffsetsResponse};
 use felix_wire::id::Offset;
-use felix_wire::kafka::ResponseError;
-use felix_wire::kafka::messages::list_offsets_response::{
-    ListOffsetsPartitionResponse, ListOffsetsTopicResponse,
-};
-use felix_wire::kafka::messages::{ListOffsetsRequest, ListOffsetsResponse};
 
 use super::login::{Client, partition};
 use super::request::{Step, Work};

@@ -8,16 +8,17 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_logstore::record::fits_batch;
-use felix_wire::client::Records;
-use felix_wire::control::Action as Right;
-use felix_wire::error_code::ErrorCode;
-use felix_wire::id::ProducerId;
-use felix_wire::kafka::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
-use felix_wire::kafka::messages::{
+use felix_control::Action as Right;
+use felix_kafka::messages::produce_response::{PartitionProduceResponse, TopicProduceResponse};
+use felix_kafka::messages::{
     InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, TopicName,
 };
-use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, Response, ResponseError, StrBytes};
+use felix_kafka::{Response, ResponseError, StrBytes};
+use felix_logstore::record::fits_batch;
+use felix_wire::client::Records;
+use felix_wire::error_code::ErrorCode;
+use felix_wire::id::ProducerId;
+use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader};
 use felix_wire::limits::PUBLISHER_LEN_MAX;
 
 use super::configs::Compression;

@@ -2,7 +2,7 @@
 //! Invariants: an `acks=all` write is accepted only if its ack will need `min.insync.replicas` replicas, unless
 //! `kafka_allow_fewer_replicas` is on; no topic is created with two replicas, of which Kafka could lose one and Felix none.
 
-use felix_wire::kafka::ResponseError;
+use felix_kafka::ResponseError;
 
 use super::configs;
 use super::topics::Failure;

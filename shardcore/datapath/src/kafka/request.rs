@@ -1,8 +1,8 @@
 //! Starts each kind of request, and the states that a request passes through. Scope: functions.
 //! Invariants: only ApiVersions and SASL are served before login.
 
-use felix_wire::kafka::messages::{ConsumerGroupHeartbeatResponse, DescribeAclsResponse};
-use felix_wire::kafka::{self, Header, Request, Response, ResponseError};
+use felix_kafka::messages::{ConsumerGroupHeartbeatResponse, DescribeAclsResponse};
+use felix_kafka::{Header, Request, Response, ResponseError};
 
 use super::login::Login;
 use super::{Cx, Outcome, configs, fetch, groups, logs, metadata, offsets, produce, topics};
@@ -73,7 +73,7 @@ pub(super) fn start(request: Request, header: &Header, login: &mut Login, cx: &m
         Request::ApiVersions(request) => {
             login.has_every_codec =
                 WITH_EVERY_CODEC.iter().any(|name| request.client_software_name.starts_with(name));
-            return Step::respond(kafka::api_versions(None));
+            return Step::respond(felix_kafka::api_versions(None));
         }
         Request::SaslHandshake(request) => return login.handshake(&request, version),
         Request::SaslAuthenticate(request) => return login.authenticate(request, cx),

@@ -5,9 +5,9 @@
 
 use std::ops::RangeInclusive;
 
+use felix_kafka::messages::produce_response::BatchIndexAndErrorMessage;
+use felix_kafka::{ResponseError, StrBytes};
 use felix_wire::client::{Entry, Records};
-use felix_wire::kafka::messages::produce_response::BatchIndexAndErrorMessage;
-use felix_wire::kafka::{ResponseError, StrBytes};
 
 use super::topics::Failure;
 use super::{configs, text};

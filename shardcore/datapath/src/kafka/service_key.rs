@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::KeyLogin;
 use felix_runtime::clock::Tick;
-use felix_wire::control::KeyLogin;
 
 use super::{Action, Cx};
 use crate::access::{Principal, TokenClock, Verdict};

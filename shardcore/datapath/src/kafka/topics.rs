@@ -5,24 +5,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{
+use felix_control::{
     Action as Right, ConfigChanges, NameKind, Retention, TopicChange, TopicChanged, TopicRequest, check_name,
 };
-use felix_wire::kafka::messages::create_partitions_request::CreatePartitionsTopic;
-use felix_wire::kafka::messages::create_partitions_response::CreatePartitionsTopicResult;
-use felix_wire::kafka::messages::create_topics_request::CreatableTopic;
-use felix_wire::kafka::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
-use felix_wire::kafka::messages::delete_topics_request::DeleteTopicState;
-use felix_wire::kafka::messages::delete_topics_response::DeletableTopicResult;
-use felix_wire::kafka::messages::incremental_alter_configs_request::AlterConfigsResource;
-use felix_wire::kafka::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
-use felix_wire::kafka::messages::{
+use felix_kafka::messages::create_partitions_request::CreatePartitionsTopic;
+use felix_kafka::messages::create_partitions_response::CreatePartitionsTopicResult;
+use felix_kafka::messages::create_topics_request::CreatableTopic;
+use felix_kafka::messages::create_topics_response::{CreatableTopicConfigs, CreatableTopicResult};
+use felix_kafka::messages::delete_topics_request::DeleteTopicState;
+use felix_kafka::messages::delete_topics_response::DeletableTopicResult;
+use felix_kafka::messages::incremental_alter_configs_request::AlterConfigsResource;
+use felix_kafka::messages::incremental_alter_configs_response::AlterConfigsResourceResponse;
+use felix_kafka::messages::{
     AlterConfigsRequest, AlterConfigsResponse, CreatePartitionsRequest, CreatePartitionsResponse,
     CreateTopicsRequest, CreateTopicsResponse, DeleteTopicsRequest, DeleteTopicsResponse,
     IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse, TopicName, alter_configs_request,
     alter_configs_response,
 };
-use felix_wire::kafka::{Response, ResponseError, StrBytes, Uuid};
+use felix_kafka::{Response, ResponseError, StrBytes, Uuid};
 
 use super::configs::{self, TOPIC, Wanted};
 use super::login::Client;

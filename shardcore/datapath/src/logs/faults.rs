@@ -6,12 +6,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use felix_control::storage::{ShardFault, StorageFault, VolumeSample};
 use felix_logstore::engine::{Engine, ReadError};
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
 use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
-use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
 
 use super::{LogAt, Logs, NotWritten, PageLoss, REPAIR_HINT};
 use crate::count::counters::{CoreCounters, Counter};

@@ -4,10 +4,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_control::storage::ScrubProgress;
 use felix_logstore::engine::ScrubMark;
 use felix_logstore::id::ShardKey;
 use felix_runtime::clock::Tick;
-use felix_wire::storage::ScrubProgress;
 
 use super::job::{Commons, Job, JobCx};
 use super::scrub::Scrub;

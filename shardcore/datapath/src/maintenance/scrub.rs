@@ -13,13 +13,13 @@ mod scan;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use felix_control::storage::ScrubProgress;
 use felix_logstore::engine::{ScrubMark, Verified};
 use felix_logstore::id::ShardKey;
 use felix_logstore::log::Log;
 use felix_logstore::record::Batch;
 use felix_runtime::clock::Tick;
 use felix_wire::id::Offset;
-use felix_wire::storage::ScrubProgress;
 
 use super::job::{Job, JobCx};
 use super::pace::time_for;

@@ -9,8 +9,8 @@
 
 use std::time::Duration;
 
+use felix_control::{CopyOrders, CopySample};
 use felix_runtime::clock::Tick;
-use felix_wire::control::{CopyOrders, CopySample};
 
 use super::Replicas;
 use crate::count::counters::Counter;
@@ -126,7 +126,7 @@ impl Replicas {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::ClientWork;
+    use felix_control::ClientWork;
 
     use super::*;
 

@@ -5,10 +5,10 @@
 
 use std::sync::Arc;
 
+use felix_control::{RandomId, Salvage, Traffic};
 use felix_logstore::record::Batch;
 use felix_replica::{DiskOp, Halt, LOGS, Message, Replica};
 use felix_runtime::clock::Tick;
-use felix_wire::control::{RandomId, Salvage, Traffic};
 use felix_wire::id::{Generation, NodeId, Offset};
 
 use super::standbys::Unloaded;

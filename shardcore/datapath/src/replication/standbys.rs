@@ -5,9 +5,9 @@
 
 use std::time::Duration;
 
+use felix_control::Readiness;
 use felix_replica::LOGS;
 use felix_runtime::clock::Tick;
-use felix_wire::control::Readiness;
 
 use super::Replicas;
 use super::replica::LocalReplica;

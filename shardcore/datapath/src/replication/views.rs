@@ -1,9 +1,9 @@
 //! What the jobs and budgets of a core learn from its replicas, and what the jobs report. Scope: part of [`Replicas`].
 //! Invariants: a view reads the protocol itself, and only a replica that runs has one.
 
+use felix_control::{Readiness, Traffic};
 use felix_logstore::id::ShardKey;
 use felix_replica::LOGS;
-use felix_wire::control::{Readiness, Traffic};
 use felix_wire::id::Offset;
 
 use super::{LocalReplica, ReplicaLog, Replicas};

@@ -6,11 +6,11 @@
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use felix_control::Action as Right;
 use felix_runtime::planted::{self, Defect};
 use felix_runtime::quic::StreamId;
 use felix_wire::client::bundle::{self, ACK_LEN, Batch, BatchHead, Batches, BundleHead, BundleWindow};
 use felix_wire::client::{RECORD_PREFIX_LEN, Records};
-use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::frame::DecodeError;
 use felix_wire::id::{Offset, RequestId};

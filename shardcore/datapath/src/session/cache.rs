@@ -7,11 +7,11 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::{Buf, Bytes, BytesMut};
+use felix_control::Action as Right;
 use felix_wire::client::{
     CacheCondition, CacheConditionResult, CacheOk, CacheShards, CacheShardsView, CacheValue, CounterValue,
     Form, KeyHeads, KeyRequest, KeyWhat, Message, PublishRefused, WriteTag, encode_cache_ok, encode_value,
 };
-use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{HEADER_LEN, whole_frame};

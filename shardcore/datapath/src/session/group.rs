@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::BytesMut;
+use felix_control::Action as Right;
 use felix_wire::client::group::claims::{self, ClaimsRequest};
 use felix_wire::client::group::details::{self, Backoff, DetailsRequest};
 use felix_wire::client::group::jobs::cut_reason;
@@ -17,7 +18,6 @@ use felix_wire::client::{
     GroupOffset, GroupPosition, GroupRecord, GroupRecords, GroupView, Message, PageRecord, StartPosition,
     encode_page,
 };
-use felix_wire::control::Action as Right;
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::features::Features;
 use felix_wire::id::{ClaimToken, Incarnation, LeaseId, RequestId, ShardIndex};

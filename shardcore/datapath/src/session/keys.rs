@@ -3,8 +3,8 @@
 //! Not here: which keys there are (`shard::cache::list`), where a request goes (`turn::pending`).
 
 use bytes::Bytes;
+use felix_control::Action as Right;
 use felix_wire::client::{KeyList, KeyListPage, KeyPlace, KeyView, Message};
-use felix_wire::control::Action as Right;
 use felix_wire::id::RequestId;
 
 use super::cache::ReplyFormat;

@@ -7,8 +7,8 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::Action as Right;
 use felix_wire::client::{GroupLeases, GroupMemberList, LeaseView, MemberView, Message};
-use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::id::{RequestId, ShardIndex};
 

@@ -5,12 +5,12 @@
 //! Not here: what a request does (`shard::records`), where it goes (`turn::pending`).
 
 use bytes::{Bytes, BytesMut};
+use felix_control::Action as Right;
 use felix_wire::client::{
     Change, Commit, CommitOk, CursorErrorReason, Form, GroupRecord, GroupRecords, Message, OffsetValue,
     PublishIf, PublishOk, PublishRefused, RefusalReason, ShardInspectInfo, ShardStatsInfo, StateValue,
     StreamRecord, StreamRecords, StreamTrimmed, SubscribeCursorError,
 };
-use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::id::{Offset, RequestId};

@@ -4,9 +4,9 @@
 use std::borrow::Cow;
 
 use bytes::Bytes;
+use felix_control::Retention;
 use felix_wire::client::directive::{HEADER_PREFIX, INVALID_ID, is_valid_id};
 use felix_wire::client::{Entry, Records, RecordsBuilder};
-use felix_wire::control::Retention;
 use felix_wire::features::Features;
 use felix_wire::limits::{FRAME_PAYLOAD_MAX, JSON_RECORD_LEN_MAX, PUBLISHER_LEN_MAX, RECORD_LEN_MAX};
 

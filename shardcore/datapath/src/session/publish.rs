@@ -7,13 +7,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
+use felix_control::{Action as Right, STREAM_NAME_BYTES_MAX};
 use felix_runtime::Tick;
 use felix_runtime::quic::{Dir, StreamId};
 use felix_wire::client::{
     AckRequest, BinaryPublish, Form, PublishAgain, PublishDecodeError, PublishWidth, RECORD_PREFIX_LEN,
     RecordRun, Records, encode_names,
 };
-use felix_wire::control::{Action as Right, STREAM_NAME_BYTES_MAX};
 use felix_wire::error_code::RetryClass;
 use felix_wire::features::Features;
 use felix_wire::frame::{HEADER_LEN, whole_frame};

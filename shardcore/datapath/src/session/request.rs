@@ -4,13 +4,13 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use felix_control::Action as Right;
 use felix_runtime::quic::StreamId;
 use felix_wire::client::filter::Filter;
 use felix_wire::client::topology::WATCH_LEADERS;
 use felix_wire::client::{
     AckRequest, Message, ProducerInitOk, Records, StartPosition, Subscribe, Unsupported,
 };
-use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::id::ShardIndex;

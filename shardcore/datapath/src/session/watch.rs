@@ -2,8 +2,8 @@
 //! Invariants: a watch is accepted only if its caller may read every key that it could ever report.
 //! Not here: the watch itself (`shard::cache::watch`), its event stream (`turn::readers`).
 
+use felix_control::Action as Right;
 use felix_wire::client::CacheWatch;
-use felix_wire::control::Action as Right;
 use felix_wire::features::Features;
 use felix_wire::id::ShardIndex;
 

@@ -30,11 +30,11 @@ use std::collections::VecDeque;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
+use felix_control::Traffic;
 use felix_logstore::log::Log;
 use felix_runtime::clock::Tick;
 use felix_runtime::planted::{self, Defect};
 use felix_wire::client::Records;
-use felix_wire::control::Traffic;
 use felix_wire::id::{CoreId, Generation, Offset};
 use smallvec::SmallVec;
 

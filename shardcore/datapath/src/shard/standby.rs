@@ -9,12 +9,12 @@
 
 use std::collections::VecDeque;
 
+use felix_control::Readiness;
 use felix_logstore::engine::Snapshot;
 use felix_logstore::log::Log;
 use felix_logstore::record::{Batch, BatchKind};
 use felix_logstore::sidecar::Kind;
 use felix_runtime::clock::Tick;
-use felix_wire::control::Readiness;
 use felix_wire::id::Offset;
 
 use super::instance::Instance;

@@ -35,7 +35,7 @@ use crate::session::refusal::Refusal;
 use crate::session::replies::ReplyTo;
 use crate::shard::cache::watch::WatchRequest;
 use decompressed::Decompressed;
-use felix_wire::control::{Pool, PoolUse};
+use felix_control::{Pool, PoolUse};
 use std::sync::Arc;
 use subscriptions::{FeedKey, Returned, Sub};
 use watches::Watch;

@@ -1,6 +1,6 @@
+use felix_control::StallCause;
 use felix_runtime::sim::SimRng;
 use felix_wire::client::group::details::Backoff;
-use felix_wire::control::StallCause;
 
 use super::*;
 use crate::cache::compact::LogShape;

@@ -10,13 +10,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use clap::Parser;
+use felix_control::{Assignment, BrokerReport, ClusterHealth, Definition, LoadReport, Node};
 use felix_ctrl::health::{self, Facts};
 use felix_ctrl::placement::load::Loads;
 use felix_ctrl::placement::supervisor::Supervisor;
 use felix_runtime::planted::{Defect, plant};
 use felix_simulator as sim;
 use felix_simulator::mixed::{self, Feature};
-use felix_wire::control::{Assignment, BrokerReport, ClusterHealth, Definition, LoadReport, Node};
 
 /// The health checks that have found a problem.
 static UNHEALTHY: AtomicU64 = AtomicU64::new(0);

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use felix_control::Boundary;
 use felix_replica::Halt;
 use felix_runtime::clock::Tick;
 use felix_runtime::sim::DiskImage;
-use felix_wire::control::Boundary;
 
 use super::cores::Delayed;
 use super::{Broker, Machine};

@@ -9,15 +9,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, UNIX_EPOCH};
 
-use felix_wire::control::{
+use felix_control::{
     Allowance, AuthSnapshot, BrokerReport, CLUSTER_HEADER, Cache, Enrollment, ErrorBody, Heartbeat,
     HeartbeatAnswer, Instance, IssuedToken, JoinRequest, Jwks, KafkaGroupsRequest, KeyLogin, LoadAck,
     LoadReport, NodePage, OrphanOrders, OrphanReport, PerCore, RegisterAnswer, Registration, Rejection,
     ReportAck, RoutesReport, Snapshot, StoreTaskResult, SyncStatus, TierOrders, TierReport, TopicChanged,
     TopicRequest, Usage, percent_encode,
 };
+use felix_process::trace::{self, Span};
 use felix_wire::routing::PartitionerClaim;
-use felix_wire::trace::{self, Span};
 use reqwest::{Client, Response, StatusCode};
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};

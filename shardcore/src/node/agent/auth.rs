@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{Allowance, AuthSnapshot, PerCore, Usage};
 use felix_runtime::Tick;
-use felix_wire::control::{Allowance, AuthSnapshot, PerCore, Usage};
 use felix_wire::id::CoreId;
 
 use super::backoff::Backoff;

@@ -9,13 +9,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_datapath::cluster::Broker;
-use felix_datapath::id::Resource;
-use felix_runtime::Tick;
-use felix_wire::control::{
+use felix_control::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, Changes, Definition, Namespace, Node,
     NodePage, NodeView, RegionBridges, ResourceKind, Revision, Snapshot, Stream, StreamKey, Tenant,
 };
+use felix_datapath::cluster::Broker;
+use felix_datapath::id::Resource;
+use felix_runtime::Tick;
 use felix_wire::id::NodeId;
 
 use super::backoff::Backoff;
@@ -532,7 +532,7 @@ fn broker(node: &Node) -> Broker {
         cores: process.cores.max(1),
         process: process.id.0,
         live: node.is_serving(),
-        has_left: node.status.lifecycle == felix_wire::control::Lifecycle::Left,
+        has_left: node.status.lifecycle == felix_control::Lifecycle::Left,
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
-use felix_wire::input::read_token;
+use felix_wire::text::read_token;
 use jsonwebtoken::dangerous;
 
 /// A bearer token, the file that holds one, or the expiry time of a client certificate.

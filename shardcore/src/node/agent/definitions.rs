@@ -7,7 +7,7 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use felix_wire::control::Definition;
+use felix_control::Definition;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 

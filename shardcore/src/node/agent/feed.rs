@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, AssignmentChange, AssignmentKey, AssignmentOp, Cache, CacheChange, CacheKey, CatalogOp,
     Changes, Namespace, NamespaceChange, NamespaceKey, Snapshot, Stream, StreamChange, StreamKey, Tenant,
     TenantChange,

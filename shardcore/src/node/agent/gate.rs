@@ -2,8 +2,8 @@
 //! Invariants: while the gate is closed, the cores get no routes and start no commit file, so no shard is open and the
 //! logs keep their formats. The broker still registers, because that replaces a registration without those features.
 
-use felix_wire::control::{BASELINE_FEATURES, Node};
-use felix_wire::input::systemd;
+use felix_control::{BASELINE_FEATURES, Node};
+use felix_process::systemd;
 
 use super::{Agent, Phase};
 

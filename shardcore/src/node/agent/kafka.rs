@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use felix_control::{KeyLogin, TopicRequest};
 use felix_datapath::admin_messages::{ToCore, TopicError};
-use felix_wire::control::{KeyLogin, TopicRequest};
 use felix_wire::id::{CoreId, NodeId};
 use felix_wire::routing::PartitionerClaim;
 use tokio::sync::Semaphore;

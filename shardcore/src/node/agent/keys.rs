@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{AuthSnapshot, Jwks};
 use felix_datapath::admin_messages::{KEYS_STAND_FOR, Keys, TenantKeys};
 use felix_runtime::Tick;
-use felix_wire::control::{AuthSnapshot, Jwks};
 use jsonwebtoken::DecodingKey;
 
 /// A key set is fetched again after this long, in case the control plane has no auth feed.

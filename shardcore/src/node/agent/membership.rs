@@ -7,8 +7,8 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_control::{HeartbeatAnswer, Lifecycle, RegisterAnswer};
 use felix_runtime::Tick;
-use felix_wire::control::{HeartbeatAnswer, Lifecycle, RegisterAnswer};
 
 use super::backoff::Backoff;
 
@@ -143,7 +143,7 @@ impl Membership {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::{Node, NodeSpec, NodeStatus};
+    use felix_control::{Node, NodeSpec, NodeStatus};
 
     use super::*;
 

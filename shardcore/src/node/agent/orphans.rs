@@ -6,15 +6,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use felix_control::{
+    Cache, Consistency, Definition, Delivery, KeyRouting, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport,
+    ResourceKind, Retention, Revision, ShardRef, Stream, StreamKind, UnlistedShard,
+};
 use felix_datapath::admin::logs::{LogRegistry, variants};
 use felix_datapath::admin_messages::{Owner, Routes, log_key};
 use felix_datapath::id::{LogRole, Resource};
 use felix_logstore::id::ShardKey;
 use felix_runtime::Tick;
-use felix_wire::control::{
-    Cache, Consistency, Definition, Delivery, KeyRouting, ORPHANS_MAX, Orphan, OrphanOrders, OrphanReport,
-    ResourceKind, Retention, Revision, ShardRef, Stream, StreamKind, UnlistedShard,
-};
 use felix_wire::id::{Incarnation, ShardIndex};
 
 use super::routes::SHARDS_MAX;

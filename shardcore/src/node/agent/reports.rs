@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
+use felix_control::{BrokerReport, Membership, REPORT_REPLICAS_MAX, RandomId, ReportAck, Suspect};
 use felix_datapath::admin_messages::Routes;
 use felix_datapath::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use felix_datapath::id::ShardId;
 use felix_runtime::Tick;
-use felix_wire::control::{BrokerReport, Membership, REPORT_REPLICAS_MAX, RandomId, ReportAck, Suspect};
 use felix_wire::id::{CoreId, NodeId};
 
 use super::routes::VACANT;

@@ -7,6 +7,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use felix_control::{
+    self, Assignment, AssignmentState, Cache, DEFAULT_STORE, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE, Stream,
+    StreamKey, Tier,
+};
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin::moves::CoreMoves;
 use felix_datapath::admin_messages::{Owner, Routes, StreamName, StreamRoute, log_key, salted};
@@ -16,11 +20,8 @@ use felix_datapath::id::{LogRole, Resource, ShardId, StreamUid};
 use felix_logstore::id::ShardKey;
 use felix_logstore::retention::Retention;
 use felix_replica::{Ballot, LOGS, Member, ReplicaId, Takeover, Voter};
-use felix_wire::control::{
-    self, Assignment, AssignmentState, Cache, DEFAULT_STORE, Growth, KeyRouting, PUBLISHER_PRINCIPAL_FEATURE,
-    Stream, StreamKey, Tier,
-};
 use felix_wire::id::{CoreId, Generation, Incarnation, NodeId, ShardIndex};
+use felix_wire::routing::Growth;
 use felix_wire::routing::KeyMapping;
 
 use super::catalog::Catalog;
@@ -55,10 +56,11 @@ type IncarnationKey = (Resource, StreamKey);
 impl Spec {
     fn of_stream(stream: &Stream) -> Spec {
         // A compacted stream offloads nothing, so its tier's limits are the only ones that may remove local records.
-        let limits = stream.compacted_tier().map_or(stream.active_retention(), |tier| control::Retention {
-            max_age_seconds: tier.retention.max_age_seconds.or(Some(control::Retention::UNLIMITED)),
-            max_size_bytes: tier.retention.max_size_bytes.or(Some(control::Retention::UNLIMITED)),
-        });
+        let limits =
+            stream.compacted_tier().map_or(stream.active_retention(), |tier| felix_control::Retention {
+                max_age_seconds: tier.retention.max_age_seconds.or(Some(felix_control::Retention::UNLIMITED)),
+                max_size_bytes: tier.retention.max_size_bytes.or(Some(felix_control::Retention::UNLIMITED)),
+            });
         let retention = Retention {
             bytes: limits.max_size_bytes,
             age_ms: limits.max_age_seconds.map(|seconds| seconds.saturating_mul(1_000)),
@@ -226,14 +228,16 @@ impl RouteMaker {
             id_mask: self.id_mask,
             topics: catalog.streams().filter_map(|stream| self.topic(stream)).collect(),
             leader_acked: (catalog.streams())
-                .filter(|stream| self.serves_kafka && stream.consistency == control::Consistency::Leader)
+                .filter(|stream| {
+                    self.serves_kafka && stream.consistency == felix_control::Consistency::Leader
+                })
                 .filter_map(|stream| Some(self.incarnations.get(&Spec::of_stream(stream).key)?.uid))
                 .collect(),
             deleted_streams: self.deleted_streams(catalog),
             record_publishers: self.record_publishers || catalog.has_feature(PUBLISHER_PRINCIPAL_FEATURE),
             id: Arc::clone(&self.cluster_id),
             tiers: catalog.streams().filter_map(|stream| self.tier(stream)).collect(),
-            formats_0_2: catalog.has_feature(control::FORMATS_0_2_FEATURE),
+            formats_0_2: catalog.has_feature(felix_control::FORMATS_0_2_FEATURE),
             default_store: self.default_store,
             bridges: catalog.bridges().clone(),
             ..Cluster::default()
@@ -256,7 +260,7 @@ impl RouteMaker {
 
     fn topic(&self, stream: &Stream) -> Option<(StreamUid, TopicSettings)> {
         let Stream { cleanup, retention, ref kafka_configs, compression, revision, .. } = *stream;
-        if cleanup == control::Cleanup::default() && kafka_configs.is_empty() && compression.is_none() {
+        if cleanup == felix_control::Cleanup::default() && kafka_configs.is_empty() && compression.is_none() {
             return None;
         }
         let settings = TopicSettings {
@@ -467,7 +471,7 @@ pub fn replica_route(
     spread: u64,
 ) -> Option<ReplicaRoute> {
     let quorum = row.quorum.as_ref().filter(|quorum| !quorum.frozen)?;
-    let voter = |voter: &control::Voter| {
+    let voter = |voter: &felix_control::Voter| {
         Some(Voter {
             node: voter.node_id.parse().ok()?,
             replica: voter.replica.map_or(VACANT, |id| ReplicaId(id.0)),
@@ -490,11 +494,11 @@ pub fn replica_route(
             .and_then(|name| name.parse().ok()),
         leased: quorum.leased,
         takeover: match quorum.takeover {
-            control::Takeover::Normal => Takeover::Normal,
-            control::Takeover::Leased => Takeover::Leased {
+            felix_control::Takeover::Normal => Takeover::Normal,
+            felix_control::Takeover::Leased => Takeover::Leased {
                 previous: quorum.previous_leader.as_ref().and_then(|name| name.parse().ok()),
             },
-            control::Takeover::Lossy => Takeover::Lossy,
+            felix_control::Takeover::Lossy => Takeover::Lossy,
         },
     };
     let (salt, first_term) = (quorum.salt_of(node.as_str()), Generation(quorum.first_term.unwrap_or(0)));

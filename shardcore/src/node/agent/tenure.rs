@@ -145,7 +145,7 @@ impl Tenure {
 
 #[cfg(test)]
 mod tests {
-    use felix_wire::control::Snapshot;
+    use felix_control::Snapshot;
 
     use super::*;
 

@@ -7,7 +7,7 @@ mod keys;
 mod replicas;
 mod routes;
 
-use felix_wire::control::{
+use felix_control::{
     Assignment, AssignmentKey, AssignmentState, Changes, Consistency, Delivery, ResourceKind, Retention,
     Snapshot, Stream, StreamKind, Tenant,
 };

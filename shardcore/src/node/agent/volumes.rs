@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use felix_control::LoadAck;
+use felix_control::storage::{VolumeMove, VolumeSample};
 use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
 use felix_datapath::admin_messages::{LogOrder, TransferReport};
 use felix_logstore::id::ShardKey;
-use felix_wire::control::LoadAck;
 use felix_wire::id::CoreId;
-use felix_wire::storage::{VolumeMove, VolumeSample};
 
 use super::Agent;
 use super::definitions::Definitions;

@@ -8,11 +8,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use felix_control::{Assignment, Membership, Quorum, ResourceKind, ShardRef};
 use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
 use felix_datapath::admin_messages::{log_key, salted};
 use felix_datapath::id::{LogRole, Resource};
 use felix_runtime::Tick;
-use felix_wire::control::{Assignment, Membership, Quorum, ResourceKind, ShardRef};
 use felix_wire::id::{Incarnation, NodeId, ShardIndex};
 
 use super::definitions::read_lines;

@@ -3,8 +3,8 @@
 //! Invariants: every problem is reported, not only the first, and each names the settings by their keys.
 //! Not here: whether files exist or addresses can be bound; startup checks that.
 
-use felix_wire::control::{NameKind, check_name, check_node_id};
-use felix_wire::input::excerpt;
+use felix_control::{NameKind, check_name, check_node_id};
+use felix_wire::text::excerpt;
 
 use super::{ConfigError, Settings, Size, is_loopback};
 

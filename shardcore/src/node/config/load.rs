@@ -4,8 +4,9 @@
 //! counts as unset.
 //! Not here: which values go together (`check`).
 
-use felix_wire::input::settings::{Parser, cores_warning, from_toml, is_typo, nearest};
-use felix_wire::input::{excerpt, is_unlimited};
+use felix_process::input::is_unlimited;
+use felix_process::input::settings::{Parser, cores_warning, from_toml, is_typo, nearest};
+use felix_wire::text::excerpt;
 use figment::value::{Dict, Map, Value};
 use figment::{Figment, Metadata, Profile, Provider};
 

@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 use std::str::FromStr;
 
 use felix_logstore::id::Fsync;
-pub use felix_wire::input::settings::Kind;
-use felix_wire::input::{self, excerpt};
+use felix_process::input;
+pub use felix_process::input::settings::Kind;
 use felix_wire::quic::CongestionControl;
+use felix_wire::text::excerpt;
 use serde::de::{self, Deserializer, Visitor};
 use serde::{Deserialize, Serialize, Serializer};
 

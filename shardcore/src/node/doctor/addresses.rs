@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
 
-use felix_wire::input::excerpt;
+use felix_wire::text::excerpt;
 
 use super::{Row, Status};
 use crate::node::config::Settings;

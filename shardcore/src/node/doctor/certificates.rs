@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use felix_control::Enrollment;
 use felix_runtime::probe::Fix;
 use felix_runtime::quic::crypto_provider;
-use felix_wire::control::Enrollment;
 use felix_wire::id::NodeId;
-use felix_wire::input::host_port;
+use felix_wire::text::host_port;
 use rustls::RootCertStore;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::server::ParsedCertificate;

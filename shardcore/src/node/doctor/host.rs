@@ -5,9 +5,9 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use felix_process::input::show_size;
 use felix_runtime::probe::topology::{self, Cpu};
 use felix_runtime::probe::{self, Facts, Fix, Needs, tuning};
-use felix_wire::input::show_size;
 use rustix::process::geteuid;
 
 use super::{Row, Status, drives, network};

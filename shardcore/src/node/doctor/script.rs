@@ -2,7 +2,7 @@
 //! Invariants: every path is quoted, no text can escape from a comment, and running the script twice is harmless.
 
 use felix_runtime::probe::Fix;
-use felix_wire::input::{escape, shell_quote};
+use felix_wire::text::{escape, shell_quote};
 use rustix::process::{getegid, geteuid};
 
 use super::Row;

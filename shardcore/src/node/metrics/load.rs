@@ -2,11 +2,11 @@
 
 use std::fmt;
 
+use felix_control::storage::VolumeSample;
 use felix_datapath::count::load::Stage;
 use felix_datapath::count::tenants::SHARED_LABEL;
 use felix_datapath::id::Resource;
 use felix_logstore::engine::Histogram;
-use felix_wire::storage::VolumeSample;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;

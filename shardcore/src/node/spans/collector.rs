@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::error::Error as _;
 use std::time::Duration;
 
-use felix_wire::input::excerpt;
+use felix_wire::text::excerpt;
 use percent_encoding::percent_decode_str;
 use reqwest::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use reqwest::{Client, Url};
@@ -60,7 +60,7 @@ impl Collector {
             // No TLS, so a machine without certificate authorities is fine.
             client = client.tls_certs_only([]);
         } else if let Some(path) = option("CERTIFICATE") {
-            let pem = felix_wire::input::read_pem(&path).map_err(|error| format!("{path}: {error}"))?;
+            let pem = felix_wire::text::read_pem(&path).map_err(|error| format!("{path}: {error}"))?;
             client = client.tls_certs_only(reqwest::Certificate::from_pem_bundle(&pem).map_err(describe)?);
         }
         let own = [

@@ -43,7 +43,7 @@ impl ClockFile {
         let paths: Vec<_> = directories.iter().map(|directory| directory.join(NAME)).collect();
         let (boot_id, now) = (u128::from_be_bytes(boot_id), clock.reading());
         let resume = |path: &PathBuf| {
-            let resumed = Timeline::resume(&felix_wire::input::read_text(path).ok()?, boot_id, now);
+            let resumed = Timeline::resume(&felix_wire::text::read_text(path).ok()?, boot_id, now);
             if resumed.is_none() {
                 tracing::warn!(path = %path.display(), "ignoring a malformed clock file");
             }

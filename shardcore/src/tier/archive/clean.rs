@@ -5,8 +5,8 @@
 
 use std::collections::BTreeSet;
 
+use felix_control::Retention;
 use felix_runtime::failpoint;
-use felix_wire::control::Retention;
 use felix_wire::id::Offset;
 
 use super::Archive;

@@ -5,12 +5,12 @@
 use std::ops::Range;
 use std::rc::Rc;
 
+use felix_control::{BackupDamage, TIER_ITEMS_MAX, VerifyProgress};
 use felix_datapath::logs::history::Filter;
 use felix_logstore::checksum::Epoch;
 use felix_logstore::holes::Holes;
 use felix_logstore::id::Lineage;
 use felix_logstore::record::{Batch, BatchHead, BatchKind, Encoder};
-use felix_wire::control::{BackupDamage, TIER_ITEMS_MAX, VerifyProgress};
 use felix_wire::id::{Generation, Offset};
 use object_store::path::Path;
 use tokio::time::Instant;

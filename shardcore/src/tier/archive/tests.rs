@@ -3,13 +3,13 @@ mod compaction;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use felix_control::{Backup, Retention, StoreDefinition, StoreInfo};
 use felix_datapath::logs::history::Filter;
 use felix_datapath::projection::commit::record::{CommitRecord, StateChange};
 use felix_datapath::projection::commit::{Found, StateCore};
 use felix_datapath::projection::test_log::TestLog;
 use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
-use felix_wire::control::{Backup, Retention, StoreDefinition, StoreInfo};
 use felix_wire::id::Offset;
 use object_store::memory::InMemory;
 use object_store::throttle::{ThrottleConfig, ThrottledStore};

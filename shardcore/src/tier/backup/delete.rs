@@ -5,7 +5,7 @@
 use std::rc::Rc;
 use std::time::Duration;
 
-use felix_wire::control::{DELETION_UNFINISHED, StreamKey};
+use felix_control::{DELETION_UNFINISHED, StreamKey};
 use object_store::path::Path;
 use tokio::time::Instant;
 
@@ -89,7 +89,7 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::Arc;
 
-    use felix_wire::control::{StoreDefinition, StoreInfo};
+    use felix_control::{StoreDefinition, StoreInfo};
     use futures::TryStreamExt;
     use object_store::memory::InMemory;
     use object_store::throttle::{ThrottleConfig, ThrottledStore};

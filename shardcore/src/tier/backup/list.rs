@@ -3,7 +3,7 @@
 
 use std::rc::Rc;
 
-use felix_wire::control::{
+use felix_control::{
     BACKUP_FORMAT, Backup, Consistency, Delivery, OFFLOAD_BACKUP_PREFIX, Retention, Stream, StreamKey,
     StreamKind,
 };

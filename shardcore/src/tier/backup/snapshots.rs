@@ -2,7 +2,7 @@
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use felix_wire::control::{SnapshotAction, StoreOutcome, StoredObject};
+use felix_control::{SnapshotAction, StoreOutcome, StoredObject};
 use object_store::path::Path;
 
 use crate::tier::bucket::Bucket;

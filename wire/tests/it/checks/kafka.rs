@@ -1,13 +1,11 @@
 //! What must hold for any bytes from a Kafka client.
 
 use bytes::{Bytes, BytesMut};
+use felix_kafka::{FIELDS_BYTES_MAX, LargeProduce, Piece, Request, decode};
 use felix_wire::Offset;
 use felix_wire::client::Records;
 use felix_wire::compression::Compressed;
-use felix_wire::kafka::{
-    BATCH_BYTES_MAX, BatchError, BatchReader, BatchWriter, FIELDS_BYTES_MAX, LargeProduce, Piece, Request,
-    decode,
-};
+use felix_wire::kafka::{BATCH_BYTES_MAX, BatchError, BatchReader, BatchWriter};
 
 /// A request is refused, or has no more elements than bytes. Produce has the same batches when it is split.
 pub fn request(data: &[u8]) {
@@ -22,7 +20,7 @@ pub fn request(data: &[u8]) {
     }
 }
 
-fn batches(request: felix_wire::kafka::messages::ProduceRequest) -> impl Iterator<Item = String> {
+fn batches(request: felix_kafka::messages::ProduceRequest) -> impl Iterator<Item = String> {
     request.topic_data.into_iter().flat_map(move |topic| {
         topic.partition_data.into_iter().map(move |partition| {
             format!(

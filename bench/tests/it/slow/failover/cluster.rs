@@ -7,9 +7,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use felix_bench::{Node, Ready};
+use felix_control::Finding;
 pub use felix_harness::{until, within};
 use felix_sdk::Client;
-use felix_wire::control::Finding;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;

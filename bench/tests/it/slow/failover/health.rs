@@ -9,8 +9,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use felix_bench::Ready;
+use felix_control::{ClusterHealth, Finding, Page, ShardView};
 use felix_sdk::{Client, Idempotence, Offset, PageLimits};
-use felix_wire::control::{ClusterHealth, Finding, Page, ShardView};
 use serde::de::DeserializeOwned;
 use tokio::sync::oneshot;
 

@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Command;
 
+use felix_control::ClusterHealth;
 use felix_sdk::Bytes;
-use felix_wire::control::ClusterHealth;
 use rustix::process::Signal;
 
 use super::cluster::{CACHE, Cluster, NODES, until};

@@ -130,7 +130,7 @@ async fn restart(cluster: &Cluster, node: usize, signal: Signal) {
 }
 
 /// Whether the failed volume is the only finding left.
-fn rebuilt(health: &felix_wire::control::ClusterHealth) -> Option<()> {
+fn rebuilt(health: &felix_control::ClusterHealth) -> Option<()> {
     health.findings.iter().map(|finding| &*finding.code).eq(["disk_failed"]).then_some(())
 }
 

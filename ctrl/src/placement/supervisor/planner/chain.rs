@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use felix_wire::control::MoveReason;
+use felix_control::MoveReason;
 
 use super::{Change, Planner, Shard, Step};
 

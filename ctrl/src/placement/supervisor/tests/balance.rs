@@ -1,6 +1,6 @@
 //! Automatic balancing of model brokers whose shards have a skewed and noisy load.
 
-use felix_wire::control::{CoreLoad, LoadReport, ShardSample, Traffic};
+use felix_control::{CoreLoad, LoadReport, ShardSample, Traffic};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 

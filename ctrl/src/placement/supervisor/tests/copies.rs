@@ -1,6 +1,6 @@
 //! How many copies run at a time, and what operators see of them.
 
-use felix_wire::control::{CopyEstimate, ShardStatus};
+use felix_control::{CopyEstimate, ShardStatus};
 
 use super::moves::FIRST;
 use super::*;

@@ -1,6 +1,6 @@
 //! Placement and moves, run against model brokers until nothing changes.
 
-use felix_wire::control::MoveReason;
+use felix_control::MoveReason;
 
 use super::*;
 use crate::placement::{self, NodeFacts, ShardFacts, Standing};

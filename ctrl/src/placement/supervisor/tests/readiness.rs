@@ -1,6 +1,6 @@
 //! Whether health knows that any one broker may stop.
 
-use felix_wire::control::{Readiness, ShardCondition};
+use felix_control::{Readiness, ShardCondition};
 
 use super::*;
 

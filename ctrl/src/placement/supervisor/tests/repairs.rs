@@ -1,7 +1,7 @@
 //! Faults that need a repair or an operator, and what health says about them.
 
-use felix_wire::control::{ClusterHealth, Definition};
-use felix_wire::storage::{ShardFault, StorageFault, VolumeSample};
+use felix_control::storage::{ShardFault, StorageFault, VolumeSample};
+use felix_control::{ClusterHealth, Definition};
 
 use super::moves::FIRST;
 use super::*;

@@ -1,6 +1,6 @@
 //! No replica is deleted before one that stays has been verified.
 
-use felix_wire::control::PlanItem;
+use felix_control::PlanItem;
 
 use super::*;
 

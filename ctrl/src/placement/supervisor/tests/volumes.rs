@@ -1,6 +1,6 @@
 //! Volumes that fill or stall.
 
-use felix_wire::storage::{ShardFault, StorageFault, VolumeMove, VolumeMoveReason, VolumeSample};
+use felix_control::storage::{ShardFault, StorageFault, VolumeMove, VolumeMoveReason, VolumeSample};
 
 use super::moves::FIRST;
 use super::*;
@@ -207,7 +207,7 @@ fn replicas_leave_a_broker_that_is_short_of_space_only_for_one_with_room() {
 fn a_full_follower_lags_while_the_others_can_commit_and_otherwise_the_leader_refuses_writes() {
     let holds = |cluster: &TestCluster| {
         ["0", "1", "2"].map(|node| {
-            let mut ack = felix_wire::control::LoadAck::default();
+            let mut ack = felix_control::LoadAck::default();
             cluster.supervisor.order_holds(node, cluster.now, &mut ack);
             (ack.refuse.len(), ack.lag.len())
         })

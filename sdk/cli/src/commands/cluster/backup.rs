@@ -19,12 +19,12 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use clap::Args;
+use felix_control::{BackupRunStatus, BackupRunStep, DEFAULT_STORE, RandomId};
+use felix_process::input;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark, show_bytes};
 use felix_sdk_tools::{date, private_file};
-use felix_wire::control::{BackupRunStatus, BackupRunStep, DEFAULT_STORE, RandomId};
-use felix_wire::input;
 use serde_json::{Value, json};
 
 use crate::commands::Context;

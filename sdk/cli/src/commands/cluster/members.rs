@@ -4,12 +4,13 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use felix_control::{Authorities, Invite, InviteRequest, MemberRemoval, MemberView};
+use felix_process::input::{self, show_seconds};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, confirm, remark};
 use felix_sdk_tools::private_file;
-use felix_wire::control::{Authorities, Invite, InviteRequest, MemberRemoval, MemberView};
-use felix_wire::input::{self, show_seconds};
+use felix_wire::text;
 use ureq::http::Method;
 
 #[derive(Clone, Debug, Args)]
@@ -132,7 +133,7 @@ impl CaVerb {
 /// Refuses to activate a staged CA if `file` has the current one but lacks the new one.
 fn check_not_locked_out(api: &Api, file: &Path) -> Outcome {
     let (all, trusted): (Authorities, _) =
-        (api.get(&["v1", "cluster", "ca"])?, input::read_text(file).unwrap_or_default());
+        (api.get(&["v1", "cluster", "ca"])?, text::read_text(file).unwrap_or_default());
     let known =
         all.controlplane.split_inclusive("-----END CERTIFICATE-----").map(|ca| trusted.contains(ca.trim()));
     if all.state == "staged" && known.take(2).eq([true, false]) {

@@ -3,11 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use felix_control::{OrphanRequest, OrphanView, Page};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, remark};
-use felix_wire::control::{OrphanRequest, OrphanView, Page};
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 
 use crate::commands::loss::{self, confirm_loss};
 

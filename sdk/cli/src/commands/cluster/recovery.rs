@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand, ValueEnum};
+use felix_control::{RecoveryCause, RecoveryConfirmation, RecoveryView, SettingsSource};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, confirm, print_line, remark};
-use felix_wire::control::{RecoveryCause, RecoveryConfirmation, RecoveryView, SettingsSource};
 
 const PATH: [&str; 3] = ["v1", "cluster", "recovery"];
 /// Running brokers find a restored control plane and report within this time.

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use felix_control::{ClusterSetting, ClusterSettings, SettingsChange};
+use felix_process::input::cluster::{STORE_KEYS, check_key, from_argument};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, remark};
-use felix_wire::control::{ClusterSetting, ClusterSettings, SettingsChange};
-use felix_wire::input::cluster::{STORE_KEYS, check_key, from_argument};
 use serde_json::Value;
 
 use crate::commands::joined;

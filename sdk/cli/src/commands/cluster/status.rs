@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
+use felix_control::{AuditEntry, ClusterEvent, ClusterHealth, FleetFeatures};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::date;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, print_line, remark, show_bytes};
-use felix_wire::control::{AuditEntry, ClusterEvent, ClusterHealth, FleetFeatures};
-use felix_wire::input::escape;
+use felix_wire::text::escape;
 use serde_json::{Value, json};
 
 use crate::commands::joined;

@@ -1,11 +1,11 @@
 //! `felix group ls`: the native and Kafka groups of a stream, a row each.
 
+use felix_control::{BackupKafkaGroup, Stream};
 use felix_sdk_client::{Client, GroupInfo, GroupSummary, RequestError};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::Outcome;
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::positions::{kafka_offsets, with_client};
-use felix_wire::control::{BackupKafkaGroup, Stream};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::Offset;
 use serde::Serialize;

@@ -8,6 +8,7 @@ use std::io::{self, BufWriter, Write};
 use std::time::{Duration, Instant};
 
 use clap::{ArgGroup, Args, ValueEnum};
+use felix_process::input;
 use felix_sdk_client::internal::{KeptSettings, follows_leaders};
 use felix_sdk_client::limits::RETRY_IDEMPOTENT;
 use felix_sdk_client::{Claim, Deliveries, Delivery, Error, Group, Poll, PollError, Record, RequestError};
@@ -18,7 +19,6 @@ use felix_sdk_tools::output::{output_closed, remark, warn_of_skipped, write_esca
 use felix_sdk_tools::record::Fields;
 use felix_sdk_tools::settings::Settings;
 use felix_wire::error_code::ErrorCode;
-use felix_wire::input;
 use serde::Serialize;
 
 use super::losses::Losses;

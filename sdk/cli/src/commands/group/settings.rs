@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::Args;
+use felix_process::input;
 use felix_sdk_client::Group;
 use felix_sdk_client::internal::{millis, time};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
@@ -10,7 +11,7 @@ use felix_sdk_tools::moment;
 use felix_sdk_tools::output::remark;
 use felix_wire::client::Earlier;
 use felix_wire::client::group::details::{BlockingKey, Details, GroupOptions};
-use felix_wire::input;
+use felix_wire::text;
 use serde::Serialize;
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
@@ -185,7 +186,7 @@ impl Backlog {
         }
         keys.sort_by_key(|(_, key)| std::cmp::Reverse(key.blocked));
         for (shard, BlockingKey { key, offset, blocked, .. }) in keys.into_iter().take(5) {
-            remark(&format!("key `{}`: {blocked} record(s) wait for {shard}/{offset}", input::escape(key)));
+            remark(&format!("key `{}`: {blocked} record(s) wait for {shard}/{offset}", text::escape(key)));
         }
         if settings.ordered {
             group.added_shards_warning().await?.inspect(|warning| remark(warning));

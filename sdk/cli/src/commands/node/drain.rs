@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_control::{DrainStatus, Node};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, confirm, remark};
-use felix_wire::control::{DrainStatus, Node};
 use ureq::http::Method;
 
 use crate::commands::loss;
@@ -27,7 +27,7 @@ pub struct DrainArgs {
     #[arg(long)]
     wait: bool,
     /// Stop waiting after this long, such as 30m; the drain continues [default: no limit]
-    #[arg(long, requires = "wait", value_name = "TIME", value_parser = felix_wire::input::positive_duration)]
+    #[arg(long, requires = "wait", value_name = "TIME", value_parser = felix_process::input::positive_duration)]
     timeout: Option<Duration>,
     /// Start even if some shards cannot move or would span fewer zones
     #[arg(long)]

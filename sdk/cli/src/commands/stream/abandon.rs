@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use clap::Args;
+use felix_control::{OFFLOAD_BACKUP_PREFIX, Stream, StreamView};
 use felix_sdk_tools::api::{Api, encode};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::print_line;
-use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, Stream, StreamView};
 use indicatif::ProgressBar;
 use serde_json::json;
 use ureq::http::Method;

@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_control::{
+    Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, DELETION_UNFINISHED, NameKind,
+    OFFLOAD_BACKUP_PREFIX, StoreFailure, StoreFailureKind, Stream, SystemInfo, check_name,
+};
+use felix_process::input;
 use felix_sdk_tools::api::{Api, encode};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{print_line, show_bytes};
 use felix_sdk_tools::{date, positions};
-use felix_wire::control::{
-    Backup, BackupRequest, BackupShard, CopyProgress, DEFAULT_STORE, DELETION_UNFINISHED, NameKind,
-    OFFLOAD_BACKUP_PREFIX, StoreFailure, StoreFailureKind, Stream, SystemInfo, check_name,
-};
-use felix_wire::input;
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::{Value, json};
 use ureq::http::Method;

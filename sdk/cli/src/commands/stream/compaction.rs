@@ -2,9 +2,9 @@
 
 use clap::Args;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use felix_control::{Cleanup, CleanupPolicy, Retention, Stream};
+use felix_process::input::{self, TimeUnit};
 use felix_sdk_tools::failure::Kind;
-use felix_wire::control::{Cleanup, CleanupPolicy, Retention, Stream};
-use felix_wire::input::{self, TimeUnit};
 use felix_wire::routing::{Partitioner, Partitioners};
 
 use super::{Failure, Outcome};

@@ -2,13 +2,13 @@
 
 use std::time::{Duration, Instant};
 
+use felix_control::{Stream, StreamView};
 use felix_sdk_client::{GroupSummary, SeekTo};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::positions::with_client;
 use felix_sdk_tools::settings::Settings;
-use felix_wire::control::{Stream, StreamView};
 
 const WAIT: Duration = Duration::from_secs(30);
 const POLL: Duration = Duration::from_millis(100);

@@ -1,8 +1,8 @@
 //! The retention and tier flags of `felix stream create` and `felix stream set`.
 
 use clap::Args;
-use felix_wire::control::{DEFAULT_STORE, Retention, Stream, Tier};
-use felix_wire::input::{self, TimeUnit};
+use felix_control::{DEFAULT_STORE, Retention, Stream, Tier};
+use felix_process::input::{self, TimeUnit};
 
 use super::{Failure, Outcome, remark};
 

@@ -4,18 +4,18 @@
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_control::{
+    BACKUP_FORMAT, Backup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap,
+    RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch,
+    StreamView, Tier,
+};
+use felix_process::input;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{print_line, show_bytes};
 use felix_sdk_tools::positions;
 use felix_sdk_tools::served::wait_until_served;
 use felix_sdk_tools::settings::Settings;
-use felix_wire::control::{
-    BACKUP_FORMAT, Backup, Consistency, KeyRouting, OFFLOAD_BACKUP_PREFIX, RESTORE_GAPS_MAX, RestoreGap,
-    RestoreHistory, RestoreSource, Retention, StoreFailureKind, Stream, StreamCreate, StreamPatch,
-    StreamView, Tier,
-};
-use felix_wire::input;
 use indicatif::ProgressBar;
 use serde_json::json;
 

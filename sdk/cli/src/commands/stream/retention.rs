@@ -2,6 +2,8 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use felix_control::{Cleanup, Retention, Stream, StreamPatch, StreamView};
+use felix_process::input::show_seconds;
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::connect::connect;
@@ -10,8 +12,6 @@ use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::{each_shard, on_runtime};
 use felix_sdk_tools::settings::Settings;
 use felix_sdk_tools::shard_size::{total_bytes, wait_for_history};
-use felix_wire::control::{Cleanup, Retention, Stream, StreamPatch, StreamView};
-use felix_wire::input::show_seconds;
 use tokio::time::Instant;
 
 use super::stats::{COUNTED_BYTES_MAX, HISTORY_WAIT};

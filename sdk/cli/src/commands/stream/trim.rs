@@ -2,13 +2,13 @@
 //! Invariants: every shard's new start is fixed before the prompt, so records published afterwards are kept.
 
 use clap::{ArgGroup, Args};
+use felix_process::input;
 use felix_sdk_client::{Log, ShardStats};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::moment::{self, Point};
 use felix_sdk_tools::runtime::each_shard;
 use felix_wire::error_code::RetryClass;
 use felix_wire::id::Offset;
-use felix_wire::input;
 use serde::Serialize;
 
 use super::with_log;

@@ -1,8 +1,8 @@
 //! `felix stream backup --verify` and `--repair`, and the search for a restore's gaps.
 
+use felix_control::{Backup, BackupDamage, OFFLOAD_BACKUP_PREFIX, RestoreGap, VerifyProgress};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::print_line;
-use felix_wire::control::{Backup, BackupDamage, OFFLOAD_BACKUP_PREFIX, RestoreGap, VerifyProgress};
 use serde::Serialize;
 use serde_json::json;
 use ureq::http::Method;

@@ -4,13 +4,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use felix_control::{ClientCertificate, ClientCertificateRequest};
+use felix_process::input;
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Outcome};
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::settings::Settings;
 use felix_sdk_tools::{date, private_file};
-use felix_wire::control::{ClientCertificate, ClientCertificateRequest};
-use felix_wire::input;
 use rcgen::{CertificateParams, KeyPair};
 
 #[derive(Clone, Debug, Args)]

@@ -6,25 +6,25 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use felix_runtime::clock::Tick;
-use felix_wire::control::{Action as Right, KafkaStreamOffsets};
-use felix_wire::kafka::ResponseError;
-use felix_wire::kafka::messages::offset_commit_request::OffsetCommitRequestPartition;
-use felix_wire::kafka::messages::offset_commit_response::{
+use felix_control::{Action as Right, KafkaStreamOffsets};
+use felix_kafka::ResponseError;
+use felix_kafka::messages::offset_commit_request::OffsetCommitRequestPartition;
+use felix_kafka::messages::offset_commit_response::{
     OffsetCommitResponsePartition, OffsetCommitResponseTopic,
 };
-use felix_wire::kafka::messages::offset_delete_response::{
+use felix_kafka::messages::offset_delete_response::{
     OffsetDeleteResponsePartition, OffsetDeleteResponseTopic,
 };
-use felix_wire::kafka::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopic};
-use felix_wire::kafka::messages::offset_fetch_response::{
+use felix_kafka::messages::offset_fetch_request::{OffsetFetchRequestGroup, OffsetFetchRequestTopic};
+use felix_kafka::messages::offset_fetch_response::{
     OffsetFetchResponsePartition, OffsetFetchResponsePartitions, OffsetFetchResponseTopic,
     OffsetFetchResponseTopics,
 };
-use felix_wire::kafka::messages::{
+use felix_kafka::messages::{
     OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse, OffsetFetchRequest,
     OffsetFetchResponse, TopicName,
 };
+use felix_runtime::clock::Tick;
 use serde::{Deserialize, Serialize};
 
 use super::coordinator::RETENTION;
@@ -38,7 +38,7 @@ const BYTES_MAX: usize = 1 << 20;
 /// What an offset counts as, apart from its metadata.
 const OFFSET_BYTES: usize = 32;
 
-/// [`KafkaOffsets`](felix_wire::control::KafkaOffsets) with the leader epochs that clients have committed. Tools and older
+/// [`KafkaOffsets`](felix_control::KafkaOffsets) with the leader epochs that clients have committed. Tools and older
 /// brokers drop the epochs when they rewrite the value, so an epoch never outlives its offset.
 #[derive(Default, Serialize, Deserialize)]
 struct Stored {

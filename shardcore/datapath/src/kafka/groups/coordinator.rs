@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use felix_control::KafkaOffsets;
+use felix_kafka::{Request as KafkaRequest, ResponseError};
 use felix_runtime::clock::Tick;
-use felix_wire::control::KafkaOffsets;
 use felix_wire::id::Offset;
-use felix_wire::kafka::{Request as KafkaRequest, ResponseError};
 
 use super::group::{Document, Group};
 use super::membership::Responses;
@@ -292,6 +292,6 @@ fn fail(to: Waiter, error: ResponseError, cx: &mut Cx<'_>) {
     respond(to, Err(error), cx);
 }
 
-fn respond(to: Waiter, response: Result<Box<felix_wire::kafka::Response>, ResponseError>, cx: &mut Cx<'_>) {
+fn respond(to: Waiter, response: Result<Box<felix_kafka::Response>, ResponseError>, cx: &mut Cx<'_>) {
     cx.shared.actions.push(Action::Mail(to.core, Box::new(GroupMail::Response(to.call, response))));
 }

@@ -3,11 +3,11 @@
 //! `group.manage` on all of those and on every topic with offsets.
 
 use bytes::Bytes;
+use felix_control::Action as Right;
+use felix_kafka::messages::describe_groups_response::DescribedGroup;
+use felix_kafka::messages::{DeleteGroupsResponse, DescribeGroupsResponse, GroupId, HeartbeatResponse};
+use felix_kafka::{Request, Response, ResponseError};
 use felix_runtime::clock::Tick;
-use felix_wire::control::Action as Right;
-use felix_wire::kafka::messages::describe_groups_response::DescribedGroup;
-use felix_wire::kafka::messages::{DeleteGroupsResponse, DescribeGroupsResponse, GroupId, HeartbeatResponse};
-use felix_wire::kafka::{Request, Response, ResponseError};
 
 use super::commits::Commits;
 use super::membership::{Identity, Joining, Membership, Responses, subscribed_topics};

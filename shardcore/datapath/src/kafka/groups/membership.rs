@@ -11,15 +11,15 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
-use felix_runtime::clock::Tick;
-use felix_wire::kafka::messages::describe_groups_response::DescribedGroup;
-use felix_wire::kafka::messages::join_group_response::JoinGroupResponseMember;
-use felix_wire::kafka::messages::leave_group_response::MemberResponse;
-use felix_wire::kafka::messages::{
+use felix_kafka::messages::describe_groups_response::DescribedGroup;
+use felix_kafka::messages::join_group_response::JoinGroupResponseMember;
+use felix_kafka::messages::leave_group_response::MemberResponse;
+use felix_kafka::messages::{
     JoinGroupRequest, JoinGroupResponse, LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest,
     SyncGroupResponse,
 };
-use felix_wire::kafka::{Response, ResponseError};
+use felix_kafka::{Response, ResponseError};
+use felix_runtime::clock::Tick;
 use serde::{Deserialize, Serialize};
 
 use super::Waiter;
@@ -351,7 +351,7 @@ impl Membership {
         self.kind.is_none()
     }
 
-    fn protocol_type(&self) -> felix_wire::kafka::StrBytes {
+    fn protocol_type(&self) -> felix_kafka::StrBytes {
         text(self.kind.as_deref().unwrap_or(CONSUMER))
     }
 

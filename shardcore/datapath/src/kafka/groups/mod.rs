@@ -11,14 +11,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use felix_wire::control::{Action as Right, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets, ObjectKind};
+use felix_control::{Action as Right, KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE, KafkaOffsets, ObjectKind};
+use felix_kafka::messages::delete_groups_response::DeletableGroupResult;
+use felix_kafka::messages::describe_groups_response::DescribedGroup;
+use felix_kafka::messages::find_coordinator_response::Coordinator;
+use felix_kafka::messages::list_groups_response::ListedGroup;
+use felix_kafka::messages::*;
+use felix_kafka::{Header, Request, Response, ResponseError, StrBytes};
 use felix_wire::id::{CoreId, ShardIndex};
-use felix_wire::kafka::messages::delete_groups_response::DeletableGroupResult;
-use felix_wire::kafka::messages::describe_groups_response::DescribedGroup;
-use felix_wire::kafka::messages::find_coordinator_response::Coordinator;
-use felix_wire::kafka::messages::list_groups_response::ListedGroup;
-use felix_wire::kafka::messages::*;
-use felix_wire::kafka::{Header, Request, Response, ResponseError, StrBytes};
 use felix_wire::routing::{KeyMapping, shard_for};
 
 use super::login::Client;

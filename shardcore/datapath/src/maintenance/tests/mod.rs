@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::CleanupPolicy;
 use felix_logstore::engine::{Event as LogEvent, ReadError};
 use felix_logstore::id::Fsync;
 use felix_logstore::log::{AppendMeta, Log};
@@ -18,7 +19,6 @@ use felix_runtime::counters::counters;
 use felix_runtime::file::Disk;
 use felix_runtime::sim::{DiskImage, SimDisk, TraceDisk};
 use felix_wire::client::Entry;
-use felix_wire::control::CleanupPolicy;
 use felix_wire::id::{CoreId, Generation, Incarnation, ShardIndex};
 
 use super::*;

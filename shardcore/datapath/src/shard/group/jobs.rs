@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use felix_control::GroupSample;
 use felix_runtime::clock::Tick;
 use felix_wire::client::group::details::Details;
 use felix_wire::client::group::jobs::{JobsRequest, JobsResponse};
-use felix_wire::control::GroupSample;
 
 use super::GroupShard;
 use crate::projection::group::{ConnectionId, GroupRefused, Handed, Nack};

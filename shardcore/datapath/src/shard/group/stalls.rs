@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
+use felix_control::StallCause;
 use felix_runtime::clock::Tick;
-use felix_wire::control::StallCause;
 
 use super::GroupShard;
 use crate::projection::group::{STALLED_AFTER, Stall};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use felix_control::{CoreLoad, Pool};
 use felix_runtime::clock::Tick;
-use felix_wire::control::{CoreLoad, Pool};
 
 use super::Core;
 use crate::count::counters::Counter;

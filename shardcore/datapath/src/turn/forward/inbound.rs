@@ -9,11 +9,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
+use felix_control::Action;
 use felix_runtime::clock::Tick;
 use felix_runtime::mailbox::Credit;
 use felix_runtime::planted::{self, Defect};
 use felix_runtime::quic::ConnKey;
-use felix_wire::control::Action;
 use felix_wire::id::{Generation, NodeId, ShardIndex};
 use felix_wire::peer::{Malformed, decode};
 

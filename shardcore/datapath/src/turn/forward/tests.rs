@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use felix_control::{AuthSnapshot, TenantAuth};
 use felix_wire::client::Records;
-use felix_wire::control::{AuthSnapshot, TenantAuth};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::id::{Generation, Incarnation, Offset, ShardIndex};
 use felix_wire::peer::{Field, Malformed};

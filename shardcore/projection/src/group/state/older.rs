@@ -12,9 +12,9 @@ mod shard;
 
 use std::sync::Arc;
 
+use felix_control::StallCause;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Earlier;
-use felix_wire::control::StallCause;
 use felix_wire::routing::key_hash;
 
 use super::{Extent, Group, STALLED_AFTER, Stall};

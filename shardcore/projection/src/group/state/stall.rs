@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
+use felix_control::StallCause;
 use felix_runtime::clock::Tick;
-use felix_wire::control::StallCause;
 
 use super::{Extent, Group};
 

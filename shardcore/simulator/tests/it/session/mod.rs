@@ -19,6 +19,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use felix_control::{AuthSnapshot, TenantAuth};
 use felix_runtime::clock::Tick;
 use felix_runtime::counters::counters;
 use felix_runtime::quic::{
@@ -28,7 +29,6 @@ use felix_runtime::sim::{Faults, SimNet};
 use felix_wire::client::{
     AckMode, AckOutcome, Auth, Message, PublishAck, PublishHead, PublishWidth, encode_publish,
 };
-use felix_wire::control::{AuthSnapshot, TenantAuth};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameHeader, FrameReader};

@@ -11,14 +11,14 @@ use axum::middleware::map_response;
 use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use felix_control::{
+    AssignmentChange, AssignmentOp, AuthSnapshot, CLUSTER_HEADER, Jwk, NodeView, RegisterNode,
+};
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin_messages::{Keys, Owner, Routes, ToCore};
 use felix_runtime::Clock;
 use felix_runtime::mailbox::{CoreReceiver, channel_to_core};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::control::{
-    AssignmentChange, AssignmentOp, AuthSnapshot, CLUSTER_HEADER, Jwk, NodeView, RegisterNode,
-};
 use felix_wire::id::NodeId;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
+use felix_control::{AssignmentChange, AssignmentOp, NodePage};
 use felix_runtime::Tick;
-use felix_wire::control::{AssignmentChange, AssignmentOp, NodePage};
 
 use super::*;
 use crate::node::agent::catalog::{Catalog, FeedReply, Fetch, Kind, LONG_POLL, Reply};

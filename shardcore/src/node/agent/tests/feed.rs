@@ -1,6 +1,6 @@
 use std::collections::BTreeMap;
 
-use felix_wire::control::{AssignmentChange, AssignmentOp, CatalogOp, StreamChange, TenantChange};
+use felix_control::{AssignmentChange, AssignmentOp, CatalogOp, StreamChange, TenantChange};
 
 use super::*;
 use crate::node::agent::feed::Feed;

@@ -1,8 +1,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{Jwk, Jwks};
 use felix_runtime::Tick;
-use felix_wire::control::{Jwk, Jwks};
 
 use super::Rng;
 use crate::node::agent::keys::{FETCHES_MAX, KeyCache, Request};

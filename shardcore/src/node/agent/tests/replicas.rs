@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{NodePage, Quorum, RandomId, ReportAck, Voter};
 use felix_datapath::admin::logs::{CarriesOrders, LogRegistry};
 use felix_datapath::admin_messages::{LogOrder, Owner, RecoveredVolume, Routes};
 use felix_datapath::cluster::{PeerHealth, PeerReport, Phase, ReplicaReport};
 use felix_logstore::id::Run;
 use felix_replica::ReplicaId;
 use felix_runtime::Tick;
-use felix_wire::control::{NodePage, Quorum, RandomId, ReportAck, Voter};
 use felix_wire::id::{CoreId, Generation, Offset};
 
 use super::routes::{TestRouter, node, route};

@@ -1,14 +1,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use felix_control::{
+    Capacity, KeyRouting, Lifecycle, Node, NodePage, NodePlacement, NodeSpec, NodeStatus, NodeView,
+};
 use felix_datapath::admin::logs::LogRegistry;
 use felix_datapath::admin_messages::{Owner, RecoveredVolume, Routes, StreamName, StreamRoute, log_key};
 use felix_datapath::id::LogRole;
 use felix_logstore::id::Run;
 use felix_runtime::Tick;
-use felix_wire::control::{
-    Capacity, KeyRouting, Lifecycle, Node, NodePage, NodePlacement, NodeSpec, NodeStatus, NodeView,
-};
 use felix_wire::id::{Generation, Incarnation, NodeId, ShardIndex};
 use felix_wire::routing::KeyMapping;
 

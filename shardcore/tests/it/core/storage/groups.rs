@@ -2,6 +2,7 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use felix_control::{Grants, Permission};
 use felix_datapath::access::Principal;
 use felix_datapath::count::counters::Counter;
 use felix_datapath::id::RequestToken;
@@ -11,7 +12,6 @@ use felix_datapath::projection::group::{
 use felix_datapath::shard::request::{GroupRequest, GroupWhat, Reply, Request, RequestRefused};
 use felix_wire::client::group::claims::{ClaimAction, ClaimOutcome, ClaimReport, ClaimUpdate};
 use felix_wire::compression::{Codec, Compressed};
-use felix_wire::control::{Grants, Permission};
 use felix_wire::id::{HolderId, LeaseId};
 use felix_wire::limits::GROUP_LIST_MAX;
 

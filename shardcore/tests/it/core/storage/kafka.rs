@@ -8,13 +8,13 @@ mod order;
 mod records;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
+use felix_control::{KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE};
 use felix_datapath::cluster::{Broker, Cluster};
 use felix_datapath::fixtures::credentials::{Credentials, NAMESPACE, TENANT};
+use felix_kafka::messages::*;
+use felix_kafka::{APIS, ResponseError, StrBytes};
 use felix_runtime::tcp::{Flow, Streams, TcpEvent, TcpKey};
-use felix_wire::control::{KAFKA_GROUPS_CACHE, KAFKA_NAMESPACE};
 use felix_wire::id::NodeId;
-use felix_wire::kafka::messages::*;
-use felix_wire::kafka::{APIS, ResponseError, StrBytes};
 use kafka_protocol::protocol::{Decodable, Encodable, HeaderVersion, Request};
 
 use super::*;

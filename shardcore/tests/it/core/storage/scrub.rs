@@ -1,7 +1,7 @@
 //! The scrub of an unreplicated log: its pace, its marks and what it finds.
 
+use felix_control::storage::{ScrubProgress, StorageFault};
 use felix_logstore::engine::ScrubMark;
-use felix_wire::storage::{ScrubProgress, StorageFault};
 
 use super::*;
 

@@ -1,9 +1,9 @@
 //! What the passes over a compacted stream read and write.
 
+use felix_control::{Cleanup, CleanupPolicy};
 use felix_datapath::cluster::TopicSettings;
 use felix_datapath::count::counters::Counter;
 use felix_wire::client::{Entry, RecordsBuilder};
-use felix_wire::control::{Cleanup, CleanupPolicy};
 
 use super::*;
 

@@ -72,7 +72,7 @@ impl Pieces<'_> {
 
 pub async fn save(
     client: &Client,
-    cache: &felix_wire::control::Cache,
+    cache: &felix_control::Cache,
     repository: &Repository<'_>,
     bar: &ProgressBar,
 ) -> Outcome<SavedCache> {

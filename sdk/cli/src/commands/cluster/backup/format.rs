@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use bytes::{Buf, BufMut, Bytes};
-use felix_wire::control::{Backup, Cache, Definitions, Stream};
+use felix_control::{Backup, Cache, Definitions, Stream};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -1,7 +1,7 @@
 //! Finds a lost cluster's offloaded histories in every store.
 
+use felix_control::{OFFLOAD_BACKUP_PREFIX, StoreView, StreamKey};
 use felix_sdk_tools::failure::Outcome;
-use felix_wire::control::{OFFLOAD_BACKUP_PREFIX, StoreView, StreamKey};
 
 use super::repository::Repository;
 

@@ -7,12 +7,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use felix_sdk_tools::api::{Api, encode};
-use felix_sdk_tools::failure::{Failure, Kind, Outcome};
-use felix_wire::control::{
+use felix_control::{
     BackupRunRequest, BackupRunStatus, BackupRunStep, Definitions, RandomId, SNAPSHOT_OBJECT_BYTES_MAX,
     StoredObject,
 };
+use felix_sdk_tools::api::{Api, encode};
+use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use indicatif::ProgressBar;
 use ureq::http::Method;
 

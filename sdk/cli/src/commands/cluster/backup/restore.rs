@@ -8,11 +8,11 @@ use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use clap::Args;
+use felix_control::{ClusterRestore, Namespace, RandomId, Tenant, TenantDefinition};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::date;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, print_line, remark};
-use felix_wire::control::{ClusterRestore, Namespace, RandomId, Tenant, TenantDefinition};
 use serde_json::json;
 use ureq::http::Method;
 

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use felix_control::{Backup, BackupRunStep, Stream};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Kind, Outcome};
 use felix_sdk_tools::output::remark;
 use felix_sdk_tools::settings::Settings;
-use felix_wire::control::{Backup, BackupRunStep, Stream};
 
 use super::format::{Contents, Snapshot, stream_path};
 use super::holds;

@@ -4,10 +4,10 @@
 
 use std::collections::BTreeMap;
 
+use felix_control::{Backup, Cache, KAFKA_NAMESPACE, Stream};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::positions::{self, with_client};
-use felix_wire::control::{Backup, Cache, KAFKA_NAMESPACE, Stream};
 use indicatif::ProgressBar;
 
 use super::format::{Contents, FORMAT, SavedCache, SavedStream, Snapshot, cache_path, stream_path};

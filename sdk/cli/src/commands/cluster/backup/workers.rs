@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Mutex, PoisonError};
 
+use felix_control::{Audience, DevTokenAnswer, DevTokenRequest};
 use felix_sdk_tools::claims::claims;
 use felix_sdk_tools::failure::Outcome;
 use felix_sdk_tools::settings::Settings;
-use felix_wire::control::{Audience, DevTokenAnswer, DevTokenRequest};
 use indicatif::{MultiProgress, ProgressBar};
 
 use super::repository::Repository;

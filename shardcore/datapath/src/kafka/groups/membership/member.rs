@@ -6,10 +6,10 @@ use std::time::Duration;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
+use felix_kafka::ResponseError;
+use felix_kafka::messages::JoinGroupRequest;
+use felix_kafka::messages::describe_groups_response::DescribedGroupMember;
 use felix_runtime::clock::Tick;
-use felix_wire::kafka::ResponseError;
-use felix_wire::kafka::messages::JoinGroupRequest;
-use felix_wire::kafka::messages::describe_groups_response::DescribedGroupMember;
 use serde::{Deserialize, Serialize};
 
 use super::Joining;

@@ -7,9 +7,9 @@ use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use felix_control::StallCause;
 use felix_runtime::clock::Tick;
 use felix_wire::client::Earlier;
-use felix_wire::control::StallCause;
 use felix_wire::id::Offset;
 
 use super::scan::{Overflow, Room, Scan};

@@ -1,8 +1,8 @@
 //! The configs that decide which batches a topic takes, and which times its records have.
 
+use felix_control::CleanupPolicy;
 use felix_datapath::cluster::TopicSettings;
 use felix_wire::client::{Entry, Headers};
-use felix_wire::control::CleanupPolicy;
 use felix_wire::kafka::BatchWriter;
 
 use super::fetches::{batches, compressed_batch};

@@ -401,7 +401,7 @@ fn a_committed_leader_epoch_is_returned_with_its_offset_only() {
     let golden =
         r#"{"streams":{"sim/t":{"incarnation":1,"offsets":{"0":7}}},"leader_epochs":{"sim/t":{"0":5}}}"#;
     assert_eq!(value, golden);
-    let released: felix_wire::control::KafkaOffsets = serde_json::from_str(golden).unwrap();
+    let released: felix_control::KafkaOffsets = serde_json::from_str(golden).unwrap();
     assert_eq!(released.streams["sim/t"].offsets[&0], 7);
     let mut rig = rig.restart();
     let client = rig.client(ALL);

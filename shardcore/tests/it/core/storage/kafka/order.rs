@@ -1,7 +1,7 @@
 //! The order of a producer without idempotence, while its shard is busy or unavailable.
 
 use felix_datapath::growth::RouteGrowth;
-use felix_wire::control::{Growth, GrowthState};
+use felix_wire::routing::{Growth, GrowthState};
 use kafka_protocol::records::RecordBatchDecoder;
 
 use super::records::{batch, fetch, list_offsets, outcome, produce, stored};

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use felix_control::{Backup, Cache, CacheCreate, Stream, StreamCreate};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::positions::with_client;
 use felix_sdk_tools::served::wait_until_known;
 use felix_sdk_tools::settings::Settings;
-use felix_wire::control::{Backup, Cache, CacheCreate, Stream, StreamCreate};
 use felix_wire::id::Offset;
 use indicatif::ProgressBar;
 use serde_json::Value;
@@ -265,8 +265,8 @@ impl Restorer<'_> {
             durable: Some(durable),
             region: stream.region.clone(),
             growth: Vec::new(),
-            routing: routing.or(Some(felix_wire::control::KeyRouting::Modulo)),
-            tier: tier.map(|tier| felix_wire::control::Tier::limited(&tier.store, tier.retention)),
+            routing: routing.or(Some(felix_control::KeyRouting::Modulo)),
+            tier: tier.map(|tier| felix_control::Tier::limited(&tier.store, tier.retention)),
             dedup_window_seconds: stream.dedup_window_seconds,
             cleanup: stream.cleanup,
             kafka_configs: stream.kafka_configs.clone(),

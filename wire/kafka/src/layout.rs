@@ -232,7 +232,7 @@ impl<'a> Walker<'a> {
 
     fn varint(&mut self) -> Result<usize, RequestError> {
         let value =
-            super::batch::take_unsigned(&mut self.rest, 5).and_then(|value| u32::try_from(value).ok());
+            felix_wire::kafka::take_unsigned(&mut self.rest, 5).and_then(|value| u32::try_from(value).ok());
         Ok(value.ok_or(RequestError::Malformed("a varint is truncated or exceeds 32 bits"))? as usize)
     }
 

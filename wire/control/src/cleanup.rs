@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::{Retention, Stream, TopicRequest};
-use crate::routing::Partitioners;
+use felix_wire::routing::Partitioners;
 
 /// Kafka's `cleanup.policy`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -40,7 +40,7 @@ pub struct Cleanup {
     /// first publishes narrow the list down; name one member to choose it yourself. Absent, nothing is checked, and in a
     /// change the list stays as it is.
     #[serde(skip_serializing_if = "Partitioners::is_empty")]
-    #[cfg_attr(feature = "schema", schemars(with = "Vec<crate::routing::Partitioner>"))]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<felix_wire::routing::Partitioner>"))]
     pub partitioners: Partitioners,
 }
 

@@ -7,7 +7,7 @@ use super::permission::{
     Action, ActionSet, KeyPattern, Object, ObjectKind, ObjectPattern, Permission, PermissionError,
 };
 use super::token::Claims;
-use crate::client::filter::Filter;
+use felix_wire::client::filter::Filter;
 
 /// The rules of one token, merged by object.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

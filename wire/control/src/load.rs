@@ -5,8 +5,8 @@ use std::ops::AddAssign;
 use serde::{Deserialize, Serialize};
 
 use super::{AssignmentKey, Boundary, CopyOrders, CopySample, RandomId, ResourceKind, ShardRef, is_default};
-use crate::client::group::status::RecordCounts;
 use crate::storage::{MoveProgress, ShardFault, VolumeOrders, VolumeSample, VolumeView};
+use felix_wire::client::group::status::RecordCounts;
 
 /// The most shards and groups together in one [`LoadReport`].
 pub const LOAD_REPORT_ITEMS_MAX: usize = 8_192;

@@ -5,7 +5,8 @@ use bytes::{Buf, BytesMut};
 
 use super::layout::{TRUNCATED, Walker};
 use super::messages::produce_request::{PartitionProduceData, TopicProduceData};
-use super::{ApiKey, BATCH_BYTES_MAX, Header, ProduceRequest, RequestError, StrBytes, TopicName};
+use super::{ApiKey, Header, ProduceRequest, RequestError, StrBytes, TopicName};
+use felix_wire::kafka::BATCH_BYTES_MAX;
 
 /// The most bytes between two batches.
 pub const FIELDS_BYTES_MAX: usize = 4 << 10;

@@ -9,7 +9,6 @@ mod access;
 mod assignment;
 mod catalog;
 mod cleanup;
-mod compression;
 mod copies;
 mod grants;
 mod growth;
@@ -33,6 +32,7 @@ mod replication;
 mod retention;
 mod settings;
 mod snapshot;
+pub mod storage;
 mod tier;
 mod token;
 mod topic_retention;
@@ -51,10 +51,9 @@ pub use catalog::{
     StreamCreate, StreamKey, StreamKind, StreamPatch, Tenant, TenantChange, TenantCreate,
 };
 pub use cleanup::{Cleanup, CleanupPolicy, ConfigChanges};
-pub use compression::Compression;
 pub use copies::{COPIES_MAX, ClientWork, CopyEstimate, CopyLimits, CopyOrders, CopySample};
 pub use grants::Grants;
-pub use growth::{BOUNDARIES_MAX, Boundary, Growth, GrowthState, UnlistedShard};
+pub use growth::{BOUNDARIES_MAX, Boundary, UnlistedShard};
 pub use health::{
     BASELINE_FEATURES, ClusterEvent, ClusterHealth, FORMATS_0_2_FEATURE, FeatureView, Finding, FleetFeatures,
     PUBLISHER_PRINCIPAL_FEATURE, ReplicaView, ShardStatus, ShardView,
@@ -79,8 +78,8 @@ pub use load::{
     StreamLoad, StreamShard, Traffic,
 };
 pub use machine::{
-    ADDRESSES_HEADER, ADDRESSES_MAX, Addresses, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission,
-    MachineCheck, MachineLayout, MachineRequest, VERSION_PROBE_BYTES, version_probe,
+    ADDRESSES_HEADER, InstanceAdmission, KUBERNETES_ISSUER, MachineAdmission, MachineCheck, MachineLayout,
+    MachineRequest, VERSION_PROBE_BYTES, version_probe,
 };
 pub use moves::{
     DrainStatus, MoveAnswer, MoveRequest, MoveView, PlacementList, PlanItem, SyncStatus, asks_in_sync,

@@ -6,8 +6,9 @@ use std::path::Path;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::text::truncate;
-use super::{TimeUnit, boolean, choice, excerpt, number, size, socket_addr};
+use super::{TimeUnit, boolean, choice, number, size};
+use felix_wire::text::truncate;
+use felix_wire::text::{excerpt, socket_addr};
 
 /// Long enough for serde's list of expected fields.
 const TOML_MESSAGE_CHARS: usize = 400;

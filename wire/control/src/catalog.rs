@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::compression::codec_or_none;
-use super::{Cleanup, Compression, Growth, Revision, Tier, is_default};
-use crate::compression::Codec;
+use super::{Cleanup, Revision, Tier, is_default};
+use felix_wire::compression::Codec;
+use felix_wire::compression::Compression;
+use felix_wire::routing::Growth;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
@@ -418,4 +419,10 @@ pub struct CacheChange {
 
 fn one() -> u32 {
     1
+}
+
+/// Reads a codec, for which `"none"` means the same as null. Stored documents have an `Option<Codec>`, so that a stream
+/// without compression has no such member.
+fn codec_or_none<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Codec>, D::Error> {
+    Ok(Option::<Compression>::deserialize(deserializer)?.and_then(Compression::codec))
 }

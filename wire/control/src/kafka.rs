@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalog::Retention;
 use super::{ConfigChanges, is_default};
-use crate::compression::Codec;
+use felix_wire::compression::Codec;
 
 /// The cache in which each tenant's Kafka consumer groups are stored. Users cannot create namespaces that start with `_`.
 pub const KAFKA_NAMESPACE: &str = "__kafka";

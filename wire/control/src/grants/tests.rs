@@ -206,7 +206,7 @@ fn stream_read_only_reads_and_only_its_keys() {
     {
         let object = Object::StreamKey { tenant: "t", namespace: "n", stream: "s", key: key.as_bytes() };
         assert_eq!(limited.allows(Action::StreamRead, object), allowed, "{key}");
-        let entry = crate::client::Entry { key: Some(key.as_bytes()), ..Default::default() };
+        let entry = felix_wire::client::Entry { key: Some(key.as_bytes()), ..Default::default() };
         assert_eq!(limited.readable_keys("t", "n", "s").any(|keys| keys.matches(&entry)), allowed, "{key}");
     }
 }

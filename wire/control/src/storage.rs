@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::control::{AssignmentKey, ShardRef};
+use super::{AssignmentKey, ShardRef};
 
 /// What is wrong with one broker's logs of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

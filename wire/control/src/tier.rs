@@ -178,12 +178,12 @@ pub struct BackupGroup {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub dead_letters: Vec<u64>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub settings: Option<crate::client::group::details::GroupOptions>,
+    pub settings: Option<felix_wire::client::group::details::GroupOptions>,
     /// The acknowledged records and dead letters after the position. A reader that ignores this only repeats records.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub settled: Vec<std::ops::Range<u64>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub retries: Vec<crate::client::group::progress::GroupRetry>,
+    pub retries: Vec<felix_wire::client::group::progress::GroupRetry>,
 }
 
 /// A Kafka consumer group's committed offsets in the stream.

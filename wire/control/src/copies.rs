@@ -5,7 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::is_default;
-use crate::input::show_bytes;
+use felix_wire::text::show_bytes;
 
 /// The most shards that a broker receives at a time.
 pub const COPIES_MAX: u32 = 64;

@@ -3,26 +3,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use felix_wire::addresses::Addresses;
 use serde::{Deserialize, Serialize};
 
 use super::{Authorities, Drive, Instance, RandomId};
 
 /// A request with this header gets [`Addresses`] in the same header of its response, if it is authenticated and succeeds.
 pub const ADDRESSES_HEADER: &str = "x-felix-addresses";
-/// Entries of each list in [`Addresses`].
-pub const ADDRESSES_MAX: usize = 16;
 /// The name under which a tenant trusts the service accounts of the control plane's Kubernetes cluster.
 pub const KUBERNETES_ISSUER: &str = "kubernetes";
-
-/// Where clients reach a cluster.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(default)]
-pub struct Addresses {
-    /// The URLs of the control plane's instances.
-    pub instances: Vec<String>,
-    pub brokers: Vec<String>,
-}
 
 /// Body of `POST /v1/join/check` and `POST /v1/join/machine`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::excerpt;
+use felix_wire::text::excerpt;
 
 /// The digits of `u64::MAX`. Longer numbers can overflow inside the parsing libraries.
 const DIGITS_MAX: usize = 20;

@@ -18,34 +18,12 @@
 
 use serde::{Deserialize, Serialize};
 
+use felix_wire::routing::{Growth, GrowthState};
+
 use super::{ShardRef, Stream};
 
 /// The most boundaries of one stream, over all its growth. Clients receive them with every route.
 pub const BOUNDARIES_MAX: usize = 65_536;
-
-/// One increase of a stream's shard count, to the `from` of the next one or else to the stream's count.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-pub struct Growth {
-    /// The shard count before it.
-    pub from: u32,
-    pub state: GrowthState,
-    /// Once it is done, one offset for each older shard. The records of keys that moved are all below it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub boundaries: Vec<u64>,
-}
-
-/// How far a [`Growth`] has come.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
-#[serde(rename_all = "snake_case")]
-pub enum GrowthState {
-    /// The new shards are starting, and clients do not see them yet.
-    Placing,
-    /// The older shards refuse publishes that were routed by the old count, and the new shards hold theirs back.
-    Switching,
-    Done,
-}
 
 /// A leader's report that its shard has committed every record that was routed by fewer than `shards` shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]

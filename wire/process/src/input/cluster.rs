@@ -7,8 +7,9 @@ use std::path::{Path, absolute};
 use serde_json::{Value, json};
 
 use super::settings::{from_toml, nearest};
-use super::{boolean, choice, excerpt, read_pem, read_text};
-use crate::control::{RegionBridges, STORES_MAX, StoreDefinition};
+use super::{boolean, choice};
+use felix_control::{RegionBridges, STORES_MAX, StoreDefinition};
+use felix_wire::text::{excerpt, read_pem, read_text};
 
 /// The settings that define stores, which brokers use.
 pub const STORE_KEYS: [&str; 3] = ["backup_dir", "offload_dir", "offload_stores"];

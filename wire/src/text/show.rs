@@ -27,7 +27,7 @@ pub fn excerpt(text: &str) -> String {
     truncate(text, EXCERPT_CHARS)
 }
 
-pub(super) fn truncate(text: &str, chars: usize) -> String {
+pub fn truncate(text: &str, chars: usize) -> String {
     match text.char_indices().nth(chars) {
         Some((end, _)) => format!("{}...", escape(&text[..end])),
         None => escape(text).into_owned(),
