@@ -7,7 +7,7 @@
 //! | Part | Owns |
 //! |---|---|
 //! | `Io` | The time, running disk tasks, events and metrics |
-//! | `Logs` | The logs, the total of their memory, and which are due for upkeep |
+//! | `LogTable` | The logs, the total of their memory, and which are due for upkeep |
 //! | `Router` | Whether a piece goes to its segment or into a round; the direct writes |
 //! | `CommitFile` | Slots, rounds, marks, spills and flushes; it stops a log whose write failed |
 //! | `Space` | The volume's free space |
@@ -58,7 +58,7 @@ use crate::names;
 use commit::CommitFile;
 use io::{Completion, Io, earliest};
 use jobs::Jobs;
-use logs::{Allocation, Logs};
+use logs::{Allocation, LogTable};
 use pool::Pool;
 use reads::Reads;
 use rewrite::Rewrites;
@@ -81,7 +81,7 @@ pub use verify::{Checkpoint, ScrubMark, Verified};
 pub struct Engine {
     config: EngineConfig,
     io: Io,
-    logs: Logs,
+    logs: LogTable,
     router: Router,
     commit: CommitFile,
     reads: Reads,
@@ -105,7 +105,7 @@ impl Engine {
             router: Router::new(&config),
             commit: CommitFile::new(&config, &mut io),
             io,
-            logs: Logs::default(),
+            logs: LogTable::default(),
             reads: Reads::new(&config),
             jobs: Jobs::default(),
             rewrites: Rewrites::default(),

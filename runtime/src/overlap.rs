@@ -31,9 +31,9 @@ impl Overlap {
     }
 
     /// Notes what a turn has read. Splitting requests that wait for a disk would only cost more writes.
-    pub fn note_turn(&mut self, requests: u64, bytes: usize, are_answered: bool) {
+    pub fn note_turn(&mut self, requests: u64, bytes: usize, are_done: bool) {
         if let Some(mean) = bytes.checked_div(requests as usize) {
-            let applies = are_answered && requests >= FIRST_REQUESTS / 2 && mean <= REQUEST_BYTES_MAX;
+            let applies = are_done && requests >= FIRST_REQUESTS / 2 && mean <= REQUEST_BYTES_MAX;
             *self = Overlap { has_waited: false, request_bytes: applies.then_some(mean) };
         }
     }
@@ -45,14 +45,14 @@ mod tests {
 
     #[test]
     fn only_the_first_turn_after_a_wait_is_short_and_only_for_many_small_requests_that_need_no_disk() {
-        for (requests, bytes, are_answered, limit) in [
+        for (requests, bytes, are_done, limit) in [
             (64, 64 * 300, true, Some(32 * 300 + 150)),
             (64, 64 * 300, false, None),
             (64, 64 * 2_000, true, None),
             (1, 300, true, None),
         ] {
             let mut overlap = Overlap::default();
-            overlap.note_turn(requests, bytes, are_answered);
+            overlap.note_turn(requests, bytes, are_done);
             assert_eq!(overlap.take_limit(), None, "the core is busy");
             overlap.note_turn(0, 0, true);
             overlap.note_wait();

@@ -27,13 +27,13 @@ pub enum Defect {
     /// A recreated stream gets the log of the earlier stream with the same name.
     NamesakeLog,
     /// Gaps in the offsets are skipped without a notice.
-    GapUntold,
+    GapUnreported,
     /// Cache, counter and group requests get their response while the change is still being written to the log.
-    AnswerBeforeSettled,
+    ReplyBeforeSettled,
     /// Replay of a cache's log ignores deletes.
     DeleteForgotten,
     /// Cache values replayed from the log never expire.
-    LifeForgotten,
+    TtlForgotten,
     /// A retried idempotent add is applied twice.
     AddCountedTwice,
     /// Replay of a counter log ignores deduplication ids.
@@ -125,10 +125,10 @@ impl Defect {
         Defect::ProducersForgotten,
         Defect::UnsettledServed,
         Defect::NamesakeLog,
-        Defect::GapUntold,
-        Defect::AnswerBeforeSettled,
+        Defect::GapUnreported,
+        Defect::ReplyBeforeSettled,
         Defect::DeleteForgotten,
-        Defect::LifeForgotten,
+        Defect::TtlForgotten,
         Defect::AddCountedTwice,
         Defect::AckForgotten,
         Defect::ClaimNotHeld,

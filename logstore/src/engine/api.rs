@@ -86,7 +86,7 @@ impl Engine {
             pool_bytes: self.pool.spare_sizes().sum(),
             index_bytes: self.reads.indexes.bytes(),
             reads: self.reads.in_flight(),
-            unanswered: self.overdue_ops(),
+            overdue: self.overdue_ops(),
             ..self.commit.gauges()
         }
     }

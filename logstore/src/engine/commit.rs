@@ -18,7 +18,7 @@ use felix_runtime::file::DiskError;
 use felix_runtime::planted::{self, Defect};
 
 use super::io::{Io, earliest};
-use super::logs::Logs;
+use super::logs::LogTable;
 use super::marks::Marks;
 use super::{EngineConfig, Event, Gauges, LogId};
 use crate::commit::ReplicaState;
@@ -81,7 +81,7 @@ impl CommitFile {
         commit
     }
 
-    pub fn complete(&mut self, done: CommitCompletion, logs: &mut Logs, io: &mut Io) {
+    pub fn complete(&mut self, done: CommitCompletion, logs: &mut LogTable, io: &mut Io) {
         match done {
             CommitCompletion::SlotCreated { index, files } => self.slot_created(index, files, io),
             CommitCompletion::SlotOpened { index, result } => self.slot_opened(index, result, io),
@@ -108,7 +108,7 @@ impl CommitFile {
     }
 
     /// Takes a piece that was written, in a round or directly.
-    pub fn settle(&mut self, log: LogId, piece: PieceId, logs: &mut Logs, io: &mut Io) {
+    pub fn settle(&mut self, log: LogId, piece: PieceId, logs: &mut LogTable, io: &mut Io) {
         let now = io.now;
         let settled = logs.with(log, |log| log.piece_written(piece)).flatten();
         if let Some(end) = settled {
@@ -126,7 +126,7 @@ impl CommitFile {
     }
 
     /// Stops a failed log. Its claims are refused, and the outcome of its writes in flight is unknown.
-    pub fn stop_log(&mut self, log: LogId, reason: StopReason, logs: &mut Logs, io: &mut Io) {
+    pub fn stop_log(&mut self, log: LogId, reason: StopReason, logs: &mut LogTable, io: &mut Io) {
         if reason == StopReason::SegmentFailed {
             self.slots.pin(log);
         }
@@ -163,7 +163,7 @@ impl CommitFile {
     }
 
     /// Whether a slot could mark this log too.
-    pub fn has_room_for(&self, key: ShardKey, logs: &Logs) -> bool {
+    pub fn has_room_for(&self, key: ShardKey, logs: &LogTable) -> bool {
         logs.len() + self.marks.tombstones_besides(key) < self.config.logs_max()
     }
 
@@ -236,6 +236,6 @@ pub(super) fn planted_result(result: Result<(), DiskError>) -> Result<(), DiskEr
     if planted::is(Defect::FailedWriteIgnored) { Ok(()) } else { result }
 }
 
-pub(super) fn is_on_commit(log: LogId, logs: &Logs) -> bool {
+pub(super) fn is_on_commit(log: LogId, logs: &LogTable) -> bool {
     logs.log(log).is_some_and(|log| log.config().policy == Fsync::OnCommit)
 }

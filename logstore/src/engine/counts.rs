@@ -35,9 +35,9 @@ pub struct Counts {
     /// Operations that failed.
     pub troubles: u64,
     /// Operations that did not complete within 5 s. They may have completed later.
-    pub unanswered: u64,
+    pub overdue: u64,
     /// Successful checks of the volume's free space.
-    pub space_asked: u64,
+    pub space_requested: u64,
     /// Free bytes on the volume at the last check.
     pub free_bytes: u64,
 }
@@ -81,5 +81,5 @@ pub struct Gauges {
     /// Reads in flight.
     pub reads: usize,
     /// Operations that have been in flight for at least 5 s.
-    pub unanswered: usize,
+    pub overdue: usize,
 }

@@ -123,7 +123,7 @@ pub enum Event {
     },
     /// `count` disk operations of this kind have been in flight for at least 5 s, the oldest for `oldest`. Repeated
     /// every 30 s while that lasts. The operations may still succeed.
-    Unanswered {
+    Overdue {
         kind: &'static str,
         count: usize,
         oldest: Duration,
@@ -157,7 +157,7 @@ impl Event {
             | Event::Verified { .. }
             | Event::Space { .. }
             | Event::DiskTrouble { .. }
-            | Event::Unanswered { .. }
+            | Event::Overdue { .. }
             | Event::Closed => None,
         }
     }

@@ -15,7 +15,7 @@ use bytes::Bytes;
 use felix_runtime::file::{DiskPath, Op, Outcome, VolumeId};
 use felix_wire::id::Offset;
 
-use super::logs::Logs;
+use super::logs::LogTable;
 use super::page::{Page, read_page};
 use super::reads::ReadRequest;
 use super::space::Space;
@@ -253,7 +253,7 @@ impl Indexes {
     }
 
     /// The rebuild, if its next step can run now. [`Indexes::rebuild_stepped`] must follow.
-    pub fn poll_rebuild(&mut self, has_job: impl Fn(LogId) -> bool, logs: &Logs) -> Option<Box<Rebuild>> {
+    pub fn poll_rebuild(&mut self, has_job: impl Fn(LogId) -> bool, logs: &LogTable) -> Option<Box<Rebuild>> {
         let rebuild = self.take_rebuild_if(|rebuild| !has_job(rebuild.log))?;
         let entry = logs.get(&rebuild.log).filter(|entry| entry.change.is_none())?;
         if logs.is_closing() || !entry.log.has_segment(rebuild.plan.segment) {
@@ -263,7 +263,7 @@ impl Indexes {
         Some(rebuild)
     }
 
-    pub fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>, logs: &mut Logs) {
+    pub fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>, logs: &mut LogTable) {
         assert!(matches!(self.rebuilding, Rebuilding::Scanning), "one index is rebuilt at a time");
         self.rebuilding = rebuild.map_or(Rebuilding::Idle, Rebuilding::BetweenSteps);
         if let Some(done) = self.take_rebuild_if(|rebuild| rebuild.plan.wanted >= rebuild.plan.end)

@@ -195,9 +195,9 @@ impl Io {
 
     pub fn report_overdue(&mut self) {
         let (due, more) = self.waits.look(self.now);
-        self.counts.unanswered += more;
+        self.counts.overdue += more;
         for Overdue { kind, count, oldest } in due {
-            self.emit(Event::Unanswered { kind, count, oldest });
+            self.emit(Event::Overdue { kind, count, oldest });
         }
     }
 }

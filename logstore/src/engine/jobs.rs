@@ -15,7 +15,7 @@ use felix_wire::id::Offset;
 
 use super::indexes::{Indexes, Rebuild};
 use super::io::{Completion, Io};
-use super::logs::{Closing, Logs};
+use super::logs::{Closing, LogTable};
 use super::marks::Marks;
 use super::space::Space;
 use super::{Event, LogId, ReadId, disk_tasks};
@@ -73,7 +73,7 @@ pub(super) struct SnapshotRead {
 
 impl SnapshotRead {
     /// Passes the snapshot to the caller, unless it no longer fits its log.
-    pub fn deliver(self, logs: &mut Logs, io: &mut Io) {
+    pub fn deliver(self, logs: &mut LogTable, io: &mut Io) {
         let SnapshotRead { read, log, sidecar, loaded } = self;
         let snapshot = loaded.and_then(|loaded| {
             let Loaded { snapshot, resume } = *loaded;
@@ -148,7 +148,7 @@ impl Jobs {
         assert!(was_idle, "a log runs one job at a time");
     }
 
-    pub fn end(&mut self, log: LogId, logs: &mut Logs) {
+    pub fn end(&mut self, log: LogId, logs: &mut LogTable) {
         let was_running = self.running.remove(&log);
         assert!(was_running, "a job finishes once");
         self.due.insert(log);
@@ -166,7 +166,7 @@ impl Jobs {
     }
 
     /// See `Engine::save_snapshot`.
-    pub fn save_snapshot(&mut self, log: LogId, kind: Kind, snapshot: Snapshot, logs: &Logs) {
+    pub fn save_snapshot(&mut self, log: LogId, kind: Kind, snapshot: Snapshot, logs: &LogTable) {
         let stays =
             logs.get(&log).is_some_and(|entry| entry.change.is_none() && entry.log.stopped().is_none());
         if stays && snapshot.body.len() <= SNAPSHOT_BYTES_MAX {
@@ -181,7 +181,7 @@ impl Jobs {
     }
 
     /// See `Engine::load_snapshot`.
-    pub fn load_snapshot(&mut self, read: ReadId, log: LogId, kind: Kind, logs: &Logs, io: &mut Io) {
+    pub fn load_snapshot(&mut self, read: ReadId, log: LogId, kind: Kind, logs: &LogTable, io: &mut Io) {
         if kind == Kind::State {
             // The file must stay until its last part has been read.
             self.end_snapshot(log);
@@ -218,7 +218,7 @@ impl Jobs {
         indexes: &mut Indexes,
         marks: &mut Marks,
         space: &Space,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         let max = match logs.closing {
@@ -247,7 +247,7 @@ impl Jobs {
         }
     }
 
-    fn take_ready_snapshot(&mut self, logs: &Logs) -> Option<((LogId, Kind), Snapshot)> {
+    fn take_ready_snapshot(&mut self, logs: &LogTable) -> Option<((LogId, Kind), Snapshot)> {
         while let Some(&log) = self.unchecked.first() {
             let stored = logs.log(log).map(stored_end);
             let from = self.snapshots.range((log, Kind::Index)..);
@@ -267,7 +267,7 @@ impl Jobs {
         log: LogId,
         indexes: &mut Indexes,
         space: &Space,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         let Some(entry) = logs.get_mut(&log) else { return };
@@ -301,7 +301,7 @@ impl Jobs {
         }
     }
 
-    fn write_sidecar(&mut self, log: LogId, file: SidecarFile, space: &Space, logs: &Logs, io: &mut Io) {
+    fn write_sidecar(&mut self, log: LogId, file: SidecarFile, space: &Space, logs: &LogTable, io: &mut Io) {
         let SidecarFile { sidecar, epoch, contents, trailer } = file;
         let Some(key) = logs.log(log).map(Log::key) else { return };
         let header = contents.header(sidecar.kind, epoch);
@@ -328,7 +328,7 @@ impl Jobs {
         log: LogId,
         done: JobCompletion,
         indexes: &mut Indexes,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         self.end(log, logs);
@@ -356,7 +356,7 @@ impl Jobs {
     }
 
     /// Retries the loads that waited for the job of a log.
-    pub fn resume_loads(&mut self, log: LogId, logs: &Logs, io: &mut Io) {
+    pub fn resume_loads(&mut self, log: LogId, logs: &LogTable, io: &mut Io) {
         let loads: Vec<_> = self.loads.extract_if(.., |(_, of)| *of == log).collect();
         loads.into_iter().for_each(|(read, _)| self.load_snapshot(read, log, Kind::State, logs, io));
     }

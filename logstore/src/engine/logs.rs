@@ -110,7 +110,7 @@ pub(super) enum Closing {
 
 /// An ordered map from ids to logs.
 #[derive(Default)]
-pub(super) struct Logs {
+pub(super) struct LogTable {
     pub closing: Closing,
     all: Vec<(LogId, Box<LogEntry>)>,
     /// The position of each log in `all`.
@@ -124,7 +124,7 @@ pub(super) struct Logs {
     unshipped: BTreeSet<LogId>,
 }
 
-impl Logs {
+impl LogTable {
     pub fn len(&self) -> usize {
         self.all.len()
     }
@@ -154,7 +154,7 @@ impl Logs {
         self.get(&log).map(|entry| &entry.log)
     }
 
-    /// For changes that leave the log's memory as it is. The others need [`Logs::with`].
+    /// For changes that leave the log's memory as it is. The others need [`LogTable::with`].
     pub fn log_mut(&mut self, log: LogId) -> Option<&mut Log> {
         self.get_mut(&log).map(|entry| &mut entry.log)
     }
@@ -202,7 +202,7 @@ impl Logs {
 
     /// Ends the shutdown. Failed logs may still have held data.
     pub fn clear(&mut self) {
-        *self = Logs { closing: Closing::Done, ..Logs::default() };
+        *self = LogTable { closing: Closing::Done, ..LogTable::default() };
     }
 
     /// Schedules the upkeep of a log.

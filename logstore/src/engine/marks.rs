@@ -11,7 +11,7 @@ use felix_runtime::file::DiskError;
 use felix_wire::id::Offset;
 
 use super::io::Io;
-use super::logs::Logs;
+use super::logs::LogTable;
 use super::{Event, LogId};
 use crate::commit::mark::MARK_BYTES;
 use crate::commit::{Mark, MarkKind, Prior, ReplicaState};
@@ -105,7 +105,7 @@ impl Marks {
     }
 
     /// Changes the state of a replica at once, and outranks a save that is in flight.
-    pub fn demote(&mut self, log: LogId, change: fn(ReplicaState) -> ReplicaState, logs: &mut Logs) {
+    pub fn demote(&mut self, log: LogId, change: fn(ReplicaState) -> ReplicaState, logs: &mut LogTable) {
         let is_closing = logs.is_closing();
         let Some(machine) = logs.log_mut(log) else { return };
         let Some(state) = machine.replica() else { return };
@@ -157,7 +157,7 @@ impl Marks {
     }
 
     /// Queues a note again after its round failed. The first copy may be on disk, but repeating it is harmless.
-    pub fn note_failed(&mut self, then: NoteThen, error: DiskError, logs: &Logs, io: &mut Io) {
+    pub fn note_failed(&mut self, then: NoteThen, error: DiskError, logs: &LogTable, io: &mut Io) {
         let log = match &then {
             NoteThen::Nothing => return,
             &NoteThen::Moving { key } => {
@@ -186,7 +186,7 @@ impl Marks {
         self.note(mark, then);
     }
 
-    pub fn note_replica(&mut self, log: LogId, state: ReplicaState, start: Option<Offset>, logs: &Logs) {
+    pub fn note_replica(&mut self, log: LogId, state: ReplicaState, start: Option<Offset>, logs: &LogTable) {
         let Some(machine) = logs.log(log) else { return };
         let mark = machine.mark(if start.is_some() { MarkKind::Start } else { MarkKind::State });
         let mark = Mark { replica: Some(state), start: start.unwrap_or(mark.start), ..mark };
@@ -199,7 +199,7 @@ impl Marks {
         is_first: bool,
         idle: bool,
         slot_bytes: u64,
-        logs: &Logs,
+        logs: &LogTable,
     ) -> Vec<(Option<LogId>, Mark)> {
         if is_first {
             let created = logs.iter().filter(|(_, entry)| entry.is_created());
@@ -217,7 +217,7 @@ impl Marks {
     }
 
     /// The durable ends of the logs in the previous round.
-    pub fn prior_list(&self, logs: &Logs) -> Vec<Prior> {
+    pub fn prior_list(&self, logs: &LogTable) -> Vec<Prior> {
         let prior = self.prior.iter().filter_map(|log| logs.log(*log));
         prior.map(|log| Prior { key: log.key(), lineage: log.lineage(), end: log.durable_end() }).collect()
     }

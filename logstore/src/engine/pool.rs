@@ -20,7 +20,7 @@ use felix_runtime::file::{DiskError, DiskPath, FileId, SharedBuf};
 use felix_wire::id::CoreId;
 
 use super::io::Io;
-use super::logs::Logs;
+use super::logs::LogTable;
 use super::space::Space;
 use super::{EngineConfig, LogId, disk_tasks};
 use crate::id::Run;
@@ -354,7 +354,7 @@ impl Pool {
     }
 
     /// Keeps a retired segment for its log, moves it to the pool, or removes it.
-    pub fn retire(&mut self, retired: Retired, logs: &Logs, space: &Space, io: &mut Io) {
+    pub fn retire(&mut self, retired: Retired, logs: &LogTable, space: &Space, io: &mut Io) {
         let Retired { log, sealed, is_read, read_file } = retired;
         let Some(entry) = logs.get(&log) else { return };
         assert!(sealed.end.offset <= entry.log.start(), "only segments below the durable start are retired");

@@ -12,7 +12,7 @@ use felix_wire::id::Offset;
 
 use super::indexes::Indexes;
 use super::io::{Completion, Io};
-use super::logs::Logs;
+use super::logs::LogTable;
 use super::page::{Page, PageError, read_page};
 use super::space::Space;
 use super::{EngineConfig, Event, LogId, ReadError, ReadId};
@@ -76,7 +76,7 @@ impl Reads {
     }
 
     /// Replies from memory, or starts to read a segment.
-    pub fn start(&mut self, request: ReadRequest, space: &Space, logs: &mut Logs, io: &mut Io) {
+    pub fn start(&mut self, request: ReadRequest, space: &Space, logs: &mut LogTable, io: &mut Io) {
         let ReadRequest { read, log, from, until, bytes_max } = request;
         let page = |batches| Event::Page { read, log, batches };
         let failed = |error| Event::ReadFailed { read, log, error };
@@ -131,7 +131,7 @@ impl Reads {
         });
     }
 
-    pub fn complete(&mut self, read: ReadId, log: LogId, mut page: Page, logs: &mut Logs, io: &mut Io) {
+    pub fn complete(&mut self, read: ReadId, log: LogId, mut page: Page, logs: &mut LogTable, io: &mut Io) {
         let segment = page.segment;
         io.counts.read_bytes += page.read_bytes;
         self.release(log, segment);
@@ -197,7 +197,7 @@ impl Reads {
     }
 
     /// Starts the deferred reads, or fails them during a shutdown.
-    pub fn end_replacing(&mut self, space: &Space, logs: &mut Logs, io: &mut Io) {
+    pub fn end_replacing(&mut self, space: &Space, logs: &mut LogTable, io: &mut Io) {
         self.replacing = None;
         for request in std::mem::take(&mut self.deferred) {
             if logs.is_closing() {

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use super::commit::{CommitFile, SlotSupply};
 use super::io::Io;
-use super::logs::Logs;
+use super::logs::LogTable;
 use super::space::Space;
 use super::{Event, LogId};
 
@@ -50,7 +50,14 @@ impl RoomWaits {
 
     /// Sends `Event::Room` for each waiting log whose claim would now either succeed or be refused for lack of space.
     /// `max` is the memory limit of all logs together.
-    pub fn notify(&mut self, max: usize, commit: &CommitFile, space: &Space, logs: &mut Logs, io: &mut Io) {
+    pub fn notify(
+        &mut self,
+        max: usize,
+        commit: &CommitFile,
+        space: &Space,
+        logs: &mut LogTable,
+        io: &mut Io,
+    ) {
         if self.is_empty() {
             return;
         }

@@ -13,7 +13,7 @@ use felix_runtime::file::{DiskError, SharedBuf};
 use super::commit::{CommitFile, is_on_commit, planted_result};
 use super::directs::Directs;
 use super::io::{Completion, Io};
-use super::logs::{LogEntry, Logs};
+use super::logs::{LogEntry, LogTable};
 use super::{EngineConfig, LogId};
 use crate::id::Fsync;
 use crate::limits::{BLOCK, DEEP_BYTES, DIRECT_BYTES, DIRECT_BYTES_BEHIND, PIECE_BYTES_MAX};
@@ -107,7 +107,7 @@ impl Router {
     }
 
     /// Queues a log for this turn if it has batches, unless they are still small enough to keep waiting for a round.
-    pub fn queue_changed(&mut self, log: LogId, logs: &mut Logs) {
+    pub fn queue_changed(&mut self, log: LogId, logs: &mut LogTable) {
         let Some(entry) = logs.get_mut(&log) else { return };
         let least = if *entry.routing.queued.of(Wait::Round) { DIRECT_BYTES_BEHIND } else { 1 };
         if entry.log.submittable() >= least {
@@ -116,7 +116,7 @@ impl Router {
     }
 
     /// Submits the batches of all ready logs.
-    pub fn submit(&mut self, now: Tick, commit: &mut CommitFile, logs: &mut Logs, io: &mut Io) {
+    pub fn submit(&mut self, now: Tick, commit: &mut CommitFile, logs: &mut LogTable, io: &mut Io) {
         let able = self.take_ready(commit.can_start_round(), logs);
         self.directs.look_again();
         // A lone log skips the commit file, so its bytes are written once. The page cache acknowledges sooner, though.
@@ -150,7 +150,7 @@ impl Router {
         log: LogId,
         Pass { now, alone }: Pass,
         commit: &CommitFile,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) -> bool {
         io.counts.routed += 1;
@@ -234,7 +234,7 @@ impl Router {
         write: DirectWrite,
         result: Result<(), DiskError>,
         commit: &mut CommitFile,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) -> usize {
         let DirectWrite { log, piece, run, bytes, batches, started } = write;
@@ -271,7 +271,7 @@ impl Router {
     }
 
     /// Removes the first log of a queue.
-    fn dequeue(&mut self, wait: Wait, logs: &mut Logs) -> Option<LogId> {
+    fn dequeue(&mut self, wait: Wait, logs: &mut LogTable) -> Option<LogId> {
         let log = self.queues.of(wait).pop_front()?;
         if let Some(entry) = logs.get_mut(&log) {
             *entry.routing.queued.of(wait) = false;
@@ -280,7 +280,7 @@ impl Router {
     }
 
     /// Removes and returns, in order, the logs that have batches to submit and are worth a look in this turn.
-    fn take_ready(&mut self, can_start_round: bool, logs: &mut Logs) -> Vec<LogId> {
+    fn take_ready(&mut self, can_start_round: bool, logs: &mut LogTable) -> Vec<LogId> {
         let mut ready = Vec::new();
         // A lone log may not need a round.
         if can_start_round || self.queues.of(Wait::Round).len() == 1 {

@@ -214,7 +214,7 @@ impl Space {
             self.free = Free::Unknown;
         }
         let (free, created) = (check.free_bytes?, check.created);
-        io.counts.space_asked += 1;
+        io.counts.space_requested += 1;
         io.counts.free_bytes = free;
         self.free = Free::Bytes { free, created };
         let left = free.saturating_sub(self.reservations.unseen(created));

@@ -213,14 +213,14 @@ fn a_thousand_sealed_segments_open_without_being_scanned() {
     volume.settle(log);
     let disk = volume.close();
     let AnyDisk::Plain(mut disk) = disk else { panic!("not traced") };
-    let before = disk.counts().answered;
+    let before = disk.counts().completed;
     let mut any = AnyDisk::Plain({
         disk.set_ops_max(256);
         disk
     });
     let recovered = recover(&mut any, 1);
     assert!(recovered.logs[0].segments.len() > 990);
-    let op = any.sim().counts().answered - before;
+    let op = any.sim().counts().completed - before;
     assert!(op < 10 * 1_000, "{op} operations");
 }
 

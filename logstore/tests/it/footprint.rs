@@ -93,7 +93,7 @@ fn merging_survives_a_power_loss_at_any_step() {
     let (image, records) = fragmented();
     let mut disk = from_image(1, image.clone());
     recover(&mut disk, 1);
-    let steps = disk.sim().counts().answered;
+    let steps = disk.sim().counts().completed;
     // Everything that a merge writes or removes is within these last steps.
     for step in steps - 110..=steps {
         let mut disk = from_image(step, image.clone());

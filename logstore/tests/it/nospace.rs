@@ -94,8 +94,8 @@ async fn check(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
 }
 
 async fn free_bytes(core: &mut Core, engine: &mut Engine) -> u64 {
-    let before = engine.counts().space_asked;
-    core.until(engine, |engine, _| engine.counts().space_asked > before + 1).await;
+    let before = engine.counts().space_requested;
+    core.until(engine, |engine, _| engine.counts().space_requested > before + 1).await;
     engine.counts().free_bytes
 }
 

@@ -259,20 +259,20 @@ fn overdue_operations_are_counted_and_reported_after_5_s_then_every_30_s() {
         volume.step();
         let after = volume.now().saturating_since(began).as_secs();
         for event in volume.events.drain(..) {
-            if let Event::Unanswered { kind, count, oldest } = event {
+            if let Event::Overdue { kind, count, oldest } = event {
                 assert_eq!((kind, count, oldest.as_secs()), ("write", 1, after));
                 reported.push(after);
             }
         }
-        assert_eq!(volume.engine.gauges().unanswered, usize::from(after >= 5));
+        assert_eq!(volume.engine.gauges().overdue, usize::from(after >= 5));
     }
     assert_eq!(reported, [5, 35, 65]);
-    assert_eq!((counted.get(), volume.engine.counts().unanswered), (1, 1));
+    assert_eq!((counted.get(), volume.engine.counts().overdue), (1, 1));
     volume.disk.sim().choose_faults(|_| None);
     volume.settle(log);
     volume.pass(Duration::from_secs(60));
-    assert_eq!(volume.engine.gauges().unanswered, 0);
-    assert!(volume.events.iter().all(|event| !matches!(event, Event::Unanswered { .. })));
+    assert_eq!(volume.engine.gauges().overdue, 0);
+    assert!(volume.events.iter().all(|event| !matches!(event, Event::Overdue { .. })));
 }
 
 #[test]

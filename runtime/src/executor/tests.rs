@@ -79,7 +79,7 @@ fn a_completion_of_a_disk_ends_the_wait_before_and_while_the_core_sleeps() {
         [first, second, third, io.wait(Some(until))]
     });
     let wakes = join.expect("the core starts").join().expect("the core ends");
-    assert_eq!(wakes, [Wake::Answer, Wake::Answer, Wake::Answer, Wake::Deadline]);
+    assert_eq!(wakes, [Wake::Completion, Wake::Completion, Wake::Completion, Wake::Deadline]);
 }
 
 #[test]

@@ -26,7 +26,7 @@ pub enum Wake {
     /// The socket has room again after a blocked send.
     Writable,
     /// A disk operation has completed.
-    Answer,
+    Completion,
     /// The deadline has passed.
     Deadline,
     /// The core's waker was signaled.
@@ -154,7 +154,7 @@ impl CoreIo {
     /// Polls for the spin time.
     fn look_around(&mut self, until: Option<Tick>) -> Option<Wake> {
         if self.wait.disks_have_completions() {
-            return Some(Wake::Answer);
+            return Some(Wake::Completion);
         }
         if !self.will_spin() {
             return None;
@@ -173,7 +173,7 @@ impl CoreIo {
                 return Some(Wake::Datagram);
             }
             if self.wait.disks_have_completions() {
-                return Some(Wake::Answer);
+                return Some(Wake::Completion);
             }
             if self.ready().next().is_some() {
                 return Some(Wake::Watched);
@@ -222,14 +222,16 @@ impl CoreIo {
                     _ if Some(*key) == *writable => Some(Wake::Writable),
                     _ if key == event => None,
                     _ if others.contains_key(key) => Some(Wake::Watched),
-                    _ => Some(Wake::Answer),
+                    _ => Some(Wake::Completion),
                 });
                 ready.contains(event)
             });
             // The waker may have prevented the sleep, and with it the submission.
             self.wait.poller.submit();
             let wake = self.complete().then_some(Wake::Datagram).or(wake);
-            if let Some(wake) = wake.or_else(|| self.wait.disks_have_completions().then_some(Wake::Answer)) {
+            if let Some(wake) =
+                wake.or_else(|| self.wait.disks_have_completions().then_some(Wake::Completion))
+            {
                 return wake;
             }
         }

@@ -28,12 +28,12 @@ pub(super) struct Threads<A> {
     /// The most threads that a volume gets.
     pub per_volume: usize,
     lanes: BTreeMap<VolumeId, Lane<A>>,
-    answer: Sender<Answer<A>>,
-    answers: Receiver<Answer<A>>,
+    reply: Sender<Reply<A>>,
+    replies: Receiver<Reply<A>>,
     bell: CoreWaker,
 }
 
-struct Answer<A> {
+struct Reply<A> {
     volume: VolumeId,
     result: thread::Result<A>,
 }
@@ -91,8 +91,8 @@ impl<A: Send + 'static> Threads<A> {
     /// Creates an empty pool. Each result signals `bell`.
     pub fn new(bell: CoreWaker) -> Threads<A> {
         // No channel holds more than the caller has in flight, which `FilesSettings::ops_max` bounds.
-        let (answer, answers) = channel::unbounded();
-        Threads { per_volume: THREADS_MAX, lanes: BTreeMap::new(), answer, answers, bell }
+        let (reply, replies) = channel::unbounded();
+        Threads { per_volume: THREADS_MAX, lanes: BTreeMap::new(), reply, replies, bell }
     }
 
     /// Runs `job` on a thread of `volume`. The caller bounds the number of concurrent jobs.
@@ -103,7 +103,7 @@ impl<A: Send + 'static> Threads<A> {
         let lane =
             self.lanes.entry(volume).or_insert_with(|| Lane { jobs: JobQueue::new(), started: 0, busy: 0 });
         if lane.busy >= lane.started && lane.started < self.per_volume {
-            match start_thread(volume, lane.jobs.clone(), self.answer.clone(), self.bell.clone()) {
+            match start_thread(volume, lane.jobs.clone(), self.reply.clone(), self.bell.clone()) {
                 Ok(()) => lane.started += 1,
                 Err(error) if lane.started == 0 => return Err(error),
                 Err(_) => {}
@@ -117,27 +117,27 @@ impl<A: Send + 'static> Threads<A> {
     /// Returns a function that delivers the result of a job that runs elsewhere. `volume` must have had a job before.
     pub fn expect(&mut self, volume: VolumeId) -> impl FnOnce(A) + Send + use<A> {
         self.lanes.entry(volume).and_modify(|lane| lane.busy += 1);
-        let (answer, bell) = (self.answer.clone(), self.bell.clone());
+        let (reply, bell) = (self.reply.clone(), self.bell.clone());
         move |result| {
-            let _ = answer.send(Answer { volume, result: Ok(result) });
+            let _ = reply.send(Reply { volume, result: Ok(result) });
             bell.wake();
         }
     }
 
     /// The next available result. If the job panicked, the panic resumes here.
     pub fn next(&mut self) -> Option<A> {
-        let answer = self.answers.try_recv().ok()?;
-        Some(self.taken(answer))
+        let reply = self.replies.try_recv().ok()?;
+        Some(self.taken(reply))
     }
 
     /// Waits for the next result. None if no job is outstanding.
     pub fn wait(&mut self) -> Option<A> {
         self.lanes.values().find(|lane| lane.busy > 0)?;
-        let answer = self.answers.recv().ok()?;
-        Some(self.taken(answer))
+        let reply = self.replies.recv().ok()?;
+        Some(self.taken(reply))
     }
 
-    fn taken(&mut self, Answer { volume, result }: Answer<A>) -> A {
+    fn taken(&mut self, Reply { volume, result }: Reply<A>) -> A {
         self.lanes.entry(volume).and_modify(|lane| lane.busy -= 1);
         result.unwrap_or_else(|panic| panic::resume_unwind(panic))
     }
@@ -146,14 +146,14 @@ impl<A: Send + 'static> Threads<A> {
 fn start_thread<A: Send + 'static>(
     volume: VolumeId,
     jobs: Arc<JobQueue<A>>,
-    answer: Sender<Answer<A>>,
+    reply: Sender<Reply<A>>,
     bell: CoreWaker,
 ) -> io::Result<()> {
     thread::Builder::new().name("felix-files".to_owned()).spawn(move || {
         leave_the_cores_processor();
         while let Some(job) = jobs.pop() {
             let result = panic::catch_unwind(AssertUnwindSafe(job));
-            if answer.send(Answer { volume, result }).is_err() {
+            if reply.send(Reply { volume, result }).is_err() {
                 return;
             }
             bell.wake();

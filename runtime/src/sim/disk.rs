@@ -55,8 +55,8 @@ struct WaitingLock {
 /// Operation counts so far.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct DiskCounts {
-    pub asked: u64,
-    pub answered: u64,
+    pub submitted: u64,
+    pub completed: u64,
     /// Operations that completed with an error.
     pub errors: u64,
     /// Injected faults, random or chosen.
@@ -233,7 +233,7 @@ impl SimDisk {
     }
 
     fn complete(&mut self, token: Token, result: Result<Outcome, DiskError>) {
-        self.counts.answered += 1;
+        self.counts.completed += 1;
         self.counts.errors += u64::from(result.is_err());
         self.done.push_back(Done { token, result });
     }
@@ -304,7 +304,7 @@ impl SimDisk {
             let file = file_of(op)?;
             self.machine.opened(file).map(|(_, path)| path)
         });
-        let request = OpRequest { number: self.counts.asked, kind, path };
+        let request = OpRequest { number: self.counts.submitted, kind, path };
         let chosen = self.chooser.as_mut().and_then(|chooser| chooser(request));
         let fault = chosen.or_else(|| self.faults.draw(kind, &mut self.rng));
         self.counts.faults += u64::from(fault.is_some());
@@ -453,7 +453,7 @@ impl Disk for SimDisk {
             return Err(Full { token, op });
         }
         let fault = self.fault_of(&op);
-        self.counts.asked += 1;
+        self.counts.submitted += 1;
         let due = self.due(fault);
         let file = file_of(&op);
         let open =
@@ -478,7 +478,7 @@ impl Disk for SimDisk {
             op => self.begin(op, fault),
         };
         let running = Running { token: Some(token), file: file.filter(|_| open), tickets, result };
-        self.running.insert((due, self.counts.asked), running);
+        self.running.insert((due, self.counts.submitted), running);
         Ok(())
     }
 

@@ -182,8 +182,8 @@ async fn exchange_requests(mut io: CoreIo, mut boxes: Mailboxes<Message>, total:
     let (me, cores) = (boxes.core(), boxes.cores());
     let mut credits: Vec<Credit> = (0..cores).map(|_| Credit::new(32, u64::MAX)).collect();
     let mut expected = vec![std::collections::VecDeque::new(); usize::from(cores)];
-    let (mut sent, mut answered, mut requests) = (0, 0, 0);
-    while answered < total || requests < total {
+    let (mut sent, mut replied, mut requests) = (0, 0, 0);
+    while replied < total || requests < total {
         let mut progress = false;
         while let Some((from, message)) = boxes.recv() {
             progress = true;
@@ -193,7 +193,7 @@ async fn exchange_requests(mut io: CoreIo, mut boxes: Mailboxes<Message>, total:
                     boxes.try_send(from, Message::Reply(number)).expect("a reply always finds a slot");
                 }
                 Message::Reply(number) => {
-                    answered += 1;
+                    replied += 1;
                     credits[usize::from(from)].give(1);
                     assert_eq!(
                         expected[usize::from(from)].pop_front(),
@@ -222,7 +222,7 @@ async fn exchange_requests(mut io: CoreIo, mut boxes: Mailboxes<Message>, total:
             assert!(wake != Wake::Deadline && waited < LONG / 2, "core {me}: {wake:?} after {waited:?}");
         }
     }
-    (answered, requests)
+    (replied, requests)
 }
 
 #[test]

@@ -28,7 +28,7 @@ pub mod volume;
 
 use std::ops::Range;
 
-use felix_sdk_tools::api::{Answer, Api};
+use felix_sdk_tools::api::{Api, Reply};
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
 use felix_sdk_tools::output::{Format, OutputArgs, confirm, remark};
 use felix_sdk_tools::settings::Settings;
@@ -40,7 +40,7 @@ pub struct Context {
 }
 
 /// Prints the response to a create, and whether the resource is new.
-fn show_created<T: serde::Serialize>(format: Format, response: &Answer<T>) -> Outcome {
+fn show_created<T: serde::Serialize>(format: Format, response: &Reply<T>) -> Outcome {
     remark(if response.created { "created" } else { "already exists with these settings" });
     format.one(&response.document)
 }

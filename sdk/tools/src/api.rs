@@ -38,7 +38,7 @@ pub struct Api {
 
 /// A successful response: whether it created something, and its document.
 #[derive(Debug)]
-pub struct Answer<T> {
+pub struct Reply<T> {
     pub created: bool,
     pub document: T,
 }
@@ -136,9 +136,9 @@ impl Api {
 
     /// # Errors
     /// As [`Api::get`], and `OutcomeUnknown`.
-    pub fn post<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<Answer<T>> {
+    pub fn post<T: DeserializeOwned>(&self, segments: &[&str], body: &impl Serialize) -> Outcome<Reply<T>> {
         let (status, bytes) = self.exchange(&Method::POST, &path(segments), Some(json(body)?))?;
-        Ok(Answer { created: status == 201, document: confirmation(&bytes)? })
+        Ok(Reply { created: status == 201, document: confirmation(&bytes)? })
     }
 
     /// A POST without a body.

@@ -49,12 +49,12 @@ impl Interrupt {
 /// When signals cannot be handled.
 pub fn first() -> Outcome<Interrupt> {
     let mut signals = Signals::listen()?;
-    let (happening, happened) = watch::channel(false);
+    let (event, happened) = watch::channel(false);
     let interrupt = Interrupt { happened, overdue: watch::Sender::new(false) };
     let overdue = interrupt.overdue.clone();
     tokio::spawn(async move {
         signals.next().await;
-        happening.send_replace(true);
+        event.send_replace(true);
         // Wait for a second signal or the timeout.
         let _ = tokio::time::timeout(PATIENCE, signals.next()).await;
         if overdue.send(true).is_ok() {

@@ -260,7 +260,7 @@ pub struct Keys {
 impl Keys {
     /// Whether this snapshot proves that a key of `tenant`, found missing at `since`, does not exist. If not, a newer
     /// snapshot may have it: this one was built for another request, or before this lookup.
-    pub fn answers(&self, tenant: &str, since: Tick) -> bool {
+    pub fn resolves(&self, tenant: &str, since: Tick) -> bool {
         let fetched = self.tenants.get(tenant).and_then(|keys| keys.fetched_at);
         fetched.is_some_and(|at| at + KEYS_STAND_FOR >= since)
     }
@@ -340,17 +340,17 @@ pub struct CoreLimits {
     pub shed: bool,
     /// The time allowed for draining. Half of it is a grace period for open connections.
     pub drain_timeout: Duration,
-    /// How long to wait after the last answer for the peer's acknowledgement before CONNECTION_CLOSE.
+    /// How long to wait after the last reply for the peer's acknowledgement before CONNECTION_CLOSE.
     pub close_wait: Duration,
     /// The clock leeway for token checks.
     pub token_leeway: Duration,
     /// How many tenants get their own metrics; the others share one row.
     pub tenant_labels_max: u32,
     /// Cache, counter and similar requests that one stream may have in flight. At the limit the stream is not read.
-    pub asks_per_stream: u32,
+    pub requests_per_stream: u32,
     /// Such requests in flight on the whole core, and the bytes of their keys and values. More are refused.
-    pub asks_max: u32,
-    pub asks_bytes_max: usize,
+    pub requests_max: u32,
+    pub requests_bytes_max: usize,
     /// Total memory for the values of the core's cache shards. In-memory caches count their keys against it too.
     pub cache_bytes_max: usize,
     /// Total memory for the keys of logged caches and counters. Above it, new keys are refused.
@@ -480,9 +480,9 @@ impl Default for CoreLimits {
             close_wait: Duration::from_secs(1),
             token_leeway: Duration::from_secs(5),
             tenant_labels_max: 100,
-            asks_per_stream: 256,
-            asks_max: 16_384,
-            asks_bytes_max: 256 * MIB,
+            requests_per_stream: 256,
+            requests_max: 16_384,
+            requests_bytes_max: 256 * MIB,
             cache_bytes_max: 512 * MIB,
             keys_bytes_max: 512 * MIB,
             state_bytes_max: 128 * MIB,

@@ -1,7 +1,7 @@
-//! What a shard that was added to a stream asks the older shards, and their answers. Scope: values.
-//! Invariants: an answer depends only on committed records below the older shard's boundary, and on committed group state. A
+//! What a shard that was added to a stream asks the older shards, and their replies. Scope: values.
+//! Invariants: a reply depends only on committed records below the older shard's boundary, and on committed group state. A
 //! question changes nothing, so it can be repeated at any leader.
-//! Not here: carrying them (`turn::inquiries`), acting on the answers (`shard::older_ids`, `group::state::older`).
+//! Not here: carrying them (`turn::inquiries`), acting on the replies (`shard::older_ids`, `group::state::older`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -36,11 +36,11 @@ impl Lineage {
     }
 }
 
-/// A question to an older shard. It gets exactly one answer or failure, unless its sender closes first.
+/// A question to an older shard. It gets exactly one reply or failure, unless its sender closes first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Inquiry {
     pub to: u32,
-    /// The group that waits for the answer, if one does.
+    /// The group that waits for the reply, if one does.
     pub group: Option<Arc<str>>,
     pub sent: Tick,
     pub question: Question,
@@ -59,9 +59,9 @@ pub enum Question {
     Keys { offsets: Range<u64>, shard: u32, shards: u32 },
 }
 
-/// The answer to the [`Question`] of the same name. If it has a `next`, it covers only the offsets below that.
+/// The reply to the [`Question`] of the same name. If it has a `next`, it covers only the offsets below that.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Answer {
+pub enum InquiryReply {
     /// One entry for each id. Without `has_more`, the shard remembers no id below the offset.
     Ids {
         offsets: Vec<Option<u64>>,
@@ -103,7 +103,7 @@ peer_layout!(enum Question {
     2 => Settled { group, offsets },
     3 => Keys { offsets, shard, shards },
 });
-peer_layout!(enum Answer {
+peer_layout!(enum InquiryReply {
     0 => Ids { offsets, has_more },
     1 => Unsettled { options, ranges, next },
     2 => Settled(offsets),

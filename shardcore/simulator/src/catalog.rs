@@ -63,7 +63,7 @@ impl Catalog {
         let mut place = |shards: &u32| Entry::new(*shards as usize, 1, plan.cores, rng);
         Catalog {
             streams: plan.shards.iter().map(&mut place).collect(),
-            caches: plan.asks.iter().flat_map(|request_plan| &request_plan.caches).map(place).collect(),
+            caches: plan.requests.iter().flat_map(|request_plan| &request_plan.caches).map(place).collect(),
             tombstones: Vec::new(),
             cores: plan.cores,
             reserved: plan.reserved_streams().collect(),

@@ -39,7 +39,7 @@ pub struct Sent {
     pub at: Tick,
     pub fate: Fate,
     /// When it was last answered.
-    pub answered: Option<Tick>,
+    pub replied: Option<Tick>,
     /// The offset that its publisher received.
     pub offset: Option<u64>,
 }
@@ -48,7 +48,7 @@ pub struct Sent {
 #[derive(Clone, Copy, Debug)]
 pub struct Position {
     /// The incarnation or generation that the offset belongs to.
-    pub life: u64,
+    pub incarnation: u64,
     pub offset: u64,
     /// The number of offsets just before it that were reported to hold no record.
     pub skipped: u64,
@@ -168,7 +168,7 @@ impl Model {
     pub fn send(&mut self, now: Tick, shard: ShardKey, lane: u32, acked: bool) -> u64 {
         let all = self.sent.entry((shard, lane)).or_default();
         let fate = if acked { Fate::Unknown } else { Fate::Unacked };
-        all.push(Sent { at: now, fate, answered: None, offset: None });
+        all.push(Sent { at: now, fate, replied: None, offset: None });
         all.len() as u64 - 1
     }
 
@@ -188,7 +188,7 @@ impl Model {
         let Some(all) = self.sent.get_mut(&(shard, first.lane)) else { return };
         for (at, sent) in (0..).zip(all.iter_mut().skip(first.seq as usize).take(count as usize)) {
             sent.fate = fate;
-            sent.answered = Some(now);
+            sent.replied = Some(now);
             sent.offset = offset.map(|offset| offset + at);
         }
         if let Some(offset) = offset {
@@ -218,8 +218,8 @@ impl Model {
     }
 
     /// The records that any client saw at the offsets of one incarnation.
-    pub fn seen(&self, shard: ShardKey, life: u64) -> impl Iterator<Item = (u64, Seen)> {
-        self.log.get(&(shard, life)).into_iter().flatten().map(|(offset, seen)| (*offset, *seen))
+    pub fn seen(&self, shard: ShardKey, incarnation: u64) -> impl Iterator<Item = (u64, Seen)> {
+        self.log.get(&(shard, incarnation)).into_iter().flatten().map(|(offset, seen)| (*offset, *seen))
     }
 
     /// The records of durable streams that any subscription received, and when first.
@@ -281,12 +281,12 @@ impl Model {
         if self.durable {
             self.given.entry((shard, record)).or_insert(now);
         }
-        let Some(Position { life, offset, skipped }) = position else { return Ok(()) };
+        let Some(Position { incarnation, offset, skipped }) = position else { return Ok(()) };
         self.skipped += skipped;
         if let Some(kept) = &mut held.kept {
             kept.records.insert(offset, record);
         }
-        if let Some((before, next)) = held.position.filter(|(before, _)| *before == life) {
+        if let Some((before, next)) = held.position.filter(|(before, _)| *before == incarnation) {
             if offset < next {
                 return Err(format!("reader {reader}: offset {offset} of life {before} after {next}"));
             }
@@ -297,14 +297,16 @@ impl Model {
             }
             if offset > next + skipped {
                 held.gaps += offset - next - skipped;
-                held.gap_at.get_or_insert((life, next, offset));
+                held.gap_at.get_or_insert((incarnation, next, offset));
             }
         }
-        held.position = Some((life, offset + 1));
+        held.position = Some((incarnation, offset + 1));
         let seen = Seen { record, at: now };
-        let known = self.log.entry((shard, life)).or_default().entry(offset).or_insert(seen).record;
+        let known = self.log.entry((shard, incarnation)).or_default().entry(offset).or_insert(seen).record;
         if known != record {
-            return Err(format!("offset {offset} of {shard:?} life {life} is {known:?} and {record:?}"));
+            return Err(format!(
+                "offset {offset} of {shard:?} life {incarnation} is {known:?} and {record:?}"
+            ));
         }
         Ok(())
     }
@@ -322,7 +324,7 @@ impl Model {
     ) -> Result<(), String> {
         let Reader { shard, filter, .. } = self.readers[reader];
         self.filtered.1 += u64::from(filter.is_some());
-        let known = *self.times.entry((shard, at.life, at.offset)).or_insert(ms);
+        let known = *self.times.entry((shard, at.incarnation, at.offset)).or_insert(ms);
         if !self.is_wanted(reader, record) {
             Err(format!("reader {reader} of {shard:?} got {record:?}, which its filter does not match"))
         } else if known != ms || ms == 0 {
@@ -336,19 +338,21 @@ impl Model {
     ///
     /// # Errors
     /// It has passed them before.
-    pub fn pass(&mut self, reader: usize, life: u64, offsets: Range<u64>) -> Result<(), String> {
+    pub fn pass(&mut self, reader: usize, incarnation: u64, offsets: Range<u64>) -> Result<(), String> {
         let held = &mut self.readers[reader];
-        let next =
-            held.position.filter(|(before, _)| *before == life).map_or(offsets.start, |(_, next)| next);
+        let next = held
+            .position
+            .filter(|(before, _)| *before == incarnation)
+            .map_or(offsets.start, |(_, next)| next);
         if offsets.start < next {
-            return Err(format!("reader {reader}: offsets {offsets:?} of life {life} after {next}"));
+            return Err(format!("reader {reader}: offsets {offsets:?} of life {incarnation} after {next}"));
         } else if offsets.start > next {
             held.gaps += offsets.start - next;
-            held.gap_at.get_or_insert((life, next, offsets.start));
+            held.gap_at.get_or_insert((incarnation, next, offsets.start));
         }
-        held.position = Some((life, offsets.end));
+        held.position = Some((incarnation, offsets.end));
         self.filtered.0 += offsets.end - offsets.start;
-        held.passed.push((life, offsets));
+        held.passed.push((incarnation, offsets));
         Ok(())
     }
 
@@ -358,9 +362,12 @@ impl Model {
     /// The first such record.
     pub fn check_filters(&self) -> Result<(), String> {
         for (reader, held) in self.readers() {
-            for (life, offsets) in &held.passed {
-                let mut seen =
-                    self.log.get(&(held.shard, *life)).into_iter().flat_map(|log| log.range(offsets.clone()));
+            for (incarnation, offsets) in &held.passed {
+                let mut seen = self
+                    .log
+                    .get(&(held.shard, *incarnation))
+                    .into_iter()
+                    .flat_map(|log| log.range(offsets.clone()));
                 if let Some((offset, _)) = seen.find(|(_, seen)| self.is_wanted(reader, seen.record)) {
                     return Err(format!(
                         "the filter of reader {reader} left out the match at offset {offset}"
@@ -380,10 +387,10 @@ impl Model {
     }
 
     /// Sets a subscription's position to `offset` in an incarnation of its shard. A jump from there counts as a gap.
-    pub fn stand(&mut self, reader: usize, life: u64, offset: u64) {
+    pub fn stand(&mut self, reader: usize, incarnation: u64, offset: u64) {
         let held = &mut self.readers[reader];
-        if held.position.is_none_or(|(before, _)| before != life) {
-            held.position = Some((life, offset));
+        if held.position.is_none_or(|(before, _)| before != incarnation) {
+            held.position = Some((incarnation, offset));
         }
     }
 

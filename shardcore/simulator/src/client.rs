@@ -57,7 +57,7 @@ const REQUEST_PERMISSIONS: [&str; 5] =
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Publish(usize),
-    Ask(usize),
+    Request(usize),
     /// Requests about a cache, its counters or a group.
     Requests(usize),
     /// A watch of a cache.
@@ -72,7 +72,7 @@ impl Role {
     fn number(self) -> u64 {
         match self {
             Role::Publish(at) => at as u64,
-            Role::Ask(at) => 100 + at as u64,
+            Role::Request(at) => 100 + at as u64,
             Role::Requests(at) => 400 + at as u64,
             Role::Watch(at) => 500 + at as u64,
             Role::Renew => 200,
@@ -115,7 +115,7 @@ pub struct Client {
     pub wires: BTreeMap<WireKey, Wire>,
     pub publishers: Vec<Publisher>,
     pub subscribers: Vec<Subscriber>,
-    pub askers: Vec<Requester>,
+    pub requesters: Vec<Requester>,
     pub watchers: Vec<Watcher>,
     /// By connection: the watch streams that were reset before their hello was read, so that their watch is unknown.
     resets_unread: BTreeMap<ConnKey, usize>,
@@ -181,7 +181,7 @@ impl Client {
                 .iter()
                 .map(|s| Subscriber::new(*s, mine.ours || plan.storage.is_some()))
                 .collect(),
-            askers: mine.askers.iter().map(|plan| Requester::new(*plan)).collect(),
+            requesters: mine.requesters.iter().map(|plan| Requester::new(*plan)).collect(),
             watchers: mine.watchers.iter().map(|plan| Watcher::new(*plan)).collect(),
             resets_unread: BTreeMap::new(),
             plan: mine,
@@ -221,9 +221,10 @@ impl Client {
         let renew = self.renew_at.filter(|_| !self.closing);
         let publishers = self.publishers.iter().filter_map(|p| p.next(now));
         let subscribers = self.subscribers.iter().filter_map(|s| s.state.next(now, s.plan.stalled.1));
-        let askers = self.askers.iter().filter_map(|requester| requester.next(now));
+        let requesters = self.requesters.iter().filter_map(|requester| requester.next(now));
         let watchers = self.watchers.iter().filter_map(|w| w.state.next(now, w.plan.stalled.1));
-        let timers = redial.chain(renew).chain(publishers).chain(subscribers).chain(askers).chain(watchers);
+        let timers =
+            redial.chain(renew).chain(publishers).chain(subscribers).chain(requesters).chain(watchers);
         timers.chain(self.quic.next_timeout()).min()
     }
 
@@ -263,7 +264,7 @@ impl Client {
         for subscriber in &mut self.subscribers {
             subscriber.broken(around.model);
         }
-        self.askers.iter_mut().for_each(|requester| requester.lost(around));
+        self.requesters.iter_mut().for_each(|requester| requester.lost(around));
         self.watchers.iter_mut().for_each(|watcher| watcher.end(around));
     }
 
@@ -276,13 +277,13 @@ impl Client {
     /// Whether one of its publishers can continue only after a broker restart.
     pub fn is_stuck(&self) -> bool {
         let publishes = self.publishers.iter().any(Publisher::is_stuck);
-        !self.dead && (publishes || self.askers.iter().any(Requester::is_stuck))
+        !self.dead && (publishes || self.requesters.iter().any(Requester::is_stuck))
     }
 
     /// Notes that a new broker process has started.
     pub fn unstick(&mut self) {
         self.publishers.iter_mut().for_each(Publisher::unstick);
-        self.askers.iter_mut().for_each(Requester::unstick);
+        self.requesters.iter_mut().for_each(Requester::unstick);
     }
 
     fn up(&self) -> Vec<ConnKey> {
@@ -306,13 +307,13 @@ impl Client {
         } else {
             PYTHON_FEATURES_HI
         };
-        let repeats = matches!(role, Role::Requests(at) if self.askers[at].plan.repeats);
+        let repeats = matches!(role, Role::Requests(at) if self.requesters[at].plan.repeats);
         let hi = if repeats { hi | Features::BINARY_MESSAGES.hi | Features::QUEUES.hi } else { hi };
-        let compresses = around.compresses && matches!(role, Role::Publish(_) | Role::Ask(_));
+        let compresses = around.compresses && matches!(role, Role::Publish(_) | Role::Request(_));
         let hi = if compresses { hi | compression::FEATURES[stream.index() as usize % 2].hi } else { hi };
         let bundles = matches!(role, Role::Publish(at) if self.publishers[at].plan.bundles);
         let hi = if bundles { hi | bundles::FEATURES.hi } else { hi };
-        let has_entries = around.filters && matches!(role, Role::Publish(_) | Role::Ask(_));
+        let has_entries = around.filters && matches!(role, Role::Publish(_) | Role::Request(_));
         let hi = if has_entries { hi | filters::FEATURES.hi } else { hi };
         let auth = Auth::new(
             TENANT,
@@ -344,7 +345,7 @@ impl Client {
     /// The token to use now. If the client renews tokens, it does so after two thirds of their lifetime.
     fn token(&mut self, now: Tick) -> Arc<str> {
         let now_s = UNIX_S + now.as_micros() / 1_000_000;
-        let lifetime_s = self.plan.token_life_s;
+        let lifetime_s = self.plan.token_ttl_s;
         let fresh = self.token.0 > now_s + lifetime_s / 3;
         if self.token.0 == 0 || (self.plan.renews && !fresh) {
             let expires = now_s + lifetime_s;
@@ -356,7 +357,7 @@ impl Client {
     }
 
     fn rights(&self, subject: &str, expires_s: u64) -> String {
-        match self.askers.is_empty() && self.watchers.is_empty() {
+        match self.requesters.is_empty() && self.watchers.is_empty() {
             true => Credentials::get().token(subject, expires_s),
             false => Credentials::get().token_for(subject, expires_s, &REQUEST_PERMISSIONS),
         }
@@ -447,7 +448,7 @@ impl Client {
             subscriber.lost(around.now + REDIAL, around.model);
         }
         for requester in
-            self.askers.iter_mut().filter(|requester| requester.wire.is_some_and(|w| w.0 == conn))
+            self.requesters.iter_mut().filter(|requester| requester.wire.is_some_and(|w| w.0 == conn))
         {
             requester.lost(around);
         }
@@ -493,7 +494,7 @@ impl Client {
                 self.subscribers.iter().any(|s| s.state.is_called(key.0, id) && s.reads(now))
                     || self.watchers.iter().any(|w| w.state.is_called(key.0, id) && w.reads(now))
             }
-            Role::Ask(_) | Role::Watch(_) | Role::Requests(_) | Role::Renew | Role::Events(None) => true,
+            Role::Request(_) | Role::Watch(_) | Role::Requests(_) | Role::Renew | Role::Events(None) => true,
         }
     }
 
@@ -515,14 +516,14 @@ impl Client {
                 continue;
             }
             match wire.role {
-                Role::Publish(p) => self.publishers[p].answer(&frame, around)?,
-                Role::Requests(at) => self.askers[at].answer(&frame, around)?,
-                Role::Ask(s) => {
-                    self.subscribers[s].answer(&frame, around)?;
+                Role::Publish(p) => self.publishers[p].handle_reply(&frame, around)?,
+                Role::Requests(at) => self.requesters[at].handle_reply(&frame, around)?,
+                Role::Request(s) => {
+                    self.subscribers[s].handle_reply(&frame, around)?;
                     self.early_events(self.subscribers[s].state, around)?;
                 }
                 Role::Watch(at) => {
-                    self.watchers[at].answer(&frame, around)?;
+                    self.watchers[at].handle_reply(&frame, around)?;
                     self.early_events(self.watchers[at].state, around)?;
                     self.lose_streamless(key.0, around);
                 }
@@ -581,13 +582,13 @@ impl Client {
                         let window = window.ok_or("no publish window")?;
                         self.publishers[p].ready(window as usize, around.model);
                     }
-                    Role::Ask(s) => {
-                        self.subscribers[s].ask(&mut wire.out, around);
+                    Role::Request(s) => {
+                        self.subscribers[s].request(&mut wire.out, around);
                         wire.fin = true;
                     }
-                    Role::Requests(at) => self.askers[at].ready(),
+                    Role::Requests(at) => self.requesters[at].ready(),
                     Role::Watch(at) => {
-                        self.watchers[at].ask(&mut wire.out, around);
+                        self.watchers[at].request(&mut wire.out, around);
                         wire.fin = true;
                     }
                     Role::Renew => wire.fin = true,
@@ -616,8 +617,8 @@ impl Client {
                 let at = again.then(|| around.now + REDIAL * 3);
                 match wire.role {
                     Role::Publish(p) => self.publishers[p].refused(at, around.model),
-                    Role::Ask(s) => self.subscribers[s].refused(at, around.model),
-                    Role::Requests(at) => self.askers[at].lost(around),
+                    Role::Request(s) => self.subscribers[s].refused(at, around.model),
+                    Role::Requests(at) => self.requesters[at].lost(around),
                     Role::Watch(w) => self.watchers[w].lost(around.now + REDIAL * 3, around),
                     Role::Renew | Role::Events(_) => {}
                 }
@@ -637,18 +638,18 @@ impl Client {
         match wire.role {
             Role::Publish(p) if self.publishers[p].wire != Some(key) => Ok(()),
             Role::Publish(p) => self.publishers[p].finished(wire.done),
-            Role::Requests(at) if self.askers[at].wire != Some(key) => Ok(()),
-            Role::Requests(at) => self.askers[at].finished(wire.done),
-            Role::Ask(s) if self.subscribers[s].state.is_asking(key) => {
+            Role::Requests(at) if self.requesters[at].wire != Some(key) => Ok(()),
+            Role::Requests(at) => self.requesters[at].finished(wire.done),
+            Role::Request(s) if self.subscribers[s].state.is_requesting(key) => {
                 Err("no answer to a subscribe".to_owned())
             }
-            Role::Watch(at) if self.watchers[at].state.is_asking(key) => {
+            Role::Watch(at) if self.watchers[at].state.is_requesting(key) => {
                 Err("no answer to a watch".to_owned())
             }
             Role::Events(_) if watcher.is_some() => {
                 watcher.map_or(Ok(()), |at| self.watchers[at].finished(around))
             }
-            Role::Ask(_) | Role::Watch(_) | Role::Renew | Role::Events(None) => Ok(()),
+            Role::Request(_) | Role::Watch(_) | Role::Renew | Role::Events(None) => Ok(()),
             Role::Events(Some(id)) => {
                 match self.subscribers.iter_mut().find(|s| s.state.is_called(key.0, id)) {
                     Some(_) => Err("an event stream ends without a last frame".to_owned()),
@@ -674,16 +675,16 @@ impl Client {
         }
         for at in 0..self.subscribers.len() {
             if self.subscribers[at].state.wants_stream(around.now)
-                && let Some(key) = self.open(Role::Ask(at), around)
+                && let Some(key) = self.open(Role::Request(at), around)
             {
-                self.subscribers[at].state.asking(key);
+                self.subscribers[at].state.requesting(key);
             }
         }
         for at in 0..self.watchers.len() {
             if self.watchers[at].state.wants_stream(around.now)
                 && let Some(key) = self.open(Role::Watch(at), around)
             {
-                self.watchers[at].state.asking(key);
+                self.watchers[at].state.requesting(key);
             }
         }
         for at in 0..self.publishers.len() {
@@ -712,20 +713,21 @@ impl Client {
 
     /// Sends requests as far as the plan and the limits allow.
     fn send_requests(&mut self, around: &mut Surroundings<'_>) {
-        for at in 0..self.askers.len() {
-            if self.askers[at].wants_stream(around.now)
+        for at in 0..self.requesters.len() {
+            if self.requesters[at].wants_stream(around.now)
                 && let Some(key) = self.open(Role::Requests(at), around)
             {
-                self.askers[at].wire = Some(key);
+                self.requesters[at].wire = Some(key);
             }
-            if let Some(key) = self.askers[at].wants_end(around)
+            if let Some(key) = self.requesters[at].wants_end(around)
                 && let Some(wire) = self.wires.get_mut(&key)
             {
                 wire.fin |= !wire.done;
             }
-            while let Some(key) = self.askers[at].wants_request(around.now).filter(|key| self.has_room(*key))
+            while let Some(key) =
+                self.requesters[at].wants_request(around.now).filter(|key| self.has_room(*key))
             {
-                let frame = self.askers[at].request(around);
+                let frame = self.requesters[at].request(around);
                 if let Some(out) = self.out(key) {
                     out.extend_from_slice(&frame);
                 }

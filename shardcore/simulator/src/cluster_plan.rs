@@ -105,27 +105,27 @@ pub(crate) fn add_with(plan: &mut Plan, extras: Extras) -> u8 {
     plan.heal_at += MS * rng.below(extras.longer_ms_max) as u32;
     let outage_at = extras.long_outage.then_some(plan.heal_at);
     plan.heal_at += outage_at.map_or(Duration::ZERO, |_| LONG_OUTAGE);
-    plan.happenings
+    plan.events
         .retain(|(_, what)| !matches!(what, ScheduledEvent::Move { .. } | ScheduledEvent::MoveCache { .. }));
     let length = plan.heal_at.saturating_since(Tick::ZERO);
     for client in &mut plan.clients {
         for publisher in &mut client.publishers {
             // Idempotent publishes are not forwarded, so one stream can follow only one leader.
             publisher.only =
-                publisher.numbered.then(|| rng.below(u64::from(plan.shards[publisher.stream])) as u32);
+                publisher.idempotent.then(|| rng.below(u64::from(plan.shards[publisher.stream])) as u32);
             if chance(rng, 75) {
                 publisher.pace = length / publisher.publishes;
             }
         }
         if let Some(&requester @ RequesterPlan { errand: WorkloadPlan::Cache(cache), .. }) =
-            client.askers.first()
+            client.requesters.first()
         {
-            client.askers.push(RequesterPlan {
+            client.requesters.push(RequesterPlan {
                 errand: WorkloadPlan::Cache(CachePlan { reads_only: true, ..cache }),
                 ..requester
             });
         }
-        for requester in &mut client.askers {
+        for requester in &mut client.requesters {
             // Large enough for the leader to compact, and to overtake a follower that was down.
             if let WorkloadPlan::Cache(cache) = &mut requester.errand
                 && extras.large_values
@@ -148,20 +148,20 @@ pub(crate) fn add_with(plan: &mut Plan, extras: Extras) -> u8 {
             1 if synced => (victim, ClusterFault::Demote),
             _ => (rng.below(u64::from(plan.brokers)) as u8, ClusterFault::HandOver),
         };
-        plan.happenings.push((before(rng, plan.heal_at), ScheduledEvent::Cluster { broker, fault }));
+        plan.events.push((before(rng, plan.heal_at), ScheduledEvent::Cluster { broker, fault }));
     }
     add_old_copies(plan, victim, synced, extras);
     outage_at.into_iter().for_each(|at| add_long_outage(plan, at, synced));
     plan.leased = extras.leased && plan.tolerates_loss();
     // A damaged replica compacts only after a rebuild, which needs a majority without it.
     if let Some(storage) = plan.storage.as_mut().filter(|_| plan.brokers == 2 && plan.table.is_some()) {
-        for (_, what) in &mut storage.happenings {
+        for (_, what) in &mut storage.events {
             if let ScheduledStorageEvent::Reads(reads) = what {
                 reads.flip_ppm = 0;
             }
         }
     }
-    plan.happenings.sort_by_key(|(at, _)| *at);
+    plan.events.sort_by_key(|(at, _)| *at);
     victim
 }
 
@@ -179,9 +179,9 @@ fn add_long_outage(plan: &mut Plan, at: Tick, synced: bool) {
         2 => vec![(broker, ClusterFault::Pause(LONG_OUTAGE))],
         _ => vec![dead],
     };
-    plan.happenings
+    plan.events
         .extend(faults.into_iter().map(|(broker, fault)| (at, ScheduledEvent::Cluster { broker, fault })));
-    plan.happenings.push((plan.heal_at, ScheduledEvent::Cluster { broker, fault: ClusterFault::Reconnect }));
+    plan.events.push((plan.heal_at, ScheduledEvent::Cluster { broker, fault: ClusterFault::Reconnect }));
 }
 
 /// Brings back an old copy of the victim's volumes, or of the catalog.
@@ -198,7 +198,7 @@ fn add_old_copies(plan: &mut Plan, victim: u8, synced: bool, extras: Extras) {
         _ => &[ClusterFault::Snapshot, ClusterFault::Clone, ClusterFault::EndOriginal],
     };
     let scheduled = |fault: &ClusterFault| ScheduledEvent::Cluster { broker: victim, fault: *fault };
-    plan.happenings.extend(times.into_iter().zip(faults.iter().map(scheduled)));
+    plan.events.extend(times.into_iter().zip(faults.iter().map(scheduled)));
 }
 
 /// Adds changes of the replication factor, unless another fault could take the majority away meanwhile or undo the change.
@@ -214,18 +214,18 @@ pub(crate) fn add_shrinks(plan: &mut Plan, rng: &mut SimRng) {
     if plan.damage.is_some() {
         // Only batches that have reached their segments can be damaged.
         let fault = ClusterFault::Restart { how: End::Stop, down: MS };
-        plan.happenings
+        plan.events
             .extend((0..plan.brokers).map(|broker| (start, ScheduledEvent::Cluster { broker, fault })));
     }
     for at in (1..=3).map(|attempt| start + SHRINK_EVERY * attempt).filter(|at| *at < plan.heal_at) {
-        plan.happenings.push((at, ScheduledEvent::Cluster { broker, fault: Shrink }));
+        plan.events.push((at, ScheduledEvent::Cluster { broker, fault: Shrink }));
     }
 }
 
 /// Removes the faults that cost a vote, if the plan's disk faults may suspend another.
 pub fn keep_majority(plan: &mut Plan) {
     if may_suspend_votes(plan) {
-        plan.happenings.retain(
+        plan.events.retain(
             |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if fault.costs_a_vote()),
         );
     }
@@ -233,7 +233,7 @@ pub fn keep_majority(plan: &mut Plan) {
 
 /// The broker that loses its vote or its files, if any does.
 pub(crate) fn victim(plan: &Plan) -> Option<u8> {
-    plan.happenings.iter().find_map(|(_, what)| match *what {
+    plan.events.iter().find_map(|(_, what)| match *what {
         ScheduledEvent::Cluster { broker, fault } if fault.costs_a_vote() => Some(broker),
         _ => None,
     })
@@ -261,7 +261,7 @@ fn add_incident(plan: &mut Plan, victim: u8, rng: &mut SimRng) {
     let synced = plan.storage.as_ref().is_some_and(|storage| storage.policy == Fsync::OnCommit);
     let others = (0..plan.brokers).filter(move |other| *other != broker);
     let may_black_out = synced || plan.tolerates_loss();
-    let mut add = |at, broker, fault| plan.happenings.push((at, ScheduledEvent::Cluster { broker, fault }));
+    let mut add = |at, broker, fault| plan.events.push((at, ScheduledEvent::Cluster { broker, fault }));
     match rng.below(10) {
         0 => add(at, victim, ClusterFault::Restart { how: End::Power, down }),
         2 if synced && plan.brokers > 2 => add(at, victim, ClusterFault::Wipe),

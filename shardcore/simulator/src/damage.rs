@@ -49,7 +49,7 @@ pub(crate) fn add(plan: &mut Plan, rng: &mut SimRng) {
         let at = strikes[rng.below(strikes.len() as u64) as usize];
         let how = if on(rng) { End::Kill } else { End::Stop };
         let fault = ClusterFault::Restart { how, down: rng.duration(RETRY * 2) };
-        plan.happenings.extend(on(rng).then_some((at, ScheduledEvent::Cluster { broker, fault })));
+        plan.events.extend(on(rng).then_some((at, ScheduledEvent::Cluster { broker, fault })));
     }
     plan.damage = Some(DamagePlan { strikes: strikes.into() });
 }

@@ -62,7 +62,7 @@ impl Disks {
     }
 
     /// Whether a completion is waiting for that core.
-    pub fn has_answer(&self, core: usize) -> bool {
+    pub fn has_completion(&self, core: usize) -> bool {
         self.completions.get(core).is_some_and(|completions| !completions.is_empty())
     }
 

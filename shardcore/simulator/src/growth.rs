@@ -93,7 +93,7 @@ pub(crate) fn add_publishers(plan: &mut Plan, publishes: u32, rng: &mut SimRng) 
         stream,
         // Idempotent publishes are not forwarded, so one stream can follow only one leader.
         only: (index < 3 && plan.brokers > 1).then(|| rng.below(first.into()) as u32),
-        numbered: index < 3,
+        idempotent: index < 3,
         rerouting: if on(rng) { Rerouting::Eager } else { Rerouting::WhenRefused },
         batch_max: 3,
         depth: 8,
@@ -137,7 +137,7 @@ impl GrowingStream {
         let stored: Vec<_> = stored.collect();
         for Growth { from, boundaries, .. } in &self.steps {
             let acked = sent().filter(|(shard, _, sent)| shard.1 >= *from && sent.fate == Fate::Acked);
-            let opened = acked.filter_map(|(.., sent)| sent.answered).min();
+            let opened = acked.filter_map(|(.., sent)| sent.replied).min();
             for (shard, record, offset) in &stored {
                 if model.routed_by.get(&record.lane).is_none_or(|count| count > from) {
                     continue;

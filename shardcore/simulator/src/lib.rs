@@ -67,7 +67,7 @@ pub fn regressions(kind: Kind) -> impl Iterator<Item = u64> {
         Kind::Durable => include_str!("regressions_durable.txt"),
         Kind::Cluster => include_str!("regressions_cluster.txt"),
         Kind::Mixed => include_str!("regressions_mixed.txt"),
-        Kind::Asks => include_str!("regressions_asks.txt"),
+        Kind::Requests => include_str!("regressions_asks.txt"),
     };
     let words = text.lines().filter_map(|line| line.split_whitespace().next());
     words.filter(|word| !word.starts_with('#')).filter_map(|word| word.parse().ok())

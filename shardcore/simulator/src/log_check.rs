@@ -87,7 +87,7 @@ fn check_held(
         if sent.fate == Fate::Refused {
             return Err(format!("{description}: it was refused as not written"));
         }
-        if sent.fate == Fate::Acked && sent.answered.is_some_and(|at| at < incarnation.created) {
+        if sent.fate == Fate::Acked && sent.replied.is_some_and(|at| at < incarnation.created) {
             return Err(format!(
                 "{description}: that was in an earlier life, which ended before {}",
                 incarnation.created
@@ -132,7 +132,7 @@ fn promises(
 ) -> Vec<Promise> {
     let acked = model.sent().filter_map(|(of, record, sent)| {
         let counts = of == shard && sent.fate == Fate::Acked && sent.at > agreed;
-        let (offset, at) = sent.offset.zip(sent.answered).filter(|_| counts)?;
+        let (offset, at) = sent.offset.zip(sent.replied).filter(|_| counts)?;
         Some(Promise { record, offset, sent: sent.at, at })
     });
     let seen = model.seen(shard, incarnation.number);

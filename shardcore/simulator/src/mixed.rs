@@ -187,10 +187,10 @@ impl Mixer<'_> {
             // Late enough for the others to have records, and damage, to copy.
             let late =
                 |plan: &Plan, rng: &mut SimRng| before(rng, plan.heal_at).max(before(rng, plan.heal_at));
-            self.add(Feature::Wipe, |plan, rng| plan.happenings.push((late(plan, rng), wipe)));
+            self.add(Feature::Wipe, |plan, rng| plan.events.push((late(plan, rng), wipe)));
         }
         if !self.has(Feature::PowerLoss) {
-            for (_, event) in &mut self.plan.happenings {
+            for (_, event) in &mut self.plan.events {
                 if let ScheduledEvent::Cluster { fault: ClusterFault::Restart { how, .. }, .. } = event {
                     *how = End::Kill;
                 }
@@ -208,7 +208,7 @@ impl Mixer<'_> {
         plan.limits.has_logs = true;
         // The final probes open a stream for every shard at once.
         plan.limits.preauth_streams_max += plan.reserved_streams().count() as u32;
-        plan.happenings.sort_by_key(|(at, _)| *at);
+        plan.events.sort_by_key(|(at, _)| *at);
         plan
     }
 }
@@ -234,14 +234,14 @@ fn add_growth(plan: &mut Plan, rng: &mut SimRng) {
     growth::grow(plan, stream, rng);
     growth::add_publishers(plan, PUBLISHES_MAX / 2, rng);
     // A key that ends up on the first shard was there under every earlier count.
-    for requester in plan.clients.iter_mut().flat_map(|client| &mut client.askers) {
+    for requester in plan.clients.iter_mut().flat_map(|client| &mut client.requesters) {
         match &mut requester.errand {
             WorkloadPlan::Commit(commit) => (commit.stream, commit.shard) = (stream, 0),
             WorkloadPlan::Group(group) if group.group == 0 => (group.stream, group.shard) = (stream, 0),
             _ => {}
         }
     }
-    if let Some(requests) = &mut plan.asks {
+    if let Some(requests) = &mut plan.requests {
         (requests.groups[0].stream, requests.groups[0].shard) = (stream, 0);
     }
 }

@@ -36,7 +36,7 @@ pub struct Pins {
 pub fn add(plan: &mut Plan) {
     let rng = &mut SimRng::new(plan.seed ^ 0x9125_fe11);
     let streams = plan.shards.iter().enumerate().map(|(index, shards)| (Resource::Stream, index, *shards));
-    let caches = plan.asks.iter().flat_map(|request_plan| &request_plan.caches).enumerate();
+    let caches = plan.requests.iter().flat_map(|request_plan| &request_plan.caches).enumerate();
     let all: Vec<_> =
         streams.chain(caches.map(|(index, shards)| (Resource::Cache, index, *shards))).collect();
     let mut times: Vec<_> = (0..5 + rng.below(40)).map(|_| before(rng, plan.heal_at)).collect();
@@ -50,12 +50,12 @@ pub fn add(plan: &mut Plan) {
         for _ in 0..if chance(rng, 20) { 3 } else { 1 } {
             let core = chance(rng, 90).then(|| rng.below(plan.cores.into()) as u16);
             let pin = Pin { resource, index, shard, core };
-            plan.happenings.extend(
+            plan.events.extend(
                 (0..).zip(&delays).map(|(broker, delay)| (at + *delay, ScheduledEvent::Pin { broker, pin })),
             );
         }
     }
-    plan.happenings.sort_by_key(|(at, _)| *at);
+    plan.events.sort_by_key(|(at, _)| *at);
 }
 
 impl Pins {

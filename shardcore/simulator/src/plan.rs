@@ -76,7 +76,7 @@ pub enum Kind {
     /// Durable streams over simulated disks.
     Durable,
     /// The same with caches, counters and consumer groups.
-    Asks,
+    Requests,
     /// Brokers that replicate the shards of a durable plan (even seeds) or a plan of requests (odd seeds).
     Cluster,
     /// Each workload and fault is drawn independently.
@@ -89,7 +89,7 @@ impl Kind {
         match self {
             Kind::Memory => "",
             Kind::Durable => " --durable",
-            Kind::Asks => " --asks",
+            Kind::Requests => " --asks",
             Kind::Cluster => " --cluster",
             Kind::Mixed => " --mixed",
         }
@@ -118,7 +118,7 @@ pub struct PublisherPlan {
     /// Replies are not read before this.
     pub reads_from: Tick,
     /// It is idempotent, and resends unanswered batches.
-    pub numbered: bool,
+    pub idempotent: bool,
     pub rerouting: Rerouting,
     /// It sends its acked binary publishes in bundles.
     pub bundles: bool,
@@ -149,7 +149,7 @@ impl PublisherPlan {
             depth: 1,
             pace: Duration::ZERO,
             reads_from: Tick::ZERO,
-            numbered: false,
+            idempotent: false,
             rerouting: Rerouting::Never,
             bundles: false,
         }
@@ -179,18 +179,18 @@ pub struct ClientPlan {
     pub publishers: Vec<PublisherPlan>,
     pub subscribers: Vec<SubscriberPlan>,
     /// Streams of requests about caches, counters and groups.
-    pub askers: Vec<RequesterPlan>,
+    pub requesters: Vec<RequesterPlan>,
     /// Watches of caches.
     pub watchers: Vec<WatchPlan>,
     /// The lifetime of its tokens, and whether it renews them in time.
-    pub token_life_s: u64,
+    pub token_ttl_s: u64,
     pub renews: bool,
 }
 
 impl ClientPlan {
     /// A client with no work, whose token outlasts the run.
     pub fn idle() -> ClientPlan {
-        ClientPlan { token_life_s: 1_000, ..ClientPlan::default() }
+        ClientPlan { token_ttl_s: 1_000, ..ClientPlan::default() }
     }
 }
 
@@ -215,12 +215,12 @@ pub struct Plan {
     pub keys_delay: Duration,
     pub shards: Vec<u32>,
     pub clients: Vec<ClientPlan>,
-    pub happenings: Vec<(Tick, ScheduledEvent)>,
+    pub events: Vec<(Tick, ScheduledEvent)>,
     pub heal_at: Tick,
     /// If set, the streams are durable, with these disk settings and faults.
     pub storage: Option<StoragePlan>,
     /// If set, the workload for caches, counters and groups.
-    pub asks: Option<RequestPlan>,
+    pub requests: Option<RequestPlan>,
     /// From each tick on, the broker's wall clock is wrong by that much.
     pub clock_errors_ms: Vec<(Tick, i64)>,
     pub growth: Option<GrowthPlan>,
@@ -254,10 +254,10 @@ impl Plan {
             keys_delay: Duration::ZERO,
             shards: vec![1],
             clients,
-            happenings: Vec::new(),
+            events: Vec::new(),
             heal_at,
             storage: None,
-            asks: None,
+            requests: None,
             clock_errors_ms: Vec::new(),
             growth: None,
             queue: None,
@@ -299,7 +299,7 @@ impl Plan {
             let client = client(rng, &plan, (stalls, deaf, expiry));
             plan.clients.push(client);
         }
-        plan.happenings = happenings(rng, &plan);
+        plan.events = events(rng, &plan);
         plan
     }
 
@@ -331,14 +331,16 @@ impl Plan {
     fn without_pins(seed: u64, kind: Kind) -> Plan {
         let mut plan = match kind {
             Kind::Cluster => {
-                let mut plan =
-                    Plan::without_pins(seed, if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Asks });
+                let mut plan = Plan::without_pins(
+                    seed,
+                    if seed.is_multiple_of(2) { Kind::Durable } else { Kind::Requests },
+                );
                 cluster_plan::add(&mut plan);
                 return plan;
             }
             Kind::Memory => Plan::draw(seed),
             Kind::Durable | Kind::Mixed => Plan::draw_durable(seed),
-            Kind::Asks => {
+            Kind::Requests => {
                 let mut plan = Plan::draw_durable(seed);
                 request_plan::add(&mut plan);
                 plan
@@ -362,11 +364,11 @@ impl Plan {
     pub(crate) fn draw_durable(seed: u64) -> Plan {
         let mut plan = Plan::draw(seed);
         // A durable plan has its own ways of ending the process.
-        plan.happenings.retain(|(_, what)| *what != ScheduledEvent::Drain);
+        plan.events.retain(|(_, what)| *what != ScheduledEvent::Drain);
         let storage = StoragePlan::draw(&plan);
-        for (client, idempotent) in plan.clients.iter_mut().zip(&storage.numbered) {
+        for (client, idempotent) in plan.clients.iter_mut().zip(&storage.idempotent) {
             for (publisher, idempotent) in client.publishers.iter_mut().zip(idempotent) {
-                publisher.numbered = *idempotent;
+                publisher.idempotent = *idempotent;
                 publisher.acked = if *idempotent { 100 } else { publisher.acked };
             }
         }
@@ -394,7 +396,7 @@ impl Plan {
 
     /// Whether its checks can judge the loss of acknowledged writes. Only those of plain streams can.
     pub(crate) fn tolerates_loss(&self) -> bool {
-        self.asks.is_none() && self.reserved_streams().next().is_none()
+        self.requests.is_none() && self.reserved_streams().next().is_none()
     }
 
     /// The streams of the work queue and the table. They have no retention, and no other clients.
@@ -409,10 +411,10 @@ impl Plan {
         for subscriber in self.clients.iter_mut().flat_map(|client| &mut client.subscribers) {
             subscriber.shard %= self.shards[subscriber.stream];
         }
-        self.happenings.retain(
+        self.events.retain(
             |(_, what)| !matches!(what, ScheduledEvent::Kill { client, .. } if *client >= clients_max),
         );
-        for (_, what) in &mut self.happenings {
+        for (_, what) in &mut self.events {
             if let ScheduledEvent::Move { stream, shard, .. } = what {
                 *shard %= self.shards[*stream];
             }
@@ -435,7 +437,7 @@ impl Plan {
 
     /// Whether something of that kind is planned.
     pub fn has(&self, pick: impl Fn(&ScheduledEvent) -> bool) -> bool {
-        self.happenings.iter().any(|(_, what)| pick(what))
+        self.events.iter().any(|(_, what)| pick(what))
     }
 }
 
@@ -528,7 +530,7 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
             depth: 1 + rng.below(32) as usize,
             pace: if on(rng) { Duration::ZERO } else { Duration::from_micros(rng.below(20_000)) },
             reads_from: if deaf && on(rng) { plan.heal_at } else { Tick::ZERO },
-            numbered: false,
+            idempotent: false,
             rerouting: Rerouting::Never,
             bundles: false,
         })
@@ -552,9 +554,9 @@ fn client(rng: &mut SimRng, plan: &Plan, (stalls, deaf, expiry): (bool, bool, bo
         ours: on(rng),
         publishers,
         subscribers,
-        askers: Vec::new(),
+        requesters: Vec::new(),
         watchers: Vec::new(),
-        token_life_s: if expiry { 2 + rng.below(3) } else { 1_000 },
+        token_ttl_s: if expiry { 2 + rng.below(3) } else { 1_000 },
         renews: on(rng),
     }
 }
@@ -564,7 +566,7 @@ fn shard(rng: &mut SimRng, plan: &Plan) -> (usize, u32) {
     (stream, rng.below(u64::from(plan.shards[stream])) as u32)
 }
 
-fn happenings(rng: &mut SimRng, plan: &Plan) -> Vec<(Tick, ScheduledEvent)> {
+fn events(rng: &mut SimRng, plan: &Plan) -> Vec<(Tick, ScheduledEvent)> {
     let mut all = Vec::new();
     if chance(rng, 40) {
         for _ in 0..1 + rng.below(4) {

@@ -78,7 +78,7 @@ impl Publisher {
     pub fn new(plan: PublisherPlan) -> Publisher {
         Publisher {
             left: plan.publishes,
-            idempotent: plan.numbered.then(IdempotentProducer::default),
+            idempotent: plan.idempotent.then(IdempotentProducer::default),
             init: None,
             stuck: false,
             redirected: false,
@@ -318,7 +318,7 @@ impl Publisher {
     ///
     /// # Errors
     /// It is out of order, or is not a valid reply to this publish.
-    pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         if let Some(requested) = self.init {
             return self.take_producer(requested, frame);
         }

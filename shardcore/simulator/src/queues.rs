@@ -52,12 +52,12 @@ pub struct QueuePlan {
 }
 
 pub fn add(plan: &mut Plan) {
-    let (Some(_), Some(storage)) = (plan.asks.take(), &mut plan.storage) else { return };
+    let (Some(_), Some(storage)) = (plan.requests.take(), &mut plan.storage) else { return };
     let rng = &mut SimRng::new(plan.seed ^ 0x90b5_fe11);
     (plan.clients, plan.shards) = (Vec::new(), vec![1]);
     // A group on a full or failing disk keeps delivering without logging its workers.
-    storage.happenings.retain(|(_, what)| matches!(what, ScheduledStorageEvent::Restart { .. }));
-    plan.happenings
+    storage.events.retain(|(_, what)| matches!(what, ScheduledStorageEvent::Restart { .. }));
+    plan.events
         .retain(|(_, what)| matches!(what, ScheduledEvent::Pause { .. } | ScheduledEvent::Cluster { .. }));
     plan.heal_at += MS * 3_000;
     for _ in 0..1 + rng.below(4) {
@@ -69,9 +69,9 @@ pub fn add(plan: &mut Plan) {
             _ if on(rng) => ScheduledEvent::Cluster { broker, fault: ClusterFault::HandOver },
             _ => ScheduledEvent::Cluster { broker, fault: ClusterFault::Appoint },
         };
-        plan.happenings.push((before(rng, plan.heal_at), event));
+        plan.events.push((before(rng, plan.heal_at), event));
     }
-    plan.happenings.sort_by_key(|(at, _)| *at);
+    plan.events.sort_by_key(|(at, _)| *at);
     if chance(rng, 30) {
         pins::add(plan);
     }

@@ -55,7 +55,7 @@ pub struct CounterPlan {
     /// Width of the cache.
     pub shards: u32,
     pub keys: u32,
-    pub numbered: bool,
+    pub idempotent: bool,
     /// It reads every counter once.
     pub reads_all: bool,
 }
@@ -147,21 +147,21 @@ pub fn add(plan: &mut Plan) {
         groups: groups(rng, plan),
     };
     for at in 0..plan.clients.len() {
-        plan.clients[at].askers = requesters(rng, plan, &request_plan);
+        plan.clients[at].requesters = requesters(rng, plan, &request_plan);
     }
     for _ in 0..if on(rng) { 0 } else { 1 + rng.below(3) } {
         let cache = rng.below(request_plan.caches.len() as u64) as usize;
         let shard = rng.below(u64::from(request_plan.caches[cache])) as u32;
         let core = rng.below(u64::from(plan.cores)) as u16;
         let at = Tick(rng.below(plan.heal_at.as_nanos()));
-        plan.happenings.push((at, ScheduledEvent::MoveCache { cache, shard, core }));
+        plan.events.push((at, ScheduledEvent::MoveCache { cache, shard, core }));
     }
     name_members(plan);
     commit(plan, &request_plan);
     watch(plan, &request_plan);
     delete_caches(plan, &request_plan);
-    plan.happenings.sort_by_key(|(at, _)| *at);
-    plan.asks = Some(request_plan);
+    plan.events.sort_by_key(|(at, _)| *at);
+    plan.requests = Some(request_plan);
 }
 
 /// Gives consumers names, and lets some of them seek. Like the functions below, it uses its own generator, so that it
@@ -170,7 +170,7 @@ fn name_members(plan: &mut Plan) {
     let mut rng = SimRng::new(plan.seed ^ 0x4e4e_fe11);
     let rng = &mut rng;
     let (named, seeks) = (on(rng), rng.chance(300_000));
-    for requester in plan.clients.iter_mut().flat_map(|client| &mut client.askers) {
+    for requester in plan.clients.iter_mut().flat_map(|client| &mut client.requesters) {
         if let WorkloadPlan::Group(group) = &mut requester.errand {
             group.member = (named && rng.chance(700_000)).then(|| rng.below(2) as u32);
             group.seek_ppm = if seeks && on(rng) { 60_000 } else { 0 };
@@ -190,7 +190,7 @@ fn commit(plan: &mut Plan, request_plan: &RequestPlan) {
         if on(rng) {
             let stream = rng.below(shards.len() as u64) as usize;
             let shard = rng.below(u64::from(shards[stream])) as u32;
-            client.askers.push(RequesterPlan {
+            client.requesters.push(RequesterPlan {
                 errand: WorkloadPlan::Commit(CommitPlan {
                     stream,
                     shard,
@@ -247,10 +247,10 @@ fn delete_caches(plan: &mut Plan, request_plan: &RequestPlan) {
     for _ in 0..1 + rng.below(3) {
         let cache = rng.below(request_plan.caches.len() as u64) as usize;
         let at = Tick(rng.below(plan.heal_at.as_nanos()));
-        plan.happenings.push((at, ScheduledEvent::DeleteCache { cache }));
+        plan.events.push((at, ScheduledEvent::DeleteCache { cache }));
         if rng.chance(800_000) {
             let later = if on(rng) { rng.duration(MS * 20) } else { rng.duration(MS * 1_000) };
-            plan.happenings.push(((at + later).min(plan.heal_at), ScheduledEvent::CreateCache { cache }));
+            plan.events.push(((at + later).min(plan.heal_at), ScheduledEvent::CreateCache { cache }));
         }
     }
 }
@@ -264,7 +264,7 @@ pub fn shard_of(key: u32, shards: u32) -> u32 {
 fn shrink(plan: &mut Plan) {
     plan.truncate(CLIENTS_MAX, SHARDS_MAX);
     for client in &mut plan.clients {
-        (client.token_life_s, client.renews) = (1_000, true);
+        (client.token_ttl_s, client.renews) = (1_000, true);
         client.publishers.truncate(PUBLISHERS_MAX);
         client.subscribers.truncate(1);
         for publisher in &mut client.publishers {
@@ -273,14 +273,13 @@ fn shrink(plan: &mut Plan) {
             publisher.batch_max = publisher.batch_max.min(4);
         }
     }
-    plan.happenings
-        .retain(|(_, what)| !matches!(what, ScheduledEvent::Delete { .. } | ScheduledEvent::Drain));
+    plan.events.retain(|(_, what)| !matches!(what, ScheduledEvent::Delete { .. } | ScheduledEvent::Drain));
 }
 
 /// Removes the faults that a history cannot check.
 fn calm(rng: &mut SimRng, storage: &mut StoragePlan) {
     storage.retention = Retention::default();
-    storage.happenings.retain(|(_, what)| {
+    storage.events.retain(|(_, what)| {
         !matches!(what, ScheduledStorageEvent::Delete { .. } | ScheduledStorageEvent::Create { .. })
     });
     if rng.chance(750_000) {
@@ -299,7 +298,7 @@ fn limit(rng: &mut SimRng, plan: &mut Plan) {
         limits.groups.in_flight_max = 2 + rng.below(20) as usize;
     }
     if on(rng) {
-        limits.asks_per_stream = 1 + rng.below(4) as u32;
+        limits.requests_per_stream = 1 + rng.below(4) as u32;
     }
     // Then values are read from the log.
     limits.cache_bytes_max = if on(rng) { 1 } else { 64 << 20 };
@@ -340,8 +339,8 @@ fn requesters(rng: &mut SimRng, plan: &Plan, request_plan: &RequestPlan) -> Vec<
         }));
     }
     let cache = rng.below(request_plan.caches.len() as u64) as usize;
-    let (shards, keys, numbered) = (request_plan.caches[cache], request_plan.keys, on(rng));
-    workloads.push(WorkloadPlan::Counter(CounterPlan { cache, shards, keys, numbered, reads_all: false }));
+    let (shards, keys, idempotent) = (request_plan.caches[cache], request_plan.keys, on(rng));
+    workloads.push(WorkloadPlan::Counter(CounterPlan { cache, shards, keys, idempotent, reads_all: false }));
     for _ in 0..1 + rng.below(2) {
         workloads.push(WorkloadPlan::Group(
             request_plan.groups[rng.below(request_plan.groups.len() as u64) as usize],
@@ -360,7 +359,7 @@ fn requesters(rng: &mut SimRng, plan: &Plan, request_plan: &RequestPlan) -> Vec<
 }
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
-pub fn last_askers(
+pub fn last_requesters(
     request_plan: &RequestPlan,
     caches: &[Entry],
     shards: &[(usize, u32)],
@@ -377,7 +376,7 @@ pub fn last_askers(
     {
         let reads = CachePlan { cache, keys, value_max: 1, ttl_ppm: 0, reads_only: false, reads_all };
         all.push(requester(WorkloadPlan::Cache(reads), keys));
-        let sums = CounterPlan { cache, shards, keys, numbered: false, reads_all };
+        let sums = CounterPlan { cache, shards, keys, idempotent: false, reads_all };
         all.push(requester(WorkloadPlan::Counter(sums), keys));
     }
     for (stream, shard) in shards.iter().copied() {

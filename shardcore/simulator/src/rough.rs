@@ -26,7 +26,7 @@ pub fn add(plan: &mut Plan) {
             change(plan, &mut rng, busy);
         }
     }
-    plan.happenings.sort_by_key(|(at, _)| *at);
+    plan.events.sort_by_key(|(at, _)| *at);
 }
 
 /// Single records, most of them tiny, fragment a stalled QUIC stream the most.
@@ -48,7 +48,7 @@ pub(crate) fn long_pauses(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
     }
     let core = rng.below(u64::from(plan.cores)) as u16;
     let pause = ScheduledEvent::Pause { core, time: SECOND + rng.duration(SECOND * 2) };
-    plan.happenings.push((Tick::ZERO + rng.duration(busy), pause));
+    plan.events.push((Tick::ZERO + rng.duration(busy), pause));
 }
 
 /// Producers stay quiet for longer than retention keeps their records.
@@ -67,13 +67,13 @@ pub(crate) fn clock_steps(plan: &mut Plan, rng: &mut SimRng, busy: Duration) {
         plan.clock_errors_ms.push((Tick::ZERO + rng.duration(busy), error_ms));
     }
     plan.clock_errors_ms.sort_unstable();
-    if let Some(storage) = plan.storage.as_mut().filter(|_| plan.asks.is_none()) {
+    if let Some(storage) = plan.storage.as_mut().filter(|_| plan.requests.is_none()) {
         // Longer than a run, but shorter than the largest steps.
         storage.retention.age_ms.get_or_insert(200_000);
         plan.clock_errors_ms.push((plan.heal_at, 300_000));
     }
     for client in &mut plan.clients {
-        client.token_life_s = 1_000;
+        client.token_ttl_s = 1_000;
     }
 }
 
@@ -88,7 +88,7 @@ pub(crate) fn many_restarts(plan: &mut Plan, rng: &mut SimRng, _busy: Duration) 
             how: ends[rng.below(3) as usize],
             down: rng.duration(SECOND / 10),
         };
-        storage.happenings.push((Tick(rng.below(plan.heal_at.as_nanos())), restart));
+        storage.events.push((Tick(rng.below(plan.heal_at.as_nanos())), restart));
     }
-    storage.happenings.sort_by_key(|(at, _)| *at);
+    storage.events.sort_by_key(|(at, _)| *at);
 }

@@ -123,13 +123,13 @@ impl Scenario {
         let clients = (0..plan.clients.len()).map(|i| Client::new(i, &plan, machine, &mut rng)).collect();
         let queue = plan.queue.map(|queue| Queue::new(queue, &plan, machine, &mut rng));
         let table = plan.table.map(|table| Table::new(table, &plan, machine, &mut rng));
-        let caches = plan.asks.as_ref().map_or(Vec::new(), |request_plan| request_plan.caches.clone());
+        let caches = plan.requests.as_ref().map_or(Vec::new(), |request_plan| request_plan.caches.clone());
         let shared = Shared {
             rng,
             model: Model::new(plan.storage.is_some()),
             histories: Histories::new(
                 &caches,
-                plan.asks.as_ref().map_or(0, |request_plan| request_plan.keys),
+                plan.requests.as_ref().map_or(0, |request_plan| request_plan.keys),
             ),
             trace: Trace::default(),
             heal_at: plan.heal_at,
@@ -218,7 +218,7 @@ impl Scenario {
 
     /// When it must next run if no datagram arrives.
     pub fn next(&mut self) -> Option<Tick> {
-        let scheduled = self.plan.happenings.get(self.next_scheduled).map(|(at, _)| *at);
+        let scheduled = self.plan.events.get(self.next_scheduled).map(|(at, _)| *at);
         let clients = self.clients.iter().filter_map(|client| client.wake).min();
         [
             scheduled,
@@ -237,7 +237,7 @@ impl Scenario {
     /// Applies the planned events that are due.
     pub fn inject_faults(&mut self, net: &mut SimNet) {
         net.set_faults(self.plan.faults);
-        while let Some(&(at, what)) = self.plan.happenings.get(self.next_scheduled)
+        while let Some(&(at, what)) = self.plan.events.get(self.next_scheduled)
             && at <= self.now
         {
             self.next_scheduled += 1;
@@ -381,7 +381,7 @@ impl Scenario {
     /// Whether unacked publishes must arrive too.
     fn unacked_count(&self) -> bool {
         let in_memory = !self.shared.excuses.durable;
-        in_memory && self.plan.clients.iter().all(|c| c.renews || c.token_life_s >= 1_000)
+        in_memory && self.plan.clients.iter().all(|c| c.renews || c.token_ttl_s >= 1_000)
     }
 
     /// Describes the work that is still outstanding, if any.
@@ -418,7 +418,7 @@ impl Scenario {
                 }
             }
             if let Some(requester) =
-                client.askers.iter().find(|requester| requester.wire.is_some() || requester.is_busy())
+                client.requesters.iter().find(|requester| requester.wire.is_some() || requester.is_busy())
             {
                 return Some(format!("client {}: {requester:?}", client.index));
             }

@@ -106,8 +106,8 @@ pub struct StoragePlan {
     /// A disk with latency but no faults.
     pub sound: DiskFaults,
     /// Whether each publisher is idempotent, indexed by client and publisher as in the main plan.
-    pub numbered: Vec<Vec<bool>>,
-    pub happenings: Vec<(Tick, ScheduledStorageEvent)>,
+    pub idempotent: Vec<Vec<bool>>,
+    pub events: Vec<(Tick, ScheduledStorageEvent)>,
     /// A final restart after healing, before the logs are checked.
     pub last: Option<End>,
     /// The seed of the disks' random generator.
@@ -138,25 +138,25 @@ impl StoragePlan {
             retains_by_default: true,
             scrubs: false,
             sound,
-            numbered: plan.clients.iter().map(|client| of_client(client, rng)).collect(),
-            happenings: Vec::new(),
+            idempotent: plan.clients.iter().map(|client| of_client(client, rng)).collect(),
+            events: Vec::new(),
             last: [None, Some(End::Stop), Some(End::Kill), Some(End::Power)][rng.below(4) as usize],
             seed: rng.next_u64(),
         };
-        storage.happenings = happenings(rng, plan, sound);
-        storage.happenings.extend(wrong_reads(plan));
-        storage.happenings.sort_by_key(|(at, _)| *at);
+        storage.events = events(rng, plan, sound);
+        storage.events.extend(wrong_reads(plan));
+        storage.events.sort_by_key(|(at, _)| *at);
         storage
     }
 
     /// Removes the read faults, and leaves the rest of the plan unchanged.
     pub fn drop_read_faults(&mut self) {
-        self.happenings.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
+        self.events.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
     }
 
     /// Turns every power loss into a kill.
     pub(crate) fn keep_power(&mut self) {
-        let restarts = self.happenings.iter_mut().filter_map(|(_, what)| match what {
+        let restarts = self.events.iter_mut().filter_map(|(_, what)| match what {
             ScheduledStorageEvent::Restart { how, .. } => Some(how),
             _ => None,
         });
@@ -165,7 +165,7 @@ impl StoragePlan {
 
     /// Whether something of that kind is planned.
     pub fn has(&self, pick: impl Fn(&ScheduledStorageEvent) -> bool) -> bool {
-        self.happenings.iter().any(|(_, what)| pick(what))
+        self.events.iter().any(|(_, what)| pick(what))
     }
 }
 
@@ -178,7 +178,7 @@ fn retention(rng: &mut SimRng) -> Retention {
     Retention { bytes, age_ms }
 }
 
-fn happenings(rng: &mut SimRng, plan: &Plan, sound: DiskFaults) -> Vec<(Tick, ScheduledStorageEvent)> {
+fn events(rng: &mut SimRng, plan: &Plan, sound: DiskFaults) -> Vec<(Tick, ScheduledStorageEvent)> {
     let heal_at = plan.heal_at;
     let mut all = Vec::new();
     if chance(rng, 70) {
@@ -189,7 +189,7 @@ fn happenings(rng: &mut SimRng, plan: &Plan, sound: DiskFaults) -> Vec<(Tick, Sc
             all.push((before(rng, heal_at), ScheduledStorageEvent::Restart { how, down }));
         }
     }
-    let deleted = plan.happenings.iter().filter_map(|(at, what)| match what {
+    let deleted = plan.events.iter().filter_map(|(at, what)| match what {
         ScheduledEvent::Delete { stream } => Some((*at, *stream)),
         _ => None,
     });

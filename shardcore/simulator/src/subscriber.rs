@@ -72,11 +72,11 @@ impl Subscriber {
     }
 
     /// Writes the subscribe request, once the stream has authenticated.
-    pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
+    pub fn request(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         // While routes change, some cores may not know the newest incarnation.
         let epoch = (!around.excuses.durable || !around.moving).then(|| self.current_epoch(around));
-        if let State::Asking { on, .. } = self.state {
-            self.state = State::Asking { on, epoch };
+        if let State::Requesting { on, .. } = self.state {
+            self.state = State::Requesting { on, epoch };
         }
         let message = Subscribe {
             tenant_id: TENANT.into(),
@@ -114,8 +114,8 @@ impl Subscriber {
     ///
     /// # Errors
     /// It is not a valid response to this request.
-    pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let State::Asking { on, epoch } = self.state else {
+    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+        let State::Requesting { on, epoch } = self.state else {
             return Err("a second answer to a subscribe".to_owned());
         };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;
@@ -273,12 +273,12 @@ impl Subscriber {
         let mut skipped = batch.skipped_before;
         for event in batch.iter() {
             let record = read_record(&event.payload, shard)?;
-            let life = match around.excuses.durable {
+            let incarnation = match around.excuses.durable {
                 true => self.generation,
                 false => Some(self.generation.unwrap_or(0)),
             };
-            let position = event.offset.zip(life).map(|(offset, life)| Position {
-                life,
+            let position = event.offset.zip(incarnation).map(|(offset, incarnation)| Position {
+                incarnation,
                 offset: offset.0,
                 skipped: std::mem::take(&mut skipped),
             });
@@ -296,13 +296,14 @@ impl Subscriber {
         around.model.compressed_events += u64::from(envelope.is_compressed());
         let (timeline, records) = envelope.events().map_err(|error| error.to_string())?;
         let Some(reader) = self.reader else { return Err("events without a subscription".to_owned()) };
-        let (mut next, filtered_life) =
+        let (mut next, filtered_incarnation) =
             (timeline.covers.start.0, self.generation.filter(|_| self.plan.filter.is_some()));
         for (entry, run) in records.entries().zip(timeline.records()) {
             let (record, offset) = (read_record(entry.payload(), self.shard())?, run.base.0);
-            let position = self.generation.map(|life| Position { life, offset, skipped: run.skipped });
-            if let Some(life) = filtered_life {
-                around.model.pass(reader, life, next..offset - run.skipped)?;
+            let position =
+                self.generation.map(|incarnation| Position { incarnation, offset, skipped: run.skipped });
+            if let Some(incarnation) = filtered_incarnation {
+                around.model.pass(reader, incarnation, next..offset - run.skipped)?;
             }
             if let Some(position) = position {
                 around.model.deliver_timed(reader, record, position, run.appended_ms)?;
@@ -311,7 +312,8 @@ impl Subscriber {
             around.model.deliver(around.now, reader, record, position)?;
             next = offset + 1;
         }
-        filtered_life.map_or(Ok(()), |life| around.model.pass(reader, life, next..timeline.covers.end.0))
+        filtered_incarnation
+            .map_or(Ok(()), |incarnation| around.model.pass(reader, incarnation, next..timeline.covers.end.0))
     }
 
     /// Handles a notice to resume elsewhere or with a new token.

@@ -62,13 +62,13 @@ impl TablePlan {
 pub fn add(plan: &mut Plan) {
     let Some(storage) = &mut plan.storage else { return };
     let rng = &mut SimRng::new(plan.seed ^ 0x7ab1_fe11);
-    (plan.clients, plan.shards, plan.asks) = (Vec::new(), vec![1], None);
+    (plan.clients, plan.shards, plan.requests) = (Vec::new(), vec![1], None);
     // No acknowledged update may be lost, by a power loss or by retention.
     (storage.policy, storage.retention) = (Fsync::OnCommit, Default::default());
-    storage.happenings.retain(|(_, what)| {
+    storage.events.retain(|(_, what)| {
         !matches!(what, ScheduledStorageEvent::Delete { .. } | ScheduledStorageEvent::Create { .. })
     });
-    plan.happenings.retain(|(_, what)| {
+    plan.events.retain(|(_, what)| {
         matches!(what, ScheduledEvent::Pause { .. } | ScheduledEvent::Move { stream: 0, shard: 0, .. })
     });
     plan.heal_at += MS * 3_000;

@@ -47,7 +47,7 @@ pub enum VolumeEvent {
 }
 
 pub fn add(plan: &mut Plan) {
-    add_events(plan, plan.asks.is_none());
+    add_events(plan, plan.requests.is_none());
 }
 
 pub(crate) fn add_events(plan: &mut Plan, may_fill: bool) {
@@ -69,9 +69,9 @@ pub(crate) fn add_events(plan: &mut Plan, may_fill: bool) {
     (storage.volumes, storage.spare_volumes) = (VOLUMES, 1);
     for event in events {
         let volume = rng.below(VOLUMES.into()) as u16;
-        storage.happenings.push((before(rng, heal_at), ScheduledStorageEvent::Volume { volume, event }));
+        storage.events.push((before(rng, heal_at), ScheduledStorageEvent::Volume { volume, event }));
     }
-    storage.happenings.sort_by_key(|(at, _)| *at);
+    storage.events.sort_by_key(|(at, _)| *at);
 }
 
 /// The state of a broker's volumes beyond their contents.

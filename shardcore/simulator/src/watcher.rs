@@ -58,9 +58,9 @@ impl Watcher {
     }
 
     /// Writes the watch request, once the stream has authenticated.
-    pub fn ask(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
-        if let State::Asking { on, .. } = self.state {
-            self.state = State::Asking { on, epoch: self.cache_incarnation(around) };
+    pub fn request(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
+        if let State::Requesting { on, .. } = self.state {
+            self.state = State::Requesting { on, epoch: self.cache_incarnation(around) };
         }
         let WatchPlan { cache, shard, key, retained, history, .. } = self.plan;
         let from = self.from.or((history && !retained).then_some(0));
@@ -82,8 +82,8 @@ impl Watcher {
     ///
     /// # Errors
     /// It is not a valid response to this request.
-    pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
-        let State::Asking { on, epoch: cache_incarnation } = self.state else {
+    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+        let State::Requesting { on, epoch: cache_incarnation } = self.state else {
             return Err("a second answer to a watch".to_owned());
         };
         let message = Message::decode(&frame.payload).map_err(|error| error.to_string())?;

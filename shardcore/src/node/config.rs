@@ -232,7 +232,7 @@ impl Settings {
             windows_bytes_max: Size(clients.windows).get(),
             read_bytes_max: Size(clients.reads).get(),
             write_bytes_max: Size(clients.writes).get(),
-            asks_bytes_max: Size(clients.requests).get(),
+            requests_bytes_max: Size(clients.requests).get(),
             cache_bytes_max: Size(share / 100 * self.cache_memory_percent).get(),
             keys_bytes_max: Size(share / 100 * self.key_memory_percent).get(),
             groups_bytes_max: Size(share / 100 * self.group_memory_percent).get(),

@@ -14,7 +14,7 @@ use felix_wire::id::Offset;
 use super::slots::SlotState;
 use super::{CommitCompletion, CommitFile};
 use crate::engine::io::Io;
-use crate::engine::logs::Logs;
+use crate::engine::logs::LogTable;
 use crate::engine::{Event, LogId, disk_tasks};
 use crate::id::Fsync;
 use crate::log::{Point, StopReason};
@@ -78,7 +78,7 @@ impl Flushes {
 }
 
 impl CommitFile {
-    pub fn flush_periodic(&mut self, logs: &mut Logs, io: &mut Io) {
+    pub fn flush_periodic(&mut self, logs: &mut LogTable, io: &mut Io) {
         let now = io.now;
         if now < self.flushes.next_periodic || self.flushes.slots {
             return;
@@ -90,7 +90,7 @@ impl CommitFile {
         self.flush(ids, logs, io);
     }
 
-    pub fn flush_wanted(&mut self, logs: &mut Logs, io: &mut Io) {
+    pub fn flush_wanted(&mut self, logs: &mut LogTable, io: &mut Io) {
         if !self.flushes.wanted.is_empty() {
             let ids = std::mem::take(&mut self.flushes.wanted);
             self.flush(ids, logs, io);
@@ -98,7 +98,7 @@ impl CommitFile {
     }
 
     /// Makes the settled records of `ids` durable by syncing the slots and segments that have unsynced writes.
-    pub fn flush(&mut self, ids: Vec<LogId>, logs: &mut Logs, io: &mut Io) {
+    pub fn flush(&mut self, ids: Vec<LogId>, logs: &mut LogTable, io: &mut Io) {
         if self.flushes.slots {
             self.flushes.waits.extend(ids);
             return;
@@ -142,7 +142,7 @@ impl CommitFile {
         &mut self,
         points: Vec<(LogId, Point)>,
         results: Vec<(usize, Result<(), DiskError>)>,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         self.flushes.slots = false;
@@ -158,7 +158,7 @@ impl CommitFile {
 
     /// A failed sync is never retried. Abandons the slot permanently, and stops the logs that relied on this sync for
     /// durability.
-    fn slot_sync_failed(&mut self, index: usize, error: DiskError, logs: &mut Logs, io: &mut Io) {
+    fn slot_sync_failed(&mut self, index: usize, error: DiskError, logs: &mut LogTable, io: &mut Io) {
         io.trouble("a flush of the commit file", error);
         let behind = |log: &LogId| {
             logs.log(*log).is_some_and(|log| {
@@ -184,7 +184,7 @@ impl CommitFile {
     }
 
     /// Syncs the segments of logs, once their data in slots is durable up to the given points.
-    fn flush_segments(&mut self, points: Vec<(LogId, Point)>, logs: &mut Logs, io: &mut Io) {
+    fn flush_segments(&mut self, points: Vec<(LogId, Point)>, logs: &mut LogTable, io: &mut Io) {
         for (log, point) in points {
             let Some(entry) = logs.get_mut(&log) else { continue };
             if entry.log.stopped().is_some() {
@@ -219,7 +219,7 @@ impl CommitFile {
         log: LogId,
         point: Point,
         result: Result<(), DiskError>,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         self.flushes.syncing -= 1;
@@ -232,7 +232,7 @@ impl CommitFile {
         log: LogId,
         point: Point,
         result: Result<(), DiskError>,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         let Some(entry) = logs.get_mut(&log) else { return };
@@ -252,7 +252,7 @@ impl CommitFile {
     }
 
     /// Reports the sync that a caller awaits, or requests the flush for it.
-    pub fn tend_sync(&mut self, log: LogId, logs: &mut Logs, io: &mut Io) {
+    pub fn tend_sync(&mut self, log: LogId, logs: &mut LogTable, io: &mut Io) {
         let Some(entry) = logs.get_mut(&log) else { return };
         let Some(end) = entry.flush.sync_to.filter(|_| entry.log.stopped().is_none()) else { return };
         if entry.log.durable_end() >= end {

@@ -15,7 +15,7 @@ use crate::commit::round::{PIECE_HEAD_BYTES, PRIOR_BYTES, ROUND_HEAD_BYTES};
 use crate::commit::{Mark, MarkKind, PieceHead, Prior, Round};
 use crate::engine::LogId;
 use crate::engine::io::{Completion, Io};
-use crate::engine::logs::{Closing, Logs};
+use crate::engine::logs::{Closing, LogTable};
 use crate::engine::marks::NoteThen;
 use crate::id::RoundNumber;
 use crate::limits::{BLOCK, MARKS_SHARE, PIECE_BYTES_MAX};
@@ -52,7 +52,13 @@ pub(super) struct RoundInFlight {
 impl CommitFile {
     /// Writes a round with pieces of `ids`, the queued notes and the marks that are due. Returns the logs that did not
     /// fit.
-    pub fn write_round(&mut self, ids: Vec<LogId>, now: Tick, logs: &mut Logs, io: &mut Io) -> Vec<LogId> {
+    pub fn write_round(
+        &mut self,
+        ids: Vec<LogId>,
+        now: Tick,
+        logs: &mut LogTable,
+        io: &mut Io,
+    ) -> Vec<LogId> {
         let idle = self
             .marks
             .idle_since()
@@ -97,7 +103,7 @@ impl CommitFile {
 
     /// If the open slot must be closed before the next round, when to sync its segments. It must be closed if it is
     /// unusable or full, or if the piece of the first log does not fit.
-    fn slot_end(&self, ids: &[LogId], logs: &Logs) -> Option<Syncs> {
+    fn slot_end(&self, ids: &[LogId], logs: &LogTable) -> Option<Syncs> {
         let slot = &self.slots.all[self.slots.open()?];
         if slot.failed {
             return Some(Syncs::Due);
@@ -109,7 +115,7 @@ impl CommitFile {
     }
 
     /// Splits `ids` into those whose pieces fit in `room` bytes, with the piece sizes, and the rest.
-    fn choose(&self, ids: Vec<LogId>, room: usize, logs: &Logs) -> (Vec<(LogId, usize)>, Vec<LogId>) {
+    fn choose(&self, ids: Vec<LogId>, room: usize, logs: &LogTable) -> (Vec<(LogId, usize)>, Vec<LogId>) {
         let (mut taken, mut rest) = (Vec::new(), Vec::new());
         let mut used = 0;
         for log in ids {
@@ -124,7 +130,7 @@ impl CommitFile {
         (taken, rest)
     }
 
-    fn start_round(&mut self, planned: PlannedRound, now: Tick, logs: &mut Logs, io: &mut Io) {
+    fn start_round(&mut self, planned: PlannedRound, now: Tick, logs: &mut LogTable, io: &mut Io) {
         let PlannedRound { slot: index, prior, marks, notes, ids, mut buffer } = planned;
         self.check_round(index);
         let notes = self.marks.take_notes(notes);
@@ -196,7 +202,7 @@ impl CommitFile {
     pub fn round_written(
         &mut self,
         result: Result<(), DiskError>,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) -> Result<Vec<NoteThen>, DiskError> {
         let round = self.round.take().expect("one round is in flight");
@@ -224,7 +230,7 @@ impl CommitFile {
 
     /// Abandons the slot permanently and stops the logs that had data in the round. Other logs continue in the next
     /// slot.
-    fn round_failed(&mut self, round: RoundInFlight, error: DiskError, logs: &mut Logs, io: &mut Io) {
+    fn round_failed(&mut self, round: RoundInFlight, error: DiskError, logs: &mut LogTable, io: &mut Io) {
         io.trouble("a commit round", error);
         for (log, piece) in round.pieces {
             logs.with(log, |log| log.piece_failed(piece, StopReason::RoundFailed));
@@ -239,7 +245,7 @@ impl CommitFile {
     }
 }
 
-fn piece_head(log: LogId, piece: &Piece, logs: &Logs) -> PieceHead {
+fn piece_head(log: LogId, piece: &Piece, logs: &LogTable) -> PieceHead {
     PieceHead {
         key: logs.log(log).expect("a piece has a log").key(),
         lineage: piece.lineage,
@@ -252,7 +258,7 @@ fn piece_head(log: LogId, piece: &Piece, logs: &Logs) -> PieceHead {
 }
 
 /// Whether the next round ends a clean shutdown.
-fn is_last_round(logs: &Logs) -> bool {
+fn is_last_round(logs: &LogTable) -> bool {
     let all = || logs.values().map(|entry| &entry.log);
     let is_last = logs.closing == Closing::LastRound && all().all(|log| log.stopped().is_none());
     // A log may still be writing its skip, which its mark covers.

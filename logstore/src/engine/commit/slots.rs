@@ -14,7 +14,7 @@ use crate::checksum::Epoch;
 use crate::commit::SlotHead;
 use crate::commit::slot::{ROUNDS_AT, SLOT_VERSION};
 use crate::engine::io::Io;
-use crate::engine::logs::Logs;
+use crate::engine::logs::LogTable;
 use crate::engine::space::Space;
 use crate::engine::{EngineConfig, Gauges, LogId, disk_tasks};
 use crate::id::{RoundNumber, SegmentSeq};
@@ -417,13 +417,13 @@ impl CommitFile {
     }
 
     /// Closes the open slot, starts to make every closed slot reusable, and opens the next.
-    pub fn switch_slot(&mut self, logs: &mut Logs, io: &mut Io) {
+    pub fn switch_slot(&mut self, logs: &mut LogTable, io: &mut Io) {
         self.close_slot(Syncs::Due, logs, io);
         self.open_standing(io);
     }
 
     /// Closes the open slot and queues its pieces for copying to segments. Later pieces begin on new blocks.
-    pub(super) fn close_slot(&mut self, syncs: Syncs, logs: &mut Logs, io: &mut Io) {
+    pub(super) fn close_slot(&mut self, syncs: Syncs, logs: &mut LogTable, io: &mut Io) {
         if syncs == Syncs::Due {
             self.slots.hurry();
         }
@@ -460,7 +460,7 @@ impl CommitFile {
     }
 
     /// Frees slots whose data is all durable in segments, once a later slot has marked every log.
-    pub fn free_slots(&mut self, logs: &Logs, io: &mut Io) {
+    pub fn free_slots(&mut self, logs: &LogTable, io: &mut Io) {
         for index in 0..self.slots.all.len() {
             let slot = &self.slots.all[index];
             let is_earlier = |other: &Slot| other.state == SlotState::Closed && other.number < slot.number;

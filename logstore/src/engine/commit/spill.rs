@@ -17,7 +17,7 @@ use felix_runtime::planted::{self, Defect};
 use super::slots::{Slot, SlotState, Slots, Syncs};
 use super::{CommitCompletion, CommitFile};
 use crate::engine::io::Io;
-use crate::engine::logs::Logs;
+use crate::engine::logs::LogTable;
 use crate::engine::space::Space;
 use crate::engine::{LogId, disk_tasks};
 use crate::id::{Place, SegmentSeq};
@@ -92,7 +92,7 @@ impl Spills {
 
 impl CommitFile {
     /// Queues the runs that the open slot has gained since the last call.
-    pub(super) fn queue_runs(&mut self, index: usize, logs: &mut Logs) {
+    pub(super) fn queue_runs(&mut self, index: usize, logs: &mut LogTable) {
         assert!(self.round.is_none(), "runs are spilled between rounds");
         let slot = &mut self.slots.all[index];
         slot.spilled_to = slot.at;
@@ -106,7 +106,7 @@ impl CommitFile {
     }
 
     /// Spills the open slot before its next round if it holds half of the memory, or a quarter while a claim waits.
-    pub(super) fn limit_slot_memory(&mut self, index: usize, logs: &mut Logs) {
+    pub(super) fn limit_slot_memory(&mut self, index: usize, logs: &mut LogTable) {
         let slot = &self.slots.all[index];
         let shares = if self.spills.memory_wanted { 1 } else { 2 };
         if slot.at - slot.spilled_to > shares * self.config.slot_memory_bytes() {
@@ -120,7 +120,7 @@ impl CommitFile {
     }
 
     /// Starts writes and syncs, up to the concurrency limits.
-    pub fn spill(&mut self, claims_wait: bool, space: &Space, logs: &mut Logs, io: &mut Io) {
+    pub fn spill(&mut self, claims_wait: bool, space: &Space, logs: &mut LogTable, io: &mut Io) {
         self.start_writes(logs, io);
         self.spills.memory_wanted &= claims_wait;
         // Queued writes go first: they free memory, and a sync before them would have to be repeated.
@@ -158,7 +158,7 @@ impl CommitFile {
     }
 
     /// Syncs the sealed segments of a log that get no more writes, so that they can be closed, retired or replaced.
-    pub fn sync_sealed(&mut self, log: LogId, logs: &Logs) {
+    pub fn sync_sealed(&mut self, log: LogId, logs: &LogTable) {
         let Some(entry) = logs.get(&log) else { return };
         for sealed in entry.log.sealed_with_files() {
             let is_final = sealed.end.offset <= entry.log.start() || !entry.log.has_runs_of(sealed.seq);
@@ -168,7 +168,7 @@ impl CommitFile {
         }
     }
 
-    fn start_writes(&mut self, logs: &Logs, io: &mut Io) {
+    fn start_writes(&mut self, logs: &LogTable, io: &mut Io) {
         while self.spills.writing < WRITES_MAX {
             let Some((log, (slot, run))) = Spills::next(&self.spills.busy, &mut self.spills.runs) else {
                 break;
@@ -196,7 +196,7 @@ impl CommitFile {
         }
     }
 
-    fn start_syncs(&mut self, logs: &mut Logs, io: &mut Io) {
+    fn start_syncs(&mut self, logs: &mut LogTable, io: &mut Io) {
         while self.spills.syncing < SYNCS_MAX {
             let Some((log, segment)) = Spills::next(&self.spills.busy, &mut self.spills.syncs) else { break };
             let Some(file) = logs.get(&log).and_then(|entry| entry.log.files_of(segment)) else {
@@ -219,7 +219,7 @@ impl CommitFile {
         &mut self,
         SpilledRun { slot, log, segment, run }: SpilledRun,
         result: Result<(), DiskError>,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         self.spills.writing -= 1;
@@ -240,7 +240,7 @@ impl CommitFile {
     }
 
     /// For each closed slot whose runs are written, queues the syncs that are due, or finishes the slot if none is left.
-    pub(super) fn advance_closed(&mut self, logs: &mut Logs, io: &mut Io) {
+    pub(super) fn advance_closed(&mut self, logs: &mut LogTable, io: &mut Io) {
         let mut at = 0;
         while let Some(&index) = self.slots.closed.get(at) {
             at += 1;
@@ -267,7 +267,7 @@ impl CommitFile {
         log: LogId,
         segment: SegmentSeq,
         result: Result<(), DiskError>,
-        logs: &mut Logs,
+        logs: &mut LogTable,
         io: &mut Io,
     ) {
         self.spills.syncing -= 1;
@@ -284,7 +284,7 @@ impl CommitFile {
     }
 
     /// A sync counts for every slot, because no run of the log was written while it was in flight.
-    fn sync_done(&mut self, log: LogId, segment: SegmentSeq, logs: &mut Logs, io: &mut Io) {
+    fn sync_done(&mut self, log: LogId, segment: SegmentSeq, logs: &mut LogTable, io: &mut Io) {
         self.spills.requested.remove(&(log, segment));
         for slot in &mut self.slots.all {
             slot.unsynced.remove(&(log, segment));
@@ -294,12 +294,12 @@ impl CommitFile {
 
     /// Poisons the segment and stops its log. That pins the slots whose data could not be copied to the segment, or was
     /// copied but not synced.
-    fn spill_failed(&mut self, log: LogId, error: DiskError, logs: &mut Logs, io: &mut Io) {
+    fn spill_failed(&mut self, log: LogId, error: DiskError, logs: &mut LogTable, io: &mut Io) {
         io.trouble("copying from the commit file to a segment", error);
         self.stop_log(log, StopReason::SegmentFailed, logs, io);
     }
 
-    fn slot_spilled(&mut self, index: usize, logs: &mut Logs, io: &mut Io) {
+    fn slot_spilled(&mut self, index: usize, logs: &mut LogTable, io: &mut Io) {
         let slot = &mut self.slots.all[index];
         logs.mark_each_due(slot.logs.iter().copied());
         if slot.pinned || slot.failed {
@@ -333,7 +333,7 @@ impl CommitFile {
     }
 
     /// Frees the slots after the one that is held up, or else creates an extra slot once the open slot is half full.
-    pub fn tend_stalls(&mut self, space: &Space, logs: &Logs, io: &mut Io) {
+    pub fn tend_stalls(&mut self, space: &Space, logs: &LogTable, io: &mut Io) {
         if self.stall_due().is_none_or(|due| io.now < due) {
             return;
         }
@@ -350,7 +350,7 @@ impl CommitFile {
     }
 
     /// Starts to make the data of `log` durable in its segments. Closes the open slot early if it holds any.
-    pub fn spill_log(&mut self, log: LogId, logs: &mut Logs, io: &mut Io) {
+    pub fn spill_log(&mut self, log: LogId, logs: &mut LogTable, io: &mut Io) {
         let in_open = self.slots.open().is_some_and(|open| self.slots.all[open].holds(log));
         if in_open && self.round.is_none() {
             self.switch_slot(logs, io);

@@ -13,7 +13,7 @@ use felix_wire::id::Offset;
 use super::{JobCompletion, Jobs, Loaded, SnapshotRead, stored_end};
 use crate::checksum::Epoch;
 use crate::engine::io::{Completion, Io};
-use crate::engine::logs::{Closing, Logs};
+use crate::engine::logs::{Closing, LogTable};
 use crate::engine::space::Space;
 use crate::engine::{Event, LogId, ReadId, Snapshot, disk_tasks};
 use crate::id::SegmentSeq;
@@ -49,7 +49,7 @@ pub struct NextPart {
 
 impl NextPart {
     /// See `Engine::load_part`.
-    pub(in crate::engine) fn load(self, read: ReadId, log: LogId, logs: &Logs, io: &mut Io) {
+    pub(in crate::engine) fn load(self, read: ReadId, log: LogId, logs: &LogTable, io: &mut Io) {
         let sidecar = Sidecar { kind: Kind::State, segment: self.segment };
         let Some(path) = logs.log(log).map(|machine| names::sidecar(io.volume, machine.key(), sidecar))
         else {
@@ -129,7 +129,7 @@ impl PartWriters {
 
 impl Jobs {
     /// See `Engine::begin_snapshot`.
-    pub fn begin_snapshot(&mut self, log: LogId, from: Offset, logs: &Logs) {
+    pub fn begin_snapshot(&mut self, log: LogId, from: Offset, logs: &LogTable) {
         self.end_snapshot(log);
         self.parts.abandoned.retain(|other| logs.get(other).is_some());
         if logs.get(&log).is_some_and(|entry| entry.change.is_none() && entry.log.stopped().is_none()) {
@@ -178,7 +178,7 @@ impl Jobs {
     }
 
     /// Starts or fails one write that can run now. Returns false if no write is ready.
-    pub(super) fn start_part_job(&mut self, space: &Space, logs: &Logs, io: &mut Io) -> bool {
+    pub(super) fn start_part_job(&mut self, space: &Space, logs: &LogTable, io: &mut Io) -> bool {
         let is_ready = |(log, writer): &(&LogId, &mut PartWriter)| {
             !self.running.contains(*log)
                 && match writer.stage {
@@ -204,7 +204,7 @@ impl Jobs {
         log: LogId,
         part: Bytes,
         space: &Space,
-        logs: &Logs,
+        logs: &LogTable,
         io: &mut Io,
     ) -> Result<(), NotStarted> {
         let path = names::partial_state(io.volume, logs.log(log).ok_or(NotStarted::LogChanged)?.key());
@@ -229,7 +229,7 @@ impl Jobs {
         &mut self,
         log: LogId,
         reach: Offset,
-        logs: &Logs,
+        logs: &LogTable,
         io: &mut Io,
     ) -> Result<(), NotStarted> {
         let (machine, writer) = (logs.log(log).ok_or(NotStarted::LogChanged)?, self.parts.writer(log));

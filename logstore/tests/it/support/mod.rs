@@ -78,7 +78,7 @@ pub fn recover_some(
     boot: u8,
     stop_after: Option<u64>,
 ) -> Option<Result<Recovered, RecoveryError>> {
-    let entropy = disk.sim().counts().answered ^ 0x5eed_0000 ^ u64::from(boot);
+    let entropy = disk.sim().counts().completed ^ 0x5eed_0000 ^ u64::from(boot);
     let config = RecoveryConfig {
         volume: VOLUME,
         boot: [boot; 16],
@@ -88,12 +88,12 @@ pub fn recover_some(
     };
     let mut recovery = Recovery::new(config, pool());
     let mut driver = Driver::default();
-    let before = disk.sim().counts().answered;
+    let before = disk.sim().counts().completed;
     loop {
         if let Some(result) = driver.recover(disk, &mut recovery) {
             return Some(result);
         }
-        if stop_after.is_some_and(|most| disk.sim().counts().answered - before >= most) {
+        if stop_after.is_some_and(|most| disk.sim().counts().completed - before >= most) {
             return None;
         }
         let due = disk.sim().next_due().expect("recovery waits for the disk only");

@@ -32,13 +32,13 @@ fn upload(pair: &mut Pair, limit: Duration) -> Duration {
     let stream = pair.client.quic.open_bi(ours).unwrap();
     let start = pair.now();
     let mut left = pattern(1, 8 << 20);
-    let (mut got, mut answered, mut responses) = (0, 0, Vec::new());
+    let (mut got, mut replied, mut responses) = (0, 0, Vec::new());
     pair.wait(limit, |pair| {
         pair.client.quic.write(ours, stream, &mut left);
         let mut chunks = Vec::new();
         got += pair.server.quic.read_into(theirs, stream, usize::MAX, &mut chunks).0;
-        while answered < got / (256 << 10) {
-            answered += 1;
+        while replied < got / (256 << 10) {
+            replied += 1;
             pair.server.quic.write(theirs, stream, &mut Bytes::from_static(b"8 bytes."));
         }
         pair.client.read_all(ours, stream, &mut responses);

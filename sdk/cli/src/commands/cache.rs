@@ -14,7 +14,7 @@ use serde::Serialize;
 
 use super::loss::{self, confirm_loss};
 use super::stream::{ConsistencyArg, copies, if_too_old};
-use super::{Answer, Api, Context, Failure, Format, Kind, Outcome, OutputArgs, remark, show_created};
+use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, Reply, remark, show_created};
 use crate::argument;
 use crate::keys::KeysArgs;
 use crate::named::{Named, absent, absent_in};
@@ -264,7 +264,7 @@ impl Verb {
 }
 
 impl CreateArgs {
-    fn create(&self, api: &Api, route: &[&str]) -> Outcome<Answer<CacheView>> {
+    fn create(&self, api: &Api, route: &[&str]) -> Outcome<Reply<CacheView>> {
         let body = CacheCreate {
             cache: self.cache.clone(),
             display_name: self.cache.clone(),

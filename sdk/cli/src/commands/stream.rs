@@ -21,7 +21,7 @@ use felix_control::{
 };
 use felix_process::input;
 use felix_sdk_client::Log;
-use felix_sdk_tools::api::{Answer, encode};
+use felix_sdk_tools::api::{Reply, encode};
 use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::show_bytes;
 use felix_sdk_tools::runtime::on_runtime;
@@ -308,7 +308,7 @@ impl Verb {
                 if let Some(fields) = document.as_object_mut().filter(|_| context.format == Format::Table) {
                     fields.retain(|name, _| CREATED_FIELDS.contains(&name.as_str()));
                 }
-                show_created(context.format, &Answer { created: response.created, document })
+                show_created(context.format, &Reply { created: response.created, document })
             }
             Verb::Set(args) => {
                 let path = [&all[..], &[&args.stream]].concat();

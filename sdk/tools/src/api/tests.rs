@@ -90,7 +90,7 @@ fn only_requests_without_an_effect_move_to_the_next_instance() {
 #[test]
 fn a_busy_control_plane_is_retried() {
     let (api, server) = server(vec![(503, error("busy")), (201, json!("made"))]);
-    let response: Answer<String> = api.post(&["v1"], &json!({})).unwrap();
+    let response: Reply<String> = api.post(&["v1"], &json!({})).unwrap();
     assert!(response.created);
     assert_eq!(response.document, "made");
     assert_eq!(server.join().unwrap().len(), 2);

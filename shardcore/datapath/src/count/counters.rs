@@ -62,9 +62,9 @@ counters! {
     PublishesBounced Counter "publish_bounced" "Publishes returned to the sending core because the shard was full or had moved.";
     PublishesParked Gauge "broker_ingress_queue_depth" "Publishes waiting for their shard.";
     CrossCorePublishes Counter "broker_cross_core_publishes" "Publishes sent to another core of this node.";
-    Asks Counter "requests" "Cache, counter, group and log requests received.";
-    AsksRefused Counter "requests_refused" "Cache, counter, group and log requests refused.";
-    AsksWaiting Gauge "requests_unanswered" "Cache, counter, group and log requests in flight.";
+    Requests Counter "requests" "Cache, counter, group and log requests received.";
+    RequestsRefused Counter "requests_refused" "Cache, counter, group and log requests refused.";
+    RequestsWaiting Gauge "requests_unanswered" "Cache, counter, group and log requests in flight.";
     CacheShards Gauge "cache_shards" "Cache shards served.";
     CacheKeys Gauge "cache_keys" "Cache keys that have a value.";
     CacheBytes Gauge "cache_memory_bytes" "Memory used by cache keys, values and counters.";
@@ -148,8 +148,8 @@ counters! {
     LogCompactionFailures Counter "log_compaction_failures" "Such passes that failed for lack of space or a disk error.";
     LogCompactionBacklogBytes Gauge "log_compaction_backlog_bytes" "New bytes of the compacted streams that have enough of them for a pass.";
     LogsCompacting Gauge "log_compacting" "Logs that need compaction.";
-    LogUnansweredEver Counter "log_disk_slow" "Disk operations that took more than 5 s.";
-    LogUnanswered Gauge "log_disk_unanswered" "Disk operations outstanding for at least 5 s.";
+    LogOverdueEver Counter "log_disk_slow" "Disk operations that took more than 5 s.";
+    LogOverdue Gauge "log_disk_unanswered" "Disk operations outstanding for at least 5 s.";
     PublishCopiedBytes Counter "publish_copied_bytes" "Published bytes that were copied into a log batch, instead of being stored where they arrived.";
     PublishHashedBytes Counter "publish_hashed_bytes" "Published bytes that were hashed to recognize a retry, because no checksum served as the digest.";
     LogReadBytes Counter "log_read_bytes" "Bytes read from segments.";

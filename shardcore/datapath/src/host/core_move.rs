@@ -70,16 +70,16 @@ impl Hosts {
     pub fn pack(&mut self, id: ShardId, env: &Env) -> Packing {
         self.collect_writes(env);
         let slot = self.replicas.slot_of_shard(id);
-        let (is_replica_idle, logs) =
-            (slot.is_none_or(|slot| self.replicas.prepare_leaving(slot)), self.open_logs(id, slot));
-        if let Some(store) = self.store() {
-            if logs.iter().any(|log| store.log(log.at).is_some_and(|log| log.stopped().is_some())) {
+        let (is_replica_idle, packed) =
+            (slot.is_none_or(|slot| self.replicas.prepare_leaving(slot)), self.packed_logs(id, slot));
+        if let Some(logs) = self.logs() {
+            if packed.iter().any(|log| logs.log(log.at).is_some_and(|log| log.stopped().is_some())) {
                 return Packing::Impossible;
             }
             let busy = |log: &PackedLog| {
-                store.at_rest(log.at).is_none() || store.is_creating(log.at) || self.jobs.pins(log.at)
+                logs.at_rest(log.at).is_none() || logs.is_creating(log.at) || self.jobs.pins(log.at)
             };
-            if !is_replica_idle || store.is_reading(id) || logs.iter().any(busy) {
+            if !is_replica_idle || logs.is_reading(id) || packed.iter().any(busy) {
                 return Packing::Waiting;
             }
         }
@@ -88,7 +88,7 @@ impl Hosts {
             self.count_machine(&host.machine, false);
             host.pack_tier(&mut self.shared);
         }
-        self.store_mut().into_iter().for_each(|store| logs.iter().for_each(|log| store.unserve(log.at)));
+        self.logs_mut().into_iter().for_each(|logs| packed.iter().for_each(|log| logs.unserve(log.at)));
         self.shared.share_cache_memory(&mut self.all, env);
         Packing::Done(Box::new(Parcel {
             id,
@@ -97,7 +97,7 @@ impl Hosts {
             replica: slot.and_then(|slot| self.replicas.pack(slot)),
             confirms: self.confirms.take(id),
             members: if id.shard == MEMBERS_SHARD { self.members.take(id.stream) } else { Leases::default() },
-            logs,
+            logs: packed,
             instances: self.shared.instances,
         }))
     }
@@ -114,7 +114,7 @@ impl Hosts {
         let has = |logs: &Logs, key| {
             logs.granted(key).is_some() || logs.find(key).and_then(|at| logs.at_rest(at)).is_some()
         };
-        parcel.logs.iter().all(|log| self.store().is_some_and(|logs| has(logs, log.key)))
+        parcel.logs.iter().all(|log| self.logs().is_some_and(|logs| has(logs, log.key)))
     }
 
     /// Puts a shard in. If its logs have not arrived, it is closed instead, and reopens as after a restart.
@@ -149,19 +149,19 @@ impl Hosts {
         env.counters.add(Counter::CoreMoves, u64::from(from != env.core));
         // The old core received these events, if there were any.
         for at in places {
-            let start = self.store().and_then(|store| store.log(at)).map(|log| log.start());
+            let start = self.logs().and_then(|logs| logs.log(at)).map(|log| log.start());
             start.into_iter().for_each(|start| self.log_changed(at, Change::Start(start), env));
             self.log_changed(at, Change::Room, env);
         }
     }
 
-    fn open_logs(&self, id: ShardId, slot: Option<usize>) -> Vec<PackedLog> {
+    fn packed_logs(&self, id: ShardId, slot: Option<usize>) -> Vec<PackedLog> {
         let replica = slot.map(|slot| self.replicas.get(slot).logs());
         let host =
             self.all.get(&id).filter(|host| !host.replicated).map(|host| (&host.logs[..], &*host.route));
-        let Some(((keys, route), store)) = replica.or(host).zip(self.store()) else { return Vec::new() };
-        let logs = keys.iter().zip(LogRole::of(route.resource));
-        logs.filter_map(|(&key, &role)| Some(PackedLog { key, role, at: store.find(key)? })).collect()
+        let Some(((keys, route), logs)) = replica.or(host).zip(self.logs()) else { return Vec::new() };
+        let roles = keys.iter().zip(LogRole::of(route.resource));
+        roles.filter_map(|(&key, &role)| Some(PackedLog { key, role, at: logs.find(key)? })).collect()
     }
 
     fn bring_logs(&mut self, parcel: &Parcel) -> Option<Vec<LogAt>> {
@@ -172,37 +172,38 @@ impl Hosts {
             .or(parcel.replica.as_ref().map(|replica| replica.logs().1));
         let Some(route) = route else { return Some(Vec::new()) };
         self.has_logs_of(parcel).then_some(())?;
-        parcel.logs.iter().map(|log| self.store_mut()?.open_granted(log.key, log.role, route.log)).collect()
+        parcel.logs.iter().map(|log| self.logs_mut()?.open_granted(log.key, log.role, route.log)).collect()
     }
 
     fn unpack_machine(&mut self, host: &mut Host, relocate: &impl Fn(LogAt) -> LogAt) {
-        let (shared, mut logs) = (&mut self.shared, Vec::new());
+        let (shared, mut places) = (&mut self.shared, Vec::new());
         match &mut host.machine {
             Machine::Stream { records, groups } => {
                 records.relocate(relocate);
-                logs.extend(records.log());
+                places.extend(records.log());
                 shared.dirty.push(host.id);
                 shared.rings.note_starved(records);
                 if let Some(groups) = groups {
                     groups.relocate(relocate);
-                    logs.push(groups.log());
+                    places.push(groups.log());
                     shared.groups_due =
                         [shared.groups_due, groups.next_deadline()].into_iter().flatten().min();
                 }
             }
             Machine::Cache(cache) => {
                 cache.relocate(relocate);
-                logs.extend(cache.logs());
+                places.extend(cache.logs());
                 shared.busy.push(host.id);
             }
             Machine::Closed => {}
         }
-        let serve = |store: &mut Logs| {
-            logs.iter()
+        let serve = |logs: &mut Logs| {
+            places
+                .iter()
                 .zip(LogRole::of(host.route.resource))
-                .for_each(|(at, role)| store.serve(*at, host.id, *role));
+                .for_each(|(at, role)| logs.serve(*at, host.id, *role));
         };
-        shared.store.iter_mut().for_each(serve);
+        shared.logs.iter_mut().for_each(serve);
         self.count_machine(&host.machine, true);
     }
 

@@ -66,7 +66,7 @@ impl Host {
 
 /// Whether a log is known to be empty.
 fn is_unused(key: ShardKey, shared: &Shared) -> bool {
-    shared.store.as_ref().is_some_and(|logs| match logs.log_by_key(key) {
+    shared.logs.as_ref().is_some_and(|logs| match logs.log_by_key(key) {
         Some(log) => log.claimed_end() == log.start(),
         None => matches!(logs.granted(key), Some(LogSource::New)),
     })

@@ -33,7 +33,7 @@ impl Hosts {
     /// Passes an event to the jobs, and carries out their outputs.
     pub(super) fn maintain(&mut self, event: Event<'_>, env: &Env) {
         let Hosts { all: hosts, replicas, frozen, jobs, shared, .. } = self;
-        let Some(logs) = &mut shared.store else { return };
+        let Some(logs) = &mut shared.logs else { return };
         jobs.handle(event, logs, &mut CoreShards { hosts, replicas, frozen }, env);
         while let Some(output) = self.jobs.poll_output() {
             self.carry_out_for_job(output, env);
@@ -42,7 +42,7 @@ impl Hosts {
 
     pub(super) fn close_jobs(&mut self) {
         let Hosts { all: hosts, replicas, frozen, jobs, shared, .. } = self;
-        if let Some(logs) = &mut shared.store {
+        if let Some(logs) = &mut shared.logs {
             jobs.close(logs, &mut CoreShards { hosts, replicas, frozen });
         }
     }

@@ -34,8 +34,8 @@ const OFFSETS_PER_MS: u64 = 1 << 12;
 impl Hosts {
     /// Closes the hosts that the new routes no longer name, and opens those that they add.
     pub fn apply_routes(&mut self, env: &Env) {
-        if let Some(store) = self.store_mut() {
-            store.keeps_state = env.routes.cluster.formats_0_2;
+        if let Some(logs) = self.logs_mut() {
+            logs.keeps_state = env.routes.cluster.formats_0_2;
         }
         let stays = |host: &Host| {
             // A stream that has become durable must not acknowledge from memory, so it reopens over a log.
@@ -110,7 +110,7 @@ impl Hosts {
         if matches!(host.machine, Machine::Closed) {
             self.opening.push(id);
         } else if let Some(at) = host.stream().and_then(|shard| shard.log())
-            && let Some(logs) = &mut self.shared.store
+            && let Some(logs) = &mut self.shared.logs
         {
             logs.set_retention(at, route.log);
         }
@@ -118,7 +118,7 @@ impl Hosts {
 
     /// Carries out an order of the admin thread.
     pub fn apply_order(&mut self, order: LogOrder, env: &Env) {
-        match (order, &mut self.shared.store) {
+        match (order, &mut self.shared.logs) {
             (LogOrder::Copies(orders), _) => self.replicas.order_copies(orders),
             (LogOrder::VolumeUse(bytes), logs) => {
                 self.tenancy.set_volume_use(bytes);
@@ -152,12 +152,12 @@ impl Hosts {
 
     fn release_log(&mut self, key: ShardKey, env: &Env) {
         // If the replica will be on another core, this order arrives before the routes.
-        if let Some((id, _)) = self.store().and_then(|logs| logs.served_by(logs.find(key)?)) {
+        if let Some((id, _)) = self.logs().and_then(|logs| logs.served_by(logs.find(key)?)) {
             self.save_unreplicated_claims(id, env);
         }
-        let grant = self.store_mut().and_then(|logs| logs.take_grant(key));
+        let grant = self.logs_mut().and_then(|logs| logs.take_grant(key));
         if let Some(at) = self.withdraw(key, Ending::Moved, env)
-            && let Some(engine) = self.store_mut().and_then(|logs| logs.engine(at))
+            && let Some(engine) = self.logs_mut().and_then(|logs| logs.engine(at))
         {
             engine.release(at.log);
         } else if let Some(grant) = grant {
@@ -168,7 +168,7 @@ impl Hosts {
     /// The grant is used if the log is not open.
     fn delete_log(&mut self, key: ShardKey, Grant { volume, source }: Grant, env: &Env) {
         let open = self.withdraw(key, Ending::Deleted, env);
-        let Some(logs) = &mut self.shared.store else { return };
+        let Some(logs) = &mut self.shared.logs else { return };
         if open.is_none() && matches!(source, LogSource::New) {
             // It was never created.
             return self.admin.push_back(FromCore::LogDeleted { key });
@@ -207,7 +207,7 @@ impl Hosts {
     /// Closes the machine whose log could not be created. Groups retry on their next request, other machines on a timer.
     pub(super) fn create_failed(&mut self, at: LogAt, env: &Env) {
         // The machine may have closed already, for example because its other log failed first.
-        let Some((id, role)) = self.store().and_then(|store| store.served_by(at)) else { return };
+        let Some((id, role)) = self.logs().and_then(|logs| logs.served_by(at)) else { return };
         self.close_log_owner(at, Ending::Moved, env);
         if role.is_vital() {
             self.retrying.push(id);
@@ -216,7 +216,7 @@ impl Hosts {
 
     /// Closes the machine that uses a log, if any does.
     pub(super) fn close_log_owner(&mut self, at: LogAt, why: Ending, env: &Env) {
-        match self.store().and_then(|store| store.served_by(at)) {
+        match self.logs().and_then(|logs| logs.served_by(at)) {
             Some((id, role)) if role.is_vital() => self.close(id, why, env),
             _ => self.with_log_owner(at, |machine, _, shared| shared.close_groups(machine, why, env)),
         }
@@ -225,7 +225,7 @@ impl Hosts {
     /// Stops using a log until new routes arrive, and returns it if it is open here.
     fn withdraw(&mut self, key: ShardKey, why: Ending, env: &Env) -> Option<LogAt> {
         self.remove_replica(key, why, env);
-        let logs = self.store_mut()?;
+        let logs = self.logs_mut()?;
         let at = logs.find(key)?;
         logs.end_creation(at);
         self.close_log_owner(at, why, env);
@@ -281,11 +281,11 @@ impl Host {
         shared.streams += 1;
         self.follow_tier(shared, env);
         self.follow_growth(shared, env);
-        let source = self.log_key(LogRole::Groups).and_then(|key| shared.store.as_ref()?.granted(key));
+        let source = self.log_key(LogRole::Groups).and_then(|key| shared.logs.as_ref()?.granted(key));
         let used =
-            |store: &Logs| store.log_by_key(self.logs[1]).is_some_and(|log| log.claimed_end() > Offset(0));
+            |logs: &Logs| logs.log_by_key(self.logs[1]).is_some_and(|log| log.claimed_end() > Offset(0));
         if matches!(source, Some(LogSource::Recovered(_)))
-            || self.replicated && shared.store.as_ref().is_some_and(used)
+            || self.replicated && shared.logs.as_ref().is_some_and(used)
         {
             // A refusal is reported to the requests that need the groups.
             let _ = self.open_groups(groups, shared, env);
@@ -309,9 +309,9 @@ impl Host {
             return Some(Shard::open(self.id, self.generation, ring));
         }
         let log = self.open_log(instance, LogRole::Records, shared)?;
-        let store = shared.store.as_mut()?;
-        store.serve(log.at(), self.id, LogRole::Records);
-        let mut shard = Shard::open_logged(log, store, ring, OwnIds::new(env.boot, env.cores))?;
+        let logs = shared.logs.as_mut()?;
+        logs.serve(log.at(), self.id, LogRole::Records);
+        let mut shard = Shard::open_logged(log, logs, ring, OwnIds::new(env.boot, env.cores))?;
         warm.into_iter().for_each(|projection| shard.adopt(projection));
         shared.stream(&mut shard, env, Shard::load);
         shard.await_tail(&shared.cx(env));
@@ -331,10 +331,10 @@ impl Host {
         }
         let [values, counters] =
             [LogRole::Cache, LogRole::Counters].map(|role| self.open_log(instance, role, shared));
-        let (values, counters, store) = (values?, counters?, shared.store.as_mut()?);
-        store.serve(values.at(), self.id, LogRole::Cache);
-        store.serve(counters.at(), self.id, LogRole::Counters);
-        let mut cache = CacheShard::over_logs(values, counters, store, CACHE_BYTES_MIN);
+        let (values, counters, logs) = (values?, counters?, shared.logs.as_mut()?);
+        logs.serve(values.at(), self.id, LogRole::Cache);
+        logs.serve(counters.at(), self.id, LogRole::Counters);
+        let mut cache = CacheShard::over_logs(values, counters, logs, CACHE_BYTES_MIN);
         cache.versions = env.routes.cluster.versions(self.id.stream);
         warm.into_iter().for_each(|projection| cache.adopt(projection));
         cache.load(&mut shared.cx(env));
@@ -352,14 +352,14 @@ impl Host {
             return Ok(());
         }
         let log = self.open_log(shared.next_instance(self), LogRole::Groups, shared);
-        let Some((key, store)) = self.log_key(LogRole::Groups).zip(shared.store.as_mut()) else {
+        let Some((key, logs)) = self.log_key(LogRole::Groups).zip(shared.logs.as_mut()) else {
             return Ok(());
         };
-        let Some(log) = log else { return store.refused.get(&key).cloned().map_or(Ok(()), Err) };
+        let Some(log) = log else { return logs.refused.get(&key).cloned().map_or(Ok(()), Err) };
         if let Machine::Stream { records, groups } = &mut self.machine
-            && let Some(at) = records.records(store)
+            && let Some(at) = records.records(logs)
         {
-            store.serve(log.at(), self.id, LogRole::Groups);
+            logs.serve(log.at(), self.id, LogRole::Groups);
             let groups = groups.insert(Box::new(GroupShard::open(log, at, env)));
             groups.set_lineage(records.lineage());
             warm.into_iter().for_each(|projection| groups.adopt(projection));
@@ -371,7 +371,7 @@ impl Host {
 
     /// A client of a log, once it has nothing in flight. A replica's log is never served without its peers.
     fn open_log(&self, instance: Instance, role: LogRole, shared: &mut Shared) -> Option<ShardLog> {
-        let logs = shared.store.as_mut()?;
+        let logs = shared.logs.as_mut()?;
         let at = logs.open_granted(self.log_key(role)?, role, self.route.log)?;
         let log = logs.at_rest(at).filter(|log| log.is_replicated() == self.replicated)?;
         Some(ShardLog::open(instance, role, at, log, committed_in(log)))
@@ -393,9 +393,9 @@ impl Shared {
         }
     }
 
-    fn unserve(&mut self, logs: impl IntoIterator<Item = LogAt>) {
-        if let Some(store) = &mut self.store {
-            logs.into_iter().for_each(|at| store.unserve(at));
+    fn unserve(&mut self, places: impl IntoIterator<Item = LogAt>) {
+        if let Some(logs) = &mut self.logs {
+            places.into_iter().for_each(|at| logs.unserve(at));
         }
     }
 }

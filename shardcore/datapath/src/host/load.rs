@@ -71,7 +71,7 @@ impl Hosts {
             ShardOutput::Page { page, .. } => {
                 page.slots.iter().map(|slot| slot.records.payload_bytes()).sum()
             }
-            ShardOutput::Answered { reply, .. } => reply.read_bytes().unwrap_or(0),
+            ShardOutput::Replied { reply, .. } => reply.read_bytes().unwrap_or(0),
             _ => return,
         };
         if let Some(host) = self.all.get_mut(&output.shard) {
@@ -82,12 +82,12 @@ impl Hosts {
     /// Measures the shards over the `elapsed` time since the last call. The caller fills in the rest of the core's load.
     pub fn measure(&mut self, elapsed: Duration, env: &Env) -> CoreSample {
         self.replicas.reload_standbys(memory::key_bytes(&self.all), env);
-        let mut volumes = self.store_mut().map(|logs| logs.measure_volumes(env.now)).unwrap_or_default();
+        let mut volumes = self.logs_mut().map(|logs| logs.measure_volumes(env.now)).unwrap_or_default();
         self.maintain(Event::Measure, env);
         for (index, volume) in volumes.iter_mut().enumerate() {
             volume.scrub = self.jobs.scrub_progress(index);
         }
-        let faults = Faults::new(self.shared.store.as_ref(), &volumes, self.jobs.uncompacted_logs(env.now));
+        let faults = Faults::new(self.shared.logs.as_ref(), &volumes, self.jobs.uncompacted_logs(env.now));
         let count = self.all.len() + self.replicas.count();
         let is_idle = self.repeats.is_idle(count) && !self.shared.active && faults.is_healthy;
         let (repeated, mut total) = (self.repeats.repeat(is_idle, env.now), Traffic::default());
@@ -106,7 +106,7 @@ impl Hosts {
                 &self.all,
                 &self.replicas,
                 &self.members,
-                self.store(),
+                self.logs(),
                 env,
             ),
             key_bytes_max: env.capacity(env.limits.keys_bytes_max).for_one_tenant(),
@@ -138,11 +138,11 @@ impl Hosts {
         total: &mut Traffic,
         env: &Env,
     ) -> Vec<ShardWork> {
-        let faults = Faults::new(self.shared.store.as_ref(), volumes, self.jobs.uncompacted_logs(env.now));
-        let (store, mut shards) = (self.shared.store.as_ref(), Vec::new());
-        let start_of = |key| store.and_then(|store| store.log_by_key(key)).map_or(0, |log| log.start().0);
+        let faults = Faults::new(self.shared.logs.as_ref(), volumes, self.jobs.uncompacted_logs(env.now));
+        let (logs, mut shards) = (self.shared.logs.as_ref(), Vec::new());
+        let start_of = |key| logs.and_then(|logs| logs.log_by_key(key)).map_or(0, |log| log.start().0);
         for host in self.all.values_mut() {
-            let fault = host.fault(&faults, store);
+            let fault = host.fault(&faults, logs);
             if matches!(host.machine, Machine::Closed) && (host.replicated || fault.is_none()) {
                 continue;
             }
@@ -150,7 +150,7 @@ impl Hosts {
             host.stream().into_iter().for_each(|shard| served += std::mem::take(&mut shard.appended));
             *total += served;
             let sample =
-                host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), store);
+                host.describe(new_sample(host.id, &host.route, per_second(served, elapsed), env), logs);
             let volume = host.logs.first().and_then(|key| faults.volume(*key));
             let start = host.logs.first().filter(|_| host.replicated).map_or(0, |key| start_of(*key));
             shards.push(ShardWork {
@@ -169,7 +169,7 @@ impl Hosts {
                 fault: faults.of_logs(&follower.logs),
                 volume: faults.volume(key),
                 start: start_of(key),
-                blocked: store.is_some_and(|store| store.is_copy_blocked(key)),
+                blocked: logs.is_some_and(|logs| logs.is_copy_blocked(key)),
                 condition: ShardCondition { readiness: Some(follower.readiness), ..sample.condition },
                 ..sample
             };
@@ -184,7 +184,7 @@ impl Hosts {
     /// Copies the engines' histograms, and returns the 99th percentile of the syncs since the last call.
     fn collect_disk_timings(&mut self) -> Option<u64> {
         let [mut sync, mut write] = [Histogram::default(); 2];
-        for engine in self.store()?.engines() {
+        for engine in self.logs()?.engines() {
             merge(&mut sync, &engine.latencies().sync_us);
             merge(&mut write, &engine.latencies().settle_us);
         }
@@ -235,15 +235,15 @@ impl Host {
     }
 
     /// Adds what its machine holds to a sample.
-    fn describe(&self, mut sample: ShardSample, store: Option<&Logs>) -> ShardSample {
-        let log_of = |key| store?.log_by_key(key);
+    fn describe(&self, mut sample: ShardSample, logs: Option<&Logs>) -> ShardSample {
+        let log_of = |key| logs?.log_by_key(key);
         let memory_bytes = match &self.machine {
             Machine::Stream { records, groups } => {
                 let log = self.logs.first().copied().and_then(log_of);
                 sample.stored_bytes = log.map(Log::used_bytes);
                 sample.uncompressed_bytes = log.and_then(Log::uncompressed_bytes);
-                sample.items = records.count_from(Offset(0), store);
-                (sample.opening, sample.commits) = (self.is_opening(), records.has_commits(store));
+                sample.items = records.count_from(Offset(0), logs);
+                (sample.opening, sample.commits) = (self.is_opening(), records.has_commits(logs));
                 sample.groups = groups.iter().flat_map(|groups| groups.samples(LOAD_GROUPS_MAX)).collect();
                 sample.condition.groups = groups.as_ref().map_or(0, |groups| groups.counts().0);
                 records.ring_bytes()
@@ -256,9 +256,9 @@ impl Host {
             }
             Machine::Closed => 0,
         };
-        let logs = self.logs.iter().copied().filter_map(log_of);
+        let open = self.logs.iter().copied().filter_map(log_of);
         let size_bytes =
-            if self.logs.is_empty() { memory_bytes as u64 } else { logs.map(|log| log.disk_bytes()).sum() };
+            if self.logs.is_empty() { memory_bytes as u64 } else { open.map(|log| log.disk_bytes()).sum() };
         ShardSample { leader: !matches!(self.machine, Machine::Closed), size_bytes, ..sample }
     }
 }

@@ -33,43 +33,43 @@ pub(super) enum Change {
 
 impl Hosts {
     /// Takes the log engines, before the first order about a log.
-    pub fn open_store(&mut self, store: Logs, now: Tick) {
-        self.next_retention = now + store.settings().retain_every;
-        self.jobs.open(&store, now);
-        self.shared.store = Some(store);
+    pub fn open_logs(&mut self, logs: Logs, now: Tick) {
+        self.next_retention = now + logs.settings().retain_every;
+        self.jobs.open(&logs, now);
+        self.shared.logs = Some(logs);
     }
 
     /// Saves snapshots and starts closing all logs.
     pub fn close_store(&mut self) {
         self.close_jobs();
-        if let Some(store) = &mut self.shared.store {
-            self.replicas.close(store);
-            store.close();
+        if let Some(logs) = &mut self.shared.logs {
+            self.replicas.close(logs);
+            logs.close();
         }
     }
 
     /// The log engines, once recovery has ended.
-    pub fn store(&self) -> Option<&Logs> {
-        self.shared.store.as_ref()
+    pub fn logs(&self) -> Option<&Logs> {
+        self.shared.logs.as_ref()
     }
 
     /// The log engines, for running their disk operations.
-    pub fn store_mut(&mut self) -> Option<&mut Logs> {
-        self.shared.store.as_mut()
+    pub fn logs_mut(&mut self) -> Option<&mut Logs> {
+        self.shared.logs.as_mut()
     }
 
     /// The next message for the tier thread.
     #[inline]
     pub fn poll_tier(&mut self) -> Option<ToTier> {
         let shared = &mut self.shared;
-        shared.to_tier.pop_front().or_else(|| shared.store.as_mut()?.poll_remote_read().map(ToTier::Read))
+        shared.to_tier.pop_front().or_else(|| shared.logs.as_mut()?.poll_remote_read().map(ToTier::Read))
     }
 
     /// Takes a message from the tier thread.
     pub fn handle_tier(&mut self, message: FromTier, env: &Env) {
         match message {
             FromTier::Summary { session, shard, summary, holes } => {
-                if let Some((host, logs)) = self.all.get_mut(&shard).zip(self.shared.store.as_mut())
+                if let Some((host, logs)) = self.all.get_mut(&shard).zip(self.shared.logs.as_mut())
                     && let Some(at) = host.take_summary(session, summary, holes, logs)
                 {
                     let start = logs.local_start(at);
@@ -80,17 +80,17 @@ impl Hosts {
                 }
             }
             FromTier::Page { token, page } => {
-                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
+                if let Some(reader) = self.logs_mut().and_then(|logs| logs.take_remote_read(token)) {
                     self.deliver_page(reader, page.as_deref(), env);
                 }
             }
             FromTier::State { token, snapshot } => {
-                if let Some(reader) = self.store_mut().and_then(|store| store.take_remote_read(token)) {
+                if let Some(reader) = self.logs_mut().and_then(|logs| logs.take_remote_read(token)) {
                     self.deliver_snapshot(reader, snapshot.as_ref(), env);
                 }
             }
             FromTier::Read { token, shard, offsets } => {
-                let served = match self.all.get_mut(&shard).zip(self.shared.store.as_mut()) {
+                let served = match self.all.get_mut(&shard).zip(self.shared.logs.as_mut()) {
                     Some((host, logs)) => host.read_for_tier(token, offsets, &self.replicas, logs),
                     None => Served::Now(None),
                 };
@@ -102,9 +102,9 @@ impl Hosts {
     }
 
     pub(super) fn run_logs(&mut self, env: &Env) {
-        let Some(store) = self.store_mut() else { return };
-        store.poll(env.now);
-        while let Some((volume, event)) = self.store_mut().and_then(Logs::poll_event) {
+        let Some(logs) = self.logs_mut() else { return };
+        logs.poll(env.now);
+        while let Some((volume, event)) = self.logs_mut().and_then(Logs::poll_event) {
             if let Event::ReadFailed { log, read, ref error } = event
                 && self.start_repair(LogAt { volume, log }, read, error, env)
             {
@@ -126,7 +126,7 @@ impl Hosts {
         at: LogAt,
         call: impl FnOnce(&mut Machine, LogRole, &mut Shared),
     ) {
-        if let Some((id, role)) = self.store().and_then(|store| store.served_by(at))
+        if let Some((id, role)) = self.logs().and_then(|logs| logs.served_by(at))
             && let Some(host) = self.all.get_mut(&id)
         {
             call(&mut host.machine, role, &mut self.shared);
@@ -135,7 +135,7 @@ impl Hosts {
 
     fn handle_event(&mut self, volume: u16, event: Event, env: &Env) {
         let at = |log: LogId| LogAt { volume, log };
-        let Some(logs) = &mut self.shared.store else { return };
+        let Some(logs) = &mut self.shared.logs else { return };
         match event {
             Event::Settled { log, end } => {
                 if !self.replicas.has_log(at(log)) || planted::is(Defect::LeaderCommitsAlone) {
@@ -188,7 +188,7 @@ impl Hosts {
             Event::Space { writes } => {
                 self.admin.push_back(FromCore::Space { core: env.core, volume, writes })
             }
-            Event::Unanswered { kind, count, oldest } => {
+            Event::Overdue { kind, count, oldest } => {
                 let oldest_s = oldest.as_secs();
                 tracing::error!(volume, kind, count, oldest_s, "the disk is not responding");
             }
@@ -209,7 +209,7 @@ impl Hosts {
         };
         let offsets = damage.offsets.clone();
         self.note_damage(damage, env);
-        match self.store().and_then(|logs| logs.reader_of(read)) {
+        match self.logs().and_then(|logs| logs.reader_of(read)) {
             // Compaction reads each record twice, and two members' copies of a compacted range can differ.
             Some(PageReader::Loan { .. } | PageReader::Cleaner { .. }) => return false,
             Some(PageReader::Scrub { .. }) => {
@@ -220,12 +220,12 @@ impl Hosts {
             _ if self.replicas.has_other_members(at)
                 && self
                     .shared
-                    .store
+                    .logs
                     .as_mut()
                     .is_some_and(|logs| self.replicas.borrow(at, read, offsets, logs, env)) => {}
             _ => return false,
         }
-        if let Some(logs) = &mut self.shared.store {
+        if let Some(logs) = &mut self.shared.logs {
             logs.report_read_error(at, error, self.replicas.has_log(at), &env.counters, env.now);
         }
         true
@@ -241,7 +241,7 @@ impl Hosts {
             ReadError::Disk { segment, error: DiskError::Io { .. } }
                 if self.replicas.has_other_members(at) =>
             {
-                Some(Damage { at, segment, offsets: self.store()?.log(at)?.offsets_of(segment)? })
+                Some(Damage { at, segment, offsets: self.logs()?.log(at)?.offsets_of(segment)? })
             }
             _ => None,
         }
@@ -251,14 +251,14 @@ impl Hosts {
     pub(super) fn note_damage(&mut self, damage: Damage, env: &Env) {
         let is_tiered =
             |logs: &Logs| logs.history(damage.at).is_some() && logs.served_by(damage.at).is_some();
-        if self.replicas.has_log(damage.at) || self.store().is_some_and(is_tiered) {
+        if self.replicas.has_log(damage.at) || self.logs().is_some_and(is_tiered) {
             self.maintain(maintenance::Event::Damaged(damage), env);
         }
     }
 
     /// Remembers a failed read, and has a log searched after its first damage.
     pub(super) fn read_failed(&mut self, at: LogAt, loss: PageLoss, env: &Env) {
-        let Some(logs) = &mut self.shared.store else { return };
+        let Some(logs) = &mut self.shared.logs else { return };
         match loss {
             // A replica reports its own damage.
             PageLoss::Damaged { next, .. } if !self.replicas.has_log(at) && logs.note_damaged(at, next) => {
@@ -271,14 +271,14 @@ impl Hosts {
 
     /// Fails a read, unless the object store has the damaged records or may have them.
     fn handle_read_error(&mut self, at: LogAt, read: ReadId, error: &ReadError, env: &Env) {
-        let Some(logs) = &mut self.shared.store else { return };
+        let Some(logs) = &mut self.shared.logs else { return };
         let loss = logs.report_read_error(at, error, self.replicas.has_log(at), &env.counters, env.now);
         self.read_failed(at, loss, env);
         if let PageLoss::Damaged { next, .. } = loss {
-            if self.store_mut().is_some_and(|store| store.divert_lost(read, next)) {
+            if self.logs_mut().is_some_and(|logs| logs.divert_lost(read, next)) {
                 return;
             }
-            if self.store().is_some_and(|store| store.awaits_manifest(read)) {
+            if self.logs().is_some_and(|logs| logs.awaits_manifest(read)) {
                 return self.page_read(read, Err(&PageLoss::Offline), env);
             }
         }
@@ -322,10 +322,10 @@ impl Hosts {
                 shared.stream(records, env, |records, cx| match change {
                     Change::Room => records.log_has_room(cx),
                     Change::Stopped => records.stop(Failure::Stopped, cx),
-                    Change::Start(_) => records.log_start_moved(cx.store.as_deref()),
+                    Change::Start(_) => records.log_start_moved(cx.logs.as_deref()),
                 });
                 if let (Some(groups), Change::Start(_)) = (groups, change) {
-                    let start = records.start(shared.store.as_ref());
+                    let start = records.start(shared.logs.as_ref());
                     shared.groups(groups, env, |groups, cx| groups.shard_starts(start, cx));
                 }
             }
@@ -339,7 +339,7 @@ impl Hosts {
     }
 
     fn page_read(&mut self, id: ReadId, read: Result<&[Batch], &PageLoss>, env: &Env) {
-        if let Some(page) = self.store_mut().and_then(|store| store.take_read(id)) {
+        if let Some(page) = self.logs_mut().and_then(|logs| logs.take_read(id)) {
             self.deliver_page(page, read, env);
         }
     }
@@ -347,14 +347,14 @@ impl Hosts {
     pub(super) fn deliver_snapshot(&mut self, page: PageFor, snapshot: Option<&Snapshot>, env: &Env) {
         match self.all.get_mut(&page.shard).map(|host| &mut host.machine) {
             _ if matches!(page.reader, PageReader::Standby(_)) => {
-                if let Some((standby, logs)) = self.replicas.standby(&page).zip(self.shared.store.as_mut()) {
+                if let Some((standby, logs)) = self.replicas.standby(&page).zip(self.shared.logs.as_mut()) {
                     standby.snapshot_loaded(page, snapshot, logs);
                 }
             }
-            Some(Machine::Stream { records, .. }) if records.instance().number == page.life => {
+            Some(Machine::Stream { records, .. }) if records.instance().number == page.instance => {
                 self.shared.stream(records, env, |shard, cx| shard.snapshot_loaded(page, snapshot, cx));
             }
-            Some(Machine::Cache(cache)) if cache.instance().number == page.life => {
+            Some(Machine::Cache(cache)) if cache.instance().number == page.instance => {
                 self.shared.cache(cache, env, |cache, cx| cache.snapshot_loaded(page, snapshot, cx));
             }
             _ => {}
@@ -383,7 +383,7 @@ impl Hosts {
     /// What a read for the tier thread has returned.
     fn page_for_tier(&mut self, id: ShardId, read: Result<&[Batch], &PageLoss>) -> ShardPage {
         if let Err(&PageLoss::Damaged { from, next }) = read
-            && let Some((host, logs)) = self.all.get_mut(&id).zip(self.shared.store.as_ref())
+            && let Some((host, logs)) = self.all.get_mut(&id).zip(self.shared.logs.as_ref())
             && let Some(segment) = host.segment_at(from, logs)
         {
             return ShardPage::Damaged { offsets: from..next, segment };
@@ -394,17 +394,17 @@ impl Hosts {
     fn deliver_to_projection(&mut self, page: PageFor, read: Result<&[Batch], &PageLoss>, env: &Env) {
         let Some(host) = self.all.get_mut(&page.shard) else { return };
         match &mut host.machine {
-            Machine::Stream { records, .. } if records.instance().number == page.life => {
+            Machine::Stream { records, .. } if records.instance().number == page.instance => {
                 self.shared
                     .stream(records, env, |records, cx| records.page(page, read.map_err(|loss| *loss), cx));
             }
-            Machine::Stream { groups: Some(groups), .. } if groups.instance().number == page.life => {
+            Machine::Stream { groups: Some(groups), .. } if groups.instance().number == page.instance => {
                 self.shared.groups(groups, env, |groups, cx| match page.reader {
                     PageReader::Poll { slot } => groups.poll_page(slot, read, cx),
                     _ => groups.replay_page(read, cx),
                 });
             }
-            Machine::Cache(cache) if cache.instance().number == page.life => {
+            Machine::Cache(cache) if cache.instance().number == page.instance => {
                 if let PageReader::Compact = page.reader {
                     let metrics = self.shared.cache(cache, env, |cache, cx| {
                         cache.compact_page(page.from, read, cx);

@@ -114,7 +114,7 @@ pub struct Hosts {
 #[derive(Default)]
 struct Shared {
     /// Present once recovery has ended.
-    store: Option<Logs>,
+    logs: Option<Logs>,
     out: Outputs,
     rings: Rings,
     /// A machine has run since the last sweep.
@@ -211,7 +211,7 @@ impl Hosts {
 
     /// Whether the next turn has work to do at once.
     pub fn has_work(&self) -> bool {
-        self.store().is_some_and(Logs::is_due)
+        self.logs().is_some_and(Logs::is_due)
             || self.replicas.has_work()
             || !self.shared.busy.is_empty()
             || !self.shared.dirty.is_empty()
@@ -220,14 +220,14 @@ impl Hosts {
 
     /// Whether a sweep could find anything to do.
     pub fn needs_sweep(&self) -> bool {
-        self.store().is_some() || self.shared.caches > 0 || !self.shared.rings.starved.is_empty()
+        self.logs().is_some() || self.shared.caches > 0 || !self.shared.rings.starved.is_empty()
     }
 
     /// When `run` is due if nothing arrives.
     pub fn next_timeout(&self) -> Option<Tick> {
-        let store = self.store().and_then(Logs::next_timeout);
+        let logs = self.logs().and_then(Logs::next_timeout);
         [
-            store,
+            logs,
             self.shared.groups_due,
             self.members.next_deadline(),
             self.jobs.next_timeout(),
@@ -264,10 +264,10 @@ impl Hosts {
     fn with_members(&mut self, call: impl FnOnce(&mut Leases, &mut Vec<MemberReply>)) {
         let mut replies = Vec::new();
         call(&mut self.members, &mut replies);
-        for MemberReply { stream, asker, reply } in replies {
+        for MemberReply { stream, requester, reply } in replies {
             let id = ShardId { stream, shard: MEMBERS_SHARD };
             let generation = self.all.get(&id).map_or(Generation(0), |host| host.generation);
-            Instance { id, generation, number: 0 }.reply(asker, reply, &mut self.shared.out);
+            Instance { id, generation, number: 0 }.reply(requester, reply, &mut self.shared.out);
         }
     }
 }
@@ -300,7 +300,7 @@ impl Shared {
         let free_bytes = self.rings.free_bytes(env);
         ShardCx {
             free_bytes,
-            store: self.store.as_mut(),
+            logs: self.logs.as_mut(),
             unix_ms: env.unix_ms,
             now: env.now,
             out: &mut self.out,

@@ -72,7 +72,7 @@ impl Hosts {
                 }
                 self.replicas.create(id, node, stream, route)
             });
-            self.replicas.set_stream(slot, stream, self.shared.store.as_mut());
+            self.replicas.set_stream(slot, stream, self.shared.logs.as_mut());
             if !self.replicas.get(slot).follows(id, route) {
                 self.update_replica(slot, env, |replica| replica.reassign(id, route, env));
             }
@@ -105,7 +105,7 @@ impl Hosts {
 
     /// Takes a step of a repair from other replicas, and completes the reads that it has ended.
     pub(super) fn repair(&mut self, env: &Env, step: impl FnOnce(&mut Replicas, &mut Logs)) {
-        let Some(logs) = &mut self.shared.store else { return };
+        let Some(logs) = &mut self.shared.logs else { return };
         step(&mut self.replicas, logs);
         while let Some(event) = self.replicas.poll_repair() {
             match event {
@@ -150,7 +150,7 @@ impl Hosts {
         if self.shared.caches > caches {
             self.shared.share_cache_memory(&mut self.all, env);
         }
-        if self.shared.store.as_mut().is_some_and(|logs| self.replicas.run_progress(logs, env)) {
+        if self.shared.logs.as_mut().is_some_and(|logs| self.replicas.run_progress(logs, env)) {
             self.replicas.bound_standbys(memory::key_bytes(&self.all), env);
         }
         opened
@@ -170,20 +170,20 @@ impl Hosts {
 
     #[inline]
     pub(super) fn collect_writes(&mut self, env: &Env) {
-        if let Some(logs) = &mut self.shared.store {
+        if let Some(logs) = &mut self.shared.logs {
             self.replicas.collect_writes(logs, env);
         }
     }
 
     /// Runs the protocol and the disk until neither has anything more for the other.
     fn run_replica(&mut self, slot: usize, env: &Env) {
-        if let Some(logs) = &mut self.shared.store {
+        if let Some(logs) = &mut self.shared.logs {
             self.replicas.open_files(slot, logs, env);
         }
         loop {
             // The disk must have every operation that the protocol has issued before it completes a page.
             while self.poll_protocol(slot, env) {}
-            if !self.shared.store.as_mut().is_some_and(|logs| self.replicas.poll_disk(slot, logs, env)) {
+            if !self.shared.logs.as_mut().is_some_and(|logs| self.replicas.poll_disk(slot, logs, env)) {
                 return;
             }
         }
@@ -200,7 +200,7 @@ impl Hosts {
         });
         let Some(mut outputs) = self.replicas.poll_protocol(slot, env) else { return false };
         #[cfg(any(test, feature = "sim"))]
-        if let Some(logs) = &self.shared.store {
+        if let Some(logs) = &self.shared.logs {
             self.replicas.record_step(slot, outputs.iter().cloned(), logs);
         }
         if self.step_down(slot, env) {
@@ -210,7 +210,7 @@ impl Hosts {
         let again = self.replicas.get(slot).is_serving()
             && outputs.iter().any(|output| !matches!(output, Output::Send { .. }));
         for output in outputs.drain(..) {
-            match self.shared.store.as_mut().and_then(|logs| self.replicas.carry_out(slot, output, logs, env))
+            match self.shared.logs.as_mut().and_then(|logs| self.replicas.carry_out(slot, output, logs, env))
             {
                 Some(ForShard::Committed(at, committed)) => self.log_committed(at, committed, env),
                 Some(ForShard::Confirmed(shard, round)) => {
@@ -252,14 +252,14 @@ impl Hosts {
         let replica = self.replicas.get(slot);
         for (_, output) in self.shared.out.iter_mut().filter(|(_, output)| output.shard == replica.id()) {
             if let ShardOutput::Unknown { why, .. }
-            | ShardOutput::Answered { reply: Reply::Refused(RequestRefused::Unknown(why)), .. } =
+            | ShardOutput::Replied { reply: Reply::Refused(RequestRefused::Unknown(why)), .. } =
                 &mut output.what
             {
                 *why = UnknownOutcome::NoQuorum;
             }
         }
         env.counters.add(Counter::QuorumTimeouts, 1);
-        let is_stored = self.store().is_some_and(|logs| replica.is_stored(logs));
+        let is_stored = self.logs().is_some_and(|logs| replica.is_stored(logs));
         let late = if is_stored { "its followers" } else { "the local disk" };
         tracing::warn!(shard = replica.name(), "a leader resigned after waiting 5 s for {late}");
     }
@@ -276,7 +276,7 @@ impl Hosts {
 
     /// Opens the machine of a replica that is ready to lead, over its standbys. Returns whether it did.
     fn try_serving(&mut self, slot: usize, env: &Env) -> bool {
-        if let Some(logs) = &mut self.shared.store
+        if let Some(logs) = &mut self.shared.logs
             && let Some(Lead { shard, term, time_ms }) = self.replicas.poll_lead(slot, logs, env)
             && let Some(host) =
                 self.all.get_mut(&shard).filter(|host| host.generation == term && host.replicated)

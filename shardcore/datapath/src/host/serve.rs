@@ -119,7 +119,7 @@ impl Hosts {
             (Admission::Stream(shard), ShardInput::Publish { at, job }, refusal) => {
                 shard.turn_away(from, at, job, refusal, out);
             }
-            (Admission::Stream(shard), ShardInput::Ask { token, .. }, Some(why)) => {
+            (Admission::Stream(shard), ShardInput::Request { token, .. }, Some(why)) => {
                 Writer::Request(Requester { core: from, token }).refuse(shard.instance(), why, out);
             }
             (_, what, _) => {
@@ -137,40 +137,40 @@ impl Hosts {
         let paused = self.replicas.get(slot).is_paused();
         match &to.what {
             // The sender retries, and finds the successor.
-            ShardInput::Publish { .. } | ShardInput::Ask { .. } if paused => {
+            ShardInput::Publish { .. } | ShardInput::Request { .. } if paused => {
                 let reply = |what| (from, FromShard { shard: id, generation: to.generation, what });
                 return self.shared.out.extend(denial(Admission::Retry, to.what).map(reply));
             }
             // Its own commit proves the leadership.
-            ShardInput::Ask { ask, .. }
-                if matches!(ask.inner(), Request::CachePut { condition: Condition::Always, .. }) => {}
+            ShardInput::Request { request, .. }
+                if matches!(request.inner(), Request::CachePut { condition: Condition::Always, .. }) => {}
             // Committed records are the same on every replica.
-            ShardInput::Ask { ask: Request::Stream(request), .. }
+            ShardInput::Request { request: Request::Stream(request), .. }
                 if matches!(**request, StreamRequest::Fetch(Fetch { confirm: false, .. })) => {}
             // Its claims must not expire, and use up attempts, while the reply waits.
-            ShardInput::Ask { ask: Request::Group(request), .. }
+            ShardInput::Request { request: Request::Group(request), .. }
                 if matches!(request.what, GroupWhat::Poll { .. })
                     && !planted::is(Defect::PollNotConfirmed) =>
             {
                 return self.confirm(slot, Unconfirmed::Reader(from, to), env);
             }
             &ShardInput::Cancel { token } if self.confirms.cancel(id, Requester { core: from, token }) => {
-                let what = ShardOutput::Answered { token, reply: Reply::Polled(Vec::new()) };
+                let what = ShardOutput::Replied { token, reply: Reply::Polled(Vec::new()) };
                 return self
                     .shared
                     .out
                     .push((from, FromShard { shard: id, generation: to.generation, what }));
             }
-            ShardInput::Ask { token, ask } => {
-                let is_repeatable = ask.is_repeatable() || planted::is(Defect::PollNotConfirmed);
+            ShardInput::Request { token, request } => {
+                let is_repeatable = request.is_repeatable() || planted::is(Defect::PollNotConfirmed);
                 let (from, again) =
-                    (Requester { core: from, token: *token }, is_repeatable.then(|| ask.clone()));
+                    (Requester { core: from, token: *token }, is_repeatable.then(|| request.clone()));
                 self.confirm(slot, Unconfirmed::Request { from, again }, env);
             }
-            ShardInput::Subscribe { .. } | ShardInput::Watch { ask: WatchRequest::Begin { .. }, .. } => {
+            ShardInput::Subscribe { .. } | ShardInput::Watch { request: WatchRequest::Begin { .. }, .. } => {
                 return self.confirm(slot, Unconfirmed::Reader(from, to), env);
             }
-            ShardInput::Unlink | ShardInput::Watch { ask: WatchRequest::End, .. } => {
+            ShardInput::Unlink | ShardInput::Watch { request: WatchRequest::End, .. } => {
                 if let Some(round) = self.confirms.last_round(id) {
                     return self.confirms.push(id, round, Unconfirmed::Reader(from, to));
                 }
@@ -202,26 +202,26 @@ impl Hosts {
             ShardInput::Cancel { token } => {
                 return self.cancel(id, Requester { core: from, token: *token }, env);
             }
-            &ShardInput::Ask { token, ask: Request::Stream(ref request) }
+            &ShardInput::Request { token, request: Request::Stream(ref request) }
                 if matches!(**request, StreamRequest::Inspect)
                     && let Some(host) = self.all.get(&id).filter(|host| host.generation == generation)
                     && let Some(view) = host.view(id, &self.replicas, &env.routes.cluster) =>
             {
-                let what = ShardOutput::Answered { token, reply: Reply::Inspected(Box::new(view)) };
+                let what = ShardOutput::Replied { token, reply: Reply::Inspected(Box::new(view)) };
                 return self.shared.out.push((from, FromShard { shard: id, generation, what }));
             }
-            ShardInput::Ask { ask: Request::Stream(_), .. } => Needs::Stream,
-            ShardInput::Ask { ask: Request::Lease(_), .. } => Needs::Members,
-            ShardInput::Ask { ask: Request::Group(_), .. } => Needs::Groups,
-            ShardInput::Ask { .. } | ShardInput::Watch { .. } => Needs::Cache,
+            ShardInput::Request { request: Request::Stream(_), .. } => Needs::Stream,
+            ShardInput::Request { request: Request::Lease(_), .. } => Needs::Members,
+            ShardInput::Request { request: Request::Group(_), .. } => Needs::Groups,
+            ShardInput::Request { .. } | ShardInput::Watch { .. } => Needs::Cache,
             ShardInput::InquiryResult(result) if result.inquiry.group.is_some() => Needs::Groups,
             _ => Needs::Stream,
         };
         let (shared, requester) = (&mut self.shared, |token| Requester { core: from, token });
         let mut host = self.all.get_mut(&id);
-        if let (ShardInput::Ask { ask, .. }, Some(host)) = (&input, &mut host) {
+        if let (ShardInput::Request { request, .. }, Some(host)) = (&input, &mut host) {
             host.work += request_work(
-                if let Request::CachePut { value, .. } = ask.inner() { value.len() } else { 0 },
+                if let Request::CachePut { value, .. } = request.inner() { value.len() } else { 0 },
                 0,
             );
         }
@@ -232,7 +232,7 @@ impl Hosts {
                 shared.stream(shard, env, |shard, cx| shard.publish(from, at, job, cx));
                 shared.rings.note_starved(shard);
             }
-            (Admission::Stream(_), ShardInput::Ask { token, ask: Request::Lease(request) }) => {
+            (Admission::Stream(_), ShardInput::Request { token, request: Request::Lease(request) }) => {
                 self.members.set_full(!admits_members(&self.members, id.stream, env));
                 self.with_members(|members, out| {
                     members.handle_request(requester(token), (id.stream, *request), env.now, out)
@@ -242,7 +242,7 @@ impl Hosts {
                 shared.stream(shard, env, |shard, cx| shard.handle(from, input, cx));
                 shared.rings.changed = true;
             }
-            (Admission::Groups(groups), ShardInput::Ask { token, ask: Request::Group(request) }) => {
+            (Admission::Groups(groups), ShardInput::Request { token, request: Request::Group(request) }) => {
                 if request.lease.is_some_and(|lease| !self.members.can_exist(lease, env.now)) {
                     // A restart with the clock set back makes real leases look like this. The member rejoins.
                     let stale = RequestRefused::Group(GroupRefused::StaleLease);
@@ -251,12 +251,12 @@ impl Hosts {
                 shared.groups(groups, env, |groups, cx| groups.request(requester(token), request, cx));
             }
             (Admission::Groups(groups), ShardInput::InquiryResult(result)) => {
-                shared.groups(groups, env, |groups, cx| groups.answered(*result, cx));
+                shared.groups(groups, env, |groups, cx| groups.handle_reply(*result, cx));
             }
-            (Admission::Cache(cache), ShardInput::Ask { token, ask: request }) => {
+            (Admission::Cache(cache), ShardInput::Request { token, request }) => {
                 shared.cache(cache, env, |cache, cx| cache.request(requester(token), request, cx));
             }
-            (Admission::Cache(cache), ShardInput::Watch { token, ask: request }) => {
+            (Admission::Cache(cache), ShardInput::Watch { token, request }) => {
                 shared
                     .cache(cache, env, |cache, cx| cache.watch(Recipient { core: from, token }, request, cx));
             }
@@ -332,7 +332,7 @@ impl Hosts {
         for groups in self.all.values_mut().filter_map(Host::groups) {
             self.shared.groups(groups, env, GroupShard::cancel_all);
         }
-        self.with_members(|members, out| members.answer_all(env.now, out));
+        self.with_members(|members, out| members.reply_to_all(env.now, out));
     }
 
     /// Completes a poll, fetch or heartbeat that was admitted earlier and that nobody waits for.
@@ -354,15 +354,15 @@ fn denial(denied: Admission<'_>, input: ShardInput) -> Option<ShardOutput> {
     Some(match (input, denied) {
         (ShardInput::Publish { job, .. }, _) => ShardOutput::Bounced { job, why: Bounce::Moved },
         (ShardInput::Subscribe { token, .. }, _) => ShardOutput::SubscribeMoved { token },
-        (ShardInput::Ask { token, .. }, Admission::Broken(why)) => {
-            ShardOutput::Answered { token, reply: Reply::Refused(RequestRefused::Broken(why)) }
+        (ShardInput::Request { token, .. }, Admission::Broken(why)) => {
+            ShardOutput::Replied { token, reply: Reply::Refused(RequestRefused::Broken(why)) }
         }
-        (ShardInput::Ask { token, ask }, _) => ShardOutput::AskBack { token, ask },
-        (ShardInput::Watch { token, ask: WatchRequest::Begin { .. } }, Admission::Broken(why)) => {
-            ShardOutput::Watch { token, told: WatchReply::Refused(WatchNo::Broken(why)) }
+        (ShardInput::Request { token, request }, _) => ShardOutput::RequestReturned { token, request },
+        (ShardInput::Watch { token, request: WatchRequest::Begin { .. } }, Admission::Broken(why)) => {
+            ShardOutput::Watch { token, reply: WatchReply::Refused(WatchNo::Broken(why)) }
         }
-        (ShardInput::Watch { token, ask: begin @ WatchRequest::Begin { .. } }, _) => {
-            ShardOutput::Watch { token, told: WatchReply::Back(begin) }
+        (ShardInput::Watch { token, request: begin @ WatchRequest::Begin { .. } }, _) => {
+            ShardOutput::Watch { token, reply: WatchReply::Back(begin) }
         }
         _ => return None,
     })

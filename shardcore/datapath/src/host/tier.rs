@@ -192,17 +192,17 @@ impl Tiered {
     /// Whether the sender must try again later.
     pub fn holds_back(&self, input: &ShardInput) -> bool {
         let from = match input {
-            ShardInput::Ask { ask: Request::Lease(_), .. } => return false,
+            ShardInput::Request { request: Request::Lease(_), .. } => return false,
             _ if self.blank => return true,
             ShardInput::Subscribe { start: Start::At(from), .. } => *from,
-            ShardInput::Ask { ask: Request::Stream(request), .. } => match &**request {
+            ShardInput::Request { request: Request::Stream(request), .. } => match &**request {
                 StreamRequest::Commit { .. }
                 | StreamRequest::PublishIf { .. }
                 | StreamRequest::FindIds { .. } => return false,
                 StreamRequest::Fetch(fetch) => fetch.from,
                 _ => Offset(0),
             },
-            ShardInput::Subscribe { start: Start::Earliest, .. } | ShardInput::Ask { .. } => Offset(0),
+            ShardInput::Subscribe { start: Start::Earliest, .. } | ShardInput::Request { .. } => Offset(0),
             _ => return false,
         };
         self.loading.is_some_and(|loading| from < loading.below)
@@ -220,7 +220,7 @@ impl Host {
         let Some(route) = env.routes.cluster.tiers.get(&self.id.stream) else {
             return self.close_tier(shared);
         };
-        let (Machine::Stream { records, .. }, Some(store)) = (&self.machine, &mut shared.store) else {
+        let (Machine::Stream { records, .. }, Some(logs)) = (&self.machine, &mut shared.logs) else {
             return;
         };
         let Some(at) = records.log() else { return };
@@ -229,22 +229,22 @@ impl Host {
                 records.records_end() == Offset(0) && (route.is_ready() || route.tier.restore.is_some());
             let replica = env.routes.cluster.replicas.get(&self.id);
             let is_only_copy = replica.is_none_or(|replica| replica.assignment.voters.len() == 1);
-            let loading = store
+            let loading = logs
                 .log(at)
                 .map(|log| Loading::new(records, log, is_only_copy, route.tier.salvaged, env.now));
             Box::new(Tiered { blank, loading, ..Tiered::default() })
         });
-        let is_new = store.history(at).is_none();
+        let is_new = logs.history(at).is_none();
         if is_new {
-            store.open_history(at, tiered.packed.take().unwrap_or_default());
+            logs.open_history(at, tiered.packed.take().unwrap_or_default());
         }
-        store.describe_history(at, route.stream.cleanup.policy.compacts(), route.tier.salvaged);
+        logs.describe_history(at, route.stream.cleanup.policy.compacts(), route.tier.salvaged);
         if !is_new && tiered.directory == route.id && tiered.read_only == route.tier.read_only {
             return;
         }
         if tiered.directory != route.id || tiered.read_only != route.tier.read_only {
             (tiered.directory, tiered.read_only) = (route.id.clone(), route.tier.read_only);
-            store.reset_history(at, tiered.read_only);
+            logs.reset_history(at, tiered.read_only);
         }
         tiered.reported = None;
         self.report(route, None, shared, env);
@@ -253,7 +253,7 @@ impl Host {
     /// Ends the session, but keeps its state for [`Host::follow_tier`] on another core.
     pub(super) fn pack_tier(&mut self, shared: &mut Shared) {
         let at = self.stream().and_then(|shard| shard.log());
-        let history = at.zip(shared.store.as_mut()).and_then(|(at, store)| store.close_history(at));
+        let history = at.zip(shared.logs.as_mut()).and_then(|(at, logs)| logs.close_history(at));
         if let Some((history, tiered)) = history.zip(self.tiered.as_mut()) {
             shared.to_tier.push_back(ToTier::Close { session: history.session });
             tiered.packed = Some(history);
@@ -313,7 +313,7 @@ impl Host {
             return Served::Now(None);
         }
         let page =
-            PageFor { shard: self.id, reader: PageReader::Tier { token }, from: offsets.start, life: 0 };
+            PageFor { shard: self.id, reader: PageReader::Tier { token }, from: offsets.start, instance: 0 };
         logs.read(at, page, offsets.end, PAGE_BYTES);
         Served::Later(())
     }
@@ -334,8 +334,8 @@ impl Host {
             return;
         };
         tiered.loading.take_if(|loading| matches!(loading.until, Until::Deadline(at) if at <= env.now));
-        let Some((at, store)) = records.log().zip(shared.store.as_mut()) else { return };
-        let Some(summary) = store.history(at).and_then(|history| history.summary) else { return };
+        let Some((at, logs)) = records.log().zip(shared.logs.as_mut()) else { return };
+        let Some(summary) = logs.history(at).and_then(|history| history.summary) else { return };
         let Some(start) = (if tiered.blank { Some(summary.end) } else { summary.start }) else { return };
         if records.end() < start {
             tiered.blank.then(|| shared.stream(records, env, |records, cx| records.skip_to(start, cx)));
@@ -345,11 +345,11 @@ impl Host {
             records.doubt_ids(env.unix_ms);
         }
         if records.removable_end(start, env.now) == start {
-            store.trim_local(at, start);
+            logs.trim_local(at, start);
         }
-        records.follow_history(summary, store.local_start(at));
+        records.follow_history(summary, logs.local_start(at));
         tiered.blank &=
-            store.local_start(at).min(protocol.map_or(start, |protocol| protocol.stored_start(0))) < start;
+            logs.local_start(at).min(protocol.map_or(start, |protocol| protocol.stored_start(0))) < start;
     }
 
     /// Sends the status if it has changed.
@@ -357,8 +357,8 @@ impl Host {
         let (Machine::Stream { records, .. }, Some(tiered)) = (&mut self.machine, &mut self.tiered) else {
             return;
         };
-        let Some((at, store)) = records.log().zip(shared.store.as_mut()) else { return };
-        let Some((log, &history)) = store.log(at).zip(store.history(at)) else { return };
+        let Some((at, logs)) = records.log().zip(shared.logs.as_mut()) else { return };
+        let Some((log, &history)) = logs.log(at).zip(logs.history(at)) else { return };
         let before = match tiered.reported {
             Some((_, sent)) if env.now < sent + REPORT_EVERY || shared.to_tier.len() >= OUTBOX_MAX => return,
             reported => reported.map(|(status, _)| status),
@@ -380,15 +380,15 @@ impl Host {
             .summary
             .filter(is_emptied)
             .and_then(|_| {
-                store.expired_end(at, &env.timeline, shared.retention_ms, safe, records.exempt_bytes())
+                logs.expired_end(at, &env.timeline, shared.retention_ms, safe, records.exempt_bytes())
             })
-            .map(|end| records.state_kept_below(end, store));
+            .map(|end| records.state_kept_below(end, logs));
         if is_compacted
             || committed <= upload_to.max(uploaded)
             || before.is_some_and(|before| before.upload_to < upload_to)
         {
             tiered.waiting_since = None;
-        } else if env.now >= *tiered.waiting_since.get_or_insert(env.now) + upload_delay(route, store) {
+        } else if env.now >= *tiered.waiting_since.get_or_insert(env.now) + upload_delay(route, logs) {
             tiered.flush_to = committed;
         }
         let status = Status {
@@ -398,15 +398,15 @@ impl Host {
             upload_to,
             trim_to: history.trim_to.max(expired.unwrap_or_default()).min(safe),
             local_bytes: log.disk_bytes(),
-            lag_bytes: store.upload_lag_bytes(at).unwrap_or(0),
+            lag_bytes: logs.upload_lag_bytes(at).unwrap_or(0),
             lag_from: uploaded,
             retention_ms: retention_time_ms(route, shared.retention_ms, env),
-            state_start: records.state_kept_below(expired_end, store),
+            state_start: records.state_kept_below(expired_end, logs),
             exempt_bytes: records.exempt_bytes(),
-            compaction: compaction(self.id, route, (at, store), records.records_end().min(safe), safe, env),
+            compaction: compaction(self.id, route, (at, logs), records.records_end().min(safe), safe, env),
         };
         if log.durable_end() < tiered.flush_to.max(history.trim_to) {
-            store.make_durable(at);
+            logs.make_durable(at);
         }
         tiered.reported = Some((status, env.now));
         if before != Some(status) {
@@ -423,19 +423,19 @@ impl Host {
 fn compaction(
     id: ShardId,
     route: &TierRoute,
-    (at, store): (LogAt, &Logs),
+    (at, logs): (LogAt, &Logs),
     records_end: Offset,
     safe: Offset,
     env: &Env,
 ) -> Option<Compaction> {
-    let (cluster, settings) = (&env.routes.cluster, store.settings());
+    let (cluster, settings) = (&env.routes.cluster, logs.settings());
     let is_allowed = route.tier.moving.is_none() && settings.compact_bytes_per_sec > 0;
     let rules = cluster.compaction(id.stream, settings.compact_keys_max).filter(|_| is_allowed)?;
     let Summary { start, end, records, bytes, newest_ms, cleaned, .. } =
-        store.history(at)?.summary.filter(|summary| !summary.doubted)?;
+        logs.history(at)?.summary.filter(|summary| !summary.doubted)?;
     let history = compact::History { start: start?, end, records, bytes, newest_ms, cleaned };
     Some(Compaction {
-        plan: history.due(store.log(at)?.cleaned().end().min(safe), rules, &env.timeline, env.steady_ms)?,
+        plan: history.due(logs.log(at)?.cleaned().end().min(safe), rules, &env.timeline, env.steady_ms)?,
         bytes_per_sec: settings.compact_bytes_per_sec,
         has_local_records: records_end > end,
         merges: route.tier.retention.effective(Retention::default()).max_age_seconds.is_none(),
@@ -451,7 +451,7 @@ fn retention_time_ms(route: &TierRoute, checked_ms: u64, env: &Env) -> u64 {
 }
 
 /// Only uploaded records can expire, so a short age limit shortens the wait.
-fn upload_delay(route: &TierRoute, store: &Logs) -> Duration {
+fn upload_delay(route: &TierRoute, logs: &Logs) -> Duration {
     let age = route.tier.retention.max_age_seconds.map_or(Duration::MAX, Duration::from_secs);
-    store.settings().offload_after.min(age / 4)
+    logs.settings().offload_after.min(age / 4)
 }

@@ -59,7 +59,7 @@ impl Hosts {
         self.tenancy.short_of_ids = dedup::bound_ids(&mut self.all, &mut self.replicas, env);
         dedup::bound_producers(&mut self.all, env);
         self.shared.bound_caches(&mut self.all, env);
-        self.tenancy.bound(&mut self.all, &self.replicas, self.shared.store.as_mut(), env);
+        self.tenancy.bound(&mut self.all, &self.replicas, self.shared.logs.as_mut(), env);
         self.sweep_logs(metrics_every.max(METRICS_EVERY), env);
         for host in self.all.values_mut().filter(|host| host.tiered.is_some()) {
             host.tend_tier(&self.replicas, &mut self.shared, env);
@@ -136,17 +136,14 @@ impl Hosts {
     }
 
     fn sweep_logs(&mut self, metrics_every: Duration, env: &Env) {
-        let Some(store) = &mut self.shared.store else { return };
+        let Some(logs) = &mut self.shared.logs else { return };
         let metrics_due = self.metrics_at.is_none_or(|at| env.now >= at + metrics_every);
-        let written: u64 = store
-            .engines()
-            .map(Engine::counts)
-            .map(|counts| counts.direct_bytes + counts.spilled_bytes)
-            .sum();
+        let written: u64 =
+            logs.engines().map(Engine::counts).map(|counts| counts.direct_bytes + counts.spilled_bytes).sum();
         let is_time = env.now >= self.next_retention;
         let check_all = is_time || written - self.retained_at_bytes >= RETAIN_EVERY_BYTES;
         if is_time {
-            self.next_retention = env.now + store.settings().retain_every;
+            self.next_retention = env.now + logs.settings().retain_every;
             self.shared.retention_ms = env.steady_ms;
         }
         if check_all {
@@ -159,19 +156,19 @@ impl Hosts {
             check_all || log.config().retention.bytes.is_some_and(|limit| log.disk_bytes() / 2 > limit)
         };
         for shard in self.all.values_mut().filter_map(Host::stream) {
-            let Some((at, log)) = shard.log().and_then(|at| Some((at, store.log(at)?))) else { continue };
-            if !due(log) && !shard.has_delayed_start(store) && !shard.is_keeping_state(store) {
+            let Some((at, log)) = shard.log().and_then(|at| Some((at, logs.log(at)?))) else { continue };
+            if !due(log) && !shard.has_delayed_start(logs) && !shard.is_keeping_state(logs) {
                 continue;
             }
             let exempt_bytes = shard.exempt_bytes();
             let start_below =
-                |limit| store.retention_start(at, &env.timeline, env.steady_ms, limit, exempt_bytes);
+                |limit| logs.retention_start(at, &env.timeline, env.steady_ms, limit, exempt_bytes);
             let mut wanted =
                 start_below(if log.is_replicated() { shard.end() } else { committed_in(log).end });
             // The commit state of a tiered shard needs only its history.
-            if store.history(at).is_none() {
+            if logs.history(at).is_none() {
                 wanted = wanted
-                    .map(|start| shard.state_kept_below(start, store))
+                    .map(|start| shard.state_kept_below(start, logs))
                     .filter(|start| *start > log.start());
             }
             let start = wanted.and_then(|wanted| match shard.removable_end(wanted, env.now) {
@@ -179,13 +176,13 @@ impl Hosts {
                 _ => Some(wanted),
             });
             if let Some(start) = start {
-                store.move_start(at, start);
+                logs.move_start(at, start);
             }
         }
         if metrics_due {
             self.metrics_at = Some(env.now);
             self.opening.append(&mut self.retrying);
-            store.set_metrics(&env.counters);
+            logs.set_metrics(&env.counters);
         }
     }
 }

@@ -183,7 +183,7 @@ impl Cx<'_> {
         let call = self.shared.calls.begin(Call { caller, batch: None, bytes, resend });
         self.shared
             .actions
-            .push(Action::Send(*place, ShardInput::Ask { token: call.request(), ask: request }));
+            .push(Action::Send(*place, ShardInput::Request { token: call.request(), request }));
         call
     }
 
@@ -204,7 +204,7 @@ impl Cx<'_> {
                 Some((place, _)) => {
                     self.shared
                         .actions
-                        .push(Action::Send(place, ShardInput::Ask { token: call.request(), ask: request }));
+                        .push(Action::Send(place, ShardInput::Request { token: call.request(), request }));
                 }
                 None => fail(call, Outcome::Returned),
             }

@@ -175,8 +175,8 @@ impl Login {
         };
         let env = cx.core.env;
         let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
-        let answered = self.has_requested_keys && cx.core.keys.answers(&tenant, cx.current.arrived);
-        let is_final = answered || env.routes.is_known() && !env.routes.has_tenant(&tenant);
+        let replied = self.has_requested_keys && cx.core.keys.resolves(&tenant, cx.current.arrived);
+        let is_final = replied || env.routes.is_known() && !env.routes.has_tenant(&tenant);
         let principal = match cx.core.access.verify(&tenant, token, clock, cx.core.keys, is_final) {
             Verdict::Accepted(principal)
                 if !env.limits.bind_subject || names_presenter(&self.certificates, &principal) =>

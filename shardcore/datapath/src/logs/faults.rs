@@ -127,7 +127,7 @@ impl Logs {
         self.faults.damaged = damaged;
         self.faults.unreadable.retain(|_, at| now < *at + UNREADABLE_FOR);
         let sample = |(engine, volume): (&Engine, u16)| VolumeSample {
-            free_bytes: (engine.counts().space_asked > 0).then(|| engine.counts().free_bytes),
+            free_bytes: (engine.counts().space_requested > 0).then(|| engine.counts().free_bytes),
             low_bytes: self.settings.space_low_bytes,
             fault: self.volume_fault(engine, volume),
             waiting_ms: engine.longest_wait(now).as_millis() as u64,

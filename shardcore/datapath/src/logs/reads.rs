@@ -18,7 +18,7 @@ pub struct PageFor {
     pub reader: PageReader,
     pub from: Offset,
     /// The machine's instance number, so that it never takes a page that an earlier instance requested.
-    pub life: u64,
+    pub instance: u64,
 }
 
 /// What a page is read for.
@@ -39,7 +39,7 @@ pub enum PageReader {
     /// A watch of a cache, up to `until`.
     Watch { watch: WatchId, until: Offset },
     /// A request about the records of a shard.
-    Asked { slot: usize },
+    Request { slot: usize },
     /// The commit state, which is being rebuilt from the log.
     State,
     /// The shard, for the values of commit state that it must keep.

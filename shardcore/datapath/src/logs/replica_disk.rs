@@ -147,10 +147,10 @@ pub struct ReplicaDisk {
 }
 
 impl ReplicaDisk {
-    /// Opens logs that the store has just taken over.
-    pub fn open(logs: [LogAt; LOGS], identity: Identity, store: &mut Logs) -> ReplicaDisk {
+    /// Opens logs that the core has just taken over.
+    pub fn open(places: [LogAt; LOGS], identity: Identity, logs: &mut Logs) -> ReplicaDisk {
         let mut disk = ReplicaDisk {
-            logs,
+            logs: places,
             identity,
             phase: Phase::Open,
             queue: VecDeque::new(),
@@ -158,11 +158,11 @@ impl ReplicaDisk {
             blocked: None,
             waits: [None; LOGS],
             step: None,
-            pages: logs.map(|at| Pages::new(at, identity.first_term, store)),
+            pages: places.map(|at| Pages::new(at, identity.first_term, logs)),
         };
-        match state::load(logs, identity, store) {
+        match state::load(places, identity, logs) {
             Ok(state) => {
-                let searches = logs.map(|at| TermSearch::new(at, identity, state.ballot.term, store));
+                let searches = places.map(|at| TermSearch::new(at, identity, state.ballot.term, logs));
                 disk.phase = Phase::Opening(Box::new(Opening { state, searches }));
                 disk.push(DiskOp::Sync(state));
             }
@@ -221,9 +221,9 @@ impl ReplicaDisk {
     }
 
     /// Closes and returns the batches that the leader's machines have appended since the last call.
-    pub fn take_appended(&mut self, log: usize, store: &mut Logs) -> Vec<Batch> {
+    pub fn take_appended(&mut self, log: usize, logs: &mut Logs) -> Vec<Batch> {
         let at = self.logs[log];
-        let stored = store.engine(at).map(|engine| engine.take_appended(at.log)).unwrap_or_default();
+        let stored = logs.engine(at).map(|engine| engine.take_appended(at.log)).unwrap_or_default();
         let batches: Vec<Batch> =
             stored.iter().map(|batch| batches::to_replica(batch, self.identity.first_term)).collect();
         if !self.has_ended() {
@@ -265,13 +265,13 @@ impl ReplicaDisk {
     }
 
     /// Continues the queued work, and returns the next event.
-    pub fn poll(&mut self, store: &mut Logs) -> Option<DiskEvent> {
+    pub fn poll(&mut self, logs: &mut Logs) -> Option<DiskEvent> {
         let result = match &self.phase {
-            Phase::Opening(_) => self.poll_opening(store),
-            Phase::Open => self.poll_open(store),
+            Phase::Opening(_) => self.poll_opening(logs),
+            Phase::Open => self.poll_open(logs),
             Phase::Failing(failure) => {
                 if let Failure::Read { at, error: ReadError::Damaged { .. } } = *failure {
-                    store.engine_for_work(at).mark_damaged(at.log);
+                    logs.engine_for_work(at).mark_damaged(at.log);
                 }
                 let damaged = matches!(
                     failure,
@@ -290,7 +290,7 @@ impl ReplicaDisk {
         };
         result.unwrap_or_else(|failure| {
             self.fail(failure);
-            self.poll(store)
+            self.poll(logs)
         })
     }
 
@@ -325,14 +325,14 @@ impl ReplicaDisk {
         }
     }
 
-    fn poll_opening(&mut self, store: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
+    fn poll_opening(&mut self, logs: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
         // The only operation is the sync that `open` queued, which the replica does not expect to hear of.
-        self.poll_ops(store)?;
+        self.poll_ops(logs)?;
         let mut ready = self.is_idle();
         let Phase::Opening(opening) = &mut self.phase else { return Ok(None) };
         let state = opening.state;
         for search in &mut opening.searches {
-            ready &= search.advance(store)?;
+            ready &= search.advance(logs)?;
         }
         if !ready {
             return Ok(None);
@@ -342,23 +342,23 @@ impl ReplicaDisk {
         Ok(Some(DiskEvent::Opened { state, histories }))
     }
 
-    fn poll_open(&mut self, store: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
+    fn poll_open(&mut self, logs: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
         for (log, pages) in self.pages.iter_mut().enumerate() {
             if let Some(end) = pages.poll_settled() {
                 return Ok(Some(DiskEvent::Settled { log, end }));
             }
         }
-        Ok(self.poll_ops(store)?.or_else(|| self.pages.iter_mut().find_map(|pages| pages.poll_page(store))))
+        Ok(self.poll_ops(logs)?.or_else(|| self.pages.iter_mut().find_map(|pages| pages.poll_page(logs))))
     }
 
-    fn poll_ops(&mut self, store: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
+    fn poll_ops(&mut self, logs: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
         loop {
             let waiting = self.is_waiting();
             match self.step.take_if(|_| !waiting) {
-                Some(Step::Save(state)) => self.save(&state, store),
+                Some(Step::Save(state)) => self.save(&state, logs),
                 Some(Step::ReportSync) => return Ok(Some(DiskEvent::Synced)),
                 Some(Step::Trim { log, start }) => {
-                    store.engine_for_work(self.logs[log]).trim(self.logs[log].log, start.end, start.term);
+                    logs.engine_for_work(self.logs[log]).trim(self.logs[log].log, start.end, start.term);
                     self.waits[log] = Some(Wait::Saved);
                 }
                 None => {
@@ -374,7 +374,7 @@ impl ReplicaDisk {
                         }
                         return Ok(None);
                     };
-                    if let Some(event) = self.start(op, store)? {
+                    if let Some(event) = self.start(op, logs)? {
                         return Ok(Some(event));
                     }
                 }
@@ -382,24 +382,24 @@ impl ReplicaDisk {
         }
     }
 
-    fn start(&mut self, op: DiskOp, store: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
+    fn start(&mut self, op: DiskOp, logs: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
         match op {
-            DiskOp::Append { log, batch } => return self.append(log, batch, store),
+            DiskOp::Append { log, batch } => return self.append(log, batch, logs),
             DiskOp::Truncate { log, end } => {
-                store.engine_for_work(self.logs[log]).cut(self.logs[log].log, end);
+                logs.engine_for_work(self.logs[log]).cut(self.logs[log].log, end);
                 self.waits[log] = Some(Wait::Cut);
             }
             DiskOp::Reset { log, start } => {
-                store.engine_for_work(self.logs[log]).reset(self.logs[log].log, start.end, start.term);
+                logs.engine_for_work(self.logs[log]).reset(self.logs[log].log, start.end, start.term);
                 self.waits[log] = Some(Wait::Cut);
             }
             DiskOp::Trim { log, start } => {
-                self.sync(log, start.end, store);
+                self.sync(log, start.end, logs);
                 self.step = Some(Step::Trim { log, start });
             }
             DiskOp::Sync(state) => {
                 for log in 0..LOGS {
-                    self.sync(log, store.log(self.logs[log]).map_or(Offset(0), Log::claimed_end), store);
+                    self.sync(log, logs.log(self.logs[log]).map_or(Offset(0), Log::claimed_end), logs);
                 }
                 self.step = Some(Step::Save(state));
             }
@@ -407,26 +407,26 @@ impl ReplicaDisk {
         Ok(None)
     }
 
-    fn append(&mut self, log: usize, batch: Batch, store: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
+    fn append(&mut self, log: usize, batch: Batch, logs: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
         let (at, base) = (self.logs[log], batch.offsets.start);
-        if let Some(end) = store.log(at).map(Log::claimed_end).filter(|end| *end != base) {
+        if let Some(end) = logs.log(at).map(Log::claimed_end).filter(|end| *end != base) {
             return Err(Failure::Gap { base, end });
         }
         let checked = batches::to_stored(&batch, self.identity.first_term)
             .map_err(|fault| Failure::Batch { base, fault })?;
         // No member lacks a tombstone when it is purged, but a disk that was restored from a snapshot can.
         if checked.trace().is_some_and(|trace| trace.purged_end > base)
-            && store.log(at).is_some_and(|log| log.found_end() > log.start())
+            && logs.log(at).is_some_and(|log| log.found_end() > log.start())
             && !planted::is(Defect::TombstonesPurgedAlone)
         {
             return Err(Failure::Outdated);
         }
-        let engine = store.engine_for_work(at);
+        let engine = logs.engine_for_work(at);
         match engine.claim_copy(at.log, &checked) {
             Ok(claim) => {
                 self.queued_bytes -= batches::size(&batch);
                 let stored = self.pages[log].replace(batch, || engine.finish_copy(at.log, claim, checked));
-                store.note_batch(stored.bytes().len());
+                logs.note_batch(stored.bytes().len());
                 Ok(Some(DiskEvent::Appended { log, batch: stored }))
             }
             // A shutdown or a deletion is not a disk failure.
@@ -439,16 +439,16 @@ impl ReplicaDisk {
         }
     }
 
-    fn sync(&mut self, log: usize, end: Offset, store: &mut Logs) {
-        store.engine_for_work(self.logs[log]).sync(self.logs[log].log, end);
+    fn sync(&mut self, log: usize, end: Offset, logs: &mut Logs) {
+        logs.engine_for_work(self.logs[log]).sync(self.logs[log].log, end);
         self.waits[log] = Some(Wait::Synced(end));
     }
 
-    fn save(&mut self, state: &State, store: &mut Logs) {
+    fn save(&mut self, state: &State, logs: &mut Logs) {
         for (log, at) in self.logs.into_iter().enumerate() {
             let voter = state::of_log(state, log, self.identity.id_mask);
-            if store.log(at).and_then(Log::replica).is_none_or(|stored| stored.voter != voter) {
-                store.engine_for_work(at).save_voter(at.log, voter);
+            if logs.log(at).and_then(Log::replica).is_none_or(|stored| stored.voter != voter) {
+                logs.engine_for_work(at).save_voter(at.log, voter);
                 self.waits[log] = Some(Wait::Saved);
             }
         }

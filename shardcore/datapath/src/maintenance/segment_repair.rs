@@ -299,5 +299,5 @@ impl Repair {
 }
 
 fn page(at: LogAt, shard: ShardId, from: Offset) -> PageFor {
-    PageFor { shard, reader: PageReader::Rewrite(at), from, life: 0 }
+    PageFor { shard, reader: PageReader::Rewrite(at), from, instance: 0 }
 }

@@ -312,7 +312,7 @@ impl Running {
         match step {
             Step::Read(offsets) => {
                 let reader = PageReader::Cleaner { volume: at.volume };
-                let page = PageFor { shard, reader, from: offsets.start, life: 0 };
+                let page = PageFor { shard, reader, from: offsets.start, instance: 0 };
                 cx.logs.read(at, page, offsets.end, self.page_bytes as usize);
             }
             Step::Rewrite(step) => {

@@ -77,7 +77,7 @@ impl VolumeMoves {
     pub fn handle_order(&mut self, key: ShardKey, order: TransferOrder, cx: &mut JobCx<'_>) {
         match (order, self.moves.get_mut(&key)) {
             (TransferOrder::Start { shard, from, to }, _) => {
-                open_stored_log(shard, key, cx);
+                open_logsd_log(shard, key, cx);
                 self.start(key, Transfer::new(from, to, cx.copy_bytes_per_sec()), State::InUse, cx);
             }
             (TransferOrder::Resolve { spare, volume, source }, _) => {
@@ -196,7 +196,7 @@ impl Move {
 }
 
 /// A log that has files but was not needed yet must be in an engine to be copied.
-fn open_stored_log(shard: ShardId, key: ShardKey, cx: &mut JobCx<'_>) {
+fn open_logsd_log(shard: ShardId, key: ShardKey, cx: &mut JobCx<'_>) {
     let routes = &cx.env.routes;
     if let Some(route) = routes.route(shard.stream)
         && !matches!(cx.logs.granted(key), None | Some(LogSource::New))

@@ -72,7 +72,7 @@ pub(super) struct Link {
     unreachable: Option<Unreachable>,
     /// The port of the last dial, and whether anything but silence has followed.
     pub port: Port,
-    is_answered: bool,
+    has_replied: bool,
     /// A dial from the shared port has completed a handshake, and only dials from the core's own have failed since.
     shared_port_works: bool,
 }
@@ -99,7 +99,7 @@ impl Link {
             missed: 0,
             unreachable: None,
             port: Port::Own,
-            is_answered: true,
+            has_replied: true,
             shared_port_works: false,
         }
     }
@@ -115,7 +115,7 @@ impl Link {
     /// Chooses the port. A stateless firewall drops the replies to the core's own, so until one has arrived, a dial that
     /// met silence is followed by one from the shared port.
     pub fn dialled(&mut self, now: Tick, own_port_works: bool) {
-        let was_silent = !std::mem::take(&mut self.is_answered);
+        let was_silent = !std::mem::take(&mut self.has_replied);
         // Silence on both ports is a partition, which reveals nothing about a firewall.
         self.shared_port_works &= !(was_silent && self.port == Port::Shared);
         self.port =
@@ -130,7 +130,7 @@ impl Link {
         let retry = self.port == Port::Shared && (own_port_works || !self.shared_port_works);
         if retry {
             // The retry starts at once, while the path is known to work.
-            (self.shared_port_works, self.is_answered, self.next_dial) = (true, true, Tick::ZERO);
+            (self.shared_port_works, self.has_replied, self.next_dial) = (true, true, Tick::ZERO);
         }
         retry
     }
@@ -145,7 +145,7 @@ impl Link {
 
     /// The peer's process replied.
     pub fn heard(&mut self) {
-        (self.missed, self.unreachable, self.backoff, self.is_answered) = (0, None, REDIAL_MIN, true);
+        (self.missed, self.unreachable, self.backoff, self.has_replied) = (0, None, REDIAL_MIN, true);
         self.health = Some(PeerHealth::Up);
     }
 
@@ -163,7 +163,7 @@ impl Link {
 
     /// The peer's host answered with an ICMP error. Returns whether that confirms an earlier one.
     pub fn unreachable(&mut self, now: Tick) -> bool {
-        self.is_answered = true;
+        self.has_replied = true;
         let first = self.unreachable.get_or_insert(Unreachable { at: now, missed: 0 }).at;
         self.confirm_death(now >= first + UNREACHABLE_GAP)
     }

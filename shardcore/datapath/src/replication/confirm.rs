@@ -66,7 +66,7 @@ impl Confirms {
     pub fn cancel(&mut self, shard: ShardId, poll: Requester) -> bool {
         let Some(queue) = self.queues.get_mut(&shard) else { return false };
         let found = queue.iter().position(|(_, what)| match *what {
-            Unconfirmed::Reader(core, ToShard { what: ShardInput::Ask { token, .. }, .. }) => {
+            Unconfirmed::Reader(core, ToShard { what: ShardInput::Request { token, .. }, .. }) => {
                 poll == Requester { core, token }
             }
             _ => false,
@@ -85,7 +85,8 @@ impl Confirms {
     #[inline(never)]
     fn filter(&mut self, out: &mut Outputs) {
         let pass = |(core, output): (CoreId, FromShard)| {
-            if let ShardOutput::Answered { token, .. } | ShardOutput::AskBack { token, .. } = output.what
+            if let ShardOutput::Replied { token, .. } | ShardOutput::RequestReturned { token, .. } =
+                output.what
                 && let Some(held) = self.replies.get_mut(&Requester { core, token })
             {
                 *held = Some(output);
@@ -125,8 +126,10 @@ impl Confirms {
             };
             let Some(FromShard { what, .. }) = output else { continue };
             *what = match (&*what, again) {
-                (&ShardOutput::Answered { token, .. }, Some(ask)) => ShardOutput::AskBack { token, ask },
-                (&ShardOutput::Answered { token, .. }, None) => ShardOutput::Answered {
+                (&ShardOutput::Replied { token, .. }, Some(request)) => {
+                    ShardOutput::RequestReturned { token, request }
+                }
+                (&ShardOutput::Replied { token, .. }, None) => ShardOutput::Replied {
                     token,
                     reply: Reply::Refused(RequestRefused::Unknown(UnknownOutcome::Moved)),
                 },

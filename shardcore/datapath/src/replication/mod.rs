@@ -306,7 +306,11 @@ impl Replicas {
         let PageReader::Standby(at) = page.reader else { return None };
         let slot = self.by_log.get(&at)?.slot;
         self.wake(slot);
-        self.all[slot].standbys.iter_mut().flatten().find(|standby| standby.instance().number == page.life)
+        self.all[slot]
+            .standbys
+            .iter_mut()
+            .flatten()
+            .find(|standby| standby.instance().number == page.instance)
     }
 
     pub fn standbys(&mut self) -> impl Iterator<Item = &mut Standby> {

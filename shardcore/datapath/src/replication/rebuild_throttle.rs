@@ -118,7 +118,7 @@ impl Replicas {
     #[inline]
     pub fn count_client_work(&mut self, env: &Env) {
         let get = |counter| env.counters.get(counter);
-        let requests = get(Counter::PublishRecords) + get(Counter::Asks);
+        let requests = get(Counter::PublishRecords) + get(Counter::Requests);
         let bytes = get(Counter::PublishBytes) + get(Counter::EventBytes) + get(Counter::KafkaFetchBytes);
         self.pace.count_work(requests.wrapping_mul(REQUEST_BYTES).wrapping_add(bytes), env.unix_ms);
     }

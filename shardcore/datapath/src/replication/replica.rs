@@ -176,37 +176,37 @@ impl LocalReplica {
     }
 
     /// Starts opening its logs, once the admin thread has granted both.
-    pub(super) fn open_files(&mut self, store: &mut Logs, env: &Env) -> Option<[LogAt; LOGS]> {
+    pub(super) fn open_files(&mut self, logs: &mut Logs, env: &Env) -> Option<[LogAt; LOGS]> {
         let keys = self.route.logs;
-        if let Some(why) = keys.iter().find_map(|key| store.refused.get(key)) {
+        if let Some(why) = keys.iter().find_map(|key| logs.refused.get(key)) {
             self.damaged = true;
             self.fail(why);
             return None;
         }
         // A slow disk can keep a log here after its move has timed out. Its release would end the replica for good.
-        let stays = |key| store.find(key).is_some_and(|at| !store.is_leaving(at));
-        if !keys.iter().all(|key| store.granted(*key).is_some() || stays(*key)) {
+        let stays = |key| logs.find(key).is_some_and(|at| !logs.is_leaving(at));
+        if !keys.iter().all(|key| logs.granted(*key).is_some() || stays(*key)) {
             return None;
         }
         let roles = LogRole::of(self.stream.resource);
         let [Some(first), Some(second)] =
-            [0, 1].map(|log| store.open_granted(keys[log], roles[log], self.stream.log))
+            [0, 1].map(|log| logs.open_granted(keys[log], roles[log], self.stream.log))
         else {
             self.fail("the core has too many logs; add cores or brokers");
             return None;
         };
-        let (logs, converts) = ([first, second], self.converts());
-        if converts && logs.iter().filter(|at| !store.bring_to_rest(**at)).count() > 0 {
+        let (places, converts) = ([first, second], self.converts());
+        if converts && places.iter().filter(|at| !logs.bring_to_rest(**at)).count() > 0 {
             return None;
         }
         // A process creates one replica per shard and salt, so these two make a unique id.
         let (fresh, id_mask) = (env.boot ^ self.route.salt, env.routes.cluster.id_mask);
         let alone = self.is_sole_voter();
-        self.salvage = salvage_of(logs, id_mask, store).filter(|_| !alone);
+        self.salvage = salvage_of(places, id_mask, logs).filter(|_| !alone);
         let identity = Identity { fresh, id_mask, first_term: self.route.first_term, converts, alone };
-        self.files = Some(Files { logs, disk: ReplicaDisk::open(logs, identity, store) });
-        self.measure(store);
-        Some(logs)
+        self.files = Some(Files { logs: places, disk: ReplicaDisk::open(places, identity, logs) });
+        self.measure(logs);
+        Some(places)
     }
 
     pub(super) fn is_sole_voter(&self) -> bool {
@@ -224,10 +224,10 @@ impl LocalReplica {
     }
 
     /// Updates the size that it reports.
-    pub(super) fn measure(&mut self, store: &Logs) {
-        let logs = || self.files.iter().flat_map(|files| files.logs).filter_map(|at| store.log(at));
-        self.tracked.log_bytes = logs().map(|log| log.disk_bytes()).sum();
-        self.tracked.used_bytes = logs().map(|log| log.used_bytes()).sum();
+    pub(super) fn measure(&mut self, logs: &Logs) {
+        let open = || self.files.iter().flat_map(|files| files.logs).filter_map(|at| logs.log(at));
+        self.tracked.log_bytes = open().map(|log| log.disk_bytes()).sum();
+        self.tracked.used_bytes = open().map(|log| log.used_bytes()).sum();
     }
 
     /// Passes its assignment to the protocol, once it has both and the shard has voters.
@@ -394,9 +394,9 @@ fn next_instance(id: ShardId, instances: &mut u64) -> Instance {
 }
 
 /// What a replica holds, if one of its logs is marked as damaged.
-fn salvage_of(logs: [LogAt; LOGS], id_mask: u64, store: &Logs) -> Option<Salvage> {
-    let log = store.log(logs[0])?;
-    let (first, second) = (log.replica()?, store.log(logs[1])?.replica()?);
+fn salvage_of(places: [LogAt; LOGS], id_mask: u64, logs: &Logs) -> Option<Salvage> {
+    let log = logs.log(places[0])?;
+    let (first, second) = (log.replica()?, logs.log(places[1])?.replica()?);
     let id = first.voter.id.filter(|id| second.voter.id == Some(*id) && (first.damaged || second.damaged))?;
     let records = log.holes().count_records(log.start()..log.durable_end());
     Some(Salvage { replica: RandomId(id ^ id_mask), end: log.durable_end().0, records })

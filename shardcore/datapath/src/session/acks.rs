@@ -1,6 +1,6 @@
 //! Replies to acked publishes, sent in read order if the client requested ordering.
-//! Scope: one per stream. Owns: the unanswered publishes of the stream.
-//! Invariants: one answer per acked publish; with order, an answer leaves only after all earlier ones.
+//! Scope: one per stream. Owns: the outstanding publishes of the stream.
+//! Invariants: one reply per acked publish; with order, a reply leaves only after all earlier ones.
 //! Not here: when a publish is settled (`shard`), the bytes on the stream (`session::stream`).
 
 #[cfg(test)]
@@ -19,7 +19,7 @@ use felix_wire::id::{Offset, RequestId};
 
 use super::refusal::Refusal;
 
-/// Identifies an unanswered publish on a stream.
+/// Identifies an outstanding publish on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AckSlot {
     /// Its position in the [`AckRing`].
@@ -69,7 +69,7 @@ impl Outcome {
 /// The ack features that the client supports.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct AckDialect {
-    /// Answers in read order.
+    /// Replies in read order.
     pub ordered: bool,
     /// The client reads codes on errors.
     pub codes: bool,
@@ -89,30 +89,30 @@ impl AckDialect {
 }
 
 #[derive(Debug)]
-struct Unanswered {
+struct Outstanding {
     request_id: RequestId,
     form: AckForm,
     outcome: Option<Outcome>,
-    answered: bool,
+    replied: bool,
 }
 
-/// A stream's unanswered publishes, and the outcomes that have not been sent yet.
+/// A stream's outstanding publishes, and the outcomes that have not been sent yet.
 #[derive(Debug, Default)]
 pub struct AckRing {
     first: u64,
-    slots: VecDeque<Unanswered>,
+    slots: VecDeque<Outstanding>,
 }
 
 impl AckRing {
     /// Reserves a slot for a publish that was just read.
     pub fn open(&mut self, request_id: RequestId, form: AckForm) -> AckSlot {
         let slot = AckSlot::Ring(self.first + self.slots.len() as u64);
-        self.slots.push_back(Unanswered { request_id, form, outcome: None, answered: false });
+        self.slots.push_back(Outstanding { request_id, form, outcome: None, replied: false });
         slot
     }
 
     /// Publishes not answered yet.
-    pub fn unanswered(&self) -> usize {
+    pub fn outstanding(&self) -> usize {
         self.slots.len()
     }
 
@@ -121,7 +121,7 @@ impl AckRing {
         let AckSlot::Ring(position) = slot else { unreachable!("a bundled batch is not in the ring") };
         let at = usize::try_from(position.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         if let Some(entry) = self.slots.get_mut(at) {
-            debug_assert!(entry.outcome.is_none() && !entry.answered, "a publish is settled once");
+            debug_assert!(entry.outcome.is_none() && !entry.replied, "a publish is settled once");
             entry.outcome = Some(outcome);
         }
     }
@@ -132,14 +132,14 @@ impl AckRing {
             for entry in &mut self.slots {
                 if let Some(outcome) = entry.outcome.take() {
                     write_response(entry.request_id, entry.form, &outcome, dialect, out);
-                    entry.answered = true;
+                    entry.replied = true;
                 }
             }
         }
         while let Some(front) = self.slots.front_mut() {
             match front.outcome.take() {
                 Some(outcome) => write_response(front.request_id, front.form, &outcome, dialect, out),
-                None if front.answered => {}
+                None if front.replied => {}
                 None => break,
             }
             self.slots.pop_front();

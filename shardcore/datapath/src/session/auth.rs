@@ -147,8 +147,8 @@ impl Session {
         let clock = TokenClock { now_s: cx.now_s, leeway_s: cx.limits.token_leeway.as_secs() };
         // Until the catalog has been read, any tenant may exist.
         let may_fetch_keys = !cx.routes.is_known() || cx.routes.has_tenant(tenant);
-        let answered = keys_requested_at.is_some_and(|since| cx.keys.answers(tenant, since));
-        match cx.access.verify(tenant, token, clock, cx.keys, answered || !may_fetch_keys) {
+        let replied = keys_requested_at.is_some_and(|since| cx.keys.resolves(tenant, since));
+        match cx.access.verify(tenant, token, clock, cx.keys, replied || !may_fetch_keys) {
             Verdict::Accepted(principal)
                 if cx.limits.bind_subject
                     && !names_presenter(

@@ -42,7 +42,7 @@ const _: () = assert!(WINDOW_BATCHES as usize <= BUNDLE_BATCHES_MAX, "a window m
 /// The bundled batches of a stream that have not been answered.
 #[derive(Debug, Default)]
 pub struct BundleAcks {
-    unanswered: usize,
+    outstanding: usize,
     /// Those of them that have no outcome yet.
     unsettled: usize,
     /// The unfinished ack frame of the successes, or nothing.
@@ -57,25 +57,25 @@ impl BundleAcks {
 
     /// Whether every batch has been answered.
     pub fn is_empty(&self) -> bool {
-        self.unanswered == 0
+        self.outstanding == 0
     }
 
     /// Whether the client has exceeded the largest window.
     #[inline]
     pub fn is_over_window(&self) -> bool {
-        self.unanswered > WINDOW_BATCHES as usize
+        self.outstanding > WINDOW_BATCHES as usize
     }
 
     /// Notes that a batch was handed to the core.
     fn open(&mut self) {
         self.unsettled += 1;
-        self.unanswered += 1;
+        self.outstanding += 1;
     }
 
     /// Notes that a batch has its outcome. It counts as answered, unless `push` follows.
     pub(super) fn settle(&mut self) {
         self.unsettled -= 1;
-        self.unanswered -= 1;
+        self.outstanding -= 1;
     }
 
     /// Adds a success to the next frame. Returns whether it is that frame's first.
@@ -88,7 +88,7 @@ impl BundleAcks {
             self.frame.truncate(self.frame.len() - ACK_LEN);
         }
         bundle::put_ack(&mut self.frame, request_id, offset);
-        self.unanswered += 1;
+        self.outstanding += 1;
         is_first
     }
 
@@ -100,7 +100,7 @@ impl BundleAcks {
         bundle::finish(&mut self.frame, 0);
         out.extend_from_slice(&self.frame);
         self.frame.clear();
-        self.unanswered = self.unsettled;
+        self.outstanding = self.unsettled;
         if self.frame.capacity() > KEPT_BYTES && self.unsettled == 0 {
             self.frame = BytesMut::new();
         }
@@ -179,7 +179,7 @@ impl Session {
                 Err(refusal) => {
                     cx.counters.add(Counter::PublishesRefused, 1);
                     cx.tenants.add(tenant, TenantCount::Refused, 1);
-                    stream.answer_bundled(request_id, &Outcome::Refused(Box::new(refusal)));
+                    stream.reply_bundled(request_id, &Outcome::Refused(Box::new(refusal)));
                 }
             }
         }

@@ -68,7 +68,7 @@ pub enum ReplyFormat {
     },
     Polled {
         request_id: RequestId,
-        told: RecordFields,
+        fields: RecordFields,
     },
     GroupStatus {
         request_id: RequestId,
@@ -109,7 +109,7 @@ pub(super) fn cache_request(
 ) -> bool {
     let Some((request, value)) = KeyRequest::of(message) else { return false };
     let id = if let Message::CounterAdd(add) = message { add.id.as_deref() } else { None };
-    if stream.can_answer()
+    if stream.can_reply()
         && let Err(refusal) = authorize(stream, principal, &request, value, id, cx)
     {
         write_error(stream, &refusal);
@@ -124,12 +124,12 @@ pub(super) fn take_in_place(
     piece: &mut Bytes,
     cx: &mut Cx<'_>,
 ) -> u64 {
-    let able = stream.can_answer() && stream.reader.knows(Flags::BINARY_MESSAGE);
+    let able = stream.can_reply() && stream.reader.knows(Flags::BINARY_MESSAGE);
     let Some(mut memo) = stream.cache_memo.take_if(|memo| able && memo.holds(principal, cx.routes.version))
     else {
         return 0;
     };
-    stream.asked.form = Form::Binary;
+    stream.replies.form = Form::Binary;
     let (max, mut taken) = (stream.reader.max_payload().min(IN_PLACE_BYTES_MAX), 0);
     while !is_full(stream, cx.limits)
         && let Some((flags, mut payload)) = whole_frame(piece, max)
@@ -188,7 +188,7 @@ fn authorize(
             heads: KeyHeads::default(),
         });
     }
-    let decoded = value.filter(|_| stream.asked.form == Form::Json);
+    let decoded = value.filter(|_| stream.replies.form == Form::Json);
     submit(stream, principal, request, (decoded, id), granted.map(|()| &**route), cx)
 }
 
@@ -196,7 +196,7 @@ fn authorize(
 #[inline]
 fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Place>, cx: &mut Cx<'_>) -> bool {
     let Some(request_id) = request.request_id else { return false };
-    if !stream.asked.is_empty() || stream.asked.form != Form::Binary {
+    if !stream.replies.is_empty() || stream.replies.form != Form::Binary {
         return false;
     }
     match cx.hosts.key_now(place, request, stream.tag, cx.env) {
@@ -206,12 +206,12 @@ fn reply_now(stream: &mut Stream, request: &KeyRequest<'_>, place: &Granted<Plac
         {
             let version = version.filter(|_| stream.features.contains(Features::CACHE_CONDITIONAL));
             let version = version.map(|at| cx.routes.cluster.versions(place.get().shard.stream).of(at).0);
-            encode_value((request_id, version), value.map(|value| &**value), stream.answer_at_once());
+            encode_value((request_id, version), value.map(|value| &**value), stream.reply_at_once());
         }
-        Served::Now(KeyReply::Written) => encode_cache_ok(request_id, stream.answer_at_once()),
+        Served::Now(KeyReply::Written) => encode_cache_ok(request_id, stream.reply_at_once()),
         _ => return false,
     }
-    cx.counters.add(Counter::Asks, 1);
+    cx.counters.add(Counter::Requests, 1);
     true
 }
 
@@ -257,8 +257,9 @@ fn understood(
     cluster: &Cluster,
 ) -> Result<(Request, ReplyFormat), Refusal> {
     let key = Bytes::copy_from_slice(request.key.as_bytes());
-    let names =
-        || (stream.asked.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))));
+    let names = || {
+        (stream.replies.form == Form::Json).then(|| Arc::new((route.name.clone(), Box::from(request.key))))
+    };
     let named = || request.request_id.ok_or_else(|| Refusal::invalid("the request id is missing"));
     let (request_id, versions) = (request.request_id, cluster.versions(route.uid));
     let value_format =
@@ -331,7 +332,7 @@ pub(super) fn write_refusal(format: &ReplyFormat, refusal: &Refusal, wording: Wo
     refusal.to_message(wording.codes).encode_frame_as(wording.form, out);
 }
 
-/// Writes the answer of a request.
+/// Writes the reply of a request.
 pub fn write_response(format: &ReplyFormat, reply: &Reply, wording: Wording, out: &mut BytesMut) {
     let message = match (format, reply) {
         (_, Reply::Refused(why)) => return write_refusal(format, &Refusal::of_request(why), wording, out),
@@ -364,8 +365,8 @@ pub fn write_response(format: &ReplyFormat, reply: &Reply, wording: Wording, out
         (&ReplyFormat::Sum { request_id, .. }, &Reply::AddedBefore(sum)) => {
             Message::CounterValue(CounterValue { value: Some(sum), duplicate: true, request_id })
         }
-        (ReplyFormat::Polled { request_id, told }, Reply::Polled(records)) => {
-            return write_polled(records, (*request_id, *told), wording.form, out);
+        (ReplyFormat::Polled { request_id, fields }, Reply::Polled(records)) => {
+            return write_polled(records, (*request_id, *fields), wording.form, out);
         }
         (ReplyFormat::GroupStatus { request_id, incarnation }, reply)
             if write_extension(*request_id, *incarnation, reply, out) =>

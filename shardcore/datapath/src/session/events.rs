@@ -22,7 +22,7 @@ impl Session {
             }
             let incarnation = incarnation.filter(|_| stream.features.contains(Features::POSITIONS));
             stream.awaiting = stream.awaiting.saturating_sub(1);
-            stream.answer(slot, |out| {
+            stream.reply(slot, |out| {
                 match incarnation {
                     Some(incarnation) => message.encode_frame_with_incarnation(incarnation, out),
                     None => message.encode_frame(out),

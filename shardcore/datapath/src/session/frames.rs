@@ -122,9 +122,9 @@ impl Session {
         // Only a log has a use for the buffer, and a client keeps publishing to the same stream.
         let is_logged = || stream.memo.as_ref().is_some_and(|memo| memo.granted.get().is_durable());
         let buffer = stream.reader.take_buffer().filter(|_| is_logged());
-        stream.asked.form = if flags == Flags::BINARY_MESSAGE { Form::Binary } else { Form::Json };
+        stream.replies.form = if flags == Flags::BINARY_MESSAGE { Form::Binary } else { Form::Json };
         if !stream.reader.knows(flags) {
-            stream.asked.form = Form::Json;
+            stream.replies.form = Form::Json;
             self.violation(cx);
             return self.refuse_frame(id, &Refusal::invalid("unknown frame flags"), cx);
         }
@@ -140,13 +140,13 @@ impl Session {
             && id.dir() == Dir::Bi
             && let Some(opened) = bundle::open(&frame)
         {
-            stream.asked.form = Form::Json;
+            stream.replies.form = Form::Json;
             return self.take_bundle(id, identity, &frame.payload, opened, cx);
         }
         if let Some(inner) =
             annotated::inner(&frame).filter(|inner| Flags(inner.flags).contains(Flags::PUBLISH_BATCH))
         {
-            stream.asked.form = Form::Json;
+            stream.replies.form = Form::Json;
             return self.binary_publish(
                 id,
                 identity,
@@ -155,7 +155,7 @@ impl Session {
             );
         }
         if let Some(envelope) = compressed::open(&frame) {
-            stream.asked.form = Form::Json;
+            stream.replies.form = Form::Json;
             let publish = match &envelope {
                 Ok(envelope) => envelope.publish(stream.reader.max_payload()),
                 Err(error) => Err(PublishDecodeError { request_id: None, error: *error }),

@@ -64,7 +64,7 @@ pub(super) fn group_request(
     cx: &mut Cx<'_>,
 ) -> bool {
     let Some(mut wanted) = wanted(message) else { return false };
-    if !stream.can_answer() {
+    if !stream.can_reply() {
         return true;
     }
     // Only the SDK has that feature, and only it sends tokens.
@@ -78,7 +78,7 @@ pub(super) fn group_request(
             _ => {}
         }
     }
-    let what = match understood(message, (principal, connection), stream.asked.form, cx) {
+    let what = match understood(message, (principal, connection), stream.replies.form, cx) {
         Ok(what) => what,
         Err(refusal) => {
             write_error(stream, &refusal);
@@ -100,7 +100,7 @@ pub(super) fn extension_request(
         return false;
     }
     match read_extension(message, principal, connection) {
-        _ if !stream.can_answer() => {}
+        _ if !stream.can_reply() => {}
         Ok(ExtensionRequest { request_id, target: m, what }) => {
             let (name, group) = ((&*m.tenant_id, &*m.namespace, &*m.stream), &*m.group);
             let is_added = |route: &StreamRoute| {
@@ -356,7 +356,7 @@ fn hand_on(
         Err(RouteError::OtherNode { node, addr, generation })
             if stream.features.contains(Features::REDIRECT) =>
         {
-            let form = stream.asked.form;
+            let form = stream.replies.form;
             not_leader(node, addr, generation).encode_frame_as(form, stream.responses());
             return;
         }
@@ -380,7 +380,7 @@ fn reply_format(
         view: metadata::view(features, features.contains(Features::GROUP_PUBLISHER)),
     };
     match what {
-        GroupWhat::Poll { .. } => ReplyFormat::Polled { request_id, told: fields },
+        GroupWhat::Poll { .. } => ReplyFormat::Polled { request_id, fields },
         GroupWhat::Status
         | GroupWhat::Details { .. }
         | GroupWhat::Unsettled(_)
@@ -407,7 +407,7 @@ fn reply_format(
 
 /// Refuses a nack whose record would be removed before it is due. The shard checks those of a report one by one.
 fn check_delay(what: &mut GroupWhat, route: &StreamRoute, cx: &Cx<'_>) -> Result<(), Refusal> {
-    let Some(age_ms) = retention_age_ms(route, &cx.routes.cluster, cx.hosts.store()) else { return Ok(()) };
+    let Some(age_ms) = retention_age_ms(route, &cx.routes.cluster, cx.hosts.logs()) else { return Ok(()) };
     match what {
         GroupWhat::Report(from) => from.retention_ms = Some(age_ms),
         GroupWhat::Nack(Nack { delay, .. }) if cx.limits.groups.outlasts(*delay, age_ms) => {

@@ -95,22 +95,22 @@ pub(super) fn subscriptions_list(
             subscriber: at.subscriber_id,
         }),
     };
-    let slot = stream.asked.open();
+    let slot = stream.replies.open();
     let request_id = m.request_id;
     cx.actions.push(Action::List(Box::new(ListAction { stream: stream.id, slot, request_id, query })));
 }
 
 impl Session {
     /// Writes the response to a subscription listing. Flush the stream afterwards.
-    pub fn answer_list(
+    pub fn reply_to_list(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
-        answer: Result<&Message<'_>, &Refusal>,
+        reply: Result<&Message<'_>, &Refusal>,
     ) {
         let Some(stream) = self.streams.get_mut(&id) else { return };
         let codes = stream.dialect.codes;
-        stream.answer(slot, |out| {
-            match answer {
+        stream.reply(slot, |out| {
+            match reply {
                 Ok(message) => message.encode_frame(out),
                 Err(refusal) => refusal.to_message(codes).encode_frame(out),
             };

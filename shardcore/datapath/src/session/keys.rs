@@ -19,7 +19,7 @@ use crate::shard::request::{KeysPage, KeysRequest, ListedKey, Request};
 
 /// Queues or refuses the request.
 pub(super) fn key_list(stream: &mut Stream, principal: &Principal, m: &KeyList<'_>, cx: &mut Cx<'_>) {
-    if stream.can_answer()
+    if stream.can_reply()
         && let Err(refusal) = hand_on(stream, principal, m, cx)
     {
         write_error(stream, &refusal);

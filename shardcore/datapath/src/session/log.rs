@@ -87,7 +87,7 @@ pub(super) fn log_request(
     cx: &mut Cx<'_>,
 ) -> bool {
     let Some(wanted) = wanted(message, stream) else { return false };
-    if stream.can_answer()
+    if stream.can_reply()
         && let Err(refusal) = hand_on(stream, principal, (&wanted, message), cx)
     {
         write_error(stream, &refusal);

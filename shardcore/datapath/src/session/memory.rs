@@ -319,7 +319,7 @@ impl Session {
 
     /// Whether large responses of a stream wait for the response to an earlier request.
     pub(crate) fn has_blocked_responses(&self, id: StreamId) -> bool {
-        self.streams.get(&id).is_some_and(|stream| stream.asked.bytes() >= LARGE_BYTES)
+        self.streams.get(&id).is_some_and(|stream| stream.replies.bytes() >= LARGE_BYTES)
     }
 
     fn reset_stalled(&mut self, cx: &mut Cx<'_>) {

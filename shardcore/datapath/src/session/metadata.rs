@@ -70,8 +70,7 @@ pub fn admit(
         return Err(Refusal::invalid(NEEDS_KEYS));
     }
     if records.is_annotated() && check(records)? {
-        ids =
-            check_directives(records, route, features.contains(Features::QUEUES), cx.hosts.store(), cx.env)?;
+        ids = check_directives(records, route, features.contains(Features::QUEUES), cx.hosts.logs(), cx.env)?;
     }
     if cluster.record_publishers {
         *records = with_publisher(records, subject)?;
@@ -87,11 +86,11 @@ pub fn check_directives(
     records: &Records,
     route: &StreamRoute,
     negotiated: bool,
-    store: Option<&Logs>,
+    logs: Option<&Logs>,
     env: &Env,
 ) -> Result<Ids, Refusal> {
     let (cluster, mut has_ids) = (&env.routes.cluster, false);
-    let age_ms = retention_age_ms(route, cluster, store);
+    let age_ms = retention_age_ms(route, cluster, logs);
     for entry in records.entries() {
         has_ids |= check_directive(&entry, route, age_ms, env)?;
     }
@@ -131,8 +130,8 @@ pub fn check_directive(
 }
 
 /// The age at which the stream's records are deleted. With a tier, the local limit only moves them to the object store.
-pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, store: Option<&Logs>) -> Option<u64> {
-    age_limit_ms(route, cluster, store.and_then(|store| store.settings().retention.age_ms))
+pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, logs: Option<&Logs>) -> Option<u64> {
+    age_limit_ms(route, cluster, logs.and_then(|logs| logs.settings().retention.age_ms))
 }
 
 /// Like `retention_age_ms`, given the broker's default.

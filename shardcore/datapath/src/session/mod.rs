@@ -1,4 +1,4 @@
-//! One client connection: its streams, their identities, and the limits on unanswered requests. Sans-io.
+//! One client connection: its streams, their identities, and the limits on outstanding requests. Sans-io.
 //! Scope: one per connection, on the core the connection landed on. Owns: the streams and identities of the connection.
 //! Invariants: an unauthenticated stream is served only `auth`; backpressure on one stream never blocks another.
 //! Not here: where requests go (`turn`), subscriptions (`projection::stream`).
@@ -123,13 +123,13 @@ pub enum Action {
     Publish(Publish),
     /// Each publish of the run is settled like a single publish.
     PublishRun(PublishRun),
-    /// Answered with `Session::answer_request`.
-    Ask(Box<RequestAction>),
-    /// Answered with `Session::answer_list`.
+    /// Answered with `Session::reply_to_request`.
+    Request(Box<RequestAction>),
+    /// Answered with `Session::reply_to_list`.
     List(Box<ListAction>),
-    /// Answered with `Session::answer`; counted in `Stream::awaiting` until then.
+    /// Answered with `Session::reply`; counted in `Stream::awaiting` until then.
     Subscribe(Box<SubscribeAction>),
-    /// Answered with `Session::answer`, as a subscription is.
+    /// Answered with `Session::reply`, as a subscription is.
     Watch(Box<WatchAction>),
     /// A newer key set is needed; `Session::keys_changed` follows.
     NeedKeys { tenant: Arc<str>, kid: Arc<str> },
@@ -173,12 +173,9 @@ pub struct RequestAction {
     pub stream: StreamId,
     pub place: Granted<Place>,
     pub slot: ReplySlot,
-    pub ask: Request,
-    pub answering: ReplyFormat,
+    pub request: Request,
+    pub format: ReplyFormat,
 }
-
-/// The released name.
-pub type AskAction = RequestAction;
 
 /// A request to list the subscriptions of all cores.
 #[derive(Debug)]
@@ -255,7 +252,7 @@ pub struct Session {
     intake: Intake,
     /// The size of the latest reply to a poll, which the next poll reserves.
     pub(crate) polled_bytes: usize,
-    /// Unread answers over all streams as of their last flush, and the streams that wait for them to be read.
+    /// Unread replies over all streams as of their last flush, and the streams that wait for them to be read.
     unread_bytes: usize,
     /// How many streams the client may have open once it has authenticated.
     streams_allowed: u32,
@@ -429,10 +426,10 @@ impl Session {
     }
 
     /// Writes the response to a subscribe or watch request.
-    pub fn answer(&mut self, ReplyTo { stream: id, slot }: ReplyTo, message: &Message<'_>, cx: &mut Cx<'_>) {
+    pub fn reply(&mut self, ReplyTo { stream: id, slot }: ReplyTo, message: &Message<'_>, cx: &mut Cx<'_>) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.awaiting = stream.awaiting.saturating_sub(1);
-            stream.answer(slot, |out| {
+            stream.reply(slot, |out| {
                 message.encode_frame(out);
             });
         }
@@ -440,14 +437,14 @@ impl Session {
     }
 
     /// Refuses a subscribe or watch request with an error code.
-    pub fn answer_refusal(
+    pub fn reply_with_refusal(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
         refusal: &Refusal,
         cx: &mut Cx<'_>,
     ) {
         if let Some(message) = self.streams.get(&id).map(|stream| stream.refusal(refusal)) {
-            self.answer(ReplyTo { stream: id, slot }, &message, cx);
+            self.reply(ReplyTo { stream: id, slot }, &message, cx);
         }
     }
 
@@ -457,7 +454,7 @@ impl Session {
     }
 
     /// Writes the response to a request that a shard carried out. Flush the stream afterwards.
-    pub fn answer_request(
+    pub fn reply_to_request(
         &mut self,
         id: StreamId,
         slot: ReplySlot,
@@ -474,28 +471,28 @@ impl Session {
             .and_then(|reply| if revoked && reply.read_bytes().is_some() { Err(&void) } else { Ok(reply) });
         let wording = Wording { codes: stream.dialect.codes, form: slot.form };
         match result {
-            Ok(reply) => stream.answer(slot, |out| write_response(format, reply, wording, out)),
+            Ok(reply) => stream.reply(slot, |out| write_response(format, reply, wording, out)),
             Err(refusal) if refusal.number.is_some() => {
-                stream.answer(slot, |out| write_refusal(format, refusal, wording, out));
+                stream.reply(slot, |out| write_refusal(format, refusal, wording, out));
             }
             Err(refusal) => {
                 let message = stream.refusal(refusal);
-                stream.answer(slot, |out| _ = message.encode_frame_as(wording.form, out));
+                stream.reply(slot, |out| _ = message.encode_frame_as(wording.form, out));
             }
         }
         let now = stream.out_bytes();
         self.unread_bytes = self.unread_bytes + now - std::mem::replace(&mut stream.unread_counted, now);
     }
 
-    /// Handles the client stopping our sending half. Returns whether the stream has unanswered requests.
+    /// Handles the client stopping our sending half. Returns whether the stream has outstanding requests.
     pub fn stopped(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
-        let mut unanswered = false;
+        let mut outstanding = false;
         if let Some(stream) = self.streams.get_mut(&id) {
-            unanswered = !stream.asked.is_empty();
+            outstanding = !stream.replies.is_empty();
             stream.stopped();
         }
         self.flush(id, cx);
-        unanswered
+        outstanding
     }
 
     /// Writes what QUIC accepts, and removes the stream if it has finished. Returns true if a held stream can resume.
@@ -647,8 +644,8 @@ fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
         && ((stream.unsettled > 0 && stream.unsettled_bytes >= limits.parked_bytes_per_stream)
             || stream.unsettled - stream.bundled.unsettled() >= limits.publish_window as usize
             || stream.bundled.is_over_window()
-            || stream.acks.unanswered() >= limits.publish_window as usize))
-        || stream.asked.len() >= limits.asks_per_stream as usize
+            || stream.acks.outstanding() >= limits.publish_window as usize))
+        || stream.replies.len() >= limits.requests_per_stream as usize
         || stream.out_bytes() >= OUT_BYTES_MAX
         || stream.paused
 }
@@ -656,11 +653,11 @@ fn is_full(stream: &Stream, limits: &CoreLimits) -> bool {
 /// Writes an `error` after the responses to earlier requests. It uses the encoding of the last request read, and only
 /// the fields that the client supports.
 fn write_error(stream: &mut Stream, refusal: &Refusal) {
-    if !stream.can_answer() {
+    if !stream.can_reply() {
         return;
     }
     let written = stream.written();
-    let form = stream.asked.form;
+    let form = stream.replies.form;
     refusal.to_message(stream.dialect.codes).encode_frame_as(form, stream.responses());
     stream.keep_order(written);
 }
@@ -673,14 +670,8 @@ fn queue_request(
     format: ReplyFormat,
     cx: &mut Cx<'_>,
 ) {
-    let action = RequestAction {
-        stream: stream.id,
-        place,
-        slot: stream.asked.open(),
-        ask: request,
-        answering: format,
-    };
-    cx.actions.push(Action::Ask(Box::new(action)));
+    let action = RequestAction { stream: stream.id, place, slot: stream.replies.open(), request, format };
+    cx.actions.push(Action::Request(Box::new(action)));
 }
 
 /// Builds the `not_leader` message that names a shard's owner.

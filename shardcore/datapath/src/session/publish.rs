@@ -323,7 +323,7 @@ pub(super) fn take_in_place(
     stream.memo = Some(memo);
     if taken > 0 {
         stream.publishes = true;
-        stream.asked.form = Form::Json;
+        stream.replies.form = Form::Json;
     }
     taken
 }

@@ -1,7 +1,7 @@
 //! Keeps the responses to asynchronous requests in request order. An `error` has no request id, so only its position
 //! identifies its request. Scope: one per stream.
-//! Owns: the unanswered requests of the stream, and answers that wait for earlier ones.
-//! Invariants: one answer per request, and none before those of earlier requests.
+//! Owns: the outstanding requests of the stream, and replies that wait for earlier ones.
+//! Invariants: one reply per request, and none before those of earlier requests.
 //! Not here: the content of a response (`session::cache`), the bytes on the stream (`session::stream`).
 
 use std::collections::VecDeque;
@@ -10,7 +10,7 @@ use bytes::BytesMut;
 use felix_runtime::quic::StreamId;
 use felix_wire::client::Form;
 
-/// Identifies an unanswered request on a stream.
+/// Identifies an outstanding request on a stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplySlot {
     number: u64,
@@ -25,14 +25,14 @@ pub struct ReplyTo {
     pub slot: ReplySlot,
 }
 
-/// A stream's unanswered requests, and the responses queued behind them.
+/// A stream's outstanding requests, and the responses queued behind them.
 #[derive(Debug, Default)]
 pub struct ReplyRing {
     /// The form of the request that was read last.
     pub form: Form,
     first: u64,
     slots: VecDeque<Option<BytesMut>>,
-    /// Bytes of answers that wait for earlier ones.
+    /// Bytes of replies that wait for earlier ones.
     bytes: usize,
 }
 
@@ -49,7 +49,7 @@ impl ReplyRing {
         self.slots.push_back(Some(response));
     }
 
-    /// The number of unanswered requests and of responses queued behind them.
+    /// The number of outstanding requests and of responses queued behind them.
     pub fn len(&self) -> usize {
         self.slots.len()
     }
@@ -59,13 +59,13 @@ impl ReplyRing {
         self.slots.is_empty()
     }
 
-    /// Bytes of answers that wait for earlier ones.
+    /// Bytes of replies that wait for earlier ones.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Encodes a response with `write`. It is appended to `out` once all earlier responses have been.
-    pub fn answer(&mut self, slot: ReplySlot, out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
+    pub fn reply(&mut self, slot: ReplySlot, out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
         let at = usize::try_from(slot.number.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         let Some(entry) = self.slots.get_mut(at) else { return };
         debug_assert!(entry.is_none(), "a request is answered once");
@@ -98,8 +98,8 @@ impl ReplyRing {
 mod tests {
     use super::*;
 
-    fn answer(ring: &mut ReplyRing, out: &mut BytesMut, slot: ReplySlot, text: &str) {
-        ring.answer(slot, out, |out| out.extend_from_slice(text.as_bytes()));
+    fn reply(ring: &mut ReplyRing, out: &mut BytesMut, slot: ReplySlot, text: &str) {
+        ring.reply(slot, out, |out| out.extend_from_slice(text.as_bytes()));
     }
 
     #[test]
@@ -107,11 +107,11 @@ mod tests {
         let (mut ring, mut out) = (ReplyRing::default(), BytesMut::new());
         let slots = [ring.open(), ring.open(), ring.open()];
         ring.push(BytesMut::from("3 "));
-        answer(&mut ring, &mut out, slots[2], "2 ");
+        reply(&mut ring, &mut out, slots[2], "2 ");
         assert_eq!((&out[..], ring.len(), ring.bytes()), (&b""[..], 4, 4));
-        answer(&mut ring, &mut out, slots[0], "0 ");
+        reply(&mut ring, &mut out, slots[0], "0 ");
         assert_eq!(&out[..], b"0 ");
-        answer(&mut ring, &mut out, slots[1], "1 ");
+        reply(&mut ring, &mut out, slots[1], "1 ");
         assert_eq!((&out[..], ring.is_empty(), ring.bytes()), (&b"0 1 2 3 "[..], true, 0));
     }
 
@@ -119,11 +119,11 @@ mod tests {
     fn answers_that_nobody_reads_are_dropped() {
         let (mut ring, mut out) = (ReplyRing::default(), BytesMut::new());
         let slots = [ring.open(), ring.open()];
-        answer(&mut ring, &mut out, slots[1], "x");
+        reply(&mut ring, &mut out, slots[1], "x");
         ring.clear();
-        answer(&mut ring, &mut out, slots[0], "y");
+        reply(&mut ring, &mut out, slots[0], "y");
         let next = ring.open();
-        answer(&mut ring, &mut out, next, "z");
+        reply(&mut ring, &mut out, next, "z");
         assert_eq!((&out[..], ring.is_empty(), ring.bytes()), (&b"z"[..], true, 0));
     }
 }

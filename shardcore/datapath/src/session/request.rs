@@ -120,7 +120,7 @@ impl Session {
             | Message::ShardInspect(_)
             | Message::SubscriptionsList(_)
             | Message::ProducerInit(_)
-                if !stream.can_answer() => {}
+                if !stream.can_reply() => {}
             Message::ProducerInit(m) => {
                 let response =
                     ProducerInitOk { request_id: m.request_id, producer_id: cx.producer_ids.take() };
@@ -223,7 +223,7 @@ fn subscribe(
         }
     }
     stream.awaiting += 1;
-    let slot = stream.asked.open();
+    let slot = stream.replies.open();
     cx.actions.push(Action::Subscribe(Box::new(SubscribeAction {
         stream: stream.id,
         slot,

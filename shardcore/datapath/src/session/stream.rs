@@ -1,5 +1,5 @@
 //! One QUIC stream of a connection: reassembles frames and writes responses. Sans-io.
-//! Scope: one per stream that the client opened. Owns: its reassembly, its unwritten answers, its unanswered publishes.
+//! Scope: one per stream that the client opened. Owns: its reassembly, its unwritten replies, its outstanding publishes.
 //! Invariants: buffered responses are bounded (`OUT_BYTES_MAX`), because the broker stops reading a stream whose client
 //! does not read them; our half is finished once the client's half is and every request is answered.
 //! Not here: what a frame means (`session`).
@@ -153,7 +153,7 @@ pub struct Stream {
     pub unsettled: usize,
     pub unsettled_bytes: usize,
     /// Requests that are answered asynchronously, in request order.
-    pub asked: ReplyRing,
+    pub replies: ReplyRing,
     /// Subscribe requests that await their response.
     pub awaiting: u32,
     /// The stream has carried a publish, so errors without a request id are no longer written to it.
@@ -212,7 +212,7 @@ impl Stream {
             tag: None,
             unsettled: 0,
             unsettled_bytes: 0,
-            asked: ReplyRing::default(),
+            replies: ReplyRing::default(),
             awaiting: 0,
             publishes: false,
             read_done: false,
@@ -251,7 +251,7 @@ impl Stream {
     pub(super) fn settle(&mut self, slot: AckSlot, outcome: Outcome) -> bool {
         if let AckSlot::Bundled(request_id) = slot {
             self.bundled.settle();
-            return self.answer_bundled(request_id, &outcome);
+            return self.reply_bundled(request_id, &outcome);
         }
         self.acks.settle(slot, outcome);
         true
@@ -259,7 +259,7 @@ impl Stream {
 
     /// Queues the response to a bundled batch. Returns false if it has joined a bundle ack that already awaits a flush.
     #[inline]
-    pub(super) fn answer_bundled(&mut self, request_id: RequestId, outcome: &Outcome) -> bool {
+    pub(super) fn reply_bundled(&mut self, request_id: RequestId, outcome: &Outcome) -> bool {
         if let Outcome::Written { base, logged, .. } = *outcome {
             return self.bundled.push(request_id, self.dialect.offset(base, logged));
         }
@@ -294,19 +294,19 @@ impl Stream {
         &mut self.out
     }
 
-    /// Whether an answer can still reach the client.
-    pub fn can_answer(&self) -> bool {
+    /// Whether a reply can still reach the client.
+    pub fn can_reply(&self) -> bool {
         self.sending == Sending::Open
     }
 
-    /// Bytes of answers not taken by QUIC yet.
+    /// Bytes of replies not taken by QUIC yet.
     pub fn out_bytes(&self) -> usize {
         self.queued_bytes() + self.front.len()
     }
 
     /// The same without the piece that is being written.
     pub(super) fn queued_bytes(&self) -> usize {
-        self.out.len() + self.full_bytes + self.asked.bytes()
+        self.out.len() + self.full_bytes + self.replies.bytes()
     }
 
     /// Whether large responses wait for the client, rather than for an earlier request.
@@ -314,18 +314,18 @@ impl Stream {
         !self.front.is_empty() && self.out_bytes() >= LARGE_BYTES
     }
 
-    /// Writes the answer of a request that was carried out elsewhere.
-    pub fn answer(&mut self, slot: ReplySlot, write: impl FnOnce(&mut BytesMut)) {
-        if !self.can_answer() {
-            return self.asked.clear();
+    /// Writes the reply of a request that was carried out elsewhere.
+    pub fn reply(&mut self, slot: ReplySlot, write: impl FnOnce(&mut BytesMut)) {
+        if !self.can_reply() {
+            return self.replies.clear();
         }
         self.make_room();
-        self.asked.answer(slot, &mut self.out, write);
+        self.replies.reply(slot, &mut self.out, write);
     }
 
     /// The buffer for an immediate response to the newest request. Call it only when no request is unanswered.
-    pub fn answer_at_once(&mut self) -> &mut BytesMut {
-        debug_assert!(self.asked.is_empty(), "answers leave in the order of their requests");
+    pub fn reply_at_once(&mut self) -> &mut BytesMut {
+        debug_assert!(self.replies.is_empty(), "answers leave in the order of their requests");
         self.make_room();
         &mut self.out
     }
@@ -343,9 +343,9 @@ impl Stream {
 
     /// Queues the bytes from `from` on, which answer the newest request, behind the responses to earlier requests.
     pub fn keep_order(&mut self, from: usize) {
-        if !self.asked.is_empty() && self.out.len() > from {
-            let answer = self.out.split_off(from);
-            self.asked.push(answer);
+        if !self.replies.is_empty() && self.out.len() > from {
+            let reply = self.out.split_off(from);
+            self.replies.push(reply);
         }
     }
 
@@ -354,15 +354,15 @@ impl Stream {
         self.out.len()
     }
 
-    /// The client does not want answers any more.
+    /// The client does not want replies any more.
     pub fn stopped(&mut self) {
         self.sending = Sending::Closed;
         self.drop_responses();
         self.front = Bytes::new();
-        self.asked.clear();
+        self.replies.clear();
     }
 
-    /// Writes settled acks and answers as far as QUIC takes them, and finishes our half when it is due.
+    /// Writes settled acks and replies as far as QUIC takes them, and finishes our half when it is due.
     pub fn flush(&mut self, quic: &mut Quic, conn: ConnKey) {
         if !self.delays_acks || matches!(self.phase, Phase::Over) {
             self.acks.flush(self.dialect, &mut self.out);
@@ -393,11 +393,11 @@ impl Stream {
             }
         }
         // A broken stream must still answer the requests that it read earlier.
-        let over = matches!(self.phase, Phase::Over) && self.asked.is_empty();
+        let over = matches!(self.phase, Phase::Over) && self.replies.is_empty();
         if over || (self.read_done && self.is_settled() && self.unsettled == 0) {
             quic.finish(conn, self.id);
             self.sending = Sending::Closed;
-            self.asked.clear();
+            self.replies.clear();
         }
     }
 
@@ -429,10 +429,10 @@ impl Stream {
 
     /// Whether the client is owed no response.
     pub fn is_settled(&self) -> bool {
-        self.acks.unanswered() == 0
+        self.acks.outstanding() == 0
             && self.bundled.is_empty()
             && self.awaiting == 0
-            && self.asked.is_empty()
+            && self.replies.is_empty()
             && !matches!(self.phase, Phase::WaitingKeys { .. })
     }
 
@@ -455,9 +455,9 @@ mod tests {
     #[test]
     fn answers_leave_in_pieces_in_their_order_and_no_room_is_kept_for_them() {
         let mut stream = Stream::new(StreamId::new(Side::Client, Dir::Bi, 0), Dir::Bi, 1_024);
-        let slots: Vec<ReplySlot> = (0..6).map(|_| stream.asked.open()).collect();
-        let answer = |stream: &mut Stream, at: usize| {
-            stream.answer(slots[at], |out| out.extend_from_slice(&vec![at as u8; 40 << 10]));
+        let slots: Vec<ReplySlot> = (0..6).map(|_| stream.replies.open()).collect();
+        let reply = |stream: &mut Stream, at: usize| {
+            stream.reply(slots[at], |out| out.extend_from_slice(&vec![at as u8; 40 << 10]));
         };
         let mut left = Vec::new();
         let mut leave = |stream: &mut Stream| {
@@ -465,13 +465,13 @@ mod tests {
                 left.push(piece);
             }
         };
-        (0..4).for_each(|at| answer(&mut stream, at));
+        (0..4).for_each(|at| reply(&mut stream, at));
         // This response reserves capacity, then waits for the previous one.
-        answer(&mut stream, 5);
+        reply(&mut stream, 5);
         assert_eq!(stream.out_bytes(), 5 * (40 << 10));
         leave(&mut stream);
         assert_eq!((stream.out_bytes(), stream.out.capacity()), (40 << 10, 0));
-        answer(&mut stream, 4);
+        reply(&mut stream, 4);
         leave(&mut stream);
         assert_eq!((stream.out_bytes(), stream.out.capacity()), (0, 0));
         let sent: Vec<u8> = left.iter().flat_map(|piece| piece.iter().copied()).collect();

@@ -28,7 +28,7 @@ impl Session {
     pub fn announce_leaders(&mut self) -> Option<StreamId> {
         let stream = self.streams.get_mut(&self.leader_watch?)?;
         // Notices are all alike, so a client with unread ones misses nothing.
-        if stream.can_answer() && stream.unread_counted < OUT_BYTES_MAX / 2 {
+        if stream.can_reply() && stream.unread_counted < OUT_BYTES_MAX / 2 {
             watch_leaders().encode_frame(stream.responses());
         }
         Some(stream.id)

@@ -64,7 +64,7 @@ fn hand_on(
     cx: &mut Cx<'_>,
 ) {
     stream.awaiting += 1;
-    let slot = stream.asked.open();
+    let slot = stream.replies.open();
     cx.actions.push(Action::Watch(Box::new(WatchAction {
         stream: stream.id,
         slot,

@@ -484,7 +484,7 @@ impl CacheShard {
                 self.counters.add_once(AddId { id, at_ms: cx.unix_ms }, number, key, delta)
             }
             None => self.counters.add(key, delta).map(IdempotentAdd::Append),
-            Some(number) => self.counters.add_numbered(number, key, delta),
+            Some(number) => self.counters.add_idempotent(number, key, delta),
         };
         let draft = match decided {
             Ok(IdempotentAdd::Append(draft)) => draft,
@@ -658,13 +658,11 @@ impl CacheShard {
         if let Some(log) = self.log_mut(role) {
             log.set_full(false);
         }
-        while let Some(Parked { asker: requester, ask: request, since }) =
-            self.log_mut(role).and_then(ShardLog::unpark)
-        {
+        while let Some(Parked { requester, request, since }) = self.log_mut(role).and_then(ShardLog::unpark) {
             if let Err(request) = self.write(requester, request, None, cx)
                 && let Some(log) = self.log_mut(role)
             {
-                log.park_first(Parked { asker: requester, ask: request, since });
+                log.park_first(Parked { requester, request, since });
             }
         }
     }

@@ -197,7 +197,7 @@ impl Shard {
         let skip =
             BatchInfo { kind: BatchKind::Skip, count, payload_bytes: 0, producer: None, annotated: false };
         // Recovery recognizes a log without records by the missing time.
-        let mut cx = ShardCx { unix_ms: 0, store: cx.store.as_deref_mut(), out: cx.out, ..*cx };
+        let mut cx = ShardCx { unix_ms: 0, logs: cx.logs.as_deref_mut(), out: cx.out, ..*cx };
         if let Ok(batch) = log.append_batch(skip, std::iter::empty(), &mut cx) {
             let offsets = batch.head().base..batch.head().end();
             self.claimed.push_back(Claimed {

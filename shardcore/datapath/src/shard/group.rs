@@ -424,7 +424,7 @@ impl GroupShard {
         self.flush(cx);
         self.save_due_claims(cx);
         while !self.unsaved.holds_up()
-            && let Some(Parked { asker: requester, ask: request, .. }) = self.log.unpark()
+            && let Some(Parked { requester, request, .. }) = self.log.unpark()
         {
             self.carry_out(requester, request, cx);
             self.flush(cx);

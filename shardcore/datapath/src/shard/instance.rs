@@ -25,7 +25,7 @@ impl Instance {
 
     /// Completes a request.
     pub fn reply(&self, to: Requester, reply: Reply, out: &mut Outputs) {
-        self.send(to.core, ShardOutput::Answered { token: to.token, reply }, out);
+        self.send(to.core, ShardOutput::Replied { token: to.token, reply }, out);
     }
 
     /// Fails a request.
@@ -35,11 +35,11 @@ impl Instance {
 
     /// Returns a request that had no effect, for its sender to retry.
     pub fn give_back(&self, to: Requester, request: Request, out: &mut Outputs) {
-        self.send(to.core, ShardOutput::AskBack { token: to.token, ask: request }, out);
+        self.send(to.core, ShardOutput::RequestReturned { token: to.token, request }, out);
     }
 
     /// Labels a read, so that the page comes back to this instance.
     pub fn page(&self, reader: PageReader, from: Offset) -> PageFor {
-        PageFor { shard: self.id, reader, from, life: self.number }
+        PageFor { shard: self.id, reader, from, instance: self.number }
     }
 }

@@ -10,7 +10,7 @@ use super::request::{Reply, Request, RequestRefused};
 use crate::growth::ANY_COUNT;
 use crate::id::{JobToken, RequestToken, ShardId, SubToken};
 use crate::logs::{NotWritten, PageLoss};
-use crate::projection::lineage::{Answer, Inquiry};
+use crate::projection::lineage::{Inquiry, InquiryReply};
 use crate::projection::stream::ring::Page;
 
 /// A publish's position in its publish queue. The owner accepts only an unbroken run from `seq` 0, so every publish sent after a
@@ -132,10 +132,10 @@ pub enum ShardInput {
     },
     /// The core has no subscription left.
     Unlink,
-    /// Gets one reply: `Answered` or `AskBack`.
-    Ask {
+    /// Gets one reply: `Replied` or `RequestReturned`.
+    Request {
         token: RequestToken,
-        ask: Request,
+        request: Request,
     },
     /// The sender no longer waits for this request. It still gets a reply.
     Cancel {
@@ -144,7 +144,7 @@ pub enum ShardInput {
     /// A request about a cache watch.
     Watch {
         token: SubToken,
-        ask: WatchRequest,
+        request: WatchRequest,
     },
     InquiryResult(Box<InquiryResult>),
 }
@@ -154,7 +154,7 @@ pub enum ShardInput {
 pub struct InquiryResult {
     pub inquiry: Inquiry,
     /// `None` if the older shard could not answer.
-    pub answer: Option<Answer>,
+    pub reply: Option<InquiryReply>,
 }
 
 /// Why a publish came back. Nothing was claimed.
@@ -270,18 +270,18 @@ pub enum ShardOutput {
         token: SubToken,
         why: PageLoss,
     },
-    Answered {
+    Replied {
         token: RequestToken,
         reply: Reply,
     },
     /// The request had no effect: the shard is not served here at that generation, or not yet.
-    AskBack {
+    RequestReturned {
         token: RequestToken,
-        ask: Request,
+        request: Request,
     },
     Watch {
         token: SubToken,
-        told: WatchReply,
+        reply: WatchReply,
     },
     /// `rest` holds the records not yet sent to the core, and those held for its subscriptions. It is empty if the
     /// stream was deleted.

@@ -105,7 +105,7 @@ pub struct ShardCx<'a> {
     /// Bytes left in the core's ring budget.
     pub free_bytes: usize,
     /// The logs of the core, if it has any.
-    pub store: Option<&'a mut Logs>,
+    pub logs: Option<&'a mut Logs>,
     /// Milliseconds since 1970.
     /// Steady time for caches, wall time for streams and groups.
     pub unix_ms: u64,
@@ -117,12 +117,12 @@ impl ShardCx<'_> {
     /// The core's logs, for a machine that has a [`ShardLog`].
     #[inline]
     fn logs(&self) -> &Logs {
-        self.store.as_deref().expect("a machine with a log runs on a core with logs")
+        self.logs.as_deref().expect("a machine with a log runs on a core with logs")
     }
 
     #[inline]
     fn logs_mut(&mut self) -> &mut Logs {
-        self.store.as_deref_mut().expect("a machine with a log runs on a core with logs")
+        self.logs.as_deref_mut().expect("a machine with a log runs on a core with logs")
     }
 }
 
@@ -428,12 +428,12 @@ impl Shard {
 
     /// The committed offsets that can be read.
     fn readable(&self, cx: &ShardCx<'_>) -> Range<Offset> {
-        self.start(cx.store.as_deref())..self.ring.end()
+        self.start(cx.logs.as_deref())..self.ring.end()
     }
 
     /// The committed offsets that can be read without an object store.
     fn locally_readable(&self, cx: &ShardCx<'_>) -> Range<Offset> {
-        self.local_start(cx.store.as_deref())..self.ring.end()
+        self.local_start(cx.logs.as_deref())..self.ring.end()
     }
 
     /// The state of its log in the engine, if it has a log.
@@ -480,12 +480,12 @@ impl Shard {
                 }
             }
             ShardInput::Unlink => self.links.retain(|l| l.core != from),
-            ShardInput::Ask { token, ask: Request::Stream(request) } => {
+            ShardInput::Request { token, request: Request::Stream(request) } => {
                 self.request(Requester { core: from, token }, request, cx);
             }
-            ShardInput::InquiryResult(result) => self.ids_answered(&result.inquiry, result.answer, cx),
+            ShardInput::InquiryResult(result) => self.handle_ids_reply(&result.inquiry, result.reply, cx),
             // The host sends these to other machines.
-            ShardInput::Ask { .. } | ShardInput::Cancel { .. } | ShardInput::Watch { .. } => {}
+            ShardInput::Request { .. } | ShardInput::Cancel { .. } | ShardInput::Watch { .. } => {}
         }
     }
 

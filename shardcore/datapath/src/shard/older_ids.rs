@@ -1,5 +1,5 @@
 //! Finds the deduplication ids that a key left on older shards when it moved. Sans-io. Scope: part of [`Shard`].
-//! Invariants: a write with an unknown id waits until every shard that had its key has answered for that id; the answers are
+//! Invariants: a write with an unknown id waits until every shard that had its key has answered for that id; the replies are
 //! final, because those shards take no further write of the key. Lookups end with the deduplication window.
 //! Not here: the shard's own ids (`dedup`).
 
@@ -17,11 +17,11 @@ use super::{Shard, ShardCx};
 use crate::id::Requester;
 use crate::projection::dedup::Fingerprint;
 use crate::projection::hash::Map;
-use crate::projection::lineage::{Answer, Inquiry, Lineage, Question};
+use crate::projection::lineage::{Inquiry, InquiryReply, Lineage, Question};
 
 /// No batch starts a lookup while this many are kept.
 const LOOKUPS_MAX: usize = 1 << 16;
-/// How long answers are kept for a write that does not come back.
+/// How long replies are kept for a write that does not come back.
 const KEPT_FOR: Duration = Duration::from_secs(2);
 
 /// An id, and the routing hash of its write's key.
@@ -50,8 +50,8 @@ pub(super) struct OlderIds {
     lookups: Map<(u32, Fingerprint), Lookup>,
     unsent: Vec<Inquiry>,
     in_flight: usize,
-    answered: Tick,
-    /// A write has bounced since the last answer, and its sender need not retry before the next.
+    replied: Tick,
+    /// A write has bounced since the last reply, and its sender need not retry before the next.
     holds_senders: bool,
 }
 
@@ -91,13 +91,13 @@ impl OlderIds {
         None
     }
 
-    fn answered(&mut self, inquiry: &Inquiry, answer: Option<Answer>, now: Tick) {
+    fn handle_reply(&mut self, inquiry: &Inquiry, reply: Option<InquiryReply>, now: Tick) {
         let Question::Ids { ids, .. } = &inquiry.question else { return };
-        (self.in_flight, self.answered, self.holds_senders) = (self.in_flight.saturating_sub(1), now, false);
+        (self.in_flight, self.replied, self.holds_senders) = (self.in_flight.saturating_sub(1), now, false);
         ids.iter().for_each(|id| _ = self.lookups.remove(&(inquiry.to, *id)));
-        match answer {
-            Some(Answer::Ids { has_more: false, .. }) => _ = self.boundaries.remove(&inquiry.to),
-            Some(Answer::Ids { offsets, .. }) => {
+        match reply {
+            Some(InquiryReply::Ids { has_more: false, .. }) => _ = self.boundaries.remove(&inquiry.to),
+            Some(InquiryReply::Ids { offsets, .. }) => {
                 let lookup =
                     |offset: Option<u64>| offset.map_or(Lookup::Absent, |at| Lookup::Found(Offset(at)));
                 self.lookups
@@ -123,7 +123,7 @@ impl Shard {
                     lookups: Map::default(),
                     unsent: Vec::new(),
                     in_flight: 0,
-                    answered: now,
+                    replied: now,
                     holds_senders: false,
                 })
             });
@@ -141,18 +141,23 @@ impl Shard {
         self.older_ids.as_mut().map(|older| &mut older.unsent)
     }
 
-    /// Takes an older shard's answer, or `None` if it gave none, and retries the writes that wait.
-    pub(super) fn ids_answered(&mut self, inquiry: &Inquiry, answer: Option<Answer>, cx: &mut ShardCx<'_>) {
+    /// Takes an older shard's reply, or `None` if it gave none, and retries the writes that wait.
+    pub(super) fn handle_ids_reply(
+        &mut self,
+        inquiry: &Inquiry,
+        reply: Option<InquiryReply>,
+        cx: &mut ShardCx<'_>,
+    ) {
         if let Some(older) = &mut self.older_ids {
-            older.answered(inquiry, answer, cx.now);
+            older.handle_reply(inquiry, reply, cx.now);
         }
         self.log_has_room(cx);
     }
 
-    /// Drops unused answers, and ends the lookups once the older shards' ids have left the `window`. Call it periodically.
+    /// Drops unused replies, and ends the lookups once the older shards' ids have left the `window`. Call it periodically.
     pub fn expire_older_ids(&mut self, window: impl FnOnce() -> Duration, now: Tick) {
         let Some(older) = &mut self.older_ids else { return };
-        if older.in_flight == 0 && now >= older.answered + KEPT_FOR {
+        if older.in_flight == 0 && now >= older.replied + KEPT_FOR {
             older.lookups = Map::default();
         }
         if now.saturating_since(older.since) > window() {
@@ -194,7 +199,7 @@ impl Shard {
         };
         let known = &self.producers.ids;
         let offsets = ids.iter().map(|id| known.get(*id).filter(|at| at < below)).collect();
-        let answer = Answer::Ids { offsets, has_more: known.has_below(*below) };
-        self.instance.reply(requester, Reply::Inquiry(Box::new(answer)), cx.out);
+        let reply = InquiryReply::Ids { offsets, has_more: known.has_below(*below) };
+        self.instance.reply(requester, Reply::Inquiry(Box::new(reply)), cx.out);
     }
 }

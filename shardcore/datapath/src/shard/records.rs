@@ -168,11 +168,11 @@ impl Shard {
                 self.instance.give_back(requester, Request::Stream(request), cx.out);
             }
             StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. } => {
-                let write = Parked { asker: requester, ask: Request::Stream(request), since: cx.now };
+                let write = Parked { requester, request: Request::Stream(request), since: cx.now };
                 let queued = self.log.as_ref().is_some_and(ShardLog::has_parked);
                 let waits = if queued { Some(write) } else { self.try_write(write, cx) };
                 if let Some((write, log)) = waits.zip(self.log.as_mut()) {
-                    log.park(requester, write.ask, cx);
+                    log.park(requester, write.request, cx);
                 }
             }
             StreamRequest::Fetch(fetch) => self.fetch(requester, *fetch, cx),
@@ -188,12 +188,12 @@ impl Shard {
 
     /// Appends a write or replies to it. Returns the write if it must wait for room or for the producers to load.
     fn try_write(&mut self, parked: Parked, cx: &mut ShardCx<'_>) -> Option<Parked> {
-        let Request::Stream(request) = &parked.ask else { return None };
+        let Request::Stream(request) = &parked.request else { return None };
         let Conditional { write, expected, routed_by, exclusive, entity_hash } = Conditional::of(request)?;
-        let writer = Writer::Request(parked.asker);
+        let writer = Writer::Request(parked.requester);
         let id = write.commit.as_deref().and_then(id_of).map(Fingerprint::of);
         let is_duplicate = match id {
-            Some(id) => self.reply_to_duplicate(id, entity_hash, write.producer, parked.asker, cx),
+            Some(id) => self.reply_to_duplicate(id, entity_hash, write.producer, parked.requester, cx),
             None if exclusive.is_some_and(|exclusive| exclusive.has_ids) => self.load_ids(cx).map(|()| false),
             None => Ok(false),
         };
@@ -218,13 +218,13 @@ impl Shard {
         let claim = exclusive.map(|exclusive| WriterClaim { writer: exclusive.id, next: tail });
         if write.records.is_empty() {
             *held = claim;
-            log.reply_after(tail, parked.asker, Reply::Placed(tail), cx);
+            log.reply_after(tail, parked.requester, Reply::Placed(tail), cx);
             return None;
         }
         let is_fenced = claim.is_some() && claim != *held;
         if (is_fenced || expected.is_some_and(|expected| expected != tail)) && !log.is_stopped() {
             match tail <= self.ring.end() {
-                true => self.instance.reply(parked.asker, Reply::OffsetMismatch { tail }, cx.out),
+                true => self.instance.reply(parked.requester, Reply::OffsetMismatch { tail }, cx.out),
                 false => log.mismatch_after(tail, parked, cx.out),
             }
             return None;
@@ -241,7 +241,7 @@ impl Shard {
                     .inspect(|exclusive| self.advance_writer(*exclusive, &write.records, base, cx.unix_ms));
             }
             Err(NoClaim::Full) => return Some(parked),
-            Err(NoClaim::Gone) => self.instance.give_back(parked.asker, parked.ask, cx.out),
+            Err(NoClaim::Gone) => self.instance.give_back(parked.requester, parked.request, cx.out),
             Err(NoClaim::Refused(why)) => writer.refuse(&self.instance, why, cx.out),
         }
         None
@@ -366,13 +366,13 @@ impl Shard {
     fn take_step(&mut self, slot: usize, step: Step, cx: &mut ShardCx<'_>) {
         match step {
             Step::Read { offsets, bytes_max } => {
-                self.read_page(PageReader::Asked { slot }, offsets, bytes_max, cx);
+                self.read_page(PageReader::Request { slot }, offsets, bytes_max, cx);
             }
             Step::Search(offsets, filter) => {
                 if let Some(at) = self.log() {
                     cx.logs_mut().search(
                         at,
-                        self.instance.page(PageReader::Asked { slot }, offsets.start),
+                        self.instance.page(PageReader::Request { slot }, offsets.start),
                         offsets.end,
                         filter,
                     );
@@ -406,7 +406,7 @@ impl Shard {
             return;
         };
         let slot = match page.reader {
-            PageReader::Asked { slot } => slot,
+            PageReader::Request { slot } => slot,
             _ => {
                 // A log from an older release is read only once, because the producers' snapshot keeps what this learns.
                 self.plain.replayed(page.from, read.as_deref().unwrap_or_default());

@@ -1,6 +1,6 @@
 //! Requests to a shard other than publishes and subscriptions, and their replies. The same values are passed by call
 //! within a core and by mailbox between cores. Scope: values.
-//! Invariants: a request gets exactly one reply, `ShardOutput::Answered` or `ShardOutput::AskBack`; a returned request
+//! Invariants: a request gets exactly one reply, `ShardOutput::Replied` or `ShardOutput::RequestReturned`; a returned request
 //! changed nothing.
 //! Not here: the client and the encoding of replies (`session`), retries (`turn::pending`).
 
@@ -30,7 +30,7 @@ use crate::projection::dedup::Fingerprint;
 use crate::projection::group::{
     ConnectionId, Fence, GroupInfo, GroupPage, GroupRefused, Handed, Nack, Report, Seek,
 };
-use crate::projection::lineage::Answer;
+use crate::projection::lineage::InquiryReply;
 use crate::projection::stream::ring::Slot;
 
 /// Memory per request in addition to its key and value.
@@ -528,7 +528,7 @@ pub enum Reply {
     /// The same, on an older shard.
     PlacedEarlier(Earlier),
     /// For an added shard.
-    Inquiry(Box<Answer>),
+    Inquiry(Box<InquiryReply>),
     /// The next offset was not the expected one; nothing was written.
     OffsetMismatch {
         tail: Offset,
@@ -620,7 +620,7 @@ pub enum RequestRefused {
 /// A request that waits at the owner.
 #[derive(Debug)]
 pub struct Parked {
-    pub asker: Requester,
-    pub ask: Request,
+    pub requester: Requester,
+    pub request: Request,
     pub since: Tick,
 }

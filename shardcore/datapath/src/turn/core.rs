@@ -302,7 +302,7 @@ impl Core {
             (Counter::Shards, self.cx.hosts.stream_count() as u64),
             (Counter::Subscriptions, self.readers.subscription_count() as u64),
             (Counter::Watches, self.readers.watch_count() as u64),
-            (Counter::AsksWaiting, self.requests.len() as u64),
+            (Counter::RequestsWaiting, self.requests.len() as u64),
         ]
     }
 }

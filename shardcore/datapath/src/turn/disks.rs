@@ -88,14 +88,9 @@ impl Disks {
     /// Opens the core's engines over recovered volumes.
     ///
     /// # Errors
-    /// As `Core::open_store`.
-    pub fn open_store(
-        &self,
-        core: &mut Core,
-        volumes: &[VolumeStart],
-        now: Tick,
-    ) -> Result<(), &'static str> {
-        core.open_store(self.settings.clone(), volumes, self.files.pool(), now)
+    /// As `Core::open_logs`.
+    pub fn open_logs(&self, core: &mut Core, volumes: &[VolumeStart], now: Tick) -> Result<(), &'static str> {
+        core.open_logs(self.settings.clone(), volumes, self.files.pool(), now)
     }
 
     /// Passes completed operations to the core. Returns whether there were any.

@@ -1,5 +1,5 @@
 //! Carries the questions of added shards to older shards, on any core or broker. Scope: one per core.
-//! Invariants: a question gets one answer or one failure, which follows its shard to another core; a failure is held until
+//! Invariants: a question gets one reply or one failure, which follows its shard to another core; a failure is held until
 //! the next sweep, so a shard can retry at once; questions in flight are bounded, in total and for each older shard.
 //! Not here: the questions (`projection::lineage`).
 
@@ -15,7 +15,7 @@ use super::forward::{Response, Ticket, Token, Work};
 use crate::access::Granted;
 use crate::growth::ANY_COUNT;
 use crate::id::{RequestToken, Resource, ShardId};
-use crate::projection::lineage::{Answer, Inquiry, KeyedRecord, Question};
+use crate::projection::lineage::{Inquiry, InquiryReply, KeyedRecord, Question};
 use crate::route::{ELSEWHERE, Place};
 use crate::session::refusal::Refusal;
 use crate::shard::mail::{InquiryResult, ShardInput};
@@ -26,7 +26,7 @@ const INQUIRY_BIT: u64 = 1 << 62;
 const IN_FLIGHT_MAX: usize = 1_024;
 /// An older shard that does not answer must leave room for the others.
 const IN_FLIGHT_PER_SHARD_MAX: usize = 32;
-/// The bytes of records that are read for one answer.
+/// The bytes of records that are read for one reply.
 const READ_BYTES: usize = 512 << 10;
 
 /// The questions that a core has sent or is serving.
@@ -89,8 +89,8 @@ impl Inquiries {
             self.per_shard.remove(&to);
         }
         let (Inquirer::Shard(_, Inquiry { question, .. }) | Inquirer::Broker(_, question)) = &inquirer;
-        let answer = reply.and_then(|reply| answer_of(question, reply));
-        self.finish(inquirer, answer, cx);
+        let reply = reply.and_then(|reply| reply_of(question, reply));
+        self.finish(inquirer, reply, cx);
     }
 
     /// Reports the failures.
@@ -108,18 +108,18 @@ impl Inquiries {
         let token =
             RequestToken(self.in_flight.insert(InFlight { to: place.shard, inquirer }) as u64 | INQUIRY_BIT);
         if place.core != ELSEWHERE {
-            cx.send(&place, ShardInput::Ask { token, ask: request_of(question) });
+            cx.send(&place, ShardInput::Request { token, request: request_of(question) });
         } else if !cx.forward(place.shard, Token::Request(token), None, Work::Inquiry(question), ANY_COUNT) {
             self.complete(token, None, cx);
         }
     }
 
-    fn finish(&mut self, inquirer: Inquirer, answer: Option<Answer>, cx: &mut Context) {
-        match (inquirer, answer) {
+    fn finish(&mut self, inquirer: Inquirer, reply: Option<InquiryReply>, cx: &mut Context) {
+        match (inquirer, reply) {
             (Inquirer::Shard(from, inquiry), None) => self.failed.push((from, inquiry)),
-            (Inquirer::Shard(from, inquiry), answer) => deliver(from, inquiry, answer, cx),
-            (Inquirer::Broker(ticket, _), Some(answer)) => {
-                cx.respond(ticket, Response::Reply(Reply::Inquiry(Box::new(answer))))
+            (Inquirer::Shard(from, inquiry), reply) => deliver(from, inquiry, reply, cx),
+            (Inquirer::Broker(ticket, _), Some(reply)) => {
+                cx.respond(ticket, Response::Reply(Reply::Inquiry(Box::new(reply))))
             }
             (Inquirer::Broker(ticket, _), None) => {
                 cx.respond(ticket, Response::Refused(Box::new(Refusal::unavailable("moving"))))
@@ -128,9 +128,9 @@ impl Inquiries {
     }
 }
 
-fn deliver(to: ShardId, inquiry: Inquiry, answer: Option<Answer>, cx: &mut Context) {
+fn deliver(to: ShardId, inquiry: Inquiry, reply: Option<InquiryReply>, cx: &mut Context) {
     if let Ok(place) = cx.retry_place(to, Resource::Stream, false) {
-        cx.send(&place, ShardInput::InquiryResult(Box::new(InquiryResult { inquiry, answer })));
+        cx.send(&place, ShardInput::InquiryResult(Box::new(InquiryResult { inquiry, reply })));
     }
 }
 
@@ -158,12 +158,12 @@ fn request_of(question: Question) -> Request {
 }
 
 /// Records that are gone or damaged will never be delivered, so they hold no key.
-fn answer_of(question: &Question, reply: Reply) -> Option<Answer> {
+fn reply_of(question: &Question, reply: Reply) -> Option<InquiryReply> {
     let Question::Keys { offsets, shard, shards } = question else {
-        return if let Reply::Inquiry(answer) = reply { Some(*answer) } else { None };
+        return if let Reply::Inquiry(reply) = reply { Some(*reply) } else { None };
     };
     let (records, next) = match reply {
-        Reply::Inquiry(answer) => return Some(*answer),
+        Reply::Inquiry(reply) => return Some(*reply),
         Reply::Records { records, next } => (records, next.0),
         Reply::Cursor { too_old: true, available: next, .. }
         | Reply::Refused(RequestRefused::Damaged { next, .. }) => (Vec::new(), next.0),
@@ -175,7 +175,7 @@ fn answer_of(question: &Question, reply: Reply) -> Option<Answer> {
         (shard_for_hash(key, *shards) == *shard).then_some(KeyedRecord { key, at: record.offset.0 })
     });
     // A log that has lost records may end before them.
-    Some(Answer::Keys {
+    Some(InquiryReply::Keys {
         records: keyed.collect(),
         next: if next > offsets.start { next } else { offsets.end },
     })

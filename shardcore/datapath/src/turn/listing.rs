@@ -42,7 +42,7 @@ pub struct ListRow {
 /// A listing message between cores.
 #[derive(Debug)]
 pub enum ListMail {
-    Ask { listing: usize, query: Arc<ListQuery> },
+    Request { listing: usize, query: Arc<ListQuery> },
     Rows { listing: usize, rows: Vec<ListRow> },
 }
 
@@ -55,7 +55,7 @@ pub struct Listing {
     request_id: RequestId,
     query: Arc<ListQuery>,
     /// Cores that have not answered.
-    unanswered: u16,
+    outstanding: u16,
     rows: Vec<ListRow>,
 }
 
@@ -72,16 +72,17 @@ impl Listings {
         if self.listings.len() >= LISTINGS_MAX {
             let refusal = Refusal::too_many_requests();
             if let Some(session) = cx.clients.get(conn) {
-                session.answer_list(ReplyTo { stream, slot }, Err(&refusal));
+                session.reply_to_list(ReplyTo { stream, slot }, Err(&refusal));
             }
             return cx.clients.touch(conn, stream);
         }
-        let (query, unanswered, rows) = (Arc::new(query), cx.env.cores, Vec::new());
-        let listing = Listing { conn, stream, slot, request_id, query: Arc::clone(&query), unanswered, rows };
+        let (query, outstanding, rows) = (Arc::new(query), cx.env.cores, Vec::new());
+        let listing =
+            Listing { conn, stream, slot, request_id, query: Arc::clone(&query), outstanding, rows };
         let listing = self.listings.insert(listing);
         let here = cx.env.core;
         for core in (0..cx.env.cores).map(CoreId).filter(|core| *core != here) {
-            cx.post(core, Mail::List(ListMail::Ask { listing, query: Arc::clone(&query) }));
+            cx.post(core, Mail::List(ListMail::Request { listing, query: Arc::clone(&query) }));
         }
         let rows = list_rows(&query, readers, cx);
         self.take_rows(listing, rows, cx);
@@ -90,7 +91,7 @@ impl Listings {
     /// Takes a message from another core.
     pub(super) fn handle(&mut self, from: CoreId, mail: ListMail, readers: &Readers, cx: &mut Context) {
         match mail {
-            ListMail::Ask { listing, query } => {
+            ListMail::Request { listing, query } => {
                 let rows = list_rows(&query, readers, cx);
                 cx.post(from, Mail::List(ListMail::Rows { listing, rows }));
             }
@@ -103,8 +104,8 @@ impl Listings {
         entry.rows.extend(rows);
         entry.rows.sort_unstable_by(|a, b| a.place.cmp(&b.place));
         entry.rows.truncate(entry.query.rows_max + 1);
-        entry.unanswered -= 1;
-        if entry.unanswered > 0 {
+        entry.outstanding -= 1;
+        if entry.outstanding > 0 {
             return;
         }
         let Listing { conn, stream, slot, request_id, query, mut rows, .. } = self.listings.remove(listing);
@@ -123,7 +124,7 @@ impl Listings {
         };
         if let Some(session) = cx.clients.get(conn) {
             session
-                .answer_list(ReplyTo { stream, slot }, Ok(&Message::SubscriptionsListInfo(Box::new(info))));
+                .reply_to_list(ReplyTo { stream, slot }, Ok(&Message::SubscriptionsListInfo(Box::new(info))));
             cx.clients.touch(conn, stream);
         }
     }

@@ -88,10 +88,10 @@ impl InFlight {
             traced::end_request(commit, response, cx);
         }
         if matches!(response, Err(_) | Ok(Reply::Refused(_))) {
-            cx.env.counters.add(Counter::AsksRefused, 1);
+            cx.env.counters.add(Counter::RequestsRefused, 1);
         }
         if let Some(session) = cx.clients.get(conn) {
-            session.answer_request(stream, *slot, format, response);
+            session.reply_to_request(stream, *slot, format, response);
             cx.clients.touch(conn, stream);
         }
         if response.is_ok_and(|reply| reply.read_bytes() >= Some(LARGE_BYTES)) {
@@ -128,8 +128,8 @@ impl PendingRequests {
 
     /// Sends a granted request to its shard.
     pub fn send(&mut self, conn: ConnKey, action: RequestAction, cx: &mut Context) {
-        let RequestAction { stream, place, slot, ask: request, answering: format } = action;
-        cx.env.counters.add(Counter::Asks, 1);
+        let RequestAction { stream, place, slot, request, format } = action;
+        cx.env.counters.add(Counter::Requests, 1);
         let polled = match &request {
             Request::Group(request) if format.is_poll() => match request.what {
                 GroupWhat::Poll { connection, .. } => Some((request.group.clone(), connection)),
@@ -250,7 +250,7 @@ impl PendingRequests {
         }
         let resource = if request.is_of_stream() { Resource::Stream } else { Resource::Cache };
         match cx.retry_place(entry.shard, resource, late && !entry.is_release()) {
-            Ok(place) => cx.send(&place, ShardInput::Ask { token, ask: request }),
+            Ok(place) => cx.send(&place, ShardInput::Request { token, request }),
             Err(refusal) if resource == Resource::Stream => self.refuse(token, &refusal, cx),
             // Clients treat a redirect of a cache request as a protocol violation.
             Err(refusal) => self.refuse(token, &Refusal { leader: None, ..refusal }, cx),
@@ -265,7 +265,7 @@ impl PendingRequests {
     #[inline]
     fn start(&mut self, entry: InFlight, place: &Place, request: Request, cx: &mut Context) {
         let limits = &cx.env.limits;
-        if self.len() >= limits.asks_max as usize || self.bytes >= limits.asks_bytes_max {
+        if self.len() >= limits.requests_max as usize || self.bytes >= limits.requests_bytes_max {
             return entry.respond(Err(&Refusal::too_many_requests()), cx);
         }
         self.bytes += entry.bytes;
@@ -274,7 +274,7 @@ impl PendingRequests {
         match place.core {
             _ if is_large => self.reserve(token, cx),
             ELSEWHERE => self.forward(token, request, cx),
-            _ => cx.send(place, ShardInput::Ask { token, ask: request }),
+            _ => cx.send(place, ShardInput::Request { token, request }),
         }
     }
 

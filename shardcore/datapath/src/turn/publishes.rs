@@ -191,9 +191,9 @@ impl Publishes {
                 traced::begin_publish(Origin::Kafka(call), place.get().shard, &records, cx);
         }
         let route = if has_directives { cx.env.routes.route(place.get().shard.stream) } else { None };
-        match route.map_or(Ok(Ids::None), |route| {
-            check_directives(&records, route, false, cx.hosts.store(), &cx.env)
-        }) {
+        match route
+            .map_or(Ok(Ids::None), |route| check_directives(&records, route, false, cx.hosts.logs(), &cx.env))
+        {
             Ok(ids) => self.enqueue(
                 place.get(),
                 Job { ids, split, is_kafka: true, ..Job::new(token, records, producer) },

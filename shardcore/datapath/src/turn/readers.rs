@@ -297,7 +297,7 @@ impl Readers {
     /// Fails a reader that has not started.
     fn refuse(&mut self, token: SubToken, refusal: &Refusal, cx: &mut Context) {
         let Some(outlet) = self.outlet(token) else { return };
-        cx.session(outlet.conn, |session, cx| session.answer_refusal(outlet.reply_to, refusal, cx));
+        cx.session(outlet.conn, |session, cx| session.reply_with_refusal(outlet.reply_to, refusal, cx));
         self.end(token, cx);
     }
 
@@ -305,7 +305,7 @@ impl Readers {
     fn refuse_cursor(&mut self, token: SubToken, error: SubscribeCursorError, cx: &mut Context) {
         let Some(outlet) = self.outlet(token) else { return };
         cx.session(outlet.conn, |session, cx| {
-            session.answer(outlet.reply_to, &Message::SubscribeCursorError(error), cx)
+            session.reply(outlet.reply_to, &Message::SubscribeCursorError(error), cx)
         });
         self.end(token, cx);
     }

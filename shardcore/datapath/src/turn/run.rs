@@ -227,7 +227,7 @@ impl Links {
                 core.set_segmentation_failures(io.udp.counts().trains_refused + shared + per_core);
             }
             if let (ToCore::Volumes(volumes), Some(disks)) = (&message, disks.as_ref()) {
-                if let Err(why) = disks.open_store(core, volumes, now) {
+                if let Err(why) = disks.open_logs(core, volumes, now) {
                     let failed = FromCore::StoreFailed { core: disks.core, why: why.to_owned() };
                     self.notify_admin(failed);
                 }

@@ -87,7 +87,7 @@ const _: () = assert!(size_of::<Entry>() == 32, "the cost of a key is stated");
 pub enum Found<'a> {
     /// Never written, deleted or expired.
     Absent,
-    /// The settled value has expired, but an in-flight write may have been decided while it was live. Answer with the
+    /// The settled value has expired, but an in-flight write may have been decided while it was live. Reply with the
     /// claimed state once it settles; otherwise a client could see the value gone, and a later response say it was
     /// there.
     Claimed(Newest),
@@ -197,7 +197,7 @@ pub enum Delete {
         draft: Draft,
         removed: Option<Bytes>,
     },
-    /// There is no value; nothing is appended. Answer when the settled end has reached `after`.
+    /// There is no value; nothing is appended. Reply when the settled end has reached `after`.
     Absent {
         after: Offset,
     },
@@ -507,11 +507,11 @@ impl CacheCore {
                 {
                     self.before_change(slot);
                 }
-                self.watches.tell(&key, Some(&value), at, expiry);
+                self.watches.notify(&key, Some(&value), at, expiry);
                 self.store(key, Entry::new(at, at, expiry, value.len()), || value);
             }
             Change::Delete => {
-                self.watches.tell(&key, None, at, Expiry::NEVER);
+                self.watches.notify(&key, None, at, Expiry::NEVER);
                 if let Some(slot) = self.table.find(&key) {
                     self.forget(slot);
                 }
@@ -563,7 +563,7 @@ impl CacheCore {
         let (key, value, entry) = match record {
             CacheRecord::Receipt { receipt, .. } => return self.receipts.insert(Receipt { at, ..receipt }),
             CacheRecord::Put { key, value, expiry } => {
-                let forgotten = planted::is(Defect::LifeForgotten);
+                let forgotten = planted::is(Defect::TtlForgotten);
                 let expiry = if forgotten { Expiry::NEVER } else { expiry };
                 (key, value, Entry::new(at, at, expiry, value.len()))
             }

@@ -115,7 +115,7 @@ impl CacheCore {
         self.watches.needs_page(id)
     }
 
-    /// The offset from which a watch needs the log read. Answer with [`Self::take_page`], or with [`Self::no_page`] if
+    /// The offset from which a watch needs the log read. Reply with [`Self::take_page`], or with [`Self::no_page`] if
     /// the log no longer has that offset.
     pub fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
         self.watches.wants_page(id)

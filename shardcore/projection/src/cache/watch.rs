@@ -274,7 +274,7 @@ impl Watches {
     }
 
     /// Notifies the matching watches of a settled change.
-    pub fn tell(&mut self, key: &[u8], value: Option<&Bytes>, at: Offset, expiry: Expiry) {
+    pub fn notify(&mut self, key: &[u8], value: Option<&Bytes>, at: Offset, expiry: Expiry) {
         if self.watches.is_empty() {
             return;
         }
@@ -346,7 +346,7 @@ impl Watches {
         }
     }
 
-    /// The offset from which a watch needs the log read, if any. Answer with [`Self::take_page`] or [`Self::no_page`].
+    /// The offset from which a watch needs the log read, if any. Reply with [`Self::take_page`] or [`Self::no_page`].
     pub fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
         let watch = self.watches.get_mut(&id)?;
         let room = watch.has_room() && !self.in_memory;

@@ -1,13 +1,13 @@
 //! Counter log compaction: appends a checkpoint for each counter whose newest record is in a sealed segment, then
 //! removes those segments. Sans-io. Scope: one [`Checkpointing`] per counter shard with a log.
-//! Invariants: no segment is removed until all counters, producers, answers and ids are durable elsewhere.
+//! Invariants: no segment is removed until all counters, producers, replies and ids are durable elsewhere.
 //! Not here: pacing (`maintenance::state_compaction`), removing segments (`shard`).
 
 use std::ops::Range;
 
 use felix_wire::id::Offset;
 
-use super::{ANSWER_BYTES, Change, CounterCore, Draft, RECORD_OVERHEAD_BYTES, add_len};
+use super::{Change, CounterCore, Draft, RECORD_OVERHEAD_BYTES, REPLY_BYTES, add_len};
 use crate::cache::compact::{LogShape, Threshold};
 use crate::dedup::STORED_ID_BYTES;
 
@@ -16,7 +16,7 @@ const STEP_SLOTS: u32 = 16_384;
 const STEP_DRAFTS: usize = 4_096;
 /// A step ends after this many bytes of checkpoints, so that no add waits long behind them.
 const STEP_BYTES: u64 = 256 << 10;
-const STEP_ANSWERS: usize = STEP_BYTES as usize / ANSWER_BYTES;
+const STEP_REPLIES: usize = STEP_BYTES as usize / REPLY_BYTES;
 const STEP_IDS: u64 = STEP_BYTES / STORED_ID_BYTES as u64;
 
 /// The next step of a counter log's compaction.
@@ -34,12 +34,12 @@ pub enum CounterStep {
     Trim { start: Offset },
 }
 
-/// A run's progress: counters first, then producers, answers and ids.
+/// A run's progress: counters first, then producers, replies and ids.
 #[derive(Debug, Clone, Copy, Default)]
 struct Place {
     slot: u32,
     producers_done: bool,
-    answer: Offset,
+    reply: Offset,
     id: u64,
 }
 
@@ -121,12 +121,12 @@ impl CounterCore {
                 return drafts;
             }
         }
-        // Answers follow the producers, which decide which answers are kept. A later add's record holds its own.
-        let (answers, next) = self.answers.page(run.next.answer, run.end, STEP_ANSWERS);
-        run.next.answer = next;
-        if !answers.is_empty() {
-            run.step_bytes = (answers.len() * ANSWER_BYTES) as u64;
-            drafts.push(Draft { change: Change::Answers { answers }, number: None });
+        // Replies follow the producers, which decide which replies are kept. A later add's record holds its own.
+        let (replies, next) = self.replies.page(run.next.reply, run.end, STEP_REPLIES);
+        run.next.reply = next;
+        if !replies.is_empty() {
+            run.step_bytes = (replies.len() * REPLY_BYTES) as u64;
+            drafts.push(Draft { change: Change::Replies { replies }, number: None });
             return drafts;
         }
         while run.next.id < run.ids_end {

@@ -1,14 +1,14 @@
 //! The counter projection: sums of signed adds. Sans-io.
 //! Scope: one [`CounterCore`] per shard of a cache, next to its [`super::cache::CacheCore`]; it has its own log, or is
 //! in memory only.
-//! Owns: the settled and claimed sums; the answers to idempotent adds; the progress of checkpoints.
+//! Owns: the settled and claimed sums; the replies to idempotent adds; the progress of checkpoints.
 //! Invariants: a sum never wraps; a refused add changes nothing; an idempotent add counts once, and a retry gets the
-//! original answer; the settled state is the same whether it was claimed here or replayed (`tests.rs`).
+//! original reply; the settled state is the same whether it was claimed here or replayed (`tests.rs`).
 //! Not here: claiming offsets and answering (`shard`).
 
-mod answers;
 mod checkpoint;
 pub mod record;
+mod replies;
 mod snapshot;
 #[cfg(test)]
 mod tests;
@@ -25,10 +25,10 @@ use crate::keys::{KEY_OVERHEAD_BYTES, KEYS_MAX, KeyTable, Slot};
 use crate::producer::{IdempotentBatch, PRODUCER_BYTES_MAX, ProducerCore, Verdict};
 use crate::record::{BadRecord, KEY_BYTES_MAX, RecordFault};
 use crate::snapshot::Saved;
-use answers::Answers;
 use checkpoint::Checkpointing;
 pub use checkpoint::CounterStep;
-use record::{ANSWER_BYTES, AnswerBytes, CounterRecord, add_len, digest};
+use record::{CounterRecord, REPLY_BYTES, ReplyBytes, add_len, digest};
+use replies::Replies;
 
 /// Memory per counter in addition to its key.
 pub const COUNTER_BYTES: usize = KEY_OVERHEAD_BYTES + size_of::<Sum>();
@@ -82,7 +82,7 @@ enum Change {
     Checkpoint { key: Box<[u8]>, sum: i64 },
     Delete { key: Box<[u8]>, sum: i64 },
     Producers { snapshot: Vec<u8> },
-    Answers { answers: Vec<AnswerBytes> },
+    Replies { replies: Vec<ReplyBytes> },
 }
 
 /// The deduplication id of an add, and when the add arrived.
@@ -107,7 +107,7 @@ impl Draft {
             Change::Checkpoint { key, sum } => CounterRecord::Checkpoint { key, sum: *sum }.encode(out),
             Change::Delete { key, .. } => CounterRecord::Delete { key }.encode(out),
             Change::Producers { snapshot } => CounterRecord::Producers { snapshot }.encode(out),
-            Change::Answers { answers } => CounterRecord::Answers { answers }.encode(out),
+            Change::Replies { replies } => CounterRecord::Replies { replies }.encode(out),
         }
     }
 
@@ -120,7 +120,7 @@ impl Draft {
     pub fn sum(&self) -> i64 {
         match self.change {
             Change::Add { sum, .. } | Change::Checkpoint { sum, .. } | Change::Delete { sum, .. } => sum,
-            Change::Producers { .. } | Change::Answers { .. } | Change::Ids { .. } => 0,
+            Change::Producers { .. } | Change::Replies { .. } | Change::Ids { .. } => 0,
         }
     }
 }
@@ -148,8 +148,8 @@ pub enum AddRefused {
 #[derive(Debug, PartialEq, Eq)]
 pub enum IdempotentAdd {
     Append(Draft),
-    /// A retry of an add that returned `sum`. Answer once the settled end reaches `after`. If `sum` is `None`, refuse
-    /// the add as expired: a version that dropped answers compacted the log.
+    /// A retry of an add that returned `sum`. Reply once the settled end reaches `after`. If `sum` is `None`, refuse
+    /// the add as expired: a version that dropped replies compacted the log.
     Again {
         sum: Option<i64>,
         after: Offset,
@@ -164,7 +164,7 @@ pub enum IdempotentAdd {
 /// The counters of one cache shard, with the producer state that deduplicates adds.
 ///
 /// Memory: a counter costs its key and [`COUNTER_BYTES`]. Producers cost what [`ProducerCore`] documents, plus under 40
-/// bytes per batch for its answer: under 10 MiB at the limit on remembered batches.
+/// bytes per batch for its reply: under 10 MiB at the limit on remembered batches.
 #[derive(Debug)]
 pub struct CounterCore {
     keeping: Keeping,
@@ -172,7 +172,7 @@ pub struct CounterCore {
     /// Sums by the offset at which they become settled. A delete has none.
     pending: VecDeque<(Offset, Slot, Option<i64>)>,
     producers: ProducerCore,
-    answers: Answers,
+    replies: Replies,
     pub ids: IdWindow,
     checkpointing: Checkpointing,
     saved: Saved,
@@ -193,7 +193,7 @@ impl CounterCore {
             table: KeyTable::new(),
             pending: VecDeque::new(),
             producers: ProducerCore::new(),
-            answers: Answers::default(),
+            replies: Replies::default(),
             ids: IdWindow::default(),
             checkpointing: Checkpointing::default(),
             saved: Saved::default(),
@@ -231,12 +231,12 @@ impl CounterCore {
         self.settled_end
     }
 
-    /// Log bytes still needed: each counter's newest record, an upper bound on the producer state, and the answers.
+    /// Log bytes still needed: each counter's newest record, an upper bound on the producer state, and the replies.
     pub fn live_bytes(&self) -> u64 {
         let each = add_len(0) as u64 + RECORD_OVERHEAD_BYTES;
         let producers = self.producers.producers() as u64 * PRODUCER_BYTES_MAX;
-        let answers = (self.answers.len() * ANSWER_BYTES + self.ids.len() * STORED_ID_BYTES) as u64;
-        self.table.len() as u64 * each + self.table.key_bytes() as u64 + producers + answers
+        let replies = (self.replies.len() * REPLY_BYTES + self.ids.len() * STORED_ID_BYTES) as u64;
+        self.table.len() as u64 * each + self.table.key_bytes() as u64 + producers + replies
     }
 
     /// Bytes of memory that the counters take.
@@ -284,7 +284,7 @@ impl CounterCore {
     ///
     /// # Errors
     /// See [`AddRefused`].
-    pub fn add_numbered(
+    pub fn add_idempotent(
         &self,
         (producer, sequence): (ProducerId, Sequence),
         key: &[u8],
@@ -301,7 +301,7 @@ impl CounterCore {
                 self.add(key, delta).map(IdempotentAdd::Append)
             }
             Verdict::Duplicate { base, end, .. } => {
-                Ok(IdempotentAdd::Again { sum: self.answers.get(base), after: end })
+                Ok(IdempotentAdd::Again { sum: self.replies.get(base), after: end })
             }
             refused => Err(AddRefused::Number(refused)),
         }
@@ -319,7 +319,7 @@ impl CounterCore {
         delta: i64,
     ) -> Result<IdempotentAdd, AddRefused> {
         let mut decided = match number {
-            Some(number) => self.add_numbered(number, key, delta),
+            Some(number) => self.add_idempotent(number, key, delta),
             None => self.add(key, delta).map(IdempotentAdd::Append),
         };
         match (&mut decided, self.ids.get(once.id)) {
@@ -371,7 +371,7 @@ impl CounterCore {
         let draft_sum = draft.sum();
         let Draft { change, number } = draft;
         if let Some(number) = number {
-            self.answers.claimed(&mut self.producers, &number, (at, draft_sum));
+            self.replies.claimed(&mut self.producers, &number, (at, draft_sum));
         }
         match change {
             Change::Add { key, delta, sum, id } => {
@@ -399,7 +399,7 @@ impl CounterCore {
                 assert_eq!(known.claimed, sum, "a draft is claimed before the next");
                 known.record = at;
             }
-            Change::Producers { .. } | Change::Answers { .. } | Change::Ids { .. } => {}
+            Change::Producers { .. } | Change::Replies { .. } | Change::Ids { .. } => {}
         }
     }
 
@@ -484,11 +484,11 @@ impl CounterCore {
                 let decoded = ProducerCore::decode(snapshot);
                 let (producers, _) = decoded.map_err(|_| RecordFault::Malformed("producers"))?;
                 self.producers = producers;
-                self.answers.replay_producers(&self.producers);
+                self.replies.replay_producers(&self.producers);
                 return Ok(());
             }
-            CounterRecord::Answers { answers } => {
-                self.answers.replay_answers(answers);
+            CounterRecord::Replies { replies } => {
+                self.replies.replay_replies(replies);
                 return Ok(());
             }
         };
@@ -508,7 +508,7 @@ impl CounterCore {
         if let Some((producer, sequence)) = producer {
             let digest = digest(key, delta);
             let number = IdempotentBatch { producer, sequence, count: NonZeroU32::MIN, digest };
-            self.answers.replay(&mut self.producers, &number, (at, sum));
+            self.replies.replay(&mut self.producers, &number, (at, sum));
         }
         Ok(())
     }

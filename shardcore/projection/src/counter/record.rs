@@ -23,15 +23,15 @@ use crate::record::{Fields, KEY_BYTES_MAX, RECORD_VERSION, RecordFault};
 const ADD: u8 = 1;
 const CHECKPOINT: u8 = 2;
 const PRODUCERS: u8 = 3;
-const ANSWERS: u8 = 4;
+const REPLIES: u8 = 4;
 const DELETE: u8 = 5;
 const ADD_ONCE: u8 = 6;
 const IDS: u8 = 7;
 
-/// Bytes of one answer.
-pub const ANSWER_BYTES: usize = 16;
-/// An answer as it is stored: the offset of its add, and the sum.
-pub type AnswerBytes = [u8; ANSWER_BYTES];
+/// Bytes of one reply.
+pub const REPLY_BYTES: usize = 16;
+/// A reply as it is stored: the offset of its add, and the sum.
+pub type ReplyBytes = [u8; REPLY_BYTES];
 
 /// One record of a counter log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,8 +43,8 @@ pub enum CounterRecord<'a> {
     Checkpoint { key: &'a [u8], sum: i64 },
     /// The producer state as of this record.
     Producers { snapshot: &'a [u8] },
-    /// The answers to idempotent adds that may have left the log.
-    Answers { answers: &'a [AnswerBytes] },
+    /// The replies to idempotent adds that may have left the log.
+    Replies { replies: &'a [ReplyBytes] },
     /// Removes the counter.
     Delete { key: &'a [u8] },
     /// An add with a deduplication id.
@@ -63,10 +63,10 @@ impl<'a> CounterRecord<'a> {
         if kind == PRODUCERS {
             return Ok(CounterRecord::Producers { snapshot: fields.rest() });
         }
-        if kind == ANSWERS {
-            let (answers, rest) = fields.rest().as_chunks();
+        if kind == REPLIES {
+            let (replies, rest) = fields.rest().as_chunks();
             return if rest.is_empty() {
-                Ok(CounterRecord::Answers { answers })
+                Ok(CounterRecord::Replies { replies })
             } else {
                 Err(RecordFault::Short)
             };
@@ -130,9 +130,9 @@ impl<'a> CounterRecord<'a> {
                 out.extend_from_slice(&[RECORD_VERSION, PRODUCERS]);
                 out.extend_from_slice(snapshot);
             }
-            CounterRecord::Answers { answers } => {
-                out.extend_from_slice(&[RECORD_VERSION, ANSWERS]);
-                out.extend_from_slice(answers.as_flattened());
+            CounterRecord::Replies { replies } => {
+                out.extend_from_slice(&[RECORD_VERSION, REPLIES]);
+                out.extend_from_slice(replies.as_flattened());
             }
         }
     }
@@ -144,13 +144,13 @@ fn head(out: &mut Vec<u8>, kind: u8, key: &[u8]) {
     out.extend_from_slice(&(key.len() as u16).to_le_bytes());
 }
 
-/// Encodes an answer.
-pub fn answer_bytes(at: Offset, sum: i64) -> AnswerBytes {
+/// Encodes a reply.
+pub fn reply_bytes(at: Offset, sum: i64) -> ReplyBytes {
     (u128::from(at.0) | u128::from(sum.cast_unsigned()) << u64::BITS).to_le_bytes()
 }
 
-/// Decodes an answer into the offset of its add and the sum.
-pub fn answer_of(bytes: &AnswerBytes) -> (Offset, i64) {
+/// Decodes a reply into the offset of its add and the sum.
+pub fn reply_of(bytes: &ReplyBytes) -> (Offset, i64) {
     let both = u128::from_le_bytes(*bytes);
     (Offset(both as u64), (both >> u64::BITS) as i64)
 }

@@ -1,10 +1,10 @@
 //! Logged counters as a snapshot in parts. Scope: methods of [`CounterCore`].
-//! Owns: the order of the parts: producers and answers, ids, then keys; `crate::snapshot` has the common layout.
+//! Owns: the order of the parts: producers and replies, ids, then keys; `crate::snapshot` has the common layout.
 //! Invariants: everything is saved as claimed, because producers and ids have no settled form.
 //!
 //! | Kind | Contents |
 //! |---|---|
-//! | 18 producers | The length (4) of a producers record, that record, then an answers record |
+//! | 18 producers | The length (4) of a producers record, that record, then a replies record |
 //! | 7 ids | An ids record |
 //! | 19 keys | With the signed sum |
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
@@ -13,7 +13,7 @@ use std::ops::Range;
 
 use felix_wire::id::Offset;
 
-use super::record::{ANSWER_BYTES, CounterRecord};
+use super::record::{CounterRecord, REPLY_BYTES};
 use super::{CounterCore, DELETED, Sum};
 use crate::dedup::STORED_ID_BYTES;
 use crate::record::{Fields, RECORD_VERSION, RecordFault};
@@ -23,13 +23,13 @@ const PRODUCERS: u8 = 18;
 const KEYS: u8 = 19;
 /// Few keys need more than this in addition to their bytes.
 const KEY_BYTES: usize = 10;
-/// Roughly what a remembered add takes in the producer state and the answers.
-const ADD_BYTES: usize = 24 + ANSWER_BYTES;
+/// Roughly what a remembered add takes in the producer state and the replies.
+const ADD_BYTES: usize = 24 + REPLY_BYTES;
 
 impl Keyed for CounterCore {
     fn snapshot_bytes(&self) -> u64 {
         let keys = self.table.len() * KEY_BYTES + self.table.key_bytes();
-        (keys + self.answers.len() * ADD_BYTES + self.ids.len() * STORED_ID_BYTES) as u64
+        (keys + self.replies.len() * ADD_BYTES + self.ids.len() * STORED_ID_BYTES) as u64
     }
 
     fn reflected(&self) -> Range<Offset> {
@@ -100,14 +100,14 @@ impl CounterCore {
         out.extend_from_slice(&[RECORD_VERSION, PRODUCERS]);
         out.extend_from_slice(&(record.len() as u32).to_le_bytes());
         out.extend_from_slice(&record);
-        let (answers, _) = self.answers.page(Offset(0), self.claimed_end, usize::MAX);
-        CounterRecord::Answers { answers: &answers }.encode(out);
+        let (replies, _) = self.replies.page(Offset(0), self.claimed_end, usize::MAX);
+        CounterRecord::Replies { replies: &replies }.encode(out);
     }
 
     fn restore_record(&mut self, record: &[u8]) -> Result<(), RecordFault> {
         match CounterRecord::decode(record)? {
             record @ (CounterRecord::Producers { .. }
-            | CounterRecord::Answers { .. }
+            | CounterRecord::Replies { .. }
             | CounterRecord::Ids { .. }) => self.replay_record(record, Offset(0), 0, None),
             _ => Err(RecordFault::Malformed("a change in a snapshot")),
         }

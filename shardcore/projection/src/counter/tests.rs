@@ -2,7 +2,7 @@ use std::collections::BTreeMap;
 
 use felix_runtime::sim::SimRng;
 
-use super::record::{answer_bytes, answer_of};
+use super::record::{reply_bytes, reply_of};
 use super::*;
 use crate::cache::compact::LogShape;
 use crate::producer::ProducerIds;
@@ -51,7 +51,7 @@ impl Logged {
         delta: i64,
     ) -> Result<(i64, bool), AddRefused> {
         let number = (ProducerId(number.0), Sequence(number.1));
-        match self.core.add_numbered(number, key, delta)? {
+        match self.core.add_idempotent(number, key, delta)? {
             IdempotentAdd::Duplicate { .. } => unreachable!("the add has no id"),
             IdempotentAdd::Append(draft) => {
                 let sum = draft.sum();
@@ -164,12 +164,12 @@ fn a_retried_add_counts_once_and_keeps_its_answer_across_compaction() {
 fn an_add_in_flight_that_is_sent_again_waits_for_the_first() {
     let mut counters = Logged::new();
     let number = (ProducerId(9), Sequence(0));
-    let Ok(IdempotentAdd::Append(draft)) = counters.core.add_numbered(number, b"k", 5) else {
+    let Ok(IdempotentAdd::Append(draft)) = counters.core.add_idempotent(number, b"k", 5) else {
         panic!("the first")
     };
     let at = counters.claim(draft);
     let again = IdempotentAdd::Again { sum: Some(5), after: Offset(at.0 + 1) };
-    assert_eq!(counters.core.add_numbered(number, b"k", 5), Ok(again));
+    assert_eq!(counters.core.add_idempotent(number, b"k", 5), Ok(again));
 }
 
 #[test]
@@ -199,7 +199,7 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
         (producer == others[0] && sequence < 6) || others[1..11].contains(&producer)
     };
     sums.retain(|number, _| !forgotten(*number));
-    assert_eq!(counters.core.answers.len(), sums.len(), "as many as are remembered");
+    assert_eq!(counters.core.replies.len(), sums.len(), "as many as are remembered");
     for _ in 0..2 {
         // The state of so many producers is large, and the log is not compacted until it is twice that size.
         for _ in 0..200_000 {
@@ -209,7 +209,7 @@ fn every_add_that_is_remembered_keeps_its_answer_through_compaction_and_restarts
         counters.compact(512);
         assert!(counters.log.start > before.max(Offset(24_600)), "all of the adds are gone from the log");
         counters = counters.rebuilt();
-        assert_eq!(counters.core.answers.len(), sums.len());
+        assert_eq!(counters.core.replies.len(), sums.len());
         for ((producer, sequence), sum) in &sums {
             assert_eq!(counters.add_idempotent((*producer, *sequence), b"k", 1), Ok((*sum, false)));
         }
@@ -231,7 +231,7 @@ fn an_add_whose_answer_an_older_version_let_go_is_not_counted_again() {
         log.append(&[payload], 0);
     }
     let counters = Logged { core: CounterCore::new(Keeping::Logged, Offset(0)), log }.rebuilt();
-    let again = counters.core.add_numbered((ProducerId(1), Sequence(0)), b"k", 5);
+    let again = counters.core.add_idempotent((ProducerId(1), Sequence(0)), b"k", 5);
     assert_eq!(again, Ok(IdempotentAdd::Again { sum: None, after: Offset(1) }));
 }
 
@@ -254,12 +254,12 @@ fn records_are_read_as_they_were_written_and_other_bytes_are_refused() {
         CounterRecord::Checkpoint { key: b"key", sum: i64::MIN },
         CounterRecord::Delete { key: b"key" },
         CounterRecord::Producers { snapshot: b"snapshot" },
-        CounterRecord::Answers {
-            answers: &[answer_bytes(Offset(7), -1), answer_bytes(Offset(u64::MAX), i64::MIN)],
+        CounterRecord::Replies {
+            replies: &[reply_bytes(Offset(7), -1), reply_bytes(Offset(u64::MAX), i64::MIN)],
         },
     ];
-    assert_eq!(answer_of(&answer_bytes(Offset(7), -1)), (Offset(7), -1));
-    assert_eq!(answer_of(&answer_bytes(Offset(u64::MAX), i64::MIN)), (Offset(u64::MAX), i64::MIN));
+    assert_eq!(reply_of(&reply_bytes(Offset(7), -1)), (Offset(7), -1));
+    assert_eq!(reply_of(&reply_bytes(Offset(u64::MAX), i64::MIN)), (Offset(u64::MAX), i64::MIN));
     for record in records {
         let mut bytes = Vec::new();
         record.encode(&mut bytes);

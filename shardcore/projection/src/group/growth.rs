@@ -12,9 +12,9 @@ use felix_wire::id::Offset;
 use super::durable::Durable;
 use super::ranges::Ranges;
 use super::{ConnectionId, GroupOutput, GroupRefused, GroupsCore};
-use crate::lineage::{Answer, Inquiry, Lineage};
+use crate::lineage::{Inquiry, InquiryReply, Lineage};
 
-/// The most ranges of each kind in one answer.
+/// The most ranges of each kind in one reply.
 const RANGES_MAX: usize = 4_096;
 
 impl GroupsCore {
@@ -30,21 +30,21 @@ impl GroupsCore {
         &mut self.inquiries
     }
 
-    /// Takes an older shard's answer, or `None` if it gave none.
-    pub fn answered(
+    /// Takes an older shard's reply, or `None` if it gave none.
+    pub fn handle_reply(
         &mut self,
         inquiry: &Inquiry,
-        answer: Option<Answer>,
+        reply: Option<InquiryReply>,
         now: Tick,
         out: &mut Vec<GroupOutput>,
     ) {
         if let Some(at) = inquiry.group.as_deref().and_then(|name| self.names.get(name)) {
-            self.with(*at, now, out, |group, extent, _, _| group.answered(inquiry, answer, now, extent));
+            self.with(*at, now, out, |group, extent, _, _| group.handle_reply(inquiry, reply, now, extent));
         }
     }
 
     /// Lists the records that still hold their keys. Like an ack, the reply waits for changes to settle.
-    pub fn unsettled(&self, group: &str, offsets: Range<u64>) -> Answer {
+    pub fn unsettled(&self, group: &str, offsets: Range<u64>) -> InquiryReply {
         let unused = Durable::default();
         let durable = self.durable(group).unwrap_or(&unused);
         let (from, end) = (offsets.start.max(self.extent.start).min(offsets.end), offsets.end);
@@ -64,15 +64,15 @@ impl GroupsCore {
             next = kind.next().map_or(next, |(start, _)| next.min(start));
         }
         let ranges = found.within(from, next).map(|(start, end)| start..end).collect();
-        Answer::Unsettled { options: durable.options(), ranges, next }
+        InquiryReply::Unsettled { options: durable.options(), ranges, next }
     }
 
     /// Keeps the records that have released their keys. Like an ack, the reply waits for changes to settle.
-    pub fn settled(&self, group: &str, mut offsets: Vec<u64>) -> Answer {
+    pub fn settled(&self, group: &str, mut offsets: Vec<u64>) -> InquiryReply {
         let durable = self.durable(group);
         offsets
             .retain(|at| *at < self.extent.start || durable.is_some_and(|durable| !durable.needs_key(*at)));
-        Answer::Settled(offsets)
+        InquiryReply::Settled(offsets)
     }
 
     /// Like [`Self::details`], with what a consumer on `connection` needs to know before it polls an added shard.

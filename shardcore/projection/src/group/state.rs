@@ -147,7 +147,7 @@ pub struct Group {
     reclaims: BTreeSet<(ConnectionId, Box<[u8]>)>,
     changes: Vec<Change>,
     used: Tick,
-    /// The highest lease that has polled; `fenced` holds polls under lower leases that still need an answer.
+    /// The highest lease that has polled; `fenced` holds polls under lower leases that still need a reply.
     lease: Option<LeaseId>,
     fenced: Vec<PollId>,
     /// The suspect that was delivered last.

@@ -57,7 +57,7 @@ impl Shard {
     fn poll_with(&mut self, poll: Poll) -> Option<Vec<(u64, u32)>> {
         let id = poll.id;
         self.core.poll("g", poll, self.now, &mut self.out).unwrap();
-        self.serve().into_iter().find(|(answered, _)| *answered == id).map(|(_, records)| records)
+        self.serve().into_iter().find(|(replied, _)| *replied == id).map(|(_, records)| records)
     }
 
     fn poll(&mut self, max: u32) -> Vec<(u64, u32)> {
@@ -412,8 +412,8 @@ fn a_waiting_poll_is_woken_by_a_record_a_lapse_a_delay_and_room_in_flight() {
     assert!(shard.poll_with(late).is_some(), "a wait that is over");
     let (seventh, _) = wait(&mut shard, 9);
     shard.core.cancel(seventh, shard.now, &mut shard.out);
-    let answered: Vec<PollId> = shard.pass(600 * SECOND).into_iter().map(|(poll, _)| poll).collect();
-    assert!(!answered.contains(&seventh) && !answered.contains(&first), "{answered:?} {sixth:?}");
+    let replied: Vec<PollId> = shard.pass(600 * SECOND).into_iter().map(|(poll, _)| poll).collect();
+    assert!(!replied.contains(&seventh) && !replied.contains(&first), "{replied:?} {sixth:?}");
 }
 
 #[test]

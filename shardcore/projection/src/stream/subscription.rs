@@ -659,7 +659,8 @@ impl Subscription {
 
     fn push(&mut self, frame: Arc<Frame>) {
         let gap = std::mem::take(&mut self.gap);
-        let reports_gap = gap > 0 && self.kind.offsets && self.kind.skips && !planted::is(Defect::GapUntold);
+        let reports_gap =
+            gap > 0 && self.kind.offsets && self.kind.skips && !planted::is(Defect::GapUnreported);
         let frame = if reports_gap { Arc::new(frame.behind_gap(gap)) } else { frame };
         self.queue_bytes += frame.cost();
         self.queue.push_back(frame);

@@ -75,7 +75,7 @@ impl Args {
         match self {
             Args { mixed: true, .. } => sim::Kind::Mixed,
             Args { cluster: true, .. } => sim::Kind::Cluster,
-            Args { asks: true, .. } => sim::Kind::Asks,
+            Args { asks: true, .. } => sim::Kind::Requests,
             Args { durable: true, .. } => sim::Kind::Durable,
             _ => sim::Kind::Memory,
         }

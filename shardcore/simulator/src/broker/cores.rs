@@ -139,7 +139,7 @@ impl Broker {
             let input = mail.chain(datagram).chain(thread.admin.front().map(|next| next.at));
             // A core that is closing its logs takes only disk completions.
             let input = input.filter(|_| thread.ending.is_none());
-            let disk = self.storage.as_ref().filter(|storage| storage.disks.has_answer(id));
+            let disk = self.storage.as_ref().filter(|storage| storage.disks.has_completion(id));
             let first = input.chain(thread.wake).chain(disk.map(|_| Tick::ZERO)).min()?;
             Some(first.max(thread.paused_until))
         };
@@ -183,7 +183,7 @@ impl Broker {
             }
             match (message, &self.storage) {
                 (ToCore::Volumes(volumes), Some(storage)) => {
-                    thread.core.open_store(storage.settings(), &volumes, &thread.pool, now)?;
+                    thread.core.open_logs(storage.settings(), &volumes, &thread.pool, now)?;
                 }
                 (message, _) => {
                     if !thread.core.handle_admin(now, message) {

@@ -9,7 +9,7 @@ use super::WireKey;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
     Idle { until: Tick },
-    Asking { on: WireKey, epoch: Option<u64> },
+    Requesting { on: WireKey, epoch: Option<u64> },
     Live { id: u64, conn: ConnKey },
     Over,
 }
@@ -26,14 +26,14 @@ impl State {
     }
 
     /// Whether it waits for a reply on that stream.
-    pub fn is_asking(self, key: WireKey) -> bool {
-        matches!(self, State::Asking { on, .. } if on == key)
+    pub fn is_requesting(self, key: WireKey) -> bool {
+        matches!(self, State::Requesting { on, .. } if on == key)
     }
 
     /// Whether it depends on that connection.
     pub fn is_of(self, key: ConnKey) -> bool {
         match self {
-            State::Asking { on, .. } => on.0 == key,
+            State::Requesting { on, .. } => on.0 == key,
             State::Live { conn, .. } => conn == key,
             State::Idle { .. } | State::Over => false,
         }
@@ -57,7 +57,7 @@ impl State {
     }
 
     /// Records the stream that will carry the request.
-    pub fn asking(&mut self, on: WireKey) {
-        *self = State::Asking { on, epoch: None };
+    pub fn requesting(&mut self, on: WireKey) {
+        *self = State::Requesting { on, epoch: None };
     }
 }

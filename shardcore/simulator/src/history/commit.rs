@@ -52,7 +52,7 @@ impl CommitHistory {
     }
 
     /// Records the response to a read of a key.
-    pub fn told(&mut self, read: StateRead) {
+    pub fn observe(&mut self, read: StateRead) {
         self.reads.push(read);
     }
 
@@ -128,7 +128,7 @@ mod tests {
             log.insert(*offset, record(*offset));
         }
         let value = value.map(|offset| (record(offset), offset));
-        history.told(StateRead { shard: SHARD, key: 1, call: Tick(100), value, as_of });
+        history.observe(StateRead { shard: SHARD, key: 1, call: Tick(100), value, as_of });
         history.check(|_| Some(&log))
     }
 

@@ -58,16 +58,16 @@ impl Histories {
     pub fn agreed(&mut self, now: Tick) {
         for (cache, call) in std::mem::take(&mut self.wiping) {
             for key in (0..self.keys_max).map(|key| (cache, key)) {
-                let op = self.ask_key(key, call, KeyOp::Wipe);
-                self.key_done(key, op, Outcome::Told(now, KeyOpReply::Written));
-                let op = self.ask_sum(key, call, SumOp::Wipe);
-                self.sum_done(key, op, Outcome::Told(now, SumOpReply::Sum(None)));
+                let op = self.call_key(key, call, KeyOp::Wipe);
+                self.key_done(key, op, Outcome::Replied(now, KeyOpReply::Written));
+                let op = self.call_sum(key, call, SumOp::Wipe);
+                self.sum_done(key, op, Outcome::Replied(now, SumOpReply::Sum(None)));
             }
         }
     }
 
     /// Records a request for a key, and returns its number.
-    pub fn ask_key(&mut self, key: KeyOf, call: Tick, what: KeyOp) -> usize {
+    pub fn call_key(&mut self, key: KeyOf, call: Tick, what: KeyOp) -> usize {
         let history = self.keys.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
@@ -81,7 +81,7 @@ impl Histories {
     }
 
     /// Records a request for a counter, and returns its number.
-    pub fn ask_sum(&mut self, key: KeyOf, call: Tick, what: SumOp) -> usize {
+    pub fn call_sum(&mut self, key: KeyOf, call: Tick, what: SumOp) -> usize {
         let history = self.sums.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
@@ -145,8 +145,8 @@ impl Histories {
             let of = (*cache, 1, shard_of(*key, self.caches[*cache]));
             for (at, entry) in history.iter().enumerate() {
                 let (put, version) = match entry.outcome {
-                    Outcome::Told(_, KeyOpReply::Value(Some(put), Some(version))) => (put, version),
-                    Outcome::Told(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
+                    Outcome::Replied(_, KeyOpReply::Value(Some(put), Some(version))) => (put, version),
+                    Outcome::Replied(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
                         (at, version)
                     }
                     _ => continue,
@@ -164,14 +164,14 @@ impl Histories {
     /// Named counts of what the histories contain.
     pub fn met(&self) -> Vec<(&'static str, u64)> {
         let count_replies = |history: &KeyHistory| {
-            history.iter().filter(|entry| matches!(entry.outcome, Outcome::Told(..))).count() as u64
+            history.iter().filter(|entry| matches!(entry.outcome, Outcome::Replied(..))).count() as u64
         };
         let open = |history: &KeyHistory| {
             history.iter().filter(|entry| entry.outcome == Outcome::Open && entry.what != KeyOp::Get).count()
         };
         let conditions = |applied: bool| {
             let of = |entry: &Entry<KeyOp, KeyOpReply>| match entry.outcome {
-                Outcome::Told(_, KeyOpReply::Condition { applied: was, .. }) => was == applied,
+                Outcome::Replied(_, KeyOpReply::Condition { applied: was, .. }) => was == applied,
                 _ => false,
             };
             self.keys.values().flatten().filter(|entry| of(entry)).count() as u64
@@ -194,9 +194,12 @@ impl Histories {
             ("unknown writes of keys", self.keys.values().map(|history| open(history) as u64).sum()),
             ("conditions that held", conditions(true)),
             ("conditions that did not", conditions(false)),
-            ("adds", sums(|entry| matches!(entry.outcome, Outcome::Told(_, SumOpReply::Sum(Some(_)))))),
+            ("adds", sums(|entry| matches!(entry.outcome, Outcome::Replied(_, SumOpReply::Sum(Some(_)))))),
             ("unknown adds", sums(|entry| entry.outcome == Outcome::Open && entry.what != SumOp::Get)),
-            ("sums that do not fit", sums(|e| matches!(e.outcome, Outcome::Told(_, SumOpReply::Overflow)))),
+            (
+                "sums that do not fit",
+                sums(|e| matches!(e.outcome, Outcome::Replied(_, SumOpReply::Overflow))),
+            ),
             ("records handed out", handed),
             ("records acknowledged", acked),
             ("dead letters", self.queues.values().map(dead).sum()),

@@ -22,7 +22,7 @@ pub enum Outcome<T> {
     Open,
     /// Nothing happened.
     Refused,
-    Told(Tick, T),
+    Replied(Tick, T),
 }
 
 /// One operation.
@@ -112,11 +112,11 @@ fn placed<W: Copy, T: Copy>(
     let counts = |entry: &Entry<W, T>| match entry.outcome {
         Outcome::Open => !reads(entry),
         Outcome::Refused => false,
-        Outcome::Told(..) => true,
+        Outcome::Replied(..) => true,
     };
     let kept: Vec<usize> = (0..history.len()).filter(|at| counts(&history[*at])).collect();
     let span = |at: &usize| match history[*at].outcome {
-        Outcome::Told(ret, _) => {
+        Outcome::Replied(ret, _) => {
             Span { call: history[*at].call, ret: Some(ret), read_only: reads(&history[*at]) }
         }
         _ => Span { call: history[*at].call, ret: None, read_only: false },
@@ -202,7 +202,7 @@ pub fn check_sums(history: &[Entry<SumOp, SumOpReply>]) -> Result<(), String> {
 /// Whether the operations that are `left` cannot take a counter from `sum` to the next sum that one of them returned.
 fn misses_next_sum<'h>(sum: i64, left: impl Iterator<Item = &'h Entry<SumOp, SumOpReply>> + Clone) -> bool {
     let next = left.clone().find_map(|entry| match entry.outcome {
-        Outcome::Told(ret, SumOpReply::Sum(Some(sum))) => Some((ret, i128::from(sum))),
+        Outcome::Replied(ret, SumOpReply::Sum(Some(sum))) => Some((ret, i128::from(sum))),
         _ => None,
     });
     let Some((ret, target)) = next else { return false };
@@ -218,7 +218,7 @@ fn misses_next_sum<'h>(sum: i64, left: impl Iterator<Item = &'h Entry<SumOp, Sum
 
 /// The result of applying an operation to a counter. Empty if its response is impossible in that state.
 fn step_sum(entry: &Entry<SumOp, SumOpReply>, state: Option<i64>) -> Vec<Option<i64>> {
-    let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
+    let reply = if let Outcome::Replied(_, reply) = entry.outcome { Some(reply) } else { None };
     let after = match entry.what {
         SumOp::Get => Some(state),
         SumOp::Wipe => Some(None),
@@ -255,10 +255,10 @@ impl Versions {
         let mut versions = Versions { again, ..Versions::default() };
         for (at, entry) in history.iter().enumerate() {
             match entry.outcome {
-                Outcome::Told(_, KeyOpReply::Value(Some(put), Some(version))) => {
+                Outcome::Replied(_, KeyOpReply::Value(Some(put), Some(version))) => {
                     versions.learn(put, version)?
                 }
-                Outcome::Told(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
+                Outcome::Replied(_, KeyOpReply::Condition { applied: true, version: Some(version) }) => {
                     versions.learn(at, version)?;
                 }
                 _ => {}
@@ -295,7 +295,7 @@ fn states(
     let wrote = &history[put];
     let Some(Some(ttl_ms)) = wrote.what.ttl() else { return vec![held] };
     let ret = |entry: &Entry<KeyOp, KeyOpReply>| match entry.outcome {
-        Outcome::Told(at, _) => floor_ms(at),
+        Outcome::Replied(at, _) => floor_ms(at),
         _ => u64::MAX / 2,
     };
     let over_earliest = floor_ms(wrote.call).saturating_sub(CLOCK_MS) + ttl_ms;
@@ -317,7 +317,7 @@ fn step(
     (number, entry): (usize, &Entry<KeyOp, KeyOpReply>),
     held: Option<usize>,
 ) -> Vec<Option<usize>> {
-    let reply = if let Outcome::Told(_, reply) = entry.outcome { Some(reply) } else { None };
+    let reply = if let Outcome::Replied(_, reply) = entry.outcome { Some(reply) } else { None };
     // Whether the condition can hold, and can fail, in that state.
     let (holds, fails) = match entry.what {
         KeyOp::Get | KeyOp::Put { .. } | KeyOp::Delete | KeyOp::Wipe => (true, false),
@@ -378,11 +378,16 @@ pub fn check_key(history: &[Entry<KeyOp, KeyOpReply>]) -> Result<(), String> {
         entry.what == KeyOp::Get
             || matches!(
                 entry.outcome,
-                Outcome::Told(_, KeyOpReply::Value(None, _) | KeyOpReply::Condition { applied: false, .. })
+                Outcome::Replied(
+                    _,
+                    KeyOpReply::Value(None, _) | KeyOpReply::Condition { applied: false, .. }
+                )
             )
     });
     let observed = |(reader, at): (usize, &usize)| match history[*at].outcome {
-        Outcome::Told(_, KeyOpReply::Value(Some(put), _)) => Some((reader, kept.binary_search(&put).ok()?)),
+        Outcome::Replied(_, KeyOpReply::Value(Some(put), _)) => {
+            Some((reader, kept.binary_search(&put).ok()?))
+        }
         _ => None,
     };
     let observations: Vec<(usize, usize)> = kept.iter().enumerate().filter_map(observed).collect();
@@ -411,7 +416,7 @@ mod tests {
 
     fn key(ops: &[(u64, u64, KeyOp, Option<KeyOpReply>)]) -> Result<(), String> {
         let entry = |(call, ret, what, reply): &(u64, u64, KeyOp, Option<KeyOpReply>)| {
-            let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Told(Tick(*ret), reply));
+            let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Replied(Tick(*ret), reply));
             Entry { call: Tick(*call), what: *what, outcome }
         };
         check_key(&ops.iter().map(entry).collect::<Vec<_>>())
@@ -493,7 +498,7 @@ mod tests {
 
     fn sums(ops: &[(u64, SumOp, Option<SumOpReply>)]) -> Result<(), String> {
         let entry = |(at, what, reply): &(u64, SumOp, Option<SumOpReply>)| {
-            let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Told(Tick(at + 1), reply));
+            let outcome = reply.map_or(Outcome::Open, |reply| Outcome::Replied(Tick(at + 1), reply));
             Entry { call: Tick(*at), what: *what, outcome }
         };
         check_sums(&ops.iter().map(entry).collect::<Vec<_>>())

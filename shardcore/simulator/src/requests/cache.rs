@@ -45,7 +45,7 @@ impl CacheWorkload {
     ) -> Ticket {
         let (key, what) =
             if self.plan.reads_all { (self.key_to_read(), KeyOp::Get) } else { self.draw(around) };
-        let op = around.histories.ask_key((self.plan.cache, key), around.now, what);
+        let op = around.histories.call_key((self.plan.cache, key), around.now, what);
         let pad = around.rng.below(self.plan.value_max.max(1) as u64) as usize;
         self.message(key, what, || value(key, op, pad), request_id).encode_frame(out);
         Ticket::Key(key, op)
@@ -117,7 +117,7 @@ impl CacheWorkload {
     ///
     /// # Errors
     /// It is not a valid response, or has a value that was never written.
-    pub fn answer(
+    pub fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -142,7 +142,7 @@ impl CacheWorkload {
             }
             other => return Err(format!("{} is no answer about a key", other.type_name())),
         };
-        around.histories.key_done((self.plan.cache, key), op, Outcome::Told(around.now, key_reply));
+        around.histories.key_done((self.plan.cache, key), op, Outcome::Replied(around.now, key_reply));
         Ok(())
     }
 

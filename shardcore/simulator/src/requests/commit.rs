@@ -134,7 +134,7 @@ impl CommitWorkload {
     ///
     /// # Errors
     /// It is not a valid response, or has a value that was never committed.
-    pub fn answer(
+    pub fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -163,7 +163,7 @@ impl CommitWorkload {
                         return Err(format!("a value without its version: {value:?} {version:?}"));
                     }
                 };
-                around.histories.commits.told(StateRead { shard, key, call, value, as_of: state.as_of });
+                around.histories.commits.observe(StateRead { shard, key, call, value, as_of: state.as_of });
             }
             (ticket, other) => return Err(format!("{} is no answer to {ticket:?}", other.type_name())),
         }

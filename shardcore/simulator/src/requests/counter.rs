@@ -94,7 +94,7 @@ impl CounterWorkload {
             self.add(open.key, open.delta, (number, request_id), out);
             return Ticket::Sum(open.key, open.op);
         }
-        if self.plan.numbered && self.producer.is_none() {
+        if self.plan.idempotent && self.producer.is_none() {
             self.requested_producer = true;
             Message::ProducerInit(ProducerInit { request_id }).encode_frame(out);
             return Ticket::Producer;
@@ -108,7 +108,7 @@ impl CounterWorkload {
             false => rng.below(u64::from(self.plan.keys)) as u32,
         };
         if self.plan.reads_all || rng.chance(200_000) {
-            let op = around.histories.ask_sum((self.plan.cache, key), around.now, SumOp::Get);
+            let op = around.histories.call_sum((self.plan.cache, key), around.now, SumOp::Get);
             let (tenant_id, namespace) = (TENANT.into(), NAMESPACE.into());
             let (cache, name) = (cache_name(self.plan.cache).into(), format!("k{key}").into());
             Message::CounterGet(CounterGet { tenant_id, namespace, cache, key: name, request_id })
@@ -116,7 +116,7 @@ impl CounterWorkload {
             return Ticket::Sum(key, op);
         }
         let delta = draw_delta(rng);
-        let op = around.histories.ask_sum((self.plan.cache, key), around.now, SumOp::Add(delta));
+        let op = around.histories.call_sum((self.plan.cache, key), around.now, SumOp::Add(delta));
         let mut number = None;
         if let Some(producer) = self.producer {
             let sequence = self.next.get(&self.shard_of(key)).copied().unwrap_or(0);
@@ -157,7 +157,7 @@ impl CounterWorkload {
     ///
     /// # Errors
     /// It is not a valid response to this request.
-    pub fn answer(
+    pub fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -173,10 +173,10 @@ impl CounterWorkload {
                     self.open.filter(|open| open.is(key, op) && open.incarnation != incarnation)
                 {
                     // It may also have counted in the cache that was deleted.
-                    around.histories.ask_sum((self.plan.cache, key), open.call, SumOp::Add(open.delta));
+                    around.histories.call_sum((self.plan.cache, key), open.call, SumOp::Add(open.delta));
                 }
                 self.settled(key, op);
-                let sum_outcome = Outcome::Told(around.now, SumOpReply::Sum(value.value));
+                let sum_outcome = Outcome::Replied(around.now, SumOpReply::Sum(value.value));
                 around.histories.sum_done((self.plan.cache, key), op, sum_outcome);
             }
             // A recreated cache does not know the producers of its previous incarnation.
@@ -223,7 +223,7 @@ impl CounterWorkload {
         if refused.code == ErrorCode::InvalidRequest {
             // Nothing was added, so the sequence number can be reused.
             self.open.take_if(|open| open.is(key, op));
-            let sum_outcome = Outcome::Told(around.now, SumOpReply::Overflow);
+            let sum_outcome = Outcome::Replied(around.now, SumOpReply::Overflow);
             return around.histories.sum_done(history, op, sum_outcome);
         }
         match self.open.as_mut().filter(|open| open.is(key, op)) {

@@ -223,7 +223,7 @@ impl GroupWorkload {
     ///
     /// # Errors
     /// It is not a valid response, or its contents are impossible.
-    pub fn answer(
+    pub fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,

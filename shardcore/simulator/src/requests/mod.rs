@@ -234,7 +234,7 @@ impl Requester {
     ///
     /// # Errors
     /// It is out of order, or is not a valid response to this request.
-    pub fn answer(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
         let message = repeats::decode(frame)?;
         let Some(due) = self.due.pop_front() else {
             return Err(format!("an answer to nothing: {}", message.type_name()));
@@ -263,16 +263,16 @@ impl Requester {
         if named != Some(due.request_id) {
             return Err(format!("{} {named:?} where {due:?} is due", message.type_name()));
         }
-        if let Some(pause) = self.repeater.answer(&message, around)? {
+        if let Some(pause) = self.repeater.handle_reply(&message, around)? {
             self.next_at = around.now + pause;
             return Ok(());
         }
         match &mut self.errand {
-            Workload::Cache(cache) => cache.answer(due.ticket, &message, around),
-            Workload::Counter(counter) => counter.answer(due.ticket, &message, around),
-            Workload::Commit(commit) => commit.answer(due.ticket, &message, around),
+            Workload::Cache(cache) => cache.handle_reply(due.ticket, &message, around),
+            Workload::Counter(counter) => counter.handle_reply(due.ticket, &message, around),
+            Workload::Commit(commit) => commit.handle_reply(due.ticket, &message, around),
             Workload::Group(group) => {
-                let goes_on = group.answer(due.ticket, &message, around)?;
+                let goes_on = group.handle_reply(due.ticket, &message, around)?;
                 if !goes_on {
                     self.left = 0;
                 }

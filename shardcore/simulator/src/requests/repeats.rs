@@ -24,24 +24,26 @@ const PAUSE_MAX: Duration = Duration::from_millis(800);
 
 /// Makes the clients of a plan of requests repeat their writes, and gives each a stream of commits and publishes.
 pub fn add(plan: &mut Plan) {
-    let Some(keys) = plan.asks.as_ref().map(|request_plan| request_plan.keys) else { return };
+    let Some(keys) = plan.requests.as_ref().map(|request_plan| request_plan.keys) else { return };
     // A recreated cache knows no ids.
-    plan.happenings.retain(|(_, what)| {
+    plan.events.retain(|(_, what)| {
         !matches!(what, ScheduledEvent::DeleteCache { .. } | ScheduledEvent::CreateCache { .. })
     });
     for client in &mut plan.clients {
         let errand = WorkloadPlan::Commit(CommitPlan { stream: 0, shard: 0, keys, reads_all: false });
-        client.askers.extend(client.askers.first().map(|first| RequesterPlan {
+        client.requesters.extend(client.requesters.first().map(|first| RequesterPlan {
             errand,
             begins: Tick::ZERO,
             ..*first
         }));
-        for requester in
-            client.askers.iter_mut().filter(|requester| !matches!(requester.errand, WorkloadPlan::Group(_)))
+        for requester in client
+            .requesters
+            .iter_mut()
+            .filter(|requester| !matches!(requester.errand, WorkloadPlan::Group(_)))
         {
             (requester.repeats, requester.depth) = (true, 1);
             if let WorkloadPlan::Counter(counter) = &mut requester.errand {
-                counter.numbered = false;
+                counter.idempotent = false;
             }
         }
     }
@@ -99,7 +101,7 @@ impl Repeater {
     ///
     /// # Errors
     /// It contradicts an earlier response.
-    pub fn answer(
+    pub fn handle_reply(
         &mut self,
         message: &Message<'_>,
         around: &mut Surroundings<'_>,

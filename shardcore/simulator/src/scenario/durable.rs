@@ -16,7 +16,7 @@ use crate::catalog::Change;
 use crate::client::Client;
 use crate::log_check::{self, Facts, StreamIncarnation};
 use crate::plan::{ClientPlan, Plan, PublisherPlan, SubscriberPlan};
-use crate::request_plan::last_askers;
+use crate::request_plan::last_requesters;
 use crate::storage_plan::{End, ReadFaults, ScheduledStorageEvent};
 use crate::volumes::VolumeEvent;
 use felix_datapath::count::counters::Counter;
@@ -117,7 +117,7 @@ impl Scenario {
     }
 
     fn next_planned(&self) -> Option<Tick> {
-        self.plan.storage.as_ref()?.happenings.get(self.durable.next).map(|(at, _)| *at)
+        self.plan.storage.as_ref()?.events.get(self.durable.next).map(|(at, _)| *at)
     }
 
     /// Applies the storage plan's events that are due.
@@ -130,7 +130,7 @@ impl Scenario {
         }
         while self.next_planned().is_some_and(|at| at <= self.now) {
             let Some(storage) = &self.plan.storage else { return };
-            let (_, what) = storage.happenings[self.durable.next];
+            let (_, what) = storage.events[self.durable.next];
             self.durable.next += 1;
             self.happen_to_storage(what);
         }
@@ -277,9 +277,10 @@ impl Scenario {
 
     /// Starts a client that reads every key and counter and drains every group.
     pub fn request_all(&mut self) -> bool {
-        let Some(request_plan) = &self.plan.asks else { return false };
-        let askers = last_askers(request_plan, &self.brokers[0].catalog.caches, &self.there(), self.now);
-        self.probe(ClientPlan { askers, ..ClientPlan::idle() });
+        let Some(request_plan) = &self.plan.requests else { return false };
+        let requesters =
+            last_requesters(request_plan, &self.brokers[0].catalog.caches, &self.there(), self.now);
+        self.probe(ClientPlan { requesters, ..ClientPlan::idle() });
         true
     }
 
@@ -306,7 +307,7 @@ impl Scenario {
         // What a plan of requests leaves out, or has too few publishes to reach.
         let streams = ["delete", "started too old", "stream came back", "retention", "overloaded"];
         let durable = self.plan.storage.is_none() || !in_memory.contains(&what);
-        durable && (self.plan.asks.is_none() || !streams.contains(&what))
+        durable && (self.plan.requests.is_none() || !streams.contains(&what))
     }
 
     /// Named counts of what a durable run exercised.
@@ -319,8 +320,9 @@ impl Scenario {
         let reads = |wrong: fn(&ReadFaults) -> bool| {
             u64::from(storage.has(|what| matches!(what, ScheduledStorageEvent::Reads(reads) if wrong(reads))))
         };
-        let idempotent = storage.numbered.iter().flatten().filter(|idempotent| **idempotent).count();
-        let request_counts = if self.plan.asks.is_some() { self.shared.histories.met() } else { Vec::new() };
+        let idempotent = storage.idempotent.iter().flatten().filter(|idempotent| **idempotent).count();
+        let request_counts =
+            if self.plan.requests.is_some() { self.shared.histories.met() } else { Vec::new() };
         let met = vec![
             ("stopped", ends(End::Stop)),
             ("killed", ends(End::Kill)),

@@ -47,7 +47,7 @@ fn durable(seed: u64, clients: Vec<ClientPlan>, heal_at: Tick) -> Plan {
     let storage = StoragePlan {
         policy: felix_logstore::id::Fsync::OnCommit,
         retention: Default::default(),
-        happenings: Vec::new(),
+        events: Vec::new(),
         last: None,
         ..StoragePlan::draw(&plan)
     };
@@ -72,7 +72,7 @@ fn a_moved_shard_hands_over_what_it_held_for_a_lagging_subscription() {
         let mut plan = Plan { seed, cores: 2, ..Plan::plain(vec![client], at(1_500)) };
         (plan.limits.slow_subscriber, plan.limits.subscriber_queue_bytes) = (SlowSubscriber::Block, 8_000);
         plan.limits.history_frame_bytes = 4_000;
-        plan.happenings.push((at(1_000), ScheduledEvent::Move { stream: 0, shard: 0, core: 1 }));
+        plan.events.push((at(1_000), ScheduledEvent::Move { stream: 0, shard: 0, core: 1 }));
         plan
     };
     find(Defect::HeldRecordsDropped, (0..5).map(plan), "lacks");
@@ -102,17 +102,17 @@ fn polls_that_wait_for_a_majority_use_up_no_attempts() {
     };
     let plan = |seed| {
         let publishers = vec![PublisherPlan { pace: MS * 100, ..PublisherPlan::plain(10) }];
-        let client = ClientPlan { publishers, askers: (0..12).map(consumer).collect(), ..ClientPlan::idle() };
+        let client =
+            ClientPlan { publishers, requesters: (0..12).map(consumer).collect(), ..ClientPlan::idle() };
         let mut plan = Plan { brokers: 2, ..durable(seed, vec![client], at(3_000)) };
-        plan.asks = Some(RequestPlan { caches: Vec::new(), keys: 1, groups: vec![group] });
+        plan.requests = Some(RequestPlan { caches: Vec::new(), keys: 1, groups: vec![group] });
         (plan.limits.has_logs, plan.limits.groups.attempts_max) = (true, 2);
         let faults = [
             (1_450, ClusterFault::Cut { to: 1 }),
             (2_500, ClusterFault::Appoint),
             (3_000, ClusterFault::Reconnect),
         ];
-        plan.happenings =
-            faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
+        plan.events = faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
         plan
     };
     find(Defect::PollNotConfirmed, (0..30).map(plan), "dead letter too early");
@@ -131,7 +131,7 @@ fn a_failed_log_reports_no_boundary_until_it_is_recovered() {
         let storage = plan.storage.as_mut().unwrap();
         storage.sound = DiskFaults::none(MS / 10);
         let faults = DiskFaults { write_error_ppm: 1_000_000, ..storage.sound };
-        storage.happenings = vec![
+        storage.events = vec![
             (at(1_400), ScheduledStorageEvent::Faults(faults)),
             (at(1_420), ScheduledStorageEvent::Faults(storage.sound)),
             (at(2_900), ScheduledStorageEvent::Restart { how: End::Kill, down: MS }),

@@ -29,7 +29,12 @@ mod slow {
 
     #[test]
     fn jobs_run_once_in_key_order_and_on_time_through_crashes_and_moves() {
-        run_seeds(queues::SEEDS, Kind::Asks, 30, &[&EVENTS[..], &["killed", "power lost", "move"]].concat());
+        run_seeds(
+            queues::SEEDS,
+            Kind::Requests,
+            30,
+            &[&EVENTS[..], &["killed", "power lost", "move"]].concat(),
+        );
     }
 
     #[test]
@@ -48,7 +53,7 @@ mod slow {
             (Defect::DeliverAtIgnored, "a record's delay ended early"),
             (Defect::NeighbourBlamed, "dead-lettered without failing alone"),
         ] {
-            find(defect, queues::SEEDS.take(30).map(|seed| Plan::of(seed, Kind::Asks)), symptom);
+            find(defect, queues::SEEDS.take(30).map(|seed| Plan::of(seed, Kind::Requests)), symptom);
         }
     }
 }

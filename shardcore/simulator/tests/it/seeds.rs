@@ -44,7 +44,9 @@ fn run_seeds(count: u64, kind: Kind, rare: &[u64]) {
         *met.entry(event).or_insert(0) += times;
     }
     println!("{met:?}");
-    met.retain(|event, times| *times == 0 && (kind != Kind::Asks || !NOT_IN_REQUEST_PLANS.contains(event)));
+    met.retain(|event, times| {
+        *times == 0 && (kind != Kind::Requests || !NOT_IN_REQUEST_PLANS.contains(event))
+    });
     // Only mixed plans change the replication factor, and their test requires this event.
     met.remove("replicas dropped");
     let missing: Vec<_> = met.keys().copied().collect();
@@ -72,7 +74,7 @@ const NOT_IN_REQUEST_PLANS: [&str; 4] =
 #[test]
 fn irregular_workloads_keep_every_guarantee() {
     let seeds = if number("FELIX_TEST_LONG") == Some(1) { 60 } else { 5 };
-    for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+    for kind in [Kind::Memory, Kind::Durable, Kind::Requests] {
         for seed in rough::FIRST_SEED..rough::FIRST_SEED + seeds {
             if let Err(failure) = check(seed, kind) {
                 fail(&failure, kind.flag());
@@ -92,20 +94,20 @@ const FOUND_BY: [(Defect, Kind, Range<u64>); 22] = [
     (Defect::ProducersForgotten, Kind::Durable, 0..10),
     (Defect::UnsettledServed, Kind::Durable, 0..20),
     (Defect::NamesakeLog, Kind::Durable, 0..20),
-    (Defect::GapUntold, Kind::Durable, 0..10),
-    (Defect::AnswerBeforeSettled, Kind::Asks, 0..20),
-    (Defect::DeleteForgotten, Kind::Asks, 0..10),
-    (Defect::LifeForgotten, Kind::Asks, 20..50),
-    (Defect::AddCountedTwice, Kind::Asks, 0..10),
-    (Defect::AckForgotten, Kind::Asks, 0..10),
-    (Defect::ClaimNotHeld, Kind::Asks, 0..10),
-    (Defect::NamesakeLog, Kind::Asks, 30..40),
-    (Defect::WatchGap, Kind::Asks, 130..140),
-    (Defect::ValueNotListed, Kind::Asks, 0..40),
-    (Defect::SeekForgotten, Kind::Asks, 0..40),
+    (Defect::GapUnreported, Kind::Durable, 0..10),
+    (Defect::ReplyBeforeSettled, Kind::Requests, 0..20),
+    (Defect::DeleteForgotten, Kind::Requests, 0..10),
+    (Defect::TtlForgotten, Kind::Requests, 20..50),
+    (Defect::AddCountedTwice, Kind::Requests, 0..10),
+    (Defect::AckForgotten, Kind::Requests, 0..10),
+    (Defect::ClaimNotHeld, Kind::Requests, 0..10),
+    (Defect::NamesakeLog, Kind::Requests, 30..40),
+    (Defect::WatchGap, Kind::Requests, 130..140),
+    (Defect::ValueNotListed, Kind::Requests, 0..40),
+    (Defect::SeekForgotten, Kind::Requests, 0..40),
     (Defect::ClockStepTrusted, Kind::Durable, 1_000_000..1_000_060),
-    (Defect::ClockStepTrusted, Kind::Asks, 1_000_020..1_000_120),
-    (Defect::CommitHalf, Kind::Asks, 0..40),
+    (Defect::ClockStepTrusted, Kind::Requests, 1_000_020..1_000_120),
+    (Defect::CommitHalf, Kind::Requests, 0..40),
 ];
 
 /// One writer and many readers of a cache, while a broker keeps only its clients. Random plans rarely leave a deposed
@@ -128,16 +130,16 @@ fn isolated_broker(seed: u64) -> Plan {
         last: false,
         repeats: false,
     };
-    plan.clients = vec![ClientPlan { askers: (0..7).map(requester).collect(), ..ClientPlan::idle() }];
+    plan.clients = vec![ClientPlan { requesters: (0..7).map(requester).collect(), ..ClientPlan::idle() }];
     (plan.brokers, plan.heal_at) = (3, at(8_000));
-    plan.storage.as_mut().unwrap().happenings.clear();
+    plan.storage.as_mut().unwrap().events.clear();
     let faults = [
         (1_500, ClusterFault::Cut { to: 1 }),
         (1_500, ClusterFault::Cut { to: 2 }),
         (1_500, ClusterFault::CutControl),
         (8_000, ClusterFault::Reconnect),
     ];
-    plan.happenings = faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
+    plan.events = faults.map(|(ms, fault)| (at(ms), ScheduledEvent::Cluster { broker: 0, fault })).into();
     plan
 }
 
@@ -145,9 +147,9 @@ fn isolated_broker(seed: u64) -> Plan {
 fn changing_leaders(seed: u64) -> Plan {
     let (mut plan, at) = (Plan::of(2 * seed, Kind::Cluster), |ms| Tick::ZERO + MS * ms);
     (plan.brokers, plan.heal_at) = (3, at(7_000));
-    plan.storage.as_mut().unwrap().happenings.clear();
+    plan.storage.as_mut().unwrap().events.clear();
     let appoint = |step: u8| ScheduledEvent::Cluster { broker: step % 3, fault: ClusterFault::Appoint };
-    plan.happenings = (0..12).map(|step| (at(1_500 + 400 * u32::from(step)), appoint(step))).collect();
+    plan.events = (0..12).map(|step| (at(1_500 + 400 * u32::from(step)), appoint(step))).collect();
     plan
 }
 
@@ -258,12 +260,12 @@ fn many_stalled_streams_leave_the_connection_credit_for_the_others() {
 fn one_broker_keeps_serving_while_another_is_killed_and_recovers() {
     let at = |ms| Tick::ZERO + MS * ms;
     for seed in [0, 2, 4, 6] {
-        let mut plans = Plan::several(seed, Kind::Asks, 2);
+        let mut plans = Plan::several(seed, Kind::Requests, 2);
         let kill = (at(3_000), ScheduledStorageEvent::Restart { how: End::Kill, down: MS * 2_000 });
-        for (plan, happenings) in plans.iter_mut().zip([vec![kill], Vec::new()]) {
+        for (plan, events) in plans.iter_mut().zip([vec![kill], Vec::new()]) {
             let publishers = vec![PublisherPlan { pace: MS * 100, ..PublisherPlan::plain(1_000) }];
             plan.clients.push(ClientPlan { publishers, ..ClientPlan::idle() });
-            plan.storage.as_mut().unwrap().happenings = happenings;
+            plan.storage.as_mut().unwrap().events = events;
             plan.heal_at = at(20_000);
         }
         let mut world = World::with_plans(plans);
@@ -309,7 +311,7 @@ mod slow {
 
     #[test]
     fn every_reply_about_keys_counters_and_groups_can_be_true_through_restarts_and_failing_disks() {
-        run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Asks, &[]);
+        run_seeds(seeds("FELIX_SIM_ASK_SEEDS", 200), Kind::Requests, &[]);
     }
 
     #[test]
@@ -345,7 +347,7 @@ mod slow {
 
     #[test]
     fn seeds_that_failed_once_do_not_fail_again() {
-        for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster, Kind::Mixed] {
+        for kind in [Kind::Memory, Kind::Durable, Kind::Requests, Kind::Cluster, Kind::Mixed] {
             for seed in regressions(kind) {
                 if let Err(failure) = run(seed, kind) {
                     fail(&failure, kind.flag());
@@ -363,7 +365,7 @@ mod slow {
     #[test]
     fn moves_between_cores_keep_every_guarantee() {
         let seeds = if number("FELIX_TEST_LONG") == Some(1) { 300 } else { 8 };
-        for kind in [Kind::Memory, Kind::Durable, Kind::Asks, Kind::Cluster] {
+        for kind in [Kind::Memory, Kind::Durable, Kind::Requests, Kind::Cluster] {
             let mut moves = 0;
             for seed in pins::FIRST_SEED..pins::FIRST_SEED + seeds {
                 moves += check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).core_moves;
@@ -380,7 +382,7 @@ mod slow {
             12
         });
         let seeds = || volumes::FIRST_SEED..volumes::FIRST_SEED + count;
-        for kind in [Kind::Durable, Kind::Asks, Kind::Cluster] {
+        for kind in [Kind::Durable, Kind::Requests, Kind::Cluster] {
             let moves =
                 |seed| check(seed, kind).unwrap_or_else(|failure| fail(&failure, kind.flag())).volume_moves;
             let moves: u64 = seeds().map(moves).sum();
@@ -402,7 +404,7 @@ mod slow {
 
     #[test]
     fn repeated_writes_apply_once_across_crashes_and_failovers() {
-        for kind in [Kind::Asks, Kind::Cluster] {
+        for kind in [Kind::Requests, Kind::Cluster] {
             // Only the odd seeds of a cluster make requests.
             for seed in repeats::SEEDS.skip(1).step_by(2).take(seeds("FELIX_SIM_REPEAT_SEEDS", 15) as usize) {
                 if let Err(failure) = check(seed, kind) {
@@ -415,7 +417,7 @@ mod slow {
     #[test]
     fn each_defect_in_recognizing_repeats_is_found() {
         for defect in Defect::REPEATS {
-            find_in_seeds(defect, Kind::Asks, repeats::SEEDS.skip(1).step_by(2).take(10));
+            find_in_seeds(defect, Kind::Requests, repeats::SEEDS.skip(1).step_by(2).take(10));
         }
     }
 
@@ -428,7 +430,7 @@ mod slow {
 
     #[test]
     fn brokers_that_share_a_network_keep_every_guarantee() {
-        for kind in [Kind::Memory, Kind::Durable, Kind::Asks] {
+        for kind in [Kind::Memory, Kind::Durable, Kind::Requests] {
             for seed in [0, 3, 6] {
                 if let Err(failure) = felix_simulator::check_brokers(seed, kind, 3) {
                     fail(&failure, &format!("{} --brokers 3", kind.flag()));

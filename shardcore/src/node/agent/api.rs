@@ -53,7 +53,7 @@ pub enum ApiError {
     #[error("the control plane returned {status}: {message}")]
     Refused { status: u16, message: String },
     #[error("invalid response from the control plane: {0}")]
-    Answer(String),
+    Response(String),
     #[error("the node {what} has expired; {remedy}")]
     TokenExpired { what: &'static str, remedy: String },
     #[error("the control plane belongs to cluster {0}, which this broker has not joined")]
@@ -70,7 +70,7 @@ impl ApiError {
             ApiError::Unreachable(_) => "unreachable",
             ApiError::Refused { status: 401 | 403, .. } | ApiError::TokenExpired { .. } => "unauthorized",
             ApiError::Refused { .. } | ApiError::OtherCluster(_) | ApiError::Rejected(..) => "refused",
-            ApiError::Answer(_) => "answer",
+            ApiError::Response(_) => "answer",
         }
     }
 }
@@ -231,7 +231,7 @@ impl ControlPlane {
         }
         let (reply, discovered) = (reply?, identity::discovered(configured, &body.node.spec));
         let cluster = cluster.ok_or_else(|| {
-            ApiError::Answer(format!("it lacks the header {CLUSTER_HEADER}; upgrade the control plane, or let its proxy pass the header"))
+            ApiError::Response(format!("it lacks the header {CLUSTER_HEADER}; upgrade the control plane, or let its proxy pass the header"))
         })?;
         let before = self.discovered.send_replace(discovered.clone());
         if !before.is_empty() && before != discovered {
@@ -494,7 +494,7 @@ async fn read<T: DeserializeOwned>(mut response: Response) -> Result<T, ApiError
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(unreachable)? {
         if body.len() + chunk.len() > RESPONSE_BYTES_MAX {
-            return Err(ApiError::Answer(format!("larger than {RESPONSE_BYTES_MAX} bytes")));
+            return Err(ApiError::Response(format!("larger than {RESPONSE_BYTES_MAX} bytes")));
         }
         body.extend_from_slice(&chunk);
     }
@@ -506,7 +506,7 @@ async fn read<T: DeserializeOwned>(mut response: Response) -> Result<T, ApiError
             None => ApiError::Refused { status: status.as_u16(), message },
         });
     }
-    serde_json::from_slice(&body).map_err(|error| ApiError::Answer(error.to_string()))
+    serde_json::from_slice(&body).map_err(|error| ApiError::Response(error.to_string()))
 }
 
 pub(super) fn unreachable(error: reqwest::Error) -> ApiError {

@@ -77,7 +77,7 @@ impl Register {
         let index = history.lock().unwrap().len();
         history.lock().unwrap().push(Entry { call: self.clock.now(), what, outcome: Outcome::Open });
         let (outcome, result) = match request(index).await {
-            Ok(response) => (Outcome::Told(self.clock.now(), response), Ok(())),
+            Ok(response) => (Outcome::Replied(self.clock.now(), response), Ok(())),
             Err(error) if error.is_outcome_unknown() => (Outcome::Open, Err(error)),
             Err(error) => (Outcome::Refused, Err(error)),
         };

@@ -25,7 +25,7 @@ pub(super) enum Objection {
 pub(super) fn objection(to: &ToShard, env: &Env) -> Option<Objection> {
     let (records, is_kafka) = match &to.what {
         ShardInput::Publish { job, .. } => (&job.records, job.is_kafka),
-        ShardInput::Ask { ask: Request::Stream(request), .. } => match &**request {
+        ShardInput::Request { request: Request::Stream(request), .. } => match &**request {
             StreamRequest::PublishIf { records, .. } => (records, false),
             _ => return None,
         },

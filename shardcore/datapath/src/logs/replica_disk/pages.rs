@@ -74,8 +74,8 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    pub fn new(at: LogAt, first_term: Generation, store: &Logs) -> Pages {
-        let offsets = store.log(at).map(|log| log.start()..log.durable_end()).unwrap_or_default();
+    pub fn new(at: LogAt, first_term: Generation, logs: &Logs) -> Pages {
+        let offsets = logs.log(at).map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let end = offsets.end;
         Pages {
             at,
@@ -96,17 +96,17 @@ impl Pages {
         self.tail.push_back(batch);
     }
 
-    /// Releases a received batch, so that `store` can take over its memory, and keeps the stored batch in its place.
-    pub fn replace(&mut self, received: Batch, store: impl FnOnce() -> record::Batch) -> record::Batch {
+    /// Releases a received batch, so that `convert` can take over its memory, and keeps the stored batch in its place.
+    pub fn replace(&mut self, received: Batch, convert: impl FnOnce() -> record::Batch) -> record::Batch {
         let at = self.tail.partition_point(|batch| batch.offsets.start < received.offsets.start);
         // A queued cut may have removed it already, or put another term's batch there.
         let is_same = |kept: &&mut Batch| kept.term == received.term && kept.offsets == received.offsets;
         let Some(Batch { content: Content::Records(kept), .. }) = self.tail.get_mut(at).filter(is_same)
         else {
-            return store();
+            return convert();
         };
         drop((received, std::mem::take(kept)));
-        let stored = store();
+        let stored = convert();
         *kept = stored.bytes().clone();
         stored
     }
@@ -205,7 +205,7 @@ impl Pages {
     }
 
     /// Continues the reads, and returns a finished page.
-    pub fn poll_page(&mut self, store: &mut Logs) -> Option<DiskEvent> {
+    pub fn poll_page(&mut self, logs: &mut Logs) -> Option<DiskEvent> {
         let tail_start = self.tail_start();
         for (index, page) in self.reading.iter_mut().enumerate().filter(|(_, page)| page.attempt.id.is_none())
         {
@@ -213,7 +213,7 @@ impl Pages {
             // The engine stops at the end of a segment, so one page may take several reads.
             if !page.closed && from < tail_start && page.bytes < PAGE_BYTES / 2 {
                 page.attempt.id =
-                    Some(store.read_for_replica(self.at, from..tail_start, PAGE_BYTES - page.bytes));
+                    Some(logs.read_for_replica(self.at, from..tail_start, PAGE_BYTES - page.bytes));
                 continue;
             } else if page.ahead {
                 continue;

@@ -21,12 +21,12 @@ pub(super) fn of_log(state: &State, log: usize, id_mask: u64) -> VoterState {
 }
 
 /// Makes the logs replicated, and returns the state that the replica starts with.
-pub(super) fn load(logs: [LogAt; LOGS], identity: Identity, store: &mut Logs) -> Result<State, Failure> {
-    // Check all logs first, so that an unreplicated shard stays as it is.
-    logs.iter().try_for_each(|at| check(store.log(*at).ok_or(Failure::Missing)?, identity))?;
-    let voters = logs.map(|at| {
-        store.engine_for_work(at).replicate(at.log);
-        store.log(at).and_then(Log::replica).unwrap_or_default().voter
+pub(super) fn load(places: [LogAt; LOGS], identity: Identity, logs: &mut Logs) -> Result<State, Failure> {
+    // Check all places first, so that an unreplicated shard stays as it is.
+    places.iter().try_for_each(|at| check(logs.log(*at).ok_or(Failure::Missing)?, identity))?;
+    let voters = places.map(|at| {
+        logs.engine_for_work(at).replicate(at.log);
+        logs.log(at).and_then(Log::replica).unwrap_or_default().voter
     });
     let id = voters[0].id.filter(|id| voters.iter().all(|voter| voter.id == Some(*id)));
     let ballots = voters.iter().map(|voter| Ballot { term: voter.term, process: voter.process });

@@ -52,8 +52,8 @@ pub struct TermSearch {
 }
 
 impl TermSearch {
-    pub(super) fn new(at: LogAt, identity: Identity, ballot: Generation, store: &Logs) -> TermSearch {
-        let log = store.log(at);
+    pub(super) fn new(at: LogAt, identity: Identity, ballot: Generation, logs: &Logs) -> TermSearch {
+        let log = logs.log(at);
         let offsets = log.map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let known =
             Position { term: log.and_then(Log::replica).unwrap_or_default().start_term, end: offsets.start };
@@ -111,7 +111,7 @@ impl TermSearch {
     }
 
     /// Starts the next read, or returns true if the history is complete.
-    pub(super) fn advance(&mut self, store: &mut Logs) -> Result<bool, Failure> {
+    pub(super) fn advance(&mut self, logs: &mut Logs) -> Result<bool, Failure> {
         while let Some(span) =
             self.ahead.pop_if(|span| span.term <= self.known.term || span.offsets.start <= self.known.end)
         {
@@ -134,9 +134,9 @@ impl TermSearch {
                 None if self.known.end == self.offsets.start => unread.start,
                 None => Offset(unread.end.0 - 1),
             };
-            self.attempt.id = Some(store.read_for_replica(self.at, from..unread.end, PROBE_BYTES));
+            self.attempt.id = Some(logs.read_for_replica(self.at, from..unread.end, PROBE_BYTES));
         } else if let Some(from) = self.skip_ends.last().filter(|_| self.attempt.id.is_none()) {
-            self.attempt.id = Some(store.read_for_replica(self.at, *from..end, 1));
+            self.attempt.id = Some(logs.read_for_replica(self.at, *from..end, 1));
         }
         Ok(self.known.end >= end && self.skip_ends.is_empty())
     }

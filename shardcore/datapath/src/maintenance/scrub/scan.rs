@@ -50,7 +50,12 @@ impl Scan {
         let (at, from, end) = (self.at, self.checkpoint.next, self.end.min(view.committed_end));
         if let Some(from) = self.recheck.or((from < self.suspect_end).then_some(from)) {
             let reader = PageReader::Scrub { volume: at.volume };
-            logs.read(at, PageFor { shard: view.shard, reader, from, life: 0 }, end, STEP_BYTES_MIN as usize);
+            logs.read(
+                at,
+                PageFor { shard: view.shard, reader, from, instance: 0 },
+                end,
+                STEP_BYTES_MIN as usize,
+            );
         } else {
             let bytes = (bytes_per_sec / 4).clamp(STEP_BYTES_MIN, STEP_BYTES_MAX);
             logs.verify(at, self.checkpoint, end, bytes as usize);

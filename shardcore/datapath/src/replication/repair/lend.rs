@@ -63,7 +63,7 @@ impl Replicas {
         }
         let reader =
             PageReader::Loan { slot: loans.insert(Loan { exchange, from, cleaned: log.cleaned().end() }) };
-        logs.read(at, PageFor { shard, reader, from, life: 0 }, offsets.end, PAGE_BYTES);
+        logs.read(at, PageFor { shard, reader, from, instance: 0 }, offsets.end, PAGE_BYTES);
     }
 
     /// Sends the page that was read for a member.

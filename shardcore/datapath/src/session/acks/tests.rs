@@ -11,7 +11,7 @@ const ORDERED: AckDialect =
 const FREE: AckDialect = AckDialect { ordered: false, ..ORDERED };
 
 /// Request ids answered by the bytes in `out`, with the offset or `None` for a refusal or no offset.
-fn answered(out: &mut BytesMut) -> Vec<(u64, bool, Option<u64>)> {
+fn replied(out: &mut BytesMut) -> Vec<(u64, bool, Option<u64>)> {
     let mut reader = FrameReader::new(1 << 20);
     reader.push(out.split().freeze());
     std::iter::from_fn(|| reader.next().unwrap())
@@ -68,7 +68,7 @@ proptest! {
                 }
                 _ => {
                     ring.flush(dialect, &mut out);
-                    for (id, ok, offset) in answered(&mut out) {
+                    for (id, ok, offset) in replied(&mut out) {
                         prop_assert_eq!((ok, offset), (id % 5 != 0, None));
                         seen.push(id);
                     }
@@ -88,10 +88,10 @@ proptest! {
             ring.settle(slot, outcome(number));
         }
         ring.flush(dialect, &mut out);
-        seen.extend(answered(&mut out).iter().map(|a| a.0));
+        seen.extend(replied(&mut out).iter().map(|a| a.0));
         seen.sort_unstable();
         prop_assert_eq!(seen, (0..read).collect::<Vec<_>>());
-        prop_assert_eq!(ring.unanswered(), 0);
+        prop_assert_eq!(ring.outstanding(), 0);
     }
 }
 
@@ -107,7 +107,7 @@ fn an_offset_goes_only_to_a_client_that_negotiated_positions_and_the_flag() {
             ring.settle(slot, Outcome::Written { base: Offset(70), logged: false, appended_ms: 0 });
             let mut out = BytesMut::new();
             ring.flush(dialect, &mut out);
-            assert_eq!(answered(&mut out), [(7, true, expected_offset)], "{dialect:?} {form:?}");
+            assert_eq!(replied(&mut out), [(7, true, expected_offset)], "{dialect:?} {form:?}");
         }
     }
 }

@@ -45,9 +45,6 @@ pub enum WatchRequest {
     End,
 }
 
-/// The released name.
-pub type WatchAsk = WatchRequest;
-
 /// A shard's reply to a watch request.
 #[derive(Debug)]
 pub enum WatchReply {
@@ -343,6 +340,6 @@ impl CacheShard {
     }
 
     fn send_to_watch(&self, to: Recipient, reply: WatchReply, cx: &mut ShardCx<'_>) {
-        self.instance.send(to.core, ShardOutput::Watch { token: to.token, told: reply }, cx.out);
+        self.instance.send(to.core, ShardOutput::Watch { token: to.token, reply }, cx.out);
     }
 }

@@ -1,4 +1,4 @@
-//! Passes questions and answers between the groups of an added shard and its host. Scope: methods of a shard's groups.
+//! Passes questions and replies between the groups of an added shard and its host. Scope: methods of a shard's groups.
 //! Not here: what they mean (`projection::lineage`).
 
 use std::sync::Arc;
@@ -21,8 +21,8 @@ impl GroupShard {
     }
 
     /// Takes the outcome of a question.
-    pub fn answered(&mut self, InquiryResult { inquiry, answer }: InquiryResult, cx: &mut ShardCx<'_>) {
-        self.groups.answered(&inquiry, answer, cx.now, &mut self.outputs);
+    pub fn handle_reply(&mut self, InquiryResult { inquiry, reply }: InquiryResult, cx: &mut ShardCx<'_>) {
+        self.groups.handle_reply(&inquiry, reply, cx.now, &mut self.outputs);
         self.flush(cx);
     }
 }

@@ -138,8 +138,8 @@ impl ShardLog {
         while let Some(Mismatch { tail, parked }) =
             self.pending.mismatches.pop_front_if(|m| m.tail <= committed.end)
         {
-            self.pending.bytes -= parked.ask.bytes();
-            self.shard.reply(parked.asker, Reply::OffsetMismatch { tail }, out);
+            self.pending.bytes -= parked.request.bytes();
+            self.shard.reply(parked.requester, Reply::OffsetMismatch { tail }, out);
         }
     }
 
@@ -173,7 +173,7 @@ impl ShardLog {
 
     /// Sends `reply` as soon as everything below `end` is committed.
     pub fn reply_after(&mut self, end: Offset, to: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
-        if end <= self.committed_end || planted::is(Defect::AnswerBeforeSettled) {
+        if end <= self.committed_end || planted::is(Defect::ReplyBeforeSettled) {
             self.shard.reply(to, reply, cx.out);
         } else if self.stopped {
             Writer::Request(to).fail(&self.shard, Failure::Stopped, cx.out);
@@ -201,7 +201,7 @@ impl ShardLog {
 
     /// Queues a request until there is room, or refuses it if the queue is full.
     pub fn park(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
-        let parked = Parked { asker: requester, ask: request, since: cx.now };
+        let parked = Parked { requester, request, since: cx.now };
         if self.reserve(&parked, cx.out) {
             self.pending.parked.push_back(parked);
         }
@@ -210,20 +210,20 @@ impl ShardLog {
     /// The next request to retry, if there is room.
     pub fn unpark(&mut self) -> Option<Parked> {
         let parked = self.pending.parked.pop_front_if(|_| !self.full)?;
-        self.pending.bytes -= parked.ask.bytes();
+        self.pending.bytes -= parked.request.bytes();
         Some(parked)
     }
 
     /// Puts back an unparked request that found no room.
     pub fn park_first(&mut self, parked: Parked) {
-        self.pending.bytes += parked.ask.bytes();
+        self.pending.bytes += parked.request.bytes();
         self.pending.parked.push_front(parked);
     }
 
     /// Removes a parked request without replying.
     pub fn take_parked_of(&mut self, requester: Requester) -> Option<Parked> {
-        let at = self.pending.parked.iter().position(|parked| parked.asker == requester)?;
-        self.pending.parked.remove(at).inspect(|parked| self.pending.bytes -= parked.ask.bytes())
+        let at = self.pending.parked.iter().position(|parked| parked.requester == requester)?;
+        self.pending.parked.remove(at).inspect(|parked| self.pending.bytes -= parked.request.bytes())
     }
 
     /// Fails what has waited too long, and retries a failed replay. A write that timed out may still commit.
@@ -273,17 +273,17 @@ impl ShardLog {
             .pop_front_if(late)
             .or_else(|| Some(self.pending.mismatches.pop_front_if(|m| late(&mut m.parked))?.parked))
         {
-            self.pending.bytes -= parked.ask.bytes();
-            self.reject(parked.asker, parked.ask, failure, cx.out);
+            self.pending.bytes -= parked.request.bytes();
+            self.reject(parked.requester, parked.request, failure, cx.out);
         }
     }
 
     /// Counts a request against the bounds, or refuses it and returns false.
     fn reserve(&mut self, parked: &Parked, out: &mut Outputs) -> bool {
-        let bytes = self.pending.bytes + parked.ask.bytes();
+        let bytes = self.pending.bytes + parked.request.bytes();
         if self.pending.parked.len() + self.pending.mismatches.len() >= PARKED_MAX || bytes > PARKED_BYTES_MAX
         {
-            self.shard.refuse(parked.asker, RequestRefused::Overloaded, out);
+            self.shard.refuse(parked.requester, RequestRefused::Overloaded, out);
             return false;
         }
         self.pending.bytes = bytes;

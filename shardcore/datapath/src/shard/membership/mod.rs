@@ -88,9 +88,6 @@ pub struct LeaseRequest {
     pub what: LeaseWhat,
 }
 
-/// The released name.
-pub type LeaseAsk = LeaseRequest;
-
 impl LeaseRequest {
     /// Bytes of memory that the request holds.
     pub fn held_bytes(&self) -> usize {
@@ -202,7 +199,7 @@ const NUMBERS_APART: Duration = Duration::from_secs(60);
 #[derive(Debug, PartialEq, Eq)]
 pub struct MemberReply {
     pub stream: StreamUid,
-    pub asker: Requester,
+    pub requester: Requester,
     pub reply: Reply,
 }
 
@@ -282,7 +279,7 @@ impl Leases {
     /// Handles a request about a stream's group. The reply goes to `out` at once, or later for a heartbeat that waits.
     pub fn handle_request(
         &mut self,
-        asker: Requester,
+        requester: Requester,
         (stream, request): (StreamUid, LeaseRequest),
         now: Tick,
         out: &mut Vec<MemberReply>,
@@ -290,11 +287,11 @@ impl Leases {
         let LeaseRequest { group, shards, what } = request;
         let key = (stream, group);
         let done = match what {
-            LeaseWhat::Join(join) => self.join((asker, join), (key, shards), now, out),
+            LeaseWhat::Join(join) => self.join((requester, join), (key, shards), now, out),
             LeaseWhat::Heartbeat(heartbeat) => match self.keys.get(&key).copied() {
                 Some(at) => self.with(at, out, |roster, numbers, replies| {
                     roster.widen(shards);
-                    roster.heartbeat((asker, &heartbeat), now, numbers, replies)
+                    roster.heartbeat((requester, &heartbeat), now, numbers, replies)
                 }),
                 None => Err(LeaseRefused::UnknownMember),
             },
@@ -304,24 +301,28 @@ impl Leases {
                         roster.leave((&name, session), now, numbers, replies);
                     });
                 }
-                out.push(MemberReply { stream, asker, reply: Reply::Written });
+                out.push(MemberReply { stream, requester, reply: Reply::Written });
                 Ok(())
             }
             LeaseWhat::Members => {
                 let at = self.keys.get(&key).copied();
                 let members = at.and_then(|at| self.rosters.get(at)).map(|kept| kept.roster.members(now));
-                out.push(MemberReply { stream, asker, reply: Reply::Members(members.unwrap_or_default()) });
+                out.push(MemberReply {
+                    stream,
+                    requester,
+                    reply: Reply::Members(members.unwrap_or_default()),
+                });
                 Ok(())
             }
         };
         if let Err(why) = done {
-            out.push(MemberReply { stream, asker, reply: Reply::Refused(RequestRefused::Lease(why)) });
+            out.push(MemberReply { stream, requester, reply: Reply::Refused(RequestRefused::Lease(why)) });
         }
     }
 
     fn join(
         &mut self,
-        (asker, join): (Requester, Join),
+        (requester, join): (Requester, Join),
         (key, shards): (Key, u32),
         now: Tick,
         out: &mut Vec<MemberReply>,
@@ -349,7 +350,7 @@ impl Leases {
         };
         self.with(at, out, |roster, numbers, replies| {
             roster.widen(shards);
-            roster.join((asker, join), now, numbers, replies)
+            roster.join((requester, join), now, numbers, replies)
         })
     }
 
@@ -380,25 +381,25 @@ impl Leases {
             Ok(view) => Reply::Leases(Box::new(view)),
             Err(why) => Reply::Refused(RequestRefused::Lease(why)),
         };
-        out.extend(replies.into_iter().map(|(asker, replies)| MemberReply {
+        out.extend(replies.into_iter().map(|(requester, replies)| MemberReply {
             stream,
-            asker,
+            requester,
             reply: reply(replies),
         }));
         done
     }
 
     /// Replies to a waiting heartbeat at once, because its sender has cancelled it.
-    pub fn cancel(&mut self, asker: Requester, stream: StreamUid, now: Tick, out: &mut Vec<MemberReply>) {
+    pub fn cancel(&mut self, requester: Requester, stream: StreamUid, now: Tick, out: &mut Vec<MemberReply>) {
         let of_stream = self.rosters.iter().filter(|(_, kept)| kept.key.0 == stream);
-        let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(asker)?)));
+        let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(requester)?)));
         for (at, member) in waits.collect::<Vec<_>>() {
             self.with(at, out, |roster, _, replies| roster.reply_to_waiting(Some(member), now, replies));
         }
     }
 
     /// Replies to all waiting heartbeats, because the broker is shutting down.
-    pub fn answer_all(&mut self, now: Tick, out: &mut Vec<MemberReply>) {
+    pub fn reply_to_all(&mut self, now: Tick, out: &mut Vec<MemberReply>) {
         let all: Vec<usize> = self.rosters.iter().map(|(at, _)| at).collect();
         for at in all {
             self.with(at, out, |roster, _, replies| roster.reply_to_waiting(None, now, replies));

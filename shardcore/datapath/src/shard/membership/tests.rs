@@ -39,8 +39,8 @@ impl TestLeases {
     }
 
     fn take(&mut self, out: Vec<MemberReply>) {
-        for MemberReply { asker, reply, .. } in out {
-            assert_eq!(self.replies.insert(asker.token.0, reply), None, "one reply");
+        for MemberReply { requester, reply, .. } in out {
+            assert_eq!(self.replies.insert(requester.token.0, reply), None, "one reply");
         }
     }
 

@@ -305,10 +305,10 @@ impl Shard {
     pub(crate) fn holds_back(&self, input: &ShardInput) -> bool {
         self.is_finding_tail()
             && match input {
-                ShardInput::Ask { ask: Request::Stream(request), .. } => {
+                ShardInput::Request { request: Request::Stream(request), .. } => {
                     !matches!(**request, StreamRequest::Commit { .. } | StreamRequest::PublishIf { .. })
                 }
-                ShardInput::Ask { ask: Request::Group(_), .. } | ShardInput::Subscribe { .. } => true,
+                ShardInput::Request { request: Request::Group(_), .. } | ShardInput::Subscribe { .. } => true,
                 _ => false,
             }
     }

@@ -53,7 +53,7 @@ impl Shard {
                 true => Some(0),
                 false => cx.logs().upload_lag_bytes(at),
             }),
-            remaining: self.count_from(from, cx.store.as_deref()),
+            remaining: self.count_from(from, cx.logs.as_deref()),
             records: 0,
             next: from,
         };

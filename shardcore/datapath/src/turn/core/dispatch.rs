@@ -78,7 +78,7 @@ impl Core {
                 self.deliver();
                 self.reroute();
             }
-            // Stale routes are ignored. The loop has the disks, so it opens the store.
+            // Stale routes are ignored. The loop has the disks, so it opens the logs.
             ToCore::Routes(_) | ToCore::Volumes(_) => {}
             ToCore::Login { token, outcome } => {
                 self.cx.kafka(|kafka| kafka.complete(CallToken(token), Outcome::Login(outcome)));
@@ -212,7 +212,7 @@ impl Core {
         match action {
             Action::Publish(publish) => self.publishes.publish(conn, publish, cx),
             Action::PublishRun(run) => self.publishes.publish_run(conn, run, cx),
-            Action::Ask(request) => self.requests.send(conn, *request, cx),
+            Action::Request(request) => self.requests.send(conn, *request, cx),
             Action::Subscribe(request) => self.readers.subscribe(conn, *request, cx),
             Action::Watch(request) => self.readers.watch(conn, *request, cx),
             Action::List(request) => self.listings.list(conn, *request, &self.readers, cx),
@@ -245,22 +245,22 @@ impl Core {
             | ShardOutput::Refused { .. }
             | ShardOutput::Unknown { .. }
             | ShardOutput::Room => self.publishes.handle(output, cx),
-            ShardOutput::Answered { token, reply } if let Some(call) = CallToken::of(token) => {
+            ShardOutput::Replied { token, reply } if let Some(call) = CallToken::of(token) => {
                 cx.kafka(|kafka| kafka.complete(call, Outcome::Reply(reply)));
             }
-            ShardOutput::AskBack { token, ask } if let Some(call) = CallToken::of(token) => {
+            ShardOutput::RequestReturned { token, request } if let Some(call) = CallToken::of(token) => {
                 let now = cx.env.now;
-                cx.kafka(|kafka| kafka.returned(call, ask, now));
+                cx.kafka(|kafka| kafka.returned(call, request, now));
             }
-            ShardOutput::Answered { token, reply } if Inquiries::owns(token) => {
+            ShardOutput::Replied { token, reply } if Inquiries::owns(token) => {
                 self.inquiries.complete(token, Some(reply), cx)
             }
-            ShardOutput::AskBack { token, .. } if Inquiries::owns(token) => {
+            ShardOutput::RequestReturned { token, .. } if Inquiries::owns(token) => {
                 self.inquiries.complete(token, None, cx)
             }
-            ShardOutput::Answered { token, reply } => self.requests.complete(token, &reply, cx),
-            ShardOutput::AskBack { token, ask } => self.requests.returned(token, ask),
-            ShardOutput::Watch { token, told } => self.readers.handle_watch(token, told, cx),
+            ShardOutput::Replied { token, reply } => self.requests.complete(token, &reply, cx),
+            ShardOutput::RequestReturned { token, request } => self.requests.returned(token, request),
+            ShardOutput::Watch { token, reply } => self.readers.handle_watch(token, reply, cx),
             ShardOutput::Subscribed { .. }
             | ShardOutput::SubscribeRefused { .. }
             | ShardOutput::SubscribeMoved { .. }

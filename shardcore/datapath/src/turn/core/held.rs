@@ -77,7 +77,7 @@ impl Core {
 
     /// Whether a log of this core has failed and takes no writes until the next start.
     pub fn has_stopped_log(&self) -> bool {
-        self.cx.hosts.store().is_some_and(|store| store.engines().any(|engine| engine.stopped_logs() > 0))
+        self.cx.hosts.logs().is_some_and(|logs| logs.engines().any(|engine| engine.stopped_logs() > 0))
     }
 
     /// Named counts of unfinished work. With `connections`, this includes what idle connections hold.

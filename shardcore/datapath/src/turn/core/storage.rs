@@ -12,16 +12,16 @@ impl Core {
     ///
     /// # Errors
     /// Names the setting that conflicts with the others.
-    pub fn open_store(
+    pub fn open_logs(
         &mut self,
         settings: StoreSettings,
         volumes: &[VolumeStart],
         pool: &BufPool,
         now: Tick,
     ) -> Result<(), &'static str> {
-        let mut store = Logs::open(settings, self.cx.env.core, volumes, pool, now)?;
-        store.keeps_state = self.cx.env.routes.cluster.formats_0_2;
-        self.cx.hosts.open_store(store, now);
+        let mut logs = Logs::open(settings, self.cx.env.core, volumes, pool, now)?;
+        logs.keeps_state = self.cx.env.routes.cluster.formats_0_2;
+        self.cx.hosts.open_logs(logs, now);
         Ok(())
     }
 
@@ -33,13 +33,13 @@ impl Core {
 
     /// The next disk operation to run.
     pub fn poll_disk(&mut self) -> Option<(Token, Op)> {
-        self.cx.hosts.store_mut()?.poll_op()
+        self.cx.hosts.logs_mut()?.poll_op()
     }
 
     /// Takes the completion of a disk operation. A turn is due afterwards.
     pub fn complete_disk(&mut self, now: Tick, done: Done) {
-        if let Some(store) = self.cx.hosts.store_mut() {
-            store.complete(now, done);
+        if let Some(logs) = self.cx.hosts.logs_mut() {
+            logs.complete(now, done);
         }
     }
 
@@ -59,9 +59,9 @@ impl Core {
     /// Bytes to receive before the next turn: about one large batch, so that the disk writes it while the next arrives, or
     /// many small ones.
     pub fn receive_bytes(&self) -> usize {
-        match self.cx.hosts.store() {
+        match self.cx.hosts.logs() {
             None => 1 << 20,
-            Some(store) if store.takes_large_batches() => 256 << 10,
+            Some(logs) if logs.takes_large_batches() => 256 << 10,
             Some(_) => 512 << 10,
         }
     }
@@ -73,6 +73,6 @@ impl Core {
 
     /// Whether all logs are closed.
     pub fn is_store_closed(&self) -> bool {
-        self.cx.hosts.store().is_none_or(Logs::is_closed)
+        self.cx.hosts.logs().is_none_or(Logs::is_closed)
     }
 }

@@ -168,7 +168,7 @@ peer_layout!(enum Reply {
     3 => Sum(sum),
     4 => Keys(page),
     5 => AddedBefore(sum),
-    6 => Inquiry(answer),
+    6 => Inquiry(reply),
 } except _);
 peer_layout!(struct KeysPage { keys, next });
 peer_layout!(enum ListedKey { 0 => Version(version), 1 => Sum(sum) });
@@ -224,7 +224,7 @@ mod tests {
     use crate::peer::tests::decoders::fuzz;
     use crate::projection::cache::Condition;
     use crate::projection::dedup::Fingerprint;
-    use crate::projection::lineage::{Answer, KeyedRecord};
+    use crate::projection::lineage::{InquiryReply, KeyedRecord};
 
     #[test]
     fn forwards_survive_fuzzing() {
@@ -288,13 +288,13 @@ mod tests {
             Response::Refused(Box::new(Refusal { relayed_reason: Some("moving".into()), ..gap })),
         ];
         fuzz(&responses.map(|response| FromOwner::Response { id: 1, response }));
-        let answers = [
-            Answer::Ids { offsets: vec![Some(1), None], has_more: true },
-            Answer::Unsettled { options: GroupOptions::default(), ranges: vec![1..2, 3..4], next: 5 },
-            Answer::Settled(vec![1]),
-            Answer::Keys { records: vec![KeyedRecord { key: 1, at: 2 }], next: 3 },
+        let replies = [
+            InquiryReply::Ids { offsets: vec![Some(1), None], has_more: true },
+            InquiryReply::Unsettled { options: GroupOptions::default(), ranges: vec![1..2, 3..4], next: 5 },
+            InquiryReply::Settled(vec![1]),
+            InquiryReply::Keys { records: vec![KeyedRecord { key: 1, at: 2 }], next: 3 },
         ];
-        let responses = answers.map(|answer| Response::Reply(Reply::Inquiry(Box::new(answer))));
+        let responses = replies.map(|reply| Response::Reply(Reply::Inquiry(Box::new(reply))));
         fuzz(&responses.map(|response| FromOwner::Response { id: 1, response }));
         fuzz(&[FromOwner::Draining]);
     }

@@ -93,7 +93,7 @@ impl Readers {
                 Ok(place) => self.subscribe_since(conn, SubscribeAction { place, ..request }, since, cx),
                 Err(refusal) => {
                     let reply_to = ReplyTo { stream: request.stream, slot: request.slot };
-                    cx.session(conn, |session, cx| session.answer_refusal(reply_to, &refusal, cx));
+                    cx.session(conn, |session, cx| session.reply_with_refusal(reply_to, &refusal, cx));
                 }
             }
         }
@@ -110,7 +110,7 @@ impl Readers {
         let watched_bytes: usize =
             filters.map(|filter| filter.byte_count() + FILTER_VALUE_BYTES * filter.value_count()).sum();
         if let Err(limit) = self.admit(session.reading(identity), &tenant, watched_bytes, &cx.env) {
-            cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
+            cx.session(conn, |s, cx| s.reply_with_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
         }
         let frames = request.queue_frames.filter(|n| *n > 0).unwrap_or(limits.subscriber_queue_frames);

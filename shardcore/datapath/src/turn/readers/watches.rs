@@ -47,7 +47,7 @@ impl Readers {
         let Some(session) = cx.clients.get(conn) else { return };
         let tenant = session.tenant_name(identity);
         if let Err(limit) = self.admit(session.reading(identity), &tenant, watched_bytes, &cx.env) {
-            cx.session(conn, |s, cx| s.answer_refusal(reply_to, &Refusal::limit(limit), cx));
+            cx.session(conn, |s, cx| s.reply_with_refusal(reply_to, &Refusal::limit(limit), cx));
             return;
         }
         let token = SubToken(WATCH_BIT | self.next_token(self.watches.0.vacant_key()).0);
@@ -240,7 +240,7 @@ impl Readers {
 }
 
 fn send(outlet: &Outlet, request: WatchRequest, cx: &mut Context) {
-    cx.send(&outlet.place, ShardInput::Watch { token: outlet.token, ask: request });
+    cx.send(&outlet.place, ShardInput::Watch { token: outlet.token, request });
 }
 
 fn lagged_frame(resume_from: Offset) -> Bytes {

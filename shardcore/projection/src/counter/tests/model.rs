@@ -85,7 +85,7 @@ impl History {
         let sequence = last.map_or(0, |last| last.sequence + 1);
         let (key, delta) = (self.key(), self.delta());
         let number = (ProducerId(producer), Sequence(sequence));
-        if let Ok(IdempotentAdd::Append(draft)) = self.counters.core.add_numbered(number, &key, delta) {
+        if let Ok(IdempotentAdd::Append(draft)) = self.counters.core.add_idempotent(number, &key, delta) {
             let sum = draft.sum();
             let sent = Sent { sequence, key: key.clone(), delta, sum };
             self.sent.entry(producer).or_default().push(sent);
@@ -114,7 +114,7 @@ impl History {
     fn rebuild(&mut self) {
         let rebuilt = self.counters.rebuilt();
         assert_eq!(rebuilt.core.producers, self.counters.core.producers);
-        assert_eq!(rebuilt.core.answers, self.counters.core.answers);
+        assert_eq!(rebuilt.core.replies, self.counters.core.replies);
         for (key, _, _) in &self.sums {
             assert_eq!(rebuilt.core.get(key), self.sum(key, u64::MAX));
         }
@@ -130,7 +130,7 @@ impl History {
         snapshot.restore(&mut restored.core, self.counters.log.start, &Holes::default()).unwrap();
         self.counters.log.batches.iter().for_each(|batch| restored.core.replay(batch).unwrap());
         assert_eq!(restored.core.producers, self.counters.core.producers);
-        assert_eq!(restored.core.answers, self.counters.core.answers);
+        assert_eq!(restored.core.replies, self.counters.core.replies);
         assert_eq!(restored.sums(), self.counters.rebuilt().sums());
         self.meet("restored");
         *snapshot = TestSnapshot::begin(&mut self.counters.core);

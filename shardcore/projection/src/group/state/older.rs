@@ -19,7 +19,7 @@ use felix_wire::routing::key_hash;
 
 use super::{Extent, Group, STALLED_AFTER, Stall};
 use crate::group::claims::{ConnectionId, Run, State};
-use crate::lineage::{Answer, Inquiry, KeyedRecord, Lineage, Question};
+use crate::lineage::{Inquiry, InquiryReply, KeyedRecord, Lineage, Question};
 use scan::Room;
 use shard::OlderShard;
 
@@ -55,7 +55,7 @@ impl Older {
         })
     }
 
-    /// Whether an answer that is due shortly may give records to a poll whose wait ends at `until`.
+    /// Whether a reply that is due shortly may give records to a poll whose wait ends at `until`.
     #[inline]
     pub fn is_undecided(&self, until: Tick) -> bool {
         self.settings.as_ref().is_some_and(|copy| copy.holds_polls)
@@ -171,14 +171,20 @@ impl Group {
         self.backlog.older.shards.iter().filter_map(|shard| shard.next_question_at(until)).min()
     }
 
-    /// Takes an older shard's answer, or `None` if it gave none.
-    pub fn answered(&mut self, inquiry: &Inquiry, answer: Option<Answer>, now: Tick, extent: Extent) {
+    /// Takes an older shard's reply, or `None` if it gave none.
+    pub fn handle_reply(
+        &mut self,
+        inquiry: &Inquiry,
+        reply: Option<InquiryReply>,
+        now: Tick,
+        extent: Extent,
+    ) {
         let Older { settings, shards, .. } = &mut self.backlog.older;
         if let Some(copy) = settings {
             if copy.sent.take_if(|sent| *sent == inquiry.sent).is_none() {
                 return;
             }
-            let Some(Answer::Unsettled { options, .. }) = answer else {
+            let Some(InquiryReply::Unsettled { options, .. }) = reply else {
                 copy.failing_since.get_or_insert(now);
                 copy.holds_polls &= self.durable.position().unwrap_or(0) == 0;
                 return;
@@ -188,7 +194,7 @@ impl Group {
                 self.configure(options, extent);
             }
         } else if let Some(shard) = shards.iter_mut().find(|shard| shard.index == inquiry.to) {
-            let released = shard.answered(inquiry, answer, now);
+            let released = shard.handle_reply(inquiry, reply, now);
             shards.retain(|shard| !shard.is_done());
             released.into_iter().for_each(|at| self.make_ready(at));
         }

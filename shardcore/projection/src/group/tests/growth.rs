@@ -7,7 +7,7 @@ use felix_wire::client::group::details::GroupOptions;
 use felix_wire::routing::{key_hash, shard_for_hash};
 
 use super::*;
-use crate::lineage::{Answer, KeyedRecord, Question};
+use crate::lineage::{InquiryReply, KeyedRecord, Question};
 
 const ORDERED: GroupOptions = GroupOptions {
     ordered: true,
@@ -86,16 +86,16 @@ impl Stream {
         ended.drain(..).map(|(_, records)| offsets(&records)).collect()
     }
 
-    fn answer(&mut self, (from, inquiry): (usize, Inquiry), fails: bool) {
+    fn reply(&mut self, (from, inquiry): (usize, Inquiry), fails: bool) {
         let (older, keys) = (&self.shards[inquiry.to as usize].core, &self.keys[inquiry.to as usize]);
-        let answer = match inquiry.question.clone() {
+        let reply = match inquiry.question.clone() {
             Question::Unsettled { group, offsets } => older.unsettled(&group, offsets),
             Question::Settled { group, offsets } => older.settled(&group, offsets),
             Question::Keys { offsets, shard, shards } => {
                 let next = offsets.end.min(offsets.start + (keys.len() as u64 / 64).max(7));
                 let records =
                     (offsets.start..next).map(|at| KeyedRecord { key: hash(keys[at as usize]), at });
-                Answer::Keys {
+                InquiryReply::Keys {
                     records: records.filter(|record| shard_for_hash(record.key, shards) == shard).collect(),
                     next,
                 }
@@ -103,10 +103,10 @@ impl Stream {
             Question::Ids { .. } => unreachable!("groups have no ids"),
         };
         let shard = &mut self.shards[from];
-        shard.core.answered(&inquiry, (!fails).then_some(answer), shard.now, &mut shard.out);
+        shard.core.handle_reply(&inquiry, (!fails).then_some(reply), shard.now, &mut shard.out);
     }
 
-    /// Polls without a wait. Every question gets its answer, unless `fails`.
+    /// Polls without a wait. Every question gets its reply, unless `fails`.
     fn poll(&mut self, index: usize, fails: bool) -> Vec<u64> {
         self.step(index, MS);
         self.start_poll(index, 1_000);
@@ -116,7 +116,7 @@ impl Stream {
             }
             // A failed question is repeated after a pause.
             assert!(fails || !self.in_flight.is_empty(), "the poll waits for nothing");
-            std::mem::take(&mut self.in_flight).into_iter().for_each(|sent| self.answer(sent, fails));
+            std::mem::take(&mut self.in_flight).into_iter().for_each(|sent| self.reply(sent, fails));
         }
     }
 
@@ -141,7 +141,7 @@ struct Run {
     unacked: BTreeMap<u32, Vec<(usize, u64)>>,
     stuck: BTreeSet<(usize, u64)>,
     claimed: Vec<(usize, u64)>,
-    /// Memory is mostly spent when an answer arrives, so that filters stand for the older records.
+    /// Memory is mostly spent when a reply arrives, so that filters stand for the older records.
     lacks_memory: bool,
 }
 
@@ -185,7 +185,7 @@ impl Run {
                 let sent = stream.in_flight.swap_remove(pick % stream.in_flight.len());
                 let from = sent.0;
                 stream.shards[from].core.set_full(self.lacks_memory && rng.below(4) > 0);
-                stream.answer(sent, rng.below(10) == 0);
+                stream.reply(sent, rng.below(10) == 0);
                 stream.shards[from].core.set_full(false);
             }
             99 => {
@@ -208,7 +208,7 @@ impl Run {
             std::mem::take(&mut self.claimed).into_iter().for_each(|record| self.settle(record));
             std::mem::take(&mut self.stream.in_flight)
                 .into_iter()
-                .for_each(|sent| self.stream.answer(sent, false));
+                .for_each(|sent| self.stream.reply(sent, false));
             for index in 0..self.stream.shards.len() {
                 self.stream.start_poll(index, 100);
                 self.stream
@@ -339,10 +339,10 @@ fn a_group_that_waits_for_an_older_shard_is_reported_until_that_shard_responds()
         let (stall, counts) = (core.stalls(*now).next(), core.counts("g"));
         (stall.map(|(_, stall)| (stall.cause, stall.awaited_shard)), counts.ready, counts.blocked)
     };
-    let answer_all = |stream: &mut Stream| {
+    let reply_to_all = |stream: &mut Stream| {
         for _ in 0..10 {
             stream.step(1, SECOND);
-            std::mem::take(&mut stream.in_flight).into_iter().for_each(|sent| stream.answer(sent, false));
+            std::mem::take(&mut stream.in_flight).into_iter().for_each(|sent| stream.reply(sent, false));
         }
     };
     for knows_settings in [false, true] {
@@ -355,7 +355,7 @@ fn a_group_that_waits_for_an_older_shard_is_reported_until_that_shard_responds()
         (0..2).for_each(|_| assert_eq!(stream.poll(1, true), [0_u64; 0]));
         assert_eq!(state(&stream), (Some((StallCause::OlderUnavailable, Some(0))), 0, 1));
         assert_eq!(stream.shards[1].core.details("g").unwrap().awaited_shard, Some(0));
-        answer_all(&mut stream);
+        reply_to_all(&mut stream);
         assert_eq!(state(&stream), (None, 1, 0), "it recovers without a poll");
         assert_eq!(stream.poll(1, false), [0]);
     }

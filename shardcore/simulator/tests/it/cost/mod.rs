@@ -77,8 +77,8 @@ fn plan(batch_max: u32, durable: bool) -> Plan {
             volume_bytes: 4 << 30,
             retention: Retention::default(),
             sound,
-            numbered: vec![vec![false]],
-            happenings: Vec::new(),
+            idempotent: vec![vec![false]],
+            events: Vec::new(),
             last: None,
             ..StoragePlan::draw(&plan)
         });

@@ -11,7 +11,7 @@ fn replicated(shards: u32, pace: Duration) -> Plan {
     let publisher = |shard| PublisherPlan {
         only: Some(shard),
         payload_max: 493,
-        numbered: true,
+        idempotent: true,
         pace,
         depth: 4,
         ..PublisherPlan::plain(u32::MAX)
@@ -20,7 +20,7 @@ fn replicated(shards: u32, pace: Duration) -> Plan {
     plan.clients[0].publishers = (0..shards).map(publisher).collect();
     let storage = plan.storage.as_mut().unwrap();
     (storage.segment_bytes_first, storage.segment_bytes_max) = (256 << 10, 256 << 10);
-    storage.numbered = vec![vec![true; shards as usize]];
+    storage.idempotent = vec![vec![true; shards as usize]];
     plan
 }
 

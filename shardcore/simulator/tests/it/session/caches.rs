@@ -172,7 +172,7 @@ fn conditions_counters_widths_and_owners_are_answered() {
 
 #[test]
 fn excess_requests_are_refused_and_an_unserved_shard_is_reported_in_time() {
-    let limits = CoreLimits { asks_max: 2, ..CoreLimits::default() };
+    let limits = CoreLimits { requests_max: 2, ..CoreLimits::default() };
     let mut pair = Pair::new(limits, true);
     let stream = client(&mut pair);
     without_log(&mut pair);
@@ -189,7 +189,7 @@ fn excess_requests_are_refused_and_an_unserved_shard_is_reported_in_time() {
 
 #[test]
 fn a_stream_with_as_many_unanswered_as_it_may_have_is_read_on_when_they_are_answered() {
-    let limits = CoreLimits { asks_per_stream: 2, ..CoreLimits::default() };
+    let limits = CoreLimits { requests_per_stream: 2, ..CoreLimits::default() };
     let mut pair = Pair::new(limits, true);
     let stream = client(&mut pair);
     let mut sent = BytesMut::new();

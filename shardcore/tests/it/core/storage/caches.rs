@@ -64,7 +64,7 @@ pub(super) fn restart(mut broker: TestBroker, policy: Fsync) -> TestBroker {
 }
 
 pub(super) fn send(broker: &mut TestBroker, token: u64, request: Request) {
-    let what = ShardInput::Ask { token: RequestToken(token), ask: request };
+    let what = ShardInput::Request { token: RequestToken(token), request };
     let to = ToShard { shard: CACHE, generation: Generation(1), what };
     broker.cores[0].set_time(broker.unix_ms);
     broker.cores[0].handle_mail(broker.now, ELSEWHERE, Mail::ToShard(to));
@@ -73,8 +73,8 @@ pub(super) fn send(broker: &mut TestBroker, token: u64, request: Request) {
 /// The replies since the last call, by token.
 pub(super) fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Option<Reply>)> {
     let replies = std::mem::take(&mut broker.outputs).into_iter().map(|output| match output {
-        ShardOutput::Answered { token, reply } => (token.0, Some(reply)),
-        ShardOutput::AskBack { token, .. } => (token.0, None),
+        ShardOutput::Replied { token, reply } => (token.0, Some(reply)),
+        ShardOutput::RequestReturned { token, .. } => (token.0, None),
         other => panic!("another answer: {other:?}"),
     });
     replies.collect()
@@ -550,7 +550,7 @@ fn a_shard_that_begins_while_the_last_writes_settle_reads_all_of_its_logs() {
     broker.run(Duration::from_millis(50));
     broker.outputs.clear();
     for (token, request) in [(3, get(1)), (4, get(2)), (5, add(1))] {
-        let what = ShardInput::Ask { token: RequestToken(token), ask: request };
+        let what = ShardInput::Request { token: RequestToken(token), request };
         let to = ToShard { shard: CACHE, generation: Generation(2), what };
         broker.cores[0].handle_mail(broker.now, ELSEWHERE, Mail::ToShard(to));
         broker.run(Duration::from_millis(20));

@@ -117,15 +117,15 @@ impl History {
 
 /// The file bytes of the first core's logs, and the logs' start offsets.
 pub(super) fn disk_use(broker: &TestBroker) -> (u64, [u64; 2]) {
-    let store = broker.cores[0].hosts().store().expect("there is a disk");
-    let bytes = store.engines().map(|engine| engine.disk_use().1).sum();
+    let logs = broker.cores[0].hosts().logs().expect("there is a disk");
+    let bytes = logs.engines().map(|engine| engine.disk_use().1).sum();
     let starts = broker.cores[0]
         .hosts()
         .caches()
         .next()
         .unwrap()
         .logs()
-        .map(|at| store.log(at).expect("open").start().0);
+        .map(|at| logs.log(at).expect("open").start().0);
     (bytes, starts.collect::<Vec<_>>().try_into().expect("two logs"))
 }
 
@@ -133,7 +133,7 @@ pub(super) fn disk_use(broker: &TestBroker) -> (u64, [u64; 2]) {
 fn after_end(broker: TestBroker, policy: Fsync, (power, boot): (bool, u8)) -> TestBroker {
     let TestBroker { mut disk, .. } = broker;
     if power {
-        disk.crash(&mut SimRng::new(disk.counts().answered));
+        disk.crash(&mut SimRng::new(disk.counts().completed));
     } else {
         disk.kill();
     }
@@ -359,8 +359,8 @@ fn a_log_of_groups_stays_short_and_what_was_acked_does_not_come_again() {
 
 /// The file bytes of the groups log, and its start offset.
 fn groups_log(broker: &TestBroker) -> (u64, u64) {
-    let store = broker.cores[0].hosts().store().expect("there is a disk");
+    let logs = broker.cores[0].hosts().logs().expect("there is a disk");
     let at = broker.cores[0].hosts().groups().next().expect("they were asked for").log();
-    let log = store.log(at).expect("it is open");
+    let log = logs.log(at).expect("it is open");
     (log.disk_bytes(), log.start().0)
 }

@@ -67,9 +67,13 @@ fn searches_match_a_scan_across_segments_restarts_and_trims() {
             }
             check(&mut broker, &model);
             let before = model[model.len() / 5].0;
-            let asked = broker.now;
+            let requested = broker.now;
             super::saved_ids::trim(&mut broker, before.0);
-            assert!(broker.now <= asked + Duration::from_millis(100), "{asked:?} to {:?}", broker.now);
+            assert!(
+                broker.now <= requested + Duration::from_millis(100),
+                "{requested:?} to {:?}",
+                broker.now
+            );
             model.retain(|(offset, _)| *offset >= before);
             check(&mut broker, &model);
             broker = if round == 1 { broker.lose_power(POLICY) } else { broker.restart(POLICY) };

@@ -150,8 +150,8 @@ fn an_idempotent_publish_is_refused_only_if_its_batches_may_be_in_the_damage() {
     assert_eq!(broker.stored(11, of(fresh, 1)), 11);
     // Retention removes the damaged records.
     let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
-    let store = broker.cores[0].hosts_mut().store_mut().expect("logs");
-    store.engine(at).expect("there").move_start(at.log, Offset(5));
+    let logs = broker.cores[0].hosts_mut().logs_mut().expect("logs");
+    logs.engine(at).expect("there").move_start(at.log, Offset(5));
     broker.run(Duration::from_millis(20));
     assert_eq!(broker.stored(12, of(77, 0)), 12);
 }

@@ -59,7 +59,7 @@ pub(super) fn send(broker: &mut TestBroker, token: u64, what: GroupWhat) {
         fence: Fence::default(),
         what,
     }));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(token), ask: request });
+    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
 }
 
 pub(super) fn poll(most: u32, wait: Duration) -> GroupWhat {
@@ -81,7 +81,7 @@ pub(super) fn poll_from(connection: u64, most: u32, wait: Duration) -> GroupWhat
 
 pub(super) fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Reply)> {
     let replies = std::mem::take(&mut broker.outputs).into_iter().filter_map(|output| match output {
-        ShardOutput::Answered { token, reply } => Some((token.0, reply)),
+        ShardOutput::Replied { token, reply } => Some((token.0, reply)),
         ShardOutput::Published { .. } => None,
         other => panic!("another answer: {other:?}"),
     });
@@ -98,7 +98,7 @@ pub(super) fn call(broker: &mut TestBroker, what: GroupWhat) -> Reply {
             broker.run(MS * 30);
         }
     }
-    if matches!(broker.outputs[..], [ShardOutput::AskBack { .. }]) {
+    if matches!(broker.outputs[..], [ShardOutput::RequestReturned { .. }]) {
         broker.outputs.clear();
         send(broker, 1, what);
         broker.run(MS * 30);
@@ -221,7 +221,7 @@ fn a_log_of_groups_that_cannot_be_read_is_read_again_after_a_pause() {
     next.serve(0, LogSource::Recovered(Box::new(log)));
     send(&mut next, 1, GroupWhat::Describe);
     next.run(MS * 100);
-    assert!(matches!(next.outputs[..], [ShardOutput::AskBack { .. }]), "{:?}", next.outputs);
+    assert!(matches!(next.outputs[..], [ShardOutput::RequestReturned { .. }]), "{:?}", next.outputs);
     next.outputs.clear();
     next.run(MS * 2_000);
     let again: Vec<_> = [1, 2].into_iter().map(|at| (at, at, 1)).collect();
@@ -387,7 +387,10 @@ fn listed(broker: &mut TestBroker, permissions: &[&str], after: &str) -> (Vec<St
         fence: Fence::default(),
         what: GroupWhat::List(managed),
     };
-    broker.submit(0, ShardInput::Ask { token: RequestToken(9), ask: Request::Group(Box::new(request)) });
+    broker.submit(
+        0,
+        ShardInput::Request { token: RequestToken(9), request: Request::Group(Box::new(request)) },
+    );
     broker.run(MS * 30);
     let replies = take_replies(broker);
     let [(9, Reply::Groups(page))] = &replies[..] else { panic!("{replies:?}") };
@@ -409,7 +412,7 @@ fn groups_are_listed_page_by_page_to_whoever_manages_them() {
             fence: Fence::default(),
             what,
         }));
-        broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
+        broker.submit(0, ShardInput::Request { token: RequestToken(1), request });
     }
     broker.run(MS * 30);
     assert_eq!(take_replies(&mut broker).len(), names.len());
@@ -534,11 +537,12 @@ fn a_lease_that_nobody_can_have_been_given_takes_nobodys_place() {
         let mut reply = None;
         for _ in 0..20 {
             let token = RequestToken(1);
-            broker.submit(0, ShardInput::Ask { token, ask: Request::Group(Box::new(request.clone())) });
+            broker
+                .submit(0, ShardInput::Request { token, request: Request::Group(Box::new(request.clone())) });
             broker.run(MS * 30);
             match broker.outputs.pop() {
-                Some(ShardOutput::Answered { reply: replies, .. }) => reply = Some(replies),
-                Some(ShardOutput::AskBack { .. }) | None => continue,
+                Some(ShardOutput::Replied { reply: replies, .. }) => reply = Some(replies),
+                Some(ShardOutput::RequestReturned { .. }) | None => continue,
                 other => panic!("another answer: {other:?}"),
             }
             break;

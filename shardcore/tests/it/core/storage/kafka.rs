@@ -199,7 +199,7 @@ impl Rig {
                     self.shard_requests += usize::from(matches!(
                         mail,
                         Mail::ToShard(ToShard {
-                            what: ShardInput::Ask { .. } | ShardInput::Cancel { .. },
+                            what: ShardInput::Request { .. } | ShardInput::Cancel { .. },
                             ..
                         })
                     ));

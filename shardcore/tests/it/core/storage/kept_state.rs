@@ -42,13 +42,13 @@ fn pass_time(broker: &mut TestBroker, seconds: u32) {
 
 fn trim(broker: &mut TestBroker, before: u64, state: TrimState) {
     let request = Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state }));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
+    broker.submit(0, ShardInput::Request { token: RequestToken(1), request });
     let deadline = broker.now + 20 * SECOND;
     while broker.outputs.is_empty() && broker.now < deadline {
         broker.run(Duration::from_millis(1));
     }
     let output = broker.outputs.pop();
-    assert!(matches!(output, Some(ShardOutput::Answered { reply: Reply::Trimmed(_), .. })), "{output:?}");
+    assert!(matches!(output, Some(ShardOutput::Replied { reply: Reply::Trimmed(_), .. })), "{output:?}");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn old_keys_neither_fill_the_disk_nor_displace_records() {
 #[test]
 fn until_the_upgrade_is_finished_retention_stops_at_the_oldest_live_value() {
     let mut broker = broker(Fsync::OnCommit, BY_AGE);
-    broker.cores[0].hosts_mut().store_mut().unwrap().keeps_state = false;
+    broker.cores[0].hosts_mut().logs_mut().unwrap().keeps_state = false;
     for (number, key) in [(0, "replaced"), (1, "live"), (2, "replaced")] {
         call(&mut broker, commit(number, &[put(key, "1")]));
     }

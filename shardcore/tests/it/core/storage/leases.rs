@@ -21,7 +21,7 @@ fn name(member: &str) -> MemberName {
 
 fn send(broker: &mut TestBroker, token: u64, what: LeaseWhat) {
     let request = Request::Lease(Box::new(LeaseRequest { group: "g".into(), shards: 1, what }));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(token), ask: request });
+    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
     broker.run(MS * 5);
 }
 
@@ -44,7 +44,7 @@ fn under(broker: &mut TestBroker, token: u64, lease: LeaseId, what: GroupWhat) -
         fence: Fence::default(),
         what,
     }));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(token), ask: request });
+    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
     broker.run(MS * 30);
     for _ in 0..10 {
         // The first poll waits for a segment of the groups log.
@@ -68,9 +68,9 @@ fn a_member_that_dies_is_kept_from_its_shard_by_the_lease_of_the_next_one() {
     // The first request creates the groups log.
     broker.submit(
         0,
-        ShardInput::Ask {
+        ShardInput::Request {
             token: RequestToken(2),
-            ask: Request::Group(Box::new(GroupRequest {
+            request: Request::Group(Box::new(GroupRequest {
                 group: "g".into(),
                 lease: None,
                 fence: Fence::default(),
@@ -131,5 +131,5 @@ fn a_heartbeat_that_nobody_waits_for_is_answered_and_memberships_end_with_the_le
     assert_eq!(take_replies(&mut broker), [(4, unknown)]);
     send(&mut broker, 5, LeaseWhat::Members);
     let back = std::mem::take(&mut broker.outputs);
-    assert!(matches!(back[..], [ShardOutput::AskBack { token: RequestToken(5), .. }]), "{back:?}");
+    assert!(matches!(back[..], [ShardOutput::RequestReturned { token: RequestToken(5), .. }]), "{back:?}");
 }

@@ -143,7 +143,7 @@ impl TestBroker {
             let mut core = bare_core(id, CORES, &limits);
             let (entropy, reservations) = (u64::from(id) + 10 * run.0, reservations.clone());
             let start = VolumeStart { run, boot: [boot; 16], entropy, reservations };
-            core.open_store(settings(), &[start], &pool, now).expect("sound settings");
+            core.open_logs(settings(), &[start], &pool, now).expect("sound settings");
             core
         };
         let broker = TestBroker {
@@ -393,7 +393,7 @@ fn number(payload: &[u8]) -> u64 {
 }
 
 fn recover(disk: &mut SimDisk, boot: u8) -> (Run, Vec<LogState>) {
-    let entropy = disk.counts().answered;
+    let entropy = disk.counts().completed;
     let config = RecoveryConfig {
         volume: VolumeId(0),
         boot: [boot; 16],

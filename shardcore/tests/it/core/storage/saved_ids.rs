@@ -19,20 +19,20 @@ pub(super) fn key_of(broker: &TestBroker, role: LogRole) -> ShardKey {
 /// The offsets of one of the shard's logs, if it is open.
 pub(super) fn offsets(broker: &mut TestBroker, role: LogRole) -> Option<std::ops::Range<u64>> {
     let key = key_of(broker, role);
-    let store = broker.cores[0].hosts_mut().store()?;
-    store.log(store.find(key)?).map(|log| log.start().0..log.claimed_end().0)
+    let logs = broker.cores[0].hosts_mut().logs()?;
+    logs.log(logs.find(key)?).map(|log| log.start().0..log.claimed_end().0)
 }
 
 pub(super) fn trim(broker: &mut TestBroker, before: u64) {
     let request =
         Request::Stream(Box::new(StreamRequest::Trim { before: Offset(before), state: TrimState::Keep }));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(1), ask: request });
+    broker.submit(0, ShardInput::Request { token: RequestToken(1), request });
     let deadline = broker.now + 20 * SECOND;
     while broker.outputs.is_empty() && broker.now < deadline {
         broker.run(Duration::from_millis(1));
     }
     let output = broker.outputs.pop();
-    assert!(matches!(output, Some(ShardOutput::Answered { reply: Reply::Trimmed(_), .. })), "{output:?}");
+    assert!(matches!(output, Some(ShardOutput::Replied { reply: Reply::Trimmed(_), .. })), "{output:?}");
 }
 
 /// Cuts the power and starts again.

@@ -90,12 +90,12 @@ fn page(from: u64, end: Option<u64>, records_max: usize, bytes_max: usize) -> St
 
 fn send(broker: &mut TestBroker, token: u64, request: StreamRequest) {
     let request = Request::Stream(Box::new(request));
-    broker.submit(0, ShardInput::Ask { token: RequestToken(token), ask: request });
+    broker.submit(0, ShardInput::Request { token: RequestToken(token), request });
 }
 
 fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Reply)> {
     let replies = std::mem::take(&mut broker.outputs).into_iter().filter_map(|output| match output {
-        ShardOutput::Answered { token, reply } => Some((token.0, reply)),
+        ShardOutput::Replied { token, reply } => Some((token.0, reply)),
         ShardOutput::Published { .. } => None,
         other => panic!("another answer: {other:?}"),
     });
@@ -106,7 +106,7 @@ fn take_replies(broker: &mut TestBroker) -> Vec<(u64, Reply)> {
 pub(super) fn call(broker: &mut TestBroker, what: StreamRequest) -> Reply {
     send(broker, 1, what.clone());
     broker.run(MS * 30);
-    if matches!(broker.outputs[..], [ShardOutput::AskBack { .. }]) {
+    if matches!(broker.outputs[..], [ShardOutput::RequestReturned { .. }]) {
         broker.outputs.clear();
         send(broker, 1, what);
         broker.run(MS * 30);
@@ -184,8 +184,8 @@ fn state_is_there_after_a_kill_and_goes_with_what_retention_takes() {
             assert_eq!((version, as_of), (Some(number), Some(299)), "more than is held in memory");
         }
         let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        let store = broker.cores[0].hosts_mut().store_mut().expect("logs");
-        store.engine(at).expect("there").move_start(at.log, Offset(250));
+        let logs = broker.cores[0].hosts_mut().logs_mut().expect("logs");
+        logs.engine(at).expect("there").move_start(at.log, Offset(250));
         broker.run(MS * 20);
         assert_eq!(state(&mut broker, "k49"), (None, None, Some(299)));
         assert_eq!(state(&mut broker, "k50").1, Some(250));
@@ -286,7 +286,7 @@ fn pages_are_bounded_and_cursors_out_of_range_are_reported() {
     let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
     broker.cores[0]
         .hosts_mut()
-        .store_mut()
+        .logs_mut()
         .expect("logs")
         .engine(at)
         .expect("there")
@@ -337,7 +337,7 @@ fn a_time_is_found_in_any_segment_and_between_any_records() {
         }
         assert_eq!(call(broker, StreamRequest::TimeOf { at_ms: 11_241 }), Reply::TimeOf(None));
         let at = broker.cores[0].stream(SHARD).unwrap().log().expect("a log");
-        assert!(broker.cores[0].hosts().store().expect("logs").log(at).expect("there").sealed().count() > 1);
+        assert!(broker.cores[0].hosts().logs().expect("logs").log(at).expect("there").sealed().count() > 1);
     }
 }
 
@@ -412,8 +412,8 @@ fn replies_when_the_log_goes(order: impl Fn(ShardKey) -> LogOrder) -> Vec<(u64, 
     let mut replies: Vec<_> = std::mem::take(&mut broker.outputs)
         .into_iter()
         .map(|output| match output {
-            ShardOutput::Answered { token, reply } => (token.0, Some(reply)),
-            ShardOutput::AskBack { token, ask: Request::Stream(_) } => (token.0, None),
+            ShardOutput::Replied { token, reply } => (token.0, Some(reply)),
+            ShardOutput::RequestReturned { token, request: Request::Stream(_) } => (token.0, None),
             other => panic!("another answer: {other:?}"),
         })
         .collect();
@@ -535,7 +535,7 @@ fn a_busy_core_applies_retention_before_its_interval_ends() {
 }
 
 fn counts(broker: &mut TestBroker) -> felix_logstore::engine::Counts {
-    broker.cores[0].hosts_mut().store().unwrap().engines().next().unwrap().counts()
+    broker.cores[0].hosts_mut().logs().unwrap().engines().next().unwrap().counts()
 }
 
 #[test]

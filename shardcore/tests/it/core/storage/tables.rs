@@ -61,9 +61,9 @@ fn wait(broker: &mut TestBroker, seconds: u64) -> Work {
 }
 
 fn removed(broker: &TestBroker) -> u64 {
-    let store = broker.cores[0].hosts().store().expect("there is a disk");
+    let logs = broker.cores[0].hosts().logs().expect("there is a disk");
     let key = broker.route(Owner::Nobody { reason: "moving" }).log_key(LogRole::Records, ShardIndex(0));
-    store.find(key).and_then(|at| store.log(at)).expect("it is open").removed_from(Offset(0))
+    logs.find(key).and_then(|at| logs.log(at)).expect("it is open").removed_from(Offset(0))
 }
 
 #[test]

@@ -15,7 +15,7 @@ const ALL: &[u8] = b"";
 type Shown = (u64, String, Option<usize>);
 
 fn to_watch(broker: &mut TestBroker, token: u64, request: WatchRequest) {
-    let what = ShardInput::Watch { token: SubToken(token), ask: request };
+    let what = ShardInput::Watch { token: SubToken(token), request };
     let to = ToShard { shard: CACHE, generation: Generation(1), what };
     broker.cores[0].handle_mail(broker.now, ELSEWHERE, Mail::ToShard(to));
 }
@@ -31,7 +31,7 @@ fn pull(broker: &mut TestBroker, token: u64) {
 /// The watch replies since the last call. Replies to other requests are dropped.
 fn take_replies(broker: &mut TestBroker) -> Vec<(u64, WatchReply)> {
     let replies = std::mem::take(&mut broker.outputs).into_iter().filter_map(|output| match output {
-        ShardOutput::Watch { token, told: reply } => Some((token.0, reply)),
+        ShardOutput::Watch { token, reply } => Some((token.0, reply)),
         _ => None,
     });
     replies.collect()
@@ -306,7 +306,7 @@ fn a_page_that_cannot_be_read_ends_the_watch_that_wanted_it_and_no_other() {
 /// The milliseconds that a get takes for a value that is only in the log.
 fn time_of_get(broker: &mut TestBroker, number: usize) -> usize {
     send(broker, 5, caches::get(number));
-    let is_it = |output: &ShardOutput| matches!(output, ShardOutput::Answered { token, .. } if token.0 == 5);
+    let is_it = |output: &ShardOutput| matches!(output, ShardOutput::Replied { token, .. } if token.0 == 5);
     let replied = (0..5_000).find(|_| {
         broker.run(Duration::from_millis(1));
         broker.outputs.drain(..).any(|output| is_it(&output))
@@ -371,10 +371,10 @@ fn an_overtaken_watch_is_notified_and_one_below_the_start_gets_current_values() 
     broker.run(Duration::from_millis(20));
     let core = &mut broker.cores[0];
     let at = core.hosts().caches().next().unwrap().logs().next().expect("it has logs");
-    let engine = core.hosts_mut().store_mut().and_then(|store| store.engine(at)).expect("it is open");
+    let engine = core.hosts_mut().logs_mut().and_then(|logs| logs.engine(at)).expect("it is open");
     engine.move_start(at.log, Offset(5_000));
     broker.run(Duration::from_millis(50));
-    let start = broker.cores[0].hosts().store().and_then(|store| store.log(at)).expect("it is open").start();
+    let start = broker.cores[0].hosts().logs().and_then(|logs| logs.log(at)).expect("it is open").start();
     let (found, end) = events(&mut broker, 1);
     let Some(WatchEnd::Lagged { resume_from }) = end else { panic!("{end:?}") };
     assert!(resume_from < start && start <= Offset(5_000), "{resume_from} {start}");
@@ -402,7 +402,7 @@ fn compaction_keeps_a_position_that_only_skipped_offsets_follow() {
     let offsets = |broker: &TestBroker| {
         let hosts = broker.cores[0].hosts();
         let at = hosts.caches().next().unwrap().logs().next().expect("it has logs");
-        hosts.store().and_then(|store| store.log(at)).map(|log| log.start()..log.claimed_end()).unwrap()
+        hosts.logs().and_then(|logs| logs.log(at)).map(|log| log.start()..log.claimed_end()).unwrap()
     };
     let next_record = offsets(&broker).end;
     assert!(next_record > Offset(100_000), "{next_record}");

@@ -74,7 +74,7 @@ fn assert_history(rig: &TestVolume, log: usize, start: Position, batches: &[Batc
 /// Appends a record as a leader's machine does.
 fn write(rig: &mut TestVolume, at: LogAt, payload: &[u8]) {
     let meta = AppendMeta { generation: Generation(9), timestamp_ms: 1, producer: None, annotated: false };
-    while let Err(error) = rig.store.engine_for_work(at).write(at.log, meta, payload) {
+    while let Err(error) = rig.logs.engine_for_work(at).write(at.log, meta, payload) {
         assert_eq!(error, ClaimError::NoRoom);
         rig.step();
         rig.step();
@@ -89,8 +89,8 @@ fn filled(policy: Fsync, batches: u64) -> TestVolume {
 }
 
 fn close(mut rig: TestVolume) -> TestVolume {
-    rig.store.close();
-    rig.until(|rig| rig.store.is_closed());
+    rig.logs.close();
+    rig.until(|rig| rig.logs.is_closed());
     rig
 }
 
@@ -98,7 +98,7 @@ fn close(mut rig: TestVolume) -> TestVolume {
 fn a_leader_ships_the_batches_that_it_stores_even_if_they_settle_first() {
     let mut rig = filled(Fsync::Periodic, 1);
     let (at, mut shipped) = (rig.replicas[0].logs[0], Vec::new());
-    assert_eq!(rig.store.poll_appended(), None, "copies are not shipped");
+    assert_eq!(rig.logs.poll_appended(), None, "copies are not shipped");
     for turn in 0..6 {
         rig.push(DiskOp::Sync(in_term(9 + turn)));
         (0..3).for_each(|_| write(&mut rig, at, b"value"));
@@ -112,8 +112,8 @@ fn a_leader_ships_the_batches_that_it_stores_even_if_they_settle_first() {
             );
             assert_eq!(rig.read(0, Offset(2)), shipped);
         }
-        assert_eq!([rig.store.poll_appended(), rig.store.poll_appended()], [Some(at), None]);
-        shipped.extend(rig.replicas[0].take_appended(0, &mut rig.store).iter().map(normalize));
+        assert_eq!([rig.logs.poll_appended(), rig.logs.poll_appended()], [Some(at), None]);
+        shipped.extend(rig.replicas[0].take_appended(0, &mut rig.logs).iter().map(normalize));
         rig.poll(0);
     }
     assert!(matches!(rig.events.last(), Some(DiskEvent::Settled { log: 0, end: Offset(20) })));
@@ -314,7 +314,7 @@ fn an_unreplicated_log_with_records_opens_as_no_replica_and_outlasts_one_that_is
     rig.events.clear();
     rig.open(1).unwrap();
     for at in rig.replicas[1].logs {
-        rig.store.engine_for_work(at).delete(at.log);
+        rig.logs.engine_for_work(at).delete(at.log);
     }
     rig.pass(1);
     let rig = rig.restart(1);
@@ -340,9 +340,9 @@ fn a_failover_of_many_shards_shares_a_few_disk_operations_even_after_a_restart()
     fail_over(&mut rig, 1);
     let mut rig = rig.restart(1);
     open_all(&mut rig);
-    let before = rig.disk.inner().counts().answered;
+    let before = rig.disk.inner().counts().completed;
     fail_over(&mut rig, 2);
-    let operations = rig.disk.inner().counts().answered - before;
+    let operations = rig.disk.inner().counts().completed - before;
     assert!(operations <= 12, "{operations}");
     assert_eq!(rig.log(1).disk_bytes(), 0, "an unused log has no segment");
 }
@@ -351,7 +351,7 @@ fn a_failover_of_many_shards_shares_a_few_disk_operations_even_after_a_restart()
 fn on_a_full_volume_a_term_can_start_and_records_wait_for_space() {
     let mut rig = TestVolume::new(Fsync::OnCommit);
     rig.pass(2);
-    let free = rig.store.engines().next().unwrap().counts().free_bytes;
+    let free = rig.logs.engines().next().unwrap().counts().free_bytes;
     rig.disk.inner().set_volume_bytes(VolumeId(0), (1 << 30) - free + LOW_BYTES * 5 / 8);
     rig.pass(2);
     rig.append(marker(9, 0..1, Content::Start));
@@ -371,14 +371,14 @@ fn a_snapshot_survives_only_a_cut_at_or_above_it() {
     for (op, survives) in [(cut(22), true), (cut(20), true), (cut(18), false), (reset, false)] {
         let mut rig = filled(Fsync::OnCommit, 20);
         let (at, saved) = (rig.replicas[0].logs[0], Snapshot::new(Offset(20), "state".into()));
-        rig.store.engine_for_work(at).save_snapshot(at.log, Kind::Producers, saved.clone());
+        rig.logs.engine_for_work(at).save_snapshot(at.log, Kind::Producers, saved.clone());
         rig.pass(1);
         rig.push(op);
         rig.settle();
         let end = rig.log(0).claimed_end().0;
         (0..5).for_each(|index| rig.append(records(9, end + 2 * index, 10_000)));
         rig.settle();
-        rig.store.engine_for_work(at).load_snapshot(ReadId(0), at.log, Kind::Producers);
+        rig.logs.engine_for_work(at).load_snapshot(ReadId(0), at.log, Kind::Producers);
         rig.pass(1);
         assert_eq!(rig.snapshots, [survives.then_some(saved)]);
     }

@@ -11,7 +11,7 @@ use crate::logs::tests::settings;
 
 pub struct TestVolume {
     pub disk: TraceDisk<SimDisk>,
-    pub store: Logs,
+    pub logs: Logs,
     pub replicas: Vec<ReplicaDisk>,
     pub events: Vec<DiskEvent>,
     pub snapshots: Vec<Option<Snapshot>>,
@@ -29,8 +29,8 @@ pub fn empty() -> DiskImage {
 impl TestVolume {
     /// Recovers the volumes and starts the engines. Another `boot` means that the machine has restarted.
     pub fn boot(image: DiskImage, policy: Fsync, boot: u8) -> TestVolume {
-        let (disk, store, recovered) = crate::logs::tests::boot(image, settings(policy), boot);
-        TestVolume { disk, store, replicas: Vec::new(), events: Vec::new(), snapshots: Vec::new(), recovered }
+        let (disk, logs, recovered) = crate::logs::tests::boot(image, settings(policy), boot);
+        TestVolume { disk, logs, replicas: Vec::new(), events: Vec::new(), snapshots: Vec::new(), recovered }
     }
 
     /// One new replica with the id 1 and a ballot of term 9.
@@ -44,16 +44,16 @@ impl TestVolume {
     }
 
     pub fn restart(mut self, boot: u8) -> TestVolume {
-        TestVolume::boot(self.disk.inner().image(), self.store.settings().policy, boot)
+        TestVolume::boot(self.disk.inner().image(), self.logs.settings().policy, boot)
     }
 
     pub fn bring(&mut self, log: usize) -> LogAt {
         let key = key(self.replicas.len(), log);
         let found = self.recovered.extract_if(.., |state| state.key == key).next();
         let source = found.map_or(LogSource::New, |state| LogSource::Recovered(Box::new(state)));
-        self.store
+        self.logs
             .find(key)
-            .or_else(|| self.store.bring(log as u16, key, source, self.store.whole_config()))
+            .or_else(|| self.logs.bring(log as u16, key, source, self.logs.whole_config()))
             .unwrap()
     }
 
@@ -62,7 +62,7 @@ impl TestVolume {
         self.replicas.push(ReplicaDisk::open(
             logs,
             Identity { fresh, ..Identity::default() },
-            &mut self.store,
+            &mut self.logs,
         ));
         self.poll(self.replicas.len() - 1);
     }
@@ -81,11 +81,11 @@ impl TestVolume {
     }
 
     pub fn log(&self, log: usize) -> &Log {
-        self.store.log(self.replicas[0].logs[log]).unwrap()
+        self.logs.log(self.replicas[0].logs[log]).unwrap()
     }
 
     pub fn poll(&mut self, replica: usize) {
-        self.events.extend(std::iter::from_fn(|| self.replicas[replica].poll(&mut self.store)));
+        self.events.extend(std::iter::from_fn(|| self.replicas[replica].poll(&mut self.logs)));
     }
 
     /// Gives every replica the operation.
@@ -103,15 +103,15 @@ impl TestVolume {
     /// Runs the engines now if they have pending work, or else when the disk or a timer is next due.
     pub fn step(&mut self) {
         let sim = self.disk.inner();
-        if !self.store.is_due() {
-            sim.advance_to(sim.next_due().into_iter().chain(self.store.next_timeout()).min().unwrap());
+        if !self.logs.is_due() {
+            sim.advance_to(sim.next_due().into_iter().chain(self.logs.next_timeout()).min().unwrap());
         }
         let now = sim.now();
         while let Some(done) = self.disk.poll_done() {
-            self.store.complete(now, done);
+            self.logs.complete(now, done);
         }
-        self.store.poll(now);
-        while let Some((volume, event)) = self.store.poll_event() {
+        self.logs.poll(now);
+        while let Some((volume, event)) = self.logs.poll_event() {
             if let Event::Snapshot { snapshot, .. } = &event {
                 self.snapshots.push(snapshot.as_deref().cloned());
             }
@@ -123,7 +123,7 @@ impl TestVolume {
                 self.poll(replica);
             }
         }
-        while let Some((token, op)) = self.store.poll_op() {
+        while let Some((token, op)) = self.logs.poll_op() {
             self.disk.submit(token, op).unwrap();
         }
     }

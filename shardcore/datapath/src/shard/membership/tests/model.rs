@@ -26,7 +26,7 @@ struct Client {
 /// A message in flight.
 enum Sent {
     Request { client: usize, number: u64, what: LeaseWhat },
-    Answer { client: usize, number: u64, reply: Reply },
+    InquiryReply { client: usize, number: u64, reply: Reply },
 }
 
 struct Model {
@@ -187,12 +187,12 @@ impl Model {
                     let token = self.core.send(what);
                     self.at_broker.insert(token, (client, number));
                 }
-                Sent::Answer { client, number, reply } => self.heard(client, number, reply),
+                Sent::InquiryReply { client, number, reply } => self.heard(client, number, reply),
             }
         }
         for (token, reply) in std::mem::take(&mut self.core.replies) {
             let (client, number) = self.at_broker.remove(&token).expect("a request was sent");
-            self.post(Sent::Answer { client, number, reply });
+            self.post(Sent::InquiryReply { client, number, reply });
         }
         for at in 0..self.clients.len() {
             let client = &mut self.clients[at];

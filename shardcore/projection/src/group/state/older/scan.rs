@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use felix_runtime::clock::Tick;
 
 use crate::group::ranges::Ranges;
-use crate::lineage::{Answer, KeyedRecord, Lineage, Question};
+use crate::lineage::{InquiryReply, KeyedRecord, Lineage, Question};
 
 /// Unsettled records within this many offsets are read together.
 const READ_SPAN: u64 = 8_192;
@@ -108,22 +108,22 @@ impl Scan {
         Question::Keys { offsets: start..end, shard: lineage.shard, shards: lineage.shards }
     }
 
-    /// Takes the answer to its last question. Records become `holders` while there is room.
-    pub fn answered(
+    /// Takes the reply to its last question. Records become `holders` while there is room.
+    pub fn handle_reply(
         &mut self,
         question: &Question,
-        answer: Answer,
+        reply: InquiryReply,
         room: Room,
         holders: &mut BTreeSet<KeyedRecord>,
     ) {
-        match (question, answer) {
-            (Question::Unsettled { offsets, .. }, Answer::Unsettled { ranges, next, .. })
+        match (question, reply) {
+            (Question::Unsettled { offsets, .. }, InquiryReply::Unsettled { ranges, next, .. })
                 if offsets.start == self.listed_end =>
             {
                 ranges.into_iter().for_each(|range| self.unread.insert(range.start, range.end));
                 self.listed_end = next;
             }
-            (Question::Keys { offsets, .. }, Answer::Keys { records, next }) => {
+            (Question::Keys { offsets, .. }, InquiryReply::Keys { records, next }) => {
                 for record in records.into_iter().filter(|record| self.unread.contains(record.at)) {
                     if self.overflow.is_none() && room == Room::Holders {
                         holders.insert(record);

@@ -14,7 +14,7 @@ use felix_wire::id::Offset;
 
 use super::scan::{Overflow, Room, Scan};
 use crate::group::{STALLED_AFTER, Stall};
-use crate::lineage::{Answer, Inquiry, KeyedRecord, Lineage, Question};
+use crate::lineage::{Inquiry, InquiryReply, KeyedRecord, Lineage, Question};
 
 /// The most records that one question checks.
 const CHECKS_MAX: usize = 4_096;
@@ -203,25 +203,25 @@ impl OlderShard {
         };
     }
 
-    /// Takes an answer, or `None` if there was none. Returns the records that no longer wait for this shard.
-    pub fn answered(&mut self, inquiry: &Inquiry, answer: Option<Answer>, now: Tick) -> Vec<u64> {
+    /// Takes a reply, or `None` if there was none. Returns the records that no longer wait for this shard.
+    pub fn handle_reply(&mut self, inquiry: &Inquiry, reply: Option<InquiryReply>, now: Tick) -> Vec<u64> {
         if self.sent.take_if(|sent| *sent == inquiry.sent).is_none() {
             return Vec::new();
         }
-        self.failing_since = answer.is_none().then(|| self.failing_since.unwrap_or(now));
+        self.failing_since = reply.is_none().then(|| self.failing_since.unwrap_or(now));
         let mut released = Vec::new();
         if matches!(inquiry.question, Question::Settled { .. }) {
             let checking = std::mem::take(&mut self.checking);
-            let goes_on = match answer {
-                Some(Answer::Settled(settled)) => self.release(&checking, settled, &mut released),
+            let goes_on = match reply {
+                Some(InquiryReply::Settled(settled)) => self.release(&checking, settled, &mut released),
                 _ => false,
             };
             self.paused_at = (!goes_on).then_some(now);
             if !goes_on {
                 self.checked = inquiry.sent;
             }
-        } else if let Some((answer, scan)) = answer.zip(self.scan.as_mut()) {
-            scan.answered(&inquiry.question, answer, self.room, &mut self.holders);
+        } else if let Some((reply, scan)) = reply.zip(self.scan.as_mut()) {
+            scan.handle_reply(&inquiry.question, reply, self.room, &mut self.holders);
             if let Some(scan) = self.scan.take_if(|scan| scan.is_complete()) {
                 released = self.finish_scan(*scan, now);
             }

@@ -96,7 +96,7 @@ fn cache(rig: &mut Rig, key: &'static str, value: Option<&'static str>) -> Reply
     };
     caches::send(&mut rig.broker, 1, request);
     rig.run(20);
-    let Some(ShardOutput::Answered { reply, .. }) = rig.broker.outputs.pop() else { panic!("no reply") };
+    let Some(ShardOutput::Replied { reply, .. }) = rig.broker.outputs.pop() else { panic!("no reply") };
     reply
 }
 

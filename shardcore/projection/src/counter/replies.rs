@@ -1,29 +1,29 @@
-//! The sums returned for idempotent adds, kept for retries. Sans-io. Scope: one [`Answers`] per counter shard.
-//! Invariants: an add has an answer here exactly if the producer state remembers it, so there are as many answers as
+//! The sums returned for idempotent adds, kept for retries. Sans-io. Scope: one [`Replies`] per counter shard.
+//! Invariants: an add has a reply here exactly if the producer state remembers it, so there are as many replies as
 //! [`ProducerCore`] has batches.
-//! Not here: which adds are remembered (`producer`), writing answers during compaction (`checkpoint`).
+//! Not here: which adds are remembered (`producer`), writing replies during compaction (`checkpoint`).
 
 use std::collections::BTreeMap;
 
 use felix_wire::id::Offset;
 
-use super::record::{AnswerBytes, answer_bytes, answer_of};
+use super::record::{ReplyBytes, reply_bytes, reply_of};
 use crate::producer::{IdempotentBatch, ProducerCore};
 
 /// The sum that each remembered idempotent add returned.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Answers {
+pub(super) struct Replies {
     /// By the offset of the add.
     sums: BTreeMap<Offset, i64>,
 }
 
-impl Answers {
-    /// The number of answers.
+impl Replies {
+    /// The number of replies.
     pub fn len(&self) -> usize {
         self.sums.len()
     }
 
-    /// The sum returned for the add at `base`. `None` if the log lacks it, because a version that wrote no answers
+    /// The sum returned for the add at `base`. `None` if the log lacks it, because a version that wrote no replies
     /// checkpointed the producers.
     pub fn get(&self, base: Offset) -> Option<i64> {
         self.sums.get(&base).copied()
@@ -59,26 +59,26 @@ impl Answers {
         }
     }
 
-    /// Replays a producer snapshot: keeps only the answers of adds that `producers` remembers.
+    /// Replays a producer snapshot: keeps only the replies of adds that `producers` remembers.
     pub fn replay_producers(&mut self, producers: &ProducerCore) {
         let mut before = std::mem::take(&mut self.sums);
         self.sums = producers.bases().filter_map(|base| Some((base, before.remove(&base)?))).collect();
     }
 
-    /// Replays stored answers, whose adds may have left the log.
-    pub fn replay_answers(&mut self, answers: &[AnswerBytes]) {
-        self.sums.extend(answers.iter().map(answer_of));
+    /// Replays stored replies, whose adds may have left the log.
+    pub fn replay_replies(&mut self, replies: &[ReplyBytes]) {
+        self.sums.extend(replies.iter().map(reply_of));
     }
 
     /// Encodes up to `count_max` answers of adds in `from..end`, and returns them with the offset of the next page.
-    pub fn page(&self, from: Offset, end: Offset, count_max: usize) -> (Vec<AnswerBytes>, Offset) {
-        let page: Vec<AnswerBytes> = self
+    pub fn page(&self, from: Offset, end: Offset, count_max: usize) -> (Vec<ReplyBytes>, Offset) {
+        let page: Vec<ReplyBytes> = self
             .sums
             .range(from..end.max(from))
             .take(count_max)
-            .map(|(at, sum)| answer_bytes(*at, *sum))
+            .map(|(at, sum)| reply_bytes(*at, *sum))
             .collect();
-        let next = page.last().map_or(end.max(from), |last| Offset(answer_of(last).0.0 + 1));
+        let next = page.last().map_or(end.max(from), |last| Offset(reply_of(last).0.0 + 1));
         (page, next)
     }
 }
