@@ -1,4 +1,4 @@
-//! Consumer groups against a scripted broker that loses and falsifies responses. `cli_dev_groups` has a real one.
+//! Consumer groups against a scripted broker that loses and falsifies responses. `cli::dev::groups` has a real one.
 
 use std::time::Duration;
 

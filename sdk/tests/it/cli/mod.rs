@@ -1,6 +1,15 @@
 //! Runs `felix`, and a separate `felix dev` for each test. Invariants: every process started here is stopped, even if
 //! the test fails; nothing touches the home directory.
 
+mod backup;
+mod broker;
+mod cache;
+mod dev;
+mod group;
+mod input;
+mod rig;
+mod usage;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};

@@ -1,6 +1,16 @@
 //! `felix dev` with the real servers: startup, serving, failures and shutdown. The server binaries are next to `felix`.
 
+#[cfg(feature = "admin")]
+mod admin;
+mod clock;
+mod commits;
+mod groups;
 mod identity;
+mod ids;
+mod listing;
+mod readers;
+mod shards;
+mod watch;
 
 use felix_harness::Signal;
 

@@ -4,7 +4,7 @@ use std::io::{BufReader, Read};
 
 use crate::cli::Process;
 use crate::fake::requests::RequestTrick;
-use crate::rig::{Rig, line};
+use crate::cli::rig::{Rig, line};
 use felix_sdk::ErrorCode;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -7,7 +7,7 @@ use felix_harness::Signal;
 use serde_json::json;
 
 use crate::cli::{self, Done, Place, Process, wait_for};
-use crate::rig::{Rig, lines};
+use crate::cli::rig::{Rig, lines};
 
 fn run(place: &Place, command: &str) -> Done {
     place.run(&Vec::from_iter(command.split(' ')))

@@ -6,7 +6,7 @@ use felix_wire::shard_for;
 use serde_json::json;
 
 use crate::cli::{Done, Place, wait_for};
-use crate::rig::{Rig, ended};
+use crate::cli::rig::{Rig, ended};
 
 const SHARDS: u32 = 16;
 

@@ -6,7 +6,7 @@ use std::io::{BufReader, Read, Write};
 
 use crate::cli::Process;
 use crate::fake::{AckTiming, Trick};
-use crate::rig::{Rig, ended, line, lines};
+use crate::cli::rig::{Rig, ended, line, lines};
 use felix_sdk::{Bytes, ErrorCode};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
