@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::dev::{DEADLINE, Dev, Read, client_of};
+use crate::support::dev::{DEADLINE, Dev, Read, client_of};
 use crate::support::until;
 use felix_sdk::{AckMode, BatchLimits, Bytes, KeyMapping, Published, Start, TryPublishError, shard_for};
 

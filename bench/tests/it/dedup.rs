@@ -7,7 +7,7 @@ use felix_sdk::limits::IDLE_TIMEOUT;
 use felix_sdk::{BatchLimits, Bytes, Condition, Record, Start};
 use tokio::task::JoinSet;
 
-use crate::dev::Dev;
+use crate::support::dev::Dev;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overlapping_publishes_store_each_id_once_across_a_broker_kill() {

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc;
 
-use crate::dev::{DEADLINE, Dev};
 use crate::group_safety::Queue;
+use crate::support::dev::{DEADLINE, Dev};
 
 /// The records that the publish example sends.
 const RECORDS: usize = 10;

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use felix_sdk::{Client, Compression, Filter, Item, Offset, PageLimits, Record, Start, Subscription};
 
-use crate::dev::Dev;
+use crate::support::dev::Dev;
 use crate::support::within;
 
 /// A record as a subscription returned it: its shard, its offset and its append time.

@@ -6,8 +6,8 @@ use felix_sdk::{
     CancelOutcome, Claim, ErrorCode, Group, GroupSettings, Job, Offset, Poll, Record, RequestError,
 };
 
-use crate::dev::{DEADLINE, Dev};
 use crate::group_safety::Queue;
+use crate::support::dev::{DEADLINE, Dev};
 use crate::support::until;
 
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::dev::{DEADLINE, Dev};
+use crate::support::dev::{DEADLINE, Dev};
 use felix_sdk::{Bytes, Client, Delivery, ErrorCode, Group, Publisher, RequestError, Settle, WorkerReport};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;

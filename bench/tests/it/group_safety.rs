@@ -8,7 +8,7 @@ use felix_sdk::{Bytes, Client, Deliveries, Delivery, Group, Offset, PageLimits, 
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
 use serde_json::Value;
 
-use crate::dev::{DEADLINE, Dev};
+use crate::support::dev::{DEADLINE, Dev};
 use crate::support::{until, within};
 
 const SECOND: Duration = Duration::from_secs(1);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::dev::Dev;
+use crate::support::dev::Dev;
 use felix_sdk::SeekTo;
 use tokio::task::JoinSet;
 

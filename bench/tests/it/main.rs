@@ -7,7 +7,6 @@ mod broker_process;
 mod client;
 mod compression;
 mod dedup;
-mod dev;
 mod durable;
 mod durable_faults;
 mod evidence;

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::dev::{DEADLINE, Dev, Read, builder_of, client_of};
+use crate::support::dev::{DEADLINE, Dev, Read, builder_of, client_of};
 use crate::support::raw::Raw;
 use crate::support::{until, within};
 

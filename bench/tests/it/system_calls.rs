@@ -8,8 +8,8 @@ use felix_sdk::{Bytes, Client, Publisher, Start};
 use rustix::process::{PTracer, getpid, set_ptracer};
 use tempfile::TempDir;
 
-use crate::dev::{Dev, Read};
 use crate::slow::failover::network::{isolate, run};
+use crate::support::dev::{Dev, Read};
 
 const REQUESTS: usize = 500;
 const RECORD_BYTES: usize = 64 << 10;

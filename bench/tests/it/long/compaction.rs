@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::dev::{DEADLINE, Dev};
+use crate::support::dev::{DEADLINE, Dev};
 use felix_sdk::{AckMode, Bytes, Client, Group, Poll, SeekTo};
 use tokio::task::JoinSet;
 

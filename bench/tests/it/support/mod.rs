@@ -5,6 +5,7 @@
 
 pub mod cluster;
 pub mod control_plane;
+pub mod dev;
 pub mod good;
 pub mod issuer;
 #[path = "../../../../sdk/cli/src/dev/port.rs"]

@@ -15,7 +15,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use super::health::{Health, PROBES, Watch};
-use crate::dev::{DEADLINE, client_of};
+use crate::support::dev::{DEADLINE, client_of};
 
 pub const NODES: usize = 3;
 pub const SHARDS: u32 = 3;

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::cluster::{NODES, SHARDS};
 use super::streams::key_of;
-use crate::dev::DEADLINE;
+use crate::support::dev::DEADLINE;
 
 /// The stream that the probes write to and read.
 pub const PROBES: &str = "probes";
