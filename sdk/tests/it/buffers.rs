@@ -60,13 +60,12 @@ async fn a_watch_holds_its_buffer_however_many_shards_it_has() {
 
 #[tokio::test]
 async fn a_stalled_subscription_on_the_home_connection_takes_its_full_window() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let mut events = client.subscribe("s").open().await.unwrap();
     // Its queue of frames is full before it counts as busy.
     let records = vec![Bytes::from(vec![b'x'; 400]); 6_000];
     broker.state.change(|s| (s.event_frame_records, s.records) = (1, vec![records]));
-    broker.state.when("every record", |s| (s.event_bytes_written >= 6_000 * 400).then_some(())).await;
+    broker.state.when("every record", |s| s.event_bytes_written >= 6_000 * 400).await;
     assert_eq!(client.connection_count(), 1);
     for offset in 0..6_000 {
         let event = tokio::time::timeout(DEADLINE, events.next()).await.expect("a record in time");
@@ -91,7 +90,7 @@ mod slow {
         for _ in 0..STALLED / 8 {
             stalled.push(open().await);
             let full = stalled.len() * 8 * (4 << 20);
-            broker.state.when("full windows", |s| (s.event_bytes_written >= full).then_some(())).await;
+            broker.state.when("full windows", |s| s.event_bytes_written >= full).await;
         }
         broker.state.change(|s| s.records[0] = records(1_000));
         let mut events = subscribe().shards(felix_sdk::Shards::One(0)).open().await.unwrap();

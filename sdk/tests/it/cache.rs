@@ -19,10 +19,6 @@ fn entry(value: &'static str, version: u64) -> Option<Entry> {
     Some(Entry { value: Bytes::from_static(value.as_bytes()), version: Some(version) })
 }
 
-fn trick(broker: &FakeBroker, trick: RequestTrick) {
-    broker.state.change(|s| s.requests.tricks.push_back(trick));
-}
-
 #[tokio::test]
 async fn values_are_put_read_conditionally_changed_and_deleted() {
     let broker = FakeBroker::start(3).await;
@@ -47,8 +43,7 @@ async fn values_are_put_read_conditionally_changed_and_deleted() {
 
 #[tokio::test]
 async fn what_cannot_be_sent_is_refused_before_anything_is() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let cache = cache(&client);
     let long = "k".repeat(65_536);
     for outcome in [
@@ -95,14 +90,14 @@ async fn many_requests_are_in_flight_on_one_stream() {
         let cache = cache.clone();
         puts.spawn(async move { cache.put(&format!("k{number}"), number.to_string(), None).await });
     }
-    broker.state.when("all of them", |s| (s.requests.waiting == 150).then_some(())).await;
+    broker.state.when("all of them", |s| s.requests.waiting == 150).await;
     assert_eq!(broker.state.lock().auths.len() - before, 3, "streams");
     // Errors carry no request id, so they must arrive in order too.
     for number in 0..150 {
         if number % 3 == 0 {
-            trick(&broker, RequestTrick::Refuse(ErrorCode::Forbidden, None));
+            broker.trick(RequestTrick::Refuse(ErrorCode::Forbidden, None));
         } else {
-            trick(&broker, RequestTrick::Refuse(ErrorCode::Overloaded, Some(1)));
+            broker.trick(RequestTrick::Refuse(ErrorCode::Overloaded, Some(1)));
         }
     }
     broker.state.change(|s| s.requests.held = false);
@@ -125,21 +120,21 @@ async fn many_requests_are_in_flight_on_one_stream() {
 async fn a_write_is_applied_once_however_often_it_is_retried() {
     let mut broker = FakeBroker::start(1).await;
     let cache = cache(&broker.connect().await);
-    trick(&broker, RequestTrick::Refuse(ErrorCode::Overloaded, Some(10)));
-    trick(&broker, RequestTrick::Refuse(ErrorCode::ShardUnavailable, None));
+    broker.trick(RequestTrick::Refuse(ErrorCode::Overloaded, Some(10)));
+    broker.trick(RequestTrick::Refuse(ErrorCode::ShardUnavailable, None));
     cache.put("k", "one", None).await.unwrap();
     assert_eq!(broker.state.lock().requests.seen.len(), 3);
-    trick(&broker, RequestTrick::Refuse(ErrorCode::Forbidden, Some(7)));
+    broker.trick(RequestTrick::Refuse(ErrorCode::Forbidden, Some(7)));
     let refused = cache.put("k", "no", None).await.unwrap_err();
     assert_eq!(refused.refusal().unwrap().retry_after, Some(Duration::from_millis(7)));
     for lost in [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt] {
         let writes = || broker.state.lock().caches.log[0].len();
         let before = writes();
-        trick(&broker, lost.clone());
+        broker.trick(lost.clone());
         cache.put("k", "two", None).await.unwrap();
         assert_eq!(writes(), before + 1, "{lost:?}");
         // Reads are retried.
-        trick(&broker, lost.clone());
+        broker.trick(lost.clone());
         assert!(cache.get("k").await.unwrap().is_some(), "{lost:?}");
     }
     broker.stop().await;
@@ -154,11 +149,11 @@ async fn a_response_that_cannot_be_ends_its_stream_and_no_other() {
     let cache = cache(&broker.connect().await);
     cache.put("k", "v", None).await.unwrap();
     for lie in [RequestTrick::WrongId, RequestTrick::Nonsense] {
-        trick(&broker, lie.clone());
+        broker.trick(lie.clone());
         let before = broker.state.lock().requests.seen.len();
         assert_eq!(cache.put("other", "w", None).await, Ok(()), "{lie:?}");
         assert_eq!(broker.state.lock().requests.seen.len(), before + 2, "{lie:?}");
-        trick(&broker, lie);
+        broker.trick(lie);
         assert_eq!(cache.get("k").await, Ok(entry("v", 0)), "asked again on another stream");
     }
     assert_eq!(broker.state.lock().open_connections, 1);
@@ -189,12 +184,12 @@ async fn a_response_that_does_not_come_is_given_up_in_time() {
     let deadlines = Deadlines { request: SHORT_TIMEOUT, ..Deadlines::default() };
     let client = broker.client().deadlines(deadlines).connect().await.unwrap();
     let (cache, log) = (cache(&client), client.log("s").unwrap());
-    trick(&broker, RequestTrick::Swallow);
+    broker.trick(RequestTrick::Swallow);
     let error = log.publish_if(Target::Shard(0), &["v".into()], Offset(0)).await.unwrap_err();
     assert!(error.is_outcome_unknown() && error.to_string().contains("publish_if timed out"), "{error}");
-    trick(&broker, RequestTrick::Swallow);
+    broker.trick(RequestTrick::Swallow);
     cache.put("k", "v", None).await.expect("it is retried");
-    trick(&broker, RequestTrick::Swallow);
+    broker.trick(RequestTrick::Swallow);
     let error = cache.get("k").await.unwrap_err();
     let timed_out = matches!(error, RequestError::Unavailable(Error::TimedOut { what: "cache_get", .. }));
     assert!(timed_out && !error.is_outcome_unknown(), "{error:?}");
@@ -212,11 +207,11 @@ async fn a_caller_that_goes_away_leaves_the_stream_to_others() {
         let cache = cache.clone();
         async move { cache.get("k").await }
     });
-    broker.state.when("asked", |s| (s.requests.waiting == 1).then_some(())).await;
+    broker.state.when("asked", |s| s.requests.waiting == 1).await;
     pending.abort();
     assert!(pending.await.unwrap_err().is_cancelled());
     broker.state.change(|s| s.requests.held = false);
-    broker.state.when("answered", |s| (s.requests.waiting == 0).then_some(())).await;
+    broker.state.when("answered", |s| s.requests.waiting == 0).await;
     for _ in 0..10 {
         assert_eq!(cache.get("k").await, Ok(entry("v", 0)));
     }
@@ -277,8 +272,7 @@ async fn a_path_that_does_not_keep_the_choice_of_core_is_not_aimed_at_again() {
 
 #[tokio::test]
 async fn unknown_names_are_reported() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     broker.state.change(|s| s.caches.known = false);
     assert!(client.cache("other").unwrap().get("k").await.unwrap_err().is_not_found());
     let error = client.cache("other").unwrap().watch_prefix("").open().await.err();
@@ -312,7 +306,7 @@ async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt, RequestTrick::WrongId]
     {
         let before = counters.get("n").await.unwrap().unwrap_or(0);
-        trick(&broker, lost.clone());
+        broker.trick(lost.clone());
         assert_eq!(add(&counters, "n", 1).await, before + 1, "{lost:?}");
     }
     broker.state.change(|s| s.requests.held = true);
@@ -321,7 +315,7 @@ async fn idempotent_adds_count_once_through_lost_responses_and_restarts() {
         let counters = counters.clone();
         adds.spawn(async move { counters.add("n", 1).await });
     }
-    broker.state.when("all on their way", |s| (s.requests.waiting == 40).then_some(())).await;
+    broker.state.when("all on their way", |s| s.requests.waiting == 40).await;
     broker.stop().await;
     broker.state.change(|s| (s.requests.held, s.requests.waiting) = (false, 0));
     broker.restart().await;
@@ -351,7 +345,7 @@ async fn a_producer_that_the_shard_has_forgotten_is_replaced() {
     assert_eq!(add(&counters, "n", 1).await, 2);
     // If an earlier attempt may have been applied, the outcome is unknown.
     broker.state.change(|s| s.caches.producers.clear());
-    trick(&broker, RequestTrick::Cut);
+    broker.trick(RequestTrick::Cut);
     assert!(counters.add("n", 1).await.unwrap_err().is_outcome_unknown());
     assert_eq!(add(&counters, "n", 1).await, 3, "with another producer");
 }
@@ -462,7 +456,7 @@ async fn a_watch_receives_changes_of_its_keys_with_their_time() {
     assert_eq!(change.expires_at, SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(86_400)));
     assert_eq!((change.offset, change.shard), (Offset(1), 0));
     drop((one, all));
-    broker.state.when("the watches are stopped", |s| (s.event_streams == 0).then_some(())).await;
+    broker.state.when("the watches are stopped", |s| s.event_streams == 0).await;
 }
 
 #[tokio::test]
@@ -583,8 +577,7 @@ async fn an_offset_in_the_future_is_a_typed_error() {
 
 #[tokio::test]
 async fn a_busy_watcher_stops_the_broker_and_loses_nothing() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let cache = cache(&client);
     broker.state.change(|s| {
         for number in 0..400 {
@@ -618,7 +611,7 @@ async fn a_request_on_the_home_connection_does_not_queue_behind_another_shards()
         let (cache, key) = (cache.clone(), key.clone());
         gets.spawn(async move { cache.get(&key).await.unwrap() });
     }
-    broker.state.when("four requests", |s| (s.requests.waiting == 4).then_some(())).await;
+    broker.state.when("four requests", |s| s.requests.waiting == 4).await;
     assert_eq!((broker.state.lock().requests.waiting_most_on_one, client.connection_count()), (2, 1));
     broker.state.change(|s| s.requests.held = false);
     gets.join_all().await;

@@ -100,7 +100,7 @@ async fn a_token_near_its_end_is_renewed_on_the_live_connection_by_itself() {
     });
     let client = client.connect().await.unwrap();
     let _events = client.subscribe("s").open().await.unwrap();
-    broker.state.when("the newer token", |s| s.auths.contains(&newer).then_some(())).await;
+    broker.state.when("the newer token", |s| s.auths.contains(&newer)).await;
     assert_eq!(broker.state.lock().aims.len(), 1, "presented on the connection that was there");
 }
 
@@ -119,7 +119,7 @@ async fn an_expired_subscription_goes_on_with_a_newer_token() {
         s.records[0].push("after".into());
         s.auths.len()
     });
-    broker.state.when("the old token is refused", |s| (s.auths.len() > accepted).then_some(())).await;
+    broker.state.when("the old token is refused", |s| s.auths.len() > accepted).await;
     std::fs::write(&path, "newer").unwrap();
     let event = tokio::time::timeout(DEADLINE, events.next()).await.unwrap().unwrap().unwrap();
     assert_eq!(&event.payload[..], b"after");
@@ -163,12 +163,11 @@ async fn a_stream_without_a_namespace_needs_a_default_one() {
 
 #[tokio::test]
 async fn closing_a_client_ends_all_its_handles() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").open().await.unwrap();
     let mut events = client.subscribe("s").open().await.unwrap();
     client.close().await;
-    broker.state.when("the close is seen", |s| (s.open_connections == 0).then_some(())).await;
+    broker.state.when("the close is seen", |s| s.open_connections == 0).await;
     let ended = tokio::time::timeout(DEADLINE, events.next()).await.unwrap().unwrap().unwrap_err();
     assert!(ended.ends_shard(), "{ended:?}");
     let receipt = publisher.send("late", None).await.unwrap();
@@ -190,7 +189,7 @@ async fn a_close_is_over_when_it_was_sent() {
         client.close().await;
         shortest = shortest.min(began.elapsed());
         closes += 1;
-        broker.state.when("the close is seen", |s| (s.open_connections == 0).then_some(())).await;
+        broker.state.when("the close is seen", |s| s.open_connections == 0).await;
     }
 }
 
@@ -250,8 +249,7 @@ async fn a_broker_learned_by_address_may_have_a_certificate_for_it_or_for_localh
 
 #[tokio::test]
 async fn close_reaches_the_broker_when_the_congestion_window_is_full() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").open().await.unwrap();
     publisher.send("x", None).await.unwrap().await.unwrap();
     drop(publisher.send(vec![0; 1 << 20], None).await.unwrap());

@@ -14,10 +14,6 @@ async fn soon<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(DEADLINE, future).await.expect("a result in time")
 }
 
-fn refuse_one_poll(broker: &FakeBroker) {
-    broker.state.change(|s| s.requests.tricks.push_back(RequestTrick::Refuse(ErrorCode::Revoked, None)));
-}
-
 /// Ends only the event stream that was opened first, whose id is 2.
 fn end_one_event_stream(broker: &FakeBroker) {
     broker.state.change(|s| s.ending = Some((3, Ending::Error(ErrorCode::Revoked))));
@@ -27,7 +23,7 @@ fn end_one_event_stream(broker: &FakeBroker) {
 async fn a_worker_fails_if_one_shard_does() {
     let broker = FakeBroker::start(SHARDS).await;
     let worker = broker.connect().await.group("s", "g").unwrap().worker().wait(Duration::from_millis(20));
-    refuse_one_poll(&broker);
+    broker.trick(RequestTrick::Refuse(ErrorCode::Revoked, None));
     let error = soon(worker.run(|_| async { Settle::Ack }, std::future::pending())).await.unwrap_err();
     assert_eq!(error.code(), Some(&ErrorCode::Revoked));
 }
@@ -36,7 +32,7 @@ async fn a_worker_fails_if_one_shard_does() {
 async fn deliveries_end_if_one_shard_fails() {
     let broker = FakeBroker::start(SHARDS).await;
     let group = broker.connect().await.group("s", "g").unwrap();
-    refuse_one_poll(&broker);
+    broker.trick(RequestTrick::Refuse(ErrorCode::Revoked, None));
     let mut deliveries =
         group.deliveries().leased(false).wait(Duration::from_millis(20)).open().await.unwrap();
     let failed = soon(deliveries.next()).await.unwrap().unwrap_err();
@@ -52,7 +48,7 @@ async fn a_subscription_ends_if_one_shard_fails() {
     assert_eq!(soon(events.next()).await.unwrap().unwrap_err().code(), Some(&ErrorCode::Revoked));
     assert_eq!(soon(events.next()).await, None);
     assert_eq!(events.live_shards(), 0);
-    broker.state.when("every shard is unsubscribed", |s| (s.event_streams == 0).then_some(())).await;
+    broker.state.when("every shard is unsubscribed", |s| s.event_streams == 0).await;
 }
 
 #[tokio::test]

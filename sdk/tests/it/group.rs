@@ -45,7 +45,7 @@ async fn an_ack_is_repeated_and_a_poll_or_a_nack_without_a_response_is_not() {
     let broker = FakeBroker::start(1).await;
     let (_client, group) = group(&broker).await;
     let claim = Claim { shard: 0, offset: Offset(0), attempts: 1, lease: None };
-    let lose_response = || broker.state.change(|s| s.requests.tricks.push_back(RequestTrick::ApplyAndCut));
+    let lose_response = || broker.trick(RequestTrick::ApplyAndCut);
     lose_response();
     group.ack(claim).await.unwrap();
     lose_response();
@@ -65,7 +65,7 @@ async fn a_consumer_outlasts_a_stream_that_is_unknown_briefly_but_not_for_long()
     let mut deliveries = group.deliveries().wait(Duration::from_millis(20)).open().await.unwrap();
     for is_known in [false, true] {
         broker.state.change(|s| (s.stream_known, s.requests.seen) = (is_known, Vec::new()));
-        broker.state.when("more polls", |s: &State| (s.requests.seen.len() > 2).then_some(())).await;
+        broker.state.when("more polls", |s: &State| s.requests.seen.len() > 2).await;
     }
     broker.state.change(|s| s.stream_known = false);
     let error = tokio::time::timeout(DEADLINE, deliveries.next()).await.unwrap().unwrap().unwrap_err();
@@ -78,6 +78,6 @@ async fn a_member_takes_over_only_with_its_first_poll() {
     let broker = FakeBroker::start(1).await;
     let member = group(&broker).await.1.member("m").unwrap();
     let _deliveries = member.deliveries().wait(Duration::from_millis(1)).open().await.unwrap();
-    broker.state.when("more polls", |s| (s.requests.seen.len() > 3).then_some(())).await;
+    broker.state.when("more polls", |s| s.requests.seen.len() > 3).await;
     assert_eq!(broker.state.lock().requests.reclaims, [0]);
 }

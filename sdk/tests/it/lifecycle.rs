@@ -42,8 +42,7 @@ async fn connect_does_not_retry_a_rejected_token_or_certificate() {
 
 #[tokio::test]
 async fn a_broker_older_than_the_release_is_refused_for_good() {
-    let mut broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (mut broker, client) = FakeBroker::connected(1).await;
     let (publisher, mut events) =
         (client.publisher("s").open().await.unwrap(), client.subscribe("s").open().await.unwrap());
     broker.stop().await;
@@ -80,14 +79,13 @@ async fn idle_clients_report_an_outage_and_reconnect() {
     assert_eq!(events.try_recv(), Ok(ConnectionEvent::Closed));
     assert!(events.is_empty());
     drop(probed);
-    broker.state.when("no connections", |s| (s.open_connections == 0).then_some(())).await;
+    broker.state.when("no connections", |s| s.open_connections == 0).await;
 }
 
 #[tokio::test]
 async fn drain_flushes_open_and_dropped_publishers() {
     for ack in [AckMode::PerBatch, AckMode::None] {
-        let broker = FakeBroker::start(1).await;
-        let client = broker.connect().await;
+        let (broker, client) = FakeBroker::connected(1).await;
         let open = async || client.publisher("s").ack(ack).open().await;
         let (kept, dropped) = (open().await.unwrap(), open().await.unwrap());
         for publisher in [&kept, &dropped].repeat(50) {
@@ -104,13 +102,12 @@ async fn drain_flushes_open_and_dropped_publishers() {
 #[tokio::test]
 async fn drain_reports_a_failed_send_even_if_its_publisher_has_ended() {
     for ended in [false, true] {
-        let broker = FakeBroker::start(1).await;
-        let client = broker.connect().await;
+        let (broker, client) = FakeBroker::connected(1).await;
         let publisher = client.publisher("s").open().await.unwrap();
         broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Forbidden));
         drop(publisher.send("refused", None).await.unwrap());
         if ended {
-            broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
+            broker.state.when("the refusal", |s| s.refuse_next.is_empty()).await;
             publisher.send("stored", None).await.unwrap().await.unwrap();
             drop(publisher);
             // The publisher's task ends during this round trip.
@@ -123,14 +120,13 @@ async fn drain_reports_a_failed_send_even_if_its_publisher_has_ended() {
 
 #[tokio::test]
 async fn drain_waits_for_a_request_that_has_only_just_started() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let counters = client.counters("c").unwrap();
     broker.state.change(|s| s.requests.held = true);
     let mut add = pin!(counters.add("k", 3));
     assert!(futures::poll!(&mut add).is_pending());
     let release = async {
-        broker.state.when("the request", |s| (s.requests.waiting == 1).then_some(())).await;
+        broker.state.when("the request", |s| s.requests.waiting == 1).await;
         assert_eq!(client.connection_state(), ConnectionState::Draining);
         broker.state.change(|s| s.requests.held = false);
     };

@@ -35,8 +35,7 @@ pub fn by_key(broker: &FakeBroker) -> HashMap<String, Vec<u32>> {
 
 #[tokio::test]
 async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
-    let broker = FakeBroker::start(4).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(4).await;
     let publisher = client.publisher("s").open().await.unwrap();
     let mut receipts = Vec::new();
     for number in 0..200 {
@@ -57,8 +56,7 @@ async fn records_reach_the_shard_of_their_key_in_order_with_their_offsets() {
 
 #[tokio::test]
 async fn a_batch_is_one_frame_and_its_receipt_names_the_first_offset() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("ns/s").batch(BatchLimits::one_send_per_frame()).open().await.unwrap();
     let batch = |n: usize| (0..n).map(|i| Bytes::from(format!("r{i}"))).collect::<Vec<_>>();
     let first = publisher.send_batch(batch(3), None).await.unwrap().await.unwrap();
@@ -109,7 +107,7 @@ async fn no_more_than_the_granted_window_is_unanswered() {
     for number in 0..30 {
         receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
     }
-    broker.state.when("a full window", |s| (s.unanswered == 3).then_some(())).await;
+    broker.state.when("a full window", |s| s.unanswered == 3).await;
     broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     assert_eq!(all_ok(receipts).await.len(), 30);
     assert_eq!(broker.state.lock().unanswered_most, 3);
@@ -130,7 +128,7 @@ async fn a_full_budget_fails_a_try_and_makes_a_send_wait() {
         // Larger than the whole budget, so it is sent once nothing else is queued.
         async move { publisher.send(vec![8; 50_000], None).await.unwrap().await }
     });
-    broker.state.when("both taken", |s| (s.record_count() == 2).then_some(())).await;
+    broker.state.when("both taken", |s| s.record_count() == 2).await;
     broker.state.change(|s| s.ack_timing = AckTiming::Prompt);
     all_ok(vec![first, second]).await;
     assert_eq!(waiting.await.unwrap().unwrap().offset, Some(Offset(2)));
@@ -138,8 +136,7 @@ async fn a_full_budget_fails_a_try_and_makes_a_send_wait() {
 
 #[tokio::test]
 async fn what_can_never_be_sent_is_refused_here() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (_broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").open().await.unwrap();
     let huge = publisher.send(vec![0; 16 << 20], None).await.unwrap_err();
     assert!(matches!(huge, PublishError::TooLarge { .. }), "{huge:?}");
@@ -156,8 +153,7 @@ async fn what_can_never_be_sent_is_refused_here() {
 
 #[tokio::test]
 async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
-    let broker = FakeBroker::start(2).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(2).await;
     let publisher = client.publisher("s").open().await.unwrap();
     let mut receipts = Vec::new();
     for number in 0..300 {
@@ -188,8 +184,7 @@ async fn a_wider_stream_is_noticed_and_nothing_is_lost_doubled_or_reordered() {
 
 #[tokio::test]
 async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
-    let broker = FakeBroker::start(2).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(2).await;
     let publisher = client.publisher("s").open().await.unwrap();
     broker.state.change(|s| s.refuse_next.push_back(ErrorCode::StaleWidth));
     let published = publisher.send("k:1", key("k")).await.unwrap().await.unwrap();
@@ -199,8 +194,7 @@ async fn a_width_refused_once_is_declared_again_for_the_same_shards() {
 
 #[tokio::test]
 async fn transient_refusals_are_retried_and_final_ones_are_reported() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").open().await.unwrap();
     for code in
         [ErrorCode::Overloaded, ErrorCode::ShardUnavailable, ErrorCode::NotLeader, ErrorCode::Unauthenticated]
@@ -218,8 +212,7 @@ async fn transient_refusals_are_retried_and_final_ones_are_reported() {
 
 #[tokio::test]
 async fn without_retries_an_overloaded_broker_is_reported_at_once() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").retry_refused(Duration::ZERO).open().await.unwrap();
     broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Overloaded));
     let refused = publisher.send("r", None).await.unwrap().await.unwrap_err();
@@ -236,7 +229,7 @@ async fn a_lost_connection_leaves_publishes_in_flight_unknown_and_later_ones_go_
     for number in 0..5 {
         flying.push(publisher.send(format!("{number}"), None).await.unwrap());
     }
-    broker.state.when("all five", |s| (s.record_count() == 5).then_some(())).await;
+    broker.state.when("all five", |s| s.record_count() == 5).await;
     broker.restart().await;
     for receipt in flying {
         let lost = tokio::time::timeout(DEADLINE, receipt).await.unwrap().unwrap_err();
@@ -263,15 +256,14 @@ async fn an_unreachable_broker_is_reported_with_nothing_written() {
 
 #[tokio::test]
 async fn a_partial_batch_lingers_and_a_full_one_does_not() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let hour = BatchLimits { max_records: 10, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
     let publisher = client.publisher("s").batch(hour).open().await.unwrap();
     let mut receipts = Vec::new();
     for number in 0..25 {
         receipts.push(publisher.send(format!("{number}"), None).await.unwrap());
     }
-    broker.state.when("two full frames", |s| (s.record_count() == 20).then_some(())).await;
+    broker.state.when("two full frames", |s| s.record_count() == 20).await;
     publisher.flush().await.unwrap();
     all_ok(receipts).await;
     let sizes: Vec<_> = broker.state.lock().publishes.iter().map(|p| p.records).collect();
@@ -280,8 +272,7 @@ async fn a_partial_batch_lingers_and_a_full_one_does_not() {
 
 #[tokio::test]
 async fn a_frame_that_cannot_become_full_does_not_linger() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let limits = BatchLimits { max_records: 1_000, max_bytes: 1 << 20, linger: Duration::from_secs(3_600) };
     let publisher = client.publisher("s").batch(limits).budget_bytes(1_000).open().await.unwrap();
     let mut receipts = Vec::new();
@@ -313,8 +304,7 @@ async fn a_frame_that_cannot_become_full_does_not_linger() {
 
 #[tokio::test]
 async fn limits_above_those_of_the_protocol_are_taken_as_these() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let most =
         BatchLimits { max_records: usize::MAX, max_bytes: usize::MAX, linger: Duration::from_secs(3_600) };
     let publisher = client.publisher("s").batch(most).budget_bytes(64 << 20).open().await.unwrap();
@@ -322,7 +312,7 @@ async fn limits_above_those_of_the_protocol_are_taken_as_these() {
     for _ in 0..70_000 {
         receipts.push(publisher.send("", None).await.unwrap());
     }
-    broker.state.when("a full frame", |s| (s.record_count() == 65_536).then_some(())).await;
+    broker.state.when("a full frame", |s| s.record_count() == 65_536).await;
     publisher.flush().await.unwrap();
     all_ok(receipts).await;
 }
@@ -391,8 +381,7 @@ async fn at_the_connection_limit_the_error_names_what_was_awaited() {
 
 #[tokio::test]
 async fn unacknowledged_records_have_all_arrived_when_a_flush_returns() {
-    let broker = FakeBroker::start(3).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(3).await;
     let publisher = client.publisher("s").ack(AckMode::None).open().await.unwrap();
     for round in 1..=3usize {
         for number in 0..1_000 {
@@ -410,8 +399,7 @@ async fn unacknowledged_records_have_all_arrived_when_a_flush_returns() {
 
 #[tokio::test]
 async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").open().await.unwrap();
     let refused = async || {
         broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Forbidden));
@@ -430,7 +418,7 @@ async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
 
     // Dropped only after it has failed.
     let unread = refused().await.unwrap();
-    broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
+    broker.state.when("the refusal", |s| s.refuse_next.is_empty()).await;
     publisher.send("stored", None).await.unwrap().await.unwrap();
     drop(unread);
     publisher.clone().close().await.unwrap_err();
@@ -440,27 +428,25 @@ async fn a_flush_reports_the_failures_that_no_receipt_has_reported() {
 
 #[tokio::test]
 async fn close_prefers_an_unknown_outcome_to_an_earlier_refusal() {
-    let mut broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (mut broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").open().await.unwrap();
     broker.state.change(|s| s.refuse_next.push_back(ErrorCode::Forbidden));
     drop(publisher.send("refused", None).await.unwrap());
-    broker.state.when("the refusal", |s| s.refuse_next.is_empty().then_some(())).await;
+    broker.state.when("the refusal", |s| s.refuse_next.is_empty()).await;
     publisher.send("stored", None).await.unwrap().await.unwrap();
     broker.state.change(|s| s.ack_timing = AckTiming::Held);
     drop(publisher.send("unanswered", None).await.unwrap());
-    broker.state.when("the record", |s| (s.record_count() == 2).then_some(())).await;
+    broker.state.when("the record", |s| s.record_count() == 2).await;
     broker.stop().await;
     assert!(publisher.close().await.unwrap_err().is_outcome_unknown());
 }
 
 #[tokio::test]
 async fn flush_reports_unacknowledged_records_on_a_lost_connection() {
-    let mut broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (mut broker, client) = FakeBroker::connected(1).await;
     let publisher = client.publisher("s").ack(AckMode::None).open().await.unwrap();
     let _accepted = publisher.send("a", None).await.unwrap();
-    broker.state.when("arrived", |s| (s.record_count() == 1).then_some(())).await;
+    broker.state.when("arrived", |s| s.record_count() == 1).await;
     broker.restart().await;
     // The first record was never confirmed, so the publisher cannot report it as delivered.
     let lost = tokio::time::timeout(DEADLINE, publisher.flush()).await.unwrap().unwrap_err();
@@ -472,8 +458,7 @@ async fn flush_reports_unacknowledged_records_on_a_lost_connection() {
 
 #[tokio::test]
 async fn what_was_accepted_is_sent_when_the_publisher_is_dropped_and_close_waits_for_it() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let linger = BatchLimits { linger: Duration::from_secs(3_600), ..BatchLimits::default() };
     let publisher = client.publisher("s").batch(linger).open().await.unwrap();
     let receipt = publisher.send("dropped", None).await.unwrap();
@@ -503,7 +488,7 @@ async fn a_stream_that_is_created_a_moment_later_is_found() {
     let patient = Deadlines::default();
     let client = broker.client().deadlines(patient).connect().await.unwrap();
     let opening = tokio::spawn(async move { client.publisher("s").open().await.map(|p| p.shard_count()) });
-    broker.state.when("a failed lookup", |s| (s.failed_lookups > 0).then_some(())).await;
+    broker.state.when("a failed lookup", |s| s.failed_lookups > 0).await;
     broker.state.change(|s| s.stream_known = true);
     assert_eq!(opening.await.unwrap().unwrap(), 1);
 }
@@ -548,7 +533,7 @@ async fn an_old_leader_that_is_shutting_down_gets_time_to_answer_a_write_that_ca
     old.state.change(|s| s.stalled.insert(0));
     let pending = publisher.send("pending", first).await.unwrap();
     publisher.send("before", second.clone()).await.unwrap().await.unwrap();
-    old.state.when("both records", |s| (s.record_count() == 2).then_some(())).await;
+    old.state.when("both records", |s| s.record_count() == 2).await;
 
     successor
         .state

@@ -152,7 +152,7 @@ async fn publishes_go_on_through_restarts_of_the_broker() {
         broker.state.change(|s| s.ack_timing = AckTiming::Held);
         receipts.extend(send(&publisher, round * 30..round * 30 + 20).await);
         let taken = round as usize * 30 + 20;
-        broker.state.when("all taken", |s| (s.record_count() == taken).then_some(())).await;
+        broker.state.when("all taken", |s| s.record_count() == taken).await;
         broker.stop().await;
         receipts.extend(send(&publisher, round * 30 + 20..round * 30 + 30).await);
         // A broker that has just been started does not know the stream yet.
@@ -161,7 +161,7 @@ async fn publishes_go_on_through_restarts_of_the_broker() {
             (s.stream_known, s.failed_lookups) = (false, 0);
         });
         broker.restart().await;
-        broker.state.when("a failed lookup", |s| (s.failed_lookups > 0).then_some(())).await;
+        broker.state.when("a failed lookup", |s| s.failed_lookups > 0).await;
         broker.state.change(|s| s.stream_known = true);
         for (number, receipt) in receipts.drain(..).enumerate() {
             assert_eq!(offset(receipt).await, u64::from(round) * 30 + number as u64);
@@ -282,7 +282,7 @@ async fn a_producer_forgotten_while_a_response_was_lost_leaves_that_record_unkno
     outcome(publisher.send("0", None).await.unwrap()).await.unwrap();
     broker.state.change(|s| s.ack_timing = AckTiming::Held);
     let receipt = publisher.send("1", None).await.unwrap();
-    broker.state.when("taken", |s| (s.record_count() == 2).then_some(())).await;
+    broker.state.when("taken", |s| s.record_count() == 2).await;
     broker.stop().await;
     broker.state.change(|s| {
         s.producers.forget();
@@ -307,7 +307,7 @@ async fn a_producer_that_is_refused_fails_the_sends_that_need_it() {
     broker.state.change(|s| s.refuse_producer = Some(ErrorCode::Overloaded));
     let receipt = publisher.send("0", None).await.unwrap();
     let inits = broker.state.lock().producer_inits;
-    broker.state.when("another request", |s| (s.producer_inits > inits + 1).then_some(())).await;
+    broker.state.when("another request", |s| s.producer_inits > inits + 1).await;
     broker.state.change(|s| s.refuse_producer = None);
     assert_eq!(offset(receipt).await, 0);
 }
@@ -319,7 +319,7 @@ async fn a_broker_that_stays_away_is_given_up_at_the_deadline() {
     let client = broker.connect().await;
     let publisher = one_by_one(&client).retry_idempotent(Duration::from_millis(600)).open().await.unwrap();
     let taken = publisher.send("0", None).await.unwrap();
-    broker.state.when("taken", |s| (s.record_count() == 1).then_some(())).await;
+    broker.state.when("taken", |s| s.record_count() == 1).await;
     broker.stop().await;
     let never_sent = publisher.send("1", None).await.unwrap();
     // `outcome` gives up long before the default retry period of 60 s ends.

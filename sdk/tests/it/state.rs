@@ -10,10 +10,6 @@ use felix_sdk::{
 };
 use felix_wire::features::Features;
 
-fn trick(broker: &FakeBroker, trick: RequestTrick) {
-    broker.state.change(|s| s.requests.tricks.push_back(trick));
-}
-
 async fn durable(shards: u32) -> FakeBroker {
     let broker = FakeBroker::start(shards).await;
     broker.state.change(crate::fake::State::serve_durable);
@@ -68,7 +64,7 @@ async fn a_commit_survives_lost_responses() {
     for (applied, lost) in
         [RequestTrick::ApplyAndCut, RequestTrick::Cut, RequestTrick::ApplyAndDoubt].iter().enumerate()
     {
-        trick(&broker, lost.clone());
+        broker.trick(lost.clone());
         let outcome = state.commit("e", "event").put("k", "v").send().await;
         assert_eq!(outcome, Ok(committed(applied as u64)), "{lost:?}");
     }
@@ -96,8 +92,7 @@ async fn commits_go_to_the_shard_of_their_entity_or_the_one_that_is_named() {
 
 #[tokio::test]
 async fn what_keeps_no_state_says_so() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (_broker, client) = FakeBroker::connected(1).await;
     let ConditionError::Request(error) =
         client.state("s").unwrap().commit("e", "v").send().await.unwrap_err()
     else {
@@ -162,9 +157,9 @@ async fn a_conditional_publish_is_written_at_its_offset_or_not_at_all() {
     let put = |offset| log.publish_if(Target::Shard(1), &records, Offset(offset));
     assert_eq!(put(0).await, Ok(Published { shard: 1, offset: Some(Offset(0)) }));
     assert_eq!(put(0).await, Err(ConditionError::OffsetMismatch { tail: Offset(2) }));
-    trick(&broker, RequestTrick::Refuse(ErrorCode::Overloaded, None));
+    broker.trick(RequestTrick::Refuse(ErrorCode::Overloaded, None));
     assert_eq!(put(2).await, Ok(Published { shard: 1, offset: Some(Offset(2)) }));
-    trick(&broker, RequestTrick::ApplyAndCut);
+    broker.trick(RequestTrick::ApplyAndCut);
     assert!(put(4).await.unwrap_err().is_outcome_unknown());
     let keyed = log.publish_if(Target::Key(Bytes::from_static(b"k")), &records[..1], Offset(0)).await;
     assert!(keyed.is_ok() || keyed == Err(ConditionError::OffsetMismatch { tail: Offset(6) }), "{keyed:?}");

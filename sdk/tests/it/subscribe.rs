@@ -154,8 +154,7 @@ async fn every_way_a_broker_ends_a_live_shard_is_followed_from_the_next_record()
 
 #[tokio::test]
 async fn a_full_broker_fails_a_new_subscription_but_only_delays_an_open_one() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let fill =
         |times| broker.state.change(|s| s.refuse_subscribes = vec![ErrorCode::LimitExceeded; times].into());
     fill(1);
@@ -165,7 +164,7 @@ async fn a_full_broker_fails_a_new_subscription_but_only_delays_an_open_one() {
     assert_eq!(take(&mut events, 1).await, [0]);
     fill(2);
     end(&broker.state, Ending::Moved);
-    broker.state.when("both refusals", |s| s.refuse_subscribes.is_empty().then_some(())).await;
+    broker.state.when("both refusals", |s| s.refuse_subscribes.is_empty()).await;
     put(&broker.state, 0, 1..3);
     assert_eq!(take(&mut events, 2).await, [1, 2]);
 }
@@ -198,8 +197,7 @@ async fn a_broker_that_does_not_lead_points_to_the_one_that_does() {
 
 #[tokio::test]
 async fn a_deleted_stream_and_a_revoked_credential_end_the_subscription() {
-    let broker = FakeBroker::start(1).await;
-    let client = broker.connect().await;
+    let (broker, client) = FakeBroker::connected(1).await;
     let mut events = client.subscribe("s").open().await.unwrap();
     end(&broker.state, Ending::Deleted);
     assert_eq!(item(&mut events).await, Err(SubscribeError::StreamDeleted { shard: 0 }));
@@ -286,7 +284,7 @@ async fn a_busy_reader_stops_the_broker_and_not_the_connection_and_loses_nothing
     let mut slow = builder.from(Start::Earliest).open().await.unwrap();
     // A queue of 4 MiB, a stream window and a send window in between: far from all of the 38 MB.
     let bound = 30 << 20;
-    let full = broker.state.when("a standstill", |s| (s.event_bytes_written > 2 << 20).then_some(()));
+    let full = broker.state.when("a standstill", |s| s.event_bytes_written > 2 << 20);
     full.await;
     let mut other = client.subscribe("s").shards(Shards::One(1)).from(Start::Earliest).open().await.unwrap();
     put(&broker.state, 1, 0..1_000);
@@ -307,7 +305,7 @@ async fn dropping_a_subscription_unsubscribes() {
     take(&mut events, 1).await;
     assert_eq!(broker.state.lock().event_streams, 1);
     drop(events);
-    broker.state.when("the stream is stopped", |s| (s.event_streams == 0).then_some(())).await;
+    broker.state.when("the stream is stopped", |s| s.event_streams == 0).await;
 }
 
 #[tokio::test]
@@ -350,7 +348,7 @@ async fn an_outage_is_reported_in_order_and_loses_no_records() {
     // A broker that has just been started does not know the stream for a while, longer than a new stream may take.
     broker.state.change(|s| s.stream_known = false);
     broker.restart().await;
-    broker.state.when("failed lookups", |s| (s.failed_lookups > 2).then_some(())).await;
+    broker.state.when("failed lookups", |s| s.failed_lookups > 2).await;
     broker.state.change(|s| s.stream_known = true);
     let Notice::Back { shard: 0, next, live, away } = notice(&mut events).await else { panic!("back") };
     assert_eq!((next, live), (Some(Offset(5)), Some(Offset(8))));
@@ -446,7 +444,7 @@ async fn a_store_outage_is_one_interruption_and_skips_nothing() {
     assert_eq!(take(&mut events, 5).await, range(0..5));
     broker.state.change(|s| s.ending = Some((u64::MAX, Ending::Error(ErrorCode::Storage))));
     put(&broker.state, 0, 5..8);
-    broker.state.when("three retries", |s| (s.subscribes.len() > 3).then_some(())).await;
+    broker.state.when("three retries", |s| s.subscribes.len() > 3).await;
     broker.state.change(|s| s.ending = None);
     let Notice::Away { error, .. } = notice(&mut events).await else { panic!("away") };
     assert_eq!(error.code(), Some(&ErrorCode::Storage));

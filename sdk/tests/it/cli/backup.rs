@@ -2,12 +2,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpListener;
-use std::path::Path;
 use std::sync::mpsc;
 
 use serde_json::{Value, json};
 
-use crate::cli::{Done, private_address, run};
+use crate::cli::{Done, Place, private_address};
 
 /// Runs `felix stream` and returns its requests, without the namespace's path, and their bodies.
 fn scripted(line: &str, responses: Vec<(u16, Value)>) -> (Done, Vec<(String, Value)>) {
@@ -35,8 +34,7 @@ fn scripted(line: &str, responses: Vec<(u16, Value)>) -> (Done, Vec<(String, Val
             .unwrap();
         }
     });
-    let target = ["--controlplane-url", &url, "--tenant", "t", "stream"];
-    let done = run(Path::new("/nowhere"), &Vec::from_iter(target.into_iter().chain(line.split(' '))));
+    let done = Place::new().run(&format!("--controlplane-url {url} --tenant t stream {line}"));
     (done, requests.try_iter().collect())
 }
 

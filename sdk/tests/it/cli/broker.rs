@@ -1,12 +1,11 @@
 //! `felix pub` and `felix sub` against a scripted broker that goes away, comes back, loses acks and lies.
 
-use crate::cli;
+use std::io::{BufReader, Write};
 
-use std::io::{BufReader, Read, Write};
-
-use crate::cli::Process;
+use crate::cli::rig::{Rig, ended, line, lines, rest};
+use crate::cli::{Process, within};
 use crate::fake::{AckTiming, Trick};
-use crate::cli::rig::{Rig, ended, line, lines};
+use felix_harness::Signal;
 use felix_sdk::{Bytes, ErrorCode};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -14,14 +13,14 @@ async fn pub_goes_on_through_a_restart_and_stores_every_line_once_in_order() {
     let mut rig = Rig::start(1).await;
     let cuts = [Trick::StoreAndCut, Trick::Cut, Trick::StoreAndCut];
     rig.broker.state.change(|s| s.tricks.extend(cuts));
-    let mut child = rig.felix(&["pub", "s", "--batch", "1", "--output", "json"]);
+    let mut child = rig.felix("pub s --batch 1 --output json");
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(lines(0..50).as_bytes()).unwrap();
-    rig.broker.state.when("the first lines", |s| (s.record_count() == 50).then_some(())).await;
+    rig.broker.state.when("the first lines", |s| s.record_count() == 50).await;
     // These records are stored but not acknowledged.
     rig.broker.state.change(|s| s.ack_timing = AckTiming::Held);
     stdin.write_all(lines(50..60).as_bytes()).unwrap();
-    rig.broker.state.when("lines in flight", |s| (s.record_count() == 60).then_some(())).await;
+    rig.broker.state.when("lines in flight", |s| s.record_count() == 60).await;
     rig.broker.stop().await;
     stdin.write_all(lines(60..80).as_bytes()).unwrap();
     drop(stdin);
@@ -38,16 +37,15 @@ async fn pub_goes_on_through_a_restart_and_stores_every_line_once_in_order() {
 async fn pub_does_not_linger_for_more_than_it_can_have_in_flight() {
     let rig = Rig::start(3).await;
     // No shard ever fills such a frame, because unacknowledged records are limited over all shards.
-    let flags = ["--batch", "65536", "--linger", "1h", "--key-column", "1"];
-    let mut child = rig.felix(&[&["pub", "s"], &flags[..]].concat());
+    let mut child = rig.felix("pub s --batch 65536 --linger 1h --key-column 1");
     let mut stdin = child.stdin.take().unwrap();
     let writing = tokio::task::spawn_blocking(move || {
         stdin.write_all(lines(0..20_000).as_bytes()).unwrap();
         stdin
     });
     // Its input is still open, so end of input is not what makes it send.
-    let stdin = tokio::time::timeout(cli::DEADLINE, writing).await.expect("taken in time").unwrap();
-    rig.broker.state.when("most of them", |s| (s.record_count() > 10_000).then_some(())).await;
+    let stdin = within("the input to be read", writing).await.unwrap();
+    rig.broker.state.when("most of them", |s| s.record_count() > 10_000).await;
     drop(stdin);
     assert!(ended(child).await.ok().is_empty());
     assert_eq!(rig.broker.state.lock().record_count(), 20_000);
@@ -57,12 +55,12 @@ async fn pub_does_not_linger_for_more_than_it_can_have_in_flight() {
 async fn pub_says_how_many_records_are_unknown_and_how_many_were_not_written() {
     let rig = Rig::start(1).await;
     rig.broker.state.change(|s| s.tricks.push_back(Trick::StoreAndCut));
-    let done = rig.publish(&["--no-idempotent"], "a\n").await;
+    let done = rig.pipe("pub s --batch 1 --no-idempotent", "a\n").await;
     assert_eq!(done.status, 6, "{done:?}");
     assert!(done.stderr.contains("0 of 1 records (1 may or may not have been written)"), "{done:?}");
     assert!(rig.broker.state.lock().publishes.iter().all(|publish| publish.number.is_none()));
     rig.broker.state.change(|s| s.tricks.push_back(Trick::Refuse(ErrorCode::Forbidden)));
-    let done = rig.publish(&[], "b\n").await;
+    let done = rig.pipe("pub s --batch 1", "b\n").await;
     assert_eq!(done.status, 4, "{done:?}");
     assert!(done.stderr.contains("0 of 1 records (1 not written)"), "{done:?}");
     assert_eq!(rig.log(), ["a"]);
@@ -72,10 +70,10 @@ async fn pub_says_how_many_records_are_unknown_and_how_many_were_not_written() {
 async fn pub_gives_up_a_broker_that_stays_away_when_its_time_is_over() {
     let mut rig = Rig::start(1).await;
     rig.broker.state.change(|s| s.ack_timing = AckTiming::Held);
-    let mut child = rig.felix(&["pub", "s", "--retry-for", "500ms"]);
+    let mut child = rig.felix("pub s --retry-for 500ms");
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(b"a\n").unwrap();
-    rig.broker.state.when("taken", |s| (s.record_count() == 1).then_some(())).await;
+    rig.broker.state.when("taken", |s| s.record_count() == 1).await;
     rig.broker.stop().await;
     drop(stdin);
     let done = ended(child).await;
@@ -87,16 +85,10 @@ async fn pub_gives_up_a_broker_that_stays_away_when_its_time_is_over() {
 async fn sub_reports_an_outage_and_neither_repeats_nor_loses_records() {
     let mut rig = Rig::start(1).await;
     rig.put(0..30);
-    let mut child = rig.felix(&["sub", "s", "--from", "earliest", "--count", "60"]);
-    let out = BufReader::new(child.stdout.take().unwrap());
+    let mut child = rig.felix("sub s --from earliest --count 60");
+    let all = tokio::spawn(rest(child.stdout.take().unwrap()));
     let messages = BufReader::new(child.stderr.take().unwrap());
     let mut child = Process(child);
-    let all = tokio::task::spawn_blocking(move || {
-        let mut text = String::new();
-        let mut out = out;
-        out.read_to_string(&mut text).unwrap();
-        text
-    });
     let (messages, reading) = line(messages).await;
     assert!(reading.starts_with("reading `s`"), "{reading}");
     rig.broker.stop().await;
@@ -104,27 +96,24 @@ async fn sub_reports_an_outage_and_neither_repeats_nor_loses_records() {
     assert!(away.starts_with("the broker is unreachable"), "{away}");
     rig.put(30..45);
     rig.broker.restart().await;
-    let (mut messages, back) = line(messages).await;
+    let (messages, back) = line(messages).await;
     assert!(back.starts_with("the broker is back after"), "{back}");
     assert!(back.trim_end().ends_with("resuming every shard"), "{back}");
     rig.put(45..60);
-    assert_eq!(tokio::time::timeout(cli::DEADLINE, all).await.unwrap().unwrap(), lines(0..60));
+    assert_eq!(all.await.unwrap(), lines(0..60));
     assert_eq!(child.status(), 0);
-    let mut rest = String::new();
-    messages.read_to_string(&mut rest).unwrap();
-    assert_eq!(rest, "");
+    assert_eq!(rest(messages).await, "");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sub_ends_with_the_last_record_that_was_there_and_shows_offsets() {
     let rig = Rig::start(2).await;
-    let until_end = ["sub", "s", "--until-end", "--show-offsets"];
-    rig.run(&["sub", "s", "--until-end", "--from", "latest"]).await.fails(2, "would read nothing");
-    let empty = ended(rig.felix(&until_end)).await;
-    assert_eq!(empty.ok(), "", "nothing was there");
+    let until_end = "sub s --until-end --show-offsets";
+    rig.run("sub s --until-end --from latest").await.fails(2, "would read nothing");
+    assert_eq!(rig.run(until_end).await.ok(), "", "nothing was there");
     rig.put(0..40);
     rig.broker.state.change(|s| s.records[1].push(Bytes::from_static(b"other")));
-    let read = ended(rig.felix(&until_end)).await.ok();
+    let read = rig.run(until_end).await.ok();
     let mut of_shard: Vec<Vec<&str>> = vec![Vec::new(); 2];
     for line in read.lines() {
         of_shard[usize::from(line.starts_with("1/"))].push(line);
@@ -132,7 +121,7 @@ async fn sub_ends_with_the_last_record_that_was_there_and_shows_offsets() {
     let expected: Vec<String> = (0..40).map(|number| format!("0/{number}\t{number}")).collect();
     assert_eq!(of_shard[0], expected);
     assert_eq!(of_shard[1], ["1/0\tother"]);
-    let from = ended(rig.felix(&["sub", "s", "--from", "38", "--shard", "0", "--until-end"])).await;
+    let from = rig.run("sub s --from 38 --shard 0 --until-end").await;
     assert_eq!(from.ok(), "38\n39\n");
 }
 
@@ -141,15 +130,15 @@ async fn sub_from_a_place_that_is_gone_or_not_there_yet_says_what_is_there() {
     let rig = Rig::start(1).await;
     rig.put(0..10);
     rig.broker.state.change(|s| s.held_from = 4);
-    ended(rig.felix(&["sub", "s", "--from", "3"])).await.fails(4, "the oldest offset is 4");
-    ended(rig.felix(&["sub", "s", "--from", "11"])).await.fails(4, "the next offset is 10");
+    rig.run("sub s --from 3").await.fails(4, "the oldest offset is 4");
+    rig.run("sub s --from 11").await.fails(4, "the next offset is 10");
 }
 
 #[tokio::test]
 async fn the_first_refusal_of_a_retried_publish_is_printed_once() {
     let rig = Rig::start(1).await;
     rig.broker.state.change(|s| s.refuse_next.extend(vec![felix_sdk::ErrorCode::Overloaded; 3]));
-    let done = rig.publish(&[], "a\n").await;
+    let done = rig.pipe("pub s --batch 1", "a\n").await;
     assert_eq!((done.status, done.stderr.matches("felix: publish: refused: ").count()), (0, 1), "{done:?}");
 }
 
@@ -157,9 +146,9 @@ async fn the_first_refusal_of_a_retried_publish_is_printed_once() {
 async fn a_signal_is_a_failure_only_for_a_reader_that_has_an_end() {
     let rig = Rig::start(1).await;
     for (command, status) in [("sub s", 0), ("sub s --count 1", 1), ("cache watch c k --count 1", 1)] {
-        let mut child = Process(rig.felix(&Vec::from_iter(command.split(' '))));
+        let mut child = Process(rig.felix(command));
         let (_messages, _started) = line(BufReader::new(child.0.stderr.take().unwrap())).await;
-        assert!(std::process::Command::new("kill").arg(child.0.id().to_string()).status().unwrap().success());
+        child.signal(Signal::TERM);
         assert_eq!(child.status(), status, "{command}");
     }
 }

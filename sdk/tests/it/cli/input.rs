@@ -5,19 +5,15 @@ use std::io::Write;
 use felix_wire::shard_for;
 use serde_json::json;
 
-use crate::cli::{Done, Place, wait_for};
 use crate::cli::rig::{Rig, ended};
+use crate::cli::{Dev, Done, Place, wait_for};
 
 const SHARDS: u32 = 16;
-
-fn words(line: &str) -> Vec<&str> {
-    line.split_whitespace().collect()
-}
 
 /// Publishes `input` and checks that exactly `expected` was stored, all of it on the shard of `key`.
 async fn publish(flags: &str, input: &[u8], key: &str, expected: &[&str]) -> Done {
     let rig = Rig::start(SHARDS).await;
-    let done = rig.run_with_input(&words(&format!("pub s {flags}")), input).await;
+    let done = rig.pipe(&format!("pub s {flags}"), input).await;
     let state = rig.broker.state.lock();
     let shard = shard_for(Some(key.as_bytes()), SHARDS, state.mapping).get();
     assert_eq!(state.records[shard as usize], expected, "{flags}: {done:?}");
@@ -130,11 +126,11 @@ async fn each_file_has_its_own_header_and_piped_rows_are_published_as_they_arriv
     let rig = Rig::start(1).await;
     // Several reads long.
     let rows: Vec<String> = (0..300).map(|n| format!("{n},\"{}\"", "x\n".repeat(500))).collect();
-    let file = rig.file("a.csv", format!("id,text\r\n{}", rows.join("\r\n")).as_bytes());
-    let mut child = rig.felix(&["pub", "s", &file, "-", "--key-column", "id"]);
+    let file = rig.place.write("a.csv", format!("id,text\r\n{}", rows.join("\r\n")));
+    let mut child = rig.felix(&format!("pub s {file} - --key-column id"));
     let mut stdin = child.stdin.take().unwrap();
     stdin.write_all(b"text;id\nlast;1\n").unwrap();
-    rig.broker.state.when("every row", |s| (s.record_count() == 301).then_some(())).await;
+    rig.broker.state.when("every row", |s| s.record_count() == 301).await;
     drop(stdin);
     ended(child).await.ok();
     assert_eq!(rig.log(), [rows, vec!["last;1".to_owned()]].concat());
@@ -142,18 +138,19 @@ async fn each_file_has_its_own_header_and_piped_rows_are_published_as_they_arriv
 
 #[test]
 fn retention_can_be_lifted_and_listings_show_what_is_enforced() {
-    let place = Place::new();
-    let settings =
-        "--set retention_seconds=1s --set retention_check_ms=100 --set shutdown_drain_timeout_ms=5s";
-    let _dev = place.start(&words(settings));
-    let run = |line: &str| place.run(&words(line));
+    let dev = Dev::start(
+        "--set retention_seconds=1s --set retention_check_ms=100 --set shutdown_drain_timeout_ms=5s",
+    );
     // The last column has the size.
     let row = || {
-        let listed = run("stream list").ok();
-        words(listed.lines().find(|line| line.starts_with("s ")).unwrap())[..7].join(" ")
+        let listed = dev.run("stream list").ok();
+        Vec::from_iter(listed.lines().find(|line| line.starts_with("s ")).unwrap().split_whitespace())[..7]
+            .join(" ")
     };
-    run("stream create s --durable --replication-factor 3 --retention-bytes 10GB --delivery at_least_once")
-        .ok();
+    dev.run(
+        "stream create s --durable --replication-factor 3 --retention-bytes 10GB --delivery at_least_once",
+    )
+    .ok();
     assert_eq!(row(), "s 1 1/3 Quorum AtLeastOnce true 1s(default),10GB");
     for (age, size, seconds, bytes) in [
         ("1h30m", "10Gi", Some(5_400), Some(10_u64 << 30)),
@@ -163,30 +160,20 @@ fn retention_can_be_lifted_and_listings_show_what_is_enforced() {
         ("default", "default", Some(1), None),
         ("none", "-1", None, None),
     ] {
-        let set = place.run(&[
-            "stream",
-            "set",
-            "s",
-            "--retention-age",
-            age,
-            "--retention-bytes",
-            size,
-            "--yes",
-            "-o",
-            "JSON",
-        ]);
+        let set =
+            dev.run(&format!("stream set s --retention-age {age} --retention-bytes '{size}' --yes -o JSON"));
         assert_eq!(
             set.json()["effective_retention"],
             json!({"max_age_seconds": seconds, "max_size_bytes": bytes})
         );
     }
     assert!(row().ends_with(" unlimited"));
-    assert!(run("stream info s").ok().contains("unlimited"));
+    assert!(dev.run("stream info s").ok().contains("unlimited"));
     // Once the broker serves the new stream, it has also seen the changes above.
-    run("stream create expiring --durable").ok();
-    let read = |stream: &str| run(&format!("sub {stream} --from earliest --until-end"));
-    place.run_with_input(&["pub", "s"], b"kept\n").ok();
-    place.run_with_input(&["pub", "expiring"], b"gone\n").ok();
+    dev.run("stream create expiring --durable").ok();
+    let read = |stream: &str| dev.run(&format!("sub {stream} --from earliest --until-end"));
+    dev.pipe("pub s", b"kept\n").ok();
+    dev.pipe("pub expiring", b"gone\n").ok();
     wait_for("the default to apply", || {
         Some(read("expiring")).filter(|done| done.status == 0 && done.stdout.is_empty())
     });
@@ -195,54 +182,53 @@ fn retention_can_be_lifted_and_listings_show_what_is_enforced() {
 
 #[test]
 fn listings_escape_control_characters() {
-    let place = Place::new();
-    let _dev = place.start(&[]);
+    let dev = Dev::start("");
     let name = "a\x1b[31m\nb";
-    let run = |line: &str| place.run(&line.split(' ').collect::<Vec<_>>());
-    run("cache create c").ok();
-    run(&format!("cache put c {name} v")).ok();
-    run(&format!("counter add c {name} 1")).ok();
-    run(&format!("namespace create n --display-name {name}")).ok();
-    let token = run(&format!("token create --principal {name} --permission node.view:cluster:*")).ok();
-    let info = place.run_with_input(&["token", "info"], format!("\u{feff}{token}").as_bytes());
-    let missing = run(&format!("stream info {name}")).stderr;
-    for text in [run("cache keys c").ok(), run("counter ls c").ok(), run("namespace ls").ok(), info.ok()] {
+    dev.run("cache create c").ok();
+    dev.run(&format!("cache put c {name} v")).ok();
+    dev.run(&format!("counter add c {name} 1")).ok();
+    dev.run(&format!("namespace create n --display-name {name}")).ok();
+    let token = dev.run(&format!("token create --principal {name} --permission node.view:cluster:*")).ok();
+    let info = dev.pipe("token info", format!("\u{feff}{token}"));
+    let missing = dev.run(&format!("stream info {name}")).stderr;
+    for text in
+        [dev.run("cache keys c").ok(), dev.run("counter ls c").ok(), dev.run("namespace ls").ok(), info.ok()]
+    {
         assert!(text.contains(r"a\u{1b}[31m\nb"), "{text:?}");
     }
     assert!(!missing.contains('\x1b'), "{missing:?}");
-    assert_eq!(run("cache keys c -o json").json()["key"], name);
+    assert_eq!(dev.run("cache keys c -o json").json()["key"], name);
 }
 
 #[test]
 fn saved_files_may_have_a_byte_order_mark_but_not_be_huge() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let original = |name: &str| dev.file()[name].as_str().unwrap().into();
-    let copy = place.data().join("copy");
+    let copy = dev.data().join("copy");
     for (flag, path, command) in [
-        ("--dev", place.ready_file(), "pub orders"),
+        ("--dev", dev.ready_file(), "pub orders"),
         ("--controlplane-token-file", original("controlplane_token_file"), "stream ls"),
         ("--token-file", original("token_file"), "pub orders"),
         ("--ca-file", original("ca_file"), "pub orders"),
     ] {
-        let run = || place.run(&[vec![flag, copy.to_str().unwrap()], words(command)].concat());
+        let line = format!("{flag} {} {command}", copy.display());
         let text = format!("\u{feff}{}", std::fs::read_to_string(path).unwrap().replace('\n', " \r\n"));
         for bytes in [text.encode_utf16().flat_map(u16::to_le_bytes).collect(), text.into_bytes()] {
             std::fs::write(&copy, bytes).unwrap();
-            run().ok();
+            dev.run(&line).ok();
         }
         std::fs::File::create(&copy).unwrap().set_len(1 << 30).unwrap();
-        run().fails(2, "too large");
+        dev.run(&line).fails(2, "too large");
     }
 }
 
 #[test]
 fn listing_contexts_names_a_file_that_cannot_be_read() {
     let place = Place::new();
-    place.run(&words("context add prod --tenant main --brokers 127.0.0.1:1")).ok();
-    assert_eq!(place.run(&words("context ls")).stderr, "");
-    std::fs::write(place.contexts().join("prod.json"), r#"{"tenant": "main",}"#).unwrap();
-    let done = place.run(&words("context ls"));
+    place.run("context add prod --tenant main --brokers 127.0.0.1:1").ok();
+    assert_eq!(place.run("context ls").stderr, "");
+    std::fs::write(place.contexts.join("prod.json"), r#"{"tenant": "main",}"#).unwrap();
+    let done = place.run("context ls");
     assert!(done.stderr.contains("prod.json: not a context: trailing comma"), "{done:?}");
     assert!(done.ok().contains("prod"));
 }

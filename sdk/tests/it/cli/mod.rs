@@ -10,12 +10,14 @@ mod input;
 mod rig;
 mod usage;
 
-use std::io::Write;
-use std::path::{Path, PathBuf};
+use std::io::{Read, Write};
+use std::ops::Deref;
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
+use std::sync::Arc;
 
-use felix_harness::Server;
-pub use felix_harness::{DEADLINE, Process, is_running, private_address, signal, wait_for};
+pub use felix_harness::{DEADLINE, Process, is_running, private_address, signal, wait_for, within};
+use felix_harness::{Server, Signal};
 use felix_sdk::{Client, ClientBuilder};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -38,7 +40,18 @@ impl From<Output> for Done {
     }
 }
 
+impl From<Child> for Done {
+    fn from(child: Child) -> Done {
+        child.wait_with_output().unwrap().into()
+    }
+}
+
 impl Done {
+    /// Runs a command to its end.
+    pub fn of(command: &mut Command) -> Done {
+        command.output().unwrap().into()
+    }
+
     /// Standard output of a command that must succeed.
     #[track_caller]
     pub fn ok(self) -> String {
@@ -60,142 +73,146 @@ impl Done {
     }
 }
 
-/// `felix` with an environment of its own.
-pub fn felix(contexts: &Path, arguments: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_felix"));
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("FELIX_") {
-            command.env_remove(name);
+/// Splits a command line at spaces, except between single quotes.
+fn words(line: &str) -> Vec<&str> {
+    let mut words = Vec::new();
+    for (part, is_quoted) in line.split('\'').zip([false, true].into_iter().cycle()) {
+        if is_quoted {
+            words.push(part);
+        } else {
+            words.extend(part.split(' ').filter(|word| !word.is_empty()));
         }
     }
-    command.env("FELIX_CONTEXT_DIR", contexts).args(arguments).stdin(Stdio::null());
-    command.stdout(Stdio::piped()).stderr(Stdio::piped());
-    command
-}
-
-/// Runs `felix` to its end.
-pub fn run(contexts: &Path, arguments: &[&str]) -> Done {
-    felix(contexts, arguments).output().unwrap().into()
-}
-
-/// Runs `felix` to its end with this standard input.
-pub fn run_with_input(contexts: &Path, arguments: &[&str], input: &[u8]) -> Done {
-    let mut child = felix(contexts, arguments).stdin(Stdio::piped()).spawn().unwrap();
-    let mut stdin = child.stdin.take().unwrap();
-    let input = input.to_vec();
-    // A command that fails early closes its end.
-    let writing = std::thread::spawn(move || drop(stdin.write_all(&input)));
-    let done = child.wait_with_output().unwrap().into();
-    writing.join().unwrap();
-    done
+    words
 }
 
 /// A directory for one development cluster and the contexts of its commands.
-pub struct Place(TempDir);
+#[derive(Clone)]
+pub struct Place {
+    directory: Arc<TempDir>,
+    pub contexts: PathBuf,
+}
 
 impl Place {
     pub fn new() -> Place {
-        Place(tempfile::tempdir().unwrap())
+        let directory = Arc::new(tempfile::tempdir().unwrap());
+        Place { contexts: directory.path().join("contexts"), directory }
     }
 
-    pub fn contexts(&self) -> PathBuf {
-        self.0.path().join("contexts")
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// Writes a file, and returns its path.
+    pub fn write(&self, name: &str, bytes: impl AsRef<[u8]>) -> String {
+        std::fs::write(self.path(name), bytes).unwrap();
+        self.path(name).display().to_string()
     }
 
     pub fn data(&self) -> PathBuf {
-        self.0.path().join("data")
+        self.path("data")
     }
 
     pub fn ready_file(&self) -> PathBuf {
-        self.0.path().join("ready.json")
+        self.path("ready.json")
     }
 
-    /// Holds the milliseconds by which the broker's wall clock is wrong.
-    pub fn clock_file(&self) -> PathBuf {
-        self.0.path().join("clock")
-    }
-
-    /// The command of `felix dev` here, on one CPU and free ports.
-    pub fn dev(&self, more: &[&str]) -> Command {
-        let (data, ready) = (self.data(), self.ready_file());
-        let mut arguments = vec!["dev", "--data-dir", data.to_str().unwrap(), "--cores", "0"];
-        arguments.extend([
-            "--ready-file",
-            ready.to_str().unwrap(),
-            "--set",
-            "spin_us=0",
-            "--set",
-            "pin=false",
-        ]);
-        arguments.extend(more);
-        if !more.contains(&"--port") {
-            arguments.extend(["--port", "0"]);
+    /// `felix` with an environment of its own.
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = Command::new(env!("CARGO_BIN_EXE_felix"));
+        for (name, _) in std::env::vars_os() {
+            if name.to_string_lossy().starts_with("FELIX_") {
+                command.env_remove(name);
+            }
         }
-        felix(&self.contexts(), &arguments)
+        command.env("FELIX_CONTEXT_DIR", &self.contexts).args(words(line));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
+        command
     }
 
-    /// Starts a cluster and waits until it serves.
-    pub fn start(&self, more: &[&str]) -> Dev<'_> {
-        self.start_in(&self.contexts(), more)
+    /// Starts `felix` with three pipes.
+    pub fn spawn(&self, line: &str) -> Child {
+        self.command(line).stdin(Stdio::piped()).spawn().unwrap()
     }
 
-    /// Like `start`, but saves the context in a shared directory.
-    pub fn start_in(&self, contexts: &Path, more: &[&str]) -> Dev<'_> {
-        let mut command = self.dev(more);
-        command.env("FELIX_FAILPOINT_CLOCK", self.clock_file());
-        command.env("FELIX_CONTEXT_DIR", contexts);
-        let process = Server::start(&mut command, &self.ready_file(), &self.0.path().join("dev.log"));
-        Dev { place: self, process }
+    /// Runs `felix` to its end.
+    pub fn run(&self, line: &str) -> Done {
+        Done::of(&mut self.command(line))
     }
 
-    pub fn run(&self, arguments: &[&str]) -> Done {
-        run(&self.contexts(), arguments)
+    /// The result of a command that must succeed.
+    #[track_caller]
+    pub fn json(&self, line: &str) -> Value {
+        self.run(&format!("{line} --output json")).json()
     }
 
-    pub fn run_with_input(&self, arguments: &[&str], input: &[u8]) -> Done {
-        run_with_input(&self.contexts(), arguments, input)
+    /// Runs `felix` to its end with this standard input.
+    pub fn pipe(&self, line: &str, input: impl AsRef<[u8]>) -> Done {
+        let mut child = self.spawn(line);
+        let (mut stdin, input) = (child.stdin.take().unwrap(), input.as_ref());
+        std::thread::scope(|scope| {
+            // A command that fails early closes its end.
+            scope.spawn(move || drop(stdin.write_all(input)));
+            Done::from(child)
+        })
+    }
+
+    /// Every record of a stream, one per line.
+    #[track_caller]
+    pub fn read(&self, stream: &str) -> String {
+        self.run(&format!("sub {stream} --from earliest --until-end")).ok()
     }
 
     /// Starts a `felix sub` and waits until it has subscribed. It runs until its arguments end it.
-    pub fn subscribe(&self, arguments: &[&str]) -> Child {
-        use std::io::Read;
-        let mut all = vec!["sub"];
-        all.extend(arguments);
-        let mut child = felix(&self.contexts(), &all).spawn().unwrap();
-        let stderr = child.stderr.as_mut().unwrap();
-        let mut said = Vec::new();
-        while !said.ends_with(b"\n") {
-            let mut byte = [0];
-            assert_eq!(
-                stderr.read(&mut byte).unwrap(),
-                1,
-                "felix sub ended: {}",
-                String::from_utf8_lossy(&said)
-            );
-            said.push(byte[0]);
+    pub fn subscribe(&self, arguments: &str) -> Child {
+        let mut child = self.spawn(&format!("sub {arguments}"));
+        let (stderr, mut message) = (child.stderr.as_mut().unwrap(), String::new());
+        while !message.ends_with('\n') {
+            assert_eq!(stderr.take(1).read_to_string(&mut message).unwrap(), 1, "felix sub ended: {message}");
         }
-        assert!(said.starts_with(b"reading"), "{}", String::from_utf8_lossy(&said));
+        assert!(message.starts_with("reading"), "{message}");
         child
+    }
+
+    /// The command of `felix dev` here, on one CPU and free ports. The file `clock` holds the milliseconds by which the
+    /// broker's wall clock is wrong.
+    pub fn dev(&self, flags: &str) -> Command {
+        let port = if flags.contains("--port") { "" } else { "--port 0" };
+        let mut command =
+            self.command(&format!("dev --cores 0 --set spin_us=0 --set pin=false {port} {flags}"));
+        command.arg("--data-dir").arg(self.data()).arg("--ready-file").arg(self.ready_file());
+        command.env("FELIX_FAILPOINT_CLOCK", self.path("clock"));
+        command
+    }
+
+    /// Starts a cluster and waits until it serves.
+    pub fn start(&self, flags: &str) -> Dev {
+        let process = Server::start(&mut self.dev(flags), &self.ready_file(), &self.path("dev.log"));
+        Dev { process, place: self.clone() }
     }
 }
 
 /// A running `felix dev`.
-pub struct Dev<'a> {
-    place: &'a Place,
+pub struct Dev {
     pub process: Server,
+    place: Place,
 }
 
-impl Dev<'_> {
+impl Dev {
+    /// Starts a cluster in a new place.
+    pub fn start(flags: &str) -> Dev {
+        Place::new().start(flags)
+    }
+
     /// What the ready file says now.
     pub fn file(&self) -> Value {
-        let text = std::fs::read(self.place.ready_file()).unwrap();
+        let text = std::fs::read(self.ready_file()).unwrap();
         serde_json::from_slice(&text).expect("the ready file is complete whenever it is there")
     }
 
     /// A client that is configured for this cluster.
     pub fn client(&self) -> ClientBuilder {
-        let file = self.file();
-        let field = |name: &str| file[name].as_str().unwrap();
+        let field = |name| self.process.field(name);
         Client::builder()
             .broker(field("broker_addr"))
             .ca_file(field("ca_file"))
@@ -204,13 +221,32 @@ impl Dev<'_> {
             .namespace(field("namespace"))
     }
 
+    pub async fn connect(&self) -> Client {
+        self.client().connect().await.unwrap()
+    }
+
     pub fn pid(&self, server: &str) -> u64 {
         self.file()["pids"][server].as_u64().unwrap()
+    }
+
+    /// Kills a server and waits until `felix dev` has replaced it.
+    pub fn restart(&self, server: &str) {
+        let killed = self.pid(server);
+        signal(killed, Signal::KILL);
+        wait_for("a new process in the ready file", || self.pid(server) != killed);
     }
 
     /// Shuts it down gracefully.
     #[track_caller]
     pub fn stop(mut self) {
         self.process.stop();
+    }
+}
+
+impl Deref for Dev {
+    type Target = Place;
+
+    fn deref(&self) -> &Place {
+        &self.place
     }
 }

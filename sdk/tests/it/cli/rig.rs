@@ -1,66 +1,47 @@
 //! Runs `felix` against a scripted broker.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::process::{Child, Stdio};
+use std::io::{BufRead, BufReader, Read, Write, read_to_string};
+use std::process::Child;
 
 use felix_sdk::Bytes;
-use tempfile::TempDir;
 
-use crate::cli::{self, Done};
+use crate::cli::{Done, Place, within};
 use crate::fake::{FakeBroker, State, TENANT, TOKEN};
 
 /// A broker with a durable stream, and what `felix` needs to reach it.
 pub struct Rig {
     pub broker: FakeBroker,
-    folder: TempDir,
+    pub place: Place,
+    /// The flags that select the broker.
+    target: String,
 }
 
 impl Rig {
     pub async fn start(shards: u32) -> Rig {
         let broker = FakeBroker::start(shards).await;
         broker.state.change(State::serve_durable);
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("ca.pem"), broker.ca_pem()).unwrap();
-        Rig { broker, folder }
+        let place = Place::new();
+        let (address, ca) = (broker.addr, place.write("ca.pem", broker.ca_pem()));
+        let target =
+            format!("--brokers {address} --tenant {TENANT} --token {TOKEN} --namespace ns --ca-file {ca}");
+        Rig { broker, place, target }
     }
 
     /// `felix` with all pipes.
-    pub fn felix(&self, arguments: &[&str]) -> Child {
-        let ca = self.folder.path().join("ca.pem");
-        let broker = self.broker.addr.to_string();
-        let target = ["--brokers", &broker, "--tenant", TENANT, "--token", TOKEN, "--namespace", "ns"];
-        let all = [&target[..], &["--ca-file", ca.to_str().unwrap()], arguments].concat();
-        cli::felix(self.folder.path(), &all).stdin(Stdio::piped()).spawn().unwrap()
+    pub fn felix(&self, line: &str) -> Child {
+        self.place.spawn(&format!("{} {line}", self.target))
     }
 
     /// Runs `felix` to its end without an input.
-    pub async fn run(&self, arguments: &[&str]) -> Done {
-        self.run_with_input(arguments, b"").await
+    pub async fn run(&self, line: &str) -> Done {
+        ended(self.felix(line)).await
     }
 
     /// Runs `felix` to its end.
-    pub async fn run_with_input(&self, arguments: &[&str], input: &[u8]) -> Done {
-        let mut child = self.felix(arguments);
-        let mut stdin = child.stdin.take().unwrap();
+    pub async fn pipe(&self, line: &str, input: impl AsRef<[u8]>) -> Done {
+        let mut child = self.felix(line);
         // A command that does not read its input may have ended.
-        let _ = stdin.write_all(input);
-        drop(stdin);
-        ended(child).await
-    }
-
-    /// Writes a file in the test's directory.
-    pub fn file(&self, name: &str, bytes: &[u8]) -> String {
-        let path = self.folder.path().join(name);
-        std::fs::write(&path, bytes).unwrap();
-        path.to_str().unwrap().to_owned()
-    }
-
-    /// Runs `felix pub s` with these lines as its input.
-    pub async fn publish(&self, more: &[&str], input: &str) -> Done {
-        let mut child = self.felix(&[&["pub", "s", "--batch", "1"], more].concat());
-        let mut stdin = child.stdin.take().unwrap();
-        stdin.write_all(input.as_bytes()).unwrap();
-        drop(stdin);
+        let _ = child.stdin.take().unwrap().write_all(input.as_ref());
         ended(child).await
     }
 
@@ -76,8 +57,7 @@ impl Rig {
 
 /// Waits while the broker's tasks go on.
 pub async fn ended(child: Child) -> Done {
-    let waiting = tokio::task::spawn_blocking(move || child.wait_with_output().unwrap());
-    tokio::time::timeout(cli::DEADLINE, waiting).await.expect("ends in time").unwrap().into()
+    within("the end of the command", tokio::task::spawn_blocking(|| Done::from(child))).await.unwrap()
 }
 
 /// The next line of a pipe.
@@ -87,7 +67,12 @@ pub async fn line<R: Read + Send + 'static>(mut from: BufReader<R>) -> (BufReade
         from.read_line(&mut line).unwrap();
         (from, line)
     });
-    tokio::time::timeout(cli::DEADLINE, reading).await.expect("a line in time").unwrap()
+    within("a line", reading).await.unwrap()
+}
+
+/// Everything that is left in a pipe.
+pub async fn rest(from: impl Read + Send + 'static) -> String {
+    within("the end of a pipe", tokio::task::spawn_blocking(|| read_to_string(from))).await.unwrap().unwrap()
 }
 
 pub fn lines(numbers: std::ops::Range<u32>) -> String {

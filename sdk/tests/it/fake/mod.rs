@@ -14,6 +14,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use felix_harness::Observation;
 use felix_sdk::{Bytes, Client, ClientBuilder, Deadlines, ErrorCode, KeyMapping};
 use felix_wire::client::RefusalReason;
 use felix_wire::client::bundle::BundleWindow;
@@ -26,7 +27,7 @@ use tokio::sync::watch;
 
 pub use caches::Caches;
 pub use producers::Producers;
-pub use requests::Requests;
+pub use requests::{RequestTrick, Requests};
 
 const LOOPBACK_NAMES: &[&str] = &["localhost", "127.0.0.1", "::1"];
 pub const TENANT: &str = "t1";
@@ -249,13 +250,13 @@ impl Shared {
         self.changed.subscribe()
     }
 
-    /// Waits until the condition returns a value, up to the test's deadline.
-    pub async fn when<T>(&self, what: &str, condition: impl Fn(&State) -> Option<T>) -> T {
+    /// Waits until the condition is true or returns a value, up to the test's deadline.
+    pub async fn when<T, O: Into<Observation<T>>>(&self, what: &str, condition: impl Fn(&State) -> O) -> T {
         let mut changes = self.changed.subscribe();
         let wait = async {
             loop {
                 changes.borrow_and_update();
-                if let Some(value) = condition(&self.lock()) {
+                if let Observation::Done(value) = condition(&self.lock()).into() {
                     return value;
                 }
                 changes.changed().await.expect("the state lives as long as the test");
@@ -276,6 +277,13 @@ pub struct FakeBroker {
 impl FakeBroker {
     pub async fn start(shards: u32) -> Self {
         Self::start_at(Ipv4Addr::LOCALHOST.into(), shards).await
+    }
+
+    /// A broker and a client of it.
+    pub async fn connected(shards: u32) -> (Self, Client) {
+        let broker = Self::start(shards).await;
+        let client = broker.connect().await;
+        (broker, client)
     }
 
     pub async fn start_at(ip: IpAddr, shards: u32) -> Self {
@@ -315,6 +323,11 @@ impl FakeBroker {
         self.addr = endpoint.local_addr().expect("bound");
         self.endpoint = Some(endpoint.clone());
         tokio::spawn(session::accept(endpoint, self.state.clone()));
+    }
+
+    /// Scripts the response to the next request that has no trick yet.
+    pub fn trick(&self, trick: RequestTrick) {
+        self.state.change(|s| s.requests.tricks.push_back(trick));
     }
 
     /// Ends every connection and gives the port up.

@@ -5,18 +5,16 @@ use std::time::Duration;
 use felix_sdk::admin::{Admin, AdminError, CacheUpdate, NewCache, NewStream, StreamUpdate};
 use felix_sdk::{Compression, Credential};
 
-use crate::cli::Place;
+use crate::cli::Dev;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test]
 async fn streams_and_caches_are_changed_grown_and_deleted() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    let (file, key) = (dev.file(), place.data().join("admin.key"));
-    let text = |name: &str| file[name].as_str().unwrap();
+    let dev = Dev::start("");
+    let text = |name| dev.process.field(name);
     let permission = format!("--permission=tenant.manage:tenant:{}", text("tenant"));
-    std::fs::write(&key, place.run(&["key", "create", "admin", &permission]).ok()).unwrap();
+    let key = dev.write("admin.key", dev.run(&format!("key create admin {permission}")).ok());
     let admin = Admin::new(Credential::new(text("controlplane_url"), text("tenant"), key)).unwrap();
 
     let new = NewStream::new("jobs").durable(true).max_age(HOUR).dedup_window(HOUR);
@@ -31,7 +29,7 @@ async fn streams_and_caches_are_changed_grown_and_deleted() {
     for _ in 0..2 {
         assert_eq!(admin.grow_stream("jobs", 3).await.unwrap().shards, 3);
     }
-    place.run_with_input(&["pub", "jobs", "--shard=2"], b"new\n").ok();
+    dev.pipe("pub jobs --shard=2", b"new\n").ok();
     assert!(matches!(admin.grow_stream("jobs", 2).await, Err(AdminError::Refused { .. })));
 
     let cache = admin.create_cache(NewCache::new("sums").dedup_window(HOUR)).await.unwrap();

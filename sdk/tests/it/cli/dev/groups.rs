@@ -13,7 +13,7 @@ use felix_sdk::{
 };
 use tokio::sync::{Barrier, watch};
 
-use crate::cli::{DEADLINE, Dev, Place};
+use crate::cli::{DEADLINE, Dev, within};
 
 /// Publishes these numbers to a shard of `orders`, which has four.
 async fn put(client: &Client, shard: u32, numbers: Range<u32>) {
@@ -23,8 +23,8 @@ async fn put(client: &Client, shard: u32, numbers: Range<u32>) {
 }
 
 /// A group whose shard 0 has `records` records.
-async fn group(dev: &Dev<'_>, records: u32) -> (Client, Group) {
-    let client = dev.client().connect().await.unwrap();
+async fn group(dev: &Dev, records: u32) -> (Client, Group) {
+    let client = dev.connect().await;
     put(&client, 0, 0..records).await;
     let group = client.group("orders", "g").unwrap();
     (client, group)
@@ -39,12 +39,8 @@ async fn poll(group: &Group, max_records: u32) -> Vec<Claim> {
     records.into_iter().map(|delivery| delivery.claim).collect()
 }
 
-async fn soon<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(DEADLINE, future).await.expect("a result in time")
-}
-
 async fn next(deliveries: &mut Deliveries) -> Claim {
-    soon(deliveries.next()).await.expect("it goes on").expect("no error").claim
+    within("a record", deliveries.next()).await.expect("it goes on").expect("no error").claim
 }
 
 /// Completes when the group has settled every record of a shard.
@@ -55,8 +51,7 @@ async fn settled(group: &Group, shard: u32) {
 
 #[tokio::test]
 async fn records_are_claimed_extended_acked_and_delivered_again() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (_client, group) = group(&dev, 5).await;
     let short = group.clone().visibility(Duration::from_millis(30));
     let one = Poll { max_records: 1, wait: DEADLINE, reclaim: false };
@@ -89,8 +84,7 @@ async fn records_are_claimed_extended_acked_and_delivered_again() {
 
 #[tokio::test]
 async fn dead_letters_are_listed_redriven_discarded_and_added() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (client, group) = group(&dev, 1).await;
     group.configure(GroupSettings::default().max_attempts(2)).await.unwrap();
     for attempts in 1..=2 {
@@ -111,8 +105,7 @@ async fn dead_letters_are_listed_redriven_discarded_and_added() {
 
 #[tokio::test]
 async fn groups_are_created_moved_listed_and_deleted() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (client, group) = group(&dev, 4).await;
     assert_eq!(group.delete().await, Ok(false));
     assert_eq!(group.describe(1).await.unwrap().committed, None);
@@ -138,8 +131,7 @@ async fn groups_are_created_moved_listed_and_deleted() {
 
 #[tokio::test]
 async fn deliveries_come_from_all_shards_within_their_limit_and_stopping_releases_the_rest() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (client, group) = group(&dev, 40).await;
     put(&client, 1, 0..20).await;
     let builder = group.deliveries().leased(false).prefetch(12).wait(Duration::from_millis(50));
@@ -153,19 +145,18 @@ async fn deliveries_come_from_all_shards_within_their_limit_and_stopping_release
     }
     put(&client, 0, 40..50).await;
     assert_eq!(next(&mut deliveries).await, claim(40, 1));
-    soon(deliveries.stop()).await;
+    within("the stop", deliveries.stop()).await;
     assert_eq!(in_flight(0).await, 1, "the record that was delivered");
     assert_eq!(poll(&group, 20).await, Vec::from_iter((41..50).map(|offset| claim(offset, 1))));
 }
 
 #[tokio::test]
 async fn a_member_takes_over_what_its_predecessor_held() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (_client, group) = group(&dev, 3).await;
     let predecessor = group.member("m").unwrap().visibility(Duration::from_secs(3_600));
     assert_eq!(poll(&predecessor, 3).await.len(), 3);
-    let client = dev.client().connect().await.unwrap();
+    let client = dev.connect().await;
     let member = client.group("orders", "g").unwrap().member("m").unwrap();
     let mut deliveries = member.deliveries().leased(false).open().await.unwrap();
     for offset in 0..3 {
@@ -175,8 +166,7 @@ async fn a_member_takes_over_what_its_predecessor_held() {
 
 #[tokio::test]
 async fn a_worker_runs_so_many_handlers_and_settles_as_they_say() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (client, group) = group(&dev, 50).await;
     put(&client, 1, 50..100).await;
     // The first handlers wait until all of them run.
@@ -200,7 +190,7 @@ async fn a_worker_runs_so_many_handlers_and_settles_as_they_say() {
     };
     let worker = group.worker().concurrency(8).wait(Duration::from_millis(100));
     let done = async { _ = tokio::join!(settled(&group, 0), settled(&group, 1)) };
-    let report = soon(worker.run(handler, done)).await.unwrap();
+    let report = within("the worker", worker.run(handler, done)).await.unwrap();
     assert_eq!((report.acked, report.dead_lettered, report.panicked), (99, 1, 1));
     assert_eq!((report.nacked, report.lost, report.unsettled), (11, 0, 0));
     assert_eq!(group.dead_letters(0).await, Ok(vec![Offset(7)]));
@@ -209,8 +199,7 @@ async fn a_worker_runs_so_many_handlers_and_settles_as_they_say() {
 #[tokio::test]
 async fn a_worker_holds_the_claim_of_a_slow_handler_and_does_not_settle_a_lost_one() {
     const VISIBILITY: Duration = Duration::from_secs(2);
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (client, group) = group(&dev, 1).await;
     let (manager, runs) = (client.group("orders", "g").unwrap(), Arc::new(AtomicUsize::new(0)));
     let handler = move |job: felix_sdk::Job| {
@@ -226,14 +215,13 @@ async fn a_worker_holds_the_claim_of_a_slow_handler_and_does_not_settle_a_lost_o
         }
     };
     let worker = group.clone().visibility(VISIBILITY).worker().wait(Duration::from_millis(100));
-    let report = soon(worker.run_jobs(handler, settled(&group, 0))).await.unwrap();
+    let report = within("the worker", worker.run_jobs(handler, settled(&group, 0))).await.unwrap();
     assert_eq!((report.acked, report.lost), (1, 1));
 }
 
 #[tokio::test]
 async fn a_stopped_worker_cancels_handlers_that_take_too_long_and_releases_their_records() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (_client, group) = group(&dev, 10).await;
     let (started, mut latest) = watch::channel(0);
     let handler = move |delivery: Delivery| {
@@ -243,15 +231,15 @@ async fn a_stopped_worker_cancels_handlers_that_take_too_long_and_releases_their
     };
     let worker = group.worker().concurrency(2).wait(Duration::from_millis(50));
     let stop = async { _ = latest.wait_for(|offset| *offset == 4).await };
-    let report = soon(worker.stop_patience(Duration::from_millis(300)).run(handler, stop)).await.unwrap();
+    let worker = worker.stop_patience(Duration::from_millis(300));
+    let report = within("the worker", worker.run(handler, stop)).await.unwrap();
     assert!(report.acked == 3 && report.nacked >= 2, "{report:?}");
     assert_eq!(poll(&group, 10).await, [0, 4, 5, 6, 7, 8, 9].map(|offset| claim(offset, 1)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_worker_that_is_stopped_while_the_broker_is_down_reports_what_is_not_settled() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let (_client, group) = group(&dev, 2).await;
     let steps = Arc::new(Barrier::new(3));
     let of_handlers = steps.clone();
@@ -269,6 +257,6 @@ async fn a_worker_that_is_stopped_while_the_broker_is_down_reports_what_is_not_s
         steps.wait().await;
     };
     let worker = group.worker().concurrency(2).stop_patience(Duration::from_millis(50));
-    let report = soon(worker.run(handler, stop)).await.unwrap();
+    let report = within("the worker", worker.run(handler, stop)).await.unwrap();
     assert_eq!((report.acked, report.unsettled), (0, 2), "{report:?}");
 }

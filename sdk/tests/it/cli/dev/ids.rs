@@ -2,17 +2,12 @@
 
 use serde_json::json;
 
-use crate::cli::{Done, Place, wait_for};
-
-fn run(place: &Place, command: &str, input: &str) -> Done {
-    place.run_with_input(&command.split(' ').collect::<Vec<_>>(), input.as_bytes())
-}
+use crate::cli::{Dev, wait_for};
 
 #[test]
 fn repeats_are_reported_until_the_window_ends() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    let json = |command: &str, input| run(&place, &format!("{command} --output json"), input).json();
+    let dev = Dev::start("");
+    let json = |command: &str, input: &str| dev.pipe(&format!("{command} --output json"), input).json();
     assert_eq!(json("cache create sums --dedup-window 1h", "")["dedup_window_seconds"], 3_600);
     for duplicate in [false, true] {
         assert_eq!(
@@ -25,7 +20,7 @@ fn repeats_are_reported_until_the_window_ends() {
         assert_eq!(published["duplicates"], if duplicate { 3 } else { 1 });
     }
     assert_eq!(json("pub orders --id 2", "x")["duplicates"], 1);
-    assert_eq!(run(&place, "sub orders --from earliest --until-end", "").ok().lines().count(), 3);
+    assert_eq!(dev.read("orders").lines().count(), 3);
     for (flags, table) in [
         ("--id-column order_id", "name;Order ID\n\"a;b\";2\nc;3\n"),
         ("--id-column 2 --key-column name", "name,id\nd,\"4\"\nd, 4\n"),
@@ -36,17 +31,16 @@ fn repeats_are_reported_until_the_window_ends() {
     }
     json("stream set orders --dedup-window 1s", "");
     json("cache set sums --dedup-window 1s", "");
-    wait_for("the stream's window", || (json("pub orders --id 2", "x")["duplicates"] == 0).then_some(()));
-    wait_for("the cache's window", || (json("counter add sums k 3 --id a", "")["value"] == 6).then_some(()));
+    wait_for("the stream's window", || json("pub orders --id 2", "x")["duplicates"] == 0);
+    wait_for("the cache's window", || json("counter add sums k 3 --id a", "")["value"] == 6);
     dev.stop();
 }
 
 #[test]
 fn invalid_ids_and_delays_are_refused_with_the_limit() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    run(&place, "stream create jobs --durable --retention-age 1h", "").ok();
-    let publish = |flags: &str| run(&place, &format!("pub jobs {flags}"), "{\"n\":\"\"}\n");
+    let dev = Dev::start("");
+    dev.pipe("stream create jobs --durable --retention-age 1h", "").ok();
+    let publish = |flags: &str| dev.pipe(&format!("pub jobs {flags}"), "{\"n\":\"\"}\n");
     for flags in ["--delay 1h", "--deliver-at 2001-01-01", &format!("--id {}", "x".repeat(128))] {
         publish(flags).ok();
     }
@@ -72,13 +66,13 @@ fn invalid_ids_and_delays_are_refused_with_the_limit() {
         ("--id-field id --framing csv", "", "use --id-column"),
         ("--id-column 1 --framing jsonl", "", "use --id-field"),
     ] {
-        run(&place, &format!("pub jobs {flags}"), table).fails(2, reason);
+        dev.pipe(&format!("pub jobs {flags}"), table).fails(2, reason);
     }
-    run(&place, "pub jobs --id a", "one\ntwo\n").fails(2, "--id is for one record");
-    run(&place, "pub jobs --header felix-id=a", "one\ntwo\n").fails(2, "felix-id is for one record");
+    dev.pipe("pub jobs --id a", "one\ntwo\n").fails(2, "--id is for one record");
+    dev.pipe("pub jobs --header felix-id=a", "one\ntwo\n").fails(2, "felix-id is for one record");
     for flag in ["--id a", "--delay 1h", "--deliver-at 2200-01-01"] {
-        run(&place, &format!("pub events {flag}"), "x").fails(4, "durable");
-        run(&place, &format!("pub events {flag} --ack none"), "x").fails(2, "durable");
+        dev.pipe(&format!("pub events {flag}"), "x").fails(4, "durable");
+        dev.pipe(&format!("pub events {flag} --ack none"), "x").fails(2, "durable");
     }
     dev.stop();
 }

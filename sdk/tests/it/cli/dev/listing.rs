@@ -1,39 +1,28 @@
 //! Commands that list the contents of streams and caches, with the real servers of `felix dev`.
 
-use crate::cli;
-
 use crate::cli::{Dev, Done, Place};
 use serde_json::json;
 
-/// Runs a command with only these permissions.
-fn run_as(place: &Place, dev: &Dev<'_>, permissions: &[&str], arguments: &[&str]) -> Done {
-    let mut mint = vec!["token", "create"];
-    permissions.iter().for_each(|permission| mint.extend(["--permission", permission]));
-    let token = place.data().join("some.token");
-    std::fs::write(&token, place.run(&mint).ok()).unwrap();
-    let file = dev.file();
-    let said = |name: &str| file[name].as_str().unwrap();
-    let connection = [
-        ["--brokers", said("broker_addr")],
-        ["--tenant", said("tenant")],
-        ["--ca-file", said("ca_file")],
-        ["--token-file", token.to_str().unwrap()],
-    ];
-    cli::run(&place.data().join("no contexts"), &[connection.as_flattened(), arguments].concat())
+/// Runs a command with only these permissions, and without a context.
+fn run_as(dev: &Dev, permissions: &[&str], line: &str) -> Done {
+    let token = dev.run(&format!("token create --permission {}", permissions.join(" --permission "))).ok();
+    let [broker, tenant, ca] = ["broker_addr", "tenant", "ca_file"].map(|name| dev.process.field(name));
+    let token = dev.write("some.token", token);
+    let target = format!("--brokers {broker} --tenant {tenant} --ca-file {ca} --token-file {token}");
+    Place::new().run(&format!("{target} {line}"))
 }
 
 #[test]
 fn the_groups_of_a_stream_are_listed_to_whoever_manages_them() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    let ls = ["group", "ls", "orders", "--output", "json"];
-    assert_eq!(place.run(&ls).json(), json!([]));
-    place.run_with_input(&["pub", "orders"], b"a\nb\nc\nd\n").ok();
-    place.run(&["group", "create", "orders", "all"]).ok();
-    place.run(&["group", "poll", "orders", "one", "--shard", "0", "--max", "3", "--wait", "10ms"]).ok();
-    place.run(&["group", "ack", "orders", "one", "0/0"]).ok();
-    place.run(&["group", "nack", "orders", "one", "0/1", "--delay", "1h"]).ok();
-    place.run(&["group", "dead", "add", "orders", "one", "0/2"]).ok();
+    let dev = Dev::start("");
+    let ls = "group ls orders --output json";
+    assert_eq!(dev.run(ls).json(), json!([]));
+    dev.pipe("pub orders", b"a\nb\nc\nd\n").ok();
+    dev.run("group create orders all").ok();
+    dev.run("group poll orders one --shard 0 --max 3 --wait 10ms").ok();
+    dev.run("group ack orders one 0/0").ok();
+    dev.run("group nack orders one 0/1 --delay 1h").ok();
+    dev.run("group dead add orders one 0/2").ok();
     let all = json!({ "group": "all", "kind": "native", "shards": [0, 1, 2, 3],
         "lag": 4, "in_flight": 0, "owed": 0, "dead_letters": 0, "ready": 4, "delayed": 0, "blocked": 0 });
     let one = json!({ "group": "one", "kind": "native", "shards": [0],
@@ -44,37 +33,30 @@ fn the_groups_of_a_stream_are_listed_to_whoever_manages_them() {
         }
         groups
     };
-    assert_eq!(without_ages(place.run(&ls).json()), json!([all, one]));
-    let table = place.run(&["group", "ls", "orders"]).ok();
+    assert_eq!(without_ages(dev.run(ls).json()), json!([all, one]));
+    let table = dev.run("group ls orders").ok();
     let rows: Vec<Vec<&str>> = table.lines().map(|line| line.split_whitespace().collect()).collect();
-    assert_eq!(
-        rows[0],
-        [
-            "GROUP", "SHARDS", "LAG", "IN", "FLIGHT", "OWED", "DEAD", "READY", "OLDEST", "READY", "DELAYED",
-            "BLOCKED"
-        ]
-    );
+    assert_eq!(rows[0].join(" "), "GROUP SHARDS LAG IN FLIGHT OWED DEAD READY OLDEST READY DELAYED BLOCKED");
     let rows = Vec::from_iter(rows[1..].iter().map(|row| [&row[..7], &row[8..]].concat().join(" ")));
     assert_eq!(rows, ["all 0-3 4 0 0 0 4 0 0", "one 0 3 0 1 1 1 1 0"]);
-    place.run(&["group", "ls", "nowhere"]).fails(5, "there is no stream `nowhere`");
+    dev.run("group ls nowhere").fails(5, "there is no stream `nowhere`");
     for flag in ["--name", "--leader", "--namespace"] {
-        place.run(&["shard", "ls", flag, "nowhere"]).fails(5, "`nowhere`");
+        dev.run(&format!("shard ls {flag} nowhere")).fails(5, "`nowhere`");
     }
-    place.run(&["subscription", "ls", "orders", "--shard", "4"]).fails(2, "there is no shard 4");
-    place.run(&["pub", "orders", "--ack", "none", "--inflight", "1"]).fails(2, "no effect");
-    place.run(&["group", "ls", "events"]).fails(4, "durable");
+    dev.run("subscription ls orders --shard 4").fails(2, "there is no shard 4");
+    dev.run("pub orders --ack none --inflight 1").fails(2, "no effect");
+    dev.run("group ls events").fails(4, "durable");
     let of_one = ["group.manage:group:demo/default/orders/one", "stream.manage:stream:demo/default/*"];
-    assert_eq!(without_ages(run_as(&place, &dev, &of_one, &ls).json()), json!([one]));
+    assert_eq!(without_ages(run_as(&dev, &of_one, ls).json()), json!([one]));
     let reads = ["stream.subscribe:stream:demo/default/orders"];
     let lacks = "permission denied: the token lacks group.manage on stream:demo/default/orders";
-    run_as(&place, &dev, &reads, &ls).fails(4, lacks);
-    run_as(&place, &dev, &reads, &["group", "describe", "orders", "g"])
-        .fails(4, "group.manage on group:demo/default/orders/g");
+    run_as(&dev, &reads, ls).fails(4, lacks);
+    run_as(&dev, &reads, "group describe orders g").fails(4, "group.manage on group:demo/default/orders/g");
     // A permission on a group is enough to use it.
-    let poll = |group| ["group", "poll", "orders", group, "--max", "1", "--wait", "10ms"];
+    let poll = |group| format!("group poll orders {group} --max 1 --wait 10ms");
     let consumes = ["group.consume:group:demo/default/orders/one"];
-    run_as(&place, &dev, &consumes, &poll("one")).ok();
-    run_as(&place, &dev, &consumes, &poll("all")).fails(4, "group.consume on group:demo/default/orders/all");
+    run_as(&dev, &consumes, &poll("one")).ok();
+    run_as(&dev, &consumes, &poll("all")).fails(4, "group.consume on group:demo/default/orders/all");
     dev.stop();
 }
 
@@ -87,39 +69,37 @@ fn sorted(text: &str) -> Vec<String> {
 
 #[test]
 fn the_keys_of_a_cache_and_its_counters_are_listed() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    place.run(&["cache", "create", "sessions", "--shards", "3"]).ok();
+    let dev = Dev::start("");
+    dev.run("cache create sessions --shards 3").ok();
     let keys = ["user-1", "user-2", "user-3", "other"];
-    keys.iter().for_each(|key| drop(place.run(&["cache", "put", "sessions", key, "v"]).ok()));
-    place.run(&["counter", "add", "sessions", "visits", "-3"]).ok();
-    place.run(&["counter", "add", "sessions", "views"]).ok();
-    let listed = |arguments: &[&str]| sorted(&place.run(arguments).ok());
-    assert_eq!(listed(&["cache", "keys", "sessions"]), ["other", "user-1", "user-2", "user-3"]);
-    assert_eq!(listed(&["cache", "scan", "sessions", "--prefix", "user-"]), ["user-1", "user-2", "user-3"]);
-    assert_eq!(listed(&["cache", "keys", "sessions", "--limit", "2"]).len(), 2);
-    assert_eq!(listed(&["counter", "ls", "sessions"]), ["views\t1", "visits\t-3"]);
-    let json = place.run(&["counter", "ls", "sessions", "--prefix", "visi", "--output", "json"]).json();
+    keys.iter().for_each(|key| drop(dev.run(&format!("cache put sessions {key} v")).ok()));
+    dev.run("counter add sessions visits -3").ok();
+    dev.run("counter add sessions views").ok();
+    let listed = |line| sorted(&dev.run(line).ok());
+    assert_eq!(listed("cache keys sessions"), ["other", "user-1", "user-2", "user-3"]);
+    assert_eq!(listed("cache scan sessions --prefix user-"), ["user-1", "user-2", "user-3"]);
+    assert_eq!(listed("cache keys sessions --limit 2").len(), 2);
+    assert_eq!(listed("counter ls sessions"), ["views\t1", "visits\t-3"]);
+    let json = dev.json("counter ls sessions --prefix visi");
     assert_eq!(json, json!({ "key": "visits", "value": -3 }));
-    let json = place.run(&["cache", "keys", "sessions", "--prefix", "other", "--output", "json"]).json();
-    let got = place.run(&["cache", "get", "sessions", "other", "--output", "json"]).json();
+    let json = dev.json("cache keys sessions --prefix other");
+    let got = dev.json("cache get sessions other");
     assert_eq!(json, json!({ "key": "other", "version": got["version"] }));
-    place.run(&["cache", "keys", "nowhere"]).fails(5, "there is no cache `nowhere`");
-    place.run(&["counter", "ls", "nowhere"]).fails(5, "there is no cache `nowhere`");
+    dev.run("cache keys nowhere").fails(5, "there is no cache `nowhere`");
+    dev.run("counter ls nowhere").fails(5, "there is no cache `nowhere`");
     let writes = ["cache.write:cache:demo/default/sessions"];
-    run_as(&place, &dev, &writes, &["cache", "keys", "sessions"])
+    run_as(&dev, &writes, "cache keys sessions")
         .fails(4, "the token lacks cache.read on cache:demo/default/sessions");
     dev.stop();
 }
 
 #[test]
 fn a_group_that_has_only_released_records_is_not_called_unused() {
-    let place = Place::new();
-    let _dev = place.start(&[]);
-    let is_unused = || place.run(&["group", "describe", "orders", "one"]).stderr.contains("nobody has used");
-    place.run_with_input(&["pub", "orders"], b"a\n").ok();
+    let dev = Dev::start("");
+    let is_unused = || dev.run("group describe orders one").stderr.contains("nobody has used");
+    dev.pipe("pub orders", b"a\n").ok();
     assert!(is_unused());
-    place.run(&["group", "poll", "orders", "one", "--shard", "0", "--max", "1"]).ok();
-    place.run(&["group", "nack", "orders", "one", "0/0"]).ok();
+    dev.run("group poll orders one --shard 0 --max 1").ok();
+    dev.run("group nack orders one 0/0").ok();
     assert!(!is_unused());
 }

@@ -2,26 +2,24 @@
 
 use std::time::Duration;
 
-use felix_harness::Signal;
+use felix_harness::{Signal, until};
 use felix_sdk::{
     Deadlines, GroupSettings, Item, Offset, PageLimits, Poll, Record, Refusal, Settle, Start, SubscribeError,
     Target, WatchError, WatchItem,
 };
 
-use crate::cli::{DEADLINE, Place, wait_for};
+use crate::cli::{Dev, signal, wait_for, within};
 
 async fn soon<T>(next: impl Future<Output = Option<T>>) -> T {
-    tokio::time::timeout(DEADLINE, next).await.expect("an item in time").expect("an item")
+    within("an item", next).await.expect("an item")
 }
 
 #[tokio::test]
 async fn a_paused_subscriber_and_watch_get_every_record_of_mixed_sizes() {
-    let place = Place::new();
-    let dev = place.start(&["--memory"]);
-    place.run(&["stream", "create", "s", "--shards", "1", "--memory"]).ok();
-    place.run(&["cache", "create", "c"]).ok();
-    let connect = async || dev.client().connect().await.unwrap();
-    let (writer, subscriber, watcher) = (connect().await, connect().await, connect().await);
+    let dev = Dev::start("--memory");
+    dev.run("stream create s --shards 1 --memory").ok();
+    dev.run("cache create c").ok();
+    let (writer, subscriber, watcher) = (dev.connect().await, dev.connect().await, dev.connect().await);
     let mut events = subscriber.subscribe("s").open().await.unwrap();
     let mut changes = watcher.cache("c").unwrap().watch("k").open().await.unwrap();
     let (publisher, cache) = (writer.publisher("s").open().await.unwrap(), writer.cache("c").unwrap());
@@ -45,27 +43,26 @@ async fn a_paused_subscriber_and_watch_get_every_record_of_mixed_sizes() {
 // The runtime has one thread, so blocking calls suspend the client.
 #[tokio::test]
 async fn readers_that_were_disconnected_notice_a_recreated_stream_or_cache() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let create = |keys: &[&str]| {
-        place.run(&["stream", "create", "s", "--durable", "--shards", "1"]).ok();
-        place.run(&["cache", "create", "c"]).ok();
-        place.run_with_input(&["pub", "s"], keys.join("\n").as_bytes()).ok();
+        dev.run("stream create s --durable --shards 1").ok();
+        dev.run("cache create c").ok();
+        dev.pipe("pub s", keys.join("\n")).ok();
         for key in keys {
-            place.run(&["cache", "put", "c", key, "value"]).ok();
+            dev.run(&format!("cache put c {key} value")).ok();
         }
     };
     create(&["old"]);
-    let client = dev.client().connect().await.unwrap();
+    let client = dev.connect().await;
     let mut events = client.subscribe("s").from(Start::Earliest).open().await.unwrap();
     assert_eq!(soon(events.next()).await.unwrap().payload, "old");
     let mut changes = client.cache("c").unwrap().watch_prefix("").open().await.unwrap();
 
     let killed = dev.pid("broker");
-    crate::cli::signal(killed, Signal::KILL);
-    place.run(&["stream", "rm", "s", "--yes"]).ok();
-    place.run(&["cache", "rm", "c", "--yes"]).ok();
-    wait_for("a new broker", || (dev.pid("broker") != killed).then_some(()));
+    signal(killed, Signal::KILL);
+    dev.run("stream rm s --yes").ok();
+    dev.run("cache rm c --yes").ok();
+    wait_for("a new broker", || dev.pid("broker") != killed);
     create(&["a", "b"]);
 
     let deleted = SubscribeError::StreamDeleted { shard: 0 };
@@ -82,16 +79,15 @@ async fn readers_that_were_disconnected_notice_a_recreated_stream_or_cache() {
 // The commands block the runtime's only thread, so the workers see the new stream only when it is complete.
 #[tokio::test]
 async fn a_worker_keeps_its_settings_or_fails_when_its_stream_is_recreated() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let create = |shards| {
-        place.run(&["stream", "create", "s", "--durable", "--shards", shards]).ok();
-        place.run_with_input(&["pub", "s"], b"job").ok();
+        dev.run(&format!("stream create s --durable --shards {shards}")).ok();
+        dev.pipe("pub s", b"job").ok();
     };
     create("1");
-    let consume = |group| format!("group.consume:group:demo/default/s/{group}");
-    let token = place.run(&["token", "create", "--principal", "w", "--permission", &consume("plain")]).ok();
-    let client = dev.client().connect().await.unwrap();
+    let token =
+        dev.run("token create --principal w --permission group.consume:group:demo/default/s/plain").ok();
+    let client = dev.connect().await;
     let consumer = dev.client().token(token.trim()).connect().await.unwrap();
     let settings = GroupSettings::default().ordered(true).max_attempts(20);
     let mut workers = Vec::new();
@@ -104,7 +100,7 @@ async fn a_worker_keeps_its_settings_or_fails_when_its_stream_is_recreated() {
         soon(jobs.recv()).await;
         workers.push((task, jobs));
     }
-    place.run(&["stream", "rm", "s", "--yes"]).ok();
+    dev.run("stream rm s --yes").ok();
     create("2");
 
     soon(workers[0].1.recv()).await;
@@ -121,29 +117,22 @@ async fn a_worker_keeps_its_settings_or_fails_when_its_stream_is_recreated() {
 
 #[tokio::test]
 async fn an_idle_publisher_outlives_the_retention_of_its_records() {
-    let place = Place::new();
-    let dev = place.start(&["--set", "retention_check_ms=100"]);
-    place.run(&["stream", "create", "s", "--durable", "--shards", "1", "--retention-age", "1s"]).ok();
-    let client = dev.client().connect().await.unwrap();
+    let dev = Dev::start("--set retention_check_ms=100");
+    dev.run("stream create s --durable --shards 1 --retention-age 1s").ok();
+    let client = dev.connect().await;
     let publisher = client.publisher("s").open().await.unwrap();
     publisher.send("a", None).await.unwrap().await.unwrap();
-    let removed = async {
-        while client.subscribe("s").from(Start::Offset(felix_sdk::Offset(0))).open().await.is_ok() {
-            tokio::time::sleep(Duration::from_millis(100)).await;
-        }
-        Some(())
-    };
-    soon(removed).await;
+    until("retention", async || client.subscribe("s").from(Start::Offset(Offset(0))).open().await.is_err())
+        .await;
     let stored = publisher.send("b", None).await.unwrap().await.unwrap();
-    assert_eq!(stored.offset, Some(felix_sdk::Offset(1)));
+    assert_eq!(stored.offset, Some(Offset(1)));
 }
 
 #[tokio::test]
 async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    place.run(&["stream", "create", "s", "--durable", "--shards", "1"]).ok();
-    let client = dev.client().connect().await.unwrap();
+    let dev = Dev::start("");
+    dev.run("stream create s --durable --shards 1").ok();
+    let client = dev.connect().await;
     let (publisher, log) = (client.publisher("s").open().await.unwrap(), client.log("s").unwrap());
     let mut events = client.subscribe("s").open().await.unwrap();
     let sent = [
@@ -192,31 +181,23 @@ async fn every_reader_gets_the_metadata_of_mixed_and_large_records() {
 
 #[tokio::test]
 async fn a_stream_of_records_resumes_from_saved_text() {
-    let place = Place::new();
-    let dev = place.start(&["--memory"]);
-    place.run(&["stream", "create", "s", "--shards", "1", "--memory"]).ok();
-    let client = dev.client().connect().await.unwrap();
+    let dev = Dev::start("--memory");
+    dev.run("stream create s --shards 1 --memory").ok();
+    let client = dev.connect().await;
     let mut records = client.subscribe("s").open().await.unwrap().records();
     let sent = ["created", "paid"].map(|value| Record::new(value).key("order-7").header("step", value));
     let publisher = client.publisher("s").open().await.unwrap();
     publisher.send_records(&sent).await.unwrap().await.unwrap();
     for expected in sent {
         assert_eq!(soon(futures::StreamExt::next(&mut records)).await.unwrap().1, expected);
-        let saved = records.subscription().positions().to_string();
-        records = client
-            .subscribe("s")
-            .from(Start::Positions(saved.parse().unwrap()))
-            .open()
-            .await
-            .unwrap()
-            .records();
+        let saved = Start::Positions(records.subscription().positions().to_string().parse().unwrap());
+        records = client.subscribe("s").from(saved).open().await.unwrap().records();
     }
 }
 
 #[tokio::test]
 async fn every_call_reports_a_missing_stream_or_cache_as_not_found() {
-    let place = Place::new();
-    let dev = place.start(&[]);
+    let dev = Dev::start("");
     let deadlines = Deadlines { not_found: Duration::ZERO, ..Deadlines::default() };
     let client = dev.client().deadlines(deadlines).connect().await.unwrap();
     let (log, cache, group) =

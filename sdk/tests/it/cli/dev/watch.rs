@@ -1,20 +1,11 @@
 //! `felix cache watch` with the real servers of `felix dev`.
 
-use crate::cli;
-
 use std::io::{BufRead, BufReader, Lines};
 use std::process::ChildStdout;
 
 use crate::cli::{Dev, Place, Process, wait_for};
 use felix_harness::Signal;
 use serde_json::{Value, json};
-
-/// Kills the broker and waits until it has restarted.
-fn kill_broker(dev: &Dev<'_>) {
-    let killed = dev.pid("broker");
-    cli::signal(killed, Signal::KILL);
-    wait_for("a new process in the ready file", || (dev.pid("broker") != killed).then_some(()));
-}
 
 /// A `felix cache watch` that has begun, and what it prints.
 struct Watching {
@@ -23,9 +14,8 @@ struct Watching {
 }
 
 impl Watching {
-    fn begin(place: &Place, arguments: &[&str]) -> Watching {
-        let all = [&["cache", "watch"], arguments, &["--output", "json"]].concat();
-        let mut child = cli::felix(&place.contexts(), &all).spawn().unwrap();
+    fn begin(place: &Place, arguments: &str) -> Watching {
+        let mut child = place.spawn(&format!("cache watch sessions {arguments} --output json"));
         let mut said = BufReader::new(child.stderr.take().unwrap()).lines();
         let first = said.next().unwrap().unwrap();
         assert!(first.starts_with("watching"), "{first}");
@@ -54,7 +44,7 @@ impl Watching {
 }
 
 fn put(place: &Place, key: &str, value: &str) {
-    place.run(&["cache", "put", "sessions", key, value]).ok();
+    place.run(&format!("cache put sessions '{key}' {value}")).ok();
 }
 
 fn some(key: &str, value: &str) -> (String, Option<String>) {
@@ -63,18 +53,17 @@ fn some(key: &str, value: &str) -> (String, Option<String>) {
 
 #[test]
 fn changes_are_printed_live_from_an_offset_and_after_the_current_values() {
-    let place = Place::new();
-    let dev = place.start(&[]);
-    place.run(&["cache", "create", "sessions", "--shards", "3"]);
-    place.run(&["cache", "watch", "nowhere", "k"]).fails(5, "there is no cache `");
-    put(&place, "k1", "old");
-    let mut one = Watching::begin(&place, &["sessions", "k1"]);
-    let mut all = Watching::begin(&place, &["sessions", "--prefix", "k"]);
-    put(&place, "k1", "one");
-    put(&place, "k2", "two");
-    put(&place, "other", "x");
-    place.run(&["cache", "delete", "sessions", "k1"]).ok();
-    place.run(&["cache", "put", "sessions", "k1", "brief", "--ttl", "1h"]).ok();
+    let dev = Dev::start("");
+    dev.run("cache create sessions --shards 3");
+    dev.run("cache watch nowhere k").fails(5, "there is no cache `");
+    put(&dev, "k1", "old");
+    let mut one = Watching::begin(&dev, "k1");
+    let mut all = Watching::begin(&dev, "--prefix k");
+    put(&dev, "k1", "one");
+    put(&dev, "k2", "two");
+    put(&dev, "other", "x");
+    dev.run("cache delete sessions k1").ok();
+    dev.run("cache put sessions k1 brief --ttl 1h").ok();
     assert_eq!(one.take(2), [some("k1", "one"), ("k1".to_owned(), None)]);
     let brief = one.next();
     assert!(brief["expires_at_ms"].as_u64().is_some() && brief["current"] == json!(false), "{brief}");
@@ -83,19 +72,19 @@ fn changes_are_printed_live_from_an_offset_and_after_the_current_values() {
     seen.sort_by_key(|(key, _)| key.clone());
     assert_eq!(seen[..2], [some("k1", "one"), ("k1".to_owned(), None)]);
     assert_eq!(seen[3], some("k2", "two"));
-    let mut current = Watching::begin(&place, &["sessions", "--prefix", "", "--from", "current"]);
+    let mut current = Watching::begin(&dev, "--prefix '' --from current");
     let mut values: Vec<Value> = (0..3).map(|_| current.next()).collect();
     assert!(values.iter().all(|value| value["current"] == json!(true)), "{values:?}");
     values.sort_by_key(|value| value["key"].as_str().unwrap().to_owned());
     let text: Vec<&str> = values.iter().map(|value| value["value"].as_str().unwrap()).collect();
     assert_eq!(text, ["brief", "two", "x"]);
-    put(&place, "new", "y");
+    put(&dev, "new", "y");
     assert_eq!(current.take(1), [some("new", "y")]);
     let at = brief["offset"].as_u64().unwrap();
-    let mut from = Watching::begin(&place, &["sessions", "k1", "--from", &(at - 1).to_string()]);
+    let mut from = Watching::begin(&dev, &format!("k1 --from {}", at - 1));
     assert_eq!(from.take(2), [("k1".to_owned(), None), some("k1", "brief")]);
     let future = (at + 1_000).to_string();
-    place.run(&["cache", "watch", "sessions", "k1", "--from", &future]).fails(4, "past the end");
+    dev.run(&format!("cache watch sessions k1 --from {future}")).fails(4, "past the end");
     for watching in [one, all, current, from] {
         watching.end();
     }
@@ -118,16 +107,14 @@ fn places(watching: &mut Watching, until: &[&str]) -> Vec<(u64, u64, String)> {
 #[test]
 fn a_watch_goes_on_through_killed_brokers_and_misses_nothing() {
     const WRITES: usize = 60;
-    let place = Place::new();
-    let dev = place.start(&[]);
-    place.run(&["cache", "create", "sessions", "--shards", "2"]).ok();
-    let mut all = Watching::begin(&place, &["sessions", "--prefix", ""]);
+    let dev = Dev::start("");
+    dev.run("cache create sessions --shards 2").ok();
+    let mut all = Watching::begin(&dev, "--prefix ''");
     let written: Vec<String> = std::thread::scope(|scope| {
-        let place = &place;
-        let writing = scope.spawn(move || {
+        let writing = scope.spawn(|| {
             let write = |number| {
                 let key = format!("k{number}");
-                let done = place.run(&["cache", "put", "sessions", &key, "v"]);
+                let done = dev.run(&format!("cache put sessions {key} v"));
                 assert!([0, 3, 6].contains(&done.status), "{done:?}");
                 // A put with an unknown outcome may or may not be stored.
                 (done.status == 0).then_some(key)
@@ -135,19 +122,17 @@ fn a_watch_goes_on_through_killed_brokers_and_misses_nothing() {
             (0..WRITES).filter_map(write).collect()
         });
         for part in 1..=2 {
-            wait_for("some writes", || {
-                let key = format!("k{}", part * WRITES / 3);
-                (place.run(&["cache", "get", "sessions", &key]).status == 0).then_some(())
-            });
-            kill_broker(&dev);
+            let keys = || dev.run("cache keys sessions").stdout.lines().count();
+            wait_for("some writes", || keys() > part * WRITES / 3 || writing.is_finished());
+            dev.restart("broker");
         }
         writing.join().unwrap()
     });
     // One key of each shard at least.
     let ends = ["end 1", "end 2", "end 3", "end 4", "end 5", "end 6", "end 7", "end 8"];
-    ends.iter().for_each(|key| put(&place, key, "v"));
+    ends.iter().for_each(|key| put(&dev, key, "v"));
     let seen = places(&mut all, &ends);
-    let mut from = Watching::begin(&place, &["sessions", "--prefix", "", "--from", "0"]);
+    let mut from = Watching::begin(&dev, "--prefix '' --from 0");
     assert_eq!(seen, places(&mut from, &ends), "what the log holds, each once");
     let missing = written.iter().filter(|key| !seen.iter().any(|(_, _, seen)| seen == *key));
     assert_eq!(missing.count(), 0, "{seen:?}");
