@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use felix_sdk::{AckMode, ClientStats, Offset, PageLimits, Poll, Record, Start};
 
-use crate::group_safety::Queue;
 use crate::support::dev::builder_of;
+use crate::support::queue::Queue;
 use crate::support::{until, within};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

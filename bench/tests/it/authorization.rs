@@ -2,15 +2,14 @@
 //! its own and on one that all the credentials share.
 
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
-use std::time::{Duration, Instant};
 
 use felix_wire::features::Features;
 use serde_json::{Value, json};
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
-use crate::support::control_plane::call;
-use crate::support::raw::{Line, Raw, auth, frame};
-use crate::support::{DEADLINE, until, within};
+
+use crate::support::raw::{Line, Raw, auth, json_frame};
+use crate::support::{until, within};
 
 /// Requests that any valid token may send. `subscriptions_list` returns only the rows that the token may see.
 const UNRESTRICTED: [&str; 3] = ["topology", "producer_init", "subscriptions_list"];
@@ -82,8 +81,7 @@ async fn outcome(
 async fn outcome_on(client: &Raw, auth: Option<Value>, name: &str) -> String {
     let mut line = client.open().await;
     let messages = auth.into_iter().chain([request(name)]);
-    line.write(&messages.flat_map(|message| frame(0, message.to_string().as_bytes())).collect::<Vec<_>>())
-        .await;
+    line.write(&messages.flat_map(|message| json_frame(&message)).collect::<Vec<_>>()).await;
     let mut response = line.json().await;
     if response["type"] == "auth_ok" {
         response = line.json().await;
@@ -93,50 +91,38 @@ async fn outcome_on(client: &Raw, auth: Option<Value>, name: &str) -> String {
     response["code"].as_str().or(response["type"].as_str()).unwrap().to_owned()
 }
 
-fn administer(cluster: &TestCluster, method: &str, path: &str, body: Option<&Value>) -> Value {
-    let url = format!("{}/v1/tenants/{path}", cluster.control_plane.url);
-    let (status, response) = call(method, &url, Some(&cluster.control_plane.operator_token), body);
-    assert!(status < 300, "{method} {path}: {status} {response}");
-    response
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_open_connection_is_served_nothing_once_its_key_principal_or_tenant_is_gone() {
     let cluster = TestCluster::start(&[]);
-    let (keys, signing) = (format!("{TENANT}/service-keys"), format!("{TENANT}/signing-keys"));
-    let post = |path: &str, body: Value| administer(&cluster, "POST", path, Some(&body));
+    let tenant = format!("tenants/{TENANT}");
+    let (keys, signing) = (format!("{tenant}/service-keys"), format!("{tenant}/signing-keys"));
+    let post = |path: &str, body: Value| cluster.control_plane.operate("POST", path, Some(body));
+    let delete = |path: &str| drop(cluster.control_plane.operate("DELETE", path, None));
     let text = |value: &Value| value.as_str().unwrap().to_owned();
     for gone in ["service key", "principal", "signing key", "tenant"] {
         let permissions = [format!("tenant.manage:tenant:{TENANT}")];
         let key = post(&keys, json!({"principal": gone, "permissions": permissions}));
-        let issued = post(&format!("{TENANT}/token/refresh"), json!({"refresh_token": key["key"]}));
+        let issued = post(&format!("{tenant}/token/refresh"), json!({"refresh_token": key["key"]}));
         let (client, token) = (cluster.client().await, text(&issued["felix_token"]));
         let mut lines = Vec::new();
         for name in RESTRICTED.split(' ') {
             lines.push((name, client.authed(TENANT, &token).await));
         }
         match gone {
-            "service key" => {
-                _ = administer(&cluster, "DELETE", &format!("{keys}/{}", text(&key["id"])), None)
-            }
-            "principal" => {
-                _ = post(&format!("{TENANT}/refresh-tokens/revoke"), json!({"principal_id": gone}))
-            }
+            "service key" => delete(&format!("{keys}/{}", text(&key["id"]))),
+            "principal" => cluster.control_plane.revoke(TENANT, gone),
             "signing key" => {
                 let ids = post(&signing, json!({}));
                 post(&format!("{signing}/{}/activate", text(&ids["staged"][0])), json!({}));
-                administer(&cluster, "DELETE", &format!("{signing}/{}", text(&ids["current"])), None);
+                delete(&format!("{signing}/{}", text(&ids["current"])));
             }
             _ => {
-                administer(&cluster, "DELETE", TENANT, None);
-                cluster.control_plane.tenant(TENANT, NAMESPACE);
+                delete(&tenant);
+                cluster.control_plane.tenant(TENANT);
             }
         }
-        let (deadline, mut probe) = (Instant::now() + DEADLINE, lines.swap_remove(0));
-        while is_served(&mut probe.1, probe.0).await {
-            assert!(Instant::now() < deadline, "the connection outlives its {gone}");
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        let (name, mut probe) = lines.swap_remove(0);
+        until(&format!("a refusal without its {gone}"), async || !is_served(&mut probe, name).await).await;
         for (name, line) in &mut lines {
             assert!(!is_served(line, name).await, "{name} outlives its {gone}");
         }
@@ -153,8 +139,7 @@ async fn is_served(line: &mut Line, name: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_operation_needs_a_valid_token_and_its_permission() {
-    let data = tempfile::tempdir().unwrap();
-    let cluster = TestCluster::start(&["--data-dir", data.path().to_str().unwrap(), "--disk-low", "1MiB"]);
+    let cluster = TestCluster::start(&["--disk-low=1MiB"]);
     let token = |tenant: &str, subject: &str, ttl_s| {
         let actions = [
             "tenant.manage:tenant",
@@ -169,29 +154,19 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
         let all = all.iter().map(String::as_str).chain((tenant == TENANT).then_some("node.view:cluster:*"));
         cluster.control_plane.token(tenant, subject, &Vec::from_iter(all), ttl_s, "felix-broker")
     };
-    cluster.control_plane.tenant("other", NAMESPACE);
+    cluster.control_plane.tenant("other");
     let (good, other) = (token(TENANT, "app", 3_600), token("other", "app", 3_600));
     let (expired, revoked) = (token(TENANT, "brief", 1), token(TENANT, "gone", 3_600));
     let unrelated = format!("stream.publish:stream:{TENANT}/{NAMESPACE}/s");
     // With the same subject and an earlier expiry, it would get the permissions of `good` if callers were not kept apart.
     let narrow = cluster.control_plane.token(TENANT, "app", &[&unrelated], 3_000, "felix-broker");
     let forged = format!("{}.{}", good.rsplit_once('.').unwrap().0, other.rsplit_once('.').unwrap().1);
-    cluster.client_of("good").await.authed(TENANT, &revoked).await;
+    cluster.client().await.authed(TENANT, &revoked).await;
     let shared = cluster.client().await;
     for token in [&good, &revoked] {
         assert_eq!(outcome(&cluster, &shared, Some((TENANT, token)), "topology").await, "topology_view");
     }
-    let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", cluster.control_plane.url);
-    assert_eq!(
-        call(
-            "POST",
-            &url,
-            Some(&cluster.control_plane.operator_token),
-            Some(&json!({"principal_id": "gone"}))
-        )
-        .0,
-        200
-    );
+    cluster.control_plane.revoke(TENANT, "gone");
     for token in [&expired, &revoked] {
         let is_refused = async |client: &Raw| {
             outcome_on(client, Some(auth_as_caller(TENANT, token)), "topology").await == "unauthenticated"
@@ -233,7 +208,7 @@ async fn every_operation_needs_a_valid_token_and_its_permission() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stream_read_allows_only_reads_and_on_some_keys_only_those_that_can_be_limited() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("good").await;
+    let client = cluster.client().await;
     for (keys, also) in [("", &WITH_ALL_KEYS[..]), ("/A*", &[])] {
         let permission = format!("stream.read:stream:{TENANT}/{NAMESPACE}/good{keys}");
         let token = cluster.control_plane.token(TENANT, "page", &[&permission], 3_600, "felix-broker");
@@ -248,7 +223,7 @@ async fn stream_read_allows_only_reads_and_on_some_keys_only_those_that_can_be_l
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_consumer_reports_claims_and_reads_settings_but_cannot_change_them() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("good").await;
+    let client = cluster.client().await;
     let target =
         json!({"tenant_id": TENANT, "namespace": NAMESPACE, "stream": "good", "shard": 0, "group": "g"});
     let report = json!({"holder": 1, "visibility_ms": 0, "complete": false, "leave": false, "claims": []});

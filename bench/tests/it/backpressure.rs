@@ -3,10 +3,10 @@
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::control_plane::stream_row;
 use crate::support::good::Good;
-use crate::support::raw::{Event, Events, Raw, client_config, publish, usual_transport};
+use crate::support::raw::{Event, Events, Raw, publish};
 use crate::support::{until, within};
-use quinn::VarInt;
 use serde_json::json;
 
 const OVERLOADED: u16 = 10;
@@ -15,26 +15,13 @@ fn name(stream: &str) -> (&str, &str, &str) {
     (TENANT, NAMESPACE, stream)
 }
 
-/// A client with small receive windows.
-async fn narrow(cluster: &TestCluster, bytes: u32) -> Raw {
-    let mut transport = usual_transport();
-    transport.stream_receive_window(VarInt::from_u32(bytes)).receive_window(VarInt::from_u32(4 * bytes));
-    Raw::connect_with(cluster.broker.addr, client_config(&cluster.broker.certificate(), transport))
-        .await
-        .unwrap()
-}
-
-async fn reader_of(cluster: &TestCluster, client: &Raw, stream: &str) -> Events {
-    client.subscribe((TENANT, &cluster.token), (NAMESPACE, stream), 0, json!("latest")).await.1.unwrap()
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subscriber_that_never_reads_disturbs_no_other() {
     let cluster = TestCluster::start(&[]);
-    let fast_client = cluster.client_of("s").await;
-    let mut fast = reader_of(&cluster, &fast_client, "s").await;
-    let dead_client = narrow(&cluster, 4_096).await;
-    let _dead = reader_of(&cluster, &dead_client, "s").await;
+    let fast_client = cluster.client().await;
+    let mut fast = fast_client.events(&cluster.token, "s", 0, "latest").await;
+    let dead_client = cluster.narrow_client(4_096, 16_384).await;
+    let _dead = dead_client.events(&cluster.token, "s", 0, "latest").await;
     let mut line = fast_client.authed(TENANT, &cluster.token).await;
     let record = vec![3; 16 << 10];
     for id in 0..2_000 {
@@ -46,8 +33,7 @@ async fn a_subscriber_that_never_reads_disturbs_no_other() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
     let cluster = TestCluster::start(&[]);
-    let client = narrow(&cluster, 2_048).await;
-    client.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
+    let client = cluster.narrow_client(2_048, 8_192).await;
     let mut mute = client.authed(TENANT, &cluster.token).await;
     let writing = tokio::spawn(async move {
         for id in 0.. {
@@ -65,7 +51,7 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
         if now != last {
             (last, since) = (now, Instant::now());
         }
-        (now > 1_000 && since.elapsed() > Duration::from_secs(1)).then_some(())
+        now > 1_000 && since.elapsed() > Duration::from_secs(1)
     })
     .await;
     assert!(!writing.is_finished());
@@ -80,9 +66,8 @@ async fn a_publisher_that_never_reads_its_acks_stops_its_own_stream_only() {
 /// Starts a cluster in which the subscriber of stream `s` blocks its shard, and stalls it. Returns the subscriber's
 /// client and events, and the number of acked records.
 async fn stalled(cluster: &TestCluster, publisher: &Raw) -> (Raw, Events, u64) {
-    let slow = narrow(cluster, 8_192).await;
-    slow.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
-    let events = reader_of(cluster, &slow, "s").await;
+    let slow = cluster.narrow_client(8_192, 32_768).await;
+    let events = slow.events(&cluster.token, "s", 0, "latest").await;
     let mut line = publisher.authed(TENANT, &cluster.token).await;
     let record = vec![7; 32 << 10];
     let mut acked = 0_u64;
@@ -94,11 +79,8 @@ async fn stalled(cluster: &TestCluster, publisher: &Raw) -> (Raw, Events, u64) {
         match ack.code {
             None => acked += 1,
             Some(OVERLOADED) => {
-                assert!(
-                    began.elapsed() >= Duration::from_millis(900),
-                    "it waited first: {:?}",
-                    began.elapsed()
-                );
+                let waited = began.elapsed();
+                assert!(waited >= Duration::from_millis(900), "it waited first: {waited:?}");
                 break;
             }
             Some(_) => panic!("{ack:?}"),
@@ -134,8 +116,7 @@ async fn a_stream_stalled_behind_a_blocking_subscriber_holds_back_no_other() {
     // Another shard of the stalled stream, too.
     let other = json!({"type": "publish", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "s", "shard": 1,
         "payload": "", "request_id": 500, "ack": "per_message"});
-    line.send(&other).await;
-    assert_eq!(line.json().await["type"], "publish_ok");
+    assert_eq!(line.call(&other).await["type"], "publish_ok");
     // When it reads again, everything that was acked is there, in order, then what waited.
     let got = events.records(0, usize::try_from(acked).unwrap() + 10).await;
     let number = |bytes: &[u8]| u64::from_be_bytes(bytes[..8].try_into().unwrap());
@@ -146,9 +127,7 @@ async fn a_stream_stalled_behind_a_blocking_subscriber_holds_back_no_other() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
-    let mut flags = BLOCK.to_vec();
-    flags.push("--shed");
-    let cluster = TestCluster::start(&flags);
+    let cluster = TestCluster::start(&[&BLOCK[..], &["--shed"]].concat());
     let publisher = cluster.client().await;
     let (_slow, mut events, acked) = stalled(&cluster, &publisher).await;
     let mut waiting = publisher.authed(TENANT, &cluster.token).await;
@@ -157,77 +136,71 @@ async fn shedding_drops_unacked_records_of_a_full_shard_and_counts_them() {
     let waiting = &mut waiting;
     until("shed", async || {
         waiting.write(&publish(name("s"), None, None, &[&[9; 32 << 10]])).await;
-        (shed() >= 15).then_some(())
+        shed() >= 15
     })
     .await;
     let got = events.records(0, usize::try_from(acked).unwrap()).await;
     assert_eq!(got.len() as u64, acked, "nothing acked was shed");
 }
 
-/// Publishes while the subscriber is stalled, then reads everything. Returns the offsets received, the number published
-/// and the number counted as dropped.
-async fn dropping(policy: &str) -> (Vec<u64>, u64, u64) {
+const DROPPING_RECORDS: u64 = 400;
+
+/// Publishes while the subscriber is stalled, then reads everything. Every record must arrive once and in
+/// order, or be counted as dropped. Returns the offsets received.
+async fn dropping(policy: &str) -> Vec<u64> {
     let cluster =
         TestCluster::start(&[&format!("--sub-queue-policy={policy}"), "--subscriber-queue-capacity=8"]);
     let publisher = cluster.client().await;
-    let slow = narrow(&cluster, 8_192).await;
-    slow.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, "s").await;
-    let mut events = reader_of(&cluster, &slow, "s").await;
+    let slow = cluster.narrow_client(8_192, 32_768).await;
+    let mut events = slow.events(&cluster.token, "s", 0, "latest").await;
     let mut line = publisher.authed(TENANT, &cluster.token).await;
-    let published = 400;
-    for id in 0..published {
+
+    for id in 0..DROPPING_RECORDS {
         assert_eq!(line.publish(name("s"), id + 1, &[&[1; 20_000]]).await.code, None);
     }
     // The counter shows the drops while the subscription is still open.
     let counted = || cluster.broker.metric("felix_subscribe_dropped_total").unwrap_or(0);
-    until("drops counted", async || (counted() > 0).then_some(())).await;
+    until("drops counted", async || counted() > 0).await;
     let mut offsets = Vec::new();
     until("every record is delivered or counted", async || {
-        while let Ok(event) = tokio::time::timeout(Duration::from_secs(2), events.next()).await {
-            match event {
-                Event::Batch(base, records) => offsets.extend((base..).take(records.len())),
-                other => panic!("{other:?}"),
-            }
+        while let Ok(event) = tokio::time::timeout(Duration::from_millis(200), events.next()).await {
+            let Event::Batch(base, records) = event else { panic!("{event:?}") };
+            offsets.extend((base..).take(records.len()));
         }
-        (offsets.len() as u64 + counted() >= published).then_some(())
+        offsets.len() as u64 + counted() >= DROPPING_RECORDS
     })
     .await;
     // It catches up and is live again.
-    assert_eq!(line.publish(name("s"), published + 1, &[b"again"]).await.code, None);
+    assert_eq!(line.publish(name("s"), DROPPING_RECORDS + 1, &[b"again"]).await.code, None);
     match within("a record after the drops", events.next()).await {
-        Event::Batch(base, records) => assert_eq!((base, &records[0][..]), (published, &b"again"[..])),
+        Event::Batch(base, records) => assert_eq!((base, &records[0][..]), (DROPPING_RECORDS, &b"again"[..])),
         other => panic!("{other:?}"),
     }
-    (offsets, published, counted())
-}
 
-fn assert_in_order(offsets: &[u64]) {
     assert!(offsets.windows(2).all(|pair| pair[0] < pair[1]), "in order, once: {offsets:?}");
+    assert_eq!(offsets.len() as u64 + counted(), DROPPING_RECORDS, "{} came", offsets.len());
+    offsets
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drop_new_keeps_what_was_queued_and_counts_every_record_it_skips() {
-    let (offsets, published, counted) = dropping("drop_new").await;
-    assert_in_order(&offsets);
-    assert_eq!(offsets.len() as u64 + counted, published, "{} came", offsets.len());
+    let offsets = dropping("drop_new").await;
     assert!(offsets.iter().copied().take(5).eq(0..5), "the oldest were kept: {offsets:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drop_old_keeps_the_newest_and_counts_every_record_it_skips() {
-    let (offsets, published, counted) = dropping("drop_old").await;
-    assert_in_order(&offsets);
-    assert_eq!(offsets.len() as u64 + counted, published, "{} came", offsets.len());
-    assert_eq!(offsets.last(), Some(&(published - 1)), "the newest were kept: {offsets:?}");
+    let offsets = dropping("drop_old").await;
+    assert_eq!(offsets.last(), Some(&(DROPPING_RECORDS - 1)), "the newest were kept: {offsets:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_subscribers_of_different_speed_each_get_their_own() {
     let cluster = TestCluster::start(&["--subscriber-queue-capacity=2000", "--subscriber-queue-max=4096"]);
-    let publisher = cluster.client_of("s").await;
-    let mut fast = reader_of(&cluster, &publisher, "s").await;
-    let slow_client = narrow(&cluster, 64 << 10).await;
-    let mut slow = reader_of(&cluster, &slow_client, "s").await;
+    let publisher = cluster.client().await;
+    let mut fast = publisher.events(&cluster.token, "s", 0, "latest").await;
+    let slow_client = cluster.narrow_client(64 << 10, 256 << 10).await;
+    let mut slow = slow_client.events(&cluster.token, "s", 0, "latest").await;
     let mut line = publisher.authed(TENANT, &cluster.token).await;
     let slow_task = tokio::spawn(async move {
         let _client = slow_client;
@@ -247,28 +220,23 @@ async fn two_subscribers_of_different_speed_each_get_their_own() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tenant_that_floods_leaves_the_other_its_share() {
     let cluster = TestCluster::start(&[]);
-    let flooder = cluster.control_plane.tenant("flood", "default");
-    let (status, body) = cluster.control_plane.try_stream("flood", "default", "f", 2);
-    assert!(status < 300, "{body}");
+    let flooder = cluster.control_plane.tenant("flood");
+    assert!(cluster.control_plane.try_create("flood", &stream_row("f", 2)) < 300);
     let good = Good::start(&cluster, "good").await;
     let mut floods = Vec::new();
     for i in 0..4 {
         let client = cluster.client().await;
-        client.until_served(&cluster.broker, "flood", &flooder, "default", "f").await;
+        client.until_served(&cluster.broker, "flood", &flooder, "f").await;
         let token = flooder.clone();
         floods.push(tokio::spawn(async move {
             let mut line = client.authed("flood", &token).await;
             let key = [i];
             let frame = publish(("flood", "default", "f"), Some(&key), None, &[&[1_u8; 4_096][..]; 16]);
-            loop {
-                if line.send.write_all(&frame).await.is_err() {
-                    break;
-                }
-            }
+            while line.send.write_all(&frame).await.is_ok() {}
         }));
     }
     let written = || cluster.broker.metric("felix_publish_written_total").unwrap();
-    until("a flood", async || (written() > 5_000).then_some(())).await;
+    until("a flood", async || written() > 5_000).await;
     good.stop().await;
     for flood in floods {
         flood.abort();

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::support::dev::{DEADLINE, Dev, Read, client_of};
-use crate::support::until;
+use crate::support::dev::{Dev, Read, client_of};
+use crate::support::{DEADLINE, until};
 use felix_sdk::{AckMode, BatchLimits, Bytes, KeyMapping, Published, Start, TryPublishError, shard_for};
 
 const SHARDS: u32 = 4;
@@ -91,23 +91,14 @@ async fn every_way_to_publish_arrives_once_and_in_order_for_readers_from_either_
             assert_eq!(first.events[&published.shard][at].payload, record(round, number));
         }
     }
-    let deadline = Instant::now() + DEADLINE;
     let tenant_metric =
         |name: &str| format!("felix_tenant_{name}_total{{tenant=\"{}\"}}", dev.broker.ready().tenant);
     // A stored key counts too, with 5 bytes for its flag and length.
     let key_bytes: usize = (0..RECORDS).map(|number| key(number).len() + 5).sum();
     let bytes = first.payloads().map(<[u8]>::len).sum::<usize>() + rounds.len() * key_bytes;
-    loop {
-        let metrics = dev.metrics();
-        let value = |name: &str| metrics.get(&tenant_metric(name)).map_or(0, |value| *value as usize);
-        let seen =
-            ["published_messages", "published_bytes", "delivered_messages", "delivered_bytes"].map(value);
-        if seen == [all, bytes, 2 * all, 2 * bytes] {
-            break;
-        }
-        assert!(Instant::now() < deadline, "{seen:?}");
-        tokio::task::yield_now().await;
-    }
+    let names = ["published_messages", "published_bytes", "delivered_messages", "delivered_bytes"];
+    let counts = || names.map(|name| dev.metric(&tenant_metric(name)) as usize);
+    until("the tenant's metrics", async || counts() == [all, bytes, 2 * all, 2 * bytes]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -205,7 +196,7 @@ pub async fn fill(publisher: &felix_sdk::Publisher) -> usize {
                 sent += 1;
                 taken_at = Instant::now();
             }
-            Err(TryPublishError::Full) => tokio::task::yield_now().await,
+            Err(TryPublishError::Full) => tokio::time::sleep(Duration::from_millis(1)).await,
             Err(error) => panic!("{error}"),
         }
         assert!(sent < 100_000, "nothing holds the publisher back");

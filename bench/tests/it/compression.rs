@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use felix_sdk::{Bytes, Compression, Offset, Publisher, Record, Settle, Start, Subscription};
 
-use crate::group_safety::Queue;
+use crate::support::queue::Queue;
 use crate::support::{until, within};
 
 /// More records than a plain event frame has.
@@ -111,7 +111,5 @@ async fn zstd_batches_are_stored_compressed_and_the_cli_and_metrics_show_both_si
     );
 
     assert!(queue.json("stream set q --compression none")["compression"].is_null());
-    let mistyped = queue.command("stream create other --compression gzip").output().unwrap();
-    assert_eq!(mistyped.status.code(), Some(2));
-    assert!(String::from_utf8_lossy(&mistyped.stderr).contains("none, lz4, zstd"));
+    assert_eq!(queue.fails("stream create other --compression gzip", "none, lz4, zstd"), 2);
 }

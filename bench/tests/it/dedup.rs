@@ -11,7 +11,7 @@ use crate::support::dev::Dev;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn overlapping_publishes_store_each_id_once_across_a_broker_kill() {
-    let mut dev = Dev::start(1, &[]);
+    let mut dev = Dev::launch(4, &[]);
     dev.broker.create_durable_stream("jobs", 2).unwrap();
     let (client, mut places) = (dev.client().await, BTreeMap::new());
     // Runs of duplicates, both shorter and longer than a frame.
@@ -55,7 +55,7 @@ async fn overlapping_publishes_store_each_id_once_across_a_broker_kill() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cache_writes_and_adds_apply_once_across_a_broker_kill() {
-    let mut dev = Dev::start(1, &[]);
+    let mut dev = Dev::launch(4, &[]);
     dev.broker.create_cache("c", 2).unwrap();
     let (client, mut writers) = (dev.client().await, JoinSet::new());
     let counters = client.counters("c").unwrap();
@@ -81,7 +81,7 @@ async fn cache_writes_and_adds_apply_once_across_a_broker_kill() {
 
 #[test]
 fn a_request_reconnects_first_if_its_runtime_paused_until_the_connection_expired() {
-    let dev = Dev::start(1, &[]);
+    let dev = Dev::launch(1, &[]);
     dev.broker.create_cache("c", 1).unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let counters = runtime.block_on(async { dev.client().await.counters("c").unwrap() });

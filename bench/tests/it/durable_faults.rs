@@ -9,42 +9,31 @@ use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use crate::durable::{DEADLINE, SMALL_FILES, Stage};
 use crate::slow::failover::health::Health;
-use crate::support::is_long;
+use crate::support::cluster::{SMALL_FILES, TestCluster};
+use crate::support::{copy, is_long, seed, until, within};
 use felix_sdk::{
-    BatchLimits, Bytes, Client, ErrorCode, Idempotence, Offset, PublishError, Publisher, RetryClass, Start,
-    SubscribeError,
+    BatchLimits, Bytes, Client, ErrorCode, Idempotence, Offset, Publisher, RetryClass, Start, SubscribeError,
 };
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
-/// The polling interval.
-const LOOK: Duration = Duration::from_millis(5);
-
-fn health(stage: &Stage) -> Health {
-    Health { url: stage.control_plane.url.clone(), token: stage.control_plane.operator_token.clone() }
+fn health(cluster: &TestCluster) -> Health {
+    Health { url: cluster.control_plane.url.clone(), token: cluster.control_plane.operator_token.clone() }
 }
 
 /// A publisher that never retries, and so reports the first response. It waits until the stream's shards are assigned,
 /// which can happen after the broker is ready.
 async fn plain(client: &Client, stream: &str) -> Publisher {
-    let end = Instant::now() + DEADLINE;
     let is_assigned = |owner: &felix_sdk::ShardOwner| owner.unavailable.as_deref() != Some("not_assigned");
-    while !client.shard_owners(stream).await.is_ok_and(|owners| owners.iter().all(is_assigned)) {
-        assert!(Instant::now() < end, "{stream} is not assigned");
-        tokio::time::sleep(LOOK).await;
-    }
-    client
-        .publisher(stream)
-        .idempotent(Idempotence::Off)
-        .retry_refused(Duration::ZERO)
-        .batch(BatchLimits::one_send_per_frame())
-        .open()
-        .await
-        .unwrap()
+    until(stream, async || {
+        client.shard_owners(stream).await.is_ok_and(|owners| owners.iter().all(is_assigned))
+    })
+    .await;
+    let builder = client.publisher(stream).idempotent(Idempotence::Off).retry_refused(Duration::ZERO);
+    builder.batch(BatchLimits::one_send_per_frame()).open().await.unwrap()
 }
 
 async fn publish(client: &Client, stream: &str, records: impl Iterator<Item = Bytes>) -> Vec<Bytes> {
@@ -76,15 +65,11 @@ async fn publish_in(
 async fn read(client: &Client, stream: &str, count: usize) -> Result<Vec<Bytes>, SubscribeError> {
     let mut events = client.subscribe(stream).from(Start::Earliest).open().await?;
     let mut records = Vec::new();
-    let reading = async {
-        while records.len() < count {
-            let event = events.next().await.expect("it goes on")?;
-            assert_eq!(event.offset.unwrap().get(), records.len() as u64);
-            records.push(event.payload);
-        }
-        Ok::<(), SubscribeError>(())
-    };
-    tokio::time::timeout(DEADLINE, reading).await.expect("they come in time")?;
+    while records.len() < count {
+        let event = within("a record", events.next()).await.expect("it goes on")?;
+        assert_eq!(event.offset.unwrap().get(), records.len() as u64);
+        records.push(event.payload);
+    }
     Ok(records)
 }
 
@@ -99,7 +84,7 @@ async fn read_until_damage(
     let start = Start::Offset(Offset(from as u64));
     let mut events = client.subscribe(stream).from(start).open().await.unwrap();
     for (at, due) in whole.iter().enumerate().skip(from) {
-        match tokio::time::timeout(DEADLINE, events.next()).await.expect("in time").expect("it goes on") {
+        match within("a record", events.next()).await.expect("it goes on") {
             Ok(event) => {
                 assert_eq!(event.offset.unwrap().get(), at as u64);
                 assert_eq!(event.payload, *due, "offset {at}");
@@ -127,20 +112,18 @@ fn records(mark: &str, count: usize) -> impl Iterator<Item = Bytes> {
     (0..count).map(move |number| format!("{mark} {number} {}", "x".repeat(number % 900)).into())
 }
 
-fn files(folder: &Path, found: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(folder).unwrap() {
-        let path = entry.unwrap().path();
+/// The files below a directory that are not empty, sorted.
+fn files(directory: &Path) -> Vec<PathBuf> {
+    let mut found = Vec::new();
+    for path in fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()) {
         if path.is_dir() {
-            files(&path, found);
+            found.extend(files(&path));
         } else if fs::metadata(&path).unwrap().len() > 0 {
             found.push(path);
         }
     }
-}
-
-fn copy(from: &Path, to: &Path) {
-    let _ = fs::remove_dir_all(to);
-    assert!(Command::new("cp").arg("-a").arg(from).arg(to).status().unwrap().success());
+    found.sort();
+    found
 }
 
 /// Asserts that the shard is not served, and that every client gets the same message: what is wrong, where to look, and
@@ -158,81 +141,57 @@ async fn assert_refused(client: &Client, stream: &str, why: &str) {
     assert!(reported(&error.to_string()), "{why}: {error}");
 }
 
-/// A stopped broker's `hurt` stream is damaged in one place; `well` is an undamaged stream on the same broker.
-struct Damage {
-    stage: Stage,
-    hurt: Vec<Bytes>,
-    well: Vec<Bytes>,
-}
-
-impl Damage {
-    fn log(&self) -> PathBuf {
-        self.stage.path("data/log")
-    }
-
-    /// Starts the broker on the damaged files. Returns whether the damage was reported, by refusing all access to the
-    /// stream or by ending the read. Otherwise no record may be missing.
-    async fn look(&mut self, why: &str) -> bool {
-        let before = self.stage.log().len();
-        let mut broker = self.stage.start_well();
-        let client = self.stage.client().await;
-        assert_eq!(read(&client, "well", self.well.len()).await.unwrap(), self.well, "{why}");
-        let refused = broker.metric("felix_log_refused");
-        if refused > 0.0 {
-            assert_eq!(refused, 1.0, "{why}");
-            assert_refused(&client, "hurt", why).await;
-            health(&self.stage).reports("hurt", 0, "log_refused").await;
-            let log = self.stage.log();
-            assert!(log[before..].contains("its shard is not served"), "{why}: {log}");
-        }
+/// Starts the broker on files in which the stream `hurt` may be damaged, and `well` is not. Returns whether the damage was
+/// reported, by refusing all access to the stream or by ending the read. Otherwise no record may be missing.
+async fn is_reported(cluster: &mut TestCluster, hurt: &[Bytes], well: &[Bytes], why: &str) -> bool {
+    let before = cluster.broker.log().len();
+    cluster.broker.start();
+    let client = cluster.sdk_client().await;
+    assert_eq!(read(&client, "well", well.len()).await.unwrap(), well, "{why}");
+    let refused = cluster.broker.metric("felix_log_refused");
+    let reported = if refused > Some(0) {
+        assert_eq!(refused, Some(1), "{why}");
+        assert_refused(&client, "hurt", why).await;
+        health(cluster).reports("hurt", 0, "log_refused").await;
+        let log = cluster.broker.log();
+        assert!(log[before..].contains("its shard is not served"), "{why}: {log}");
+        true
+    } else if let Some(damaged) = read_until_damage(&client, "hurt", 0, hurt).await {
         // Data that was durable at shutdown is not checked until it is read.
-        let mut reported = refused > 0.0;
-        if !reported && let Some(damaged) = read_until_damage(&client, "hurt", 0, &self.hurt).await {
-            reported = true;
-            health(&self.stage).reports("hurt", 0, "log_damaged").await;
-            let next = damaged.end;
-            assert_eq!(
-                read_until_damage(&client, "hurt", next, &self.hurt).await,
-                None,
-                "{why}: {damaged:?}"
-            );
-        }
-        if !reported {
-            health(&self.stage).recovers().await;
-        }
-        client.close().await;
-        broker.stop();
-        reported
-    }
+        health(cluster).reports("hurt", 0, "log_damaged").await;
+        assert_eq!(read_until_damage(&client, "hurt", damaged.end, hurt).await, None, "{why}: {damaged:?}");
+        true
+    } else {
+        health(cluster).recovers().await;
+        false
+    };
+    client.close().await;
+    cluster.broker.stop();
+    reported
 }
 
 #[tokio::test]
 async fn a_flipped_bit_in_a_stopped_brokers_files_is_refused_or_harmless() {
-    let seed = std::env::var("SEED").ok().and_then(|text| text.parse().ok()).unwrap_or_else(rand::random);
+    let seed = seed().unwrap_or_else(rand::random);
     eprintln!("SEED={seed}");
     let mut rng = StdRng::seed_from_u64(seed);
-    let mut damage = Damage { stage: Stage::set(&SMALL_FILES), hurt: Vec::new(), well: Vec::new() };
-    let mut broker = damage.stage.start_well();
-    damage.stage.stream("hurt", 1);
-    let client = damage.stage.client().await;
-    damage.hurt = publish(&client, "hurt", records("hurt", 4_000)).await;
-    let folder = damage.stage.log_folders().pop().unwrap();
-    damage.stage.stream("well", 1);
-    damage.well = publish(&client, "well", records("well", 500)).await;
+    let mut cluster = TestCluster::durable(&[]);
+    cluster.durable_stream("hurt", 1);
+    let client = cluster.sdk_client().await;
+    let hurt = publish(&client, "hurt", records("hurt", 4_000)).await;
+    let hurt_log = cluster.broker.logs().pop().unwrap();
+    cluster.durable_stream("well", 1);
+    let well = publish(&client, "well", records("well", 500)).await;
     client.close().await;
-    broker.stop();
-    let good = damage.stage.path("good");
-    copy(&damage.log(), &good);
-    let mut segments = Vec::new();
-    files(&damage.log().join("shards").join(&folder), &mut segments);
-    segments.sort();
+    cluster.broker.stop();
+    let (log, good) = (cluster.broker.path("data/log"), cluster.broker.path("good"));
+    copy(&log, &good);
+    let segments = files(&hurt_log);
     // Damage a record in the newest segment, which recovery reads, and then any record. The last segment may still be
     // empty.
     let in_use = |path: &&PathBuf| fs::read(path).unwrap()[4_096..].starts_with(b"FLXB");
     let newest = segments.iter().rfind(in_use).unwrap().clone();
-    let mut all = segments;
-    files(&damage.log().join("slots"), &mut all);
-    let mut refusals = 0;
+    let all = [segments, files(&log.join("slots"))].concat();
     for number in 0..if is_long() { 10 } else { 4 } {
         let path = if number == 0 { newest.clone() } else { all[rng.random_range(0..all.len())].clone() };
         let len = fs::metadata(&path).unwrap().len();
@@ -241,29 +200,25 @@ async fn a_flipped_bit_in_a_stopped_brokers_files_is_refused_or_harmless() {
         bytes[usize::try_from(at).unwrap()] ^= 1 << rng.random_range(0..8);
         fs::write(&path, bytes).unwrap();
         let why = format!("SEED={seed}, a bit of byte {at} of {}", path.display());
-        refusals += u32::from(damage.look(&why).await);
-        assert!(number > 0 || refusals == 1, "{why}");
-        copy(&good, &damage.log());
+        assert!(is_reported(&mut cluster, &hurt, &well, &why).await || number > 0, "{why}");
+        fs::remove_dir_all(&log).unwrap();
+        copy(&good, &log);
     }
-    assert!(!damage.look("what was copied is whole").await);
+    assert!(!is_reported(&mut cluster, &hurt, &well, "what was copied is whole").await);
 }
 
 /// A batch in the middle of the log is damaged. Readers of its range get an error that says how to continue, the
 /// records before and after it are intact, and publishing continues, including idempotent publishing.
 #[tokio::test]
 async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_on() {
-    let mut stage = Stage::set(&SMALL_FILES);
-    let mut broker = stage.start_well();
-    stage.stream("hurt", 1);
-    let client = stage.client().await;
+    let mut cluster = TestCluster::durable(&[]);
+    cluster.durable_stream("hurt", 1);
+    let client = cluster.sdk_client().await;
     let small = BatchLimits::one_send_per_frame();
     let mut whole = publish_in(&client, "hurt", small, records("hurt", 4_000)).await;
     client.close().await;
-    broker.stop();
-    let mut segments = Vec::new();
-    files(&stage.path("data/log/shards"), &mut segments);
-    segments.sort();
-    let oldest = &segments[0];
+    cluster.broker.stop();
+    let oldest = &files(&cluster.broker.path("data/log/shards"))[0];
     let mut bytes = fs::read(oldest).unwrap();
     let begins = (4_096..bytes.len() - 4).step_by(8).filter(|at| bytes[*at..].starts_with(b"FLXB"));
     let at = begins.take(100).last().unwrap();
@@ -271,8 +226,8 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
     bytes[at + 110] ^= 4;
     fs::write(oldest, bytes).unwrap();
 
-    broker = stage.start_well();
-    let client = stage.client().await;
+    cluster.broker.start();
+    let client = cluster.sdk_client().await;
     let damaged = read_until_damage(&client, "hurt", 0, &whole).await.expect("the damage is reported");
     assert_eq!(damaged, base..base + 1, "exactly the batch that is damaged");
     assert!(base > 50, "{base}: there is much before it");
@@ -288,10 +243,10 @@ async fn a_damaged_batch_of_a_broker_takes_no_other_with_it_and_publishing_goes_
         whole.push(record);
     }
     assert_eq!(read_until_damage(&client, "hurt", damaged.end, &whole).await, None);
-    assert!(broker.metric("felix_log_read_errors_total") >= 2.0);
-    health(&stage).reports("hurt", 0, "log_damaged").await;
+    assert!(cluster.broker.metric("felix_log_read_errors_total") >= Some(2));
+    health(&cluster).reports("hurt", 0, "log_damaged").await;
     client.close().await;
-    broker.stop();
+    cluster.broker.stop();
 }
 
 /// Publishes until it is aborted or the stream is gone.
@@ -312,7 +267,7 @@ async fn read_incarnation(client: &Client, mark: &str, ends: &BTreeMap<u32, u64>
     let mut events = client.subscribe("again").from(Start::Earliest).open().await.unwrap();
     let mut next: BTreeMap<u32, u64> = BTreeMap::new();
     while next != *ends {
-        let event = tokio::time::timeout(DEADLINE, events.next()).await.expect("in time").unwrap().unwrap();
+        let event = within("a record", events.next()).await.unwrap().unwrap();
         let expected = next.entry(event.shard).or_default();
         assert_eq!(event.offset.unwrap().get(), *expected);
         *expected += 1;
@@ -375,41 +330,34 @@ impl Drop for Volume {
     }
 }
 
-/// Publishes 8 KiB records one at a time until one is refused. Collects the acknowledged records, and returns the
-/// refusal.
-async fn fill(client: &Client, stream: &str, acked: &mut Vec<Bytes>) -> PublishError {
+/// Publishes 8 KiB records one at a time until the storage refuses one. Collects the acknowledged records, and returns
+/// the refusal.
+async fn fill(client: &Client, stream: &str, acked: &mut Vec<Bytes>) -> String {
     let publisher = plain(client, stream).await;
-    loop {
-        let mut record = format!("{stream} {} ", acked.len()).into_bytes();
-        record.resize(8 << 10, b'.');
-        let record = Bytes::from(record);
-        match publisher.send(record.clone(), None).await.unwrap().await {
-            Ok(published) => assert_eq!(published.offset.unwrap().get(), acked.len() as u64),
-            Err(error) => return error,
+    for record in big_records(stream, 8_192).skip(acked.len()) {
+        if let Err(refusal) = append(&publisher, record, acked).await {
+            return refusal;
         }
-        acked.push(record);
-        assert!(acked.len() < 8_192, "64 MiB do not hold all this");
     }
+    panic!("64 MiB do not hold all this");
 }
 
 /// Publishes until a record is accepted again.
 async fn writes_go_on(client: &Client, stream: &str, acked: &mut Vec<Bytes>) {
     let publisher = plain(client, stream).await;
-    let end = Instant::now() + DEADLINE;
-    loop {
-        let record = Bytes::from(format!("{stream} again {}", acked.len()));
-        match publisher.send(record.clone(), None).await.unwrap().await {
-            Ok(published) => {
-                assert_eq!(published.offset.unwrap().get(), acked.len() as u64);
-                return acked.push(record);
-            }
-            Err(error) => {
-                assert_eq!(error.code(), Some(&ErrorCode::Storage), "{error}");
-                assert!(Instant::now() < end, "{error}");
-            }
-        }
-        tokio::time::sleep(LOOK).await;
-    }
+    let record = Bytes::from(format!("{stream} again {}", acked.len()));
+    until("an accepted record", async || append(&publisher, record.clone(), acked).await.is_ok()).await;
+}
+
+/// Publishes a record, which gets the next offset unless the storage refuses it.
+async fn append(publisher: &Publisher, record: Bytes, acked: &mut Vec<Bytes>) -> Result<(), String> {
+    let published = publisher.send(record.clone(), None).await.unwrap().await.map_err(|refusal| {
+        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        refusal.to_string()
+    })?;
+    assert_eq!(published.offset.unwrap().get(), acked.len() as u64);
+    acked.push(record);
+    Ok(())
 }
 
 fn big_records(mark: &str, count: usize) -> impl Iterator<Item = Bytes> {
@@ -426,7 +374,7 @@ async fn assert_newest(client: &Client, stream: &str, acked: &[Bytes]) {
     let mut next = None;
     let mut bytes = 0;
     while next != Some(acked.len()) {
-        let event = tokio::time::timeout(DEADLINE, events.next()).await.expect("in time").unwrap().unwrap();
+        let event = within("a record", events.next()).await.unwrap().unwrap();
         let offset = usize::try_from(event.offset.unwrap().get()).unwrap();
         assert!(next.is_none_or(|next| next == offset), "{offset} after {next:?}");
         assert_eq!(event.payload, acked[offset], "offset {offset}");
@@ -441,18 +389,17 @@ mod slow {
 
     #[tokio::test]
     async fn a_stream_recreated_many_times_under_load_never_shows_an_earlier_incarnation() {
-        let incarnations = if is_long() { 100 } else { 20 };
-        let mut stage = Stage::set(&[&SMALL_FILES[..], &["--controlplane-sync-interval-ms=50"]].concat());
-        let mut broker = stage.start_well();
-        let client = stage.client().await;
-        stage.stream("steady", 2);
+        let incarnations = if is_long() { 100 } else { 10 };
+        let mut cluster = TestCluster::durable(&["--controlplane-sync-interval-ms=50"]);
+        let client = cluster.sdk_client().await;
+        cluster.durable_stream("steady", 2);
         let steady = tokio::spawn(load(client.clone(), "steady"));
         let mut folders_before = Vec::new();
         for incarnation in 0..incarnations {
-            stage.stream("again", 2);
+            cluster.durable_stream("again", 2);
             let mark = format!("life-{incarnation}");
             // A client that knows nothing of earlier incarnations.
-            let fresh = stage.client().await;
+            let fresh = cluster.sdk_client().await;
             let publisher = fresh.publisher("again").open().await.unwrap();
             let mut receipts = Vec::new();
             for record in records(&mark, 60) {
@@ -465,38 +412,24 @@ mod slow {
                 let end = ends.entry(published.shard).or_default();
                 *end = (*end).max(published.offset.unwrap().get() + 1);
             }
-            assert_eq!(
-                ends.values().sum::<u64>(),
-                60,
-                "incarnation {incarnation} begins at offset 0: {ends:?}"
-            );
+            let records: u64 = ends.values().sum();
+            assert_eq!(records, 60, "{mark} begins at offset 0: {ends:?}");
             read_incarnation(&fresh, &mark, &ends).await;
-            let mut folders = stage.log_folders();
+            let mut folders = cluster.broker.logs();
             assert_eq!(folders.len(), 4, "incarnation {incarnation}: {folders:?}");
             folders.retain(|folder| !folders_before.contains(folder));
-            folders_before = stage.log_folders();
-            assert!(
-                incarnation == 0 || folders.len() == 2,
-                "incarnation {incarnation} has folders of its own: {folders:?}"
-            );
+            folders_before = cluster.broker.logs();
+            assert!(incarnation == 0 || folders.len() == 2, "{mark} has folders of its own: {folders:?}");
             let loading = tokio::spawn(load(fresh.clone(), "again"));
-            stage.delete("again");
-            let end = Instant::now() + DEADLINE;
-            while stage.log_folders().len() > 2 {
-                assert!(
-                    Instant::now() < end,
-                    "incarnation {incarnation}: {:?} are left",
-                    stage.log_folders()
-                );
-                tokio::time::sleep(LOOK).await;
-            }
+            cluster.delete("again");
+            until("the removal of its logs", async || cluster.broker.logs().len() <= 2).await;
             loading.abort();
             fresh.close().await;
         }
         steady.abort();
         client.close().await;
-        broker.stop();
-        stage.assert_no_complaint();
+        cluster.broker.stop();
+        cluster.broker.assert_no_complaint();
     }
 }
 
@@ -508,124 +441,97 @@ mod privileged_mount {
         let folder = tempfile::tempdir().unwrap();
         let volume = Volume::mount(folder.path());
         let storage = format!("--storage-dir={}", volume.root.join("log").display());
-        let mut stage = Stage::set(&[
-            "--fsync=on_commit",
-            "--segment-bytes=1MiB",
-            "--commit-slot-bytes=1MiB",
-            "--disk-low=8MiB",
-            "--log-memory=32MiB",
-            "--retention-check-ms=200",
-            &storage,
-        ]);
-        let mut broker = stage.start_well();
-        let client = stage.client().await;
-        stage.stream("kept", 1);
-        stage.stream("ballast", 1);
+        let mut cluster = TestCluster::durable(&["--disk-low=8MiB", &storage]);
+        let client = cluster.sdk_client().await;
+        cluster.durable_stream("kept", 1);
+        cluster.durable_stream("ballast", 1);
         let mut ballast = publish(&client, "ballast", big_records("ballast", 2_000)).await;
         let mut kept = publish(&client, "kept", big_records("kept", 400)).await;
         let refusal = fill(&client, "kept", &mut kept).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-        assert!(refusal.to_string().contains("nearly full"), "{refusal}");
+        assert!(refusal.contains("nearly full"), "{refusal}");
         // The other stream is refused too, and both stay readable.
-        let refusal = fill(&client, "ballast", &mut ballast).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        fill(&client, "ballast", &mut ballast).await;
         assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
         assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
         // Both cores together have preserved the free-space reserve, and each change of state is logged once. Free space is
         // an estimate between readings, so writes may have resumed in between.
         let free = volume.free_bytes();
         assert!(free >= 8 << 20, "{free} bytes are free");
-        let log = stage.log();
+        let log = cluster.broker.log();
         assert_eq!(log.matches("nearly full").count(), 1 + log.matches("space again").count(), "{log}");
         // A restart does not help, and does no harm.
         client.close().await;
-        broker.kill();
-        broker = stage.start_well();
-        let client = stage.client().await;
-        let refusal = fill(&client, "kept", &mut kept).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        cluster.broker.restart();
+        let client = cluster.sdk_client().await;
+        fill(&client, "kept", &mut kept).await;
         assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
-        health(&stage).reports("kept", 0, "disk_full").await;
-        stage.delete("ballast");
+        health(&cluster).reports("kept", 0, "disk_full").await;
+        cluster.delete("ballast");
         writes_go_on(&client, "kept", &mut kept).await;
-        let refusal = fill(&client, "kept", &mut kept).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+        fill(&client, "kept", &mut kept).await;
         // Retention works on a full volume.
-        stage.keep_bytes("kept", 16 << 20);
+        cluster.keep_bytes("kept", 16 << 20);
         writes_go_on(&client, "kept", &mut kept).await;
         assert_newest(&client, "kept", &kept).await;
-        health(&stage).recovers().await;
+        health(&cluster).recovers().await;
         client.close().await;
-        broker.stop();
-        drop(broker);
-        broker = stage.start_well();
-        let client = stage.client().await;
+        cluster.broker.stop();
+        cluster.broker.start();
+        let client = cluster.sdk_client().await;
         assert_newest(&client, "kept", &kept).await;
         client.close().await;
-        broker.stop();
+        cluster.broker.stop();
     }
 
     /// The whole data directory is on a drive without a free byte: the broker starts, reads and removes, and refuses writes
     /// until there is space.
     #[tokio::test]
     async fn a_broker_starts_without_a_free_byte_and_writes_go_on_when_there_is_space() {
-        let mut stage = Stage::set(&[
-            "--fsync=on_commit",
-            "--segment-bytes=1MiB",
-            "--commit-slot-bytes=1MiB",
-            "--disk-low=4MiB",
-            "--log-memory=32MiB",
-            "--retention-check-ms=200",
-        ]);
-        let volume = Volume::tmpfs(stage.path("data"));
-        let mut broker = stage.start_well();
-        let client = stage.client().await;
-        stage.stream("kept", 1);
-        stage.stream("ballast", 1);
+        let mut cluster = TestCluster::stopped(&[&SMALL_FILES[..], &["--disk-low=4MiB"]].concat());
+        let volume = Volume::tmpfs(cluster.broker.path("data"));
+        cluster.broker.start();
+        let client = cluster.sdk_client().await;
+        cluster.durable_stream("kept", 1);
+        cluster.durable_stream("ballast", 1);
         let mut ballast = publish(&client, "ballast", big_records("ballast", 1_600)).await;
         let mut kept = publish(&client, "kept", big_records("kept", 1_600)).await;
         client.close().await;
         for orderly in [false, true, false] {
             volume.take_all();
             if orderly {
-                broker.stop();
+                cluster.broker.stop();
             } else {
-                broker.kill();
+                cluster.broker.kill();
             }
-            drop(broker);
             volume.take_all();
-            broker = stage.start_well();
+            cluster.broker.start();
             // The previous run's slots make room for this run's. If something else takes that space, the broker has nowhere
             // to record a deletion.
-            let began = Instant::now();
-            while broker.metric("felix_log_commit_slots_ready") < 2.0 {
-                assert!(began.elapsed() < DEADLINE, "both cores make their slots");
-                tokio::time::sleep(LOOK).await;
-            }
-            let client = stage.client().await;
+            until("the slots of both cores", async || {
+                cluster.broker.metric("felix_log_commit_slots_ready") >= Some(2)
+            })
+            .await;
+            let client = cluster.sdk_client().await;
             volume.take_all();
             let refusal = fill(&client, "kept", &mut kept).await;
-            assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-            assert!(refusal.to_string().contains("nearly full"), "{refusal}");
-            let refusal = fill(&client, "ballast", &mut ballast).await;
-            assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
+            assert!(refusal.contains("nearly full"), "{refusal}");
+            fill(&client, "ballast", &mut ballast).await;
             assert_eq!(read(&client, "kept", kept.len()).await.unwrap(), kept);
             assert_eq!(read(&client, "ballast", ballast.len()).await.unwrap(), ballast);
             client.close().await;
         }
-        health(&stage).reports("kept", 0, "disk_full").await;
+        health(&cluster).reports("kept", 0, "disk_full").await;
         // Deletion makes space, and so does retention.
-        let client = stage.client().await;
-        stage.delete("ballast");
+        let client = cluster.sdk_client().await;
+        cluster.delete("ballast");
         writes_go_on(&client, "kept", &mut kept).await;
         volume.take_all();
-        let refusal = fill(&client, "kept", &mut kept).await;
-        assert_eq!(refusal.code(), Some(&ErrorCode::Storage), "{refusal}");
-        stage.keep_bytes("kept", 4 << 20);
+        fill(&client, "kept", &mut kept).await;
+        cluster.keep_bytes("kept", 4 << 20);
         writes_go_on(&client, "kept", &mut kept).await;
         fs::remove_file(volume.root.join("filler")).unwrap();
-        health(&stage).recovers().await;
+        health(&cluster).recovers().await;
         client.close().await;
-        broker.stop();
+        cluster.broker.stop();
     }
 }

@@ -4,24 +4,15 @@
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
-use crate::group_safety::Queue;
-use crate::support::dev::{DEADLINE, Dev};
+use crate::support::DEADLINE;
+use crate::support::dev::Dev;
+use crate::support::queue::Queue;
 
 /// The records that the publish example sends.
 const RECORDS: usize = 10;
-
-/// Stopped with the test.
-struct Running(Child);
-
-impl Drop for Running {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
 
 fn example(name: &str, dev: &Dev, stream: &str) -> Command {
     let here = std::env::current_exe().unwrap();
@@ -47,7 +38,8 @@ fn what_the_publish_example_sends_the_subscribe_example_prints() {
     }
     assert_eq!(stored.values().sum::<u32>() as usize, RECORDS, "{said}");
 
-    let mut reading = Running(example("subscribe", &dev, "s").stdout(Stdio::piped()).spawn().unwrap());
+    let mut reading =
+        felix_harness::Process(example("subscribe", &dev, "s").stdout(Stdio::piped()).spawn().unwrap());
     let (lines, read) = mpsc::channel();
     let out = BufReader::new(reading.0.stdout.take().unwrap());
     std::thread::spawn(move || out.lines().map_while(Result::ok).try_for_each(|line| lines.send(line)));

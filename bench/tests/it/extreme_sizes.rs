@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
+use crate::support::control_plane::stream_row;
 use crate::support::good::Good;
 use crate::support::raw::{Event, Raw, publish};
 use crate::support::{until, within};
@@ -15,12 +16,9 @@ const NOT_FOUND: u16 = 3;
 /// A stream's shard count and key mapping, as the broker reports them.
 async fn shape(client: &Raw, token: &str, stream: &str) -> (u32, KeyMapping) {
     let mut line = client.authed(TENANT, token).await;
-    line.send(
-        &json!({"type": "stream_shards", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": stream,
-        "request_id": 9}),
-    )
-    .await;
-    let view = line.json().await;
+    let request = json!({"type": "stream_shards", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": stream,
+        "request_id": 9});
+    let view = line.call(&request).await;
     assert_eq!(view["request_id"], 9, "{view}");
     let mapping = if view["routing"] == "jump_hash" { KeyMapping::JumpHash } else { KeyMapping::Modulo };
     (u32::try_from(view["shards"].as_u64().unwrap()).unwrap(), mapping)
@@ -29,12 +27,11 @@ async fn shape(client: &Raw, token: &str, stream: &str) -> (u32, KeyMapping) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("s").await;
-    let who = (TENANT, cluster.token.as_str());
+    let client = cluster.client().await;
     let (width, mapping) = shape(&client, &cluster.token, "s").await;
     let mut readers = Vec::new();
     for shard in 0..width {
-        readers.push(client.subscribe(who, (NAMESPACE, "s"), shard, json!("latest")).await.1.unwrap());
+        readers.push(client.events(&cluster.token, "s", shard, "latest").await);
     }
     let name = (TENANT, NAMESPACE, "s");
     let mut line = client.authed(TENANT, &cluster.token).await;
@@ -54,8 +51,7 @@ async fn empty_records_and_keys_arrive_as_they_are_and_where_they_belong() {
         if let Some(key) = key {
             request["key"] = json!(key);
         }
-        line.send(&request).await;
-        let reply = line.json().await;
+        let reply = line.call(&request).await;
         assert_eq!(
             (reply["type"].as_str(), reply["request_id"].as_u64()),
             (Some("publish_ok"), Some(id)),
@@ -75,11 +71,9 @@ async fn names_may_be_249_bytes_long_and_no_longer() {
     let cluster = TestCluster::start(&[]);
     let (longest, too_long) = ("n".repeat(249), "n".repeat(250));
     cluster.stream(&longest, 1);
-    let (status, body) = cluster.control_plane.try_stream(TENANT, NAMESPACE, &too_long, 1);
-    assert_eq!(status, 400, "{body}");
-    let client = cluster.client_of(&longest).await;
-    let (_, events) =
-        client.subscribe((TENANT, &cluster.token), (NAMESPACE, &longest), 0, json!("earliest")).await;
+    assert_eq!(cluster.control_plane.try_create(TENANT, &stream_row(&too_long, 1)), 400);
+    let client = cluster.client().await;
+    let (_, events) = client.subscribe(&cluster.token, &longest, 0, json!("earliest")).await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     assert_eq!(line.publish((TENANT, NAMESPACE, &longest), 1, &[b"x"]).await.code, None);
     assert_eq!(&events.unwrap().records(0, 1).await[0][..], b"x");
@@ -95,8 +89,7 @@ async fn names_may_be_249_bytes_long_and_no_longer() {
 async fn a_stream_of_4096_shards_takes_and_gives_records_on_all_of_them() {
     let cluster = TestCluster::start(&[]);
     cluster.stream("wide", 4_096);
-    let client = cluster.client_of("wide").await;
-    let who = (TENANT, cluster.token.as_str());
+    let client = cluster.client().await;
     let (width, mapping) = shape(&client, &cluster.token, "wide").await;
     assert_eq!(width, 4_096);
     let name = (TENANT, NAMESPACE, "wide");
@@ -116,15 +109,14 @@ async fn a_stream_of_4096_shards_takes_and_gives_records_on_all_of_them() {
     // Every record of a few hundred shards, the first and the last one among them.
     let last = json!({"type": "publish_batch", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "wide", "shard": 4_095,
         "payloads": ["bGFzdA=="], "request_id": 5_000, "ack": "per_batch"});
-    line.send(&last).await;
-    assert_eq!(line.json().await["type"], "publish_ok");
+    assert_eq!(line.call(&last).await["type"], "publish_ok");
     by_shard.entry(4_095).or_default().push(Bytes::from_static(b"last"));
     let last = by_shard.pop_last().unwrap();
     for (shard, records) in std::iter::once(last).chain(by_shard.into_iter().take(200)) {
-        let (_, events) = client.subscribe(who, (NAMESPACE, "wide"), shard, json!("earliest")).await;
-        assert_eq!(events.unwrap().records(0, records.len()).await, records, "shard {shard}");
+        let mut events = client.events(&cluster.token, "wide", shard, "earliest").await;
+        assert_eq!(events.records(0, records.len()).await, records, "shard {shard}");
     }
-    let (reply, _) = client.subscribe(who, (NAMESPACE, "wide"), 4_096, json!("latest")).await;
+    let (reply, _) = client.subscribe(&cluster.token, "wide", 4_096, json!("latest")).await;
     assert_eq!(reply["code"], "invalid_request", "{reply}");
 }
 
@@ -152,19 +144,14 @@ async fn a_thousand_connections_at_once_are_all_served() {
     for task in tasks {
         held.push(within("a client", task).await.unwrap());
     }
-    until("a thousand connections", async || {
-        (cluster.broker.metric("felix_connections")? >= 1_000).then_some(())
-    })
-    .await;
+    until("a thousand connections", async || cluster.broker.metric("felix_connections") >= Some(1_000)).await;
     // All still work while all are open.
     for (i, (_, line)) in held.iter_mut().enumerate() {
         assert_eq!(line.publish((TENANT, NAMESPACE, "s"), 10_000 + i as u64, &[b"x"]).await.code, None);
     }
     good.stop().await;
     let reader = cluster.client().await;
-    let (_, events) =
-        reader.subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 0, json!("earliest")).await;
-    let mut events = events.unwrap();
+    let mut events = reader.events(&cluster.token, "s", 0, "earliest").await;
     let mut seen = 0;
     while seen < 1_000 {
         match within("what the ring holds", events.next()).await {
@@ -176,7 +163,7 @@ async fn a_thousand_connections_at_once_are_all_served() {
         }
     }
     held.clear();
-    until("connections gone", async || (cluster.broker.metric("felix_connections")? <= 1).then_some(()))
+    until("connections gone", async || matches!(cluster.broker.metric("felix_connections"), Some(..=1)))
         .await;
 }
 
@@ -189,13 +176,14 @@ mod slow {
         let names: Vec<String> = (0..1_000).map(|i| format!("many-{i}")).collect();
         // Streams that are created at once share the control plane's placement passes.
         let create =
-            |name: &String| assert!(cluster.control_plane.try_stream(TENANT, NAMESPACE, name, 1).0 < 300);
+            |name: &String| assert!(cluster.control_plane.try_create(TENANT, &stream_row(name, 1)) < 300);
         std::thread::scope(|scope| {
             for names in names.chunks(50) {
                 scope.spawn(|| names.iter().for_each(create));
             }
         });
-        let client = cluster.client_of(names.last().unwrap()).await;
+        cluster.control_plane.until_served(TENANT, names.last().unwrap());
+        let client = cluster.client().await;
         let mut line = client.authed(TENANT, &cluster.token).await;
         for (i, name) in names.iter().enumerate() {
             // The broker reads the catalog in several pages, so it may learn of later streams a moment later.
@@ -204,15 +192,13 @@ mod slow {
             until("published", async || {
                 id += 1;
                 let ack = line.publish((TENANT, NAMESPACE, name), id, &[name.as_bytes()]).await;
-                ack.code.is_none().then_some(())
+                ack.code.is_none()
             })
             .await;
         }
-        let who = (TENANT, cluster.token.as_str());
         let mut readers = Vec::new();
         for name in &names {
-            let (_, events) = client.subscribe(who, (NAMESPACE, name), 0, json!("earliest")).await;
-            let mut events = events.unwrap();
+            let mut events = client.events(&cluster.token, name, 0, "earliest").await;
             assert_eq!(&events.records(0, 1).await[0][..], name.as_bytes());
             readers.push(events);
         }

@@ -41,12 +41,8 @@ async fn read(
     while !is_done(subscription, &seen) {
         match within("an item", subscription.next_item()).await.unwrap() {
             Item::Event(event) => {
-                seen.push((
-                    event.shard,
-                    event.offset,
-                    subscription.appended_at(),
-                    subscription.record_of(&event),
-                ));
+                let record = subscription.record_of(&event);
+                seen.push((event.shard, event.offset, subscription.appended_at(), record));
             }
             Item::Notice(_) => {}
             Item::Error(error) => panic!("{error}"),
@@ -125,13 +121,8 @@ async fn a_replay_has_each_records_own_time_and_sends_little_more_than_the_match
 
     let filter = Filter::new().key("customer-7");
     let matches = read(&mut open(&client, "durable", Start::Earliest, &filter).await, is_caught_up).await;
-    let metrics = dev.metrics();
-    let sent: f64 = metrics
-        .iter()
-        .filter(|(name, _)| name.starts_with("felix_delivered_bytes"))
-        .map(|(_, sum)| sum)
-        .sum();
-    assert!(matches.len() == 40 && (32_000.0..1.3 * 32_000.0).contains(&sent), "{sent} bytes");
+    let sent = dev.metric("felix_delivered_bytes");
+    assert!(matches.len() == 40 && (32_000..32_000 * 13 / 10).contains(&sent), "{sent} bytes");
     let all = read(&mut open(&client, "durable", Start::Earliest, &Filter::new()).await, is_caught_up).await;
     for (_, offset, appended_at, _) in all.iter().chain(&matches) {
         assert_eq!(stored[offset], *appended_at, "{offset:?}");
@@ -151,7 +142,7 @@ async fn an_exact_key_reads_only_the_shards_that_it_has_lived_on() {
     for (round, shards) in (0..).zip(["--shards=5", "--shards=12", ""]) {
         publish(&client, "growing", Compression::None, round * 200..round * 200 + 200).await;
         if !shards.is_empty() {
-            dev.broker.felix(&["stream", "set", "growing", shards]).unwrap();
+            dev.run(&format!("stream set growing {shards}"));
         }
     }
     let mut shard_counts = Vec::new();

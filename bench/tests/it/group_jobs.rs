@@ -6,9 +6,9 @@ use felix_sdk::{
     CancelOutcome, Claim, ErrorCode, Group, GroupSettings, Job, Offset, Poll, Record, RequestError,
 };
 
-use crate::group_safety::Queue;
-use crate::support::dev::{DEADLINE, Dev};
-use crate::support::until;
+use crate::support::dev::Dev;
+use crate::support::queue::Queue;
+use crate::support::{DEADLINE, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -87,25 +87,23 @@ async fn a_job_is_fenced_backs_off_keeps_its_failure_and_can_be_cancelled() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn claims_survive_a_move_with_or_without_replicas() {
-    let dev = Dev::start(1, &["--nodes", "3"]);
+    let dev = Dev::launch(2, &["--nodes", "3"]);
     let client = dev.client().await;
-    let queue = Queue { group: client.group("q", "g").unwrap(), client, dev };
     for (name, replicas) in [("one", 1), ("three", 3)] {
-        queue.run(&format!("stream create {name} --durable --replication-factor {replicas}"));
-        let publisher = queue.client.publisher(name).open().await.unwrap();
+        dev.run(&format!("stream create {name} --durable --replication-factor {replicas}"));
+        let publisher = client.publisher(name).open().await.unwrap();
         publisher.send("job", None).await.unwrap().await.unwrap();
-        let group = queue.client.group(name, "g").unwrap().visibility(HOUR);
+        let group = client.group(name, "g").unwrap().visibility(HOUR);
         let held = claim(&group).await;
         let leader = || {
-            let rows = queue.json("shard ls");
+            let rows = dev.json("shard ls");
             rows.as_array().unwrap().iter().find(|row| row["stream"] == name).unwrap()["leader"].clone()
         };
-        let (from, nodes) = (leader(), &queue.dev.broker.ready().nodes);
+        let (from, nodes) = (leader(), &dev.broker.ready().nodes);
         let to = &nodes.iter().find(|node| from != node.node_id).unwrap().node_id;
         let order = format!("shard move {name} 0 --to {to}");
-        until("the order", async || queue.command(&order).output().unwrap().status.success().then_some(()))
-            .await;
-        until("the move", async || (leader() == *to).then_some(())).await;
+        until("the order", async || dev.output(&order).0 == Some(0)).await;
+        until("the move", async || leader() == *to).await;
         assert_eq!(claims(&group, 9, Duration::from_millis(100)).await, [], "{name}");
         assert_eq!(group.extend(held, HOUR).await, Ok(HOUR), "{name}");
         group.ack(held).await.unwrap();

@@ -5,28 +5,29 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::support::dev::{DEADLINE, Dev};
+use crate::support::queue::Queue;
+use crate::support::{until, within};
+use felix_harness::Observation;
 use felix_sdk::{Bytes, Client, Delivery, ErrorCode, Group, Publisher, RequestError, Settle, WorkerReport};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
-const SHARDS: usize = 8;
-const STREAM: &str = "work";
+const SHARDS: u32 = 8;
 
 /// Which member has handled which delivery of each record.
 type Handled = Arc<Mutex<BTreeMap<(u32, u64), Vec<(&'static str, u32)>>>>;
 
 struct Worker {
     task: JoinHandle<Result<WorkerReport, RequestError>>,
-    stop: Option<oneshot::Sender<()>>,
+    stop: oneshot::Sender<()>,
     _client: Client,
 }
 
 impl Worker {
     /// A worker with a client of its own, which handles a record in some milliseconds.
-    async fn start(dev: &Dev, name: &'static str, term: Duration, handled: &Handled) -> Worker {
-        let client = dev.client().await;
-        let group = client.group(STREAM, "g").unwrap().member(name).unwrap();
+    async fn start(queue: &Queue, name: &'static str, term: Duration, handled: &Handled) -> Worker {
+        let client = queue.dev.client().await;
+        let group = client.group("q", "g").unwrap().member(name).unwrap();
         let handled = Arc::clone(handled);
         let handler = move |delivery: Delivery| {
             let handled = Arc::clone(&handled);
@@ -42,19 +43,13 @@ impl Worker {
         let (stop, stopped) = oneshot::channel();
         let builder = group.worker().concurrency(32).wait(Duration::from_millis(500)).term(term);
         let task = tokio::spawn(builder.run(handler, async move { drop(stopped.await) }));
-        Worker { task, stop: Some(stop), _client: client }
+        Worker { task, stop, _client: client }
     }
 
-    async fn stop(mut self) -> WorkerReport {
-        drop(self.stop.take());
-        tokio::time::timeout(DEADLINE, self.task).await.expect("it stops").unwrap().unwrap()
+    async fn stop(self) -> WorkerReport {
+        drop(self.stop);
+        within("the stop", self.task).await.unwrap().unwrap()
     }
-}
-
-fn start() -> Dev {
-    let dev = Dev::start(1, &[]);
-    dev.broker.create_durable_stream(STREAM, SHARDS as u32).unwrap();
-    dev
 }
 
 async fn publish(publisher: &Publisher, numbers: std::ops::Range<usize>) {
@@ -75,42 +70,30 @@ async fn holds(group: &Group) -> Vec<(String, usize)> {
 }
 
 async fn until_held(group: &Group, wanted: &[(&str, usize)]) {
-    let end = Instant::now() + DEADLINE;
-    loop {
-        let held = holds(group).await;
-        if held.iter().map(|(name, shards)| (name.as_str(), *shards)).eq(wanted.iter().copied()) {
-            return;
-        }
-        assert!(Instant::now() < end, "{held:?} is not {wanted:?}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    let wanted = Vec::from_iter(wanted.iter().map(|(name, shards)| (name.to_string(), *shards)));
+    until(&format!("the shards {wanted:?}"), async || holds(group).await == wanted).await;
 }
 
 async fn until_handled(handled: &Handled, records: usize) {
-    let end = Instant::now() + DEADLINE;
-    while handled.lock().unwrap().len() < records {
-        assert!(Instant::now() < end, "{} of {records}", handled.lock().unwrap().len());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    until("handled records", async || Observation::towards(records, handled.lock().unwrap().len())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn workers_share_the_shards_and_each_record_is_settled_once_while_one_joins_and_one_leaves() {
     const TERM: Duration = Duration::from_secs(30);
     const RECORDS: usize = 6_000;
-    let dev = start();
-    let client = dev.client().await;
-    let group = client.group(STREAM, "g").unwrap();
-    let publisher = client.publisher(STREAM).open().await.unwrap();
+    let queue = Queue::start(SHARDS, &[]).await;
+    let group = queue.group.clone();
+    let publisher = queue.client.publisher("q").open().await.unwrap();
     let handled = Handled::default();
     assert_eq!(holds(&group).await, []);
-    let a = Worker::start(&dev, "a", TERM, &handled).await;
+    let a = Worker::start(&queue, "a", TERM, &handled).await;
     until_held(&group, &[("a", 8)]).await;
     publish(&publisher, 0..RECORDS / 3).await;
-    let b = Worker::start(&dev, "b", TERM, &handled).await;
+    let b = Worker::start(&queue, "b", TERM, &handled).await;
     until_held(&group, &[("a", 4), ("b", 4)]).await;
     publish(&publisher, RECORDS / 3..RECORDS * 2 / 3).await;
-    let c = Worker::start(&dev, "c", TERM, &handled).await;
+    let c = Worker::start(&queue, "c", TERM, &handled).await;
     until_held(&group, &[("a", 3), ("b", 3), ("c", 2)]).await;
     publish(&publisher, RECORDS * 2 / 3..RECORDS - 100).await;
     // A stopped worker releases its shards at once, long before its term ends.
@@ -140,27 +123,24 @@ async fn workers_share_the_shards_and_each_record_is_settled_once_while_one_join
 async fn the_shards_and_claims_of_one_that_dies_come_to_the_others_within_its_term() {
     const TERM: Duration = Duration::from_secs(5);
     const RECORDS: usize = 400;
-    let dev = start();
-    let client = dev.client().await;
-    let group = client.group(STREAM, "g").unwrap();
-    publish(&client.publisher(STREAM).open().await.unwrap(), 0..RECORDS).await;
-    let dying = dev.client().await.group(STREAM, "g").unwrap().member("dying").unwrap();
+    // The records would never arrive if their claims had to expire.
+    let queue = Queue::start(SHARDS, &["group_visibility_timeout_ms=600000"]).await;
+    let group = queue.group.clone();
+    publish(&queue.client.publisher("q").open().await.unwrap(), 0..RECORDS).await;
+    let dying = queue.other_handle().await.member("dying").unwrap();
     let mut deliveries = dying.deliveries().prefetch(64).term(TERM).open().await.unwrap();
     let mut claims = Vec::new();
     while claims.len() < 40 {
-        let delivery = tokio::time::timeout(DEADLINE, deliveries.next()).await.expect("in time");
+        let delivery = within("a record", deliveries.next()).await;
         claims.push(delivery.expect("it goes on").unwrap().claim);
     }
     dying.ack(claims[0]).await.unwrap();
     let handled = Handled::default();
-    let other = Worker::start(&dev, "other", TERM, &handled).await;
+    let other = Worker::start(&queue, "other", TERM, &handled).await;
     // The worker keeps the shards with unsettled records until its time is up, and then goes silent.
     drop(deliveries);
-    let died = Instant::now();
     until_held(&group, &[("other", 8)]).await;
-    // Claims last 30 s, so the records would arrive too late if they had to expire.
     until_handled(&handled, RECORDS - 1).await;
-    assert!(died.elapsed() < Duration::from_secs(28), "{:?}", died.elapsed());
     let refused = dying.ack(claims[1]).await.unwrap_err();
     assert_eq!(refused.code(), Some(&ErrorCode::StaleClaim));
     assert_eq!(refused.refusal().unwrap().reason.as_deref(), Some("stale_lease"));
@@ -174,26 +154,24 @@ async fn the_shards_and_claims_of_one_that_dies_come_to_the_others_within_its_te
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restarted_member_takes_over_at_once_and_the_old_one_is_notified() {
-    let dev = start();
-    let client = dev.client().await;
-    let group = client.group(STREAM, "g").unwrap();
+    let queue = Queue::start(SHARDS, &[]).await;
+    let group = queue.group.clone();
     let member = group.clone().member("m").unwrap();
     let term = Duration::from_secs(60);
     let mut old = member.deliveries().term(term).open().await.unwrap();
     until_held(&group, &[("m", 8)]).await;
     let before = group.members().await.unwrap();
-    let new = dev.client().await.group(STREAM, "g").unwrap().member("m").unwrap();
+    let new = queue.other_handle().await.member("m").unwrap();
     let mut deliveries = new.deliveries().term(term).open().await.unwrap();
-    let ended =
-        tokio::time::timeout(DEADLINE, old.next()).await.expect("it is notified").unwrap().unwrap_err();
+    let ended = within("the notice", old.next()).await.unwrap().unwrap_err();
     assert_eq!(ended.error.code(), Some(&ErrorCode::StaleClaim));
     assert_eq!(ended.error.refusal().unwrap().reason.as_deref(), Some("member_replaced"));
-    assert_eq!(tokio::time::timeout(DEADLINE, old.next()).await.expect("and it ends"), None);
+    assert_eq!(within("the end", old.next()).await, None);
     let after = group.members().await.unwrap();
     assert!(after[0].leases.iter().zip(&before[0].leases).all(|(after, before)| after.lease > before.lease));
-    publish(&client.publisher(STREAM).open().await.unwrap(), 0..100).await;
+    publish(&queue.client.publisher("q").open().await.unwrap(), 0..100).await;
     for _ in 0..100 {
-        let delivery = tokio::time::timeout(DEADLINE, deliveries.next()).await.expect("in time");
+        let delivery = within("a record", deliveries.next()).await;
         new.ack(delivery.unwrap().unwrap().claim).await.unwrap();
     }
     let odd = new.deliveries().term(Duration::from_millis(999)).open().await.map(drop);
@@ -206,18 +184,17 @@ async fn a_restarted_member_takes_over_at_once_and_the_old_one_is_notified() {
 async fn members_join_again_when_the_broker_was_killed_and_nothing_is_missed() {
     const TERM: Duration = Duration::from_secs(5);
     const RECORDS: usize = 3_000;
-    let mut dev = start();
-    let client = dev.client().await;
-    let group = client.group(STREAM, "g").unwrap();
-    let publisher = client.publisher(STREAM).open().await.unwrap();
+    let mut queue = Queue::start(SHARDS, &[]).await;
+    let group = queue.group.clone();
+    let publisher = queue.client.publisher("q").open().await.unwrap();
     let handled = Handled::default();
     let workers =
-        [Worker::start(&dev, "a", TERM, &handled).await, Worker::start(&dev, "b", TERM, &handled).await];
+        [Worker::start(&queue, "a", TERM, &handled).await, Worker::start(&queue, "b", TERM, &handled).await];
     until_held(&group, &[("a", 4), ("b", 4)]).await;
     for round in 0..3 {
         let part = RECORDS / 3;
         publish(&publisher, round * part..(round + 1) * part).await;
-        dev.restart_broker();
+        queue.dev.restart_broker();
     }
     until_handled(&handled, RECORDS).await;
     until_held(&group, &[("a", 4), ("b", 4)]).await;
@@ -225,7 +202,7 @@ async fn members_join_again_when_the_broker_was_killed_and_nothing_is_missed() {
         worker.stop().await;
     }
     let mut lag = 0;
-    for shard in 0..SHARDS as u32 {
+    for shard in 0..SHARDS {
         let info = group.describe(shard).await.unwrap();
         lag += info.tail.get() - info.committed.map_or(0, |at| at.get());
     }

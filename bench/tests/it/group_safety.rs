@@ -1,76 +1,16 @@
 //! Consumer groups on a real broker: slow consumers, poison records, large records, retention and recreated streams.
 
 use std::io::{BufRead, BufReader};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use felix_sdk::{Bytes, Client, Deliveries, Delivery, Group, Offset, PageLimits, Poll, Settle, Target};
+use felix_sdk::{Deliveries, Delivery, Group, Offset, PageLimits, Poll, Settle};
 use felix_wire::limits::{JSON_RECORD_LEN_MAX, RECORD_LEN_MAX};
-use serde_json::Value;
 
-use crate::support::dev::{DEADLINE, Dev};
-use crate::support::{until, within};
+use crate::support::queue::Queue;
+use crate::support::{DEADLINE, until, within};
 
 const SECOND: Duration = Duration::from_secs(1);
-
-/// A durable stream `q` and its group `g`.
-pub struct Queue {
-    pub client: Client,
-    pub group: Group,
-    pub dev: Dev,
-}
-
-impl Queue {
-    pub async fn start(shards: u32, settings: &[&str]) -> Queue {
-        let args: Vec<&str> = settings.iter().flat_map(|setting| ["--set", setting]).collect();
-        let dev = Dev::start(1, &args);
-        dev.broker.create_durable_stream("q", shards).unwrap();
-        let client = dev.client().await;
-        Queue { group: client.group("q", "g").unwrap(), client, dev }
-    }
-
-    /// Fills an empty shard with numbers, padded to `width` bytes.
-    pub async fn fill(&self, shard: u32, records: u64, width: usize) {
-        let record = |n: u64| Bytes::from(format!("{n}{}", " ".repeat(width)));
-        let records: Vec<Bytes> = (0..records).map(record).collect();
-        self.client.log("q").unwrap().publish_if(Target::Shard(shard), &records, Offset(0)).await.unwrap();
-    }
-
-    pub fn command(&self, line: &str) -> Command {
-        let mut command = self.dev.broker.command();
-        command.args(line.split(' ')).stdout(Stdio::piped());
-        command
-    }
-
-    /// Standard output and standard error of a command that succeeds.
-    pub fn run(&self, line: &str) -> (String, String) {
-        let output = self.command(line).output().unwrap();
-        let stderr = String::from_utf8(output.stderr).unwrap();
-        assert!(output.status.success(), "{line}: {stderr}");
-        (String::from_utf8(output.stdout).unwrap(), stderr)
-    }
-
-    pub fn json(&self, line: &str) -> Value {
-        serde_json::from_str(&self.run(&format!("{line} --output json")).0).unwrap()
-    }
-
-    pub fn metric(&self, name: &str) -> u64 {
-        self.dev.metrics().iter().filter(|(key, _)| key.contains(name)).map(|(_, value)| *value as u64).sum()
-    }
-
-    pub async fn recreate(&self, shards: u32) {
-        self.run("stream rm q --yes");
-        self.dev.broker.create_durable_stream("q", shards).unwrap();
-        let width = async || self.client.log("q").unwrap().shard_count().await.ok().filter(|n| *n == shards);
-        until("the new stream", width).await;
-    }
-
-    pub async fn until_in_flight(&self, shard: u32, records: u64) {
-        let in_flight =
-            async || self.group.describe(shard).await.ok().filter(|info| info.in_flight == records);
-        until("the number of claims", in_flight).await;
-    }
-}
 
 async fn next(deliveries: &mut Deliveries) -> Delivery {
     within("a record", deliveries.next()).await.unwrap().unwrap()
@@ -141,8 +81,8 @@ async fn a_rebalance_releases_the_records_that_a_slow_member_prefetched() {
         queue.fill(shard, 3, 0).await;
         queue.until_in_flight(shard, 3).await;
     }
-    let other = queue.dev.client().await;
-    let mut joined = other.group("q", "g").unwrap().deliveries().open().await.unwrap();
+    let other = queue.other_handle().await;
+    let mut joined = other.deliveries().open().await.unwrap();
     let claim = next(&mut joined).await.claim;
     assert_eq!((claim.offset, claim.attempts), (Offset(0), 1));
 }
@@ -172,8 +112,8 @@ async fn records_lost_to_retention_are_counted_and_shown() {
     queue.group.dead_letter(0, poll_one(&queue.group).await.claim.offset).await.unwrap();
     queue.run("stream set q --retention-age 1s --yes");
     let counts = || [queue.metric("group_records_lost"), queue.metric("group_dead_letters_lost")];
-    until("the metrics", async || (counts() == [94, 1]).then_some(())).await;
-    let log = queue.dev.broker.ready_file().with_file_name("data/log/broker.log");
+    until("the metrics", async || counts() == [94, 1]).await;
+    let log = queue.path("data/log/broker.log");
     until("the log line", async || std::fs::read_to_string(&log).unwrap().find("retention removed records"))
         .await;
     queue.dev.restart_broker();
@@ -207,7 +147,7 @@ async fn nack_backoff_doubles_up_to_its_limit() {
         assert_eq!(poll_one(&queue.group).await.claim.attempts, attempts + 1);
         assert!(began.elapsed() >= Duration::from_millis(least_ms), "attempt {attempts}");
     }
-    assert_eq!(queue.command("group nack q g 0/0 --backoff 1s").output().unwrap().status.code(), Some(2));
+    assert_eq!(queue.output("group nack q g 0/0 --backoff 1s").0, Some(2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -260,7 +200,7 @@ async fn poll_responses_that_overflow_the_connection_cost_no_attempt() {
         let group = queue.client.group("q", &name.to_string()).unwrap();
         consumers.push(group.deliveries().wait(DEADLINE).open().await.unwrap());
     }
-    until("the polls", async || (queue.metric("group_polls_waiting") == 9).then_some(())).await;
+    until("the polls", async || queue.metric("group_polls_waiting") == 9).await;
     let publisher = queue.client.publisher("q").open().await.unwrap();
     publisher.send(vec![b'x'; 11 << 20], None).await.unwrap().await.unwrap();
     for deliveries in &mut consumers {

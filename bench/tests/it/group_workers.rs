@@ -13,7 +13,7 @@ use serde_json::json;
 use tokio::sync::{Barrier, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
-use crate::group_safety::Queue;
+use crate::support::queue::Queue;
 use crate::support::{until, within};
 
 /// A job that runs until the test settles it.
@@ -65,16 +65,6 @@ impl Worker {
     async fn stop(self) -> WorkerReport {
         drop(self.stop);
         within("the stop", self.task).await.unwrap().unwrap()
-    }
-}
-
-impl Queue {
-    async fn send(&self, record: Record) {
-        self.client.publisher("q").open().await.unwrap().send_record(&record).await.unwrap().await.unwrap();
-    }
-
-    async fn other_handle(&self) -> Group {
-        self.dev.client().await.group("q", "g").unwrap()
     }
 }
 
@@ -151,11 +141,8 @@ async fn a_job_that_crashes_its_worker_is_the_only_dead_letter() {
         client.close().await;
         queue.until_in_flight(0, 0).await;
     }
-    let finished = until("the others", async || {
-        queue.group.describe(0).await.ok().filter(|info| info.committed == Some(Offset(4)))
-    });
     let report =
-        queue.group.worker().run_jobs(async |_| Ok::<_, Infallible>(()), async { _ = finished.await }).await;
+        queue.group.worker().run_jobs(async |_| Ok::<_, Infallible>(()), queue.until_committed(4)).await;
     assert_eq!((report.unwrap().acked, queue.group.dead_letters(0).await), (3, Ok(vec![Offset(0)])));
 }
 
@@ -197,10 +184,7 @@ async fn a_dead_letter_keeps_the_reason_of_a_rejection_an_error_or_a_panic() {
             Ok(Settle::Ack)
         }
     };
-    let finished = until("every job", async || {
-        queue.group.describe(0).await.ok().filter(|info| info.committed == Some(Offset(6)))
-    });
-    queue.group.worker().run_jobs(handler, async { _ = finished.await }).await.unwrap();
+    queue.group.worker().run_jobs(handler, queue.until_committed(6)).await.unwrap();
     let dead = queue.group.dead_letter_details(0, Offset(0), 10).await.unwrap();
     assert_eq!(
         Vec::from_iter(dead.into_iter().map(|dead| dead.reason.unwrap())),
@@ -250,10 +234,7 @@ async fn delays_and_key_order_survive_a_kill_and_show_in_describe() {
         (&json!(2), &json!([{"key": "a", "offset": 0, "blocked": 1}]))
     );
     queue.run("stream set q --retention-age 1h --yes");
-    let refusal = async || {
-        let stderr = queue.command("group nack q g 0/9 --delay 2h").output().unwrap().stderr;
-        String::from_utf8(stderr).unwrap().find("retention age of 3600 s")
-    };
+    let refusal = async || queue.output("group nack q g 0/9 --delay 2h").2.find("retention age of 3600 s");
     until("the new retention", refusal).await;
 }
 
@@ -262,25 +243,16 @@ async fn a_nack_cannot_outlast_the_default_retention() {
     let queue = Queue::start(1, &["retention_seconds=3600"]).await;
     queue.fill(0, 1, 0).await;
     queue.run("group poll q g");
-    let output = queue.command("group nack q g 0/0 --delay 2h").output().unwrap();
-    assert!(String::from_utf8_lossy(&output.stderr).contains("retention age of 3600 s"), "{output:?}");
+    queue.fails("group nack q g 0/0 --delay 2h", "retention age of 3600 s");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn settings_are_checked_merged_and_passed_to_added_shards() {
     let queue = Queue::start(1, &[]).await;
     queue.fill(0, 2, 0).await;
-    for (line, error) in [
-        ("create q g --visibility 2d", "limit of 43200s"),
-        ("create q g --block-on-dead-letter", "only in an ordered group"),
-        ("set q g --ordered", "no group `g`"),
-    ] {
-        let output = queue.command(&format!("group {line}")).output().unwrap();
-        assert!(
-            !output.status.success() && String::from_utf8_lossy(&output.stderr).contains(error),
-            "{output:?}"
-        );
-    }
+    queue.fails("group create q g --visibility 2d", "limit of 43200s");
+    queue.fails("group create q g --block-on-dead-letter", "only in an ordered group");
+    queue.fails("group set q g --ordered", "no group `g`");
     assert_eq!(queue.json("group create q g --at latest --ordered --backoff 250ms")[0]["offset"], 2);
     assert_eq!(
         queue.run("group set q g --max-attempts 9").0,

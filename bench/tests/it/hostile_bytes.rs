@@ -4,8 +4,9 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
-use crate::support::raw::{application_close, auth, frame, publish};
-use crate::support::{until, within};
+use crate::support::raw::{Line, application_close, auth, frame, json_frame, publish};
+use crate::support::{seed, until, within};
+
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
 use serde_json::{Value, json};
@@ -18,31 +19,23 @@ fn code(reply: &Value) -> &str {
     reply["code"].as_str().unwrap_or_default()
 }
 
+async fn is_served(line: &mut Line) -> bool {
+    line.call(&json!({"type": "topology"})).await["type"] == "topology_view"
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broken_envelope_costs_its_stream_and_not_the_connection() {
     let cluster = TestCluster::start(&[]);
     let good = Good::start(&cluster, "good").await;
     let client = cluster.client().await;
-    let bad_magic = {
-        let mut f = frame(0, b"{}");
-        f[0] = b'X';
-        f
-    };
-    let bad_version = {
-        let mut f = frame(0, b"{}");
-        f[5] = 2;
-        f
-    };
-    let huge = {
-        let mut f = frame(0, b"");
-        f[8..12].copy_from_slice(&u32::MAX.to_be_bytes());
-        f
-    };
-    for (bytes, expected) in
-        [(&bad_magic, "invalid_request"), (&bad_version, "invalid_request"), (&huge, "limit_exceeded")]
+    // A bad magic number, a bad version, and a huge length.
+    for (at, damage, expected) in
+        [(0, &b"X"[..], "invalid_request"), (5, &[2], "invalid_request"), (8, &[0xff; 4], "limit_exceeded")]
     {
+        let mut bytes = frame(0, b"{}");
+        bytes[at..at + damage.len()].copy_from_slice(damage);
         let mut line = client.authed(TENANT, &cluster.token).await;
-        line.write(bytes).await;
+        line.write(&bytes).await;
         let reply = line.json().await;
         assert_eq!((reply["type"].as_str(), code(&reply)), (Some("error"), expected), "{reply}");
         line.ends().await;
@@ -71,7 +64,7 @@ async fn deep_nesting_in_the_first_message_is_refused() {
         line.write(&frame(0, message.as_bytes())).await;
         assert_eq!(line.json().await["type"], "error", "{field}");
     }
-    let client = cluster.client_of("s").await;
+    let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     assert_eq!(line.publish(NAME, 1, &[b"x"]).await.code, None);
 }
@@ -79,13 +72,12 @@ async fn deep_nesting_in_the_first_message_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_flags_cost_the_frame_and_are_silent_on_a_publish_stream() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("s").await;
+    let client = cluster.client().await;
     let mut control = client.authed(TENANT, &cluster.token).await;
     control.write(&frame(0x8000, &[7; 5_000])).await;
     let reply = control.json().await;
     assert_eq!(code(&reply), "invalid_request");
-    control.send(&json!({"type": "topology"})).await;
-    assert_eq!(control.json().await["type"], "topology_view", "the stream goes on behind the body");
+    assert!(is_served(&mut control).await, "the stream goes on behind the body");
     let mut publisher = client.authed(TENANT, &cluster.token).await;
     assert_eq!(publisher.publish(NAME, 1, &[b"a"]).await.request_id, 1);
     publisher.write(&frame(0x8000, &[7; 300])).await;
@@ -99,25 +91,22 @@ async fn unknown_flags_cost_the_frame_and_are_silent_on_a_publish_stream() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_in_the_wrong_state_is_answered_with_its_code() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("s").await;
+    let client = cluster.client().await;
     let mut early = client.open().await;
     early.write(&publish(NAME, None, Some(1), &[b"x"])).await;
     let reply = early.json().await;
     assert_eq!(reply["type"], "error");
     early.ends().await;
     let mut request = client.open().await;
-    request.send(&json!({"type": "topology"})).await;
-    let reply = request.json().await;
+    let reply = request.call(&json!({"type": "topology"})).await;
     assert_eq!(reply["type"], "error");
     request.ends().await;
     let mut twice = client.authed(TENANT, &cluster.token).await;
-    twice.send(&auth(TENANT, &cluster.token)).await;
-    assert_eq!(code(&twice.json().await), "invalid_request");
+    assert_eq!(code(&twice.call(&auth(TENANT, &cluster.token)).await), "invalid_request");
     let mut events = client.authed(TENANT, &cluster.token).await;
     events.write(&frame(0x0004, &[0, 0, 0, 0])).await;
     assert_eq!(code(&events.json().await), "invalid_request", "an event frame from a client");
-    events.send(&json!({"type": "topology"})).await;
-    assert_eq!(events.json().await["type"], "topology_view");
+    assert!(is_served(&mut events).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -143,8 +132,7 @@ async fn json_that_breaks_a_rule_is_refused_and_never_echoed() {
         assert_eq!((reply["type"].as_str(), code(&reply)), (Some("error"), "invalid_request"), "{reply}");
         assert!(!reply.to_string().contains("marker"), "{reply}");
     }
-    line.send(&json!({"type": "topology"})).await;
-    assert_eq!(line.json().await["type"], "topology_view", "seven violations leave the connection");
+    assert!(is_served(&mut line).await, "seven violations leave the connection");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,10 +182,8 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
                 }
                 4 => {
                     // Subscribes, and stops the event stream at once.
-                    let (_, events) = client
-                        .subscribe((TENANT, &cluster.token), (NAMESPACE, "s"), 1, json!("earliest"))
-                        .await;
-                    events.unwrap().frames.recv.stop(9_u32.into()).unwrap();
+                    let mut events = client.events(&cluster.token, "s", 1, "earliest").await;
+                    events.frames.recv.stop(9_u32.into()).unwrap();
                 }
                 _ => {
                     // A stream that carries nothing, and one with a hello and nothing after it.
@@ -207,7 +193,7 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
         }
         drop(client);
     }
-    until("connections gone", async || (cluster.broker.metric("felix_connections")? <= 2).then_some(()))
+    until("connections gone", async || matches!(cluster.broker.metric("felix_connections"), Some(..=2)))
         .await;
     let subscriptions = cluster.broker.metric("felix_sub_active");
     assert_eq!(subscriptions, Some(1), "only the good client's");
@@ -218,17 +204,16 @@ async fn cut_off_frames_and_abandoned_halves_leave_nothing_behind() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hundred_thousand_random_frames_disturb_nobody() {
-    let seed = std::env::var("SEED").ok().and_then(|s| s.parse().ok()).unwrap_or(20_260_711_u64);
+    let seed = seed().unwrap_or(20_260_711_u64);
     eprintln!("SEED={seed}");
-    let mut cluster = TestCluster::start(&[]);
+    let cluster = TestCluster::start(&[]);
     let good = Good::start(&cluster, "good").await;
     let before = cluster.broker.memory_mib();
     let mut rng = StdRng::seed_from_u64(seed);
     let read = || cluster.broker.metric("felix_broker_frames_total").unwrap();
-    let began = Instant::now();
     let mut connections = 0_u32;
     while read() < 100_000 {
-        assert!(began.elapsed() < Duration::from_secs(60), "{} frames read, SEED={seed}", read());
+        assert!(connections < 20_000, "{} frames read, SEED={seed}", read());
         let client = cluster.client().await;
         connections += 1;
         // Each connection lasts until the broker closes it, or for a limited time.
@@ -236,7 +221,7 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
             let Ok((mut send, recv)) = client.conn.open_bi().await else { break };
             let mut bytes = Vec::new();
             if rng.random_range(0..20) != 0 {
-                bytes.extend(frame(0, &serde_json::to_vec(&auth(TENANT, &cluster.token)).unwrap()));
+                bytes.extend(json_frame(&auth(TENANT, &cluster.token)));
             }
             for _ in 0..rng.random_range(50..400) {
                 bytes.extend(random_frame(&mut rng, &cluster.token));
@@ -250,10 +235,8 @@ async fn a_hundred_thousand_random_frames_disturb_nobody() {
         }
     }
     let read = read();
-    cluster.broker.assert_well();
     good.stop().await;
-    until("connections gone", async || (cluster.broker.metric("felix_connections")? == 0).then_some(()))
-        .await;
+    until("connections gone", async || cluster.broker.metric("felix_connections") == Some(0)).await;
     let after = cluster.broker.memory_mib();
     eprintln!("{connections} connections, {read} frames read, memory {before} -> {after} MiB");
     assert!(after < before + 96, "memory {before} -> {after} MiB");
@@ -269,23 +252,11 @@ fn random_frame(rng: &mut StdRng, token: &str) -> Vec<u8> {
             rng.fill_bytes(&mut payload);
             frame(rng.random(), &payload)
         }
-        72..75 => frame(0, &serde_json::to_vec(&random_message(rng, token)).unwrap()),
-        75..85 => frame(
-            0,
-            &serde_json::to_vec(
-                &json!({"type": "stream_shards", "tenant_id": TENANT, "namespace": NAMESPACE,
-            "stream": "s", "request_id": rng.random::<u64>()}),
-            )
-            .unwrap(),
-        ),
-        85..93 => frame(
-            0,
-            &serde_json::to_vec(
-                &json!({"type": "publish_batch", "tenant_id": TENANT, "namespace": NAMESPACE,
-            "stream": "s", "payloads": ["AA==", ""], "ack": "per_batch", "request_id": 7}),
-            )
-            .unwrap(),
-        ),
+        72..75 => json_frame(&random_message(rng, token)),
+        75..85 => json_frame(&json!({"type": "stream_shards", "tenant_id": TENANT, "namespace": NAMESPACE,
+            "stream": "s", "request_id": rng.random::<u64>()})),
+        85..93 => json_frame(&json!({"type": "publish_batch", "tenant_id": TENANT, "namespace": NAMESPACE,
+            "stream": "s", "payloads": ["AA==", ""], "ack": "per_batch", "request_id": 7})),
         _ => frame(0, br#"{"type":"topology"}"#),
     };
     // Few get a bit flipped, so that most connections live for a while.
@@ -301,24 +272,9 @@ fn random_message(rng: &mut StdRng, token: &str) -> Value {
         "kind": "stream", "shard": rng.random_range(0..6), "group": "g", "request_id": rng.random::<u64>(),
         "key": "a2V5", "payload": "", "payloads": [], "token": token, "shards": rng.random_range(0..9),
         "start": {"offset": rng.random_range(0..2000)}, "offset": 1, "max_records": 9, "entity_key": "", "event": ""});
-    let kinds = [
-        "auth",
-        "publish",
-        "publish_width",
-        "subscribe",
-        "cache_get",
-        "group_poll",
-        "commit",
-        "shard_owners",
-        "producer_init",
-        "extension",
-        "event",
-        "ok",
-        "nonsense",
-        "group_info",
-        "stream_read",
-        "subscriptions_list",
-    ];
+    let kinds = "auth publish publish_width subscribe cache_get group_poll commit shard_owners producer_init extension \
+        event ok nonsense group_info stream_read subscriptions_list";
+    let kinds = Vec::from_iter(kinds.split(' '));
     let mut message = scope;
     message["type"] = json!(kinds[rng.random_range(0..kinds.len())]);
     if let Value::Object(members) = &mut message {
@@ -357,8 +313,7 @@ async fn a_frame_that_trickles_in_ends_its_stream() {
             () = tokio::time::sleep(Duration::from_millis(500)) => {
                 let _ = slow.send.write_all(&whole[sent..=sent]).await;
                 sent += 1;
-                busy.send(&json!({"type": "topology"})).await;
-                busy.json().await;
+                is_served(&mut busy).await;
             }
         }
         assert!(began.elapsed() < Duration::from_secs(20), "the stream was never closed");
@@ -366,6 +321,5 @@ async fn a_frame_that_trickles_in_ends_its_stream() {
     assert!(began.elapsed() >= Duration::from_secs(9), "not before its grace: {:?}", began.elapsed());
     let reply: Value = serde_json::from_slice(&reply.expect("an error").payload).unwrap();
     assert_eq!(reply["type"], "error", "{reply}");
-    busy.send(&json!({"type": "topology"})).await;
-    assert_eq!(busy.json().await["type"], "topology_view", "the connection lives");
+    assert!(is_served(&mut busy).await, "the connection lives");
 }

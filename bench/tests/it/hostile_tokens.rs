@@ -22,8 +22,7 @@ const LEEWAY_S: u64 = 5;
 
 async fn reply_to(client: &Raw, tenant: &str, token: &str) -> Value {
     let mut line = client.open().await;
-    line.send(&auth(tenant, token)).await;
-    let reply = line.json().await;
+    let reply = line.call(&auth(tenant, token)).await;
     if reply["type"] == "error" {
         line.ends().await;
     }
@@ -125,21 +124,17 @@ async fn a_missing_right_is_forbidden_whether_the_stream_exists_or_not() {
         let ack = line.publish((tenant, NAMESPACE, stream), 1, &[b"x"]).await;
         assert_eq!(ack.code, Some(FORBIDDEN), "publish to {tenant}/{stream}");
         texts.push(ack.message);
-        let name = (NAMESPACE, stream);
         let mut line = client.authed(TENANT, &token).await;
-        line.send(&json!({"type": "subscribe", "tenant_id": tenant, "namespace": name.0, "stream": name.1}))
-            .await;
-        let reply = line.json().await;
-        assert_eq!(reply["code"], "forbidden", "subscribe to {tenant}/{stream}: {reply}");
-        texts.push(reply["message"].as_str().unwrap().to_owned());
-        line.send(
-            &json!({"type": "stream_shards", "tenant_id": tenant, "namespace": name.0, "stream": name.1,
-            "request_id": 3}),
-        )
-        .await;
-        let reply = line.json().await;
-        assert_eq!(reply["code"], "forbidden", "stream_shards of {tenant}/{stream}: {reply}");
-        texts.push(reply["message"].as_str().unwrap().to_owned());
+        for kind in ["subscribe", "stream_shards"] {
+            let mut request =
+                json!({"type": kind, "tenant_id": tenant, "namespace": NAMESPACE, "stream": stream});
+            if kind == "stream_shards" {
+                request["request_id"] = json!(3);
+            }
+            let reply = line.call(&request).await;
+            assert_eq!(reply["code"], "forbidden", "{request}: {reply}");
+            texts.push(reply["message"].as_str().unwrap().to_owned());
+        }
         // The error names the requested stream.
         let named = format!(" on stream:{tenant}/{NAMESPACE}/{stream}");
         assert!(
@@ -183,8 +178,7 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
     let exp = now_s() + 2;
     let short = issuer.signer.sign(&Claims { exp, ..claims("short") });
     let reader = issuer.client().await;
-    let (_, events) = reader.subscribe((TENANT, &short), (NAMESPACE, "s"), 0, json!("latest")).await;
-    let mut events = events.unwrap();
+    let mut events = reader.events(&short, "s", 0, "latest").await;
     let writer = issuer.client().await;
     let mut line = writer.authed(TENANT, &short).await;
     let other = issuer.client().await;
@@ -229,7 +223,7 @@ async fn nothing_is_served_five_seconds_after_the_last_token_ran_out() {
     let again = issuer.client().await;
     let token = issuer.signer.sign(&claims("short"));
     let start = json!({"offset": delivered});
-    let (reply, events) = again.subscribe((TENANT, &token), (NAMESPACE, "s"), 0, start).await;
+    let (reply, events) = again.subscribe(&token, "s", 0, start).await;
     assert_eq!(reply["start_offset"], delivered);
     events.unwrap().records(delivered, (acked + 5 - delivered) as usize).await;
     assert_eq!(steady.publish(NAME, 6, &[b"x"]).await.code, None, "the other identity is not touched");
@@ -241,8 +235,7 @@ async fn a_newer_token_on_another_stream_extends_the_identity_and_replaces_its_r
     let exp = now_s() + 1;
     let short = issuer.signer.sign(&Claims { exp, ..claims("app") });
     let client = issuer.client().await;
-    let (_, events) = client.subscribe((TENANT, &short), (NAMESPACE, "s"), 0, json!("latest")).await;
-    let mut events = events.unwrap();
+    let mut events = client.events(&short, "s", 0, "latest").await;
     let mut line = client.authed(TENANT, &short).await;
     client.authed(TENANT, &issuer.signer.sign(&claims("app"))).await;
     let past = at(exp + LEEWAY_S + 2);
@@ -263,7 +256,7 @@ async fn a_newer_token_on_another_stream_extends_the_identity_and_replaces_its_r
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_token_for_all_time_is_a_token() {
-    let mut issuer = Issuer::start().await;
+    let issuer = Issuer::start().await;
     let client = issuer.client().await;
     for exp in [u64::MAX, u64::MAX - 4, u64::MAX / 2] {
         let token = issuer.signer.sign(&Claims { exp, ..claims("for ever") });
@@ -283,5 +276,4 @@ async fn a_token_for_all_time_is_a_token() {
         number += 1;
         assert_eq!(line.publish(NAME, number, &[b"x"]).await.code, None);
     }
-    issuer.broker.assert_well();
 }

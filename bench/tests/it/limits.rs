@@ -5,7 +5,7 @@ use crate::support;
 use std::time::{Duration, Instant};
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
-use crate::support::raw::{Event, Raw, application_close, frame, publish};
+use crate::support::raw::{Event, application_close, json_frame, publish};
 use crate::support::{until, within};
 use felix_wire::frame::FrameHeader;
 use serde_json::json;
@@ -23,10 +23,8 @@ fn head_bytes() -> usize {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frame_of_sixteen_mebibytes_is_delivered_and_one_byte_more_is_refused_by_its_header() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("s").await;
-    let who = (TENANT, cluster.token.as_str());
-    let (_, events) = client.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
-    let mut events = events.unwrap();
+    let client = cluster.client().await;
+    let mut events = client.events(&cluster.token, "s", 0, "latest").await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     let big: Vec<u8> = (0..FRAME_MAX - head_bytes()).map(|i| (i / 7) as u8).collect();
     assert_eq!(line.publish(NAME, 1, &[&big]).await.code, None);
@@ -51,7 +49,7 @@ async fn a_frame_of_sixteen_mebibytes_is_delivered_and_one_byte_more_is_refused_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batches_and_keys_have_their_bounds() {
     let cluster = TestCluster::start(&[]);
-    let client = cluster.client_of("s").await;
+    let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     let most: Vec<&[u8]> = vec![b""; 65_536];
     assert_eq!(line.publish(NAME, 1, &most).await.code, None);
@@ -78,19 +76,18 @@ async fn an_address_gets_so_many_connections_and_room_comes_back() {
         held.push(cluster.client().await);
     }
     for _ in 0..5 {
-        let certificate = cluster.broker.certificate();
-        let refused = Raw::connect(cluster.broker.addr, &certificate).await.err();
+        let refused = cluster.broker.connect().await.err();
         assert!(matches!(refused, Some(quinn::ConnectionError::ConnectionClosed(_))), "{refused:?}");
     }
     until("refusals counted", async || {
-        (cluster.broker.metric("felix_quic_connections_refused_total")? >= 5).then_some(())
+        cluster.broker.metric("felix_quic_connections_refused_total") >= Some(5)
     })
     .await;
     for client in held.drain(..5) {
         client.conn.close(0_u32.into(), b"");
     }
-    let certificate = cluster.broker.certificate();
-    until("room again", async || Raw::connect(cluster.broker.addr, &certificate).await.ok().map(drop)).await;
+
+    until("room again", async || cluster.broker.connect().await.ok().map(drop)).await;
     for client in &held {
         client.authed(TENANT, &cluster.token).await;
     }
@@ -103,7 +100,7 @@ async fn the_broker_holds_so_many_connections() {
     for _ in 0..4 {
         held.push(cluster.client().await);
     }
-    let refused = Raw::connect(cluster.broker.addr, &cluster.broker.certificate()).await.err();
+    let refused = cluster.broker.connect().await.err();
     assert!(matches!(refused, Some(quinn::ConnectionError::ConnectionClosed(_))), "{refused:?}");
     held[3].authed(TENANT, &cluster.token).await;
 }
@@ -153,7 +150,7 @@ async fn streams_before_authentication_are_few_and_after_it_many() {
         assert_eq!(stopped, Some(1_u32.into()));
     }
     // The first four are still good.
-    let hello = frame(0, &serde_json::to_vec(&support::raw::auth(TENANT, &cluster.token)).unwrap());
+    let hello = json_frame(&support::raw::auth(TENANT, &cluster.token));
     lines[0].write(&hello[4..]).await;
     assert_eq!(lines[0].json().await["type"], "auth_ok");
     let mut many = Vec::new();
@@ -165,48 +162,38 @@ async fn streams_before_authentication_are_few_and_after_it_many() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_gets_so_many_subscriptions_and_an_ended_one_makes_room() {
     let cluster = TestCluster::start(&["--max-subscriptions-per-conn=3"]);
-    let client = cluster.client_of("s").await;
-    let who = (TENANT, cluster.token.as_str());
+    let client = cluster.client().await;
     let mut held = Vec::new();
     for shard in 0..3 {
-        let (reply, events) = client.subscribe(who, (NAMESPACE, "s"), shard, json!("latest")).await;
+        let (reply, events) = client.subscribe(&cluster.token, "s", shard, json!("latest")).await;
         assert_eq!(reply["type"], "subscribed");
         held.push(events.unwrap());
     }
-    let (reply, _) = client.subscribe(who, (NAMESPACE, "s"), 3, json!("latest")).await;
+    let (reply, _) = client.subscribe(&cluster.token, "s", 3, json!("latest")).await;
     assert_eq!(reply["code"], "limit_exceeded", "{reply}");
     held.pop().unwrap().frames.recv.stop(0_u32.into()).unwrap();
     until("room", async || {
-        let (reply, _) = client.subscribe(who, (NAMESPACE, "s"), 3, json!("latest")).await;
-        (reply["type"] == "subscribed").then_some(())
+        let (reply, _) = client.subscribe(&cluster.token, "s", 3, json!("latest")).await;
+        reply["type"] == "subscribed"
     })
     .await;
-    let (reply, _) = client.subscribe(who, (NAMESPACE, "s"), 99, json!("latest")).await;
+    let (reply, _) = client.subscribe(&cluster.token, "s", 99, json!("latest")).await;
     assert!(reply["type"] == "error", "no such shard, or no room: {reply}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_start_outside_the_ring_is_refused_with_the_valid_end() {
     let cluster = TestCluster::start(&["--replay-ring-max-records=100"]);
-    let client = cluster.client_of("good").await;
-    let who = (TENANT, cluster.token.as_str());
+    let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     for id in 1..=300 {
         line.publish((TENANT, NAMESPACE, "good"), id, &[b"x"]).await;
     }
-    let (reply, _) = client.subscribe(who, (NAMESPACE, "good"), 0, json!({"offset": 1})).await;
-    assert_eq!(
-        (reply["reason"].as_str(), reply["available"].as_u64()),
-        (Some("too_old"), Some(200)),
-        "{reply}"
-    );
-    let (reply, _) = client.subscribe(who, (NAMESPACE, "good"), 0, json!({"offset": 301})).await;
-    assert_eq!(
-        (reply["reason"].as_str(), reply["available"].as_u64()),
-        (Some("in_future"), Some(300)),
-        "{reply}"
-    );
-    let (reply, events) = client.subscribe(who, (NAMESPACE, "good"), 0, json!("earliest")).await;
+    for (offset, reason, available) in [(1, "too_old", 200), (301, "in_future", 300)] {
+        let (reply, _) = client.subscribe(&cluster.token, "good", 0, json!({"offset": offset})).await;
+        assert!(reply["reason"] == reason && reply["available"] == available, "{reply}");
+    }
+    let (reply, events) = client.subscribe(&cluster.token, "good", 0, json!("earliest")).await;
     assert_eq!(reply["start_offset"], 200);
     let mut events = events.unwrap();
     assert_eq!(events.records(200, 100).await.len(), 100);

@@ -13,7 +13,7 @@ const KEYS: usize = 5_000;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_group_is_listed_once_with_its_shards_in_the_order_of_names() {
-    let dev = Dev::start(1, &[]);
+    let dev = Dev::launch(4, &[]);
     dev.broker.create_durable_stream("work", 3).unwrap();
     let client = dev.client().await;
     let mut creating = JoinSet::new();
@@ -26,9 +26,7 @@ async fn every_group_is_listed_once_with_its_shards_in_the_order_of_names() {
             }
         });
     }
-    while let Some(created) = creating.join_next().await {
-        created.unwrap();
-    }
+    creating.join_all().await;
     let (mut listing, mut listed) = (client.groups("work").unwrap(), Vec::new());
     while let Some(group) = listing.next().await.unwrap() {
         listed.push((group.name, group.shards.iter().map(|info| info.shard).collect::<Vec<u32>>()));
@@ -40,7 +38,7 @@ async fn every_group_is_listed_once_with_its_shards_in_the_order_of_names() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_key_and_counter_is_listed_once() {
-    let dev = Dev::start(1, &[]);
+    let dev = Dev::launch(4, &[]);
     dev.broker.create_cache("c", 2).unwrap();
     let client = dev.client().await;
     let (cache, counters) = (client.cache("c").unwrap(), client.counters("c").unwrap());
@@ -55,9 +53,7 @@ async fn every_key_and_counter_is_listed_once() {
             writing.join_next().await.unwrap().unwrap();
         }
     }
-    while let Some(written) = writing.join_next().await {
-        written.unwrap();
-    }
+    writing.join_all().await;
     let (mut listing, mut keys, mut listed_count) = (cache.keys(""), BTreeSet::new(), 0);
     while let Some(found) = listing.next().await.unwrap() {
         listed_count += 1;

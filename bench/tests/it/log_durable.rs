@@ -1,11 +1,10 @@
 //! The log of a durable stream as the SDK reads and writes it without subscribing: pages, times, conditional publishes, commits
 //! and their state, with a real broker that is killed.
 
-use crate::durable;
-
 use std::time::{Duration, SystemTime};
 
-use crate::durable::{SMALL_FILES, Stage};
+use crate::support::cluster::TestCluster;
+use crate::support::{until, within};
 use felix_sdk::{
     BatchLimits, Bytes, Client, ConditionError, CursorReason, LogRecord, Offset, PageLimits, ReadError,
     Target,
@@ -33,12 +32,17 @@ async fn pages(client: &Client, from: u64, limits: PageLimits) -> Vec<LogRecord>
     }
 }
 
+/// Every record with its offset.
+async fn texts(client: &Client) -> Vec<(Offset, String)> {
+    let text = |found: LogRecord| (found.offset, String::from_utf8(found.payload.to_vec()).unwrap());
+    pages(client, 0, PageLimits::default()).await.into_iter().map(text).collect()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_and_times_are_those_of_what_was_appended_also_after_a_kill() {
-    let mut stage = Stage::set(&SMALL_FILES);
-    let mut broker = stage.start_well();
-    stage.stream(STREAM, 1);
-    let client = stage.client().await;
+    let mut cluster = TestCluster::durable(&[]);
+    cluster.durable_stream(STREAM, 1);
+    let client = cluster.sdk_client().await;
     let log = client.log(STREAM).unwrap();
     assert_eq!(pages(&client, 0, PageLimits::default()).await, []);
     assert_eq!(log.offset_for_time(0, SystemTime::UNIX_EPOCH).await, Ok(None));
@@ -83,30 +87,24 @@ async fn pages_and_times_are_those_of_what_was_appended_also_after_a_kill() {
             "{beyond:?}"
         );
         if phase == "before" {
-            broker.kill();
-            broker = stage.start_well();
+            cluster.broker.restart();
         }
     }
-    stage.keep_bytes(STREAM, 2 << 20);
-    let end = std::time::Instant::now() + durable::DEADLINE;
-    let oldest = loop {
-        match log.read(0, Offset(0), PageLimits::default()).await {
-            Err(ReadError::Cursor { reason: CursorReason::TooOld, available, .. }) => break available,
-            other => assert!(std::time::Instant::now() < end, "{other:?}"),
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    };
+    cluster.keep_bytes(STREAM, 2 << 20);
+    let oldest = until("retention", async || match log.read(0, Offset(0), PageLimits::default()).await {
+        Err(ReadError::Cursor { reason: CursorReason::TooOld, available, .. }) => Some(available),
+        _ => None,
+    })
+    .await;
     assert_eq!(pages(&client, oldest, PageLimits::default()).await[0].offset, Offset(oldest));
-    drop(broker);
-    stage.assert_no_complaint();
+    cluster.broker.assert_no_complaint();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn of_conditional_publishes_at_one_offset_one_is_written() {
-    let mut stage = Stage::set(&SMALL_FILES);
-    let mut broker = stage.start_well();
-    stage.stream(STREAM, 1);
-    let client = stage.client().await;
+    let mut cluster = TestCluster::durable(&[]);
+    cluster.durable_stream(STREAM, 1);
+    let client = cluster.sdk_client().await;
     let writer = |client: Client, name: u64| async move {
         let log = client.log(STREAM).unwrap();
         let (mut next, mut written) = (Offset(0), Vec::new());
@@ -127,35 +125,28 @@ async fn of_conditional_publishes_at_one_offset_one_is_written() {
         }
         written
     };
-    let (first, second) = (stage.client().await, stage.client().await);
+    let (first, second) = (cluster.sdk_client().await, cluster.sdk_client().await);
     let written = tokio::join!(tokio::spawn(writer(first, 1)), tokio::spawn(writer(second, 2)));
     let mut all = written.0.unwrap();
     all.extend(written.1.unwrap());
     all.sort();
     assert_eq!(all.len(), 200);
-    let read = |client: Client| async move {
-        let text = |found: LogRecord| (found.offset, String::from_utf8(found.payload.to_vec()).unwrap());
-        pages(&client, 0, PageLimits::default()).await.into_iter().map(text).collect::<Vec<_>>()
-    };
-    assert_eq!(read(client.clone()).await, all, "each offset was written once, nothing else is there");
-    broker.kill();
-    broker = stage.start_well();
-    assert_eq!(read(client.clone()).await, all);
+    assert_eq!(texts(&client).await, all, "each offset was written once, nothing else is there");
+    cluster.broker.restart();
+    assert_eq!(texts(&client).await, all);
     let log = client.log(STREAM).unwrap();
     let mismatch = log.publish_if(Target::Shard(0), &["late".into()], Offset(199)).await;
     let Err(ConditionError::OffsetMismatch { tail }) = mismatch else { panic!("{mismatch:?}") };
     assert_eq!(log.publish_if(Target::Shard(0), &["late".into()], tail).await.unwrap().offset, Some(tail));
-    drop(broker);
-    stage.assert_no_complaint();
+    cluster.broker.assert_no_complaint();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the_log() {
     const KILLS: usize = 5;
-    let mut stage = Stage::set(&SMALL_FILES);
-    let mut broker = stage.start_well();
-    stage.stream(STREAM, 1);
-    let client = stage.client().await;
+    let mut cluster = TestCluster::durable(&[]);
+    cluster.durable_stream(STREAM, 1);
+    let client = cluster.sdk_client().await;
     let (progress_sender, mut progress) = tokio::sync::watch::channel(0_usize);
     let committing = client.clone();
     let committer = tokio::spawn(async move {
@@ -180,20 +171,13 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
     });
     for _ in 0..KILLS {
         let due = *progress.borrow() + 30;
-        tokio::time::timeout(durable::DEADLINE, progress.wait_for(|applied| *applied >= due))
-            .await
-            .unwrap()
-            .unwrap();
-        broker.kill();
-        broker = stage.start_well();
+        within("30 commits", progress.wait_for(|applied| *applied >= due)).await.unwrap();
+        cluster.broker.restart();
     }
     drop(progress);
-    let (applied, failed) = tokio::time::timeout(durable::DEADLINE, committer).await.unwrap().unwrap();
-    broker.kill();
-    broker = stage.start_well();
-    let there = pages(&client, 0, PageLimits::default()).await;
-    let text = |found: &LogRecord| (found.offset, String::from_utf8(found.payload.to_vec()).unwrap());
-    let there: Vec<(Offset, String)> = there.iter().map(text).collect();
+    let (applied, failed) = within("the last commit", committer).await.unwrap();
+    cluster.broker.restart();
+    let there = texts(&client).await;
     assert!(
         applied.iter().all(|commit| there.contains(commit)),
         "what was answered is there, where it was said"
@@ -212,6 +196,5 @@ async fn idempotent_commits_apply_once_through_kills_and_their_state_matches_the
         let found = state.get("e", &format!("key {key}")).await.unwrap();
         assert_eq!((found.version, found.value.as_deref()), (Some(*version), Some(value.as_bytes())));
     }
-    drop(broker);
-    stage.assert_no_complaint();
+    cluster.broker.assert_no_complaint();
 }

@@ -8,9 +8,9 @@ use futures::future::join_all;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
-use crate::support::dev::{DEADLINE, Dev, Read, builder_of, client_of};
+use crate::support::dev::{Dev, Read, builder_of, client_of};
 use crate::support::raw::Raw;
-use crate::support::{until, within};
+use crate::support::{DEADLINE, until, within};
 
 const SHARDS: u32 = 48;
 /// One such record makes its reader or handle busy, however slow the machine is.
@@ -103,7 +103,7 @@ fn count_only_idle_time() {
 async fn publishers_under_load_send_at_most_one_frame_for_twenty_records() {
     const CLIENTS: usize = 32;
     const IN_FLIGHT: usize = 384 * CLIENTS;
-    let dev = Dev::start(1, &[]);
+    let dev = Dev::launch(4, &["--set=commit_slot_bytes=4MiB"]);
     dev.broker.create_durable_stream("log", SHARDS).unwrap();
     let open = async |_| dev.client().await.publisher("log").open().await.unwrap();
     let (publishers, mut receipts) = (join_all((0..CLIENTS).map(open)).await, VecDeque::new());
@@ -192,10 +192,9 @@ async fn a_refusal_names_its_limit() {
         });
         let error = error.await.to_string();
         assert!(error.contains(limit), "{error}");
-        let output = dev.broker.command().args(["sub", "s"]).output().unwrap();
-        let message = String::from_utf8(output.stderr).unwrap();
+        let (code, _, message) = dev.output("sub s");
         assert!(message.contains(limit) && !message.contains("no cluster"), "{message}");
-        assert_eq!(output.status.code(), Some(3));
+        assert_eq!(code, Some(3));
     }
     for limit in ["max_subscriptions_total", "max_subscriptions_per_conn"] {
         let dev = Dev::with_cores(1, 5, &[&format!("--set={limit}=4")]);
@@ -273,10 +272,8 @@ impl Crowd {
             each(total_kib),
             each(connected_kib)
         );
-        assert_eq!(
-            by_core(&dev, "felix_sub_active").iter().sum::<usize>(),
-            subscriptions.len() * SHARDS as usize
-        );
+        let active: usize = by_core(&dev, "felix_sub_active").iter().sum();
+        assert_eq!(active, subscriptions.len() * SHARDS as usize);
         assert_eq!(by_core(&dev, "felix_quic_connections_refused_total"), [0; 48]);
         assert!(clients.iter().all(|client| client.connection_count() == 1));
     }
@@ -342,17 +339,15 @@ mod slow {
         let mut offsets = 0..RECORDS;
         let mut read_next = async || {
             let offset = offsets.next()?;
-            assert_eq!(
-                within("a record", events.next()).await.unwrap().unwrap().offset.unwrap().get(),
-                offset
-            );
+            let event = within("a record", events.next()).await.unwrap().unwrap();
+            assert_eq!(event.offset.unwrap().get(), offset);
             Some(())
         };
         let first = usize::from(client.shard_owners("log").await.unwrap()[0].core.unwrap().get());
         for core in [first, (first + 1) % 4] {
-            let pin = ["shard", "pin", "log", "0", "--core", &core.to_string()];
+            let pin = format!("shard pin log 0 --core {core}");
             // The broker must first report the new shard.
-            until("the shard is pinned", async || dev.broker.felix(&pin).is_ok()).await;
+            until("the shard is pinned", async || dev.output(&pin).0 == Some(0)).await;
             let expected = Vec::from_iter((0..4).map(|index| usize::from(index == core)));
             until("the replay is on the shard's core", async || {
                 read_next().await.expect("the replay is not over");

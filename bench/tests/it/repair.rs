@@ -42,14 +42,7 @@ fn restore_backup(dir: &Path, names: &[&str]) {
     publish_and_consume(dir, 0..1_000);
     felix(dir, "cache put c key old").unwrap();
     assert_eq!(broker.stop(), Some(0));
-    assert!(
-        Command::new("cp")
-            .current_dir(dir)
-            .args(["-a", "data/broker/log/shards", "backup"])
-            .status()
-            .unwrap()
-            .success()
-    );
+    crate::support::copy(&dir.join("data/broker/log/shards"), &dir.join("backup"));
     let broker = start(dir);
     publish_and_consume(dir, 1_000..1_100);
     felix(dir, "cache put c key new").unwrap();

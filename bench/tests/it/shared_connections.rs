@@ -7,12 +7,11 @@ use felix_sdk::{
     AckMode, Client, ConnectionEvent, ConnectionState, Error, Item, Notice, Refusal, SharedClient,
     SubscribeError, Subscription,
 };
-use serde_json::json;
 use tokio::task::JoinSet;
 
 use crate::client::fill;
-use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
-use crate::support::control_plane::call;
+use crate::support::cluster::{TENANT, TestCluster};
+
 use crate::support::{until, within};
 
 const BOTH: [&str; 2] = ["stream.publish", "stream.subscribe"];
@@ -26,11 +25,8 @@ struct Users {
 impl Users {
     fn start(args: &[&str]) -> Users {
         let cluster = TestCluster::start(&[&["--cores=0"], args].concat());
-        let builder =
-            Client::builder().broker(cluster.broker.addr.to_string()).ca_pem(cluster.broker.certificate());
         // No more than the home connection has, so that a busy reader stays there with the others.
-        let builder = builder.stream_window(256 << 10);
-        Users { client: builder.tenant(TENANT).namespace(NAMESPACE).share_connections(), cluster }
+        Users { client: cluster.sdk().stream_window(256 << 10).share_connections(), cluster }
     }
 
     fn token(&self, subject: &str, actions: &[&str], ttl_s: u64) -> String {
@@ -38,12 +34,6 @@ impl Users {
             Vec::from_iter(actions.iter().map(|action| format!("{action}:stream:{TENANT}/*/*")));
         let permissions = Vec::from_iter(permissions.iter().map(String::as_str));
         self.cluster.control_plane.token(TENANT, subject, &permissions, ttl_s, "felix-broker")
-    }
-
-    fn revoke(&self, subject: &str) {
-        let (control_plane, body) = (&self.cluster.control_plane, json!({"principal_id": subject}));
-        let url = format!("{}/v1/tenants/{TENANT}/refresh-tokens/revoke", control_plane.url);
-        assert_eq!(call("POST", &url, Some(&control_plane.operator_token), Some(&body)).0, 200);
     }
 
     async fn connect(&self, token: &str) -> Client {
@@ -94,7 +84,7 @@ async fn identities_keep_their_own_permissions_whether_or_not_the_broker_lets_th
         assert!(refused.to_string().contains("permission denied"), "{refused}");
         assert_eq!(users.client.connection_count(), shared);
 
-        let token = users.cluster.control_plane.tenant("other", NAMESPACE);
+        let token = users.cluster.control_plane.tenant("other");
         let _other = users.client.identity().tenant("other").token(token).connect().await.unwrap();
         assert_eq!(users.client.connection_count(), 2 * shared, "tenants never share");
         let own_ca = users.client.identity().token("x").ca_pem("x").connect().await;
@@ -116,7 +106,7 @@ async fn a_revoked_expired_closed_or_malformed_identity_ends_alone() {
         [follow(&revoked, "good").await, follow(&expired, "good").await, follow(&closed, "good").await];
     let mut events = follow(&good, "good").await;
 
-    users.revoke("gone");
+    users.cluster.control_plane.revoke(TENANT, "gone");
     closed.close().await;
     for _ in 0..20 {
         users.client.identity().token("x".repeat(100_000)).connect().await.unwrap_err();
@@ -152,7 +142,7 @@ async fn a_revoked_identity_is_told_why_and_is_disconnected_until_it_has_a_new_t
         (follow(&client, "good").await, client.publisher("good").open().await.unwrap());
     let is_revoked = |error: &Error| error.refusal().is_some_and(Refusal::is_token_revoked);
 
-    users.revoke("gone");
+    users.cluster.control_plane.revoke(TENANT, "gone");
     let item = within("the notice", events.next_item()).await.unwrap();
     assert!(matches!(&item, Item::Notice(Notice::Away { error, .. }) if is_revoked(error)), "{item:?}");
     let failure = failure(&mut events).await;
@@ -226,7 +216,7 @@ async fn identities_that_come_and_go_need_no_further_connections() {
     for _ in 0..1_100 {
         users.connect(&token).await;
     }
-    users.revoke("visitor");
+    users.cluster.control_plane.revoke(TENANT, "visitor");
     until("the revocation", async || users.client.identity().token(&token).connect().await.is_err()).await;
     round_trip(&first, &mut events).await;
     assert_eq!(users.client.connection_count(), 1);

@@ -2,8 +2,11 @@
 
 use felix_sdk::{BatchLimits, Bytes, Poll, Record, Settle, Start, Subscription};
 
-use crate::group_safety::Queue;
+use crate::support::queue::Queue;
 use crate::support::{until, within};
+
+/// Records come from memory until their commit slot is freed, so the counts depend on the size of the slots.
+const SLOTS: [&str; 1] = ["commit_slot_bytes=4MiB"];
 
 impl Queue {
     async fn publish_keyed(&self, records: u64, bytes: usize, batch: BatchLimits) {
@@ -42,9 +45,7 @@ async fn a_replay_sends_large_chunks_and_reads_each_byte_once() {
     for (shards, records, bytes, batch) in
         [(48, 10_000, 870, batched), (8, 4_000, 8_700, batched), (1, 10_000, 30, singly)]
     {
-        // Records come from memory until their commit slot is freed, so large slots can hide most of the reads.
-        let settings = if shards == 8 { &["commit_slot_bytes=4MiB"][..] } else { &[] };
-        let mut queue = Queue::start(shards, settings).await;
+        let mut queue = Queue::start(shards, &SLOTS).await;
         queue.publish_keyed(records, bytes, batch).await;
         if shards == 1 {
             // Each run of records that is still in the commit file is a page of its own, and their number depends on timing.
@@ -70,7 +71,7 @@ async fn a_replay_sends_large_chunks_and_reads_each_byte_once() {
 
 #[tokio::test]
 async fn published_batches_are_neither_copied_again_nor_hashed() {
-    let queue = Queue::start(1, &[]).await;
+    let queue = Queue::start(1, &SLOTS).await;
     queue.publish_keyed(20_000, 870, BatchLimits::default()).await;
     queue.read_bytes().await;
     let [copied, hashed] =
@@ -84,7 +85,7 @@ async fn published_batches_are_neither_copied_again_nor_hashed() {
 
 #[tokio::test]
 async fn live_subscribers_never_read_the_log() {
-    let queue = Queue::start(1, &[]).await;
+    let queue = Queue::start(1, &SLOTS).await;
     let mut subscriptions = futures::future::join_all((0..4).map(|_| queue.subscribe())).await;
     let publisher = queue.client.publisher("q").open().await.unwrap();
     for _ in 0..4 {
@@ -101,7 +102,7 @@ async fn live_subscribers_never_read_the_log() {
 #[tokio::test]
 async fn consumers_of_48_shards_need_a_request_for_five_records_at_most() {
     const RECORDS: u64 = 24_000;
-    let queue = Queue::start(48, &[]).await;
+    let queue = Queue::start(48, &SLOTS).await;
     queue.publish_keyed(RECORDS, 10, BatchLimits::default()).await;
     let requests = || queue.metric("felix_requests_total");
     // A pipe gets one record at a time, so the prefetch would follow how quickly its reader is scheduled.

@@ -9,8 +9,8 @@ use std::time::Instant;
 use felix_sdk::{Client, Start, Subscription};
 use tokio::task::JoinHandle;
 
-use super::DEADLINE;
 use super::ledger::{Content, Ledger};
+use crate::support::DEADLINE;
 
 /// Reads each shard from its oldest record through its offset in `ends`.
 ///

@@ -10,8 +10,8 @@ use felix_sdk::{BatchLimits, Client, Idempotence, Publisher, Receipt};
 use rand::Rng;
 use rand::rngs::StdRng;
 
-use super::DEADLINE;
 use super::ledger::{KEYS, Ledger, Send, key_bytes, shard_of};
+use crate::support::DEADLINE;
 
 /// Bytes written at full speed. After that sends are sparse, so that the log also runs on an idle core.
 const BURST_BYTES: usize = 4 << 20;

@@ -7,7 +7,7 @@ use std::process::Command;
 use felix_bench::binary;
 
 use super::{Volume, files, health, plain, publish, records};
-use crate::durable::{SMALL_FILES, Stage};
+use crate::support::cluster::TestCluster;
 
 fn run(program: &str, flags: &[&str], path: &Path) -> bool {
     Command::new(program).args(flags).arg(path).output().is_ok_and(|output| output.status.success())
@@ -24,34 +24,26 @@ impl Drop for Frozen<'_> {
 
 #[tokio::test]
 async fn a_refused_log_and_a_dead_broker_are_reported_and_the_suggested_repair_works() {
-    let mut stage = Stage::set(&SMALL_FILES);
-    let mut broker = stage.start_well();
-    stage.stream("hurt", 1);
-    publish(&stage.client().await, "hurt", records("hurt", 10)).await;
-    broker.stop();
-    let mut segments = Vec::new();
-    files(&stage.path("data/log/shards"), &mut segments);
+    let mut cluster = TestCluster::durable(&[]);
+    cluster.durable_stream("hurt", 1);
+    publish(&cluster.sdk_client().await, "hurt", records("hurt", 10)).await;
+    cluster.broker.stop();
+    let segments = files(&cluster.broker.path("data/log/shards"));
     let segment =
         segments.iter().filter(|path| path.extension().is_some_and(|extension| extension == "seg")).min();
     std::fs::File::options().write(true).open(segment.unwrap()).unwrap().write_all_at(&[7; 16], 8).unwrap();
 
-    broker = stage.start_well();
-    let finding = health(&stage).reports("hurt", 0, "log_refused").await;
-    assert_eq!((&*finding.severity, health(&stage).read().unwrap().unavailable_shards), ("critical", 1));
-    broker.kill();
-    health(&stage).reports("hurt", 0, "leader_unavailable").await;
+    cluster.broker.start();
+    let finding = health(&cluster).reports("hurt", 0, "log_refused").await;
+    assert_eq!((&*finding.severity, health(&cluster).read().unwrap().unavailable_shards), ("critical", 1));
+    cluster.broker.kill();
+    health(&cluster).reports("hurt", 0, "leader_unavailable").await;
     let command = finding.action.split('`').nth(1).unwrap().strip_prefix("felix-broker ").unwrap();
-    assert!(
-        Command::new(binary("felix-broker").unwrap())
-            .args(command.split(' '))
-            .output()
-            .unwrap()
-            .status
-            .success()
-    );
-    let _broker = stage.start_well();
-    plain(&stage.client().await, "hurt").await.send("more", None).await.unwrap().await.unwrap();
-    health(&stage).recovers().await;
+    let repair = Command::new(binary("felix-broker").unwrap()).args(command.split(' ')).output().unwrap();
+    assert!(repair.status.success(), "{repair:?}");
+    cluster.broker.start();
+    plain(&cluster.sdk_client().await, "hurt").await.send("more", None).await.unwrap().await.unwrap();
+    health(&cluster).recovers().await;
 }
 
 mod privileged_mount {
@@ -62,41 +54,28 @@ mod privileged_mount {
         let folder = tempfile::tempdir().unwrap();
         let volume = Volume::mount(folder.path());
         let storage = format!("--storage-dir={}", volume.root.join("log").display());
-        let mut stage = Stage::set(&[
-            "--fsync=on_commit",
-            "--segment-bytes=1MiB",
-            "--commit-slot-bytes=1MiB",
-            "--disk-low=4MiB",
-            &storage,
-        ]);
-        let mut broker = stage.start_well();
-        stage.stream("kept", 1);
-        let client = stage.client().await;
+        let mut cluster = TestCluster::durable(&["--disk-low=4MiB", &storage]);
+        cluster.durable_stream("kept", 1);
+        let client = cluster.sdk_client().await;
         publish(&client, "kept", records("kept", 1)).await;
         let publisher = plain(&client, "kept").await;
 
         assert!(run("fsfreeze", &["--freeze"], &volume.root));
         let frozen = Frozen(&volume);
         let waiting = publisher.send("waits", None).await.unwrap();
-        assert!(
-            health(&stage)
-                .reports("kept", 0, "disk_stalled")
-                .await
-                .problem
-                .contains(volume.root.to_str().unwrap())
-        );
+        let finding = health(&cluster).reports("kept", 0, "disk_stalled").await;
+        assert!(finding.problem.contains(volume.root.to_str().unwrap()));
         drop(frozen);
         drop(waiting.await);
-        health(&stage).recovers().await;
+        health(&cluster).recovers().await;
 
         // Writes to immutable files fail, even through open descriptors.
         assert!(run("chattr", &["-R", "+i"], &volume.root.join("log")));
         publisher.send("fails", None).await.unwrap().await.unwrap_err();
-        health(&stage).reports("kept", 0, "log_read_only").await;
+        health(&cluster).reports("kept", 0, "log_read_only").await;
         assert!(run("chattr", &["-R", "-i"], &volume.root.join("log")));
-        broker.kill();
-        let _broker = stage.start_well();
-        plain(&stage.client().await, "kept").await.send("last", None).await.unwrap().await.unwrap();
-        health(&stage).recovers().await;
+        cluster.broker.restart();
+        plain(&cluster.sdk_client().await, "kept").await.send("last", None).await.unwrap().await.unwrap();
+        health(&cluster).recovers().await;
     }
 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::support::dev::{DEADLINE, Dev};
+use crate::support::dev::Dev;
+use crate::support::{DEADLINE, until};
 use felix_sdk::{AckMode, Bytes, Client, Group, Poll, SeekTo};
 use tokio::task::JoinSet;
 
@@ -147,23 +148,16 @@ async fn ack_all(dev: &Dev) -> Vec<Bytes> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn logs_that_are_rewritten_stay_short_and_survive_kills() {
-    let mut dev =
-        Dev::start(1, &["--set", "commit_slot_bytes=1MiB", "--set", "disk_low=64MiB", "--set", SEGMENT]);
+    let mut dev = Dev::start(1, &["--set", "disk_low=64MiB", "--set", SEGMENT]);
     dev.broker.create_cache("c", 2).unwrap();
     dev.broker.create_durable_stream("d", 1).unwrap();
-    let files = dev.broker.ready_file().with_file_name("data").join("broker/log/shards");
-    let since = Instant::now();
-    while std::fs::read_dir(&files).map_or(0, Iterator::count) == 0 {
-        assert!(since.elapsed() < DEADLINE, "{} is where logs are", files.display());
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    let files = dev.path("data/broker/log/shards");
+    until("the logs", async || std::fs::read_dir(&files).map_or(0, Iterator::count) > 0).await;
     let wrote = write_all(&mut dev, &files).await;
     let acked = ack_all(&dev).await;
     assert_eq!(acked.len(), RECORDS / 2);
-    let metrics = dev.metrics();
-    let let_go = |(name, _): &(&String, &f64)| name.starts_with("felix_log_compacted_segments_total");
-    let segments: f64 = metrics.iter().filter(let_go).map(|(_, count)| count).sum();
-    assert!(segments > 10.0, "{segments} segments were let go of");
+    let segments = dev.metric("felix_log_compacted_segments_total");
+    assert!(segments > 10, "{segments} segments were let go of");
     let bytes = bytes_below(&files);
     println!("{bytes} bytes of files, {segments} segments let go of since the broker was killed");
     dev.restart_broker();

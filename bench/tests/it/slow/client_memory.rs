@@ -2,13 +2,11 @@
 //! lost, and clients that stall hold up nobody.
 
 use bytes::Bytes;
-use felix_control::StreamCreate;
 use futures::future::join_all;
 use serde_json::json;
 
-use super::hostile_memory::{SLACK_MIB, deaf, peak_memory};
+use super::hostile_memory::{SLACK_MIB, peak_memory};
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
-use crate::support::control_plane::stream_row;
 use crate::support::raw::{Raw, publish};
 
 const NAME: (&str, &str, &str) = (TENANT, NAMESPACE, "log");
@@ -24,12 +22,18 @@ fn record(number: u64) -> Bytes {
 
 /// A broker of one core, with `RECORDS` in a durable stream.
 async fn small_cluster() -> TestCluster {
-    let cluster =
-        TestCluster::start(&["--cores=0", "--memory=64MiB", "--log-memory=32MiB", "--disk-low=64MiB"]);
-    let row = StreamCreate { durable: Some(true), ..stream_row(NAME.2, 1) };
-    assert!(cluster.control_plane.try_stream_of(TENANT, NAMESPACE, &row).0 < 300);
-    cluster.control_plane.until_served(TENANT, NAMESPACE, NAME.2);
-    let client = cluster.client_of(NAME.2).await;
+    // With large commit slots, the publishers wait for memory and not for the disk.
+    let flags = [
+        "--cores=0",
+        "--memory=64MiB",
+        "--log-memory=32MiB",
+        "--disk-low=64MiB",
+        "--commit-slot-bytes=64MiB",
+    ];
+    let cluster = TestCluster::start(&flags);
+    cluster.durable_stream(NAME.2, 1);
+    let client = cluster.client().await;
+    client.until_served(&cluster.broker, TENANT, &cluster.token, NAME.2).await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     for number in 0..RECORDS {
         assert_eq!(line.publish(NAME, number + 1, &[&record(number)]).await.code, None);
@@ -40,14 +44,10 @@ async fn small_cluster() -> TestCluster {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn stalled_replays_give_up_their_pages_and_miss_nothing() {
     let cluster = small_cluster().await;
-    let replay = async |client: &Raw| {
-        let subscribed =
-            client.subscribe((TENANT, &cluster.token), (NAMESPACE, NAME.2), 0, json!("earliest"));
-        subscribed.await.1.unwrap()
-    };
+    let replay = async |client: &Raw| client.events(&cluster.token, NAME.2, 0, "earliest").await;
     let (before, mut stalled) = (cluster.broker.memory_mib(), Vec::new());
     for _ in 0..100 {
-        let client = deaf(&cluster).await;
+        let client = cluster.deaf_client().await;
         stalled.push((replay(&client).await, client));
     }
     let (client, expected) = (cluster.client().await, Vec::from_iter((0..RECORDS).map(record)));
@@ -71,8 +71,7 @@ async fn pages_of_many_readers_wait_their_turn() {
         while count < 5 {
             let request = json!({"type": "stream_read", "tenant_id": TENANT, "namespace": NAMESPACE,
                 "stream": NAME.2, "shard": 0, "from": count, "end": 5, "request_id": 1});
-            line.send(&request).await;
-            let page = line.json().await;
+            let page = line.call(&request).await;
             count += page["records"].as_array().unwrap_or_else(|| panic!("{page}")).len();
         }
         count

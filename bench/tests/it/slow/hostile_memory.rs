@@ -11,12 +11,12 @@ use std::time::{Duration, Instant};
 
 use crate::support::cluster::{NAMESPACE, TENANT, TestCluster};
 use crate::support::good::Good;
-use crate::support::raw::{Line, Raw, auth, client_config, frame, publish, usual_transport};
+use crate::support::raw::{Line, auth, client_config, frame, json_frame, publish, usual_transport};
 use crate::support::{until, within};
 use felix_harness::Observation;
 use quinn::congestion::{Controller, ControllerFactory};
 use quinn::udp::{RecvMeta, Transmit};
-use quinn::{AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, UdpPoller, VarInt};
+use quinn::{AsyncUdpSocket, EndpointConfig, Runtime, TokioRuntime, UdpPoller};
 use serde_json::json;
 
 /// An allowance for memory that a busy machine and the allocator hold temporarily, in MiB.
@@ -204,18 +204,10 @@ pub(super) async fn peak_memory(cluster: &TestCluster) -> u64 {
         if now > peak + 1 {
             (peak, since) = (now, Instant::now());
         }
-        (since.elapsed() > Duration::from_secs(1)).then_some(())
+        since.elapsed() > Duration::from_secs(1)
     })
     .await;
     peak
-}
-
-/// A client that accepts almost none of the data sent to it.
-pub(super) async fn deaf(cluster: &TestCluster) -> Raw {
-    let mut transport = usual_transport();
-    transport.stream_receive_window(VarInt::from_u32(2_048)).receive_window(VarInt::from_u32(4_096));
-    let config = client_config(&cluster.broker.certificate(), transport);
-    Raw::connect_with(cluster.broker.addr, config).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -232,15 +224,14 @@ async fn replies_that_nobody_wants_are_not_kept() {
 async fn unread_replies(stopped: bool) {
     let cluster = TestCluster::start(&[]);
     cluster.stream("wide", 4_096);
-    cluster.client_of("wide").await;
     let good = Good::start(&cluster, "good").await;
     // The broker is still allocating memory for the new shards when the first of them is served.
     let before = peak_memory(&cluster).await;
-    let client = deaf(&cluster).await;
-    let hello = frame(0, &serde_json::to_vec(&auth(TENANT, &cluster.token)).unwrap());
+    let client = cluster.deaf_client().await;
+    let hello = json_frame(&auth(TENANT, &cluster.token));
     let request = json!({"type": "shard_owners", "tenant_id": TENANT, "namespace": NAMESPACE, "name": "wide",
         "kind": "stream", "request_id": 1});
-    let request = frame(0, &serde_json::to_vec(&request).unwrap());
+    let request = json_frame(&request);
     // The first stream authenticates the connection; the others send auth and many requests, and read nothing.
     client.authed(TENANT, &cluster.token).await;
     let mut held = Vec::new();
@@ -267,16 +258,13 @@ async fn unread_replies(stopped: bool) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn subscribers_that_never_read_share_what_they_hold() {
     let cluster = TestCluster::start(&[]);
-    let who = (TENANT, cluster.token.as_str());
-    let reader = cluster.client_of("s").await;
-    let (_, events) = reader.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
-    let mut events = events.unwrap();
+    let reader = cluster.client().await;
+    let mut events = reader.events(&cluster.token, "s", 0, "latest").await;
     let before = cluster.broker.memory_mib();
     let mut held = Vec::new();
     for _ in 0..40 {
-        let client = deaf(&cluster).await;
-        let (_, events) = client.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await;
-        held.push((client, events.unwrap()));
+        let client = cluster.deaf_client().await;
+        held.push((client.events(&cluster.token, "s", 0, "latest").await, client));
     }
     let mut line = reader.authed(TENANT, &cluster.token).await;
     let record = vec![5; 64 << 10];
@@ -302,12 +290,9 @@ async fn names_that_cannot_exist_are_not_remembered() {
         let width = json!({"type": "publish_width", "tenant_id": TENANT, "namespace": NAMESPACE,
             "stream": "n".repeat(1 << 20), "shards": 4});
         line.send(&width).await;
-        line.send(
-            &json!({"type": "publish", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "missing",
-            "payload": "", "request_id": 1, "ack": "per_message"}),
-        )
-        .await;
-        assert_eq!(line.json().await["code"], "not_found");
+        let publish = json!({"type": "publish", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": "missing",
+            "payload": "", "request_id": 1, "ack": "per_message"});
+        assert_eq!(line.call(&publish).await["code"], "not_found");
         held.push(line);
     }
     let peak = peak_memory(&cluster).await;
@@ -356,7 +341,7 @@ async fn unfinished_frames_of_many_connections_stay_inside_the_budget() {
     eprintln!("memory {before} -> {peak} MiB");
     assert!(peak < 512 + LOG_BUFFERS_MIB, "memory {before} -> {peak} MiB");
     // A large frame that does arrive is still accepted.
-    let client = cluster.client_of("s").await;
+    let client = cluster.client().await;
     let mut line = client.authed(TENANT, &cluster.token).await;
     let ack = line.publish((TENANT, NAMESPACE, "s"), 1, &[&vec![7; 10 << 20]]).await;
     assert_eq!(ack.code, None, "{ack:?}");
@@ -377,15 +362,13 @@ mod long {
         for name in &names {
             cluster.stream(name, 1);
         }
-        let who = (TENANT, cluster.token.as_str());
         let mut held = Vec::new();
         for name in &names {
-            let client = deaf(&cluster).await;
-            client.until_served(&cluster.broker, TENANT, &cluster.token, NAMESPACE, name).await;
-            held.push((client.subscribe(who, (NAMESPACE, name), 0, json!("latest")).await.1, client));
+            let client = cluster.deaf_client().await;
+            held.push((client.events(&cluster.token, name, 0, "latest").await, client));
         }
-        let publisher = cluster.client_of("s").await;
-        let mut events = publisher.subscribe(who, (NAMESPACE, "s"), 0, json!("latest")).await.1.unwrap();
+        let publisher = cluster.client().await;
+        let mut events = publisher.events(&cluster.token, "s", 0, "latest").await;
         let before = cluster.broker.memory_mib();
         let mut line = publisher.authed(TENANT, &cluster.token).await;
         let record = vec![5; 128 << 10];

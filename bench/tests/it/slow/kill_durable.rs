@@ -5,14 +5,17 @@
 //! `FELIX_KILLS=1000` kills that often, `SEED=n` replays the choices (not the timing).
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 use crate::durable::ledger::{Content, Ledger};
 use crate::durable::places::{DELETING, PLACES, Place};
 use crate::durable::reading::{Live, read};
 use crate::durable::writing::Writer;
-use crate::durable::{DEADLINE, SMALL_FILES, Server, Stage, was_killed};
-use felix_harness::Signal;
+use crate::support::cluster::{SMALL_FILES, TestCluster};
+use crate::support::{DEADLINE, seed};
+use felix_harness::{Server, Signal, wait_for};
 use felix_sdk::Client;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -42,7 +45,7 @@ struct Tally {
 }
 
 struct Run {
-    stage: Stage,
+    cluster: TestCluster,
     rng: StdRng,
     kills_wanted: u32,
     tally: Tally,
@@ -67,12 +70,12 @@ struct Incarnation {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_survives_every_kill_and_nothing_else_appears() {
     let number = |name: &str| std::env::var(name).ok().and_then(|text| text.parse::<u64>().ok());
-    let seed = number("SEED").unwrap_or_else(rand::random);
+    let seed = seed().unwrap_or_else(rand::random);
     let kills_wanted = u32::try_from(number("FELIX_KILLS").unwrap_or(100)).unwrap();
     eprintln!("SEED={seed}");
     let began = Instant::now();
     let mut run = Run {
-        stage: Stage::set(&SMALL_FILES),
+        cluster: TestCluster::stopped(&SMALL_FILES),
         rng: StdRng::seed_from_u64(seed),
         kills_wanted,
         tally: Tally::default(),
@@ -90,7 +93,7 @@ async fn what_was_acknowledged_survives_every_kill_and_nothing_else_appears() {
         }
     }
     run.broker.take().unwrap().stop();
-    run.stage.assert_no_complaint();
+    run.cluster.broker.assert_no_complaint();
     run.tally.show(began.elapsed());
     if kills_wanted >= 100 {
         assert!(run.tally.reached.len() >= 20, "SEED={seed}: only {:?} were reached", run.tally.reached);
@@ -103,19 +106,15 @@ impl Run {
         // Always use the same name, to check that nothing from an earlier incarnation shows.
         let name = "s".to_owned();
         let trimmed = number.is_multiple_of(4);
-        if trimmed {
-            self.stage.stream_of_bytes(&name, SHARDS, RETENTION_BYTES);
-        } else {
-            self.stage.stream(&name, SHARDS);
-        }
-        let client = self.stage.client().await;
+        self.cluster.stream_of_bytes(&name, SHARDS, trimmed.then_some(RETENTION_BYTES));
+        let client = self.cluster.sdk_client().await;
         let idempotent = number % 2 == 1;
         let ledger = Ledger::new(number, SHARDS);
         let mut writer = Writer::open(&client, &name, idempotent, ledger).await;
         // The first record is published once the stream is served, so the reader sees all records.
         let live = Live::open(&client, &name, writer.ledger.clone()).await;
         let ends = writer.append_to_each().await?;
-        self.only_this_incarnation()?;
+        wait_for("only the logs of this incarnation", || self.cluster.broker.logs().len() == SHARDS as usize);
         let mut incarnation = Incarnation { name, client, writer, live, idempotent, trimmed };
         incarnation.verify(&ends).await?;
         for _ in 0..DEATHS_OF_A_STREAM {
@@ -129,42 +128,22 @@ impl Run {
         self.delete(&incarnation)
     }
 
-    /// Checks that the disk holds only the logs of the current incarnation.
-    fn only_this_incarnation(&self) -> Result<(), String> {
-        let end = Instant::now() + DEADLINE;
-        while self.stage.log_folders().len() != SHARDS as usize {
-            if Instant::now() > end {
-                return Err(format!("{:?} are on the disk", self.stage.log_folders()));
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
-        Ok(())
-    }
-
     /// Deletes the stream, kills the broker during the deletion, and checks that it restarts without the stream.
     fn delete(&mut self, incarnation: &Incarnation) -> Result<(), String> {
         let place = &DELETING[self.deletions % DELETING.len()];
         self.deletions += 1;
         self.kill_now();
         self.start(Some(place));
-        self.stage.delete(&incarnation.name);
+        self.cluster.delete(&incarnation.name);
         if let Some(mut broker) = self.broker.take() {
             let status = broker.wait_for(PATIENCE);
             broker.kill();
             self.count(Some(place), status)?;
         }
         self.start(None);
-        let end = Instant::now() + DEADLINE;
-        loop {
-            // A broker that died before it recorded the deletion finds the tombstone.
-            if self.stage.log_folders().is_empty() {
-                return Ok(());
-            }
-            if Instant::now() > end {
-                return Err(format!("{:?} are left of a deleted stream", self.stage.log_folders()));
-            }
-            std::thread::sleep(Duration::from_millis(5));
-        }
+        // A broker that died before it recorded the deletion finds the tombstone.
+        wait_for("the removal of a deleted stream", || self.cluster.broker.logs().is_empty());
+        Ok(())
     }
 
     /// Writes, kills the broker and restarts it. A third of the time it is killed and restarted again before any write.
@@ -258,11 +237,7 @@ impl Run {
         Ok(())
     }
 
-    fn count(
-        &mut self,
-        place: Option<&'static Place>,
-        by_itself: Option<std::process::ExitStatus>,
-    ) -> Result<(), String> {
+    fn count(&mut self, place: Option<&'static Place>, by_itself: Option<ExitStatus>) -> Result<(), String> {
         self.tally.kills += 1;
         match (place, by_itself) {
             (Some(place), Some(status)) if was_killed(status) => {
@@ -290,7 +265,7 @@ impl Run {
             eprintln!("{} kills, {failpoint:?}", self.tally.kills);
         }
         let began = Instant::now();
-        let started = tokio::task::block_in_place(|| self.stage.start(failpoint.as_deref()));
+        let started = tokio::task::block_in_place(|| self.cluster.broker.launch(failpoint.as_deref()));
         self.tally.starts += 1;
         self.tally.start_ms_max = self.tally.start_ms_max.max(began.elapsed().as_millis());
         match (started, place) {
@@ -303,7 +278,7 @@ impl Run {
                 self.tally.kills += 1;
                 *self.tally.reached.entry(place.name).or_default() += 1;
             }
-            (Err(status), _) => panic!("the broker ended with {status}\n{}", self.stage.log()),
+            (Err(status), _) => panic!("the broker ended with {status}\n{}", self.cluster.broker.log()),
         }
     }
 }
@@ -331,6 +306,10 @@ impl Incarnation {
         }
         Ok(content)
     }
+}
+
+fn was_killed(status: ExitStatus) -> bool {
+    status.signal() == Some(Signal::KILL.as_raw())
 }
 
 /// Checks that two readers saw the same records. With retention, only the offsets that both saw are compared.

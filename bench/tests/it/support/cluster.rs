@@ -1,167 +1,130 @@
-//! A control plane, a broker and what clients need to reach it. Scope: one per test.
-//! Invariants: when the cluster is dropped, the broker must still be healthy, unless the test stopped it.
+//! A control plane and a broker that the test starts itself, with a tenant. Scope: one per test.
 
-use std::net::SocketAddr;
-use std::path::PathBuf;
-use std::process::{Command, ExitStatus, Stdio};
+use felix_control::{Retention, StreamCreate};
+use felix_sdk::{Client, ClientBuilder};
+use serde_json::{Value, json};
 
-use felix_bench::binary;
-use felix_harness::{Server, Signal};
-use tempfile::TempDir;
+use super::broker::Broker;
+use super::control_plane::{ControlPlane, stream_row};
+use super::raw::{Raw, client_config, usual_transport};
+use super::until;
 
-use super::control_plane::ControlPlane;
-use super::raw::Raw;
-
-pub const NODE: &str = "b";
 pub const TENANT: &str = "demo";
 pub const NAMESPACE: &str = "default";
 
-/// A control plane and a broker, with a tenant and a token for it.
+/// Logs of small files, so that rolls, spills and recycling come often.
+pub const SMALL_FILES: [&str; 6] = [
+    "--fsync=on_commit",
+    "--segment-bytes=1MiB",
+    "--sub-queue-policy=block",
+    "--disk-low=64MiB",
+    "--log-memory=32MiB",
+    "--retention-check-ms=100",
+];
+
 pub struct TestCluster {
-    pub control_plane: ControlPlane,
     pub broker: Broker,
+    pub control_plane: ControlPlane,
     /// May publish to and subscribe to every stream of `TENANT`.
     pub token: String,
-    pub folder: TempDir,
 }
 
 impl TestCluster {
-    /// Starts a broker with `args` in addition to the usual ones, and creates the tenant, a stream `s` of four shards
-    /// and a stream `good` of one.
-    pub fn start(args: &[&str]) -> TestCluster {
-        let folder = tempfile::tempdir().unwrap();
-        let control_plane = ControlPlane::start(folder.path());
-        let token = control_plane.tenant(TENANT, NAMESPACE);
-        let broker = Broker::start(&folder, &control_plane.url, &control_plane.node_token(NODE), args);
-        let cluster = TestCluster { control_plane, broker, token, folder };
-        cluster.stream("s", 4);
-        cluster.stream("good", 1);
+    /// Starts a broker with these flags, and serves the streams of [`TestCluster::serve`].
+    pub fn start(flags: &[&str]) -> TestCluster {
+        TestCluster::new(flags).serve()
+    }
+
+    /// Starts a broker with `SMALL_FILES` and these flags, and without streams. Clients outlive its restarts.
+    pub fn durable(flags: &[&str]) -> TestCluster {
+        let mut cluster = TestCluster::stopped(&[&SMALL_FILES[..], flags].concat());
+        cluster.broker.start();
         cluster
     }
 
-    /// Creates a stream of the tenant, and waits until it is served.
+    /// A cluster whose broker has not started yet, and has the same certificate at every start.
+    pub fn stopped(flags: &[&str]) -> TestCluster {
+        let mut cluster = TestCluster::new(flags);
+        cluster.broker.write_certificate();
+        cluster
+    }
+
+    fn new(flags: &[&str]) -> TestCluster {
+        let control_plane = ControlPlane::start();
+        let token = control_plane.tenant(TENANT);
+        let broker = Broker::new(&control_plane.url, &control_plane.node_token(), flags);
+        TestCluster { broker, control_plane, token }
+    }
+
+    /// Starts the broker, and creates the in-memory streams `s` of four shards and `good` of one.
+    pub fn serve(mut self) -> TestCluster {
+        self.broker.start();
+        self.stream("s", 4);
+        self.stream("good", 1);
+        self
+    }
+
+    /// Creates an in-memory stream, and waits until it is served.
     pub fn stream(&self, name: &str, shards: u32) {
-        let (status, body) = self.control_plane.try_stream(TENANT, NAMESPACE, name, shards);
-        assert!(status < 300, "{status} {body}");
-        self.control_plane.until_served(TENANT, NAMESPACE, name);
+        self.manage("POST", "", Some(json!(stream_row(name, shards))));
+        self.control_plane.until_served(TENANT, name);
     }
 
-    /// A client with one connection.
+    /// Creates a durable stream. It does not wait, because the broker may be down.
+    pub fn durable_stream(&self, name: &str, shards: u32) {
+        self.stream_of_bytes(name, shards, None);
+    }
+
+    /// Creates a durable stream that retains at most `max_size_bytes` per shard.
+    pub fn stream_of_bytes(&self, name: &str, shards: u32, max_size_bytes: Option<u64>) {
+        let retention = Retention { max_size_bytes, max_age_seconds: None };
+        let row = StreamCreate { durable: Some(true), retention, ..stream_row(name, shards) };
+        self.manage("POST", "", Some(json!(row)));
+    }
+
+    /// Sets a stream's retention in bytes per shard.
+    pub fn keep_bytes(&self, name: &str, bytes: u64) {
+        self.manage("PATCH", &format!("/{name}"), Some(json!({"retention": {"max_size_bytes": bytes}})));
+    }
+
+    pub fn delete(&self, name: &str) {
+        self.manage("DELETE", &format!("/{name}"), None);
+    }
+
+    fn manage(&self, method: &str, path: &str, body: Option<Value>) {
+        let (status, response) = self.control_plane.streams(method, TENANT, path, body);
+        assert!(status < 300, "{status} {response}");
+    }
+
+    /// A raw client with one connection.
     pub async fn client(&self) -> Raw {
-        Raw::connect(self.broker.addr, &self.broker.certificate()).await.expect("a connection")
+        self.broker.connect().await.expect("a connection")
     }
 
-    /// A client that has waited until the stream is served.
-    pub async fn client_of(&self, stream: &str) -> Raw {
-        let client = self.client().await;
-        client.until_served(&self.broker, TENANT, &self.token, NAMESPACE, stream).await;
-        client
-    }
-}
-
-/// The broker's process.
-pub struct Broker {
-    server: Server,
-    pub addr: SocketAddr,
-    pub metrics_url: String,
-    certificate: PathBuf,
-    /// The test ended it, or expects it to end.
-    pub may_end: bool,
-}
-
-impl Broker {
-    /// Starts it and waits until it serves.
-    pub fn start(folder: &TempDir, control_plane_url: &str, node_token: &str, args: &[&str]) -> Broker {
-        let path = |name: &str| folder.path().join(name);
-        let mut command = broker_command(folder, control_plane_url, node_token, args);
-        let server = Server::start(&mut command, &path("broker.json"), &path("broker.log"));
-        Broker {
-            addr: server.field("broker_addr").parse().unwrap(),
-            metrics_url: server.field("metrics_url").to_owned(),
-            server,
-            certificate: path("broker.pem"),
-            may_end: false,
-        }
+    /// A raw client with these receive windows.
+    pub async fn narrow_client(&self, stream_bytes: u32, connection_bytes: u32) -> Raw {
+        let mut transport = usual_transport();
+        transport.stream_receive_window(stream_bytes.into()).receive_window(connection_bytes.into());
+        Raw::connect_with(self.broker.addr, client_config(&self.broker.certificate(), transport))
+            .await
+            .unwrap()
     }
 
-    /// The certificate that clients trust.
-    pub fn certificate(&self) -> String {
-        std::fs::read_to_string(&self.certificate).unwrap()
+    /// A raw client that accepts almost none of the data sent to it.
+    pub async fn deaf_client(&self) -> Raw {
+        self.narrow_client(2_048, 4_096).await
     }
 
-    /// Memory it uses now, in MiB.
-    pub fn memory_mib(&self) -> u64 {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.server.id())).unwrap();
-        let line = status.lines().find_map(|l| l.strip_prefix("VmRSS:")).unwrap();
-        line.split_whitespace().next().unwrap().parse::<u64>().unwrap() / 1_024
+    /// The SDK's settings for this cluster, without a token.
+    pub fn sdk(&self) -> ClientBuilder {
+        let builder = Client::builder().broker(self.broker.addr.to_string());
+        builder.ca_pem(self.broker.certificate()).tenant(TENANT).namespace(NAMESPACE)
     }
 
-    /// The sum over all cores of a metric, by its name without labels; `None` if it is missing.
-    pub fn metric(&self, name: &str) -> Option<u64> {
-        self.server.find_metric(name).map(|sum| sum as u64)
+    /// A client of the SDK with a token for the next hour.
+    pub async fn sdk_client(&self) -> Client {
+        let token = self.control_plane.app_token(TENANT);
+        let connect = async || self.sdk().token(&token).connect().await;
+        until("a connection", async || connect().await.inspect_err(|error| eprintln!("{error}")).ok()).await
     }
-
-    pub fn signal(&mut self, signal: Signal) {
-        self.may_end = true;
-        self.server.signal(signal);
-    }
-
-    /// Waits for it to exit.
-    pub fn ended(&mut self) -> ExitStatus {
-        self.may_end = true;
-        self.server.wait()
-    }
-
-    pub fn log(&self) -> String {
-        self.server.log()
-    }
-
-    /// Asserts that it is running and has not panicked.
-    pub fn assert_well(&mut self) {
-        let ended = self.server.ended();
-        let log = self.log();
-        assert!(ended.is_none() && !log.contains("panicked"), "{ended:?}: {log}");
-    }
-}
-
-impl Drop for Broker {
-    fn drop(&mut self) {
-        let well = self.may_end || self.server.ended().is_none();
-        self.server.kill();
-        let log = self.log();
-        if !std::thread::panicking() {
-            assert!(well && !log.contains("panicked"), "the broker died: {log}");
-        }
-    }
-}
-
-/// The command for a test's broker. The caller sets its standard error.
-pub fn broker_command(folder: &TempDir, control_plane_url: &str, node_token: &str, args: &[&str]) -> Command {
-    let path = |name: &str| folder.path().join(name);
-    std::fs::write(path("node.token"), node_token).unwrap();
-    let mut command = Command::new(binary("felix-broker").unwrap());
-    command.env_clear().stdin(Stdio::null()).stdout(Stdio::null());
-    let defaults = [
-        "--fsync=periodic",
-        "--cores=0,1",
-        "--pin=false",
-        "--spin-us=0",
-        "--quic-bind=127.0.0.1:0",
-        "--metrics-bind=127.0.0.1:0",
-        "--max-connections-per-ip=100000",
-    ];
-    let flag_of = |flag: &str| flag.split('=').next().unwrap().to_owned();
-    let given: Vec<String> = args.iter().map(|a| flag_of(a)).collect();
-    command.args(defaults.iter().filter(|d| !given.contains(&flag_of(d))));
-    let has = |flag: &str| given.iter().any(|g| g == flag);
-    if !has("--tls-cert") {
-        command.arg("--tls-cert-export").arg(path("broker.pem"));
-    }
-    if !has("--data-dir") {
-        command.arg("--data-dir").arg(path("data"));
-    }
-    command.arg("--node-id").arg(NODE).arg("--controlplane-url").arg(control_plane_url);
-    command.arg("--node-token-file").arg(path("node.token")).arg("--ready-file").arg(path("broker.json"));
-    command.args(args);
-    command
 }

@@ -2,38 +2,86 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
 use felix_bench::{Cluster, Ready};
 use felix_sdk::{Client, Event, Gap, SubscribeError, Subscription};
+use serde_json::Value;
 use tempfile::TempDir;
 
-/// Whatever a test waits for takes less than this on a busy machine.
-pub const DEADLINE: Duration = Duration::from_secs(60);
+use super::DEADLINE;
 
-/// Four unpinned cores that do not spin, since they share CPUs with the test.
-pub const FOUR_CORES: [&str; 4] = ["--set", "pin=false", "--set", "spin_us=0"];
-
-/// A running `felix dev` and its directory.
+/// A running `felix dev`. A failed test keeps its directory.
 pub struct Dev {
     pub broker: Cluster,
-    _folder: TempDir,
+    directory: TempDir,
 }
 
 impl Dev {
-    /// Starts it with four unpinned cores and creates a stream `s` of `shards` shards.
+    /// Starts it with four cores and creates an in-memory stream `s` of `shards` shards.
     pub fn start(shards: u32, extra_args: &[&str]) -> Dev {
         Dev::with_cores(4, shards, extra_args)
     }
 
     /// The same with any number of cores.
     pub fn with_cores(cores: u16, shards: u32, extra_args: &[&str]) -> Dev {
-        let folder = tempfile::tempdir().unwrap();
-        let args = [&FOUR_CORES[..], extra_args].concat();
-        let broker = Cluster::start(folder.path(), &format!("0-{}", cores - 1), &args)
-            .unwrap_or_else(|error| panic!("{error}"));
-        broker.create_stream("s", shards).unwrap_or_else(|error| panic!("{error}"));
-        Dev { broker, _folder: folder }
+        let dev = Dev::launch(cores, extra_args);
+        dev.broker.create_stream("s", shards).unwrap_or_else(|error| panic!("{error}"));
+        dev
+    }
+
+    /// Starts it with unpinned cores that do not spin, since they share CPUs with the test.
+    pub fn launch(cores: u16, extra_args: &[&str]) -> Dev {
+        Dev::launch_from(None, cores, extra_args)
+    }
+
+    /// `servers` is a directory with stand-ins for `felix-broker` and `felix-ctrl`.
+    pub fn launch_from(servers: Option<&Path>, cores: u16, extra_args: &[&str]) -> Dev {
+        let directory = tempfile::tempdir().unwrap();
+        // Every core fills its commit slots with zeros when it starts.
+        let args =
+            [&["--set=pin=false", "--set=spin_us=0", "--set=commit_slot_bytes=1MiB"], extra_args].concat();
+        let broker = Cluster::start_from(servers, directory.path(), &format!("0-{}", cores - 1), &args);
+        Dev { broker: broker.unwrap_or_else(|error| panic!("{error}")), directory }
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join(name)
+    }
+
+    /// A `felix` command that is connected to this cluster.
+    pub fn command(&self, line: &str) -> Command {
+        let mut command = self.broker.command();
+        command.args(line.split(' ')).stdout(Stdio::piped());
+        command
+    }
+
+    /// The exit code, standard output and standard error of a command.
+    pub fn output(&self, line: &str) -> (Option<i32>, String, String) {
+        let output = self.command(line).output().unwrap();
+        let [stdout, stderr] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+        (output.status.code(), stdout, stderr)
+    }
+
+    /// Standard output and standard error of a command that succeeds.
+    #[track_caller]
+    pub fn run(&self, line: &str) -> (String, String) {
+        let (code, stdout, stderr) = self.output(line);
+        assert_eq!(code, Some(0), "{line}: {stderr}");
+        (stdout, stderr)
+    }
+
+    pub fn json(&self, line: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{line} --output json")).0).unwrap()
+    }
+
+    /// Asserts that a command fails with a message that contains `words`, and returns its exit code.
+    #[track_caller]
+    pub fn fails(&self, line: &str, words: &str) -> i32 {
+        let (code, _, stderr) = self.output(line);
+        assert!(code != Some(0) && stderr.contains(words), "{line}: {code:?}, {stderr}");
+        code.unwrap()
     }
 
     /// A client that reads its token from the file which `felix dev` renews.
@@ -58,6 +106,20 @@ impl Dev {
         let value =
             |line: &str| Some((line.rsplit_once(' ')?.0.to_owned(), line.rsplit_once(' ')?.1.parse().ok()?));
         text.lines().filter(|line| !line.starts_with('#')).filter_map(value).collect()
+    }
+
+    /// The sum of the metrics whose names contain `name`.
+    pub fn metric(&self, name: &str) -> u64 {
+        self.metrics().iter().filter(|(key, _)| key.contains(name)).map(|(_, value)| *value as u64).sum()
+    }
+}
+
+impl Drop for Dev {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.directory.disable_cleanup(true);
+            eprintln!("the logs are in {}", self.directory.path().display());
+        }
     }
 }
 

@@ -6,7 +6,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use serde_json::json;
 use tokio::task::JoinHandle;
 
 use super::cluster::{NAMESPACE, TENANT, TestCluster};
@@ -31,10 +30,8 @@ pub struct Good {
 impl Good {
     /// Begins to publish one acked record after the other to shard 0 of `stream`, and to read them.
     pub async fn start(cluster: &TestCluster, stream: &str) -> Good {
-        let who = (TENANT, cluster.token.as_str());
-        let reader = cluster.client_of(stream).await;
-        let (_, events) = reader.subscribe(who, (NAMESPACE, stream), 0, json!("latest")).await;
-        let mut events = events.expect("a subscription");
+        let reader = cluster.client().await;
+        let mut events = reader.events(&cluster.token, stream, 0, "latest").await;
         let writer = cluster.client().await;
         let mut line = writer.authed(TENANT, &cluster.token).await;
         let stop = Arc::new(AtomicBool::new(false));
@@ -81,7 +78,7 @@ impl Good {
     /// Stops the client once it has enough samples. Every acked record must have arrived.
     pub async fn stop(self) -> u64 {
         let enough = || self.acked.load(Ordering::Relaxed) >= RECORDS_MIN || self.publisher.is_finished();
-        until("enough records", async || enough().then_some(())).await;
+        until("enough records", async || enough()).await;
         self.stop.store(true, Ordering::Relaxed);
         let mut took = within("the good publisher", self.publisher).await.expect("the good publisher");
         let records = within("the good subscriber", self.subscriber).await.expect("the good subscriber");

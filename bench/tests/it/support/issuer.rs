@@ -13,14 +13,13 @@ use axum::{Json, Router};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_control::{
-    Assignment, AssignmentKey, AssignmentState, BASELINE_FEATURES, CLUSTER_HEADER, Claims, Consistency,
-    Delivery, Jwk, Jwks, RegisterNode, ResourceKind, Retention, Stream, StreamKind, TOKEN_ISSUER, Tenant,
+    BASELINE_FEATURES, CLUSTER_HEADER, Claims, Jwk, Jwks, RegisterNode, TOKEN_ISSUER, Tenant,
 };
 use jsonwebtoken::{Algorithm, EncodingKey, Header};
 use serde_json::{Value, json};
-use tempfile::TempDir;
 
-use super::cluster::{Broker, NAMESPACE, NODE, TENANT};
+use super::broker::{Broker, NODE};
+use super::cluster::{NAMESPACE, TENANT};
 use super::raw::Raw;
 
 /// A key pair that signs tokens.
@@ -74,7 +73,6 @@ pub struct Issuer {
     pub broker: Broker,
     /// How often the tenant's keys were requested.
     pub key_fetches: Arc<AtomicU64>,
-    _folder: TempDir,
 }
 
 impl Issuer {
@@ -85,19 +83,16 @@ impl Issuer {
         let jwks =
             Jwks { keys: vec![Jwk::ed25519(signer.kid.clone(), URL_SAFE_NO_PAD.encode(&signer.public))] };
         let url = serve(jwks, Arc::clone(&key_fetches)).await;
-        let folder = tempfile::tempdir().unwrap();
-        let (broker, folder) =
-            tokio::task::spawn_blocking(move || (Broker::start(&folder, &url, "any", &[]), folder))
-                .await
-                .unwrap();
-        let issuer = Issuer { signer, broker, key_fetches, _folder: folder };
+        let mut broker = Broker::new(&url, "any", &[]);
+        tokio::task::block_in_place(|| broker.start());
+        let issuer = Issuer { signer, broker, key_fetches };
         let token = issuer.signer.sign(&claims("waits"));
-        issuer.client().await.until_served(&issuer.broker, TENANT, &token, NAMESPACE, "s").await;
+        issuer.client().await.until_served(&issuer.broker, TENANT, &token, "s").await;
         issuer
     }
 
     pub async fn client(&self) -> Raw {
-        Raw::connect(self.broker.addr, &self.broker.certificate()).await.expect("a connection")
+        self.broker.connect().await.expect("a connection")
     }
 }
 
@@ -121,52 +116,11 @@ async fn serve(jwks: Jwks, key_fetches: Arc<AtomicU64>) -> String {
 
 async fn snapshot(Path(kind): Path<String>) -> Json<Value> {
     let tenant = Tenant { tenant_id: TENANT.to_owned(), display_name: String::new() };
-    let stream = Stream {
-        tenant_id: TENANT.to_owned(),
-        namespace: NAMESPACE.to_owned(),
-        stream: "s".to_owned(),
-        kind: StreamKind::Stream,
-        shards: 1,
-        replication_factor: 1,
-        retention: Retention::default(),
-        consistency: Consistency::Leader,
-        delivery: Delivery::AtLeastOnce,
-        durable: false,
-        region: None,
-        routing: None,
-        tier: None,
-        growth: Vec::new(),
-        revision: Default::default(),
-        incarnation: 1,
-        dedup_window_seconds: None,
-        cleanup: Default::default(),
-        kafka_configs: Default::default(),
-        compression: None,
-    };
-    let assignment = Assignment {
-        key: AssignmentKey {
-            tenant_id: TENANT.to_owned(),
-            namespace: NAMESPACE.to_owned(),
-            kind: ResourceKind::Stream,
-            stream: "s".to_owned(),
-            shard: 0,
-        },
-        leader: NODE.to_owned(),
-        replicas: Vec::new(),
-        generation: 1,
-        state: AssignmentState::Active,
-        successor: None,
-        joining: None,
-        move_started_at_millis: None,
-        move_reason: None,
-        quorum: None,
-        routing: None,
-        incarnation: 1,
-        pinned_core: None,
-        owned_since: None,
-        placed_core: None,
-        routed_shards: None,
-    };
+    let stream = json!({"tenant_id": TENANT, "namespace": NAMESPACE, "stream": "s", "kind": "Stream", "shards": 1,
+        "replication_factor": 1, "retention": {}, "consistency": "Leader", "delivery": "AtLeastOnce", "durable": false,
+        "incarnation": 1});
+    let assignment = json!({"tenant_id": TENANT, "namespace": NAMESPACE, "kind": "stream", "stream": "s", "shard": 0,
+        "leader": NODE, "replicas": [], "generation": 1, "state": "active", "incarnation": 1});
     Json(match kind.as_str() {
         "auth" => json!(felix_control::AuthSnapshot::default()),
         "tenants" => json!({"items": [tenant], "next_seq": 1}),

@@ -15,7 +15,8 @@ use rustls_pki_types::CertificateDer;
 use rustls_pki_types::pem::PemObject;
 use serde_json::{Value, json};
 
-use super::cluster::Broker;
+use super::broker::Broker;
+use super::cluster::{NAMESPACE, TENANT};
 use super::{until, within};
 
 /// The capabilities that the client announces: those of the published client, plus positions.
@@ -85,51 +86,39 @@ impl Raw {
     /// A stream on which `auth` was accepted.
     pub async fn authed(&self, tenant: &str, token: &str) -> Line {
         let mut line = self.open().await;
-        line.send(&auth(tenant, token)).await;
-        let reply = line.json().await;
+        let reply = line.call(&auth(tenant, token)).await;
         assert_eq!(reply["type"], "auth_ok", "{reply}");
         line
     }
 
     /// Waits until every shard of the stream is served, through every core.
-    pub async fn until_served(
-        &self,
-        broker: &Broker,
-        tenant: &str,
-        token: &str,
-        namespace: &str,
-        stream: &str,
-    ) {
+    pub async fn until_served(&self, broker: &Broker, tenant: &str, token: &str, stream: &str) {
         let mut line = self.authed(tenant, token).await;
-        let request = json!({"type": "shard_owners", "tenant_id": tenant, "namespace": namespace, "name": stream,
+        let request = json!({"type": "shard_owners", "tenant_id": tenant, "namespace": NAMESPACE, "name": stream,
             "kind": "stream", "request_id": 1});
-        let line = &mut line;
-        let mut served = async || {
-            line.send(&request).await;
-            let view = line.json().await;
-            let owners = view["owners"].as_array()?;
-            let here = !owners.is_empty() && owners.iter().all(|o| o.get("unavailable").is_none());
-            here.then_some(())
+        let is_served = async || {
+            let view = line.call(&request).await;
+            let is_here = |owner: &Value| owner.get("unavailable").is_none();
+            view["owners"].as_array().is_some_and(|owners| !owners.is_empty() && owners.iter().all(is_here))
         };
-        until("served", async || served().await).await;
+        until("served", is_served).await;
         // Only this connection's core is known to have the routes. The thread that sends them to each core in turn also
         // serves the metrics, so it has reached every core by the time it responds.
-        super::control_plane::call("GET", &format!("{}/metrics", broker.metrics_url), None, None);
+        broker.metric("felix_shards");
     }
 
     /// Subscribes to one shard. Returns the broker's response, and the event stream if there is one.
     pub async fn subscribe(
         &self,
-        who: (&str, &str),
-        name: (&str, &str),
+        token: &str,
+        stream: &str,
         shard: u32,
         start: Value,
     ) -> (Value, Option<Events>) {
-        let mut line = self.authed(who.0, who.1).await;
-        let request = json!({"type": "subscribe", "tenant_id": who.0, "namespace": name.0, "stream": name.1,
+        let mut line = self.authed(TENANT, token).await;
+        let request = json!({"type": "subscribe", "tenant_id": TENANT, "namespace": NAMESPACE, "stream": stream,
             "start": start, "shard": shard});
-        line.send(&request).await;
-        let reply = line.json().await;
+        let reply = line.call(&request).await;
         line.finish();
         if reply["type"] != "subscribed" {
             return (reply, None);
@@ -142,6 +131,12 @@ impl Raw {
             (&json!("event_stream_hello"), &reply["subscription_id"])
         );
         (reply, Some(events))
+    }
+
+    /// The events of a shard from `start` on, which is "earliest" or "latest".
+    pub async fn events(&self, token: &str, stream: &str, shard: u32, start: &str) -> Events {
+        let (reply, events) = self.subscribe(token, stream, shard, json!(start)).await;
+        events.unwrap_or_else(|| panic!("{reply}"))
     }
 
     /// Why the connection ended, once it has.
@@ -173,6 +168,10 @@ pub fn frame(flags: u16, payload: &[u8]) -> Vec<u8> {
     let mut bytes = FrameHeader { flags, length }.encode().to_vec();
     bytes.extend_from_slice(payload);
     bytes
+}
+
+pub fn json_frame(message: &Value) -> Vec<u8> {
+    frame(0, message.to_string().as_bytes())
 }
 
 /// A binary publish to one stream.
@@ -238,7 +237,7 @@ impl Line {
 
     /// Writes one JSON message.
     pub async fn send(&mut self, message: &Value) {
-        self.write(&frame(0, &serde_json::to_vec(message).unwrap())).await;
+        self.write(&json_frame(message)).await;
     }
 
     /// Writes bytes; a stream that the broker has stopped discards them silently.
@@ -253,6 +252,12 @@ impl Line {
     /// The next response as JSON.
     pub async fn json(&mut self) -> Value {
         self.frames.json().await
+    }
+
+    /// Sends a JSON request and returns the response.
+    pub async fn call(&mut self, request: &Value) -> Value {
+        self.send(request).await;
+        self.json().await
     }
 
     /// The next binary publish ack.

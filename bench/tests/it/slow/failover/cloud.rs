@@ -6,7 +6,6 @@ mod privileged {
 
     use felix_bench::Page;
     use felix_sdk::Bytes;
-    use rustix::process::Signal;
     use serde_json::json;
 
     use super::super::cluster::{CACHE, Cluster, NODES, STREAMS, until};
@@ -30,17 +29,10 @@ mod privileged {
     /// Kills the leader of a stream under load, and keeps it down until the load has recovered.
     async fn kill_leader(cluster: &Cluster) {
         let load = Load::start(cluster).await;
-        cluster.hold_restarts();
-        cluster.signal(cluster.leader(STREAMS[0]), Signal::KILL);
+        cluster.kill(cluster.leader(STREAMS[0]));
         load.advance("the kill").await;
         cluster.heal().await;
         load.check().await;
-    }
-
-    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn brokers_with_64_cores_survive_a_kill() {
-        let Some(_cloud) = cloud("--cores 64") else { return };
-        kill_leader(&Cluster::start().await).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -91,9 +83,7 @@ mod privileged {
         let Some(_cloud) = cloud("--cores 2") else { return };
         let cluster = Cluster::start().await;
         for name in ["a", "b", "c", "d"] {
-            cluster
-                .felix(&format!("stream create {name} --durable --shards 6 --replication-factor 3"))
-                .unwrap();
+            cluster.dev.run(&format!("stream create {name} --durable --shards 6 --replication-factor 3"));
             let places = || {
                 let rows = cluster.list(&format!("shard ls --name {name} --cores"));
                 let known = rows.iter().filter(|row| row["core"].is_u64());
@@ -145,8 +135,7 @@ mod privileged {
         let mut line = pinned.authed(&ready.tenant, &read(&ready.token_file)).await;
         let get = json!({"type": "cache_get", "tenant_id": ready.tenant, "namespace": ready.namespace,
         "cache": CACHE, "key": key, "request_id": 1});
-        line.send(&get).await;
-        let old = line.json().await["value"].clone();
+        let old = line.call(&get).await["value"].clone();
         assert!(old.is_string());
 
         // It loses the control plane and its peers, but not its clients.
@@ -157,10 +146,19 @@ mod privileged {
             format!("ip daddr {leader_ip}"),
         ]);
         until("a put to the new leader", async || cache.put(key, "new", None).await.is_ok()).await;
-        line.send(&get).await;
-        let response = line.json().await;
+        let response = line.call(&get).await;
         assert_eq!(response["type"], "error", "the old value is {old}, and the response {response}");
         network.heal();
         cluster.heal().await;
+    }
+
+    mod long {
+        use super::*;
+
+        #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+        async fn brokers_with_64_cores_survive_a_kill() {
+            let Some(_cloud) = cloud("--cores 64") else { return };
+            kill_leader(&Cluster::start().await).await;
+        }
     }
 }

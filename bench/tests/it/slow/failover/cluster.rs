@@ -3,32 +3,31 @@
 use std::cell::RefCell;
 use std::net::UdpSocket;
 use std::path::Path;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use felix_bench::{Node, Ready};
 use felix_control::Finding;
+use felix_harness::call;
 pub use felix_harness::{until, within};
 use felix_sdk::Client;
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 
 use super::health::{Health, PROBES, Watch};
-use crate::support::dev::{DEADLINE, client_of};
+use crate::support::DEADLINE;
+use crate::support::dev::{Dev, client_of};
 
 pub const NODES: usize = 3;
 pub const SHARDS: u32 = 3;
 pub const STREAMS: [&str; 4] = ["idempotent", "plain", "jobs", "commits"];
 pub const CACHE: &str = "keys";
 
-const FLAGS: &str = "--set pin=false --set segment_bytes=1MiB --set commit_slot_bytes=1MiB \
-    --set group_visibility_timeout_ms=2000 --set group_max_attempts=1000";
+const FLAGS: &str =
+    "--set segment_bytes=1MiB --set group_visibility_timeout_ms=2000 --set group_max_attempts=1000";
 
 /// A multi-broker `felix dev` that a test can inject faults into.
 pub struct Cluster {
-    dev: felix_bench::Cluster,
-    directory: TempDir,
+    pub dev: Dev,
     /// Processes that were signalled to exit, and may still be in the ready file.
     ended: RefCell<Vec<u32>>,
     paused: RefCell<Vec<u32>>,
@@ -43,42 +42,28 @@ impl Cluster {
 
     /// Brokers after the third are drained first.
     pub async fn start_with(nodes: usize, consistency: &str) -> Cluster {
-        Cluster::start_with_flags(nodes, consistency, "").await
+        Cluster::start_from(None, nodes, consistency, "").await
     }
 
-    /// `flags` are added to those of `felix dev`.
-    pub async fn start_with_flags(nodes: usize, consistency: &str, flags: &str) -> Cluster {
-        Cluster::start_from(None, nodes, consistency, flags).await
-    }
-
-    /// `servers` is a directory with stand-ins for `felix-broker` and `felix-ctrl`.
+    /// `servers` is a directory with stand-ins for `felix-broker` and `felix-ctrl`. `flags` are for `felix dev`.
     pub async fn start_from(servers: Option<&Path>, nodes: usize, consistency: &str, flags: &str) -> Cluster {
-        let directory = tempfile::tempdir().unwrap();
         let flags = format!("--nodes {nodes} {FLAGS} {flags}");
-        let dev = felix_bench::Cluster::start_from(
-            servers,
-            directory.path(),
-            "0,1",
-            &flags.split_whitespace().collect::<Vec<_>>(),
-        );
-        let (ended, paused) = Default::default();
-        let mut cluster = Cluster { dev: dev.unwrap(), directory, ended, paused, watch: None };
-        (NODES..nodes)
-            .for_each(|node| _ = cluster.felix(&format!("node drain dev-{node} --wait --yes")).unwrap());
+        let dev = Dev::launch_from(servers, 2, &Vec::from_iter(flags.split_whitespace()));
+        let mut cluster = Cluster { dev, ended: RefCell::default(), paused: RefCell::default(), watch: None };
+        for node in NODES..nodes {
+            cluster.dev.run(&format!("node drain dev-{node} --wait --yes"));
+        }
         let quorum = format!("--shards {SHARDS} --replication-factor 3 --consistency {consistency}");
         let streams = STREAMS
             .iter()
             .chain([&PROBES])
             .map(|stream| format!("stream create {stream} --durable {quorum}"));
         let commands = streams.chain([format!("cache create {CACHE} {quorum}")]);
-        for mut create in commands
-            .map(|command| cluster.command(&command).stdout(Stdio::null()).spawn().unwrap())
-            .collect::<Vec<_>>()
-        {
-            assert!(create.wait().unwrap().success());
+        for create in Vec::from_iter(commands.map(|command| cluster.dev.command(&command).spawn().unwrap())) {
+            assert!(create.wait_with_output().unwrap().status.success());
         }
         cluster.heal().await;
-        cluster.watch = Some(Watch::start(cluster.dev.ready_file()));
+        cluster.watch = Some(Watch::start(cluster.ready_file()));
         cluster
     }
 
@@ -93,11 +78,11 @@ impl Cluster {
     }
 
     pub fn ready(&self) -> Ready {
-        Ready::read(self.dev.ready_file()).unwrap()
+        Ready::read(self.dev.broker.ready_file()).unwrap()
     }
 
     pub fn ready_file(&self) -> &Path {
-        self.dev.ready_file()
+        self.dev.broker.ready_file()
     }
 
     pub fn node(&self, node: usize) -> Node {
@@ -111,10 +96,9 @@ impl Cluster {
 
     /// Runs a command. Returns its standard output, or both outputs if it fails.
     pub fn felix(&self, command: &str) -> Result<String, String> {
-        let output = self.command(command).output().unwrap();
-        let [stdout, stderr] = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
+        let (code, stdout, stderr) = self.dev.output(command);
         assert!(!stderr.contains("hold no records"), "a failover was reported as data loss: {stderr}");
-        if output.status.success() { Ok(stdout) } else { Err(stdout + &stderr) }
+        if code == Some(0) { Ok(stdout) } else { Err(stdout + &stderr) }
     }
 
     /// The leader of shard 0 of a stream or cache.
@@ -133,7 +117,13 @@ impl Cluster {
 
     /// Pauses `felix dev`, so that servers stay down until `heal`.
     pub fn hold_restarts(&self) {
-        self.send(self.dev.pid(), Signal::STOP);
+        self.send(self.dev.broker.pid(), Signal::STOP);
+    }
+
+    /// Kills a broker, which stays down until `heal`.
+    pub fn kill(&self, node: usize) {
+        self.hold_restarts();
+        self.signal(node, Signal::KILL);
     }
 
     /// Kills a broker and restarts it with an empty directory.
@@ -152,21 +142,15 @@ impl Cluster {
 
     /// Kills a broker and takes its port, so that it cannot start until the socket is dropped.
     pub async fn keep_down(&self, node: usize) -> UdpSocket {
-        let (address, mut socket) = (self.node(node).broker_addr, None);
-        self.hold_restarts();
-        self.signal(node, Signal::KILL);
+        let address = self.node(node).broker_addr;
+        self.kill(node);
         // The kernel releases the port only after it has finished the broker's writes.
-        let bind = async || {
-            socket = super::network::bind(node, address).ok();
-            socket.is_some()
-        };
-        until("the broker's exit", bind).await;
-        socket.unwrap()
+        until("the broker's exit", async || super::network::bind(node, address).ok()).await
     }
 
     /// Undoes `hold_restarts`.
     pub fn allow_restarts(&self) {
-        self.send(self.dev.pid(), Signal::CONT);
+        self.send(self.dev.broker.pid(), Signal::CONT);
     }
 
     /// Waits until the cluster is healthy and placement has nothing left to do.
@@ -186,13 +170,9 @@ impl Cluster {
 
     /// Returns as soon as shard 0 of a stream has reached a generation or is not moving. Commands would be too slow for this.
     pub fn until_generation(&self, name: &str, generation: u64) {
-        let (ready, deadline) = (self.ready(), Instant::now() + DEADLINE);
-        let token = std::fs::read_to_string(ready.controlplane_token_file.unwrap()).unwrap();
-        let url = format!("{}/v1/shard-moves", ready.controlplane_url.unwrap().trim_end_matches('/'));
-        let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+        let (api, deadline) = (self.health(), Instant::now() + DEADLINE);
         loop {
-            let response = agent.get(&url).header("Authorization", format!("Bearer {}", token.trim())).call();
-            let moves: Value = serde_json::from_reader(response.unwrap().into_body().into_reader()).unwrap();
+            let moves: Value = call("GET", &api.url("shard-moves"), Some(api.token.trim()), None).1;
             let early =
                 |item: &Value| item["stream"] == name && item["generation"].as_u64() < Some(generation);
             if !moves["items"].as_array().unwrap().iter().any(early) {
@@ -217,12 +197,6 @@ impl Cluster {
         self.health().recovers().await;
     }
 
-    pub fn command(&self, command: &str) -> Command {
-        let mut felix = self.dev.command();
-        felix.args(command.split(' '));
-        felix
-    }
-
     pub fn list(&self, command: &str) -> Vec<Value> {
         serde_json::from_str(&self.felix(&format!("{command} --output json")).unwrap()).unwrap()
     }
@@ -243,14 +217,12 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let (log, agreement) = (self.dev.log(), self.watch.take().map_or(Ok(()), Watch::finish));
+        let (log, agreement) = (self.dev.broker.log(), self.watch.take().map_or(Ok(()), Watch::finish));
         // `felix dev` restarts a broker that crashes, so the load alone would not notice.
         let crashed = |line: &str| line.contains("exited (signal") && !line.contains("(signal 9)");
         let crash = log.lines().find(|line| crashed(line));
         if std::thread::panicking() || crash.is_some() || agreement.is_err() {
-            self.directory.disable_cleanup(true);
-            let shards = self.felix("shard ls").unwrap_or_else(|error| error);
-            eprintln!("{shards}\nThe logs are in {}", self.directory.path().display());
+            eprintln!("{}", self.felix("shard ls").unwrap_or_else(|error| error));
         }
         self.resume();
         assert!(crash.is_none() || std::thread::panicking(), "{log}");

@@ -2,7 +2,6 @@
 
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -13,7 +12,7 @@ use serde_json::Value;
 use super::cluster::{CACHE, Cluster, NODES, STREAMS, until, within};
 use super::load::Load;
 use super::{keys, streams};
-use crate::support::is_long;
+use crate::support::{copy, is_long};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_broker_can_be_wiped_in_turn() {
@@ -147,8 +146,7 @@ async fn a_leased_leader_stops_without_followers_and_is_replaced_when_it_dies() 
     (1..NODES).for_each(|next| cluster.signal((leader + next) % NODES, Signal::STOP));
     until("the end of the lease", async || cache.get(key).await.is_err()).await;
     cluster.heal().await;
-    cluster.hold_restarts();
-    cluster.signal(cluster.leader(CACHE), Signal::KILL);
+    cluster.kill(cluster.leader(CACHE));
     until("a new leader", async || cache.get(key).await.is_ok()).await;
     assert_eq!(cache.get(key).await.unwrap().unwrap().value, "before");
     cluster.heal().await;
@@ -157,8 +155,7 @@ async fn a_leased_leader_stops_without_followers_and_is_replaced_when_it_dies() 
 /// Kills the other brokers in turn, so that every majority needs `node`.
 async fn kill_all_but(cluster: &Cluster, load: &Load, node: usize) {
     for other in (0..NODES).filter(|other| *other != node) {
-        cluster.hold_restarts();
-        cluster.signal(other, Signal::KILL);
+        cluster.kill(other);
         load.advance(&format!("the kill of broker {other}")).await;
         cluster.heal().await;
     }
@@ -189,10 +186,6 @@ impl DamagedSegment {
     pub fn is_replaced(&self) -> bool {
         self.path.metadata().is_ok_and(|metadata| metadata.ino() != self.inode)
     }
-}
-
-pub fn copy(from: &Path, to: &Path) {
-    assert!(Command::new("cp").arg("-aT").args([from, to]).status().unwrap().success());
 }
 
 fn list(directory: &Path) -> Vec<PathBuf> {
@@ -228,17 +221,13 @@ mod long {
         for node in [3, 4] {
             cluster.wipe(node).await;
         }
-        let is_even = || {
-            ["leaders", "replicas"].iter().all(|count| {
-                let counts: Vec<u64> = cluster
-                    .list("node ls")
-                    .iter()
-                    .map(|node| node["load"][count].as_u64().unwrap())
-                    .collect();
-                counts.iter().all(|count| (count * 5).abs_diff(counts.iter().sum()) <= 10)
-            })
+        let is_even = |count: &str| {
+            let counts = Vec::from_iter(
+                cluster.list("node ls").iter().map(|node| node["load"][count].as_u64().unwrap()),
+            );
+            counts.iter().all(|count| (count * 5).abs_diff(counts.iter().sum()) <= 10)
         };
-        until("an even load", async || is_even()).await;
+        until("an even load", async || is_even("leaders") && is_even("replicas")).await;
         cluster.settle().await;
         load.advance("the growth").await;
         for node in [0, 1] {

@@ -16,7 +16,7 @@ use tokio::sync::oneshot;
 
 use super::cluster::{NODES, SHARDS};
 use super::streams::key_of;
-use crate::support::dev::DEADLINE;
+use crate::support::DEADLINE;
 
 /// The stream that the probes write to and read.
 pub const PROBES: &str = "probes";
@@ -69,9 +69,13 @@ impl Health {
         self.get("cluster/health")
     }
 
+    pub fn url(&self, path: &str) -> String {
+        format!("{}/v1/{path}", self.url.trim_end_matches('/'))
+    }
+
     fn get<T: DeserializeOwned>(&self, path: &str) -> Option<T> {
         let agent = ureq::Agent::config_builder().proxy(None).timeout_global(Some(PROBE_TIMEOUT)).build();
-        let request = agent.new_agent().get(format!("{}/v1/{path}", self.url.trim_end_matches('/')));
+        let request = agent.new_agent().get(self.url(path));
         let response =
             request.header("Authorization", format!("Bearer {}", self.token.trim())).call().ok()?;
         serde_json::from_reader(response.into_body().into_reader()).ok()

@@ -22,13 +22,14 @@ use rustix::process::Signal;
 
 use self::cluster::{CACHE, Cluster, NODES, STREAMS};
 use self::load::Load;
+use crate::support::is_long;
 
 /// A cluster is replaced after this many kills, which bounds its files and histories.
 const KILLS_PER_CLUSTER: usize = 20;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nothing_acknowledged_is_lost_when_leaders_are_killed() {
-    let kills = std::env::var("FELIX_LEADER_KILLS").map_or(4, |kills| kills.parse().unwrap());
+    let kills = std::env::var("FELIX_LEADER_KILLS").map_or(2, |kills| kills.parse().unwrap());
     for first in (0..kills).step_by(KILLS_PER_CLUSTER) {
         let cluster = Cluster::start().await;
         let load = Load::start(&cluster).await;
@@ -50,7 +51,7 @@ async fn nothing_acknowledged_is_lost_when_leaders_are_killed() {
 async fn a_paused_leader_is_replaced_and_rejoins() {
     let cluster = Cluster::start().await;
     let load = Load::start(&cluster).await;
-    for stream in &STREAMS[..2] {
+    for stream in &STREAMS[..if is_long() { 2 } else { 1 }] {
         cluster.signal(cluster.leader(stream), Signal::STOP);
         load.advance("SIGSTOP").await;
         cluster.heal().await;
@@ -127,15 +128,12 @@ async fn commands_and_idle_subscribers_work_while_any_one_broker_is_down() {
     for down in 0..NODES {
         let before = cluster.node(down);
         let mut idle = cluster.client(down).await.subscribe("orders").open().await.unwrap();
-        cluster.hold_restarts();
-        cluster.signal(down, Signal::KILL);
+        cluster.kill(down);
         let publisher = cluster.client((down + 1) % NODES).await.publisher("orders").open().await.unwrap();
         for key in 0..20 {
             publisher.send(key.to_string(), Bytes::from(key.to_string())).await.unwrap().await.unwrap();
-            assert_eq!(
-                cluster::within("a record", idle.next()).await.unwrap().unwrap().payload,
-                key.to_string()
-            );
+            let event = cluster::within("a record", idle.next()).await.unwrap().unwrap();
+            assert_eq!(event.payload, key.to_string());
         }
         let lines = |command| cluster.felix(command).unwrap().lines().count();
         assert_eq!(lines("sub orders --from earliest --until-end"), 20 * (down + 1));

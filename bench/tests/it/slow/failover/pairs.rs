@@ -8,8 +8,9 @@ use felix_sdk::Bytes;
 use rustix::process::Signal;
 
 use super::cluster::{CACHE, Cluster, NODES, until};
-use super::healing::{DamagedSegment, FIRST_BATCH_CHECKSUM_AT, copy, flip};
+use super::healing::{DamagedSegment, FIRST_BATCH_CHECKSUM_AT, flip};
 use super::network;
+use crate::support::copy;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_damaged_replicas_are_repaired_when_the_sound_one_restarts() {
@@ -33,11 +34,8 @@ async fn two_damaged_replicas_are_repaired_when_the_sound_one_restarts() {
     let is_repaired = async || damaged.iter().flatten().all(DamagedSegment::is_replaced);
     until("the repair of every segment", is_repaired).await;
     cluster.heal().await;
-    assert_eq!(
-        cluster.shard("orders")["quorum"]["salts"].as_array().map_or(0, Vec::len),
-        0,
-        "a log was recopied"
-    );
+    let salts = &cluster.shard("orders")["quorum"]["salts"];
+    assert!(salts.as_array().is_none_or(Vec::is_empty), "a log was recopied");
     let _down = cluster.keep_down(sound).await;
     assert!(read(&cluster) == records, "the repaired replicas lack records");
 }
@@ -78,14 +76,9 @@ async fn the_last_copy_of_records_lost_in_a_rollback_is_kept_until_it_is_discard
     // Its recovery moves the records from the commit file into the log.
     cluster.while_killed(leader, |_| {}).await;
     cluster.health().until("the restart", only_conflicts).await;
-    let is_kept = || {
-        Command::new("grep")
-            .args(["-rq", "the last copy"])
-            .arg(kept.join("log/shards"))
-            .status()
-            .unwrap()
-            .success()
-    };
+    let mut grep = Command::new("grep");
+    grep.args(["-rq", "the last copy"]).arg(kept.join("log/shards"));
+    let mut is_kept = || grep.status().unwrap().success();
     assert_eq!(cluster.health().reports("orders", 0, "replica_conflict").await.severity, "critical");
     assert!(is_kept());
     // The probes may have lost records too.
@@ -116,9 +109,7 @@ async fn publish(cluster: &Cluster, seed: usize, mark: &str, count: usize, bytes
 }
 
 fn read(cluster: &Cluster) -> String {
-    let output = cluster.command("sub orders --from earliest --until-end").output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8(output.stdout).unwrap()
+    cluster.dev.run("sub orders --from earliest --until-end").0
 }
 
 mod privileged {
@@ -127,7 +118,7 @@ mod privileged {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn after_a_power_cut_with_a_dead_machine_health_names_a_command_that_recovers_the_best_log() {
         let Some(host) = network::isolate() else { return };
-        let cluster = Cluster::start_with_flags(NODES, "quorum", "--set fsync=periodic").await;
+        let cluster = Cluster::start_from(None, NODES, "quorum", "--set fsync=periodic").await;
         let [dead, behind, ahead] = around(cluster.leader("orders"));
         let mut records = publish(&cluster, dead, "before", 10, 0).await;
         cluster.felix(&format!("counter add {CACHE} n 7")).unwrap();
@@ -143,11 +134,8 @@ mod privileged {
         let explained = |health: &ClusterHealth| {
             let names_all =
                 |problem: &str| problem.contains("power cut") && problem.matches("dev-").count() == NODES;
-            health
-                .findings
-                .iter()
-                .find(|finding| finding.subject.ends_with("/orders") && names_all(&finding.problem))
-                .cloned()
+            let mut of_orders = health.findings.iter().filter(|finding| finding.subject.ends_with("/orders"));
+            of_orders.find(|finding| names_all(&finding.problem)).cloned()
         };
         let finding = cluster.health().until("a lost majority and its reason", explained).await;
         cluster.obey(&finding).unwrap();
@@ -179,9 +167,8 @@ mod privileged {
 
         // `felix dev` refuses writes below 256 MiB.
         host.mount(&volume, "remount,size=500m");
-        let low = |health: &ClusterHealth| {
-            health.findings.iter().find(|finding| finding.code == "disk_low").cloned()
-        };
+        let low =
+            |health: &ClusterHealth| health.findings.iter().find(|found| found.code == "disk_low").cloned();
         assert_eq!(cluster.health().until("a warning", low).await.subject, format!("dev-{node}"));
         host.mount(&volume, "remount,size=200m");
         let finding = cluster.health().reports(CACHE, 0, "disk_full").await;

@@ -6,8 +6,11 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
-use felix_bench::{APPENDED, Cell, Cluster, Knob, Page, Remote, RunFolder, RunResult, Shape, binary, tries};
+use felix_bench::{APPENDED, Cell, Cluster, Knob, Page, Remote, RunFolder, RunResult, Shape, tries};
+use felix_harness::{Process, Signal, signal, wait_for};
 use serde_json::Value;
+
+use crate::tool::{assert_fails, command, on_disk, printed};
 
 const TOKEN: &str = "words that only a driver knows";
 
@@ -15,17 +18,7 @@ const TOKEN: &str = "words that only a driver knows";
 const SMALL: &str = "name = 'small'\ntrials = 1\nwarmup_s = 0.1\nduration_s = 0.5\nclient_cpu = 0\n";
 
 fn bench(args: &[&str]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_felix-bench")).args(args).output().unwrap()
-}
-
-fn said(output: &Output) -> String {
-    let (out, err) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    format!("{}\n{out}{err}", output.status)
-}
-
-/// A directory that is not in memory.
-fn folder() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
+    command("").args(args).output().unwrap()
 }
 
 /// Runs `text` as a campaign, and returns the directory and result that it produced.
@@ -34,13 +27,13 @@ fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
     std::fs::write(&file, text).unwrap();
     let out = place.join("runs");
     let output = bench(&["campaign", file.to_str().unwrap(), "--out", out.to_str().unwrap()]);
-    assert!(output.status.success(), "{}", said(&output));
+    assert!(output.status.success(), "{}", printed(&output));
     let created: Vec<PathBuf> = std::fs::read_dir(&out).unwrap().map(|entry| entry.unwrap().path()).collect();
     assert_eq!(created.len(), 1);
     let (_, result) = RunFolder::open(&created[0]).unwrap();
     for cell in &result.cells {
         let details = format!("\n    {}\n", felix_bench::details(cell));
-        assert!(said(&output).contains(&details), "{}", said(&output));
+        assert!(printed(&output).contains(&details), "{}", printed(&output));
     }
     (created[0].clone(), result)
 }
@@ -49,8 +42,8 @@ fn run(place: &Path, text: &str) -> (PathBuf, RunResult) {
 fn against_itself(created: &Path) {
     let path = created.to_str().unwrap();
     let output = bench(&["compare", path, path]);
-    assert_eq!(output.status.code(), Some(5), "{}", said(&output));
-    assert!(said(&output).contains("cannot tell"), "{}", said(&output));
+    assert_eq!(output.status.code(), Some(5), "{}", printed(&output));
+    assert!(printed(&output).contains("cannot tell"), "{}", printed(&output));
 }
 
 /// The same directory with the throughput of one cell replaced in `b`.
@@ -69,7 +62,7 @@ fn rewritten(created: &Path) {
         cells[0]["trials"] = trials.to_vec().into();
         // A quiet machine, whatever this one was.
         value["preflight"]["noise"] = Vec::<Value>::new().into();
-        let folder = folder();
+        let folder = on_disk();
         std::fs::write(folder.path().join("result.json"), value.to_string()).unwrap();
         folder
     };
@@ -78,8 +71,14 @@ fn rewritten(created: &Path) {
         bench(&["compare", a.path().to_str().unwrap(), b.path().to_str().unwrap(), "--json"])
     };
     let (up, down, level) = (compare(&slow, &fast), compare(&fast, &slow), compare(&slow, &slow));
-    assert_eq!((up.status.code(), down.status.code()), (Some(0), Some(4)), "{}{}", said(&up), said(&down));
-    assert_eq!(level.status.code(), Some(0), "{}", said(&level));
+    assert_eq!(
+        (up.status.code(), down.status.code()),
+        (Some(0), Some(4)),
+        "{}{}",
+        printed(&up),
+        printed(&down)
+    );
+    assert_eq!(level.status.code(), Some(0), "{}", printed(&level));
     let judged: Value = serde_json::from_slice(&down.stdout).unwrap();
     assert_eq!(judged["lines"][0]["verdict"], "worse");
     assert!(bench(&["compare", "/nothing", "/nothing"]).status.code() == Some(1));
@@ -87,13 +86,13 @@ fn rewritten(created: &Path) {
 
 #[test]
 fn a_file_that_is_no_campaign_is_refused_before_anything_starts() {
-    let place = folder();
+    let place = on_disk();
     let file = place.path().join("x.toml");
     let refused = |text: &str| {
         std::fs::write(&file, text).unwrap();
         let output = bench(&["campaign", file.to_str().unwrap(), "--out", place.path().to_str().unwrap()]);
-        assert_eq!(output.status.code(), Some(1), "{}", said(&output));
-        said(&output)
+        assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
+        printed(&output)
     };
     assert!(refused("name = 'x'\ncolour = 'red'\n[[cells]]\nname = 'a'").contains("colour"));
     assert!(
@@ -108,8 +107,8 @@ fn a_file_that_is_no_campaign_is_refused_before_anything_starts() {
     assert_eq!(String::from_utf8_lossy(&listed.stdout), "a-d1\na-d16\n");
     let select = |prefix| bench(&["campaign", file.to_str().unwrap(), "--list", "--cell", prefix]);
     assert_eq!(String::from_utf8_lossy(&select("a-d16").stdout), "a-d16\n");
-    assert!(said(&select("b")).contains("no cell name starts with `b`"));
-    assert!(said(&bench(&["run", "small", "--duration", "48h"])).contains("the duration must be"));
+    assert!(printed(&select("b")).contains("no cell name starts with `b`"));
+    assert!(printed(&bench(&["run", "small", "--duration", "48h"])).contains("the duration must be"));
     for (keys, status, expected) in [
         ("broker.retention_bytes = '32MiBB'", 1, "`32MiBB` is not a size"),
         ("broker.retension_bytes = 1", 1, "retension"),
@@ -119,11 +118,8 @@ fn a_file_that_is_no_campaign_is_refused_before_anything_starts() {
         std::fs::write(&file, format!("name = 'x'\n{keys}\n[[cells]]\nname = 'a'\nstorage = 'fsync_none'"))
             .unwrap();
         let output = select("a");
-        assert!(
-            output.status.code() == Some(status) && said(&output).contains(expected),
-            "{}",
-            said(&output)
-        );
+        let (code, message) = (output.status.code(), printed(&output));
+        assert!(code == Some(status) && message.contains(expected), "{message}");
     }
 }
 
@@ -135,38 +131,27 @@ fn the_campaigns_that_come_with_the_program_are_campaigns() {
         let path = entry.unwrap().path();
         let output = bench(&["campaign", path.to_str().unwrap(), "--list"]);
         let by_name = bench(&["campaign", path.file_stem().unwrap().to_str().unwrap(), "--list"]);
-        assert!(by_name == output && said(&output).contains(" minute"), "{}", said(&by_name));
-        assert!(output.status.success() && !output.stdout.is_empty(), "{}", said(&output));
+        assert!(by_name == output && printed(&output).contains(" minute"), "{}", printed(&by_name));
+        assert!(output.status.success() && !output.stdout.is_empty(), "{}", printed(&output));
         found += 1;
     }
     assert!(found > 1);
-    assert!(said(&bench(&["campaign", "thruput"])).contains("choose from all, throughput"));
+    assert!(printed(&bench(&["campaign", "thruput"])).contains("choose from all, throughput"));
 }
 
 /// A `felix-bench agent` on a free port; it stops with the test.
 struct Agent {
-    child: Child,
+    _process: Process,
     address: String,
 }
 
 impl Agent {
     fn start(token: &Path) -> Agent {
-        let mut child = Command::new(env!("CARGO_BIN_EXE_felix-bench"))
-            .args(["agent", "--listen", "127.0.0.1:0", "--cpu", "0", "--token-file"])
-            .arg(token)
-            .stdout(Stdio::piped())
-            .spawn()
-            .unwrap();
+        let mut agent = command("agent --listen 127.0.0.1:0 --cpu 0 --token-file");
+        let mut child = agent.arg(token).stdout(Stdio::piped()).spawn().unwrap();
         let mut address = String::new();
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut address).unwrap();
-        Agent { child, address: address.trim().to_owned() }
-    }
-}
-
-impl Drop for Agent {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
+        Agent { _process: Process(child), address: address.trim().to_owned() }
     }
 }
 
@@ -182,7 +167,7 @@ fn with_agents(agents: &[&Agent], token: &Path, cells: &str) -> String {
 
 #[test]
 fn an_agent_does_nothing_for_whoever_does_not_know_the_words() {
-    let place = folder();
+    let place = on_disk();
     let (token, other) = (place.path().join("token"), place.path().join("other"));
     std::fs::write(&token, TOKEN).unwrap();
     std::fs::write(&other, "words that somebody else knows").unwrap();
@@ -190,20 +175,11 @@ fn an_agent_does_nothing_for_whoever_does_not_know_the_words() {
     let file = place.path().join("campaign.toml");
     std::fs::write(&file, with_agents(&[&agent], &other, "[[cells]]\nname = 'a'\n")).unwrap();
     let output = bench(&["campaign", file.to_str().unwrap(), "--out", place.path().to_str().unwrap()]);
-    assert_eq!(output.status.code(), Some(1));
-    assert!(said(&output).contains("wrong secret"), "{}", said(&output));
+    assert_fails(&output, "wrong secret");
     std::fs::write(&token, "short").unwrap();
     let token = token.to_str().unwrap();
     let output = bench(&["agent", "--listen", "127.0.0.1:0", "--token-file", token]);
-    assert!(said(&output).contains("fewer than"), "{}", said(&output));
-}
-
-fn soon(what: &str, happened: &dyn Fn() -> bool) {
-    let deadline = Instant::now() + Duration::from_secs(60);
-    while !happened() {
-        assert!(Instant::now() < deadline, "{what} did not happen");
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    assert!(printed(&output).contains("fewer than"), "{}", printed(&output));
 }
 
 /// A campaign of one agent on a running broker.
@@ -216,33 +192,32 @@ struct Publishing {
 impl Publishing {
     /// Returns, with the driver, once the load has begun.
     fn start(duration: &str) -> (Publishing, Child) {
-        let place = folder();
+        let place = on_disk();
         let (token, file) = (place.path().join("token"), place.path().join("campaign.toml"));
         std::fs::write(&token, TOKEN).unwrap();
         let (agent, broker) = (Agent::start(&token), Cluster::start(place.path(), "0", &[]).unwrap());
         let rest = "ready_file = 'ready.json'\n[[cells]]\nname = 'a'\nrate = 50\nbatch_records = 1";
         std::fs::write(file, with_agents(&[&agent], &token, rest).replace("lead_s = 10", "lead_s = 0.5"))
             .unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
-        command.args(["campaign", "campaign.toml", "--trials=1", "--duration", duration]);
+        let mut command = command(&format!("campaign campaign.toml --trials=1 --duration {duration}"));
         let driver = command.current_dir(place.path()).stderr(Stdio::piped()).spawn().unwrap();
         let metrics = broker.ready().metrics_addr().unwrap();
-        soon("a publish", &|| Page::read(metrics).is_ok_and(|page| page.total(APPENDED) > 0.0));
+        wait_for("a publish", || Page::read(metrics).is_ok_and(|page| page.total(APPENDED) > 0.0));
         (Publishing { agent, broker, place }, driver)
     }
 }
 
 /// The output ends when the driver's cleanup has finished.
 fn interrupt(driver: Child) -> String {
-    assert!(Command::new("kill").args(["-INT", &driver.id().to_string()]).status().unwrap().success());
-    said(&driver.wait_with_output().unwrap())
+    signal(driver.id(), Signal::INT);
+    printed(&driver.wait_with_output().unwrap())
 }
 
 #[test]
 fn an_interrupted_campaign_deletes_its_stream() {
     let (load, driver) = Publishing::start("60s");
     let output = interrupt(driver);
-    let listed = said(&shell("felix stream ls --dev ready.json", load.place.path()));
+    let listed = printed(&shell("felix stream ls --dev ready.json", load.place.path()));
     assert!(!listed.contains("bench-"), "{listed}{output}");
 }
 
@@ -268,7 +243,7 @@ fn shell(line: &str, home: &Path) -> Output {
     let mut shell = Command::new("sh");
     shell.args(["-c", line]).current_dir(home).env_clear().env("HOME", home).env("PATH", path);
     let output = shell.output().unwrap();
-    assert!(output.status.success(), "{line}: {}", said(&output));
+    assert!(output.status.success(), "{line}: {}", printed(&output));
     output
 }
 
@@ -281,13 +256,13 @@ mod long {
         load.broker.create_stream("other", 1).unwrap();
         shell("echo x | felix pub other --dev ready.json", load.place.path());
         let output = driver.wait_with_output().unwrap();
-        assert_eq!(output.status.code(), Some(1), "{}", said(&output));
-        assert!(said(&output).contains(", 1 more than this load explains"), "{}", said(&output));
+        assert_eq!(output.status.code(), Some(1), "{}", printed(&output));
+        assert!(printed(&output).contains(", 1 more than this load explains"), "{}", printed(&output));
     }
 
     #[test]
     fn three_brokers_take_direct_forwarded_cache_and_failover_loads() {
-        let place = folder();
+        let place = on_disk();
         let cells = [
             "name = 'publish'\nroute = ['leader', 'forwarded']\nconnections = 3\nrate = 50",
             "name = 'cache'\nkind = 'cache_get'",
@@ -323,7 +298,7 @@ mod long {
 
     #[test]
     fn a_sweep_plots_its_values_and_recommends_only_a_trustworthy_one() {
-        let place = folder();
+        let place = on_disk();
         // At a fixed rate, trials agree without a quiet machine.
         let shape = Shape {
             rate: Some(400.0),
@@ -335,7 +310,7 @@ mod long {
         std::fs::write(place.path().join("brief.toml"), toml::to_string(&shape).unwrap()).unwrap();
         let once =
             shell("felix-bench sweep mtu --shape brief.toml --trials 1 --out once; [ $? = 5 ]", place.path());
-        assert!(once.stdout.is_empty() && said(&once).contains("no recommendation"), "{}", said(&once));
+        assert!(once.stdout.is_empty() && printed(&once).contains("no recommendation"), "{}", printed(&once));
         let output = shell("felix-bench sweep mtu --shape brief.toml --cpu 0 --out runs", place.path());
         let printed = String::from_utf8(output.stdout).unwrap();
         let best = printed.strip_prefix("felix dev --set mtu_upper_bound=").unwrap();
@@ -347,7 +322,7 @@ mod long {
 
     #[test]
     fn agents_load_a_broker_that_runs_already_and_its_streams_are_removed() {
-        let place = folder();
+        let place = on_disk();
         let token = place.path().join("token");
         std::fs::write(&token, TOKEN).unwrap();
         let dev = place.path().join("dev");
@@ -380,7 +355,11 @@ mod long {
             let file = place.path().join("mismatch.toml");
             std::fs::write(&file, text.replace(from, to)).unwrap();
             let output = bench(&["campaign", file.to_str().unwrap(), "--out", dev.to_str().unwrap()]);
-            assert!(output.status.code() == Some(1) && said(&output).contains(expected), "{}", said(&output));
+            assert!(
+                output.status.code() == Some(1) && printed(&output).contains(expected),
+                "{}",
+                printed(&output)
+            );
         }
         let (created, result) = run(place.path(), &text);
         let report = std::fs::read_to_string(created.join("report.html")).unwrap();
@@ -389,18 +368,13 @@ mod long {
             let ledger = &trial.ledger;
             assert!(ledger.is_clean() && ledger.accepted == Some(ledger.sent), "{ledger:?}");
         }
-        let listed = Command::new(binary("felix").unwrap())
-            .args(["stream", "ls", "--dev"])
-            .arg(broker.ready_file())
-            .output()
-            .unwrap();
-        assert!(listed.status.success(), "{}", said(&listed));
-        assert!(!said(&listed).contains("bench-"), "{}", said(&listed));
+        let listed = broker.felix(&["stream", "ls"]).unwrap();
+        assert!(!listed.contains("bench-"), "{listed}");
     }
 
     #[test]
     fn two_agents_load_one_broker_at_one_moment() {
-        let place = folder();
+        let place = on_disk();
         let token = place.path().join("token");
         std::fs::write(&token, TOKEN).unwrap();
         let (one, other) = (Agent::start(&token), Agent::start(&token));
@@ -429,7 +403,7 @@ mod long {
 
     #[test]
     fn a_run_that_is_interrupted_leaves_no_data_and_a_folder_that_says_so() {
-        let place = folder();
+        let place = on_disk();
         let (out, dir) = (place.path().join("runs"), place.path().join("data"));
         std::fs::create_dir(&dir).unwrap();
         let file = place.path().join("campaign.toml");
@@ -439,14 +413,14 @@ mod long {
             dir.display()
         );
         std::fs::write(&file, text).unwrap();
-        let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
-        command.args(["campaign", file.to_str().unwrap(), "--out", out.to_str().unwrap()]);
+        let mut command = command("campaign");
+        command.arg(&file).arg("--out").arg(&out);
         let mut run = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
         let count = |folder: &Path| std::fs::read_dir(folder).map_or(0, Iterator::count);
-        soon("a trial", &|| count(&out) == 1 && count(&dir) == 1);
-        assert!(Command::new("kill").args(["-INT", &run.id().to_string()]).status().unwrap().success());
+        wait_for("a trial", || count(&out) == 1 && count(&dir) == 1);
+        signal(run.id(), Signal::INT);
         assert!(!run.wait().unwrap().success());
-        soon("the end of its data", &|| count(&dir) == 0);
+        wait_for("the end of its data", || count(&dir) == 0);
         let created = std::fs::read_dir(&out).unwrap().next().unwrap().unwrap().path();
         assert!(created.join("UNFINISHED.txt").is_file() && !created.join("result.json").exists());
     }
@@ -457,7 +431,7 @@ mod slow {
 
     #[test]
     fn a_campaign_leaves_a_folder_with_everything() {
-        let place = folder();
+        let place = on_disk();
         let dir = place.path().display();
         let text = format!(
             "{SMALL}data_dir = '{dir}'\nwith_sink = true\n[[cells]]\nname = 'memory'\nsubscribers = [0, 1]\nrate = 200\n\
@@ -505,7 +479,7 @@ mod slow {
     /// A real sweep of cores needs three CPUs, so this takes the commands from the library.
     #[test]
     fn the_command_of_every_sweep_works() {
-        let place = folder();
+        let place = on_disk();
         std::fs::write(place.path().join("it's brief.toml"), brief_shape()).unwrap();
         let dev = place.path().join("dev");
         std::fs::create_dir(&dev).unwrap();

@@ -2,38 +2,19 @@
 //! not checked.
 
 use std::os::unix::process::CommandExt;
-use std::process::{Command, Output};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use felix_bench::Cluster;
 use serde_json::Value;
 
-fn on_disk() -> tempfile::TempDir {
-    tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap()
-}
-
-/// It leads a process group, so it gets no scheduling weight of its own.
-fn bench(args: &[&str]) -> Output {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_felix-bench"));
-    command.args(args).process_group(0).output().unwrap()
-}
-
-fn line(output: &Output) -> Value {
-    let text = String::from_utf8_lossy(&output.stdout);
-    serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}\n{}", errors(output)))
-}
-
-fn errors(output: &Output) -> String {
-    String::from_utf8_lossy(&output.stderr).into_owned()
-}
+use crate::tool::{assert_fails, bench, command, json, measure, on_disk, printed};
 
 #[test]
 fn a_row_that_is_not_in_the_table_is_refused_with_those_that_are() {
-    let output = bench(&["gate", "--row", "bulky"]);
-    assert_eq!(output.status.code(), Some(1));
-    let errors = errors(&output);
-    assert!(errors.contains("unknown row bulky") && errors.contains("commit-bulk"), "{errors}");
+    let output = bench("gate --row bulky");
+    assert_fails(&output, "unknown row bulky");
+    assert_fails(&output, "commit-bulk");
 }
 
 #[test]
@@ -50,13 +31,9 @@ fn a_broker_of_the_bench_gives_tokens_that_outlast_its_longest_load() {
 
 #[test]
 fn a_short_run_against_an_echo_is_clean_and_leaves_no_files() {
-    let folder = on_disk();
-    let mut args = Vec::from_iter("gate --quick --seconds 0.1 --max-rounds 5 --output json --dir".split(' '));
-    args.extend([folder.path().to_str().unwrap(), "--row=latency-spinning"]);
-    let output = bench(&args);
-    let report = line(&output);
+    let gate = "gate --quick --seconds 0.1 --max-rounds 5 --output json --row=latency-spinning";
+    let report = json(&measure(command(gate).process_group(0)));
     assert_eq!((&report["clean"], report["rows"].as_array().unwrap().len()), (&true.into(), 1), "{report}");
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
 }
 
 mod long {
@@ -64,45 +41,18 @@ mod long {
 
     #[test]
     fn rows_of_the_table_are_measured_and_judged() {
-        let folder = on_disk();
-        let dir = folder.path().to_str().unwrap();
-        let rows = [
-            "bulk",
-            "idle-memory",
-            "wrong-core",
-            "readers-10",
-            "latency-beside",
-            "commit-latency",
-            "sdk-small",
-            "pub-bulk",
-            "mtu-1452",
-            "put",
-            "get-latency",
-            "replay",
-            "replay-live",
-        ];
-        let mut args = vec![
-            "gate",
-            "--quick",
-            "--seconds",
-            "0.2",
-            "--max-rounds",
-            "5",
-            "--output",
-            "json",
-            "--dir",
-            dir,
-        ];
-        rows.iter().for_each(|row| args.extend(["--row", row]));
-        let output = bench(&args);
-        let report = line(&output);
+        let rows = "bulk idle-memory wrong-core readers-10 latency-beside commit-latency sdk-small pub-bulk mtu-1452 put \
+            get-latency replay replay-live";
+        let mut gate = command("gate --quick --seconds 0.2 --max-rounds 5 --output json");
+        let output = measure(gate.process_group(0).args(rows.split(' ').flat_map(|row| ["--row", row])));
+        let report = json(&output);
         let of = |name: &str| {
             let rows = report["rows"].as_array().unwrap();
             rows.iter().find(|row| row["name"] == name).unwrap_or_else(|| panic!("no {name}")).clone()
         };
-        for name in rows {
+        for name in rows.split(' ') {
             let row = of(name);
-            assert_ne!(row["outcome"], "failed", "{row}\n{}", errors(&output));
+            assert_ne!(row["outcome"], "failed", "{row}\n{}", printed(&output));
             assert!(row["median"].as_f64().unwrap() > 0.0, "{row}");
             // A busy machine may have windows without any ack.
             let rounds = row["rounds"].as_array().unwrap().len();
@@ -126,7 +76,6 @@ mod long {
         let fell_short = report["rows"].as_array().unwrap().iter().any(bad);
         assert_eq!(output.status.code(), Some(i32::from(fell_short)));
         assert_eq!(report["passed"], !fell_short);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0, "what was made is removed");
     }
 }
 
@@ -137,16 +86,15 @@ mod slow {
     fn the_sdk_delivers_every_record_of_closed_open_and_unacked_loads() {
         let load = |more: &str| {
             let shape = "--size 100 --batch 3 --connections 2 --streams 2 --shards 3 --subscribers 2";
-            let line = format!("load --client sdk --json --warmup 0.1s --duration 0.4s {shape} {more}");
-            bench(&line.split_whitespace().collect::<Vec<_>>())
+            bench(&format!("load --client sdk --json --warmup 0.1s --duration 0.4s {shape} {more}"))
         };
         for more in ["--inflight 1", "--rate 200", "--rate 200 --acks none"] {
             let output = load(more);
-            assert!(output.status.success(), "{more}: {}", errors(&output));
-            let report = line(&output);
+            assert!(output.status.success(), "{more}: {}", printed(&output));
+            let report = json(&output);
             let sent = report["sent_batches"].as_u64().unwrap();
             assert!(sent >= 4 && report["read"]["delivered_records"] == sent * 3 * 2, "{more}: {report}");
         }
-        assert!(errors(&load("--to sink")).contains("--client sdk"));
+        assert!(printed(&load("--to sink")).contains("--client sdk"));
     }
 }

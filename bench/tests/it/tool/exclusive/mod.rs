@@ -1,7 +1,6 @@
 //! Benchmarks, which run alone: they measure short windows, and as root they raise their own priority.
 
 mod campaign;
-mod compare_cluster;
 mod comparisons;
 mod gate;
 mod peers;
