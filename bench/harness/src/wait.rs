@@ -9,7 +9,8 @@ use tokio::time::Instant;
 pub const DEADLINE: Duration = Duration::from_secs(60);
 const TOTAL_MAX: Duration = Duration::from_secs(600);
 const PAUSE_MIN: Duration = Duration::from_millis(2);
-const PAUSE_MAX: Duration = Duration::from_millis(50);
+/// Many probes start a process, so frequent ones would take a CPU from the servers that they wait for.
+const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// What a probe has found. A probe that cannot measure its progress returns an `Option` or a `bool` instead.
 pub enum Observation<T> {
