@@ -4,6 +4,8 @@ import collections
 import contextlib
 import faulthandler
 import itertools
+import subprocess
+import sys
 
 import pytest
 
@@ -19,10 +21,19 @@ from support.processes import ALL_RIGHTS, Broker, Brokers
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
 _TEST_S = 400
+# Without its cache, pytest spends 7 s in every worker of every run on rewriting the assertions.
+sys.dont_write_bytecode = False
 
 
 def pytest_addoption(parser):
     parser.addoption("--cluster", action="store_true", help="run the client's tests against three brokers")
+
+
+def pytest_configure(config):
+    """Fills that cache before the workers start, which would otherwise all do the same work at once."""
+    if config.getoption("numprocesses", None):
+        collect = [sys.executable, "-m", "pytest", "--collect-only", "-p", "no:cacheprovider", *config.args]
+        subprocess.run(collect, cwd=config.invocation_params.dir, capture_output=True)
 
 
 @pytest.hookimpl(tryfirst=True)
