@@ -5,99 +5,50 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{Offset, RequestId, ShardIndex, SubscriptionId};
 
-/// `cache_put`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CachePut<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// Value.
-    #[serde(with = "json::base64_bytes")]
-    pub value: Bytes,
-    /// The request id, echoed in the response.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<RequestId>,
-    /// The TTL in milliseconds; `None` never expires. Always written.
-    #[serde(default)]
-    pub ttl_ms: Option<u64>,
-}
+with_names! {
+    /// `cache_put`.
+    pub struct CachePut<'a> [tenant_id, namespace, cache, key] {
+        /// Value.
+        #[serde(with = "json::base64_bytes")]
+        pub value: Bytes,
+        /// The request id, echoed in the response.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub request_id: Option<RequestId>,
+        /// The TTL in milliseconds; `None` never expires. Always written.
+        #[serde(default)]
+        pub ttl_ms: Option<u64>,
+    }
 
-/// `cache_get`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheGet<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<RequestId>,
-}
+    /// `cache_get`.
+    pub struct CacheGet<'a> [tenant_id, namespace, cache, key] {
+        /// The request id, echoed in the response.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub request_id: Option<RequestId>,
+    }
 
-/// `cache_delete`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheDelete<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<RequestId>,
-}
+    /// `cache_delete`.
+    pub struct CacheDelete<'a> [tenant_id, namespace, cache, key] {
+        /// The request id, echoed in the response.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub request_id: Option<RequestId>,
+    }
 
-/// `cache_value`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheValue<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// The value; none is written as null and must be present.
-    #[serde(with = "json::base64_opt")]
-    pub value: Option<Bytes>,
-    /// The request.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<RequestId>,
-    /// Version of a get's hit, to a client that offered `CACHE_CONDITIONAL`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub version: Option<u64>,
+    /// `cache_value`.
+    pub struct CacheValue<'a> [tenant_id, namespace, cache, key] {
+        /// The value; none is written as null and must be present.
+        #[serde(with = "json::base64_opt")]
+        pub value: Option<Bytes>,
+        /// The request.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub request_id: Option<RequestId>,
+        /// Version of a get's hit, to a client that offered `CACHE_CONDITIONAL`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub version: Option<u64>,
+    }
 }
 
 /// `cache_ok`.
@@ -117,52 +68,28 @@ pub enum CacheCondition {
     Version(u64),
 }
 
-/// `cache_put_if`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CachePutIf<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// Value.
-    #[serde(with = "json::base64_bytes")]
-    pub value: Bytes,
-    /// The TTL in milliseconds; `None` never expires.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ttl_ms: Option<u64>,
-    /// When it applies.
-    pub condition: CacheCondition,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-}
+with_names! {
+    /// `cache_put_if`.
+    pub struct CachePutIf<'a> [tenant_id, namespace, cache, key] {
+        /// Value.
+        #[serde(with = "json::base64_bytes")]
+        pub value: Bytes,
+        /// The TTL in milliseconds; `None` never expires.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub ttl_ms: Option<u64>,
+        /// When it applies.
+        pub condition: CacheCondition,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 
-/// `cache_delete_if`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheDeleteIf<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// The version the value must have.
-    pub version: u64,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+    /// `cache_delete_if`.
+    pub struct CacheDeleteIf<'a> [tenant_id, namespace, cache, key] {
+        /// The version the value must have.
+        pub version: u64,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `cache_condition_result`.
@@ -177,46 +104,28 @@ pub struct CacheConditionResult {
     pub request_id: RequestId,
 }
 
-/// `cache_watch`: exactly one of `key` and `prefix` (the session checks it).
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheWatch<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Follow this key.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
-    pub key: Option<Cow<'a, str>>,
-    /// Follow keys with this prefix; the empty prefix is every key of the shard.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
-    pub prefix: Option<Cow<'a, str>>,
-    /// Shard of a prefix watch.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// Resume here.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from_offset: Option<Offset>,
-    /// Send current values first.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub retained: bool,
-    /// Never sent by known clients; the broker assigns ids.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subscription_id: Option<SubscriptionId>,
+with_names! {
+    /// `cache_watch`: exactly one of `key` and `prefix` (the session checks it).
+    pub struct CacheWatch<'a> [tenant_id, namespace, cache] {
+        /// Follow this key.
+        #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
+        pub key: Option<Cow<'a, str>>,
+        /// Follow keys with this prefix; the empty prefix is every key of the shard.
+        #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
+        pub prefix: Option<Cow<'a, str>>,
+        /// Shard of a prefix watch.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// Resume here.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub from_offset: Option<Offset>,
+        /// Send current values first.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub retained: bool,
+        /// Never sent by known clients; the broker assigns ids.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub subscription_id: Option<SubscriptionId>,
+    }
 }
 
 /// `cache_watch_started`.

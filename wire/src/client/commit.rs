@@ -5,51 +5,45 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{Offset, ProducerId, RequestId, Sequence, ShardIndex};
 
-/// `commit`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Commit<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Routes like a publish key.
-    #[serde(with = "json::base64_bytes")]
-    pub entity_key: Bytes,
-    /// The record.
-    #[serde(with = "json::base64_bytes")]
-    pub event: Bytes,
-    /// State changes, applied in order.
-    #[serde(default, deserialize_with = "json::or_default", borrow)]
-    pub changes: Vec<Change<'a>>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-    /// Where the commit must land.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub expected_offset: Option<Offset>,
-    /// Explicit shard instead of `entity_key`'s.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// Private, `NUMBERED_WRITES`: the idempotent producer. Sent together with `sequence`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub producer_id: Option<ProducerId>,
-    /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sequence: Option<Sequence>,
-    /// Private, `QUEUES`: the deduplication id.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
-    pub id: Option<Bytes>,
-    /// Private: the shard count by which the client chose the entity's shard, and so the sequence number. The commit goes
-    /// to that shard, which recognizes a retry and otherwise responds with `stale_width` if the stream has grown.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub routed_shards: Option<u32>,
+with_names! {
+    /// `commit`.
+    pub struct Commit<'a> [tenant_id, namespace, stream] {
+        /// Routes like a publish key.
+        #[serde(with = "json::base64_bytes")]
+        pub entity_key: Bytes,
+        /// The record.
+        #[serde(with = "json::base64_bytes")]
+        pub event: Bytes,
+        /// State changes, applied in order.
+        #[serde(default, deserialize_with = "json::or_default", borrow)]
+        pub changes: Vec<Change<'a>>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+        /// Where the commit must land.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub expected_offset: Option<Offset>,
+        /// Explicit shard instead of `entity_key`'s.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// Private, `NUMBERED_WRITES`: the idempotent producer. Sent together with `sequence`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub producer_id: Option<ProducerId>,
+        /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub sequence: Option<Sequence>,
+        /// Private, `QUEUES`: the deduplication id.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+        pub id: Option<Bytes>,
+        /// Private: the shard count by which the client chose the entity's shard, and so the sequence number. The
+        /// commit goes to that shard, which recognizes a retry and otherwise responds with `stale_width` if the stream
+        /// has grown.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub routed_shards: Option<u32>,
+    }
 }
 
 /// One change of keyed state.
@@ -88,29 +82,21 @@ pub struct CommitOk {
     pub shard: Option<u32>,
 }
 
-/// `state_get`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StateGet<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Routes like a publish key.
-    #[serde(with = "json::base64_bytes")]
-    pub entity_key: Bytes,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-    /// Explicit shard instead of `entity_key`'s.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
+with_names! {
+    /// `state_get`.
+    pub struct StateGet<'a> [tenant_id, namespace, stream] {
+        /// Routes like a publish key.
+        #[serde(with = "json::base64_bytes")]
+        pub entity_key: Bytes,
+        /// Key.
+        #[serde(borrow)]
+        pub key: Cow<'a, str>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+        /// Explicit shard instead of `entity_key`'s.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+    }
 }
 
 /// `state_value`.

@@ -1,60 +1,35 @@
 //! Counter requests and their response.
 
-use std::borrow::Cow;
-
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{ProducerId, RequestId, Sequence};
 
-/// `counter_add`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CounterAdd<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// What to add.
-    pub delta: i64,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-    /// Private, `NUMBERED_WRITES`: the idempotent producer. Sent together with `sequence`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub producer_id: Option<ProducerId>,
-    /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub sequence: Option<Sequence>,
-    /// Private, `QUEUES`: the deduplication id.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
-    pub id: Option<Bytes>,
-}
+with_names! {
+    /// `counter_add`.
+    pub struct CounterAdd<'a> [tenant_id, namespace, cache, key] {
+        /// What to add.
+        pub delta: i64,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+        /// Private, `NUMBERED_WRITES`: the idempotent producer. Sent together with `sequence`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub producer_id: Option<ProducerId>,
+        /// Private, `NUMBERED_WRITES`: the producer's sequence number on this shard, from 0.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub sequence: Option<Sequence>,
+        /// Private, `QUEUES`: the deduplication id.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+        pub id: Option<Bytes>,
+    }
 
-/// `counter_get` and `counter_delete`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CounterGet<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Key.
-    #[serde(borrow)]
-    pub key: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+    /// `counter_get` and `counter_delete`.
+    pub struct CounterGet<'a> [tenant_id, namespace, cache, key] {
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `counter_value`.

@@ -11,38 +11,29 @@
 //! stay: `keep` for all, `remaining` for those that the remaining log has, and `purge`, the default, for those put from
 //! `before` on.
 
-use std::borrow::Cow;
-
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{Offset, RequestId, ShardIndex};
 
-/// `shard_stats`. It also counts the records in `from..end`, which is empty by default.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardStats<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// The first offset to count.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub from: Offset,
-    /// Stop counting before this offset.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub end: Offset,
-    /// Stop counting after this many records.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_records: Option<u64>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `shard_stats`. It also counts the records in `from..end`, which is empty by default.
+    pub struct ShardStats<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// The first offset to count.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub from: Offset,
+        /// Stop counting before this offset.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub end: Offset,
+        /// Stop counting after this many records.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub max_records: Option<u64>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `shard_stats_info`.
@@ -77,27 +68,19 @@ pub struct ShardStatsInfo {
     pub request_id: RequestId,
 }
 
-/// `stream_trim`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamTrim<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// Remove every record below this offset.
-    pub before: Offset,
-    /// What happens to the commit state.
-    #[serde(default, skip_serializing_if = "json::is_default")]
-    pub state: TrimState,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `stream_trim`.
+    pub struct StreamTrim<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// Remove every record below this offset.
+        pub before: Offset,
+        /// What happens to the commit state.
+        #[serde(default, skip_serializing_if = "json::is_default")]
+        pub state: TrimState,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// What a trim does to commit state.

@@ -4,28 +4,24 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use super::topology::ShardKind;
 use crate::id::{Generation, Offset, RequestId, ShardIndex, SubscriptionId};
 
-/// `shard_inspect`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardInspect<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream or cache.
-    #[serde(borrow)]
-    pub name: Cow<'a, str>,
-    /// Which kind of name.
-    pub kind: ShardKind,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `shard_inspect`.
+    pub struct ShardInspect<'a> [tenant_id, namespace] {
+        /// Stream or cache.
+        #[serde(borrow)]
+        pub name: Cow<'a, str>,
+        /// Which kind of name.
+        pub kind: ShardKind,
+        /// Shard.
+        pub shard: ShardIndex,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `shard_inspect_info`.
@@ -55,20 +51,10 @@ pub struct ShardView<'a> {
     /// Whether it serves clients.
     pub serving: bool,
     /// Why it is not serving, as a code.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub reason: Option<Cow<'a, str>>,
     /// Why it is not serving, as a human-readable message.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub detail: Option<Cow<'a, str>>,
     /// Generation it runs at.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -105,18 +91,13 @@ pub struct AssignmentView<'a> {
     #[serde(borrow)]
     pub leader: Cow<'a, str>,
     /// Who follows.
-    #[serde(borrow, deserialize_with = "json::texts::deserialize")]
+    #[serde(borrow, deserialize_with = "json::texts")]
     pub replicas: Vec<Cow<'a, str>>,
     /// Whether it is moving away.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<bool>,
     /// The broker it is moving to.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub successor: Option<Cow<'a, str>>,
 }
 
@@ -124,10 +105,10 @@ pub struct AssignmentView<'a> {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceView<'a> {
     /// Replicas that took the fence.
-    #[serde(borrow, deserialize_with = "json::texts::deserialize")]
+    #[serde(borrow, deserialize_with = "json::texts")]
     pub took: Vec<Cow<'a, str>>,
     /// Replicas that have not answered.
-    #[serde(borrow, deserialize_with = "json::texts::deserialize")]
+    #[serde(borrow, deserialize_with = "json::texts")]
     pub pending: Vec<Cow<'a, str>>,
     /// Tries so far.
     pub attempts: u32,
@@ -167,12 +148,7 @@ pub struct ReplicaView<'a> {
     #[serde(borrow)]
     pub state: Cow<'a, str>,
     /// Why it stopped.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub halted: Option<Cow<'a, str>>,
 }
 
@@ -196,61 +172,33 @@ pub struct SubscriptionsList<'a> {
 #[derive(Debug, Default, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionFilter<'a> {
     /// Tenant.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub tenant_id: Option<Cow<'a, str>>,
     /// Namespace.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub namespace: Option<Cow<'a, str>>,
     /// Stream.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub stream: Option<Cow<'a, str>>,
     /// Shard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shard: Option<ShardIndex>,
     /// The subscriber's principal.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub principal: Option<Cow<'a, str>>,
     /// Whether records were dropped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dropping: Option<bool>,
 }
 
-/// A place in the list of subscriptions.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscriptionCursor<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// Number of the subscriber on its shard.
-    pub subscriber_id: u64,
+with_names! {
+    /// A place in the list of subscriptions.
+    pub struct SubscriptionCursor<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// Number of the subscriber on its shard.
+        pub subscriber_id: u64,
+    }
 }
 
 /// `subscriptions_list_info`.
@@ -269,58 +217,40 @@ pub struct SubscriptionsListInfo<'a> {
     pub request_id: RequestId,
 }
 
-/// One subscription.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SubscriptionView<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// Number of the subscriber on its shard.
-    pub subscriber_id: u64,
-    /// Id its client knows.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subscription_id: Option<SubscriptionId>,
-    /// Number of its connection.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub connection: Option<u64>,
-    /// Its address.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
-    pub peer: Option<Cow<'a, str>>,
-    /// The subscriber's principal.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
-    pub principal: Option<Cow<'a, str>>,
-    /// What happens when it is too slow.
-    #[serde(borrow)]
-    pub policy: Cow<'a, str>,
-    /// Events queued.
-    pub depth: u64,
-    /// Events that can be queued.
-    pub capacity: u64,
-    /// Events dropped so far.
-    pub dropped: u64,
-    /// Next offset to deliver.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub position: Option<Offset>,
-    /// End of the shard's log.
-    pub tail: Offset,
-    /// Its age, in milliseconds.
-    pub age_ms: u64,
+with_names! {
+    /// One subscription.
+    pub struct SubscriptionView<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// Number of the subscriber on its shard.
+        pub subscriber_id: u64,
+        /// Id its client knows.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub subscription_id: Option<SubscriptionId>,
+        /// Number of its connection.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub connection: Option<u64>,
+        /// Its address.
+        #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
+        pub peer: Option<Cow<'a, str>>,
+        /// The subscriber's principal.
+        #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
+        pub principal: Option<Cow<'a, str>>,
+        /// What happens when it is too slow.
+        #[serde(borrow)]
+        pub policy: Cow<'a, str>,
+        /// Events queued.
+        pub depth: u64,
+        /// Events that can be queued.
+        pub capacity: u64,
+        /// Events dropped so far.
+        pub dropped: u64,
+        /// Next offset to deliver.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub position: Option<Offset>,
+        /// End of the shard's log.
+        pub tail: Offset,
+        /// Its age, in milliseconds.
+        pub age_ms: u64,
+    }
 }

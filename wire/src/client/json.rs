@@ -4,26 +4,48 @@
 //! be present.
 #![deny(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing)]
 
+use std::borrow::Cow;
+
 use base64::Engine as _;
 use base64::display::Base64Display;
 use base64::engine::general_purpose::STANDARD;
 use bytes::{BufMut, BytesMut};
-use serde::de::IgnoredAny;
+use serde::de::{IgnoredAny, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::frame::DecodeError;
 
-/// Reads the members of one message.
+/// Reads the members of one message, which is a JSON object.
 pub(super) fn read<'de, T: Deserialize<'de>>(text: &'de str) -> Result<T, DecodeError> {
-    serde_json::from_str(text).map_err(|error| refuse(&error))
+    let mut parser = serde_json::Deserializer::from_str(text);
+    match T::deserialize(Object(&mut parser)) {
+        Ok(body) => parser.end().map(|()| body).map_err(refuse),
+        Err(error) => Err(refuse(error)),
+    }
 }
 
 /// Requires `text` to be one JSON value and nothing else.
 pub(super) fn check_grammar(text: &str) -> Result<(), DecodeError> {
-    read::<IgnoredAny>(text).map(|_| ())
+    serde_json::from_str(text).map(|IgnoredAny| ()).map_err(refuse)
 }
 
-fn refuse(error: &serde_json::Error) -> DecodeError {
+/// Reads a struct from an object only. Serde can also read one from an array, and would compile that for every message.
+struct Object<D>(D);
+
+impl<'de, D: Deserializer<'de>> Deserializer<'de> for Object<D> {
+    type Error = D::Error;
+
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, D::Error> {
+        self.0.deserialize_map(visitor)
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map struct enum identifier ignored_any
+    }
+}
+
+fn refuse(error: serde_json::Error) -> DecodeError {
     DecodeError::Malformed(match error.classify() {
         serde_json::error::Category::Data => "a field is missing, duplicated or invalid",
         serde_json::error::Category::Eof => "the JSON is truncated",
@@ -65,38 +87,21 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// `Option<Cow<str>>` that borrows where the text has no escapes.
-pub(super) mod opt_text {
-    use std::borrow::Cow;
+/// Text that borrows where it has no escapes. Inside an `Option` or a `Vec`, a plain `Cow` would always copy.
+#[derive(Deserialize)]
+#[serde(transparent)]
+struct Borrowed<'a>(#[serde(borrow)] Cow<'a, str>);
 
-    use serde::{Deserialize, Deserializer};
-
-    #[derive(Deserialize)]
-    #[serde(transparent)]
-    struct Borrowed<'a>(#[serde(borrow)] Cow<'a, str>);
-
-    pub(in crate::client) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Option<Cow<'de, str>>, D::Error> {
-        Ok(Option::<Borrowed<'de>>::deserialize(deserializer)?.map(|text| text.0))
-    }
+/// Reads borrowed text, or null.
+pub(super) fn opt_text<'de, D: Deserializer<'de>>(
+    deserializer: D,
+) -> Result<Option<Cow<'de, str>>, D::Error> {
+    Ok(Option::<Borrowed<'de>>::deserialize(deserializer)?.map(|text| text.0))
 }
 
-/// `Vec<Cow<str>>` that borrows where the texts have no escapes.
-pub(super) mod texts {
-    use std::borrow::Cow;
-
-    use serde::{Deserialize, Deserializer};
-
-    #[derive(Deserialize)]
-    #[serde(transparent)]
-    struct Borrowed<'a>(#[serde(borrow)] Cow<'a, str>);
-
-    pub(in crate::client) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<Cow<'de, str>>, D::Error> {
-        Ok(Vec::<Borrowed<'de>>::deserialize(deserializer)?.into_iter().map(|text| text.0).collect())
-    }
+/// Reads an array of borrowed texts.
+pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Cow<'de, str>>, D::Error> {
+    Ok(Vec::<Borrowed<'de>>::deserialize(deserializer)?.into_iter().map(|text| text.0).collect())
 }
 
 /// Bytes as standard base64.
@@ -218,7 +223,7 @@ pub(super) mod base64_records {
 
 struct IntoBytes;
 
-impl serde::de::Visitor<'_> for IntoBytes {
+impl Visitor<'_> for IntoBytes {
     type Value = bytes::Bytes;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -13,67 +13,44 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{LeaseId, MembershipId, RequestId, ShardIndex};
 
-/// `group_join`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupJoin<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Group.
-    #[serde(borrow)]
-    pub group: Cow<'a, str>,
-    /// Name of the member, 1 to 128 bytes.
-    #[serde(borrow)]
-    pub member: Cow<'a, str>,
-    /// A random id for this run of the member. Joining again with the same id keeps the membership.
-    pub instance: u64,
-    /// How long leases last without a heartbeat, in milliseconds. Absent means the broker's default.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub term_ms: Option<u64>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-}
+with_names! {
+    /// `group_join`.
+    pub struct GroupJoin<'a> [tenant_id, namespace, stream, group] {
+        /// Name of the member, 1 to 128 bytes.
+        #[serde(borrow)]
+        pub member: Cow<'a, str>,
+        /// A random id for this run of the member. Joining again with the same id keeps the membership.
+        pub instance: u64,
+        /// How long leases last without a heartbeat, in milliseconds. Absent means the broker's default.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub term_ms: Option<u64>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 
-/// `group_heartbeat`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupHeartbeat<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Group.
-    #[serde(borrow)]
-    pub group: Cow<'a, str>,
-    /// Name of the member, 1 to 128 bytes.
-    #[serde(borrow)]
-    pub member: Cow<'a, str>,
-    /// The membership.
-    pub session: MembershipId,
-    /// Leases that the member releases. It no longer polls their shards.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub released: Vec<ShardLease>,
-    /// The version that the member has. If that is current, the response waits for a new version.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub seen: Option<u64>,
-    /// The longest wait in milliseconds, capped at a third of the term.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub wait_ms: u64,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+    /// `group_heartbeat`.
+    pub struct GroupHeartbeat<'a> [tenant_id, namespace, stream, group] {
+        /// Name of the member, 1 to 128 bytes.
+        #[serde(borrow)]
+        pub member: Cow<'a, str>,
+        /// The membership.
+        pub session: MembershipId,
+        /// Leases that the member releases. It no longer polls their shards.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub released: Vec<ShardLease>,
+        /// The version that the member has. If that is current, the response waits for a new version.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub seen: Option<u64>,
+        /// The longest wait in milliseconds, capped at a third of the term.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub wait_ms: u64,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// A lease of a shard.
@@ -85,47 +62,23 @@ pub struct ShardLease {
     pub lease: LeaseId,
 }
 
-/// `group_leave`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupLeave<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Group.
-    #[serde(borrow)]
-    pub group: Cow<'a, str>,
-    /// Name of the member, 1 to 128 bytes.
-    #[serde(borrow)]
-    pub member: Cow<'a, str>,
-    /// The membership.
-    pub session: MembershipId,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-}
+with_names! {
+    /// `group_leave`.
+    pub struct GroupLeave<'a> [tenant_id, namespace, stream, group] {
+        /// Name of the member, 1 to 128 bytes.
+        #[serde(borrow)]
+        pub member: Cow<'a, str>,
+        /// The membership.
+        pub session: MembershipId,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 
-/// `group_members`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupMembers<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Group.
-    #[serde(borrow)]
-    pub group: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+    /// `group_members`.
+    pub struct GroupMembers<'a> [tenant_id, namespace, stream, group] {
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `group_leases`: the response to `group_join` and `group_heartbeat`.

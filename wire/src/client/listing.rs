@@ -10,29 +10,22 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{Offset, RequestId, ShardIndex};
 
-/// `group_list`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupList<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// Only groups whose names sort after this.
-    #[serde(default, skip_serializing_if = "str::is_empty")]
-    #[serde(borrow)]
-    pub after: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `group_list`.
+    pub struct GroupList<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// Only groups whose names sort after this.
+        #[serde(default, skip_serializing_if = "str::is_empty")]
+        #[serde(borrow)]
+        pub after: Cow<'a, str>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `group_list_page`.
@@ -72,32 +65,24 @@ pub struct GroupView<'a> {
     pub dead_letters: u64,
 }
 
-/// `key_list`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KeyList<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// List the cache's counters instead of its keys.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub counters: bool,
-    /// Only keys with this prefix.
-    #[serde(default, skip_serializing_if = "str::is_empty")]
-    #[serde(borrow)]
-    pub prefix: Cow<'a, str>,
-    /// The previous page's `next`; absent for the first page.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub from: Option<KeyPlace>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `key_list`.
+    pub struct KeyList<'a> [tenant_id, namespace, cache] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// List the cache's counters instead of its keys.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub counters: bool,
+        /// Only keys with this prefix.
+        #[serde(default, skip_serializing_if = "str::is_empty")]
+        #[serde(borrow)]
+        pub prefix: Cow<'a, str>,
+        /// The previous page's `next`; absent for the first page.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub from: Option<KeyPlace>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// A cursor for a page of keys. It is meaningful only to the shard that returned it.

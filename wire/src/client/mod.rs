@@ -13,6 +13,7 @@ pub mod cache;
 pub mod commit;
 pub mod compressed;
 pub mod counter;
+mod declare;
 pub mod directive;
 pub mod entry;
 pub mod events;

@@ -22,6 +22,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use super::publish_frame::AckMode;
 use super::records::Records;
@@ -53,62 +54,44 @@ impl AckRequest {
     }
 }
 
-/// `publish`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Publish<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The record.
-    #[serde(with = "json::base64_bytes")]
-    pub payload: Bytes,
-    /// Routing key; the empty key is a key.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
-    pub key: Option<Bytes>,
-    /// Explicit shard instead of a key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// The request id, required if an ack is requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<RequestId>,
-    /// Whether an ack is requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ack: Option<AckRequest>,
-}
+with_names! {
+    /// `publish`.
+    pub struct Publish<'a> [tenant_id, namespace, stream] {
+        /// The record.
+        #[serde(with = "json::base64_bytes")]
+        pub payload: Bytes,
+        /// Routing key; the empty key is a key.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+        pub key: Option<Bytes>,
+        /// Explicit shard instead of a key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// The request id, required if an ack is requested.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub request_id: Option<RequestId>,
+        /// Whether an ack is requested.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub ack: Option<AckRequest>,
+    }
 
-/// `publish_batch`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublishBatch<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The records.
-    #[serde(with = "json::base64_records")]
-    pub payloads: Records,
-    /// Routing key of the whole batch; the empty key is a key.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
-    pub key: Option<Bytes>,
-    /// Explicit shard instead of a key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// The request id, required if an ack is requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub request_id: Option<RequestId>,
-    /// Whether an ack is requested.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ack: Option<AckRequest>,
+    /// `publish_batch`.
+    pub struct PublishBatch<'a> [tenant_id, namespace, stream] {
+        /// The records.
+        #[serde(with = "json::base64_records")]
+        pub payloads: Records,
+        /// Routing key of the whole batch; the empty key is a key.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+        pub key: Option<Bytes>,
+        /// Explicit shard instead of a key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// The request id, required if an ack is requested.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub request_id: Option<RequestId>,
+        /// Whether an ack is requested.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub ack: Option<AckRequest>,
+    }
 }
 
 /// `publish_ok`.
@@ -140,24 +123,16 @@ pub struct PublishError<'a> {
     pub detail: Option<ErrorDetail>,
 }
 
-/// `publish_width`: the following keyed batches to this stream were routed by this shard count and mapping. It has no
-/// response.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublishWidth<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The shard count that the client knows.
-    pub shards: u32,
-    /// Mapping the client knows; left out for `Modulo`.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "KeyMapping::is_modulo")]
-    pub routing: KeyMapping,
+with_names! {
+    /// `publish_width`: the following keyed batches to this stream were routed by this shard count and mapping. It has
+    /// no response.
+    pub struct PublishWidth<'a> [tenant_id, namespace, stream] {
+        /// The shard count that the client knows.
+        pub shards: u32,
+        /// Mapping the client knows; left out for `Modulo`.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "KeyMapping::is_modulo")]
+        pub routing: KeyMapping,
+    }
 }
 
 /// `producer_init`.
@@ -176,64 +151,47 @@ pub struct ProducerInitOk {
     pub producer_id: ProducerId,
 }
 
-/// `publish_idempotent`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublishIdempotent<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The records.
-    #[serde(with = "json::base64_records")]
-    pub payloads: Records,
-    /// Routing key of the whole batch.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
-    pub key: Option<Bytes>,
-    /// Explicit shard instead of a key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-    /// The producer.
-    pub producer_id: ProducerId,
-    /// The batch's sequence number on its shard, from 0.
-    pub sequence: Sequence,
-}
+with_names! {
+    /// `publish_idempotent`.
+    pub struct PublishIdempotent<'a> [tenant_id, namespace, stream] {
+        /// The records.
+        #[serde(with = "json::base64_records")]
+        pub payloads: Records,
+        /// Routing key of the whole batch.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+        pub key: Option<Bytes>,
+        /// Explicit shard instead of a key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+        /// The producer.
+        pub producer_id: ProducerId,
+        /// The batch's sequence number on its shard, from 0.
+        pub sequence: Sequence,
+    }
 
-/// `publish_if`: accepted only when the shard's tail is at `expected_offset`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PublishIf<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The records.
-    #[serde(with = "json::base64_records")]
-    pub payloads: Records,
-    /// Routing key of the whole batch.
-    #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
-    pub key: Option<Bytes>,
-    /// Explicit shard instead of a key.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// Where the batch must begin.
-    pub expected_offset: Offset,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
-    /// Also requires that the batch directly follows this writer's previous batch or its claim. An empty batch is a claim: it
-    /// replaces the shard's writer and returns the next offset. It needs the binary form, `shard`, and entries as records.
-    #[serde(skip)]
-    pub writer: Option<std::num::NonZeroU64>,
+    /// `publish_if`: accepted only when the shard's tail is at `expected_offset`.
+    pub struct PublishIf<'a> [tenant_id, namespace, stream] {
+        /// The records.
+        #[serde(with = "json::base64_records")]
+        pub payloads: Records,
+        /// Routing key of the whole batch.
+        #[serde(default, skip_serializing_if = "Option::is_none", with = "json::base64_opt")]
+        pub key: Option<Bytes>,
+        /// Explicit shard instead of a key.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// Where the batch must begin.
+        pub expected_offset: Offset,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+        /// Also requires that the batch directly follows this writer's previous batch or its claim. An empty batch is a
+        /// claim: it replaces the shard's writer and returns the next offset. It needs the binary form, `shard`, and
+        /// entries as records.
+        #[serde(skip)]
+        pub writer: Option<std::num::NonZeroU64>,
+    }
 }
 
 /// `publish_refused`.
@@ -275,11 +233,7 @@ pub enum RefusalReason<'a> {
         #[serde(borrow)]
         node_id: Cow<'a, str>,
         /// Its client address `host:port`, when published.
-        #[serde(
-            default,
-            skip_serializing_if = "Option::is_none",
-            deserialize_with = "json::opt_text::deserialize"
-        )]
+        #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
         #[serde(borrow)]
         addr: Option<Cow<'a, str>>,
     },

@@ -5,27 +5,20 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use crate::id::{Offset, RequestId, ShardIndex};
 
-/// `offset_for_time`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OffsetForTime<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// Microseconds since 1970.
-    pub at_micros: u64,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `offset_for_time`.
+    pub struct OffsetForTime<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// Microseconds since 1970.
+        pub at_micros: u64,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `offset_value`.
@@ -38,33 +31,25 @@ pub struct OffsetValue {
     pub request_id: RequestId,
 }
 
-/// `stream_read`: committed records only, no waiting.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamRead<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Shard.
-    pub shard: ShardIndex,
-    /// First offset wanted.
-    pub from: Offset,
-    /// The exclusive end offset.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub end: Option<Offset>,
-    /// At most this many records; 0 is the broker's limit.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub max_records: u32,
-    /// At most this many payload bytes; 0 is the broker's limit.
-    #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
-    pub max_bytes: u64,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `stream_read`: committed records only, no waiting.
+    pub struct StreamRead<'a> [tenant_id, namespace, stream] {
+        /// Shard.
+        pub shard: ShardIndex,
+        /// First offset wanted.
+        pub from: Offset,
+        /// The exclusive end offset.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub end: Option<Offset>,
+        /// At most this many records; 0 is the broker's limit.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub max_records: u32,
+        /// At most this many payload bytes; 0 is the broker's limit.
+        #[serde(default, deserialize_with = "json::or_default", skip_serializing_if = "json::is_default")]
+        pub max_bytes: u64,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `stream_records`.
@@ -91,12 +76,7 @@ pub struct StreamRecord<'a> {
     #[serde(with = "json::base64_bytes")]
     pub payload: Bytes,
     /// Who published it.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub publisher: Option<Cow<'a, str>>,
     /// Append time, microseconds since 1970.
     pub timestamp_micros: u64,

@@ -42,12 +42,7 @@ pub struct Unsupported<'a> {
     #[serde(borrow)]
     pub request_type: Cow<'a, str>,
     /// The extension's name, when the type is `extension`.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub extension: Option<Cow<'a, str>>,
     /// The request's id, when it had one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -89,12 +84,7 @@ pub struct NotLeader<'a> {
     #[serde(borrow)]
     pub node_id: Cow<'a, str>,
     /// Its client address `host:port`, when published.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub addr: Option<Cow<'a, str>>,
     /// Generation of that leadership.
     pub generation: Generation,

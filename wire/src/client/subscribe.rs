@@ -6,6 +6,7 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::json;
 use super::records::Records;
 use crate::id::{Generation, Offset, ShardIndex, SubscriptionId};
@@ -22,30 +23,22 @@ pub enum StartPosition {
     Offset(Offset),
 }
 
-/// `subscribe`: one shard.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Subscribe<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// Never sent by known clients; the broker assigns ids.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub subscription_id: Option<SubscriptionId>,
-    /// Where to begin; absent is `Latest`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub start: Option<StartPosition>,
-    /// Which shard; absent is 0.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub shard: Option<ShardIndex>,
-    /// Wanted length of the broker's queue, with `SUBSCRIBE_QUEUE`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub queue_capacity: Option<u32>,
+with_names! {
+    /// `subscribe`: one shard.
+    pub struct Subscribe<'a> [tenant_id, namespace, stream] {
+        /// Never sent by known clients; the broker assigns ids.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub subscription_id: Option<SubscriptionId>,
+        /// Where to begin; absent is `Latest`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub start: Option<StartPosition>,
+        /// Which shard; absent is 0.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub shard: Option<ShardIndex>,
+        /// Wanted length of the broker's queue, with `SUBSCRIBE_QUEUE`.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub queue_capacity: Option<u32>,
+    }
 }
 
 /// `subscribed`. A durable stream has both offsets. An in-memory stream has neither, unless `POSITIONS` was negotiated.
@@ -104,20 +97,10 @@ pub struct ShardMoved<'a> {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resume_from: Option<Offset>,
     /// Who has the shard now.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub node_id: Option<Cow<'a, str>>,
     /// Its client address `host:port`.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub addr: Option<Cow<'a, str>>,
     /// Generation of that ownership.
     pub generation: Generation,
@@ -139,42 +122,24 @@ pub struct SubscriptionLagged {
     pub resume_from: Offset,
 }
 
-/// `event`: legal on an event stream, never sent by a broker of ours.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventJson<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The record.
-    #[serde(with = "json::base64_bytes")]
-    pub payload: Bytes,
-    /// Its offset.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub offset: Option<Offset>,
-}
+with_names! {
+    /// `event`: legal on an event stream, never sent by a broker of ours.
+    pub struct EventJson<'a> [tenant_id, namespace, stream] {
+        /// The record.
+        #[serde(with = "json::base64_bytes")]
+        pub payload: Bytes,
+        /// Its offset.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub offset: Option<Offset>,
+    }
 
-/// `event_batch`: legal on an event stream, never sent by a broker of ours.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EventBatchJson<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The records.
-    #[serde(with = "json::base64_records")]
-    pub payloads: Records,
-    /// Offset of the first.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub base_offset: Option<Offset>,
+    /// `event_batch`: legal on an event stream, never sent by a broker of ours.
+    pub struct EventBatchJson<'a> [tenant_id, namespace, stream] {
+        /// The records.
+        #[serde(with = "json::base64_records")]
+        pub payloads: Records,
+        /// Offset of the first.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        pub base_offset: Option<Offset>,
+    }
 }

@@ -9,6 +9,7 @@ use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
+use super::declare::with_names;
 use super::{Extension, Message, json};
 use crate::compression::Codec;
 use crate::id::{CoreId, Generation, RequestId, ShardIndex};
@@ -48,20 +49,12 @@ pub struct Broker<'a> {
     pub addr: Cow<'a, str>,
 }
 
-/// `stream_shards`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StreamShards<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream.
-    #[serde(borrow)]
-    pub stream: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `stream_shards`.
+    pub struct StreamShards<'a> [tenant_id, namespace, stream] {
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `stream_shards_view`.
@@ -88,20 +81,12 @@ pub struct StreamShardsView {
     pub missing_codec: Option<String>,
 }
 
-/// `cache_shards`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CacheShards<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Cache.
-    #[serde(borrow)]
-    pub cache: Cow<'a, str>,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `cache_shards`.
+    pub struct CacheShards<'a> [tenant_id, namespace, cache] {
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `cache_shards_view`.
@@ -123,22 +108,17 @@ pub enum ShardKind {
     Cache,
 }
 
-/// `shard_owners`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ShardOwners<'a> {
-    /// Tenant.
-    #[serde(borrow)]
-    pub tenant_id: Cow<'a, str>,
-    /// Namespace.
-    #[serde(borrow)]
-    pub namespace: Cow<'a, str>,
-    /// Stream or cache.
-    #[serde(borrow)]
-    pub name: Cow<'a, str>,
-    /// Which kind of name.
-    pub kind: ShardKind,
-    /// The request id, echoed in the response.
-    pub request_id: RequestId,
+with_names! {
+    /// `shard_owners`.
+    pub struct ShardOwners<'a> [tenant_id, namespace] {
+        /// Stream or cache.
+        #[serde(borrow)]
+        pub name: Cow<'a, str>,
+        /// Which kind of name.
+        pub kind: ShardKind,
+        /// The request id, echoed in the response.
+        pub request_id: RequestId,
+    }
 }
 
 /// `shard_owners_view`: one entry per shard in shard order, none for an unknown name.
@@ -157,30 +137,15 @@ pub struct ShardOwner<'a> {
     /// Which shard.
     pub shard: ShardIndex,
     /// Who owns it.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub node_id: Option<Cow<'a, str>>,
     /// Its client address `host:port`.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub addr: Option<Cow<'a, str>>,
     /// Generation of that ownership, 0 outside a cluster.
     pub generation: Generation,
     /// Why the shard is unavailable.
-    #[serde(
-        default,
-        skip_serializing_if = "Option::is_none",
-        deserialize_with = "json::opt_text::deserialize"
-    )]
-    #[serde(borrow)]
+    #[serde(borrow, default, skip_serializing_if = "Option::is_none", deserialize_with = "json::opt_text")]
     pub unavailable: Option<Cow<'a, str>>,
     /// Private, `CORE_HINTS`: the owner's core that has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -46,8 +46,10 @@ def header(path: str) -> str:
 
 
 def struct_fields(text: str, name: str) -> list[Field]:
-    (body,) = re.findall(rf"^pub struct {name}(?:<'a>)? {{\n(.*?)^}}", text, re.M | re.S)
-    return [
+    declaration = rf"^( *)pub struct {name}(?:<'a>)? (?:\[([\w, ]+)\] )?{{\n(.*?)^\1}}"
+    ((_, names, body),) = re.findall(declaration, text, re.M | re.S)
+    # `with_names!` declares the members in brackets.
+    return [Field(field, "Cow<'a, str>", False, "") for field in re.findall(r"\w+", names)] + [
         Field(field, kind, "default" in attributes or kind.startswith("Option<"), sentence(comment))
         for comment, attributes, field, kind in re.findall(COMMENT + r"((?: *#\[[^]]*\]\n)*) *pub (\w+): (.*),", body)
         if "serde(skip)" not in attributes
