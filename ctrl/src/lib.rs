@@ -9,6 +9,7 @@
 
 pub mod access;
 pub mod api;
+mod blocking;
 mod brokers;
 pub mod catalog;
 pub mod clock;

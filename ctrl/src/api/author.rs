@@ -120,21 +120,24 @@ impl Author {
         let written = plane.ledger.write(move |tx| {
             author.check(tx)?;
             let decided = decide(tx).map_err(Into::into)?;
-            let counted = [row::streams(), row::caches()];
-            if let Some(tenant) = &author.entry.tenant_id
-                && tx.written().any(|(key, value)| {
-                    value.is_some() && counted.iter().any(|family| key.starts_with(family))
-                })
-            {
-                quota::check(tx, tenant)?;
-            }
-            Ok::<_, ApiError>((decided, audit::record(tx, author.entry.clone())?))
+            Ok::<_, ApiError>((decided, author.conclude(tx)?))
         });
         let (decided, entry) = written.await?;
-        if let Some(AuditEntry { actor, action, object, address, request_id, .. }) = entry {
-            tracing::info!(target: "audit", actor, action, object, address, request_id, "changed");
-        }
+        log_change(entry);
         Ok(decided)
+    }
+
+    /// Checks a decision's writes against the tenant's quota, and adds their audit entry.
+    fn conclude(&self, tx: &mut Tx<'_>) -> Result<Option<AuditEntry>, ApiError> {
+        let counted = [row::streams(), row::caches()];
+        if let Some(tenant) = &self.entry.tenant_id
+            && tx
+                .written()
+                .any(|(key, value)| value.is_some() && counted.iter().any(|family| key.starts_with(family)))
+        {
+            quota::check(tx, tenant)?;
+        }
+        Ok(audit::record(tx, self.entry.clone())?)
     }
 
     /// Records something that changes no row.
@@ -157,6 +160,12 @@ impl Author {
             Ok::<_, ApiError>(StatusCode::NO_CONTENT)
         };
         self.write(plane, delete).await
+    }
+}
+
+fn log_change(entry: Option<AuditEntry>) {
+    if let Some(AuditEntry { actor, action, object, address, request_id, .. }) = entry {
+        tracing::info!(target: "audit", actor, action, object, address, request_id, "changed");
     }
 }
 

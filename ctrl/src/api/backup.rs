@@ -9,6 +9,7 @@ use serde_json::Value;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Encoded;
+use crate::blocking;
 use crate::catalog::backup;
 use crate::process::plane::ControlPlane;
 
@@ -18,7 +19,7 @@ pub(crate) async fn export(
 ) -> Result<Encoded<Value>, ApiError> {
     caller.require_root()?;
     // Encoding a large catalog must not delay heartbeats.
-    let export = tokio::task::spawn_blocking(move || backup::export(&plane.ledger));
+    let export = blocking::try_run(move || backup::export(&plane.ledger));
     let body = export.await.map_err(|_| ApiError::internal())??;
     // Only logged, so that a store that cannot be written can still be backed up.
     tracing::info!(target: "audit", actor = caller.subject, bytes = body.len(), "exported a catalog backup");

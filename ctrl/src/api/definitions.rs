@@ -18,6 +18,7 @@ use super::request::Deferred;
 use crate::access::audit::TenantDeletion;
 use crate::access::credentials::{Credential, Source};
 use crate::access::tokens::SigningKeys;
+use crate::blocking;
 use crate::catalog::{self, CatalogError};
 use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
@@ -45,7 +46,7 @@ async fn export(
     let mut stores = plane.tiers().stores(clock::since_boot());
     stores.retain(|store| Some(&*store.name) == params.get("store"));
     // Reading a large catalog must not delay heartbeats.
-    let read = tokio::task::spawn_blocking(move || {
+    let read = blocking::try_run(move || {
         plane.ledger.view(|tx| {
             // In this order, whatever is created meanwhile either counts as newer or has its namespace.
             let next_incarnation = tx.counter(Counter::Incarnation)?;

@@ -18,6 +18,7 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
+use crate::blocking;
 use crate::catalog::feed::{self, Feed};
 use crate::catalog::recovery;
 use crate::process::plane::ControlPlane;
@@ -65,11 +66,7 @@ pub(crate) async fn snapshot_of<T: Send + 'static>(
     plane: Arc<ControlPlane>,
     read: Read<T>,
 ) -> Result<Snapshot<T>, ApiError> {
-    let read = tokio::task::spawn_blocking(move || read(&plane.ledger)).await;
-    match read {
-        Ok(snapshot) => Ok(snapshot?),
-        Err(e) => std::panic::resume_unwind(e.into_panic()),
-    }
+    Ok(blocking::run(move || read(&plane.ledger)).await?)
 }
 
 /// Returns the changes from `since`. With `wait_ms`, waits for the next change if there is none yet.

@@ -13,8 +13,9 @@ use axum::routing::{MethodFilter, MethodRouter, on};
 use axum::{Extension, Json, Router};
 use felix_control::ErrorBody;
 use felix_wire::text::excerpt;
+use futures::future::BoxFuture;
 use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema, SchemaGenerator};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
 use super::auth::{Anonymous, Caller, TenantCaller};
@@ -25,6 +26,8 @@ use crate::limits::PAGE_ITEMS_MAX;
 use crate::process::plane::ControlPlane;
 
 type Endpoint = MethodRouter<Arc<ControlPlane>>;
+/// A handler without its type. Axum would otherwise compile its stack of services again for every handler.
+type Call = Arc<dyn Fn(Request, Arc<ControlPlane>) -> BoxFuture<'static, Response> + Send + Sync>;
 
 /// Routes and their descriptions.
 #[derive(Default)]
@@ -48,16 +51,22 @@ impl Routes {
         H: Handler<T, Arc<ControlPlane>> + Signature<A>,
         T: 'static,
     {
+        let call: Call = Arc::new(move |request, plane| Box::pin(handler.clone().call(request, plane)));
+        self.add_erased(route, summary, call, H::describe);
+    }
+
+    fn add_erased(&mut self, route: &str, summary: &str, call: Call, describe: fn(&mut Operation<'_>)) {
         let (method, target) = route.split_once(' ').expect("a route starts with its method");
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let filter = method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
+        let handler = move |State(plane): State<Arc<ControlPlane>>, request: Request| call(request, plane);
         let mut endpoint = on(filter.expect("a known method"), handler);
         if method != "GET" {
             endpoint = refusing_other_parameters(endpoint, query);
         }
         self.router = std::mem::take(&mut self.router).route(path, endpoint);
         let [method, path, query, summary] = [method, path, query, summary].map(str::to_owned);
-        self.entries.push(Entry { method, path, query, summary, describe: H::describe });
+        self.entries.push(Entry { method, path, query, summary, describe });
     }
 
     /// The OpenAPI 3.1 document.
@@ -77,7 +86,7 @@ impl Routes {
             describe(&mut operation);
             paths[path][method.to_lowercase()] = operation.json;
         }
-        let error = json!({"description": "An error", "content": content::<ErrorBody>(&mut schemas)});
+        let error = response("An error", schemas.subschema_for::<ErrorBody>());
         json!({
             "openapi": "3.1.0",
             "info": {"title": "Felix control plane", "version": "v1"},
@@ -118,8 +127,12 @@ fn parameter(name: &str, place: &str) -> Value {
     json!({"name": name, "in": place, "required": place == "path", "schema": schema})
 }
 
-fn content<T: JsonSchema>(schemas: &mut SchemaGenerator) -> Value {
-    json!({"application/json": {"schema": schemas.subschema_for::<T>()}})
+fn request_body(schema: Schema) -> Value {
+    json!({"required": true, "content": {"application/json": {"schema": schema}}})
+}
+
+fn response(description: &str, schema: Schema) -> Value {
+    json!({"description": description, "content": {"application/json": {"schema": schema}}})
 }
 
 /// An operation that is being described.
@@ -130,12 +143,11 @@ pub(crate) struct Operation<'a> {
 
 impl Operation<'_> {
     fn takes<T: JsonSchema>(&mut self) {
-        self.json["requestBody"] = json!({"required": true, "content": content::<T>(self.schemas)});
+        self.json["requestBody"] = request_body(self.schemas.subschema_for::<T>());
     }
 
     fn returns<T: JsonSchema>(&mut self, status: &str) {
-        self.json["responses"][status] =
-            json!({"description": "Success", "content": content::<T>(self.schemas)});
+        self.json["responses"][status] = response("Success", self.schemas.subschema_for::<T>());
     }
 }
 

@@ -16,6 +16,7 @@ use felix_process::trace::{self, Span};
 use felix_wire::text::excerpt;
 use felix_wire::unverified::is_nested_too_deep;
 use serde::de::DeserializeOwned;
+use serde_json::de::SliceRead;
 use serde_path_to_error::{Deserializer, Track};
 use tokio::time::Instant;
 
@@ -181,6 +182,15 @@ impl<T, S: Send + Sync> FromRequest<S> for Deferred<T> {
     }
 }
 
+/// The one deserializer type of all bodies, so that the types they share, such as `String`, are compiled once.
+type BodyParser<'a, 'de, 'f> = serde_ignored::Deserializer<
+    'static,
+    'a,
+    Deserializer<'static, 'a, &'a mut serde_json::Deserializer<SliceRead<'de>>>,
+    OnIgnored<'f>,
+>;
+type OnIgnored<'f> = &'f mut dyn FnMut(serde_ignored::Path<'_>);
+
 /// A JSON body that is within the limits but not parsed yet.
 pub(crate) struct RawDocument {
     bytes: Bytes,
@@ -191,18 +201,35 @@ pub(crate) struct RawDocument {
 impl RawDocument {
     /// Parses the body, which may start with a byte order mark. A field that is neither in `T` nor `known` is unknown.
     pub(crate) fn parse<T: DeserializeOwned>(&self, known: &[&str]) -> Result<T, ApiError> {
+        let mut document = None;
+        self.parse_with(known, &mut |parser| {
+            document = Some(T::deserialize(parser)?);
+            Ok(())
+        })?;
+        Ok(document.expect("the body was parsed"))
+    }
+
+    fn parse_with(
+        &self,
+        known: &[&str],
+        read: &mut dyn FnMut(BodyParser<'_, '_, '_>) -> serde_json::Result<()>,
+    ) -> Result<(), ApiError> {
         let mut json = Vec::with_capacity(self.bytes.len());
         std::io::copy(&mut felix_wire::text::decoded(&self.bytes[..]), &mut json)
             .map_err(|error| ApiError::invalid(error.to_string()))?;
         let (mut parser, mut track, mut unknown) =
             (serde_json::Deserializer::from_slice(&json), Track::new(), Vec::new());
-        let parsed = serde_ignored::deserialize(Deserializer::new(&mut parser, &mut track), |path| {
+        let mut note_unknown: OnIgnored<'_> = &mut |path| {
             if unknown.len() < WARNINGS_MAX && !known.contains(&path.to_string().as_str()) {
                 // The path has a `?` segment for each `Option`.
                 unknown.push(format!("unknown field `{}`", excerpt(&path.to_string().replace("?.", ""))));
             }
-        });
-        let document = parsed.and_then(|document| parser.end().map(|()| document)).map_err(|error| {
+        };
+        let parsed = read(serde_ignored::Deserializer::new(
+            Deserializer::new(&mut parser, &mut track),
+            &mut note_unknown,
+        ));
+        parsed.and_then(|()| parser.end()).map_err(|error| {
             let field = match track.path() {
                 path if path.iter().next().is_none() || error.is_eof() => String::new(),
                 path => format!(" (field `{}`)", excerpt(&path.to_string())),
@@ -215,7 +242,7 @@ impl RawDocument {
             };
             warnings.add(format!("{field} was ignored"));
         }
-        Ok(document)
+        Ok(())
     }
 }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use felix_control::{Assignment, AssignmentChange, Cache, DEFAULT_STORE, ShardRef, Stream};
 
+use crate::blocking;
 use crate::catalog::cluster_settings::Resolved;
 use crate::catalog::events;
 use crate::catalog::feed::{self, Feed};
@@ -196,8 +197,7 @@ async fn decide(
     how: fn(&mut Supervisor, Duration) -> Vec<Decision>,
 ) -> Result<Vec<Decision>, StoreError> {
     let plane = Arc::clone(plane);
-    let decided = tokio::task::spawn_blocking(move || plane.supervise(how)).await;
-    decided.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    blocking::run(move || plane.supervise(how)).await
 }
 
 /// Writes the decisions whose rows have not changed, and returns how many.

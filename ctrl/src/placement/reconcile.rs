@@ -8,6 +8,7 @@ use std::time::Duration;
 use felix_control::{Assignment, Cache, Lifecycle, Node, ResourceKind, Stream};
 use tokio::time::{MissedTickBehavior, interval};
 
+use crate::blocking;
 use crate::brokers::features;
 use crate::brokers::lease::Leases;
 use crate::brokers::registry::{self, RegistryError};
@@ -127,8 +128,7 @@ pub async fn run_pass(plane: &Arc<ControlPlane>, token: PlacementToken) -> Resul
 /// Plans the shards that need a broker, without writing.
 pub(crate) async fn plan(plane: &Arc<ControlPlane>) -> Result<Plan, StoreError> {
     let reading = Arc::clone(plane);
-    let planned = tokio::task::spawn_blocking(move || plan_pass(&reading)).await;
-    planned.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+    blocking::run(move || plan_pass(&reading)).await
 }
 
 fn plan_pass(plane: &ControlPlane) -> Result<Plan, StoreError> {

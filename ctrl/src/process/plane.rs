@@ -17,6 +17,7 @@ use tokio::sync::{Notify, watch};
 use crate::access::auth_feed::Confirmed;
 use crate::access::idp::{IdpSettings, Providers};
 use crate::access::vault::Vault;
+use crate::blocking;
 use crate::brokers::lease::{LeaseRules, Leases};
 use crate::brokers::tiers::Tiers;
 use crate::brokers::tiers::relay::Relay;
@@ -246,12 +247,12 @@ impl ControlPlane {
         act: impl FnOnce(&mut Loads, &mut Supervisor, Duration) -> T + Send + 'static,
     ) -> Result<T, StoreError> {
         let plane = Arc::clone(self);
-        let acted = tokio::task::spawn_blocking(move || {
+        let acted = blocking::run(move || {
             plane.supervise(|supervisor, now| {
                 act(&mut plane.loads.lock().unwrap_or_else(PoisonError::into_inner), supervisor, now)
             })
         });
-        acted.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+        acted.await
     }
 
     /// Waits briefly for the brokers' reports if this instance has just become active. Without them, every shard would

@@ -12,8 +12,9 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 
+use crate::blocking;
 use crate::catalog::feed::{self, Feed};
 use crate::store::{Batch, CommitError, Expect, Key, Row, Store, StoreError, Want, row};
 
@@ -156,13 +157,12 @@ impl Ledger {
 
     /// One row, as it is now.
     pub fn get<T: DeserializeOwned>(&self, key: Key) -> Result<Option<T>, StoreError> {
-        self.read(&[Want::one(key)])?.into_iter().flatten().next().map(|(_, row)| parse(&row)).transpose()
+        rows(&*self.store, Want::one(key))?.first().map(|(_, row)| parse(row)).transpose()
     }
 
     /// Every row under a prefix.
     pub fn list<T: DeserializeOwned>(&self, prefix: &[u8]) -> Result<Vec<T>, StoreError> {
-        let rows = self.read(&[Want::under(prefix, usize::MAX)])?.into_iter().flatten();
-        rows.map(|(_, row)| parse(&row)).collect()
+        rows(&*self.store, Want::under(prefix, usize::MAX))?.iter().map(|(_, row)| parse(row)).collect()
     }
 
     /// Reads several ranges from one consistent snapshot.
@@ -180,17 +180,17 @@ impl Ledger {
         T: Send + 'static,
         E: From<WriteError> + Send + 'static,
     {
-        let locking = tokio::time::timeout(WRITE_LOCK_WAIT_MAX, Arc::clone(&self.write_lock).lock_owned());
-        let Ok(guard) = locking.await else { return Err(WriteError::Busy.into()) };
-        let ledger = Arc::clone(self);
-        let written = tokio::task::spawn_blocking(move || {
+        let (guard, ledger) = (self.lock().await?, Arc::clone(self));
+        let written = blocking::run(move || {
             let _guard = guard;
             ledger.write_now(decide)
         });
-        match written.await {
-            Ok(result) => result,
-            Err(e) => std::panic::resume_unwind(e.into_panic()),
-        }
+        written.await
+    }
+
+    async fn lock(&self) -> Result<OwnedMutexGuard<()>, WriteError> {
+        let locking = Arc::clone(&self.write_lock).lock_owned();
+        tokio::time::timeout(WRITE_LOCK_WAIT_MAX, locking).await.map_err(|_| WriteError::Busy)
     }
 
     /// The body of [`Ledger::write`]. The caller must be the only writer.
@@ -201,31 +201,38 @@ impl Ledger {
         for _ in 0..ATTEMPTS_MAX {
             let mut tx = Tx::new(&*self.store, self.retention_rows);
             let decided = decide(&mut tx)?;
-            let (batch, next_seqs) = tx.finish();
-            if batch.writes.is_empty() {
+            if self.commit(tx)? {
                 return Ok(decided);
-            }
-            let keys = || batch.writes.iter().map(|(key, _)| key);
-            let watched = [row::nodes(), row::features(), row::settings()];
-            self.auth_version.begin(keys().any(|key| row::is_auth(key)));
-            self.nodes_version.begin(keys().any(|key| watched.iter().any(|prefix| key.starts_with(prefix))));
-            let committed = self.store.commit(&batch);
-            self.auth_version.end(&committed);
-            self.nodes_version.end(&committed);
-            match committed {
-                Ok(()) => {
-                    for (sender, next) in self.next_seqs.iter().zip(next_seqs) {
-                        if let Some(next) = next {
-                            sender.send_replace(next);
-                        }
-                    }
-                    return Ok(decided);
-                }
-                Err(CommitError::Conflict) => {}
-                Err(CommitError::Store(e)) => return Err(WriteError::Store(e).into()),
             }
         }
         Err(WriteError::Busy.into())
+    }
+
+    /// Commits a decision's writes and wakes their waiters. Returns false after a conflict, which writes nothing.
+    fn commit(&self, tx: Tx<'_>) -> Result<bool, WriteError> {
+        let (batch, next_seqs) = tx.finish();
+        if batch.writes.is_empty() {
+            return Ok(true);
+        }
+        let keys = || batch.writes.iter().map(|(key, _)| key);
+        let watched = [row::nodes(), row::features(), row::settings()];
+        self.auth_version.begin(keys().any(|key| row::is_auth(key)));
+        self.nodes_version.begin(keys().any(|key| watched.iter().any(|prefix| key.starts_with(prefix))));
+        let committed = self.store.commit(&batch);
+        self.auth_version.end(&committed);
+        self.nodes_version.end(&committed);
+        match committed {
+            Ok(()) => {
+                for (sender, next) in self.next_seqs.iter().zip(next_seqs) {
+                    if let Some(next) = next {
+                        sender.send_replace(next);
+                    }
+                }
+                Ok(true)
+            }
+            Err(CommitError::Conflict) => Ok(false),
+            Err(CommitError::Store(e)) => Err(WriteError::Store(e)),
+        }
     }
 
     /// Runs a function that only reads, without waiting for writers.
@@ -281,14 +288,17 @@ impl<'a> Tx<'a> {
 
     /// Reads one row, including this transaction's writes. If the row changes meanwhile, the decision is retried.
     pub fn get<T: DeserializeOwned>(&mut self, key: &Key) -> Result<Option<T>, StoreError> {
+        self.value(key)?.map(|value| parse_value(&value)).transpose()
+    }
+
+    fn value(&mut self, key: &Key) -> Result<Option<Arc<[u8]>>, StoreError> {
         if let Some(written) = self.writes.get(key) {
-            return written.as_deref().map(|value| parse_value(value)).transpose();
+            return Ok(written.clone());
         }
-        let rows = self.store.read(&[Want::one(key.clone())])?;
-        let found = rows.into_iter().flatten().next().map(|(_, row)| row);
+        let found = rows(self.store, Want::one(key.clone()))?.into_iter().next().map(|(_, row)| row);
         let expect = found.as_ref().map_or(Expect::Absent, |row| Expect::Version(row.version));
         self.expect.insert(key.clone(), expect);
-        found.map(|row| parse(&row)).transpose()
+        Ok(found.map(|row| row.value))
     }
 
     /// Every committed row under a prefix, with its key. Own writes are not seen.
@@ -298,7 +308,7 @@ impl<'a> Tx<'a> {
 
     /// The committed rows in a range.
     pub fn range<T: DeserializeOwned>(&self, want: Want) -> Result<Vec<(Key, T)>, StoreError> {
-        self.store.read(&[want])?.into_iter().flatten().map(|(key, row)| Ok((key, parse(&row)?))).collect()
+        rows(self.store, want)?.into_iter().map(|(key, row)| Ok((key, parse(&row)?))).collect()
     }
 
     /// Every row under a prefix as this transaction would leave it, in no particular order.
@@ -330,7 +340,7 @@ impl<'a> Tx<'a> {
 
     /// Keys of the committed rows in a range.
     pub fn keys(&self, want: Want) -> Result<Vec<Key>, StoreError> {
-        Ok(self.store.read(&[want])?.into_iter().flatten().map(|(key, _)| key).collect())
+        Ok(rows(self.store, want)?.into_iter().map(|(key, _)| key).collect())
     }
 
     pub fn put<T: Serialize>(&mut self, key: Key, value: &T) {
@@ -392,6 +402,10 @@ impl<'a> Tx<'a> {
             Batch { expect: self.expect.into_iter().collect(), writes: self.writes.into_iter().collect() };
         (batch, self.next_seqs)
     }
+}
+
+fn rows(store: &dyn Store, want: Want) -> Result<Vec<(Key, Row)>, StoreError> {
+    Ok(store.read(&[want])?.pop().unwrap_or_default())
 }
 
 /// The document in a row.

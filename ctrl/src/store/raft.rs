@@ -33,6 +33,7 @@ use super::group::Removal;
 use super::memory::Image;
 use super::{Batch, CommitError, Key, MemberError, Role, Row, SledStore, Store, StoreError, Want, dump};
 use crate::access::ca::Authority;
+use crate::blocking;
 use crate::clock;
 use crate::store::{ledger, row};
 
@@ -347,6 +348,6 @@ fn damaged(path: &Path) -> StoreError {
 
 /// Runs blocking work. A failure stops Raft.
 async fn on_disk<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> RaftResult<T> {
-    let outcome = tokio::task::spawn_blocking(work).await.map_err(io::Error::other).flatten();
+    let outcome = blocking::try_run(work).await.map_err(io::Error::other).flatten();
     outcome.map_err(|error| StorageIOError::write(&error).into())
 }

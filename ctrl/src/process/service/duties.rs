@@ -14,6 +14,7 @@ use super::front::{Active, Front, Serving};
 use super::tls::Certificates;
 use crate::access::ca::Authority;
 use crate::access::{credentials, join};
+use crate::blocking;
 use crate::clock;
 use crate::placement::reconcile;
 use crate::process::config::Config;
@@ -117,12 +118,12 @@ async fn activate(
     address: &Instance,
 ) -> Result<Arc<Active>, StoreError> {
     let (store, settings) = (group.activate(epoch).await?, settings.clone());
-    let opened = tokio::task::spawn_blocking(move || {
+    let opened = blocking::run(move || {
         let plane = ControlPlane::open(store, settings)?;
         // Loads every assignment, which must not happen on the thread that serves requests.
         plane.supervise(|_, _| ()).map(|()| plane)
     });
-    let plane = opened.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))?;
+    let plane = opened.await?;
     _ = (plane.group.set(group.clone()), plane.address.set(address.clone()));
     tracing::info!(epoch, "this instance is active");
     Ok(Active::new(plane, Some(Confirmer::new(group.clone(), epoch))))
