@@ -52,15 +52,21 @@ mod warnings;
 
 use std::sync::{Arc, LazyLock};
 
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, State};
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
 use axum::{Json, Router};
 
+use self::error::ApiError;
 use self::openapi::Routes;
 use crate::limits::BODY_BYTES_MAX;
 use crate::process::plane::ControlPlane;
+
+/// The first argument of most handlers.
+type Plane = State<Arc<ControlPlane>>;
+/// The result of a handler that responds with a document.
+type JsonResult<T> = Result<Json<T>, ApiError>;
 
 /// The public listener: everything under `/v1`, and the web console.
 pub fn public(plane: Arc<ControlPlane>) -> Router {

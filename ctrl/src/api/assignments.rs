@@ -1,7 +1,5 @@
 //! `/v1/shard-assignments`: page, snapshot, long-polled changes.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::State;
 use felix_control::{Action, Assignment, AssignmentChange, Changes, Object, Page, ShardView, Snapshot};
@@ -12,8 +10,8 @@ use super::error::ApiError;
 use super::feeds::{changes_of, snapshot_of};
 use super::openapi::{Encoded, Routes};
 use super::page::Params;
+use super::{JsonResult, Plane};
 use crate::catalog::feed::Feed;
-use crate::process::plane::ControlPlane;
 use crate::store::row;
 
 pub(crate) fn routes(routes: &mut Routes) {
@@ -26,11 +24,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     );
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Page<ShardView>>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Page<ShardView>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     plane.wait_for_first_reports().await?;
     let leader = params.get("leader");
@@ -43,16 +37,13 @@ async fn list(
     Ok(Json(Page { items, next_cursor }))
 }
 
-async fn snapshot(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<Snapshot<Assignment>>, ApiError> {
+async fn snapshot(State(plane): Plane, caller: Caller) -> JsonResult<Snapshot<Assignment>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     snapshot_of(plane, |ledger| crate::catalog::feed::snapshot(ledger, Feed::Assignments)).await.map(Json)
 }
 
 async fn changes(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     params: Params,
 ) -> Result<Encoded<Changes<AssignmentChange>>, ApiError> {

@@ -1,22 +1,17 @@
 //! `GET /v1/cluster/backup`. A backup holds every tenant's signing keys, so it needs both cluster-wide permissions.
 
-use std::sync::Arc;
-
 use axum::extract::State;
 use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use serde_json::Value;
 
+use super::Plane;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Encoded;
 use crate::blocking;
 use crate::catalog::backup;
-use crate::process::plane::ControlPlane;
 
-pub(crate) async fn export(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Encoded<Value>, ApiError> {
+pub(crate) async fn export(State(plane): Plane, caller: Caller) -> Result<Encoded<Value>, ApiError> {
     caller.require_root()?;
     // Encoding a large catalog must not delay heartbeats.
     let export = blocking::try_run(move || backup::export(&plane.ledger));

@@ -18,6 +18,7 @@ use super::author::Author;
 use super::error::ApiError;
 use super::mint;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::access::rbac;
 use crate::access::tokens::SigningKeys;
 use crate::catalog::{self, CatalogError};
@@ -77,11 +78,11 @@ pub(crate) async fn not_here() -> ApiError {
 }
 
 pub(crate) async fn initialize(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     operator: Operator,
     Path(tenant): Path<String>,
     Document(body): Document<BootstrapRequest>,
-) -> Result<Json<BootstrapAnswer>, ApiError> {
+) -> JsonResult<BootstrapAnswer> {
     check_bootstrap(&tenant, &body).inspect_err(|_| count(&plane, "refused", "invalid"))?;
     let fresh = SigningKeys::sealed(&plane.settings.vault)?;
     let id = tenant.clone();
@@ -101,11 +102,11 @@ pub(crate) async fn initialize(
 }
 
 pub(crate) async fn dev_token(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     _developer: Developer,
     Path(tenant): Path<String>,
     Document(body): Document<DevTokenRequest>,
-) -> Result<Json<DevTokenAnswer>, ApiError> {
+) -> JsonResult<DevTokenAnswer> {
     Ok(Json(plane.ledger.view(|tx| mint::requested(&plane, tx, &tenant, &body))?))
 }
 

@@ -1,7 +1,5 @@
 //! `.../namespaces/{ns}/caches`.
 
-use std::sync::Arc;
-
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Extension, Json};
@@ -16,6 +14,7 @@ use super::page::Params;
 use super::request::Document;
 use super::served::Wait;
 use super::warnings::Warnings;
+use super::{JsonResult, Plane};
 use crate::brokers::registry;
 use crate::catalog::redundancy::Redundancy;
 use crate::catalog::{self, Creation};
@@ -25,11 +24,11 @@ use crate::store::row;
 type CachePath = Path<(String, String, String)>;
 
 pub(crate) async fn list(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     params: Params,
-) -> Result<Json<Page<CacheView>>, ApiError> {
+) -> JsonResult<Page<CacheView>> {
     caller.require_any(Action::CacheManage, ObjectKind::Cache)?;
     if plane.ledger.get::<Namespace>(row::namespace(&tenant, &namespace))?.is_none() {
         return Err(ApiError::not_found("the namespace does not exist"));
@@ -41,7 +40,7 @@ pub(crate) async fn list(
 }
 
 pub(crate) async fn create(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
@@ -70,34 +69,30 @@ pub(crate) async fn create(
 }
 
 pub(crate) async fn get(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
     params: Params,
-) -> Result<Json<CacheView>, ApiError> {
+) -> JsonResult<CacheView> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let found: Option<Cache> = plane.ledger.get(row::cache(&tenant, &namespace, &name))?;
     let cache = found.ok_or_else(|| ApiError::not_found("the cache does not exist"))?;
     view_when_served(&plane, cache, Wait::of(&params)?).await
 }
 
-async fn view_when_served(
-    plane: &ControlPlane,
-    cache: Cache,
-    wait: Wait,
-) -> Result<Json<CacheView>, ApiError> {
+async fn view_when_served(plane: &ControlPlane, cache: Cache, wait: Wait) -> JsonResult<CacheView> {
     let served = wait.until_served(plane, cache.incarnation, cache.shards).await;
     Ok(Json(CacheView { served, ..view(plane, cache)? }))
 }
 
 pub(crate) async fn patch(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
     Extension(warnings): Extension<Warnings>,
     params: Params,
     Document(body): Document<CachePatch>,
-) -> Result<Json<CacheView>, ApiError> {
+) -> JsonResult<CacheView> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let wait = Wait::of(&params)?;
     let warns = body.replication_factor.is_some() || body.consistency.is_some();
@@ -113,7 +108,7 @@ pub(crate) async fn patch(
 }
 
 pub(crate) async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): CachePath,
 ) -> Result<StatusCode, ApiError> {

@@ -14,8 +14,8 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
+use super::{JsonResult, Plane};
 use crate::limits::{MEMBERS_MAX, REPLICA_REPORT_BYTES_MAX};
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::WriteError;
 use crate::store::row;
 use crate::{clock, health};
@@ -28,11 +28,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn report(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<BrokerReport>,
-) -> Result<Json<ReportAck>, ApiError> {
+) -> JsonResult<ReportAck> {
     // Before reading the body, which may be large.
     caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
@@ -94,10 +94,7 @@ fn is_malformed(stored: &Quorum) -> bool {
         || names.any(|name| check_node_id(name).is_err())
 }
 
-async fn health(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<ClusterHealth>, ApiError> {
+async fn health(State(plane): Plane, caller: Caller) -> JsonResult<ClusterHealth> {
     caller.require(Action::NodeView, Object::Cluster)?;
     plane.wait_for_first_reports().await?;
     let mut facts = plane.ledger.view(health::Facts::read)?;
@@ -140,21 +137,13 @@ async fn health(
     Ok(Json(health))
 }
 
-async fn events(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Page<ClusterEvent>>, ApiError> {
+async fn events(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Page<ClusterEvent>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(params.page()?.read(&plane.ledger, &row::events(), |_| true)?))
 }
 
 /// An operator sees every entry, and a tenant's administrator sees those since the tenant was created.
-async fn audit(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Page<AuditEntry>>, ApiError> {
+async fn audit(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Page<AuditEntry>> {
     let tenant = caller.tenant.as_deref().unwrap_or_default();
     caller.require_tenant(&plane, tenant)?;
     let hidden = caller.horizon(&plane, tenant)?.map(|last| last.seq.to_be_bytes().to_vec());

@@ -17,6 +17,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use super::{join, mint};
 use crate::access::ca::{Leaf, Purpose};
 use crate::access::credentials::{self, Credential, KEY_SOURCE, Source};
@@ -49,11 +50,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn create_token(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<DevTokenRequest>,
-) -> Result<Json<DevTokenAnswer>, ApiError> {
+) -> JsonResult<DevTokenAnswer> {
     grantable(&plane, &caller, &tenant, &body.principal, &body.permissions)?;
     let (author, shared) =
         (caller.author.about(describe("token", &body.principal, &body.permissions)), Arc::clone(&plane));
@@ -61,7 +62,7 @@ async fn create_token(
 }
 
 async fn create_key(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<KeyRequest>,
@@ -92,11 +93,11 @@ async fn create_key(
 }
 
 async fn list_keys(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     params: Params,
-) -> Result<Json<Page<ServiceKey>>, ApiError> {
+) -> JsonResult<Page<ServiceKey>> {
     caller.require_tenant(&plane, &tenant)?;
     let is_key = |credential: &Credential| {
         matches!(credential.source, Source::Key { .. }) && !credential.is_expired(clock::wall().as_secs())
@@ -107,7 +108,7 @@ async fn list_keys(
 }
 
 async fn delete_key(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((tenant, id)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
@@ -119,11 +120,11 @@ async fn delete_key(
 }
 
 async fn revoke(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(RevokeRequest { principal_id }): Document<RevokeRequest>,
-) -> Result<Json<Revoked>, ApiError> {
+) -> JsonResult<Revoked> {
     caller.require_trust(&plane, &tenant)?;
     mint::check_name("principal_id", &principal_id)?;
     if caller.tenant.as_ref() == Some(&tenant) && caller.subject == principal_id {
@@ -141,11 +142,11 @@ async fn revoke(
 }
 
 async fn create_certificate(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<ClientCertificateRequest>,
-) -> Result<Json<ClientCertificate>, ApiError> {
+) -> JsonResult<ClientCertificate> {
     caller.require_tenant(&plane, &tenant)?;
     mint::check_name("principal", &body.principal)?;
     if !(1..=CERTIFICATE_TTL_MAX_S).contains(&body.ttl_seconds) {

@@ -1,8 +1,6 @@
 //! The part of the catalog that moves to another cluster, and the progress of that move.
 //! Invariants: an export has no private key and no refresh token; an import replaces nothing.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
@@ -15,6 +13,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
+use super::{JsonResult, Plane};
 use crate::access::audit::TenantDeletion;
 use crate::access::credentials::{Credential, Source};
 use crate::access::tokens::SigningKeys;
@@ -22,7 +21,6 @@ use crate::blocking;
 use crate::catalog::{self, CatalogError};
 use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::{Counter, Tx};
 use crate::store::{Key, StoreError, row};
 
@@ -37,11 +35,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.add("PUT /v1/cluster/restore", "Record the progress of a cluster restore", record);
 }
 
-async fn export(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Definitions>, ApiError> {
+async fn export(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Definitions> {
     caller.require_root()?;
     let mut stores = plane.tiers().stores(clock::since_boot());
     stores.retain(|store| Some(&*store.name) == params.get("store"));
@@ -99,7 +93,7 @@ fn values<T: DeserializeOwned>(tx: &Tx<'_>, prefix: &[u8]) -> Result<Vec<T>, Sto
 }
 
 async fn import(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     body: Deferred<TenantDefinition>,
 ) -> Result<StatusCode, ApiError> {
@@ -148,16 +142,13 @@ fn add(tx: &mut Tx<'_>, rows: impl Iterator<Item = (Key, impl Serialize)>) -> Re
     Ok(())
 }
 
-async fn progress(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<ClusterRestore>, ApiError> {
+async fn progress(State(plane): Plane, caller: Caller) -> JsonResult<ClusterRestore> {
     caller.require_root()?;
     Ok(Json(plane.ledger.get(row::cluster_restore())?.unwrap_or_default()))
 }
 
 async fn record(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     body: Deferred<ClusterRestore>,
 ) -> Result<StatusCode, ApiError> {

@@ -14,6 +14,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::Plane;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
@@ -44,11 +45,11 @@ where
     T: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
     C: JsonSchema + Serialize + DeserializeOwned + Send + 'static,
 {
-    let snapshot = move |State(plane): State<Arc<ControlPlane>>, caller: Caller| async move {
+    let snapshot = move |State(plane): Plane, caller: Caller| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
         snapshot_of(plane, read).await.map(Json)
     };
-    let changes = move |State(plane): State<Arc<ControlPlane>>, caller: Caller, params: Params| async move {
+    let changes = move |State(plane): Plane, caller: Caller, params: Params| async move {
         caller.require(Action::NodeView, Object::Cluster)?;
         changes_of::<C>(plane, feed, &params).await.map(Json)
     };

@@ -1,7 +1,5 @@
 //! `/v1/fleet/features`: what the brokers support, and finishing an upgrade.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_control::{Action, FleetFeatures, Object};
@@ -10,8 +8,8 @@ use serde::Serialize;
 use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
+use super::{JsonResult, Plane};
 use crate::brokers::features;
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 
 #[derive(Serialize, schemars::JsonSchema)]
@@ -24,20 +22,17 @@ pub(crate) struct Finalized {
     serving_nodes: usize,
 }
 
-pub(crate) async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<FleetFeatures>, ApiError> {
+pub(crate) async fn list(State(plane): Plane, caller: Caller) -> JsonResult<FleetFeatures> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(plane.ledger.view(features::describe)?))
 }
 
 pub(crate) async fn finalize(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(feature): Path<String>,
     params: Params,
-) -> Result<Json<Finalized>, ApiError> {
+) -> JsonResult<Finalized> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let dry_run = params.switch("dry_run")?;
     caller.author.write(&plane, move |tx| enable(tx, feature.clone(), dry_run)).await.map(Json)

@@ -2,8 +2,6 @@
 //! Invariants: no broker sees a tier that it would misread.
 //! Not here: the catalog's rules (`catalog`), the copy (the brokers).
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_control::Stream;
@@ -14,9 +12,9 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::stream_backups::authorize;
 use super::tiers::Stores;
+use super::{JsonResult, Plane};
 use crate::catalog::{self, NextHistory};
 use crate::clock;
-use crate::process::plane::ControlPlane;
 
 pub(crate) fn routes(routes: &mut Routes) {
     routes.add(
@@ -32,11 +30,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn abandon(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream)): Path<(String, String, String)>,
     params: Params,
-) -> Result<Json<Stream>, ApiError> {
+) -> JsonResult<Stream> {
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
     let stop = params.switch("stop")?;
     if stop && params.get("store").is_some_and(|store| !store.is_empty()) {
@@ -57,11 +55,11 @@ async fn abandon(
 }
 
 async fn relocate(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream)): Path<(String, String, String)>,
     params: Params,
-) -> Result<Json<Stream>, ApiError> {
+) -> JsonResult<Stream> {
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
     let store = params.get("store").ok_or_else(|| ApiError::invalid("`store` is required"))?.to_owned();
     let stores = Stores::read(&plane, &[&store]).await?;

@@ -1,6 +1,5 @@
 //! Admitting and evicting brokers, the auth feed that they follow, and rotating the CAs.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -18,6 +17,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::access::auth_feed;
 use crate::access::ca::{Authority, Leaf, Purpose};
 use crate::access::join::{self, Enrolled, Invitation};
@@ -27,7 +27,6 @@ use crate::brokers::registry::RegistryError;
 use crate::catalog::{events, feed};
 use crate::clock;
 use crate::limits::{RULES_MAX, TOKEN_TTL_MAX};
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 use crate::store::row;
 
@@ -50,10 +49,10 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn invite(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Document(body): Document<InviteRequest>,
-) -> Result<Json<Invite>, ApiError> {
+) -> JsonResult<Invite> {
     match &body.node_id {
         Some(node_id) => {
             match body.machine {
@@ -106,10 +105,10 @@ pub(crate) fn check_room(tx: &mut Tx<'_>) -> Result<(), ApiError> {
 }
 
 async fn enroll(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     Anonymous(author): Anonymous,
     Document(body): Document<JoinRequest>,
-) -> Result<Json<Enrollment>, ApiError> {
+) -> JsonResult<Enrollment> {
     let csr = parse_csr(&body.csr)?;
     let names = csr.params.subject_alt_names;
     if names.len() > NAMES_MAX
@@ -174,7 +173,7 @@ fn admit_key(tx: &mut Tx<'_>, node_id: &str, secret: &str, now: u64) -> Result<(
 }
 
 async fn evict(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {
@@ -186,11 +185,7 @@ async fn evict(
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn snapshot(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<AuthSnapshot>, ApiError> {
+async fn snapshot(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<AuthSnapshot> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let (versions, wait) =
         (plane.ledger.watch_auth(), Duration::from_millis(params.number("wait_ms")?.unwrap_or(0)));
@@ -211,18 +206,11 @@ async fn snapshot(
     Ok(Json(snapshot))
 }
 
-async fn authorities(
-    State(plane): State<Arc<ControlPlane>>,
-    _: Caller,
-) -> Result<Json<Authorities>, ApiError> {
+async fn authorities(State(plane): Plane, _: Caller) -> JsonResult<Authorities> {
     Ok(Json(plane.ledger.view(authority)?.public()))
 }
 
-async fn rotate(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Authorities>, ApiError> {
+async fn rotate(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Authorities> {
     caller.require_root()?;
     let (force, vault) = (params.switch("force")?, plane.settings.vault.clone());
     let lost = super::members::all(&plane).await?.into_iter().filter(|member| !member.reachable);

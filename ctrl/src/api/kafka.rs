@@ -3,7 +3,6 @@
 //! its status is 409 only if the topic exists or cannot grow.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -20,6 +19,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
 use super::tiers::{Stores, has_default_store};
+use super::{JsonResult, Plane};
 use crate::catalog::{self, CatalogError, Creation, quota, topic};
 use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
@@ -41,10 +41,10 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn own_groups(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
-) -> Result<Json<Cache>, ApiError> {
+) -> JsonResult<Cache> {
     let object = Object::Cache { tenant: &tenant, namespace: KAFKA_NAMESPACE, cache: KAFKA_GROUPS_CACHE };
     caller.require(Action::CacheManage, object)?;
     let cache = caller.author.write(&plane, move |tx| catalog::ensure_kafka_groups(tx, &tenant)).await?;
@@ -53,11 +53,11 @@ async fn own_groups(
 }
 
 async fn groups(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<KafkaGroupsRequest>,
-) -> Result<Json<Cache>, ApiError> {
+) -> JsonResult<Cache> {
     caller.require_node(&node_id)?;
     let author = caller.author.in_tenant(&body.tenant_id);
     let cache = author.write(&plane, move |tx| catalog::ensure_kafka_groups(tx, &body.tenant_id)).await?;
@@ -67,11 +67,11 @@ async fn groups(
 
 /// Unlike `token/refresh`, it is not limited by address, which all clients of a broker would share.
 async fn logins(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<KeyLogin>,
-) -> Result<Json<IssuedToken>, ApiError> {
+) -> JsonResult<IssuedToken> {
     caller.require_node(&node_id)?;
     let issued = super::tokens::trade_key(&plane, &body.tenant_id, &body.key, Audience::Broker)?;
     issued
@@ -80,11 +80,11 @@ async fn logins(
 }
 
 async fn topics(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<TopicRequest>,
-) -> Result<Json<TopicChanged>, ApiError> {
+) -> JsonResult<TopicChanged> {
     caller.require_node(&node_id)?;
     if !plane.settings.kafka_admin {
         return Err(ApiError::against_policy(

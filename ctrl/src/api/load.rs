@@ -1,7 +1,5 @@
 //! Brokers' load reports, `/v1/cluster/load`, and moving shards because of their load.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_control::{
@@ -16,6 +14,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
+use super::{JsonResult, Plane};
 use crate::catalog::events;
 use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
@@ -24,7 +23,6 @@ use crate::placement::load::balance::{Destination, Move, Rules};
 use crate::placement::load::history::{LoadHistory, Subject};
 use crate::placement::load::view::Selection;
 use crate::placement::{assignment, balancer, failover};
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::WriteError;
 use crate::store::row;
 
@@ -59,11 +57,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn report(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<LoadReport>,
-) -> Result<Json<LoadAck>, ApiError> {
+) -> JsonResult<LoadAck> {
     caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     let items: usize = report.shards.iter().map(|shard| 1 + shard.groups.len()).sum();
@@ -98,11 +96,7 @@ async fn report(
 }
 
 /// A caller who may view the cluster sees everything. Others see the streams and caches that they manage.
-async fn view(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<ClusterLoad>, ApiError> {
+async fn view(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<ClusterLoad> {
     let brokers = caller.allows(Action::NodeView, Object::Cluster);
     if !brokers && !caller.allows_any(Action::CacheManage, ObjectKind::Cache) {
         caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
@@ -133,11 +127,7 @@ fn manages(caller: &Caller, key: &AssignmentKey) -> bool {
         }
 }
 
-async fn history(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<LoadHistory>, ApiError> {
+async fn history(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<LoadHistory> {
     let kind = match params.get("kind") {
         Some("cache") => ResourceKind::Cache,
         Some("stream") | None => ResourceKind::Stream,
@@ -159,11 +149,7 @@ async fn history(
     Ok(Json(LoadHistory { items }))
 }
 
-async fn plan(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<CorePlan>, ApiError> {
+async fn plan(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<CorePlan> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let plan = plane.with_loads(move |loads, supervisor, now| {
         let node_id = params.get("node");
@@ -175,10 +161,10 @@ async fn plan(
 }
 
 async fn balance(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     body: Deferred<BalanceRequest>,
-) -> Result<Json<BalancePlan>, ApiError> {
+) -> JsonResult<BalancePlan> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let BalanceRequest { dry_run } = body.raw().await?.parse(&[])?;
     let planned = plane.with_loads(|loads, supervisor, now| {
@@ -209,19 +195,16 @@ async fn balance(
     Ok(Json(BalancePlan { paused, items }))
 }
 
-async fn auto_balance(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<AutoBalance>, ApiError> {
+async fn auto_balance(State(plane): Plane, caller: Caller) -> JsonResult<AutoBalance> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(AutoBalance { enabled: plane.ledger.view(balancer::is_enabled)? }))
 }
 
 async fn set_auto_balance(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     body: Deferred<AutoBalance>,
-) -> Result<Json<AutoBalance>, ApiError> {
+) -> JsonResult<AutoBalance> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let AutoBalance { enabled } = body.raw().await?.parse(&[])?;
     let written = caller.author.write(&plane, move |tx| {
@@ -236,11 +219,7 @@ async fn set_auto_balance(
     Ok(Json(AutoBalance { enabled }))
 }
 
-async fn pin(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    body: Deferred<PinRequest>,
-) -> Result<Json<CoreMove>, ApiError> {
+async fn pin(State(plane): Plane, caller: Caller, body: Deferred<PinRequest>) -> JsonResult<CoreMove> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let document = body.raw().await?;
     // An error in a flattened part would not name its field.

@@ -19,6 +19,7 @@ use super::auth::Anonymous;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::access::credentials::{self, Credential, Source};
 use crate::access::join::{self, Invitation};
 use crate::brokers::registry;
@@ -167,10 +168,10 @@ fn usable_invitation(tx: &mut Tx<'_>, request: &MachineRequest) -> Result<Invita
 }
 
 async fn check(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     _: Anonymous,
     Document(request): Document<MachineRequest>,
-) -> Result<Json<MachineCheck>, ApiError> {
+) -> JsonResult<MachineCheck> {
     let (applicant, now) = (Applicant::identify(&plane, &request).await?, clock::wall().as_secs());
     plane.ledger.view(|tx| applicant.check_name_is_free(tx, now))?;
     let runs_instance = plane.ledger.view(|tx| applicant.runs_instance(tx, now))?;
@@ -213,10 +214,10 @@ async fn check(
 }
 
 async fn admit(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     Anonymous(author): Anonymous,
     Document(request): Document<MachineRequest>,
-) -> Result<Json<MachineAdmission>, ApiError> {
+) -> JsonResult<MachineAdmission> {
     let (applicant, shared) = (Applicant::identify(&plane, &request).await?, Arc::clone(&plane));
     let author =
         author.acting_as(format!("node:{}", applicant.name)).about(format!("+machine {}", applicant.name));

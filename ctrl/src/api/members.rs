@@ -1,7 +1,5 @@
 //! `/v1/cluster/members`: the instances of the control plane.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -11,6 +9,7 @@ use super::auth::{Anonymous, Caller};
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
+use super::{JsonResult, Plane};
 use crate::access::ca::Authority;
 use crate::access::join;
 use crate::access::join::Invitation;
@@ -54,19 +53,16 @@ pub(crate) fn findings(members: &[MemberView]) -> Vec<Finding> {
     members.iter().filter(|member| !member.reachable).cloned().map(finding).collect()
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<Page<MemberView>>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller) -> JsonResult<Page<MemberView>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(Page { items: all(&plane).await?, next_cursor: None }))
 }
 
 async fn add(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     Anonymous(author): Anonymous,
     Document(NewMember { secret, id, instance }): Document<NewMember>,
-) -> Result<Json<Authority>, ApiError> {
+) -> JsonResult<Authority> {
     let refused = || {
         ApiError::denied("the join token is unknown, expired or used; create one with `felix cluster invite`")
     };
@@ -106,7 +102,7 @@ async fn add(
 }
 
 async fn remove(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(id): Path<String>,
     body: Deferred<MemberRemoval>,

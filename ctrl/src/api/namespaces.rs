@@ -1,7 +1,5 @@
 //! `/v1/tenants/{t}/namespaces`.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -11,16 +9,16 @@ use super::auth::TenantCaller;
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::catalog;
-use crate::process::plane::ControlPlane;
 use crate::store::row;
 
 pub(crate) async fn list(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     params: Params,
-) -> Result<Json<Page<Namespace>>, ApiError> {
+) -> JsonResult<Page<Namespace>> {
     caller.require_any(Action::NsManage, ObjectKind::Namespace)?;
     let visible = |item: &Namespace| {
         let object = Object::Namespace { tenant: &tenant, namespace: &item.namespace };
@@ -30,7 +28,7 @@ pub(crate) async fn list(
 }
 
 pub(crate) async fn create(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(body): Document<NamespaceCreate>,
@@ -42,7 +40,7 @@ pub(crate) async fn create(
 }
 
 pub(crate) async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {

@@ -16,6 +16,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
+use super::{JsonResult, Plane};
 use crate::brokers::features;
 use crate::brokers::lease::{Heard, Leases};
 use crate::brokers::registry::{self, NodePatch, RegistryError};
@@ -41,11 +42,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/nodes/{node_id}/deregister", "Mark a broker as left", deregister);
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<NodePage>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<NodePage> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let lifecycle = params.get("lifecycle");
     let region = params.get("region");
@@ -80,20 +77,16 @@ async fn list(
     }))
 }
 
-async fn get(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    Path(node_id): Path<String>,
-) -> Result<Json<NodeView>, ApiError> {
+async fn get(State(plane): Plane, caller: Caller, Path(node_id): Path<String>) -> JsonResult<NodeView> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(views(&plane, vec![find(&plane, &node_id)?])?.remove(0)))
 }
 
 async fn register(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     document: Deferred<Registration>,
-) -> Result<Json<RegisterAnswer>, ApiError> {
+) -> JsonResult<RegisterAnswer> {
     let document = document.raw().await?;
     // serde names neither the bad nor the unknown fields of a flattened struct, so each part is parsed on its own.
     document.parse::<NodeSpec>(&["node_id", "features", "identity", "default_retention", "process"])?;
@@ -130,11 +123,11 @@ async fn register(
 }
 
 async fn heartbeat(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<Heartbeat>,
-) -> Result<Json<HeartbeatAnswer>, ApiError> {
+) -> JsonResult<HeartbeatAnswer> {
     caller.require_node(&node_id)?;
     let node = find(&plane, &node_id)?;
     if body.incarnation != node.status.incarnation || !recovery::has_registered(&node) {
@@ -172,10 +165,10 @@ async fn heartbeat(
 }
 
 async fn sync_status(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
-) -> Result<Json<SyncStatus>, ApiError> {
+) -> JsonResult<SyncStatus> {
     caller.require(Action::NodeView, Object::Cluster)?;
     find(&plane, &node_id)?;
     plane.wait_for_first_reports().await?;
@@ -183,10 +176,10 @@ async fn sync_status(
 }
 
 async fn drain_status(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
-) -> Result<Json<DrainStatus>, ApiError> {
+) -> JsonResult<DrainStatus> {
     caller.require(Action::NodeView, Object::Cluster)?;
     find(&plane, &node_id)?;
     Ok(Json(plane.supervise(|supervisor, now| supervisor.drain_status(&node_id, now))?))
@@ -194,11 +187,11 @@ async fn drain_status(
 
 /// Refuses a drain that would strand a replicated shard or, with `strict`, any shard. Otherwise such shards stay.
 async fn drain(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     params: Params,
-) -> Result<Json<Node>, ApiError> {
+) -> JsonResult<Node> {
     caller.require_node(&node_id)?;
     let (strict, force) = (params.switch("strict")?, params.switch("force")?);
     if !force && find(&plane, &node_id)?.status.lifecycle == Lifecycle::Live {
@@ -208,11 +201,7 @@ async fn drain(
     Ok(changed(&plane, node))
 }
 
-async fn deregister(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    Path(node_id): Path<String>,
-) -> Result<Json<Node>, ApiError> {
+async fn deregister(State(plane): Plane, caller: Caller, Path(node_id): Path<String>) -> JsonResult<Node> {
     caller.require_node(&node_id)?;
     let known = find(&plane, &node_id)?;
     let heard_at = heard(known, &plane.leases()).status.last_heartbeat_at_millis;
@@ -224,18 +213,18 @@ async fn deregister(
 }
 
 async fn patch(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<NodePatch>,
-) -> Result<Json<Node>, ApiError> {
+) -> JsonResult<Node> {
     caller.require_node(&node_id)?;
     let node = caller.author.write(&plane, move |tx| registry::patch(tx, &node_id, &body)).await?;
     Ok(changed(&plane, node))
 }
 
 async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
 ) -> Result<StatusCode, ApiError> {

@@ -18,6 +18,7 @@ use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde_json::{Value, json};
 
+use super::Plane;
 use super::auth::{Anonymous, Caller, TenantCaller};
 use super::error::ApiError;
 use super::page::Params;
@@ -59,7 +60,7 @@ impl Routes {
         let (method, target) = route.split_once(' ').expect("a route starts with its method");
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let filter = method.parse::<Method>().ok().and_then(|method| MethodFilter::try_from(method).ok());
-        let handler = move |State(plane): State<Arc<ControlPlane>>, request: Request| call(request, plane);
+        let handler = move |State(plane): Plane, request: Request| call(request, plane);
         let mut endpoint = on(filter.expect("a known method"), handler);
         if method != "GET" {
             endpoint = refusing_other_parameters(endpoint, query);

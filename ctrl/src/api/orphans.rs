@@ -1,6 +1,5 @@
 //! `/v1/cluster/orphans`, and the brokers' reports behind it. Reports stay in memory, because brokers repeat them.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -14,6 +13,7 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
+use super::{JsonResult, Plane};
 use crate::access::tokens::SigningKeys;
 use crate::catalog::{self, tombstones};
 use crate::limits::ORPHAN_REPORT_BYTES_MAX;
@@ -32,11 +32,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn report(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<OrphanReport>,
-) -> Result<Json<OrphanOrders>, ApiError> {
+) -> JsonResult<OrphanOrders> {
     // Before reading the body, which may be large.
     caller.require_node(&node_id)?;
     let OrphanReport { items, newer, unlisted, read_to } = body.read(ORPHAN_REPORT_BYTES_MAX).await?;
@@ -62,19 +62,16 @@ async fn report(
     Ok(Json(orders))
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<Page<OrphanView>>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller) -> JsonResult<Page<OrphanView>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(Page { items: unresolved(&plane, |_| true)?, next_cursor: None }))
 }
 
 async fn adopt(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Document(body): Document<OrphanRequest>,
-) -> Result<Json<Page<OrphanView>>, ApiError> {
+) -> JsonResult<Page<OrphanView>> {
     let items = holders(&plane, &caller, &body.id)?;
     let (holders, keys) = (items.clone(), SigningKeys::sealed(&plane.settings.vault)?);
     caller
@@ -88,10 +85,10 @@ async fn adopt(
 }
 
 async fn discard(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Document(body): Document<OrphanRequest>,
-) -> Result<Json<Page<OrphanView>>, ApiError> {
+) -> JsonResult<Page<OrphanView>> {
     let items = holders(&plane, &caller, &body.id)?;
     let orphan = items[0].orphan.clone();
     caller

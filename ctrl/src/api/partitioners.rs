@@ -1,19 +1,16 @@
 //! `/v1/nodes/{id}/partitioners`: brokers narrow down how the producers of a compacted stream place its keys.
 //! Invariants: a claim only removes partitioners, and never the last one, so of two conflicting claims the first wins.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_control::{Cleanup, Stream, StreamPatch};
 use felix_wire::routing::PartitionerClaim;
 
 use super::auth::Caller;
-use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::catalog::{self, CatalogError};
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 use crate::store::row;
 
@@ -22,11 +19,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn claim(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(body): Document<PartitionerClaim>,
-) -> Result<Json<Cleanup>, ApiError> {
+) -> JsonResult<Cleanup> {
     caller.require_node(&node_id)?;
     let author = caller.author.in_tenant(&body.tenant_id);
     Ok(Json(author.write(&plane, move |tx| narrow(tx, &body)).await?))

@@ -17,6 +17,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
+use super::{JsonResult, Plane};
 use crate::catalog::events;
 use crate::clock;
 use crate::placement::supervisor::{Order, Refusal, Supervisor};
@@ -56,10 +57,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     );
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<PlacementList<MoveView>>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller) -> JsonResult<PlacementList<MoveView>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let list = |supervisor: &mut Supervisor, now| PlacementList {
         paused: supervisor.policy.paused,
@@ -68,10 +66,7 @@ async fn list(
     Ok(Json(plane.supervise(list)?))
 }
 
-async fn plan(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<PlacementList<PlanItem>>, ApiError> {
+async fn plan(State(plane): Plane, caller: Caller) -> JsonResult<PlacementList<PlanItem>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let mut items = reconcile::plan(&plane).await?.items();
     let paused = plane.supervise(|supervisor, now| {
@@ -81,15 +76,15 @@ async fn plan(
     Ok(Json(PlacementList { paused, items }))
 }
 
-async fn pause(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
+async fn pause(State(plane): Plane, caller: Caller) -> JsonResult<Value> {
     set_paused(plane, caller, true).await
 }
 
-async fn resume(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<Json<Value>, ApiError> {
+async fn resume(State(plane): Plane, caller: Caller) -> JsonResult<Value> {
     set_paused(plane, caller, false).await
 }
 
-async fn set_paused(plane: Arc<ControlPlane>, caller: Caller, paused: bool) -> Result<Json<Value>, ApiError> {
+async fn set_paused(plane: Arc<ControlPlane>, caller: Caller, paused: bool) -> JsonResult<Value> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let written = caller.author.write(&plane, move |tx| {
         if tx.get(&row::placement_paused())?.unwrap_or(false) != paused {
@@ -110,19 +105,16 @@ async fn set_paused(plane: Arc<ControlPlane>, caller: Caller, paused: bool) -> R
     Ok(Json(json!({"paused": paused})))
 }
 
-async fn limits(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<CopyLimits>, ApiError> {
+async fn limits(State(plane): Plane, caller: Caller) -> JsonResult<CopyLimits> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(plane.ledger.get(row::copy_limits())?.unwrap_or_default()))
 }
 
 async fn set_limits(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     body: Deferred<CopyLimits>,
-) -> Result<Json<CopyLimits>, ApiError> {
+) -> JsonResult<CopyLimits> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let limits: CopyLimits = body.raw().await?.parse(&[])?;
     if let Some(rate @ 1..BYTES_PER_SEC_MIN) = limits.bytes_per_sec {
@@ -148,11 +140,7 @@ async fn set_limits(
     Ok(Json(limits))
 }
 
-async fn start(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    body: Deferred<MoveRequest>,
-) -> Result<Json<MoveAnswer>, ApiError> {
+async fn start(State(plane): Plane, caller: Caller, body: Deferred<MoveRequest>) -> JsonResult<MoveAnswer> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let document = body.raw().await?;
     // An error in a flattened part would not name its field.
@@ -165,11 +153,11 @@ async fn start(
 }
 
 async fn cancel(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     path: ShardPath,
     params: Params,
-) -> Result<Json<MoveAnswer>, ApiError> {
+) -> JsonResult<MoveAnswer> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let key = key_of(path, &params)?;
     carry_out(&plane, &caller, &key, params.switch("dry_run")?, |supervisor, shard, _| {
@@ -179,11 +167,11 @@ async fn cancel(
 }
 
 async fn abandon(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     path: ShardPath,
     params: Params,
-) -> Result<Json<MoveAnswer>, ApiError> {
+) -> JsonResult<MoveAnswer> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let key = key_of(path, &params)?;
     wait_for_reports(&plane, &key).await?;
@@ -191,11 +179,11 @@ async fn abandon(
 }
 
 async fn promote(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     path: ShardPath,
     params: Params,
-) -> Result<Json<MoveAnswer>, ApiError> {
+) -> JsonResult<MoveAnswer> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let key = key_of(path, &params)?;
     wait_for_reports(&plane, &key).await?;
@@ -210,11 +198,11 @@ async fn promote(
 }
 
 async fn discard(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     path: ShardPath,
     params: Params,
-) -> Result<Json<MoveAnswer>, ApiError> {
+) -> JsonResult<MoveAnswer> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     carry_out(&plane, &caller, &key_of(path, &params)?, params.switch("dry_run")?, Supervisor::discard).await
 }
@@ -254,7 +242,7 @@ async fn carry_out(
     key: &AssignmentKey,
     dry_run: bool,
     decide: impl Fn(&Supervisor, ShardRef, Duration) -> Result<Order, Refusal>,
-) -> Result<Json<MoveAnswer>, ApiError> {
+) -> JsonResult<MoveAnswer> {
     for _ in 0..ATTEMPTS_MAX {
         let shard = find(plane, key)?.shard_ref();
         let Order { decision, mut response } =

@@ -1,7 +1,5 @@
 //! A tenant's quota, and the brokers' usage reports.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use felix_control::{Action, Allowance, Object, PerCore, Quota, QuotaView, Usage};
@@ -10,6 +8,7 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::{Deferred, Document};
+use super::{JsonResult, Plane};
 use crate::catalog::quota::Counts;
 use crate::clock;
 use crate::limits::REPLICA_REPORT_BYTES_MAX;
@@ -26,21 +25,17 @@ pub(crate) fn routes(routes: &mut Routes) {
     );
 }
 
-async fn get(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    Path(tenant): Path<String>,
-) -> Result<Json<QuotaView>, ApiError> {
+async fn get(State(plane): Plane, caller: Caller, Path(tenant): Path<String>) -> JsonResult<QuotaView> {
     caller.require_tenant(&plane, &tenant)?;
     view(&plane, &tenant)
 }
 
 async fn put(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(quota): Document<Quota>,
-) -> Result<Json<QuotaView>, ApiError> {
+) -> JsonResult<QuotaView> {
     caller.require(Action::TenantManage, Object::Cluster)?;
     if quota.publish_bytes_per_sec == Some(0) {
         return Err(ApiError::invalid("publish_bytes_per_sec must be above 0; omit it for no limit"));
@@ -54,7 +49,7 @@ async fn put(
     view(&plane, &tenant)
 }
 
-fn view(plane: &ControlPlane, tenant: &str) -> Result<Json<QuotaView>, ApiError> {
+fn view(plane: &ControlPlane, tenant: &str) -> JsonResult<QuotaView> {
     let limits: Quota = plane.ledger.get(row::quota(tenant))?.unwrap_or_default();
     let counts = plane.ledger.view(|tx| Counts::read(tx, tenant))?;
     let measured = plane.meters().total(tenant, clock::since_boot());
@@ -70,11 +65,11 @@ fn view(plane: &ControlPlane, tenant: &str) -> Result<Json<QuotaView>, ApiError>
 }
 
 async fn report(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<PerCore<Usage>>,
-) -> Result<Json<PerCore<Allowance>>, ApiError> {
+) -> JsonResult<PerCore<Allowance>> {
     caller.require_node(&node_id)?;
     let usage = body.read(REPLICA_REPORT_BYTES_MAX).await?;
     if !plane.ledger.view(|tx| tx.exists(&row::node(&node_id)))? {

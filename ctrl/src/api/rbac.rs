@@ -1,8 +1,6 @@
 //! `/v1/tenants/{t}/rbac`: policies and role assignments.
 //! Invariants: a caller changes only rules whose objects lie inside its own scope for that kind of change.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -18,6 +16,7 @@ use super::mint;
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::access::credentials::revoke_permissions;
 use crate::access::rbac::{self, scope};
 use crate::process::plane::ControlPlane;
@@ -44,11 +43,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn list_policies(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     params: Params,
-) -> Result<Json<Listing<PolicyRule>>, ApiError> {
+) -> JsonResult<Listing<PolicyRule>> {
     let visible = |rule: &PolicyRule| {
         rbac::permission_of(rule)
             .is_ok_and(|permission| in_scope(&caller, Action::RbacView, &permission.object))
@@ -57,11 +56,11 @@ async fn list_policies(
 }
 
 async fn list_groupings(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     params: Params,
-) -> Result<Json<Listing<GroupingRule>>, ApiError> {
+) -> JsonResult<Listing<GroupingRule>> {
     let visible = |rule: &GroupingRule| {
         let policies = plane.ledger.view(|tx| rbac::policies_of(tx, &tenant, &rule.role));
         policies.is_ok_and(|all| {
@@ -77,7 +76,7 @@ fn list<T: DeserializeOwned>(
     params: &Params,
     prefix: &[u8],
     visible: impl Fn(&T) -> bool,
-) -> Result<Json<Listing<T>>, ApiError> {
+) -> JsonResult<Listing<T>> {
     require_somewhere(caller, Action::RbacView)?;
     Ok(Json(match params.get("limit").or(params.get("cursor")) {
         Some(_) => Listing::Page(params.page()?.read(&plane.ledger, prefix, visible)?),
@@ -86,7 +85,7 @@ fn list<T: DeserializeOwned>(
 }
 
 async fn add_policy(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<PolicyRule>,
@@ -100,7 +99,7 @@ async fn add_policy(
 }
 
 async fn remove_policy(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<PolicyRule>,
@@ -134,7 +133,7 @@ fn check_policy(caller: &Caller, tenant: &str, rule: &PolicyRule) -> Result<(), 
 }
 
 async fn add_grouping(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<GroupingRule>,
@@ -151,7 +150,7 @@ async fn add_grouping(
 }
 
 async fn remove_grouping(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(rule): Document<GroupingRule>,

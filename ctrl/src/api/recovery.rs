@@ -1,7 +1,6 @@
 //! `/v1/cluster/recovery`, and brokers' evidence that the catalog was rolled back.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
@@ -14,6 +13,7 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::catalog::feed::{self, Feed};
 use crate::catalog::recovery::{self, Hold, newer};
 use crate::process::plane::ControlPlane;
@@ -26,7 +26,7 @@ pub(crate) fn routes(routes: &mut Routes) {
     routes.add("POST /v1/cluster/recovery/confirm", "Let a restored catalog delete data again", confirm);
 }
 
-async fn get(State(plane): State<Arc<ControlPlane>>, caller: Caller) -> Result<Json<RecoveryView>, ApiError> {
+async fn get(State(plane): Plane, caller: Caller) -> JsonResult<RecoveryView> {
     caller.require(Action::NodeView, Object::Cluster)?;
     Ok(Json(view(&plane)?))
 }
@@ -63,10 +63,10 @@ fn reported(plane: &ControlPlane) -> Vec<Definition> {
 }
 
 async fn confirm(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Document(body): Document<RecoveryConfirmation>,
-) -> Result<Json<RecoveryView>, ApiError> {
+) -> JsonResult<RecoveryView> {
     caller.require(Action::TenantManage, Object::Cluster)?;
     caller.require(Action::NodeManage, Object::Cluster)?;
     let complete = view(&plane)?.silent_brokers.is_empty();

@@ -1,7 +1,6 @@
 //! Middleware for every handler (request ids, time limit, error bodies, metrics), and reading JSON bodies.
 
 use std::marker::PhantomData;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -20,6 +19,7 @@ use serde_json::de::SliceRead;
 use serde_path_to_error::{Deserializer, Track};
 use tokio::time::Instant;
 
+use super::Plane;
 use super::auth;
 use super::error::ApiError;
 use super::warnings::{self, WARNINGS_MAX, Warnings};
@@ -38,11 +38,7 @@ const REQUEST_ID_BYTES_MAX: usize = 128;
 pub(crate) struct RequestId(pub String);
 
 /// Runs the handler and finishes its response.
-pub(crate) async fn finish(
-    State(plane): State<Arc<ControlPlane>>,
-    mut request: Request,
-    next: Next,
-) -> Response {
+pub(crate) async fn finish(State(plane): Plane, mut request: Request, next: Next) -> Response {
     let id = request_id(request.headers());
     request.extensions_mut().insert(RequestId(id.clone()));
     let span = Span::start(trace::Request {

@@ -1,7 +1,6 @@
 //! `.../namespaces/{ns}/resources`: many streams and caches in one write.
 
 use std::collections::HashSet;
-use std::sync::Arc;
 
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -9,6 +8,7 @@ use axum::{Extension, Json};
 use felix_control::{Action, Cache, CacheCreate, Object, Stream, StreamCreate};
 use serde::{Deserialize, Serialize};
 
+use super::Plane;
 use super::auth::TenantCaller;
 use super::error::ApiError;
 use super::request::Document;
@@ -17,7 +17,6 @@ use super::tiers::Stores;
 use super::warnings::Warnings;
 use crate::catalog::{self, Creation};
 use crate::limits::BATCH_ITEMS_MAX;
-use crate::process::plane::ControlPlane;
 use crate::store::ledger::Tx;
 
 #[derive(Deserialize, schemars::JsonSchema)]
@@ -42,7 +41,7 @@ struct Outcome<T> {
 }
 
 pub(crate) async fn create(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,

@@ -1,7 +1,6 @@
 //! `wait_ms` on a stream or cache: delays the response until clients can use it, or until a change has taken effect.
 //! Invariants: the wait is bounded and never fails a request, because the resource exists either way.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -13,6 +12,7 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::catalog::feed::{Feed, WAIT_MAX};
 use crate::placement::supervisor::Supervisor;
 use crate::process::plane::ControlPlane;
@@ -78,11 +78,11 @@ impl Wait {
 }
 
 pub(crate) async fn report(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     Document(report): Document<RoutesReport>,
-) -> Result<Json<RoutesReport>, ApiError> {
+) -> JsonResult<RoutesReport> {
     caller.require_node(&node_id)?;
     plane.supervise(|supervisor, _| supervisor.report_routes(&node_id, report))?;
     Ok(Json(report))

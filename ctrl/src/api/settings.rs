@@ -15,6 +15,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
 use super::warnings::Warnings;
+use super::{JsonResult, Plane};
 use crate::catalog::cluster_settings::guard::Change;
 use crate::catalog::cluster_settings::{InstanceSettings, Resolved, Values};
 use crate::clock;
@@ -57,21 +58,18 @@ async fn of_instance(plane: &ControlPlane, member: &MemberView) -> Option<(Strin
     Some((url, serde_json::from_slice(&response.error_for_status().ok()?.bytes().await.ok()?).ok()?))
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<ClusterSettings>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller) -> JsonResult<ClusterSettings> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let instances = of_instances(&plane, &super::members::all(&plane).await?).await;
     Ok(Json(view(&plane, &*plane.cluster_settings()?, &instances)))
 }
 
 async fn change(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Extension(warnings): Extension<Warnings>,
     body: Deferred<SettingsChange>,
-) -> Result<Json<ClusterSettings>, ApiError> {
+) -> JsonResult<ClusterSettings> {
     caller.require_root()?;
     let SettingsChange { settings, force } = body.read_or_default().await?;
     let before = plane.cluster_settings()?;

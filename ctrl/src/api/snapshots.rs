@@ -2,8 +2,6 @@
 //! Invariants: only an operator with every permission gets here; a cluster changes only its own directory, and only in its
 //! current run, apart from its hold on another cluster's backup; every name is valid before it reaches a broker.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -18,6 +16,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
 use super::tiers::Stores;
+use super::{JsonResult, Plane};
 use crate::catalog::CatalogError;
 use crate::catalog::backup_runs::BackupRuns;
 use crate::catalog::recovery::Hold;
@@ -43,11 +42,11 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn step(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(store): Path<String>,
     Document(request): Document<BackupRunRequest>,
-) -> Result<Json<BackupRunStatus>, ApiError> {
+) -> JsonResult<BackupRunStatus> {
     caller.require_root()?;
     check_name(NameKind::Store, &store).map_err(CatalogError::from)?;
     match request.step {
@@ -76,37 +75,33 @@ async fn step(
 }
 
 async fn histories(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(store): Path<String>,
-) -> Result<Json<Vec<String>>, ApiError> {
+) -> JsonResult<Vec<String>> {
     names(run(&plane, &caller, &store, SnapshotAction::Histories).await?)
 }
 
-async fn clusters(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    Path(store): Path<String>,
-) -> Result<Json<Vec<String>>, ApiError> {
+async fn clusters(State(plane): Plane, caller: Caller, Path(store): Path<String>) -> JsonResult<Vec<String>> {
     names(run(&plane, &caller, &store, SnapshotAction::Clusters).await?)
 }
 
 async fn list(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((store, cluster, dir)): Path<(String, String, String)>,
     params: Params,
-) -> Result<Json<Vec<String>>, ApiError> {
+) -> JsonResult<Vec<String>> {
     let after = params.get("after").map(|after| checked([after.to_owned()])).transpose()?.unwrap_or_default();
     let (path, [after]) = (checked([cluster, dir])?, after);
     names(run(&plane, &caller, &store, SnapshotAction::List { path, after }).await?)
 }
 
 async fn get(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((store, cluster, dir, name)): ObjectPath,
-) -> Result<Json<StoredObject>, ApiError> {
+) -> JsonResult<StoredObject> {
     match run(&plane, &caller, &store, SnapshotAction::Get { path: checked([cluster, dir, name])? }).await? {
         StoreOutcome::Object(object) => Ok(Json(object)),
         _ => Err(ApiError::internal()),
@@ -114,7 +109,7 @@ async fn get(
 }
 
 async fn put(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((store, cluster, dir, name)): ObjectPath,
     params: Params,
@@ -127,7 +122,7 @@ async fn put(
 }
 
 async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((store, cluster, dir, name)): ObjectPath,
     params: Params,
@@ -184,7 +179,7 @@ async fn run(
     }
 }
 
-fn names(outcome: StoreOutcome) -> Result<Json<Vec<String>>, ApiError> {
+fn names(outcome: StoreOutcome) -> JsonResult<Vec<String>> {
     if let StoreOutcome::Names(names) = outcome { Ok(Json(names)) } else { Err(ApiError::internal()) }
 }
 

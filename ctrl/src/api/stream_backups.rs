@@ -3,7 +3,6 @@
 //! `node.view` learn where a store is; only operators reach the backups of a deleted tenant.
 
 use std::ops::Range;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::{Path, State};
@@ -20,6 +19,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::request::Deferred;
 use super::tiers::Stores;
+use super::{JsonResult, Plane};
 use crate::access::audit::TenantDeletion;
 use crate::catalog::CatalogError;
 use crate::catalog::recovery::Hold;
@@ -202,11 +202,11 @@ impl Target {
 }
 
 async fn list(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream)): Path<(String, String, String)>,
     params: Params,
-) -> Result<Json<Page<Backup>>, ApiError> {
+) -> JsonResult<Page<Backup>> {
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
     let items = Target::read(&plane, &caller, key, params.get("store")).await?.list(&plane).await?;
     Ok(Json(Page { items, next_cursor: None }))
@@ -244,11 +244,11 @@ pub(crate) async fn require_own(
 }
 
 async fn copy(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
     params: Params,
-) -> Result<Json<CopyProgress>, ApiError> {
+) -> JsonResult<CopyProgress> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let until = params.number("until")?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;
@@ -260,12 +260,12 @@ async fn copy(
 }
 
 async fn finish(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, name)): Path<(String, String, String, String)>,
     params: Params,
     body: Deferred<BackupRequest>,
-) -> Result<Json<Backup>, ApiError> {
+) -> JsonResult<Backup> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&name))?;
     let BackupRequest { shards, versions, groups, kafka_groups } = body.read(BACKUP_BYTES_MAX).await?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;
@@ -303,7 +303,7 @@ async fn finish(
 }
 
 async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup)): Path<(String, String, String, String)>,
     params: Params,
@@ -319,11 +319,11 @@ async fn delete(
 }
 
 async fn verify(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
     params: Params,
-) -> Result<Json<VerifyProgress>, ApiError> {
+) -> JsonResult<VerifyProgress> {
     let key = authorize(&caller, [tenant, namespace, stream], None)?;
     check_name(NameKind::Backup, &backup).map_err(CatalogError::from)?;
     let Range { start: from, end: until } = offsets(&params)?;
@@ -336,11 +336,11 @@ async fn verify(
 }
 
 async fn repair(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, stream, backup, shard)): Path<(String, String, String, String, u32)>,
     params: Params,
-) -> Result<Json<VerifyProgress>, ApiError> {
+) -> JsonResult<VerifyProgress> {
     let key = authorize(&caller, [tenant, namespace, stream], Some(&backup))?;
     let Range { start: from, end: until } = offsets(&params)?;
     let target = Target::read(&plane, &caller, key, params.get("store")).await?;

@@ -1,7 +1,5 @@
 //! `.../namespaces/{ns}/streams`.
 
-use std::sync::Arc;
-
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::StatusCode;
 use axum::http::header::USER_AGENT;
@@ -20,6 +18,7 @@ use super::retention::BrokerDefaults;
 use super::served::Wait;
 use super::tiers::Stores;
 use super::warnings::Warnings;
+use super::{JsonResult, Plane};
 use crate::brokers::tiers::takes_default_tier;
 use crate::catalog::recovery::Hold;
 use crate::catalog::{self, Creation};
@@ -52,11 +51,11 @@ impl<S: Send + Sync> FromRequestParts<S> for Limits {
 }
 
 pub(crate) async fn list(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     params: Params,
-) -> Result<Json<Page<StreamView>>, ApiError> {
+) -> JsonResult<Page<StreamView>> {
     caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
     if plane.ledger.get::<Namespace>(row::namespace(&tenant, &namespace))?.is_none() {
         return Err(ApiError::not_found("the namespace does not exist"));
@@ -69,7 +68,7 @@ pub(crate) async fn list(
 }
 
 pub(crate) async fn create(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace)): Path<(String, String)>,
     Extension(warnings): Extension<Warnings>,
@@ -123,22 +122,18 @@ pub(crate) fn create_in(
 }
 
 pub(crate) async fn get(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
     params: Params,
-) -> Result<Json<StreamView>, ApiError> {
+) -> JsonResult<StreamView> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let found: Option<Stream> = plane.ledger.get(row::stream(&tenant, &namespace, &name))?;
     let stream = found.ok_or_else(|| ApiError::not_found("the stream does not exist"))?;
     view_when_served(&plane, stream, Wait::of(&params)?).await
 }
 
-async fn view_when_served(
-    plane: &ControlPlane,
-    stream: Stream,
-    wait: Wait,
-) -> Result<Json<StreamView>, ApiError> {
+async fn view_when_served(plane: &ControlPlane, stream: Stream, wait: Wait) -> JsonResult<StreamView> {
     let served = wait.until_served(plane, stream.incarnation, stream.routed_shards()).await;
     let mut view = view(plane, stream)?;
     view.served = served;
@@ -148,10 +143,10 @@ async fn view_when_served(
 /// The stream without its tier. A bridge must know its shards and region, but should not be able to delete it.
 /// Its retention is that of the whole log, so that a copy without a tier keeps the same records.
 pub(crate) async fn layout(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
-) -> Result<Json<Stream>, ApiError> {
+) -> JsonResult<Stream> {
     let mut stream = readable(&plane, &caller, &tenant, &namespace, &name)?;
     if let Some(tier) = stream.tier.take().filter(|tier| !tier.stopped) {
         let limits = tier.retention.effective(Retention::default());
@@ -196,10 +191,10 @@ impl schemars::JsonSchema for StreamSettings {
 
 /// What a bridge gives its copy. Of a tier, it reveals only the store's name and the limits.
 pub(crate) async fn settings(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
-) -> Result<Json<StreamSettings>, ApiError> {
+) -> JsonResult<StreamSettings> {
     let mut stream = readable(&plane, &caller, &tenant, &namespace, &name)?;
     stream.revision.unconfirmed = plane.ledger.view(Hold::read)?.is_some_and(|hold| hold.covers(&stream));
     stream.tier = stream.tier.map(|Tier { store, retention, stopped, .. }| Tier {
@@ -240,13 +235,13 @@ fn with_default_tier(plane: &ControlPlane, mut stream: Stream) -> Result<Stream,
 }
 
 pub(crate) async fn patch(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
     Extension(warnings): Extension<Warnings>,
     (params, limits): (Params, Limits),
     Document(body): Document<StreamPatch>,
-) -> Result<Json<StreamView>, ApiError> {
+) -> JsonResult<StreamView> {
     may_manage(&caller, &tenant, &namespace, &name)?;
     let wait = Wait::of(&params)?;
     if let Some(stream) = plane.ledger.get(row::stream(&tenant, &namespace, &name))? {
@@ -281,7 +276,7 @@ pub(crate) async fn patch(
 }
 
 pub(crate) async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path((tenant, namespace, name)): StreamPath,
 ) -> Result<StatusCode, ApiError> {
@@ -291,7 +286,7 @@ pub(crate) async fn delete(
     Ok(StatusCode::NO_CONTENT)
 }
 
-fn view(plane: &ControlPlane, stream: Stream) -> Result<Json<StreamView>, ApiError> {
+fn view(plane: &ControlPlane, stream: Stream) -> JsonResult<StreamView> {
     Ok(Json(BrokerDefaults::read(plane)?.view(stream)?))
 }
 

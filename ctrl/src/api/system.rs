@@ -1,7 +1,6 @@
 //! Probes, metrics and deployment information. No credential is needed.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::extract::State;
@@ -10,6 +9,7 @@ use axum::response::IntoResponse;
 use felix_control::{DEFAULT_STORE, SystemFeatures, SystemHealth, SystemInfo};
 
 use super::error::ApiError;
+use super::{JsonResult, Plane};
 use crate::catalog::backup_runs::BackupRuns;
 use crate::placement::load::view::Selection;
 use crate::placement::supervisor::Supervisor;
@@ -17,7 +17,7 @@ use crate::process::plane::ControlPlane;
 use crate::store::{StoreError, row};
 use crate::{catalog, clock, health};
 
-pub(crate) async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemInfo>, ApiError> {
+pub(crate) async fn info(State(plane): Plane) -> JsonResult<SystemInfo> {
     let regions = |supervisor: &mut Supervisor, _| {
         BTreeSet::from_iter(supervisor.nodes().map(|node| node.spec.region.clone()))
     };
@@ -39,7 +39,7 @@ pub(crate) async fn info(State(plane): State<Arc<ControlPlane>>) -> Result<Json<
     }))
 }
 
-pub(crate) async fn health(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
+pub(crate) async fn health(State(plane): Plane) -> JsonResult<SystemHealth> {
     match plane.store_works() {
         true => Ok(ok()),
         false => Err(ApiError::internal()),
@@ -51,7 +51,7 @@ pub(crate) async fn live() -> Json<SystemHealth> {
     ok()
 }
 
-pub(crate) async fn ready(State(plane): State<Arc<ControlPlane>>) -> Result<Json<SystemHealth>, ApiError> {
+pub(crate) async fn ready(State(plane): Plane) -> JsonResult<SystemHealth> {
     let ready = plane.is_ready();
     plane.metrics.ready_state.set(i64::from(ready));
     match ready {
@@ -61,7 +61,7 @@ pub(crate) async fn ready(State(plane): State<Arc<ControlPlane>>) -> Result<Json
     }
 }
 
-pub(crate) async fn metrics(State(plane): State<Arc<ControlPlane>>) -> impl IntoResponse {
+pub(crate) async fn metrics(State(plane): Plane) -> impl IntoResponse {
     let facts = plane.wait_for_first_reports().await.and_then(|()| plane.ledger.view(health::Facts::read));
     match facts.and_then(|facts| plane.supervise(|supervisor, now| health::check(supervisor, &facts, now))) {
         Ok(health) => plane.metrics.set_health(&health),

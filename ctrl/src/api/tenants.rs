@@ -1,7 +1,5 @@
 //! `/v1/tenants`: for operators of the whole cluster.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -11,22 +9,18 @@ use super::auth::Caller;
 use super::error::ApiError;
 use super::page::Params;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::access::tokens::SigningKeys;
 use crate::catalog;
-use crate::process::plane::ControlPlane;
 use crate::store::row;
 
-pub(crate) async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Page<Tenant>>, ApiError> {
+pub(crate) async fn list(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Page<Tenant>> {
     caller.require(Action::TenantManage, Object::Cluster)?;
     Ok(Json(params.page()?.read(&plane.ledger, &row::tenants(), |_| true)?))
 }
 
 pub(crate) async fn create(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Document(body): Document<TenantCreate>,
 ) -> Result<(StatusCode, Json<Tenant>), ApiError> {
@@ -37,7 +31,7 @@ pub(crate) async fn create(
 }
 
 pub(crate) async fn delete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
 ) -> Result<StatusCode, ApiError> {

@@ -1,7 +1,6 @@
 //! Brokers' tier reports, `/v1/stores`, and the checks that a request may use a store.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Json;
@@ -18,6 +17,7 @@ use super::error::ApiError;
 use super::openapi::Routes;
 use super::request::Deferred;
 use super::settings::CHECK_WAIT;
+use super::{JsonResult, Plane};
 use crate::brokers::registry;
 use crate::brokers::tiers::{self, Reported};
 use crate::catalog::cluster_settings::Values;
@@ -174,10 +174,7 @@ fn awaits_reports(plane: &ControlPlane) -> Result<bool, StoreError> {
 }
 
 /// A caller with `stream.manage` sees names and regions. Locations and brokers need `node.view`.
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-) -> Result<Json<Page<StoreView>>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller) -> JsonResult<Page<StoreView>> {
     let sees_brokers = caller.allows(Action::NodeView, Object::Cluster);
     if !sees_brokers {
         caller.require_any(Action::StreamManage, ObjectKind::Stream)?;
@@ -192,11 +189,11 @@ async fn list(
 }
 
 async fn report(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<TierReport>,
-) -> Result<Json<TierOrders>, ApiError> {
+) -> JsonResult<TierOrders> {
     // Before reading the body, which may be large.
     caller.require_node(&node_id)?;
     let report = body.read(REPLICA_REPORT_BYTES_MAX).await?;
@@ -325,11 +322,11 @@ fn deletions(plane: &ControlPlane, node_id: &str) -> Result<Vec<TierRef>, StoreE
 }
 
 async fn complete(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(node_id): Path<String>,
     body: Deferred<StoreTaskResult>,
-) -> Result<Json<Accepted>, ApiError> {
+) -> JsonResult<Accepted> {
     caller.require_node(&node_id)?;
     plane.relay.complete(&node_id, body.read(REPLICA_REPORT_BYTES_MAX).await?);
     Ok(Json(Accepted {}))

@@ -16,6 +16,7 @@ use super::mint::{self, Mint};
 use super::openapi::Routes;
 use super::page::Params;
 use super::request::{Deferred, Document};
+use super::{JsonResult, Plane};
 use crate::access::credentials::{self, Credential, Exchange, Source};
 use crate::access::idp::Identity;
 use crate::access::rbac::scope::Filter;
@@ -39,12 +40,12 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn exchange(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     Anonymous(author): Anonymous,
     Path(tenant): Path<String>,
     headers: HeaderMap,
     body: Deferred<ExchangeRequest>,
-) -> Result<Json<IssuedToken>, ApiError> {
+) -> JsonResult<IssuedToken> {
     let token = auth::bearer(&headers).ok_or_else(ApiError::unauthorized)?;
     let (issuer, identity) = identify(&plane, &tenant, token).await?;
     // A pod always has a current token, and its access should end with it.
@@ -108,12 +109,12 @@ fn filter(body: ExchangeRequest) -> Result<Filter, ApiError> {
 }
 
 async fn refresh(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     Anonymous(author): Anonymous,
     Path(tenant): Path<String>,
     params: Params,
     Document(RefreshRequest { refresh_token: token, audience }): Document<RefreshRequest>,
-) -> Result<Json<IssuedToken>, ApiError> {
+) -> JsonResult<IssuedToken> {
     let now = clock::wall().as_secs();
     let refused = || {
         author.log_denial("refresh");
@@ -203,11 +204,11 @@ fn issue(
 }
 
 async fn delegate(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     TenantCaller(caller): TenantCaller,
     Path(tenant): Path<String>,
     Document(body): Document<DelegateRequest>,
-) -> Result<Json<DelegatedToken>, ApiError> {
+) -> JsonResult<DelegatedToken> {
     caller.require(Action::TokenDelegate, Object::Tenant { tenant: &tenant })?;
     if body.grant_type != TOKEN_EXCHANGE_GRANT {
         return Err(ApiError::invalid(format!("grant_type: expected {TOKEN_EXCHANGE_GRANT}")));

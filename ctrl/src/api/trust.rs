@@ -1,7 +1,5 @@
 //! Whose signatures a tenant accepts: its identity providers and its own signing keys.
 
-use std::sync::Arc;
-
 use axum::Json;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
@@ -12,6 +10,7 @@ use super::error::ApiError;
 use super::mint::check_name;
 use super::openapi::Routes;
 use super::request::Document;
+use super::{JsonResult, Plane};
 use crate::access::tokens::{SigningKeys, StagedKey};
 use crate::access::{auth_feed, credentials, idp};
 use crate::clock;
@@ -40,16 +39,16 @@ pub(crate) fn routes(routes: &mut Routes) {
 }
 
 async fn list_issuers(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
-) -> Result<Json<Page<IdpIssuer>>, ApiError> {
+) -> JsonResult<Page<IdpIssuer>> {
     caller.require_tenant(&plane, &tenant)?;
     Ok(Json(Page { items: plane.ledger.list(&row::issuers(&tenant))?, next_cursor: None }))
 }
 
 async fn put_issuer(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
     Document(body): Document<IdpIssuer>,
@@ -109,7 +108,7 @@ fn check_issuer(plane: &ControlPlane, idp: &IdpIssuer) -> Result<(), ApiError> {
 }
 
 async fn delete_issuer(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((tenant, issuer)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
@@ -120,27 +119,20 @@ async fn delete_issuer(
     caller.author.delete(&plane, key, "the issuer", revoke).await
 }
 
-async fn key_set(
-    State(plane): State<Arc<ControlPlane>>,
-    Path(tenant): Path<String>,
-) -> Result<Json<Jwks>, ApiError> {
+async fn key_set(State(plane): Plane, Path(tenant): Path<String>) -> JsonResult<Jwks> {
     Ok(Json(plane.ledger.view(|tx| keys_of(tx, &tenant))?.jwks()))
 }
 
 async fn list_keys(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path(tenant): Path<String>,
-) -> Result<Json<SigningKeyIds>, ApiError> {
+) -> JsonResult<SigningKeyIds> {
     caller.require_tenant(&plane, &tenant)?;
     Ok(Json(plane.ledger.view(|tx| keys_of(tx, &tenant))?.ids()))
 }
 
-async fn stage(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    Path(tenant): Path<String>,
-) -> Result<Json<SigningKeyIds>, ApiError> {
+async fn stage(State(plane): Plane, caller: Caller, Path(tenant): Path<String>) -> JsonResult<SigningKeyIds> {
     caller.require_trust(&plane, &tenant)?;
     let staged = StagedKey {
         key: SigningKeys::sealed(&plane.settings.vault)?.current,
@@ -159,10 +151,10 @@ async fn stage(
 }
 
 async fn activate(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((tenant, kid)): Path<(String, String)>,
-) -> Result<Json<SigningKeyIds>, ApiError> {
+) -> JsonResult<SigningKeyIds> {
     caller.require_trust(&plane, &tenant)?;
     let keys = plane.ledger.view(|tx| keys_of(tx, &tenant))?;
     let is_recent = |staged: &StagedKey| {
@@ -184,7 +176,7 @@ async fn activate(
 }
 
 async fn retire(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     Path((tenant, kid)): Path<(String, String)>,
 ) -> Result<StatusCode, ApiError> {
@@ -207,7 +199,7 @@ async fn change_keys(
     caller: &Caller,
     tenant: String,
     change: impl Fn(&mut SigningKeys) -> Result<(), ApiError> + Send + 'static,
-) -> Result<Json<SigningKeyIds>, ApiError> {
+) -> JsonResult<SigningKeyIds> {
     let written = caller.author.write(plane, move |tx| {
         let mut keys = keys_of(tx, &tenant)?;
         change(&mut keys)?;

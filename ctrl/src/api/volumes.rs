@@ -16,6 +16,7 @@ use super::openapi::Routes;
 use super::page::Params;
 use super::placement::{ATTEMPTS_MAX, find};
 use super::request::Deferred;
+use super::{JsonResult, Plane};
 use crate::brokers::registry::registered_volumes;
 use crate::catalog::events;
 use crate::clock;
@@ -40,11 +41,7 @@ struct Update {
     new: VolumeQueue,
 }
 
-async fn list(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Page<VolumeView>>, ApiError> {
+async fn list(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Page<VolumeView>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     plane.supervise(|supervisor, now| {
         let mut items = Vec::new();
@@ -78,11 +75,7 @@ fn unreported(node_id: &str, volume: NodeVolume) -> VolumeView {
     }
 }
 
-async fn moves(
-    State(plane): State<Arc<ControlPlane>>,
-    caller: Caller,
-    params: Params,
-) -> Result<Json<Page<VolumeMoveView>>, ApiError> {
+async fn moves(State(plane): Plane, caller: Caller, params: Params) -> JsonResult<Page<VolumeMoveView>> {
     caller.require(Action::NodeView, Object::Cluster)?;
     let shared = Arc::clone(&plane);
     let listed = plane.with_loads(move |_, supervisor, _| {
@@ -96,10 +89,10 @@ async fn moves(
 }
 
 async fn order(
-    State(plane): State<Arc<ControlPlane>>,
+    State(plane): Plane,
     caller: Caller,
     body: Deferred<VolumeRequest>,
-) -> Result<Json<Page<VolumeMoveView>>, ApiError> {
+) -> JsonResult<Page<VolumeMoveView>> {
     caller.require(Action::NodeManage, Object::Cluster)?;
     let request: VolumeRequest = body.raw().await?.parse(&[])?;
     let shard = request.shard.as_ref().map(|key| find(&plane, key)).transpose()?.map(|row| row.shard_ref());

@@ -1,6 +1,6 @@
 //! Readers that run after a batch has become readable, and before the ledger has announced it.
 
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use felix_control::{Assignment, Lifecycle, Node, RandomId};
 use serde_json::json;
