@@ -86,148 +86,94 @@ impl<'de> Deserialize<'de> for RetryClass {
     }
 }
 
-/// Why a request was refused.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub enum ErrorCode {
+/// Declares each code with its number, its name and its default retry class.
+macro_rules! error_codes {
+    ($($(#[$doc:meta])* $code:ident = ($number:literal, $name:literal, $retry:ident);)*) => {
+        /// Why a request was refused.
+        #[derive(Debug, Clone, PartialEq, Eq, Hash)]
+        pub enum ErrorCode {
+            $($(#[$doc])* $code,)*
+            /// A number this build does not know, from a binary ack.
+            UnknownNumber(u16),
+            /// A name this build does not know, from JSON.
+            UnknownName(Arc<str>),
+        }
+
+        impl ErrorCode {
+            /// Every code of the table, in the order of its numbers 1 to 17.
+            pub const ALL: [Self; 17] = [$(Self::$code),*];
+
+            /// The encoding in binary acks, 1 to 17. An unknown name encodes as the largest number, so readers rely on
+            /// its retry class.
+            #[must_use]
+            pub fn number(&self) -> u16 {
+                match self {
+                    $(Self::$code => $number,)*
+                    Self::UnknownNumber(number) => *number,
+                    Self::UnknownName(_) => u16::MAX,
+                }
+            }
+
+            /// The name in JSON. A code known only by number is written `code_<number>`.
+            #[must_use]
+            pub fn name(&self) -> Cow<'_, str> {
+                Cow::Borrowed(match self {
+                    $(Self::$code => $name,)*
+                    Self::UnknownNumber(number) => return Cow::Owned(format!("code_{number}")),
+                    Self::UnknownName(name) => name,
+                })
+            }
+
+            /// The default retry class for this code; `Fatal` for unknown codes.
+            #[must_use]
+            pub fn default_retry(&self) -> RetryClass {
+                match self {
+                    $(Self::$code => RetryClass::$retry,)*
+                    Self::UnknownNumber(_) | Self::UnknownName(_) => RetryClass::Fatal,
+                }
+            }
+        }
+    };
+}
+
+error_codes! {
     /// No `auth` yet, or the token was refused.
-    Unauthenticated,
+    Unauthenticated = (1, "unauthenticated", Fatal);
     /// A permission is missing, or the tenant is not the token's.
-    Forbidden,
+    Forbidden = (2, "forbidden", Fatal);
     /// Unknown tenant, namespace, stream or cache.
-    NotFound,
+    NotFound = (3, "not_found", RetryAfter);
     /// Malformed, unknown flags, missing request id, second auth, bad shard or filter.
-    InvalidRequest,
+    InvalidRequest = (4, "invalid_request", Fatal);
     /// No broker is currently serving the shard.
-    ShardUnavailable,
+    ShardUnavailable = (5, "shard_unavailable", Retry);
     /// Another broker leads; only where the `not_leader` message cannot be sent.
-    NotLeader,
+    NotLeader = (6, "not_leader", Redirect);
     /// The leader wrote the records, but a quorum did not confirm them in time.
-    QuorumTimeout,
+    QuorumTimeout = (7, "quorum_timeout", OutcomeUnknown);
     /// Leadership moved after the write.
-    LeadershipLost,
+    LeadershipLost = (8, "leadership_lost", OutcomeUnknown);
     /// The broker timed out waiting for the write to be confirmed.
-    Unacknowledged,
+    Unacknowledged = (9, "unacknowledged", OutcomeUnknown);
     /// The broker or shard is overloaded.
-    Overloaded,
+    Overloaded = (10, "overloaded", RetryAfter);
     /// A limit was exceeded.
-    LimitExceeded,
+    LimitExceeded = (11, "limit_exceeded", Fatal);
     /// The broker is shutting down.
-    Draining,
+    Draining = (12, "draining", Retry);
     /// An internal broker error. Sent with `RetryClass::Retry` for reads and before any write.
-    Internal,
+    Internal = (13, "internal", OutcomeUnknown);
     /// The disk is full, failing or damaged. The retry class says whether retrying can help.
-    Storage,
+    Storage = (14, "storage", OutcomeUnknown);
     /// The group claim is no longer valid.
-    StaleClaim,
+    StaleClaim = (15, "stale_claim", Retry);
     /// The credential was revoked; also ends open event streams.
-    Revoked,
+    Revoked = (16, "revoked", Fatal);
     /// A keyed publish was routed with an outdated shard count.
-    StaleWidth,
-    /// A number this build does not know, from a binary ack.
-    UnknownNumber(u16),
-    /// A name this build does not know, from JSON.
-    UnknownName(Arc<str>),
+    StaleWidth = (17, "stale_width", Retry);
 }
 
 impl ErrorCode {
-    /// Every code of the table, in the order of its numbers 1 to 17.
-    pub const ALL: [Self; 17] = [
-        Self::Unauthenticated,
-        Self::Forbidden,
-        Self::NotFound,
-        Self::InvalidRequest,
-        Self::ShardUnavailable,
-        Self::NotLeader,
-        Self::QuorumTimeout,
-        Self::LeadershipLost,
-        Self::Unacknowledged,
-        Self::Overloaded,
-        Self::LimitExceeded,
-        Self::Draining,
-        Self::Internal,
-        Self::Storage,
-        Self::StaleClaim,
-        Self::Revoked,
-        Self::StaleWidth,
-    ];
-
-    /// The encoding in binary acks, 1 to 17. An unknown name encodes as the largest number, so readers rely on its
-    /// retry class.
-    #[must_use]
-    pub fn number(&self) -> u16 {
-        match self {
-            Self::Unauthenticated => 1,
-            Self::Forbidden => 2,
-            Self::NotFound => 3,
-            Self::InvalidRequest => 4,
-            Self::ShardUnavailable => 5,
-            Self::NotLeader => 6,
-            Self::QuorumTimeout => 7,
-            Self::LeadershipLost => 8,
-            Self::Unacknowledged => 9,
-            Self::Overloaded => 10,
-            Self::LimitExceeded => 11,
-            Self::Draining => 12,
-            Self::Internal => 13,
-            Self::Storage => 14,
-            Self::StaleClaim => 15,
-            Self::Revoked => 16,
-            Self::StaleWidth => 17,
-            Self::UnknownNumber(number) => *number,
-            Self::UnknownName(_) => u16::MAX,
-        }
-    }
-
-    /// The name in JSON. A code known only by number is written `code_<number>`.
-    #[must_use]
-    pub fn name(&self) -> Cow<'_, str> {
-        Cow::Borrowed(match self {
-            Self::Unauthenticated => "unauthenticated",
-            Self::Forbidden => "forbidden",
-            Self::NotFound => "not_found",
-            Self::InvalidRequest => "invalid_request",
-            Self::ShardUnavailable => "shard_unavailable",
-            Self::NotLeader => "not_leader",
-            Self::QuorumTimeout => "quorum_timeout",
-            Self::LeadershipLost => "leadership_lost",
-            Self::Unacknowledged => "unacknowledged",
-            Self::Overloaded => "overloaded",
-            Self::LimitExceeded => "limit_exceeded",
-            Self::Draining => "draining",
-            Self::Internal => "internal",
-            Self::Storage => "storage",
-            Self::StaleClaim => "stale_claim",
-            Self::Revoked => "revoked",
-            Self::StaleWidth => "stale_width",
-            Self::UnknownNumber(number) => return Cow::Owned(format!("code_{number}")),
-            Self::UnknownName(name) => name,
-        })
-    }
-
-    /// The default retry class for this code; `Fatal` for unknown codes.
-    #[must_use]
-    pub fn default_retry(&self) -> RetryClass {
-        match self {
-            Self::ShardUnavailable | Self::Draining | Self::StaleClaim | Self::StaleWidth => {
-                RetryClass::Retry
-            }
-            Self::NotFound | Self::Overloaded => RetryClass::RetryAfter,
-            Self::NotLeader => RetryClass::Redirect,
-            Self::QuorumTimeout
-            | Self::LeadershipLost
-            | Self::Unacknowledged
-            | Self::Internal
-            | Self::Storage => RetryClass::OutcomeUnknown,
-            Self::Unauthenticated
-            | Self::Forbidden
-            | Self::InvalidRequest
-            | Self::LimitExceeded
-            | Self::Revoked
-            | Self::UnknownNumber(_)
-            | Self::UnknownName(_) => RetryClass::Fatal,
-        }
-    }
-
     /// The code of a number; an unknown one is kept.
     #[must_use]
     pub fn from_number(number: u16) -> Self {

@@ -3,73 +3,50 @@
 
 use std::fmt;
 
-/// What a principal may do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Action {
-    RbacView,
-    RbacPolicyManage,
-    RbacAssignmentManage,
-    TenantManage,
-    NsManage,
-    StreamManage,
-    CacheManage,
-    StreamPublish,
-    StreamSubscribe,
-    StreamRead,
-    CacheRead,
-    CacheWrite,
-    GroupConsume,
-    GroupManage,
-    NodeView,
-    NodeManage,
-    TokenDelegate,
+/// Declares each action with its spelling in tokens.
+macro_rules! actions {
+    ($($action:ident = $name:literal;)*) => {
+        /// What a principal may do.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
+        pub enum Action {
+            $($action,)*
+        }
+
+        impl Action {
+            /// Every action.
+            pub const ALL: [Action; [$($name),*].len()] = [$(Action::$action),*];
+
+            /// The spelling in tokens.
+            pub fn as_str(self) -> &'static str {
+                match self {
+                    $(Action::$action => $name,)*
+                }
+            }
+        }
+    };
+}
+
+actions! {
+    RbacView = "rbac.view";
+    RbacPolicyManage = "rbac.policy.manage";
+    RbacAssignmentManage = "rbac.assignment.manage";
+    TenantManage = "tenant.manage";
+    NsManage = "ns.manage";
+    StreamManage = "stream.manage";
+    CacheManage = "cache.manage";
+    StreamPublish = "stream.publish";
+    StreamSubscribe = "stream.subscribe";
+    StreamRead = "stream.read";
+    CacheRead = "cache.read";
+    CacheWrite = "cache.write";
+    GroupConsume = "group.consume";
+    GroupManage = "group.manage";
+    NodeView = "node.view";
+    NodeManage = "node.manage";
+    TokenDelegate = "token.delegate";
 }
 
 impl Action {
-    /// Every action.
-    pub const ALL: [Action; 17] = [
-        Action::RbacView,
-        Action::RbacPolicyManage,
-        Action::RbacAssignmentManage,
-        Action::TenantManage,
-        Action::NsManage,
-        Action::StreamManage,
-        Action::CacheManage,
-        Action::StreamPublish,
-        Action::StreamSubscribe,
-        Action::StreamRead,
-        Action::CacheRead,
-        Action::CacheWrite,
-        Action::GroupConsume,
-        Action::GroupManage,
-        Action::NodeView,
-        Action::NodeManage,
-        Action::TokenDelegate,
-    ];
-
-    /// The spelling in tokens.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Action::RbacView => "rbac.view",
-            Action::RbacPolicyManage => "rbac.policy.manage",
-            Action::RbacAssignmentManage => "rbac.assignment.manage",
-            Action::TenantManage => "tenant.manage",
-            Action::NsManage => "ns.manage",
-            Action::StreamManage => "stream.manage",
-            Action::CacheManage => "cache.manage",
-            Action::StreamPublish => "stream.publish",
-            Action::StreamSubscribe => "stream.subscribe",
-            Action::StreamRead => "stream.read",
-            Action::CacheRead => "cache.read",
-            Action::CacheWrite => "cache.write",
-            Action::GroupConsume => "group.consume",
-            Action::GroupManage => "group.manage",
-            Action::NodeView => "node.view",
-            Action::NodeManage => "node.manage",
-            Action::TokenDelegate => "token.delegate",
-        }
-    }
-
     /// The action of that spelling.
     pub fn parse(text: &str) -> Result<Action, PermissionError> {
         Action::ALL.into_iter().find(|a| a.as_str() == text).ok_or(PermissionError::Action)

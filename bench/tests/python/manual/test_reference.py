@@ -86,10 +86,9 @@ def test_every_broker_error_is_documented_with_its_number_and_class():
     assert [row[:2] for row in rows("errors", "Broker retry classes")] == [
         [name, class_numbers[variant]] for variant, name in class_names.items()
     ]
-    numbers, retries = arms(codes, "number"), arms(codes, "default_retry")
+    table = re.findall(r' = \((\d+), "(\w+)", (\w+)\);', codes)
     assert [row[:3] for row in rows("errors", "Broker error codes")] == [
-        [name, numbers[variant], class_names[retries.get(variant, "Fatal").removeprefix("RetryClass::")]]
-        for variant, name in arms(codes, "name").items()
+        [name, number, class_names[retry]] for number, name, retry in table
     ]
 
 
