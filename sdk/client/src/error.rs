@@ -6,6 +6,7 @@
 
 use std::time::Duration;
 
+use felix_wire::client::CursorErrorReason;
 use felix_wire::error_code::{ErrorCode, RetryClass, TOKEN_REVOKED};
 
 use crate::name::StreamName;
@@ -375,6 +376,15 @@ pub enum CursorReason {
     /// The offset is past the tail.
     #[error("past the end; the next offset is")]
     InFuture,
+}
+
+impl CursorReason {
+    pub(crate) fn of(reason: CursorErrorReason) -> Self {
+        match reason {
+            CursorErrorReason::TooOld => Self::TooOld,
+            CursorErrorReason::InFuture => Self::InFuture,
+        }
+    }
 }
 
 /// An error from a subscription or one of its shards.

@@ -319,7 +319,7 @@ impl Group {
         // A worker's claims are fenced by its holder id.
         let token = self.worker.is_none().then(|| ClaimToken(jitter_seed()));
         let message = |request_id| {
-            let (tenant_id, namespace, _) = self.names();
+            let (tenant_id, namespace, _) = self.place.names();
             Message::GroupPoll(GroupPoll {
                 tenant_id,
                 namespace,
@@ -443,7 +443,7 @@ impl Group {
         let call = self.call("group_nack", claim.shard, Repeat::Twice).await?;
         let stream = self.claimed_stream();
         let message = |request_id| {
-            let (tenant_id, namespace, _) = self.names();
+            let (tenant_id, namespace, _) = self.place.names();
             Message::GroupNack(GroupNack {
                 tenant_id,
                 namespace,
@@ -480,7 +480,7 @@ impl Group {
         let call = self.call("group_extend", claim.shard, Repeat::Read).await?;
         let (stream, token) = (self.claimed_stream(), self.tokens.get(claim));
         let message = |request_id| {
-            let (tenant_id, namespace, _) = self.names();
+            let (tenant_id, namespace, _) = self.place.names();
             Message::GroupExtend(GroupExtend {
                 tenant_id,
                 namespace,
@@ -595,13 +595,8 @@ impl Group {
         Ok(Call { awaits_creation: false, ..call })
     }
 
-    fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
-        let name = self.place.name();
-        (self.place.tenant().into(), name.namespace().into(), name.stream().into())
-    }
-
     fn record(&self, shard: u32, offset: Offset, request_id: RequestId) -> GroupOffset<'_> {
-        let (tenant_id, namespace, stream) = self.names();
+        let (tenant_id, namespace, stream) = self.place.names();
         let (shard, group) = (ShardIndex(shard), Cow::Borrowed(&*self.name));
         GroupOffset {
             tenant_id,
@@ -636,7 +631,7 @@ impl Group {
     }
 
     fn request(&self, shard: u32, request_id: RequestId) -> GroupRequest<'_> {
-        let (tenant_id, namespace, stream) = self.names();
+        let (tenant_id, namespace, stream) = self.place.names();
         let (shard, group) = (ShardIndex(shard), Cow::Borrowed(&*self.name));
         GroupRequest { tenant_id, namespace, stream, shard, group, request_id }
     }

@@ -18,6 +18,7 @@ mod counter;
 mod credential;
 mod debug;
 mod error;
+mod follow;
 mod group;
 #[cfg(feature = "refresh")]
 mod http;

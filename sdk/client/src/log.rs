@@ -5,15 +5,14 @@
 
 mod extent;
 
-use std::borrow::Cow;
 use std::num::NonZeroU64;
 use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 use felix_wire::client::{
-    CursorErrorReason, Entry, GroupRecords, Message, OffsetForTime, PublishIf, Records, RecordsBuilder,
-    RefusalReason, ShardKind, StreamRead, StreamRecords, SubscribeCursorError,
+    Entry, GroupRecords, Message, OffsetForTime, PublishIf, Records, RecordsBuilder, RefusalReason,
+    ShardKind, StreamRead, StreamRecords, SubscribeCursorError,
 };
 use felix_wire::compression::{Codec, Compressed, Format};
 use felix_wire::error_code::ErrorCode;
@@ -182,7 +181,7 @@ impl Log {
         let shard = self.place.checked_shard(shard).await?;
         let call = Call::with_storage("stream_read", shard, Repeat::Read);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             Message::StreamRead(StreamRead {
                 tenant_id,
                 namespace,
@@ -224,7 +223,7 @@ impl Log {
         let at_micros = u64::try_from(since.as_nanos().div_ceil(1_000)).unwrap_or(u64::MAX);
         let call = Call::with_storage("offset_for_time", shard, Repeat::Read);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             let shard = ShardIndex(shard);
             Message::OffsetForTime(OffsetForTime {
                 tenant_id,
@@ -381,7 +380,7 @@ impl Log {
             call.needs = call.needs.union(codec.feature());
         }
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             Message::PublishIf(PublishIf {
                 tenant_id,
                 namespace,
@@ -408,11 +407,6 @@ impl Log {
                 Err(RequestError::OutcomeUnknown { cause, refusal: None }.into())
             }
         }
-    }
-
-    fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
-        let name = self.place.name();
-        (self.place.tenant().into(), name.namespace().into(), name.stream().into())
     }
 }
 
@@ -442,10 +436,7 @@ fn large_page(found: &GroupRecords<'_>) -> Option<Stored> {
 fn cursor_error(shard: u32, error: &SubscribeCursorError) -> ReadError {
     ReadError::Cursor {
         shard,
-        reason: match error.reason {
-            CursorErrorReason::TooOld => CursorReason::TooOld,
-            CursorErrorReason::InFuture => CursorReason::InFuture,
-        },
+        reason: CursorReason::of(error.reason),
         requested: error.requested.get(),
         available: error.available.get(),
     }

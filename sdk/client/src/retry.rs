@@ -5,7 +5,9 @@ use std::time::Duration;
 
 use felix_wire::error_code::ErrorCode;
 
+use crate::connection::Deadlines;
 use crate::error::Error;
+use crate::limits::KNOWN_BEFORE_FACTOR;
 use crate::token::Tokens;
 use crate::trace::event;
 
@@ -36,13 +38,23 @@ pub(crate) type OnRetry = Arc<dyn Fn(&Retry) + Send + Sync>;
 #[derive(Clone, Copy)]
 pub(crate) struct Patience {
     /// For any transient failure; `None` retries forever.
-    pub(crate) any: Option<Duration>,
+    any: Option<Duration>,
     /// Whether to wait for a token that the broker accepts.
-    pub(crate) awaits_token: bool,
-    pub(crate) not_found: Duration,
+    awaits_token: bool,
+    not_found: Duration,
 }
 
 impl Patience {
+    /// For the first registration, which the application waits for.
+    pub(crate) fn opening(deadlines: Deadlines) -> Self {
+        Self { any: Some(deadlines.request), awaits_token: false, not_found: deadlines.not_found }
+    }
+
+    /// For a reader that is open, and so knows that its stream or cache existed.
+    pub(crate) fn resuming(deadlines: Deadlines) -> Self {
+        Self { any: None, awaits_token: true, not_found: deadlines.not_found * KNOWN_BEFORE_FACTOR }
+    }
+
     pub(crate) fn covers(&self, error: &Error, elapsed: Duration, tokens: &Tokens) -> bool {
         match error {
             Error::Auth(_) | Error::Token { .. } => {

@@ -125,7 +125,7 @@ impl State {
         let shard = self.place.shard_of(&entity_key).await?;
         let call = Call::with_storage("state_get", shard, Repeat::Read);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             let (entity_key, key) = (entity_key.clone(), Cow::Borrowed(key));
             Message::StateGet(StateGet {
                 tenant_id,
@@ -149,11 +149,6 @@ impl State {
             _ => None,
         };
         self.place.send(call, message, read).await
-    }
-
-    fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
-        let name = self.place.name();
-        (self.place.tenant().into(), name.namespace().into(), name.stream().into())
     }
 }
 
@@ -274,7 +269,7 @@ impl CommitBuilder {
         let call = Call::with_storage("commit", shard, Repeat::Same);
         let call = Call { declares_shards: routed_shards.is_some(), ..call };
         let message = |request_id, (producer_id, sequence)| {
-            let (tenant_id, namespace, stream) = self.state.names();
+            let (tenant_id, namespace, stream) = self.state.place.names();
             Message::Commit(WireCommit {
                 tenant_id,
                 namespace,

@@ -67,7 +67,7 @@ impl Group {
     pub async fn members(&self) -> Result<Vec<GroupMember>, RequestError> {
         let call = Call::new("group_members", DEALER, Repeat::Read);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             let group = Cow::Borrowed(&*self.name);
             Message::GroupMembers(GroupMembers { tenant_id, namespace, stream, group, request_id })
         };
@@ -83,7 +83,7 @@ impl Group {
     ) -> Result<GroupLeases, RequestError> {
         let call = Call::new("group_join", DEALER, Repeat::Same);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             Message::GroupJoin(GroupJoin {
                 tenant_id,
                 namespace,
@@ -109,7 +109,7 @@ impl Group {
         let mut call = Call::new("group_heartbeat", DEALER, Repeat::Same);
         call.waits = (!wait.is_zero()).then_some(wait);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             Message::GroupHeartbeat(GroupHeartbeat {
                 tenant_id,
                 namespace,
@@ -130,7 +130,7 @@ impl Group {
     pub(crate) async fn leave(&self, stay: Stay<'_>) -> Result<(), RequestError> {
         let call = Call::new("group_leave", DEALER, Repeat::Same);
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             Message::GroupLeave(GroupLeave {
                 tenant_id,
                 namespace,

@@ -170,7 +170,7 @@ impl Group {
             SeekTo::Offset(offset) => StartPosition::Offset(offset),
         };
         let message = |request_id| {
-            let (tenant_id, namespace, stream) = self.names();
+            let (tenant_id, namespace, stream) = self.place.names();
             let (shard, group) = (ShardIndex(shard), Cow::Borrowed(&*self.name));
             Message::GroupSeek(GroupSeek {
                 tenant_id,

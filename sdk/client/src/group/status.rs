@@ -127,7 +127,7 @@ impl Group {
 
     /// Names the group and a shard in an extension request.
     pub(super) fn target(&self, shard: u32) -> StatusRequest {
-        let (tenant_id, namespace, stream) = self.names();
+        let (tenant_id, namespace, stream) = self.place.names();
         StatusRequest {
             tenant_id: tenant_id.into_owned(),
             namespace: namespace.into_owned(),

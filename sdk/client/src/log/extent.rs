@@ -148,7 +148,7 @@ impl Log {
         let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("stream_trim", shard, Repeat::Same);
         let message = |request_id| {
-            let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
+            let ((tenant_id, namespace, stream), shard) = (self.place.names(), ShardIndex(shard));
             Message::StreamTrim(StreamTrim { tenant_id, namespace, stream, shard, before, state, request_id })
         };
         let read = |response: &Message<'_>| match response {
@@ -205,7 +205,7 @@ impl Log {
         let shard = self.place.checked_shard(shard).await?;
         let call = Call::new("shard_stats", shard, Repeat::Read);
         let message = |request_id| {
-            let ((tenant_id, namespace, stream), shard) = (self.names(), ShardIndex(shard));
+            let ((tenant_id, namespace, stream), shard) = (self.place.names(), ShardIndex(shard));
             Message::ShardStats(client::ShardStats {
                 tenant_id,
                 namespace,

@@ -37,6 +37,8 @@ pub(crate) enum Reply<T> {
 
 /// Extracts the result and any request id from a response; `None` for any other message.
 pub(crate) type Read<T> = fn(&Message<'_>) -> Option<(Option<RequestId>, T)>;
+/// Builds a request for its id. As a trait object, it keeps the request path from being compiled for every request.
+pub(crate) type Build<'a, 'm> = &'a (dyn Fn(RequestId) -> Message<'m> + Sync);
 
 /// The parameters of one attempt.
 #[derive(Debug, Clone, Copy)]
@@ -74,7 +76,7 @@ pub(crate) async fn exchange<'m, T: Send + 'static>(
     link: &Link,
     permit: StreamPermit,
     terms: Terms,
-    message: &(impl Fn(RequestId) -> Message<'m> + Sync),
+    message: Build<'_, 'm>,
     read: Read<T>,
     deposed: impl Future<Output = Error>,
 ) -> Result<(Reply<T>, usize), Failed> {

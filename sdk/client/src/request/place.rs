@@ -3,6 +3,7 @@
 //! shard a key belongs to.
 //! Not here: the route (`leaders`), the connection (`path`), whether to retry (`plan`), one attempt (`exchange`).
 
+use std::borrow::Cow;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use crate::leaders::Leaders;
 use crate::name::StreamName;
 use crate::path::{Path, RequestPath};
 use crate::request::error::RequestError;
-use crate::request::exchange::{Failed, Read, Reply, Terms, exchange};
+use crate::request::exchange::{Build, Failed, Read, Reply, Terms, exchange};
 use crate::request::plan::{Next, Plan, Repeat};
 use crate::request::pool::Pace;
 use crate::topology::ShardOwner;
@@ -101,6 +102,11 @@ impl Place {
         &self.shared.identity.tenant
     }
 
+    /// Tenant, namespace, and stream or cache, as a request names them.
+    pub(crate) fn names(&self) -> (Cow<'_, str>, Cow<'_, str>, Cow<'_, str>) {
+        (self.tenant().into(), self.name.namespace().into(), self.name.stream().into())
+    }
+
     pub(crate) fn name(&self) -> &StreamName {
         &self.name
     }
@@ -156,7 +162,7 @@ impl Place {
     async fn call_until_done<'m, T: Send + 'static>(
         &self,
         call: Call,
-        message: &(impl Fn(RequestId) -> Message<'m> + Sync),
+        message: Build<'_, 'm>,
         read: Read<T>,
     ) -> Result<Outcome<T>, RequestError> {
         // A drain does not wait for long polls.
@@ -240,7 +246,7 @@ impl Place {
         owner: Option<ShardOwner>,
         call: Call,
         connect_wait: Duration,
-        message: &(impl Fn(RequestId) -> Message<'m> + Sync),
+        message: Build<'_, 'm>,
         read: Read<T>,
     ) -> Result<Reply<T>, Failed> {
         let (leaders, owner) = (&self.leaders, owner.as_ref());

@@ -7,7 +7,7 @@
 
 use std::sync::Arc;
 
-use felix_wire::client::{CursorErrorReason, Message, NotLeader, SubscribeCursorError, timed};
+use felix_wire::client::{Message, SubscribeCursorError, timed};
 use felix_wire::error_code::ErrorCode;
 use felix_wire::frame::Frame;
 use felix_wire::id::Offset;
@@ -18,11 +18,10 @@ use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Shared;
 use crate::connection::{Link, decode, refusal_of, unexpected};
 use crate::error::{CursorReason, Error, SubscribeError};
+use crate::follow::{self, Gone};
 use crate::leaders::Leaders;
-use crate::limits::KNOWN_BEFORE_FACTOR;
 use crate::path::ReaderPath;
 use crate::read_buffer::{ReadBuffer, Stage};
-use crate::request::owner_of;
 use crate::retry::Patience;
 use crate::subscribe::batch::Batch;
 use crate::subscribe::cursor::{Cursor, Joined, Missed, Take};
@@ -43,19 +42,7 @@ pub(crate) struct Outlet {
     pub(crate) filter: Option<Arc<Filter>>,
 }
 
-/// The application has dropped the subscription.
-struct Gone;
-
-/// Why reading from a source stopped.
-enum End {
-    Gone,
-    /// Subscribe again at once: the shard moved, this reader was too slow, or events are missing.
-    Again(Option<Box<ShardOwner>>),
-    /// Subscribe again after a while.
-    Lost(Error),
-    /// The shard ends.
-    Over(SubscribeError),
-}
+type End = follow::End<SubscribeError>;
 
 /// Reads one shard's events, and subscribes again after an interruption.
 pub(crate) struct Reader {
@@ -98,9 +85,7 @@ impl Reader {
     ///
     /// # Errors A cursor out of range, or a failure that outlasts the request deadline.
     pub(crate) async fn open(mut self) -> Result<(Self, Source), SubscribeError> {
-        let deadlines = self.shared.identity.deadlines;
-        let patience =
-            Patience { any: Some(deadlines.request), awaits_token: false, not_found: deadlines.not_found };
+        let patience = Patience::opening(self.shared.identity.deadlines);
         let source = self.join(None, patience).await?;
         Ok((self, source))
     }
@@ -113,8 +98,7 @@ impl Reader {
     }
 
     async fn follow(&mut self, source: Option<Source>) -> Result<(), SubscribeError> {
-        let not_found = self.shared.identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
-        let patience = Patience { any: None, awaits_token: true, not_found };
+        let patience = Patience::resuming(self.shared.identity.deadlines);
         let mut source = match source {
             Some(source) => source,
             None => Box::pin(self.join(None, patience)).await?,
@@ -190,10 +174,10 @@ impl Reader {
             let requested_start = self.cursor.request();
             let path = self.path.get(Instant::now());
             let error = match self.opener().try_brokers(owner.take(), requested_start, path).await {
-                Ok(Reply::Subscribed(_, source)) if !self.cursor.enter(source.incarnation) => {
+                Ok(Reply::Started(_, source)) if !self.cursor.enter(source.incarnation) => {
                     return Err(SubscribeError::StreamDeleted { shard: self.shard });
                 }
-                Ok(Reply::Subscribed(response, source)) => match self.cursor.subscribed(&response) {
+                Ok(Reply::Started(response, source)) => match self.cursor.subscribed(&response) {
                     Joined::Read { gap } => {
                         let backlog = self.backlog(source.live);
                         self.path.subscribed(Instant::now(), backlog, &self.outlet.buffer.traffic);
@@ -335,11 +319,7 @@ impl Reader {
                     return End::Lost(error);
                 }
                 self.notify(Notice::Moved { shard: self.shard }).await;
-                let owner = moved.node_id.map(|node_id| {
-                    let leader = NotLeader { node_id, addr: moved.addr, generation: moved.generation };
-                    owner_of(self.shard, leader)
-                });
-                End::Again(owner.map(Box::new))
+                End::Again(follow::new_owner(self.shard, moved).map(Box::new))
             }
             Message::SubscriptionLagged(lagged) => {
                 self.cursor.resume_from(Some(lagged.resume_from));
@@ -384,10 +364,7 @@ impl Reader {
     fn cursor_error(&self, error: &SubscribeCursorError) -> SubscribeError {
         SubscribeError::Cursor {
             shard: self.shard,
-            reason: match error.reason {
-                CursorErrorReason::TooOld => CursorReason::TooOld,
-                CursorErrorReason::InFuture => CursorReason::InFuture,
-            },
+            reason: CursorReason::of(error.reason),
             requested: error.requested.get(),
             available: error.available.get(),
         }

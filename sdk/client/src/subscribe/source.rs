@@ -6,19 +6,18 @@ use std::borrow::Cow;
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use felix_wire::client::{Message, StartPosition, Subscribe, SubscribeCursorError, Subscribed};
+use felix_wire::client::{Message, StartPosition, Subscribe, Subscribed};
 use felix_wire::id::{Offset, ShardIndex};
 use tokio::time::timeout;
 
 use crate::client::Via;
-use crate::connection::{Link, StreamPermit, decode, refusal_of, unexpected};
+use crate::connection::{Link, StreamPermit, decode};
 use crate::error::Error;
+use crate::follow;
 use crate::leaders::Leaders;
-use crate::limits::REDIRECT_HOPS_MAX;
 use crate::path::Path;
 use crate::read_ahead::ReadAhead;
 use crate::read_buffer::ReadBuffer;
-use crate::request::owner_of;
 use crate::subscribe::Filter;
 use crate::topology::ShardOwner;
 
@@ -36,12 +35,7 @@ pub(crate) struct Source {
     _permit: StreamPermit,
 }
 
-/// A broker's reply to `subscribe`.
-pub(super) enum Reply {
-    Subscribed(Subscribed, Box<Source>),
-    Cursor(SubscribeCursorError),
-    Elsewhere(ShardOwner),
-}
+pub(super) type Reply = follow::Reply<Subscribed, Source>;
 
 /// Subscribes to one shard.
 #[derive(Clone)]
@@ -56,29 +50,16 @@ impl Opener {
     /// One attempt: tries the known owner, then follows `not_leader` redirects.
     pub(super) async fn try_brokers(
         &self,
-        mut owner: Option<ShardOwner>,
+        owner: Option<ShardOwner>,
         start: StartPosition,
         path: Path,
     ) -> Result<Reply, Error> {
-        let mut seen: Vec<String> = Vec::new();
-        for _hop in 0..=REDIRECT_HOPS_MAX {
-            let leader = self.leaders.owner(self.shard, owner);
-            let attempt = async {
-                let (link, permit) = self.link(leader.as_ref(), path).await?;
-                self.subscribe((&link, permit), leader.as_ref(), start, path)
-                    .await
-                    .inspect_err(|e| self.leaders.shared.note(e, &link))
-            };
-            let reply = self.leaders.unless_deposed(leader.as_ref(), Box::pin(attempt)).await?;
-            let Reply::Elsewhere(next) = reply else { return Ok(reply) };
-            let node = next.node_id.clone().unwrap_or_default();
-            if next.dialable().is_none() || seen.contains(&node) {
-                return Ok(Reply::Elsewhere(next));
-            }
-            seen.push(node);
-            owner = Some(next);
-        }
-        Err(Error::lost("too many redirects"))
+        let subscribe = |leader: Option<ShardOwner>| async move {
+            let (link, permit) = self.link(leader.as_ref(), path).await?;
+            let reply = self.subscribe((&link, permit), leader.as_ref(), start, path).await;
+            reply.inspect_err(|e| self.leaders.shared.note(e, &link))
+        };
+        follow::try_brokers(&self.leaders, self.shard, owner, subscribe).await
     }
 
     /// Subscribes at the known owner, unless `path` leads to the connection `current`.
@@ -149,12 +130,9 @@ impl Opener {
                     link: link.clone(),
                     _permit: permit,
                 };
-                Ok(Reply::Subscribed(response, Box::new(source)))
+                Ok(Reply::Started(response, Box::new(source)))
             }
-            Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
-            Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
-            Message::Error(error) => Err(Error::Refused(refusal_of(&error))),
-            other => Err(unexpected("subscribe", &other)),
+            other => Reply::declined("subscribe", self.shard, other),
         }
     }
 }

@@ -83,7 +83,7 @@ impl Switch {
     /// Completes when `advance` may have something to do without a new frame. Cancel-safe.
     pub(super) async fn wait(&mut self, cursor: &Cursor) {
         if let Some(opening) = &mut self.opening {
-            if let Some(Ok(Some(Reply::Subscribed(response, source)))) = opening.join_next().await
+            if let Some(Ok(Some(Reply::Started(response, source)))) = opening.join_next().await
                 && source.start.is_some()
                 && cursor.matches(&response, source.incarnation)
             {

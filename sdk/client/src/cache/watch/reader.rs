@@ -8,9 +8,7 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use felix_wire::client::{
-    CacheEvent, CacheWatch, CacheWatchStarted, CursorErrorReason, Message, NotLeader, SubscribeCursorError,
-};
+use felix_wire::client::{CacheEvent, CacheWatch, CacheWatchStarted, Message, SubscribeCursorError};
 use felix_wire::error_code::{ErrorCode, RetryClass};
 use felix_wire::frame::Frame;
 use felix_wire::id::ShardIndex;
@@ -23,11 +21,11 @@ use crate::backoff::{Backoff, jitter_seed};
 use crate::client::Via;
 use crate::connection::{Link, StreamPermit, decode, refusal, refusal_of, unexpected};
 use crate::error::{CursorReason, Error};
-use crate::limits::{KNOWN_BEFORE_FACTOR, REDIRECT_HOPS_MAX};
+use crate::follow::{self, Gone};
 use crate::path::Path;
 use crate::read_ahead::ReadAhead;
 use crate::read_buffer::{ReadBuffer, Stage};
-use crate::request::{Place, owner_of};
+use crate::request::Place;
 use crate::retry::Patience;
 use crate::topology::ShardOwner;
 
@@ -39,8 +37,8 @@ pub(crate) struct Outlet {
     pub(crate) shards: Option<u32>,
 }
 
-/// The application has dropped the watch.
-struct Gone;
+type End = follow::End<WatchError>;
+type Reply = follow::Reply<CacheWatchStarted, Source>;
 
 /// A registered watch and its event stream.
 pub(crate) struct Source {
@@ -50,24 +48,6 @@ pub(crate) struct Source {
     /// Keeps the connection open while the stream is read.
     link: Arc<Link>,
     _permit: StreamPermit,
-}
-
-/// A broker's reply to `cache_watch`.
-enum Reply {
-    Started(CacheWatchStarted, Box<Source>),
-    Cursor(SubscribeCursorError),
-    Elsewhere(ShardOwner),
-}
-
-/// Why reading from a source stopped.
-enum End {
-    Gone,
-    /// Watch again at once: the shard moved, or this reader was too slow.
-    Again(Option<Box<ShardOwner>>),
-    /// Watch again after a while.
-    Lost(Error),
-    /// The shard ends.
-    Over(WatchError),
 }
 
 /// Reads one shard's changes, and registers again after an interruption.
@@ -98,16 +78,14 @@ impl Reader {
     ///
     /// # Errors A cursor out of range, or a failure that outlasts the request deadline.
     pub(crate) async fn open(mut self) -> Result<(Self, Source), WatchError> {
-        let deadlines = self.place.shared().identity.deadlines;
-        let patience =
-            Patience { any: Some(deadlines.request), awaits_token: false, not_found: deadlines.not_found };
+        let patience = Patience::opening(self.place.shared().identity.deadlines);
         let source = self.join(None, patience).await?;
         Ok((self, source))
     }
 
     /// Reads until the shard ends or the application drops the watch.
     pub(crate) async fn run(mut self, mut source: Source) {
-        let known = self.place.shared().identity.deadlines.not_found * KNOWN_BEFORE_FACTOR;
+        let patience = Patience::resuming(self.place.shared().identity.deadlines);
         loop {
             let (owner, away) = match self.read(&mut source).await {
                 End::Gone => return,
@@ -124,7 +102,6 @@ impl Reader {
                 self.place.leaders.back_off(self.backoff.next_delay(jitter_seed())).await;
                 self.place.look_again(at).await;
             }
-            let patience = Patience { any: None, awaits_token: true, not_found: known };
             source = match self.join(owner, patience).await {
                 Ok(source) => source,
                 Err(error) => return drop(self.report(error).await),
@@ -201,29 +178,15 @@ impl Reader {
     }
 
     /// One attempt: tries the known owner, then follows `not_leader` redirects.
-    async fn try_brokers(&self, mut owner: Option<ShardOwner>, wanted: Wanted) -> Result<Reply, Error> {
-        let shared = self.place.shared();
-        let mut seen: Vec<String> = Vec::new();
-        for _hop in 0..=REDIRECT_HOPS_MAX {
-            let leader = self.place.leaders.owner(self.shard, owner);
-            let attempt = async {
-                let what = self.outlet.buffer.connection();
-                let (link, permit) =
-                    self.place.leaders.link_by(leader.as_ref(), what, Via::Leader, self.path).await?;
-                self.register((&link, permit), leader.clone(), wanted)
-                    .await
-                    .inspect_err(|e| shared.note(e, &link))
-            };
-            let reply = self.place.leaders.unless_deposed(leader.as_ref(), Box::pin(attempt)).await?;
-            let Reply::Elsewhere(next) = reply else { return Ok(reply) };
-            let node = next.node_id.clone().unwrap_or_default();
-            if next.dialable().is_none() || seen.contains(&node) {
-                return Ok(Reply::Elsewhere(next));
-            }
-            seen.push(node);
-            owner = Some(next);
-        }
-        Err(Error::lost("too many redirects"))
+    async fn try_brokers(&self, owner: Option<ShardOwner>, wanted: Wanted) -> Result<Reply, Error> {
+        let leaders = &self.place.leaders;
+        let register = |leader: Option<ShardOwner>| async move {
+            let what = self.outlet.buffer.connection();
+            let (link, permit) = leaders.link_by(leader.as_ref(), what, Via::Leader, self.path).await?;
+            let reply = self.register((&link, permit), leader, wanted).await;
+            reply.inspect_err(|e| self.place.shared().note(e, &link))
+        };
+        follow::try_brokers(leaders, self.shard, owner, register).await
     }
 
     async fn register(
@@ -256,10 +219,7 @@ impl Reader {
                     Box::new(Source { recv, incarnation, leader, link: link.clone(), _permit: permit }),
                 ))
             }
-            Message::SubscribeCursorError(error) => Ok(Reply::Cursor(error)),
-            Message::NotLeader(leader) => Ok(Reply::Elsewhere(owner_of(self.shard, leader))),
-            Message::Error(error) => Err(Error::Refused(refusal_of(&error))),
-            other => Err(unexpected("cache_watch", &other)),
+            other => Reply::declined("cache_watch", self.shard, other),
         }
     }
 
@@ -338,10 +298,7 @@ impl Reader {
                     return Err(End::Lost(error));
                 }
                 self.notify(WatchNotice::Moved { shard: self.shard }).await;
-                let owner = moved.node_id.map(|node_id| {
-                    let leader = NotLeader { node_id, addr: moved.addr, generation: moved.generation };
-                    owner_of(self.shard, leader)
-                });
+                let owner = follow::new_owner(self.shard, moved);
                 Err(End::Again(owner.filter(|owner| owner.dialable().is_some()).map(Box::new)))
             }
             Message::Error(error) => {
@@ -384,10 +341,7 @@ impl Reader {
     fn cursor_error(&self, error: &SubscribeCursorError) -> WatchError {
         WatchError::Cursor {
             shard: self.shard,
-            reason: match error.reason {
-                CursorErrorReason::TooOld => CursorReason::TooOld,
-                CursorErrorReason::InFuture => CursorReason::InFuture,
-            },
+            reason: CursorReason::of(error.reason),
             requested: error.requested.get(),
             available: error.available.get(),
         }
