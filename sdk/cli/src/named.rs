@@ -9,6 +9,7 @@ use std::time::Duration;
 use felix_sdk_client::{Client, StreamName};
 use felix_sdk_tools::api::Api;
 use felix_sdk_tools::failure::{Failure, Kind, Outcome};
+use felix_sdk_tools::positions::with_client;
 use felix_sdk_tools::settings::{DEFAULT_NAMESPACE, Settings};
 use felix_wire::client::ShardKind;
 
@@ -45,6 +46,20 @@ impl<'a> Named<'a> {
 
     pub fn cache(name: &'a str, settings: &'a Settings) -> Named<'a> {
         Named { kind: ShardKind::Cache, name, settings }
+    }
+
+    /// Connects, opens a handle of the stream or cache, runs `request` on it, and closes the client.
+    ///
+    /// # Errors As [`Named::run_request`].
+    pub fn run<H, E: Into<Failure>, T>(
+        self,
+        open: impl FnOnce(&Client) -> Result<H, E>,
+        request: impl AsyncFnOnce(&H) -> Outcome<T>,
+    ) -> Outcome<T> {
+        with_client(self.settings, async |client| {
+            let handle = open(client).map_err(Into::into)?;
+            self.run_request(client, request(&handle)).await
+        })
     }
 
     /// Runs a request, or its first part, that needs the name to exist.

@@ -342,11 +342,15 @@ fn unexpected(status: u16, body: &[u8]) -> String {
 /// Parses the response to a write and prints its warnings.
 /// If it is not the expected document, nothing shows whether the write was applied.
 fn confirmation<T: DeserializeOwned>(bytes: &[u8]) -> Outcome<T> {
+    print_warnings(bytes);
+    document(bytes).map_err(|failure| Failure::new(Kind::OutcomeUnknown, failure.message))
+}
+
+fn print_warnings(bytes: &[u8]) {
     let response: Value = serde_json::from_slice(bytes).unwrap_or_default();
     for warning in response["warnings"].as_array().into_iter().flatten().filter_map(Value::as_str) {
         remark(&format!("warning: {warning}"));
     }
-    document(bytes).map_err(|failure| Failure::new(Kind::OutcomeUnknown, failure.message))
 }
 
 fn json(body: &impl Serialize) -> Outcome<Vec<u8>> {

@@ -53,14 +53,7 @@ impl Format {
     ) -> Outcome {
         match self {
             Format::Json => print_json(&items),
-            Format::Table => {
-                let mut table = plain_table();
-                table.set_header(headers.to_vec());
-                for item in items {
-                    table.add_row(row(item).iter().map(|cell| escape(cell)));
-                }
-                print_text(&trimmed(&table))
-            }
+            Format::Table => print_rows(headers, &mut items.iter().map(row)),
         }
     }
 
@@ -84,11 +77,7 @@ impl Format {
             Format::Json => print_json(item),
             Format::Table => {
                 let value = serde_json::to_value(item).map_err(|error| Failure::other(error.to_string()))?;
-                let mut table = plain_table();
-                for (name, value) in flattened(&value) {
-                    table.add_row([escape(&name), escape(&value)]);
-                }
-                print_text(&trimmed(&table))
+                print_fields(&value)
             }
         }
     }
@@ -258,6 +247,23 @@ fn trimmed(table: &Table) -> String {
     let lines: Vec<String> =
         table.lines().map(|line| line.trim_end().trim_start_matches(' ').to_owned()).collect();
     lines.join("\n")
+}
+
+fn print_rows(headers: &[&str], rows: &mut dyn Iterator<Item = Vec<String>>) -> Outcome {
+    let mut table = plain_table();
+    table.set_header(headers.to_vec());
+    for row in rows {
+        table.add_row(row.iter().map(|cell| escape(cell)));
+    }
+    print_text(&trimmed(&table))
+}
+
+fn print_fields(document: &Value) -> Outcome {
+    let mut table = plain_table();
+    for (name, value) in flattened(document) {
+        table.add_row([escape(&name), escape(&value)]);
+    }
+    print_text(&trimmed(&table))
 }
 
 fn print_json(value: &impl Serialize) -> Outcome {

@@ -2,7 +2,8 @@
 
 use std::ops::Range;
 
-use futures::StreamExt;
+use futures::{FutureExt, StreamExt};
+use tokio::runtime::{Builder, Runtime};
 
 use crate::failure::{Failure, Outcome};
 
@@ -24,13 +25,18 @@ pub fn on_runtime<T>(command: impl Future<Output = Outcome<T>>) -> Outcome<T> {
 
 /// Like [`on_runtime`], with a thread for each CPU, up to `threads_max`.
 pub fn on_threads<T>(threads_max: usize, command: impl Future<Output = Outcome<T>>) -> Outcome<T> {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(threads_max)))
-        .enable_all()
-        .build()
-        .map_err(|error| Failure::other(error.to_string()))?;
-    let outcome = runtime.block_on(command);
+    let runtime = runtime(threads_max)?;
+    // Boxed, so that tokio's code is not compiled again for every command.
+    let outcome = runtime.block_on(command.boxed_local());
     // A thread that reads standard input ends with the process.
     runtime.shutdown_background();
     outcome
+}
+
+fn runtime(threads_max: usize) -> Outcome<Runtime> {
+    Builder::new_multi_thread()
+        .worker_threads(std::thread::available_parallelism().map_or(1, |cpus| cpus.get().min(threads_max)))
+        .enable_all()
+        .build()
+        .map_err(|error| Failure::other(error.to_string()))
 }

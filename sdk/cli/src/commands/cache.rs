@@ -6,7 +6,6 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use felix_control::{CacheCreate, CachePatch, CacheView, ResourceKind};
 use felix_sdk_client::{Cache, Condition, Conditional, ErrorCode};
-use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{Shown, write_value};
 use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_known};
@@ -342,11 +341,5 @@ fn applied(result: Conditional) -> Outcome<Option<u64>> {
 
 /// Runs one request against a cache.
 fn with<T>(context: &Context, cache: &str, request: impl AsyncFnOnce(&Cache) -> Outcome<T>) -> Outcome<T> {
-    on_runtime(async {
-        let client = connect(&context.settings).await?;
-        let handle = client.cache(cache)?;
-        let outcome = Named::cache(cache, &context.settings).run_request(&client, request(&handle)).await;
-        client.close().await;
-        outcome
-    })
+    Named::cache(cache, &context.settings).run(|client| client.cache(cache), request)
 }

@@ -4,9 +4,7 @@ use std::path::{Path, PathBuf};
 
 use clap::{Args, Subcommand};
 use felix_sdk_client::State;
-use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{Shown, print_line, remark, write_value};
-use felix_sdk_tools::runtime::on_runtime;
 use felix_wire::id::Offset;
 use serde::Serialize;
 
@@ -178,13 +176,5 @@ impl StateVerb {
 }
 
 fn with<T>(context: &Context, stream: &str, request: impl AsyncFnOnce(&State) -> Outcome<T>) -> Outcome<T> {
-    on_runtime(async {
-        let client = connect(&context.settings).await?;
-        let outcome = match client.state(stream) {
-            Ok(state) => Named::stream(stream, &context.settings).run_request(&client, request(&state)).await,
-            Err(error) => Err(error.into()),
-        };
-        client.close().await;
-        outcome
-    })
+    Named::stream(stream, &context.settings).run(|client| client.state(stream), request)
 }

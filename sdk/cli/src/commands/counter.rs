@@ -3,7 +3,6 @@
 use bytes::Bytes;
 use clap::Subcommand;
 use felix_sdk_client::Counters;
-use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::{print_line, remark};
 use felix_sdk_tools::runtime::on_runtime;
 use serde::Serialize;
@@ -116,11 +115,5 @@ fn show(format: Format, key: &str, value: i64) -> Outcome {
 }
 
 fn with<T>(context: &Context, cache: &str, request: impl AsyncFnOnce(&Counters) -> Outcome<T>) -> Outcome<T> {
-    on_runtime(async {
-        let client = connect(&context.settings).await?;
-        let counters = client.counters(cache)?;
-        let outcome = Named::cache(cache, &context.settings).run_request(&client, request(&counters)).await;
-        client.close().await;
-        outcome
-    })
+    Named::cache(cache, &context.settings).run(|client| client.counters(cache), request)
 }

@@ -19,7 +19,6 @@ use std::time::{Duration, SystemTime};
 use clap::{Args, Subcommand};
 use felix_process::input;
 use felix_sdk_client::{CancelOutcome, Claim, Group, GroupPosition, RequestError, SeekTo};
-use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::failure::Kind;
 use felix_sdk_tools::moment::{self, Point};
 use felix_sdk_tools::output::print_line;
@@ -326,18 +325,8 @@ impl GroupArgs {
 
     /// Runs requests against the group.
     fn with<T>(&self, context: &Context, request: impl AsyncFnOnce(&Group) -> Outcome<T>) -> Outcome<T> {
-        on_runtime(async {
-            let client = connect(&context.settings).await?;
-            let outcome = match client.group(self.stream.as_str(), &self.group) {
-                Ok(group) => {
-                    let stream = Named::stream(&self.stream, &context.settings);
-                    stream.run_request(&client, request(&group)).await
-                }
-                Err(error) => Err(error.into()),
-            };
-            client.close().await;
-            outcome
-        })
+        Named::stream(&self.stream, &context.settings)
+            .run(|client| client.group(self.stream.as_str(), &self.group), request)
     }
 
     /// Runs a request that creates the group if necessary. Warns if it did, because the name may be mistyped.

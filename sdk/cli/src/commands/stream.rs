@@ -22,9 +22,7 @@ use felix_control::{
 use felix_process::input;
 use felix_sdk_client::Log;
 use felix_sdk_tools::api::{Reply, encode};
-use felix_sdk_tools::connect::connect;
 use felix_sdk_tools::output::show_bytes;
-use felix_sdk_tools::runtime::on_runtime;
 use felix_sdk_tools::served::{patch_and_wait, wait_until_served};
 use felix_wire::compression::Compression;
 use serde_json::{Value, json};
@@ -373,13 +371,7 @@ fn with_log<T>(
     stream: &str,
     requests: impl AsyncFnOnce(&Log) -> Outcome<T>,
 ) -> Outcome<T> {
-    on_runtime(async {
-        let client = connect(&context.settings).await?;
-        let log = client.log(stream)?;
-        let outcome = Named::stream(stream, &context.settings).run_request(&client, requests(&log)).await;
-        client.close().await;
-        outcome
-    })
+    Named::stream(stream, &context.settings).run(|client| client.log(stream), requests)
 }
 
 /// What the brokers last reported about the namespace.
