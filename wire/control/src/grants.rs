@@ -71,11 +71,6 @@ impl Grants {
         })
     }
 
-    /// A cache action on the whole cache; a grant on some of its keys is not enough.
-    pub fn allows_cache(&self, action: Action, tenant: &str, namespace: &str, cache: &str) -> bool {
-        self.allows(action, Object::Cache { tenant, namespace, cache })
-    }
-
     /// `cache.read` or `cache.write` on one key.
     pub fn allows_cache_key(
         &self,

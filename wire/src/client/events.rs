@@ -187,12 +187,6 @@ impl EventBatch {
         self.count == 0
     }
 
-    /// The offset after the last event, when the batch has offsets.
-    #[must_use]
-    pub fn end_offset(&self) -> Option<Offset> {
-        self.base_offset.map(|base| Offset(base.get().saturating_add(u64::from(self.count))))
-    }
-
     /// The events in order.
     #[must_use]
     pub fn iter(&self) -> EventIter<'_> {

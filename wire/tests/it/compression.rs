@@ -68,7 +68,7 @@ fn publishes_and_events_survive_each_codec() {
             .unwrap()
             .events()
             .unwrap();
-        assert_eq!((events.annotated, events.end_offset()), (annotated, Some(Offset(509))));
+        assert_eq!((events.annotated, events.base_offset, events.count()), (annotated, Some(Offset(9)), 500));
         assert!(events.iter().map(|event| event.payload).eq(records.shared()));
     }
 }

@@ -67,9 +67,10 @@ fn cache_keys_match_by_whole_cache_key_or_plain_prefix() {
         assert_eq!(got, expected, "{perm} on {key:?}");
     }
     let keyed = grants(&["cache.read:cache:t/ns/c/k*"]);
-    assert!(!keyed.allows_cache(Action::CacheRead, "t", "ns", "c"), "a key rule is not the whole cache");
+    let whole = |namespace| Object::Cache { tenant: "t", namespace, cache: "c" };
+    assert!(!keyed.allows(Action::CacheRead, whole("ns")), "a key rule is not the whole cache");
     assert!(!keyed.allows_cache_key(Action::CacheRead, "t", "ns", "d", b"k"));
-    assert!(grants(&["cache.read:cache:t/*/*"]).allows_cache(Action::CacheRead, "t", "x", "c"));
+    assert!(grants(&["cache.read:cache:t/*/*"]).allows(Action::CacheRead, whole("x")));
 }
 
 #[test]
