@@ -618,9 +618,11 @@ impl Group {
         existed
     }
 
-    /// Finishes the rest of a range without records, if the next new offset lies in it.
+    /// Finishes the rest of a range without records, if the next new offset lies in it. It stops at the first slot, because
+    /// a consumer may still hold a record that compaction has removed.
     pub fn pass_hole(&mut self, hole: &Range<u64>, extent: Extent) {
         let end = hole.end.min(extent.end);
+        let end = self.claims.first_within(self.next, end).map_or(end, |run| run.start);
         if (hole.start..end).contains(&self.next) {
             self.finish(self.next, end - self.next, extent);
             self.next = end;

@@ -1,5 +1,7 @@
 //! Events that are not the consumer's fault: retention, a truncated log, rejoining.
 
+use felix_wire::client::group::details::GroupOptions;
+
 use super::*;
 use crate::group::durable::Lost;
 
@@ -81,4 +83,17 @@ fn a_poll_that_finds_only_a_gap_reads_on() {
     assert!(shard.core.fetched(id, (&[], &[Offset(0), Offset(1)]), now, &mut shard.out).is_none());
     let handed = shard.core.fetched(id, (&[Offset(2), Offset(3)], &[]), now, &mut shard.out).unwrap();
     assert_eq!(handed.iter().map(|record| record.skipped_before).collect::<Vec<_>>(), [2, 0]);
+}
+
+#[test]
+fn passing_a_hole_finishes_no_record_that_a_consumer_holds() {
+    let mut shard = Shard::new(6, GroupSettings::default());
+    assert_eq!(shard.poll(3), [(0, 1), (1, 1), (2, 1)]);
+    shard.give_back((0, 1), (Duration::ZERO, true)).unwrap();
+    // The group reads its unfinished records again, and finds that compaction has removed them.
+    shard.configure(GroupOptions { ordered: true, ..GroupOptions::default() }).unwrap();
+    shard.core.pass_hole("g", &(0..5), shard.now, &mut shard.out);
+    assert_eq!((shard.info().committed, shard.info().in_flight), (Some(Offset(1)), 2));
+    assert_eq!(shard.ack_run(1, 2), Ok(()));
+    assert_eq!((shard.info().committed, shard.info().in_flight), (Some(Offset(3)), 0));
 }
