@@ -11,6 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use felix_runtime::clock::Tick;
 use felix_wire::id::{ClaimToken, HolderId, LeaseId};
 
+use super::CHECKED_MAX;
+
 /// Identifies a poll. The caller chooses the id and must not reuse it until the poll is answered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PollId(pub u64);
@@ -245,6 +247,8 @@ impl Claims {
     }
 
     fn link(&mut self, run: Run) {
+        debug_assert!(run.start < run.end, "a run is not empty");
+        debug_assert_eq!(self.first_within(run.start, run.end), None, "a record has at most one slot");
         let Run { start, end, slot } = run;
         self.records += run.records();
         match slot.state {
@@ -253,6 +257,10 @@ impl Claims {
                 self.in_flight += run.records();
                 self.timers.insert((until, start));
                 if let Some(member) = member {
+                    debug_assert!(
+                        self.name(member).is_some(),
+                        "a member is remembered while it holds records"
+                    );
                     self.held_by.insert((member, start));
                     self.count_held(Some(member), run.records(), true);
                 }
@@ -294,6 +302,27 @@ impl Claims {
             }
         }
         self.runs.remove(&start);
+    }
+
+    /// Panics if the indexes or totals disagree with the runs.
+    pub(super) fn check_invariants(&self) {
+        let listed = self.timers.len() + self.ready.len() + self.suspects.len() + self.exhausted.len();
+        assert!(listed <= self.runs.len(), "a run is listed under one state only");
+        assert!(self.held_by.len() <= self.timers.len(), "members hold only claimed runs");
+        if self.runs.len() <= CHECKED_MAX {
+            let runs = || self.runs.iter().map(run);
+            let reserved = runs().filter(|run| matches!(run.slot.state, State::Reserved { .. }));
+            assert_eq!(
+                listed + reserved.count(),
+                self.runs.len(),
+                "no run is left without a timer or a queue"
+            );
+            assert_eq!(
+                self.records,
+                runs().map(|run| run.records()).sum::<u64>(),
+                "every slot is counted once"
+            );
+        }
     }
 
     /// Changes when a claim expires.

@@ -7,7 +7,7 @@ use felix_wire::id::Offset;
 use super::{Draft, GroupsCore};
 use crate::cache::compact::{LogShape, Threshold};
 use crate::group::durable::Durable;
-use crate::group::record::CHANGE_BYTES;
+use crate::group::record::{CHANGE_BYTES, Change};
 
 /// The approximate number of changes drafted in one step.
 const STEP_CHANGES: usize = 16_384;
@@ -94,6 +94,7 @@ impl GroupsCore {
                 GroupStep::Trim { start: run.end }
             };
         }
+        debug_assert!(self.changed.is_empty(), "no change is logged after a snapshot that includes it");
         let (mut drafts, mut changes) = (Vec::new(), 0);
         let behind = match &run.written {
             Some(name) => (std::ops::Bound::Excluded(name.clone()), std::ops::Bound::Unbounded),
@@ -111,6 +112,10 @@ impl GroupsCore {
                 continue;
             };
             let snapshot = group.durable.snapshot();
+            debug_assert!(
+                rebuild(&snapshot) == group.durable,
+                "a snapshot holds all that the removed segments did"
+            );
             changes += snapshot.len().max(group.durable.changes());
             run.step_bytes += bytes_of(&group.durable, name);
             drafts.push(Draft::new(name, snapshot));
@@ -136,6 +141,12 @@ impl GroupsCore {
             self.compacting.run = None;
         }
     }
+}
+
+fn rebuild(snapshot: &[Change]) -> Durable {
+    let mut durable = Durable::default();
+    snapshot.iter().for_each(|change| durable.apply(change.clone()));
+    durable
 }
 
 fn bytes_of(durable: &Durable, name: &str) -> u64 {

@@ -11,6 +11,7 @@ use felix_wire::client::group::jobs::Failure;
 use felix_wire::client::group::progress::{ENTRIES_MAX, GroupRetry, Progress};
 use felix_wire::id::HolderId;
 
+use super::CHECKED_MAX;
 use super::failures::Failures;
 use super::ranges::Ranges;
 use super::record::{CHANGE_BYTES, Change, SavedClaims, Setting};
@@ -232,6 +233,7 @@ impl Durable {
 
     /// Applies a change.
     pub fn apply(&mut self, change: Change) {
+        let lowest = self.position.filter(|_| !matches!(change, Change::Forget | Change::Position { .. }));
         match change {
             Change::Forget => *self = Durable::default(),
             Change::Position { at } => {
@@ -293,6 +295,32 @@ impl Durable {
             }
         }
         self.advance();
+        debug_assert!(self.position >= lowest, "only a seek or a deletion moves the position back");
+    }
+
+    /// Panics if one of the first records of each kind is in two states. No sequence of changes can cause that.
+    pub(super) fn check_invariants(&self) {
+        let position = self.position.unwrap_or(0);
+        for (start, end) in self.done.iter().take(CHECKED_MAX) {
+            assert!(start >= position, "acknowledged records are listed only above the position");
+            assert_eq!(
+                self.dead.within(start, end).next(),
+                None,
+                "an acknowledged record is not a dead letter"
+            );
+        }
+        for at in self.attempts.keys().take(CHECKED_MAX) {
+            assert!(!self.is_finished(*at), "only unfinished records have attempts");
+        }
+        for at in self.redriven.iter().take(CHECKED_MAX) {
+            assert!(
+                *at < position && !self.dead.contains(*at),
+                "a redriven record is below the position, and not a dead letter"
+            );
+        }
+        for (at, _) in self.failures.iter().take(CHECKED_MAX) {
+            assert!(self.dead.contains(at), "only dead letters have failures");
+        }
     }
 
     /// Removes dead letters from the list; they stay finished.

@@ -23,6 +23,9 @@ impl GroupsCore {
             self.groups.iter().map(|(at, _)| at).filter(|at| *at >= from).take(64).collect();
         self.idle_next = some.last().map_or(0, |last| last + 1);
         for at in some {
+            if cfg!(debug_assertions) {
+                self.check_invariants(at);
+            }
             let Some((_, group)) = self.groups.get_mut(at) else { continue };
             group.shrink_backlog();
             if group.idle_since().is_some_and(|since| since + idle <= now) {
@@ -32,6 +35,14 @@ impl GroupsCore {
                 }
             }
         }
+    }
+
+    /// Panics if a group contradicts itself, or the lists of groups that have work.
+    pub(super) fn check_invariants(&self, at: usize) {
+        let (_, group) = &self.groups[at];
+        group.check_invariants(self.extent);
+        assert_eq!(self.changed.contains(&at), group.has_changes(), "every change reaches the next draft");
+        assert_eq!(self.waiting.contains(&at), group.waiting() > 0, "new records wake every waiting poll");
     }
 
     /// Deletes the groups that have expired. Call it periodically, and then [`Self::take_drafts`].

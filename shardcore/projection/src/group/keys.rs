@@ -70,6 +70,7 @@ impl Keys {
     /// Frees the key that the record holds, if any. Returns its new holder: the first waiting record that `needs_key`.
     pub fn release(&mut self, at: u64, needs_key: impl Fn(u64) -> bool) -> Option<u64> {
         let hash = self.held_by.remove(&at)?;
+        debug_assert_eq!(self.holder_of.get(&hash), Some(&at), "only its holder releases a key");
         let mut next = None;
         if let Some(Blocked { offsets, .. }) = self.queues.get_mut(&hash) {
             let before = offsets.len();

@@ -78,6 +78,8 @@ const VISIBILITY_MIN: Duration = Duration::from_millis(100);
 const UNPACKED_MAX: usize = 4_096;
 /// The most claims that expire in one step.
 const LAPSES_MAX: usize = 2_048;
+/// The most entries of each kind that a check of invariants visits.
+const CHECKED_MAX: usize = 32;
 
 /// How the groups of a shard behave.
 #[derive(Debug, Clone, Copy)]
@@ -369,7 +371,11 @@ impl GroupsCore {
     }
 
     fn remove(&mut self, at: usize) {
-        if let Some((name, _)) = self.groups.try_remove(at) {
+        if let Some((name, group)) = self.groups.try_remove(at) {
+            debug_assert!(
+                group.waiting() == 0 && !group.has_changes(),
+                "no poll or change is dropped with its group"
+            );
             self.names.remove(&name);
         }
         if let Some(deadline) = self.deadline_of.remove(&at) {
@@ -456,7 +462,8 @@ impl GroupsCore {
         }
         poll.max_records = poll.max_records.min(GROUP_POLL_RECORDS_MAX);
         let (at, id) = (self.at(group)?, poll.id);
-        self.polls.insert(id, at);
+        let earlier = self.polls.insert(id, at);
+        debug_assert_eq!(earlier, None, "an id is not reused before its poll has ended");
         let taken =
             self.with(at, now, out, |group, extent, settings, _| group.poll(poll, (now, extent), settings));
         if taken.is_err() {
@@ -749,6 +756,7 @@ impl GroupsCore {
 
     /// Records that drafts were appended and the group log now ends at `end`.
     pub fn claimed(&mut self, end: Offset) {
+        debug_assert!(end >= self.claimed_end, "the group log only grows");
         self.claimed_end = self.claimed_end.max(end);
     }
 

@@ -12,6 +12,7 @@ mod backlog;
 mod counts;
 mod handover;
 mod holders;
+mod invariants;
 mod isolation;
 mod older;
 mod polls;
@@ -261,12 +262,17 @@ impl Group {
 
     /// Ends claims without counting the attempt. The log already has the earlier attempts.
     fn release(&mut self, run: Run, then: State) {
+        debug_assert!(
+            matches!(run.slot, Slot { attempts: 1.., state: State::Claimed { .. } }),
+            "only a delivery is taken back"
+        );
         let slot = Slot { attempts: run.slot.attempts.saturating_sub(1), state: then };
         self.claims.set_run(Run { slot, ..run });
     }
 
     /// Counts a failed delivery, and dead-letters the records if they are out of attempts.
     fn fail(&mut self, run: Run, then: State, reason: &str, settings: &GroupSettings, extent: Extent) {
+        debug_assert!(matches!(run.slot.state, State::Claimed { .. }), "only a delivery uses up an attempt");
         let attempts = run.slot.attempts;
         if attempts >= settings.attempts_max {
             return (run.start..run.end).for_each(|at| self.bury(at, attempts, reason, extent));
@@ -286,6 +292,7 @@ impl Group {
     }
 
     fn list_as_dead(&mut self, at: u64, reason: &str, extent: Extent) {
+        debug_assert!(!self.durable.is_finished(at), "a finished record never becomes a dead letter");
         let attempts = self.claims.get(at).map_or_else(|| self.durable.attempts(at), |slot| slot.attempts);
         self.claims.remove(at);
         self.change(Change::Dead { base: at, count: 1 }, extent);
@@ -309,6 +316,8 @@ impl Group {
     }
 
     fn finish(&mut self, from: u64, records: u64, extent: Extent) {
+        assert!(records > 0, "an empty range would make the group log undecodable");
+        debug_assert!(from + records <= extent.end, "no record is finished before it is written");
         match self.changes.last_mut() {
             Some(Change::Done { base, count }) if base.saturating_add(*count) == from => {
                 *count += records;
@@ -331,6 +340,10 @@ impl Group {
         }
         self.durable.apply(change.clone());
         self.changes.push(change);
+        debug_assert!(
+            self.durable.position() <= Some(extent.end),
+            "the position never passes the end of the shard"
+        );
     }
 
     /// Finishes `count` records, all or none. Each must be claimed or already finished.
@@ -355,6 +368,10 @@ impl Group {
         while at < end
             && let Some(run) = self.claims.first_within(at, end)
         {
+            debug_assert!(
+                matches!(run.slot.state, State::Claimed { .. }),
+                "an ack finishes only delivered records"
+            );
             at = run.end;
             self.claims.remove_run(run.start, run.end);
             self.finish(run.start, run.records(), extent);
@@ -670,6 +687,7 @@ impl Group {
             self.trim_backlog(start);
         }
         self.bury_exhausted(extent);
+        assert!(self.durable.position() >= Some(start), "removed records are counted as lost only once");
         lost
     }
 

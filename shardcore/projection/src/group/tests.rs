@@ -95,6 +95,7 @@ impl Shard {
     fn append(&mut self) {
         let drafts = self.core.take_drafts();
         self.claim(drafts);
+        self.core.groups.iter().for_each(|(at, _)| self.core.check_invariants(at));
     }
 
     fn claim(&mut self, drafts: Vec<Draft>) {

@@ -210,6 +210,7 @@ impl Group {
     }
 
     pub(super) fn delay(&mut self, at: u64, due_ms: u64) {
+        debug_assert!(!self.durable.is_finished(at), "only an unfinished record is delayed");
         self.claims.remove(at);
         if self.has_reached(at) {
             self.backlog.delayed.push(Reverse(Delayed { due_ms, at }));

@@ -240,6 +240,10 @@ impl Group {
     }
 
     fn reserve(&mut self, start: u64, end: u64, attempts: u32, poll: PollId) {
+        debug_assert!(
+            self.claims.within(start, end).all(|run| matches!(run.slot.state, State::Ready { .. })),
+            "a poll takes no record that another poll or a consumer has"
+        );
         self.claims.set_run(Run { start, end, slot: Slot { attempts, state: State::Reserved { poll } } });
     }
 
@@ -274,6 +278,7 @@ impl Group {
                 left = left.get(1..).unwrap_or_default();
                 continue;
             };
+            debug_assert!(!self.durable.is_finished(at), "a finished record is never delivered");
             let attempts = run.slot.attempts.saturating_add(1);
             let Poll { connection, lease, holder, token, .. } = request.poll;
             let holding = holder.map(|holder| Holding { holder, alone: false });
