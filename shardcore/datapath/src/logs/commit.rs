@@ -22,6 +22,10 @@ pub(crate) fn committed_by(protocol: &Replica, log: usize) -> Committed {
 
 /// What a leader's clients may see: what is committed, and under `leader` consistency what it has released.
 pub(crate) fn visible_at(protocol: &Replica, log: usize) -> Committed {
+    debug_assert!(
+        protocol.visible(log) <= protocol.ends()[log],
+        "clients see only what the leader's log has"
+    );
     Committed { end: protocol.visible(log) }
 }
 
@@ -36,6 +40,10 @@ impl Logs {
         if planted::is(Defect::UnsettledServed) {
             return Committed { end: self.log(at).map_or(end, Log::claimed_end) };
         }
+        debug_assert!(
+            self.log(at).is_none_or(|log| log.is_replicated() || end <= log.settled_end()),
+            "an ack never precedes the durability that `fsync` requires"
+        );
         Committed { end }
     }
 }

@@ -216,6 +216,16 @@ impl<P, E: From<PageLoss>> Loader<P, E> {
     ) -> Option<Page<'a>> {
         let offsets = self.next_page()?.start..self.cursor.end();
         let page = self.cursor.take(read);
+        if let Page::Batches(batches) = page {
+            debug_assert!(
+                batches.first().is_none_or(|first| first.head().end() > offsets.start),
+                "no batch is returned twice"
+            );
+            debug_assert!(
+                batches.is_sorted_by(|batch, next| batch.head().end() <= next.head().base),
+                "batches are replayed in offset order"
+            );
+        }
         match (page, self.on_damage) {
             (Page::Batches([]) | Page::Damaged { .. } | Page::Failed(_), OnDamage::Unload) => {
                 self.cursor.seek(offsets);

@@ -359,6 +359,7 @@ impl Logs {
         source: LogSource,
         config: LogConfig,
     ) -> Option<LogAt> {
+        assert!(self.find(key).is_none_or(|at| at.volume == volume), "a log is open in only one engine");
         let engine = self.engines.get_mut(usize::from(volume))?;
         let log = match source {
             LogSource::New => engine.create(key, config)?,
@@ -404,7 +405,8 @@ impl Logs {
 
     /// Records that the log now serves `shard`.
     pub fn serve(&mut self, at: LogAt, shard: ShardId, role: LogRole) {
-        self.serving.insert(at, (shard, role));
+        let earlier = self.serving.insert(at, (shard, role));
+        debug_assert!(earlier.is_none_or(|(other, _)| other == shard), "a log serves one shard at a time");
     }
 
     /// Records that the log no longer serves a shard. It stays open.
@@ -580,6 +582,7 @@ impl Logs {
         let start = engine.retention_start(timeline, at.log, now_ms, limit, exempt_bytes)?;
         // Readers of a tiered log see the start of its manifest instead.
         let start = if self.history(at).is_some() { start } else { log.holes().records_end(start) };
+        assert!(start <= limit, "retention never passes what must be kept");
         (start > log.start()).then_some(start)
     }
 

@@ -317,6 +317,7 @@ impl ReplicaDisk {
 
     /// Follows its logs to another engine.
     pub fn relocate(&mut self, logs: [LogAt; LOGS]) {
+        debug_assert!(self.can_relocate(), "the old engine owes it no event");
         self.logs = logs;
         self.read_ahead(None);
         self.pages.iter_mut().zip(logs).for_each(|(pages, at)| pages.at = at);
@@ -370,6 +371,10 @@ impl ReplicaDisk {
                         _ => !waiting,
                     }) else {
                         if self.queue.is_empty() {
+                            assert_eq!(
+                                self.queued_bytes, 0,
+                                "a batch gives back its bytes when its log takes it"
+                            );
                             self.queue.shrink_to(IDLE_CAPACITY);
                         }
                         return Ok(None);
@@ -383,6 +388,10 @@ impl ReplicaDisk {
     }
 
     fn start(&mut self, op: DiskOp, logs: &mut Logs) -> Result<Option<DiskEvent>, Failure> {
+        assert!(
+            matches!(op, DiskOp::Append { .. }) || self.step.is_none() && !self.is_waiting(),
+            "one sync, trim or cut is in flight at a time"
+        );
         match op {
             DiskOp::Append { log, batch } => return self.append(log, batch, logs),
             DiskOp::Truncate { log, end } => {
@@ -446,6 +455,12 @@ impl ReplicaDisk {
 
     fn save(&mut self, state: &State, logs: &mut Logs) {
         for (log, at) in self.logs.into_iter().enumerate() {
+            // The state that recovery found may be ahead of a log that has lost its tail.
+            debug_assert!(
+                matches!(self.phase, Phase::Opening(_))
+                    || logs.log(at).is_none_or(|stored| state.committed[log] <= stored.durable_end()),
+                "a commit offset is stored only after its records are durable"
+            );
             let voter = state::of_log(state, log, self.identity.id_mask);
             if logs.log(at).and_then(Log::replica).is_none_or(|stored| stored.voter != voter) {
                 logs.engine_for_work(at).save_voter(at.log, voter);

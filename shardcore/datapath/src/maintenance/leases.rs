@@ -80,6 +80,11 @@ impl Leases {
         }
     }
 
+    /// Whether no other job can hold the log. Unlike [`Status::Held`], this stays true after a revocation.
+    pub fn is_first(&self, lease: &LogLease) -> bool {
+        self.position(lease) == 0
+    }
+
     /// Ends a lease in any status. Its job must have no write in flight.
     pub fn release(&mut self, lease: LogLease) {
         let position = self.position(&lease);

@@ -176,6 +176,7 @@ impl Volume {
 
     /// Charges the step that was in flight, and returns its scan.
     fn end_step(&mut self, bytes: u64) -> Option<&mut Scan> {
+        debug_assert!(self.state != State::Idle, "a step completes once");
         match std::mem::replace(&mut self.state, State::Idle) {
             State::Idle => None,
             State::Passing => self.pass.as_mut()?.end_step(bytes),

@@ -105,6 +105,10 @@ impl Job for SegmentRepair {
             }
             true
         });
+        debug_assert!(
+            self.logs.keys().eq(&cx.commons.damaged),
+            "a log counts as damaged until its repair has ended"
+        );
     }
 
     fn next_timeout(&self) -> Option<Tick> {
@@ -146,6 +150,10 @@ impl SegmentRepair {
     /// Takes the page that a copy requested. It is empty if the read failed.
     pub fn handle_page(&mut self, at: LogAt, batches: &[Batch], now: Tick) {
         let Some(Repair { state: State::Copying(attempt), due, .. }) = self.logs.get_mut(&at) else { return };
+        debug_assert!(
+            matches!(attempt.in_flight, Some(Operation::Probe | Operation::Read)),
+            "a copy takes only the page that it has requested"
+        );
         *due = now;
         if attempt.in_flight.take() != Some(Operation::Probe) || batches.is_empty() {
             attempt.copy.take_page(batches);
@@ -156,6 +164,10 @@ impl SegmentRepair {
     pub fn handle_rewritten(&mut self, at: LogAt, result: Result<(), RewriteError>, cx: &mut JobCx<'_>) {
         let Some(repair) = self.logs.get_mut(&at) else { return };
         let State::Copying(attempt) = &mut repair.state else { return };
+        debug_assert!(
+            matches!(attempt.in_flight, Some(Operation::Write | Operation::Install | Operation::Discard)),
+            "a copy takes only the result of its own write"
+        );
         match (attempt.in_flight.take(), result) {
             (Some(Operation::Discard), _) => {
                 repair.release(cx);
@@ -250,6 +262,8 @@ impl Repair {
     fn continue_copy(&mut self, cx: &mut JobCx<'_>) {
         let (at, is_repairable) = (self.at, self.repairable_view(cx).is_some());
         let State::Copying(attempt) = &mut self.state else { return };
+        assert!(attempt.in_flight.is_none(), "a copy has one read or write in flight");
+        assert!(cx.commons.leases.is_first(&attempt.lease), "a copy works only under the lease of its log");
         let may_continue = is_repairable && cx.status(&attempt.lease, attempt.shard) == Status::Held;
         let step = cx.logs.log(at).filter(|_| may_continue).map(|log| attempt.copy.step(log));
         self.due = cx.env.now;
@@ -291,6 +305,10 @@ impl Repair {
     }
 
     fn release(&mut self, cx: &mut JobCx<'_>) {
+        assert!(
+            !matches!(self.state, State::Copying(Attempt { in_flight: Some(_), .. })),
+            "a copy keeps its lease until its last step has completed"
+        );
         if let State::Queued(lease) | State::Copying(Attempt { lease, .. }) = std::mem::take(&mut self.state)
         {
             cx.commons.leases.release(lease);

@@ -164,6 +164,10 @@ impl Snapshots {
     fn begin_saves(&mut self, cx: &mut JobCx<'_>) {
         while let Some(at) = self.next_waiting() {
             let Some(savable) = cx.shards.savable(at, cx.logs) else { continue };
+            debug_assert!(
+                self.running.iter().all(|save| save.at != at),
+                "a log saves one snapshot of keys at a time"
+            );
             let from = savable.projection.reflected().start;
             savable.projection.saved().is_saving = true;
             cx.logs.engine_for_work(at).begin_snapshot(at.log, from);

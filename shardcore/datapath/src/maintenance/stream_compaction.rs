@@ -148,8 +148,7 @@ impl StreamCompaction {
     }
 
     pub fn handle_page(&mut self, volume: u16, read: Result<&[Batch], &PageLoss>, cx: &JobCx<'_>) {
-        let Some(running) = self.passes.get_mut(&volume) else { return };
-        running.in_flight = false;
+        let Some(running) = self.end_step(volume) else { return };
         match read {
             Ok(batches @ [_, ..]) => running.take_page(batches),
             Err(PageLoss::TooOld(_)) => {}
@@ -159,8 +158,7 @@ impl StreamCompaction {
     }
 
     pub fn handle_rewritten(&mut self, volume: u16, result: Result<(), RewriteError>, cx: &mut JobCx<'_>) {
-        let Some(running) = self.passes.get_mut(&volume) else { return };
-        running.in_flight = false;
+        let Some(running) = self.end_step(volume) else { return };
         match result {
             _ if matches!(running.state, State::CleaningUp) => self.end_pass(volume, cx),
             Ok(()) => {}
@@ -184,6 +182,17 @@ impl StreamCompaction {
     pub fn behind_bytes(&self, shard: ShardId) -> u64 {
         let behind = self.logs.get(&shard).filter(|log| log.schedule.is_behind());
         behind.map_or(0, |log| log.schedule.backlog_bytes())
+    }
+
+    /// The pass whose read or write has completed.
+    fn end_step(&mut self, volume: u16) -> Option<&mut Running> {
+        debug_assert!(
+            self.passes.get(&volume).is_some_and(|running| running.in_flight),
+            "a completion reaches the pass that waits for it"
+        );
+        let running = self.passes.get_mut(&volume)?;
+        running.in_flight = false;
+        Some(running)
     }
 
     /// Queues for the next log that has a plan.
@@ -220,6 +229,7 @@ impl StreamCompaction {
 
     fn end_pass(&mut self, volume: u16, cx: &mut JobCx<'_>) {
         if let Some(running) = self.passes.remove(&volume) {
+            assert!(!running.in_flight, "a pass keeps its lease until its last step has completed");
             cx.commons.leases.release(running.lease);
             // The next look plans it again.
             self.logs.entry(running.shard).and_modify(|log| log.plan = None);
@@ -264,6 +274,16 @@ impl Watched {
         };
         let standing = Standing { committed, cleaned_everywhere, now_ms };
         let due = self.schedule.due(log, &self.rules, standing, &cx.env.timeline);
+        if let Due::Pass(plan) = &due {
+            assert!(
+                plan.end <= committed.max(log.cleaned().end()).max(log.start()),
+                "only a committed record supersedes another"
+            );
+            assert!(
+                plan.purge_end <= cleaned_everywhere,
+                "a tombstone stays while any copy may have its key"
+            );
+        }
         if view.replica.is_some() {
             cx.emit(Output::Cleaned { at, end: cleaned, limit });
         }
@@ -308,6 +328,7 @@ impl Running {
     }
 
     fn start_step(&mut self, step: Step, watched: Option<&mut Watched>, cx: &mut JobCx<'_>) -> Progress {
+        assert!(cx.commons.leases.is_first(&self.lease), "a pass works only under the lease of its log");
         let (at, shard) = (self.at, self.shard);
         match step {
             Step::Read(offsets) => {
@@ -320,6 +341,7 @@ impl Running {
                 cx.logs.rewrite(at, step);
             }
             Step::Postponed => {
+                self.in_flight = false;
                 watched.into_iter().for_each(|log| log.schedule.found_ids());
                 return Progress::Ended;
             }

@@ -48,6 +48,7 @@ impl Job for VolumeMoves {
     /// Starts the steps that are due, and reports progress.
     fn poll(&mut self, cx: &mut JobCx<'_>) {
         for (_, ended) in Vec::from_iter(self.moves.extract_if(.., |_, moving| !moving.advance(cx))) {
+            assert!(!matches!(ended.state, State::Released(_)), "a move gives its log back before it ends");
             cx.commons.leases.release(ended.lease);
         }
     }
@@ -125,6 +126,10 @@ impl VolumeMoves {
         let lease = cx.commons.leases.request(key, Access::Move);
         let moving = Move { key, transfer, lease, state, reported_ready: false, report_at: Tick::ZERO };
         if let Some(replaced) = self.moves.insert(key, moving) {
+            debug_assert!(
+                !matches!(replaced.state, State::Released(_)),
+                "a move that has the log is never replaced"
+            );
             cx.commons.leases.release(replaced.lease);
         }
     }

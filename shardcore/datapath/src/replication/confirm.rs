@@ -33,6 +33,10 @@ pub(crate) struct Confirms {
 
 impl Confirms {
     pub fn push(&mut self, shard: ShardId, round: u64, what: Unconfirmed) {
+        debug_assert!(
+            self.last_round(shard) <= Some(round),
+            "a shard's replies wait in the order of their rounds"
+        );
         if let Unconfirmed::Request { from, .. } = &what {
             self.replies.insert(*from, None);
         }

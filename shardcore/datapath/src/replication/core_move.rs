@@ -29,6 +29,11 @@ impl Replicas {
 
     /// Takes a replica out. One without files is dropped, and the routes create it again.
     pub fn pack(&mut self, slot: usize) -> Option<LocalReplica> {
+        let LocalReplica { files, leaving, tracked, .. } = &*self.all[slot];
+        assert!(
+            files.is_none() || *leaving && !tracked.due && tracked.reads == 0,
+            "a replica leaves its core only at rest"
+        );
         Some(self.remove(slot)).filter(|replica| replica.files.is_some())
     }
 

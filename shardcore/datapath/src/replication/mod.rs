@@ -153,6 +153,14 @@ impl Replicas {
             for key in &replica.route.logs {
                 assert_eq!(self.by_key.get(key), Some(&slot), "a replica is found by the keys of its logs");
             }
+            if replica.serving {
+                assert!(replica.standbys.iter().all(Option::is_none), "a served shard has no standbys");
+            } else {
+                assert!(
+                    replica.trims.iter().all(Option::is_none),
+                    "a trim ends with the machine that requested it"
+                );
+            }
             queued_bytes += replica.tracked.queued_bytes;
             reads += replica.tracked.reads;
         }

@@ -240,6 +240,10 @@ impl LocalReplica {
     pub(super) fn handle_disk(&mut self, event: DiskEvent, logs: &mut Logs, instances: &mut u64, env: &Env) {
         match (event, &mut self.protocol) {
             (DiskEvent::Opened { state, histories }, protocol) => {
+                debug_assert!(
+                    protocol.is_none(),
+                    "a running protocol is never replaced, or it would forget its promises"
+                );
                 let protocol = protocol.insert(Replica::new(self.node.clone(), env.boot, state, histories));
                 if let Some((from, fence)) = self.early.take() {
                     protocol.receive(&from, fence);
@@ -254,11 +258,14 @@ impl LocalReplica {
             (DiskEvent::Settled { log, end }, Some(protocol)) => protocol.settled(log, end),
             (DiskEvent::Synced, Some(protocol)) => protocol.synced(),
             (DiskEvent::Page { read, batches }, Some(protocol)) => protocol.page_read(&read, batches),
-            (_, None) => {}
+            (_, None) => debug_assert!(false, "a disk reports progress only after it has opened"),
         }
     }
 
     pub(super) fn submit(&mut self, op: DiskOp) {
+        if cfg!(debug_assertions) {
+            self.check_op(&op);
+        }
         let Some(files) = &mut self.files else { return };
         if let DiskOp::Truncate { log, end } = op {
             for standby in self.standbys.iter_mut().skip(log).step_by(LOGS) {
@@ -269,6 +276,24 @@ impl LocalReplica {
             self.standbys.iter_mut().skip(log).step_by(LOGS).for_each(|standby| *standby = None);
         }
         files.disk.push(op);
+    }
+
+    /// Panics if an operation would lose a committed record. Peers influence operations, so only debug builds call it.
+    fn check_op(&self, op: &DiskOp) {
+        let Some(protocol) = &self.protocol else { return };
+        match *op {
+            DiskOp::Truncate { log, end } => {
+                assert!(end >= protocol.committed(log), "nothing committed is truncated")
+            }
+            DiskOp::Trim { log, start } => {
+                assert!(start.end <= protocol.committed(log), "a trim removes only committed records")
+            }
+            DiskOp::Append { .. } | DiskOp::Reset { .. } | DiskOp::Sync(_) => {}
+        }
+        assert!(
+            !self.serving || matches!(op, DiskOp::Trim { .. } | DiskOp::Sync(_)),
+            "only its machine changes the end of a served log"
+        );
     }
 
     /// Brings the standbys up to the commit offsets. Returns whether those that a leader needs have applied the whole logs.

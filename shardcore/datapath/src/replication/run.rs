@@ -90,6 +90,7 @@ impl Replicas {
             has_run = true;
             match &event {
                 DiskEvent::Page { read, batches } => {
+                    debug_assert!(self.all[slot].tracked.reads > 0, "a read ends with one page");
                     self.charge_page(slot, read, batches, logs.settings().rebuild, env);
                     self.reads_ended(slot, 1);
                 }
@@ -198,13 +199,26 @@ impl Replicas {
 
     /// Ends the standbys, and returns what the machine can take over from them.
     pub fn take_projections(&mut self, slot: usize) -> Vec<Projection> {
+        debug_assert!(
+            self.all[slot].protocol().is_some_and(|protocol| {
+                let mut standbys = self.all[slot].standbys.iter().zip(protocol.ends());
+                standbys.all(|(standby, end)| standby.as_ref().is_none_or(|standby| standby.has_reached(end)))
+            }),
+            "a leader takes over only projections that reflect their whole logs"
+        );
         let standbys = std::mem::take(&mut self.all[slot].standbys);
         standbys.into_iter().take(LOGS).filter_map(|standby| standby?.take()).collect()
     }
 
     /// Notes that the shard's machine has opened.
     pub fn start_serving(&mut self, slot: usize) {
-        self.all[slot].serving = true;
+        let replica = &mut *self.all[slot];
+        assert!(!replica.serving, "a replica has one machine at a time");
+        assert!(
+            replica.protocol().is_some_and(|protocol| protocol.is_serving()),
+            "a machine opens only on a serving leader"
+        );
+        replica.serving = true;
     }
 
     /// Requests that a majority confirms a serving replica as the leader. Returns the round that will.

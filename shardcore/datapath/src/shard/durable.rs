@@ -116,7 +116,7 @@ impl Shard {
         let base = self.log.as_mut().filter(|_| self.splitting.is_none())?.append_state(&record, cx)?;
         let (offsets, end) = (base..Offset(base.0 + 1), Offset(base.0 + 1));
         self.plain.appended(offsets.clone());
-        self.claimed.push_back(Claimed { offsets, appended_ms: 0, kept: Kept::State, commit: Some(record) });
+        self.push_claimed(Claimed { offsets, appended_ms: 0, kept: Kept::State, commit: Some(record) });
         Some(end)
     }
 
@@ -185,8 +185,13 @@ impl Shard {
         let kept = (batch.filter(|batch| is_readable(batch) || !self.has_readers(cx)))
             .map_or_else(|| Kept::Sent(records.clone()), Kept::Stored);
         self.appended += work;
-        self.claimed.push_back(Claimed { offsets, appended_ms: cx.unix_ms, kept, commit: commit.clone() });
+        self.push_claimed(Claimed { offsets, appended_ms: cx.unix_ms, kept, commit: commit.clone() });
         Ok(base)
+    }
+
+    fn push_claimed(&mut self, claimed: Claimed) {
+        assert_eq!(claimed.offsets.start, self.appended_end(), "claims neither overlap nor leave a gap");
+        self.claimed.push_back(claimed);
     }
 
     /// Passes over the offsets below `end`, whose records only the object store has. Call it until the shard ends there,
@@ -200,12 +205,7 @@ impl Shard {
         let mut cx = ShardCx { unix_ms: 0, logs: cx.logs.as_deref_mut(), out: cx.out, ..*cx };
         if let Ok(batch) = log.append_batch(skip, std::iter::empty(), &mut cx) {
             let offsets = batch.head().base..batch.head().end();
-            self.claimed.push_back(Claimed {
-                offsets,
-                appended_ms: 0,
-                kept: Kept::Stored(batch),
-                commit: None,
-            });
+            self.push_claimed(Claimed { offsets, appended_ms: 0, kept: Kept::Stored(batch), commit: None });
         }
     }
 
@@ -248,6 +248,10 @@ impl Shard {
             }
         }
         if let Some(log) = &mut self.log {
+            debug_assert!(
+                log.is_stopped() || committed.end <= self.ring.end(),
+                "a record is readable before it is acknowledged"
+            );
             log.commit(committed, cx.out);
         }
         self.wake_fetches(cx);

@@ -224,6 +224,7 @@ impl GroupShard {
     }
 
     fn carry_out(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+        debug_assert!(!self.is_replaying(), "no request sees a group that is partly replayed");
         if self.is_handing_over() {
             return self.instance.give_back(requester, request, cx.out);
         }

@@ -72,6 +72,7 @@ pub struct ShardLog {
 impl ShardLog {
     /// A client of `log`, which must have nothing in flight. All logs but a stream's records start by replaying.
     pub fn open(shard: Instance, role: LogRole, at: LogAt, log: &Log, committed: Committed) -> ShardLog {
+        assert!(log.is_settled(), "a machine opens only over a log with nothing in flight");
         ShardLog {
             shard,
             role,
@@ -248,6 +249,7 @@ impl ShardLog {
         if self.stopped {
             return Err(NoClaim::Refused(NotWritten::Stopped { volume: self.at.volume }));
         }
+        debug_assert!(!self.is_replaying(), "a machine appends only after it has replayed its log");
         cx.logs_mut().engine(self.at).ok_or(NoClaim::Gone)
     }
 

@@ -320,6 +320,7 @@ impl Shard {
     /// # Errors
     /// There is no room.
     pub fn append_records(&mut self, records: Records, free_bytes: usize) -> Result<Offset, Records> {
+        assert!(self.log.is_none(), "only a commit makes the records of a durable shard readable");
         let pin = self.pin();
         let needed = records.encoded_len();
         let room = self.fits_core(needed, free_bytes);
@@ -359,6 +360,7 @@ impl Shard {
                 self.log.as_mut().expect("only a log has writes in flight").ack_after(offsets, writer, cx);
             }
             Decision::Settled(base) => {
+                debug_assert!(base < self.ring.end(), "a retry is acknowledged no sooner than its original");
                 writer.ack(&self.instance, base, self.log.is_some(), cx.unix_ms, cx.out)
             }
             Decision::Refused(why) => writer.refuse(&self.instance, why, cx.out),
@@ -525,6 +527,10 @@ impl Shard {
     pub fn flush(&mut self, free_bytes: usize, out: &mut Outputs) {
         let end = self.ring.end();
         for link in self.links.iter_mut().filter(|l| l.wanted_bytes > 0 && l.next < end) {
+            assert!(
+                self.log.is_some() || self.ring.start() <= link.next,
+                "an unsent record is evicted only if a log has it"
+            );
             let page = self.ring.page(link.next, link.wanted_bytes);
             link.next = page.next;
             link.wanted_bytes = 0;
@@ -543,6 +549,7 @@ impl Shard {
         for sender in self.senders.drain(..).filter(|sender| sender.starved_bytes.is_some()) {
             self.instance.send(sender.core, ShardOutput::Room, cx.out);
         }
+        debug_assert!(self.ring.start() <= self.pin(), "the ring still has what its subscriptions hold");
         for link in std::mem::take(&mut self.links) {
             let rest = match why {
                 Ending::Moved if planted::is(Defect::HeldRecordsDropped) => {

@@ -274,6 +274,7 @@ impl Producers {
         count: u32,
         digest: impl FnOnce() -> Digest,
     ) {
+        debug_assert!(self.is_loaded(), "an idempotent batch is appended only if it can be remembered");
         let Some(count) = NonZeroU32::new(count) else { return };
         let sent = IdempotentBatch::new(producer, count, digest);
         if let Some(core) = self.loader.ready_mut() {

@@ -37,6 +37,7 @@ pub(super) struct Splitting {
 impl Shard {
     #[cold]
     pub(super) fn publish_in_parts(&mut self, from: CoreId, mut job: Job, cx: &mut ShardCx<'_>) {
+        assert!(self.splitting.is_none(), "one batch is split at a time");
         let writer = Writer::Publish(from, job.token);
         match if job.producer.is_some() || job.ids != Ids::None { self.load_ids(cx) } else { Ok(()) } {
             Ok(()) => {
@@ -59,6 +60,10 @@ impl Shard {
                 Ok(base) => {
                     let end = Offset(base.0 + u64::from(splitting.part.records.count()));
                     let stored = splitting.stored.get_or_insert(base..base);
+                    debug_assert!(
+                        stored.end == base || splitting.part.producer.is_some(),
+                        "only a retry leaves a gap between parts"
+                    );
                     *stored = if stored.end == base { stored.start..end } else { NO_OFFSET..end };
                     end
                 }

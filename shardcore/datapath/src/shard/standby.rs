@@ -317,6 +317,10 @@ impl Standby {
     pub fn appended(&mut self, batch: &Batch) {
         if !self.loader.is_unloaded() {
             while self.tail_bytes > TAIL_BYTES_MAX && self.pop_tail(|_| true).is_some() {}
+            debug_assert!(
+                self.tail.back().is_none_or(|last| last.head().end() <= batch.head().base),
+                "a truncated batch never stays in the tail"
+            );
             self.tail_bytes += batch.bytes().len();
             self.tail.push_back(batch.clone());
         }

@@ -126,6 +126,7 @@ impl Pages {
     }
 
     pub fn cut_done(&mut self, end: Offset) {
+        debug_assert!(self.cuts > 0, "a cut completes once, and only after it was queued");
         self.cuts = self.cuts.saturating_sub(1);
         (self.settled, self.reported) = (end, end);
     }
@@ -156,6 +157,10 @@ impl Pages {
             self.tail_bytes -= size(&batch);
         }
         if self.tail.is_empty() {
+            debug_assert_eq!(
+                self.tail_bytes, 0,
+                "a batch leaves the tail with the size that it entered with"
+            );
             self.tail.shrink_to(IDLE_CAPACITY);
         }
         let end = self.settled.min(self.offsets.end);

@@ -78,6 +78,11 @@ impl Checks {
 
     /// Starts, continues or ends the check that is due.
     pub fn advance(&mut self, cx: &mut JobCx<'_>) -> State {
+        assert_eq!(
+            self.needs.len(),
+            self.queue.len() + usize::from(self.running.is_some()),
+            "a log that needs a check is either queued or being checked"
+        );
         let Some(Running { mut scan, order, .. }) = self.running.take() else {
             self.begin(cx);
             return State::Idle;

@@ -412,6 +412,7 @@ impl GroupShard {
         if let Some(group) = group.as_deref().filter(|_| !handed.is_empty()) {
             self.prepare_for_claims(group, cx);
         }
+        let claimed = handed.len();
         let mut found = fetching.wanted.into_iter().zip(fetching.found);
         let records = handed.into_iter().filter_map(|handed| {
             // Records are delivered in the order of `wanted`.
@@ -420,6 +421,8 @@ impl GroupShard {
             let (payload, entry) = Entry::split(payload, annotated);
             Some(PolledRecord { handed, payload, entry, timestamp_ms })
         });
-        self.end_poll(poll, Reply::Polled(records.collect()));
+        let records = Vec::from_iter(records);
+        debug_assert_eq!(records.len(), claimed, "every record that a poll claims is in its response");
+        self.end_poll(poll, Reply::Polled(records));
     }
 }

@@ -53,6 +53,7 @@ impl GroupShard {
         end: Option<Offset>,
         cx: &mut ShardCx<'_>,
     ) -> (Offset, bool) {
+        assert!(self.ids.is_taken, "the replayed ids are taken before newer ones replace them");
         let has_progressed = !self.ids.in_flight.is_empty() && self.confirm_ids(cx);
         let writer = &mut self.ids;
         writer.wanted = writer.wanted.max(end.unwrap_or_default());

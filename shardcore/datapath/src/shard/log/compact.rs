@@ -131,6 +131,11 @@ impl ShardLog {
     /// Starts trimming the log to `start`. [`Self::start_moved`] reports completion.
     pub fn trim(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
         let Some(log) = self.stored(cx) else { return };
+        assert!(!self.compaction.moves_start, "one trim runs at a time");
+        debug_assert!(
+            start <= log.durable_end(),
+            "compaction removes only sealed segments, which are durable"
+        );
         let goes = (log.start().0 + 1)..(start.0 + 1);
         let segments = log.sealed().filter(|sealed| goes.contains(&sealed.end.offset.0)).count();
         self.compaction.totals.segments += segments as u64;

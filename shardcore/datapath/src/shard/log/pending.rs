@@ -153,6 +153,10 @@ impl ShardLog {
         if self.stopped {
             return writer.fail(&self.shard, Failure::Stopped, cx.out);
         }
+        debug_assert!(
+            offsets.end > self.committed_end,
+            "an ack waits only for a commit that is still to come"
+        );
         let reply = HeldReply::Ack { writer, base: offsets.start, appended_ms: cx.unix_ms };
         let ack = Held { end: offsets.end, since: cx.now, reply };
         let held = &mut self.pending.held;
@@ -178,12 +182,20 @@ impl ShardLog {
         } else if self.stopped {
             Writer::Request(to).fail(&self.shard, Failure::Stopped, cx.out);
         } else {
+            debug_assert!(
+                self.stored(cx).is_none() || end <= self.next(cx.logs()),
+                "a reply waits only for offsets that were appended"
+            );
             self.pending.held.push_back(Held { end, since: cx.now, reply: HeldReply::Other(to, reply) });
         }
     }
 
     /// Reports a failed offset condition when the uncommitted `tail` is committed.
     pub fn mismatch_after(&mut self, tail: Offset, parked: Parked, out: &mut Outputs) {
+        debug_assert!(
+            self.pending.mismatches.back().is_none_or(|last| last.tail <= tail),
+            "the end of a served log never goes back"
+        );
         if self.reserve(&parked, out) {
             self.pending.mismatches.push_back(Mismatch { tail, parked });
         }
@@ -230,12 +242,22 @@ impl ShardLog {
     pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         self.retry_read(cx);
         self.fail_older(timeouts, Failure::TimedOut, cx);
+        let Pending { parked, mismatches, bytes, .. } = &self.pending;
+        debug_assert!(
+            *bytes == 0 || !parked.is_empty() || !mismatches.is_empty(),
+            "a request gives back its bytes when it stops waiting"
+        );
     }
 
     /// Fails everything that waits, and refuses further appends.
     pub fn stop(&mut self, failure: Failure, cx: &mut ShardCx<'_>) {
         self.stopped = true;
         self.fail_older(Timeouts { room: Duration::ZERO, commit: Duration::ZERO }, failure, cx);
+        let Pending { held, parked, mismatches, .. } = &self.pending;
+        assert!(
+            held.is_empty() && parked.is_empty() && mismatches.is_empty(),
+            "everything that waits gets a reply"
+        );
     }
 
     /// Whether nothing waits.

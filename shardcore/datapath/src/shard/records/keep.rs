@@ -168,6 +168,10 @@ impl Shard {
             return;
         }
         let (passed, end) = *keeper.confirming.get_or_insert((keeper.passed, appended_end));
+        assert!(
+            keeper.cleared < passed && passed <= keeper.passed,
+            "the start is cleared only forwards, and only as far as values were kept"
+        );
         if self.make_safe(end, cx)
             && let Some(requests) = &mut self.requests
         {

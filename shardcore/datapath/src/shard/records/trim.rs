@@ -125,6 +125,7 @@ impl Shard {
             && self.removable_end(start, cx.now) == start
             && let Some(at) = self.log()
         {
+            assert!(start <= self.ring.end(), "a trim removes only committed records");
             cx.logs_mut().trim(at, start);
         }
     }

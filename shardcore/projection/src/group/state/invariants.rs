@@ -1,4 +1,4 @@
-//! Checks that the parts of a group agree with each other. Scope: part of [`Group`]; only builds with debug assertions call it.
+//! Checks that the parts of a group agree with each other, in builds with debug assertions. Scope: part of [`Group`].
 
 use super::{Extent, Group};
 use crate::group::CHECKED_MAX;
