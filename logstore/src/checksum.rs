@@ -12,7 +12,7 @@ pub struct Epoch(pub u64);
 impl Epoch {
     /// The initial value of checksums in this epoch.
     #[must_use]
-    pub fn seed(self) -> u32 {
+    pub(crate) fn seed(self) -> u32 {
         extend(0, &self.0.to_le_bytes())
     }
 }

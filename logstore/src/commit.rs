@@ -4,15 +4,17 @@
 //! the previous round; a piece carries its position, so replaying it is idempotent.
 //! Not here: when a round is written or a slot is freed (`engine`), how recovery interprets them (`recovery`).
 
-pub mod mark;
-pub mod replica_state;
+pub(crate) mod mark;
+pub(crate) mod replica_state;
 pub mod round;
 pub mod slot;
 
 pub use mark::{Mark, MarkKind};
 pub use replica_state::{ReplicaState, VoterState};
-pub use round::{PieceHead, Prior, Round, RoundFault};
-pub use slot::{SlotFault, SlotHead};
+pub(crate) use round::RoundFault;
+pub use round::{PieceHead, Prior, Round};
+pub(crate) use slot::SlotFault;
+pub use slot::SlotHead;
 
 #[cfg(test)]
 mod tests;

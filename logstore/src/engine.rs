@@ -67,11 +67,12 @@ use router::Router;
 use space::Space;
 
 pub use config::EngineConfig;
-pub use counts::{Counts, Gauges};
+pub use counts::Counts;
+use counts::Gauges;
 pub(crate) use disk_tasks::remove_log;
 pub use event::{Event, LogId, ReadError, ReadId};
 pub use jobs::{NextPart, SaveProgress, Snapshot};
-pub use latency::{BUCKETS, Histogram, Latencies};
+pub use latency::{Histogram, Latencies};
 pub use log_space::SpaceLimit;
 pub use reserve::Reservations;
 pub use rewrite::{RewriteError, RewriteStep};
@@ -226,15 +227,6 @@ impl Engine {
         let writes = earliest(self.commit.next_timeout(self.io.now), self.router.next_timeout());
         let files = earliest(self.space.next_timeout(), self.pool.next_timeout());
         earliest(earliest(writes, files), self.io.waits().next_timeout())
-    }
-
-    /// Whether no work is in flight or pending.
-    #[must_use]
-    pub fn is_quiet(&self) -> bool {
-        self.io.is_idle()
-            && self.router.waiting() == 0
-            && !self.commit.marks.has_notes()
-            && !self.logs.has_due()
     }
 
     fn take_completions(&mut self) {

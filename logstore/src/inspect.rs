@@ -36,7 +36,7 @@ use files::{Tree, VOLUME};
 use finding::Sink;
 
 /// The most findings that a report keeps, since a person has to read them. All findings are counted.
-pub const FINDINGS_MAX: usize = 1_000;
+const FINDINGS_MAX: usize = 1_000;
 /// The most batch rows per call, which keeps a report below about 20 MiB.
 pub const BATCH_ROWS_MAX: usize = 100_000;
 
@@ -84,7 +84,7 @@ pub struct Report {
     /// Spare files in the pool, and their bytes.
     pub pool_files: u64,
     pub pool_bytes: u64,
-    /// The first [`FINDINGS_MAX`] findings, in order of discovery: slots first, then shard by shard.
+    /// The first `FINDINGS_MAX` findings, in order of discovery: slots first, then shard by shard.
     pub findings: Vec<Finding>,
     /// The number of findings that are damage, including those not kept.
     pub damage: u64,

@@ -5,6 +5,8 @@
 //! all; an offset that was acknowledged or seen is never reused; damage is reported, never silently truncated.
 //! Not here: executing disk operations (`felix_runtime::file`), access control, replication.
 
+#![warn(unreachable_pub)]
+
 pub mod checksum;
 pub mod commit;
 pub mod driver;

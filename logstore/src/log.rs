@@ -32,11 +32,17 @@ use crate::segment::compacted::{Cleaned, Compacted};
 use crate::segment::format::SegmentEnd;
 use crate::sidecar::Sidecars;
 
-pub use claim::{AppendMeta, Claim, ClaimError};
-pub use cut::{CutError, CutPoint};
-pub use pieces::{Piece, PieceId, RunBytes, RunId};
-pub use plan::{FilePlan, ReadPlan};
-pub use segments::{HeadState, OpenSegment, Sealed};
+pub(crate) use claim::Claim;
+pub use claim::{AppendMeta, ClaimError};
+pub use cut::CutError;
+pub(crate) use cut::CutPoint;
+use pieces::RunBytes;
+pub(crate) use pieces::{Piece, PieceId, RunId};
+pub(crate) use plan::FilePlan;
+pub use plan::ReadPlan;
+use segments::HeadState;
+pub(crate) use segments::OpenSegment;
+pub use segments::Sealed;
 pub(crate) use sidecars::Extent;
 
 /// The configuration of a log. The caller supplies it when opening the log; it is not stored on disk.
@@ -81,7 +87,7 @@ pub enum StopReason {
 
 /// A position in a log that a mark can record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Point {
+pub(crate) struct Point {
     pub end: Offset,
     /// Segment 0 for a log without one.
     pub place: Place,
@@ -273,7 +279,7 @@ impl Log {
     }
 
     /// Updates rolling and retention. The fsync policy cannot change while the log is open.
-    pub fn set_config(&mut self, config: LogConfig) {
+    pub(crate) fn set_config(&mut self, config: LogConfig) {
         let policy = self.config.policy;
         self.config = LogConfig { policy, ..config };
     }
@@ -332,7 +338,7 @@ impl Log {
 
     /// The last settled point; for logs that settle before they are durable it is what a flush makes durable.
     #[must_use]
-    pub fn settled_point(&self) -> Point {
+    pub(crate) fn settled_point(&self) -> Point {
         self.settled
     }
 
@@ -368,7 +374,7 @@ impl Log {
             + self.sidecars.values().sum::<u64>()
     }
 
-    /// The end of the offsets that have no known record but must not be used. [`Log::append_skip`] skips them before
+    /// The end of the offsets that have no known record but must not be used. `Log::append_skip` skips them before
     /// any other append.
     #[must_use]
     pub fn skips_to(&self) -> Option<Offset> {
@@ -396,7 +402,7 @@ impl Log {
     }
 
     /// Everything submitted up to `point` is durable now.
-    pub fn flushed(&mut self, point: Point) {
+    pub(crate) fn flushed(&mut self, point: Point) {
         assert!(point.end <= self.settled.end, "a flush covers only settled batches");
         if point.end > self.durable.end {
             self.durable = point;
@@ -405,14 +411,14 @@ impl Log {
 
     /// The new ceiling that the log will soon need, or `None` while the current ceiling is high enough.
     #[must_use]
-    pub fn ceiling_wanted(&self) -> Option<Offset> {
+    pub(crate) fn ceiling_wanted(&self) -> Option<Offset> {
         let needs = self.has_ceiling() && self.stop.is_none();
         let near = self.claimed.0 + CEILING_STEP / 2 > self.ceiling.0;
         (needs && near).then(|| Offset(self.claimed.0 + 2 * CEILING_STEP))
     }
 
     /// The ceiling is durable.
-    pub fn ceiling_raised(&mut self, ceiling: Offset) {
+    pub(crate) fn ceiling_raised(&mut self, ceiling: Offset) {
         self.ceiling = self.ceiling.max(ceiling);
     }
 

@@ -19,14 +19,14 @@ pub const LABEL: &str = "volume.json";
 /// Directory of commit slots.
 pub const SLOTS: &str = "slots";
 /// Directory of spare segment files.
-pub const POOL: &str = "pool";
+pub(crate) const POOL: &str = "pool";
 /// Directory with a directory per log.
 pub const SHARDS: &str = "shards";
 /// Directory where a repair keeps the files it replaced.
-pub const SET_ASIDE: &str = "set-aside";
+pub(crate) const SET_ASIDE: &str = "set-aside";
 /// An empty file that tells recovery that unsynced writes may be lost: in a log's directory for that log, and among
 /// the slots for all logs. It needs no sync, and so no working drive, because it only has to last as long as the mount.
-pub const SYNC_FAILED: &str = "sync-failed";
+pub(crate) const SYNC_FAILED: &str = "sync-failed";
 /// The suffix of a log's directory while it is being recreated.
 const NEW: &str = ".new";
 /// The suffix of a log's copy while it arrives from another volume, or after it has left.
@@ -40,7 +40,7 @@ fn path(volume: VolumeId, text: &str) -> DiskPath {
 
 /// A file or directory right below the root.
 #[must_use]
-pub fn top(volume: VolumeId, name: &'static str) -> DiskPath {
+pub(crate) fn top(volume: VolumeId, name: &'static str) -> DiskPath {
     path(volume, name)
 }
 
@@ -52,26 +52,26 @@ pub fn slot(volume: VolumeId, run: Run, core: CoreId, index: u32) -> DiskPath {
 
 /// The name of a slot that can be neither freed nor reused.
 #[must_use]
-pub fn slot_aside(volume: VolumeId, run: Run, core: CoreId, index: u32) -> DiskPath {
+pub(crate) fn slot_aside(volume: VolumeId, run: Run, core: CoreId, index: u32) -> DiskPath {
     path(volume, &format!("{SLOTS}/r{:016x}-c{:04x}-{index:08x}.aside", run.0, core.0))
 }
 
 /// The slot that recovery writes.
 #[must_use]
-pub fn recovered(volume: VolumeId, run: Run) -> DiskPath {
+pub(crate) fn recovered(volume: VolumeId, run: Run) -> DiskPath {
     path(volume, &format!("{SLOTS}/r{:016x}-recovered.slot", run.0))
 }
 
 /// The run in the name of a slot.
 #[must_use]
-pub fn run_of_slot(name: &str) -> Option<Run> {
+pub(crate) fn run_of_slot(name: &str) -> Option<Run> {
     let digits = name.strip_prefix('r')?.get(..16)?;
     u64::from_str_radix(digits, 16).ok().map(Run)
 }
 
 /// A file of the pool.
 #[must_use]
-pub fn pooled(volume: VolumeId, run: Run, core: CoreId, number: u64) -> DiskPath {
+pub(crate) fn pooled(volume: VolumeId, run: Run, core: CoreId, number: u64) -> DiskPath {
     path(volume, &format!("{POOL}/r{:016x}-c{:04x}-{number:016x}.seg", run.0, core.0))
 }
 
@@ -83,19 +83,19 @@ pub fn shard(volume: VolumeId, key: ShardKey) -> DiskPath {
 
 /// A temporary directory that will replace a log's directory.
 #[must_use]
-pub fn new_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
+pub(crate) fn new_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}{NEW}"))
 }
 
 /// A temporary directory for a log that moves between volumes.
 #[must_use]
-pub fn moving_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
+pub(crate) fn moving_shard(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}{MOVING}"))
 }
 
 /// Whether `name` is a temporary directory of either kind.
 #[must_use]
-pub fn is_new_shard(name: &str) -> bool {
+pub(crate) fn is_new_shard(name: &str) -> bool {
     [NEW, MOVING].iter().any(|suffix| name.strip_suffix(suffix).and_then(shard_of).is_some())
 }
 
@@ -128,19 +128,19 @@ pub fn sidecar(volume: VolumeId, key: ShardKey, sidecar: Sidecar) -> DiskPath {
 
 /// The file in a log's directory that is being written and will be renamed. Recovery removes it.
 #[must_use]
-pub fn partial(volume: VolumeId, key: ShardKey) -> DiskPath {
+pub(crate) fn partial(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}/partial.tmp"))
 }
 
 /// The snapshot in parts that is being written. No segment has its number, so the recovery of every release removes it.
 #[must_use]
-pub fn partial_state(volume: VolumeId, key: ShardKey) -> DiskPath {
+pub(crate) fn partial_state(volume: VolumeId, key: ShardKey) -> DiskPath {
     sidecar(volume, key, Sidecar { kind: Kind::State, segment: SegmentSeq(0) })
 }
 
 /// The compacted segment that is being written.
 #[must_use]
-pub fn compacting(volume: VolumeId, key: ShardKey) -> DiskPath {
+pub(crate) fn compacting(volume: VolumeId, key: ShardKey) -> DiskPath {
     path(volume, &format!("{SHARDS}/{key}/compacting.tmp"))
 }
 

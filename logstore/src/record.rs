@@ -1,7 +1,7 @@
 //! A batch: the unit of atomic writes. Scope: values.
 //! Owns: the layout of a batch and of the records in it.
-//! Invariants: anything that [`decode`] accepts was written, byte for byte, as one batch in this epoch of this segment;
-//! a batch's length is a multiple of [`BATCH_ALIGN`]; data from disk never causes a panic.
+//! Invariants: anything that `decode` accepts was written, byte for byte, as one batch in this epoch of this segment;
+//! a batch's length is a multiple of `BATCH_ALIGN`; data from disk never causes a panic.
 //! Not here: a batch's position or visibility.
 //!
 //! A batch is aligned and zero-padded to 8 bytes, holds at most 65,536 records and 16 MiB, and never spans segments.
@@ -55,20 +55,21 @@ use crate::field::Fields;
 use crate::id::Lineage;
 use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX};
 
-pub use decode::{BatchFault, Found, RecordRefs, Records, decode};
+pub use decode::{BatchFault, Found, decode};
+use decode::{RecordRefs, Records};
 pub use encode::Encoder;
-pub use packed::{PACKED_HEAD_BYTES, packed_len};
+pub use packed::packed_len;
 pub use sparse::{SparseBatch, Trace};
 
 /// First bytes of a batch.
 pub const BATCH_MAGIC: [u8; 4] = *b"FLXB";
 /// Version of a batch whose records are bare values.
-pub const BATCH_VERSION: u8 = 1;
+const BATCH_VERSION: u8 = 1;
 /// Version of a batch whose records are [`Entry`] encodings. Older releases refuse a newer version, whereas they could
 /// mistake an unknown flag for a torn tail.
-pub const BATCH_VERSION_ANNOTATED: u8 = 2;
+const BATCH_VERSION_ANNOTATED: u8 = 2;
 /// Version of a [`SparseBatch`].
-pub const BATCH_VERSION_SPARSE: u8 = 3;
+const BATCH_VERSION_SPARSE: u8 = 3;
 /// Version of a batch that holds its records as they were sent, or compressed.
 pub const BATCH_VERSION_PACKED: u8 = 4;
 /// Bytes before the first record.
@@ -130,14 +131,14 @@ impl BatchKind {
 /// Bits of the flag field. Unknown bits are refused.
 mod flag {
     /// The header holds a producer and its sequence.
-    pub const PRODUCER: u16 = 1 << 2;
+    pub(crate) const PRODUCER: u16 = 1 << 2;
     /// The rest are only for packed batches.
-    pub const ANNOTATED: u16 = 1;
-    pub const HAS_IDS: u16 = 1 << 1;
-    pub const RECORD_HEADS: u16 = 1 << 3;
-    pub const SPARSE: u16 = 1 << 4;
-    pub const CODEC_SHIFT: u16 = 8;
-    pub const OF_PACKED: u16 = ANNOTATED | HAS_IDS | RECORD_HEADS | SPARSE | 0xf << CODEC_SHIFT;
+    pub(crate) const ANNOTATED: u16 = 1;
+    pub(crate) const HAS_IDS: u16 = 1 << 1;
+    pub(crate) const RECORD_HEADS: u16 = 1 << 3;
+    pub(crate) const SPARSE: u16 = 1 << 4;
+    pub(crate) const CODEC_SHIFT: u16 = 8;
+    pub(crate) const OF_PACKED: u16 = ANNOTATED | HAS_IDS | RECORD_HEADS | SPARSE | 0xf << CODEC_SHIFT;
 }
 
 /// The header of a batch, without lengths and checksums.
@@ -358,7 +359,7 @@ impl Batch {
     /// Validates and returns the batch at the start of `bytes`, ignoring trailing data.
     ///
     /// # Errors
-    /// As [`decode`].
+    /// As `decode`.
     pub fn from_bytes(bytes: &Bytes, epoch: Epoch) -> Result<Batch, BatchFault> {
         let found = decode(bytes, epoch)?;
         Ok(Batch::new(found.head, bytes.slice(..found.len), found.checksum))
@@ -367,7 +368,7 @@ impl Batch {
     /// The same for a batch from any segment of any replica.
     ///
     /// # Errors
-    /// As [`decode`].
+    /// As `decode`.
     pub fn from_any_segment(bytes: &Bytes) -> Result<Batch, BatchFault> {
         let epoch = bytes.get(EPOCH_AT..).and_then(|rest| Fields::new(rest).u64());
         Batch::from_bytes(bytes, Epoch(epoch.ok_or(BatchFault::NotABatch)?))
@@ -376,7 +377,7 @@ impl Batch {
     /// Checks that `bytes` are exactly one batch, from any segment of any replica.
     ///
     /// # Errors
-    /// As [`decode`].
+    /// As `decode`.
     pub fn from_replica(bytes: &Bytes) -> Result<Batch, BatchFault> {
         let batch = Batch::from_any_segment(bytes)?;
         if batch.bytes.len() < bytes.len() {

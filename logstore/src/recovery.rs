@@ -142,7 +142,7 @@ impl Recovery {
     }
 
     /// Returns the result, exactly once, when the recovery has finished.
-    pub fn poll_result(&mut self) -> Option<Result<Recovered, RecoveryError>> {
+    pub(crate) fn poll_result(&mut self) -> Option<Result<Recovered, RecoveryError>> {
         self.scripts.poll_ended()
     }
 }

@@ -21,7 +21,7 @@ pub struct Retention {
 ///
 /// Nothing at or above `below` is removed. A segment without records is removed with its predecessor.
 #[must_use]
-pub fn new_start(
+pub(crate) fn new_start(
     sealed: &[SegmentEnd],
     active_bytes: u64,
     retention: Retention,

@@ -42,7 +42,7 @@ pub struct DiskQueue {
 
 /// A point in time before a directory entry was created; see [`DiskQueue::sync_name`].
 #[derive(Debug, Clone, Copy)]
-pub struct NameSince(u64);
+pub(crate) struct NameSince(u64);
 
 struct Inner {
     next_token: u64,
@@ -149,7 +149,7 @@ impl DiskQueue {
     }
 
     /// Waits until the pool can provide a buffer. Never resolves if `bytes` exceeds the pool's limit.
-    pub async fn buffer(&self, bytes: usize) -> AlignedBuf {
+    pub(crate) async fn buffer(&self, bytes: usize) -> AlignedBuf {
         self.memory(|pool| pool.take(bytes).ok()).await
     }
 
@@ -179,7 +179,7 @@ impl DiskQueue {
     }
 
     /// Opens `path` twice, plain and with a sync in each write, and locks both against recovery.
-    pub async fn open_writer(&self, path: DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
+    pub(crate) async fn open_writer(&self, path: DiskPath, flags: OpenFlags) -> Result<Handles, DiskError> {
         let (plain, _) = self.open(path.clone(), flags).await?;
         let second = self.open(path, OpenFlags { mode: OpenMode::Write, dsync: true, ..flags }).await;
         let dsync = match second {
@@ -205,7 +205,7 @@ impl DiskQueue {
         let _ = self.request(Op::Close { file }).await;
     }
 
-    pub async fn close_both(&self, handles: Handles) {
+    pub(crate) async fn close_both(&self, handles: Handles) {
         self.close(handles.dsync).await;
         self.close(handles.plain).await;
     }
@@ -254,7 +254,7 @@ impl DiskQueue {
     }
 
     /// Like [`DiskQueue::read_all`], without a copy if one read is enough.
-    pub async fn read_shared(&self, file: FileId, at: u64, bytes: usize) -> Result<Bytes, DiskError> {
+    pub(crate) async fn read_shared(&self, file: FileId, at: u64, bytes: usize) -> Result<Bytes, DiskError> {
         let first = self.read(file, at, bytes.min(READ_BYTES_MAX)).await?.into_bytes();
         if first.len() == bytes || first.is_empty() {
             return Ok(first);
@@ -305,7 +305,7 @@ impl DiskQueue {
     }
 
     /// Writes whole blocks of a copy, away from the core.
-    pub async fn bulk_write(&self, file: FileId, at: u64, data: Bytes) -> Result<(), DiskError> {
+    pub(crate) async fn bulk_write(&self, file: FileId, at: u64, data: Bytes) -> Result<(), DiskError> {
         self.request(Op::BulkWrite { file, at, data }).await.and_then(done)
     }
 
@@ -333,7 +333,7 @@ impl DiskQueue {
         result
     }
 
-    pub async fn sync_dir(&self, dir: DiskPath) -> Result<(), DiskError> {
+    pub(crate) async fn sync_dir(&self, dir: DiskPath) -> Result<(), DiskError> {
         let result = self.request(Op::SyncDir { dir }).await.and_then(done);
         // A directory that was removed with its log has nothing to sync.
         if !matches!(result, Ok(()) | Err(DiskError::Missing)) {
@@ -344,7 +344,7 @@ impl DiskQueue {
 
     /// Call this before creating a name that [`DiskQueue::sync_name`] will make durable.
     #[must_use]
-    pub fn before_name(&self) -> NameSince {
+    pub(crate) fn before_name(&self) -> NameSince {
         NameSince(self.volume.dirs_failed())
     }
 
@@ -353,7 +353,7 @@ impl DiskQueue {
     /// # Errors
     /// Also fails if this sync succeeds but another has failed in the meantime. That sync may have been the one to
     /// store the name, and no later sync will.
-    pub async fn sync_name(&self, dir: DiskPath, since: NameSince) -> Result<(), DiskError> {
+    pub(crate) async fn sync_name(&self, dir: DiskPath, since: NameSince) -> Result<(), DiskError> {
         self.sync_dir(dir).await?;
         if self.before_name().0 == since.0 { Ok(()) } else { Err(DiskError::Io { errno: EIO }) }
     }
@@ -369,7 +369,7 @@ impl DiskQueue {
 
     /// Creates a directory, or recreates it if it exists and is empty. The sync that should have stored its name may
     /// have failed, and no later sync would store it.
-    pub async fn make_dir_again(&self, path: DiskPath) -> Result<(), DiskError> {
+    pub(crate) async fn make_dir_again(&self, path: DiskPath) -> Result<(), DiskError> {
         match self.request(Op::MakeDir { path: path.clone() }).await {
             Err(DiskError::Exists) => {}
             other => return other.and_then(done),
@@ -381,7 +381,7 @@ impl DiskQueue {
         }
     }
 
-    pub async fn remove_dir(&self, path: DiskPath) -> Result<(), DiskError> {
+    pub(crate) async fn remove_dir(&self, path: DiskPath) -> Result<(), DiskError> {
         self.request(Op::RemoveDir { path }).await.and_then(done)
     }
 
@@ -476,7 +476,7 @@ impl<T> Scripts<T> {
     }
 
     /// The result of the next finished script.
-    pub fn poll_ended(&mut self) -> Option<T> {
+    pub(crate) fn poll_ended(&mut self) -> Option<T> {
         self.ended.pop_front()
     }
 

@@ -88,7 +88,7 @@ impl Sidecar {
     }
 
     #[must_use]
-    pub fn from_file_name(name: &str) -> Option<Sidecar> {
+    pub(crate) fn from_file_name(name: &str) -> Option<Sidecar> {
         let segment = SegmentSeq(u64::from_str_radix(name.get(..16)?, 16).ok()?);
         let all = [Kind::Index, Kind::Producers, Kind::State].map(|kind| Sidecar { kind, segment });
         all.into_iter().find(|sidecar| sidecar.file_name() == name)

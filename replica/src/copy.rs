@@ -9,7 +9,7 @@ use crate::{Batch, Body, Halt, Output, Position, Read, Session};
 
 /// The receiving side, for one log and session.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct LogCopy {
+pub(crate) struct LogCopy {
     fetching: bool,
     /// It dropped a batch for lack of room, and the source does not know yet.
     dropped: bool,
@@ -21,7 +21,7 @@ pub struct LogCopy {
 
 impl LogCopy {
     /// The next message for the source, if one is due.
-    pub fn poll_fetch(&mut self, log: usize, storage: &Storage) -> Option<Body> {
+    pub(crate) fn poll_fetch(&mut self, log: usize, storage: &Storage) -> Option<Body> {
         if std::mem::take(&mut self.dropped) && storage.full {
             return Some(Body::Lagging { log });
         }
@@ -36,7 +36,7 @@ impl LogCopy {
     }
 
     /// Applies a message from the source.
-    pub fn receive(&mut self, log: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
+    pub(crate) fn receive(&mut self, log: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
         if matches!(body, Body::Lagging { .. })
             || matches!(body, Body::Append { .. }) && (storage.full || !self.caught_up)
         {
@@ -79,7 +79,13 @@ fn append(log: usize, batch: Batch, storage: &mut Storage) -> Result<(), Halt> {
 }
 
 /// Answers a fetch, or asks the host for the page that answers it.
-pub fn serve_fetch(peer: &NodeId, session: Session, log: usize, terms: &[Position], storage: &mut Storage) {
+pub(crate) fn serve_fetch(
+    peer: &NodeId,
+    session: Session,
+    log: usize,
+    terms: &[Position],
+    storage: &mut Storage,
+) {
     let history = &storage.logs[log].history;
     match history.shared_end(terms) {
         None => storage.send(peer, session, Body::Reset { log, start: history.first() }),
@@ -91,7 +97,7 @@ pub fn serve_fetch(peer: &NodeId, session: Session, log: usize, terms: &[Positio
 }
 
 /// Sends a page, and returns whether it reaches the end of the log.
-pub fn send_page(read: &Read, batches: Vec<Batch>, storage: &mut Storage) -> bool {
+pub(crate) fn send_page(read: &Read, batches: Vec<Batch>, storage: &mut Storage) -> bool {
     let last = batches.last().map_or(read.from, |batch| batch.offsets.end) == storage.end(read.log);
     storage.send(&read.peer, read.session, Body::Page { log: read.log, batches, last });
     last

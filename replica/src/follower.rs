@@ -9,7 +9,7 @@ use crate::storage::{Storage, Ticket};
 use crate::{Ack, Body, Halt, LOGS, LogStatus, Session, Status};
 
 #[derive(Debug)]
-pub struct Follower {
+pub(crate) struct Follower {
     pub leader: NodeId,
     pub session: Session,
     /// The sync that the vote waits for.
@@ -24,7 +24,7 @@ pub struct Follower {
 
 impl Follower {
     /// Accepts a fence.
-    pub fn new(leader: NodeId, session: Session, storage: &mut Storage) -> Follower {
+    pub(crate) fn new(leader: NodeId, session: Session, storage: &mut Storage) -> Follower {
         storage.state.ballot = session.ballot;
         let (vote_after, copies) = (Some(storage.sync()), Default::default());
         Follower {
@@ -39,7 +39,7 @@ impl Follower {
         }
     }
 
-    pub fn receive(&mut self, body: Body, storage: &mut Storage) -> Result<(), Halt> {
+    pub(crate) fn receive(&mut self, body: Body, storage: &mut Storage) -> Result<(), Halt> {
         match body {
             Body::Attach(ends) => self.attached = Some(ends),
             Body::Status(status) => {
@@ -57,7 +57,7 @@ impl Follower {
         Ok(())
     }
 
-    pub fn advance(&mut self, storage: &mut Storage) {
+    pub(crate) fn advance(&mut self, storage: &mut Storage) {
         if self
             .vote_after
             .take_if(|sync| storage.is_done(*sync) || Defect::VoteBeforeSync.planted())

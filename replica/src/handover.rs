@@ -16,7 +16,7 @@ const LAG_MAX: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, Default)]
-pub enum Handover {
+pub(crate) enum Handover {
     #[default]
     Idle,
     Approaching {
@@ -35,7 +35,13 @@ pub enum Handover {
 
 impl Handover {
     /// `successor` is `None` unless the leader serves and should hand over to a voter that is in sync.
-    pub fn advance(&mut self, successor: Option<&Peer>, confirmed: bool, now: Tick, storage: &Storage) {
+    pub(crate) fn advance(
+        &mut self,
+        successor: Option<&Peer>,
+        confirmed: bool,
+        now: Tick,
+        storage: &Storage,
+    ) {
         let Some(successor) = successor else { return *self = Handover::Idle };
         let holds = |ends: [Offset; LOGS]| (0..LOGS).all(|log| successor.ack.logs[log].stored >= ends[log]);
         let committed = storage.state.committed;
@@ -54,7 +60,7 @@ impl Handover {
         }
     }
 
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         match *self {
             Handover::Idle => None,
             Handover::Approaching { until, .. }

@@ -23,7 +23,7 @@ use crate::{
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a new commit offset waits for a batch to travel with.
-pub const COMMIT_DELAY: Duration = Duration::from_millis(20);
+pub(crate) const COMMIT_DELAY: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
 enum Stage {
@@ -44,7 +44,7 @@ struct Barrier {
 }
 
 #[derive(Debug)]
-pub struct Leader {
+pub(crate) struct Leader {
     assignment: Assignment,
     stage: Stage,
     peers: Vec<Peer>,
@@ -77,7 +77,7 @@ pub struct Leader {
 }
 
 impl Leader {
-    pub fn new(assignment: &Assignment, storage: &mut Storage) -> Leader {
+    pub(crate) fn new(assignment: &Assignment, storage: &mut Storage) -> Leader {
         storage.state.ballot = assignment.ballot;
         let others = assignment.members.iter().filter(|member| member.node != assignment.leader);
         let mut peers: Vec<Peer> = others.map(|member| Peer::new(member.clone(), storage)).collect();
@@ -107,7 +107,7 @@ impl Leader {
     }
 
     /// Takes a later assignment of its term.
-    pub fn reassign(&mut self, assignment: &Assignment, storage: &mut Storage) {
+    pub(crate) fn reassign(&mut self, assignment: &Assignment, storage: &mut Storage) {
         let reconfigures = assignment.voters_generation != self.assignment.voters_generation;
         if reconfigures || assignment.members != self.assignment.members {
             self.restart_promotion(storage);
@@ -127,11 +127,11 @@ impl Leader {
     }
 
     /// The peer that `session` currently belongs to.
-    pub fn peer(&self, node: &NodeId, session: Session) -> Option<usize> {
+    pub(crate) fn peer(&self, node: &NodeId, session: Session) -> Option<usize> {
         self.peers.iter().position(|peer| peer.session == session && peer.member.node == *node)
     }
 
-    pub fn receive(&mut self, index: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
+    pub(crate) fn receive(&mut self, index: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
         let peer = &mut self.peers[index];
         self.stalled_at = None;
         match (body, &mut self.stage) {
@@ -152,7 +152,7 @@ impl Leader {
         Ok(())
     }
 
-    pub fn link_failed(&mut self, node: &NodeId, storage: &mut Storage) {
+    pub(crate) fn link_failed(&mut self, node: &NodeId, storage: &mut Storage) {
         let Some(index) = self.peers.iter().position(|peer| peer.member.node == *node) else { return };
         if Defect::OldSessionConfirmed.planted() && self.serving {
             self.peers[index].ack.round = u64::MAX;
@@ -167,7 +167,7 @@ impl Leader {
 
     /// Fences a follower again, unless it has voted in a later session than the one that it left.
     /// A replica that was reopened does not know which session it left, and sends the number 0.
-    pub fn detached(&mut self, node: &NodeId, session: Session, storage: &mut Storage) {
+    pub(crate) fn detached(&mut self, node: &NodeId, session: Session, storage: &mut Storage) {
         match self.peers.iter_mut().find(|peer| peer.member.node == *node) {
             Some(peer) if peer.session == session || session.number == 0 => self.link_failed(node, storage),
             Some(peer) => peer.fence_at = Tick::ZERO,
@@ -175,31 +175,31 @@ impl Leader {
         }
     }
 
-    pub fn page_read(&mut self, read: &Read, batches: Vec<Batch>, storage: &mut Storage) {
+    pub(crate) fn page_read(&mut self, read: &Read, batches: Vec<Batch>, storage: &mut Storage) {
         if let Some(index) = self.peer(&read.peer, read.session) {
             self.peers[index].live[read.log] = send_page(read, batches, storage);
         }
     }
 
-    pub fn stop_shipping(&mut self, node: &NodeId, log: usize, storage: &mut Storage) {
+    pub(crate) fn stop_shipping(&mut self, node: &NodeId, log: usize, storage: &mut Storage) {
         for peer in self.peers.iter_mut().filter(|peer| peer.live[log] && peer.member.node == *node) {
             peer.live[log] = false;
             peer.send(Body::Lagging { log }, storage);
         }
     }
 
-    pub fn ship(&mut self, log: usize, batch: &Batch, storage: &mut Storage) {
+    pub(crate) fn ship(&mut self, log: usize, batch: &Batch, storage: &mut Storage) {
         self.status_at = Some(Tick::ZERO);
         for peer in self.peers.iter().filter(|peer| peer.live[log]) {
             peer.send(Body::Append { log, batch: batch.clone() }, storage);
         }
     }
 
-    pub fn confirm(&mut self, round: u64, time_ms: u64) {
+    pub(crate) fn confirm(&mut self, round: u64, time_ms: u64) {
         (self.wanted, self.status.time_ms) = (round, time_ms);
     }
 
-    pub fn phase(&self) -> Phase {
+    pub(crate) fn phase(&self) -> Phase {
         match self.stage {
             _ if matches!(self.handover, Handover::Paused { drained: true, .. }) => Phase::HandingOver,
             _ if self.serving => Phase::Serving,
@@ -209,24 +209,24 @@ impl Leader {
         }
     }
 
-    pub fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         matches!(self.handover, Handover::Paused { .. })
     }
 
     /// Whether that peer has voted with a replica that no voter set lists.
-    pub fn is_learner(&self, node: &NodeId) -> bool {
+    pub(crate) fn is_learner(&self, node: &NodeId) -> bool {
         self.peers.iter().any(|peer| peer.member.node == *node && peer.counted_vote().is_none())
     }
 
     /// Whether the voters that are in sync form a majority, given `extra` more votes.
-    pub fn has_in_sync_majority(&self, extra: usize) -> bool {
+    pub(crate) fn has_in_sync_majority(&self, extra: usize) -> bool {
         self.assignment.sets().all(|(index, set)| {
             let in_sync = self.peers.iter().filter(|peer| peer.vote_in(index).is_some() && peer.is_in_sync());
             in_sync.count() + extra > set.len() / 2
         })
     }
 
-    pub fn followers(&self) -> Vec<FollowerReport> {
+    pub(crate) fn followers(&self) -> Vec<FollowerReport> {
         let report = |peer: &Peer| {
             let logs = self.status.logs.iter().zip(&peer.ack.logs);
             FollowerReport {
@@ -241,11 +241,11 @@ impl Leader {
         self.peers.iter().map(report).collect()
     }
 
-    pub fn follower_ends(&self, log: usize) -> impl Iterator<Item = Offset> {
+    pub(crate) fn follower_ends(&self, log: usize) -> impl Iterator<Item = Offset> {
         self.peers.iter().map(move |peer| peer.ack.logs[log].stored)
     }
 
-    pub fn trim(&mut self, log: usize, start: Offset, storage: &Storage) -> bool {
+    pub(crate) fn trim(&mut self, log: usize, start: Offset, storage: &Storage) -> bool {
         let accepted = self.trims[log].is_none()
             && (start <= storage.state.committed[log] || Defect::TrimAboveCommit.planted());
         if accepted {
@@ -255,7 +255,7 @@ impl Leader {
         accepted
     }
 
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         let peers = self.peers.iter().filter_map(Peer::next_timeout);
         peers
             .chain(self.deadlines.into_iter().flatten().filter(|_| self.serving))
@@ -266,7 +266,7 @@ impl Leader {
             .min()
     }
 
-    pub fn advance(&mut self, now: Tick, storage: &mut Storage) {
+    pub(crate) fn advance(&mut self, now: Tick, storage: &mut Storage) {
         self.peers.iter_mut().for_each(|peer| peer.fence(now, storage));
         self.take_over(now, storage);
         if let Stage::Leading { inherited } = self.stage {

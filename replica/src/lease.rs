@@ -12,12 +12,12 @@ use felix_runtime::clock::Tick;
 
 use crate::planted::Defect;
 
-pub const LEASE: Duration = Duration::from_secs(1);
+pub(crate) const LEASE: Duration = Duration::from_secs(1);
 /// The extra quarter allows for clocks that run at different rates.
-pub const TAKEOVER_WAIT: Duration = Duration::from_millis(1_250);
+pub(crate) const TAKEOVER_WAIT: Duration = Duration::from_millis(1_250);
 
 #[derive(Debug, Default)]
-pub struct Lease {
+pub(crate) struct Lease {
     end: Tick,
     renewal: Option<Renewal>,
 }
@@ -29,21 +29,21 @@ struct Renewal {
 }
 
 impl Lease {
-    pub fn is_valid(&self, now: Tick) -> bool {
+    pub(crate) fn is_valid(&self, now: Tick) -> bool {
         now < self.end
     }
 
-    pub fn needs_renewal(&self, now: Tick) -> bool {
+    pub(crate) fn needs_renewal(&self, now: Tick) -> bool {
         self.renewal.is_none() && self.end <= now + LEASE / 2
     }
 
-    pub fn renew(&mut self, round: u64, now: Tick) {
+    pub(crate) fn renew(&mut self, round: u64, now: Tick) {
         self.renewal = Some(Renewal { round, sent_at: now });
     }
 
     /// Takes the latest round that a majority has confirmed. Followers that lag grant nothing, which bounds what a
     /// failover can lose.
-    pub fn confirmed(&mut self, round: u64, in_sync: bool) {
+    pub(crate) fn confirmed(&mut self, round: u64, in_sync: bool) {
         let unconfirmed = Defect::LeaseWithoutMajority.planted();
         if let Some(renewal) = self.renewal.take_if(|renewal| renewal.round <= round || unconfirmed)
             && in_sync

@@ -3,6 +3,8 @@
 //! A [`Replica`] takes assignments, peer messages and disk completions, and emits [`Output`]s for its host to carry out.
 //! `docs/internals/replication.md` in the repository explains the protocol.
 
+#![warn(unreachable_pub)]
+
 mod assignment;
 mod codec;
 mod copy;

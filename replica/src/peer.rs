@@ -30,7 +30,7 @@ enum Progress {
 }
 
 #[derive(Debug)]
-pub struct Peer {
+pub(crate) struct Peer {
     pub member: Member,
     /// Its replica id in each voter set.
     listed: [Option<ReplicaId>; 2],
@@ -52,7 +52,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    pub fn new(member: Member, storage: &mut Storage) -> Peer {
+    pub(crate) fn new(member: Member, storage: &mut Storage) -> Peer {
         storage.sessions += 1;
         Peer {
             member,
@@ -72,28 +72,28 @@ impl Peer {
     }
 
     /// A member that was added during the term.
-    pub fn joining(member: Member, storage: &mut Storage) -> Peer {
+    pub(crate) fn joining(member: Member, storage: &mut Storage) -> Peer {
         Peer { fence_retry: FENCE_RETRY_FIRST, ..Peer::new(member, storage) }
     }
 
-    pub fn set_voters(&mut self, assignment: &Assignment) {
+    pub(crate) fn set_voters(&mut self, assignment: &Assignment) {
         let find = |set: &Vec<Voter>| Some(set.iter().find(|voter| voter.node == self.member.node)?.replica);
         self.listed = [&assignment.voters, &assignment.next_voters].map(find);
     }
 
     /// Its vote, if that voter set lists the replica that cast it.
-    pub fn vote_in(&self, set: usize) -> Option<&Vote> {
+    pub(crate) fn vote_in(&self, set: usize) -> Option<&Vote> {
         let listed = self.listed[set]?;
         self.vote.as_ref().filter(|vote| vote.replica == listed || Defect::LearnerCounted.planted())
     }
 
     /// Its vote, if it counts in either set.
-    pub fn counted_vote(&self) -> Option<&Vote> {
+    pub(crate) fn counted_vote(&self) -> Option<&Vote> {
         self.vote_in(0).or_else(|| self.vote_in(1))
     }
 
     /// Whether it is intact, has caught up, receives each batch as the leader appends it, and keeps storing them.
-    pub fn is_in_sync(&self) -> bool {
+    pub(crate) fn is_in_sync(&self) -> bool {
         // Each session restarts the stall timeout, so having been sent the log is not enough.
         let caught_up = (0..LOGS).all(|log| self.ack.logs[log].stored >= self.attached[log]);
         self.ack.intact
@@ -102,7 +102,7 @@ impl Peer {
             && !self.progress.contains(&Progress::Stalled)
     }
 
-    pub fn take_ack(&mut self, ack: Ack) {
+    pub(crate) fn take_ack(&mut self, ack: Ack) {
         for log in 0..LOGS {
             if ack.logs[log].stored > self.ack.logs[log].stored {
                 self.progress[log] = Progress::Current;
@@ -112,7 +112,7 @@ impl Peer {
     }
 
     /// Compares what it has stored with the leader's logs in `own_ack`.
-    pub fn check_progress(&mut self, own_ack: &Ack, now: Tick) {
+    pub(crate) fn check_progress(&mut self, own_ack: &Ack, now: Tick) {
         for (log, progress) in self.progress.iter_mut().enumerate() {
             *progress = match *progress {
                 _ if self.ack.logs[log].stored >= own_ack.logs[log].stored => Progress::Current,
@@ -124,7 +124,7 @@ impl Peer {
     }
 
     /// When it is fenced again, or stops being in sync.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         let stalls = |progress| if let Progress::Behind(until) = progress { Some(until) } else { None };
         match self.vote {
             None => Some(self.fence_at),
@@ -132,12 +132,12 @@ impl Peer {
         }
     }
 
-    pub fn send(&self, body: Body, storage: &mut Storage) {
+    pub(crate) fn send(&self, body: Body, storage: &mut Storage) {
         storage.send(&self.member.node, self.session, body);
     }
 
     /// Sends a fence if one is due.
-    pub fn fence(&mut self, now: Tick, storage: &mut Storage) {
+    pub(crate) fn fence(&mut self, now: Tick, storage: &mut Storage) {
         if self.vote.is_none() && self.fence_at <= now {
             self.fence_at = now + self.fence_retry;
             self.fence_retry = FENCE_RETRY.min(self.fence_retry * 2);
@@ -146,7 +146,7 @@ impl Peer {
     }
 
     /// Starts a new session.
-    pub fn restart(&mut self, storage: &mut Storage) {
+    pub(crate) fn restart(&mut self, storage: &mut Storage) {
         let fresh = Peer::new(self.member.clone(), storage);
         *self = Peer { listed: self.listed, fence_retry: self.fence_retry, ..fresh };
     }

@@ -4,10 +4,10 @@ macro_rules! defects {
     ($($name:ident,)*) => {
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[cfg_attr(not(test), expect(dead_code, reason = "only the model plants some of them"))]
-        pub enum Defect { $($name,)* }
+        pub(crate) enum Defect { $($name,)* }
 
         #[cfg(test)]
-        pub const DEFECTS: &[Defect] = &[$(Defect::$name,)*];
+        pub(crate) const DEFECTS: &[Defect] = &[$(Defect::$name,)*];
     };
 }
 
@@ -57,22 +57,22 @@ thread_local! {
 impl Defect {
     /// A planted defect breaks invariants on purpose, and the model must find it by its effects.
     #[cfg(test)]
-    pub fn any_planted() -> bool {
+    pub(crate) fn any_planted() -> bool {
         PLANTED.get().is_some()
     }
 
     #[cfg(not(test))]
-    pub const fn any_planted() -> bool {
+    pub(crate) const fn any_planted() -> bool {
         false
     }
 
     #[cfg(test)]
-    pub fn planted(self) -> bool {
+    pub(crate) fn planted(self) -> bool {
         PLANTED.get() == Some(self)
     }
 
     #[cfg(not(test))]
-    pub const fn planted(self) -> bool {
+    pub(crate) const fn planted(self) -> bool {
         false
     }
 }

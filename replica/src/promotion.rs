@@ -19,7 +19,7 @@ const LOSSY_SKIP: u64 = 1 << 32;
 
 /// The outcome of a fence, while the leader fetches what it lacks.
 #[derive(Debug)]
-pub struct Promotion {
+pub(crate) struct Promotion {
     /// `None` where the leader's own log is the best.
     sources: [Option<Source>; LOGS],
     /// The highest ceilings, if acknowledged records may be lost.
@@ -37,7 +37,7 @@ struct Source {
 
 impl Promotion {
     /// Chooses the best logs, once enough voters have replied.
-    pub fn decide(assignment: &Assignment, own_vote: Vote, peers: &[Peer]) -> Option<Promotion> {
+    pub(crate) fn decide(assignment: &Assignment, own_vote: Vote, peers: &[Peer]) -> Option<Promotion> {
         let mut power_lost = false;
         for (index, set) in assignment.sets() {
             let votes = || peers.iter().filter_map(|peer| peer.vote_in(index)).chain([&own_vote]);
@@ -94,11 +94,11 @@ impl Promotion {
     }
 
     /// The peers that a log is still being fetched from.
-    pub fn sources(&self) -> impl Iterator<Item = usize> {
+    pub(crate) fn sources(&self) -> impl Iterator<Item = usize> {
         self.sources.iter().flatten().filter(|source| !source.copy.caught_up).map(|source| source.peer)
     }
 
-    pub fn receive(&mut self, peer: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
+    pub(crate) fn receive(&mut self, peer: usize, body: Body, storage: &mut Storage) -> Result<(), Halt> {
         let Some(log) = body.log() else { return Ok(()) };
         match &mut self.sources[log] {
             Some(source) if source.peer == peer => source.copy.receive(log, body, storage),
@@ -107,7 +107,7 @@ impl Promotion {
     }
 
     /// Continues fetching. At the end it starts the term, and returns where the inherited batches end.
-    pub fn advance(&mut self, peers: &[Peer], storage: &mut Storage) -> Option<[Offset; LOGS]> {
+    pub(crate) fn advance(&mut self, peers: &[Peer], storage: &mut Storage) -> Option<[Offset; LOGS]> {
         for (log, source) in self.sources.iter_mut().enumerate() {
             if let Some(source) = source
                 && let Some(fetch) = source.copy.poll_fetch(log, storage)

@@ -12,10 +12,10 @@ const CEILING_STEP: u64 = if cfg!(test) { 32 } else { 1 << 20 };
 
 /// The number of a sync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Ticket(u64);
+pub(crate) struct Ticket(u64);
 
 #[derive(Debug)]
-pub struct Log {
+pub(crate) struct Log {
     pub history: History,
     pub settled: Offset,
     pub synced: Offset,
@@ -29,7 +29,7 @@ pub struct Log {
 }
 
 #[derive(Debug)]
-pub struct Storage {
+pub(crate) struct Storage {
     pub logs: [Log; LOGS],
     /// The state now, as of the latest sync, and as of the latest completed sync.
     pub state: State,
@@ -54,7 +54,7 @@ pub struct Storage {
 }
 
 impl Storage {
-    pub fn new(mut state: State, histories: [History; LOGS]) -> Storage {
+    pub(crate) fn new(mut state: State, histories: [History; LOGS]) -> Storage {
         for (committed, history) in state.committed.iter_mut().zip(&histories) {
             *committed = (*committed).clamp(history.first().end, history.last().end);
         }
@@ -90,24 +90,24 @@ impl Storage {
         }
     }
 
-    pub fn next_round(&mut self) -> u64 {
+    pub(crate) fn next_round(&mut self) -> u64 {
         self.round += 1;
         self.round
     }
 
-    pub fn send(&mut self, to: &NodeId, session: Session, body: Body) {
+    pub(crate) fn send(&mut self, to: &NodeId, session: Session, body: Body) {
         self.out.push(Output::Send { to: to.clone(), message: Message { session, body } });
     }
 
-    pub fn end(&self, log: usize) -> Offset {
+    pub(crate) fn end(&self, log: usize) -> Offset {
         self.logs[log].history.last().end
     }
 
-    pub fn ends(&self) -> [Offset; LOGS] {
+    pub(crate) fn ends(&self) -> [Offset; LOGS] {
         std::array::from_fn(|log| self.end(log))
     }
 
-    pub fn vote(&self) -> Vote {
+    pub(crate) fn vote(&self) -> Vote {
         let State { replica, intact, ceilings, .. } = self.durable;
         Vote {
             replica,
@@ -120,7 +120,7 @@ impl Storage {
     }
 
     /// How much of a log may count towards a commit.
-    pub fn ack(&self, log: usize) -> LogAck {
+    pub(crate) fn ack(&self, log: usize) -> LogAck {
         let Log { history, settled, synced, .. } = &self.logs[log];
         let settled = if Defect::AckBeforeSettled.planted() { self.end(log) } else { *settled };
         let stored =
@@ -138,13 +138,13 @@ impl Storage {
         }
     }
 
-    pub fn append(&mut self, log: usize, batch: Batch) {
+    pub(crate) fn append(&mut self, log: usize, batch: Batch) {
         self.extend(log, batch.position());
         self.out.push(Output::Disk(DiskOp::Append { log, batch }));
     }
 
     /// Records an append.
-    pub fn extend(&mut self, log: usize, next: Position) {
+    pub(crate) fn extend(&mut self, log: usize, next: Position) {
         // If a power loss could erase a term, a stale log could outrank this one's synced, committed records.
         let new_term = self.logs[log].history.last().term != next.term && !Defect::TermNotSynced.planted();
         self.logs[log].history.push(next);
@@ -153,18 +153,18 @@ impl Storage {
         }
     }
 
-    pub fn truncate(&mut self, log: usize, end: Offset) {
+    pub(crate) fn truncate(&mut self, log: usize, end: Offset) {
         self.logs[log].history.truncate(end);
         self.cut(log, DiskOp::Truncate { log, end });
     }
 
-    pub fn reset(&mut self, log: usize, start: Position) {
+    pub(crate) fn reset(&mut self, log: usize, start: Position) {
         self.logs[log].history = History::new(start);
         self.state.committed[log] = start.end;
         self.cut(log, DiskOp::Reset { log, start });
     }
 
-    pub fn trim(&mut self, log: usize, start: Offset) {
+    pub(crate) fn trim(&mut self, log: usize, start: Offset) {
         let history = &mut self.logs[log].history;
         if start > history.first().end {
             history.trim(start);
@@ -173,7 +173,7 @@ impl Storage {
         }
     }
 
-    pub fn commit(&mut self, log: usize, end: Offset) {
+    pub(crate) fn commit(&mut self, log: usize, end: Offset) {
         if end > self.state.committed[log] {
             self.state.committed[log] = end;
             self.out.push(Output::Committed { log, end });
@@ -181,31 +181,31 @@ impl Storage {
     }
 
     /// Marks the replica intact once everything that it holds now is durable.
-    pub fn restore_intact(&mut self) {
+    pub(crate) fn restore_intact(&mut self) {
         if !std::mem::replace(&mut self.state.intact, true) {
             self.sync();
         }
     }
 
     /// Requests a sync of every change so far.
-    pub fn sync(&mut self) -> Ticket {
+    pub(crate) fn sync(&mut self) -> Ticket {
         self.wanted = Ticket(self.started.0 + 1);
         self.wanted
     }
 
     /// Requests a sync if the log has reached `end` and no sync covers it.
-    pub fn sync_to(&mut self, log: usize, end: Offset) {
+    pub(crate) fn sync_to(&mut self, log: usize, end: Offset) {
         if self.logs[log].syncing < end && end <= self.end(log) {
             self.sync();
         }
     }
 
-    pub fn is_done(&self, sync: Ticket) -> bool {
+    pub(crate) fn is_done(&self, sync: Ticket) -> bool {
         sync <= self.done
     }
 
     /// Starts the requested sync, unless one is in flight.
-    pub fn start_sync(&mut self) {
+    pub(crate) fn start_sync(&mut self) {
         if self.wanted == self.started || self.started > self.done {
             return;
         }
@@ -219,7 +219,7 @@ impl Storage {
         self.out.push(Output::Disk(DiskOp::Sync(self.state)));
     }
 
-    pub fn synced(&mut self) {
+    pub(crate) fn synced(&mut self) {
         (self.done, self.durable) = (self.started, self.syncing);
         for log in &mut self.logs {
             (log.durable_start, log.synced) = (log.syncing_start, log.syncing);
@@ -227,14 +227,14 @@ impl Storage {
         }
     }
 
-    pub fn settled(&mut self, log: usize, end: Offset) {
+    pub(crate) fn settled(&mut self, log: usize, end: Offset) {
         if self.is_done(self.logs[log].cut) {
             self.logs[log].settled = end;
         }
     }
 
     /// Panics if the syncs or the offsets are out of order. The replica calls it at the end of every turn.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         if Defect::any_planted() {
             return;
         }

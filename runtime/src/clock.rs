@@ -1,7 +1,7 @@
 //! Time. Scope: one `Clock` per process, copied to every core.
 //! Owns: the only reads of a clock in the data path. Every state machine gets a `Tick` as an argument.
 //! Invariants: all copies of one `Clock` share one zero, so a `Tick` may travel between cores; `now` never steps back.
-//! Not here: timers (each machine names its own next deadline), simulated time (`sim::SimClock`).
+//! Not here: timers (each machine names its own next deadline).
 
 mod timeline;
 

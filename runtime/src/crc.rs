@@ -89,7 +89,7 @@ pub fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
     portable(seed, inputs)
 }
 
-/// As [`of_each`], and appends each payload to `out`, after `GAP` zeros for its header.
+/// As `of_each`, and appends each payload to `out`, after `GAP` zeros for its header.
 #[inline]
 pub fn append_each<const GAP: usize>(
     out: &mut Vec<u8>,
@@ -123,21 +123,23 @@ fn append_portable<const GAP: usize>(
 #[cfg(target_arch = "x86_64")]
 mod cpu {
     use std::arch::x86_64::{_mm_clmulepi64_si128, _mm_cvtsi32_si128, _mm_cvtsi128_si64};
-    pub use std::arch::x86_64::{_mm_crc32_u8 as crc_u8, _mm_crc32_u32 as crc_u32, _mm_crc32_u64 as crc_u64};
+    pub(crate) use std::arch::x86_64::{
+        _mm_crc32_u8 as crc_u8, _mm_crc32_u32 as crc_u32, _mm_crc32_u64 as crc_u64,
+    };
 
     #[inline]
-    pub fn has_crc() -> bool {
+    pub(crate) fn has_crc() -> bool {
         is_x86_feature_detected!("sse4.2")
     }
 
     #[inline]
-    pub fn has_multiply() -> bool {
+    pub(crate) fn has_multiply() -> bool {
         has_crc() && is_x86_feature_detected!("pclmulqdq")
     }
 
     #[inline]
     #[target_feature(enable = "sse4.2,pclmulqdq")]
-    pub fn multiply(a: u32, b: u32) -> u32 {
+    pub(crate) fn multiply(a: u32, b: u32) -> u32 {
         let (a, b) = (_mm_cvtsi32_si128(a.cast_signed()), _mm_cvtsi32_si128(b.cast_signed()));
         let product = _mm_cvtsi128_si64(_mm_clmulepi64_si128::<0>(a, b)).cast_unsigned() << 1;
         crc_u32(0, product as u32) ^ (product >> 32) as u32
@@ -146,30 +148,30 @@ mod cpu {
 
 #[cfg(target_arch = "aarch64")]
 mod cpu {
-    pub use std::arch::aarch64::{__crc32cb as crc_u8, __crc32cw as crc_u32};
+    pub(crate) use std::arch::aarch64::{__crc32cb as crc_u8, __crc32cw as crc_u32};
     use std::arch::aarch64::{__crc32cd, vmull_p64};
     use std::arch::is_aarch64_feature_detected;
 
     #[inline]
-    pub fn has_crc() -> bool {
+    pub(crate) fn has_crc() -> bool {
         is_aarch64_feature_detected!("crc")
     }
 
     /// The feature `aes` includes PMULL.
     #[inline]
-    pub fn has_multiply() -> bool {
+    pub(crate) fn has_multiply() -> bool {
         has_crc() && is_aarch64_feature_detected!("aes")
     }
 
     #[inline]
     #[target_feature(enable = "crc")]
-    pub fn crc_u64(state: u64, word: u64) -> u64 {
+    pub(crate) fn crc_u64(state: u64, word: u64) -> u64 {
         __crc32cd(state as u32, word).into()
     }
 
     #[inline]
     #[target_feature(enable = "crc,aes")]
-    pub fn multiply(a: u32, b: u32) -> u32 {
+    pub(crate) fn multiply(a: u32, b: u32) -> u32 {
         let product = (vmull_p64(a.into(), b.into()) as u64) << 1;
         crc_u32(0, product as u32) ^ (product >> 32) as u32
     }
@@ -194,7 +196,7 @@ mod hardware {
     #[inline]
     #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
     #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
-    pub fn extend(crc: u32, bytes: &[u8]) -> u32 {
+    pub(crate) fn extend(crc: u32, bytes: &[u8]) -> u32 {
         if bytes.len() < LONG_BYTES { extend_short(crc, bytes) } else { extend_long(crc, bytes) }
     }
 
@@ -233,7 +235,7 @@ mod hardware {
 
     #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
     #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
-    pub fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
+    pub(crate) fn of_each(seed: u32, inputs: &[Input<'_>; LANES]) -> [u32; LANES] {
         let ([a, b, c], [mut x, mut y, mut z]) = (steps(inputs), begin(seed, inputs));
         for at in 0..a.len() {
             (x, y, z) = (step(x, &a[at]), step(y, &b[at]), step(z, &c[at]));
@@ -243,7 +245,7 @@ mod hardware {
 
     #[cfg_attr(target_arch = "x86_64", target_feature(enable = "sse4.2"))]
     #[cfg_attr(target_arch = "aarch64", target_feature(enable = "crc"))]
-    pub fn append_each<const GAP: usize>(
+    pub(crate) fn append_each<const GAP: usize>(
         out: &mut Vec<u8>,
         seed: u32,
         inputs: &[Input<'_>; LANES],

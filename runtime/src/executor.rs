@@ -34,7 +34,6 @@ use crate::clock::{Clock, Tick};
 use crate::udp::{PortSocket, UdpIo};
 use crate::waker::CoreWaker;
 pub use background::Background;
-pub use poller::{Interest, WatchKey};
 pub(crate) use sockets::TCP_OPERATION;
 use wait::Wait;
 pub use wait::Wake;

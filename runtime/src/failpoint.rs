@@ -14,7 +14,9 @@ pub enum Phase {
 }
 
 #[cfg(debug_assertions)]
-pub use armed::{enter, hit, is_armed};
+pub(crate) use armed::is_armed;
+#[cfg(debug_assertions)]
+pub use armed::{enter, hit};
 
 /// Sets the current phase.
 #[cfg(not(debug_assertions))]
@@ -29,7 +31,7 @@ pub fn hit(_place: &str) {}
 /// Whether a test has armed a failpoint.
 #[cfg(not(debug_assertions))]
 #[inline]
-pub fn is_armed() -> bool {
+pub(crate) fn is_armed() -> bool {
     false
 }
 
@@ -92,7 +94,7 @@ mod armed {
     }
 
     /// Whether any failpoint is armed.
-    pub fn is_armed() -> bool {
+    pub(crate) fn is_armed() -> bool {
         !matches!(armed(), Armed::Never)
     }
 

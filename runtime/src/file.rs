@@ -23,7 +23,7 @@ mod volume;
 #[cfg(debug_assertions)]
 mod watch;
 
-pub use buffer::{AlignedBuf, BLOCK_BYTES, BufPool, PoolEmpty, ReadBuf, ReadRoom, SharedBuf};
+pub use buffer::{AlignedBuf, BLOCK_BYTES, BufPool, ReadBuf, ReadRoom, SharedBuf};
 pub use descriptors::raise_descriptor_limit;
 pub use error::DiskError;
 pub use files::{Files, FilesSettings};
@@ -32,7 +32,6 @@ pub use op::{
     Token,
 };
 pub use path::{BadPath, DiskPath, VolumeId};
-pub use volume::VolumeError;
 
 /// Accepts operations and completes them asynchronously.
 ///

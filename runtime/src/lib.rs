@@ -3,6 +3,8 @@
 //! Invariants: this is the only crate with `glommio` and with our `unsafe`; nothing here knows a frame, a shard or a log.
 //! Not here: the client protocol (`felix-wire`), what a core does in a turn (`felix-shardcore`).
 
+#![warn(unreachable_pub)]
+
 pub mod clock;
 pub mod counters;
 pub mod crc;

@@ -26,7 +26,7 @@ pub use core_set::{CORES_MAX, CoreSet};
 pub use credit::Credit;
 
 /// The limit on one core's outstanding requests to another core.
-pub const CREDITS_PER_PAIR: u32 = 1_024;
+const CREDITS_PER_PAIR: u32 = 1_024;
 /// Ring slots per direction where memory allows: our requests plus the replies we owe.
 pub const MAILBOX_SLOTS: u32 = 2_048;
 const _: () = assert!(MAILBOX_SLOTS >= 2 * CREDITS_PER_PAIR, "a reply must always find a slot");
@@ -138,10 +138,5 @@ impl<T> Mailboxes<T> {
             }
         }
         self.round.next()
-    }
-
-    /// Messages in the ring to core `to` that it has not taken yet.
-    pub fn pending_to(&self, to: u16) -> usize {
-        self.to[usize::from(to)].len()
     }
 }

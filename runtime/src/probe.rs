@@ -22,7 +22,7 @@ use facts::list_cpus;
 pub use volume::{probe_volume, try_volume};
 
 /// What an executor registers: its rings, and a little memory.
-pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
+const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
 /// Descriptors an executor opens for itself.
 pub const FILES_PER_EXECUTOR: u64 = 16;
 

@@ -26,9 +26,9 @@ use socket2::Socket;
 
 pub use crate::quic::Transmit;
 pub(crate) use bind::grantable;
-pub use bind::{BindError, BufferSizes, PortSocket, ReusePortGroup, Steering, host_has_ipv6};
-pub use chunk::{DEFAULT_PINNED_BYTES, RECV_CHUNK_BYTES};
-pub use recv::RecvOutcome;
+pub(crate) use bind::host_has_ipv6;
+pub use bind::{BindError, BufferSizes, PortSocket, ReusePortGroup, Steering};
+pub use chunk::DEFAULT_PINNED_BYTES;
 pub(crate) use ring::RECEIVE_PREFIX_BYTES;
 pub use send::SendOutcome;
 

@@ -37,7 +37,7 @@ use crate::field::{Fields, Writer};
 use crate::id::{Fsync, Lineage, Place, SegmentSeq, ShardKey};
 
 /// Bytes of a mark.
-pub const MARK_BYTES: usize = 104;
+pub(crate) const MARK_BYTES: usize = 104;
 
 /// Why the mark was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

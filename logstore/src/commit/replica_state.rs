@@ -41,7 +41,7 @@ use felix_wire::id::{Generation, Offset};
 use crate::field::{Fields, Writer};
 
 /// Bytes of an encoded state.
-pub const REPLICA_STATE_BYTES: usize = 64;
+pub(crate) const REPLICA_STATE_BYTES: usize = 64;
 
 /// The part of the state that the replication protocol sets.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

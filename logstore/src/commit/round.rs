@@ -42,13 +42,13 @@ use crate::id::{Lineage, Place, RoundNumber, SegmentSeq, ShardKey};
 use crate::limits::BLOCK;
 
 /// First bytes of a round.
-pub const ROUND_MAGIC: [u8; 4] = *b"FLXR";
+const ROUND_MAGIC: [u8; 4] = *b"FLXR";
 /// Bytes of a round before its lists.
-pub const ROUND_HEAD_BYTES: usize = 64;
+pub(crate) const ROUND_HEAD_BYTES: usize = 64;
 /// Bytes of an entry that confirms the previous round for one log.
-pub const PRIOR_BYTES: usize = 40;
+pub(crate) const PRIOR_BYTES: usize = 40;
 /// Bytes of a piece's header.
-pub const PIECE_HEAD_BYTES: usize = 80;
+pub(crate) const PIECE_HEAD_BYTES: usize = 80;
 
 const CHECKSUM_AT: usize = 16;
 const CLEAN: u8 = 1;
@@ -114,7 +114,7 @@ pub struct FoundRound {
 impl Round {
     /// Length of the header and lists, which precede the pieces' data.
     #[must_use]
-    pub fn meta_len(&self) -> usize {
+    pub(crate) fn meta_len(&self) -> usize {
         meta_len(self.prior.len(), self.marks.len(), self.pieces.len(), self.states().count())
     }
 
@@ -124,7 +124,7 @@ impl Round {
 
     /// Total length, in bytes, padded to whole blocks.
     #[must_use]
-    pub fn total_len(&self) -> usize {
+    pub(crate) fn total_len(&self) -> usize {
         let pieces: usize = self.pieces.iter().map(|piece| piece.len as usize).sum();
         (self.meta_len() + pieces).next_multiple_of(BLOCK as usize)
     }
@@ -214,7 +214,7 @@ pub fn decode(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault> {
 ///
 /// # Errors
 /// As [`decode`]; `Short` gives the length of the header and lists.
-pub fn decode_lists(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault> {
+pub(crate) fn decode_lists(bytes: &[u8], epoch: Epoch) -> Result<FoundRound, RoundFault> {
     let mut fields =
         Fields::new(bytes.get(..ROUND_HEAD_BYTES).ok_or(RoundFault::Short { need: ROUND_HEAD_BYTES })?);
     let head = raw_head(&mut fields).ok_or(RoundFault::NotARound)?;

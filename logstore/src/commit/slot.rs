@@ -31,11 +31,11 @@ use crate::id::Run;
 use crate::limits::BLOCK;
 
 /// First bytes of a slot.
-pub const SLOT_MAGIC: [u8; 8] = *b"FLXSLOT\0";
+const SLOT_MAGIC: [u8; 8] = *b"FLXSLOT\0";
 /// The version that cores write.
-pub const SLOT_VERSION: u32 = 3;
+pub(crate) const SLOT_VERSION: u32 = 3;
 /// Significant bytes in each copy of the header.
-pub const SLOT_HEAD_BYTES: usize = 128;
+pub(crate) const SLOT_HEAD_BYTES: usize = 128;
 /// Where the first round begins.
 pub const ROUNDS_AT: u64 = 2 * BLOCK;
 /// The core number of the slot that recovery writes for the whole volume.

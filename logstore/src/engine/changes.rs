@@ -45,7 +45,7 @@ impl Engine {
     }
 
     /// Like [`Self::retain`], but corrects timestamps for the clock steps in `timeline`. `now_ms` is steady time.
-    pub fn retain_on(&mut self, timeline: &Timeline, log: LogId, now_ms: u64, below: Offset) -> bool {
+    fn retain_on(&mut self, timeline: &Timeline, log: LogId, now_ms: u64, below: Offset) -> bool {
         if self.logs.log(log).is_some_and(Log::is_replicated) {
             return false;
         }

@@ -61,7 +61,7 @@ pub(super) struct CommitFile {
 
 impl CommitFile {
     /// Starts creating the slots.
-    pub fn new(config: &EngineConfig, io: &mut Io) -> CommitFile {
+    pub(crate) fn new(config: &EngineConfig, io: &mut Io) -> CommitFile {
         let mut commit = CommitFile {
             marks: Marks::new(io.now),
             config: config.clone(),
@@ -81,7 +81,7 @@ impl CommitFile {
         commit
     }
 
-    pub fn complete(&mut self, done: CommitCompletion, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn complete(&mut self, done: CommitCompletion, logs: &mut LogTable, io: &mut Io) {
         match done {
             CommitCompletion::SlotCreated { index, files } => self.slot_created(index, files, io),
             CommitCompletion::SlotOpened { index, result } => self.slot_opened(index, result, io),
@@ -100,7 +100,7 @@ impl CommitFile {
         }
     }
 
-    pub fn next_timeout(&self, now: Tick) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self, now: Tick) -> Option<Tick> {
         let can_write = self.round.is_none() && self.slots.open().is_some();
         let idle = self.marks.idle_since().filter(|_| can_write).map(|since| since + self.config.idle_after);
         let stall = self.stall_due().filter(|due| *due > now);
@@ -108,7 +108,7 @@ impl CommitFile {
     }
 
     /// Takes a piece that was written, in a round or directly.
-    pub fn settle(&mut self, log: LogId, piece: PieceId, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn settle(&mut self, log: LogId, piece: PieceId, logs: &mut LogTable, io: &mut Io) {
         let now = io.now;
         let settled = logs.with(log, |log| log.piece_written(piece)).flatten();
         if let Some(end) = settled {
@@ -126,7 +126,7 @@ impl CommitFile {
     }
 
     /// Stops a failed log. Its claims are refused, and the outcome of its writes in flight is unknown.
-    pub fn stop_log(&mut self, log: LogId, reason: StopReason, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn stop_log(&mut self, log: LogId, reason: StopReason, logs: &mut LogTable, io: &mut Io) {
         if reason == StopReason::SegmentFailed {
             self.slots.pin(log);
         }
@@ -153,57 +153,57 @@ impl CommitFile {
     }
 
     /// The next log that was stopped, whose other work the caller cancels.
-    pub fn poll_stopped(&mut self) -> Option<LogId> {
+    pub(crate) fn poll_stopped(&mut self) -> Option<LogId> {
         self.stopped.pop()
     }
 
-    pub fn forget_log(&mut self, log: LogId) {
+    pub(crate) fn forget_log(&mut self, log: LogId) {
         self.marks.forget_log(log);
         self.stop_reported.remove(&log);
     }
 
     /// Whether a slot could mark this log too.
-    pub fn has_room_for(&self, key: ShardKey, logs: &LogTable) -> bool {
+    pub(crate) fn has_room_for(&self, key: ShardKey, logs: &LogTable) -> bool {
         logs.len() + self.marks.tombstones_besides(key) < self.config.logs_max()
     }
 
     /// Whether a slot is available for the next rounds.
-    pub fn slot_supply(&self) -> SlotSupply {
+    pub(crate) fn slot_supply(&self) -> SlotSupply {
         self.slots.supply()
     }
 
     /// Whether a round is in flight.
-    pub fn is_writing(&self) -> bool {
+    pub(crate) fn is_writing(&self) -> bool {
         self.round.is_some()
     }
 
-    pub fn can_start_round(&self) -> bool {
+    pub(crate) fn can_start_round(&self) -> bool {
         self.round.is_none() && self.slots.has_usable()
     }
 
     /// Whether the open slot can be closed now without stalling every log.
-    pub fn can_switch_slot(&self) -> bool {
+    pub(crate) fn can_switch_slot(&self) -> bool {
         self.round.is_none() && self.slots.find(SlotState::Standing).is_some()
     }
 
     /// Whether more slots are being freed than are ready for use.
-    pub fn is_behind(&self) -> bool {
+    pub(crate) fn is_behind(&self) -> bool {
         self.slots.behind()
     }
 
     /// Whether a slot may have data of `log` that is not durable in its segment.
-    pub fn holds(&self, log: LogId) -> bool {
+    pub(crate) fn holds(&self, log: LogId) -> bool {
         self.slots.all.iter().any(|slot| slot.holds(log))
     }
 
     /// Whether no slot is being created, prepared or spilled.
-    pub fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         let is_busy = |state| matches!(state, SlotState::Closed | SlotState::Opening | SlotState::Creating);
         !self.slots.all.iter().any(|slot| is_busy(slot.state))
     }
 
     /// Makes a round due that marks every log.
-    pub fn request_last_round(&mut self) {
+    pub(crate) fn request_last_round(&mut self) {
         self.slots.owes_marks = true;
         if let Some(open) = self.slots.open() {
             self.slots.all[open].marked = false;
@@ -211,21 +211,21 @@ impl CommitFile {
     }
 
     /// Whether that round is durable, or no slot is left for it.
-    pub fn is_last_round_over(&self) -> bool {
+    pub(crate) fn is_last_round_over(&self) -> bool {
         self.round.is_none() && (self.slots.is_open_marked() || !self.slots.has_usable())
     }
 
     /// Returns the handles of all slots, for the caller to close.
-    pub fn take_files(&mut self) -> impl Iterator<Item = Handles> {
+    pub(crate) fn take_files(&mut self) -> impl Iterator<Item = Handles> {
         self.slots.all.iter_mut().filter_map(|slot| slot.files.take())
     }
 
-    pub fn gauges(&self) -> Gauges {
+    pub(crate) fn gauges(&self) -> Gauges {
         let files = self.slots.all.len() - self.slots.missing.len();
         Gauges { commit_bytes: files as u64 * self.config.slot_bytes, ..self.slots.gauges() }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         self.slots.check_invariants();
         self.spills.check_invariants(&self.slots);
     }

@@ -93,7 +93,7 @@ impl EngineConfig {
 
     /// The most logs that one engine can hold. Their marks must fit in a fixed share of a slot.
     #[must_use]
-    pub fn logs_max(&self) -> usize {
+    pub(crate) fn logs_max(&self) -> usize {
         usize::try_from(self.slot_bytes / MARKS_SHARE).unwrap_or(usize::MAX) / MARK_BYTES
     }
 

@@ -35,23 +35,23 @@ pub(super) struct Directs {
 }
 
 impl Directs {
-    pub fn begin(&mut self, now: Tick) {
+    pub(crate) fn begin(&mut self, now: Tick) {
         self.started.push_back(now);
     }
 
     /// Records the completion of the write that was submitted at `started`.
-    pub fn end(&mut self, started: Tick) {
+    pub(crate) fn end(&mut self, started: Tick) {
         if let Some(at) = self.started.iter().position(|tick| *tick == started) {
             self.started.remove(at);
         }
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.started.is_empty()
     }
 
     /// Whether a small write must wait. If so, retry it when a write in flight completes or becomes slow.
-    pub fn are_enough(&mut self, now: Tick) -> bool {
+    pub(crate) fn are_enough(&mut self, now: Tick) -> bool {
         let fresh =
             self.started.iter().rev().take_while(|started| now.saturating_since(**started) < SLOW_AFTER);
         let enough = fresh.count() >= ENOUGH;
@@ -61,7 +61,7 @@ impl Directs {
 
     /// Whether a gathering log, whose oldest batch dates from `oldest`, should keep waiting. If so, this sets a timeout
     /// for the end of the wait.
-    pub fn gathers(&mut self, oldest: Tick, now: Tick) -> bool {
+    pub(crate) fn gathers(&mut self, oldest: Tick, now: Tick) -> bool {
         let until = oldest + GATHER;
         if now >= until {
             return false;
@@ -71,13 +71,13 @@ impl Directs {
     }
 
     /// Clears all waits, until `are_enough` or `gathers` registers them again.
-    pub fn look_again(&mut self) {
+    pub(crate) fn look_again(&mut self) {
         self.waits = false;
         self.gathered = None;
     }
 
     /// When to retry the waiting writes if no write completes first.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         let nth = self.started.len().checked_sub(ENOUGH).filter(|_| self.waits);
         let slow = nth.and_then(|nth| self.started.get(nth)).map(|started| *started + SLOW_AFTER);
         earliest(slow, self.gathered)

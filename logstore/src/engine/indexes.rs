@@ -66,7 +66,7 @@ struct Scan {
 }
 
 impl Indexes {
-    pub fn new(bytes_max: u64) -> Indexes {
+    pub(crate) fn new(bytes_max: u64) -> Indexes {
         Indexes {
             cache: Cache::new(bytes_max),
             scans: BTreeMap::new(),
@@ -78,7 +78,7 @@ impl Indexes {
     }
 
     /// Forgets the segments of `log` that `keep` rejects.
-    pub fn retain(&mut self, log: LogId, keep: impl Fn(SegmentSeq) -> bool) {
+    pub(crate) fn retain(&mut self, log: LogId, keep: impl Fn(SegmentSeq) -> bool) {
         self.cache.retain(log, &keep);
         let keep = |key: &Key| key.0 != log || keep(key.1);
         self.scans.retain(|log, scan| keep(&(*log, scan.segment)));
@@ -103,7 +103,7 @@ impl Indexes {
     }
 
     /// See `Engine::locate_time`.
-    pub fn locate_time(
+    pub(crate) fn locate_time(
         &self,
         log: LogId,
         machine: &Log,
@@ -115,7 +115,7 @@ impl Indexes {
     }
 
     /// See `Engine::skip_event_times`.
-    pub fn skip_event_times(
+    pub(crate) fn skip_event_times(
         &mut self,
         log: LogId,
         machine: &Log,
@@ -185,7 +185,7 @@ impl Indexes {
     }
 
     /// Narrows `plan` with a cached index, or returns the file that the read should map first.
-    pub fn consult(
+    pub(crate) fn consult(
         &mut self,
         request: &ReadRequest,
         machine: &mut Log,
@@ -233,7 +233,7 @@ impl Indexes {
     }
 
     /// Learns from a page, and from the index file that was mapped for it.
-    pub fn page_read(&mut self, log: LogId, mut machine: Option<&mut Log>, page: &mut Page) {
+    pub(crate) fn page_read(&mut self, log: LogId, mut machine: Option<&mut Log>, page: &mut Page) {
         let key = (log, page.segment);
         if let Some(machine) = &mut machine {
             if let Some(index) = machine.index_mut(page.segment) {
@@ -253,7 +253,11 @@ impl Indexes {
     }
 
     /// The rebuild, if its next step can run now. [`Indexes::rebuild_stepped`] must follow.
-    pub fn poll_rebuild(&mut self, has_job: impl Fn(LogId) -> bool, logs: &LogTable) -> Option<Box<Rebuild>> {
+    pub(crate) fn poll_rebuild(
+        &mut self,
+        has_job: impl Fn(LogId) -> bool,
+        logs: &LogTable,
+    ) -> Option<Box<Rebuild>> {
         let rebuild = self.take_rebuild_if(|rebuild| !has_job(rebuild.log))?;
         let entry = logs.get(&rebuild.log).filter(|entry| entry.change.is_none())?;
         if logs.is_closing() || !entry.log.has_segment(rebuild.plan.segment) {
@@ -263,7 +267,7 @@ impl Indexes {
         Some(rebuild)
     }
 
-    pub fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>, logs: &mut LogTable) {
+    pub(crate) fn rebuild_stepped(&mut self, rebuild: Option<Box<Rebuild>>, logs: &mut LogTable) {
         assert!(matches!(self.rebuilding, Rebuilding::Scanning), "one index is rebuilt at a time");
         self.rebuilding = rebuild.map_or(Rebuilding::Idle, Rebuilding::BetweenSteps);
         if let Some(done) = self.take_rebuild_if(|rebuild| rebuild.plan.wanted >= rebuild.plan.end)
@@ -288,7 +292,7 @@ impl Indexes {
     }
 
     /// The memory of the cached indexes.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.cache.bytes()
     }
 }
@@ -301,7 +305,7 @@ pub(super) struct IndexFile {
 
 impl IndexFile {
     /// Maps the file and narrows `plan` with it. Returns its entries, or `None` if it is unusable.
-    pub async fn map(self, disk_queue: &DiskQueue, plan: &mut FilePlan) -> Option<Bytes> {
+    pub(crate) async fn map(self, disk_queue: &DiskQueue, plan: &mut FilePlan) -> Option<Bytes> {
         let bytes_max = file_bytes(entry_bytes_max(SEGMENT_BYTES_MAX)) as usize;
         let Ok(Outcome::Mapped(file)) = disk_queue.request(Op::Map { path: self.path, bytes_max }).await
         else {
@@ -355,7 +359,7 @@ pub(super) struct Rebuild {
 
 impl Rebuild {
     /// Returns `None` if the segment could not be read.
-    pub async fn step(mut self: Box<Self>, disk_queue: &DiskQueue) -> Option<Box<Rebuild>> {
+    pub(crate) async fn step(mut self: Box<Self>, disk_queue: &DiskQueue) -> Option<Box<Rebuild>> {
         let page = read_page(disk_queue, self.plan, self.path.clone(), STEP_BYTES).await;
         if let Some(file) = page.opened {
             disk_queue.close(file).await;

@@ -106,7 +106,7 @@ pub(super) struct Io {
 }
 
 impl Io {
-    pub fn new(config: &EngineConfig, buffers: BufPool, now: Tick) -> Io {
+    pub(crate) fn new(config: &EngineConfig, buffers: BufPool, now: Tick) -> Io {
         let disk_queue = DiskQueue::new(config.first_token, buffers, config.reservations.clone());
         Io {
             now,
@@ -122,36 +122,36 @@ impl Io {
     }
 
     /// Runs a disk task up to its first operation. [`Io::poll_completion`] returns its result.
-    pub fn start<T: Into<Completion>>(&mut self, task: impl AsyncFnOnce(&DiskQueue) -> T + 'static) {
+    pub(crate) fn start<T: Into<Completion>>(&mut self, task: impl AsyncFnOnce(&DiskQueue) -> T + 'static) {
         let disk_queue = self.disk_queue.clone();
         self.tasks.start(async move { task(&disk_queue).await.into() });
     }
 
     /// Removes a file without syncing the directory. If the file reappears after a crash, it is removed again.
-    pub fn unlink(&mut self, path: DiskPath) {
+    pub(crate) fn unlink(&mut self, path: DiskPath) {
         self.start(async move |disk_queue| _ = disk_queue.unlink(path).await);
     }
 
-    pub fn close(&mut self, files: Handles) {
+    pub(crate) fn close(&mut self, files: Handles) {
         self.start(async move |disk_queue| disk_queue.close_both(files).await);
     }
 
-    pub fn buffers(&self) -> &BufPool {
+    pub(crate) fn buffers(&self) -> &BufPool {
         self.disk_queue.pool()
     }
 
-    pub fn emit(&mut self, event: Event) {
+    pub(crate) fn emit(&mut self, event: Event) {
         self.events.push_back(event);
     }
 
     /// Counts and reports a failed disk operation.
-    pub fn trouble(&mut self, what: &'static str, error: DiskError) {
+    pub(crate) fn trouble(&mut self, what: &'static str, error: DiskError) {
         self.counts.troubles += 1;
         self.emit(Event::DiskTrouble { what, error });
     }
 
     /// The epoch for the next use of a file. SplitMix64, seeded with the startup entropy, never repeats a value.
-    pub fn take_epoch(&mut self) -> Epoch {
+    pub(crate) fn take_epoch(&mut self) -> Epoch {
         self.next_epoch = self.next_epoch.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut word = self.next_epoch;
         word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -159,41 +159,36 @@ impl Io {
         Epoch(word ^ (word >> 31))
     }
 
-    pub fn poll_op(&mut self) -> Option<(Token, Op)> {
+    pub(crate) fn poll_op(&mut self) -> Option<(Token, Op)> {
         let (token, op) = self.disk_queue.poll_op()?;
         self.waits.started(self.now, token, &op);
         Some((token, op))
     }
 
     /// Resumes the task that requested an operation. Returns false if no task did.
-    pub fn complete(&mut self, done: Done) -> bool {
+    pub(crate) fn complete(&mut self, done: Done) -> bool {
         self.waits.completed(done.token);
         self.tasks.complete(done)
     }
 
     /// Resumes the tasks that wait for a buffer.
-    pub fn retry_starved(&mut self) {
+    pub(crate) fn retry_starved(&mut self) {
         self.tasks.retry_starved();
     }
 
-    pub fn poll_completion(&mut self) -> Option<Completion> {
+    pub(crate) fn poll_completion(&mut self) -> Option<Completion> {
         self.tasks.poll_ended()
     }
 
-    pub fn poll_event(&mut self) -> Option<Event> {
+    pub(crate) fn poll_event(&mut self) -> Option<Event> {
         self.events.pop_front()
     }
 
-    /// Whether no task is running.
-    pub fn is_idle(&self) -> bool {
-        self.tasks.is_empty()
-    }
-
-    pub fn waits(&self) -> &Waits {
+    pub(crate) fn waits(&self) -> &Waits {
         &self.waits
     }
 
-    pub fn report_overdue(&mut self) {
+    pub(crate) fn report_overdue(&mut self) {
         let (due, more) = self.waits.look(self.now);
         self.counts.overdue += more;
         for Overdue { kind, count, oldest } in due {

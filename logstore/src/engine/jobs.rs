@@ -73,7 +73,7 @@ pub(super) struct SnapshotRead {
 
 impl SnapshotRead {
     /// Passes the snapshot to the caller, unless it no longer fits its log.
-    pub fn deliver(self, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn deliver(self, logs: &mut LogTable, io: &mut Io) {
         let SnapshotRead { read, log, sidecar, loaded } = self;
         let snapshot = loaded.and_then(|loaded| {
             let Loaded { snapshot, resume } = *loaded;
@@ -115,47 +115,47 @@ pub(super) struct Jobs {
 
 impl Jobs {
     /// Notes that the waiting snapshots of a log may have become ready.
-    pub fn check_snapshots(&mut self, log: LogId) {
+    pub(crate) fn check_snapshots(&mut self, log: LogId) {
         if !self.snapshots.is_empty() {
             self.unchecked.insert(log);
         }
     }
 
     /// Drops the waiting snapshots of a log.
-    pub fn cancel(&mut self, log: LogId) {
+    pub(crate) fn cancel(&mut self, log: LogId) {
         self.snapshots.retain(|(of, _), _| *of != log);
         self.parts.abandon(log);
         self.due.insert(log);
     }
 
     /// Notes that the segments of a log changed.
-    pub fn segments_changed(&mut self, log: LogId) {
+    pub(crate) fn segments_changed(&mut self, log: LogId) {
         self.due.insert(log);
     }
 
-    pub fn is_running(&self, log: LogId) -> bool {
+    pub(crate) fn is_running(&self, log: LogId) -> bool {
         self.running.contains(&log)
     }
 
     /// Whether a shutdown may close the files.
-    pub fn are_done(&self) -> bool {
+    pub(crate) fn are_done(&self) -> bool {
         self.running.is_empty() && !self.parts.expected
     }
 
     /// Reserves a log for a job that the caller runs. [`Jobs::end`] and [`Jobs::resume_loads`] must follow.
-    pub fn begin(&mut self, log: LogId) {
+    pub(crate) fn begin(&mut self, log: LogId) {
         let was_idle = self.running.insert(log);
         assert!(was_idle, "a log runs one job at a time");
     }
 
-    pub fn end(&mut self, log: LogId, logs: &mut LogTable) {
+    pub(crate) fn end(&mut self, log: LogId, logs: &mut LogTable) {
         let was_running = self.running.remove(&log);
         assert!(was_running, "a job finishes once");
         self.due.insert(log);
         logs.mark_due(log);
     }
 
-    pub fn start(
+    pub(crate) fn start(
         &mut self,
         log: LogId,
         io: &mut Io,
@@ -166,7 +166,7 @@ impl Jobs {
     }
 
     /// See `Engine::save_snapshot`.
-    pub fn save_snapshot(&mut self, log: LogId, kind: Kind, snapshot: Snapshot, logs: &LogTable) {
+    pub(crate) fn save_snapshot(&mut self, log: LogId, kind: Kind, snapshot: Snapshot, logs: &LogTable) {
         let stays =
             logs.get(&log).is_some_and(|entry| entry.change.is_none() && entry.log.stopped().is_none());
         if stays && snapshot.body.len() <= SNAPSHOT_BYTES_MAX {
@@ -176,12 +176,19 @@ impl Jobs {
     }
 
     /// See `Engine::is_saving_snapshot`.
-    pub fn is_saving_snapshot(&self, log: LogId, kind: Kind) -> bool {
+    pub(crate) fn is_saving_snapshot(&self, log: LogId, kind: Kind) -> bool {
         self.snapshots.contains_key(&(log, kind))
     }
 
     /// See `Engine::load_snapshot`.
-    pub fn load_snapshot(&mut self, read: ReadId, log: LogId, kind: Kind, logs: &LogTable, io: &mut Io) {
+    pub(crate) fn load_snapshot(
+        &mut self,
+        read: ReadId,
+        log: LogId,
+        kind: Kind,
+        logs: &LogTable,
+        io: &mut Io,
+    ) {
         if kind == Kind::State {
             // The file must stay until its last part has been read.
             self.end_snapshot(log);
@@ -213,7 +220,7 @@ impl Jobs {
     }
 
     /// Starts the jobs that can run now.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         indexes: &mut Indexes,
         marks: &mut Marks,
@@ -323,7 +330,7 @@ impl Jobs {
         });
     }
 
-    pub fn complete(
+    pub(crate) fn complete(
         &mut self,
         log: LogId,
         done: JobCompletion,
@@ -356,7 +363,7 @@ impl Jobs {
     }
 
     /// Retries the loads that waited for the job of a log.
-    pub fn resume_loads(&mut self, log: LogId, logs: &LogTable, io: &mut Io) {
+    pub(crate) fn resume_loads(&mut self, log: LogId, logs: &LogTable, io: &mut Io) {
         let loads: Vec<_> = self.loads.extract_if(.., |(_, of)| *of == log).collect();
         loads.into_iter().for_each(|(read, _)| self.load_snapshot(read, log, Kind::State, logs, io));
     }

@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 /// Buckets of a [`Histogram`].
-pub const BUCKETS: usize = 40;
+pub(crate) const BUCKETS: usize = 40;
 
 /// A power-of-two histogram. Bucket 0 counts zeros, and bucket `n` counts values from 2^(n-1) to below 2^n. The last
 /// bucket also counts all larger values.

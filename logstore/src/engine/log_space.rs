@@ -63,22 +63,22 @@ pub(super) struct LogSpace {
 
 impl LogSpace {
     /// Whether the log has reached its headroom.
-    pub fn is_held_back(&self, space: &Space) -> bool {
+    pub(crate) fn is_held_back(&self, space: &Space) -> bool {
         let headroom = self.limit.headroom;
         self.held_back.is_some_and(|size| headroom > 0 && !space.leaves(headroom, size))
     }
 
-    pub fn is_copy_blocked(&self, space: &Space) -> bool {
+    pub(crate) fn is_copy_blocked(&self, space: &Space) -> bool {
         self.copy_waits.is_some() && (self.held_back.is_some() || space.is_full())
     }
 
     /// The part of the reserve that the next segment may use.
-    pub fn take_reserve(&mut self) -> Option<Reserve> {
+    pub(crate) fn take_reserve(&mut self) -> Option<Reserve> {
         std::mem::take(&mut self.frees).then_some(Reserve::Compaction).or(self.copy_waits)
     }
 
     /// [`reserve_on_volume`] within the log's headroom.
-    pub fn reserve_segment(
+    pub(crate) fn reserve_segment(
         &mut self,
         request: SegmentRequest,
         space: &mut Space,

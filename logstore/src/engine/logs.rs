@@ -45,25 +45,25 @@ pub(super) enum Allocation {
 
 impl LogEntry {
     /// Whether its directory is durable.
-    pub fn is_created(&self) -> bool {
+    pub(crate) fn is_created(&self) -> bool {
         self.allocation != Allocation::CreatingDirectory
     }
 
-    pub fn is_creating(&self) -> bool {
+    pub(crate) fn is_creating(&self) -> bool {
         matches!(self.allocation, Allocation::CreatingDirectory | Allocation::CreatingSegment)
     }
 
-    pub fn is_starved(&self) -> bool {
+    pub(crate) fn is_starved(&self) -> bool {
         self.allocation == Allocation::WaitingForSpace
     }
 
-    pub fn advance(&mut self, from: Allocation, to: Allocation) {
+    pub(crate) fn advance(&mut self, from: Allocation, to: Allocation) {
         assert_eq!(self.allocation, from, "a log creates its directory, and then one segment at a time");
         self.allocation = to;
     }
 
     /// Ends a wait for space. Returns true if there was one.
-    pub fn retry_allocation(&mut self) -> bool {
+    pub(crate) fn retry_allocation(&mut self) -> bool {
         let was_starved = self.is_starved();
         if was_starved {
             self.allocation = Allocation::Idle;
@@ -72,7 +72,7 @@ impl LogEntry {
     }
 
     /// Whether the log is being deleted or released.
-    pub fn is_leaving(&self) -> bool {
+    pub(crate) fn is_leaving(&self) -> bool {
         matches!(self.change, Some(Change::Leaving | Change::Delete | Change::Release))
     }
 }
@@ -125,42 +125,42 @@ pub(super) struct LogTable {
 }
 
 impl LogTable {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.all.len()
     }
 
     /// Bytes of all logs that are held in memory until they reach their segments.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.memory_bytes
     }
 
-    pub fn is_closing(&self) -> bool {
+    pub(crate) fn is_closing(&self) -> bool {
         self.closing != Closing::No
     }
 
-    pub fn find(&self, key: ShardKey) -> Option<LogId> {
+    pub(crate) fn find(&self, key: ShardKey) -> Option<LogId> {
         self.by_key.get(&key).copied()
     }
 
-    pub fn get(&self, log: &LogId) -> Option<&LogEntry> {
+    pub(crate) fn get(&self, log: &LogId) -> Option<&LogEntry> {
         self.positions.get(log).map(|at| &*self.all[*at].1)
     }
 
-    pub fn get_mut(&mut self, log: &LogId) -> Option<&mut LogEntry> {
+    pub(crate) fn get_mut(&mut self, log: &LogId) -> Option<&mut LogEntry> {
         self.positions.get(log).map(|at| &mut *self.all[*at].1)
     }
 
-    pub fn log(&self, log: LogId) -> Option<&Log> {
+    pub(crate) fn log(&self, log: LogId) -> Option<&Log> {
         self.get(&log).map(|entry| &entry.log)
     }
 
     /// For changes that leave the log's memory as it is. The others need [`LogTable::with`].
-    pub fn log_mut(&mut self, log: LogId) -> Option<&mut Log> {
+    pub(crate) fn log_mut(&mut self, log: LogId) -> Option<&mut Log> {
         self.get_mut(&log).map(|entry| &mut entry.log)
     }
 
     /// Runs `change` on a log and updates the memory accounting.
-    pub fn with<T>(&mut self, log: LogId, change: impl FnOnce(&mut Log) -> T) -> Option<T> {
+    pub(crate) fn with<T>(&mut self, log: LogId, change: impl FnOnce(&mut Log) -> T) -> Option<T> {
         let log = &mut self.all[*self.positions.get(&log)?].1.log;
         let before = log.memory_bytes();
         let out = change(log);
@@ -169,7 +169,7 @@ impl LogTable {
         Some(out)
     }
 
-    pub fn insert(&mut self, log: Log, allocation: Allocation) -> LogId {
+    pub(crate) fn insert(&mut self, log: Log, allocation: Allocation) -> LogId {
         self.last_id += 1;
         let id = LogId(self.last_id);
         assert!(self.by_key.insert(log.key(), id).is_none(), "a key names one log");
@@ -189,7 +189,7 @@ impl LogTable {
         id
     }
 
-    pub fn remove(&mut self, log: &LogId) -> Option<LogEntry> {
+    pub(crate) fn remove(&mut self, log: &LogId) -> Option<LogEntry> {
         let removed = self.positions.remove(log)?;
         self.positions.values_mut().for_each(|at| *at -= usize::from(*at > removed));
         let entry = *self.all.remove(removed).1;
@@ -201,38 +201,38 @@ impl LogTable {
     }
 
     /// Ends the shutdown. Failed logs may still have held data.
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = LogTable { closing: Closing::Done, ..LogTable::default() };
     }
 
     /// Schedules the upkeep of a log.
-    pub fn mark_due(&mut self, log: LogId) {
+    pub(crate) fn mark_due(&mut self, log: LogId) {
         self.due.insert(log);
     }
 
-    pub fn mark_each_due(&mut self, logs: impl IntoIterator<Item = LogId>) {
+    pub(crate) fn mark_each_due(&mut self, logs: impl IntoIterator<Item = LogId>) {
         self.due.extend(logs);
     }
 
     /// Schedules the upkeep of every log that `is_due` accepts.
-    pub fn mark_due_if(&mut self, mut is_due: impl FnMut(&mut LogEntry) -> bool) {
+    pub(crate) fn mark_due_if(&mut self, mut is_due: impl FnMut(&mut LogEntry) -> bool) {
         self.due.extend(self.all.iter_mut().filter_map(|(log, entry)| is_due(entry).then_some(*log)));
     }
 
-    pub fn has_due(&self) -> bool {
+    pub(crate) fn has_due(&self) -> bool {
         !self.due.is_empty()
     }
 
-    pub fn pop_due(&mut self) -> Option<LogId> {
+    pub(crate) fn pop_due(&mut self) -> Option<LogId> {
         self.due.pop_first()
     }
 
-    pub fn mark_unshipped(&mut self, log: LogId) {
+    pub(crate) fn mark_unshipped(&mut self, log: LogId) {
         self.unshipped.insert(log);
     }
 
     /// The next replicated log that has batches to ship.
-    pub fn pop_unshipped(&mut self) -> Option<LogId> {
+    pub(crate) fn pop_unshipped(&mut self) -> Option<LogId> {
         loop {
             let log = self.unshipped.pop_first()?;
             if self.log(log).is_some_and(Log::has_unshipped) {
@@ -242,7 +242,7 @@ impl LogTable {
     }
 
     /// Panics if the keys or the total disagree with the logs. It visits every log.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert_eq!(self.by_key.len(), self.all.len(), "each log has one key");
         for (id, entry) in self.iter() {
             assert_eq!(self.by_key.get(&entry.log.key()), Some(id), "a log is found by its key");
@@ -253,15 +253,15 @@ impl LogTable {
         assert_eq!(self.memory_bytes, memory_bytes, "the memory budget counts every log once");
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (&LogId, &LogEntry)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&LogId, &LogEntry)> {
         self.all.iter().map(|(log, entry)| (log, &**entry))
     }
 
-    pub fn keys(&self) -> impl Iterator<Item = &LogId> {
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &LogId> {
         self.iter().map(|(log, _)| log)
     }
 
-    pub fn values(&self) -> impl Iterator<Item = &LogEntry> {
+    pub(crate) fn values(&self) -> impl Iterator<Item = &LogEntry> {
         self.iter().map(|(_, entry)| entry)
     }
 }

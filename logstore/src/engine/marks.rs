@@ -70,28 +70,28 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    pub fn new(now: Tick) -> Marks {
+    pub(crate) fn new(now: Tick) -> Marks {
         Marks { last_settle: now, ..Marks::default() }
     }
 
     /// Queues a mark for the next round.
-    pub fn note(&mut self, mark: Mark, then: NoteThen) {
+    pub(crate) fn note(&mut self, mark: Mark, then: NoteThen) {
         self.notes.push_back(Note { mark, then });
     }
 
     /// Queues a mark of a log's current state.
-    pub fn note_state(&mut self, log: &Log) {
+    pub(crate) fn note_state(&mut self, log: &Log) {
         self.note(log.mark(MarkKind::State), NoteThen::Nothing);
     }
 
     /// Queues the first mark of a log that recovery or another engine had.
-    pub fn note_adopted(&mut self, id: LogId, log: &Log) {
+    pub(crate) fn note_adopted(&mut self, id: LogId, log: &Log) {
         self.known_elsewhere.insert(id);
         self.note_state(log);
     }
 
     /// Queues a higher ceiling, if the log needs one.
-    pub fn request_ceiling(&mut self, id: LogId, log: &Log) {
+    pub(crate) fn request_ceiling(&mut self, id: LogId, log: &Log) {
         if let Some(ceiling) = log.ceiling_wanted()
             && self.ceilings.insert(id)
         {
@@ -99,13 +99,18 @@ impl Marks {
         }
     }
 
-    pub fn ceiling_raised(&mut self, log: LogId) {
+    pub(crate) fn ceiling_raised(&mut self, log: LogId) {
         let was_requested = self.ceilings.remove(&log);
         assert!(was_requested, "a ceiling is raised once per request");
     }
 
     /// Changes the state of a replica at once, and outranks a save that is in flight.
-    pub fn demote(&mut self, log: LogId, change: fn(ReplicaState) -> ReplicaState, logs: &mut LogTable) {
+    pub(crate) fn demote(
+        &mut self,
+        log: LogId,
+        change: fn(ReplicaState) -> ReplicaState,
+        logs: &mut LogTable,
+    ) {
         let is_closing = logs.is_closing();
         let Some(machine) = logs.log_mut(log) else { return };
         let Some(state) = machine.replica() else { return };
@@ -116,40 +121,40 @@ impl Marks {
         }
     }
 
-    pub fn has_notes(&self) -> bool {
+    pub(crate) fn has_notes(&self) -> bool {
         !self.notes.is_empty()
     }
 
-    pub fn notes(&self) -> &VecDeque<Note> {
+    pub(crate) fn notes(&self) -> &VecDeque<Note> {
         &self.notes
     }
 
-    pub fn take_notes(&mut self, count: usize) -> Vec<Note> {
+    pub(crate) fn take_notes(&mut self, count: usize) -> Vec<Note> {
         self.notes.drain(..count).collect()
     }
 
     /// Notes that the last mark of a log is out of date.
-    pub fn changed(&mut self, log: LogId) {
+    pub(crate) fn changed(&mut self, log: LogId) {
         self.unmarked.insert(log);
     }
 
     /// The same, and postpones the round that an idle engine writes.
-    pub fn settled(&mut self, log: LogId, now: Tick) {
+    pub(crate) fn settled(&mut self, log: LogId, now: Tick) {
         self.unmarked.insert(log);
         self.last_settle = now;
     }
 
-    pub fn last_settle(&self) -> Tick {
+    pub(crate) fn last_settle(&self) -> Tick {
         self.last_settle
     }
 
     /// Since when nothing has settled, if any mark is out of date.
-    pub fn idle_since(&self) -> Option<Tick> {
+    pub(crate) fn idle_since(&self) -> Option<Tick> {
         (!self.unmarked.is_empty()).then_some(self.last_settle)
     }
 
     /// Records that a round has pieces of `written` and the marks of `marked`.
-    pub fn round_started(&mut self, written: Vec<LogId>, marked: &[LogId]) {
+    pub(crate) fn round_started(&mut self, written: Vec<LogId>, marked: &[LogId]) {
         self.prior = written;
         for log in marked {
             self.unmarked.remove(log);
@@ -157,7 +162,7 @@ impl Marks {
     }
 
     /// Queues a note again after its round failed. The first copy may be on disk, but repeating it is harmless.
-    pub fn note_failed(&mut self, then: NoteThen, error: DiskError, logs: &LogTable, io: &mut Io) {
+    pub(crate) fn note_failed(&mut self, then: NoteThen, error: DiskError, logs: &LogTable, io: &mut Io) {
         let log = match &then {
             NoteThen::Nothing => return,
             &NoteThen::Moving { key } => {
@@ -186,7 +191,13 @@ impl Marks {
         self.note(mark, then);
     }
 
-    pub fn note_replica(&mut self, log: LogId, state: ReplicaState, start: Option<Offset>, logs: &LogTable) {
+    pub(crate) fn note_replica(
+        &mut self,
+        log: LogId,
+        state: ReplicaState,
+        start: Option<Offset>,
+        logs: &LogTable,
+    ) {
         let Some(machine) = logs.log(log) else { return };
         let mark = machine.mark(if start.is_some() { MarkKind::Start } else { MarkKind::State });
         let mark = Mark { replica: Some(state), start: start.unwrap_or(mark.start), ..mark };
@@ -194,7 +205,7 @@ impl Marks {
     }
 
     /// The marks for the next round: of every log in a slot's first round, or of the logs that advanced when idle.
-    pub fn due_marks(
+    pub(crate) fn due_marks(
         &self,
         is_first: bool,
         idle: bool,
@@ -217,18 +228,18 @@ impl Marks {
     }
 
     /// The durable ends of the logs in the previous round.
-    pub fn prior_list(&self, logs: &LogTable) -> Vec<Prior> {
+    pub(crate) fn prior_list(&self, logs: &LogTable) -> Vec<Prior> {
         let prior = self.prior.iter().filter_map(|log| logs.log(*log));
         prior.map(|log| Prior { key: log.key(), lineage: log.lineage(), end: log.durable_end() }).collect()
     }
 
     /// Repeats a mark in every slot, because no other engine may ever mark that log.
-    pub fn remember_departure(&mut self, mark: Mark) {
+    pub(crate) fn remember_departure(&mut self, mark: Mark) {
         self.forget_departure(mark.key);
         self.tombstones.push(Tombstone { mark, keep: true, removed: false });
     }
 
-    pub fn log_removed(&mut self, key: ShardKey, result: Result<(), DiskError>) {
+    pub(crate) fn log_removed(&mut self, key: ShardKey, result: Result<(), DiskError>) {
         if result.is_ok() {
             for tombstone in self.tombstones.iter_mut().filter(|tombstone| tombstone.mark.key == key) {
                 tombstone.removed = true;
@@ -237,25 +248,25 @@ impl Marks {
     }
 
     /// Drops the tombstones that recovery can no longer need. Called when a slot opens, before it marks every log.
-    pub fn drop_tombstones(&mut self) {
+    pub(crate) fn drop_tombstones(&mut self) {
         self.tombstones.retain(|tombstone| tombstone.keep || !tombstone.removed);
     }
 
-    pub fn remember_deletion(&mut self, log: LogId, mark: Mark) {
+    pub(crate) fn remember_deletion(&mut self, log: LogId, mark: Mark) {
         self.tombstones.push(Tombstone { mark, keep: self.known_elsewhere.contains(&log), removed: false });
     }
 
     /// Drops the tombstone of a log that returns to this engine.
-    pub fn forget_departure(&mut self, key: ShardKey) {
+    pub(crate) fn forget_departure(&mut self, key: ShardKey) {
         self.tombstones.retain(|tombstone| !tombstone.is_departure_of(key));
     }
 
     /// The number of tombstones that stay if the log with this key arrives.
-    pub fn tombstones_besides(&self, key: ShardKey) -> usize {
+    pub(crate) fn tombstones_besides(&self, key: ShardKey) -> usize {
         self.tombstones.iter().filter(|tombstone| !tombstone.is_departure_of(key)).count()
     }
 
-    pub fn forget_log(&mut self, log: LogId) {
+    pub(crate) fn forget_log(&mut self, log: LogId) {
         self.unmarked.remove(&log);
         self.ceilings.remove(&log);
         self.known_elsewhere.remove(&log);

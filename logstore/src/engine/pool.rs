@@ -126,7 +126,7 @@ pub(super) struct Demand {
 }
 
 impl Demand {
-    pub fn add(&mut self, log: &Log) {
+    pub(crate) fn add(&mut self, log: &Log) {
         let segment_bytes = log.ideal_segment_bytes();
         self.total_bytes += log.demand_bytes().max(2 * segment_bytes);
         self.segment_bytes = self.segment_bytes.max(segment_bytes);
@@ -173,7 +173,7 @@ impl Kept {
 }
 
 impl Pool {
-    pub fn new(config: &EngineConfig) -> Pool {
+    pub(crate) fn new(config: &EngineConfig) -> Pool {
         Pool {
             run: config.run,
             core: config.core,
@@ -194,7 +194,13 @@ impl Pool {
         }
     }
 
-    pub fn complete(&mut self, done: PoolCompletion, is_closing: bool, space: &mut Space, io: &mut Io) {
+    pub(crate) fn complete(
+        &mut self,
+        done: PoolCompletion,
+        is_closing: bool,
+        space: &mut Space,
+        io: &mut Io,
+    ) {
         match done {
             PoolCompletion::Kept { log, path, size_bytes } => match self.kept.remove(&log) {
                 Some(_) if is_closing => {}
@@ -222,12 +228,12 @@ impl Pool {
     }
 
     /// The sizes of all spare files, including those that logs keep.
-    pub fn spare_sizes(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn spare_sizes(&self) -> impl Iterator<Item = u64> {
         self.files.iter().map(|(size, _)| *size).chain(self.kept.values().filter_map(Kept::bytes))
     }
 
     /// Removes the file that a log keeps, if `is_unwanted` accepts its size.
-    pub fn drop_kept_if(&mut self, log: LogId, is_unwanted: impl FnOnce(u64) -> bool, io: &mut Io) {
+    pub(crate) fn drop_kept_if(&mut self, log: LogId, is_unwanted: impl FnOnce(u64) -> bool, io: &mut Io) {
         if self.kept.get(&log).and_then(Kept::bytes).is_some_and(is_unwanted)
             && let Some((_, path)) = self.take_kept(log)
         {
@@ -236,12 +242,12 @@ impl Pool {
     }
 
     /// Forgets a log that leaves the engine, and returns the file that it kept.
-    pub fn forget_log(&mut self, log: LogId) -> Option<DiskPath> {
+    pub(crate) fn forget_log(&mut self, log: LogId) -> Option<DiskPath> {
         self.kept.remove(&log)?.into_file().map(|(_, path)| path)
     }
 
     /// Forgets every log. Recovery removes the files that they kept.
-    pub fn forget_logs(&mut self) {
+    pub(crate) fn forget_logs(&mut self) {
         self.kept.clear();
     }
 
@@ -271,7 +277,7 @@ impl Pool {
     }
 
     /// Records a synced direct write of `bytes`.
-    pub fn earn(&mut self, bytes: usize) {
+    pub(crate) fn earn(&mut self, bytes: usize) {
         let padded = (bytes as u64).next_multiple_of(BLOCK);
         if padded <= EARNING_BYTES_MAX {
             self.owed_bytes = self.owed_bytes.saturating_sub(padded);
@@ -284,21 +290,21 @@ impl Pool {
     }
 
     /// Called when a space check starts. Returns true if its result will reflect the removal of the pool's files.
-    pub fn is_emptied(&self) -> bool {
+    pub(crate) fn is_emptied(&self) -> bool {
         self.emptying == Some(Emptying::Removed)
     }
 
     /// Called when a space check that reflects the removal has completed.
-    pub fn finish_emptying(&mut self) {
+    pub(crate) fn finish_emptying(&mut self) {
         self.emptying = None;
     }
 
     /// When the next fill write is due, if a fill is waiting.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         self.fill.as_ref().filter(|fill| !fill.busy).map(|fill| fill.next)
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         assert!(self.bytes() <= POOL_BYTES_MAX, "the pool stays within its limit");
         assert!(
             self.coming >= self.filled + usize::from(self.fill.is_some()),
@@ -307,7 +313,7 @@ impl Pool {
     }
 
     /// A recycled file, with its size, for a log that wants a segment of `size_bytes` and has a batch of `need` bytes waiting.
-    pub fn take_recycled(
+    pub(crate) fn take_recycled(
         &mut self,
         id: LogId,
         log: &Log,
@@ -332,7 +338,7 @@ impl Pool {
     }
 
     /// Removes the files that exceed `demand`.
-    pub fn fit(&mut self, demand: Demand, io: &mut Io) {
+    pub(crate) fn fit(&mut self, demand: Demand, io: &mut Io) {
         if self.fill.as_ref().is_some_and(|fill| fill.size_bytes > demand.segment_bytes) {
             self.drop_fill(io);
         }
@@ -354,7 +360,7 @@ impl Pool {
     }
 
     /// Keeps a retired segment for its log, moves it to the pool, or removes it.
-    pub fn retire(&mut self, retired: Retired, logs: &LogTable, space: &Space, io: &mut Io) {
+    pub(crate) fn retire(&mut self, retired: Retired, logs: &LogTable, space: &Space, io: &mut Io) {
         let Retired { log, sealed, is_read, read_file } = retired;
         let Some(entry) = logs.get(&log) else { return };
         assert!(sealed.end.offset <= entry.log.start(), "only segments below the durable start are retired");
@@ -424,7 +430,7 @@ impl Pool {
     }
 
     /// Starts filling a file for the pool, or writes its next chunk. Writes are throttled while the disk is busy.
-    pub fn fill(&mut self, is_disk_busy: bool, space: &Space, io: &mut Io) {
+    pub(crate) fn fill(&mut self, is_disk_busy: bool, space: &Space, io: &mut Io) {
         let now = io.now;
         match &mut self.fill {
             None => self.begin_fill(space, io),
@@ -522,7 +528,7 @@ impl Pool {
 
     /// Removes all spare files because the volume is near its space limits. Returns true if there are any, including
     /// files still being added; free space is then checked again after their removal.
-    pub fn empty(&mut self, io: &mut Io) -> bool {
+    pub(crate) fn empty(&mut self, io: &mut Io) -> bool {
         if self.emptying.is_some() {
             return true;
         }
@@ -550,7 +556,7 @@ impl Pool {
     }
 
     /// Discards the file being filled, unless it has an operation in flight.
-    pub fn drop_fill(&mut self, io: &mut Io) {
+    pub(crate) fn drop_fill(&mut self, io: &mut Io) {
         if self.fill.as_ref().is_none_or(|fill| fill.busy) {
             return;
         }
@@ -562,7 +568,7 @@ impl Pool {
     }
 
     /// Whether a file is still being filled.
-    pub fn is_filling(&self) -> bool {
+    pub(crate) fn is_filling(&self) -> bool {
         self.fill.is_some() || self.filled > 0
     }
 }

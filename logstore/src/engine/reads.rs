@@ -60,7 +60,7 @@ struct PageEnd {
 const PAGE_ENDS_MAX: usize = 1_024;
 
 impl Reads {
-    pub fn new(config: &EngineConfig) -> Reads {
+    pub(crate) fn new(config: &EngineConfig) -> Reads {
         Reads {
             indexes: Indexes::new(config.index_bytes_max),
             reads_max: config.reads_max,
@@ -76,7 +76,7 @@ impl Reads {
     }
 
     /// Replies from memory, or starts to read a segment.
-    pub fn start(&mut self, request: ReadRequest, space: &Space, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn start(&mut self, request: ReadRequest, space: &Space, logs: &mut LogTable, io: &mut Io) {
         let ReadRequest { read, log, from, until, bytes_max } = request;
         let page = |batches| Event::Page { read, log, batches };
         let failed = |error| Event::ReadFailed { read, log, error };
@@ -131,7 +131,14 @@ impl Reads {
         });
     }
 
-    pub fn complete(&mut self, read: ReadId, log: LogId, mut page: Page, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn complete(
+        &mut self,
+        read: ReadId,
+        log: LogId,
+        mut page: Page,
+        logs: &mut LogTable,
+        io: &mut Io,
+    ) {
         let segment = page.segment;
         io.counts.read_bytes += page.read_bytes;
         self.release(log, segment);
@@ -187,17 +194,17 @@ impl Reads {
     }
 
     /// Sets the segments whose new reads wait for [`Reads::end_replacing`].
-    pub fn set_replacing(&mut self, segments: Option<(LogId, RangeInclusive<SegmentSeq>)>) {
+    pub(crate) fn set_replacing(&mut self, segments: Option<(LogId, RangeInclusive<SegmentSeq>)>) {
         self.replacing = segments;
     }
 
     /// Whether some segments of the log are about to be replaced.
-    pub fn is_replacing(&self, log: LogId) -> bool {
+    pub(crate) fn is_replacing(&self, log: LogId) -> bool {
         self.replacing.as_ref().is_some_and(|(of, _)| *of == log)
     }
 
     /// Starts the deferred reads, or fails them during a shutdown.
-    pub fn end_replacing(&mut self, space: &Space, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn end_replacing(&mut self, space: &Space, logs: &mut LogTable, io: &mut Io) {
         self.replacing = None;
         for request in std::mem::take(&mut self.deferred) {
             if logs.is_closing() {
@@ -212,27 +219,27 @@ impl Reads {
         }
     }
 
-    pub fn is_read(&self, log: LogId, segment: SegmentSeq) -> bool {
+    pub(crate) fn is_read(&self, log: LogId, segment: SegmentSeq) -> bool {
         self.users.contains_key(&(log, segment))
     }
 
     /// Returns the handle of a segment, for the caller to close.
-    pub fn forget(&mut self, log: LogId, segment: SegmentSeq) -> Option<FileId> {
+    pub(crate) fn forget(&mut self, log: LogId, segment: SegmentSeq) -> Option<FileId> {
         self.files.remove(&(log, segment)).map(|(file, _)| file)
     }
 
     /// The same for a segment that was replaced, whose positions are outdated too.
-    pub fn forget_contents(&mut self, log: LogId, segment: SegmentSeq) -> Option<FileId> {
+    pub(crate) fn forget_contents(&mut self, log: LogId, segment: SegmentSeq) -> Option<FileId> {
         self.ends.retain(|end| (end.log, end.segment) != (log, segment));
         self.forget(log, segment)
     }
 
     /// The same for all segments of a log.
-    pub fn forget_log(&mut self, log: LogId) -> Vec<FileId> {
+    pub(crate) fn forget_log(&mut self, log: LogId) -> Vec<FileId> {
         self.files.extract_if(.., |key, _| key.0 == log).map(|(_, (file, _))| file).collect()
     }
 
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.in_flight
     }
 
@@ -257,7 +264,7 @@ impl Reads {
     }
 
     /// Removes and returns all handles.
-    pub fn take_all(&mut self) -> Vec<FileId> {
+    pub(crate) fn take_all(&mut self) -> Vec<FileId> {
         std::mem::take(&mut self.files).into_values().map(|(file, _)| file).collect()
     }
 
@@ -281,7 +288,7 @@ impl Reads {
         }
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let readers: u32 = self.users.values().sum();
         assert_eq!(readers as usize, self.in_flight, "each read in flight pins one segment");
     }

@@ -65,12 +65,12 @@ pub(super) struct Rewrites {
 }
 
 impl Rewrites {
-    pub fn has_step(&self) -> bool {
+    pub(crate) fn has_step(&self) -> bool {
         self.step.is_some()
     }
 
     /// Forgets a log that leaves the engine. Returns true if it may have an unfinished segment.
-    pub fn forget_log(&mut self, log: LogId) -> bool {
+    pub(crate) fn forget_log(&mut self, log: LogId) -> bool {
         self.unfinished.remove(&log)
     }
 }

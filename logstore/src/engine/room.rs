@@ -34,23 +34,23 @@ pub(super) struct RoomWaits {
 
 impl RoomWaits {
     /// Checks a waiting log at the end of the turn.
-    pub fn check(&mut self, log: LogId) {
+    pub(crate) fn check(&mut self, log: LogId) {
         self.parked.remove(&log);
         self.due.insert(log);
     }
 
-    pub fn remove(&mut self, log: LogId) {
+    pub(crate) fn remove(&mut self, log: LogId) {
         self.parked.remove(&log);
         self.due.remove(&log);
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.due.is_empty() && self.parked.is_empty()
     }
 
     /// Sends `Event::Room` for each waiting log whose claim would now either succeed or be refused for lack of space.
     /// `max` is the memory limit of all logs together.
-    pub fn notify(
+    pub(crate) fn notify(
         &mut self,
         max: usize,
         commit: &CommitFile,

@@ -79,7 +79,7 @@ pub(super) struct Router {
 }
 
 impl Router {
-    pub fn new(config: &EngineConfig) -> Router {
+    pub(crate) fn new(config: &EngineConfig) -> Router {
         Router {
             buffered: config.buffered,
             direct_depth: config.direct_depth,
@@ -89,25 +89,25 @@ impl Router {
     }
 
     /// The total length of the queues.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.queues.0.iter().map(VecDeque::len).sum()
     }
 
     /// Whether a direct write is in flight.
-    pub fn is_writing(&self) -> bool {
+    pub(crate) fn is_writing(&self) -> bool {
         !self.directs.is_empty()
     }
 
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         self.directs.next_timeout()
     }
 
-    pub fn forget_log(&mut self, log: LogId) {
+    pub(crate) fn forget_log(&mut self, log: LogId) {
         self.queues.0.iter_mut().for_each(|queue| queue.retain(|queued| *queued != log));
     }
 
     /// Queues a log for this turn if it has batches, unless they are still small enough to keep waiting for a round.
-    pub fn queue_changed(&mut self, log: LogId, logs: &mut LogTable) {
+    pub(crate) fn queue_changed(&mut self, log: LogId, logs: &mut LogTable) {
         let Some(entry) = logs.get_mut(&log) else { return };
         let least = if *entry.routing.queued.of(Wait::Round) { DIRECT_BYTES_BEHIND } else { 1 };
         if entry.log.submittable() >= least {
@@ -116,7 +116,7 @@ impl Router {
     }
 
     /// Submits the batches of all ready logs.
-    pub fn submit(&mut self, now: Tick, commit: &mut CommitFile, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn submit(&mut self, now: Tick, commit: &mut CommitFile, logs: &mut LogTable, io: &mut Io) {
         let able = self.take_ready(commit.can_start_round(), logs);
         self.directs.look_again();
         // A lone log skips the commit file, so its bytes are written once. The page cache acknowledges sooner, though.
@@ -229,7 +229,7 @@ impl Router {
     }
 
     /// Settles a direct write, or stops its log. Returns the bytes that it synced.
-    pub fn complete(
+    pub(crate) fn complete(
         &mut self,
         write: DirectWrite,
         result: Result<(), DiskError>,

@@ -78,7 +78,7 @@ impl Reserve {
 }
 
 impl Space {
-    pub fn new(config: &EngineConfig, now: Tick) -> Space {
+    pub(crate) fn new(config: &EngineConfig, now: Tick) -> Space {
         Space {
             reservations: config.reservations.clone(),
             low_bytes: config.space_low_bytes,
@@ -94,105 +94,105 @@ impl Space {
     }
 
     /// Whether writes are refused for lack of space.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.is_full
     }
 
-    pub fn set_full(&mut self, is_full: bool, io: &mut Io) {
+    pub(crate) fn set_full(&mut self, is_full: bool, io: &mut Io) {
         if std::mem::replace(&mut self.is_full, is_full) != is_full {
             io.emit(Event::Space { writes: !is_full });
         }
     }
 
     /// Whether the volume has enough space to keep files for reuse.
-    pub fn is_roomy(&self) -> bool {
+    pub(crate) fn is_roomy(&self) -> bool {
         !self.is_full && self.above(self.high_bytes).is_none_or(|above| above > 0)
     }
 
     /// Whether the volume can spare `bytes` for a sidecar.
-    pub fn can_spare(&self, bytes: u64) -> bool {
+    pub(crate) fn can_spare(&self, bytes: u64) -> bool {
         let free = if let Free::Bytes { free, .. } = self.free { free } else { 0 };
         !self.is_full && free >= self.high_bytes.saturating_add(bytes)
     }
 
     /// Whether a file of `bytes` would leave `headroom` above the low mark.
-    pub fn leaves(&self, headroom: u64, bytes: u64) -> bool {
+    pub(crate) fn leaves(&self, headroom: u64, bytes: u64) -> bool {
         self.above(self.low_bytes.saturating_add(headroom)).is_none_or(|above| above >= bytes)
     }
 
     /// Records that a log or a segment could not be created.
-    pub fn create_failed(&mut self, now: Tick) {
+    pub(crate) fn create_failed(&mut self, now: Tick) {
         self.create_failed = Some(now);
     }
 
     /// Whether creating a file has failed in the last few seconds.
-    pub fn has_failed_lately(&self, now: Tick) -> bool {
+    pub(crate) fn has_failed_lately(&self, now: Tick) -> bool {
         self.create_failed.is_some_and(|at| now < at + UNWRITABLE_FOR)
     }
 
     /// Reserves `bytes` for a file if the volume stays above the low mark. [`Space::settle`] must follow.
-    pub fn take_above_low(&self, bytes: u64) -> bool {
+    pub(crate) fn take_above_low(&self, bytes: u64) -> bool {
         self.try_take(bytes, self.low_bytes)
     }
 
     /// The same, but it may use a part of the space below the low mark.
-    pub fn take_from_reserve(&self, bytes: u64, reserve: Reserve) -> bool {
+    pub(crate) fn take_from_reserve(&self, bytes: u64, reserve: Reserve) -> bool {
         self.try_take(bytes, self.low_bytes / 8 * reserve.eighths_kept())
     }
 
     /// The same for a prefilled file, which must not fill up the volume.
-    pub fn take_for_fill(&self, bytes: u64) -> bool {
+    pub(crate) fn take_for_fill(&self, bytes: u64) -> bool {
         matches!(self.free, Free::Bytes { .. })
             && self.try_take(bytes, self.high_bytes.saturating_add(3 * bytes))
     }
 
     /// The same for a slot. Nothing can be deleted without a slot, so the only one is created even on a nearly full volume.
-    pub fn take_for_slot(&self, bytes: u64, is_only: bool) -> bool {
+    pub(crate) fn take_for_slot(&self, bytes: u64, is_only: bool) -> bool {
         let kept = if is_only { 0 } else { self.low_bytes };
         (kept == 0 || !self.is_full) && self.try_take(bytes, kept)
     }
 
     /// Records that the file for a reservation of `bytes` has been created or abandoned.
-    pub fn settle(&self, bytes: u64) {
+    pub(crate) fn settle(&self, bytes: u64) {
         self.reservations.settle(bytes);
     }
 
     /// Whether the first space check has completed.
-    pub fn is_checked(&self) -> bool {
+    pub(crate) fn is_checked(&self) -> bool {
         !matches!(self.free, Free::Unchecked)
     }
 
     /// Notes that a log needs a segment after the next space check.
-    pub fn wait_for_check(&mut self) {
+    pub(crate) fn wait_for_check(&mut self) {
         self.waiting = true;
     }
 
     /// Whether any log has waited since the last call.
-    pub fn take_waiting(&mut self) -> bool {
+    pub(crate) fn take_waiting(&mut self) -> bool {
         std::mem::take(&mut self.waiting)
     }
 
-    pub fn check_soon(&mut self, now: Tick) {
+    pub(crate) fn check_soon(&mut self, now: Tick) {
         self.next_check = now;
     }
 
     /// Schedules a space check if a log is waiting for one.
-    pub fn check_if_waited_for(&mut self, now: Tick) {
+    pub(crate) fn check_if_waited_for(&mut self, now: Tick) {
         if self.waiting {
             self.check_soon(now);
         }
     }
 
     /// When the next space check is due. None is scheduled while another is in flight.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         (!self.checking).then_some(self.next_check)
     }
 
-    pub fn is_check_due(&self, now: Tick) -> bool {
+    pub(crate) fn is_check_due(&self, now: Tick) -> bool {
         now >= self.next_check && !self.checking
     }
 
-    pub fn start_check(&mut self, without_pool: bool, io: &mut Io) {
+    pub(crate) fn start_check(&mut self, without_pool: bool, io: &mut Io) {
         self.next_check = io.now + self.check_every;
         self.checking = true;
         let (volume, created) = (io.volume, self.reservations.created());
@@ -207,7 +207,7 @@ impl Space {
     }
 
     /// Takes the result of the check in flight.
-    pub fn complete(&mut self, check: &SpaceCheck, io: &mut Io) -> Result<(), DiskError> {
+    pub(crate) fn complete(&mut self, check: &SpaceCheck, io: &mut Io) -> Result<(), DiskError> {
         assert!(self.checking, "one space check is in flight");
         self.checking = false;
         if !self.is_checked() {

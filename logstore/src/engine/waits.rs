@@ -14,7 +14,7 @@ use felix_runtime::file::{Op, Token};
 use super::io::earliest;
 
 /// A working disk completes any operation sooner than this.
-pub const OVERDUE_AFTER: Duration = Duration::from_secs(5);
+const OVERDUE_AFTER: Duration = Duration::from_secs(5);
 /// The interval between reports about the same kind of operation.
 const REPORT_EVERY: Duration = Duration::from_secs(30);
 
@@ -39,12 +39,12 @@ pub(super) struct Overdue {
 
 impl Waits {
     /// Records the start of an operation.
-    pub fn started(&mut self, now: Tick, token: Token, op: &Op) {
+    pub(crate) fn started(&mut self, now: Tick, token: Token, op: &Op) {
         self.started.insert(token, (now, op.what()));
     }
 
     /// Records the completion of an operation.
-    pub fn completed(&mut self, token: Token) {
+    pub(crate) fn completed(&mut self, token: Token) {
         self.started.remove(&token);
     }
 
@@ -55,12 +55,12 @@ impl Waits {
     }
 
     /// The number of overdue operations.
-    pub fn count(&self, now: Tick) -> usize {
+    pub(crate) fn count(&self, now: Tick) -> usize {
         self.overdue(now).count()
     }
 
     /// When the next report may be due.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         let from = self.counted.map_or(Bound::Unbounded, Bound::Excluded);
         let next = self.started.range((from, Bound::Unbounded)).next();
         let due = next.map(|(_, (since, _))| *since + OVERDUE_AFTER);
@@ -68,7 +68,7 @@ impl Waits {
     }
 
     /// The reports that are due now, and the number of newly overdue operations.
-    pub fn look(&mut self, now: Tick) -> (Vec<Overdue>, u64) {
+    pub(crate) fn look(&mut self, now: Tick) -> (Vec<Overdue>, u64) {
         if self.next_timeout().is_none_or(|due| due > now) {
             return (Vec::new(), 0);
         }
@@ -92,12 +92,12 @@ impl Waits {
         (due, more)
     }
 
-    pub fn in_flight(&self) -> usize {
+    pub(crate) fn in_flight(&self) -> usize {
         self.started.len()
     }
 
     /// How long the oldest operation has been in flight.
-    pub fn longest(&self, now: Tick) -> Duration {
+    pub(crate) fn longest(&self, now: Tick) -> Duration {
         self.started.values().next().map_or(Duration::ZERO, |(since, _)| now.saturating_since(*since))
     }
 }

@@ -33,7 +33,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    pub fn open(root: &Path) -> Result<Tree, InspectError> {
+    pub(crate) fn open(root: &Path) -> Result<Tree, InspectError> {
         let io = |source| InspectError::Io { path: root.to_owned(), source };
         if !fs::metadata(root).map_err(io)?.is_dir() {
             return Err(io(io::ErrorKind::NotADirectory.into()));
@@ -60,7 +60,7 @@ impl Tree {
     }
 
     /// Excludes inspections and other repairs as well as brokers.
-    pub fn lock_exclusively(&mut self) -> Result<(), InspectError> {
+    pub(crate) fn lock_exclusively(&mut self) -> Result<(), InspectError> {
         let path = names::top(VOLUME, names::LOCK);
         self.lock = None;
         let (lock, _) = self.file(&path)?;
@@ -72,21 +72,21 @@ impl Tree {
         Ok(())
     }
 
-    pub fn is_locked(&self) -> bool {
+    pub(crate) fn is_locked(&self) -> bool {
         self.lock.is_some()
     }
 
-    pub fn full(&self, path: &DiskPath) -> PathBuf {
+    pub(crate) fn full(&self, path: &DiskPath) -> PathBuf {
         self.root.join(path.as_str())
     }
 
-    pub fn io(&self, path: &DiskPath) -> impl Fn(io::Error) -> InspectError + use<> {
+    pub(crate) fn io(&self, path: &DiskPath) -> impl Fn(io::Error) -> InspectError + use<> {
         let path = self.full(path);
         move |source| InspectError::Io { path: path.clone(), source }
     }
 
     /// Lists a directory, sorted by name and without hidden entries. A missing directory is empty.
-    pub fn list(&self, dir: &DiskPath) -> Result<Vec<Entry>, InspectError> {
+    pub(crate) fn list(&self, dir: &DiskPath) -> Result<Vec<Entry>, InspectError> {
         let failed = self.io(dir);
         let entries = match fs::read_dir(self.full(dir)) {
             Ok(entries) => entries,
@@ -112,7 +112,7 @@ impl Tree {
     }
 
     /// Opens a file and returns it with its length.
-    pub fn file(&self, path: &DiskPath) -> Result<(File, u64), InspectError> {
+    pub(crate) fn file(&self, path: &DiskPath) -> Result<(File, u64), InspectError> {
         let failed = self.io(path);
         let full = self.full(path);
         if !fs::symlink_metadata(&full).map_err(&failed)?.is_file() {
@@ -124,7 +124,7 @@ impl Tree {
     }
 
     /// Waits, as recovery does, until a dead process has no more writes in flight on the file.
-    pub fn wait_for_writers(&self, file: &File, path: &DiskPath) -> Result<(), InspectError> {
+    pub(crate) fn wait_for_writers(&self, file: &File, path: &DiskPath) -> Result<(), InspectError> {
         let until = Instant::now() + LOCK_WAIT;
         loop {
             match file.try_lock() {
@@ -173,7 +173,7 @@ pub(crate) struct Overlay<'a> {
 }
 
 impl<'a> Overlay<'a> {
-    pub fn new(
+    pub(crate) fn new(
         tree: &'a Tree,
         (file, len): (Option<File>, u64),
         pieces: Vec<(PieceHead, usize, u64)>,
@@ -184,12 +184,12 @@ impl<'a> Overlay<'a> {
     }
 
     /// Length, pieces included.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
     /// Up to `bytes` from `at`; fewer only at the end.
-    pub fn read(&mut self, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
+    pub(crate) fn read(&mut self, at: u64, bytes: usize) -> io::Result<Vec<u8>> {
         let left = usize::try_from(self.len.saturating_sub(at)).unwrap_or(usize::MAX);
         let mut out = vec![0; bytes.min(left)];
         // The gap between the end of a truncated file and a later piece reads as zeros.

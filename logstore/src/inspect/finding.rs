@@ -202,16 +202,16 @@ pub(super) struct Sink<'a> {
 }
 
 impl<'a> Sink<'a> {
-    pub fn new(options: &'a Options) -> Sink<'a> {
+    pub(crate) fn new(options: &'a Options) -> Sink<'a> {
         Sink { options, findings: Vec::new(), damage: 0, notes: 0, batches: Vec::new() }
     }
 
-    pub fn damage(&mut self, finding: Finding) {
+    pub(crate) fn damage(&mut self, finding: Finding) {
         self.damage += 1;
         self.keep(Finding { severity: Severity::Damage, ..finding });
     }
 
-    pub fn note(&mut self, finding: Finding) {
+    pub(crate) fn note(&mut self, finding: Finding) {
         self.notes += 1;
         self.keep(Finding { severity: Severity::Note, ..finding });
     }
@@ -223,7 +223,7 @@ impl<'a> Sink<'a> {
     }
 
     /// Keeps the row of a batch if it is in the requested range.
-    pub fn batch(&mut self, row: BatchRow) {
+    pub(crate) fn batch(&mut self, row: BatchRow) {
         let Some(range) = self.options.batches else { return };
         let end = row.base.0.saturating_add(u64::from(row.count));
         if end > range.from.0 && self.batches.len() < range.limit.min(BATCH_ROWS_MAX) {

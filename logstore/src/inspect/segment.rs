@@ -67,7 +67,7 @@ struct Whole {
 }
 
 impl<'a> Segment<'a> {
-    pub fn new(
+    pub(crate) fn new(
         overlay: Overlay<'a>,
         layout: &'a SegmentLayout<'a>,
         head: SegmentHead,
@@ -91,7 +91,7 @@ impl<'a> Segment<'a> {
     }
 
     /// Reads the batches up to a known end. Returns true if all offsets up to it are present.
-    pub fn read_to(&mut self, from: From, end: SegmentEnd, sink: &mut Sink<'_>) -> io::Result<bool> {
+    pub(crate) fn read_to(&mut self, from: From, end: SegmentEnd, sink: &mut Sink<'_>) -> io::Result<bool> {
         let mut walk = self.walk(from, end.byte);
         let mut whole = true;
         loop {
@@ -128,7 +128,7 @@ impl<'a> Segment<'a> {
     }
 
     /// Scans for the end of the newest segment, and judges it as recovery does.
-    pub fn read_tail(&mut self, from: From, sink: &mut Sink<'_>) -> io::Result<Tail> {
+    pub(crate) fn read_tail(&mut self, from: From, sink: &mut Sink<'_>) -> io::Result<Tail> {
         let limit = self.overlay.len();
         let mut walk = self.walk(from, limit);
         let mut scanned = Scanned::begin(SegmentEnd {
@@ -181,7 +181,7 @@ impl<'a> Segment<'a> {
     }
 
     /// Reads a segment whose end is unknown because the next segment is lost.
-    pub fn read_unended(&mut self, from: From, sink: &mut Sink<'_>) -> io::Result<()> {
+    pub(crate) fn read_unended(&mut self, from: From, sink: &mut Sink<'_>) -> io::Result<()> {
         let limit = self.overlay.len();
         let mut walk = self.walk(from, limit);
         let Stop { end, byte, fault } = self.read_on(&mut walk, sink)?;

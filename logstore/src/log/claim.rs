@@ -77,7 +77,7 @@ impl Log {
     /// Claims the next `count` offsets for a batch of `count` records whose payloads total `payload_bytes`.
     ///
     /// # Errors
-    /// No offsets were claimed. `NoRoom` means that a segment must be opened first: see [`Log::wants_segment`].
+    /// No offsets were claimed. `NoRoom` means that a segment must be opened first: see `Log::wants_segment`.
     pub fn claim(
         &mut self,
         kind: BatchKind,
@@ -109,7 +109,7 @@ impl Log {
 
     /// Appends skip batches for the offsets that recovery ruled out; each covers fewer than 2^32. Returns false if the
     /// rest has to wait for a segment.
-    pub fn append_skip(&mut self) -> bool {
+    pub(crate) fn append_skip(&mut self) -> bool {
         let Some(next) = self.skip_to.take() else { return true };
         assert!(!self.is_replicated(), "a replica appends nothing by itself");
         while let Some(count) = NonZeroU32::new(u32::try_from(next.0 - self.claimed.0).unwrap_or(u32::MAX)) {
@@ -198,7 +198,7 @@ impl Log {
     ///
     /// # Panics
     /// If claims are appended out of order, or the record does not match the claim.
-    pub fn append_growing(&mut self, claim: Claim, meta: AppendMeta, payload: &[u8]) {
+    pub(crate) fn append_growing(&mut self, claim: Claim, meta: AppendMeta, payload: &[u8]) {
         assert_eq!(claim.base, self.appended, "claims are appended in order");
         let head = self.head_of(&claim, meta);
         let encoder = Encoder::growing(head, claim.epoch, (meta.timestamp_ms, payload));

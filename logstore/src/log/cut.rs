@@ -50,7 +50,7 @@ pub struct CutOff {
 impl Log {
     /// The point for a cut at `at`, if it can be found without reading: at a segment boundary, or in memory.
     #[must_use]
-    pub fn cut_point(&self, at: Offset) -> Option<Result<CutPoint, CutError>> {
+    pub(crate) fn cut_point(&self, at: Offset) -> Option<Result<CutPoint, CutError>> {
         if let Some(state) = self.replica().filter(|_| at == self.start) {
             return Some(Ok(CutPoint::empty(at, state.start_term)));
         }
@@ -89,7 +89,7 @@ impl Log {
 
     /// The newest record time of a segment.
     #[must_use]
-    pub fn newest_in(&self, segment: SegmentSeq) -> u64 {
+    pub(crate) fn newest_in(&self, segment: SegmentSeq) -> u64 {
         let open = self.open.iter().find(|open| open.seq == segment).map(|open| open.newest_ms);
         let sealed =
             || self.sealed.iter().find(|sealed| sealed.seq == segment).map(|sealed| sealed.end.newest_ms);
@@ -98,7 +98,7 @@ impl Log {
 
     /// The mark for a cut at `point`. Once it is durable, the cut takes effect regardless of the other files.
     #[must_use]
-    pub fn mark_of_cut(&self, point: &CutPoint) -> Mark {
+    pub(crate) fn mark_of_cut(&self, point: &CutPoint) -> Mark {
         Mark {
             lineage: Lineage(self.lineage.0 + 1),
             lineage_base: point.at,

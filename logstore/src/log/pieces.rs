@@ -38,7 +38,7 @@ pub(super) enum Waiting {
 
 impl Waiting {
     /// Its current encoded length.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         match self {
             Waiting::Whole(batch) => batch.bytes().len(),
             Waiting::Grows(encoder) => encoder.encoded_len(),
@@ -46,14 +46,14 @@ impl Waiting {
     }
 
     /// One past its current last offset.
-    pub fn end(&self) -> Offset {
+    pub(crate) fn end(&self) -> Offset {
         match self {
             Waiting::Whole(batch) => batch.head().end(),
             Waiting::Grows(encoder) => encoder.head().end(),
         }
     }
 
-    pub fn finish(self) -> Batch {
+    pub(crate) fn finish(self) -> Batch {
         match self {
             Waiting::Whole(batch) => batch,
             Waiting::Grows(encoder) => encoder.finish(),
@@ -63,11 +63,11 @@ impl Waiting {
 
 /// Identifies a piece within one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct PieceId(pub u64);
+pub(crate) struct PieceId(pub u64);
 
 /// Identifies a run within one log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RunId(pub u64);
+pub(crate) struct RunId(pub u64);
 
 /// A piece that was submitted and is not settled.
 #[derive(Debug)]
@@ -88,7 +88,7 @@ pub(super) struct Stamp {
 
 /// Batches to be written together, with their position.
 #[derive(Debug)]
-pub struct Piece {
+pub(crate) struct Piece {
     pub id: PieceId,
     /// The run it is part of.
     pub run: RunId,
@@ -104,7 +104,7 @@ pub struct Piece {
 
 /// A block-aligned, contiguous range of a segment's data that is not in the segment file yet.
 #[derive(Debug)]
-pub struct RunBytes {
+pub(crate) struct RunBytes {
     pub id: RunId,
     pub segment: SegmentSeq,
     pub byte: u64,
@@ -123,7 +123,7 @@ pub struct RunBytes {
 impl RunBytes {
     /// Its bytes, batch by batch.
     #[must_use]
-    pub fn bytes(&self) -> Vec<Bytes> {
+    pub(crate) fn bytes(&self) -> Vec<Bytes> {
         self.batches.iter().map(|batch| batch.bytes().clone()).collect()
     }
 }
@@ -132,7 +132,7 @@ impl Log {
     /// Pending bytes of the active segment, or 0 if nothing can be submitted now: the log has stopped, the segment's
     /// header is not durable, or the next batch exceeds the ceiling.
     #[must_use]
-    pub fn submittable(&self) -> usize {
+    pub(crate) fn submittable(&self) -> usize {
         let Some(front) = self.open.front().filter(|front| front.state == HeadState::Durable) else {
             return 0;
         };
@@ -150,25 +150,25 @@ impl Log {
 
     /// Bytes of the next piece of at most `max` bytes, or of one batch if that is larger.
     #[must_use]
-    pub fn next_piece_len(&self, max: usize) -> usize {
+    pub(crate) fn next_piece_len(&self, max: usize) -> usize {
         self.piece_shape(max).0
     }
 
     /// Bytes of the first pending batch.
     #[must_use]
-    pub fn next_batch_len(&self) -> usize {
+    pub(crate) fn next_batch_len(&self) -> usize {
         self.pending.front().map_or(0, |pending| pending.batch.len())
     }
 
     /// Whether the first pending batch is compressed.
     #[must_use]
-    pub fn next_is_compressed(&self) -> bool {
+    pub(crate) fn next_is_compressed(&self) -> bool {
         matches!(self.pending.front(), Some(Pending { batch: Waiting::Whole(batch), .. }) if batch.compression().is_some())
     }
 
     /// The next piece as aligned blocks, if it is a single large batch.
     #[must_use]
-    pub fn next_piece_blocks(&self, max: usize) -> Option<Bytes> {
+    pub(crate) fn next_piece_blocks(&self, max: usize) -> Option<Bytes> {
         let blocks = self.pending.front()?.blocks.as_ref()?;
         (self.piece_shape(max).1 == 1).then(|| blocks.clone())
     }
@@ -192,7 +192,7 @@ impl Log {
 
     /// Takes the next piece and assigns its position. `slot` is the use number of the slot whose round will hold it, or
     /// `None` for a direct write. Returns `None` if nothing is [`Log::submittable`].
-    pub fn take_piece(&mut self, slot: Option<u64>, max: usize, now: Tick) -> Option<Piece> {
+    pub(crate) fn take_piece(&mut self, slot: Option<u64>, max: usize, now: Tick) -> Option<Piece> {
         if self.submittable() == 0 {
             return None;
         }
@@ -317,12 +317,12 @@ impl Log {
 
     /// The append time of the oldest unsettled batch that has been stamped.
     #[must_use]
-    pub fn oldest_at(&self) -> Option<Tick> {
+    pub(crate) fn oldest_at(&self) -> Option<Tick> {
         self.stamps.front().map(|stamp| stamp.at)
     }
 
     /// Removes the stamps of settled batches, and calls `each` with each stamp's time and batch count.
-    pub fn take_settled(&mut self, mut each: impl FnMut(Tick, u32)) {
+    pub(crate) fn take_settled(&mut self, mut each: impl FnMut(Tick, u32)) {
         while let Some(stamp) = self.stamps.front().filter(|stamp| stamp.end <= self.settled.end) {
             each(stamp.at, stamp.batches);
             self.stamps.pop_front();
@@ -330,7 +330,7 @@ impl Log {
     }
 
     /// Records that a piece was written successfully. Returns the new settled end, if it advanced.
-    pub fn piece_written(&mut self, id: PieceId) -> Option<Offset> {
+    pub(crate) fn piece_written(&mut self, id: PieceId) -> Option<Offset> {
         if let Some(piece) = self.in_flight.iter_mut().find(|piece| piece.id == id) {
             piece.done = true;
         }
@@ -347,7 +347,7 @@ impl Log {
     }
 
     /// Records that the write of a piece failed. The piece may or may not be on disk, and nothing after it settles.
-    pub fn piece_failed(&mut self, id: PieceId, reason: StopReason) {
+    pub(crate) fn piece_failed(&mut self, id: PieceId, reason: StopReason) {
         if let Some(at) = self.in_flight.iter().position(|piece| piece.id == id) {
             self.in_flight.truncate(at);
         }
@@ -355,7 +355,7 @@ impl Log {
     }
 
     /// Returns each run in `slot` once, to be written to its segment. The next piece begins on a new block.
-    pub fn take_runs(&mut self, slot: u64) -> impl Iterator<Item = RunId> {
+    pub(crate) fn take_runs(&mut self, slot: u64) -> impl Iterator<Item = RunId> {
         self.runs.iter_mut().filter(move |run| run.slot == Some(slot) && !run.taken).map(|run| {
             (run.open, run.taken) = (false, true);
             run.id
@@ -376,24 +376,24 @@ impl Log {
     }
 
     /// Runs that the slot `slot` holds and the segments do not.
-    pub fn runs_in(&self, slot: u64) -> impl Iterator<Item = &RunBytes> {
+    pub(crate) fn runs_in(&self, slot: u64) -> impl Iterator<Item = &RunBytes> {
         self.runs.iter().filter(move |run| run.slot == Some(slot))
     }
 
     /// Whether bytes of a segment are still only in memory and in a slot.
     #[must_use]
-    pub fn has_runs_of(&self, segment: SegmentSeq) -> bool {
+    pub(crate) fn has_runs_of(&self, segment: SegmentSeq) -> bool {
         self.runs.iter().any(|run| run.segment == segment)
     }
 
     /// Whether any bytes are still only in memory and in a slot.
     #[must_use]
-    pub fn has_runs(&self) -> bool {
+    pub(crate) fn has_runs(&self) -> bool {
         !self.runs.is_empty()
     }
 
     /// Frees a run once it has been written to its segment.
-    pub fn run_written(&mut self, id: RunId) {
+    pub(crate) fn run_written(&mut self, id: RunId) {
         if let Some(at) = self.runs.iter().position(|run| run.id == id)
             && let Some(run) = self.runs.remove(at)
         {

@@ -22,11 +22,11 @@ pub(super) struct Replication {
 }
 
 impl Replication {
-    pub fn new(state: ReplicaState, end: Offset) -> Box<Replication> {
+    pub(crate) fn new(state: ReplicaState, end: Offset) -> Box<Replication> {
         Box::new(Replication { state, shipped: end, submitted: Vec::new() })
     }
 
-    pub fn keep_unshipped(&mut self, batches: &[Batch]) {
+    pub(crate) fn keep_unshipped(&mut self, batches: &[Batch]) {
         let has_grown = |batch: &Batch| batch.head().base < self.shipped && self.shipped < batch.head().end();
         debug_assert!(
             !batches.iter().any(has_grown) || planted::is(Defect::OpenBatchShipped),

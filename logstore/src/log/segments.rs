@@ -163,7 +163,7 @@ impl Log {
 
     /// The write handles of a segment.
     #[must_use]
-    pub fn files_of(&self, seq: SegmentSeq) -> Option<Handles> {
+    pub(crate) fn files_of(&self, seq: SegmentSeq) -> Option<Handles> {
         let open = self.open.iter().find(|open| open.seq == seq).map(|open| open.files);
         open.or_else(|| self.sealed.get(self.sealed_at(seq)?)?.files)
     }
@@ -186,12 +186,12 @@ impl Log {
 
     /// Whether everything has expired, so that a new segment is needed before the last one can be retired.
     #[must_use]
-    pub fn wants_successor(&self) -> bool {
+    pub(crate) fn wants_successor(&self) -> bool {
         self.open.is_empty() && self.sealed.back().is_some_and(|last| last.end.offset <= self.start)
     }
 
     /// Removes the spare segment if a batch of `need` bytes does not fit in it.
-    pub fn drop_spare(&mut self, need: usize) -> Option<OpenSegment> {
+    pub(crate) fn drop_spare(&mut self, need: usize) -> Option<OpenSegment> {
         let taking = self.open.iter().filter(|open| !open.full).count();
         let last = self.open.back()?;
         let spare = taking > 1 && !last.fits(need) && last.state == HeadState::Bare;
@@ -199,14 +199,14 @@ impl Log {
     }
 
     /// Allocates the number of a new segment. The numbers of failed attempts are not reused.
-    pub fn take_seq(&mut self) -> SegmentSeq {
+    pub(crate) fn take_seq(&mut self) -> SegmentSeq {
         let seq = self.next_seq;
         self.next_seq = SegmentSeq(seq.0 + 1);
         seq
     }
 
     /// Adds a newly created segment file, which has no header yet.
-    pub fn add_segment(&mut self, seq: SegmentSeq, epoch: Epoch, size_bytes: u64, files: Handles) {
+    pub(crate) fn add_segment(&mut self, seq: SegmentSeq, epoch: Epoch, size_bytes: u64, files: Handles) {
         assert!(self.open.back().is_none_or(|last| last.seq < seq), "segments come in order");
         self.open.push_back(OpenSegment {
             seq,
@@ -242,7 +242,7 @@ impl Log {
     /// Whether the segment that takes claims got its first batch at least `after` ago. A nearly empty segment may wait
     /// longer, up to a small part of the age limit.
     #[must_use]
-    pub fn is_old(&self, now: Tick, after: Duration) -> bool {
+    pub(crate) fn is_old(&self, now: Tick, after: Duration) -> bool {
         let Some(open) = self.open.iter().find(|open| !open.full) else { return false };
         let age_ms = self.config.retention.age_ms.filter(|_| open.at < 3 * BLOCK).unwrap_or(0);
         let after = after.max(Duration::from_millis(age_ms / TINY_SEGMENTS_MAX));
@@ -251,7 +251,7 @@ impl Log {
 
     /// Whether the first open segment is full and written, but needs a flush before it can be sealed.
     #[must_use]
-    pub fn roll_needs_flush(&self) -> bool {
+    pub(crate) fn roll_needs_flush(&self) -> bool {
         self.front_is_over() && self.durable.end < self.settled.end
     }
 
@@ -263,7 +263,7 @@ impl Log {
     }
 
     /// Seals the first open segment if it is full and durable. Its files stay open until its bytes are spilled.
-    pub fn seal_front(&mut self) -> bool {
+    pub(crate) fn seal_front(&mut self) -> bool {
         let over = self.front_is_over()
             && self.durable.end == self.settled.end
             && self.settled.end == self.submitted;
@@ -278,7 +278,7 @@ impl Log {
 
     /// The header of the first open segment, once all earlier segments are sealed and it is due to be written. The
     /// segment's state becomes `Writing`.
-    pub fn take_head(&mut self) -> Option<(SegmentHead, Handles)> {
+    pub(crate) fn take_head(&mut self) -> Option<(SegmentHead, Handles)> {
         if self.stop.is_some() {
             return None;
         }
@@ -312,7 +312,7 @@ impl Log {
     }
 
     /// Records that the header is durable, which makes the segment active.
-    pub fn head_written(&mut self, head: &SegmentHead) {
+    pub(crate) fn head_written(&mut self, head: &SegmentHead) {
         if let Some(open) = self.open.front_mut().filter(|open| open.seq == head.seq) {
             assert_eq!(open.state, HeadState::Writing, "a header is written once");
             open.state = HeadState::Durable;
@@ -331,7 +331,7 @@ impl Log {
 
     /// Whether a segment header is being written.
     #[must_use]
-    pub fn is_heading(&self) -> bool {
+    pub(crate) fn is_heading(&self) -> bool {
         self.open.iter().any(|open| open.state == HeadState::Writing)
     }
 
@@ -349,7 +349,7 @@ impl Log {
     }
 
     /// Records a completed write to the active segment. The write is unsynced unless the policy is `Fsync::OnCommit`.
-    pub fn set_front_dirty(&mut self) {
+    pub(crate) fn set_front_dirty(&mut self) {
         let plain = self.config.policy != Fsync::OnCommit;
         if let Some(open) = self.open.front_mut() {
             open.dirty |= plain;
@@ -357,7 +357,7 @@ impl Log {
     }
 
     /// Returns the handles of segments with unsynced writes, and marks those segments clean.
-    pub fn take_dirty(&mut self) -> Vec<felix_runtime::file::FileId> {
+    pub(crate) fn take_dirty(&mut self) -> Vec<felix_runtime::file::FileId> {
         let dirty =
             self.open.iter_mut().filter_map(|open| std::mem::take(&mut open.dirty).then_some(open.files));
         dirty.map(|files| files.plain).collect()
@@ -365,7 +365,7 @@ impl Log {
 
     /// Sealed segments that are entirely below the start, oldest first. The newest segment stays until a newer one is
     /// active, because it alone records the end of the log.
-    pub fn retired(&self) -> impl Iterator<Item = &Sealed> {
+    pub(crate) fn retired(&self) -> impl Iterator<Item = &Sealed> {
         let serves = self.open.front().is_some_and(|open| open.state == HeadState::Durable);
         let kept = usize::from(!serves);
         let most = self.sealed.len().saturating_sub(kept);
@@ -373,14 +373,14 @@ impl Log {
     }
 
     /// Removes the oldest retired segment from the log, and frees its data in memory.
-    pub fn take_retired(&mut self) -> Option<Sealed> {
+    pub(crate) fn take_retired(&mut self) -> Option<Sealed> {
         let seq = self.retired().next()?.seq;
         self.drop_runs_of(seq);
         self.sealed.pop_front()
     }
 
     /// The index of a segment.
-    pub fn index_mut(&mut self, seq: SegmentSeq) -> Option<&mut Index> {
+    pub(crate) fn index_mut(&mut self, seq: SegmentSeq) -> Option<&mut Index> {
         let open = self.open.iter_mut().find(|open| open.seq == seq).map(|open| &mut open.index);
         open.or_else(|| {
             self.sealed.iter_mut().find(|sealed| sealed.seq == seq).map(|sealed| &mut sealed.index)
@@ -388,13 +388,13 @@ impl Log {
     }
 
     /// Sealed segments that are still open for writing: the newest ones, since bytes are spilled in order.
-    pub fn sealed_with_files(&self) -> impl Iterator<Item = &Sealed> {
+    pub(crate) fn sealed_with_files(&self) -> impl Iterator<Item = &Sealed> {
         self.sealed.iter().rev().take_while(|sealed| sealed.files.is_some())
     }
 
     /// All handles for writing.
     #[must_use]
-    pub fn handles(&self) -> Vec<Handles> {
+    pub(crate) fn handles(&self) -> Vec<Handles> {
         let sealed = self.sealed.iter().filter_map(|sealed| sealed.files);
         sealed.chain(self.open.iter().map(|open| open.files)).collect()
     }
@@ -404,7 +404,7 @@ impl Log {
     ///
     /// # Panics
     /// If any data is pending, in flight or not yet in its segment.
-    pub fn seal_for_move(&mut self) -> Vec<OpenSegment> {
+    pub(crate) fn seal_for_move(&mut self) -> Vec<OpenSegment> {
         assert!(
             self.is_settled() && self.durable.end == self.settled.end && !self.has_runs(),
             "moved while busy"

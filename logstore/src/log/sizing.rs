@@ -29,7 +29,7 @@ impl Log {
     /// The size of the segment to prepare, if one is due. `need` is the size of a waiting batch, or 0. A spare is
     /// prepared once the segment that takes claims is half full.
     #[must_use]
-    pub fn wants_segment(&self, need: usize) -> Option<u64> {
+    pub(crate) fn wants_segment(&self, need: usize) -> Option<u64> {
         let mut taking = self.open.iter().filter(|open| !open.full);
         let due = match (taking.next(), taking.next()) {
             (None, _) => true,

@@ -17,15 +17,15 @@ pub(super) struct Sample {
 
 impl Sample {
     /// For a new segment.
-    pub const COMPLETE: Sample = Sample { stored_bytes: 0, uncompressed_bytes: 0, is_complete: true };
+    pub(crate) const COMPLETE: Sample = Sample { stored_bytes: 0, uncompressed_bytes: 0, is_complete: true };
 
-    pub fn add(&mut self, batch: &Batch) {
+    pub(crate) fn add(&mut self, batch: &Batch) {
         self.stored_bytes += batch.bytes().len() as u64;
         self.uncompressed_bytes += batch.uncompressed_len() as u64;
     }
 
     /// For a segment that has lost batches.
-    pub fn partial(self) -> Sample {
+    pub(crate) fn partial(self) -> Sample {
         Sample { is_complete: false, ..self }
     }
 

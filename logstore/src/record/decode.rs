@@ -298,7 +298,7 @@ pub(super) struct StoredRecords<'a> {
 
 impl<'a> StoredRecords<'a> {
     #[inline]
-    pub fn new(batch: &'a Batch) -> StoredRecords<'a> {
+    pub(crate) fn new(batch: &'a Batch) -> StoredRecords<'a> {
         let (rest, is_run) = match batch.packing() {
             Some(packing) => (batch.packed_records(&packing), !packing.has_record_heads),
             None => (batch.bytes.get(BATCH_HEAD_BYTES..).unwrap_or_default(), false),

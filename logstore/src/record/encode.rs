@@ -91,7 +91,7 @@ impl Encoder {
 
     /// Bytes of the batch with one more record of `payload_bytes`.
     #[must_use]
-    pub fn grown_len(&self, payload_bytes: usize) -> usize {
+    pub(crate) fn grown_len(&self, payload_bytes: usize) -> usize {
         (self.len() + RECORD_HEAD_BYTES + payload_bytes).next_multiple_of(BATCH_ALIGN)
     }
 
@@ -101,7 +101,7 @@ impl Encoder {
     }
 
     /// Adds records as [`Encoder::push`] does, but faster. `records` yields each time and payload.
-    pub fn push_all<'a>(&mut self, records: impl Iterator<Item = (u64, &'a [u8])>) {
+    pub(crate) fn push_all<'a>(&mut self, records: impl Iterator<Item = (u64, &'a [u8])>) {
         let (mut inputs, mut count) = ([Input::default(); LANES], 0);
         for (timestamp_ms, payload) in records {
             inputs[count] = self.input(timestamp_ms, payload);

@@ -39,7 +39,7 @@ use crate::field::{Fields, Writer, patch_u32};
 use crate::limits::{BATCH_ALIGN, BATCH_BYTES_MAX, BATCH_RECORDS_MAX, DIRECT_BYTES};
 
 /// Bytes before the body.
-pub const PACKED_HEAD_BYTES: usize = 120;
+pub(crate) const PACKED_HEAD_BYTES: usize = 120;
 const FLAGS_AT: usize = 6;
 const UNCOMPRESSED_LEN_AT: usize = 12;
 const STORED_LEN_AT: usize = 88;

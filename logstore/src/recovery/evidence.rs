@@ -57,7 +57,7 @@ pub(crate) struct Evidence {
 pub(crate) type Run0 = u64;
 
 impl Evidence {
-    pub fn gather(slots: &[SlotRead]) -> Evidence {
+    pub(crate) fn gather(slots: &[SlotRead]) -> Evidence {
         let mut evidence = Evidence::default();
         let mut groups: BTreeMap<(Run, CoreId), Vec<(usize, &SlotRead)>> = BTreeMap::new();
         for (index, slot) in slots.iter().enumerate() {
@@ -86,13 +86,13 @@ impl Evidence {
     }
 
     /// Logs that should have a directory but are not among `keys`, the logs that have one.
-    pub fn without_directory(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
+    pub(crate) fn without_directory(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
         let due = self.logs.iter().filter(|(_, known)| known.listed && !known.deleted && !known.is_moving());
         due.map(|(key, _)| *key).filter(|key| !keys.contains(key))
     }
 
     /// Logs that have moved to another volume, or have not arrived from one.
-    pub fn moved_away(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
+    pub(crate) fn moved_away(&self, keys: &[ShardKey]) -> impl Iterator<Item = ShardKey> {
         let moving = self.logs.iter().filter(|(_, known)| known.is_moving() && !known.deleted);
         moving.map(|(key, _)| *key).filter(|key| !keys.contains(key))
     }
@@ -183,7 +183,7 @@ pub(super) fn keys_of(round: &RoundRead) -> impl Iterator<Item = ShardKey> + '_ 
 
 impl Known {
     /// Whether damage in a sealed segment must be found at startup. A replica repairs it from the others instead.
-    pub fn needs_sealed_scan(&self) -> bool {
+    pub(crate) fn needs_sealed_scan(&self) -> bool {
         self.suspect && self.mark.is_none_or(|mark| mark.replica.is_none())
     }
 
@@ -193,7 +193,7 @@ impl Known {
 
     /// Whether the rounds show that the boot id has changed since the log was last written. The volume's latest run
     /// may be more recent and still not count: a recovery that refused the log did not process it.
-    pub fn is_from_before(&self, boot: [u8; 16]) -> bool {
+    pub(crate) fn is_from_before(&self, boot: [u8; 16]) -> bool {
         let newest = self.boots.last().map(|(lineage, _)| *lineage);
         self.boots.iter().any(|(lineage, written)| Some(*lineage) == newest && *written != boot)
     }
@@ -227,7 +227,7 @@ impl Known {
     }
 
     /// The durable end of `lineage`, according to the slots.
-    pub fn durable_of(&self, lineage: Lineage) -> Offset {
+    pub(crate) fn durable_of(&self, lineage: Lineage) -> Offset {
         self.durable.get(&lineage).copied().unwrap_or_default()
     }
 }

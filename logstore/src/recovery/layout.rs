@@ -65,7 +65,7 @@ const PLACE_EVERY_BYTES: u64 = 64 << 10;
 
 impl Scanned {
     /// An empty result for a scan that begins at `end`.
-    pub fn begin(end: SegmentEnd) -> Scanned {
+    pub(crate) fn begin(end: SegmentEnd) -> Scanned {
         let stopped_at = end.byte;
         Scanned {
             end,
@@ -79,7 +79,7 @@ impl Scanned {
     }
 
     /// Records that the scan has read `batch` and is now at `byte`.
-    pub fn passed(&mut self, batch: &crate::record::Batch, byte: u64) {
+    pub(crate) fn passed(&mut self, batch: &crate::record::Batch, byte: u64) {
         let head = batch.head();
         let begin = byte.saturating_sub(batch.bytes().len() as u64);
         if self.places.last().is_none_or(|(_, last)| begin >= last + PLACE_EVERY_BYTES) {
@@ -93,13 +93,13 @@ impl Scanned {
     }
 
     /// The last recorded batch that begins at or below `offset`.
-    pub fn place_before(&self, offset: Offset) -> Option<(Offset, u64)> {
+    pub(crate) fn place_before(&self, offset: Offset) -> Option<(Offset, u64)> {
         let above = self.places.partition_point(|(base, _)| *base <= offset);
         above.checked_sub(1).and_then(|at| self.places.get(at)).copied()
     }
 
     /// The walk ended at `byte`.
-    pub fn ended(&mut self, byte: u64, fault: BatchFault) {
+    pub(crate) fn ended(&mut self, byte: u64, fault: BatchFault) {
         self.stopped_at = byte;
         self.fault = fault;
         self.torn = fault != BatchFault::NotABatch;
@@ -107,7 +107,7 @@ impl Scanned {
 }
 
 impl<'a> SegmentLayout<'a> {
-    pub fn new(volume: VolumeId, key: ShardKey, known: &'a Known) -> SegmentLayout<'a> {
+    pub(crate) fn new(volume: VolumeId, key: ShardKey, known: &'a Known) -> SegmentLayout<'a> {
         SegmentLayout {
             volume,
             key,
@@ -121,7 +121,7 @@ impl<'a> SegmentLayout<'a> {
     }
 
     /// Adds the file named as segment `seq`, given its first block.
-    pub fn add(&mut self, seq: SegmentSeq, block: &[u8]) {
+    pub(crate) fn add(&mut self, seq: SegmentSeq, block: &[u8]) {
         self.all.push(seq);
         let decoded = SegmentHead::decode(block).or_else(|fault| {
             let head = SegmentHead::correct(block).filter(|head| head.key == self.key && head.seq == seq);
@@ -136,27 +136,27 @@ impl<'a> SegmentLayout<'a> {
         }
     }
 
-    pub fn path(&self, seq: SegmentSeq) -> DiskPath {
+    pub(crate) fn path(&self, seq: SegmentSeq) -> DiskPath {
         names::segment(self.volume, self.key, seq)
     }
 
-    pub fn refuse(&self, seq: SegmentSeq, byte: u64, why: Refusal) -> Refused {
+    pub(crate) fn refuse(&self, seq: SegmentSeq, byte: u64, why: Refusal) -> Refused {
         Refused { key: self.key, path: self.path(seq), byte, why }
     }
 
     /// The log's latest mark, unless a segment has a newer lineage.
-    pub fn mark_in_force(&self) -> Option<&Mark> {
+    pub(crate) fn mark_in_force(&self) -> Option<&Mark> {
         let newest = self.heads.values().map(|head| head.lineage).max();
         self.known.mark.as_ref().filter(|mark| newest.is_none_or(|newest| mark.lineage >= newest))
     }
 
-    pub fn newest(&self) -> Option<&SegmentHead> {
+    pub(crate) fn newest(&self) -> Option<&SegmentHead> {
         self.heads.last_key_value().map(|(_, head)| head)
     }
 
     /// The segments of the log, oldest first. Missing segments are added to `lost`, newest first; recovery continues
     /// only if there are none.
-    pub fn chain(&self, lost: &mut Vec<Refused>) -> Vec<Link> {
+    pub(crate) fn chain(&self, lost: &mut Vec<Refused>) -> Vec<Link> {
         let ended = self
             .mark_in_force()
             .filter(|mark| self.newest().is_none_or(|newest| mark.lineage > newest.lineage));
@@ -211,12 +211,17 @@ impl<'a> SegmentLayout<'a> {
     }
 
     /// The pieces of a segment, sorted by their position in it: header, slot, position in the slot.
-    pub fn pieces_of(&self, link: &Link) -> Vec<(PieceHead, usize, u64)> {
+    pub(crate) fn pieces_of(&self, link: &Link) -> Vec<(PieceHead, usize, u64)> {
         self.pieces_in(link.head.seq, link.head.epoch, link.end.map_or(u64::MAX, |end| end.byte))
     }
 
     /// Like `pieces_of`, for the pieces that begin below the byte `limit`.
-    pub fn pieces_in(&self, seq: SegmentSeq, epoch: Epoch, limit: u64) -> Vec<(PieceHead, usize, u64)> {
+    pub(crate) fn pieces_in(
+        &self,
+        seq: SegmentSeq,
+        epoch: Epoch,
+        limit: u64,
+    ) -> Vec<(PieceHead, usize, u64)> {
         let mut pieces: Vec<(PieceHead, usize, u64)> = Vec::new();
         for (piece, slot, slot_byte) in &self.known.pieces {
             let here = piece.place.segment == seq && piece.epoch == epoch;
@@ -231,20 +236,20 @@ impl<'a> SegmentLayout<'a> {
     }
 
     /// The mark, if any, up to which the last segment is known to be durable and need not be scanned.
-    pub fn mark_in(&self, last: &SegmentHead) -> Option<&Mark> {
+    pub(crate) fn mark_in(&self, last: &SegmentHead) -> Option<&Mark> {
         self.mark_in_force().filter(|mark| {
             mark.lineage == last.lineage && mark.place.segment == last.seq && !self.known.suspect
         })
     }
 
     /// The offset up to which the last segment is known to have been durable.
-    pub fn durable(&self, head: &SegmentHead, scanned: &Scanned) -> Offset {
+    pub(crate) fn durable(&self, head: &SegmentHead, scanned: &Scanned) -> Offset {
         self.known.durable_of(head.lineage).max(scanned.durable).max(head.base)
     }
 
     /// If the scan of a replica's last segment has stopped at damage, the highest offset at which it may resume. The
     /// offsets in between were durable, so they are no torn tail, and the other replicas can supply them.
-    pub fn resumes_by(&self, head: &SegmentHead, scanned: &Scanned) -> Option<Offset> {
+    pub(crate) fn resumes_by(&self, head: &SegmentHead, scanned: &Scanned) -> Option<Offset> {
         self.known.mark?.replica?;
         match self.judge(head, scanned).err()?.why {
             Refusal::Damaged { durable, .. } => Some(durable),
@@ -256,7 +261,7 @@ impl<'a> SegmentLayout<'a> {
     ///
     /// # Errors
     /// A refusal with the position where the readable data ends, and what is missing.
-    pub fn judge(&self, head: &SegmentHead, scanned: &Scanned) -> Result<(), Refused> {
+    pub(crate) fn judge(&self, head: &SegmentHead, scanned: &Scanned) -> Result<(), Refused> {
         let durable = self.durable(head, scanned);
         if let BatchFault::Version(version) = scanned.fault {
             return Err(self.refuse(head.seq, scanned.stopped_at, Refusal::Version(u32::from(version))));

@@ -46,7 +46,7 @@ pub(super) struct Volume<'a> {
 }
 
 impl<'a> Volume<'a> {
-    pub fn new(reader: &'a Reader<'a>, entropy: u64) -> Volume<'a> {
+    pub(crate) fn new(reader: &'a Reader<'a>, entropy: u64) -> Volume<'a> {
         let parent = reader.tree.full(&names::top(VOLUME, names::SET_ASIDE));
         let mut candidates = (1..u64::MAX).map(|number| parent.join(number.to_string()));
         let aside = candidates.find(|path| !path.exists()).unwrap_or(parent);
@@ -54,7 +54,7 @@ impl<'a> Volume<'a> {
     }
 
     /// Returns the directory with the files that were set aside.
-    pub fn apply(mut self, survey: &Survey, plans: &[Plan]) -> Result<PathBuf, InspectError> {
+    pub(crate) fn apply(mut self, survey: &Survey, plans: &[Plan]) -> Result<PathBuf, InspectError> {
         create_dirs(&self.aside).map_err(|source| InspectError::Io { path: self.aside.clone(), source })?;
         let run = Run(survey.evidence.run.max(1));
         self.write_marks(survey, run, plans).map_err(self.tree.io(&names::recovered(VOLUME, run)))?;

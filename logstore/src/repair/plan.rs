@@ -46,7 +46,7 @@ pub(super) struct Plan {
 }
 
 impl Plan {
-    pub fn new(reader: &Reader<'_>, key: ShardKey, known: &Known) -> Result<Plan, RepairError> {
+    pub(crate) fn new(reader: &Reader<'_>, key: ShardKey, known: &Known) -> Result<Plan, RepairError> {
         let mut layout = SegmentLayout::new(VOLUME, key, known);
         let mut dropped = read_directory(reader, &mut layout)?;
         let mut parts = find_parts(reader, &layout)?;
@@ -97,7 +97,7 @@ impl Plan {
     }
 
     /// The mark of the repaired log. Its lineage overrules everything that the commit slots say about the log.
-    pub fn mark(&self) -> Mark {
+    pub(crate) fn mark(&self) -> Mark {
         let Repaired { key, held, next, replica, .. } = &self.outcome;
         let next = if replica.is_some() { &held.end } else { next };
         Mark {

@@ -36,7 +36,7 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    pub fn exists(&self, path: &DiskPath) -> bool {
+    pub(crate) fn exists(&self, path: &DiskPath) -> bool {
         self.tree.full(path).exists()
     }
 
@@ -46,12 +46,12 @@ impl Reader<'_> {
     }
 
     /// The first `bytes` of a file.
-    pub fn prefix(&self, path: &DiskPath, bytes: u64) -> Result<Vec<u8>, InspectError> {
+    pub(crate) fn prefix(&self, path: &DiskPath, bytes: u64) -> Result<Vec<u8>, InspectError> {
         read(&mut self.open(path, &[])?, 0, bytes as usize).map_err(self.tree.io(path))
     }
 
     /// The first intact batch that starts below byte `limit`, in a segment whose epoch is unknown.
-    pub fn first_batch(
+    pub(crate) fn first_batch(
         &self,
         path: &DiskPath,
         limit: u64,
@@ -65,7 +65,7 @@ impl Reader<'_> {
     }
 
     /// Calls `visit` with each intact batch below offset `end`, and the position where it ends.
-    pub fn scan(
+    pub(crate) fn scan(
         &self,
         source: &Source,
         end: Offset,

@@ -109,7 +109,7 @@ impl Compacted {
 
 /// Identifies the contents of a segment that is to be replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Original {
+pub(crate) struct Original {
     pub seq: SegmentSeq,
     pub epoch: Epoch,
 }

@@ -39,11 +39,11 @@ use crate::field::{Fields, Writer, patch_u32};
 use crate::id::{Fsync, Lineage, SegmentSeq, ShardKey};
 
 /// First bytes of a segment.
-pub const SEGMENT_MAGIC: [u8; 8] = *b"FLXSEG\0\0";
+const SEGMENT_MAGIC: [u8; 8] = *b"FLXSEG\0\0";
 /// Version of a segment that takes appends.
-pub const SEGMENT_VERSION: u32 = 1;
+const SEGMENT_VERSION: u32 = 1;
 /// Version of a segment that compaction wrote.
-pub const SEGMENT_VERSION_COMPACTED: u32 = 2;
+const SEGMENT_VERSION_COMPACTED: u32 = 2;
 /// Significant bytes of the header; the rest of its block is zero.
 pub const SEGMENT_HEAD_BYTES: usize = 240;
 

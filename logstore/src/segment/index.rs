@@ -75,7 +75,7 @@ impl<'a> Entries<'a> {
 
     /// The positions of the indexed batches on either side of `byte`. The first may start there.
     #[must_use]
-    pub fn around_byte(self, byte: u64) -> Option<Range<u64>> {
+    pub(crate) fn around_byte(self, byte: u64) -> Option<Range<u64>> {
         let (before, after) = self.around(|entry| byte_of(entry) <= byte);
         Some(byte_of(before?)..byte_of(after?))
     }
@@ -105,7 +105,7 @@ impl<'a> Entries<'a> {
 
     /// The newest event time among the records before `base`, if an indexed batch starts there.
     #[must_use]
-    pub fn event_time_before(self, base: Offset) -> Option<u64> {
+    pub(crate) fn event_time_before(self, base: Offset) -> Option<u64> {
         let entry = self.around(|entry| base_of(entry) <= base).0.filter(|entry| base_of(entry) == base)?;
         Some(event_time_of(entry)).filter(|time| *time != u64::MAX)
     }
@@ -117,7 +117,7 @@ impl<'a> Entries<'a> {
     }
 }
 
-/// An index in the heap, with one entry per [`INDEX_SPACING`] bytes. The default is a partial index, which reads fill in.
+/// An index in the heap, with one entry per `INDEX_SPACING` bytes. The default is a partial index, which reads fill in.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Index {
     entries: Vec<Entry>,
@@ -141,17 +141,17 @@ impl Index {
     }
 
     #[must_use]
-    pub fn event_ms_max(&self) -> Option<u64> {
+    pub(crate) fn event_ms_max(&self) -> Option<u64> {
         self.event_ms_max
     }
 
-    pub fn set_event_ms_max(&mut self, event_ms: u64) {
+    pub(crate) fn set_event_ms_max(&mut self, event_ms: u64) {
         self.event_ms_max = Some(event_ms);
     }
 
     /// The memory allocated for its entries.
     #[must_use]
-    pub fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         self.entries.capacity() * size_of::<Entry>()
     }
 

@@ -148,7 +148,7 @@ impl Resync {
 
 /// What the batches after the end of a walk prove.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Evidence {
+pub(crate) struct Evidence {
     /// The largest durable end recorded in those batches.
     pub durable_end: u64,
     /// One past their highest offset.
@@ -157,7 +157,7 @@ pub struct Evidence {
 
 /// Adds every intact batch of `epoch` in `window` to `evidence`. `window` must start at a multiple of [`BATCH_ALIGN`].
 /// Batches that extend past the window are ignored.
-pub fn search(window: &[u8], epoch: Epoch, evidence: &mut Evidence) {
+pub(crate) fn search(window: &[u8], epoch: Epoch, evidence: &mut Evidence) {
     let mut at = 0;
     while let Some(bytes) = window.get(at..) {
         if bytes.len() < BATCH_HEAD_BYTES {

@@ -69,28 +69,28 @@ pub(super) struct Copier {
 }
 
 impl Copier {
-    pub fn new(bytes_per_sec: u64) -> Copier {
+    pub(crate) fn new(bytes_per_sec: u64) -> Copier {
         Copier { bytes_per_sec, ..Copier::default() }
     }
 
-    pub fn set_rate(&mut self, bytes_per_sec: u64) {
+    pub(crate) fn set_rate(&mut self, bytes_per_sec: u64) {
         self.bytes_per_sec = bytes_per_sec;
     }
 
-    pub fn progress(&self) -> Progress {
+    pub(crate) fn progress(&self) -> Progress {
         self.progress
     }
 
-    pub fn resume_at(&self) -> Tick {
+    pub(crate) fn resume_at(&self) -> Tick {
         self.resume_at
     }
 
     /// Stops pacing. From now on, `next_step` returns `None` only once the copy is complete.
-    pub fn begin_last_pass(&mut self) {
+    pub(crate) fn begin_last_pass(&mut self) {
         (self.last_pass, self.resume_at) = (true, Tick::ZERO);
     }
 
-    pub fn next_step(&mut self, log: Option<&Log>, now: Tick) -> Result<Option<Step>, TransferError> {
+    pub(crate) fn next_step(&mut self, log: Option<&Log>, now: Tick) -> Result<Option<Step>, TransferError> {
         while now >= self.resume_at {
             let Some(&task) = self.tasks.front() else {
                 self.plan(log);
@@ -131,7 +131,7 @@ impl Copier {
     }
 
     /// Takes the result of the step that `next_step` returned.
-    pub fn complete(&mut self, result: StepResult, now: Tick) -> Result<(), TransferError> {
+    pub(crate) fn complete(&mut self, result: StepResult, now: Tick) -> Result<(), TransferError> {
         match (self.tasks.front_mut(), self.chunk.take()) {
             (Some(Task::Copy { file, at, .. }), Some(Chunk::Writing(bytes))) => {
                 result?;
@@ -153,7 +153,7 @@ impl Copier {
     }
 
     /// Updates a log's record of its files to match the copy.
-    pub fn describe(&self, log: &mut Log) {
+    pub(crate) fn describe(&self, log: &mut Log) {
         log.sidecars.clear();
         for (file, bytes) in &self.copied {
             match *file {

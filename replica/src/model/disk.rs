@@ -8,27 +8,27 @@ use felix_wire::id::Offset;
 use crate::{Batch, DiskOp, History, LOGS, Position, ReplicaId, State};
 
 #[derive(Clone, Default)]
-pub struct Log {
+pub(crate) struct Log {
     pub start: Position,
     pub batches: Vec<Batch>,
     pub synced: Offset,
 }
 
 impl Log {
-    pub fn last(&self) -> Position {
+    pub(crate) fn last(&self) -> Position {
         self.batches.last().map_or(self.start, Batch::position)
     }
 
-    pub fn since(&self, from: Offset) -> &[Batch] {
+    pub(crate) fn since(&self, from: Offset) -> &[Batch] {
         &self.batches[self.batches.partition_point(|batch| batch.offsets.start < from)..]
     }
 
     /// Whether it holds the batch, or has trimmed it.
-    pub fn covers(&self, batch: &Batch) -> bool {
+    pub(crate) fn covers(&self, batch: &Batch) -> bool {
         batch.offsets.end <= self.start.end || self.since(batch.offsets.start).first() == Some(batch)
     }
 
-    pub fn history(&self) -> History {
+    pub(crate) fn history(&self) -> History {
         let mut history = History::new(self.start);
         self.batches.iter().for_each(|batch| history.push(batch.position()));
         history
@@ -36,7 +36,7 @@ impl Log {
 }
 
 #[derive(Clone)]
-pub struct Disk {
+pub(crate) struct Disk {
     /// The logs with and without the queued changes.
     pub current: [Log; LOGS],
     pub written: [Log; LOGS],
@@ -45,7 +45,7 @@ pub struct Disk {
 }
 
 impl Disk {
-    pub fn new(replica: ReplicaId) -> Disk {
+    pub(crate) fn new(replica: ReplicaId) -> Disk {
         Disk {
             current: Default::default(),
             written: Default::default(),
@@ -54,12 +54,12 @@ impl Disk {
         }
     }
 
-    pub fn submit(&mut self, op: DiskOp) {
+    pub(crate) fn submit(&mut self, op: DiskOp) {
         apply(&mut self.current, &op);
         self.queue.push_back(op);
     }
 
-    pub fn complete(&mut self) -> Option<DiskOp> {
+    pub(crate) fn complete(&mut self) -> Option<DiskOp> {
         let op = self.queue.pop_front()?;
         apply(&mut self.written, &op);
         if let DiskOp::Sync(state) = op {
@@ -68,13 +68,13 @@ impl Disk {
         Some(op)
     }
 
-    pub fn kill(&mut self) {
+    pub(crate) fn kill(&mut self) {
         self.queue.clear();
         self.current = self.written.clone();
     }
 
     /// Keeps what was synced and a prefix of the rest.
-    pub fn lose_power(&mut self, rng: &mut SimRng) {
+    pub(crate) fn lose_power(&mut self, rng: &mut SimRng) {
         for log in &mut self.written {
             let unsynced = log.since(log.synced).len() as u64;
             log.batches.truncate(log.batches.len() - rng.below(2 * unsynced + 1).min(unsynced) as usize);

@@ -9,9 +9,9 @@ use super::disk::Log;
 use crate::{Batch, Content};
 
 /// The invariant that was violated, if any.
-pub type Verdict = Result<(), &'static str>;
+pub(crate) type Verdict = Result<(), &'static str>;
 
-pub fn require(holds: bool, violation: &'static str) -> Verdict {
+pub(crate) fn require(holds: bool, violation: &'static str) -> Verdict {
     if holds { Ok(()) } else { Err(violation) }
 }
 
@@ -33,25 +33,25 @@ impl Exposed {
 }
 
 #[derive(Default)]
-pub struct Oracle {
+pub(crate) struct Oracle {
     /// Every batch by term and first offset, with the term before it.
     written: BTreeMap<(Generation, Offset), (Batch, Generation)>,
     exposed: BTreeMap<Offset, Exposed>,
 }
 
 impl Oracle {
-    pub fn appended(&mut self, log: &Log, batch: &Batch) -> Verdict {
+    pub(crate) fn appended(&mut self, log: &Log, batch: &Batch) -> Verdict {
         require(log.last().end == batch.offsets.start, "a log has a hole")?;
         let entry = (batch.clone(), log.last().term);
         let first = self.written.entry((batch.term, batch.offsets.start)).or_insert_with(|| entry.clone());
         require(*first == entry, "one term and offset name different batches or prefixes")
     }
 
-    pub fn committed(&mut self, log: &Log, offsets: Range<Offset>, term: Generation) -> Verdict {
+    pub(crate) fn committed(&mut self, log: &Log, offsets: Range<Offset>, term: Generation) -> Verdict {
         self.expose(log, offsets, term, false)
     }
 
-    pub fn released(&mut self, log: &Log, offsets: Range<Offset>, term: Generation) -> Verdict {
+    pub(crate) fn released(&mut self, log: &Log, offsets: Range<Offset>, term: Generation) -> Verdict {
         self.expose(log, offsets, term, true)
     }
 
@@ -79,7 +79,7 @@ impl Oracle {
     }
 
     /// Checks a leader that starts serving.
-    pub fn serving(&self, log: &Log, committed: Offset, term: Generation) -> Verdict {
+    pub(crate) fn serving(&self, log: &Log, committed: Offset, term: Generation) -> Verdict {
         for exposed in self.exposed.values().filter(|exposed| exposed.term <= term) {
             require(
                 exposed.may_be_lost() || log.covers(&exposed.batch),
@@ -95,18 +95,18 @@ impl Oracle {
     }
 
     /// Excuses the records that no voter has retained.
-    pub fn power_lost(&mut self, voters: &[&Log]) {
+    pub(crate) fn power_lost(&mut self, voters: &[&Log]) {
         for exposed in self.exposed.values_mut() {
             exposed.lost |= !voters.iter().any(|log| log.covers(&exposed.batch));
         }
     }
 
     /// The least end that a read starting now may report.
-    pub fn end(&self) -> Offset {
+    pub(crate) fn end(&self) -> Offset {
         self.exposed.values().next_back().map_or(Offset(0), |exposed| exposed.batch.offsets.end)
     }
 
-    pub fn lost(&self) -> usize {
+    pub(crate) fn lost(&self) -> usize {
         self.exposed.values().filter(|exposed| exposed.lost).count()
     }
 }

@@ -41,7 +41,7 @@ enum Fault {
 }
 
 /// Runs one seed.
-pub fn run(seed: u64) -> Result<TestCluster, &'static str> {
+pub(crate) fn run(seed: u64) -> Result<TestCluster, &'static str> {
     use Fault::*;
     let mut rng = SimRng::new(seed);
     let count = [1, 2, 3, 3, 3, 3, 3, 3, 3, 4, 5, 5][rng.below(12) as usize];

@@ -25,7 +25,7 @@ pub(super) struct Buffers {
 
 impl Buffers {
     /// Needs Linux 5.19. End it with [`Buffers::unregister`].
-    pub fn register(ring: &IoUring) -> io::Result<Buffers> {
+    pub(crate) fn register(ring: &IoUring) -> io::Result<Buffers> {
         let memory = MmapRaw::from(MmapMut::map_anon(LIST_BYTES + usize::from(COUNT) * BUFFER_BYTES)?);
         // SAFETY: the mapping starts on a page, has room for the list, and stays until `unregister`.
         unsafe { ring.submitter().register_buf_ring_with_flags(memory.as_ptr() as u64, COUNT, GROUP, 0)? };
@@ -34,7 +34,7 @@ impl Buffers {
         Ok(buffers)
     }
 
-    pub fn unregister(self, ring: &IoUring) {
+    pub(crate) fn unregister(self, ring: &IoUring) {
         if ring.submitter().unregister_buf_ring(GROUP).is_err() {
             // The kernel may still write to the memory.
             std::mem::forget(self);
@@ -42,7 +42,7 @@ impl Buffers {
     }
 
     /// Lends out the first `len` bytes of the buffer that a completion names, and then returns it to the kernel.
-    pub fn take(&mut self, id: u16, len: usize, read: impl FnOnce(&[u8])) {
+    pub(crate) fn take(&mut self, id: u16, len: usize, read: impl FnOnce(&[u8])) {
         assert!(id < COUNT && len <= BUFFER_BYTES, "the kernel fills only the buffers that it was given");
         // SAFETY: the range lies within the mapping, and the kernel leaves it alone until `provide`.
         read(unsafe { std::slice::from_raw_parts(self.address(id), len) });

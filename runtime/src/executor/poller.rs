@@ -49,7 +49,7 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    pub fn new() -> Poller {
+    pub(crate) fn new() -> Poller {
         let ring = SleepRing::open()
             .inspect_err(|error| tracing::info!(%error, "no io_uring; this core sleeps in ppoll"));
         Poller {
@@ -63,23 +63,23 @@ impl Poller {
         }
     }
 
-    pub fn next_key(&mut self) -> u64 {
+    pub(crate) fn next_key(&mut self) -> u64 {
         self.last_key += 1;
         self.last_key
     }
 
-    pub fn register_buffers(&mut self) -> io::Result<()> {
+    pub(crate) fn register_buffers(&mut self) -> io::Result<()> {
         let ring = self.ring.as_mut().ok_or(io::ErrorKind::Unsupported)?;
         ring.buffers = Some(Buffers::register(&ring.ring)?);
         Ok(())
     }
 
-    pub fn has_ring(&self) -> bool {
+    pub(crate) fn has_ring(&self) -> bool {
         self.ring.is_some()
     }
 
     /// Lends out the bytes that an operation has received, which may be none, and frees their buffer.
-    pub fn read_buffer(&mut self, done: &cqueue::Entry, read: impl FnOnce(&[u8])) {
+    pub(crate) fn read_buffer(&mut self, done: &cqueue::Entry, read: impl FnOnce(&[u8])) {
         let buffers = self.ring.as_mut().and_then(|ring| ring.buffers.as_mut());
         match buffers.zip(cqueue::buffer_select(done.flags())) {
             Some((buffers, id)) => buffers.take(id, done.result().max(0) as usize, read),
@@ -88,7 +88,7 @@ impl Poller {
     }
 
     /// The last operation completes during its submission, and that should not end a sleep.
-    pub fn expect_completion(&mut self) {
+    pub(crate) fn expect_completion(&mut self) {
         self.ring.iter_mut().for_each(|ring| ring.expected += 1);
     }
 
@@ -96,7 +96,7 @@ impl Poller {
     ///
     /// # Safety
     /// The memory that `entry` points to must stay valid for as long as the kernel uses it.
-    pub unsafe fn push(&mut self, entry: squeue::Entry, tag: u64) {
+    pub(crate) unsafe fn push(&mut self, entry: squeue::Entry, tag: u64) {
         let Some(ring) = &mut self.ring else { return };
         if let Err(error) = ring.push(&entry.user_data(tag), &mut self.unarmed) {
             self.abandon_ring(&error);
@@ -104,7 +104,7 @@ impl Poller {
     }
 
     /// Submits the queued entries and collects completions, with a system call only if one is needed.
-    pub fn submit(&mut self) {
+    pub(crate) fn submit(&mut self) {
         let Some(ring) = &mut self.ring else { return };
         let is_due = !ring.ring.submission().is_empty() || ring.ring.submission().taskrun();
         let fired = &mut self.unarmed;
@@ -114,12 +114,12 @@ impl Poller {
     }
 
     /// The next completion of an operation.
-    pub fn take_completion(&mut self) -> Option<cqueue::Entry> {
+    pub(crate) fn take_completion(&mut self) -> Option<cqueue::Entry> {
         self.ring.as_mut()?.completions.pop_front()
     }
 
     /// Watches `fd`, which must stay open until it is removed.
-    pub fn add(&mut self, fd: RawFd, interest: Interest) -> WatchKey {
+    pub(crate) fn add(&mut self, fd: RawFd, interest: Interest) -> WatchKey {
         let key = WatchKey(self.next_key());
         let events = match interest {
             Interest::Read => libc::POLLIN,
@@ -131,7 +131,7 @@ impl Poller {
     }
 
     /// Cancels a watch at once, because an armed poll keeps its file open.
-    pub fn remove(&mut self, key: WatchKey) {
+    pub(crate) fn remove(&mut self, key: WatchKey) {
         self.watches.remove(&key);
         let Some(ring) = &mut self.ring else { return };
         let pushed =
@@ -142,7 +142,7 @@ impl Poller {
     }
 
     /// Sleeps until a watch is ready, an operation completes, `timeout` has passed or a signal arrives. Returns the ready watches.
-    pub fn poll(&mut self, timeout: Option<Duration>) -> &[WatchKey] {
+    pub(crate) fn poll(&mut self, timeout: Option<Duration>) -> &[WatchKey] {
         if let Err(error) = self.poll_ring(timeout) {
             self.abandon_ring(&error);
         }

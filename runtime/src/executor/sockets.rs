@@ -28,12 +28,12 @@ pub(super) struct Listening {
 }
 
 impl Listening {
-    pub fn new(poller: &mut Poller) -> Listening {
+    pub(crate) fn new(poller: &mut Poller) -> Listening {
         Listening { tag: OPERATION | poller.next_key() << 8, watch: None }
     }
 
     /// Ends the receive or the poll, either of which would keep the socket open.
-    pub fn close(&mut self, udp: &mut UdpIo, poller: &mut Poller) {
+    pub(crate) fn close(&mut self, udp: &mut UdpIo, poller: &mut Poller) {
         self.watch.take().into_iter().for_each(|key| poller.remove(key));
         self.cancel(udp, poller);
         poller.submit();

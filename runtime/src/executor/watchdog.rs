@@ -26,7 +26,7 @@ pub(super) struct Watch {
 
 impl Watchdog {
     /// `waker` may belong to any task of the executor.
-    pub fn start(waker: Waker) -> io::Result<Watchdog> {
+    pub(crate) fn start(waker: Waker) -> io::Result<Watchdog> {
         let (watches, watched) = mpsc::channel::<Receiver<Infallible>>();
         std::thread::Builder::new().name("felix-watchdog".to_owned()).spawn(move || {
             for work in watched {
@@ -38,7 +38,7 @@ impl Watchdog {
         Ok(Watchdog { watches })
     }
 
-    pub fn watch(&self) -> Watch {
+    pub(crate) fn watch(&self) -> Watch {
         let (pending, work) = mpsc::channel();
         self.watches.send(work).expect("the thread runs as long as it has a handle");
         Watch { _pending: pending }

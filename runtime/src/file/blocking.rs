@@ -40,11 +40,11 @@ pub(super) struct Returned {
 }
 
 impl<T> Blocking<T> {
-    pub fn new() -> Blocking<T> {
+    pub(crate) fn new() -> Blocking<T> {
         Blocking { in_flight: Slab::new() }
     }
 
-    pub fn begin(&mut self, note: T, work: Work) -> Call {
+    pub(crate) fn begin(&mut self, note: T, work: Work) -> Call {
         let (file, kind) = match &work {
             Work::Write { file, at, data } => {
                 (file, Kind::Write { from: data.as_ptr(), len: data.len(), at: *at })
@@ -58,7 +58,7 @@ impl<T> Blocking<T> {
         Call { slot: self.in_flight.insert(Finished { note, work, result: 0 }), fd, kind }
     }
 
-    pub fn finish(&mut self, Returned { slot, result }: Returned) -> Finished<T> {
+    pub(crate) fn finish(&mut self, Returned { slot, result }: Returned) -> Finished<T> {
         Finished { result, ..self.in_flight.remove(slot) }
     }
 }
@@ -71,7 +71,7 @@ impl<T> Drop for Blocking<T> {
 }
 
 impl Call {
-    pub fn run(self) -> Returned {
+    pub(crate) fn run(self) -> Returned {
         // SAFETY: the descriptor is open and each pointer is valid for its length; see `Send` above.
         let count = unsafe {
             match self.kind {

@@ -158,7 +158,7 @@ impl BufPool {
         BufPool { shared: Rc::new(Shared { bound_bytes, used_bytes, kept }) }
     }
 
-    pub fn bound_bytes(&self) -> usize {
+    fn bound_bytes(&self) -> usize {
         self.shared.bound_bytes
     }
 
@@ -256,7 +256,7 @@ impl AlignedBuf {
     }
 
     /// Appends zeros up to the next block boundary, if the buffer does not end on one.
-    pub fn pad_to_block(&mut self) {
+    fn pad_to_block(&mut self) {
         let padded = self.len.next_multiple_of(BLOCK_BYTES);
         self.push_zeros(padded - self.len);
     }
@@ -367,11 +367,11 @@ pub(super) struct Filling {
 }
 
 impl Filling {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.piece.lease.bytes
     }
 
-    pub fn as_mut_ptr(&self) -> *mut u8 {
+    pub(crate) fn as_mut_ptr(&self) -> *mut u8 {
         self.piece.memory.as_ptr()
     }
 
@@ -379,7 +379,7 @@ impl Filling {
     ///
     /// # Safety
     /// The first `len` bytes must be initialised, and nothing may write to them any more.
-    pub unsafe fn filled(self, len: usize) -> ReadBuf {
+    pub(crate) unsafe fn filled(self, len: usize) -> ReadBuf {
         ReadBuf { len: len.min(self.len()), piece: Rc::new(self.piece) }
     }
 }

@@ -44,22 +44,22 @@ pub(super) struct Descriptors {
 }
 
 impl Descriptors {
-    pub fn new(dir: &'static str, max: usize) -> Descriptors {
+    pub(crate) fn new(dir: &'static str, max: usize) -> Descriptors {
         Descriptors { dir, max, resident: BTreeSet::new(), opening: 0, hand: FileId(0) }
     }
 
     /// Whether the limit applies to `path`.
-    pub fn covers(&self, path: &DiskPath) -> bool {
+    pub(crate) fn covers(&self, path: &DiskPath) -> bool {
         path.as_str().split_once('/').is_some_and(|(top, _)| top == self.dir)
     }
 
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.resident.len() + self.opening >= self.max
     }
 
     /// Removes the first resident file that `may_park` accepts. This is the clock algorithm: each file is offered up to
     /// twice, so that the caller can spare one that was used since the last pass.
-    pub fn evict(&mut self, mut may_park: impl FnMut(FileId) -> bool) -> Option<FileId> {
+    pub(crate) fn evict(&mut self, mut may_park: impl FnMut(FileId) -> bool) -> Option<FileId> {
         let pass = self.resident.range(self.hand..).chain(self.resident.range(..self.hand));
         self.hand = pass.clone().chain(pass).copied().find(|id| may_park(*id))?;
         self.resident.take(&self.hand)
@@ -79,7 +79,7 @@ pub(super) struct Origin {
 
 impl Origin {
     /// Opens a file for the first time; also returns its length. Blocks.
-    pub fn open(path: PathBuf, flags: OpenFlags) -> Result<(File, u64, Origin), DiskError> {
+    pub(crate) fn open(path: PathBuf, flags: OpenFlags) -> Result<(File, u64, Origin), DiskError> {
         let (file, len) = carry::open(&path, flags)?;
         let mode = match flags.mode {
             OpenMode::Create | OpenMode::CreateNew => OpenMode::Write,
@@ -91,7 +91,7 @@ impl Origin {
     }
 
     /// Opens the file again. Blocks.
-    pub fn reopen(&self) -> Result<File, DiskError> {
+    pub(crate) fn reopen(&self) -> Result<File, DiskError> {
         let opened = carry::open(&self.path, self.flags);
         if matches!(opened, Err(DiskError::TooManyFiles)) {
             std::thread::sleep(RETRY_PAUSE);

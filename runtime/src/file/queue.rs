@@ -48,7 +48,7 @@ pub(super) struct Requests {
 
 impl DriveQueue {
     /// The queue of the drive that holds `file`. Blocks.
-    pub fn of(file: &File) -> DriveQueue {
+    pub(crate) fn of(file: &File) -> DriveQueue {
         let device = file.metadata().map_or(0, |metadata| metadata.dev());
         let path = format!("/sys/dev/block/{}:{}", libc::major(device), libc::minor(device));
         DriveQueue::read(Path::new(&path)).unwrap_or_default()
@@ -76,7 +76,7 @@ impl DriveQueue {
     }
 
     /// Counts an operation that transfers `bytes`, whoever starts it.
-    pub fn enter(&self, bytes: usize, now: Tick) -> Requests {
+    pub(crate) fn enter(&self, bytes: usize, now: Tick) -> Requests {
         // Any count above the limit has the same effect, and this one cannot overflow.
         let count = bytes.div_ceil(self.request_bytes.max(1)).min(self.requests_max) + EXTRA_REQUESTS;
         let total = self.in_flight.fetch_add(count, Ordering::Relaxed) + count;
@@ -85,12 +85,12 @@ impl DriveQueue {
     }
 
     /// Stops counting an operation that has completed.
-    pub fn leave(&self, requests: Requests) {
+    pub(crate) fn leave(&self, requests: Requests) {
         self.in_flight.fetch_sub(requests.count, Ordering::Relaxed);
     }
 
     /// Records that the drive itself, rather than the page cache, completed an operation.
-    pub fn responded(&mut self, now: Tick) {
+    pub(crate) fn responded(&mut self, now: Tick) {
         self.responsive_until = Some(now + RESPONSIVE_FOR);
     }
 }

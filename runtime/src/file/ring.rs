@@ -67,14 +67,14 @@ impl<T> Ring<T> {
     ///
     /// # Errors
     /// The kernel's error, if io_uring is unavailable or the process is out of descriptors or memory.
-    pub fn open(entries: usize) -> io::Result<Ring<T>> {
+    pub(crate) fn open(entries: usize) -> io::Result<Ring<T>> {
         let wanted = u32::try_from(entries.max(1)).unwrap_or(u32::MAX);
         Ok(Ring::over(open_cooperative(wanted)?, wanted as usize))
     }
 
     /// Keeps operations that hang on one volume from taking all of the kernel's workers, of which there are only four
     /// per CPU by default. Kernels before 5.15 keep that limit.
-    pub fn allow_worker_per_operation(&self) {
+    pub(crate) fn allow_worker_per_operation(&self) {
         let workers = u32::try_from(self.entries).unwrap_or(u32::MAX);
         let _ = self.ring.borrow().submitter().register_iowq_max_workers(&mut [workers, 0]);
     }
@@ -93,7 +93,7 @@ impl<T> Ring<T> {
     ///
     /// # Panics
     /// If the ring is full.
-    pub fn enqueue(&self, note: T, work: Work, in_worker: bool) {
+    pub(crate) fn enqueue(&self, note: T, work: Work, in_worker: bool) {
         let mut in_flight = self.in_flight.borrow_mut();
         assert!(in_flight.len() < self.entries, "a ring of {} entries takes no more", self.entries);
         let entry = entry(&work).flags(if in_worker { squeue::Flags::ASYNC } else { squeue::Flags::empty() });
@@ -108,7 +108,7 @@ impl<T> Ring<T> {
 
     /// Submits the queued entries and lets the kernel post pending completions. Does nothing if there are neither.
     /// Entries that the kernel does not accept now are submitted by the next call.
-    pub fn hand_over(&self) {
+    pub(crate) fn hand_over(&self) {
         let mut ring = self.ring.borrow_mut();
         if self.unseen.get() == 0 && !ring.submission().taskrun() {
             return;
@@ -121,7 +121,7 @@ impl<T> Ring<T> {
     }
 
     /// Submits the queued entries and waits for a completion. Do not call it with nothing in flight.
-    pub fn wait(&self) {
+    pub(crate) fn wait(&self) {
         let ring = self.ring.borrow();
         match ring.submit_and_wait(1) {
             Ok(taken) => self.unseen.set(self.unseen.get().saturating_sub(taken)),
@@ -130,7 +130,7 @@ impl<T> Ring<T> {
     }
 
     /// The next available completion.
-    pub fn next(&self) -> Option<Finished<T>> {
+    pub(crate) fn next(&self) -> Option<Finished<T>> {
         let mut ring = self.ring.borrow_mut();
         let found = ring.completion().next();
         let found = match found {

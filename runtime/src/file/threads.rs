@@ -89,7 +89,7 @@ impl<A> Drop for Lane<A> {
 
 impl<A: Send + 'static> Threads<A> {
     /// Creates an empty pool. Each result signals `bell`.
-    pub fn new(bell: CoreWaker) -> Threads<A> {
+    pub(crate) fn new(bell: CoreWaker) -> Threads<A> {
         // No channel holds more than the caller has in flight, which `FilesSettings::ops_max` bounds.
         let (reply, replies) = channel::unbounded();
         Threads { per_volume: THREADS_MAX, lanes: BTreeMap::new(), reply, replies, bell }
@@ -99,7 +99,11 @@ impl<A: Send + 'static> Threads<A> {
     ///
     /// # Errors
     /// When there is no thread and none can be started.
-    pub fn start(&mut self, volume: VolumeId, job: impl FnOnce() -> A + Send + 'static) -> io::Result<()> {
+    pub(crate) fn start(
+        &mut self,
+        volume: VolumeId,
+        job: impl FnOnce() -> A + Send + 'static,
+    ) -> io::Result<()> {
         let lane =
             self.lanes.entry(volume).or_insert_with(|| Lane { jobs: JobQueue::new(), started: 0, busy: 0 });
         if lane.busy >= lane.started && lane.started < self.per_volume {
@@ -115,7 +119,7 @@ impl<A: Send + 'static> Threads<A> {
     }
 
     /// Returns a function that delivers the result of a job that runs elsewhere. `volume` must have had a job before.
-    pub fn expect(&mut self, volume: VolumeId) -> impl FnOnce(A) + Send + use<A> {
+    pub(crate) fn expect(&mut self, volume: VolumeId) -> impl FnOnce(A) + Send + use<A> {
         self.lanes.entry(volume).and_modify(|lane| lane.busy += 1);
         let (reply, bell) = (self.reply.clone(), self.bell.clone());
         move |result| {
@@ -125,13 +129,13 @@ impl<A: Send + 'static> Threads<A> {
     }
 
     /// The next available result. If the job panicked, the panic resumes here.
-    pub fn next(&mut self) -> Option<A> {
+    pub(crate) fn next(&mut self) -> Option<A> {
         let reply = self.replies.try_recv().ok()?;
         Some(self.taken(reply))
     }
 
     /// Waits for the next result. None if no job is outstanding.
-    pub fn wait(&mut self) -> Option<A> {
+    pub(crate) fn wait(&mut self) -> Option<A> {
         self.lanes.values().find(|lane| lane.busy > 0)?;
         let reply = self.replies.recv().ok()?;
         Some(self.taken(reply))

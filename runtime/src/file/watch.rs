@@ -32,7 +32,7 @@ struct PendingOp {
 
 impl Watch {
     /// The operation is about to begin.
-    pub fn before(&mut self, token: Token, op: &Op) {
+    pub(crate) fn before(&mut self, token: Token, op: &Op) {
         if !failpoint::is_armed() {
             return;
         }
@@ -48,7 +48,7 @@ impl Watch {
     }
 
     /// The operation has completed, and the caller is about to receive the completion.
-    pub fn after(&mut self, done: &Done) {
+    pub(crate) fn after(&mut self, done: &Done) {
         let Some(pending) = self.in_flight.remove(&done.token) else { return };
         let Ok(outcome) = &done.result else { return };
         if let (Outcome::Opened { file, .. }, Some(opens)) = (outcome, pending.opens) {

@@ -18,7 +18,7 @@ fn a_full_ring_hands_the_message_back_and_loses_nothing() {
     }
     assert_eq!(boxes[0].try_send(1, 4), Err(Full(4)));
     assert!(bells[1].take(), "the receiver of a full ring is woken without a flush");
-    assert_eq!(boxes[0].pending_to(1), 4);
+    assert_eq!(boxes[0].to[1].len(), 4);
     assert_eq!(boxes[1].recv(), Some((0, 0)));
     assert_eq!(boxes[0].try_send(1, 4), Ok(()));
     let rest: Vec<_> = std::iter::from_fn(|| boxes[1].recv()).collect();

@@ -31,7 +31,7 @@ pub(super) fn is_aimed(first_id: &ConnectionId) -> bool {
 ///
 /// A long header (first bit set) has the id at byte 6, a short one at byte 1; the same rule as the socket filter's.
 /// `None` when the datagram is too short or `cores` is zero.
-pub fn core_of_datagram(data: &[u8], cores: u16) -> Option<u16> {
+pub(crate) fn core_of_datagram(data: &[u8], cores: u16) -> Option<u16> {
     let long = data.first()? & 0x80 != 0;
     let byte = data.get(if long { 6 } else { 1 })?;
     u16::from(*byte).checked_rem(cores)

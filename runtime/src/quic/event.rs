@@ -73,9 +73,6 @@ pub enum CloseReason {
 }
 
 impl CloseReason {
-    /// The transport code for a connection turned away (RFC 9000 20.1, CONNECTION_REFUSED).
-    pub const REFUSED: u64 = 2;
-
     /// TLS alert number of a failed handshake, whichever side raised it.
     pub fn tls_alert(&self) -> Option<u8> {
         match self {

@@ -18,19 +18,15 @@ mod tls;
 mod transmit;
 mod windows;
 
-pub use admission::{ConnectError, QuicError};
-pub use event::{
-    CloseReason, ConnKey, FailedHandshake, PathReport, QuicEvent, ReadOutcome, RefusedCounts, WriteOutcome,
-    WriteState,
-};
+pub use admission::QuicError;
+pub use event::{CloseReason, ConnKey, QuicEvent, ReadOutcome, WriteOutcome, WriteState};
 pub use homes::HomeCounts;
 pub use machine::Quic;
 pub use quinn_proto::{Dir, Side, StreamId, VarInt};
-pub use settings::{
-    CORES_MAX, INITIAL_MTU_MAX, KEY_BYTES, MTU_MIN, QuicSettings, STREAMS_MAX, SettingsError, UDP_PAYLOAD_MAX,
-};
+pub use settings::{CORES_MAX, KEY_BYTES, QuicSettings};
 pub use tls::{CLIENT_ALPN, client_tls, crypto_provider, harden_server, server_tls};
-pub use transmit::{Port, SEGMENTS_MAX, TRAIN_BYTES_MAX, Transmit, Transmits};
+pub use transmit::{Port, Transmit, Transmits};
+pub(crate) use transmit::{SEGMENTS_MAX, TRAIN_BYTES_MAX};
 
 #[cfg(test)]
 mod tests;

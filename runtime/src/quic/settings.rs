@@ -14,16 +14,16 @@ use thiserror::Error;
 use super::homes::HomeCounts;
 
 /// Smallest datagram QUIC may rely on (RFC 9000 14).
-pub const MTU_MIN: u16 = 1_200;
+pub(crate) const MTU_MIN: u16 = 1_200;
 /// The largest initial MTU, which is what Ethernet carries. A larger packet would use so much of the initial congestion
 /// window (12,000 bytes) that the handshake would stall, so larger MTUs are left to discovery.
-pub const INITIAL_MTU_MAX: u16 = 1_452;
+pub(crate) const INITIAL_MTU_MAX: u16 = 1_452;
 /// Largest UDP payload over IPv4, and the bound of one GSO train.
-pub const UDP_PAYLOAD_MAX: u16 = 65_507;
+pub(crate) const UDP_PAYLOAD_MAX: u16 = 65_507;
 /// Ids carry the core in one byte.
 pub const CORES_MAX: u16 = 256;
 /// quinn-proto holds an entry per stream the peer may open, open or not.
-pub const STREAMS_MAX: u32 = 65_536;
+pub(crate) const STREAMS_MAX: u32 = 65_536;
 /// The shared keys of all cores of a process (stateless reset, address validation).
 pub const KEY_BYTES: usize = 64;
 

@@ -9,12 +9,12 @@ use std::net::{IpAddr, SocketAddr};
 use quinn_proto::EcnCodepoint;
 
 /// Largest number of segments the kernel takes in one send.
-pub const SEGMENTS_MAX: usize = 64;
+pub(crate) const SEGMENTS_MAX: usize = 64;
 /// The byte limit of one send, which is the largest UDP payload over IPv4.
-pub const TRAIN_BYTES_MAX: usize = 65_507;
+pub(crate) const TRAIN_BYTES_MAX: usize = 65_507;
 /// A batch with this many bytes is full. A larger batch would keep the receiver waiting while it is encrypted, and
 /// would fall out of the CPU cache before it is sent.
-pub const BATCH_BYTES: usize = 256 << 10;
+const BATCH_BYTES: usize = 256 << 10;
 
 /// How many datagrams of `mtu` bytes fit one send.
 pub(super) fn segments_for(mtu: u16) -> usize {

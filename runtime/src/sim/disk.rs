@@ -18,10 +18,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 use std::sync::Arc;
 
-pub use data::SECTOR_BYTES;
+use data::SECTOR_BYTES;
 pub use faults::{DiskFaults, Fault, OpKind, OpRequest};
 pub use image::DiskImage;
-pub use trace::{Replay, Trace, TraceDisk};
+pub use trace::TraceDisk;
 
 use self::machine::{Action, Machine, Ticket};
 use self::names::Inode;

@@ -17,7 +17,7 @@ use super::rng::SimRng;
 use crate::clock::Tick;
 
 /// The limit on datagrams in flight. The excess is lost, as in a full router queue.
-pub const IN_FLIGHT_MAX: usize = 1 << 20;
+const IN_FLIGHT_MAX: usize = 1 << 20;
 
 /// What the network does to datagrams. Parts per million are per datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

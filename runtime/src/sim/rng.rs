@@ -56,7 +56,7 @@ impl SimRng {
 
     /// A duration with a long tail: half of all are below `median`, one in 2^n above `median * n`, at most
     /// `median * 20`.
-    pub fn long_tail(&mut self, median: Duration) -> Duration {
+    pub(crate) fn long_tail(&mut self, median: Duration) -> Duration {
         let halvings = self.next_u64().trailing_ones().min(19);
         median * halvings + self.duration(median)
     }

@@ -37,13 +37,13 @@ pub(super) enum Output {
 }
 
 impl Pipe {
-    pub fn new(stream: TcpStream, is_on_ring: bool) -> Pipe {
+    pub(crate) fn new(stream: TcpStream, is_on_ring: bool) -> Pipe {
         let (input, output) = (Input::Empty, Output::Writable);
         Pipe { stream, is_on_ring, input, received: Vec::new(), output, queued: Vec::new() }
     }
 
     /// Sends the queued bytes with system calls.
-    pub fn send_queued(&mut self) -> io::Result<()> {
+    pub(crate) fn send_queued(&mut self) -> io::Result<()> {
         while !self.queued.is_empty() {
             let sent = self.stream.write(&self.queued)?;
             self.queued.drain(..sent);

@@ -40,7 +40,7 @@ pub(crate) struct Operation {
 }
 
 impl OnRing {
-    pub fn cancel(&mut self, key: TcpKey) {
+    pub(crate) fn cancel(&mut self, key: TcpKey) {
         self.cancelled.extend([key.0 << 2 | RECEIVE, key.0 << 2 | POLL]);
     }
 }

@@ -26,7 +26,11 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    pub fn new(stream: TcpStream, tls: Option<Arc<ServerConfig>>, is_on_ring: bool) -> io::Result<Socket> {
+    pub(crate) fn new(
+        stream: TcpStream,
+        tls: Option<Arc<ServerConfig>>,
+        is_on_ring: bool,
+    ) -> io::Result<Socket> {
         stream.set_nonblocking(true)?;
         stream.set_nodelay(true)?;
         let tls = tls.map(ServerConnection::new).transpose().map_err(io::Error::other)?;
@@ -39,7 +43,7 @@ impl Socket {
     }
 
     /// Receives once, through `scratch`, because rustls would read the socket 4 KiB at a time.
-    pub fn read(&mut self, scratch: &mut [u8], out: &mut BytesMut) -> io::Result<Flow> {
+    pub(crate) fn read(&mut self, scratch: &mut [u8], out: &mut BytesMut) -> io::Result<Flow> {
         let len = self.pipe.read(scratch)?;
         let flow = match len {
             0 => return Ok(Flow::Closed),
@@ -76,16 +80,16 @@ impl Socket {
     }
 
     /// Sends until nothing is left, or fails with `WouldBlock`.
-    pub fn write(&mut self, chunks: &mut VecDeque<Bytes>) -> io::Result<()> {
+    pub(crate) fn write(&mut self, chunks: &mut VecDeque<Bytes>) -> io::Result<()> {
         self.send(chunks).inspect_err(|_| self.blocked = true)
     }
 
-    pub fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
+    pub(crate) fn peer_certificates(&self) -> Option<&[CertificateDer<'static>]> {
         self.tls.as_ref()?.peer_certificates()
     }
 
     /// Closes the socket, after any alert that fits its buffer.
-    pub fn close(mut self) {
+    pub(crate) fn close(mut self) {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify();
             let _ = tls.write_tls(&mut self.pipe);

@@ -39,11 +39,11 @@ pub(super) struct RecvBatch {
 }
 
 impl RecvBatch {
-    pub fn new() -> RecvBatch {
+    pub(crate) fn new() -> RecvBatch {
         RecvBatch { memory: MmapMut::map_anon(RECV_BATCH * SLOT_BYTES).ok(), singles_left: 0 }
     }
 
-    pub fn note_train(&mut self, bytes: usize) {
+    pub(crate) fn note_train(&mut self, bytes: usize) {
         self.singles_left =
             if bytes >= LARGE_TRAIN_BYTES { SINGLE_RECEIVES } else { self.singles_left.saturating_sub(1) };
     }
@@ -57,7 +57,7 @@ pub(super) struct Envelope {
 }
 
 impl Envelope {
-    pub fn new(socket_is_ipv6: bool, transmit: &Transmit<'_>) -> Envelope {
+    pub(crate) fn new(socket_is_ipv6: bool, transmit: &Transmit<'_>) -> Envelope {
         let len = transmit.contents.len();
         Envelope {
             remote: send::destination(socket_is_ipv6, transmit.remote),
@@ -67,7 +67,7 @@ impl Envelope {
     }
 
     /// A header that points into this value and into `contents`.
-    pub fn header(&mut self, contents: &[u8]) -> libc::msghdr {
+    pub(crate) fn header(&mut self, contents: &[u8]) -> libc::msghdr {
         self.buffer = libc::iovec { iov_base: contents.as_ptr().cast_mut().cast(), iov_len: contents.len() };
         let (control, mut header) = (self.control.as_slice(), EMPTY_HEADER);
         (header.msg_name, header.msg_namelen) = (self.remote.as_ptr().cast_mut().cast(), self.remote.len());

@@ -178,7 +178,7 @@ impl ReusePortGroup {
 }
 
 /// Whether an IPv6 socket can be bound on this host.
-pub fn host_has_ipv6() -> bool {
+pub(crate) fn host_has_ipv6() -> bool {
     let loopback = SockAddr::from(SocketAddr::from((Ipv6Addr::LOCALHOST, 0)));
     Socket::new(Domain::IPV6, Type::DGRAM, Some(Protocol::UDP))
         .is_ok_and(|socket| socket.bind(&loopback).is_ok())

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use bytes::BytesMut;
 
 /// The size of a receive chunk: four full GRO buffers. Retaining any slice pins the whole chunk.
-pub const RECV_CHUNK_BYTES: usize = 256 * 1024;
+pub(crate) const RECV_CHUNK_BYTES: usize = 256 * 1024;
 /// The receive memory per core that retained datagrams may pin before new datagrams are copied instead.
 pub const DEFAULT_PINNED_BYTES: usize = 64 * 1024 * 1024;
 /// The most one `recvmsg` can return.

@@ -64,7 +64,7 @@ impl Queued {
 }
 
 impl OnRing {
-    pub fn note_received(&mut self, bytes: usize) {
+    pub(crate) fn note_received(&mut self, bytes: usize) {
         self.heavy = if bytes >= HEAVY_BYTES {
             LIGHT_RECEIVES
         } else {

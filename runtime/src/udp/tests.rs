@@ -1,6 +1,7 @@
 use std::net::{Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::{Duration, Instant};
 
+use super::chunk::RECV_CHUNK_BYTES;
 use super::*;
 
 const V4: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);

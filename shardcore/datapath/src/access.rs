@@ -4,7 +4,7 @@
 //! audience, tenant and times are checked; every refused token gets the same message.
 //! Not here: where a granted request goes (`route`), when an identity ends (`session`).
 
-pub mod certificate;
+pub(crate) mod certificate;
 mod reads;
 #[cfg(test)]
 mod tests;
@@ -48,7 +48,10 @@ impl<T> Granted<T> {
     }
 
     /// Like `map`, for a lookup that can fail.
-    pub fn try_map<'t, U, E>(&'t self, f: impl FnOnce(&'t T) -> Result<U, E>) -> Result<Granted<U>, E> {
+    pub(crate) fn try_map<'t, U, E>(
+        &'t self,
+        f: impl FnOnce(&'t T) -> Result<U, E>,
+    ) -> Result<Granted<U>, E> {
         f(&self.0).map(Granted)
     }
 }
@@ -78,7 +81,7 @@ pub struct Issue {
 
 impl Principal {
     /// A client without a token, which may publish to and consume every stream of the tenant.
-    pub fn anonymous(tenant: &Arc<str>) -> Principal {
+    pub(crate) fn anonymous(tenant: &Arc<str>) -> Principal {
         let permission = |action| Permission::parse(&format!("{action}:stream:{tenant}/*/*")).ok();
         Principal {
             tenant: Arc::clone(tenant),
@@ -93,7 +96,7 @@ impl Principal {
     }
 
     /// Whether the token's signing key is gone, or its subject, gateway or source was revoked after it was issued.
-    pub fn is_revoked(&self, keys: &Keys) -> bool {
+    pub(crate) fn is_revoked(&self, keys: &Keys) -> bool {
         let Issue { at_s, key_id, actor, sources } = &self.issue;
         let covers = |revoked_at: Option<&u64>| revoked_at.is_some_and(|at| at_s <= at);
         self.has_lost_key(keys)
@@ -196,7 +199,7 @@ impl Access {
     }
 
     /// Forgets every token: the keys or revocations changed.
-    pub fn forget_all(&mut self) {
+    pub(crate) fn forget_all(&mut self) {
         self.cache.clear();
     }
 
@@ -233,7 +236,7 @@ impl Principal {
     }
 
     /// Authorizes `action` on one key of a cache. Another tenant's cache is always forbidden.
-    pub fn cache_key<'n, T>(
+    pub(crate) fn cache_key<'n, T>(
         &self,
         action: Action,
         name: (&'n str, &'n str, &'n str),
@@ -248,7 +251,7 @@ impl Principal {
     }
 
     /// Authorizes `action` on every cache key that starts with `prefix`. Another tenant's cache is always forbidden.
-    pub fn cache_prefix<'n, T>(
+    pub(crate) fn cache_prefix<'n, T>(
         &self,
         action: Action,
         name: (&'n str, &'n str, &'n str),
@@ -295,7 +298,7 @@ impl Principal {
 
     /// Authorizes inspecting the shards of a stream or cache in the principal's own tenant. Requires permission to
     /// manage it or to view the cluster.
-    pub fn inspects<'n, T>(
+    pub(crate) fn inspects<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
         is_cache: bool,
@@ -312,7 +315,7 @@ impl Principal {
     }
 
     /// Authorizes seeing a cache's shard count. Any permission on the cache or on some of its keys will do.
-    pub fn sees_cache<'n, T>(
+    pub(crate) fn sees_cache<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
         what: T,
@@ -325,7 +328,7 @@ impl Principal {
 
     /// Authorizes seeing that a stream exists (stream_shards, shard_owners). Any permission on it, on some of
     /// its keys or on one of its groups will do.
-    pub fn sees_stream<'n, T>(
+    pub(crate) fn sees_stream<'n, T>(
         &self,
         name: (&'n str, &'n str, &'n str),
         what: T,

@@ -106,7 +106,7 @@ impl StreamRoute {
     }
 
     /// The owners of the shards that clients see.
-    pub fn routed_owners(&self) -> &[Owner] {
+    pub(crate) fn routed_owners(&self) -> &[Owner] {
         &self.owners[..self.routed_shards() as usize]
     }
 }
@@ -260,7 +260,7 @@ pub struct Keys {
 impl Keys {
     /// Whether this snapshot proves that a key of `tenant`, found missing at `since`, does not exist. If not, a newer
     /// snapshot may have it: this one was built for another request, or before this lookup.
-    pub fn resolves(&self, tenant: &str, since: Tick) -> bool {
+    pub(crate) fn resolves(&self, tenant: &str, since: Tick) -> bool {
         let fetched = self.tenants.get(tenant).and_then(|keys| keys.fetched_at);
         fetched.is_some_and(|at| at + KEYS_STAND_FOR >= since)
     }
@@ -367,7 +367,7 @@ pub struct CoreLimits {
     /// Those directories, for error messages.
     pub volume_paths: Vec<String>,
     pub kafka: KafkaLimits,
-    /// Lets a core exceed its share of a [`Budget`]. Without it, the shares above are fixed.
+    /// Lets a core exceed its share of a `Budget`. Without it, the shares above are fixed.
     pub ledger: Option<Arc<Ledger>>,
 }
 
@@ -417,7 +417,7 @@ impl Default for KafkaLimits {
 
 impl CoreLimits {
     /// A budget of the broker, divided by its cores.
-    pub fn share(&self, budget: Budget) -> usize {
+    pub(crate) fn share(&self, budget: Budget) -> usize {
         match budget {
             Budget::Connections => self.connections_max as usize,
             Budget::KafkaConnections => self.kafka.connections_max as usize,
@@ -431,7 +431,7 @@ impl CoreLimits {
     }
 
     /// The part of the subscriber queues' memory that watches may hold at their shards, and again at their connections.
-    pub fn watch_bytes_max(&self) -> usize {
+    pub(crate) fn watch_bytes_max(&self) -> usize {
         self.subscriber_queues_bytes_max / 4
     }
 }

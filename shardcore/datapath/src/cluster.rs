@@ -23,8 +23,8 @@ pub use felix_replica::{FollowerReport, Phase};
 
 /// The defaults of the deduplication window, and of Kafka's `segment.ms` and `min.cleanable.dirty.ratio`.
 const DEDUP_WINDOW_SECONDS: u32 = 600;
-pub const SEGMENT_MS: u64 = 3_600_000;
-pub const DIRTY_RATIO: f64 = 0.5;
+pub(crate) const SEGMENT_MS: u64 = 3_600_000;
+pub(crate) const DIRTY_RATIO: f64 = 0.5;
 
 /// The cluster as of one routing snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -93,7 +93,7 @@ impl Cluster {
     }
 
     /// Whether an added shard can ask the older ones, wherever they are led.
-    pub fn hands_over_keys(&self) -> bool {
+    pub(crate) fn hands_over_keys(&self) -> bool {
         let brokers = || self.brokers.values().filter(|broker| !broker.has_left);
         brokers().count() < 2 || brokers().all(|broker| broker.peer_addr.is_some())
     }
@@ -126,7 +126,7 @@ impl Cluster {
     }
 
     /// How long a stream or cache remembers deduplication ids.
-    pub fn dedup_window_ms(&self, stream: StreamUid) -> u64 {
+    pub(crate) fn dedup_window_ms(&self, stream: StreamUid) -> u64 {
         1_000 * u64::from(*self.dedup_window_seconds.get(&stream).unwrap_or(&DEDUP_WINDOW_SECONDS))
     }
 }
@@ -184,7 +184,7 @@ pub struct ReplicaRoute {
 
 impl ReplicaRoute {
     /// The key by which a member knows its replica. A replica that was set aside thus gets no message for its successor.
-    pub fn key_at(&self, node: &NodeId) -> Option<ShardKey> {
+    pub(crate) fn key_at(&self, node: &NodeId) -> Option<ShardKey> {
         let salt = self.salt ^ self.assignment.member(node)?.salt;
         Some(ShardKey { name: self.logs[0].name ^ u128::from(salt), ..self.logs[0] })
     }
@@ -202,7 +202,7 @@ impl ReplicaRoute {
 
 impl Cluster {
     /// Whether the region of a stream or cache keeps it from this broker, or from `other`.
-    pub fn is_barred(&self, stream: StreamUid, other: &NodeId) -> bool {
+    pub(crate) fn is_barred(&self, stream: StreamUid, other: &NodeId) -> bool {
         let ends = |node: &NodeId| node == other || Some(node) == self.node.as_ref();
         self.barred.get(&stream).is_some_and(|nodes| nodes.iter().any(ends))
     }
@@ -286,7 +286,7 @@ pub struct ReplicaReport {
     pub salvage: Option<Salvage>,
     /// Its standbys are reading the logs.
     pub loading: bool,
-    /// See [`felix_replica::Replica::reconfigured`].
+    /// See `felix_replica::Replica::reconfigured`.
     pub reconfigured: Option<u64>,
     /// The [`ReplicaRoute::verification`] that has found its logs sound, or 0.
     pub verified: u64,

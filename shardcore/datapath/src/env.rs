@@ -42,7 +42,7 @@ impl Env {
     }
 
     /// A pool of this core that holds `max`.
-    pub fn capacity(&self, max: usize) -> Capacity {
+    pub(crate) fn capacity(&self, max: usize) -> Capacity {
         Capacity { max: max as u64, tenants: self.routes.tenant_count() }
     }
 }

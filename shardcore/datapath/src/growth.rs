@@ -31,7 +31,7 @@ pub struct Gate {
 
 impl RouteGrowth {
     /// Whether the stream once had this many shards.
-    pub fn had(&self, shards: u32) -> bool {
+    pub(crate) fn had(&self, shards: u32) -> bool {
         self.steps.iter().any(|step| step.from == shards)
     }
 
@@ -46,7 +46,7 @@ impl RouteGrowth {
     }
 
     /// Where the keys of a shard came from, if it was added to a stream that now has `shards` shards.
-    pub fn lineage(&self, ShardIndex(shard): ShardIndex, shards: u32) -> Option<Lineage> {
+    pub(crate) fn lineage(&self, ShardIndex(shard): ShardIndex, shards: u32) -> Option<Lineage> {
         let (earlier, later) = self.steps.split_at(self.steps.partition_point(|step| step.from <= shard));
         Some(Lineage {
             shard,
@@ -57,7 +57,7 @@ impl RouteGrowth {
     }
 
     /// The steps that led to the count that clients see.
-    pub fn visible_steps(&self) -> Vec<Growth> {
+    pub(crate) fn visible_steps(&self) -> Vec<Growth> {
         let begun = self.steps.iter().filter(|step| step.from < self.routed);
         begun.map(|step| Growth { state: step.state.max(GrowthState::Switching), ..step.clone() }).collect()
     }

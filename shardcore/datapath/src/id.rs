@@ -36,7 +36,7 @@ impl LogRole {
         }
     }
 
-    pub fn word(self) -> &'static str {
+    pub(crate) fn word(self) -> &'static str {
         match self {
             LogRole::Records => "stream",
             LogRole::Cache => "cache",

@@ -1,13 +1,15 @@
 //! Everything that runs on a core of the broker. A request goes down once (`session`, `access`, `route`, `turn`, `host`,
 //! `shard`) and its reply comes up once. Start with `turn::core`, or with `docs/internals/architecture.md` in the repository.
 
+#![warn(unreachable_pub)]
+
 pub mod access;
 pub mod admin;
 pub mod admin_messages;
 pub mod budgets;
 pub mod cluster;
 pub mod count;
-pub mod env;
+mod env;
 #[cfg(any(test, feature = "sim"))]
 pub mod fixtures;
 pub mod growth;

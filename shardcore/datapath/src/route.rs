@@ -13,7 +13,7 @@ use crate::id::ShardId;
 
 /// How a publish names its shard.
 #[derive(Clone, Copy, Debug)]
-pub enum Placing<'a> {
+pub(crate) enum Placing<'a> {
     /// By key, or shard 0 without one. `declared` is the shard count and mapping that the client routed by, if it sent
     /// them.
     Key { key: Option<&'a [u8]>, declared: Option<(u32, KeyMapping)> },
@@ -22,10 +22,10 @@ pub enum Placing<'a> {
 }
 
 /// The core of a [`Place`] on another broker, to which requests are forwarded. No broker has this many cores.
-pub const ELSEWHERE: CoreId = CoreId(u16::MAX);
+pub(crate) const ELSEWHERE: CoreId = CoreId(u16::MAX);
 
 /// The reason for refusing to forward a request out of its region.
-pub const OTHER_REGION: &str = "region_not_routable";
+pub(crate) const OTHER_REGION: &str = "region_not_routable";
 
 /// Where a shard is served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Place {
 
 /// Why a request cannot go to a shard of this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RouteError<'r> {
+pub(crate) enum RouteError<'r> {
     /// The stream has no such shard.
     NoSuchShard { shards: u32 },
     /// The client routed by a different shard count or mapping.
@@ -60,12 +60,12 @@ pub enum RouteError<'r> {
 }
 
 /// Finds the shard of a publish or subscription, and the core that serves it.
-pub fn place<'r>(route: &'r StreamRoute, by: Placing<'_>) -> Result<Place, RouteError<'r>> {
+pub(crate) fn place<'r>(route: &'r StreamRoute, by: Placing<'_>) -> Result<Place, RouteError<'r>> {
     locate(route, by, None)
 }
 
 /// Like [`place`], for a request that may be forwarded.
-pub fn place_or_forward<'r>(
+pub(crate) fn place_or_forward<'r>(
     route: &'r StreamRoute,
     by: Placing<'_>,
     cluster: &Cluster,
@@ -74,7 +74,7 @@ pub fn place_or_forward<'r>(
 }
 
 /// Like [`place_or_forward`], for a shard that the client computed from a key with this shard count and mapping.
-pub fn place_routed<'r>(
+pub(crate) fn place_routed<'r>(
     route: &'r StreamRoute,
     shard: ShardIndex,
     (count, mapping): (u32, KeyMapping),
@@ -89,7 +89,7 @@ pub fn place_routed<'r>(
 }
 
 /// Whether this broker and `owner` both have a peer listener.
-pub fn can_forward(cluster: &Cluster, owner: &NodeId) -> bool {
+pub(crate) fn can_forward(cluster: &Cluster, owner: &NodeId) -> bool {
     let listens = |node| cluster.brokers.get(node).is_some_and(|broker| broker.peer_addr.is_some());
     cluster.node.as_ref().is_some_and(|ours| ours != owner && listens(ours) && listens(owner))
 }

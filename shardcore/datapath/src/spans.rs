@@ -106,7 +106,7 @@ impl Spans {
     }
 
     /// Begins the spans of a publish, if it has sampled records. `client` is called only then.
-    pub fn begin_commit(
+    pub(crate) fn begin_commit(
         &mut self,
         records: &Records,
         shard: ShardId,
@@ -120,7 +120,7 @@ impl Spans {
     }
 
     /// Ends the spans of a publish.
-    pub fn end_commit(&self, commit: &Commit, outcome: Result<Stored<'_>, &ErrorCode>, now: Tick) {
+    pub(crate) fn end_commit(&self, commit: &Commit, outcome: Result<Stored<'_>, &ErrorCode>, now: Tick) {
         for records in &commit.sampled {
             let operation = match outcome {
                 Ok(stored) => committed(records, stored),
@@ -131,7 +131,7 @@ impl Spans {
     }
 
     /// Marks the moment at which records were handed to a client's connection.
-    pub fn delivered(
+    pub(crate) fn delivered(
         &mut self,
         mut sampled: Vec<Sampled>,
         shard: ShardId,

@@ -17,19 +17,19 @@ const DEPTH_MAX: u32 = 20;
 /// Slots per allocation. The first chunk grows gradually.
 const CHUNK_SLOTS: usize = 1_024;
 /// Keys a table may hold.
-pub const KEYS_MAX: usize = 1 << 31;
+pub(crate) const KEYS_MAX: usize = 1 << 31;
 
 /// Memory per key in addition to its bytes and value: a pointer and length in the slot, 9 bytes of index at a load
 /// factor of 7/16 to 7/8, and allocator rounding.
-pub const KEY_OVERHEAD_BYTES: usize = 16 + 21 + 8;
+pub(crate) const KEY_OVERHEAD_BYTES: usize = 16 + 21 + 8;
 
 /// A key's location, valid until the key is removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Slot(u32);
+pub(crate) struct Slot(u32);
 
 impl Slot {
     /// The slot's index. Slots, used or free, count up from 0 without gaps.
-    pub fn number(self) -> u32 {
+    pub(crate) fn number(self) -> u32 {
         self.0
     }
 }
@@ -58,7 +58,7 @@ const NONE: u32 = u32::MAX;
 
 /// A hash table from byte keys to values, with stable slots and an index that grows one part at a time.
 #[derive(Debug)]
-pub struct KeyTable<V> {
+pub(crate) struct KeyTable<V> {
     hasher: HashState,
     /// Maps each hash prefix of `depth` bits to its part.
     directory: Vec<u32>,
@@ -85,7 +85,7 @@ fn spread(hash: u32) -> u64 {
 
 impl<V> KeyTable<V> {
     /// A table without keys.
-    pub fn new() -> KeyTable<V> {
+    pub(crate) fn new() -> KeyTable<V> {
         KeyTable {
             hasher: HashState::default(),
             directory: vec![0],
@@ -100,27 +100,28 @@ impl<V> KeyTable<V> {
     }
 
     /// The number of keys.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.len
     }
 
     /// Whether there are no keys.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.len == 0
     }
 
     /// Bytes of all keys.
-    pub fn key_bytes(&self) -> usize {
+    pub(crate) fn key_bytes(&self) -> usize {
         self.key_bytes
     }
 
     /// The number of slots, including free ones; [`Self::at`] reads them.
-    pub fn slots(&self) -> u32 {
+    pub(crate) fn slots(&self) -> u32 {
         self.slots
     }
 
     /// Bytes of the index and the slots, keys not counted.
-    pub fn table_bytes(&self) -> usize {
+    #[cfg(test)]
+    fn table_bytes(&self) -> usize {
         let parts: usize =
             self.parts.iter().map(|part| part.table.allocation_size() + size_of::<Part>()).sum();
         let chunks: usize = self.chunks.iter().map(|chunk| chunk.capacity() * size_of::<Place<V>>()).sum();
@@ -128,7 +129,7 @@ impl<V> KeyTable<V> {
     }
 
     /// Finds a key's slot. Allocates nothing.
-    pub fn find(&self, key: &[u8]) -> Option<Slot> {
+    pub(crate) fn find(&self, key: &[u8]) -> Option<Slot> {
         self.find_hashed(self.hash(key), key)
     }
 
@@ -140,12 +141,12 @@ impl<V> KeyTable<V> {
     }
 
     /// The key and value in the slot with this number.
-    pub fn at(&self, number: u32) -> Option<(&[u8], &V)> {
+    pub(crate) fn at(&self, number: u32) -> Option<(&[u8], &V)> {
         self.place(number)
     }
 
     /// The slot with this number, when a key is in it.
-    pub fn slot_at(&self, number: u32) -> Option<Slot> {
+    pub(crate) fn slot_at(&self, number: u32) -> Option<Slot> {
         self.place(number).map(|_| Slot(number))
     }
 
@@ -153,7 +154,7 @@ impl<V> KeyTable<V> {
     ///
     /// # Panics
     /// If the key was removed.
-    pub fn key(&self, slot: Slot) -> &[u8] {
+    pub(crate) fn key(&self, slot: Slot) -> &[u8] {
         self.place(slot.0).expect("a slot names a key until it is removed").0
     }
 
@@ -161,7 +162,7 @@ impl<V> KeyTable<V> {
     ///
     /// # Panics
     /// If the key was removed.
-    pub fn value(&self, slot: Slot) -> &V {
+    pub(crate) fn value(&self, slot: Slot) -> &V {
         self.place(slot.0).expect("a slot names a key until it is removed").1
     }
 
@@ -169,7 +170,7 @@ impl<V> KeyTable<V> {
     ///
     /// # Panics
     /// If the key was removed.
-    pub fn value_mut(&mut self, slot: Slot) -> &mut V {
+    pub(crate) fn value_mut(&mut self, slot: Slot) -> &mut V {
         let (chunk, at) = position(slot.0);
         match self.chunks.get_mut(chunk).and_then(|chunk| chunk.get_mut(at)) {
             Some(Place::Used { value, .. }) => value,
@@ -181,7 +182,7 @@ impl<V> KeyTable<V> {
     ///
     /// # Panics
     /// If the key exists, or the table holds [`KEYS_MAX`] keys.
-    pub fn insert(&mut self, key: Box<[u8]>, value: V) -> Slot {
+    pub(crate) fn insert(&mut self, key: Box<[u8]>, value: V) -> Slot {
         debug_assert!(self.find(&key).is_none(), "a key is there once");
         self.insert_hashed(self.hash(&key), key, value)
     }
@@ -190,7 +191,7 @@ impl<V> KeyTable<V> {
     ///
     /// # Panics
     /// If the key is new and the table holds [`KEYS_MAX`] keys.
-    pub fn put<K: AsRef<[u8]> + Into<Box<[u8]>>>(&mut self, key: K, value: V) -> (Slot, Option<V>) {
+    pub(crate) fn put<K: AsRef<[u8]> + Into<Box<[u8]>>>(&mut self, key: K, value: V) -> (Slot, Option<V>) {
         let hash = self.hash(key.as_ref());
         match self.find_hashed(hash, key.as_ref()) {
             Some(slot) => (slot, Some(std::mem::replace(self.value_mut(slot), value))),
@@ -216,7 +217,7 @@ impl<V> KeyTable<V> {
     ///
     /// # Panics
     /// If the key was already removed.
-    pub fn remove(&mut self, slot: Slot) -> (Box<[u8]>, V) {
+    pub(crate) fn remove(&mut self, slot: Slot) -> (Box<[u8]>, V) {
         let hash = self.hash(self.key(slot));
         let part = self.part_of(hash);
         if let Ok(entry) = self.parts[part].table.find_entry(spread(hash), |entry| entry.slot == slot.0) {

@@ -1,6 +1,8 @@
 //! State derived from a shard's records. Scope: modules. Streams (subscribers' cursors), producers, caches, counters,
 //! consumer groups and atomic commits; each is a state machine that can be rebuilt from its log alone.
 
+#![warn(unreachable_pub)]
+
 pub mod cache;
 pub mod commit;
 pub mod compact;
@@ -9,7 +11,7 @@ pub mod dedup;
 pub mod group;
 pub mod hash;
 pub mod id;
-pub mod keys;
+mod keys;
 pub mod lineage;
 pub mod producer;
 pub mod record;

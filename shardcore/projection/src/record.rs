@@ -12,7 +12,7 @@
 use felix_wire::id::Offset;
 
 /// Version of all record layouts of this build.
-pub const RECORD_VERSION: u8 = 1;
+pub(crate) const RECORD_VERSION: u8 = 1;
 
 /// The maximum length in bytes of a cache, counter or state key, since the length is stored in 16 bits.
 pub const KEY_BYTES_MAX: usize = u16::MAX as usize;
@@ -44,7 +44,7 @@ pub struct BadRecord {
 
 /// Reads fields one after the other.
 #[derive(Debug, Clone, Copy)]
-pub struct Fields<'a> {
+pub(crate) struct Fields<'a> {
     left: &'a [u8],
 }
 
@@ -53,7 +53,7 @@ impl<'a> Fields<'a> {
     ///
     /// # Errors
     /// `Short` and `Version`.
-    pub fn open(payload: &'a [u8]) -> Result<(u8, Fields<'a>), RecordFault> {
+    pub(crate) fn open(payload: &'a [u8]) -> Result<(u8, Fields<'a>), RecordFault> {
         let mut fields = Fields { left: payload };
         match fields.u8()? {
             RECORD_VERSION => Ok((fields.u8()?, fields)),
@@ -62,24 +62,24 @@ impl<'a> Fields<'a> {
     }
 
     /// Bytes not read yet.
-    pub fn left(&self) -> usize {
+    pub(crate) fn left(&self) -> usize {
         self.left.len()
     }
 
     /// The next `count` bytes.
-    pub fn bytes(&mut self, count: usize) -> Result<&'a [u8], RecordFault> {
+    pub(crate) fn bytes(&mut self, count: usize) -> Result<&'a [u8], RecordFault> {
         let (head, left) = self.left.split_at_checked(count).ok_or(RecordFault::Short)?;
         self.left = left;
         Ok(head)
     }
 
     /// All remaining bytes.
-    pub fn rest(self) -> &'a [u8] {
+    pub(crate) fn rest(self) -> &'a [u8] {
         self.left
     }
 
     /// Fails if any bytes remain.
-    pub fn end(self) -> Result<(), RecordFault> {
+    pub(crate) fn end(self) -> Result<(), RecordFault> {
         if self.left.is_empty() {
             Ok(())
         } else {
@@ -93,23 +93,23 @@ impl<'a> Fields<'a> {
         Ok(*head)
     }
 
-    pub fn u8(&mut self) -> Result<u8, RecordFault> {
+    pub(crate) fn u8(&mut self) -> Result<u8, RecordFault> {
         self.array().map(u8::from_le_bytes)
     }
 
-    pub fn u16(&mut self) -> Result<u16, RecordFault> {
+    pub(crate) fn u16(&mut self) -> Result<u16, RecordFault> {
         self.array().map(u16::from_le_bytes)
     }
 
-    pub fn u32(&mut self) -> Result<u32, RecordFault> {
+    pub(crate) fn u32(&mut self) -> Result<u32, RecordFault> {
         self.array().map(u32::from_le_bytes)
     }
 
-    pub fn u64(&mut self) -> Result<u64, RecordFault> {
+    pub(crate) fn u64(&mut self) -> Result<u64, RecordFault> {
         self.array().map(u64::from_le_bytes)
     }
 
-    pub fn i64(&mut self) -> Result<i64, RecordFault> {
+    pub(crate) fn i64(&mut self) -> Result<i64, RecordFault> {
         self.array().map(i64::from_le_bytes)
     }
 }

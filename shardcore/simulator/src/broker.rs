@@ -29,7 +29,7 @@ use felix_datapath::count::counters::Counter;
 /// The first boot id of the first broker. The top byte differs between brokers.
 const BOOT: u64 = 0xfe11_0b00_7000_0000;
 /// Seconds since 1970 when the simulation begins.
-pub const UNIX_S: u64 = 1_800_000_000;
+pub(crate) const UNIX_S: u64 = 1_800_000_000;
 /// A process that could not start is started again after this.
 const START_AGAIN: Duration = Duration::from_millis(200);
 
@@ -44,15 +44,15 @@ pub struct Machine {
 }
 
 impl Machine {
-    pub fn node_id(self) -> NodeId {
+    pub(crate) fn node_id(self) -> NodeId {
         NodeId::new(&format!("broker-{}", self.index)).expect("a valid node id")
     }
 
-    pub fn addr(self) -> SocketAddr {
+    pub(crate) fn addr(self) -> SocketAddr {
         SocketAddr::from(([10, self.index, 0, 1], 5_000))
     }
 
-    pub fn peer_addr(self) -> SocketAddr {
+    pub(crate) fn peer_addr(self) -> SocketAddr {
         SocketAddr::from(([10, self.index, u8::from(self.is_clone), 1], 5_001))
     }
 
@@ -125,7 +125,7 @@ impl Broker {
     }
 
     /// Whether a log has failed or was unreadable at startup. It accepts writes again only after a restart.
-    pub fn has_stopped_log(&self) -> bool {
+    pub(crate) fn has_stopped_log(&self) -> bool {
         if self.storage.as_ref().is_some_and(|storage| storage.is_up() && storage.registry.refused() > 0) {
             return true;
         }
@@ -230,7 +230,7 @@ impl Broker {
     }
 
     /// Whether every core has the newest routes. Until then two cores may both serve a shard that has moved.
-    pub fn agrees(&self) -> bool {
+    pub(crate) fn agrees(&self) -> bool {
         if self.plan.brokers > 1 {
             // Stale assignments excuse nothing in a cluster; a stale catalog does.
             return self.threads.iter().all(|thread| {
@@ -248,7 +248,7 @@ impl Broker {
     }
 
     /// Every core has ended its connections after a drain.
-    pub fn is_drained(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.threads.iter().all(|thread| thread.drained)
     }
 
@@ -272,6 +272,6 @@ impl Broker {
 }
 
 /// Recovers an in-memory shard's generation from the boot id in `subscribed`.
-pub fn generation_of(boot: u64, stream: usize) -> u64 {
+pub(crate) fn generation_of(boot: u64, stream: usize) -> u64 {
     (boot ^ BOOT ^ ((stream as u64 + 1) << 32)) & (u64::MAX >> 8)
 }

@@ -14,10 +14,10 @@ use felix_wire::routing::{KeyMapping, shard_for};
 use crate::plan::Plan;
 
 /// What a publisher announces.
-pub const FEATURES: Features = Features::BINARY_MESSAGES.union(Features::PUBLISH_BUNDLES);
+pub(crate) const FEATURES: Features = Features::BINARY_MESSAGES.union(Features::PUBLISH_BUNDLES);
 
 /// Makes most publishers send bundles, and the cores batch their mail as in a real broker.
-pub fn add(plan: &mut Plan, rng: &mut SimRng) {
+pub(crate) fn add(plan: &mut Plan, rng: &mut SimRng) {
     plan.batches_mail = true;
     for publisher in plan.clients.iter_mut().flat_map(|client| &mut client.publishers) {
         publisher.bundles = rng.below(5) > 0;
@@ -29,7 +29,7 @@ pub fn add(plan: &mut Plan, rng: &mut SimRng) {
 }
 
 /// A bundle with the one publish that `head` describes, to a stream of `shards` shards.
-pub fn encode(
+pub(crate) fn encode(
     head: &PublishHead<'_>,
     request_id: RequestId,
     (shards, routed): (u32, bool),
@@ -61,14 +61,14 @@ pub fn encode(
 
 /// Merges consecutive bundles that have the same head.
 #[derive(Default)]
-pub struct Joiner {
+pub(crate) struct Joiner {
     /// Where the last frame begins, and its head, if it is a bundle.
     last: Option<(usize, Bytes)>,
 }
 
 impl Joiner {
     /// Appends `frames` to `out`, which must not have changed since the last call.
-    pub fn push(&mut self, frames: BytesMut, out: &mut BytesMut) {
+    pub(crate) fn push(&mut self, frames: BytesMut, out: &mut BytesMut) {
         let frames = frames.freeze();
         match (split(&frames), &self.last) {
             (Some((head, batches)), Some((start, last))) if head == last => {

@@ -33,13 +33,13 @@ impl Entry {
     }
 
     /// Whether this or an earlier incarnation was deleted.
-    pub fn was_deleted(&self) -> bool {
+    pub(crate) fn was_deleted(&self) -> bool {
         self.gone || self.incarnation > 1
     }
 }
 
 #[derive(Clone, Copy)]
-pub enum Change {
+pub(crate) enum Change {
     Move { shard: u32, core: u16 },
     Delete,
     Recreate,
@@ -72,7 +72,13 @@ impl Catalog {
     }
 
     /// Returns false if the change does not apply, such as a move of a deleted stream's shard.
-    pub fn apply(&mut self, resource: Resource, index: usize, change: Change, rng: &mut SimRng) -> bool {
+    pub(crate) fn apply(
+        &mut self,
+        resource: Resource,
+        index: usize,
+        change: Change,
+        rng: &mut SimRng,
+    ) -> bool {
         let entry = match resource {
             Resource::Stream => &mut self.streams[index],
             Resource::Cache => &mut self.caches[index],
@@ -95,7 +101,7 @@ impl Catalog {
     }
 
     /// The routes of all existing streams and caches.
-    pub fn routes(&self) -> impl Iterator<Item = StreamRoute> {
+    pub(crate) fn routes(&self) -> impl Iterator<Item = StreamRoute> {
         let streams = (0..self.streams.len()).filter(|index| !self.streams[*index].gone);
         let caches = (0..self.caches.len()).filter(|index| !self.caches[*index].gone);
         let streams = streams.map(|index| self.route(Resource::Stream, index));
@@ -124,10 +130,10 @@ impl Catalog {
     }
 }
 
-pub fn stream_name(stream: usize) -> String {
+pub(crate) fn stream_name(stream: usize) -> String {
     format!("s{stream}")
 }
 
-pub fn cache_name(cache: usize) -> String {
+pub(crate) fn cache_name(cache: usize) -> String {
     format!("c{cache}")
 }

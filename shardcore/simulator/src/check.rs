@@ -13,7 +13,7 @@ use felix_runtime::clock::Tick;
 use crate::filters;
 
 /// A shard of a stream.
-pub type ShardKey = (usize, u32);
+pub(crate) type ShardKey = (usize, u32);
 
 /// One record: the publishing stream it was sent on, and its number among those for the same shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,7 +35,7 @@ pub enum Fate {
 
 /// A record as its publisher knows it.
 #[derive(Clone, Copy, Debug)]
-pub struct Sent {
+pub(crate) struct Sent {
     pub at: Tick,
     pub fate: Fate,
     /// When it was last answered.
@@ -46,7 +46,7 @@ pub struct Sent {
 
 /// The position at which a subscription received a record.
 #[derive(Clone, Copy, Debug)]
-pub struct Position {
+pub(crate) struct Position {
     /// The incarnation or generation that the offset belongs to.
     pub incarnation: u64,
     pub offset: u64,
@@ -56,7 +56,7 @@ pub struct Position {
 
 /// The first sighting of a record at an offset.
 #[derive(Clone, Copy, Debug)]
-pub struct Seen {
+pub(crate) struct Seen {
     pub record: RecordId,
     pub at: Tick,
 }
@@ -143,24 +143,24 @@ impl Model {
     }
 
     /// A new publishing stream.
-    pub fn lane(&mut self) -> u32 {
+    pub(crate) fn lane(&mut self) -> u32 {
         self.lanes += 1;
         self.lanes
     }
 
     /// A new subscription.
-    pub fn new_reader(&mut self, shard: ShardKey) -> usize {
+    pub(crate) fn new_reader(&mut self, shard: ShardKey) -> usize {
         self.readers.push(Reader { shard, ..Reader::default() });
         self.readers.len() - 1
     }
 
     /// The subscription with that number.
-    pub fn reader(&self, id: usize) -> &Reader {
+    pub(crate) fn reader(&self, id: usize) -> &Reader {
         &self.readers[id]
     }
 
     /// The same, to be changed.
-    pub fn reader_mut(&mut self, id: usize) -> &mut Reader {
+    pub(crate) fn reader_mut(&mut self, id: usize) -> &mut Reader {
         &mut self.readers[id]
     }
 
@@ -197,7 +197,7 @@ impl Model {
     }
 
     /// Notes that `count` records starting at `first` are being resent, so their fate is unknown again.
-    pub fn resend(&mut self, shard: ShardKey, first: RecordId, count: u64) {
+    pub(crate) fn resend(&mut self, shard: ShardKey, first: RecordId, count: u64) {
         let Some(all) = self.sent.get_mut(&(shard, first.lane)) else { return };
         for sent in all.iter_mut().skip(first.seq as usize).take(count as usize) {
             sent.fate = Fate::Unknown;
@@ -205,7 +205,7 @@ impl Model {
     }
 
     /// Every record that was sent.
-    pub fn sent(&self) -> impl Iterator<Item = (ShardKey, RecordId, &Sent)> {
+    pub(crate) fn sent(&self) -> impl Iterator<Item = (ShardKey, RecordId, &Sent)> {
         self.sent.iter().flat_map(|((shard, lane), all)| {
             let id = |seq| RecordId { lane: *lane, seq };
             (0..).zip(all).map(move |(seq, sent)| (*shard, id(seq), sent))
@@ -213,17 +213,17 @@ impl Model {
     }
 
     /// What is known of one record.
-    pub fn sent_one(&self, shard: ShardKey, record: RecordId) -> Option<&Sent> {
+    pub(crate) fn sent_one(&self, shard: ShardKey, record: RecordId) -> Option<&Sent> {
         self.sent.get(&(shard, record.lane))?.get(usize::try_from(record.seq).ok()?)
     }
 
     /// The records that any client saw at the offsets of one incarnation.
-    pub fn seen(&self, shard: ShardKey, incarnation: u64) -> impl Iterator<Item = (u64, Seen)> {
+    pub(crate) fn seen(&self, shard: ShardKey, incarnation: u64) -> impl Iterator<Item = (u64, Seen)> {
         self.log.get(&(shard, incarnation)).into_iter().flatten().map(|(offset, seen)| (*offset, *seen))
     }
 
     /// The records of durable streams that any subscription received, and when first.
-    pub fn given(&self) -> impl Iterator<Item = (ShardKey, RecordId, Tick)> {
+    pub(crate) fn given(&self) -> impl Iterator<Item = (ShardKey, RecordId, Tick)> {
         self.given.iter().map(|((shard, record), at)| (*shard, *record, *at))
     }
 
@@ -231,7 +231,7 @@ impl Model {
     ///
     /// # Errors
     /// It was never sent, or refused as not written.
-    pub fn seen_in_group(&self, shard: ShardKey, record: RecordId) -> Result<(), String> {
+    pub(crate) fn seen_in_group(&self, shard: ShardKey, record: RecordId) -> Result<(), String> {
         match self.sent_one(shard, record).map(|sent| sent.fate) {
             None => Err(format!("{record:?} of {shard:?} was never sent there")),
             Some(Fate::Refused) => Err(format!("{record:?} of {shard:?} was refused as not written")),
@@ -240,7 +240,7 @@ impl Model {
     }
 
     /// Handles the loss of a publishing stream's connection: the fate of its unacked records becomes unknown.
-    pub fn abandon(&mut self, lane: u32) {
+    pub(crate) fn abandon(&mut self, lane: u32) {
         for ((_, of), all) in &mut self.sent {
             if *of == lane {
                 for sent in all.iter_mut().filter(|s| s.fate == Fate::Unacked) {
@@ -254,7 +254,7 @@ impl Model {
     ///
     /// # Errors
     /// The invariant that the delivery violates.
-    pub fn deliver(
+    pub(crate) fn deliver(
         &mut self,
         now: Tick,
         reader: usize,
@@ -315,7 +315,7 @@ impl Model {
     ///
     /// # Errors
     /// The filter should have left it out, or another subscription got another time.
-    pub fn deliver_timed(
+    pub(crate) fn deliver_timed(
         &mut self,
         reader: usize,
         record: RecordId,
@@ -338,7 +338,12 @@ impl Model {
     ///
     /// # Errors
     /// It has passed them before.
-    pub fn pass(&mut self, reader: usize, incarnation: u64, offsets: Range<u64>) -> Result<(), String> {
+    pub(crate) fn pass(
+        &mut self,
+        reader: usize,
+        incarnation: u64,
+        offsets: Range<u64>,
+    ) -> Result<(), String> {
         let held = &mut self.readers[reader];
         let next = held
             .position
@@ -360,7 +365,7 @@ impl Model {
     ///
     /// # Errors
     /// The first such record.
-    pub fn check_filters(&self) -> Result<(), String> {
+    pub(crate) fn check_filters(&self) -> Result<(), String> {
         for (reader, held) in self.readers() {
             for (incarnation, offsets) in &held.passed {
                 let mut seen = self
@@ -387,7 +392,7 @@ impl Model {
     }
 
     /// Sets a subscription's position to `offset` in an incarnation of its shard. A jump from there counts as a gap.
-    pub fn stand(&mut self, reader: usize, incarnation: u64, offset: u64) {
+    pub(crate) fn stand(&mut self, reader: usize, incarnation: u64, offset: u64) {
         let held = &mut self.readers[reader];
         if held.position.is_none_or(|(before, _)| before != incarnation) {
             held.position = Some((incarnation, offset));
@@ -395,7 +400,7 @@ impl Model {
     }
 
     /// Every core knows where the shards are.
-    pub fn agreed(&mut self, now: Tick) {
+    pub(crate) fn agreed(&mut self, now: Tick) {
         for reader in self.readers.iter_mut().filter(|r| r.began_in_move) {
             reader.began_in_move = false;
             reader.owed_since = reader.owed_since.map(|_| now);
@@ -404,7 +409,7 @@ impl Model {
 
     /// The records that a subscription is owed and did not receive. `unacked` includes those sent without requesting an
     /// ack.
-    pub fn missing(&self, reader: usize, unacked: bool) -> Vec<RecordId> {
+    pub(crate) fn missing(&self, reader: usize, unacked: bool) -> Vec<RecordId> {
         let held = &self.readers[reader];
         let Some(since) = held.owed_since else { return Vec::new() };
         let mut missing = Vec::new();
@@ -427,7 +432,7 @@ impl Model {
 
     /// Finds an acked offset at which a subscription saw a different record. Valid only if no shard had a second
     /// incarnation.
-    pub fn mistold(&self) -> Option<String> {
+    pub(crate) fn mistold(&self) -> Option<String> {
         self.acked_offsets.iter().find_map(|(shard, offset, record)| {
             let seen = &self.log.get(&(*shard, 1))?.get(offset)?.record;
             (seen != record)

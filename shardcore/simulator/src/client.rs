@@ -23,7 +23,7 @@ use felix_wire::features::Features;
 use felix_wire::flags::Flags;
 use felix_wire::frame::{Frame, FrameReader};
 
-pub use self::state::State;
+pub(crate) use self::state::State;
 use crate::broker::{Machine, UNIX_S};
 use crate::bundles::{self, Joiner};
 use crate::catalog::Catalog;
@@ -201,7 +201,7 @@ impl Client {
     }
 
     /// A datagram for it.
-    pub fn receive(&mut self, now: Tick, delivery: Delivery) {
+    pub(crate) fn receive(&mut self, now: Tick, delivery: Delivery) {
         if !self.dead {
             self.wake = Some(now);
             let Delivery { from, to, bytes, .. } = delivery;
@@ -232,7 +232,7 @@ impl Client {
     ///
     /// # Errors
     /// The broker's violation.
-    pub fn step(&mut self, net: &mut SimNet, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn step(&mut self, net: &mut SimNet, around: &mut Surroundings<'_>) -> Result<(), String> {
         if self.dead {
             return Ok(());
         }
@@ -275,13 +275,13 @@ impl Client {
     }
 
     /// Whether one of its publishers can continue only after a broker restart.
-    pub fn is_stuck(&self) -> bool {
+    pub(crate) fn is_stuck(&self) -> bool {
         let publishes = self.publishers.iter().any(Publisher::is_stuck);
         !self.dead && (publishes || self.requesters.iter().any(Requester::is_stuck))
     }
 
     /// Notes that a new broker process has started.
-    pub fn unstick(&mut self) {
+    pub(crate) fn unstick(&mut self) {
         self.publishers.iter_mut().for_each(Publisher::unstick);
         self.requesters.iter_mut().for_each(Requester::unstick);
     }
@@ -328,17 +328,17 @@ impl Client {
     }
 
     /// Room for more of a publisher's frames.
-    pub fn has_room(&self, key: WireKey) -> bool {
+    pub(crate) fn has_room(&self, key: WireKey) -> bool {
         self.wires.get(&key).is_some_and(|w| w.ready && w.out.len() + w.front.len() < OUT_BYTES_MAX)
     }
 
     /// Appends to what a stream sends.
-    pub fn out(&mut self, key: WireKey) -> Option<&mut BytesMut> {
+    pub(crate) fn out(&mut self, key: WireKey) -> Option<&mut BytesMut> {
         self.wires.get_mut(&key).map(|w| &mut w.out)
     }
 
     /// Whether everything it wrote was taken by QUIC.
-    pub fn is_written(&self) -> bool {
+    pub(crate) fn is_written(&self) -> bool {
         self.wires.values().all(|w| w.out.is_empty() && w.front.is_empty())
     }
 

@@ -1,5 +1,5 @@
 //! Turns a durable plan into one for a cluster: several brokers that replicate every shard, and the faults between them.
-//! Invariants: at most one broker loses its disk; after [`keep_majority`], shards recover without an operator;
+//! Invariants: at most one broker loses its disk; after `keep_majority`, shards recover without an operator;
 //! acknowledged writes can be lost only in plans whose histories can judge that.
 
 use std::time::Duration;
@@ -223,7 +223,7 @@ pub(crate) fn add_shrinks(plan: &mut Plan, rng: &mut SimRng) {
 }
 
 /// Removes the faults that cost a vote, if the plan's disk faults may suspend another.
-pub fn keep_majority(plan: &mut Plan) {
+pub(crate) fn keep_majority(plan: &mut Plan) {
     if may_suspend_votes(plan) {
         plan.events.retain(
             |(_, what)| !matches!(*what, ScheduledEvent::Cluster { fault, .. } if fault.costs_a_vote()),

@@ -8,19 +8,19 @@ use felix_wire::compression::{Codec, Compressed, Format};
 use felix_wire::features::Features;
 
 /// What a client announces. Half of the subscriptions get LZ4 batches as they are, and the broker decompresses the others.
-pub const FEATURES: [Features; 2] = [
+pub(crate) const FEATURES: [Features; 2] = [
     Features::BINARY_MESSAGES.union(Features::ZSTD),
     Features::BINARY_MESSAGES.union(Features::ZSTD).union(Features::LZ4),
 ];
 
 /// The codec of the next publish.
-pub fn draw(compresses: bool, rng: &mut SimRng) -> Option<Codec> {
+pub(crate) fn draw(compresses: bool, rng: &mut SimRng) -> Option<Codec> {
     compresses
         .then(|| [None, Some(Codec::Lz4), Some(Codec::Zstd), Some(Codec::Zstd)][rng.below(4) as usize])?
 }
 
 /// A binary publish. Unlike the SDK, it compresses even the smallest batch that shrinks, since most workloads have no others.
-pub fn encode_publish(head: &PublishHead<'_>, records: &Records, codec: Option<Codec>) -> BytesMut {
+pub(crate) fn encode_publish(head: &PublishHead<'_>, records: &Records, codec: Option<Codec>) -> BytesMut {
     let (mut out, run_len) = (BytesMut::new(), records.encoded_len());
     let write_head = |out: &mut BytesMut| {
         encode_publish_head(head, records.count(), run_len, out).expect("names and keys are short");
@@ -42,6 +42,6 @@ pub fn encode_publish(head: &PublishHead<'_>, records: &Records, codec: Option<C
 }
 
 /// A run of encoded entries.
-pub fn entries(encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Records {
+pub(crate) fn entries(encoded: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Records {
     Records::from_payloads(encoded).into_annotated().expect("the entries are valid")
 }

@@ -87,7 +87,7 @@ impl Control {
     }
 
     /// Gives a shard its voters once every member has a replica, and a new leader when it needs one.
-    pub fn decide(&mut self, shard: ShardId, now: Tick, rng: &mut SimRng) {
+    pub(crate) fn decide(&mut self, shard: ShardId, now: Tick, rng: &mut SimRng) {
         let leader = self.view.members[rng.below(self.view.members.len() as u64) as usize].clone();
         let Some(current) = self.view.assignments.get(&shard) else {
             let voter = |node: &NodeId| {
@@ -126,7 +126,7 @@ impl Control {
     }
 
     /// Goes back to the voters in the backup, for the shards that every broker has heard of.
-    pub fn restore(&mut self) {
+    pub(crate) fn restore(&mut self) {
         for (shard, old) in &self.backup {
             if let Some(current) = self.view.assignments.get_mut(shard)
                 && self.reports.values().all(|reports| reports.stored.contains_key(shard))
@@ -175,7 +175,7 @@ impl Control {
     }
 
     /// Gives a follower new files, takes its vote away until it is seated again, or hands the leadership to it.
-    pub fn operate(&mut self, shard: ShardId, node: &NodeId, fault: ClusterFault) {
+    pub(crate) fn operate(&mut self, shard: ShardId, node: &NodeId, fault: ClusterFault) {
         let is_busy = self.view.frozen.contains(&shard) || self.is_shrinking(shard);
         let idle = |assignment: &&mut Assignment| {
             assignment.leader != *node && assignment.next_voters.is_empty() && !is_busy
@@ -228,7 +228,7 @@ impl Control {
     }
 
     /// Starts a new term, which ends any voter change.
-    pub fn appoint(&mut self, shard: ShardId, leader: &NodeId, now: Tick) {
+    pub(crate) fn appoint(&mut self, shard: ShardId, leader: &NodeId, now: Tick) {
         let Some((assignment, broker)) =
             self.view.assignments.get_mut(&shard).zip(self.view.brokers.get(leader))
         else {
@@ -272,7 +272,7 @@ impl Control {
 }
 
 impl View {
-    pub fn without_shards(&self) -> View {
+    pub(crate) fn without_shards(&self) -> View {
         View { brokers: self.brokers.clone(), ..View::default() }
     }
 

@@ -106,7 +106,7 @@ struct Hit {
 }
 
 impl Damage {
-    pub fn new(plan: &Plan) -> Option<Damage> {
+    pub(crate) fn new(plan: &Plan) -> Option<Damage> {
         Some(Damage {
             strikes: plan.damage.as_ref()?.strikes.clone(),
             rng: SimRng::new(plan.seed ^ 0xda3a_fe11),
@@ -119,18 +119,18 @@ impl Damage {
         })
     }
 
-    pub fn observe(&mut self, broker: &Broker, step: &ReplicaStep) {
+    pub(crate) fn observe(&mut self, broker: &Broker, step: &ReplicaStep) {
         let committed = std::array::from_fn(|log| step.histories[log].first().end..step.committed[log]);
         let replica = Replica { salt: step.salt, id_mask: broker.id_mask, committed };
         self.replicas.insert((broker.machine.index, step.shard), replica);
     }
 
-    pub fn note_wipe(&mut self, broker: usize) {
+    pub(crate) fn note_wipe(&mut self, broker: usize) {
         self.hits.iter_mut().for_each(|hit| hit.is_wiped |= hit.broker == broker);
     }
 
     /// Damages one log, if a strike is due.
-    pub fn strike(&mut self, brokers: &mut [Broker], now: Tick, trace: &mut Trace) {
+    pub(crate) fn strike(&mut self, brokers: &mut [Broker], now: Tick, trace: &mut Trace) {
         if self.strikes.pop_front_if(|at| *at <= now).is_none() {
             return;
         }
@@ -155,7 +155,7 @@ impl Damage {
 
     /// Damages one batch of each log of `shards` on every broker but `leaver`, whose replicas are about to be deleted. Its
     /// copies do not count until it votes again.
-    pub fn strike_all_but(
+    pub(crate) fn strike_all_but(
         &mut self,
         leaver: usize,
         shards: &[ShardId],
@@ -192,7 +192,7 @@ impl Damage {
     }
 
     /// Describes a batch that a skip has replaced, or that the scrub should get repaired.
-    pub fn unrepaired(&self, brokers: &[Broker]) -> Option<String> {
+    pub(crate) fn unrepaired(&self, brokers: &[Broker]) -> Option<String> {
         let logs = logs(&brokers[0]);
         let is_damaged = |hit: &&Hit| {
             let (files, base) = (self.files(&brokers[hit.broker], hit.log), hit.head.base);
@@ -217,7 +217,7 @@ impl Damage {
     }
 
     /// Named counts of what the run exercised.
-    pub fn met(&self) -> BTreeMap<&'static str, u64> {
+    pub(crate) fn met(&self) -> BTreeMap<&'static str, u64> {
         self.met.clone()
     }
 

@@ -19,7 +19,7 @@ pub struct Disks {
 }
 
 /// One core's handle to the disks.
-pub struct Seat<'a> {
+pub(crate) struct Seat<'a> {
     disks: &'a mut Disks,
     core: usize,
 }
@@ -32,17 +32,17 @@ impl Disks {
     }
 
     /// The handle through which a core submits operations and takes completions.
-    pub fn seat(&mut self, core: usize) -> Seat<'_> {
+    pub(crate) fn seat(&mut self, core: usize) -> Seat<'_> {
         Seat { disks: self, core }
     }
 
     /// The machine's disks, for changing their faults.
-    pub fn machine(&mut self) -> &mut SimDisk {
+    pub(crate) fn machine(&mut self) -> &mut SimDisk {
         &mut self.disk
     }
 
     /// What the files would be certain to hold after a power loss.
-    pub fn synced_image(&self) -> DiskImage {
+    pub(crate) fn synced_image(&self) -> DiskImage {
         self.disk.synced_image()
     }
 
@@ -57,12 +57,12 @@ impl Disks {
     }
 
     /// When something happens next by itself.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         self.disk.next_due()
     }
 
     /// Whether a completion is waiting for that core.
-    pub fn has_completion(&self, core: usize) -> bool {
+    pub(crate) fn has_completion(&self, core: usize) -> bool {
         self.completions.get(core).is_some_and(|completions| !completions.is_empty())
     }
 
@@ -73,7 +73,7 @@ impl Disks {
     }
 
     /// Power is lost and comes back.
-    pub fn lose_power(&mut self, rng: &mut SimRng) {
+    pub(crate) fn lose_power(&mut self, rng: &mut SimRng) {
         self.disk.crash(rng);
         self.forget();
     }

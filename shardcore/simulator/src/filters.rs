@@ -13,17 +13,17 @@ use crate::plan::{Plan, SubscriberPlan};
 use crate::publisher::read_record;
 
 /// What publishers and subscribers announce.
-pub const FEATURES: Features = Features::TIMED_EVENTS
+pub(crate) const FEATURES: Features = Features::TIMED_EVENTS
     .union(Features::RECORD_METADATA)
     .union(Features::BINARY_MESSAGES)
     .union(Features::LARGE_READS);
 
 const FILTERS: u64 = 5;
 /// The filter with the empty prefix.
-pub const ANY_KEY: u8 = 0;
+pub(crate) const ANY_KEY: u8 = 0;
 
 /// Gives each subscriber a filtered twin.
-pub fn add(plan: &mut Plan, rng: &mut SimRng) {
+pub(crate) fn add(plan: &mut Plan, rng: &mut SimRng) {
     plan.filters = true;
     for client in &mut plan.clients {
         let mut twin = |plan: &SubscriberPlan| SubscriberPlan {
@@ -38,7 +38,7 @@ pub fn add(plan: &mut Plan, rng: &mut SimRng) {
 }
 
 /// The records of a binary publish.
-pub fn records(payloads: &[Vec<u8>], shard: ShardKey, around: &mut Surroundings<'_>) -> Records {
+pub(crate) fn records(payloads: &[Vec<u8>], shard: ShardKey, around: &mut Surroundings<'_>) -> Records {
     if !around.filters {
         return Records::from_payloads(payloads);
     }
@@ -54,7 +54,11 @@ pub fn records(payloads: &[Vec<u8>], shard: ShardKey, around: &mut Surroundings<
 }
 
 /// A key that only the empty prefix matches. Without a key, a record would get its routing key from some clients only.
-pub fn other_key(shard: ShardKey, id: RecordId, around: &mut Surroundings<'_>) -> Option<&'static [u8]> {
+pub(crate) fn other_key(
+    shard: ShardKey,
+    id: RecordId,
+    around: &mut Surroundings<'_>,
+) -> Option<&'static [u8]> {
     around.filters.then(|| {
         around.model.otherwise_keyed.insert((shard, id));
         b"other".as_slice()
@@ -62,7 +66,7 @@ pub fn other_key(shard: ShardKey, id: RecordId, around: &mut Surroundings<'_>) -
 }
 
 /// The filter with this number.
-pub fn filter(number: u8) -> Filter {
+pub(crate) fn filter(number: u8) -> Filter {
     let mut filter = Filter::default();
     match number {
         ANY_KEY => filter.add_key_prefix("".into()),
@@ -78,7 +82,7 @@ pub fn filter(number: u8) -> Filter {
 }
 
 /// Whether that filter matches a record that has a key and a header.
-pub fn matches(number: u8, RecordId { seq, .. }: RecordId) -> bool {
+pub(crate) fn matches(number: u8, RecordId { seq, .. }: RecordId) -> bool {
     match number {
         ANY_KEY => true,
         1 => seq % 7 == 3,

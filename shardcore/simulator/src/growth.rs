@@ -45,7 +45,7 @@ pub struct GrowingStream {
 }
 
 /// The control plane's part in adding shards.
-pub struct Grower {
+pub(crate) struct Grower {
     pub stream: GrowingStream,
     /// The latest report of each broker, by shard.
     pub reports: BTreeMap<usize, BTreeMap<u32, Boundary>>,
@@ -57,7 +57,7 @@ pub struct Grower {
 
 /// The leader of a shard.
 #[derive(Clone, Copy)]
-pub struct Leader {
+pub(crate) struct Leader {
     pub broker: usize,
     pub generation: u64,
 }
@@ -110,7 +110,7 @@ impl GrowingStream {
     }
 
     /// The shard count that clients route by.
-    pub fn routed(&self) -> u32 {
+    pub(crate) fn routed(&self) -> u32 {
         self.steps
             .last()
             .filter(|step| step.state == GrowthState::Placing)
@@ -118,7 +118,7 @@ impl GrowingStream {
     }
 
     /// Removes the shards that do not exist yet from its route, and adds its steps.
-    pub fn apply(&self, routes: &mut [StreamRoute]) {
+    pub(crate) fn apply(&self, routes: &mut [StreamRoute]) {
         for route in routes.iter_mut().filter(|route| *route.name.stream == stream_name(self.index)) {
             route.owners = route.owners.iter().take(self.shards as usize).cloned().collect();
             route.growth = (!self.steps.is_empty())
@@ -156,7 +156,7 @@ impl GrowingStream {
 }
 
 impl Grower {
-    pub fn new(plan: &GrowthPlan, brokers: u8) -> Grower {
+    pub(crate) fn new(plan: &GrowthPlan, brokers: u8) -> Grower {
         Grower {
             stream: GrowingStream::new(plan),
             reports: BTreeMap::new(),
@@ -167,16 +167,16 @@ impl Grower {
     }
 
     /// Whether the broker is slow to hear of the switch, and exchanges nothing meanwhile.
-    pub fn is_late(&self, broker: usize, now: Tick) -> bool {
+    pub(crate) fn is_late(&self, broker: usize, now: Tick) -> bool {
         (self.switch_at..self.switch_at + self.delays[broker]).contains(&now)
     }
 
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.increases.is_empty() && self.stream.steps.iter().all(|step| step.state == GrowthState::Done)
     }
 
     /// Takes the next step, if it is due.
-    pub fn advance(&mut self, now: Tick, rng: &mut SimRng, leader_of: impl Fn(u32) -> Option<Leader>) {
+    pub(crate) fn advance(&mut self, now: Tick, rng: &mut SimRng, leader_of: impl Fn(u32) -> Option<Leader>) {
         let GrowingStream { shards, steps, .. } = &mut self.stream;
         let Some(step) = steps.last_mut().filter(|step| step.state != GrowthState::Done) else {
             if let Some(increase) = self.increases.pop_front_if(|increase| increase.at <= now) {

@@ -53,7 +53,7 @@ pub fn judge_health_with(new: fn() -> Box<dyn Judge>) {
 
 /// Feeds broker reports to the health check, and tracks what it should have found.
 #[derive(Default)]
-pub struct HealthCheck {
+pub(crate) struct HealthCheck {
     judge: Option<Box<dyn Judge>>,
     due: Tick,
     checks: u64,
@@ -100,7 +100,7 @@ impl Trouble {
 
 impl HealthCheck {
     /// Runs the check if it is due.
-    pub fn run(&mut self, control: &Control, brokers: &mut [Broker], now: Tick) -> Result<(), String> {
+    pub(crate) fn run(&mut self, control: &Control, brokers: &mut [Broker], now: Tick) -> Result<(), String> {
         if now < self.due {
             return Ok(());
         }
@@ -157,7 +157,7 @@ impl HealthCheck {
     }
 
     /// A finding that healing should have ended.
-    pub fn unhealed(&self, excuses: &Excuses) -> Option<String> {
+    pub(crate) fn unhealed(&self, excuses: &Excuses) -> Option<String> {
         // A follower that could not read its log tries again after five minutes, which is longer than any run.
         let is_lasting = |code| {
             LASTING.contains(&code) || code == "replica_unloaded" && (excuses.unreadable || excuses.damage)

@@ -15,7 +15,7 @@ const OPEN_MAX: usize = 48;
 
 /// One batch.
 #[derive(Clone, Debug)]
-pub struct Batch {
+pub(crate) struct Batch {
     pub shard: ShardKey,
     pub sequence: Sequence,
     pub first: RecordId,
@@ -28,7 +28,7 @@ pub struct Batch {
 
 /// An idempotent producer's sequence numbers and open batches.
 #[derive(Debug, Default)]
-pub struct IdempotentProducer {
+pub(crate) struct IdempotentProducer {
     pub producer: Option<ProducerId>,
     next: BTreeMap<ShardKey, u64>,
     open: VecDeque<Batch>,
@@ -44,22 +44,22 @@ pub struct IdempotentProducer {
 
 impl IdempotentProducer {
     /// Whether nothing is open.
-    pub fn is_settled(&self) -> bool {
+    pub(crate) fn is_settled(&self) -> bool {
         self.open.is_empty() && !self.halted
     }
 
     /// Whether a batch waits to be sent again.
-    pub fn has_unsent(&self) -> bool {
+    pub(crate) fn has_unsent(&self) -> bool {
         !self.halted && self.sent < self.open.len()
     }
 
     /// Whether a new batch may be created.
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         !self.halted && self.sent == self.open.len() && self.open.len() < OPEN_MAX
     }
 
     /// The next batch to send again.
-    pub fn resend(&mut self, model: &mut Model) -> Option<Batch> {
+    pub(crate) fn resend(&mut self, model: &mut Model) -> Option<Batch> {
         let batch = self.open.get(self.sent)?;
         self.sent += 1;
         model.resend(batch.shard, batch.first, batch.lens.len() as u64);
@@ -67,7 +67,7 @@ impl IdempotentProducer {
     }
 
     /// A new batch, which is sent now.
-    pub fn push(&mut self, shard: ShardKey, first: RecordId, lens: Vec<usize>, json: bool) -> Batch {
+    pub(crate) fn push(&mut self, shard: ShardKey, first: RecordId, lens: Vec<usize>, json: bool) -> Batch {
         let next = self.next.entry(shard).or_insert(0);
         let batch = Batch { shard, sequence: Sequence(*next), first, lens, json, maybe: false };
         *next += 1;
@@ -81,7 +81,7 @@ impl IdempotentProducer {
     }
 
     /// Notes that the batch is stored.
-    pub fn acked(&mut self, shard: ShardKey, sequence: Sequence) {
+    pub(crate) fn acked(&mut self, shard: ShardKey, sequence: Sequence) {
         if let Some(at) = self.find(shard, sequence) {
             self.open.remove(at);
             self.sent -= 1;
@@ -89,17 +89,17 @@ impl IdempotentProducer {
     }
 
     /// Drops a batch that its shard will never store, nor any later one.
-    pub fn close(&mut self, shard: ShardKey, sequence: Sequence) {
+    pub(crate) fn close(&mut self, shard: ShardKey, sequence: Sequence) {
         self.closed.entry(shard).and_modify(|first| *first = sequence.min(*first)).or_insert(sequence);
         self.acked(shard, sequence);
     }
 
-    pub fn is_closed(&self, shard: ShardKey, sequence: Option<Sequence>) -> bool {
+    pub(crate) fn is_closed(&self, shard: ShardKey, sequence: Option<Sequence>) -> bool {
         self.closed.get(&shard).is_some_and(|first| Some(*first) <= sequence)
     }
 
     /// Notes that this attempt has an unknown outcome.
-    pub fn unknown(&mut self, shard: ShardKey, sequence: Sequence) {
+    pub(crate) fn unknown(&mut self, shard: ShardKey, sequence: Sequence) {
         if let Some(at) = self.find(shard, sequence) {
             self.open[at].maybe = true;
         }
@@ -107,7 +107,7 @@ impl IdempotentProducer {
     }
 
     /// Notes that this attempt was not stored, and returns the batch's resulting fate.
-    pub fn refused(&mut self, shard: ShardKey, sequence: Sequence) -> Fate {
+    pub(crate) fn refused(&mut self, shard: ShardKey, sequence: Sequence) -> Fate {
         self.halted = true;
         match self.find(shard, sequence) {
             Some(at) if self.open[at].maybe => Fate::Unknown,
@@ -116,18 +116,18 @@ impl IdempotentProducer {
     }
 
     /// Whether an open batch explains why the shard expects `expected`.
-    pub fn is_open(&self, shard: ShardKey, expected: Sequence) -> bool {
+    pub(crate) fn is_open(&self, shard: ShardKey, expected: Sequence) -> bool {
         self.find(shard, expected).is_some()
     }
 
     /// Abandons the open batches, because the producer cannot continue with them.
-    pub fn give_up(&mut self) {
+    pub(crate) fn give_up(&mut self) {
         (self.halted, self.over) = (true, true);
     }
 
     /// Notes that every attempt on the stream was answered, so open batches can be resent or forgotten. Returns whether
     /// sending was halted.
-    pub fn resume(&mut self) -> bool {
+    pub(crate) fn resume(&mut self) -> bool {
         if !self.halted {
             return false;
         }
@@ -140,7 +140,7 @@ impl IdempotentProducer {
     }
 
     /// Handles the loss of its stream: the outcomes of the batches in flight are unknown.
-    pub fn lost(&mut self) {
+    pub(crate) fn lost(&mut self) {
         for batch in self.open.iter_mut().take(self.sent) {
             batch.maybe = true;
         }
@@ -152,7 +152,7 @@ impl IdempotentProducer {
     }
 
     /// Drops the open batches without resending them.
-    pub fn forget(&mut self) {
+    pub(crate) fn forget(&mut self) {
         *self = IdempotentProducer::default();
     }
 }

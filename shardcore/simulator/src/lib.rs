@@ -15,6 +15,7 @@
 //!
 //! With `--cluster`, it also checks the replication invariants after every step, and that replicas agree within 5 s of healing.
 
+#![warn(unreachable_pub)]
 // A workspace build unifies features, so this crate must not enable `sim` in the others unless it was asked to.
 #![cfg(feature = "sim")]
 
@@ -26,7 +27,7 @@ mod client;
 pub mod cluster_plan;
 mod compression;
 mod control;
-pub mod damage;
+mod damage;
 mod disks;
 mod filters;
 pub mod growth;
@@ -97,7 +98,7 @@ pub fn check(seed: u64, kind: Kind) -> Result<Report, Box<Failure>> {
     check_brokers(seed, kind, 1)
 }
 
-/// Like [`check`], with several brokers on one network.
+/// Like `check`, with several brokers on one network.
 ///
 /// # Errors
 /// As `check`.
@@ -105,7 +106,7 @@ pub fn check_brokers(seed: u64, kind: Kind, brokers: u8) -> Result<Report, Box<F
     check_plans(&Plan::several(seed, kind, brokers))
 }
 
-/// Like [`check`], for the given plans.
+/// Like `check`, for the given plans.
 ///
 /// # Errors
 /// As `check`.

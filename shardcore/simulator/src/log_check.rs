@@ -13,7 +13,7 @@ use crate::check::{Fate, Kept, Model, RecordId, Seen, ShardKey};
 
 /// One incarnation of a stream.
 #[derive(Clone, Copy, Debug)]
-pub struct StreamIncarnation {
+pub(crate) struct StreamIncarnation {
     pub number: u64,
     pub created: Tick,
     /// When every core had learned of it.
@@ -22,7 +22,7 @@ pub struct StreamIncarnation {
 
 /// What has happened to the logs.
 #[derive(Clone, Copy, Debug)]
-pub struct Facts<'a> {
+pub(crate) struct Facts<'a> {
     pub now: Tick,
     /// Whether acks come before the sync, or before the followers have the record.
     pub early_acks: bool,
@@ -59,7 +59,7 @@ impl Promise {
 ///
 /// # Errors
 /// The first violation.
-pub fn check(model: &Model, facts: &Facts<'_>) -> Result<usize, String> {
+pub(crate) fn check(model: &Model, facts: &Facts<'_>) -> Result<usize, String> {
     let mut looked = 0;
     for (_, reader) in model.readers() {
         let Some(kept) = &reader.kept else { continue };

@@ -28,7 +28,7 @@ pub struct Pin {
 
 /// The pins that one broker knows.
 #[derive(Default)]
-pub struct Pins {
+pub(crate) struct Pins {
     pub wanted: BTreeMap<(String, u32), Option<u16>>,
     pub moves: CoreMoves,
 }
@@ -59,18 +59,18 @@ pub fn add(plan: &mut Plan) {
 }
 
 impl Pins {
-    pub fn set(&mut self, Pin { resource, index, shard, core }: Pin) {
+    pub(crate) fn set(&mut self, Pin { resource, index, shard, core }: Pin) {
         let name = if resource == Resource::Cache { cache_name(index) } else { stream_name(index) };
         self.wanted.insert((name, shard), core);
     }
 
     /// Forgets the moves of a process that has ended.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.moves = CoreMoves::default();
     }
 
     /// Puts the pins into a snapshot that is being built, as the real admin thread does.
-    pub fn apply(&mut self, routes: &mut [StreamRoute], cluster: &mut Cluster, cores: u16) {
+    pub(crate) fn apply(&mut self, routes: &mut [StreamRoute], cluster: &mut Cluster, cores: u16) {
         for route in routes {
             for (shard, owner) in (0..).zip(&mut route.owners) {
                 let wanted = self.wanted.get(&(route.name.stream.to_string(), shard)).copied().flatten();

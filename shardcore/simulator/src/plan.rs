@@ -441,15 +441,15 @@ impl Plan {
     }
 }
 
-pub fn on(rng: &mut SimRng) -> bool {
+pub(crate) fn on(rng: &mut SimRng) -> bool {
     rng.chance(500_000)
 }
 
-pub fn chance(rng: &mut SimRng, percent: u32) -> bool {
+pub(crate) fn chance(rng: &mut SimRng, percent: u32) -> bool {
     rng.chance(percent * 10_000)
 }
 
-pub fn before(rng: &mut SimRng, at: Tick) -> Tick {
+pub(crate) fn before(rng: &mut SimRng, at: Tick) -> Tick {
     Tick(rng.below(at.as_nanos()))
 }
 

@@ -30,7 +30,7 @@ use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 /// The delay before retrying after a retryable refusal.
 const RETRY: Duration = Duration::from_millis(100);
 /// The bytes of a record that identify it.
-pub const RECORD_HEAD: usize = 20;
+pub(crate) const RECORD_HEAD: usize = 20;
 
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
@@ -101,12 +101,12 @@ impl Publisher {
 
     /// Whether its sequence numbers are refused because of what the broker read from the log, which only a restart
     /// rereads.
-    pub fn is_stuck(&self) -> bool {
+    pub(crate) fn is_stuck(&self) -> bool {
         self.stuck && self.wire.is_some()
     }
 
     /// Clears the stuck state, because a new broker process has started.
-    pub fn unstick(&mut self) {
+    pub(crate) fn unstick(&mut self) {
         self.stuck = false;
     }
 
@@ -116,7 +116,7 @@ impl Publisher {
     }
 
     /// Whether it reads its replies.
-    pub fn reads(&self, now: Tick) -> bool {
+    pub(crate) fn reads(&self, now: Tick) -> bool {
         now >= self.plan.reads_from
     }
 
@@ -130,7 +130,7 @@ impl Publisher {
     }
 
     /// Whether it wants a stream.
-    pub fn wants_stream(&self, now: Tick) -> bool {
+    pub(crate) fn wants_stream(&self, now: Tick) -> bool {
         self.wire.is_none() && !self.is_done() && !self.over && now >= self.retry_at
     }
 
@@ -150,7 +150,7 @@ impl Publisher {
     }
 
     /// The stream to finish, if nothing is left to send or to wait for.
-    pub fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
+    pub(crate) fn wants_end(&self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         let settled =
             self.idempotent.as_ref().is_none_or(IdempotentProducer::is_settled) && self.init.is_none();
         let done = (self.left == 0 || around.now >= around.heal_at) && self.in_flight.is_empty() && settled;
@@ -158,7 +158,7 @@ impl Publisher {
     }
 
     /// The stream to publish on, if it wants to publish now.
-    pub fn wants_publish(&mut self, around: &mut Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
+    pub(crate) fn wants_publish(&mut self, around: &mut Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         if around.now >= around.heal_at {
             self.left = 0;
         }
@@ -192,7 +192,7 @@ impl Publisher {
     }
 
     /// The frames to send next, given the stream's shard count if it is fixed.
-    pub fn frames(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
+    pub(crate) fn frames(&mut self, shards: u32, around: &mut Surroundings<'_>) -> BytesMut {
         if self.plan.rerouting == Rerouting::Never {
             return self.request(shards, around);
         }
@@ -318,7 +318,11 @@ impl Publisher {
     ///
     /// # Errors
     /// It is out of order, or is not a valid reply to this publish.
-    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn handle_reply(
+        &mut self,
+        frame: &Frame,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
         if let Some(requested) = self.init {
             return self.take_producer(requested, frame);
         }
@@ -563,7 +567,7 @@ impl Publisher {
     }
 
     /// Handles a refused `auth`. The refusal is final if no better token will come.
-    pub fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
+    pub(crate) fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
         self.lost(model);
         match at {
             Some(at) => self.retry_at = at,
@@ -580,7 +584,7 @@ impl Publisher {
     ///
     /// # Errors
     /// The client had not finished its own half, or publishes are still unanswered.
-    pub fn finished(&mut self, requested: bool) -> Result<(), String> {
+    pub(crate) fn finished(&mut self, requested: bool) -> Result<(), String> {
         self.wire = None;
         self.is_ready = false;
         if !requested || !self.in_flight.is_empty() {
@@ -600,13 +604,13 @@ fn may_be_forgotten(batch: &Batch, around: &Surroundings<'_>) -> bool {
 }
 
 /// A key of the shard: the first of a fixed list that routes there.
-pub fn key_of(shard: u32, shards: u32) -> String {
+pub(crate) fn key_of(shard: u32, shards: u32) -> String {
     let routes = |key: &String| shard_for(Some(key.as_bytes()), shards, KeyMapping::JumpHash).0 == shard;
     (0..).map(|i| format!("k{i}")).find(routes).unwrap_or_default()
 }
 
 /// The bytes of a record, at least [`RECORD_HEAD`].
-pub fn record(id: RecordId, shard: ShardKey, len: usize) -> Vec<u8> {
+pub(crate) fn record(id: RecordId, shard: ShardKey, len: usize) -> Vec<u8> {
     let mut payload = Vec::with_capacity(len);
     payload.extend_from_slice(&id.lane.to_be_bytes());
     payload.extend_from_slice(&id.seq.to_be_bytes());
@@ -620,7 +624,7 @@ pub fn record(id: RecordId, shard: ShardKey, len: usize) -> Vec<u8> {
 ///
 /// # Errors
 /// It is not one of our records, belongs to another shard, or was corrupted in transit.
-pub fn read_record(payload: &[u8], shard: ShardKey) -> Result<RecordId, String> {
+pub(crate) fn read_record(payload: &[u8], shard: ShardKey) -> Result<RecordId, String> {
     let number = |from: usize, len: usize| -> Option<u64> {
         let bytes = payload.get(from..from + len)?;
         Some(bytes.iter().fold(0, |n, byte| (n << 8) | u64::from(*byte)))

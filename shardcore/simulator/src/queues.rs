@@ -111,11 +111,11 @@ impl Queue {
         Queue { producer, workers, jobs: Jobs::new(queue), wake: Some(Tick::ZERO) }
     }
 
-    pub fn has_address(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn has_address(&self, addr: SocketAddr) -> bool {
         addr == self.producer.link.addr || self.workers.iter().any(|worker| worker.link.addr == addr)
     }
 
-    pub fn receive(&mut self, now: Tick, delivery: Delivery) {
+    pub(crate) fn receive(&mut self, now: Tick, delivery: Delivery) {
         self.wake = Some(now);
         if let Some(link) = self.links().find(|link| link.addr == delivery.to) {
             link.receive(now, delivery);
@@ -126,7 +126,7 @@ impl Queue {
     ///
     /// # Errors
     /// The first violated guarantee.
-    pub fn step(&mut self, net: &mut SimNet, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn step(&mut self, net: &mut SimNet, around: &mut Surroundings<'_>) -> Result<(), String> {
         let now = around.now;
         if self.wake.is_none_or(|at| at > now) {
             return Ok(());
@@ -144,7 +144,7 @@ impl Queue {
     }
 
     /// Describes the jobs that are left, until the group has finished them all.
-    pub fn unfinished(&self) -> Option<String> {
+    pub(crate) fn unfinished(&self) -> Option<String> {
         let stage = self.producer.stage;
         (stage != Stage::Done).then(|| format!("the queue is {stage:?} with {:?}", self.jobs.unfinished()))
     }

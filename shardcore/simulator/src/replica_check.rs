@@ -17,7 +17,7 @@ type Verdict = Result<(), &'static str>;
 
 /// What the replicas have written, voted and committed so far, for checking each new step.
 #[derive(Default)]
-pub struct ReplicaCheck {
+pub(crate) struct ReplicaCheck {
     shards: BTreeMap<ShardKey, Shard>,
     /// Leaders commit alone, so a failover may lose committed records.
     leased: bool,
@@ -71,13 +71,13 @@ struct Actor<'a> {
 }
 
 impl ReplicaCheck {
-    pub fn new(leased: bool) -> ReplicaCheck {
+    pub(crate) fn new(leased: bool) -> ReplicaCheck {
         ReplicaCheck { leased, ..ReplicaCheck::default() }
     }
 
     /// # Errors
     /// The invariant that the step violates.
-    pub fn step(&mut self, broker: &Broker, step: &ReplicaStep) -> Result<(), String> {
+    pub(crate) fn step(&mut self, broker: &Broker, step: &ReplicaStep) -> Result<(), String> {
         let node = &broker.machine.node_id();
         let actor =
             Actor { node, process: broker.process(), id_mask: broker.id_mask, leased: self.leased, step };

@@ -256,7 +256,7 @@ fn delete_caches(plan: &mut Plan, request_plan: &RequestPlan) {
 }
 
 /// The shard of a key of a cache.
-pub fn shard_of(key: u32, shards: u32) -> u32 {
+pub(crate) fn shard_of(key: u32, shards: u32) -> u32 {
     shard_for(Some(format!("k{key}").as_bytes()), shards, KeyMapping::JumpHash).0
 }
 
@@ -359,7 +359,7 @@ fn requesters(rng: &mut SimRng, plan: &Plan, request_plan: &RequestPlan) -> Vec<
 }
 
 /// The request streams for the final reads: of the caches that are not `gone`, the state of all shards, and all groups.
-pub fn last_requesters(
+pub(crate) fn last_requesters(
     request_plan: &RequestPlan,
     caches: &[Entry],
     shards: &[(usize, u32)],

@@ -32,7 +32,7 @@ use felix_datapath::count::counters::Counter;
 use felix_datapath::id::Resource;
 use felix_datapath::projection::stream::subscription::SlowSubscriber;
 
-pub use self::durable::{DOWN, Excuses};
+pub(crate) use self::durable::{DOWN, Excuses};
 
 /// State that a scenario's clients share.
 pub struct Shared {
@@ -166,7 +166,7 @@ impl Scenario {
         }
     }
 
-    pub fn has_address(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn has_address(&self, addr: SocketAddr) -> bool {
         let has = |broker: &Broker| broker.machine.peer_addr().ip() == addr.ip();
         self.machines().any(has)
             || self.clients.iter().any(|client| client.addr == addr)
@@ -174,7 +174,7 @@ impl Scenario {
             || self.table.as_ref().is_some_and(|table| table.has_address(addr))
     }
 
-    pub fn receive(&mut self, delivery: Delivery) {
+    pub(crate) fn receive(&mut self, delivery: Delivery) {
         if let Some(client) = self.clients.iter_mut().find(|client| client.addr == delivery.to) {
             return client.receive(self.now, delivery);
         }
@@ -235,7 +235,7 @@ impl Scenario {
     }
 
     /// Applies the planned events that are due.
-    pub fn inject_faults(&mut self, net: &mut SimNet) {
+    pub(crate) fn inject_faults(&mut self, net: &mut SimNet) {
         net.set_faults(self.plan.faults);
         while let Some(&(at, what)) = self.plan.events.get(self.next_scheduled)
             && at <= self.now
@@ -256,7 +256,7 @@ impl Scenario {
     }
 
     /// Runs the broker, then its clients. The datagrams they send suffer this plan's network faults.
-    pub fn step(&mut self, net: &mut SimNet) -> Result<(), String> {
+    pub(crate) fn step(&mut self, net: &mut SimNet) -> Result<(), String> {
         net.set_faults(self.plan.faults);
         for broker in self.brokers.iter_mut().chain(&mut self.original) {
             (self.meter)(&mut || broker.run(self.now, net, &mut self.shared.trace))?;
@@ -385,7 +385,7 @@ impl Scenario {
     }
 
     /// Describes the work that is still outstanding, if any.
-    pub fn unfinished(&self) -> Option<String> {
+    pub(crate) fn unfinished(&self) -> Option<String> {
         if self.draining {
             return (!self.brokers[0].is_drained()).then(|| "a core is not drained".to_owned());
         }
@@ -459,7 +459,7 @@ impl Scenario {
     }
 
     /// Checks everything the clients saw, then closes their connections.
-    pub fn check_and_disconnect(&mut self) -> Result<(), String> {
+    pub(crate) fn check_and_disconnect(&mut self) -> Result<(), String> {
         if self.plan.storage.is_some() {
             self.check_logs()?;
             self.grower.iter().try_for_each(|grower| grower.stream.check(&self.shared.model))?;
@@ -472,7 +472,7 @@ impl Scenario {
     }
 
     /// Checks the broker after its last connection has ended.
-    pub fn check_idle(&self) -> Result<(), String> {
+    pub(crate) fn check_idle(&self) -> Result<(), String> {
         let held = self.held(true);
         if !held.is_empty() {
             return Err(format!("an idle broker holds {held:?}"));
@@ -514,7 +514,7 @@ impl Scenario {
         Ok(())
     }
 
-    pub fn add_to(&self, report: &mut Report) {
+    pub(crate) fn add_to(&self, report: &mut Report) {
         let planned = |pick: fn(&ScheduledEvent) -> bool| u64::from(self.plan.has(pick));
         let counted = |counter| self.count(counter);
         report.hash = report.hash.rotate_left(1) ^ self.shared.trace.hash();

@@ -29,7 +29,7 @@ const POOL_BYTES: usize = 96 << 20;
 const MEMORY_BYTES: usize = 32 << 20;
 
 /// The phase of the broker's process.
-pub enum Phase {
+pub(crate) enum Phase {
     /// No process is running. The next starts at the given time.
     Down {
         until: Tick,
@@ -44,7 +44,7 @@ pub enum Phase {
 }
 
 /// A recovery in progress.
-pub struct Recovering {
+pub(crate) struct Recovering {
     recovery: Recovery,
     driver: Driver,
     found: Vec<RecoveredVolume>,
@@ -114,12 +114,12 @@ impl Storage {
     }
 
     /// What a copy of the volumes taken now would hold.
-    pub fn snapshot(&mut self) -> DiskImage {
+    pub(crate) fn snapshot(&mut self) -> DiskImage {
         self.disks.machine().image_after_power_loss(&mut self.rng)
     }
 
     /// The storage of a new machine with empty volumes or those of `image`.
-    pub fn replacement(&self, image: Option<DiskImage>) -> Storage {
+    pub(crate) fn replacement(&self, image: Option<DiskImage>) -> Storage {
         let mut new = Storage::new(&self.plan, self.cores);
         new.volumes.added = self.volumes.added;
         if let Some(image) = image {
@@ -131,7 +131,7 @@ impl Storage {
     }
 
     /// The phase of the process.
-    pub fn phase(&self) -> &Phase {
+    pub(crate) fn phase(&self) -> &Phase {
         &self.phase
     }
 
@@ -171,7 +171,7 @@ impl Storage {
     }
 
     /// Memory of a core for its disks.
-    pub fn pool() -> BufPool {
+    pub(crate) fn pool() -> BufPool {
         BufPool::new(POOL_BYTES)
     }
 
@@ -198,7 +198,7 @@ impl Storage {
     ///
     /// # Errors
     /// A volume that cannot be used.
-    pub fn poll_recovered(&mut self) -> Result<Option<Vec<Vec<VolumeStart>>>, String> {
+    pub(crate) fn poll_recovered(&mut self) -> Result<Option<Vec<Vec<VolumeStart>>>, String> {
         loop {
             let Phase::Recovering(at) = &mut self.phase else { return Ok(None) };
             let Some(result) = at.driver.recover(&mut self.disks.seat(0), &mut at.recovery) else {
@@ -224,7 +224,7 @@ impl Storage {
     }
 
     /// Notes that the cores have been ordered to close their logs.
-    pub fn stopping(&mut self, down: Duration) {
+    pub(crate) fn stopping(&mut self, down: Duration) {
         self.phase = Phase::Stopping { down };
     }
 
@@ -257,7 +257,7 @@ impl Storage {
     }
 
     /// Sets the read faults.
-    pub fn set_reads(&mut self, reads: ReadFaults) {
+    pub(crate) fn set_reads(&mut self, reads: ReadFaults) {
         self.reads = reads;
         self.has_misread |= reads.flip_ppm > 0;
         self.apply_faults();
@@ -273,7 +273,7 @@ impl Storage {
     }
 
     /// Applies an event of one volume.
-    pub fn happen(&mut self, volume: u16, event: VolumeEvent, now: Tick) {
+    pub(crate) fn happen(&mut self, volume: u16, event: VolumeEvent, now: Tick) {
         if event == VolumeEvent::Fill {
             (self.small, self.fails) = (true, true);
             self.disks.machine().set_volume_bytes(VolumeId(volume), 4 * MIB);
@@ -292,7 +292,7 @@ impl Storage {
     }
 
     /// Whether operations have failed since the process started: then it may not be able to start.
-    pub fn fails(&self) -> bool {
+    pub(crate) fn fails(&self) -> bool {
         self.fails
     }
 }

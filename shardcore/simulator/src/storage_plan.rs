@@ -76,7 +76,7 @@ const RECOVERY_FLIP_PPM_MAX: u32 = 1_000;
 
 impl ReadFaults {
     /// `faults` combined with these read faults.
-    pub fn over(self, faults: DiskFaults, recovering: bool) -> DiskFaults {
+    pub(crate) fn over(self, faults: DiskFaults, recovering: bool) -> DiskFaults {
         DiskFaults {
             read_error_ppm: self.error_ppm,
             short_read_ppm: self.short_ppm.max(faults.short_read_ppm),
@@ -150,7 +150,7 @@ impl StoragePlan {
     }
 
     /// Removes the read faults, and leaves the rest of the plan unchanged.
-    pub fn drop_read_faults(&mut self) {
+    pub(crate) fn drop_read_faults(&mut self) {
         self.events.retain(|(_, what)| !matches!(what, ScheduledStorageEvent::Reads(_)));
     }
 

@@ -66,13 +66,13 @@ impl Subscriber {
     }
 
     /// Whether it reads its events.
-    pub fn reads(&self, now: Tick) -> bool {
+    pub(crate) fn reads(&self, now: Tick) -> bool {
         let (from, to) = self.plan.stalled;
         !(from..to).contains(&now)
     }
 
     /// Writes the subscribe request, once the stream has authenticated.
-    pub fn request(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
+    pub(crate) fn request(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         // While routes change, some cores may not know the newest incarnation.
         let epoch = (!around.excuses.durable || !around.moving).then(|| self.current_epoch(around));
         if let State::Requesting { on, .. } = self.state {
@@ -102,7 +102,7 @@ impl Subscriber {
     }
 
     /// Whether it reads the whole log and has not yet reached the tail from when it began.
-    pub fn is_reading(&self, model: &Model) -> bool {
+    pub(crate) fn is_reading(&self, model: &Model) -> bool {
         if !self.plan.keeps || self.state == State::Over {
             return false;
         }
@@ -114,7 +114,11 @@ impl Subscriber {
     ///
     /// # Errors
     /// It is not a valid response to this request.
-    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn handle_reply(
+        &mut self,
+        frame: &Frame,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
         let State::Requesting { on, epoch } = self.state else {
             return Err("a second answer to a subscribe".to_owned());
         };
@@ -331,13 +335,13 @@ impl Subscriber {
     }
 
     /// Handles a refused `auth`. The refusal is final if no better token will come.
-    pub fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
+    pub(crate) fn refused(&mut self, at: Option<Tick>, model: &mut Model) {
         self.broken(model);
         self.state = at.map_or(State::Over, |until| State::Idle { until });
     }
 
     /// Notes that later events do not continue the earlier ones.
-    pub fn broken(&mut self, model: &mut Model) {
+    pub(crate) fn broken(&mut self, model: &mut Model) {
         self.forget(model);
         self.start = Subscriber::first(&self.plan);
         self.expected = None;

@@ -89,7 +89,7 @@ pub(crate) fn add_on(plan: &mut Plan, stream: usize, rng: &mut SimRng) {
 }
 
 /// Whether an old copy of a replica may lack tombstones that the others have removed. It then halts, and is rebuilt.
-pub fn may_be_outdated(plan: &Plan) -> bool {
+pub(crate) fn may_be_outdated(plan: &Plan) -> bool {
     use ClusterFault::{Clone, RollBack};
     plan.table.is_some()
         && plan.has(|what| matches!(what, ScheduledEvent::Cluster { fault: RollBack | Clone, .. }))
@@ -106,7 +106,7 @@ struct Publish {
 }
 
 /// The clients of a table, and its history.
-pub struct Table {
+pub(crate) struct Table {
     pub plan: TablePlan,
     compresses: bool,
     link: Link,
@@ -129,7 +129,7 @@ pub struct Table {
 }
 
 impl Table {
-    pub fn new(table: TablePlan, plan: &Plan, machine: Machine, rng: &mut SimRng) -> Table {
+    pub(crate) fn new(table: TablePlan, plan: &Plan, machine: Machine, rng: &mut SimRng) -> Table {
         Table {
             plan: table,
             compresses: plan.compresses,
@@ -147,17 +147,17 @@ impl Table {
         }
     }
 
-    pub fn has_address(&self, addr: SocketAddr) -> bool {
+    pub(crate) fn has_address(&self, addr: SocketAddr) -> bool {
         addr == self.link.addr
     }
 
-    pub fn receive(&mut self, now: Tick, delivery: Delivery) {
+    pub(crate) fn receive(&mut self, now: Tick, delivery: Delivery) {
         self.wake = Some(now);
         self.link.receive(now, delivery);
     }
 
     /// Audits one replica again, after a restart, and repeats an old batch.
-    pub fn audit_again(&mut self, now: Tick) {
+    pub(crate) fn audit_again(&mut self, now: Tick) {
         (self.unaudited, self.wake, self.pending) = (0..1, Some(now), self.last[1].clone());
         self.link.disconnect(now, now);
     }
@@ -166,7 +166,7 @@ impl Table {
     ///
     /// # Errors
     /// The first violated guarantee.
-    pub fn step(
+    pub(crate) fn step(
         &mut self,
         net: &mut SimNet,
         rng: &mut SimRng,
@@ -191,12 +191,12 @@ impl Table {
     }
 
     /// Describes what compaction has yet to remove, until every replica has been audited.
-    pub fn unfinished(&self) -> Option<String> {
+    pub(crate) fn unfinished(&self) -> Option<String> {
         let broker = self.unaudited.clone().last()?;
         Some(format!("broker {broker} has yet to remove the offsets {:?}", self.history.obsolete))
     }
 
-    pub fn met(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn met(&self) -> [(&'static str, u64); 3] {
         self.history.met()
     }
 

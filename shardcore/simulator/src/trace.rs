@@ -44,7 +44,7 @@ impl Default for Trace {
 
 impl Trace {
     /// Records an event.
-    pub fn note(&mut self, at: Tick, what: &'static str, numbers: [u64; 3]) {
+    pub(crate) fn note(&mut self, at: Tick, what: &'static str, numbers: [u64; 3]) {
         for word in [at.as_nanos(), what.len() as u64, numbers[0], numbers[1], numbers[2]] {
             self.hash = (self.hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15);
             self.hash ^= self.hash >> 32;
@@ -79,7 +79,7 @@ impl Trace {
 }
 
 /// A number that stands for `mail` in a trace.
-pub fn kind_of(mail: &Mail) -> u64 {
+pub(crate) fn kind_of(mail: &Mail) -> u64 {
     match mail {
         Mail::ToShard(to) => 1_000 + u64::from(to.shard.shard.0),
         Mail::FromShard(from) => 2_000 + u64::from(from.shard.shard.0),

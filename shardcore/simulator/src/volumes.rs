@@ -99,7 +99,7 @@ struct Faults {
 
 impl Volumes {
     /// Applies an event other than `Fill`.
-    pub fn happen(&mut self, volume: u16, event: VolumeEvent, disk: &mut SimDisk, now: Tick) {
+    pub(crate) fn happen(&mut self, volume: u16, event: VolumeEvent, disk: &mut SimDisk, now: Tick) {
         let shared = Rc::clone(&self.faults);
         disk.choose_faults(move |op| shared.borrow_mut().choose(op));
         let mut faults = self.faults.borrow_mut();
@@ -116,7 +116,7 @@ impl Volumes {
         }
     }
 
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.faults.borrow().failed.is_some()
     }
 
@@ -134,7 +134,7 @@ impl Volumes {
     }
 
     /// Does what the control plane and the admin thread do for each snapshot. Call it after `LogRegistry::follow`.
-    pub fn follow(
+    pub(crate) fn follow(
         &mut self,
         routes: &Routes,
         registry: &mut LogRegistry,

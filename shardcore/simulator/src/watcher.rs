@@ -46,7 +46,7 @@ impl Watcher {
     }
 
     /// Whether it reads its events.
-    pub fn reads(&self, now: Tick) -> bool {
+    pub(crate) fn reads(&self, now: Tick) -> bool {
         let (from, to) = self.plan.stalled;
         !(from..to).contains(&now)
     }
@@ -58,7 +58,7 @@ impl Watcher {
     }
 
     /// Writes the watch request, once the stream has authenticated.
-    pub fn request(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
+    pub(crate) fn request(&mut self, out: &mut BytesMut, around: &Surroundings<'_>) {
         if let State::Requesting { on, .. } = self.state {
             self.state = State::Requesting { on, epoch: self.cache_incarnation(around) };
         }
@@ -82,7 +82,11 @@ impl Watcher {
     ///
     /// # Errors
     /// It is not a valid response to this request.
-    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn handle_reply(
+        &mut self,
+        frame: &Frame,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
         let State::Requesting { on, epoch: cache_incarnation } = self.state else {
             return Err("a second answer to a watch".to_owned());
         };
@@ -211,7 +215,7 @@ impl Watcher {
     ///
     /// # Errors
     /// The broker should have sent a position to resume from.
-    pub fn finished(&mut self, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn finished(&mut self, around: &mut Surroundings<'_>) -> Result<(), String> {
         if self.run.is_some_and(|run| around.histories.watches.has_all_values(run)) {
             return Err(format!("{self:?} ended without a last frame"));
         }

@@ -37,13 +37,13 @@ const READY_FILE_RETRY: Duration = Duration::from_secs(10);
 const IDLE: Duration = Duration::from_secs(1);
 
 /// A certificate that is read again when it changes.
-pub struct Certificate {
+pub(crate) struct Certificate {
     pub files: CertificateFiles,
     pub watch: FileWatch,
 }
 
 /// SIGTERM and SIGINT.
-pub struct EndSignals {
+pub(crate) struct EndSignals {
     terminate: Signal,
     interrupt: Signal,
 }
@@ -53,7 +53,7 @@ impl EndSignals {
     ///
     /// # Errors
     /// When the system refuses a handler.
-    pub fn install() -> std::io::Result<EndSignals> {
+    pub(crate) fn install() -> std::io::Result<EndSignals> {
         Ok(EndSignals {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
@@ -61,7 +61,7 @@ impl EndSignals {
     }
 
     /// The name of the next signal.
-    pub async fn next(&mut self) -> &'static str {
+    pub(crate) async fn next(&mut self) -> &'static str {
         tokio::select! {
             _ = self.terminate.recv() => "SIGTERM",
             _ = self.interrupt.recv() => "SIGINT",
@@ -70,7 +70,7 @@ impl EndSignals {
 }
 
 /// What the loop owns.
-pub struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
+pub(crate) struct Admin<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> {
     pub clock: Clock,
     pub status: Arc<NodeStatus>,
     pub agent: Agent,
@@ -110,7 +110,7 @@ impl<W: FnMut() -> Result<Option<ReadyFile>, NodeError>> Admin<W> {
     ///
     /// # Errors
     /// A core exited unexpectedly, or the ready file cannot be written.
-    pub async fn run(&mut self) -> Result<(), NodeError> {
+    pub(crate) async fn run(&mut self) -> Result<(), NodeError> {
         let mut ready_file = None;
         let mut was_ready = false;
         let mut ready_file_due = None;

@@ -72,10 +72,10 @@ use super::sync_probe::SyncProbe;
 use super::volume_counter::Probe;
 use super::volumes::Volumes;
 
-pub use self::api::{ApiError, ControlPlane};
-pub use self::credential::Credential;
-pub use self::endpoints::{Endpoints, Route};
-pub use self::kafka::{KafkaCalls, TopicReply};
+pub(crate) use self::api::{ApiError, ControlPlane};
+pub(crate) use self::credential::Credential;
+pub(crate) use self::endpoints::{Endpoints, Route};
+pub(crate) use self::kafka::{KafkaCalls, TopicReply};
 
 /// The minimum time between key snapshots, so that tokens with bogus key ids cannot cause a snapshot each.
 const KEYS_GAP: Duration = Duration::from_millis(20);
@@ -83,7 +83,7 @@ const KEYS_GAP: Duration = Duration::from_millis(20);
 const EARLY_MAX: usize = 1_024;
 
 /// The agent's configuration.
-pub struct AgentSettings {
+pub(crate) struct AgentSettings {
     pub node: NodeId,
     pub cores: u16,
     /// Random for each start, and the same on all cores.
@@ -103,7 +103,7 @@ pub struct AgentSettings {
 }
 
 /// A completed call.
-pub enum Done {
+pub(crate) enum Done {
     Catalog(Kind, Result<Reply, ApiError>),
     Registration(Result<Admission, ApiError>),
     Orphans(Result<OrphanOrders, ApiError>),
@@ -126,7 +126,7 @@ enum Phase {
 }
 
 /// Connects the state machines that track the control plane to their HTTP calls and to the cores.
-pub struct Agent {
+pub(crate) struct Agent {
     phase: Phase,
     process: NodeProcess,
     pub reporter: Reporter,
@@ -178,7 +178,12 @@ pub struct Agent {
 
 impl Agent {
     /// Creates the agent. No call starts until `start_calls`.
-    pub fn new(settings: AgentSettings, api: ControlPlane, clock: Clock, status: Arc<NodeStatus>) -> Agent {
+    pub(crate) fn new(
+        settings: AgentSettings,
+        api: ControlPlane,
+        clock: Clock,
+        status: Arc<NodeStatus>,
+    ) -> Agent {
         let mut routes = RouteMaker::new(settings.node.clone(), settings.cores, settings.shards_per_core);
         routes.serves_kafka = settings.registration.spec.kafka_addr.is_some();
         routes.record_publishers = settings.record_publishers;
@@ -234,48 +239,48 @@ impl Agent {
     }
 
     /// The client for the cluster that the broker has joined.
-    pub fn api(&self) -> Arc<ControlPlane> {
+    pub(crate) fn api(&self) -> Arc<ControlPlane> {
         Arc::clone(&self.api)
     }
 
     /// The source of the probes that need the control plane.
-    pub fn sync_probe(&self) -> SyncProbe {
+    pub(crate) fn sync_probe(&self) -> SyncProbe {
         SyncProbe::new(self.node.clone(), self.registered_api.subscribe())
     }
 
     /// The routes that the cores were last sent.
-    pub fn routes(&self) -> &Arc<Routes> {
+    pub(crate) fn routes(&self) -> &Arc<Routes> {
         &self.routes.last
     }
 
     /// Reads the catalog now instead of at the next interval.
-    pub fn refresh_catalog(&mut self) {
+    pub(crate) fn refresh_catalog(&mut self) {
         self.catalog.hurry_catalog(self.clock.now());
     }
 
     /// A log's files are gone, which may complete a deletion order.
-    pub fn log_deleted(&mut self) {
+    pub(crate) fn log_deleted(&mut self) {
         self.memberships_due = true;
     }
 
     /// Takes a core's measurement.
-    pub fn take_load(&mut self, sample: CoreSample) {
+    pub(crate) fn take_load(&mut self, sample: CoreSample) {
         self.load.note_moving(self.routes.moves.moving());
         self.load.take(sample, self.process.cores, &self.routes.last);
     }
 
     /// Takes a core's progress with a move.
-    pub fn take_move(&mut self, id: MoveId, report: MoveReport) {
+    pub(crate) fn take_move(&mut self, id: MoveId, report: MoveReport) {
         self.routes.moves.report(id, report, self.process.cores, self.clock.now());
     }
 
     /// Whether the catalog lacks the stream or cache of this log.
-    pub fn is_orphan(&self, key: &ShardKey) -> bool {
+    pub(crate) fn is_orphan(&self, key: &ShardKey) -> bool {
         self.orphans.contains(key)
     }
 
     /// Starts every call that is due.
-    pub fn start_calls(&mut self, logs: &LogRegistry) {
+    pub(crate) fn start_calls(&mut self, logs: &LogRegistry) {
         if !logs.is_up() {
             return;
         }
@@ -378,7 +383,7 @@ impl Agent {
     }
 
     /// Waits for the next call to complete, forever if none is in flight. Dropping the future loses nothing.
-    pub async fn done(&mut self) -> Done {
+    pub(crate) async fn done(&mut self) -> Done {
         match self.calls.join_next().await {
             Some(Ok(done)) => done,
             Some(Err(error)) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -390,7 +395,7 @@ impl Agent {
     ///
     /// # Errors
     /// The broker must not serve, and the error says why.
-    pub fn take(&mut self, done: Done) -> Result<(), NodeError> {
+    pub(crate) fn take(&mut self, done: Done) -> Result<(), NodeError> {
         let now = self.clock.now();
         match done {
             Done::Catalog(_, Ok(reply)) => self.take_catalog(reply, now),
@@ -626,7 +631,7 @@ impl Agent {
 
     /// Handles a token whose key a core lacks. Before the first catalog read, the request waits instead of being
     /// refused.
-    pub fn request_keys(&mut self, tenant: &Arc<str>, kid: &Arc<str>) {
+    pub(crate) fn request_keys(&mut self, tenant: &Arc<str>, kid: &Arc<str>) {
         if !self.catalog.is_synced() && self.early.len() < EARLY_MAX {
             self.early.insert((Arc::clone(tenant), Arc::clone(kid)));
             return;
@@ -639,7 +644,7 @@ impl Agent {
 
     /// Sends changes to the cores. Routes are sent only after every feed has been read, so a core never mistakes a
     /// partial snapshot for a complete one.
-    pub fn notify_cores(&mut self, links: &mut Links, logs: &mut LogRegistry) {
+    pub(crate) fn notify_cores(&mut self, links: &mut Links, logs: &mut LogRegistry) {
         let now = self.clock.now();
         self.status.member_live.store(self.membership.is_live(now), Relaxed);
         for key in self.doomed.drain(..) {
@@ -721,7 +726,7 @@ impl Agent {
     }
 
     /// When `start_calls` or `notify_cores` next has work, unless a call completes first.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         let keys_due = self.owes_keys.then(|| self.keys_sent_at + KEYS_GAP);
         let catalog = self.catalog.next_due().filter(|_| self.phase == Phase::Joined);
         let membership = self.membership.next_due().filter(|_| self.phase != Phase::Recovering);
@@ -756,7 +761,7 @@ impl Agent {
 
     /// Requests that the control plane move the leaderships that were not handed over. The call outlives `stop`. If it
     /// fails, peers notice the exit.
-    pub fn announce_shutdown(&mut self) {
+    pub(crate) fn announce_shutdown(&mut self) {
         if self.sends_reports() {
             let (api, node, report) =
                 (Arc::clone(&self.api), Arc::clone(&self.registration), self.reporter.stop());
@@ -765,7 +770,7 @@ impl Agent {
     }
 
     /// Cancels all calls and starts no new ones.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.membership.leave();
         self.calls.abort_all();
     }

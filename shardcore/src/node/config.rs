@@ -24,9 +24,11 @@ use felix_logstore::limits::SEGMENT_BYTES_MIN;
 use felix_logstore::retention::Retention;
 use felix_runtime::file::FilesSettings;
 
-pub use self::load::{FileText, Sources, load};
-pub use self::settings::{SETTINGS, Setting, Settings};
-pub use self::values::{CORES_MAX, CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, Size};
+pub(crate) use self::load::{FileText, Sources, load};
+use self::settings::Setting;
+pub(crate) use self::settings::{SETTINGS, Settings};
+pub(crate) use self::values::{CORES_MAX, CoreList, Kind, LogFormat};
+use self::values::{FsyncMode, Size};
 
 use self::memory::ClientShares;
 use crate::tier::config::StoreConfig;
@@ -36,7 +38,7 @@ use felix_datapath::projection::compact::keys_in;
 use felix_datapath::projection::group::GroupSettings;
 
 /// Names the configuration file when no flag does.
-pub const CONFIG_ENV: &str = "FELIX_BROKER_CONFIG";
+pub(crate) const CONFIG_ENV: &str = "FELIX_BROKER_CONFIG";
 
 /// Why there is no usable configuration.
 #[derive(Debug, thiserror::Error)]
@@ -82,7 +84,7 @@ pub struct Config {
 
 impl Config {
     /// Uses the cluster's `fsync` mode unless the operator has set one. A mode from a newer release counts as the safest.
-    pub fn inherit(&mut self, enrollment: &Enrollment) {
+    pub(crate) fn inherit(&mut self, enrollment: &Enrollment) {
         let origin = SETTINGS.iter().zip(&mut self.origins).find(|(setting, _)| setting.key == "fsync");
         if let (Some(mode), Some((_, origin @ Origin::Default))) = (&enrollment.fsync, origin) {
             self.settings.fsync = serde_json::from_value(mode.as_str().into()).unwrap_or(FsyncMode::OnCommit);
@@ -105,27 +107,27 @@ const POOL_EXTRA_BYTES: usize = 32 << 20;
 
 impl Settings {
     /// Time to spin before parking.
-    pub fn spin(&self) -> Duration {
+    pub(crate) fn spin(&self) -> Duration {
         Duration::from_micros(self.spin_us)
     }
 
     /// Budget for the whole drain.
-    pub fn drain_timeout(&self) -> Duration {
+    pub(crate) fn drain_timeout(&self) -> Duration {
         Duration::from_millis(self.shutdown_drain_timeout_ms)
     }
 
     /// Whether only this machine can reach the client address.
-    pub fn is_loopback(&self) -> bool {
+    pub(crate) fn is_loopback(&self) -> bool {
         is_loopback(self.quic_bind)
     }
 
     /// Whether this broker listens for other brokers.
-    pub fn has_peers(&self) -> bool {
+    pub(crate) fn has_peers(&self) -> bool {
         self.peer_cert.is_some()
     }
 
     /// The volume directories. Empty if there is no data directory.
-    pub fn storage_dirs(&self) -> Vec<PathBuf> {
+    pub(crate) fn storage_dirs(&self) -> Vec<PathBuf> {
         match (&self.storage_dir, &self.data_dir) {
             (Some(dirs), _) => dirs.split(',').map(|dir| PathBuf::from(dir.trim())).collect(),
             (None, Some(data)) => vec![PathBuf::from(data).join("log")],
@@ -143,7 +145,7 @@ impl Settings {
     }
 
     /// The retention defaults, as reported to the control plane.
-    pub fn default_retention(&self) -> felix_control::Retention {
+    pub(crate) fn default_retention(&self) -> felix_control::Retention {
         felix_control::Retention {
             max_age_seconds: Some(self.retention_seconds),
             max_size_bytes: Some(self.retention_bytes.0),
@@ -151,7 +153,7 @@ impl Settings {
     }
 
     /// The settings of the logs of a core that has `core_bytes` of the memory budget.
-    pub fn store_settings(&self, core_bytes: u64) -> StoreSettings {
+    pub(crate) fn store_settings(&self, core_bytes: u64) -> StoreSettings {
         let volumes = self.storage_dirs().len() as u64;
         StoreSettings {
             policy: self.fsync.into(),
@@ -180,12 +182,12 @@ impl Settings {
     }
 
     /// How long a stopping broker reports that it is not ready before it drains.
-    pub fn predrain(&self) -> Duration {
+    pub(crate) fn predrain(&self) -> Duration {
         Duration::from_millis(self.shutdown_predrain_ms)
     }
 
     /// The limits on a core's concurrent disk operations. Each volume adds its own, so one that hangs cannot use them up.
-    pub fn files_settings(&self) -> FilesSettings {
+    pub(crate) fn files_settings(&self) -> FilesSettings {
         let volumes = self.storage_dirs().len().max(1);
         FilesSettings {
             ops_max: OPS_PER_VOLUME * volumes,
@@ -195,7 +197,7 @@ impl Settings {
 
     /// The limits of one of `cores` cores, given a total budget of `memory_bytes`. Broker-wide limits are divided among
     /// the cores and rounded up, so that each core gets at least one. A core may borrow beyond that (`budgets`).
-    pub fn core_limits(&self, cores: u16, memory_bytes: u64) -> CoreLimits {
+    pub(crate) fn core_limits(&self, cores: u16, memory_bytes: u64) -> CoreLimits {
         let cores = u64::from(cores.max(1));
         let share = self.memory_budget(memory_bytes) / cores;
         let rings =
@@ -272,13 +274,13 @@ impl Settings {
     }
 
     /// Memory to divide among the cores when the host or cgroup provides `memory_bytes`.
-    pub fn memory_budget(&self, memory_bytes: u64) -> u64 {
+    pub(crate) fn memory_budget(&self, memory_bytes: u64) -> u64 {
         if self.memory.0 == 0 { memory_bytes / 4 * 3 } else { self.memory.0 }
     }
 }
 
 /// Whether only this machine can reach `addr`.
-pub fn is_loopback(addr: SocketAddr) -> bool {
+pub(crate) fn is_loopback(addr: SocketAddr) -> bool {
     addr.ip().to_canonical().is_loopback()
 }
 

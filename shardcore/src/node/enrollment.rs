@@ -24,7 +24,7 @@ const RETRY_GAP: Duration = Duration::from_secs(1);
 const CHECK_GAP: Duration = Duration::from_secs(60);
 
 /// A broker that gets its certificates from the control plane.
-pub struct Enroller {
+pub(crate) struct Enroller {
     settings: Settings,
     directory: PathBuf,
     key: KeyPair,
@@ -32,7 +32,7 @@ pub struct Enroller {
 }
 
 /// The directory of the key and certificates, if this broker has joined or is about to.
-pub fn directory(settings: &Settings) -> Option<PathBuf> {
+pub(crate) fn directory(settings: &Settings) -> Option<PathBuf> {
     let directory = Path::new(settings.data_dir.as_ref()?).join("identity");
     let has_token = settings.node_token.is_some() || settings.node_token_file.is_some();
     (settings.join_token_file.is_some() || !has_token && directory.join(STATE_FILE).exists())
@@ -40,7 +40,7 @@ pub fn directory(settings: &Settings) -> Option<PathBuf> {
 }
 
 /// The broker's id, and its stored certificates if it has joined.
-pub fn stored(settings: &Settings, directory: &Path) -> Result<(String, Option<Enrollment>), String> {
+pub(crate) fn stored(settings: &Settings, directory: &Path) -> Result<(String, Option<Enrollment>), String> {
     let path = directory.join(STATE_FILE);
     let saved =
         match read_text(&path) {
@@ -54,14 +54,14 @@ pub fn stored(settings: &Settings, directory: &Path) -> Result<(String, Option<E
 }
 
 /// The configuration with the defaults of the cluster that the broker has joined, if any.
-pub fn with_cluster_defaults(mut config: Config) -> Config {
+pub(crate) fn with_cluster_defaults(mut config: Config) -> Config {
     let stored = directory(&config.settings).and_then(|directory| stored(&config.settings, &directory).ok());
     stored.iter().flat_map(|(_, saved)| saved).for_each(|saved| config.inherit(saved));
     config
 }
 
 /// The settings with the enrolled name and certificates wherever the operator has set none.
-pub fn settings(configured: &Settings, directory: &Path, node_id: &str) -> Settings {
+pub(crate) fn settings(configured: &Settings, directory: &Path, node_id: &str) -> Settings {
     let file = |name: &str| Some(directory.join(name).to_string_lossy().into_owned());
     let mut settings = Settings { node_id: Some(node_id.to_owned()), ..configured.clone() };
     if settings.tls_cert.is_none() {
@@ -82,7 +82,7 @@ impl Enroller {
     ///
     /// # Errors
     /// The files cannot be used, or the control plane refuses the broker.
-    pub async fn open(settings: &Settings, directory: PathBuf) -> Result<Enroller, NodeError> {
+    pub(crate) async fn open(settings: &Settings, directory: PathBuf) -> Result<Enroller, NodeError> {
         let failed = |name: &str, why: String| {
             NodeError::Enrollment(format!("{}: {why}", directory.join(name).display()))
         };
@@ -132,7 +132,7 @@ impl Enroller {
     }
 
     /// See [`settings`] and [`Config::inherit`].
-    pub fn settings(&self, mut config: Config) -> Settings {
+    pub(crate) fn settings(&self, mut config: Config) -> Settings {
         config.inherit(&self.current);
         settings(&config.settings, &self.directory, &self.current.node_id)
     }
@@ -141,7 +141,7 @@ impl Enroller {
     ///
     /// # Errors
     /// The stored certificates do not parse.
-    pub fn start(self) -> Result<ControlPlane, ApiError> {
+    pub(crate) fn start(self) -> Result<ControlPlane, ApiError> {
         let credential = Credential::Certificate(self.current.expires_at.into());
         let api = ControlPlane::over(Endpoints::new(self.route()?), credential);
         tokio::spawn(self.keep_renewing(api.clone()));

@@ -41,7 +41,7 @@ struct App {
 
 /// The tuning settings as a JSON object. The listener is unauthenticated, so this leaves out free text, paths and
 /// addresses.
-pub fn public_settings(settings: &Settings) -> String {
+pub(crate) fn public_settings(settings: &Settings) -> String {
     let all = serde_json::json!(settings);
     let public = SETTINGS.iter().filter(|setting| {
         setting.key == "cores"
@@ -51,7 +51,7 @@ pub fn public_settings(settings: &Settings) -> String {
 }
 
 /// Serves until `end` is sent or dropped; open requests are answered first.
-pub async fn serve(
+pub(crate) async fn serve(
     listener: TcpListener,
     metrics: Metrics,
     settings: String,

@@ -21,7 +21,7 @@ const OTHER_FEATURES: [&str; 5] = [
 ];
 
 /// The node's registration, with `bound` as its client address. Wildcards remain until [`resolve`].
-pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> RegisterNode {
+pub(crate) fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> RegisterNode {
     RegisterNode {
         node_id: node_id.to_owned(),
         spec: NodeSpec {
@@ -38,14 +38,14 @@ pub fn registration(settings: &Settings, node_id: &str, bound: SocketAddr) -> Re
 }
 
 /// A bound address as others on this machine reach it, for the ready file.
-pub fn local_address(bound: SocketAddr) -> SocketAddr {
+pub(crate) fn local_address(bound: SocketAddr) -> SocketAddr {
     if bound.ip().is_unspecified() { SocketAddr::from((Ipv4Addr::LOCALHOST, bound.port())) } else { bound }
 }
 
 /// Replaces wildcard addresses with the local address that routes to the control plane. Called for every registration,
 /// because DNS and routes may not be up when the broker starts. `is_enrolled` means that the cluster issues the broker's
 /// certificate, which then names whatever address this chooses.
-pub async fn resolve(
+pub(crate) async fn resolve(
     spec: &mut NodeSpec,
     controlplane_urls: &[String],
     is_enrolled: bool,
@@ -81,7 +81,7 @@ pub async fn resolve(
 }
 
 /// The addresses that [`resolve`] has put in place of the wildcards of `configured`.
-pub fn discovered(configured: &NodeSpec, resolved: &NodeSpec) -> Vec<IpAddr> {
+pub(crate) fn discovered(configured: &NodeSpec, resolved: &NodeSpec) -> Vec<IpAddr> {
     let addresses = |spec: &NodeSpec| {
         [spec.client_addr.clone(), spec.kafka_addr.clone(), Some(spec.advertise_addr.clone())]
     };
@@ -90,7 +90,7 @@ pub fn discovered(configured: &NodeSpec, resolved: &NodeSpec) -> Vec<IpAddr> {
 }
 
 /// Whether the machine no longer has this address.
-pub fn is_lost(ip: IpAddr) -> bool {
+pub(crate) fn is_lost(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_err_and(|error| error.kind() == std::io::ErrorKind::AddrNotAvailable)
 }
 

@@ -15,7 +15,7 @@ const BIND_PAUSE: Duration = Duration::from_millis(50);
 
 /// The bound Kafka port. Without `kafka_listen` it is empty.
 #[derive(Default)]
-pub struct KafkaSetup {
+pub(crate) struct KafkaSetup {
     pub addr: Option<SocketAddr>,
     /// In core order.
     pub listeners: Vec<KafkaListener>,
@@ -24,7 +24,7 @@ pub struct KafkaSetup {
 impl KafkaSetup {
     /// # Errors
     /// The port is taken, or the address is not local.
-    pub fn open(settings: &Settings, cores: u16) -> Result<KafkaSetup, NodeError> {
+    pub(crate) fn open(settings: &Settings, cores: u16) -> Result<KafkaSetup, NodeError> {
         let Some(wanted) = settings.kafka_listen else { return Ok(KafkaSetup::default()) };
         let (addr, sockets) = bind(wanted, cores).map_err(NodeError::io(format!("kafka_listen {wanted}")))?;
         let tls = settings.kafka_tls;
@@ -34,7 +34,7 @@ impl KafkaSetup {
     }
 
     /// The address to register. A remaining wildcard is replaced at registration.
-    pub fn advertised(&self, settings: &Settings) -> Option<String> {
+    pub(crate) fn advertised(&self, settings: &Settings) -> Option<String> {
         let bound = self.addr?;
         // Both listeners use one certificate, which names this host.
         let client_host = settings.client_advertise_addr.as_deref().and_then(|addr| addr.rsplit_once(':'));

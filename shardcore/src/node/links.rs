@@ -17,7 +17,7 @@ use felix_runtime::mailbox::{ChannelError, ChannelSender};
 use felix_wire::id::CoreId;
 
 /// The slots in a core's channel: a few per kind of message, since older snapshots would be superseded anyway.
-pub const CHANNEL_SLOTS: u32 = 16;
+pub(crate) const CHANNEL_SLOTS: u32 = 16;
 
 /// A shutdown order for a core. Later variants imply the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,13 +45,13 @@ struct Link {
 }
 
 /// The channels to all cores, in core order.
-pub struct Links {
+pub(crate) struct Links {
     links: Vec<Link>,
 }
 
 impl Links {
     /// Wraps one channel per core.
-    pub fn new(channels: Vec<ChannelSender<ToCore>>) -> Links {
+    pub(crate) fn new(channels: Vec<ChannelSender<ToCore>>) -> Links {
         let link = |channel| Link {
             channel,
             tls: None,
@@ -70,12 +70,12 @@ impl Links {
     }
 
     /// New routes for every core.
-    pub fn routes(&mut self, routes: &Arc<Routes>) {
+    pub(crate) fn routes(&mut self, routes: &Arc<Routes>) {
         self.each(|link| link.routes = Some(Arc::clone(routes)));
     }
 
     /// Sends each core the volumes to open its log engines on, in core order.
-    pub fn volumes(&mut self, volumes: Vec<Vec<VolumeStart>>) {
+    pub(crate) fn volumes(&mut self, volumes: Vec<Vec<VolumeStart>>) {
         for (link, volumes) in self.links.iter_mut().zip(volumes) {
             link.volumes = Some(volumes);
             link.flush();
@@ -83,12 +83,12 @@ impl Links {
     }
 
     /// New keys for every core.
-    pub fn keys(&mut self, keys: &Arc<Keys>) {
+    pub(crate) fn keys(&mut self, keys: &Arc<Keys>) {
         self.each(|link| link.keys = Some(Arc::clone(keys)));
     }
 
     /// Each core's share of the quotas.
-    pub fn allowances(&mut self, shares: &PerCore<Allowance>) {
+    pub(crate) fn allowances(&mut self, shares: &PerCore<Allowance>) {
         for (core, link) in self.links.iter_mut().enumerate().filter(|(_, link)| !link.closed) {
             let allowances =
                 shares.tenants.iter().filter_map(|(tenant, cores)| Some((tenant.clone(), *cores.get(core)?)));
@@ -98,17 +98,17 @@ impl Links {
     }
 
     /// A new certificate for every core.
-    pub fn tls(&mut self, tls: &Arc<rustls::ServerConfig>) {
+    pub(crate) fn tls(&mut self, tls: &Arc<rustls::ServerConfig>) {
         self.each(|link| link.tls = Some(Arc::clone(tls)));
     }
 
     /// A new peer certificate for every core.
-    pub fn peer_tls(&mut self, tls: &PeerTls) {
+    pub(crate) fn peer_tls(&mut self, tls: &PeerTls) {
         self.each(|link| link.peer_tls = Some(tls.clone()));
     }
 
     /// Sends a `ToCore::Topic` or `ToCore::Login` to the core that requested it.
-    pub fn topic(&mut self, core: CoreId, reply: ToCore) {
+    pub(crate) fn topic(&mut self, core: CoreId, reply: ToCore) {
         if let Some(link) = self.links.get_mut(usize::from(core.0)).filter(|link| !link.closed) {
             link.topics.push_back(reply);
             link.flush();
@@ -116,27 +116,27 @@ impl Links {
     }
 
     /// Orders every core to report its load.
-    pub fn measure(&mut self) {
+    pub(crate) fn measure(&mut self) {
         self.each(|link| link.measure = true);
     }
 
     /// Orders every core to finish its requests and close its connections.
-    pub fn drain(&mut self) {
+    pub(crate) fn drain(&mut self) {
         self.each(|link| link.order = link.order.max(Some(Order::Drain)));
     }
 
     /// Orders every core to stop at once.
-    pub fn stop(&mut self) {
+    pub(crate) fn stop(&mut self) {
         self.each(|link| link.order = Some(Order::Stop));
     }
 
     /// Whether a message waits for room. If so, call `flush` again soon.
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.links.iter().any(|link| !link.is_empty())
     }
 
     /// Whether any core has exited.
-    pub fn any_closed(&self) -> bool {
+    pub(crate) fn any_closed(&self) -> bool {
         self.links.iter().any(|link| link.closed)
     }
 
@@ -148,7 +148,7 @@ impl Links {
     }
 
     /// Sends the waiting messages that fit.
-    pub fn flush(&mut self) {
+    pub(crate) fn flush(&mut self) {
         for link in &mut self.links {
             link.flush();
         }

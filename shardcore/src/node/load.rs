@@ -29,7 +29,7 @@ const INTERVAL: Duration = Duration::from_secs(1);
 
 /// What `/metrics` shows.
 #[derive(Debug, Default)]
-pub struct Totals {
+pub(crate) struct Totals {
     pub streams: BTreeMap<(Resource, StreamName), StreamTotal>,
     /// The streams beyond the limit.
     pub overflow: StreamTotal,
@@ -39,7 +39,7 @@ pub struct Totals {
 
 /// The shards of a stream or cache that this broker leads.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct StreamTotal {
+pub(crate) struct StreamTotal {
     pub served: Traffic,
     pub size_bytes: u64,
     pub stored_bytes: u64,
@@ -48,17 +48,17 @@ pub struct StreamTotal {
 
 /// Shared by the admin loop and the metrics listener, which run on one thread.
 #[derive(Clone, Debug, Default)]
-pub struct SharedTotals(Arc<Mutex<Totals>>);
+pub(crate) struct SharedTotals(Arc<Mutex<Totals>>);
 
 impl SharedTotals {
-    pub fn lock(&self) -> MutexGuard<'_, Totals> {
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Totals> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Combines the cores' measurements into load reports and stream metrics.
 #[derive(Default)]
-pub struct LoadReporter {
+pub(crate) struct LoadReporter {
     pub totals: SharedTotals,
     pub probes: storage::DriveProbes,
     process: RandomId,
@@ -92,12 +92,12 @@ pub struct LoadReporter {
 }
 
 impl LoadReporter {
-    pub fn new(process: u64, labels_max: usize) -> LoadReporter {
+    pub(crate) fn new(process: u64, labels_max: usize) -> LoadReporter {
         LoadReporter { process: RandomId(process), labels_max, ..LoadReporter::default() }
     }
 
     /// Takes the volumes with their ids, and the directories that the broker has started without.
-    pub fn use_volumes<'a>(
+    pub(crate) fn use_volumes<'a>(
         &mut self,
         roots: &[PathBuf],
         ids: impl Iterator<Item = &'a str>,
@@ -111,7 +111,7 @@ impl LoadReporter {
     }
 
     /// Takes what the cores do not measure. Call it before each measurement.
-    pub fn describe_logs(&mut self, logs: &LogRegistry, moves: Vec<MoveProgress>) {
+    pub(crate) fn describe_logs(&mut self, logs: &LogRegistry, moves: Vec<MoveProgress>) {
         for ((volume, count), at) in self.volumes.iter_mut().zip(logs.count_by_volume()).zip(0..) {
             (volume.logs, volume.draining) = (count, logs.draining.contains(&at));
         }
@@ -120,12 +120,12 @@ impl LoadReporter {
     }
 
     /// The volumes at the last measurement.
-    pub fn volumes(&self) -> &[VolumeSample] {
+    pub(crate) fn volumes(&self) -> &[VolumeSample] {
         &self.volumes
     }
 
     /// What each core must know about its logs that are running out of space, if there is news.
-    pub fn volume_use(&mut self, routes: &Routes) -> Option<Vec<BTreeMap<ShardKey, LogUse>>> {
+    pub(crate) fn volume_use(&mut self, routes: &Routes) -> Option<Vec<BTreeMap<ShardKey, LogUse>>> {
         std::mem::take(&mut self.use_due).then_some(())?;
         // Twice the most that a log must leave free, so that the cores know in time.
         let is_short = |at: &u16| {
@@ -164,17 +164,17 @@ impl LoadReporter {
     }
 
     /// How fast the cores may copy logs, if that has changed.
-    pub fn copy_orders(&mut self) -> Option<CopyOrders> {
+    pub(crate) fn copy_orders(&mut self) -> Option<CopyOrders> {
         std::mem::take(&mut self.copies_changed).then_some(self.copies)
     }
 
     /// When the cores are measured next.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         self.samples.is_none().then_some(self.measure_at)
     }
 
     /// Returns whether to measure the cores now.
-    pub fn start_measuring(&mut self, now: Tick) -> bool {
+    pub(crate) fn start_measuring(&mut self, now: Tick) -> bool {
         let due = self.next_due().is_some_and(|at| at <= now);
         if due {
             (self.samples, self.measure_at) = (Some(Vec::new()), now + INTERVAL);
@@ -183,12 +183,12 @@ impl LoadReporter {
     }
 
     /// Notes the shards that are moving between cores. Call it at the start of a measurement and before each `take`.
-    pub fn note_moving(&mut self, shards: impl Iterator<Item = ShardId>) {
+    pub(crate) fn note_moving(&mut self, shards: impl Iterator<Item = ShardId>) {
         self.moving.extend(shards);
     }
 
     /// Takes the measurement of one of the `cores` cores.
-    pub fn take(&mut self, sample: CoreSample, cores: u16, routes: &Routes) {
+    pub(crate) fn take(&mut self, sample: CoreSample, cores: u16, routes: &Routes) {
         self.samples.get_or_insert_default().push(sample);
         let Some(mut samples) = self.samples.take_if(|samples| samples.len() == usize::from(cores)) else {
             return;
@@ -223,12 +223,12 @@ impl LoadReporter {
     }
 
     /// Takes a shard's boundary, and reports it at once, because publishes are waiting for it.
-    pub fn take_boundary(&mut self, shard: ShardId, boundary: Boundary) {
+    pub(crate) fn take_boundary(&mut self, shard: ShardId, boundary: Boundary) {
         self.due |= self.boundaries.insert(shard, boundary) != Some(boundary) && !self.cores.is_empty();
     }
 
     /// The report that is due, if any. It is in flight until `handle_reply`.
-    pub fn next(&mut self) -> Option<LoadReport> {
+    pub(crate) fn next(&mut self) -> Option<LoadReport> {
         if self.in_flight || !self.due {
             return None;
         }
@@ -260,7 +260,7 @@ impl LoadReporter {
     }
 
     /// Takes the response, `None` if the call failed. A failed call is repeated with the next measurement.
-    pub fn handle_reply(&mut self, ack: Option<&LoadAck>) {
+    pub(crate) fn handle_reply(&mut self, ack: Option<&LoadAck>) {
         (self.in_flight, self.use_due) = (false, true);
         self.refusing = ack.iter().flat_map(|ack| &ack.refuse).copied().collect();
         self.lagging = ack.iter().flat_map(|ack| &ack.lag).copied().collect();

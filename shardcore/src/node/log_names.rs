@@ -37,7 +37,7 @@ const CACHE: &str = "cache";
 
 /// The stream or cache that a log belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LogOf {
+pub(crate) struct LogOf {
     pub role: LogRole,
     /// The name of the stream or cache.
     pub name: StreamName,
@@ -45,7 +45,7 @@ pub struct LogOf {
 }
 
 /// The known stream and cache names, and the state of their files.
-pub struct LogNames {
+pub(crate) struct LogNames {
     roots: Vec<PathBuf>,
     names: Names,
     /// There are changes that have not been written yet.
@@ -55,13 +55,13 @@ pub struct LogNames {
 
 impl LogNames {
     /// For volumes at `roots`; reads what an earlier process wrote there.
-    pub fn new(roots: Vec<PathBuf>) -> LogNames {
+    pub(crate) fn new(roots: Vec<PathBuf>) -> LogNames {
         let names = roots.iter().flat_map(|root| read(root)).collect();
         LogNames { roots, names, changed: false, writing: None }
     }
 
     /// Learns the durable streams and caches of a snapshot.
-    pub fn learn(&mut self, routes: &Routes) {
+    pub(crate) fn learn(&mut self, routes: &Routes) {
         if self.roots.is_empty() {
             return;
         }
@@ -84,17 +84,17 @@ impl LogNames {
     }
 
     /// Identifies the logs whose hash matches a known name.
-    pub fn of_logs(&self, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
+    pub(crate) fn of_logs(&self, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
         identify(&self.names, keys)
     }
 
     /// The highest shard count that the name ever had.
-    pub fn shards(&self, name: &StreamName, resource: Resource) -> u32 {
+    pub(crate) fn shards(&self, name: &StreamName, resource: Resource) -> u32 {
         self.names.get(&(name.clone(), resource)).copied().unwrap_or(0)
     }
 
     /// Writes new names on a blocking thread, one write at a time.
-    pub fn write(&mut self) {
+    pub(crate) fn write(&mut self) {
         let busy = self.writing.as_ref().is_some_and(|writing| !writing.is_finished());
         if busy || !std::mem::take(&mut self.changed) {
             return;
@@ -111,7 +111,7 @@ impl LogNames {
 }
 
 /// Identifies the logs whose hash matches a name in the volume's file.
-pub fn of_logs(root: &Path, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
+pub(crate) fn of_logs(root: &Path, keys: &[ShardKey]) -> BTreeMap<u128, LogOf> {
     identify(&read(root), keys)
 }
 

@@ -24,7 +24,7 @@ pub enum LogError {
 ///
 /// # Errors
 /// The level does not parse, or a logger is already installed.
-pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> {
+pub(crate) fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> {
     let filter = filter(level)?;
     let (writer, guard) = tracing_appender::non_blocking(journal::Log);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(writer).with_ansi(false);
@@ -40,14 +40,14 @@ pub fn install(format: LogFormat, level: &str) -> Result<WorkerGuard, LogError> 
 ///
 /// # Errors
 /// It is not a valid filter.
-pub fn filter(level: &str) -> Result<EnvFilter, LogError> {
+pub(crate) fn filter(level: &str) -> Result<EnvFilter, LogError> {
     // The client of object stores logs every retry, which floods the log during an outage. A later directive overrides this one.
     EnvFilter::try_new(format!("object_store::client::retry=off,{level}"))
         .map_err(|error| LogError::Level { level: excerpt(level), reason: excerpt(&error.to_string()) })
 }
 
 /// Logs the error that stops the process. It bypasses the filter and the queue, either of which could drop it.
-pub fn fatal(format: LogFormat, error: &dyn std::error::Error) {
+pub(crate) fn fatal(format: LogFormat, error: &dyn std::error::Error) {
     let lines = tracing_subscriber::fmt().with_writer(journal::Log::default).with_ansi(false);
     let _logger = match format {
         LogFormat::Text => lines.finish().set_default(),

@@ -28,16 +28,16 @@ use super::status::{FAILURE_KINDS, NodeStatus, Readiness, ReplicaGauges};
 use super::tenants::SharedTenants;
 
 /// Media type of the text that `Metrics::text` returns.
-pub const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+pub(crate) const CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Everything that is exported.
-pub struct Metrics {
+pub(crate) struct Metrics {
     registry: Registry,
 }
 
 impl Metrics {
     /// Exports the counters of all cores (in core order), the node's status and the tenants' totals.
-    pub fn new(cores: Vec<CounterReader>, status: Arc<NodeStatus>, tenants: SharedTenants) -> Metrics {
+    pub(crate) fn new(cores: Vec<CounterReader>, status: Arc<NodeStatus>, tenants: SharedTenants) -> Metrics {
         let mut registry = Registry::with_prefix("felix");
         registry.register_collector(Box::new(CoreCollector { cores }));
         registry.register_collector(Box::new(StatusCollector { status }));
@@ -46,20 +46,23 @@ impl Metrics {
     }
 
     /// Adds the metrics of streams and the timings.
-    pub fn with_load(mut self, totals: SharedTotals) -> Metrics {
+    pub(crate) fn with_load(mut self, totals: SharedTotals) -> Metrics {
         self.registry.register_collector(Box::new(load::LoadCollector { totals }));
         self
     }
 
     /// Adds the metrics of exported spans.
-    pub fn with_spans(mut self, export: &SpanExport) -> Metrics {
+    pub(crate) fn with_spans(mut self, export: &SpanExport) -> Metrics {
         self.registry
             .register_collector(Box::new(spans::SpanCollector { counts: Arc::clone(&export.counts) }));
         self
     }
 
     /// Adds the metrics of tiered storage.
-    pub fn with_tier(mut self, overview: tokio::sync::watch::Receiver<crate::tier::Overview>) -> Metrics {
+    pub(crate) fn with_tier(
+        mut self,
+        overview: tokio::sync::watch::Receiver<crate::tier::Overview>,
+    ) -> Metrics {
         self.registry.register_collector(Box::new(tier::TierCollector { overview }));
         self
     }
@@ -68,7 +71,7 @@ impl Metrics {
     ///
     /// # Errors
     /// Only if formatting into a string fails.
-    pub fn text(&self) -> Result<String, fmt::Error> {
+    pub(crate) fn text(&self) -> Result<String, fmt::Error> {
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.registry)?;
         Ok(text)

@@ -19,7 +19,7 @@ const MOUNT_POLL: Duration = Duration::from_millis(200);
 
 /// Where the volumes were mounted when the broker last used them.
 #[derive(Debug, Default)]
-pub struct Mounts {
+pub(crate) struct Mounts {
     file: Option<PathBuf>,
     mount_points: BTreeMap<PathBuf, PathBuf>,
 }
@@ -27,7 +27,7 @@ pub struct Mounts {
 impl Mounts {
     /// # Errors
     /// The file exists, but cannot be read.
-    pub fn read(settings: &Settings) -> Result<Mounts, String> {
+    pub(crate) fn read(settings: &Settings) -> Result<Mounts, String> {
         let data_dir = settings.data_dir.as_ref().filter(|_| settings.storage_dir.is_some());
         let Some(file) = data_dir.map(|dir| Path::new(dir).join(MOUNTS_FILE)) else {
             return Ok(Mounts::default());
@@ -58,7 +58,7 @@ impl Mounts {
     }
 
     /// The configured directories. An absent drive keeps the mount point that it had.
-    pub fn drives(&self, settings: &Settings) -> Vec<Drive> {
+    pub(crate) fn drives(&self, settings: &Settings) -> Vec<Drive> {
         let drive = |dir: PathBuf| Drive {
             path: std::path::absolute(&dir).as_ref().unwrap_or(&dir).display().to_string(),
             mount_point: self
@@ -73,12 +73,12 @@ impl Mounts {
     }
 
     /// Whether an earlier start has used `dir` or its drive.
-    pub fn knows(&self, dir: &Path) -> bool {
+    pub(crate) fn knows(&self, dir: &Path) -> bool {
         self.mount_points.contains_key(dir)
     }
 
     /// Says what is wrong if `dir` holds no volume, and nothing is mounted where its drive was.
-    pub fn problem(&self, dir: &Path) -> Option<String> {
+    pub(crate) fn problem(&self, dir: &Path) -> Option<String> {
         let expected = self.mount_points.get(dir)?;
         // Other errors come from a drive that is mounted but has failed.
         let is_empty = dir.join(LABEL).try_exists().is_ok_and(|exists| !exists);
@@ -94,7 +94,7 @@ impl Mounts {
     }
 
     /// Waits up to `limit` for drives that are not mounted yet, because starting without one rebuilds its replicas.
-    pub async fn wait(&self, limit: Duration) {
+    pub(crate) async fn wait(&self, limit: Duration) {
         let problem = || self.mount_points.keys().find_map(|dir| self.problem(dir));
         let Some(first) = problem() else { return };
         tracing::warn!(problem = first, "waiting up to {} s for a drive", limit.as_secs());
@@ -108,7 +108,7 @@ impl Mounts {
     }
 
     /// Records where these usable directories are mounted. The entries of the others stay.
-    pub fn save<'a>(mut self, dirs: impl Iterator<Item = &'a PathBuf>) {
+    pub(crate) fn save<'a>(mut self, dirs: impl Iterator<Item = &'a PathBuf>) {
         let Some(file) = &self.file else { return };
         self.mount_points.extend(dirs.filter_map(|dir| Some((dir.clone(), mount_point(dir)?))));
         let Ok(text) = serde_json::to_string(&self.mount_points) else { return };

@@ -18,7 +18,7 @@ use super::tls::{self, FileWatch};
 
 /// What a broker with peer settings starts with. Without them, everything is empty.
 #[derive(Default)]
-pub struct PeerSetup {
+pub(crate) struct PeerSetup {
     addr: Option<SocketAddr>,
     /// In core order.
     pub listeners: Vec<PeerListener>,
@@ -26,7 +26,7 @@ pub struct PeerSetup {
 }
 
 /// The peer certificate, key and CA, which are reread when they change.
-pub struct PeerCertificate {
+pub(crate) struct PeerCertificate {
     pub watch: FileWatch,
     files: Files,
     in_use: PeerIdentity,
@@ -46,7 +46,7 @@ impl PeerSetup {
     ///
     /// # Errors
     /// Names the setting that cannot be used.
-    pub fn open(settings: &Settings, node: &NodeId, cores: u16) -> Result<PeerSetup, NodeError> {
+    pub(crate) fn open(settings: &Settings, node: &NodeId, cores: u16) -> Result<PeerSetup, NodeError> {
         let Settings { peer_cert: Some(cert), peer_key: Some(key), peer_ca: Some(ca), .. } = settings.clone()
         else {
             return Ok(PeerSetup::default());
@@ -71,7 +71,7 @@ impl PeerSetup {
     }
 
     /// Advertises the bound peer address, unless another is configured.
-    pub fn advertise(&self, settings: &Settings, spec: &mut NodeSpec) {
+    pub(crate) fn advertise(&self, settings: &Settings, spec: &mut NodeSpec) {
         if let (Some(addr), None) = (self.addr, &settings.node_advertise_addr) {
             spec.advertise_addr = addr.to_string();
         }
@@ -79,7 +79,7 @@ impl PeerSetup {
 }
 
 /// Returns the peer certificate's chain if startup would accept it, or `None` without peer settings.
-pub fn checked_chain(
+pub(crate) fn checked_chain(
     settings: &Settings,
     node: &NodeId,
 ) -> Option<Result<Vec<CertificateDer<'static>>, String>> {
@@ -108,7 +108,7 @@ fn bind(
 
 impl PeerCertificate {
     /// Rereads the files, and returns new settings if they have changed and are usable.
-    pub fn reload(&mut self) -> Option<PeerTls> {
+    pub(crate) fn reload(&mut self) -> Option<PeerTls> {
         let warn = |error: &String| {
             tracing::warn!(error, "cannot use the peer certificate files; keeping the loaded ones")
         };

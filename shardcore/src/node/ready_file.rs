@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use felix_wire::text::sync_parent;
-pub use felix_wire::text::write_private;
+pub(crate) use felix_wire::text::write_private;
 use serde::Serialize;
 
 /// The contents of the file.
 #[derive(Debug, Serialize)]
-pub struct Ready<'a> {
+pub(crate) struct Ready<'a> {
     /// Client address, `ip:port`.
     pub broker_addr: String,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -24,14 +24,14 @@ pub struct Ready<'a> {
 
 /// A ready file that has been written. `remove` deletes it.
 #[derive(Debug)]
-pub struct ReadyFile(PathBuf);
+pub(crate) struct ReadyFile(PathBuf);
 
 impl ReadyFile {
     /// Writes a temporary file next to `path`, syncs it and renames it.
     ///
     /// # Errors
     /// Any of those steps failed. `path` is then absent or has its previous contents.
-    pub fn write(path: &Path, ready: &Ready<'_>) -> io::Result<ReadyFile> {
+    pub(crate) fn write(path: &Path, ready: &Ready<'_>) -> io::Result<ReadyFile> {
         let mut text = serde_json::to_vec_pretty(ready)?;
         text.push(b'\n');
         write_private(path, &text)?;
@@ -39,7 +39,7 @@ impl ReadyFile {
     }
 
     /// Deletes the file. It is fine if the file is already gone.
-    pub fn remove(self) {
+    pub(crate) fn remove(self) {
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -48,7 +48,7 @@ impl ReadyFile {
 ///
 /// # Errors
 /// Any failure of creating or syncing.
-pub fn create_dirs(dir: &Path) -> io::Result<()> {
+pub(crate) fn create_dirs(dir: &Path) -> io::Result<()> {
     let missing_parents = dir.ancestors().skip(1).take_while(|parent| !parent.exists()).count();
     fs::create_dir_all(dir)?;
     // `dir` is always synced: the process that created it may not have done so.

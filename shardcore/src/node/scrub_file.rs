@@ -25,7 +25,7 @@ const EXIT_WAIT: Duration = Duration::from_secs(1);
 
 /// The marks of all logs, and their copy on disk.
 #[derive(Debug, Default)]
-pub struct ScrubFile {
+pub(crate) struct ScrubFile {
     path: Option<PathBuf>,
     pub marks: BTreeMap<ShardKey, ScrubMark>,
     is_changed: bool,
@@ -35,7 +35,7 @@ pub struct ScrubFile {
 
 impl ScrubFile {
     /// Reads the file in `directory`.
-    pub fn open(directory: Option<&Path>, now: Tick) -> ScrubFile {
+    pub(crate) fn open(directory: Option<&Path>, now: Tick) -> ScrubFile {
         let path = directory.map(|directory| directory.join(NAME));
         let text = path.as_ref().and_then(|path| std::fs::read_to_string(path).ok());
         let marks = decode(&text.unwrap_or_default());
@@ -43,7 +43,7 @@ impl ScrubFile {
     }
 
     /// Takes a core's changes, and starts a save if one is due. The save drops the marks of all but `logs`.
-    pub fn update(
+    pub(crate) fn update(
         &mut self,
         changed: BTreeMap<ShardKey, ScrubMark>,
         logs: impl Iterator<Item = ShardKey>,
@@ -59,7 +59,7 @@ impl ScrubFile {
     }
 
     /// Saves the last changes.
-    pub async fn close(mut self) {
+    pub(crate) async fn close(mut self) {
         let save = async {
             self.finish_saving().await;
             self.save();

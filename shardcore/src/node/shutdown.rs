@@ -20,7 +20,7 @@ const SLACK: Duration = Duration::from_secs(1);
 
 /// The current step of a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Step {
+pub(crate) enum Step {
     /// Serving.
     Run,
     /// Readiness is off, but connections are still accepted so that a load balancer has time to notice.
@@ -35,7 +35,7 @@ pub enum Step {
 
 /// The state machine of a shutdown.
 #[derive(Debug)]
-pub struct Shutdown {
+pub(crate) struct Shutdown {
     /// While set, the predrain goes on.
     handing_over: bool,
     step: Step,
@@ -50,7 +50,7 @@ pub struct Shutdown {
 
 impl Shutdown {
     /// For `cores` cores with these budgets.
-    pub fn new(cores: u16, predrain: Duration, drain: Duration) -> Shutdown {
+    pub(crate) fn new(cores: u16, predrain: Duration, drain: Duration) -> Shutdown {
         Shutdown {
             handing_over: false,
             step: Step::Run,
@@ -64,12 +64,12 @@ impl Shutdown {
     }
 
     /// The current step.
-    pub fn step(&self) -> Step {
+    pub(crate) fn step(&self) -> Step {
         self.step
     }
 
     /// The deadline of the current step, or `Tick::MAX` while serving.
-    pub fn deadline(&self) -> Tick {
+    pub(crate) fn deadline(&self) -> Tick {
         match self.step {
             Step::Predrain if self.handing_over => self.deadline.max(self.began + HANDOVER_BUDGET),
             _ => self.deadline,
@@ -77,7 +77,7 @@ impl Shutdown {
     }
 
     /// Notes whether leaderships are still being handed over.
-    pub fn set_handing_over(&mut self, handing_over: bool, now: Tick) {
+    pub(crate) fn set_handing_over(&mut self, handing_over: bool, now: Tick) {
         if std::mem::replace(&mut self.handing_over, handing_over)
             && !handing_over
             && self.step == Step::Predrain
@@ -87,7 +87,7 @@ impl Shutdown {
     }
 
     /// Handles a shutdown signal.
-    pub fn signal(&mut self, now: Tick) {
+    pub(crate) fn signal(&mut self, now: Tick) {
         match self.step {
             Step::Run => {
                 self.began = now;
@@ -100,18 +100,18 @@ impl Shutdown {
     }
 
     /// A core has no connections any more.
-    pub fn core_drained(&mut self, now: Tick) {
+    pub(crate) fn core_drained(&mut self, now: Tick) {
         self.undrained = self.undrained.saturating_sub(1);
         self.advance(now);
     }
 
     /// Notes that every core has exited.
-    pub fn cores_ended(&mut self) {
+    pub(crate) fn cores_ended(&mut self) {
         self.enter(Step::Done, Tick::MAX);
     }
 
     /// Moves on if the current step's deadline has passed.
-    pub fn advance(&mut self, now: Tick) {
+    pub(crate) fn advance(&mut self, now: Tick) {
         if self.step == Step::Predrain && now >= self.deadline() {
             self.enter(Step::Drain, now + self.drain);
         }
@@ -124,12 +124,12 @@ impl Shutdown {
     }
 
     /// Time since the first signal, and cores that did not settle.
-    pub fn outcome(&self, now: Tick) -> (Duration, u16) {
+    pub(crate) fn outcome(&self, now: Tick) -> (Duration, u16) {
         (now.saturating_since(self.began), self.forced)
     }
 
     /// The longest that a shutdown can take.
-    pub fn bound(&self) -> Duration {
+    pub(crate) fn bound(&self) -> Duration {
         self.predrain.max(HANDOVER_BUDGET) + self.drain + STOP_BUDGET + SLACK
     }
 

@@ -15,7 +15,7 @@ use felix_datapath::spans::{Span, SpanCounts, SpanQueue};
 use felix_runtime::Clock;
 
 use self::collector::Collector;
-pub use self::collector::traces_url;
+pub(crate) use self::collector::traces_url;
 use super::config::Settings;
 
 /// Spans that wait for the collector. The queue takes about 2 MiB, and a span may add 512 bytes of `tracestate`.
@@ -28,7 +28,7 @@ const FLUSH_WAIT: Duration = Duration::from_secs(1);
 
 /// Exports spans until it is dropped.
 #[derive(Default)]
-pub struct SpanExport {
+pub(crate) struct SpanExport {
     /// `None` if nothing is exported.
     pub queue: Option<SpanQueue>,
     pub counts: Arc<SpanCounts>,
@@ -46,7 +46,7 @@ struct Exporter {
 
 impl SpanExport {
     /// Starts the thread if a collector is named. A problem is logged, and the broker runs without spans.
-    pub fn start(settings: &Settings, clock: Clock) -> SpanExport {
+    pub(crate) fn start(settings: &Settings, clock: Clock) -> SpanExport {
         SpanExport::try_start(settings, clock).unwrap_or_else(|why| {
             tracing::warn!("cannot export the spans of records: {why}");
             SpanExport::default()

@@ -43,7 +43,7 @@ const UNKNOWN_MEMORY_BYTES: u64 = 1 << 30;
 
 /// What the machine offers, measured against the settings.
 #[derive(Debug)]
-pub struct Machine {
+pub(crate) struct Machine {
     /// One CPU per core. A CPU may repeat if more cores than CPUs were requested.
     cpus: Vec<usize>,
     pin: bool,
@@ -58,14 +58,14 @@ impl Machine {
     ///
     /// # Errors
     /// `Machine` with everything that keeps the broker from starting.
-    pub fn look(settings: &Settings) -> Result<Machine, NodeError> {
+    pub(crate) fn look(settings: &Settings) -> Result<Machine, NodeError> {
         let (machine, facts, needs) = Machine::plan(settings);
         report(evaluate(&facts, &needs))?;
         Ok(machine)
     }
 
     /// Raises the open-files limit, chooses the CPUs, and returns what the host has and what the broker will need.
-    pub fn plan(settings: &Settings) -> (Machine, Facts, Needs) {
+    pub(crate) fn plan(settings: &Settings) -> (Machine, Facts, Needs) {
         let descriptor_limit = felix_runtime::file::raise_descriptor_limit();
         let facts = Facts::read(buffers(settings));
         let allowed = topology::read(Path::new("/sys"), &facts.cpus_allowed);
@@ -108,7 +108,7 @@ impl Machine {
     }
 
     /// Cores to run, at least one.
-    pub fn cores(&self) -> u16 {
+    pub(crate) fn cores(&self) -> u16 {
         u16::try_from(self.cpus.len()).unwrap_or(u16::MAX)
     }
 
@@ -116,7 +116,7 @@ impl Machine {
     ///
     /// # Errors
     /// The port is in use, or the address is not local.
-    pub fn bind(&self, settings: &Settings) -> Result<ReusePortGroup, NodeError> {
+    pub(crate) fn bind(&self, settings: &Settings) -> Result<ReusePortGroup, NodeError> {
         let group = ReusePortGroup::bind(settings.quic_bind, self.cores(), buffers(settings))?;
         tracing::debug!(steering = ?group.steering, dual_stack = group.dual_stack, granted = ?group.granted, "bound");
         Ok(group)
@@ -137,12 +137,12 @@ fn report(findings: impl IntoIterator<Item = Finding>) -> Result<(), NodeError> 
 }
 
 /// The socket buffers to request.
-pub fn buffers(settings: &Settings) -> BufferSizes {
+pub(crate) fn buffers(settings: &Settings) -> BufferSizes {
     BufferSizes { recv_bytes: settings.udp_recv_buffer.get(), send_bytes: settings.udp_send_buffer.get() }
 }
 
 /// The inputs for starting the cores.
-pub struct Cores<'a> {
+pub(crate) struct Cores<'a> {
     pub settings: &'a Settings,
     pub machine: &'a Machine,
     pub keys: &'a TransportKeys,
@@ -155,7 +155,7 @@ pub struct Cores<'a> {
 }
 
 /// The admin thread's ends of the running cores.
-pub struct StartedCores {
+pub(crate) struct StartedCores {
     pub links: Links,
     pub from_cores: AsyncReceiver<FromCore>,
     /// In core order.
@@ -210,7 +210,7 @@ impl Cores<'_> {
     ///
     /// # Errors
     /// The first core that does not start.
-    pub fn start(
+    pub(crate) fn start(
         self,
         node: NodeId,
         group: ReusePortGroup,
@@ -284,7 +284,7 @@ impl Cores<'_> {
 }
 
 /// Waits up to `budget` for the threads of stopped cores. Slower threads end with the process.
-pub async fn join(joins: Vec<CoreJoin<()>>, budget: Duration) {
+pub(crate) async fn join(joins: Vec<CoreJoin<()>>, budget: Duration) {
     let waiting = tokio::task::spawn_blocking(move || {
         for join in joins {
             let core = join.core();

@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The failure kinds that are counted separately, as `ApiError::kind` names them.
-pub const FAILURE_KINDS: [&str; 5] = ["credential", "unreachable", "unauthorized", "refused", "answer"];
+pub(crate) const FAILURE_KINDS: [&str; 5] =
+    ["credential", "unreachable", "unauthorized", "refused", "answer"];
 
 /// Whether the broker can take traffic.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Readiness {
+pub(crate) enum Readiness {
     Ready,
     /// What is still missing.
     Starting(String),
@@ -21,7 +22,7 @@ pub enum Readiness {
 
 /// The node's state.
 #[derive(Debug, Default)]
-pub struct NodeStatus {
+pub(crate) struct NodeStatus {
     cores: u16,
     cores_ready: AtomicU16,
     synced: AtomicBool,
@@ -66,7 +67,7 @@ pub struct NodeStatus {
 
 /// Totals over the broker's replicas; `metrics` describes each.
 #[derive(Debug, Default)]
-pub struct ReplicaGauges {
+pub(crate) struct ReplicaGauges {
     pub replicas: AtomicU64,
     pub leaders: AtomicU64,
     pub pending: AtomicU64,
@@ -78,37 +79,37 @@ pub struct ReplicaGauges {
 
 impl NodeStatus {
     /// A node of `cores` cores, none of which serves yet.
-    pub fn new(cores: u16) -> NodeStatus {
+    pub(crate) fn new(cores: u16) -> NodeStatus {
         NodeStatus { cores, ..NodeStatus::default() }
     }
 
     /// Cores of the node.
-    pub fn cores(&self) -> u16 {
+    pub(crate) fn cores(&self) -> u16 {
         self.cores
     }
 
     /// Notes that one more core is serving.
-    pub fn core_ready(&self) {
+    pub(crate) fn core_ready(&self) {
         self.cores_ready.fetch_add(1, Relaxed);
     }
 
     /// Notes that the control plane has been read in full for the first time.
-    pub fn set_synced(&self) {
+    pub(crate) fn set_synced(&self) {
         self.synced.store(true, Relaxed);
     }
 
     /// Whether `set_synced` was called.
-    pub fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         self.synced.load(Relaxed)
     }
 
     /// Notes that the control plane has accepted this node.
-    pub fn set_registered(&self) {
+    pub(crate) fn set_registered(&self) {
         self.registered.store(true, Relaxed);
     }
 
     /// Notes what an operator must do before this node can serve. Returns whether that has changed.
-    pub fn set_obstacle(&self, obstacle: Option<&str>) -> bool {
+    pub(crate) fn set_obstacle(&self, obstacle: Option<&str>) -> bool {
         std::mem::replace(&mut *self.obstacle(), obstacle.map(str::to_owned)).as_deref() != obstacle
     }
 
@@ -117,12 +118,12 @@ impl NodeStatus {
     }
 
     /// Notes that this node is shutting down.
-    pub fn set_draining(&self) {
+    pub(crate) fn set_draining(&self) {
         self.draining.store(true, Relaxed);
     }
 
     /// Whether the broker can take traffic.
-    pub fn readiness(&self) -> Readiness {
+    pub(crate) fn readiness(&self) -> Readiness {
         if self.draining.load(Relaxed) {
             Readiness::Draining
         } else if !self.registered.load(Relaxed) {
@@ -141,7 +142,7 @@ impl NodeStatus {
     }
 
     /// Counts a failure under its `ApiError::kind`.
-    pub fn count_failure(cells: &[AtomicU64; FAILURE_KINDS.len()], kind: &str) {
+    pub(crate) fn count_failure(cells: &[AtomicU64; FAILURE_KINDS.len()], kind: &str) {
         if let Some(cell) = FAILURE_KINDS.iter().position(|known| *known == kind).and_then(|at| cells.get(at))
         {
             cell.fetch_add(1, Relaxed);

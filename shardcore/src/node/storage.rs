@@ -12,7 +12,7 @@ use super::config::Settings;
 use super::mounts::Mounts;
 
 /// The size and free space of a volume's file system. The size is 0 if it is unknown.
-pub fn sample(root: &Path) -> VolumeSample {
+pub(crate) fn sample(root: &Path) -> VolumeSample {
     let space = rustix::fs::statvfs(root).ok();
     VolumeSample {
         path: root.display().to_string(),
@@ -23,7 +23,7 @@ pub fn sample(root: &Path) -> VolumeSample {
 }
 
 /// The kernel's boot id. If it has changed, unsynced writes may be lost.
-pub fn boot_id() -> std::io::Result<[u8; 16]> {
+pub(crate) fn boot_id() -> std::io::Result<[u8; 16]> {
     let text = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let digits: String = text.chars().filter(char::is_ascii_hexdigit).collect();
     let wrong = || std::io::Error::new(std::io::ErrorKind::InvalidData, "the boot id is not a UUID");
@@ -32,7 +32,7 @@ pub fn boot_id() -> std::io::Result<[u8; 16]> {
 
 /// The storage directories, by whether their drives work.
 #[derive(Debug, Default)]
-pub struct Roots {
+pub(crate) struct Roots {
     pub usable: Vec<PathBuf>,
     /// The volumes that the broker starts without, as it reports them.
     pub skipped: Vec<VolumeSample>,
@@ -43,7 +43,7 @@ pub struct Roots {
 ///
 /// # Errors
 /// Names the first directory that cannot be used.
-pub fn make_roots(settings: &Settings) -> Result<Roots, String> {
+pub(crate) fn make_roots(settings: &Settings) -> Result<Roots, String> {
     let (dirs, mounts) = (settings.storage_dirs(), Mounts::read(settings)?);
     let (mut roots, mut usable_dirs) = (Roots::default(), Vec::new());
     for dir in &dirs {
@@ -107,31 +107,31 @@ fn make_root(dir: &Path, mounts: &Mounts, must_probe: bool) -> Result<PathBuf, U
 }
 
 /// How to let the package's service write to `dir`.
-pub fn sandbox_remedy(dir: &Path) -> String {
+pub(crate) fn sandbox_remedy(dir: &Path) -> String {
     format!("add `ReadWritePaths=-{}` under [Service] with `systemctl edit felix-broker`", dir.display())
 }
 
 /// How many periodic writes in a row each volume's drive has failed. Shared by the clock thread and the admin thread.
 #[derive(Clone, Debug, Default)]
-pub struct DriveProbes(Arc<[AtomicU8]>);
+pub(crate) struct DriveProbes(Arc<[AtomicU8]>);
 
 impl DriveProbes {
     /// A single failed write does not condemn a drive.
     const DEAD_AFTER: u8 = 2;
 
-    pub fn new(volumes: usize) -> DriveProbes {
+    pub(crate) fn new(volumes: usize) -> DriveProbes {
         DriveProbes((0..volumes).map(|_| AtomicU8::new(0)).collect())
     }
 
     /// Records the result of a write. A file system that turns read-only under a running broker has failed too.
-    pub fn record(&self, volume: usize, error: Option<&std::io::Error>) {
+    pub(crate) fn record(&self, volume: usize, error: Option<&std::io::Error>) {
         let failed = error
             .is_some_and(|error| is_drive_fault(error) || Errno::from_io_error(error) == Some(Errno::ROFS));
         let count = &self.0[volume];
         count.store(if failed { count.load(Relaxed).saturating_add(1) } else { 0 }, Relaxed);
     }
 
-    pub fn is_dead(&self, volume: usize) -> bool {
+    pub(crate) fn is_dead(&self, volume: usize) -> bool {
         self.0.get(volume).is_some_and(|count| count.load(Relaxed) >= Self::DEAD_AFTER)
     }
 }

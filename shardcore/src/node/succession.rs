@@ -37,7 +37,7 @@ enum Standing {
 
 /// This process's claim to the node id.
 #[derive(Debug, Default)]
-pub struct Succession {
+pub(crate) struct Succession {
     directory: Option<PathBuf>,
     locks: Vec<String>,
     stopped_process: Option<u64>,
@@ -45,7 +45,7 @@ pub struct Succession {
 }
 
 /// Fails if the broker's data is known to be a duplicate.
-pub fn check_not_duplicate(settings: &Settings) -> Result<(), NodeError> {
+pub(crate) fn check_not_duplicate(settings: &Settings) -> Result<(), NodeError> {
     let marker = directory(settings).map(|directory| directory.join(DUPLICATE_FILE));
     marker.filter(|path| path.exists()).map_or(Ok(()), |path| Err(NodeError::Duplicate(path)))
 }
@@ -56,7 +56,7 @@ fn directory(settings: &Settings) -> Option<PathBuf> {
 
 impl Succession {
     /// For a process that has bound the client address `bound`, and locks its volumes before it registers.
-    pub fn new(
+    pub(crate) fn new(
         settings: &Settings,
         kernel_boot: [u8; 16],
         volume_boots: &[[u8; 16]],
@@ -78,7 +78,7 @@ impl Succession {
     }
 
     /// Adds the evidence to a registration.
-    pub fn attach(&self, identity: NodeIdentity, now: Tick) -> NodeIdentity {
+    pub(crate) fn attach(&self, identity: NodeIdentity, now: Tick) -> NodeIdentity {
         let waited_ms = match self.standing {
             Standing::Waiting { since } => now.saturating_since(since).as_millis() as u64,
             _ => 0,
@@ -92,12 +92,12 @@ impl Succession {
     }
 
     /// The control plane has accepted a registration.
-    pub fn admitted(&mut self) {
+    pub(crate) fn admitted(&mut self) {
         self.standing = Standing::Admitted;
     }
 
     /// The control plane has rejected a registration.
-    pub fn rejected(&mut self, rejection: Rejection, now: Tick) {
+    pub(crate) fn rejected(&mut self, rejection: Rejection, now: Tick) {
         self.standing = match (self.standing, rejection) {
             (Standing::Unknown, Rejection::NodeInUse) => Standing::Waiting { since: now },
             (Standing::Waiting { .. }, Rejection::Superseded) => Standing::Duplicate,
@@ -106,7 +106,7 @@ impl Succession {
     }
 
     /// Records the outcome for the next start. Call it once the cores have stopped.
-    pub async fn record_exit(&self, process: u64) {
+    pub(crate) async fn record_exit(&self, process: u64) {
         let (name, text) = match self.standing {
             Standing::Admitted => (STOPPED_FILE, format!("{process}\n")),
             Standing::Duplicate => (DUPLICATE_FILE, String::new()),

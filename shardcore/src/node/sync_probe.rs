@@ -17,7 +17,7 @@ const CALL_GAP: Duration = Duration::from_millis(250);
 const OUTAGE_WAIT: Duration = Duration::from_secs(30);
 
 /// The source of `/ready?in_sync` and `/can-stop`.
-pub struct SyncProbe {
+pub(crate) struct SyncProbe {
     node: NodeId,
     api: watch::Receiver<Option<Arc<ControlPlane>>>,
     /// Locked during a call, so that concurrent probes share its result. No core uses it.
@@ -51,18 +51,18 @@ impl Calls {
 }
 
 impl SyncProbe {
-    pub fn new(node: NodeId, api: watch::Receiver<Option<Arc<ControlPlane>>>) -> SyncProbe {
+    pub(crate) fn new(node: NodeId, api: watch::Receiver<Option<Arc<ControlPlane>>>) -> SyncProbe {
         SyncProbe { node, api, calls: Mutex::default() }
     }
 
     /// The shards that this broker has yet to catch up with, or `None` if the control plane does not respond.
-    pub async fn behind(&self) -> Option<usize> {
+    pub(crate) async fn behind(&self) -> Option<usize> {
         self.refresh().await.status.map(|status| status.behind)
     }
 
     /// The shards that would lose their majority if this broker stopped. While the control plane does not respond, that is
     /// `None` for `OUTAGE_WAIT`, and then 0.
-    pub async fn needed(&self) -> Option<usize> {
+    pub(crate) async fn needed(&self) -> Option<usize> {
         self.refresh().await.needed(Instant::now())
     }
 

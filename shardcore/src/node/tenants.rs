@@ -11,29 +11,29 @@ use felix_datapath::count::tenants::{SHARED_LABEL, TENANT_COUNTS, TenantReport};
 
 /// What is exported for one label.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TenantTotal {
+pub(crate) struct TenantTotal {
     pub tenant: Arc<str>,
     pub counts: [u64; TENANT_COUNTS],
 }
 
 /// The totals, shared by the admin loop and the metrics listener. Both run on one thread, so the lock is uncontended.
 #[derive(Clone, Debug)]
-pub struct SharedTenants(Arc<Mutex<TenantTotals>>);
+pub(crate) struct SharedTenants(Arc<Mutex<TenantTotals>>);
 
 impl SharedTenants {
     /// Empty totals for a node with `cores` cores.
-    pub fn new(cores: u16, labels_max: u32) -> SharedTenants {
+    pub(crate) fn new(cores: u16, labels_max: u32) -> SharedTenants {
         SharedTenants(Arc::new(Mutex::new(TenantTotals::new(cores, labels_max))))
     }
 
     /// Replaces a core's report.
-    pub fn take(&self, report: TenantReport) {
+    pub(crate) fn take(&self, report: TenantReport) {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take(report);
     }
 
     /// The sums over all cores, with the shared label first, and how often that label was used because no other was
     /// left.
-    pub fn totals(&self) -> (Vec<TenantTotal>, u64) {
+    pub(crate) fn totals(&self) -> (Vec<TenantTotal>, u64) {
         let totals = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         (totals.totals(), totals.overflowed())
     }
@@ -41,7 +41,7 @@ impl SharedTenants {
 
 /// The latest tenant report of each core, and the assignment of labels.
 #[derive(Debug)]
-pub struct TenantTotals {
+pub(crate) struct TenantTotals {
     labels_max: usize,
     /// By core.
     reports: Vec<Option<TenantReport>>,
@@ -56,7 +56,7 @@ pub struct TenantTotals {
 
 impl TenantTotals {
     /// Empty totals for a node with `cores` cores.
-    pub fn new(cores: u16, labels_max: u32) -> TenantTotals {
+    pub(crate) fn new(cores: u16, labels_max: u32) -> TenantTotals {
         let cores = usize::from(cores);
         TenantTotals {
             labels_max: labels_max as usize,
@@ -69,7 +69,7 @@ impl TenantTotals {
     }
 
     /// Replaces a core's report.
-    pub fn take(&mut self, report: TenantReport) {
+    pub(crate) fn take(&mut self, report: TenantReport) {
         let core = usize::from(report.core.0);
         let (Some(held), Some(seen)) = (self.reports.get_mut(core), self.seen.get_mut(core)) else { return };
         for row in report.rows.iter().skip(*seen) {
@@ -88,7 +88,7 @@ impl TenantTotals {
     }
 
     /// The sums over all cores, the shared label first.
-    pub fn totals(&self) -> Vec<TenantTotal> {
+    pub(crate) fn totals(&self) -> Vec<TenantTotal> {
         let labels = std::iter::once(Arc::from(SHARED_LABEL)).chain(self.labels.iter().map(Arc::clone));
         let mut totals: Vec<TenantTotal> =
             labels.map(|tenant| TenantTotal { tenant, counts: [0; TENANT_COUNTS] }).collect();
@@ -103,7 +103,7 @@ impl TenantTotals {
 
     /// How often a tenant was counted under the shared label because it had none of its own: identities on cores, plus
     /// core rows.
-    pub fn overflowed(&self) -> u64 {
+    pub(crate) fn overflowed(&self) -> u64 {
         self.folded + self.reports.iter().flatten().map(|report| report.overflowed).sum::<u64>()
     }
 }

@@ -26,7 +26,7 @@ const REPORT_RETRY: Duration = Duration::from_secs(1);
 const REPORT_GAP: Duration = Duration::from_millis(100);
 
 /// The admin thread's end of the tier thread.
-pub struct TierLink {
+pub(crate) struct TierLink {
     routes: watch::Sender<Arc<Routes>>,
     cluster_stores: watch::Sender<ClusterStores>,
     api: watch::Sender<Option<Arc<ControlPlane>>>,
@@ -37,7 +37,7 @@ pub struct TierLink {
 
 impl TierLink {
     /// Returns the link, and the channels of the cores that `wakers` wake.
-    pub fn start(
+    pub(crate) fn start(
         settings: &Settings,
         node: NodeId,
         wakers: &[CoreWaker],
@@ -90,7 +90,7 @@ impl TierLink {
     }
 
     /// Passes on new routes. A change of the cluster's stores always comes with some.
-    pub fn follow(&self, agent: &Agent) {
+    pub(crate) fn follow(&self, agent: &Agent) {
         if self.routes.borrow().version != agent.routes().version {
             if *self.cluster_stores.borrow() != agent.stores {
                 self.cluster_stores.send_replace(agent.stores.clone());

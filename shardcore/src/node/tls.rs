@@ -21,7 +21,7 @@ use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, UnixTime};
 
 use self::leaf::LeafError;
-pub use self::watch::FileWatch;
+pub(crate) use self::watch::FileWatch;
 
 /// Why there is no server configuration.
 #[derive(Debug, thiserror::Error)]
@@ -42,7 +42,7 @@ pub enum TlsError {
 const GENERATED_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
 /// A certificate that the broker generated, for development on loopback only.
-pub struct Generated {
+pub(crate) struct Generated {
     pub config: Arc<ServerConfig>,
     /// The certificate that a client must trust.
     pub pem: String,
@@ -52,7 +52,7 @@ pub struct Generated {
 ///
 /// # Errors
 /// When the random source or the crypto library fails.
-pub fn generate() -> Result<Generated, TlsError> {
+pub(crate) fn generate() -> Result<Generated, TlsError> {
     let mut params = CertificateParams::new(GENERATED_NAMES.map(str::to_owned).to_vec())?;
     params.distinguished_name.push(DnType::CommonName, "Felix development broker");
     params.is_ca = IsCa::ExplicitNoCa;
@@ -67,7 +67,7 @@ pub fn generate() -> Result<Generated, TlsError> {
 }
 
 /// The certificate and key files, and their last contents.
-pub struct CertificateFiles {
+pub(crate) struct CertificateFiles {
     cert: PathBuf,
     key: PathBuf,
     /// Clients must present a certificate from one of these CAs.
@@ -92,7 +92,7 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// A file is unreadable or holds no certificate or key, or the key belongs to another certificate.
-    pub fn load(
+    pub(crate) fn load(
         cert: &Path,
         key: &Path,
         client_ca: Option<&Path>,
@@ -116,7 +116,7 @@ impl CertificateFiles {
     ///
     /// # Errors
     /// As for `load`. A bad pair is not reported again until it changes, and the current pair stays in use.
-    pub fn reload(&mut self) -> Result<Option<Arc<ServerConfig>>, TlsError> {
+    pub(crate) fn reload(&mut self) -> Result<Option<Arc<ServerConfig>>, TlsError> {
         let pems = self.read();
         self.unreadable = pems.is_err();
         let pems = pems?;
@@ -131,18 +131,18 @@ impl CertificateFiles {
     }
 
     /// Whether the files are not the ones in use, so that a restart would fail.
-    pub fn is_unusable(&self) -> bool {
+    pub(crate) fn is_unusable(&self) -> bool {
         self.rejected || self.unreadable
     }
 
     /// When the certificate in use expires, in seconds since 1970.
-    pub fn expires_at(&self) -> u64 {
+    pub(crate) fn expires_at(&self) -> u64 {
         self.expires_at
     }
 
     /// The directories to watch: those of both files, because a mounted secret is updated by replacing a link next to
     /// them.
-    pub fn folders(&self) -> Vec<PathBuf> {
+    pub(crate) fn folders(&self) -> Vec<PathBuf> {
         let mut folders: Vec<PathBuf> =
             [&self.cert, &self.key].into_iter().chain(&self.client_ca).map(|path| parent(path)).collect();
         folders.dedup();
@@ -192,7 +192,7 @@ fn require_client_certificates(
 }
 
 /// The certificates in the content of a PEM file; at least one.
-pub fn parse_chain(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+pub(crate) fn parse_chain(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
     let reason = match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
         Ok(chain) if chain.is_empty() => "no CERTIFICATE section".to_owned(),
         Ok(chain) => return Ok(chain),
@@ -202,7 +202,7 @@ pub fn parse_chain(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static
 }
 
 /// The first private key in the content of a PEM file.
-pub fn parse_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
+pub(crate) fn parse_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsError> {
     PrivateKeyDer::from_pem_slice(pem).map_err(|error| TlsError::Pem {
         path: path.to_owned(),
         what: "private key",
@@ -211,7 +211,7 @@ pub fn parse_key(path: &Path, pem: &[u8]) -> Result<PrivateKeyDer<'static>, TlsE
 }
 
 /// The directory of a file.
-pub fn parent(path: &Path) -> PathBuf {
+pub(crate) fn parent(path: &Path) -> PathBuf {
     match path.parent() {
         Some(folder) if !folder.as_os_str().is_empty() => folder.to_owned(),
         _ => PathBuf::from("."),
@@ -219,6 +219,6 @@ pub fn parent(path: &Path) -> PathBuf {
 }
 
 /// The content of a PEM file.
-pub fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
+pub(crate) fn read_bounded(path: &Path) -> Result<Vec<u8>, TlsError> {
     felix_wire::text::read_pem(path).map_err(|error| TlsError::Read { path: path.to_owned(), error })
 }

@@ -24,7 +24,7 @@ const KEY_FILE: &str = "quic-keys";
 const UNI_STREAMS: u32 = 64;
 
 /// Stateless reset key and address validation key.
-pub struct TransportKeys {
+pub(crate) struct TransportKeys {
     reset: [u8; KEY_BYTES],
     validation: [u8; KEY_BYTES],
 }
@@ -35,7 +35,7 @@ impl TransportKeys {
     ///
     /// # Errors
     /// The directory is not writable, the file is not a key file, or there is no random source.
-    pub fn load(data_dir: Option<&Path>) -> io::Result<TransportKeys> {
+    pub(crate) fn load(data_dir: Option<&Path>) -> io::Result<TransportKeys> {
         let Some(folder) = data_dir else { return TransportKeys::generate() };
         create_dirs(folder)?;
         let path = folder.join(KEY_FILE);
@@ -63,7 +63,7 @@ impl TransportKeys {
     }
 
     /// The settings of core `core` of `cores`.
-    pub fn settings(
+    pub(crate) fn settings(
         &self,
         settings: &Settings,
         limits: &CoreLimits,
@@ -98,7 +98,7 @@ impl TransportKeys {
 }
 
 /// A random number that distinguishes this start from earlier ones, for in-memory positions.
-pub fn boot_number() -> u64 {
+pub(crate) fn boot_number() -> u64 {
     rand::rng().next_u64()
 }
 

@@ -17,7 +17,7 @@ use siphasher::sip128::SipHasher13;
 const UNIQUE_MOUNT_ID: StatxFlags = StatxFlags::from_bits_retain(0x4000);
 
 /// The boot id of the volume at `root`. It is random if the volume cannot be examined; recovery then reports why.
-pub fn id(root: &Path, kernel_boot: [u8; 16]) -> [u8; 16] {
+pub(crate) fn id(root: &Path, kernel_boot: [u8; 16]) -> [u8; 16] {
     let hash = |text: String| SipHasher13::new_with_key(&kernel_boot).hash(text.as_bytes()).as_bytes();
     describe(root).map_or_else(|_| rand::random(), hash)
 }

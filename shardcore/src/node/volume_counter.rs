@@ -17,14 +17,14 @@ const WRITE_WAIT: Duration = Duration::from_secs(1);
 
 /// The contents of the file. A volume without a readable one has zeros.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stored {
+pub(crate) struct Stored {
     pub counter: u64,
     pub id_mask: u64,
 }
 
 /// What a heartbeat learns from the volumes.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Probe {
+pub(crate) struct Probe {
     /// `None` unless every volume has stored it.
     pub counter: Option<u64>,
     /// The free space of the fullest volume.
@@ -33,14 +33,14 @@ pub struct Probe {
 
 /// Advances the counter and writes it to every volume.
 #[derive(Clone, Debug, Default)]
-pub struct VolumeCounter {
+pub(crate) struct VolumeCounter {
     roots: Arc<[PathBuf]>,
     reserve_bytes: u64,
     /// Locked during a write, so that a hung disk blocks one thread only.
     last: Arc<Mutex<u64>>,
 }
 
-pub fn read(root: &Path) -> Stored {
+pub(crate) fn read(root: &Path) -> Stored {
     let parse = |text: String| {
         let (counter, id_mask) = text.trim().split_once(' ')?;
         Some(Stored { counter: counter.parse().ok()?, id_mask: id_mask.parse().ok()? })
@@ -50,13 +50,13 @@ pub fn read(root: &Path) -> Stored {
 
 impl VolumeCounter {
     /// `reserve_bytes` of each volume do not count as free.
-    pub fn new(roots: &[PathBuf], reserve_bytes: u64) -> VolumeCounter {
+    pub(crate) fn new(roots: &[PathBuf], reserve_bytes: u64) -> VolumeCounter {
         let last = roots.iter().map(|root| read(root).counter).max().unwrap_or(0);
         VolumeCounter { roots: roots.into(), reserve_bytes, last: Arc::new(Mutex::new(last)) }
     }
 
     /// Raises the counter to at least the time, so that two copies of a disk do not count through the same values.
-    pub async fn advance(self, unix_ms: u64, id_mask: u64) -> Probe {
+    pub(crate) async fn advance(self, unix_ms: u64, id_mask: u64) -> Probe {
         let write = tokio::task::spawn_blocking(move || {
             let mut last = self.last.try_lock().ok().filter(|_| !self.roots.is_empty())?;
             *last = unix_ms.max(last.saturating_add(1));

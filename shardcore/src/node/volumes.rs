@@ -35,7 +35,7 @@ struct Label {
 
 /// The broker's volumes, and the operator's orders about them.
 #[derive(Debug, Default)]
-pub struct Volumes {
+pub(crate) struct Volumes {
     /// A volume is absent while it has no space for its first label.
     labels: BTreeMap<PathBuf, Label>,
     roots: Vec<PathBuf>,
@@ -58,7 +58,7 @@ impl Volumes {
     ///
     /// # Errors
     /// A volume of the last run is missing, or a label cannot be read or written.
-    pub fn open(settings: &Settings, roots: &[PathBuf]) -> Result<Volumes, String> {
+    pub(crate) fn open(settings: &Settings, roots: &[PathBuf]) -> Result<Volumes, String> {
         let canonical = |dir: &String| std::fs::canonicalize(dir).unwrap_or_else(|_| dir.into());
         let lost = settings.accept_lost_volume.iter().flat_map(|ids| ids.split(','));
         let counters: BTreeMap<_, _> =
@@ -99,7 +99,7 @@ impl Volumes {
     }
 
     /// What the broker presents when it registers. Without logs it may join any cluster.
-    pub fn identity(&self, process: u64, logs: &LogRegistry) -> NodeIdentity {
+    pub(crate) fn identity(&self, process: u64, logs: &LogRegistry) -> NodeIdentity {
         let incarnations: BTreeSet<u64> = logs.keys().map(|key| key.incarnation.0).collect();
         let clusters = self.labels.values().filter_map(|label| label.cluster_id.clone());
         let volume = |(root, label): (&PathBuf, &Label)| NodeVolume {
@@ -124,7 +124,7 @@ impl Volumes {
     ///
     /// # Errors
     /// A file cannot be written.
-    pub fn join(&mut self, cluster: &str) -> Result<(), String> {
+    pub(crate) fn join(&mut self, cluster: &str) -> Result<(), String> {
         for (root, label) in &mut self.labels {
             label.cluster_id = Some(cluster.to_owned());
             save_json(&root.join(LABEL), label)?;
@@ -133,12 +133,12 @@ impl Volumes {
     }
 
     /// The id of each volume, in the order of `storage_dir`. It is empty while the volume has no label.
-    pub fn ids(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn ids(&self) -> impl Iterator<Item = &str> {
         self.roots.iter().map(|root| self.labels.get(root).map_or("", |label| &label.id))
     }
 
     /// Sets the volumes that have been drained.
-    pub fn set_retired(&mut self, volumes: impl Iterator<Item = u16>) {
+    pub(crate) fn set_retired(&mut self, volumes: impl Iterator<Item = u16>) {
         let retired: BTreeSet<PathBuf> =
             volumes.filter_map(|at| self.roots.get(usize::from(at)).cloned()).collect();
         if std::mem::replace(&mut self.retired, retired) != self.retired
@@ -193,12 +193,12 @@ impl Volumes {
 }
 
 /// The `roots` that no broker has used yet. Call it before recovery.
-pub fn unused(roots: &[PathBuf]) -> Vec<&PathBuf> {
+pub(crate) fn unused(roots: &[PathBuf]) -> Vec<&PathBuf> {
     roots.iter().filter(|root| root.join(SLOTS).try_exists().is_ok_and(|exists| !exists)).collect()
 }
 
 /// Frees the commit slots that a failed start preallocated on an [`unused`] volume, such as a mistyped directory.
-pub fn release(root: &Path) -> io::Result<()> {
+pub(crate) fn release(root: &Path) -> io::Result<()> {
     let lock = std::fs::File::open(root.join(LOCK))?;
     lock.try_lock()?;
     if root.join(SHARDS).read_dir()?.next().is_none() {

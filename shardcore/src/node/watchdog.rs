@@ -19,7 +19,7 @@ const LOG_WAIT: Duration = Duration::from_millis(100);
 
 /// Detects a hung core from its count of turns.
 #[derive(Default)]
-pub struct Watchdog {
+pub(crate) struct Watchdog {
     cores: Vec<Watched>,
 }
 
@@ -32,12 +32,12 @@ struct Watched {
 
 impl Watchdog {
     /// Adds the next core.
-    pub fn watch(&mut self, counters: CounterReader, waker: CoreWaker) {
+    pub(crate) fn watch(&mut self, counters: CounterReader, waker: CoreWaker) {
         self.cores.push(Watched { counters, waker, turns: 0, stalled_checks: 0 });
     }
 
     /// Runs until the broker shuts down, which has its own deadline.
-    pub async fn run(mut self, status: Arc<NodeStatus>) {
+    pub(crate) async fn run(mut self, status: Arc<NodeStatus>) {
         while !self.cores.is_empty() && status.readiness() != Readiness::Draining {
             if let Some(core) = self.check() {
                 tracing::error!(

@@ -38,9 +38,9 @@ use super::cache::Cache;
 use super::error::{Error, Result};
 use super::manifest::{Extent, FORMAT, Manifest, fingerprint, has_records, number_of, sortable};
 use super::uploads::UploadSettings;
-pub use compact::Rewrite;
-pub use relocate::Destination;
-pub use repair::{Salvaged, gap};
+pub(crate) use compact::Rewrite;
+pub(crate) use relocate::Destination;
+pub(crate) use repair::{Salvaged, gap};
 
 /// An append commits after this long, so that a backlog frees local space step by step.
 const APPEND_FOR: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(10);
@@ -48,11 +48,11 @@ const APPEND_FOR: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::
 const APPEND_ROUNDS: u32 = 10;
 
 /// Returns the first batches of a range of offsets, at least one.
-pub trait Source: AsyncFn(Range<u64>) -> Result<Vec<Batch>> {}
+pub(crate) trait Source: AsyncFn(Range<u64>) -> Result<Vec<Batch>> {}
 impl<T: AsyncFn(Range<u64>) -> Result<Vec<Batch>>> Source for T {}
 
 /// A handle to one shard's manifest and objects in a store.
-pub struct Archive {
+pub(crate) struct Archive {
     bucket: Rc<Bucket>,
     cache: Rc<Cache>,
     dir: Path,
@@ -70,7 +70,7 @@ pub struct Archive {
 
 impl Archive {
     /// Writes version 0 of the manifest, unless it exists.
-    pub async fn create(bucket: &Bucket, dir: &Path, source: &str) -> Result<()> {
+    pub(crate) async fn create(bucket: &Bucket, dir: &Path, source: &str) -> Result<()> {
         bucket.check_writes().await?;
         if versions(bucket, dir, 0).await?.is_empty() {
             bucket.put(&manifest_path(dir, 0), to_document(&Manifest::new(source)), PutMode::Create).await?;
@@ -79,14 +79,18 @@ impl Archive {
     }
 
     /// `None` if there is no manifest.
-    pub async fn open(bucket: &Rc<Bucket>, cache: &Rc<Cache>, dir: Path) -> Result<Option<Rc<Archive>>> {
+    pub(crate) async fn open(
+        bucket: &Rc<Bucket>,
+        cache: &Rc<Cache>,
+        dir: Path,
+    ) -> Result<Option<Rc<Archive>>> {
         let Some(version) = versions(bucket, &dir, 0).await?.pop() else { return Ok(None) };
         let manifest = load(bucket, &dir, version).await?;
         Ok(Some(Archive::with(bucket, cache, dir, manifest)))
     }
 
     /// The manifest with this version, without the listing that would show whether it is the newest.
-    pub async fn manifest_at(bucket: &Bucket, dir: &Path, version: u64) -> Result<Option<Manifest>> {
+    pub(crate) async fn manifest_at(bucket: &Bucket, dir: &Path, version: u64) -> Result<Option<Manifest>> {
         match load(bucket, dir, version).await {
             Err(Error::Overtaken) => Ok(None),
             manifest => manifest.map(Some),
@@ -95,7 +99,7 @@ impl Archive {
 
     /// Whether the store has the known manifest and not its successor. Two reads cost a sixth of a listing. It can miss a
     /// writer that has deleted the successor but not the known version, so a commit does not rely on it.
-    pub async fn is_unchanged(&self) -> Result<bool> {
+    pub(crate) async fn is_unchanged(&self) -> Result<bool> {
         let known = self.manifest();
         Ok(self.bucket.get(&manifest_path(&self.dir, known.version + 1)).await?.is_none()
             && Archive::manifest_at(&self.bucket, &self.dir, known.version).await?.as_ref() == Some(&*known))
@@ -114,13 +118,17 @@ impl Archive {
         })
     }
 
-    pub fn manifest(&self) -> Rc<Manifest> {
+    pub(crate) fn manifest(&self) -> Rc<Manifest> {
         Rc::clone(&self.manifest.borrow())
     }
 
     /// Whether `source` agrees with the archive from its last record on. It does not if the shard has lost its disk and reused
     /// offsets, or another cluster has extended the archive. `held` is what the source has.
-    pub async fn is_continued_by(self: &Rc<Self>, source: &impl Source, held: Range<u64>) -> Result<bool> {
+    pub(crate) async fn is_continued_by(
+        self: &Rc<Self>,
+        source: &impl Source,
+        held: Range<u64>,
+    ) -> Result<bool> {
         let Manifest { start, end, records_end, last, .. } = *self.manifest();
         let mut at = records_end.saturating_sub(1).max(start).max(held.start);
         while at < end && end <= held.end {
@@ -146,12 +154,12 @@ impl Archive {
     }
 
     /// Copies batches from the end of the archive towards `until` for a few seconds, and commits them.
-    pub async fn append(&self, source: &impl Source, until: u64) -> Result<()> {
+    pub(crate) async fn append(&self, source: &impl Source, until: u64) -> Result<()> {
         self.append_since(None, source, until).await
     }
 
     /// [`Archive::append`] for a backup. It fails if compaction has removed tombstones for values that the backup has.
-    pub async fn append_to_backup(&self, source: &impl Source, until: u64) -> Result<()> {
+    pub(crate) async fn append_to_backup(&self, source: &impl Source, until: u64) -> Result<()> {
         self.append_since(Some(self.manifest().began_ms), source, until).await
     }
 
@@ -223,12 +231,12 @@ impl Archive {
     }
 
     /// Records when the copy of a compacted stream begins.
-    pub async fn begin(&self, now_ms: u64) -> Result<()> {
+    pub(crate) async fn begin(&self, now_ms: u64) -> Result<()> {
         self.commit(Manifest { began_ms: now_ms, ..(*self.manifest()).clone() }).await
     }
 
     /// Records that the offsets up to `until` are lost, so that readers get an error for them and uploads can continue.
-    pub async fn append_hole(&self, until: u64, now_ms: u64) -> Result<()> {
+    pub(crate) async fn append_hole(&self, until: u64, now_ms: u64) -> Result<()> {
         let mut next = Manifest { last: None, records_end: until, ..(*self.manifest()).clone() };
         let hole = Extent {
             end: until,
@@ -242,7 +250,7 @@ impl Archive {
     }
 
     /// Moves the start to `start`, which may be beyond the end. Call [`Archive::clean`] afterwards.
-    pub async fn trim(&self, start: u64) -> Result<()> {
+    pub(crate) async fn trim(&self, start: u64) -> Result<()> {
         let mut next = (*self.manifest()).clone();
         // The holes among the removed offsets stay until the next trim, so that the removed records can be counted.
         next.holes.retain(|hole| hole.end > next.start);
@@ -421,7 +429,7 @@ impl Packed {
 }
 
 /// The error for a manifest that must exist.
-pub fn missing_manifest(bucket: &Bucket, dir: &Path) -> Error {
+pub(crate) fn missing_manifest(bucket: &Bucket, dir: &Path) -> Error {
     bucket.unavailable(format!(
         "the current manifest is missing from {dir}; check that every broker uses the same bucket, or has the same directory mounted"
     ))

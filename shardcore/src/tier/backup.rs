@@ -34,7 +34,7 @@ use super::{Tier, layout};
 /// Backups and manifests that are read at once.
 const READS_AT_ONCE: usize = OPERATIONS_MAX;
 
-pub async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
+pub(crate) async fn run(tier: &Tier, task: StoreTask) -> Result<StoreOutcome> {
     let (bucket, key) = (tier.checked_bucket(&task.store).await?, &task.key);
     match task.action {
         StoreAction::List => list::list(tier, &bucket, key).await.map(StoreOutcome::Listed),

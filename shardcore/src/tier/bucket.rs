@@ -42,9 +42,9 @@ const THROTTLED_PAUSE: Duration = Duration::from_millis(200);
 /// A store that completes nothing for this long is reported, well before its operations time out.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// Downloads in flight for one store.
-pub const DOWNLOADS_MAX: usize = 8;
+pub(crate) const DOWNLOADS_MAX: usize = 8;
 /// Operations in flight besides uploads, each of which may take a descriptor. Every shard loads its manifest when a broker starts.
-pub const OPERATIONS_MAX: usize = 24;
+pub(crate) const OPERATIONS_MAX: usize = 24;
 /// Larger than anything that a broker writes.
 const OBJECT_BYTES_MAX: u64 = 128 << 20;
 /// Objects deleted under one deadline.
@@ -53,7 +53,7 @@ const DELETES_AT_ONCE: usize = 1_000;
 const ERROR_CHARS_MAX: usize = 500;
 
 /// One object store, with its concurrency limits and health.
-pub struct Bucket {
+pub(crate) struct Bucket {
     pub name: String,
     location: String,
     region: RefCell<String>,
@@ -85,7 +85,10 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    pub fn new(StoreConfig { info, definition, client }: StoreConfig, uploads: UploadSettings) -> Bucket {
+    pub(crate) fn new(
+        StoreConfig { info, definition, client }: StoreConfig,
+        uploads: UploadSettings,
+    ) -> Bucket {
         Bucket {
             name: info.name,
             location: info.location,
@@ -110,7 +113,7 @@ impl Bucket {
     }
 
     /// The store, as the control plane lists it.
-    pub fn info(&self) -> StoreInfo {
+    pub(crate) fn info(&self) -> StoreInfo {
         StoreInfo {
             name: self.name.clone(),
             region: self.region.borrow().clone(),
@@ -119,24 +122,24 @@ impl Bucket {
     }
 
     /// Takes another definition of the same place, such as one with new credentials. Operations in flight keep the old one.
-    pub fn redefine(&self, config: StoreConfig) {
+    pub(crate) fn redefine(&self, config: StoreConfig) {
         self.region.replace(config.info.region);
         self.endpoint.replace(server_of(&config.definition));
         self.client.replace(config.client);
     }
 
     /// Names an object for an operator.
-    pub fn describe(&self, path: &Path) -> String {
+    pub(crate) fn describe(&self, path: &Path) -> String {
         format!("{}/{path}", self.location)
     }
 
     /// An error while operations are in flight and none of them completes.
-    pub fn stall(&self) -> Option<Error> {
+    pub(crate) fn stall(&self) -> Option<Error> {
         self.is_silent_for(SILENCE_MAX).then(|| self.error("it is not responding"))
     }
 
     /// Whether operations are in flight, and none has completed for this long.
-    pub fn is_silent_for(&self, time: Duration) -> bool {
+    pub(crate) fn is_silent_for(&self, time: Duration) -> bool {
         !self.is_idle() && self.silent_since.get().elapsed() > time
     }
 
@@ -145,13 +148,13 @@ impl Bucket {
     }
 
     /// `None` if the object does not exist. An oversized object reads as empty, which fails every checksum.
-    pub async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
+    pub(crate) async fn get(&self, path: &Path) -> Result<Option<Bytes>> {
         let _permit = self.operations.acquire().await;
         self.get_unqueued(path).await
     }
 
     /// [`Bucket::get`] for a caller that limits its own requests.
-    pub async fn get_unqueued(&self, path: &Path) -> Result<Option<Bytes>> {
+    pub(crate) async fn get_unqueued(&self, path: &Path) -> Result<Option<Bytes>> {
         let Some(object) = self.begin_get(path).await? else { return Ok(None) };
         if object.meta.size > OBJECT_BYTES_MAX {
             return Ok(Some(Bytes::new()));
@@ -192,7 +195,7 @@ impl Bucket {
     }
 
     /// Returns false if `mode` is `Create` and the object exists.
-    pub async fn put(&self, path: &Path, bytes: Bytes, mode: PutMode) -> Result<bool> {
+    pub(crate) async fn put(&self, path: &Path, bytes: Bytes, mode: PutMode) -> Result<bool> {
         let _permit = self.operations.acquire().await;
         let written = self.write(path, bytes, mode).await?;
         self.require_mounted().await.map(|()| written)
@@ -227,7 +230,7 @@ impl Bucket {
     }
 
     /// Checks that the store can fence writers and delete, on a scratch object. Every call checks until one has passed.
-    pub async fn check_writes(&self) -> Result<()> {
+    pub(crate) async fn check_writes(&self) -> Result<()> {
         let check = async || {
             let create = async || self.put(&self.probe, "probe\n".into(), PutMode::Create).await;
             create().await?;
@@ -249,13 +252,13 @@ impl Bucket {
     }
 
     /// Writes an object and reads it back, because some stores ignore checksum headers.
-    pub async fn put_verified(&self, path: &Path, bytes: Bytes) -> Result<()> {
+    pub(crate) async fn put_verified(&self, path: &Path, bytes: Bytes) -> Result<()> {
         let _permit = self.operations.acquire().await;
         self.write_and_compare(path, bytes, || {}).await
     }
 
     /// [`Bucket::put_verified`] for an object of records. Its outcome adjusts the concurrency and the size of objects.
-    pub async fn upload(&self, path: &Path, bytes: Bytes, mut slot: Slot) -> Result<()> {
+    pub(crate) async fn upload(&self, path: &Path, bytes: Bytes, mut slot: Slot) -> Result<()> {
         let (began, len) = (Instant::now(), bytes.len());
         let result = {
             let mut upload = pin!(self.write_and_compare(path, bytes, || slot.free_buffer()));
@@ -295,13 +298,13 @@ impl Bucket {
     }
 
     /// Reads a document that [`to_document`] encoded.
-    pub async fn get_document<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>> {
+    pub(crate) async fn get_document<T: DeserializeOwned>(&self, path: &Path) -> Result<Option<T>> {
         let parse = |bytes: Bytes| from_document(&bytes).ok_or_else(|| Error::Corrupt(self.describe(path)));
         self.get(path).await?.map(parse).transpose()
     }
 
     /// The sorted names of the objects in `dir` that sort after `after`.
-    pub async fn list(&self, dir: &Path, after: &str) -> Result<Vec<String>> {
+    pub(crate) async fn list(&self, dir: &Path, after: &str) -> Result<Vec<String>> {
         let mut names: Vec<String> = self
             .run(async |client| {
                 let objects = match after {
@@ -321,13 +324,13 @@ impl Bucket {
     }
 
     /// The names of the directories in `dir`.
-    pub async fn directories(&self, dir: &Path) -> Result<Vec<String>> {
+    pub(crate) async fn directories(&self, dir: &Path) -> Result<Vec<String>> {
         let found = self.run(async |client| client.list_with_delimiter(Some(dir)).await).await?;
         Ok(found.common_prefixes.iter().filter_map(|path| path.filename().map(str::to_owned)).collect())
     }
 
     /// Objects that do not exist count as deleted.
-    pub async fn delete(&self, paths: Vec<Path>) -> Result<()> {
+    pub(crate) async fn delete(&self, paths: Vec<Path>) -> Result<()> {
         for paths in paths.chunks(DELETES_AT_ONCE) {
             // Some stores take a request for each object, and only those that were throttled are repeated.
             let left = RefCell::new(BTreeSet::from_iter(paths));
@@ -352,7 +355,7 @@ impl Bucket {
     }
 
     /// The first objects below `dir`, at any depth. Those of one directory are adjacent.
-    pub async fn first_objects(&self, dir: &Path) -> Result<Vec<Path>> {
+    pub(crate) async fn first_objects(&self, dir: &Path) -> Result<Vec<Path>> {
         self.run(async |client| {
             client.list(Some(dir)).take(DELETES_AT_ONCE).map_ok(|object| object.location).try_collect().await
         })
@@ -360,7 +363,7 @@ impl Bucket {
     }
 
     /// Deletes everything in `dir`, and returns whether there was anything.
-    pub async fn delete_all(&self, dir: &Path) -> Result<bool> {
+    pub(crate) async fn delete_all(&self, dir: &Path) -> Result<bool> {
         let mut found = false;
         loop {
             let paths = self.first_objects(dir).await?;
@@ -373,7 +376,7 @@ impl Bucket {
     }
 
     /// Removes the `name#N` files that writes into a directory leave when they are killed. Listings hide them.
-    pub async fn delete_partial(&self, dir: &Path) -> Result<()> {
+    pub(crate) async fn delete_partial(&self, dir: &Path) -> Result<()> {
         self.on_directory(dir, |dir| {
             let mut partial = std::fs::read_dir(dir)?
                 .flatten()
@@ -457,7 +460,7 @@ impl Bucket {
         Ok(client)
     }
 
-    pub fn unavailable(&self, why: impl Display) -> Error {
+    pub(crate) fn unavailable(&self, why: impl Display) -> Error {
         self.errors.update(|count| count + 1);
         self.error(why)
     }
@@ -476,13 +479,13 @@ impl Bucket {
 }
 
 /// Appends a line with the CRC-32C of `body`.
-pub fn seal(mut body: Vec<u8>) -> Bytes {
+pub(crate) fn seal(mut body: Vec<u8>) -> Bytes {
     body.extend_from_slice(trailer(&body).as_bytes());
     body.into()
 }
 
 /// The body of what [`seal`] returned.
-pub fn unseal(bytes: &[u8]) -> Option<&[u8]> {
+pub(crate) fn unseal(bytes: &[u8]) -> Option<&[u8]> {
     let (body, found) = bytes.split_last_chunk::<10>()?;
     (trailer(body).as_bytes() == found).then_some(body)
 }
@@ -492,10 +495,10 @@ fn trailer(body: &[u8]) -> String {
 }
 
 /// A line of JSON and a line with its checksum.
-pub fn to_document(value: &impl Serialize) -> Bytes {
+pub(crate) fn to_document(value: &impl Serialize) -> Bytes {
     seal(serde_json::to_vec(value).expect("documents have string or integer keys"))
 }
 
-pub fn from_document<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn from_document<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(unseal(bytes)?).ok()
 }

@@ -23,7 +23,7 @@ const NEEDED_FOR: Duration = Duration::from_secs(10);
 
 /// The contents of an object. One of the two is empty.
 #[derive(Debug, Default)]
-pub struct Object {
+pub(crate) struct Object {
     pub batches: Vec<Batch>,
     pub entries: Vec<Extent>,
 }
@@ -44,7 +44,7 @@ impl Entry {
 }
 
 /// A bounded cache of decoded objects, shared by all readers.
-pub struct Cache {
+pub(crate) struct Cache {
     bytes_max: u64,
     /// What a download is expected to take.
     object_bytes: u64,
@@ -54,7 +54,7 @@ pub struct Cache {
 }
 
 impl Cache {
-    pub fn new(bytes_max: u64) -> Cache {
+    pub(crate) fn new(bytes_max: u64) -> Cache {
         Cache {
             bytes_max,
             object_bytes: OBJECT_BYTES as u64,
@@ -63,21 +63,21 @@ impl Cache {
         }
     }
 
-    pub fn for_objects_of(self, bytes: usize) -> Cache {
+    pub(crate) fn for_objects_of(self, bytes: usize) -> Cache {
         Cache { object_bytes: bytes as u64, ..self }
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.entries.borrow().values().map(|entry| entry.bytes.get()).sum()
     }
 
     /// Whether the object is cached or being downloaded.
-    pub fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.entries.borrow().contains_key(name)
     }
 
     /// Whether another object would fit into half of the cache, together with those that readers still need.
-    pub fn has_room_ahead(&self) -> bool {
+    pub(crate) fn has_room_ahead(&self) -> bool {
         let (entries, now) = (self.entries.borrow(), Instant::now());
         let needed = entries.values().filter(|entry| entry.is_needed(now));
         let bytes = needed
@@ -86,11 +86,15 @@ impl Cache {
     }
 
     /// A reader has passed the object, which may now be evicted before the others.
-    pub fn passed(&self, name: &str) {
+    pub(crate) fn passed(&self, name: &str) {
         self.entries.borrow().get(name).inspect(|entry| entry.needed_until.set(None));
     }
 
-    pub async fn get(&self, name: &str, load: impl Future<Output = Result<Object>>) -> Result<Rc<Object>> {
+    pub(crate) async fn get(
+        &self,
+        name: &str,
+        load: impl Future<Output = Result<Object>>,
+    ) -> Result<Rc<Object>> {
         let entry = Rc::clone(self.entries.borrow_mut().entry(name.to_owned()).or_default());
         self.uses.update(|uses| uses + 1);
         entry.used.set(self.uses.get());

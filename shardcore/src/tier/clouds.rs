@@ -32,7 +32,7 @@ struct Common {
 }
 
 /// The client for a definition that has passed its check. It contacts no server.
-pub fn client(cloud: Cloud, store: &StoreDefinition) -> Result<Arc<dyn ObjectStore>, String> {
+pub(crate) fn client(cloud: Cloud, store: &StoreDefinition) -> Result<Arc<dyn ObjectStore>, String> {
     let url =
         Url::parse(store.url.as_deref().unwrap_or_default()).map_err(|error| format!("`url`: {error}"))?;
     let prefix = Path::from_url_path(url.path()).map_err(|_| "the prefix in `url` is not a valid path")?;
@@ -131,7 +131,7 @@ fn google(store: &StoreDefinition, common: Common) -> Result<Arc<dyn ObjectStore
 }
 
 /// The scheme, host and port of a definition's endpoint.
-pub fn server_of(store: &StoreDefinition) -> Option<String> {
+pub(crate) fn server_of(store: &StoreDefinition) -> Option<String> {
     Some(Url::parse(store.endpoint.as_deref()?).ok()?.origin().ascii_serialization())
 }
 
@@ -153,7 +153,7 @@ fn cause(error: &(dyn std::error::Error + 'static)) -> String {
 }
 
 /// Whether the server has asked for fewer requests.
-pub fn is_throttled(error: &object_store::Error) -> bool {
+pub(crate) fn is_throttled(error: &object_store::Error) -> bool {
     let cause = cause(error);
     cause
         .split_once("status code: ")
@@ -161,7 +161,7 @@ pub fn is_throttled(error: &object_store::Error) -> bool {
 }
 
 /// The root cause and its remedy, without the XML around a server's error.
-pub fn explain(error: &(dyn std::error::Error + 'static)) -> String {
+pub(crate) fn explain(error: &(dyn std::error::Error + 'static)) -> String {
     let cause = cause(error);
     let Some((_, response)) = cause.split_once("status code: ") else { return cause };
     let element = |name: &str| Some(response.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);

@@ -20,7 +20,7 @@ use super::error::{Error, Result};
 const SURVEY_FOR: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub struct Compactor {
+pub(crate) struct Compactor {
     pass: Option<Pass>,
     /// No pass starts before this time, because the last one failed or met a deduplication id.
     paused: Option<(Instant, Option<Error>)>,
@@ -41,7 +41,7 @@ enum Phase {
 
 impl Compactor {
     /// Continues the pass, or starts the one that is `due`. `local` reads the shard. Returns whether it has done anything.
-    pub async fn step(
+    pub(crate) async fn step(
         &mut self,
         archive: &Archive,
         due: Option<Compaction>,
@@ -71,12 +71,12 @@ impl Compactor {
     }
 
     /// Whether the last pass failed and is still due. The first steps of the next pass may succeed, although it will fail too.
-    pub fn has_failed(&self) -> bool {
+    pub(crate) fn has_failed(&self) -> bool {
         self.has_failed
     }
 
     /// Drops the pass, so that other shards can compact.
-    pub fn interrupt(&mut self) {
+    pub(crate) fn interrupt(&mut self) {
         self.pass = None;
     }
 

@@ -14,7 +14,7 @@ use object_store::ObjectStore;
 use super::clouds;
 
 /// A store, not contacted yet.
-pub struct StoreConfig {
+pub(crate) struct StoreConfig {
     pub info: StoreInfo,
     pub(super) definition: StoreDefinition,
     /// `None` for a directory.
@@ -34,7 +34,7 @@ impl StoreConfig {
     }
 
     /// `None` for a bucket.
-    pub fn directory(&self) -> Option<&Path> {
+    pub(crate) fn directory(&self) -> Option<&Path> {
         self.definition.directory.as_deref()
     }
 }
@@ -43,7 +43,7 @@ impl StoreConfig {
 ///
 /// # Errors
 /// Names the setting, the store and what is wrong.
-pub fn load(dir: Option<&str>, file: Option<&str>, region: &str) -> Result<Vec<StoreConfig>, String> {
+pub(crate) fn load(dir: Option<&str>, file: Option<&str>, region: &str) -> Result<Vec<StoreConfig>, String> {
     let mut stores = Vec::new();
     if let Some(file) = file {
         stores = open_all(read_stores(Path::new(file))?, region)

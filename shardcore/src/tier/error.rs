@@ -6,7 +6,7 @@ use felix_control::{StoreFailure, StoreFailureKind};
 use felix_datapath::logs::PageLoss;
 use felix_wire::id::Offset;
 
-pub type Result<T> = std::result::Result<T, Error>;
+pub(crate) type Result<T> = std::result::Result<T, Error>;
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {

@@ -13,10 +13,10 @@ use super::bucket::Bucket;
 use super::error::Result;
 
 /// Holds the id as text, at the top of the store.
-pub const ID_FILE: &str = "felix-store-id";
+pub(crate) const ID_FILE: &str = "felix-store-id";
 
 /// By the name of the store.
-pub type StoreIds = BTreeMap<String, String>;
+pub(crate) type StoreIds = BTreeMap<String, String>;
 
 impl Tier {
     /// Gives a new store its id. It waits for the control plane's first response.

@@ -6,40 +6,40 @@ use object_store::path::Path;
 
 use super::error::{Error, Result};
 
-pub const HISTORIES_DIR: &str = "streams";
+pub(crate) const HISTORIES_DIR: &str = "streams";
 /// The stream's catalog entry, in a history's directory.
-pub const STREAM_FILE: &str = "stream.json";
+pub(crate) const STREAM_FILE: &str = "stream.json";
 /// The descriptor, in the directory of a complete backup.
-pub const BACKUP_FILE: &str = "backup.json";
+pub(crate) const BACKUP_FILE: &str = "backup.json";
 
 /// The parent of the offloaded histories of every stream that has had this name.
-pub fn histories(key: &StreamKey) -> Result<Path> {
+pub(crate) fn histories(key: &StreamKey) -> Result<Path> {
     join(Path::from(HISTORIES_DIR), [&key.tenant_id, &key.namespace, &key.stream])
 }
 
-pub fn backups(key: &StreamKey) -> Result<Path> {
+pub(crate) fn backups(key: &StreamKey) -> Result<Path> {
     join(Path::from("backups"), [&key.tenant_id, &key.namespace, &key.stream])
 }
 
-pub fn history(key: &StreamKey, id: &str) -> Result<Path> {
+pub(crate) fn history(key: &StreamKey, id: &str) -> Result<Path> {
     join(histories(key)?, [id])
 }
 
-pub fn backup(key: &StreamKey, name: &str) -> Result<Path> {
+pub(crate) fn backup(key: &StreamKey, name: &str) -> Result<Path> {
     join(backups(key)?, [name])
 }
 
 /// The backup or history that is listed as `name`.
-pub fn restore_source(key: &StreamKey, name: &str) -> Result<Path> {
+pub(crate) fn restore_source(key: &StreamKey, name: &str) -> Result<Path> {
     name.strip_prefix(OFFLOAD_BACKUP_PREFIX).map_or_else(|| backup(key, name), |id| history(key, id))
 }
 
 /// A place among the backups of whole clusters.
-pub fn snapshots(names: &[String]) -> Result<Path> {
+pub(crate) fn snapshots(names: &[String]) -> Result<Path> {
     names.iter().try_fold(Path::from("clusters"), |dir, name| join(dir, [name]))
 }
 
-pub fn shard(dir: &Path, shard: u32) -> Path {
+pub(crate) fn shard(dir: &Path, shard: u32) -> Path {
     dir.clone().join(shard.to_string())
 }
 

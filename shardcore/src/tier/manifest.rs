@@ -18,15 +18,15 @@ use felix_logstore::segment::compacted::{Checkpoint, Cleaned};
 use felix_wire::id::Offset;
 use serde::{Deserialize, Serialize};
 
-pub const FORMAT: u32 = 1;
+pub(crate) const FORMAT: u32 = 1;
 /// This many extents move into an index, which keeps a manifest small at any length of history.
-pub const INDEX_EXTENTS: usize = if cfg!(test) { 4 } else { 256 };
+const INDEX_EXTENTS: usize = if cfg!(test) { 4 } else { 256 };
 /// Beyond this many holes, the shortest are forgotten, oldest first.
 const HOLES_MAX: usize = 1_024;
 
 /// One version of the list of a shard's objects.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Manifest {
+pub(crate) struct Manifest {
     pub format: u32,
     /// Counts commits. Version 0 has no start yet.
     pub version: u64,
@@ -65,7 +65,7 @@ pub struct Manifest {
 
 /// One object: batches at level 0, and otherwise an index of the extents of the level below.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Extent {
+pub(crate) struct Extent {
     /// Empty if the records were lost before they were uploaded.
     pub name: String,
     pub crc32c: u32,
@@ -83,7 +83,7 @@ pub struct Extent {
 
 /// The stored form of [`HistoryCleaned`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct StoredCleaned {
+pub(crate) struct StoredCleaned {
     /// Offsets with their times.
     checkpoints: [(u64, u64); 3],
     tombstone_end: u64,
@@ -110,11 +110,11 @@ fn is_zero(number: &u64) -> bool {
 }
 
 impl Manifest {
-    pub fn new(source: &str) -> Manifest {
+    pub(crate) fn new(source: &str) -> Manifest {
         Manifest { format: FORMAT, source: source.to_owned(), ..Manifest::default() }
     }
 
-    pub fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> Summary {
         let Extent { bytes, records, newest_ms, commits, .. } = Extent::over(&self.extents);
         Summary {
             start: (self.version > 0).then_some(Offset(self.start)),
@@ -132,7 +132,7 @@ impl Manifest {
     }
 
     /// The offsets that are known to have no record.
-    pub fn known_holes(&self) -> Holes {
+    pub(crate) fn known_holes(&self) -> Holes {
         let last = self.records_end.max(self.start)..self.end;
         let listed: Holes = self.holes.iter().map(|hole| Offset(hole.start)..Offset(hole.end)).collect();
         // Releases up to 0.1.2 listed all of a repair's gap, although the object before its end may have those records.
@@ -151,7 +151,7 @@ impl Manifest {
     }
 
     /// Lists the holes of an object that is about to be added.
-    pub fn add_holes(&mut self, holes: &Holes) {
+    pub(crate) fn add_holes(&mut self, holes: &Holes) {
         for hole in holes.within(Offset(self.start)..Offset(u64::MAX)) {
             let joined = self.holes.pop_if(|last| last.end == hole.start.0);
             self.holes.push(joined.map_or(hole.start.0, |last| last.start)..hole.end.0);
@@ -164,7 +164,7 @@ impl Manifest {
     }
 
     /// Whether the extents cover its offsets.
-    pub fn is_sound(&self) -> bool {
+    pub(crate) fn is_sound(&self) -> bool {
         let ends = self
             .extents
             .iter()
@@ -173,25 +173,25 @@ impl Manifest {
     }
 
     /// Whether no interrupted writer can have left objects among its offsets.
-    pub fn is_swept(&self) -> bool {
+    pub(crate) fn is_swept(&self) -> bool {
         self.garbage.is_empty() && (self.swept >= self.end || self.extents.is_empty())
     }
 
     /// Whether commits can have produced this manifest from `known`.
-    pub fn descends_from(&self, known: &Manifest) -> bool {
+    pub(crate) fn descends_from(&self, known: &Manifest) -> bool {
         let grown = self.version > known.version && self.start >= known.start && self.end >= known.end;
         self == known || grown && self.source == known.source
     }
 
     /// Adds the extent that follows the last one.
-    pub fn push(&mut self, extent: Extent) {
+    pub(crate) fn push(&mut self, extent: Extent) {
         assert!(extent.end > self.end && extent.base == self.end, "extents are consecutive");
         self.end = extent.end;
         self.extents.push(extent);
     }
 
     /// Removes the last extents if they fill an index, which the caller must then `push`.
-    pub fn take_full_index(&mut self) -> Option<Vec<Extent>> {
+    pub(crate) fn take_full_index(&mut self) -> Option<Vec<Extent>> {
         let first = self.extents.len().checked_sub(INDEX_EXTENTS)?;
         let Extent { level, base, .. } = self.extents[first];
         self.extents[first..].iter().all(|extent| extent.level == level).then(|| {
@@ -201,7 +201,7 @@ impl Manifest {
     }
 
     /// Drops the extents below `start`. Returns the extent that `start` divides, which the caller must then shorten.
-    pub fn drop_below(&mut self, start: u64) -> Option<&mut Extent> {
+    pub(crate) fn drop_below(&mut self, start: u64) -> Option<&mut Extent> {
         let dropped = self.extents.partition_point(|extent| extent.end <= start);
         self.garbage.extend(self.extents.drain(..dropped));
         self.start = self.start.max(start);
@@ -212,7 +212,7 @@ impl Manifest {
     }
 
     /// Replaces the first extent, an index, with its entries.
-    pub fn unfold(&mut self, entries: &[Extent]) {
+    pub(crate) fn unfold(&mut self, entries: &[Extent]) {
         // At level 0 its entries are not deleted with it.
         self.garbage.extend(
             self.extents.splice(..1, entries.iter().cloned()).map(|index| Extent { level: 0, ..index }),
@@ -222,17 +222,17 @@ impl Manifest {
 
 impl Extent {
     /// An empty extent at `base`.
-    pub fn at(base: u64) -> Extent {
+    pub(crate) fn at(base: u64) -> Extent {
         Extent { base, end: base, ..Extent::default() }
     }
 
     /// The suffix of its object's name.
-    pub fn kind(&self) -> &'static str {
+    pub(crate) fn kind(&self) -> &'static str {
         if self.level == 0 { "batches" } else { "index" }
     }
 
     /// The totals of consecutive extents, one level above them.
-    pub fn over(extents: &[Extent]) -> Extent {
+    pub(crate) fn over(extents: &[Extent]) -> Extent {
         extents.iter().fold(Extent::at(extents.first().map_or(0, |first| first.base)), |sum, extent| Extent {
             level: extent.level.saturating_add(1),
             end: extent.end,
@@ -246,7 +246,7 @@ impl Extent {
     }
 
     /// Accounts for the next batch, which may begin before `end`.
-    pub fn add(&mut self, batch: &Batch) {
+    pub(crate) fn add(&mut self, batch: &Batch) {
         let head = batch.head();
         if head.base.0 >= self.end && batch.compressed().is_some() {
             let newest = batch.newest();
@@ -267,33 +267,33 @@ impl Extent {
     }
 }
 
-pub fn has_records(batch: &Batch) -> bool {
+pub(crate) fn has_records(batch: &Batch) -> bool {
     matches!(batch.head().kind, BatchKind::Data | BatchKind::Commit)
 }
 
 /// Identifies the record at `offset`, on any replica.
-pub fn fingerprint(batch: &Batch, offset: u64) -> Option<u32> {
+pub(crate) fn fingerprint(batch: &Batch, offset: u64) -> Option<u32> {
     let record =
         batch.record_refs().find(|record| record.offset.0 == offset).filter(|_| has_records(batch))?;
     Some(crc32c::crc32c_append(crc32c::crc32c(&record.timestamp_ms.to_le_bytes()), record.payload))
 }
 
 /// A number in a form that sorts.
-pub fn sortable(number: u64) -> String {
+pub(crate) fn sortable(number: u64) -> String {
     format!("{number:020}")
 }
 
 /// The name of an object with which compaction replaces others in the manifest of this version.
-pub fn replacement_name(version: u64, extent: &Extent) -> String {
+pub(crate) fn replacement_name(version: u64, extent: &Extent) -> String {
     format!("r{}-{:016x}.{}", sortable(version), rand::random::<u64>(), extent.kind())
 }
 
 /// The version in a [`replacement_name`].
-pub fn replacing_version(name: &str) -> Option<u64> {
+pub(crate) fn replacing_version(name: &str) -> Option<u64> {
     number_of(name.strip_prefix('r')?)
 }
 
 /// The number that a name begins with.
-pub fn number_of(name: &str) -> Option<u64> {
+pub(crate) fn number_of(name: &str) -> Option<u64> {
     name.get(..20)?.parse().ok()
 }

@@ -13,7 +13,7 @@ mod bucket;
 mod cache;
 mod clouds;
 mod compaction;
-pub mod config;
+pub(crate) mod config;
 mod error;
 mod identity;
 mod layout;
@@ -45,7 +45,7 @@ use cache::Cache;
 use config::StoreConfig;
 use error::{Error, Result};
 use identity::StoreIds;
-pub use uploads::UploadSettings;
+pub(crate) use uploads::UploadSettings;
 
 /// Threads for the file operations of directory stores.
 const FILE_THREADS: usize = 16;
@@ -57,7 +57,7 @@ const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// What the thread is started with. It ends when the cores have dropped their channels.
-pub struct TierArgs {
+pub(crate) struct TierArgs {
     /// The broker's own, which override the cluster's of the same name.
     pub stores: Vec<StoreConfig>,
     /// It changes before the routes that depend on it.
@@ -73,7 +73,7 @@ pub struct TierArgs {
 }
 
 /// From the control plane.
-pub enum Order {
+pub(crate) enum Order {
     Task(StoreTask, oneshot::Sender<StoreOutcome>),
     /// The recorded ids of the stores, and the deletions that are outstanding.
     Update {
@@ -84,7 +84,7 @@ pub enum Order {
 
 /// The thread's state, for the control plane and the metrics.
 #[derive(Clone, Debug, Default)]
-pub struct Overview {
+pub(crate) struct Overview {
     pub report: TierReport,
     pub cache_bytes: u64,
     pub written_bytes: u64,
@@ -98,7 +98,7 @@ pub struct Overview {
 ///
 /// # Errors
 /// The system has no thread or descriptor to spare.
-pub fn spawn(args: TierArgs) -> std::io::Result<()> {
+pub(crate) fn spawn(args: TierArgs) -> std::io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(FILE_THREADS)

@@ -52,7 +52,7 @@ enum Load {
 }
 
 /// The offload state of one shard that this broker leads.
-pub struct Offload {
+pub(crate) struct Offload {
     core: CoreId,
     session: u64,
     pub shard: ShardId,
@@ -90,7 +90,7 @@ struct Progress {
 }
 
 impl Offload {
-    pub fn new(core: CoreId, session: u64, shard: ShardId, status: Status) -> Offload {
+    pub(crate) fn new(core: CoreId, session: u64, shard: ShardId, status: Status) -> Offload {
         Offload {
             core,
             session,
@@ -109,7 +109,7 @@ impl Offload {
         }
     }
 
-    pub fn summary(&self) -> Summary {
+    pub(crate) fn summary(&self) -> Summary {
         match &*self.load.borrow() {
             Load::Open(archive) => {
                 let all = archive.manifest().summary();
@@ -136,7 +136,7 @@ impl Offload {
     }
 
     /// How long an upload has been due. It is as exact as the calls are frequent.
-    pub fn lag_seconds(&self) -> u64 {
+    pub(crate) fn lag_seconds(&self) -> u64 {
         let (end, upload_to) = (self.summary().end, self.status.borrow().upload_to);
         let behind = [self.behind.get(), Some((upload_to, Instant::now()))];
         self.behind.set(behind.into_iter().flatten().find(|(target, _)| *target > end));
@@ -144,7 +144,7 @@ impl Offload {
     }
 
     /// What an operator needs to know.
-    pub fn problem(&self) -> Option<Error> {
+    pub(crate) fn problem(&self) -> Option<Error> {
         let start = self.summary().start.unwrap_or_default().0;
         let read = self.read_failure.borrow().clone().filter(|(from, _)| *from >= start);
         self.failure.borrow().clone().or(read.map(|(_, error)| error))
@@ -159,7 +159,7 @@ impl Offload {
     }
 
     /// Runs until it is aborted.
-    pub async fn run(self: Rc<Self>, tier: Rc<Tier>) {
+    pub(crate) async fn run(self: Rc<Self>, tier: Rc<Tier>) {
         let (mut routes, mut progress) = (tier.routes.clone(), Progress::default());
         loop {
             let route = routes.borrow_and_update().cluster.tiers.get(&self.shard.stream).cloned();
@@ -397,7 +397,7 @@ impl Offload {
     }
 
     /// Responds to a read of the core.
-    pub async fn respond(&self, token: usize, query: Query) -> FromTier {
+    pub(crate) async fn respond(&self, token: usize, query: Query) -> FromTier {
         let mut load = self.load.subscribe();
         let loaded = async {
             load.wait_for(|load| !matches!(load, Load::Pending))
@@ -445,7 +445,7 @@ impl Offload {
     }
 
     /// Makes the worker repeat a failed read.
-    pub fn recheck(&self) {
+    pub(crate) fn recheck(&self) {
         if self.read_failure.borrow().is_some() {
             self.probe_due.set(true);
             self.status.send_modify(|_| {});
@@ -453,7 +453,7 @@ impl Offload {
     }
 
     /// Makes the worker compare its manifest with the store's, less often the longer that has not changed.
-    pub fn audit(&self) {
+    pub(crate) fn audit(&self) {
         let ((seen, since, due), now) = (self.audited.get(), Instant::now());
         let version = self.archive().map_or(0, |archive| archive.manifest().version);
         if version == seen && now < due {

@@ -24,7 +24,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(3);
 const CHECK_LASTS: Duration = Duration::from_secs(5);
 
 /// The definitions in use.
-pub struct Stores {
+pub(crate) struct Stores {
     tier: Rc<Tier>,
     cluster: watch::Receiver<ClusterStores>,
     region: String,
@@ -53,7 +53,7 @@ struct Check {
 }
 
 impl Stores {
-    pub fn new(
+    pub(crate) fn new(
         tier: &Rc<Tier>,
         local: Vec<StoreConfig>,
         cluster: watch::Receiver<ClusterStores>,
@@ -68,7 +68,7 @@ impl Stores {
     }
 
     /// Applies the cluster's definitions. Returns the stores that have left their place.
-    pub fn follow(&mut self, routes: &Routes) -> Vec<String> {
+    pub(crate) fn follow(&mut self, routes: &Routes) -> Vec<String> {
         if self.cluster.borrow().revision == self.revision && !self.cluster.borrow().has_changed() {
             return Vec::new();
         }
@@ -117,7 +117,7 @@ impl Stores {
     }
 
     /// The state of every store, for the control plane.
-    pub fn checks(&self) -> BTreeMap<String, StoreCheck> {
+    pub(crate) fn checks(&self) -> BTreeMap<String, StoreCheck> {
         let of_defined = self.defined.iter().map(|(name, Defined { inherited, check })| {
             let failure = check.state.failure.borrow().clone().or_else(|| self.tier.find(name)?.stall());
             let (passed, steady_seconds) =

@@ -30,7 +30,7 @@ const PASSES_MAX: usize = 5;
 const DELETE_SETTLE: Duration = Duration::from_secs(3);
 
 /// The work on a stream's directory.
-pub struct Setup {
+pub(crate) struct Setup {
     pub route: Arc<TierRoute>,
     /// The broker leads shard 0. Any other only checks that it can see the directory.
     pub leads: bool,
@@ -40,7 +40,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    pub fn new(route: Arc<TierRoute>, leads: bool) -> Setup {
+    pub(crate) fn new(route: Arc<TierRoute>, leads: bool) -> Setup {
         Setup {
             route,
             leads,
@@ -51,7 +51,7 @@ impl Setup {
     }
 
     /// The directory that it is filling, if any.
-    pub fn target(&self) -> Option<TierRef> {
+    pub(crate) fn target(&self) -> Option<TierRef> {
         let current = reference(&self.route);
         match self.route.tier.moving.clone().filter(|_| self.leads) {
             Some(TierMove { store, id }) => Some(TierRef { store, id, ..current }),
@@ -60,7 +60,7 @@ impl Setup {
     }
 
     /// Ends when the store has the stream's current definition.
-    pub async fn run(self: Rc<Self>, tier: Rc<Tier>) {
+    pub(crate) async fn run(self: Rc<Self>, tier: Rc<Tier>) {
         let (mut backoff, stream) = (Backoff::default(), &self.route.stream);
         let name = format!("{}/{}/{}", stream.tenant_id, stream.namespace, stream.stream);
         while let Err(error) = self.attempt(&tier).await {
@@ -232,7 +232,7 @@ impl Setup {
 }
 
 /// The stream's own directory.
-pub fn reference(route: &TierRoute) -> TierRef {
+pub(crate) fn reference(route: &TierRoute) -> TierRef {
     TierRef {
         key: key_of(&route.stream),
         incarnation: route.stream.incarnation,
@@ -242,12 +242,12 @@ pub fn reference(route: &TierRoute) -> TierRef {
 }
 
 /// Opens an archive that must exist.
-pub async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Archive>> {
+pub(crate) async fn open(bucket: &Rc<Bucket>, dir: Path, tier: &Tier) -> Result<Rc<Archive>> {
     Archive::open(bucket, &tier.cache, dir.clone()).await?.ok_or_else(|| missing_manifest(bucket, &dir))
 }
 
 /// Distinguishes a lost history from a broker that looks in the wrong place.
-pub async fn absent_history(bucket: &Bucket, dir: &Path, tier: &Tier) -> Error {
+pub(crate) async fn absent_history(bucket: &Bucket, dir: &Path, tier: &Tier) -> Error {
     match tier.checked_bucket(&bucket.name).await {
         Ok(_) => Error::Lost(format!("the current manifest is missing from {}", bucket.describe(dir))),
         Err(_) => missing_manifest(bucket, dir),
@@ -255,7 +255,7 @@ pub async fn absent_history(bucket: &Bucket, dir: &Path, tier: &Tier) -> Error {
 }
 
 /// Deletes the directory of a deleted stream.
-pub async fn delete(tier: &Tier, order: &TierRef) -> Result<()> {
+pub(crate) async fn delete(tier: &Tier, order: &TierRef) -> Result<()> {
     let (bucket, dir) = (tier.checked_bucket(&order.store).await?, layout::history(&order.key, &order.id)?);
     // First, so that a partly deleted history is not offered for a restore.
     bucket.delete(vec![dir.clone().join(layout::STREAM_FILE)]).await?;

@@ -43,7 +43,10 @@ pub(super) struct Running<T> {
 }
 
 impl<T> Running<T> {
-    pub fn start<F: Future<Output = ()> + 'static>(state: T, run: impl FnOnce(Rc<T>) -> F) -> Running<T> {
+    pub(crate) fn start<F: Future<Output = ()> + 'static>(
+        state: T,
+        run: impl FnOnce(Rc<T>) -> F,
+    ) -> Running<T> {
         let state = Rc::new(state);
         Running { task: spawn_local(run(Rc::clone(&state))), state }
     }
@@ -64,7 +67,7 @@ struct Supervisor {
     audited: usize,
 }
 
-pub async fn run(args: TierArgs) {
+pub(crate) async fn run(args: TierArgs) {
     let TierArgs { cache_bytes, uploads, mut from_cores, mut routes, mut orders, overview, .. } = args;
     let tier = Rc::new(Tier {
         buckets: RefCell::default(),

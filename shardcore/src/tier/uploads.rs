@@ -13,20 +13,20 @@ use tokio::time::Instant;
 
 /// The limit at the start. Only failures and a very slow link lower it.
 const CONCURRENCY_USUAL: usize = 4;
-pub const CONCURRENCY_MAX: usize = 64;
+pub(crate) const CONCURRENCY_MAX: usize = 64;
 /// An upload that takes longer reduces the bytes in flight. Several such uploads must fit in one step of a backup.
-pub const SLOW_AFTER: Duration = Duration::from_secs(8);
+pub(crate) const SLOW_AFTER: Duration = Duration::from_secs(8);
 /// A link counts as slow for this long after its objects had to shrink, unless they regain their full size.
 const SLOW_LINK_FOR: Duration = Duration::from_secs(600);
 /// The size of the first objects, and the least that a slow link reduces it to. Smaller objects cost more requests.
 const OBJECT_BYTES_FIRST: usize = 1 << 20;
 const OBJECT_BYTES_MIN: usize = 256 << 10;
 /// The default of `offload_object_bytes`.
-pub const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
+pub(crate) const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 4 << 20 };
 
 /// The settings for uploads to each store.
 #[derive(Clone, Copy, Debug)]
-pub struct UploadSettings {
+pub(crate) struct UploadSettings {
     /// An object is complete at this size. It is read whole, so it is also the unit of the cache.
     pub object_bytes: usize,
     pub memory_bytes: usize,
@@ -40,7 +40,7 @@ impl Default for UploadSettings {
 
 impl UploadSettings {
     /// The buffer of one object. The last page of batches passes `object_bytes`.
-    pub fn buffer_bytes(self) -> usize {
+    pub(crate) fn buffer_bytes(self) -> usize {
         self.object_bytes + self.object_bytes.min(2 << 20) / 4
     }
 }
@@ -120,7 +120,7 @@ impl Window {
 }
 
 /// The right to fill and upload one object.
-pub struct Slot {
+pub(crate) struct Slot {
     _request: OwnedSemaphorePermit,
     buffer: Option<OwnedSemaphorePermit>,
     /// They give the size of this object.
@@ -131,13 +131,13 @@ pub struct Slot {
 
 impl Slot {
     /// The object's bytes have been dropped.
-    pub fn free_buffer(&mut self) {
+    pub(crate) fn free_buffer(&mut self) {
         self.buffer = None;
     }
 }
 
 /// The uploads to one store.
-pub struct Uploads {
+pub(crate) struct Uploads {
     pub settings: UploadSettings,
     window: RefCell<Window>,
     /// Uploads that are not urgent wait here, so that at most one of them waits for `requests`.
@@ -151,7 +151,7 @@ pub struct Uploads {
 }
 
 impl Uploads {
-    pub fn new(settings: UploadSettings) -> Uploads {
+    pub(crate) fn new(settings: UploadSettings) -> Uploads {
         let buffers = (settings.memory_bytes / settings.buffer_bytes()).clamp(1, CONCURRENCY_MAX);
         Uploads {
             settings,
@@ -164,22 +164,22 @@ impl Uploads {
         }
     }
 
-    pub fn limit(&self) -> usize {
+    pub(crate) fn limit(&self) -> usize {
         self.window.borrow().limit
     }
 
     /// How long an uncongested upload takes, as far as is known.
-    pub fn latency(&self) -> Duration {
+    pub(crate) fn latency(&self) -> Duration {
         self.window.borrow().baseline.unwrap_or_default()
     }
 
     /// Waits for a free slot.
-    pub async fn slot(&self) -> Slot {
+    pub(crate) async fn slot(&self) -> Slot {
         self.take_slot(Some(self.queue.lock().await)).await
     }
 
     /// Waits for a free slot, ahead of a backlog.
-    pub async fn urgent_slot(&self) -> Slot {
+    pub(crate) async fn urgent_slot(&self) -> Slot {
         self.take_slot(None).await
     }
 
@@ -200,7 +200,7 @@ impl Uploads {
         }
     }
 
-    pub fn completed(&self, slot: &Slot, bytes: usize, took: Duration) {
+    pub(crate) fn completed(&self, slot: &Slot, bytes: usize, took: Duration) {
         self.window.borrow_mut().completed(
             bytes,
             took,
@@ -213,12 +213,12 @@ impl Uploads {
     }
 
     /// An upload has failed, or the store has throttled a request.
-    pub fn failed(&self) {
+    pub(crate) fn failed(&self) {
         self.window.borrow_mut().failed();
     }
 
     /// An upload has been in flight for another [`SLOW_AFTER`].
-    pub fn slowed(&self) {
+    pub(crate) fn slowed(&self) {
         self.window.borrow_mut().slowed(Instant::now());
     }
 }

@@ -31,16 +31,16 @@ pub(in crate::engine) struct LogFlush {
 }
 
 impl LogFlush {
-    pub fn is_in_flight(&self) -> bool {
+    pub(crate) fn is_in_flight(&self) -> bool {
         self.in_flight
     }
 
-    pub fn await_sync(&mut self, end: Offset) {
+    pub(crate) fn await_sync(&mut self, end: Offset) {
         self.sync_to = self.sync_to.max(Some(end));
     }
 
     /// Whether a caller waits for `Event::Synced`.
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         self.sync_to.is_some()
     }
 }
@@ -63,22 +63,22 @@ pub(super) struct Flushes {
 }
 
 impl Flushes {
-    pub fn new(first_periodic: Tick) -> Flushes {
+    pub(crate) fn new(first_periodic: Tick) -> Flushes {
         Flushes { next_periodic: first_periodic, ..Flushes::default() }
     }
 
     /// Includes a log in the next periodic flush.
-    pub fn add_periodic(&mut self, log: LogId) {
+    pub(crate) fn add_periodic(&mut self, log: LogId) {
         self.behind.insert(log);
     }
 
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         (!self.slots && !self.behind.is_empty()).then_some(self.next_periodic)
     }
 }
 
 impl CommitFile {
-    pub fn flush_periodic(&mut self, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn flush_periodic(&mut self, logs: &mut LogTable, io: &mut Io) {
         let now = io.now;
         if now < self.flushes.next_periodic || self.flushes.slots {
             return;
@@ -90,7 +90,7 @@ impl CommitFile {
         self.flush(ids, logs, io);
     }
 
-    pub fn flush_wanted(&mut self, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn flush_wanted(&mut self, logs: &mut LogTable, io: &mut Io) {
         if !self.flushes.wanted.is_empty() {
             let ids = std::mem::take(&mut self.flushes.wanted);
             self.flush(ids, logs, io);
@@ -98,7 +98,7 @@ impl CommitFile {
     }
 
     /// Makes the settled records of `ids` durable by syncing the slots and segments that have unsynced writes.
-    pub fn flush(&mut self, ids: Vec<LogId>, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn flush(&mut self, ids: Vec<LogId>, logs: &mut LogTable, io: &mut Io) {
         if self.flushes.slots {
             self.flushes.waits.extend(ids);
             return;
@@ -252,7 +252,7 @@ impl CommitFile {
     }
 
     /// Reports the sync that a caller awaits, or requests the flush for it.
-    pub fn tend_sync(&mut self, log: LogId, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn tend_sync(&mut self, log: LogId, logs: &mut LogTable, io: &mut Io) {
         let Some(entry) = logs.get_mut(&log) else { return };
         let Some(end) = entry.flush.sync_to.filter(|_| entry.log.stopped().is_none()) else { return };
         if entry.log.durable_end() >= end {

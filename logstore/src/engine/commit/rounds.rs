@@ -52,7 +52,7 @@ pub(super) struct RoundInFlight {
 impl CommitFile {
     /// Writes a round with pieces of `ids`, the queued notes and the marks that are due. Returns the logs that did not
     /// fit.
-    pub fn write_round(
+    pub(crate) fn write_round(
         &mut self,
         ids: Vec<LogId>,
         now: Tick,
@@ -199,7 +199,7 @@ impl CommitFile {
 
     /// Settles the pieces of the round in flight. If it succeeded, the caller acts on the returned notes and then calls
     /// [`CommitFile::free_slots`].
-    pub fn round_written(
+    pub(crate) fn round_written(
         &mut self,
         result: Result<(), DiskError>,
         logs: &mut LogTable,

@@ -113,25 +113,25 @@ impl Slot {
     }
 
     /// Whether it may have data of `log` that is not durable in its segment.
-    pub fn holds(&self, log: LogId) -> bool {
+    pub(crate) fn holds(&self, log: LogId) -> bool {
         matches!(self.state, SlotState::Open | SlotState::Closed) && self.logs.contains(&log)
     }
 
-    pub fn is_postponed(&self) -> bool {
+    pub(crate) fn is_postponed(&self) -> bool {
         self.state == SlotState::Closed && self.syncs == Syncs::Postponed
     }
 
     /// The bytes of rounds that are worth a sync of each of its logs.
-    pub fn sync_bytes(&self) -> u64 {
+    pub(crate) fn sync_bytes(&self) -> u64 {
         self.logs.len() as u64 * SYNC_BYTES_PER_LOG
     }
 
-    pub fn syncs_when_full(&self) -> Syncs {
+    pub(crate) fn syncs_when_full(&self) -> Syncs {
         if self.at < self.sync_bytes() { Syncs::Postponed } else { Syncs::Due }
     }
 
     /// The position beyond which it takes no more rounds.
-    pub fn capacity(&self, config: &EngineConfig) -> u64 {
+    pub(crate) fn capacity(&self, config: &EngineConfig) -> u64 {
         let wanted = if self.pieces < SLOT_PIECES_MAX { self.sync_bytes() } else { 0 };
         wanted.max(config.slot_memory_bytes()).min(config.slot_bytes)
     }
@@ -151,21 +151,21 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    pub fn open(&self) -> Option<usize> {
+    pub(crate) fn open(&self) -> Option<usize> {
         self.all.iter().position(|slot| slot.state == SlotState::Open)
     }
 
-    pub fn find(&self, state: SlotState) -> Option<usize> {
+    pub(crate) fn find(&self, state: SlotState) -> Option<usize> {
         self.all.iter().position(|slot| slot.state == state)
     }
 
     /// Whether a slot is open, or can be opened at once.
-    pub fn has_usable(&self) -> bool {
+    pub(crate) fn has_usable(&self) -> bool {
         self.open().is_some() || self.find(SlotState::Standing).is_some()
     }
 
     /// Whether a slot is available for the next rounds.
-    pub fn supply(&self) -> SlotSupply {
+    pub(crate) fn supply(&self) -> SlotSupply {
         let ready = |slot: &Slot| match slot.state {
             SlotState::Free | SlotState::Opening | SlotState::Standing | SlotState::Open => true,
             SlotState::Closed | SlotState::Spilled => {
@@ -187,12 +187,12 @@ impl Slots {
     }
 
     /// Whether the open slot has a durable round.
-    pub fn is_open_marked(&self) -> bool {
+    pub(crate) fn is_open_marked(&self) -> bool {
         self.open().is_some_and(|open| self.all[open].marked)
     }
 
     /// Whether no slot is ready, or being prepared, to follow the open slot.
-    pub fn is_short(&self) -> bool {
+    pub(crate) fn is_short(&self) -> bool {
         let ready = |slot: &Slot| {
             matches!(
                 slot.state,
@@ -204,21 +204,21 @@ impl Slots {
 
     /// Pins every slot with data of `log` that is not known to be durable in its segment. Called when a segment fails:
     /// its unsynced writes may be lost, and a later successful sync would not reveal that.
-    pub fn pin(&mut self, log: LogId) {
+    pub(crate) fn pin(&mut self, log: LogId) {
         for slot in self.all.iter_mut().filter(|slot| slot.holds(log)) {
             slot.pinned = true;
         }
     }
 
     /// Makes the postponed syncs due.
-    pub fn hurry(&mut self) {
+    pub(crate) fn hurry(&mut self) {
         for slot in self.all.iter_mut().filter(|slot| slot.is_postponed()) {
             slot.syncs = Syncs::Due;
         }
     }
 
     /// Whether more slots are being freed than are ready for use.
-    pub fn behind(&self) -> bool {
+    pub(crate) fn behind(&self) -> bool {
         let waiting = |slot: &&Slot| {
             matches!(slot.state, SlotState::Closed | SlotState::Spilled) && !slot.is_postponed()
         };
@@ -227,7 +227,7 @@ impl Slots {
         self.all.iter().filter(waiting).count() > self.all.iter().filter(ready).count()
     }
 
-    pub fn gauges(&self) -> Gauges {
+    pub(crate) fn gauges(&self) -> Gauges {
         let count =
             |wanted: &[SlotState]| self.all.iter().filter(|slot| wanted.contains(&slot.state)).count();
         Gauges {
@@ -241,7 +241,7 @@ impl Slots {
     }
 
     /// Returns the slots that have unsynced rounds, and marks them clean.
-    pub fn take_dirty(&mut self) -> Vec<(usize, FileId)> {
+    pub(crate) fn take_dirty(&mut self) -> Vec<(usize, FileId)> {
         let dirty = self.all.iter_mut().enumerate().filter(|(_, slot)| slot.dirty);
         let files = dirty.filter_map(|(index, slot)| {
             slot.dirty = false;
@@ -250,7 +250,7 @@ impl Slots {
         files.collect()
     }
 
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let count =
             |states: &[SlotState]| self.all.iter().filter(|slot| states.contains(&slot.state)).count();
         assert!(count(&[SlotState::Open]) <= 1, "one slot is open");
@@ -328,7 +328,7 @@ impl CommitFile {
     }
 
     /// Retries creating the missing slots.
-    pub fn retry_slots(&mut self, space: &Space, io: &mut Io) {
+    pub(crate) fn retry_slots(&mut self, space: &Space, io: &mut Io) {
         let bytes = self.config.slot_bytes;
         while let Some(index) = self.slots.missing.last().copied() {
             let exists =
@@ -412,12 +412,12 @@ impl CommitFile {
     }
 
     /// Whether a slot is open, or could be opened now.
-    pub fn ensure_open(&mut self, io: &mut Io) -> bool {
+    pub(crate) fn ensure_open(&mut self, io: &mut Io) -> bool {
         self.slots.open().is_some() || self.open_standing(io)
     }
 
     /// Closes the open slot, starts to make every closed slot reusable, and opens the next.
-    pub fn switch_slot(&mut self, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn switch_slot(&mut self, logs: &mut LogTable, io: &mut Io) {
         self.close_slot(Syncs::Due, logs, io);
         self.open_standing(io);
     }
@@ -460,7 +460,7 @@ impl CommitFile {
     }
 
     /// Frees slots whose data is all durable in segments, once a later slot has marked every log.
-    pub fn free_slots(&mut self, logs: &LogTable, io: &mut Io) {
+    pub(crate) fn free_slots(&mut self, logs: &LogTable, io: &mut Io) {
         for index in 0..self.slots.all.len() {
             let slot = &self.slots.all[index];
             let is_earlier = |other: &Slot| other.state == SlotState::Closed && other.number < slot.number;

@@ -83,7 +83,7 @@ impl Spills {
         self.busy.values().min().map(|since| *since + HELD_UP_AFTER)
     }
 
-    pub fn check_invariants(&self, slots: &Slots) {
+    pub(crate) fn check_invariants(&self, slots: &Slots) {
         let runs_left: usize = slots.all.iter().map(|slot| slot.runs_left).sum();
         assert_eq!(runs_left, self.runs.len() + self.writing, "a slot waits for each of its runs");
         assert_eq!(self.requested.len(), self.syncs.len() + self.syncing, "a segment has one sync at a time");
@@ -115,12 +115,12 @@ impl CommitFile {
     }
 
     /// Notes that a claim waits for memory. Without further writes, data in the open slot would stay in memory forever.
-    pub fn want_memory(&mut self) {
+    pub(crate) fn want_memory(&mut self) {
         self.spills.memory_wanted = true;
     }
 
     /// Starts writes and syncs, up to the concurrency limits.
-    pub fn spill(&mut self, claims_wait: bool, space: &Space, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn spill(&mut self, claims_wait: bool, space: &Space, logs: &mut LogTable, io: &mut Io) {
         self.start_writes(logs, io);
         self.spills.memory_wanted &= claims_wait;
         // Queued writes go first: they free memory, and a sync before them would have to be repeated.
@@ -158,7 +158,7 @@ impl CommitFile {
     }
 
     /// Syncs the sealed segments of a log that get no more writes, so that they can be closed, retired or replaced.
-    pub fn sync_sealed(&mut self, log: LogId, logs: &LogTable) {
+    pub(crate) fn sync_sealed(&mut self, log: LogId, logs: &LogTable) {
         let Some(entry) = logs.get(&log) else { return };
         for sealed in entry.log.sealed_with_files() {
             let is_final = sealed.end.offset <= entry.log.start() || !entry.log.has_runs_of(sealed.seq);
@@ -311,12 +311,12 @@ impl CommitFile {
     }
 
     /// Whether a segment has a write from a slot that is in flight or not synced, so that its handles are still needed.
-    pub fn spill_uses(&self, log: LogId, segment: SegmentSeq) -> bool {
+    pub(crate) fn spill_uses(&self, log: LogId, segment: SegmentSeq) -> bool {
         self.slots.all.iter().any(|slot| slot.unsynced.contains(&(log, segment)))
     }
 
     /// Whether a log's spill has been in flight so long that further writes would only pile up.
-    pub fn is_stalled(&self, log: LogId, now: Tick) -> bool {
+    pub(crate) fn is_stalled(&self, log: LogId, now: Tick) -> bool {
         let Some(since) = self.spills.busy.get(&log) else { return false };
         let after = if self.slots.is_short() { STALL_AFTER_SHORT } else { STALL_AFTER };
         now.saturating_since(*since) >= after
@@ -333,7 +333,7 @@ impl CommitFile {
     }
 
     /// Frees the slots after the one that is held up, or else creates an extra slot once the open slot is half full.
-    pub fn tend_stalls(&mut self, space: &Space, logs: &LogTable, io: &mut Io) {
+    pub(crate) fn tend_stalls(&mut self, space: &Space, logs: &LogTable, io: &mut Io) {
         if self.stall_due().is_none_or(|due| io.now < due) {
             return;
         }
@@ -350,7 +350,7 @@ impl CommitFile {
     }
 
     /// Starts to make the data of `log` durable in its segments. Closes the open slot early if it holds any.
-    pub fn spill_log(&mut self, log: LogId, logs: &mut LogTable, io: &mut Io) {
+    pub(crate) fn spill_log(&mut self, log: LogId, logs: &mut LogTable, io: &mut Io) {
         let in_open = self.slots.open().is_some_and(|open| self.slots.all[open].holds(log));
         if in_open && self.round.is_none() {
             self.switch_slot(logs, io);
@@ -362,7 +362,7 @@ impl CommitFile {
     }
 
     /// Whether a log has a write or sync in flight.
-    pub fn is_spilling(&self, log: LogId) -> bool {
+    pub(crate) fn is_spilling(&self, log: LogId) -> bool {
         self.spills.busy.contains_key(&log)
     }
 }

@@ -54,35 +54,35 @@ impl Source {
 }
 
 impl Cache {
-    pub fn new(bytes_max: u64) -> Cache {
+    pub(crate) fn new(bytes_max: u64) -> Cache {
         Cache { indexes: BTreeMap::new(), bytes: 0, bytes_max, clock: 0 }
     }
 
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes
     }
 
     /// The entries of a segment's index file, if that is mapped.
-    pub fn mapped(&self, key: Key) -> Option<Entries<'_>> {
+    pub(crate) fn mapped(&self, key: Key) -> Option<Entries<'_>> {
         let source = &self.indexes.get(&key)?.source;
         matches!(source, Source::Mapped(_)).then(|| source.entries())
     }
 
     /// The mapped or noted entries of a segment, which then count as recently used.
-    pub fn lookup(&mut self, key: Key) -> Option<Entries<'_>> {
+    pub(crate) fn lookup(&mut self, key: Key) -> Option<Entries<'_>> {
         let cached = self.indexes.get_mut(&key)?;
         self.clock += 1;
         cached.used = self.clock;
         Some(cached.source.entries())
     }
 
-    pub fn insert_mapped(&mut self, key: Key, entries: Bytes) {
+    pub(crate) fn insert_mapped(&mut self, key: Key, entries: Bytes) {
         self.remove(key);
         self.insert(key, Source::Mapped(entries));
     }
 
     /// Notes the base offsets and positions of batches, unless the segment's index file is mapped.
-    pub fn note(&mut self, key: Key, batches: &[(Offset, u64)]) {
+    pub(crate) fn note(&mut self, key: Key, batches: &[(Offset, u64)]) {
         if batches.is_empty() || self.mapped(key).is_some() {
             return;
         }
@@ -94,12 +94,12 @@ impl Cache {
         self.insert(key, Source::Noted(index));
     }
 
-    pub fn remove(&mut self, key: Key) {
+    pub(crate) fn remove(&mut self, key: Key) {
         self.take(key);
     }
 
     /// Drops the indexes of the segments of `log` that `keep` rejects.
-    pub fn retain(&mut self, log: LogId, keep: impl Fn(SegmentSeq) -> bool) {
+    pub(crate) fn retain(&mut self, log: LogId, keep: impl Fn(SegmentSeq) -> bool) {
         let of_log = (log, SegmentSeq(0))..=(log, SegmentSeq(u64::MAX));
         for (_, cached) in self.indexes.extract_if(of_log, |key, _| !keep(key.1)) {
             self.bytes -= cached.source.bytes();

@@ -105,18 +105,18 @@ impl PartWriters {
         self.all.get_mut(&log).expect("only a snapshot in progress is written")
     }
 
-    pub fn abandon(&mut self, log: LogId) {
+    pub(crate) fn abandon(&mut self, log: LogId) {
         if self.all.remove(&log).is_some_and(|writer| !matches!(writer.stage, Stage::Saved)) {
             self.abandoned.insert(log);
         }
     }
 
-    pub fn take_abandoned(&mut self, log: LogId) -> bool {
+    pub(crate) fn take_abandoned(&mut self, log: LogId) -> bool {
         self.abandoned.remove(&log)
     }
 
     /// Takes the result of a log's job, if that belongs to its snapshot.
-    pub fn finished(&mut self, log: LogId, succeeded: bool) {
+    pub(crate) fn finished(&mut self, log: LogId, succeeded: bool) {
         let Some(writer) = self.all.get_mut(&log) else { return };
         match writer.stage {
             Stage::Writing | Stage::Renaming if !succeeded => self.abandon(log),
@@ -129,7 +129,7 @@ impl PartWriters {
 
 impl Jobs {
     /// See `Engine::begin_snapshot`.
-    pub fn begin_snapshot(&mut self, log: LogId, from: Offset, logs: &LogTable) {
+    pub(crate) fn begin_snapshot(&mut self, log: LogId, from: Offset, logs: &LogTable) {
         self.end_snapshot(log);
         self.parts.abandoned.retain(|other| logs.get(other).is_some());
         if logs.get(&log).is_some_and(|entry| entry.change.is_none() && entry.log.stopped().is_none()) {
@@ -141,7 +141,7 @@ impl Jobs {
     }
 
     /// See `Engine::save_progress`.
-    pub fn save_progress(&self, log: LogId, closing: Closing) -> SaveProgress {
+    pub(crate) fn save_progress(&self, log: LogId, closing: Closing) -> SaveProgress {
         match self.parts.all.get(&log).map(|writer| &writer.stage) {
             Some(Stage::Saved) => SaveProgress::Saved,
             _ if matches!(closing, Closing::Files | Closing::Done) => SaveProgress::Failed,
@@ -152,7 +152,7 @@ impl Jobs {
     }
 
     /// See `Engine::save_part`.
-    pub fn save_part(&mut self, log: LogId, part: Bytes) {
+    pub(crate) fn save_part(&mut self, log: LogId, part: Bytes) {
         match self.parts.all.get_mut(&log) {
             Some(writer) if part.len() <= SNAPSHOT_BYTES_MAX => writer.stage = Stage::Part(part),
             _ => self.end_snapshot(log),
@@ -160,12 +160,12 @@ impl Jobs {
     }
 
     /// See `Engine::finish_snapshot`.
-    pub fn finish_snapshot(&mut self, log: LogId, reach: Offset) {
+    pub(crate) fn finish_snapshot(&mut self, log: LogId, reach: Offset) {
         self.parts.all.entry(log).and_modify(|writer| writer.stage = Stage::Head(reach));
     }
 
     /// See `Engine::end_snapshot`.
-    pub fn end_snapshot(&mut self, log: LogId) {
+    pub(crate) fn end_snapshot(&mut self, log: LogId) {
         if self.parts.all.contains_key(&log) {
             self.parts.abandon(log);
             self.segments_changed(log);
@@ -173,7 +173,7 @@ impl Jobs {
     }
 
     /// See `Engine::expect_snapshots`.
-    pub fn expect_snapshots(&mut self, expected: bool) {
+    pub(crate) fn expect_snapshots(&mut self, expected: bool) {
         self.parts.expected = expected;
     }
 

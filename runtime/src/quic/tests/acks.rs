@@ -186,7 +186,7 @@ fn the_outdated_loss_timers_of_a_fan_out_wake_the_server_once() {
         fan.pair.run_for(MS / 10);
     }
     fan.pair.run_for(MS);
-    let (quic, until, mut wakeups) = (&mut fan.pair.server.quic, fan.pair.clock.now() + SECOND, 0);
+    let (quic, until, mut wakeups) = (&mut fan.pair.server.quic, fan.pair.clock + SECOND, 0);
     while let Some(at) = quic.next_timeout().filter(|at| *at < until) {
         quic.handle_timeouts(at);
         wakeups += 1;

@@ -75,7 +75,7 @@ fn a_prompt_reader_survives_thousands_of_mixed_writes_behind_a_lost_packet() {
         sent += pair.client.quic.write(ours, stream, &mut all.slice(sent..sent + size)).written;
         if number == 0 {
             let mut nowhere = SimNet::new(0, Faults::none(MS));
-            pair.client.pass(pair.clock.now(), &mut nowhere, |_, _| {});
+            pair.client.pass(pair.clock, &mut nowhere, |_, _| {});
         }
         pair.run_for(MS / 25);
     }

@@ -1,6 +1,7 @@
 //! Handshakes: ALPN, certificates, cores, limits.
 
 use super::*;
+use crate::quic::admission::ConnectError;
 
 #[test]
 fn a_client_that_offers_no_alpn_is_served() {
@@ -116,7 +117,8 @@ fn a_machine_that_refuses_new_connections_says_so_and_keeps_the_old_ones() {
     let refused = pair.connect(&[]);
     let (key, reason) = pair.wait(SECOND, |pair| pair.client.closed());
     assert_eq!(key, refused);
-    assert!(matches!(reason, CloseReason::PeerTransport { code: CloseReason::REFUSED, .. }), "{reason:?}");
+    // CONNECTION_REFUSED (RFC 9000 20.1).
+    assert!(matches!(reason, CloseReason::PeerTransport { code: 2, .. }), "{reason:?}");
     assert_eq!(pair.server.quic.refused().closing, 1);
     assert!(pair.client.quic.open_uni(ours).is_some());
     pair.server.quic.refuse_new(false);

@@ -36,7 +36,7 @@ fn bytes_that_came_before_a_close_can_still_be_read() {
     pair.settle();
     // Both arrive together; the events are taken one by one.
     let at = pair.net.next_delivery().unwrap();
-    pair.clock.advance_to(at);
+    pair.clock = pair.clock.max(at);
     while let Some(delivery) = pair.net.poll(at) {
         pair.server.quic.handle_datagram(at, delivery.from, None, None, delivery.bytes);
     }
@@ -216,7 +216,7 @@ fn a_connection_survives_a_new_client_address_while_a_probe_is_due() {
     pair.settle();
     // The server sees the new address before it handles the timer for its packet to the old one.
     let late = pair.now() + SECOND / 2;
-    pair.clock.advance_to(late);
+    pair.clock = pair.clock.max(late);
     while let Some(delivery) = pair.net.poll(late) {
         if delivery.to == pair.server.addr {
             pair.server.quic.handle_datagram(late, delivery.from, None, None, delivery.bytes);

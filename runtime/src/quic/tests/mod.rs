@@ -21,7 +21,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
 use super::*;
 use crate::clock::Tick;
-use crate::sim::{Faults, SimClock, SimNet};
+use crate::sim::{Faults, SimNet};
 
 pub(super) const MS: Duration = Duration::from_millis(1);
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -145,7 +145,7 @@ pub(super) struct Pair {
     pub(super) client: Node,
     pub(super) server: Node,
     pub(super) net: SimNet,
-    pub(super) clock: SimClock,
+    pub(super) clock: Tick,
     pub(super) identity: Identity,
     /// Every datagram sent, with its time and sender. Recorded only if set to `Some`.
     pub(super) trace: Option<Vec<(Tick, SocketAddr, Vec<u8>)>>,
@@ -169,14 +169,14 @@ impl Pair {
             client: Node::new(client, SocketAddr::from(([10, 0, 0, 1], 40_000))),
             server: Node::new(server, SocketAddr::from(([10, 0, 0, 2], 5_000))),
             net,
-            clock: SimClock::new(0),
+            clock: Tick::ZERO,
             identity,
             trace: None,
         }
     }
 
     pub(super) fn now(&self) -> Tick {
-        self.clock.now()
+        self.clock
     }
 
     pub(super) fn connect(&mut self, alpn: &[&[u8]]) -> ConnKey {
@@ -200,7 +200,7 @@ impl Pair {
 
     /// Runs both sides without advancing time.
     pub(super) fn settle(&mut self) {
-        let now = self.clock.now();
+        let now = self.clock;
         let mut trace = self.trace.take();
         for node in [&mut self.client, &mut self.server] {
             node.pass(now, &mut self.net, |from, datagram| {
@@ -222,8 +222,8 @@ impl Pair {
     pub(super) fn step(&mut self) -> bool {
         self.settle();
         let Some(at) = self.next() else { return false };
-        self.clock.advance_to(at);
-        let now = self.clock.now();
+        self.clock = self.clock.max(at);
+        let now = self.clock;
         while let Some(delivery) = self.net.poll(now) {
             let node = if delivery.to == self.client.addr { &mut self.client } else { &mut self.server };
             if delivery.to == node.addr {
@@ -257,7 +257,7 @@ impl Pair {
         while self.next().is_some_and(|at| at <= deadline) {
             self.step();
         }
-        self.clock.advance_to(deadline);
+        self.clock = self.clock.max(deadline);
     }
 }
 

@@ -3,6 +3,7 @@
 use felix_wire::quic::CongestionControl;
 
 use super::*;
+use crate::quic::settings::UDP_PAYLOAD_MAX;
 
 /// Transport settings with an `initial_mtu` that validation would reject.
 fn unchecked(initial_mtu: u16, upper_bound: u16) -> Arc<quinn_proto::TransportConfig> {

@@ -98,7 +98,7 @@ fn unacknowledged_bytes_stay_charged_until_their_connection_ends() {
     assert_eq!(pair.server.quic.write(server, stream, &mut pattern(1, 1)).written, 0);
     assert_eq!(pair.server.quic.write_urgent(server, stream, &mut pattern(1, 1)).written, 1);
     pair.run_for(60 * SECOND);
-    pair.server.quic.handle_timeouts(pair.clock.now());
+    pair.server.quic.handle_timeouts(pair.clock);
     assert!(pair.server.quic.windows.grants.is_empty());
 }
 
@@ -119,7 +119,7 @@ fn a_connection_sends_its_burst_before_the_next_one_starts() {
         }
         pair.server.quic.set_port(downloads[1].server, Port::Own);
         let mut batch = Transmits::new(8);
-        pair.server.quic.poll_transmit(pair.clock.now(), &mut batch);
+        pair.server.quic.poll_transmit(pair.clock, &mut batch);
         let first: usize = batch.next_run().1.map(|transmit| transmit.contents.len()).sum();
         assert_eq!(first > 150_000, is_whole, "{first} bytes");
     }

@@ -11,7 +11,7 @@ use super::content::Content;
 use crate::sim::SimRng;
 
 /// The unit that a disk writes atomically.
-pub const SECTOR_BYTES: usize = 512;
+pub(crate) const SECTOR_BYTES: usize = 512;
 
 #[derive(Debug, Clone)]
 pub(super) enum Change {

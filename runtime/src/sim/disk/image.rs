@@ -2,10 +2,6 @@
 //! Invariants: everything in it is durable; clones share what they have in common.
 //! Not here: creating an image from a run (`SimDisk`, `Trace`).
 
-use std::hash::{BuildHasher, Hasher};
-
-use foldhash::fast::FixedState;
-
 use super::data::SECTOR_BYTES;
 use super::machine::Machine;
 use crate::file::{DiskError, DiskPath, EntryKind, VolumeId};
@@ -72,17 +68,5 @@ impl DiskImage {
     /// Changes the size of a volume.
     pub fn set_volume_bytes(&mut self, volume: VolumeId, bytes: u64) {
         self.machine.set_volume_bytes(volume, bytes);
-    }
-
-    /// A hash of all names, lengths and bytes. Equal images have equal hashes in every run.
-    pub fn fingerprint(&self) -> u64 {
-        let mut hasher = FixedState::with_seed(0).build_hasher();
-        for (path, len) in self.files() {
-            hasher.write_u16(path.volume().0);
-            hasher.write(path.as_str().as_bytes());
-            hasher.write_u64(len);
-            hasher.write(&self.read(&path).unwrap_or_default());
-        }
-        hasher.finish()
     }
 }

@@ -1,8 +1,26 @@
 use std::collections::BTreeSet;
+use std::hash::{BuildHasher, Hasher};
 use std::time::Duration;
 
+use foldhash::fast::FixedState;
+
+use super::trace::Trace;
 use super::*;
 use crate::file::{BufPool, OpenFlags, OpenMode, SharedBuf};
+
+impl DiskImage {
+    /// A hash of all names, lengths and bytes. Equal images have equal hashes in every run.
+    fn fingerprint(&self) -> u64 {
+        let mut hasher = FixedState::with_seed(0).build_hasher();
+        for (path, len) in self.files() {
+            hasher.write_u16(path.volume().0);
+            hasher.write(path.as_str().as_bytes());
+            hasher.write_u64(len);
+            hasher.write(&self.read(&path).unwrap_or_default());
+        }
+        hasher.finish()
+    }
+}
 
 const US: Duration = Duration::from_micros(1);
 const VOLUME: VolumeId = VolumeId(0);

@@ -7,7 +7,7 @@ use x509_parser::extensions::GeneralName;
 use super::Principal;
 
 /// Whether a chain that the handshake has verified names the token's presenter: its gateway, or else its subject.
-pub fn names_presenter(chain: &[CertificateDer<'_>], principal: &Principal) -> bool {
+pub(crate) fn names_presenter(chain: &[CertificateDer<'_>], principal: &Principal) -> bool {
     let Some((_, leaf)) = chain.first().and_then(|leaf| x509_parser::parse_x509_certificate(leaf).ok())
     else {
         return false;

@@ -33,7 +33,10 @@ impl Principal {
 
     /// Authorizes looking up a stream's offsets and sizes, which reveal no record. A reader needs them to choose where to
     /// start, and an operator to choose where to trim.
-    pub fn measures<'n>(&self, name: (&'n str, &'n str, &'n str)) -> Result<Granted<()>, Forbidden<'n>> {
+    pub(crate) fn measures<'n>(
+        &self,
+        name: (&'n str, &'n str, &'n str),
+    ) -> Result<Granted<()>, Forbidden<'n>> {
         let as_reader = self.subscription(name, []).map(|granted| granted.map(drop));
         as_reader.or_else(|missing| self.inspects(name, false, ()).map_err(|_| missing))
     }

@@ -247,7 +247,7 @@ impl LogRegistry {
     }
 
     /// Refuses a log whose move between volumes failed at a point where only recovery can tell where it is.
-    pub fn refuse_in_doubt(&mut self, key: ShardKey, error: TransferError) {
+    pub(crate) fn refuse_in_doubt(&mut self, key: ShardKey, error: TransferError) {
         if let Some(volume) = self.places.get(&key).map(Place::volume) {
             let why =
                 format!("cannot finish moving log {key} to another volume: {error}; restart the broker");
@@ -283,14 +283,14 @@ impl LogRegistry {
     }
 
     /// The volume of a log, if `core` has the log.
-    pub fn volume_on(&self, key: ShardKey, core: CoreId) -> Option<u16> {
+    pub(crate) fn volume_on(&self, key: ShardKey, core: CoreId) -> Option<u16> {
         let place =
             self.places.get(&key).filter(|place| matches!(place, Place::At { core: at, .. } if *at == core));
         place.map(Place::volume)
     }
 
     /// Whether logs may move to a volume.
-    pub fn takes_logs(&self, volume: u16) -> bool {
+    pub(crate) fn takes_logs(&self, volume: u16) -> bool {
         self.room_bytes.get(usize::from(volume)).is_some_and(|room| *room != Some(0))
             && !self.draining.contains(&volume)
     }
@@ -308,7 +308,7 @@ impl LogRegistry {
     }
 
     /// Releases a log for the last steps of its move between volumes.
-    pub fn finish_transfer(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
+    pub(crate) fn finish_transfer(&mut self, key: ShardKey, orders: &mut impl CarriesOrders) {
         if let Some(&Place::At { volume, core }) = self.places.get(&key) {
             self.places.insert(key, Place::Leaving { volume, to: core });
             orders.order(core, LogOrder::Transfer(key, TransferOrder::Finish));

@@ -23,19 +23,19 @@ struct Volume {
 
 impl Spread {
     /// A volume that has not been measured counts as the roomiest.
-    pub fn new(room_bytes: &[Option<u64>]) -> Spread {
+    pub(crate) fn new(room_bytes: &[Option<u64>]) -> Spread {
         let most = room_bytes.iter().flatten().copied().max().unwrap_or(0).max(1);
         let volume = |room: &Option<u64>| Volume { room_bytes: room.unwrap_or(most), ..Volume::default() };
         Spread { volumes: room_bytes.iter().map(volume).collect() }
     }
 
     /// Uses a volume only if all are avoided.
-    pub fn avoid(&mut self, volume: u16) {
+    pub(crate) fn avoid(&mut self, volume: u16) {
         self.volumes.get_mut(usize::from(volume)).into_iter().for_each(|volume| volume.avoided = true);
     }
 
     /// Counts a log that has a volume.
-    pub fn add_log(&mut self, stream: Incarnation, volume: u16) {
+    pub(crate) fn add_log(&mut self, stream: Incarnation, volume: u16) {
         if let Some(volume) = self.volumes.get_mut(usize::from(volume)) {
             volume.logs += 1;
             *volume.logs_by_stream.entry(stream).or_default() += 1;
@@ -43,7 +43,7 @@ impl Spread {
     }
 
     /// The volume for a new shard of this stream or cache, which is then counted.
-    pub fn choose(&mut self, stream: Incarnation) -> u16 {
+    pub(crate) fn choose(&mut self, stream: Incarnation) -> u16 {
         let most = self.volumes.iter().map(|volume| volume.room_bytes).max().unwrap_or(0).max(1);
         let rank = |volume: &Volume| {
             let cost = |logs: u64| {

@@ -5,7 +5,7 @@
 
 pub(crate) mod pool;
 pub(crate) mod quota;
-pub mod shares;
+pub(crate) mod shares;
 pub(crate) mod turns;
 
 use std::sync::atomic::AtomicUsize;

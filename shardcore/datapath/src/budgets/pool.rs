@@ -70,11 +70,11 @@ impl Account {
 }
 
 impl Charge {
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub fn resize(&mut self, bytes: usize) {
+    pub(crate) fn resize(&mut self, bytes: usize) {
         let change = bytes.wrapping_sub(std::mem::replace(&mut self.bytes, bytes));
         for account in std::iter::successors(Some(&self.account), |account| account.parent.as_ref()) {
             account.held.store(account.held().wrapping_add(change), Relaxed);
@@ -82,7 +82,7 @@ impl Charge {
     }
 
     /// Moves up to `bytes` to a charge of their own.
-    pub fn split_off(&mut self, bytes: usize) -> Charge {
+    pub(crate) fn split_off(&mut self, bytes: usize) -> Charge {
         let bytes = bytes.min(self.bytes);
         self.bytes -= bytes;
         Charge { account: Arc::clone(&self.account), bytes }
@@ -121,39 +121,39 @@ impl<K, T> Default for MemoryPool<K, T> {
 
 impl<K: Copy + Eq + Hash, T> MemoryPool<K, T> {
     #[inline]
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.total.held()
     }
 
     #[inline]
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.waiting
     }
 
     /// The most that a client may hold before it waits. One more share stays free for the next client.
-    pub fn share(&self, capacity: Capacity) -> usize {
+    pub(crate) fn share(&self, capacity: Capacity) -> usize {
         capacity.max as usize / (self.clients.len().max(1) + 1)
     }
 
     /// Charges memory that is in use already, whatever the limit.
-    pub fn charge(&mut self, tenant: &Arc<str>, client: K, bytes: usize) -> Charge {
+    pub(crate) fn charge(&mut self, tenant: &Arc<str>, client: K, bytes: usize) -> Charge {
         self.client(tenant, client).account.charge(bytes)
     }
 
     /// Like `charge`, for memory that must not count against any client's share.
-    pub fn charge_tenant(&mut self, tenant: &Arc<str>, bytes: usize) -> Charge {
+    pub(crate) fn charge_tenant(&mut self, tenant: &Arc<str>, bytes: usize) -> Charge {
         self.tenant(tenant).charge(bytes)
     }
 
     /// Whether a client may take memory without queueing. It may while half of the pool is free.
-    pub fn has_spare(&self, client: K, capacity: Capacity) -> bool {
+    pub(crate) fn has_spare(&self, client: K, capacity: Capacity) -> bool {
         let is_within_share =
             |client: &Client<T>| client.waiting.is_empty() && client.account.held() < self.share(capacity);
         (self.held() as u64) < capacity.max / 2 && self.clients.get(&client).is_none_or(is_within_share)
     }
 
     /// Queues a client. `poll` returns `what` when it is its turn.
-    pub fn wait(&mut self, tenant: &Arc<str>, key: K, what: T) {
+    pub(crate) fn wait(&mut self, tenant: &Arc<str>, key: K, what: T) {
         let client = self.client(tenant, key);
         client.waiting.push_back(what);
         if client.waiting.len() == 1 {
@@ -163,7 +163,7 @@ impl<K: Copy + Eq + Hash, T> MemoryPool<K, T> {
     }
 
     /// The next waiter that may take memory, and an empty charge. Resize that before the next call.
-    pub fn poll(&mut self, capacity: Capacity) -> Option<(T, Charge)> {
+    pub(crate) fn poll(&mut self, capacity: Capacity) -> Option<(T, Charge)> {
         let (held, share) = (self.held(), self.share(capacity).max(1));
         if self.waiting == 0 || held as u64 >= capacity.max || self.stuck_at == Some((held, capacity.max)) {
             return None;
@@ -185,7 +185,7 @@ impl<K: Copy + Eq + Hash, T> MemoryPool<K, T> {
     }
 
     /// Forgets the clients and tenants that neither hold memory nor wait.
-    pub fn sweep(&mut self) {
+    pub(crate) fn sweep(&mut self) {
         self.clients.retain(|_, client| Arc::strong_count(&client.account) > 1 || !client.waiting.is_empty());
         self.tenants.retain(|_, account| Arc::strong_count(account) > 1);
         self.stuck_at = None;

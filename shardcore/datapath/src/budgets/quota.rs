@@ -60,7 +60,7 @@ impl Quotas {
     ///
     /// # Errors
     /// Says which limit the tenant has reached.
-    pub fn admit(&mut self, tenant: &str, capacity: Capacity) -> Result<(), &'static str> {
+    pub(crate) fn admit(&mut self, tenant: &str, capacity: Capacity) -> Result<(), &'static str> {
         let has_share = capacity.tenants <= 1 || self.connections.admits(tenant, capacity);
         self.count_connection(tenant, has_share)
     }
@@ -69,12 +69,12 @@ impl Quotas {
     ///
     /// # Errors
     /// Says which limit the tenant has reached.
-    pub fn admit_kafka(&mut self, tenant: &Arc<str>, capacity: Capacity) -> Result<(), &'static str> {
+    pub(crate) fn admit_kafka(&mut self, tenant: &Arc<str>, capacity: Capacity) -> Result<(), &'static str> {
         let has_share = capacity.tenants <= 1 || self.kafka_connections.admits(tenant, capacity);
         self.count_connection(tenant, has_share).inspect(|()| self.kafka_connections.add(tenant, 1))
     }
 
-    pub fn release_kafka(&mut self, tenant: &str) {
+    pub(crate) fn release_kafka(&mut self, tenant: &str) {
         self.kafka_connections.remove(tenant, 1);
     }
 
@@ -92,7 +92,7 @@ impl Quotas {
     }
 
     /// How long the tenant must pause to repay its debt.
-    pub fn debt(&self, tenant: &str) -> Duration {
+    pub(crate) fn debt(&self, tenant: &str) -> Duration {
         let seconds = |meter: &Meter| Some(-meter.balance / meter.allowance.bytes_per_sec? as f64);
         self.tenants
             .get(tenant)
@@ -103,7 +103,7 @@ impl Quotas {
 
     /// Counts a publish, and returns whether its stream must pause.
     #[inline]
-    pub fn charge(&mut self, tenant: &str, bytes: usize) -> bool {
+    pub(crate) fn charge(&mut self, tenant: &str, bytes: usize) -> bool {
         !self.is_empty() && self.charge_limited(tenant, bytes)
     }
 
@@ -118,7 +118,7 @@ impl Quotas {
     }
 
     /// Returns whether a new stream must start paused. Otherwise a client could send each batch on a new stream.
-    pub fn pauses_new_stream(&mut self, tenant: &str) -> bool {
+    pub(crate) fn pauses_new_stream(&mut self, tenant: &str) -> bool {
         let is_deep = |meter: &Meter| {
             meter.allowance.bytes_per_sec.is_some_and(|rate| -meter.balance > rate as f64 * DEBT_MAX_S)
         };
@@ -127,12 +127,12 @@ impl Quotas {
         pauses
     }
 
-    pub fn is_in_debt(&self, tenant: &str) -> bool {
+    pub(crate) fn is_in_debt(&self, tenant: &str) -> bool {
         self.tenants.get(tenant).is_some_and(|meter| meter.balance < 0.0)
     }
 
     /// Credits the time that has passed.
-    pub fn refill(&mut self, now: Tick) {
+    pub(crate) fn refill(&mut self, now: Tick) {
         let seconds = now.saturating_since(std::mem::replace(&mut self.refilled_at, now)).as_secs_f64();
         for meter in self.tenants.values_mut() {
             let rate = meter.allowance.bytes_per_sec.map(|rate| rate as f64);
@@ -141,7 +141,7 @@ impl Quotas {
     }
 
     /// The usage since the last report, once a second. `state_bytes` is what counts toward a tenant's storage quota.
-    pub fn poll_report(
+    pub(crate) fn poll_report(
         &mut self,
         now: Tick,
         state_bytes: impl Fn(&str) -> u64,

@@ -8,20 +8,20 @@ use std::sync::Arc;
 use felix_control::{Pool, PoolUse};
 
 /// A tenant must leave free one part in this many of what it holds. Alone, it thus gets eight ninths of a pool.
-pub const HELD_PER_FREE: u64 = 8;
+pub(crate) const HELD_PER_FREE: u64 = 8;
 /// All tenants together are guaranteed one part in this many of a pool, even if others have overfilled it.
 const GUARANTEED_PART: u64 = 16;
 
 /// The size of a pool, and how many tenants share it.
 #[derive(Clone, Copy, Debug)]
-pub struct Capacity {
+pub(crate) struct Capacity {
     pub max: u64,
     pub tenants: usize,
 }
 
 impl Capacity {
     /// The most that one tenant can take.
-    pub fn for_one_tenant(self) -> u64 {
+    pub(crate) fn for_one_tenant(self) -> u64 {
         if self.tenants <= 1 { self.max } else { self.max / (HELD_PER_FREE + 1) * HELD_PER_FREE }
     }
 
@@ -63,17 +63,17 @@ impl Holdings {
         self.tenants.get(tenant).copied().unwrap_or(0)
     }
 
-    pub fn total(&self) -> u64 {
+    pub(crate) fn total(&self) -> u64 {
         self.total
     }
 
     /// Whether the tenant may take more. Its guaranteed part can exceed the pool, so check a hard limit separately.
-    pub fn admits(&self, tenant: &str, capacity: Capacity) -> bool {
+    pub(crate) fn admits(&self, tenant: &str, capacity: Capacity) -> bool {
         capacity.admits(self.of(tenant), self.total)
     }
 
     /// The largest holder, if it may take no more.
-    pub fn exhausted(&self, pool: Pool, capacity: Capacity) -> Option<PoolUse> {
+    pub(crate) fn exhausted(&self, pool: Pool, capacity: Capacity) -> Option<PoolUse> {
         let (tenant, held) = self.tenants.iter().max_by_key(|(_, held)| **held)?;
         (!self.admits(tenant, capacity)).then(|| PoolUse { pool, tenant: tenant.to_string(), held: *held })
     }

@@ -13,11 +13,11 @@ impl<Tenant, Entry> Default for Turns<Tenant, Entry> {
 }
 
 impl<Tenant: PartialEq, Entry> Turns<Tenant, Entry> {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub fn push(&mut self, tenant: Tenant, entry: Entry) {
+    pub(crate) fn push(&mut self, tenant: Tenant, entry: Entry) {
         match self.0.iter_mut().find(|(other, _)| *other == tenant) {
             Some((_, entries)) => entries.push_back(entry),
             None => self.0.push_back((tenant, VecDeque::from([entry]))),
@@ -25,7 +25,7 @@ impl<Tenant: PartialEq, Entry> Turns<Tenant, Entry> {
     }
 
     /// Removes the first entry that `may_go`, and moves its tenant to the back. Other entries keep their places.
-    pub fn pop_if(&mut self, may_go: impl Fn(&Tenant, &Entry) -> bool) -> Option<Entry> {
+    pub(crate) fn pop_if(&mut self, may_go: impl Fn(&Tenant, &Entry) -> bool) -> Option<Entry> {
         let (at, index) = self.0.iter().enumerate().find_map(|(at, (tenant, entries))| {
             Some((at, entries.iter().position(|entry| may_go(tenant, entry))?))
         })?;
@@ -37,7 +37,7 @@ impl<Tenant: PartialEq, Entry> Turns<Tenant, Entry> {
         entry
     }
 
-    pub fn retain(&mut self, keeps: impl Fn(&Entry) -> bool) {
+    pub(crate) fn retain(&mut self, keeps: impl Fn(&Entry) -> bool) {
         self.0.retain_mut(|(_, entries)| {
             entries.retain(&keeps);
             !entries.is_empty()

@@ -192,7 +192,7 @@ impl CoreCounters {
     }
 
     /// Adds one to a cell of [`super::kafka`].
-    pub fn add_kafka(&self, cell: usize) {
+    pub(crate) fn add_kafka(&self, cell: usize) {
         self.0.add(cell, 1);
     }
 

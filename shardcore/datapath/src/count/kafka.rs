@@ -36,7 +36,7 @@ impl Refused {
 }
 
 /// The cell of the requests to `api` whose first error was `code`.
-pub fn request_cell(api: ApiKey, code: i16) -> usize {
+pub(crate) fn request_cell(api: ApiKey, code: i16) -> usize {
     let code = if CODES.contains(&code) { code - CODES.start() } else { 0 };
     FIRST_REQUEST_CELL
         + APIS.iter().position(|known| known.key == api).unwrap_or(0) * CODE_CELLS

@@ -66,13 +66,13 @@ impl Timings {
 
 /// One append.
 #[inline]
-pub fn append_work(records: &Records) -> Traffic {
+pub(crate) fn append_work(records: &Records) -> Traffic {
     Traffic { records: records.count().into(), ..request_work(records.payload_bytes(), 0) }
 }
 
 /// One request.
 #[inline]
-pub fn request_work(bytes_in: usize, bytes_out: usize) -> Traffic {
+pub(crate) fn request_work(bytes_in: usize, bytes_out: usize) -> Traffic {
     Traffic { requests: 1, records: 0, bytes_in: bytes_in as u64, bytes_out: bytes_out as u64 }
 }
 

@@ -46,7 +46,7 @@ pub struct TenantSlot(u32);
 
 impl TenantSlot {
     /// The row of the tenants that have none of their own.
-    pub const SHARED: TenantSlot = TenantSlot(0);
+    pub(crate) const SHARED: TenantSlot = TenantSlot(0);
 }
 
 /// The counts of one row, indexed by `TenantCount`.
@@ -132,7 +132,7 @@ impl Tenants {
     }
 
     /// Makes a report due if there are unreported counts and the last report is old enough.
-    pub fn handle_timeout(&mut self, now: Tick) {
+    pub(crate) fn handle_timeout(&mut self, now: Tick) {
         if self.unreported && now >= self.next_report {
             self.next_report = now + REPORT_EVERY;
             self.due = true;
@@ -140,7 +140,7 @@ impl Tenants {
     }
 
     /// Takes the report that is due, which covers everything counted so far.
-    pub fn poll_report(&mut self, core: CoreId) -> Option<TenantReport> {
+    pub(crate) fn poll_report(&mut self, core: CoreId) -> Option<TenantReport> {
         if !std::mem::take(&mut self.due) {
             return None;
         }

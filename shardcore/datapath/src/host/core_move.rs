@@ -52,7 +52,7 @@ impl std::fmt::Debug for Parcel {
 }
 
 /// The progress of packing a shard.
-pub enum Packing {
+pub(crate) enum Packing {
     Done(Box<Parcel>),
     /// Disk operations are in flight.
     Waiting,
@@ -62,12 +62,12 @@ pub enum Packing {
 
 impl Hosts {
     /// Keeps the routes from opening a shard, or allows it again. Apply them afterwards.
-    pub fn set_frozen(&mut self, id: ShardId, frozen: bool) {
+    pub(crate) fn set_frozen(&mut self, id: ShardId, frozen: bool) {
         let _ = if frozen { self.frozen.insert(id) } else { self.frozen.remove(&id) };
     }
 
     /// Takes a frozen shard out, once it is at rest. Call it in every turn until then, or call `stay`.
-    pub fn pack(&mut self, id: ShardId, env: &Env) -> Packing {
+    pub(crate) fn pack(&mut self, id: ShardId, env: &Env) -> Packing {
         self.collect_writes(env);
         let slot = self.replicas.slot_of_shard(id);
         let (is_replica_idle, packed) =
@@ -103,14 +103,14 @@ impl Hosts {
     }
 
     /// Gives up packing a shard.
-    pub fn stay(&mut self, id: ShardId, env: &Env) {
+    pub(crate) fn stay(&mut self, id: ShardId, env: &Env) {
         if let Some(slot) = self.replicas.slot_of_shard(id) {
             self.update_replica(slot, env, LocalReplica::stay);
         }
     }
 
     /// Whether the logs of a parcel have reached this core.
-    pub fn has_logs_of(&self, parcel: &Parcel) -> bool {
+    pub(crate) fn has_logs_of(&self, parcel: &Parcel) -> bool {
         let has = |logs: &Logs, key| {
             logs.granted(key).is_some() || logs.find(key).and_then(|at| logs.at_rest(at)).is_some()
         };
@@ -118,7 +118,7 @@ impl Hosts {
     }
 
     /// Puts a shard in. If its logs have not arrived, it is closed instead, and reopens as after a restart.
-    pub fn unpack(&mut self, parcel: Parcel, env: &Env) {
+    pub(crate) fn unpack(&mut self, parcel: Parcel, env: &Env) {
         let places = self.bring_logs(&parcel);
         let Parcel { id, from, host, replica, confirms, members, logs, instances } = parcel;
         let relocate = |old: LogAt| {

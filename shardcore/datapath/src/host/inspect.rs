@@ -9,7 +9,7 @@ use crate::shard::group::GroupShard;
 
 impl Hosts {
     /// The steps of the replicas since the last call. None are kept before the first call.
-    pub fn take_steps(&mut self) -> Vec<ReplicaStep> {
+    pub(crate) fn take_steps(&mut self) -> Vec<ReplicaStep> {
         self.replicas.take_steps()
     }
 

@@ -33,7 +33,7 @@ const OFFSETS_PER_MS: u64 = 1 << 12;
 
 impl Hosts {
     /// Closes the hosts that the new routes no longer name, and opens those that they add.
-    pub fn apply_routes(&mut self, env: &Env) {
+    pub(crate) fn apply_routes(&mut self, env: &Env) {
         if let Some(logs) = self.logs_mut() {
             logs.keeps_state = env.routes.cluster.formats_0_2;
         }
@@ -117,7 +117,7 @@ impl Hosts {
     }
 
     /// Carries out an order of the admin thread.
-    pub fn apply_order(&mut self, order: LogOrder, env: &Env) {
+    pub(crate) fn apply_order(&mut self, order: LogOrder, env: &Env) {
         match (order, &mut self.shared.logs) {
             (LogOrder::Copies(orders), _) => self.replicas.order_copies(orders),
             (LogOrder::VolumeUse(bytes), logs) => {

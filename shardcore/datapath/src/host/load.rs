@@ -60,13 +60,13 @@ impl Repeats {
 impl Hosts {
     /// The core's timings.
     #[inline]
-    pub fn timings(&mut self) -> &mut Timings {
+    pub(crate) fn timings(&mut self) -> &mut Timings {
         &mut self.shared.timings
     }
 
     /// Counts the bytes that a shard has sent to a reader.
     #[inline]
-    pub fn count_output(&mut self, output: &FromShard) {
+    pub(crate) fn count_output(&mut self, output: &FromShard) {
         let bytes = match &output.what {
             ShardOutput::Page { page, .. } => {
                 page.slots.iter().map(|slot| slot.records.payload_bytes()).sum()

@@ -60,13 +60,13 @@ impl Hosts {
 
     /// The next message for the tier thread.
     #[inline]
-    pub fn poll_tier(&mut self) -> Option<ToTier> {
+    pub(crate) fn poll_tier(&mut self) -> Option<ToTier> {
         let shared = &mut self.shared;
         shared.to_tier.pop_front().or_else(|| shared.logs.as_mut()?.poll_remote_read().map(ToTier::Read))
     }
 
     /// Takes a message from the tier thread.
-    pub fn handle_tier(&mut self, message: FromTier, env: &Env) {
+    pub(crate) fn handle_tier(&mut self, message: FromTier, env: &Env) {
         match message {
             FromTier::Summary { session, shard, summary, holes } => {
                 if let Some((host, logs)) = self.all.get_mut(&shard).zip(self.shared.logs.as_mut())

@@ -35,11 +35,11 @@ pub(super) struct Rings {
 }
 
 impl Rings {
-    pub fn free_bytes(&self, env: &Env) -> usize {
+    pub(crate) fn free_bytes(&self, env: &Env) -> usize {
         env.limits.rings_bytes_max.saturating_sub(self.bytes)
     }
 
-    pub fn note_starved(&mut self, shard: &Shard) {
+    pub(crate) fn note_starved(&mut self, shard: &Shard) {
         if shard.starved_bytes().is_some() && !self.starved.contains(&shard.instance().id) {
             self.starved.push(shard.instance().id);
             self.changed = true;
@@ -59,7 +59,7 @@ pub(super) struct CacheMemory {
 impl CacheMemory {
     /// Notes that a shard's values have gone from `before` to `after` bytes.
     #[inline]
-    pub fn note(&mut self, before: usize, after: usize) {
+    pub(crate) fn note(&mut self, before: usize, after: usize) {
         self.bytes = (self.bytes + after).saturating_sub(before);
     }
 

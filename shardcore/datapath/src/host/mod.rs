@@ -46,9 +46,9 @@ use crate::shard::group::GroupShard;
 use crate::shard::instance::Instance;
 use crate::shard::membership::{Leases, MemberReply};
 use crate::shard::{Outputs, Shard, ShardCx};
-pub use core_move::{Packing, Parcel};
+pub(crate) use core_move::{Packing, Parcel};
 use memory::{CacheMemory, Rings};
-pub use views::routed_view;
+pub(crate) use views::routed_view;
 
 /// One shard that the routes assign to this core, at one generation.
 struct Host {
@@ -163,7 +163,7 @@ impl Hosts {
     }
 
     /// Flushes one dirty stream: sends new records to readers and wakes blocked senders. Returns false if none is dirty.
-    pub fn flush_one(&mut self, env: &Env) -> bool {
+    pub(crate) fn flush_one(&mut self, env: &Env) -> bool {
         let Some(id) = self.shared.dirty.pop() else { return false };
         if let Some(shard) = self.all.get_mut(&id).and_then(Host::stream) {
             let Shared { rings, out, inquiries, .. } = &mut self.shared;
@@ -185,22 +185,22 @@ impl Hosts {
     }
 
     /// The questions for older shards, each with the shard that asks, for the caller to take.
-    pub fn inquiries(&mut self) -> &mut Vec<(ShardId, Inquiry)> {
+    pub(crate) fn inquiries(&mut self) -> &mut Vec<(ShardId, Inquiry)> {
         &mut self.shared.inquiries
     }
 
     /// Frees ring memory for bounced senders. The next flush wakes them.
-    pub fn retry_starved(&mut self, env: &Env) {
+    pub(crate) fn retry_starved(&mut self, env: &Env) {
         self.shared.retry_starved(&mut self.all, env);
     }
 
     /// Takes this core's part of each storage quota.
-    pub fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) {
+    pub(crate) fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) {
         self.shared.active |= self.tenancy.set_stored_max(limits);
     }
 
     /// What counts toward the tenant's storage quota on this core.
-    pub fn stored_bytes(&self, tenant: &str) -> u64 {
+    pub(crate) fn stored_bytes(&self, tenant: &str) -> u64 {
         self.tenancy.stored_bytes(tenant)
     }
 
@@ -219,7 +219,7 @@ impl Hosts {
     }
 
     /// Whether a sweep could find anything to do.
-    pub fn needs_sweep(&self) -> bool {
+    pub(crate) fn needs_sweep(&self) -> bool {
         self.logs().is_some() || self.shared.caches > 0 || !self.shared.rings.starved.is_empty()
     }
 
@@ -239,7 +239,7 @@ impl Hosts {
     }
 
     /// The number of stream shards being served.
-    pub fn stream_count(&self) -> usize {
+    pub(crate) fn stream_count(&self) -> usize {
         self.shared.streams
     }
 

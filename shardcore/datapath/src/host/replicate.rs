@@ -25,7 +25,7 @@ const CLOCK_SKEW_MS_MAX: u64 = 60_000;
 
 impl Hosts {
     /// Takes an event of the replication links.
-    pub fn link_event(&mut self, event: LinkEvent, env: &Env) {
+    pub(crate) fn link_event(&mut self, event: LinkEvent, env: &Env) {
         match event {
             LinkEvent::Message(Envelope { peer, shard, message }) => match self.replicas.slot_of(shard) {
                 Some(slot) if matches!(message.body, Body::Repair { .. }) => {
@@ -45,12 +45,12 @@ impl Hosts {
     }
 
     /// The next message for another broker.
-    pub fn poll_peer(&mut self) -> Option<Envelope> {
+    pub(crate) fn poll_peer(&mut self) -> Option<Envelope> {
         self.replicas.poll_peer()
     }
 
     /// Gives up every term, now and later, because the broker is shutting down.
-    pub fn resign_all(&mut self, env: &Env) {
+    pub(crate) fn resign_all(&mut self, env: &Env) {
         self.replicas.resign();
         self.update_replicas(env, |_| {});
     }

@@ -277,7 +277,7 @@ impl Hosts {
     }
 
     /// Appends the records of consecutive publishes from this core, if they need not wait. Returns the first offset.
-    pub fn append_now(
+    pub(crate) fn append_now(
         &mut self,
         place: &Place,
         run: Range<QueuePosition>,
@@ -328,7 +328,7 @@ impl Hosts {
     }
 
     /// Completes all waiting polls and heartbeats, because the broker is shutting down.
-    pub fn cancel_all(&mut self, env: &Env) {
+    pub(crate) fn cancel_all(&mut self, env: &Env) {
         for groups in self.all.values_mut().filter_map(Host::groups) {
             self.shared.groups(groups, env, GroupShard::cancel_all);
         }

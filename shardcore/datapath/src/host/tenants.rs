@@ -62,21 +62,27 @@ impl Tenancy {
     }
 
     /// Takes this core's part of each storage quota. Returns whether that has changed.
-    pub fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) -> bool {
+    pub(crate) fn set_stored_max(&mut self, limits: BTreeMap<String, u64>) -> bool {
         std::mem::replace(&mut self.stored_max, limits) != self.stored_max
     }
 
-    pub fn stored_bytes(&self, tenant: &str) -> u64 {
+    pub(crate) fn stored_bytes(&self, tenant: &str) -> u64 {
         self.stored.of(tenant)
     }
 
     /// Call `set_headroom` afterwards.
-    pub fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, LogUse>) {
+    pub(crate) fn set_volume_use(&mut self, on_volume: BTreeMap<ShardKey, LogUse>) {
         self.on_volume = on_volume;
     }
 
     /// Tells each shard whether it may grow.
-    pub fn bound(&mut self, hosts: &mut HostMap, replicas: &Replicas, logs: Option<&mut Logs>, env: &Env) {
+    pub(crate) fn bound(
+        &mut self,
+        hosts: &mut HostMap,
+        replicas: &Replicas,
+        logs: Option<&mut Logs>,
+        env: &Env,
+    ) {
         self.keys = Holdings::default();
         for host in hosts.values() {
             if let Machine::Cache(cache) = &host.machine {
@@ -119,7 +125,13 @@ impl Tenancy {
     }
 
     /// Makes the logs of large tenants, and those that wait for uploads, stop before their volume is full.
-    pub fn set_headroom(&mut self, hosts: &HostMap, replicas: &Replicas, logs: Option<&mut Logs>, env: &Env) {
+    pub(crate) fn set_headroom(
+        &mut self,
+        hosts: &HostMap,
+        replicas: &Replicas,
+        logs: Option<&mut Logs>,
+        env: &Env,
+    ) {
         let Some(logs) = logs else { return };
         let needs_limits =
             env.routes.tenant_count() > 1 || !self.on_volume.is_empty() || logs.has_histories();
@@ -145,7 +157,7 @@ impl Tenancy {
     }
 
     /// The pools that refuse their largest holder.
-    pub fn exhausted_pools(
+    pub(crate) fn exhausted_pools(
         &self,
         hosts: &HostMap,
         replicas: &Replicas,

@@ -190,7 +190,7 @@ pub(super) type Outbox = VecDeque<ToTier>;
 
 impl Tiered {
     /// Whether the sender must try again later.
-    pub fn holds_back(&self, input: &ShardInput) -> bool {
+    pub(crate) fn holds_back(&self, input: &ShardInput) -> bool {
         let from = match input {
             ShardInput::Request { request: Request::Lease(_), .. } => return false,
             _ if self.blank => return true,

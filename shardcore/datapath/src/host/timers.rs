@@ -29,7 +29,7 @@ const IDLE_METRICS_PAUSES: u32 = 4;
 
 impl Hosts {
     /// Seeds the lease numbers from the clock. Only the first call has an effect.
-    pub fn seed_leases(&mut self, env: &Env) {
+    pub(crate) fn seed_leases(&mut self, env: &Env) {
         self.members.begin(env.now, env.steady_ms);
     }
 

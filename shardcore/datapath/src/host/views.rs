@@ -61,7 +61,7 @@ impl Host {
 }
 
 /// What the routes say about one of a stream's `shards`.
-pub fn routed_view(id: ShardId, owner: &Owner, shards: u32, cluster: &Cluster) -> ShardView<'static> {
+pub(crate) fn routed_view(id: ShardId, owner: &Owner, shards: u32, cluster: &Cluster) -> ShardView<'static> {
     let assigned = cluster.replicas.get(&id).map(|replica| &replica.assignment);
     let assignment = |generation: Generation, leader: &NodeId| {
         let members = assigned.into_iter().flat_map(|assigned| &assigned.members);

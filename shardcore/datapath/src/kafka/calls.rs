@@ -79,25 +79,25 @@ pub(super) struct Budget {
 }
 
 impl Budget {
-    pub fn new(max: usize) -> Budget {
+    pub(crate) fn new(max: usize) -> Budget {
         Budget { held: 0, max, waiting: BTreeSet::new(), turns: Turns::default() }
     }
 
-    pub fn has_room(&self) -> bool {
+    pub(crate) fn has_room(&self) -> bool {
         self.held < self.max
     }
 
     /// Whether memory may be spent on speed. The margin keeps such uses from starving the requests that free memory.
-    pub fn is_plentiful(&self) -> bool {
+    pub(crate) fn is_plentiful(&self) -> bool {
         self.held < self.max / 4
     }
 
-    pub fn is_half_free(&self) -> bool {
+    pub(crate) fn is_half_free(&self) -> bool {
         self.held < self.max / 2
     }
 
     /// Whether there is room. If not, the connection runs again when there is.
-    pub fn admits(&mut self, connection: TcpKey, tenant: TenantSlot) -> bool {
+    pub(crate) fn admits(&mut self, connection: TcpKey, tenant: TenantSlot) -> bool {
         if !self.has_room() && self.waiting.insert(connection) {
             self.turns.push(tenant, connection);
         }
@@ -105,16 +105,16 @@ impl Budget {
     }
 
     /// The next waiting connection, if there is room.
-    pub fn poll_admitted(&mut self) -> Option<TcpKey> {
+    pub(crate) fn poll_admitted(&mut self) -> Option<TcpKey> {
         let next = self.has_admitted().then(|| self.turns.pop_if(|_, _| true))?;
         next.inspect(|connection| _ = self.waiting.remove(connection))
     }
 
-    pub fn has_admitted(&self) -> bool {
+    pub(crate) fn has_admitted(&self) -> bool {
         self.has_room() && !self.turns.is_empty()
     }
 
-    pub fn forget(&mut self, connection: TcpKey) {
+    pub(crate) fn forget(&mut self, connection: TcpKey) {
         if self.waiting.remove(&connection) {
             self.turns.retain(|other| *other != connection);
         }
@@ -122,26 +122,26 @@ impl Budget {
 }
 
 impl Calls {
-    pub fn new(bytes_max: usize) -> Calls {
+    pub(crate) fn new(bytes_max: usize) -> Calls {
         Calls { open: Slab::new(), returned: Vec::new(), budget: Budget::new(bytes_max) }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.open.len()
     }
 
-    pub fn get(&self, token: CallToken) -> Option<&Call> {
+    pub(crate) fn get(&self, token: CallToken) -> Option<&Call> {
         self.open.get(token.0 as usize)
     }
 
-    pub fn complete(&mut self, token: CallToken) -> Option<Caller> {
+    pub(crate) fn complete(&mut self, token: CallToken) -> Option<Caller> {
         let call = self.open.try_remove(token.0 as usize)?;
         self.budget.held -= call.bytes;
         Some(call.caller)
     }
 
     /// Keeps a returned request for `resend`. Returns false if its call should fail instead.
-    pub fn keep_returned(&mut self, token: CallToken, request: Request, now: Tick) -> bool {
+    pub(crate) fn keep_returned(&mut self, token: CallToken, request: Request, now: Tick) -> bool {
         let resend = self.open.get(token.0 as usize).and_then(|call| call.resend);
         let kept = resend.is_some_and(|(_, until)| now < until);
         self.returned.extend(kept.then_some((token, request)));

@@ -106,7 +106,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub fn new(key: TcpKey, ip: IpAddr, now: Tick) -> Connection {
+    pub(crate) fn new(key: TcpKey, ip: IpAddr, now: Tick) -> Connection {
         Connection {
             key,
             login: Login::new(ip),
@@ -130,17 +130,23 @@ impl Connection {
         }
     }
 
-    pub fn ip(&self) -> IpAddr {
+    pub(crate) fn ip(&self) -> IpAddr {
         self.login.ip
     }
 
     /// Returns true if the connection should be read and is not queued yet.
-    pub fn queue_for_read(&mut self) -> bool {
+    pub(crate) fn queue_for_read(&mut self) -> bool {
         self.is_readable && self.wanted_bytes() > 0 && !std::mem::replace(&mut self.is_queued, true)
     }
 
     /// Reads up to about `max` bytes, and returns how many.
-    pub fn read(&mut self, streams: &mut impl Streams, max: usize, budget: &mut Budget, env: &Env) -> usize {
+    pub(crate) fn read(
+        &mut self,
+        streams: &mut impl Streams,
+        max: usize,
+        budget: &mut Budget,
+        env: &Env,
+    ) -> usize {
         self.is_queued = false;
         let before = self.input.len();
         let reads_ahead = budget.is_plentiful() && self.login.expires_at(env).is_some();
@@ -167,7 +173,7 @@ impl Connection {
         self.input.len() - before
     }
 
-    pub fn write(&mut self, streams: &mut impl Streams, now: Tick) -> Flow {
+    pub(crate) fn write(&mut self, streams: &mut impl Streams, now: Tick) -> Flow {
         let responses = self.output.len();
         let flow = streams.write(self.key, &mut self.output);
         self.is_blocked = flow == Flow::Blocked;
@@ -180,27 +186,27 @@ impl Connection {
         flow
     }
 
-    pub fn has_output(&self) -> bool {
+    pub(crate) fn has_output(&self) -> bool {
         !self.output.is_empty() && !self.is_blocked
     }
 
     /// Whether sending everything lets it continue.
-    pub fn waits_for_flush(&self) -> bool {
+    pub(crate) fn waits_for_flush(&self) -> bool {
         self.closing.is_some() || !self.input.is_empty() || self.large.is_some()
     }
 
     /// Whether a Produce request has batches left to convert.
-    pub fn is_converting(&self) -> bool {
+    pub(crate) fn is_converting(&self) -> bool {
         self.pending.back().is_some_and(|last| matches!(&last.step, Step::Work(work) if work.is_converting()))
     }
 
     /// Whether a request still waits for its calls.
-    pub fn is_running(&self, serial: u64) -> bool {
+    pub(crate) fn is_running(&self, serial: u64) -> bool {
         self.pending.iter().any(|pending| pending.current.serial == serial && !pending.step.is_done())
     }
 
     /// Passes the outcome of a call to its request, unless that has timed out.
-    pub fn take(&mut self, serial: u64, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
+    pub(crate) fn take(&mut self, serial: u64, part: usize, outcome: Outcome, cx: &mut Cx<'_>) {
         if let Outcome::Login(outcome) = outcome {
             if let Some(key) = &mut self.login.key {
                 key.take(serial, outcome);
@@ -219,7 +225,7 @@ impl Connection {
     ///
     /// # Errors
     /// The connection has ended. Call `close` next.
-    pub fn advance(&mut self, cx: &mut Cx<'_>) -> Result<(), Close> {
+    pub(crate) fn advance(&mut self, cx: &mut Cx<'_>) -> Result<(), Close> {
         let now = cx.core.env.now;
         self.wake_at = Tick::MAX;
         for index in 0..self.pending.len() {
@@ -268,7 +274,7 @@ impl Connection {
     }
 
     /// Releases what the connection holds.
-    pub fn close(&mut self, why: Close, cx: &mut Cx<'_>) {
+    pub(crate) fn close(&mut self, why: Close, cx: &mut Cx<'_>) {
         for pending in self.pending.drain(..) {
             if let Step::Work(mut work) = pending.step {
                 work.abandon(cx);
@@ -294,12 +300,12 @@ impl Connection {
     }
 
     /// Returns whether the connection is now closing.
-    pub fn close_if_revoked(&mut self, keys: &Keys) -> bool {
+    pub(crate) fn close_if_revoked(&mut self, keys: &Keys) -> bool {
         self.close_if(self.login.is_revoked(keys), "its token was revoked")
     }
 
     /// Returns whether the connection is now closing.
-    pub fn evict_if_stalled(&mut self, now: Tick) -> bool {
+    pub(crate) fn evict_if_stalled(&mut self, now: Tick) -> bool {
         let waits_for_client =
             self.is_blocked || self.pending.iter().all(|pending| pending.header.api == ApiKey::Fetch);
         let stalled = waits_for_client
@@ -309,7 +315,7 @@ impl Connection {
     }
 
     /// Charges what it holds now to the budget.
-    pub fn account(&mut self, budget: &mut Budget) {
+    pub(crate) fn account(&mut self, budget: &mut Budget) {
         let pending: usize =
             self.pending.iter().map(|pending| pending.bytes + pending.step.held_bytes()).sum();
         let joined = self.joined.batches() * ELEMENT_BYTES + self.joined.listed_bytes();

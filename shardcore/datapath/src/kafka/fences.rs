@@ -76,7 +76,7 @@ impl Fence {
 }
 
 impl Fences {
-    pub fn identify(&self, request: &Current, topic: &str, index: i32, batch: &[u8]) -> BatchId {
+    pub(crate) fn identify(&self, request: &Current, topic: &str, index: i32, batch: &[u8]) -> BatchId {
         BatchId {
             connection: request.connection,
             serial: request.serial,
@@ -86,7 +86,7 @@ impl Fences {
     }
 
     /// Fences the partition of a failed batch, if the client will retry. The connection must be open.
-    pub fn raise(&mut self, batch: BatchId, error: ResponseError, now: Tick) {
+    pub(crate) fn raise(&mut self, batch: BatchId, error: ResponseError, now: Tick) {
         let cause = match error {
             ResponseError::NotLeaderOrFollower
             | ResponseError::LeaderNotAvailable
@@ -117,7 +117,7 @@ impl Fences {
     ///
     /// # Errors
     /// It could overtake a failed batch.
-    pub fn admit(&mut self, batch: BatchId, overlaps: bool, now: Tick) -> Result<(), BatchError> {
+    pub(crate) fn admit(&mut self, batch: BatchId, overlaps: bool, now: Tick) -> Result<(), BatchError> {
         let Some(fenced) = self.connections.get_mut(&batch.connection) else { return Ok(()) };
         match fenced.partitions.get(&batch.partition) {
             _ if fenced.partitions.len() >= FENCES_MAX => {}
@@ -136,7 +136,7 @@ impl Fences {
     }
 
     /// Whether an earlier batch has failed since this batch was admitted.
-    pub fn blocks(&self, batch: BatchId) -> bool {
+    pub(crate) fn blocks(&self, batch: BatchId) -> bool {
         self.connections.get(&batch.connection).is_some_and(|Fenced { partitions, .. }| {
             partitions.len() >= FENCES_MAX
                 || partitions.get(&batch.partition).is_some_and(|fence| fence.serial <= batch.serial)
@@ -144,16 +144,16 @@ impl Fences {
     }
 
     /// Whether the connection must answer its requests in progress and then close.
-    pub fn must_close(&self, connection: TcpKey) -> bool {
+    pub(crate) fn must_close(&self, connection: TcpKey) -> bool {
         self.connections.get(&connection).is_some_and(|fenced| fenced.must_close)
     }
 
-    pub fn forget(&mut self, connection: TcpKey) {
+    pub(crate) fn forget(&mut self, connection: TcpKey) {
         self.connections.remove(&connection);
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn connections(&self) -> usize {
+    pub(crate) fn connections(&self) -> usize {
         self.connections.len()
     }
 }

@@ -201,7 +201,7 @@ pub(super) fn start(request: FetchRequest, consumer: Consumer, client: &Client, 
 
 impl Consumer {
     /// Every client includes gzip.
-    pub fn new(fetch_version: i16, has_every_codec: bool) -> Consumer {
+    pub(crate) fn new(fetch_version: i16, has_every_codec: bool) -> Consumer {
         Consumer { fetch_version, only: (!has_every_codec).then_some(Codec::Gzip) }
     }
 

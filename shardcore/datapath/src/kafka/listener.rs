@@ -37,7 +37,7 @@ const SWEEP: Duration = Duration::from_millis(50);
 const WARNING_EVERY: Duration = Duration::from_secs(10);
 
 /// The Kafka listener of one core.
-pub struct Listener {
+pub(crate) struct Listener {
     connections: Map<TcpKey, Box<Connection>>,
     coordinators: Coordinators,
     shared: Shared,
@@ -58,7 +58,7 @@ pub struct Listener {
 
 impl Listener {
     /// A listener without connections.
-    pub fn new(env: &Env) -> Listener {
+    pub(crate) fn new(env: &Env) -> Listener {
         let half = env.limits.kafka.buffer_bytes_max / 2;
         let (calls, buffers) = (Calls::new(half), Budget::new(half));
         Listener {
@@ -89,7 +89,7 @@ impl Listener {
     }
 
     /// Starts a turn: accepts and reads. Returns whether there is more to receive.
-    pub fn receive(&mut self, streams: &mut impl Streams, env: &Env) -> bool {
+    pub(crate) fn receive(&mut self, streams: &mut impl Streams, env: &Env) -> bool {
         self.shared.convert_bytes = CONVERT_BYTES;
         // An event that is not polled keeps the core awake, so this needs no timer.
         if self.connections.is_empty() && env.now < self.next_poll {
@@ -124,7 +124,7 @@ impl Listener {
     }
 
     /// Runs whatever can continue. Carry out the actions afterwards, and call it again.
-    pub fn run(&mut self, core: Services<'_>) {
+    pub(crate) fn run(&mut self, core: Services<'_>) {
         let now = core.env.now;
         let current = Current::new(TcpKey(0), 0, now);
         let mut cx = Cx { core, shared: &mut self.shared, current };
@@ -190,7 +190,7 @@ impl Listener {
     }
 
     /// Ends a turn: writes and closes.
-    pub fn send(&mut self, streams: &mut impl Streams, now: Tick) {
+    pub(crate) fn send(&mut self, streams: &mut impl Streams, now: Tick) {
         while let Some(key) = self.writable.pop_first() {
             let Some(connection) = self.connections.get_mut(&key) else { continue };
             let flow = connection.write(streams, now);
@@ -203,17 +203,17 @@ impl Listener {
     }
 
     /// Takes the actions that `run` produced for the core.
-    pub fn swap_actions(&mut self, empty: &mut Vec<Action>) {
+    pub(crate) fn swap_actions(&mut self, empty: &mut Vec<Action>) {
         std::mem::swap(&mut self.shared.actions, empty);
     }
 
     /// Takes the outcome of a call.
-    pub fn complete(&mut self, call: CallToken, outcome: Outcome) {
+    pub(crate) fn complete(&mut self, call: CallToken, outcome: Outcome) {
         self.outcomes.push_back((call, outcome));
     }
 
     /// Takes the outcome of a publish. A failure raises its fence at once, before the publish queue sends the next batch.
-    pub fn published(&mut self, call: CallToken, outcome: acks::Outcome, now: Tick) {
+    pub(crate) fn published(&mut self, call: CallToken, outcome: acks::Outcome, now: Tick) {
         if let acks::Outcome::Refused(refusal) = &outcome
             && let Some(open @ &Call { batch: Some(batch), .. }) = self.shared.calls.get(call)
             && self.is_awaited(open)
@@ -224,7 +224,7 @@ impl Listener {
     }
 
     /// Whether the batch of a publish should still be stored.
-    pub fn interest(&self, call: CallToken) -> Interest {
+    pub(crate) fn interest(&self, call: CallToken) -> Interest {
         let Some(call) = self.shared.calls.get(call) else { return Interest::Optional };
         let is_awaited = self.is_awaited(call);
         match call.batch {
@@ -235,32 +235,32 @@ impl Listener {
     }
 
     /// Takes back a request that had no effect.
-    pub fn returned(&mut self, call: CallToken, request: Request, now: Tick) {
+    pub(crate) fn returned(&mut self, call: CallToken, request: Request, now: Tick) {
         if !self.shared.calls.keep_returned(call, request, now) {
             self.complete(call, Outcome::Returned);
         }
     }
 
     /// Takes a message from the listener of this or another core.
-    pub fn handle_mail(&mut self, mail: Box<GroupMail>) {
+    pub(crate) fn handle_mail(&mut self, mail: Box<GroupMail>) {
         self.mail.push_back(mail);
     }
 
     /// Closes the connections whose tokens have been revoked.
-    pub fn apply_revocations(&mut self, keys: &Keys) {
+    pub(crate) fn apply_revocations(&mut self, keys: &Keys) {
         self.runnable.extend(
             self.connections.iter_mut().filter_map(|(key, c)| c.close_if_revoked(keys).then_some(*key)),
         );
     }
 
     /// Starts no more requests, and closes each connection once it has its responses.
-    pub fn drain(&mut self) {
+    pub(crate) fn drain(&mut self) {
         self.shared.draining = true;
         self.runnable.extend(self.connections.keys());
     }
 
     /// Whether `run` has something to do now.
-    pub fn is_runnable(&self, now: Tick) -> bool {
+    pub(crate) fn is_runnable(&self, now: Tick) -> bool {
         !(self.runnable.is_empty() && self.outcomes.is_empty() && self.mail.is_empty())
             || self.shared.convert_bytes > 0 && !self.converting.is_empty()
             || self.shared.calls.budget.has_admitted()
@@ -269,24 +269,24 @@ impl Listener {
     }
 
     /// Whether another turn must follow at once.
-    pub fn has_work(&self, now: Tick) -> bool {
+    pub(crate) fn has_work(&self, now: Tick) -> bool {
         self.is_runnable(now) || !self.readable.is_empty() || !self.converting.is_empty()
     }
 
     /// When `run` is due if nothing arrives.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         let sweeps =
             self.shared.calls.len() > 0 || !self.coordinators.is_empty() || !self.shared.buffers.has_room();
         self.timers.first().map(|(at, _)| *at).into_iter().chain(sweeps.then_some(self.next_sweep)).min()
     }
 
     /// Open connections.
-    pub fn connections(&self) -> usize {
+    pub(crate) fn connections(&self) -> usize {
         self.connections.len()
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 5] {
+    pub(crate) fn held(&self) -> [(&'static str, usize); 5] {
         let Shared { calls, buffers, fences, polls, .. } = &self.shared;
         [
             ("kafka calls", calls.len()),
@@ -298,7 +298,7 @@ impl Listener {
     }
 
     /// How many connections this core may hold, given those of the others.
-    pub fn limit(&self, env: &Env) -> usize {
+    pub(crate) fn limit(&self, env: &Env) -> usize {
         env.claim(budgets::Budget::KafkaConnections, self.connections.len())
     }
 

@@ -79,7 +79,7 @@ struct Credentials<'a> {
 }
 
 impl Login {
-    pub fn new(ip: IpAddr) -> Login {
+    pub(crate) fn new(ip: IpAddr) -> Login {
         Login {
             ip,
             certificates: Vec::new(),
@@ -93,7 +93,7 @@ impl Login {
     }
 
     /// When its token expires. `None` if it must still log in.
-    pub fn expires_at(&self, env: &Env) -> Option<Tick> {
+    pub(crate) fn expires_at(&self, env: &Env) -> Option<Tick> {
         let Some(client) = &self.client else {
             return env.limits.kafka.anonymous_tenant.as_ref().map(|_| Tick::MAX);
         };
@@ -101,24 +101,24 @@ impl Login {
     }
 
     /// Renews the token of a service key. Returns when to call this again.
-    pub fn renew(&mut self, cx: &mut Cx<'_>) -> Tick {
+    pub(crate) fn renew(&mut self, cx: &mut Cx<'_>) -> Tick {
         match (&mut self.key, &mut self.client, self.mechanism) {
             (Some(key), Some(client), None) => key.renew(&mut client.principal, cx),
             _ => Tick::MAX,
         }
     }
 
-    pub fn is_revoked(&self, keys: &Keys) -> bool {
+    pub(crate) fn is_revoked(&self, keys: &Keys) -> bool {
         self.client.as_ref().is_some_and(|client| client.principal.is_revoked(keys))
     }
 
     /// Whether its tenant has exceeded the publish quota.
-    pub fn is_throttled(&self, cx: &Cx<'_>) -> bool {
+    pub(crate) fn is_throttled(&self, cx: &Cx<'_>) -> bool {
         self.client.as_ref().is_some_and(|client| cx.core.tenants.quotas.is_in_debt(&client.principal.tenant))
     }
 
     /// The client, which is the anonymous one if the broker has that and the connection has not logged in.
-    pub fn client(&mut self, cx: &mut Cx<'_>) -> Result<&Client, &'static str> {
+    pub(crate) fn client(&mut self, cx: &mut Cx<'_>) -> Result<&Client, &'static str> {
         if let (None, None, Some(tenant)) =
             (&self.client, self.mechanism, &cx.core.env.limits.kafka.anonymous_tenant)
         {
@@ -129,17 +129,17 @@ impl Login {
             .ok_or("it sent a request without logging in; configure SASL PLAIN or OAUTHBEARER")
     }
 
-    pub fn tenant(&self) -> TenantSlot {
+    pub(crate) fn tenant(&self) -> TenantSlot {
         self.client.as_ref().map_or(TenantSlot::SHARED, |client| client.tenant)
     }
 
-    pub fn end(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn end(&mut self, cx: &mut Cx<'_>) {
         if let Some(client) = self.client.take() {
             cx.core.tenants.quotas.release_kafka(&client.principal.tenant);
         }
     }
 
-    pub fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> Step {
+    pub(crate) fn handshake(&mut self, request: &SaslHandshakeRequest, version: i16) -> Step {
         let response =
             SaslHandshakeResponse::default().with_mechanisms(vec!["PLAIN".into(), "OAUTHBEARER".into()]);
         let (error, why) = match request.mechanism.as_str() {
@@ -154,7 +154,7 @@ impl Login {
         Step::Last(Box::new(response.with_error_code(error.code()).into()), why)
     }
 
-    pub fn authenticate(&mut self, request: SaslAuthenticateRequest, cx: &mut Cx<'_>) -> Step {
+    pub(crate) fn authenticate(&mut self, request: SaslAuthenticateRequest, cx: &mut Cx<'_>) -> Step {
         let Some(mechanism) = self.mechanism else {
             return refuse(ResponseError::IllegalSaslState, "SaslHandshake must come first", cx);
         };
@@ -261,7 +261,11 @@ impl Login {
 impl Client {
     /// The tenant, namespace and stream that a topic name stands for. Without a login namespace, the name is split at its
     /// first dot, unless only the default namespace has such a stream.
-    pub fn stream_name<'a>(&'a self, topic: &'a str, env: &'a Env) -> Option<(&'a str, &'a str, &'a str)> {
+    pub(crate) fn stream_name<'a>(
+        &'a self,
+        topic: &'a str,
+        env: &'a Env,
+    ) -> Option<(&'a str, &'a str, &'a str)> {
         let (namespace, stream) = match &self.namespace {
             Some(namespace) => (&**namespace, topic),
             None => {
@@ -281,7 +285,7 @@ impl Client {
     }
 
     /// The topic name of a stream of its tenant, if the client can name it.
-    pub fn topic_name(&self, namespace: &str, stream: &str, env: &Env) -> Option<String> {
+    pub(crate) fn topic_name(&self, namespace: &str, stream: &str, env: &Env) -> Option<String> {
         let is_default = env.limits.kafka.default_namespace.as_deref() == Some(namespace);
         match &self.namespace {
             Some(default) => (**default == *namespace).then(|| stream.to_owned()),
@@ -291,7 +295,7 @@ impl Client {
     }
 
     /// The durable stream of a topic, if the client has the permission, or with `None` any permission on it.
-    pub fn topic(
+    pub(crate) fn topic(
         &self,
         topic: &str,
         right: Option<Right>,

@@ -1,5 +1,5 @@
 //! The Kafka listener of a core. Sans-io: bytes, replies of shards and the time go in; bytes and [`Action`]s come out.
-//! Scope: one [`Listener`] per core. Start with `listener`, then `connection` and `request`.
+//! Scope: one `Listener` per core. Start with `listener`, then `connection` and `request`.
 //! Invariants: requests pass the same access checks, quotas, publish queues and hosts as native ones, and are never forwarded to
 //! another broker.
 //! Not here: the codec (`felix_wire::kafka`), sockets and TLS (`felix_runtime::tcp`).
@@ -47,11 +47,11 @@ use crate::route::Place;
 use crate::session::acks;
 use crate::shard::mail::{ShardInput, Split};
 use crate::shard::request::Reply;
-pub use calls::CallToken;
+pub(crate) use calls::CallToken;
 use calls::{Budget, Calls};
 use fences::Fences;
-pub use groups::GroupMail;
-pub use listener::Listener;
+pub(crate) use groups::GroupMail;
+pub(crate) use listener::Listener;
 use polls::Polls;
 
 /// How often a request that waits for routes, keys or quota looks again.
@@ -59,7 +59,7 @@ const POLL: Duration = Duration::from_millis(20);
 
 /// Work that the listener hands to its core.
 pub enum Action {
-    /// Completed with [`Listener::published`].
+    /// Completed with `Listener::published`.
     Publish(Publish),
     /// A request is completed with [`Outcome::Reply`] or [`Outcome::Returned`].
     Send(Place, ShardInput),

@@ -48,26 +48,26 @@ pub(super) struct Polls {
 }
 
 impl Polls {
-    pub fn has_room_for(&self, count: usize) -> bool {
+    pub(crate) fn has_room_for(&self, count: usize) -> bool {
         self.count + count <= POLLS_MAX
     }
 
     /// Removes the polls of a connection. Adopt or cancel them.
-    pub fn take(&mut self, connection: TcpKey) -> Standing {
+    pub(crate) fn take(&mut self, connection: TcpKey) -> Standing {
         let standing = self.connections.remove(&connection).unwrap_or_default();
         self.count -= standing.polls.len();
         standing
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.count
     }
 }
 
 impl Standing {
     /// Keeps `polls` for the next fetch of the current connection. The caller has checked that there is room.
-    pub fn leave(polls: Vec<Poll>, cx: &mut Cx<'_>) {
+    pub(crate) fn leave(polls: Vec<Poll>, cx: &mut Cx<'_>) {
         if !polls.is_empty() {
             let polls: Map<_, _> = polls.into_iter().map(|poll| (poll.place.shard, poll)).collect();
             cx.shared.polls.count += polls.len();
@@ -79,7 +79,13 @@ impl Standing {
     }
 
     /// Makes the poll at `place` a call of the current request, if it still waits for a record at `from`.
-    pub fn adopt(&mut self, part: usize, place: &Place, from: Offset, cx: &mut Cx<'_>) -> Option<Poll> {
+    pub(crate) fn adopt(
+        &mut self,
+        part: usize,
+        place: &Place,
+        from: Offset,
+        cx: &mut Cx<'_>,
+    ) -> Option<Poll> {
         let poll = self.polls.remove(&place.shard).filter(|poll| poll.is_open(cx))?;
         if poll.place != *place || poll.from != from || cx.core.env.now >= poll.sent_at + REUSED_FOR {
             cx.cancel(&poll.place, poll.call);
@@ -89,7 +95,7 @@ impl Standing {
         Some(poll)
     }
 
-    pub fn cancel(self, cx: &mut Cx<'_>) {
+    pub(crate) fn cancel(self, cx: &mut Cx<'_>) {
         for poll in self.polls.into_values() {
             if poll.is_open(cx) {
                 cx.cancel(&poll.place, poll.call);

@@ -172,7 +172,7 @@ pub(super) struct Joined {
 }
 
 impl Joined {
-    pub fn oversized(topic: TopicName, index: i32) -> Step {
+    pub(crate) fn oversized(topic: TopicName, index: i32) -> Step {
         let partition = PartitionProduceResponse::default()
             .with_index(index)
             .with_base_offset(-1)
@@ -183,16 +183,16 @@ impl Joined {
         Step::respond(ProduceResponse::default().with_responses(vec![topic]))
     }
 
-    pub fn batches(&self) -> usize {
+    pub(crate) fn batches(&self) -> usize {
         self.batches
     }
 
     /// The memory of the invalid records that it lists.
-    pub fn listed_bytes(&self) -> usize {
+    pub(crate) fn listed_bytes(&self) -> usize {
         self.record_errors * RECORD_ERROR_BYTES
     }
 
-    pub fn add(&mut self, piece: &mut Response) {
+    pub(crate) fn add(&mut self, piece: &mut Response) {
         let Response::Produce(piece) = piece else { return };
         self.batches += 1;
         for mut topic in piece.responses.drain(..) {
@@ -210,7 +210,7 @@ impl Joined {
     }
 
     /// Moves the results into the response to the request's end.
-    pub fn finish(&mut self, end: &mut Response) {
+    pub(crate) fn finish(&mut self, end: &mut Response) {
         if let Response::Produce(end) = end {
             end.responses = std::mem::take(self).topics;
         }

@@ -43,19 +43,19 @@ pub(super) trait Work {
 }
 
 impl Step {
-    pub fn respond(response: impl Into<Response>) -> Step {
+    pub(crate) fn respond(response: impl Into<Response>) -> Step {
         Step::Respond(Box::new(response.into()))
     }
 
-    pub fn work(work: impl Work + 'static) -> Step {
+    pub(crate) fn work(work: impl Work + 'static) -> Step {
         Step::Work(Box::new(work))
     }
 
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         !matches!(self, Step::Start(_) | Step::Work(_))
     }
 
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         match self {
             Step::Work(work) => work.held_bytes(),
             Step::Respond(response) | Step::Unsent(response) => produce::listed_bytes(response),

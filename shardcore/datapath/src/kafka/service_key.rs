@@ -26,7 +26,7 @@ pub(super) struct ServiceKey {
 
 impl ServiceKey {
     /// Starts to trade the password, if it is shaped like a key. A token has two dots.
-    pub fn trade(tenant: &str, password: &str, cx: &mut Cx<'_>) -> Option<ServiceKey> {
+    pub(crate) fn trade(tenant: &str, password: &str, cx: &mut Cx<'_>) -> Option<ServiceKey> {
         (password.len() <= 256 && password.matches('.').count() == 1).then(|| {
             let login = KeyLogin { tenant_id: tenant.to_owned(), key: password.to_owned() };
             let mut key = ServiceKey { login, awaited: None, traded: None, renew_at: None };
@@ -35,14 +35,14 @@ impl ServiceKey {
         })
     }
 
-    pub fn take(&mut self, serial: u64, outcome: Result<String, TopicError>) {
+    pub(crate) fn take(&mut self, serial: u64, outcome: Result<String, TopicError>) {
         if self.awaited.take_if(|awaited| *awaited == serial).is_some() {
             self.traded = Some(outcome);
         }
     }
 
     /// Replaces `principal` whenever half of its remaining time has passed. Returns when to call this again.
-    pub fn renew(&mut self, principal: &mut Arc<Principal>, cx: &mut Cx<'_>) -> Tick {
+    pub(crate) fn renew(&mut self, principal: &mut Arc<Principal>, cx: &mut Cx<'_>) -> Tick {
         let env = cx.core.env;
         let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
         if let Some(Ok(token)) = self.traded.take() {

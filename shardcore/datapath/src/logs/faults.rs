@@ -149,7 +149,7 @@ impl Logs {
 
 impl<'a> Faults<'a> {
     /// `uncompacted` are the logs whose compaction keeps failing.
-    pub fn new(
+    pub(crate) fn new(
         logs: Option<&'a Logs>,
         volumes: &'a [VolumeSample],
         uncompacted: BTreeSet<LogAt>,
@@ -166,13 +166,13 @@ impl<'a> Faults<'a> {
     }
 
     /// The worst fault of these logs and their volumes.
-    pub fn of_logs(&self, keys: &[ShardKey]) -> Option<ShardFault> {
+    pub(crate) fn of_logs(&self, keys: &[ShardKey]) -> Option<ShardFault> {
         let fault = |key: &ShardKey| Some(ShardFault { kind: self.of_log(*key)?, volume: self.volume(*key) });
         keys.iter().filter_map(fault).min_by_key(|fault| fault.kind)
     }
 
     /// The volume of a log that this core has, or will create.
-    pub fn volume(&self, key: ShardKey) -> Option<u16> {
+    pub(crate) fn volume(&self, key: ShardKey) -> Option<u16> {
         self.logs?.volume_of(key)
     }
 

@@ -99,7 +99,7 @@ pub enum Query {
 }
 
 /// The result of checking a page from the local log.
-pub enum Checked<'a> {
+pub(crate) enum Checked<'a> {
     /// The reader gets these batches.
     Local(&'a [Batch]),
     /// The object store responds instead.
@@ -125,24 +125,24 @@ impl Logs {
     }
 
     /// Whether any log is tiered.
-    pub fn has_histories(&self) -> bool {
+    pub(crate) fn has_histories(&self) -> bool {
         !self.remote.histories.is_empty()
     }
 
     /// Marks a log as tiered under a new session, keeping what `known` says.
-    pub fn open_history(&mut self, at: LogAt, known: History) {
+    pub(crate) fn open_history(&mut self, at: LogAt, known: History) {
         self.remote.sessions += 1;
         self.remote.histories.insert(at, History { session: self.remote.sessions, ..known });
     }
 
     /// The log is not tiered here any more.
-    pub fn close_history(&mut self, at: LogAt) -> Option<History> {
+    pub(crate) fn close_history(&mut self, at: LogAt) -> Option<History> {
         self.remote.holes.remove(&at);
         self.remote.histories.remove(&at)
     }
 
     /// Follows a change of the stream's tier. A trim that was requested before it is withdrawn.
-    pub fn reset_history(&mut self, at: LogAt, read_only: bool) {
+    pub(crate) fn reset_history(&mut self, at: LogAt, read_only: bool) {
         let reset = |history: &mut History| (history.read_only, history.trim_to) = (read_only, Offset(0));
         self.remote.histories.entry(at).and_modify(reset);
     }
@@ -155,7 +155,7 @@ impl Logs {
     }
 
     /// Takes a newer manifest.
-    pub fn set_summary(&mut self, at: LogAt, summary: Summary, holes: Holes) {
+    pub(crate) fn set_summary(&mut self, at: LogAt, summary: Summary, holes: Holes) {
         if let Some(history) = self.remote.histories.get_mut(&at) {
             history.summary = Some(summary);
             self.remote.holes.insert(at, holes);
@@ -184,7 +184,7 @@ impl Logs {
     }
 
     /// An offset from which the object store has no record that the local log lacks.
-    pub fn complete_from(&self, at: LogAt) -> Offset {
+    pub(crate) fn complete_from(&self, at: LogAt) -> Offset {
         let Some((log, history)) = self.log(at).zip(self.history(at)) else { return Offset(0) };
         let is_filled =
             |hole: &Range<Offset>| history.summary.is_none() || self.count_offloaded(at, hole.clone()) > 0;
@@ -193,7 +193,7 @@ impl Logs {
     }
 
     /// The first offset on this broker's disk.
-    pub fn local_start(&self, at: LogAt) -> Offset {
+    pub(crate) fn local_start(&self, at: LogAt) -> Offset {
         self.log(at).map_or(Offset(0), Log::start)
     }
 
@@ -213,7 +213,7 @@ impl Logs {
     }
 
     /// Roughly the local bytes of a tiered log that its store lacks.
-    pub fn upload_lag_bytes(&self, at: LogAt) -> Option<u64> {
+    pub(crate) fn upload_lag_bytes(&self, at: LogAt) -> Option<u64> {
         let (log, end) = (self.log(at)?, self.history(at)?.summary.unwrap_or_default().end);
         let part = |base: Offset, last: Offset, bytes: u64| {
             let (left, all) = (last.0.saturating_sub(end.max(base).0), last.0.saturating_sub(base.0).max(1));
@@ -225,19 +225,19 @@ impl Logs {
     }
 
     /// Passes a read that fell below the local start on to the object store. Returns false if the log has none.
-    pub fn divert(&mut self, read: ReadId) -> bool {
+    pub(crate) fn divert(&mut self, read: ReadId) -> bool {
         self.divertible(read).is_some_and(|wanted| self.divert_below(read, self.local_start(wanted.at)))
     }
 
     /// Passes on a read that cannot get the offsets below `end` from the log. Returns false if the store lacks them too.
-    pub fn divert_lost(&mut self, read: ReadId, end: Offset) -> bool {
+    pub(crate) fn divert_lost(&mut self, read: ReadId, end: Offset) -> bool {
         let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return false };
         let uploaded = self.history(at).and_then(|history| history.summary).unwrap_or_default().end;
         self.count_offloaded(at, page.from..end) > 0 && self.divert_below(read, end.min(uploaded))
     }
 
     /// Whether it is still unknown if the object store has what the log cannot give this read.
-    pub fn awaits_manifest(&self, read: ReadId) -> bool {
+    pub(crate) fn awaits_manifest(&self, read: ReadId) -> bool {
         let Some(PageWanted { at, page, .. }) = self.divertible(read) else { return false };
         // The tier thread compares the log with a manifest before it announces that manifest.
         self.history(at).is_some_and(|history| history.summary.is_none())
@@ -245,7 +245,7 @@ impl Logs {
     }
 
     /// Ends a page before the first gap that the store can fill. A repair leaves such gaps, also at the end of the log.
-    pub fn check_page<'a>(&mut self, read: ReadId, batches: &'a [Batch]) -> Checked<'a> {
+    pub(crate) fn check_page<'a>(&mut self, read: ReadId, batches: &'a [Batch]) -> Checked<'a> {
         // The copy of a segment keeps its gaps, because the log remembers them as holes.
         let wanted =
             self.divertible(read).filter(|wanted| !matches!(wanted.page.reader, PageReader::Rewrite(_)));
@@ -302,14 +302,14 @@ impl Logs {
     }
 
     /// The next read to send to the tier thread, which responds to each exactly once.
-    pub fn poll_remote_read(&mut self) -> Option<RemoteRead> {
+    pub(crate) fn poll_remote_read(&mut self) -> Option<RemoteRead> {
         let room = self.remote.reads.len() < REMOTE_READS_MAX;
         let (page, session, query) = self.remote.waiting.pop_front_if(|_| room)?;
         Some(RemoteRead { token: self.remote.reads.insert(page), session, query })
     }
 
     /// Who requested a remote read.
-    pub fn take_remote_read(&mut self, token: usize) -> Option<PageFor> {
+    pub(crate) fn take_remote_read(&mut self, token: usize) -> Option<PageFor> {
         self.remote.reads.try_remove(token)
     }
 }

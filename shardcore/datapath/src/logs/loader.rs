@@ -21,7 +21,7 @@ use felix_wire::id::Offset;
 
 use super::cursor::{Cursor, Page, PageLoss};
 
-pub use part::{Part, Restored};
+pub(crate) use part::{Part, Restored};
 
 /// Bytes of the log that a leader replays at once.
 pub(crate) const PAGE_BYTES: usize = 4 << 20;

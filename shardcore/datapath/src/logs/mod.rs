@@ -13,7 +13,7 @@ pub mod history;
 pub(crate) mod loader;
 mod metrics;
 mod reads;
-pub mod replica_disk;
+pub(crate) mod replica_disk;
 mod replica_reads;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -45,13 +45,13 @@ pub(crate) use faults::Faults;
 pub(crate) use grants::Grant;
 use grants::Grants;
 use history::Remote;
-pub use reads::{PageFor, PageReader, ParkedRead};
+pub(crate) use reads::{PageFor, PageReader, ParkedRead};
 use reads::{PageWanted, Wanted};
 use replica_reads::{REPLICA_READS_MAX, ReplicaReads};
 pub(crate) use view::{LogView, ReplicaView};
 
 /// Ends every message about a damaged or refused log.
-pub const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \
+pub(crate) const REPAIR_HINT: &str = "stop the broker, then run `felix-broker inspect log DIR` on its storage directory (by \
     default `log` in data_dir) for details, or `felix-broker repair log DIR` to keep what is readable";
 
 /// The size of each engine's token range. A process never issues that many operations.
@@ -295,7 +295,7 @@ impl Logs {
     }
 
     /// The configuration of a log with this retention. Segments roll often enough to honor the age limit.
-    pub fn log_config(&self, retention: Retention) -> LogConfig {
+    fn log_config(&self, retention: Retention) -> LogConfig {
         let retention = Retention {
             bytes: retention.bytes.or(self.settings.retention.bytes),
             age_ms: retention.age_ms.or(self.settings.retention.age_ms),
@@ -329,17 +329,17 @@ impl Logs {
 
     /// A log that a shard may open over: it has nothing in flight and is not leaving this core. A log that is being
     /// released is not served until it comes back, even if idle, because its shard would end when it leaves.
-    pub fn at_rest(&self, at: LogAt) -> Option<&Log> {
+    pub(crate) fn at_rest(&self, at: LogAt) -> Option<&Log> {
         self.log(at).filter(|log| log.is_settled() && !self.is_leaving(at))
     }
 
     /// Whether a log is being released or deleted.
-    pub fn is_leaving(&self, at: LogAt) -> bool {
+    pub(crate) fn is_leaving(&self, at: LogAt) -> bool {
         self.engines.get(usize::from(at.volume)).is_some_and(|engine| engine.is_leaving(at.log))
     }
 
     /// Syncs an unreplicated log, and returns whether it can become replicated now.
-    pub fn bring_to_rest(&mut self, at: LogAt) -> bool {
+    pub(crate) fn bring_to_rest(&mut self, at: LogAt) -> bool {
         let busy = |log: &&Log| !log.is_replicated() && !log.is_at_rest() && log.stopped().is_none();
         let Some(end) = self.log(at).filter(busy).map(Log::claimed_end) else { return true };
         self.engine_for_work(at).sync(at.log, end);
@@ -352,7 +352,7 @@ impl Logs {
     }
 
     /// Adopts or creates a log. `None` if the volume is missing, has no room for more logs, or already has the key.
-    pub fn bring(
+    pub(crate) fn bring(
         &mut self,
         volume: u16,
         key: ShardKey,
@@ -370,7 +370,7 @@ impl Logs {
     }
 
     /// The configuration of a log without retention, which only its own shard compacts.
-    pub fn whole_config(&self) -> LogConfig {
+    pub(crate) fn whole_config(&self) -> LogConfig {
         LogConfig {
             roll_after: None,
             retention: Retention::default(),
@@ -379,7 +379,7 @@ impl Logs {
     }
 
     /// Sizes a compacted log's next segments to about `bytes`, rounded to a size class.
-    pub fn fit_segments(&mut self, at: LogAt, bytes: u64) {
+    pub(crate) fn fit_segments(&mut self, at: LogAt, bytes: u64) {
         let most = self.settings.segment_bytes_max;
         let size = size_class(bytes, 0, most).max(FITTED_BYTES_MIN.min(most));
         let config = LogConfig {
@@ -395,7 +395,7 @@ impl Logs {
     }
 
     /// Rolls a log whose open segment exceeds the current segment size.
-    pub fn roll_large(&mut self, at: LogAt) {
+    pub(crate) fn roll_large(&mut self, at: LogAt) {
         if self.log(at).is_some_and(|log| log.open_bytes() > log.config().segment_bytes_max)
             && let Some(engine) = self.engine(at)
         {
@@ -410,12 +410,12 @@ impl Logs {
     }
 
     /// Records that the log no longer serves a shard. It stays open.
-    pub fn unserve(&mut self, at: LogAt) {
+    pub(crate) fn unserve(&mut self, at: LogAt) {
         self.serving.remove(&at);
     }
 
     /// Records a disk error. Returns whether to log it: a repeated error is logged once every ten seconds.
-    pub fn note_trouble(&mut self, now: Tick, volume: u16, error: DiskError) -> bool {
+    fn note_trouble(&mut self, now: Tick, volume: u16, error: DiskError) -> bool {
         let Some(last) = self.troubles.get_mut(usize::from(volume)) else { return true };
         let new = last.is_none_or(|(before, at)| before != error || now >= at + Duration::from_secs(10));
         if new {
@@ -425,25 +425,25 @@ impl Logs {
     }
 
     /// Whether the log cannot grow, because the rest of its volume is kept for others.
-    pub fn is_held_back(&self, at: LogAt) -> bool {
+    pub(crate) fn is_held_back(&self, at: LogAt) -> bool {
         self.engines.get(usize::from(at.volume)).is_some_and(|engine| engine.is_held_back(at.log))
     }
 
     /// Whether a follower's log has records that wait for space.
-    pub fn is_copy_blocked(&self, key: ShardKey) -> bool {
+    pub(crate) fn is_copy_blocked(&self, key: ShardKey) -> bool {
         let blocked = |at: LogAt| Some(self.engines.get(usize::from(at.volume))?.is_copy_blocked(at.log));
         self.find(key).and_then(blocked) == Some(true)
     }
 
     /// Whether the log refuses writes only because its other replicas lack space.
-    pub fn has_full_replicas(&self, at: LogAt) -> bool {
+    pub(crate) fn has_full_replicas(&self, at: LogAt) -> bool {
         self.engines
             .get(usize::from(at.volume))
             .is_some_and(|engine| engine.has_space() && engine.refuses(at.log))
     }
 
     /// Why logs on this volume cannot grow.
-    pub fn why_no_space(&self, volume: u16) -> NotWritten {
+    pub(crate) fn why_no_space(&self, volume: u16) -> NotWritten {
         let Some(engine) = self.engines.get(usize::from(volume)).filter(|engine| !engine.is_full()) else {
             return NotWritten::NoSpace { volume };
         };
@@ -459,23 +459,23 @@ impl Logs {
     }
 
     /// The shard that a log serves, and its role.
-    pub fn served_by(&self, at: LogAt) -> Option<(ShardId, LogRole)> {
+    pub(crate) fn served_by(&self, at: LogAt) -> Option<(ShardId, LogRole)> {
         self.serving.get(&at).copied()
     }
 
     /// Records that a batch of `bytes` was appended.
-    pub fn note_batch(&mut self, bytes: usize) {
+    pub(crate) fn note_batch(&mut self, bytes: usize) {
         self.batch_bytes = bytes;
         self.poll_due = true;
     }
 
     /// Whether incoming batches are large enough to deserve one write each.
-    pub fn takes_large_batches(&self) -> bool {
+    pub(crate) fn takes_large_batches(&self) -> bool {
         self.batch_bytes >= DEEP_BYTES
     }
 
     /// Starts a step of a log's move between volumes.
-    pub fn transfer(&mut self, volume: u16, key: ShardKey, step: Step) {
+    pub(crate) fn transfer(&mut self, volume: u16, key: ShardKey, step: Step) {
         self.poll_due = true;
         self.engines[usize::from(volume)].transfer(key, step);
     }
@@ -520,7 +520,7 @@ impl Logs {
     }
 
     /// Like `trim`, for the local part only.
-    pub fn trim_local(&mut self, at: LogAt, start: Offset) {
+    pub(crate) fn trim_local(&mut self, at: LogAt, start: Offset) {
         let Some(log) = self.log(at).filter(|log| log.start() < start) else { return };
         if log.is_replicated() {
             self.move_start(at, start);
@@ -533,12 +533,12 @@ impl Logs {
     }
 
     /// Syncs what a log has settled, whatever its policy.
-    pub fn make_durable(&mut self, at: LogAt) {
+    pub(crate) fn make_durable(&mut self, at: LogAt) {
         self.engine_for_work(at).make_durable(at.log);
     }
 
     /// Seals the active segment if it begins below `start`, because only sealed segments can be removed.
-    pub fn roll_below(&mut self, at: LogAt, start: Offset) {
+    pub(crate) fn roll_below(&mut self, at: LogAt, start: Offset) {
         if self.log(at).and_then(|log| log.open().next()).is_some_and(|open| open.base < start) {
             self.engine_for_work(at).roll(at.log);
         }
@@ -570,7 +570,7 @@ impl Logs {
     }
 
     /// Like [`Logs::retention_start`], but it does not wait for uploads.
-    pub fn expired_end(
+    pub(crate) fn expired_end(
         &self,
         at: LogAt,
         timeline: &Timeline,
@@ -587,7 +587,7 @@ impl Logs {
     }
 
     /// The next replicated log that has batches for [`replica_disk::ReplicaDisk::take_appended`].
-    pub fn poll_appended(&mut self) -> Option<LogAt> {
+    pub(crate) fn poll_appended(&mut self) -> Option<LogAt> {
         self.engines
             .iter_mut()
             .zip(0..)
@@ -595,7 +595,7 @@ impl Logs {
     }
 
     /// The engine of an open log, for work that makes `poll` due.
-    pub fn engine_for_work(&mut self, at: LogAt) -> &mut Engine {
+    pub(crate) fn engine_for_work(&mut self, at: LogAt) -> &mut Engine {
         self.poll_due = true;
         &mut self.engines[usize::from(at.volume)]
     }
@@ -628,7 +628,7 @@ impl Logs {
     }
 
     /// The next operation to carry out.
-    pub fn poll_op(&mut self) -> Option<(Token, Op)> {
+    pub(crate) fn poll_op(&mut self) -> Option<(Token, Op)> {
         self.engines
             .iter_mut()
             .filter(|engine| engine.ops_in_flight() < OPS_PER_VOLUME)
@@ -656,7 +656,7 @@ impl Logs {
     }
 
     /// Sets whether closing waits for more snapshots.
-    pub fn expect_snapshots(&mut self, expected: bool) {
+    pub(crate) fn expect_snapshots(&mut self, expected: bool) {
         self.engines.iter_mut().for_each(|engine| engine.expect_snapshots(expected));
         self.poll_due = true;
     }

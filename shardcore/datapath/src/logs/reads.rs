@@ -74,7 +74,7 @@ pub(super) enum Wanted {
 
 /// A read of batches that has given up its slot.
 #[derive(Clone, Copy)]
-pub struct ParkedRead {
+pub(crate) struct ParkedRead {
     pub page: PageFor,
     pub until: Offset,
     pub bytes_max: usize,
@@ -104,20 +104,20 @@ impl Logs {
     }
 
     /// Loads a log's snapshot. It counts as a read, and an event delivers the result.
-    pub fn load_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
+    pub(crate) fn load_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
         if !self.load_remote_snapshot(at, page, kind) {
             self.load_local_snapshot(at, page, kind);
         }
     }
 
     /// Like `load_snapshot`, without trying an object store.
-    pub fn load_local_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
+    pub(crate) fn load_local_snapshot(&mut self, at: LogAt, page: PageFor, kind: Kind) {
         self.waiting.push_back(PageWanted { at, page, what: Wanted::Snapshot(kind) });
         self.start_reads();
     }
 
     /// Loads a later part of a snapshot.
-    pub fn load_part(&mut self, at: LogAt, page: PageFor, next: NextPart) {
+    pub(crate) fn load_part(&mut self, at: LogAt, page: PageFor, next: NextPart) {
         self.waiting.push_back(PageWanted { at, page, what: Wanted::Part(next) });
         self.start_reads();
     }
@@ -165,19 +165,19 @@ impl Logs {
     }
 
     /// Completes a read and returns its reader.
-    pub fn take_read(&mut self, read: ReadId) -> Option<PageFor> {
+    pub(crate) fn take_read(&mut self, read: ReadId) -> Option<PageFor> {
         let page = self.reads.try_remove(usize::try_from(read.0).ok()?)?.page;
         self.start_reads();
         Some(page)
     }
 
     /// What a read in flight is for, unless replication started it.
-    pub fn reader_of(&self, read: ReadId) -> Option<PageReader> {
+    pub(crate) fn reader_of(&self, read: ReadId) -> Option<PageReader> {
         Some(self.reads.get(read.0 as usize)?.page.reader)
     }
 
     /// Frees the slot of a read that has failed. Returns `None` if replication started the read.
-    pub fn park_read(&mut self, read: ReadId) -> Option<ParkedRead> {
+    pub(crate) fn park_read(&mut self, read: ReadId) -> Option<ParkedRead> {
         let Wanted::Batches { until, bytes_max, filter } = self.reads.get(read.0 as usize)?.what else {
             return None;
         };
@@ -185,7 +185,7 @@ impl Logs {
     }
 
     /// Gives a parked read a new id. The caller must complete it at once.
-    pub fn resume_read(&mut self, at: LogAt, parked: ParkedRead) -> ReadId {
+    pub(crate) fn resume_read(&mut self, at: LogAt, parked: ParkedRead) -> ReadId {
         let ParkedRead { page, until, bytes_max, filter } = parked;
         let what = Wanted::Batches { until, bytes_max, filter };
         ReadId(self.reads.insert(PageWanted { at, page, what }) as u64)

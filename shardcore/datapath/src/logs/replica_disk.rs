@@ -23,17 +23,17 @@ use felix_runtime::planted::{self, Defect};
 use felix_wire::id::{Generation, Offset};
 
 use super::{LogAt, Logs};
-pub use batches::{size, to_replica, to_stored};
+pub(crate) use batches::{size, to_replica, to_stored};
 pub(crate) use pages::PAGE_BYTES;
 use pages::Pages;
-pub use terms::TermSearch;
+pub(crate) use terms::TermSearch;
 
 /// Entries that an empty queue keeps allocated.
 const IDLE_CAPACITY: usize = 4;
 
 /// What the disk reports to the replica's host.
 #[derive(Debug)]
-pub enum DiskEvent {
+pub(crate) enum DiskEvent {
     /// The first event. The replica id is durable.
     Opened {
         state: State,
@@ -63,7 +63,7 @@ pub enum DiskEvent {
 
 /// What a replica's files do not say about it.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Identity {
+pub(crate) struct Identity {
     /// Its id, unless both logs have the same one.
     pub fresh: u64,
     /// Mixed into the stored id.
@@ -133,7 +133,7 @@ enum Step {
 
 /// Runs one replica's disk operations and reads. After any other call, call [`ReplicaDisk::poll`] until it returns
 /// `None`.
-pub struct ReplicaDisk {
+pub(crate) struct ReplicaDisk {
     logs: [LogAt; LOGS],
     identity: Identity,
     phase: Phase,
@@ -148,7 +148,7 @@ pub struct ReplicaDisk {
 
 impl ReplicaDisk {
     /// Opens logs that the core has just taken over.
-    pub fn open(places: [LogAt; LOGS], identity: Identity, logs: &mut Logs) -> ReplicaDisk {
+    pub(crate) fn open(places: [LogAt; LOGS], identity: Identity, logs: &mut Logs) -> ReplicaDisk {
         let mut disk = ReplicaDisk {
             logs: places,
             identity,
@@ -172,7 +172,7 @@ impl ReplicaDisk {
     }
 
     /// Queues an operation.
-    pub fn push(&mut self, op: DiskOp) {
+    pub(crate) fn push(&mut self, op: DiskOp) {
         match op {
             _ if self.has_ended() => return,
             DiskOp::Append { log, mut batch } => {
@@ -196,14 +196,14 @@ impl ReplicaDisk {
     }
 
     /// Requests a page. Exactly one [`DiskEvent::Page`] follows, unless the disk fails.
-    pub fn read(&mut self, read: Read) {
+    pub(crate) fn read(&mut self, read: Read) {
         if !self.has_ended() {
             self.pages[read.log].request(read);
         }
     }
 
     /// Starts on the page that a peer will request next, or on none. The previous such page is dropped.
-    pub fn read_ahead(&mut self, read: Option<Read>) {
+    pub(crate) fn read_ahead(&mut self, read: Option<Read>) {
         self.pages.iter_mut().for_each(Pages::forget_ahead);
         if let Some(read) = read.filter(|_| !self.has_ended()) {
             self.pages[read.log].read_ahead(read);
@@ -211,17 +211,17 @@ impl ReplicaDisk {
     }
 
     /// The offset at which an engine read continues a page, if it still belongs to one.
-    pub fn reads_from(&self, log: usize, read: ReadId) -> Option<Offset> {
+    pub(crate) fn reads_from(&self, log: usize, read: ReadId) -> Option<Offset> {
         self.pages[log].reads_from(read)
     }
 
     /// The search for a log's terms, while the replica opens.
-    pub fn term_search(&mut self, log: usize) -> Option<&mut TermSearch> {
+    pub(crate) fn term_search(&mut self, log: usize) -> Option<&mut TermSearch> {
         if let Phase::Opening(opening) = &mut self.phase { Some(&mut opening.searches[log]) } else { None }
     }
 
     /// Closes and returns the batches that the leader's machines have appended since the last call.
-    pub fn take_appended(&mut self, log: usize, logs: &mut Logs) -> Vec<Batch> {
+    pub(crate) fn take_appended(&mut self, log: usize, logs: &mut Logs) -> Vec<Batch> {
         let at = self.logs[log];
         let stored = logs.engine(at).map(|engine| engine.take_appended(at.log)).unwrap_or_default();
         let batches: Vec<Batch> =
@@ -233,7 +233,7 @@ impl ReplicaDisk {
     }
 
     /// Takes an engine event about one of the logs.
-    pub fn handle_event(&mut self, log: usize, event: &Event) {
+    pub(crate) fn handle_event(&mut self, log: usize, event: &Event) {
         match *event {
             Event::Settled { end, .. } => self.pages[log].settled(end),
             Event::Room { .. } => _ = self.blocked.take_if(|blocked| *blocked == log),
@@ -265,7 +265,7 @@ impl ReplicaDisk {
     }
 
     /// Continues the queued work, and returns the next event.
-    pub fn poll(&mut self, logs: &mut Logs) -> Option<DiskEvent> {
+    pub(crate) fn poll(&mut self, logs: &mut Logs) -> Option<DiskEvent> {
         let result = match &self.phase {
             Phase::Opening(_) => self.poll_opening(logs),
             Phase::Open => self.poll_open(logs),
@@ -295,17 +295,17 @@ impl ReplicaDisk {
     }
 
     /// Bytes of the pushed batches that no log has taken yet.
-    pub fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
     /// Whether no operation is queued, and no sync, trim or cut is in flight.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.queue.is_empty() && self.step.is_none() && !self.is_waiting()
     }
 
     /// Whether it waits for nothing from the engines of its logs.
-    pub fn can_relocate(&self) -> bool {
+    pub(crate) fn can_relocate(&self) -> bool {
         self.is_idle()
             && !self.pages.iter().any(Pages::is_reading)
             && match &self.phase {
@@ -316,7 +316,7 @@ impl ReplicaDisk {
     }
 
     /// Follows its logs to another engine.
-    pub fn relocate(&mut self, logs: [LogAt; LOGS]) {
+    pub(crate) fn relocate(&mut self, logs: [LogAt; LOGS]) {
         debug_assert!(self.can_relocate(), "the old engine owes it no event");
         self.logs = logs;
         self.read_ahead(None);

@@ -66,7 +66,7 @@ pub(super) struct Attempt {
 
 impl Attempt {
     /// Returns whether `id` was this read.
-    pub fn succeeded(&mut self, id: ReadId) -> bool {
+    pub(crate) fn succeeded(&mut self, id: ReadId) -> bool {
         let is_current = self.id == Some(id);
         if is_current {
             *self = Attempt::default();
@@ -75,7 +75,7 @@ impl Attempt {
     }
 
     /// Returns whether `id` was this read, and the reader should give up.
-    pub fn failed(&mut self, id: ReadId) -> bool {
+    pub(crate) fn failed(&mut self, id: ReadId) -> bool {
         let is_current = self.id.take_if(|current| *current == id).is_some();
         self.failures += u8::from(is_current);
         is_current && self.failures >= ATTEMPTS_MAX

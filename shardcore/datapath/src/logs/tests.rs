@@ -7,10 +7,10 @@ use felix_runtime::sim::{DiskFaults, DiskImage, SimDisk, TraceDisk};
 use super::*;
 
 const FAULTS: DiskFaults = DiskFaults::slow(Duration::from_micros(100));
-pub const LOW_BYTES: u64 = 4 << 20;
+pub(crate) const LOW_BYTES: u64 = 4 << 20;
 
 /// Small segments, and no background work.
-pub fn settings(policy: Fsync) -> StoreSettings {
+pub(crate) fn settings(policy: Fsync) -> StoreSettings {
     StoreSettings {
         policy,
         flush_every: Duration::from_millis(250),
@@ -34,7 +34,7 @@ pub fn settings(policy: Fsync) -> StoreSettings {
 }
 
 /// Recovers the volumes and starts the engines. Also returns the logs that recovery has found.
-pub fn boot(
+pub(crate) fn boot(
     image: DiskImage,
     settings: StoreSettings,
     boot: u8,

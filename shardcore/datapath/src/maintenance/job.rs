@@ -58,41 +58,41 @@ pub(super) struct JobCx<'a> {
 }
 
 impl JobCx<'_> {
-    pub fn view(&self, at: LogAt) -> Option<LogView> {
+    pub(crate) fn view(&self, at: LogAt) -> Option<LogView> {
         self.shards.view(at, self.logs)
     }
 
-    pub fn emit(&mut self, output: Output) {
+    pub(crate) fn emit(&mut self, output: Output) {
         self.commons.outputs.push_back(output);
     }
 
     /// The rate for moves between volumes and for repairs. 0 is unlimited.
-    pub fn copy_bytes_per_sec(&self) -> u64 {
+    pub(crate) fn copy_bytes_per_sec(&self) -> u64 {
         self.shards.copy_bytes_per_sec(self.logs)
     }
 
     /// The rate of compaction. 0 means that nothing may be compacted.
-    pub fn compact_bytes_per_sec(&self) -> u64 {
+    pub(crate) fn compact_bytes_per_sec(&self) -> u64 {
         if self.commons.is_compaction_stopped { 0 } else { self.logs.settings().compact_bytes_per_sec }
     }
 
     /// Whether a log is moving to another core or volume. That can take hours, so a job should turn to other logs.
-    pub fn is_moving(&self, view: &LogView) -> bool {
+    pub(crate) fn is_moving(&self, view: &LogView) -> bool {
         self.shards.is_moving(view.shard) || self.commons.leases.is_moving(view.key)
     }
 
     /// The status of a lease to rewrite a log of `shard`. A move between cores always revokes it, because it cannot wait.
-    pub fn status(&self, lease: &LogLease, shard: ShardId) -> Status {
+    pub(crate) fn status(&self, lease: &LogLease, shard: ShardId) -> Status {
         if self.shards.is_moving(shard) { Status::Revoked } else { self.commons.leases.status(lease) }
     }
 
     /// A log counts as sound again only once it is repaired and the rest of it has been searched.
-    pub fn is_repairing(&self, at: LogAt) -> bool {
+    pub(crate) fn is_repairing(&self, at: LogAt) -> bool {
         self.commons.damaged.contains(&at) || self.commons.suspect.contains(&at)
     }
 
     /// Call it after changing the damaged or suspect logs.
-    pub fn report_repairing(&mut self, at: LogAt) {
+    pub(crate) fn report_repairing(&mut self, at: LogAt) {
         self.emit(Output::Repairing { at, is_repairing: self.is_repairing(at) });
     }
 }

@@ -62,7 +62,7 @@ struct Entry {
 
 impl Leases {
     /// Queues for a log, which need not be open. Check the status before using the lease.
-    pub fn request(&mut self, key: ShardKey, access: Access) -> LogLease {
+    pub(crate) fn request(&mut self, key: ShardKey, access: Access) -> LogLease {
         let queue = self.queues.entry(key).or_default();
         for earlier in queue.iter_mut().filter(|earlier| access.revokes(earlier.access)) {
             earlier.is_revoked |= self.revocations.get(&(key, earlier.access)) < Some(&REVOCATIONS_MAX);
@@ -72,7 +72,7 @@ impl Leases {
         LogLease { key, number: self.requested }
     }
 
-    pub fn status(&self, lease: &LogLease) -> Status {
+    pub(crate) fn status(&self, lease: &LogLease) -> Status {
         match self.position(lease) {
             position if self.queues[&lease.key][position].is_revoked => Status::Revoked,
             0 => Status::Held,
@@ -81,12 +81,12 @@ impl Leases {
     }
 
     /// Whether no other job can hold the log. Unlike [`Status::Held`], this stays true after a revocation.
-    pub fn is_first(&self, lease: &LogLease) -> bool {
+    pub(crate) fn is_first(&self, lease: &LogLease) -> bool {
         self.position(lease) == 0
     }
 
     /// Ends a lease in any status. Its job must have no write in flight.
-    pub fn release(&mut self, lease: LogLease) {
+    pub(crate) fn release(&mut self, lease: LogLease) {
         let position = self.position(&lease);
         let queue = self.queues.entry(lease.key).or_default();
         let Entry { access, is_revoked, .. } = queue.remove(position);
@@ -100,17 +100,17 @@ impl Leases {
     }
 
     /// Whether a move holds the log or waits for it.
-    pub fn is_moving(&self, key: ShardKey) -> bool {
+    pub(crate) fn is_moving(&self, key: ShardKey) -> bool {
         self.queues.get(&key).is_some_and(|queue| queue.iter().any(|entry| entry.access == Access::Move))
     }
 
     /// Forgets the revocations of logs that have left this core.
-    pub fn forget_absent(&mut self, is_present: impl Fn(ShardKey) -> bool) {
+    pub(crate) fn forget_absent(&mut self, is_present: impl Fn(ShardKey) -> bool) {
         self.revocations.retain(|(key, _), _| self.queues.contains_key(key) || is_present(*key));
     }
 
     /// The leases that have not been released.
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.queues.values().map(Vec::len).sum()
     }
 

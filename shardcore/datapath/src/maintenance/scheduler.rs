@@ -58,29 +58,29 @@ impl Jobs {
 
 impl Scheduler {
     /// Call it once the log engines are open, before the first event.
-    pub fn open(&mut self, logs: &Logs, now: Tick) {
+    pub(crate) fn open(&mut self, logs: &Logs, now: Tick) {
         self.jobs.scrub = Scrub::new(logs, now);
         self.reschedule();
     }
 
     /// Whether this turn must pass it [`Event::Timeout`].
     #[inline]
-    pub fn is_due(&self, now: Tick) -> bool {
+    pub(crate) fn is_due(&self, now: Tick) -> bool {
         self.poll_at.is_some_and(|at| at <= now)
     }
 
     /// When a turn is due if nothing arrives.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         self.timeout
     }
 
     /// Whether a job has requested this page.
-    pub fn is_reader(reader: PageReader) -> bool {
+    pub(crate) fn is_reader(reader: PageReader) -> bool {
         matches!(reader, PageReader::Scrub { .. } | PageReader::Rewrite(_) | PageReader::Cleaner { .. })
     }
 
     /// Takes an event. Call `poll_output` afterwards.
-    pub fn handle(&mut self, event: Event<'_>, logs: &mut Logs, shards: &mut dyn Shards, env: &Env) {
+    pub(crate) fn handle(&mut self, event: Event<'_>, logs: &mut Logs, shards: &mut dyn Shards, env: &Env) {
         let (jobs, cx) = (&mut self.jobs, &mut JobCx { logs, shards, env, commons: &mut self.commons });
         match event {
             Event::Timeout => jobs.running(self.is_closing).for_each(|job| job.poll(cx)),
@@ -124,44 +124,44 @@ impl Scheduler {
         self.reschedule();
     }
 
-    pub fn poll_output(&mut self) -> Option<Output> {
+    pub(crate) fn poll_output(&mut self) -> Option<Output> {
         self.commons.outputs.pop_front()
     }
 
     /// Stops most jobs and starts the last snapshots, because the logs are about to close.
-    pub fn close(&mut self, logs: &mut Logs, shards: &mut dyn Shards) {
+    pub(crate) fn close(&mut self, logs: &mut Logs, shards: &mut dyn Shards) {
         self.is_closing = true;
         self.jobs.snapshots.handle_closing(logs, shards);
         self.reschedule();
     }
 
     /// Ends compaction for good.
-    pub fn stop_compaction(&mut self) {
+    pub(crate) fn stop_compaction(&mut self) {
         self.commons.is_compaction_stopped = true;
     }
 
     /// Whether a log must stay on this core for now.
-    pub fn pins(&self, at: LogAt) -> bool {
+    pub(crate) fn pins(&self, at: LogAt) -> bool {
         self.jobs.repair.is_copying(at)
     }
 
     /// The scrub's progress on a volume, as of [`Event::Measure`].
-    pub fn scrub_progress(&self, volume: usize) -> Option<ScrubProgress> {
+    pub(crate) fn scrub_progress(&self, volume: usize) -> Option<ScrubProgress> {
         self.jobs.scrub.progress(volume)
     }
 
     /// The scrub's marks that the admin thread does not have yet.
-    pub fn take_scrub_marks(&mut self) -> BTreeMap<ShardKey, ScrubMark> {
+    pub(crate) fn take_scrub_marks(&mut self) -> BTreeMap<ShardKey, ScrubMark> {
         self.jobs.scrub.take_marks()
     }
 
     /// The logs whose compaction keeps failing.
-    pub fn uncompacted_logs(&self, now: Tick) -> BTreeSet<LogAt> {
+    pub(crate) fn uncompacted_logs(&self, now: Tick) -> BTreeSet<LogAt> {
         self.jobs.streams.failing(now)
     }
 
     /// The backlog of a shard's log, if compaction does not keep up with it, and otherwise 0.
-    pub fn uncompacted_bytes(&self, shard: ShardId) -> u64 {
+    pub(crate) fn uncompacted_bytes(&self, shard: ShardId) -> u64 {
         self.jobs.streams.behind_bytes(shard)
     }
 

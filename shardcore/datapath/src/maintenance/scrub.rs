@@ -101,7 +101,7 @@ impl Job for Scrub {
 }
 
 impl Scrub {
-    pub fn new(logs: &Logs, now: Tick) -> Scrub {
+    pub(crate) fn new(logs: &Logs, now: Tick) -> Scrub {
         let (due, is_enabled) =
             (now + limit_pause(PASS_PAUSE, logs), logs.settings().scrub_bytes_per_sec > 0);
         let new_volume = |volume| Volume {
@@ -113,17 +113,17 @@ impl Scrub {
     }
 
     /// Searches the rest of a log in which damage has just been found.
-    pub fn handle_suspect(&mut self, at: LogAt, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_suspect(&mut self, at: LogAt, cx: &mut JobCx<'_>) {
         self.volumes[usize::from(at.volume)].checks.suspect(at, cx);
     }
 
     /// Queues a replica's log that the control plane's order to verify it has not covered yet.
-    pub fn handle_order(&mut self, at: LogAt, cx: &JobCx<'_>) {
+    pub(crate) fn handle_order(&mut self, at: LogAt, cx: &JobCx<'_>) {
         self.volumes[usize::from(at.volume)].checks.order(at, cx);
     }
 
     /// Takes the result of an ordinary read.
-    pub fn handle_page(&mut self, volume: u16, read: Result<&[Batch], &PageLoss>) {
+    pub(crate) fn handle_page(&mut self, volume: u16, read: Result<&[Batch], &PageLoss>) {
         let bytes = read.unwrap_or_default().iter().map(|batch| batch.bytes().len() as u64).sum();
         if let Some(scan) = self.volumes[usize::from(volume)].end_step(bytes) {
             scan.take_page(read);
@@ -131,7 +131,7 @@ impl Scrub {
     }
 
     /// Takes the executor's result.
-    pub fn handle_verified(&mut self, at: LogAt, verified: &Verified, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_verified(&mut self, at: LogAt, verified: &Verified, cx: &mut JobCx<'_>) {
         cx.env.counters.add(Counter::LogScrubbedBytes, verified.bytes);
         let damage_of =
             |segment| Some(Damage { at, segment, offsets: cx.logs.log(at)?.offsets_of(segment)? });
@@ -150,16 +150,16 @@ impl Scrub {
     }
 
     /// Updates the progress, unless that is recent.
-    pub fn handle_measure(&mut self, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_measure(&mut self, cx: &mut JobCx<'_>) {
         let now = cx.env.now;
         self.passes().filter(|pass| pass.next_survey <= now).for_each(|pass| _ = pass.survey(cx));
     }
 
-    pub fn progress(&self, volume: usize) -> Option<ScrubProgress> {
+    pub(crate) fn progress(&self, volume: usize) -> Option<ScrubProgress> {
         Some(self.volumes.get(volume)?.pass.as_ref()?.progress)
     }
 
-    pub fn take_marks(&mut self) -> BTreeMap<ShardKey, ScrubMark> {
+    pub(crate) fn take_marks(&mut self) -> BTreeMap<ShardKey, ScrubMark> {
         self.passes().flat_map(|pass| std::mem::take(&mut pass.changed)).collect()
     }
 

@@ -122,11 +122,11 @@ impl Job for SegmentRepair {
 
 impl SegmentRepair {
     /// Whether a segment of the log is being copied.
-    pub fn is_copying(&self, at: LogAt) -> bool {
+    pub(crate) fn is_copying(&self, at: LogAt) -> bool {
         self.logs.get(&at).is_some_and(Repair::is_copying)
     }
 
-    pub fn handle_damage(&mut self, Damage { at, segment, offsets }: Damage, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_damage(&mut self, Damage { at, segment, offsets }: Damage, cx: &mut JobCx<'_>) {
         let repair = self.logs.entry(at).or_insert_with(|| Repair {
             at,
             segments: BTreeMap::new(),
@@ -143,12 +143,12 @@ impl SegmentRepair {
         cx.report_repairing(at);
     }
 
-    pub fn handle_gap(&mut self, at: LogAt) {
+    pub(crate) fn handle_gap(&mut self, at: LogAt) {
         self.logs.entry(at).and_modify(|repair| repair.has_gap = true);
     }
 
     /// Takes the page that a copy requested. It is empty if the read failed.
-    pub fn handle_page(&mut self, at: LogAt, batches: &[Batch], now: Tick) {
+    pub(crate) fn handle_page(&mut self, at: LogAt, batches: &[Batch], now: Tick) {
         let Some(Repair { state: State::Copying(attempt), due, .. }) = self.logs.get_mut(&at) else { return };
         debug_assert!(
             matches!(attempt.in_flight, Some(Operation::Probe | Operation::Read)),
@@ -161,7 +161,12 @@ impl SegmentRepair {
     }
 
     /// Takes the result of a copy's write.
-    pub fn handle_rewritten(&mut self, at: LogAt, result: Result<(), RewriteError>, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_rewritten(
+        &mut self,
+        at: LogAt,
+        result: Result<(), RewriteError>,
+        cx: &mut JobCx<'_>,
+    ) {
         let Some(repair) = self.logs.get_mut(&at) else { return };
         let State::Copying(attempt) = &mut repair.state else { return };
         debug_assert!(

@@ -139,7 +139,7 @@ impl Job for Snapshots {
 
 impl Snapshots {
     /// Saves the snapshots of producers, and makes the logs stay open until those of keys are saved.
-    pub fn handle_closing(&mut self, logs: &mut Logs, shards: &mut dyn Shards) {
+    pub(crate) fn handle_closing(&mut self, logs: &mut Logs, shards: &mut dyn Shards) {
         save_producers(None, logs, shards);
         self.state = State::ClosingBegun;
         self.queue_saves(usize::MAX, logs, shards);

@@ -80,11 +80,11 @@ impl Job for StateCompaction {
 
 impl StateCompaction {
     /// The logs that are too long.
-    pub fn backlog(&self) -> usize {
+    pub(crate) fn backlog(&self) -> usize {
         self.too_long.len()
     }
 
-    pub fn handle_long_logs(&mut self, logs: Vec<StateLog>, now: Tick) {
+    pub(crate) fn handle_long_logs(&mut self, logs: Vec<StateLog>, now: Tick) {
         self.too_long.extend(logs);
         if matches!(self.state, State::Idle) && !self.too_long.is_empty() {
             self.state = State::Paced { until: now };
@@ -92,7 +92,12 @@ impl StateCompaction {
     }
 
     /// Takes the result of the step that it has requested.
-    pub fn handle_step(&mut self, step: CompactionProgress, metrics: CompactionMetrics, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_step(
+        &mut self,
+        step: CompactionProgress,
+        metrics: CompactionMetrics,
+        cx: &mut JobCx<'_>,
+    ) {
         count(metrics, cx.env);
         let State::Trying { log, tries_left } = self.state else { unreachable!("no step was requested") };
         match step {
@@ -108,7 +113,7 @@ impl StateCompaction {
     }
 
     /// Counts a page that was copied, and resumes if all logs were waiting.
-    pub fn handle_copied(&mut self, metrics: CompactionMetrics, env: &Env) {
+    pub(crate) fn handle_copied(&mut self, metrics: CompactionMetrics, env: &Env) {
         count(metrics, env);
         if let State::Blocked { .. } = self.state {
             self.state = State::Paced { until: env.now };

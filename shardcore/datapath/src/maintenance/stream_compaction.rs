@@ -143,11 +143,11 @@ impl Job for StreamCompaction {
 
 impl StreamCompaction {
     /// Has a shard's log compacted up to `end` soon.
-    pub fn handle_need(&mut self, shard: ShardId, end: Offset) {
+    pub(crate) fn handle_need(&mut self, shard: ShardId, end: Offset) {
         self.logs.entry(shard).and_modify(|log| log.schedule.require(end));
     }
 
-    pub fn handle_page(&mut self, volume: u16, read: Result<&[Batch], &PageLoss>, cx: &JobCx<'_>) {
+    pub(crate) fn handle_page(&mut self, volume: u16, read: Result<&[Batch], &PageLoss>, cx: &JobCx<'_>) {
         let Some(running) = self.end_step(volume) else { return };
         match read {
             Ok(batches @ [_, ..]) => running.take_page(batches),
@@ -157,7 +157,12 @@ impl StreamCompaction {
         }
     }
 
-    pub fn handle_rewritten(&mut self, volume: u16, result: Result<(), RewriteError>, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_rewritten(
+        &mut self,
+        volume: u16,
+        result: Result<(), RewriteError>,
+        cx: &mut JobCx<'_>,
+    ) {
         let Some(running) = self.end_step(volume) else { return };
         match result {
             _ if matches!(running.state, State::CleaningUp) => self.end_pass(volume, cx),
@@ -168,18 +173,18 @@ impl StreamCompaction {
     }
 
     /// The logs whose passes keep failing.
-    pub fn failing(&self, now: Tick) -> BTreeSet<LogAt> {
+    pub(crate) fn failing(&self, now: Tick) -> BTreeSet<LogAt> {
         let fails = |log: &&Watched| log.failures >= REPORTED_FAILURES && now < log.retry_at + REPORTED_FOR;
         self.logs.values().filter(fails).map(|log| log.at).collect()
     }
 
     /// The logs that need a pass or are in one.
-    pub fn backlog(&self) -> usize {
+    pub(crate) fn backlog(&self) -> usize {
         self.logs.values().filter(|log| log.plan.is_some()).count()
     }
 
     /// The backlog of a shard's log, if compaction does not keep up with it, and otherwise 0.
-    pub fn behind_bytes(&self, shard: ShardId) -> u64 {
+    pub(crate) fn behind_bytes(&self, shard: ShardId) -> u64 {
         let behind = self.logs.get(&shard).filter(|log| log.schedule.is_behind());
         behind.map_or(0, |log| log.schedule.backlog_bytes())
     }

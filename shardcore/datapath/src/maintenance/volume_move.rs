@@ -75,7 +75,7 @@ impl Job for VolumeMoves {
 
 impl VolumeMoves {
     /// After `Finish`, the caller releases the log.
-    pub fn handle_order(&mut self, key: ShardKey, order: TransferOrder, cx: &mut JobCx<'_>) {
+    pub(crate) fn handle_order(&mut self, key: ShardKey, order: TransferOrder, cx: &mut JobCx<'_>) {
         match (order, self.moves.get_mut(&key)) {
             (TransferOrder::Start { shard, from, to }, _) => {
                 open_logsd_log(shard, key, cx);
@@ -92,14 +92,14 @@ impl VolumeMoves {
         }
     }
 
-    pub fn handle_step(&mut self, key: ShardKey, result: StepResult, now: Tick) {
+    pub(crate) fn handle_step(&mut self, key: ShardKey, result: StepResult, now: Tick) {
         if let Some(moving) = self.moves.get_mut(&key) {
             moving.transfer.complete(result, now);
         }
     }
 
     /// Gives a released log to its transfer, or else to the admin thread.
-    pub fn handle_released(
+    pub(crate) fn handle_released(
         &mut self,
         key: ShardKey,
         Grant { mut volume, source }: Grant,

@@ -27,14 +27,14 @@ pub(super) struct Burst {
 }
 
 impl Burst {
-    pub fn push(&mut self, message: Envelope, batch_bytes: usize) {
+    pub(crate) fn push(&mut self, message: Envelope, batch_bytes: usize) {
         self.messages.push(message);
         self.batch_bytes += batch_bytes;
         self.has_large_batch |= batch_bytes >= DIRECT_BYTES;
     }
 
     /// Whether the messages should wait for the frame that has arrived in part, given its length.
-    pub fn waits(&mut self, incomplete_frame_bytes: Option<usize>, now: Tick) -> bool {
+    pub(crate) fn waits(&mut self, incomplete_frame_bytes: Option<usize>, now: Tick) -> bool {
         incomplete_frame_bytes.is_some_and(|bytes| bytes < DIRECT_BYTES)
             && (1..BURST_BYTES).contains(&self.batch_bytes)
             && !self.has_large_batch
@@ -42,11 +42,11 @@ impl Burst {
     }
 
     /// When the messages stop waiting.
-    pub fn deadline(&self) -> Option<Tick> {
+    pub(crate) fn deadline(&self) -> Option<Tick> {
         self.deadline
     }
 
-    pub fn take(&mut self) -> impl Iterator<Item = Envelope> + '_ {
+    pub(crate) fn take(&mut self) -> impl Iterator<Item = Envelope> + '_ {
         (self.batch_bytes, self.has_large_batch, self.deadline) = (0, false, None);
         self.messages.drain(..)
     }

@@ -73,7 +73,7 @@ struct Numbers {
 
 impl Codec {
     /// Appends a message to the frames in `out`.
-    pub fn put(&mut self, frame: Replicate, out: &mut Writer) {
+    pub(crate) fn put(&mut self, frame: Replicate, out: &mut Writer) {
         match &frame.message.body {
             Body::Status(status) => {
                 put_changes(&mut self.start_entry(STATUS, &frame, out).status, status_numbers(status), out);
@@ -93,7 +93,11 @@ impl Codec {
     }
 
     /// Passes each message of a frame to `take`. After an error, the connection cannot be read further.
-    pub fn read(&mut self, mut frame: Bytes, mut take: impl FnMut(Replicate)) -> Result<(), Malformed> {
+    pub(crate) fn read(
+        &mut self,
+        mut frame: Bytes,
+        mut take: impl FnMut(Replicate),
+    ) -> Result<(), Malformed> {
         while !frame.is_empty() {
             let tag = u8::get(&mut frame)?;
             if tag == WHOLE {

@@ -68,7 +68,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    pub fn dialling(link: LinkId, port: Port) -> Connection {
+    pub(crate) fn dialling(link: LinkId, port: Port) -> Connection {
         Connection {
             link: Some(link),
             dialled_from: Some(port),
@@ -78,11 +78,11 @@ impl Connection {
     }
 
     /// Bytes that the transport has not taken yet.
-    pub fn backlog(&self) -> usize {
+    pub(crate) fn backlog(&self) -> usize {
         self.writer.backlog() + self.queues.bytes()
     }
 
-    pub fn replicate(&mut self, frame: Replicate) {
+    pub(crate) fn replicate(&mut self, frame: Replicate) {
         if self.queues.is_empty() && self.writer.backlog() < ENCODED_BYTES {
             self.codec.put(frame, &mut self.writer);
         } else {
@@ -91,7 +91,7 @@ impl Connection {
     }
 
     /// Removes the received messages, unless they wait for the rest of their burst.
-    pub fn poll_received(&mut self, now: Tick) -> impl Iterator<Item = LinkEvent> + '_ {
+    pub(crate) fn poll_received(&mut self, now: Tick) -> impl Iterator<Item = LinkEvent> + '_ {
         let waits = self.burst.waits(self.reader.incomplete_frame_bytes(), now);
         (!waits).then(|| self.burst.take()).into_iter().flatten().map(LinkEvent::Message)
     }

@@ -59,12 +59,12 @@ pub(super) struct Replicate {
 }
 
 impl Replicate {
-    pub fn shard(&self) -> ShardKey {
+    pub(crate) fn shard(&self) -> ShardKey {
         ShardKey { name: self.name, incarnation: self.incarnation }
     }
 
     /// The bytes of the stored batches that it carries.
-    pub fn batch_bytes(&self) -> usize {
+    pub(crate) fn batch_bytes(&self) -> usize {
         let bytes = |batch: &Batch| match &batch.content {
             Content::Records(bytes) => bytes.len(),
             Content::Start | Content::Skip => 0,

@@ -38,7 +38,7 @@ pub(super) struct Failure {
 }
 
 impl Failure {
-    pub fn new(cause: Cause, why: impl ToString) -> Failure {
+    pub(crate) fn new(cause: Cause, why: impl ToString) -> Failure {
         Failure { cause, why: why.to_string() }
     }
 }

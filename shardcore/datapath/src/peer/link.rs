@@ -29,7 +29,7 @@ const REDIAL_MAX: Duration = Duration::from_millis(400);
 
 /// What a link carries, from this core's point of view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Purpose {
+pub(crate) enum Purpose {
     Replication,
     /// Our clients' requests for the peer's shards.
     ForwardOut,
@@ -86,7 +86,7 @@ struct Unreachable {
 }
 
 impl Link {
-    pub fn new(broker: &Broker) -> Link {
+    pub(crate) fn new(broker: &Broker) -> Link {
         Link {
             process: broker.process,
             addr: address(broker),
@@ -104,17 +104,17 @@ impl Link {
         }
     }
 
-    pub fn leads_to(&self, broker: &Broker) -> bool {
+    pub(crate) fn leads_to(&self, broker: &Broker) -> bool {
         self.process == broker.process && self.addr == address(broker)
     }
 
-    pub fn next_dial(&self) -> Option<Tick> {
+    pub(crate) fn next_dial(&self) -> Option<Tick> {
         (self.needed && self.conn.is_none() && self.addr.is_some()).then_some(self.next_dial)
     }
 
     /// Chooses the port. A stateless firewall drops the replies to the core's own, so until one has arrived, a dial that
     /// met silence is followed by one from the shared port.
-    pub fn dialled(&mut self, now: Tick, own_port_works: bool) {
+    pub(crate) fn dialled(&mut self, now: Tick, own_port_works: bool) {
         let was_silent = !std::mem::take(&mut self.has_replied);
         // Silence on both ports is a partition, which reveals nothing about a firewall.
         self.shared_port_works &= !(was_silent && self.port == Port::Shared);
@@ -126,7 +126,7 @@ impl Link {
 
     /// A dial has completed its handshake. Returns whether to try the core's own port once more instead, since the
     /// silence there may have been a partition that has just healed.
-    pub fn should_retry_own_port(&mut self, own_port_works: bool) -> bool {
+    pub(crate) fn should_retry_own_port(&mut self, own_port_works: bool) -> bool {
         let retry = self.port == Port::Shared && (own_port_works || !self.shared_port_works);
         if retry {
             // The retry starts at once, while the path is known to work.
@@ -136,7 +136,7 @@ impl Link {
     }
 
     /// The hellos have been exchanged on `conn`, which the peer dialled unless `is_ours`.
-    pub fn establish(&mut self, conn: ConnKey, is_ours: bool) {
+    pub(crate) fn establish(&mut self, conn: ConnKey, is_ours: bool) {
         self.conn = Some(conn);
         self.shared_port_works = is_ours && self.port == Port::Shared;
         self.heard();
@@ -144,13 +144,13 @@ impl Link {
     }
 
     /// The peer's process replied.
-    pub fn heard(&mut self) {
+    pub(crate) fn heard(&mut self) {
         (self.missed, self.unreachable, self.backoff, self.has_replied) = (0, None, REDIAL_MIN, true);
         self.health = Some(PeerHealth::Up);
     }
 
     /// A ping interval has passed. Returns whether that confirms an ICMP error.
-    pub fn tick(&mut self) -> bool {
+    pub(crate) fn tick(&mut self) -> bool {
         self.missed = self.missed.saturating_add(1);
         if self.missed > SILENT_PINGS && self.health != Some(PeerHealth::Dead) {
             self.health = Some(PeerHealth::Silent);
@@ -162,7 +162,7 @@ impl Link {
     }
 
     /// The peer's host answered with an ICMP error. Returns whether that confirms an earlier one.
-    pub fn unreachable(&mut self, now: Tick) -> bool {
+    pub(crate) fn unreachable(&mut self, now: Tick) -> bool {
         self.has_replied = true;
         let first = self.unreachable.get_or_insert(Unreachable { at: now, missed: 0 }).at;
         self.confirm_death(now >= first + UNREACHABLE_GAP)

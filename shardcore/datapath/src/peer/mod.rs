@@ -32,7 +32,7 @@ use self::burst::BURST_BYTES;
 use self::connection::{CONGESTED_BYTES, Connection, Stage};
 use self::frame::Replicate;
 use self::lifecycle::{Cause, Failure};
-pub use self::link::Purpose;
+pub(crate) use self::link::Purpose;
 use self::link::{Link, LinkId, PING_INTERVAL};
 #[cfg(any(test, feature = "sim"))]
 pub use self::test_ca::TestCa;
@@ -92,7 +92,7 @@ pub struct PeerParts {
 
 /// What happens on the forwarding links, in order.
 #[derive(Debug)]
-pub enum ForwardEvent {
+pub(crate) enum ForwardEvent {
     Up { conn: ConnKey, node: NodeId, purpose: Purpose },
     Frame { conn: ConnKey, frame: Bytes },
     Down { conn: ConnKey },
@@ -156,7 +156,7 @@ impl Peers {
     }
 
     /// Call it before the endpoint takes a datagram of `bytes`. It may read frames, whose events wait for the next turn.
-    pub fn make_room(&mut self, bytes: usize, env: &Env) {
+    pub(crate) fn make_room(&mut self, bytes: usize, env: &Env) {
         if self.unread_bytes >= UNREAD_BYTES_MAX {
             self.handle_quic_events(env);
         }
@@ -167,12 +167,12 @@ impl Peers {
     ///
     /// # Errors
     /// QUIC cannot use them. The old ones stay.
-    pub fn set_tls(&mut self, tls: PeerTls) -> Result<(), QuicError> {
+    pub(crate) fn set_tls(&mut self, tls: PeerTls) -> Result<(), QuicError> {
         self.quic.set_server_tls(&tls.server).map(|()| self.tls = tls.client)
     }
 
     /// Keeps a replication link to every core that shares a replica with this one, and drops links to old processes.
-    pub fn apply_routes(&mut self, env: &Env) {
+    pub(crate) fn apply_routes(&mut self, env: &Env) {
         let cluster = &env.routes.cluster;
         let mut needed = BTreeSet::new();
         for replica in cluster.replicas.values().filter(|replica| replica.core(env.cores) == env.core) {
@@ -200,17 +200,17 @@ impl Peers {
     }
 
     /// Notes an ICMP "port unreachable" from `addr`, which the next turn acts on.
-    pub fn handle_unreachable(&mut self, addr: SocketAddr) {
+    pub(crate) fn handle_unreachable(&mut self, addr: SocketAddr) {
         self.unreachable.insert(addr);
     }
 
     /// Brokers that seem to have died, which the other cores have no way to tell from the same ICMP error.
-    pub fn take_closed_brokers(&mut self) -> Vec<SocketAddr> {
+    pub(crate) fn take_closed_brokers(&mut self) -> Vec<SocketAddr> {
         std::mem::take(&mut self.closed_brokers)
     }
 
     /// Notes that replies reach this core's own port, so every later dial uses it.
-    pub fn confirm_own_port(&mut self) {
+    pub(crate) fn confirm_own_port(&mut self) {
         self.own_port_works = true;
     }
 
@@ -261,14 +261,14 @@ impl Peers {
     }
 
     /// Keeps a forwarding link to the current process of `node`.
-    pub fn open_forwarding(&mut self, node: &NodeId, env: &Env) {
+    pub(crate) fn open_forwarding(&mut self, node: &NodeId, env: &Env) {
         let Some(broker) = env.routes.cluster.brokers.get(node) else { return };
         let peer = PeerCore { node: node.clone(), core: CoreId(env.core.0 % broker.cores.max(1)) };
         self.need(LinkId { peer, purpose: Purpose::ForwardOut }, env);
     }
 
     /// The next event of the forwarding links.
-    pub fn poll_forward(&mut self) -> Option<ForwardEvent> {
+    pub(crate) fn poll_forward(&mut self) -> Option<ForwardEvent> {
         self.forward_events.pop_front()
     }
 
@@ -301,7 +301,7 @@ impl Peers {
     }
 
     /// The next change in a broker's health.
-    pub fn poll_report(&mut self) -> Option<PeerReport> {
+    pub(crate) fn poll_report(&mut self) -> Option<PeerReport> {
         self.reports.pop_front()
     }
 
@@ -311,7 +311,7 @@ impl Peers {
     }
 
     /// Whether `run` is due within a ping interval.
-    pub fn is_pinging(&self) -> bool {
+    pub(crate) fn is_pinging(&self) -> bool {
         self.next_ping.is_some()
     }
 

@@ -36,15 +36,15 @@ struct Queued {
 }
 
 impl ShardQueues {
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.round.is_empty()
     }
 
-    pub fn push(&mut self, frame: Replicate) {
+    pub(crate) fn push(&mut self, frame: Replicate) {
         let (shard, bytes) = (frame.shard(), size_of::<Queued>() + frame.batch_bytes());
         let queue = self.queues.entry(shard).or_insert_with(|| {
             self.round.push_back(shard);
@@ -55,7 +55,7 @@ impl ShardQueues {
     }
 
     /// The next frame to send.
-    pub fn pop(&mut self) -> Option<Replicate> {
+    pub(crate) fn pop(&mut self) -> Option<Replicate> {
         loop {
             let shard = *self.round.front()?;
             let queue = self.queues.get_mut(&shard)?;

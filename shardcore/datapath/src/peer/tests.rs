@@ -1,7 +1,7 @@
 //! Two brokers' links over a simulated network.
 
 mod codec;
-pub mod decoders;
+pub(crate) mod decoders;
 mod sharing;
 
 use felix_logstore::id::ShardKey;

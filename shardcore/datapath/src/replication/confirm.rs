@@ -32,7 +32,7 @@ pub(crate) struct Confirms {
 }
 
 impl Confirms {
-    pub fn push(&mut self, shard: ShardId, round: u64, what: Unconfirmed) {
+    pub(crate) fn push(&mut self, shard: ShardId, round: u64, what: Unconfirmed) {
         debug_assert!(
             self.last_round(shard) <= Some(round),
             "a shard's replies wait in the order of their rounds"
@@ -44,12 +44,12 @@ impl Confirms {
     }
 
     /// The latest round that anything of a shard waits for.
-    pub fn last_round(&self, shard: ShardId) -> Option<u64> {
+    pub(crate) fn last_round(&self, shard: ShardId) -> Option<u64> {
         Some(self.queues.get(&shard)?.back()?.0)
     }
 
     /// Removes what waits for a shard that moves to another core.
-    pub fn take(&mut self, shard: ShardId) -> Confirms {
+    pub(crate) fn take(&mut self, shard: ShardId) -> Confirms {
         let mut taken = Confirms::default();
         taken.queues.extend(self.queues.remove_entry(&shard));
         for (_, what) in taken.queues.values().flatten() {
@@ -61,13 +61,13 @@ impl Confirms {
     }
 
     /// Adds what another core has taken.
-    pub fn extend(&mut self, taken: Confirms) {
+    pub(crate) fn extend(&mut self, taken: Confirms) {
         self.queues.extend(taken.queues);
         self.replies.extend(taken.replies);
     }
 
     /// Drops a poll that has not started. Returns whether there was one.
-    pub fn cancel(&mut self, shard: ShardId, poll: Requester) -> bool {
+    pub(crate) fn cancel(&mut self, shard: ShardId, poll: Requester) -> bool {
         let Some(queue) = self.queues.get_mut(&shard) else { return false };
         let found = queue.iter().position(|(_, what)| match *what {
             Unconfirmed::Reader(core, ToShard { what: ShardInput::Request { token, .. }, .. }) => {
@@ -80,7 +80,7 @@ impl Confirms {
 
     /// Removes the replies from `out` that must wait.
     #[inline]
-    pub fn hold_back(&mut self, out: &mut Outputs) {
+    pub(crate) fn hold_back(&mut self, out: &mut Outputs) {
         if !self.replies.is_empty() && !out.is_empty() {
             self.filter(out);
         }
@@ -102,7 +102,12 @@ impl Confirms {
     }
 
     /// Releases the replies up to `round`, and returns the readers that may start.
-    pub fn confirmed(&mut self, shard: ShardId, round: u64, out: &mut Outputs) -> Vec<(CoreId, ToShard)> {
+    pub(crate) fn confirmed(
+        &mut self,
+        shard: ShardId,
+        round: u64,
+        out: &mut Outputs,
+    ) -> Vec<(CoreId, ToShard)> {
         let mut readers = Vec::new();
         let Some(queue) = self.queues.get_mut(&shard) else { return readers };
         while let Some((_, what)) = queue.pop_front_if(|(needed, _)| *needed <= round) {
@@ -118,7 +123,7 @@ impl Confirms {
     }
 
     /// Fails what waits for a shard whose machine has closed, and returns the readers to deny.
-    pub fn closed(&mut self, shard: ShardId, out: &mut Outputs) -> Vec<(CoreId, ToShard)> {
+    pub(crate) fn closed(&mut self, shard: ShardId, out: &mut Outputs) -> Vec<(CoreId, ToShard)> {
         self.hold_back(out);
         for (_, what) in self.queues.get_mut(&shard).into_iter().flatten() {
             let (output, again) = match what {

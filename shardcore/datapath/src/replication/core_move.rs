@@ -13,12 +13,12 @@ use crate::id::ShardId;
 use crate::logs::LogAt;
 
 impl Replicas {
-    pub fn slot_of_shard(&self, id: ShardId) -> Option<usize> {
+    pub(crate) fn slot_of_shard(&self, id: ShardId) -> Option<usize> {
         self.all.iter().find(|(_, replica)| replica.id == id).map(|(slot, _)| slot)
     }
 
     /// Makes a replica ignore its peers. Returns whether it has come to rest.
-    pub fn prepare_leaving(&mut self, slot: usize) -> bool {
+    pub(crate) fn prepare_leaving(&mut self, slot: usize) -> bool {
         self.all[slot].leaving = true;
         let LocalReplica { tracked, files, .. } = &*self.all[slot];
         let is_idle = |files: &Files| {
@@ -28,7 +28,7 @@ impl Replicas {
     }
 
     /// Takes a replica out. One without files is dropped, and the routes create it again.
-    pub fn pack(&mut self, slot: usize) -> Option<LocalReplica> {
+    pub(crate) fn pack(&mut self, slot: usize) -> Option<LocalReplica> {
         let LocalReplica { files, leaving, tracked, .. } = &*self.all[slot];
         assert!(
             files.is_none() || *leaving && !tracked.due && tracked.reads == 0,
@@ -38,7 +38,7 @@ impl Replicas {
     }
 
     /// Puts a replica in, and returns its slot. `relocate` gives the new place of each log.
-    pub fn unpack(
+    pub(crate) fn unpack(
         &mut self,
         mut replica: LocalReplica,
         relocate: &impl Fn(LogAt) -> LogAt,
@@ -65,12 +65,12 @@ impl Replicas {
 
 impl LocalReplica {
     /// The keys of its logs, and their stream.
-    pub fn logs(&self) -> (&[ShardKey], &StreamRoute) {
+    pub(crate) fn logs(&self) -> (&[ShardKey], &StreamRoute) {
         (&self.route.logs, &self.stream)
     }
 
     /// Gives up leaving.
-    pub fn stay(&mut self) {
+    pub(crate) fn stay(&mut self) {
         self.leaving = false;
         self.protocol.iter_mut().for_each(Replica::relink);
     }

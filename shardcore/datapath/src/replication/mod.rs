@@ -131,7 +131,7 @@ impl Replicas {
         slot
     }
 
-    pub fn remove(&mut self, slot: usize) -> LocalReplica {
+    pub(crate) fn remove(&mut self, slot: usize) -> LocalReplica {
         let replica = *self.all.remove(slot);
         for at in replica.files.iter().flat_map(|files| &files.logs) {
             self.by_log.remove(at);
@@ -147,7 +147,7 @@ impl Replicas {
     }
 
     /// Panics if an index or a budget disagrees with the replicas. It visits every replica.
-    pub fn check_invariants(&self) {
+    pub(crate) fn check_invariants(&self) {
         let (mut queued_bytes, mut reads) = (0, 0);
         for (slot, replica) in &self.all {
             for key in &replica.route.logs {
@@ -172,61 +172,61 @@ impl Replicas {
 
     /// The replica in a slot that is in use.
     #[inline]
-    pub fn get(&self, slot: usize) -> &LocalReplica {
+    pub(crate) fn get(&self, slot: usize) -> &LocalReplica {
         &self.all[slot]
     }
 
-    pub fn slots(&self) -> Vec<usize> {
+    pub(crate) fn slots(&self) -> Vec<usize> {
         self.all.iter().map(|(slot, _)| slot).collect()
     }
 
-    pub fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.all.len()
     }
 
     /// The slot of the replica that has, or will have, this log.
-    pub fn slot_of(&self, key: ShardKey) -> Option<usize> {
+    pub(crate) fn slot_of(&self, key: ShardKey) -> Option<usize> {
         self.by_key.get(&key).copied()
     }
 
     /// The slot of the replica that has this log open, and the log's index in it.
-    pub fn place_of(&self, at: LogAt) -> Option<(usize, usize)> {
+    pub(crate) fn place_of(&self, at: LogAt) -> Option<(usize, usize)> {
         self.by_log.get(&at).map(|log| (log.slot, log.log))
     }
 
     /// Gives a replica an input. Call `collect_writes` first.
     #[inline]
-    pub fn update(&mut self, slot: usize, update: impl FnOnce(&mut LocalReplica)) {
+    pub(crate) fn update(&mut self, slot: usize, update: impl FnOnce(&mut LocalReplica)) {
         update(&mut self.all[slot]);
         self.wake(slot);
     }
 
     /// Keeps a paused leader from reporting that its successor can take over, while its claims are not in the log.
-    pub fn set_saving_claims(&mut self, slot: usize, saving: bool) {
+    pub(crate) fn set_saving_claims(&mut self, slot: usize, saving: bool) {
         self.all[slot].saving_claims = saving;
     }
 
     /// The next message for another broker.
-    pub fn poll_peer(&mut self) -> Option<Envelope> {
+    pub(crate) fn poll_peer(&mut self) -> Option<Envelope> {
         self.outbox.pop_front()
     }
 
     /// The reports that the admin thread does not have yet.
-    pub fn poll_reports(&mut self) -> Option<Vec<ReplicaReport>> {
+    pub(crate) fn poll_reports(&mut self) -> Option<Vec<ReplicaReport>> {
         (!self.reports.is_empty()).then(|| std::mem::take(&mut self.reports))
     }
 
     /// Declines every term from now on. Each replica gives up its current one when it runs next.
-    pub fn resign(&mut self) {
+    pub(crate) fn resign(&mut self) {
         self.resigning = true;
     }
 
-    pub fn is_resigning(&self) -> bool {
+    pub(crate) fn is_resigning(&self) -> bool {
         self.resigning
     }
 
     /// Saves the snapshots of the standbys and stops every replica, because the logs are closing.
-    pub fn close(&mut self, logs: &mut Logs) {
+    pub(crate) fn close(&mut self, logs: &mut Logs) {
         self.standbys().for_each(|standby| _ = standby.save_snapshot(None, logs));
         self.closed = true;
     }
@@ -244,14 +244,14 @@ impl Replicas {
     }
 
     /// Wakes the replica that has this log, if any does.
-    pub fn wake_owner(&mut self, key: ShardKey) {
+    pub(crate) fn wake_owner(&mut self, key: ShardKey) {
         if let Some(&slot) = self.by_key.get(&key) {
             self.wake(slot);
         }
     }
 
     /// The next replica to run.
-    pub fn poll_due(&mut self, now: Tick) -> Option<usize> {
+    pub(crate) fn poll_due(&mut self, now: Tick) -> Option<usize> {
         loop {
             if let Some(slot) = self.due.pop_front() {
                 if self.all.get(slot).is_some_and(|replica| replica.tracked.due) {
@@ -270,15 +270,15 @@ impl Replicas {
         }
     }
 
-    pub fn is_unused(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.all.is_empty() || self.closed
     }
 
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.due.is_empty() && !self.is_unused()
     }
 
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         if self.is_unused() {
             return self.repairs.due;
         }
@@ -294,7 +294,7 @@ impl Replicas {
     }
 
     /// Passes an engine's event to the replica whose log it is about.
-    pub fn handle_event(&mut self, volume: u16, event: &Event, now: Tick) {
+    pub(crate) fn handle_event(&mut self, volume: u16, event: &Event, now: Tick) {
         let Some(&ReplicaLog { slot, log }) =
             event.log().and_then(|log| self.by_log.get(&LogAt { volume, log }))
         else {
@@ -310,7 +310,7 @@ impl Replicas {
     }
 
     /// The standby that requested a page or snapshot, if it still exists.
-    pub fn standby(&mut self, page: &PageFor) -> Option<&mut Standby> {
+    pub(crate) fn standby(&mut self, page: &PageFor) -> Option<&mut Standby> {
         let PageReader::Standby(at) = page.reader else { return None };
         let slot = self.by_log.get(&at)?.slot;
         self.wake(slot);
@@ -321,7 +321,7 @@ impl Replicas {
             .find(|standby| standby.instance().number == page.instance)
     }
 
-    pub fn standbys(&mut self) -> impl Iterator<Item = &mut Standby> {
+    pub(crate) fn standbys(&mut self) -> impl Iterator<Item = &mut Standby> {
         self.all.iter_mut().flat_map(|(_, replica)| replica.standbys.iter_mut().flatten())
     }
 
@@ -367,7 +367,7 @@ impl Replicas {
     }
 
     /// Updates whether a replica has room for more batches.
-    pub fn update_room(&mut self, slot: usize, env: &Env) {
+    pub(crate) fn update_room(&mut self, slot: usize, env: &Env) {
         let replica = &mut *self.all[slot];
         let files = replica.files.as_ref().filter(|_| !replica.failed);
         let bytes = files.map_or(0, |files| files.disk.queued_bytes());
@@ -394,7 +394,7 @@ impl Replicas {
     }
 
     /// Sets the timer of a replica that has run, and reports a new term, phase or loss.
-    pub fn finish(&mut self, slot: usize, env: &Env) {
+    pub(crate) fn finish(&mut self, slot: usize, env: &Env) {
         let replica = &mut *self.all[slot];
         if replica.files.is_none() && !replica.failed && replica.converts() {
             self.timers.insert((env.now + CONVERT_RETRY, slot));
@@ -423,7 +423,7 @@ impl Replicas {
     }
 
     /// Reports progress and saves snapshots, when that is due. Returns whether it was.
-    pub fn run_progress(&mut self, logs: &mut Logs, env: &Env) -> bool {
+    pub(crate) fn run_progress(&mut self, logs: &mut Logs, env: &Env) -> bool {
         if self.changed.is_empty() || env.now < self.next_progress {
             return false;
         }

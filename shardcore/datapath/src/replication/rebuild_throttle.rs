@@ -36,12 +36,12 @@ pub(super) struct CopyPace {
 
 impl CopyPace {
     /// Takes the control plane's orders. A pause that the old ones caused ends.
-    pub fn order(&mut self, orders: CopyOrders) {
+    pub(crate) fn order(&mut self, orders: CopyOrders) {
         (self.orders, self.paused_until) = (orders, None);
     }
 
     /// Delays the next page, after one that had `bytes` besides live writes.
-    pub fn charge(&mut self, bytes: usize, setting: RebuildRate, now: Tick, unix_ms: u64) {
+    pub(crate) fn charge(&mut self, bytes: usize, setting: RebuildRate, now: Tick, unix_ms: u64) {
         self.sample.copied_bytes += bytes as u64;
         let after = |bytes_per_sec: u64| {
             self.paused_until.unwrap_or(now) + Duration::from_secs_f64(bytes as f64 / bytes_per_sec as f64)
@@ -58,13 +58,13 @@ impl CopyPace {
     }
 
     /// The rate for copies within the broker, which have no window. 0 is unlimited.
-    pub fn local_bytes_per_sec(&self, setting: RebuildRate) -> u64 {
+    pub(crate) fn local_bytes_per_sec(&self, setting: RebuildRate) -> u64 {
         let is_idle = self.window_ms() == CYCLE_MS;
         self.limit(setting).unwrap_or(if is_idle { 0 } else { setting.bytes_per_sec })
     }
 
     /// Ends a measurement that has lasted for `elapsed`.
-    pub fn take_sample(&mut self, elapsed: Duration, unix_ms: u64) -> CopySample {
+    fn take_sample(&mut self, elapsed: Duration, unix_ms: u64) -> CopySample {
         let (window_ms, since_ms) = (self.window_ms(), unix_ms.saturating_sub(elapsed.as_millis() as u64));
         let open_until = |at_ms: u64| at_ms / CYCLE_MS * window_ms + (at_ms % CYCLE_MS).min(window_ms);
         let mut sample = std::mem::take(&mut self.sample);
@@ -100,23 +100,23 @@ impl CopyPace {
 
 impl Replicas {
     /// Takes the control plane's orders about copies.
-    pub fn order_copies(&mut self, orders: CopyOrders) {
+    pub(crate) fn order_copies(&mut self, orders: CopyOrders) {
         self.pace.order(orders);
     }
 
     /// The rate for moves between volumes and for repairs. 0 is unlimited.
-    pub fn local_bytes_per_sec(&self, setting: RebuildRate) -> u64 {
+    pub(crate) fn local_bytes_per_sec(&self, setting: RebuildRate) -> u64 {
         self.pace.local_bytes_per_sec(setting)
     }
 
     /// Ends a measurement of the copies that has lasted for `elapsed`.
-    pub fn take_copy_sample(&mut self, elapsed: Duration, unix_ms: u64) -> CopySample {
+    pub(crate) fn take_copy_sample(&mut self, elapsed: Duration, unix_ms: u64) -> CopySample {
         self.pace.take_sample(elapsed, unix_ms)
     }
 
     /// Counts what the core has served since the last turn.
     #[inline]
-    pub fn count_client_work(&mut self, env: &Env) {
+    pub(crate) fn count_client_work(&mut self, env: &Env) {
         let get = |counter| env.counters.get(counter);
         let requests = get(Counter::PublishRecords) + get(Counter::Requests);
         let bytes = get(Counter::PublishBytes) + get(Counter::EventBytes) + get(Counter::KafkaFetchBytes);

@@ -62,17 +62,17 @@ impl Repairs {
 impl Replicas {
     /// Whether `run_searches` must be called now.
     #[inline]
-    pub fn take_repairs_due(&mut self, now: Tick) -> bool {
+    pub(crate) fn take_repairs_due(&mut self, now: Tick) -> bool {
         self.repairs.due.take_if(|due| *due <= now).is_some() && !self.closed
     }
 
     /// Call it after every method of this module, until it returns `None`.
-    pub fn poll_repair(&mut self) -> Option<RepairEvent> {
+    pub(crate) fn poll_repair(&mut self) -> Option<RepairEvent> {
         self.repairs.events.pop_front()
     }
 
     /// Takes a member's message about a repair.
-    pub fn receive_repair(
+    pub(crate) fn receive_repair(
         &mut self,
         slot: usize,
         member: NodeId,

@@ -129,48 +129,48 @@ impl LocalReplica {
         self.route.assignment.ballot.term
     }
 
-    pub fn id(&self) -> ShardId {
+    pub(crate) fn id(&self) -> ShardId {
         self.id
     }
 
     /// Present once its files are open.
     #[inline]
-    pub fn protocol(&self) -> Option<&Replica> {
+    pub(crate) fn protocol(&self) -> Option<&Replica> {
         self.protocol.as_ref()
     }
 
     /// Whether the shard's machine is open.
-    pub fn is_serving(&self) -> bool {
+    pub(crate) fn is_serving(&self) -> bool {
         self.serving
     }
 
     /// Whether that machine must close, because the protocol has stopped serving.
     #[inline]
-    pub fn is_deposed(&self) -> bool {
+    pub(crate) fn is_deposed(&self) -> bool {
         self.serving && !self.protocol().is_some_and(Replica::is_serving)
     }
 
     /// Whether it has paused for a handover.
     #[inline]
-    pub fn is_paused(&self) -> bool {
+    pub(crate) fn is_paused(&self) -> bool {
         self.protocol().is_some_and(Replica::is_paused)
     }
 
-    pub fn is_ordered_to_verify(&self) -> bool {
+    pub(crate) fn is_ordered_to_verify(&self) -> bool {
         self.route.verification != 0
     }
 
     /// Notes that the shard's machine has closed.
-    pub fn stop_serving(&mut self) {
+    pub(crate) fn stop_serving(&mut self) {
         (self.serving, self.saving_claims, self.trims) = Default::default();
     }
 
-    pub fn resign(&mut self) {
+    pub(crate) fn resign(&mut self) {
         self.protocol.iter_mut().for_each(Replica::resign);
     }
 
     /// Names the shard in log lines.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let name = &self.stream.name;
         format!("{}/{}/{}/{}", name.tenant, name.namespace, name.stream, self.id.shard.get())
     }
@@ -360,7 +360,7 @@ impl LocalReplica {
     }
 
     /// Requests a rebuild. A leader stops at once if it can, so that its readers resume on a sound replica.
-    pub fn mark_damaged(&mut self) {
+    pub(crate) fn mark_damaged(&mut self) {
         if !std::mem::replace(&mut self.damaged, true) {
             tracing::warn!(shard = self.name(), "a replica is damaged, and will be rebuilt from the others");
         }
@@ -370,7 +370,7 @@ impl LocalReplica {
     }
 
     /// Loads the shard again if a new gap in this log may hide a cache's keys, or the end of a stream's records.
-    pub fn reload(&mut self, log: usize) {
+    pub(crate) fn reload(&mut self, log: usize) {
         if matches!(LogRole::of(self.stream.resource)[log], LogRole::Cache | LogRole::Records) {
             self.standbys[log] = None;
             self.resign();

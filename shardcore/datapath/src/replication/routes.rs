@@ -16,20 +16,20 @@ use crate::logs::Logs;
 
 impl Replicas {
     /// The admin thread forgets the reports of replicas without a route, so one that returns must report again.
-    pub fn forget_unrouted_reports(&mut self, env: &Env) {
+    pub(crate) fn forget_unrouted_reports(&mut self, env: &Env) {
         for (_, replica) in &mut self.all {
             replica.tracked.reported.take_if(|_| !env.routes.cluster.replicas.contains_key(&replica.id));
         }
     }
 
     /// A log of the replica that a new one with this route replaces.
-    pub fn replaced_by(&self, id: ShardId, route: &ReplicaRoute) -> Option<ShardKey> {
+    pub(crate) fn replaced_by(&self, id: ShardId, route: &ReplicaRoute) -> Option<ShardKey> {
         let old = self.all.iter().find(|(_, old)| route.salt > 0 && old.id == id);
         old.map(|(_, old)| old.route.logs[0])
     }
 
     /// Creates a replica, and returns its slot.
-    pub fn create(
+    pub(crate) fn create(
         &mut self,
         id: ShardId,
         node: &NodeId,
@@ -40,7 +40,7 @@ impl Replicas {
     }
 
     /// Takes the current settings of a replica's stream.
-    pub fn set_stream(&mut self, slot: usize, stream: &Arc<StreamRoute>, logs: Option<&mut Logs>) {
+    pub(crate) fn set_stream(&mut self, slot: usize, stream: &Arc<StreamRoute>, logs: Option<&mut Logs>) {
         let replica = &mut self.all[slot];
         if std::mem::replace(&mut replica.stream, Arc::clone(stream)).log != stream.log
             && let Some((files, logs)) = replica.files.as_ref().zip(logs)
@@ -50,24 +50,24 @@ impl Replicas {
     }
 
     /// Forgets what was meant for a link's old connection.
-    pub fn link_reset(&mut self, peer: &PeerCore) {
+    pub(crate) fn link_reset(&mut self, peer: &PeerCore) {
         self.congested.remove(peer);
         self.waiting_reads.remove(peer);
         self.learner_reads.retain(|(_, other, _)| other != peer);
     }
 
-    pub fn set_congested(&mut self, peer: PeerCore, is_congested: bool) {
+    pub(crate) fn set_congested(&mut self, peer: PeerCore, is_congested: bool) {
         let _ = if is_congested { self.congested.insert(peer) } else { self.congested.remove(&peer) };
     }
 }
 
 impl LocalReplica {
     /// Whether it has this route, and has reported under it.
-    pub fn follows(&self, id: ShardId, route: &Arc<ReplicaRoute>) -> bool {
+    pub(crate) fn follows(&self, id: ShardId, route: &Arc<ReplicaRoute>) -> bool {
         self.route == *route && self.id == id && self.tracked.reported.is_some()
     }
 
-    pub fn reassign(&mut self, id: ShardId, route: &Arc<ReplicaRoute>, env: &Env) {
+    pub(crate) fn reassign(&mut self, id: ShardId, route: &Arc<ReplicaRoute>, env: &Env) {
         let members = route.assignment.members.iter();
         let mut brokers = members.filter_map(|member| env.routes.cluster.brokers.get(&member.node));
         let has_moved = brokers.any(|broker| route.core(broker.cores) != self.route.core(broker.cores));
@@ -78,7 +78,7 @@ impl LocalReplica {
 
     /// Takes a message of the protocol.
     #[inline]
-    pub fn receive(&mut self, peer: PeerCore, message: Message, env: &Env) {
+    pub(crate) fn receive(&mut self, peer: PeerCore, message: Message, env: &Env) {
         // The two brokers may disagree about a pin. Both relink when they learn of a change.
         let broker = env.routes.cluster.brokers.get(&peer.node);
         if !self.hears(&peer.node) || broker.is_some_and(|broker| self.route.core(broker.cores) != peer.core)
@@ -92,7 +92,7 @@ impl LocalReplica {
         }
     }
 
-    pub fn link_failed(&mut self, peer: &PeerCore, env: &Env) {
+    pub(crate) fn link_failed(&mut self, peer: &PeerCore, env: &Env) {
         // After a change in the peer's cores, the new link's own reset follows.
         if env.routes.cluster.peer(&peer.node, &self.route).is_none_or(|other| other == *peer)
             && let Some(protocol) = &mut self.protocol

@@ -34,7 +34,7 @@ pub(crate) struct Lead {
 
 impl Replicas {
     /// Passes the machines' appends and trims to their replicas.
-    pub fn collect_writes(&mut self, logs: &mut Logs, env: &Env) {
+    pub(crate) fn collect_writes(&mut self, logs: &mut Logs, env: &Env) {
         while let Some(at) = logs.poll_appended() {
             let Some(&ReplicaLog { slot, log }) = self.by_log.get(&at) else { continue };
             self.wake(slot);
@@ -70,7 +70,7 @@ impl Replicas {
 
     /// Starts opening a replica's files, if they are closed and may be opened.
     #[inline]
-    pub fn open_files(&mut self, slot: usize, logs: &mut Logs, env: &Env) {
+    pub(crate) fn open_files(&mut self, slot: usize, logs: &mut Logs, env: &Env) {
         let replica = &mut self.all[slot];
         if replica.salvage.is_some() && replica.is_sole_voter() {
             (replica.files, replica.failed, replica.damaged) = (None, false, false);
@@ -84,7 +84,7 @@ impl Replicas {
     }
 
     /// Passes the disk's events to the protocol. Returns whether there were any.
-    pub fn poll_disk(&mut self, slot: usize, logs: &mut Logs, env: &Env) -> bool {
+    pub(crate) fn poll_disk(&mut self, slot: usize, logs: &mut Logs, env: &Env) -> bool {
         let mut has_run = false;
         while let Some(event) = self.all[slot].files.as_mut().and_then(|files| files.disk.poll(logs)) {
             has_run = true;
@@ -104,7 +104,7 @@ impl Replicas {
 
     /// The protocol's outputs, unless the replica is still opening. Give the buffer back to `recycle`.
     #[inline]
-    pub fn poll_protocol(&mut self, slot: usize, env: &Env) -> Option<Vec<Output>> {
+    pub(crate) fn poll_protocol(&mut self, slot: usize, env: &Env) -> Option<Vec<Output>> {
         let LocalReplica { protocol: Some(protocol), trims, .. } = &mut *self.all[slot] else { return None };
         for (log, trim) in trims.iter_mut().enumerate() {
             trim.take_if(|trim| protocol.committed(log) >= trim.after && protocol.trim(log, trim.start));
@@ -115,13 +115,19 @@ impl Replicas {
     }
 
     #[inline]
-    pub fn recycle(&mut self, outputs: Vec<Output>) {
+    pub(crate) fn recycle(&mut self, outputs: Vec<Output>) {
         self.outputs = outputs;
     }
 
     /// Carries out an output of the protocol, or returns it if it is for the shard's machine.
     #[inline]
-    pub fn carry_out(&mut self, slot: usize, output: Output, logs: &mut Logs, env: &Env) -> Option<ForShard> {
+    pub(crate) fn carry_out(
+        &mut self,
+        slot: usize,
+        output: Output,
+        logs: &mut Logs,
+        env: &Env,
+    ) -> Option<ForShard> {
         let replica = &mut *self.all[slot];
         let (files, protocol) = replica.files.as_ref().zip(replica.protocol.as_ref())?;
         match output {
@@ -179,7 +185,7 @@ impl Replicas {
 
     /// Advances the standbys of a replica that is not serving. Returns its offer if it leads and they are current.
     #[inline]
-    pub fn poll_lead(&mut self, slot: usize, logs: &mut Logs, env: &Env) -> Option<Lead> {
+    pub(crate) fn poll_lead(&mut self, slot: usize, logs: &mut Logs, env: &Env) -> Option<Lead> {
         let replica = &mut *self.all[slot];
         if replica.serving || !replica.advance_standbys(logs, &mut self.instances, env) {
             return None;
@@ -198,7 +204,7 @@ impl Replicas {
     }
 
     /// Ends the standbys, and returns what the machine can take over from them.
-    pub fn take_projections(&mut self, slot: usize) -> Vec<Projection> {
+    pub(crate) fn take_projections(&mut self, slot: usize) -> Vec<Projection> {
         debug_assert!(
             self.all[slot].protocol().is_some_and(|protocol| {
                 let mut standbys = self.all[slot].standbys.iter().zip(protocol.ends());
@@ -211,7 +217,7 @@ impl Replicas {
     }
 
     /// Notes that the shard's machine has opened.
-    pub fn start_serving(&mut self, slot: usize) {
+    pub(crate) fn start_serving(&mut self, slot: usize) {
         let replica = &mut *self.all[slot];
         assert!(!replica.serving, "a replica has one machine at a time");
         assert!(
@@ -222,7 +228,7 @@ impl Replicas {
     }
 
     /// Requests that a majority confirms a serving replica as the leader. Returns the round that will.
-    pub fn confirm(&mut self, slot: usize, env: &Env) -> u64 {
+    pub(crate) fn confirm(&mut self, slot: usize, env: &Env) -> u64 {
         self.wake(slot);
         let round = self.all[slot].protocol.as_mut().and_then(|protocol| protocol.confirm(env.steady_ms));
         round.expect("a machine is open only while its replica serves")
@@ -231,7 +237,7 @@ impl Replicas {
 
 impl LocalReplica {
     /// Whether it has nothing left to write.
-    pub fn is_stored(&self, logs: &Logs) -> bool {
+    pub(crate) fn is_stored(&self, logs: &Logs) -> bool {
         let is_stored =
             |files: &Files| files.disk.is_idle() && files.logs.iter().all(|at| logs.at_rest(*at).is_some());
         self.files.as_ref().is_some_and(is_stored)

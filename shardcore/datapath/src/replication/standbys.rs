@@ -48,7 +48,7 @@ impl LocalReplica {
 impl Replicas {
     /// Lets the largest standby go cold when its keys do not fit next to the `served_bytes` of the served shards. Returns the
     /// key memory that was free before.
-    pub fn bound_standbys(&mut self, served_bytes: usize, env: &Env) -> usize {
+    pub(crate) fn bound_standbys(&mut self, served_bytes: usize, env: &Env) -> usize {
         self.standby_key_bytes = self.standbys().map(|standby| standby.key_bytes()).sum();
         let used = served_bytes + self.standby_key_bytes;
         let max = env.claim(Budget::Keys, used);
@@ -59,7 +59,7 @@ impl Replicas {
     }
 
     /// The keys that followers keep in order to take over quickly, as of `bound_standbys`.
-    pub fn standby_key_bytes(&self) -> usize {
+    pub(crate) fn standby_key_bytes(&self) -> usize {
         self.standby_key_bytes
     }
 
@@ -85,7 +85,7 @@ impl Replicas {
     }
 
     /// Notes which followers are cold, and starts loading one if its keys now fit or its retry is due.
-    pub fn reload_standbys(&mut self, served_bytes: usize, env: &Env) {
+    pub(crate) fn reload_standbys(&mut self, served_bytes: usize, env: &Env) {
         let free_bytes = self.bound_standbys(served_bytes, env);
         let (mut due, mut is_reloading) = (None, false);
         for (slot, replica) in &mut self.all {

@@ -27,13 +27,13 @@ pub struct ReplicaStep {
 
 impl Replicas {
     /// The steps since the last call. None are kept before the first call.
-    pub fn take_steps(&mut self) -> Vec<ReplicaStep> {
+    pub(crate) fn take_steps(&mut self) -> Vec<ReplicaStep> {
         self.steps.replace(Vec::new()).unwrap_or_default()
     }
 
     /// Instruction counts exclude this function by name.
     #[inline(never)]
-    pub fn record_step(&mut self, slot: usize, outputs: impl Iterator<Item = Output>, logs: &Logs) {
+    pub(crate) fn record_step(&mut self, slot: usize, outputs: impl Iterator<Item = Output>, logs: &Logs) {
         if let Some(steps) = &mut self.steps {
             steps.extend(self.all[slot].step(outputs.collect(), logs));
         }

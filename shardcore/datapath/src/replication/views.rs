@@ -28,7 +28,7 @@ pub(crate) struct Follower<'a> {
 
 impl Replicas {
     /// Ends a measurement, and returns the followers.
-    pub fn measure(&mut self) -> impl Iterator<Item = Follower<'_>> {
+    pub(crate) fn measure(&mut self) -> impl Iterator<Item = Follower<'_>> {
         self.all.iter_mut().filter_map(|(_, replica)| {
             let (work, replica) = (std::mem::take(&mut replica.tracked.work), &**replica);
             (!replica.serving).then(|| Follower {
@@ -43,12 +43,12 @@ impl Replicas {
     }
 
     /// The first log of each replica, and its stream.
-    pub fn first_logs(&self) -> impl Iterator<Item = (ShardKey, &StreamRoute)> {
+    pub(crate) fn first_logs(&self) -> impl Iterator<Item = (ShardKey, &StreamRoute)> {
         self.all.iter().map(|(_, replica)| (replica.route.logs[0], &*replica.stream))
     }
 
     /// The deduplication ids of the followers, without those that their group logs have too.
-    pub fn id_windows(&mut self) -> impl Iterator<Item = (&StreamRoute, &mut IdWindow)> {
+    pub(crate) fn id_windows(&mut self) -> impl Iterator<Item = (&StreamRoute, &mut IdWindow)> {
         self.all.iter_mut().flat_map(|(_, replica)| {
             let LocalReplica { stream, standbys, .. } = &mut **replica;
             if let [Some(producers), Some(groups), ..] = standbys {
@@ -60,17 +60,17 @@ impl Replicas {
     }
 
     /// Whether a replica has this log open.
-    pub fn has_log(&self, at: LogAt) -> bool {
+    pub(crate) fn has_log(&self, at: LogAt) -> bool {
         self.by_log.contains_key(&at)
     }
 
     /// Whether the log has copies on other brokers.
-    pub fn has_other_members(&self, at: LogAt) -> bool {
+    pub(crate) fn has_other_members(&self, at: LogAt) -> bool {
         self.owner(at).is_some_and(|replica| replica.route.assignment.members.len() > 1)
     }
 
     /// The view of a replica's log, unless the replica is opening or has failed, or the log is leaving this core.
-    pub fn view(&self, at: LogAt, logs: &Logs) -> Option<LogView> {
+    pub(crate) fn view(&self, at: LogAt, logs: &Logs) -> Option<LogView> {
         let ReplicaLog { slot, log: index } = *self.by_log.get(&at)?;
         let (replica, log) = (&self.all[slot], logs.log(at).filter(|_| !logs.is_leaving(at))?);
         let protocol = replica.protocol.as_ref().filter(|_| !replica.failed)?;
@@ -92,19 +92,19 @@ impl Replicas {
     }
 
     /// The keys that a follower has loaded from this log.
-    pub fn savable(&mut self, at: LogAt) -> Option<Savable<'_>> {
+    pub(crate) fn savable(&mut self, at: LogAt) -> Option<Savable<'_>> {
         let standbys = self.all[self.by_log.get(&at)?.slot].standbys.iter_mut().flatten();
         standbys.filter(|standby| standby.at() == at).find_map(|standby| standby.savable())
     }
 
     /// The logs of a replica that the control plane's order to verify them has not covered yet.
-    pub fn unverified_logs(&self, slot: usize) -> Vec<LogAt> {
+    pub(crate) fn unverified_logs(&self, slot: usize) -> Vec<LogAt> {
         let LocalReplica { files, route, tracked, .. } = &*self.all[slot];
         let logs = files.iter().flat_map(|files| files.logs).zip(tracked.verified);
         logs.filter(|(_, verified)| *verified != route.verification).map(|(at, _)| at).collect()
     }
 
-    pub fn set_verified(&mut self, at: LogAt, order: u64) {
+    pub(crate) fn set_verified(&mut self, at: LogAt, order: u64) {
         let Some(&ReplicaLog { slot, log }) = self.by_log.get(&at) else { return };
         let tracked = &mut self.all[slot].tracked;
         // The control plane is waiting, so the report is due at once.
@@ -112,14 +112,14 @@ impl Replicas {
         self.wake(slot);
     }
 
-    pub fn set_repairing(&mut self, at: LogAt, is_repairing: bool) {
+    pub(crate) fn set_repairing(&mut self, at: LogAt, is_repairing: bool) {
         let Some(&ReplicaLog { slot, log }) = self.by_log.get(&at) else { return };
         self.all[slot].tracked.repairing[log] = is_repairing;
         self.wake(slot);
     }
 
     /// Lets the other members know that the log is compacted up to `end`. None may drop tombstones beyond `limit`.
-    pub fn set_cleaned(&mut self, at: LogAt, end: Offset, limit: Offset) {
+    pub(crate) fn set_cleaned(&mut self, at: LogAt, end: Offset, limit: Offset) {
         if let Some(&ReplicaLog { slot, .. }) = self.by_log.get(&at)
             && let Some(protocol) = &mut self.all[slot].protocol
             && protocol.limit_cleaned(limit) | protocol.set_cleaned(end)

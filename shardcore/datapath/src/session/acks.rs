@@ -112,7 +112,7 @@ impl AckRing {
     }
 
     /// Publishes not answered yet.
-    pub fn outstanding(&self) -> usize {
+    pub(crate) fn outstanding(&self) -> usize {
         self.slots.len()
     }
 

@@ -71,7 +71,7 @@ impl Session {
     }
 
     /// Retries the streams that wait for keys, after new keys or routes arrive. Some may have to keep waiting.
-    pub fn keys_changed(&mut self, cx: &mut Cx<'_>) -> Vec<StreamId> {
+    pub(crate) fn keys_changed(&mut self, cx: &mut Cx<'_>) -> Vec<StreamId> {
         let waiting = |p: &Phase| matches!(p, Phase::WaitingKeys { .. });
         let ids: Vec<StreamId> = self.streams.values().filter(|s| waiting(&s.phase)).map(|s| s.id).collect();
         for id in &ids {
@@ -105,14 +105,14 @@ impl Session {
     }
 
     /// Marks the identities whose tokens have been revoked.
-    pub fn apply_revocations(&mut self, keys: &Keys) {
+    pub(crate) fn apply_revocations(&mut self, keys: &Keys) {
         self.identities
             .iter_mut()
             .for_each(|identity| identity.revoked |= identity.principal.is_revoked(keys));
     }
 
     /// Whether an identity has been revoked, but `handle_timeout` has not ended it yet.
-    pub fn has_pending_revocation(&self) -> bool {
+    pub(crate) fn has_pending_revocation(&self) -> bool {
         self.identities.iter().any(|identity| identity.revoked && !identity.expired)
     }
 
@@ -127,12 +127,12 @@ impl Session {
     }
 
     /// The tenant of an identity.
-    pub fn tenant_name(&self, identity: usize) -> Arc<str> {
+    pub(crate) fn tenant_name(&self, identity: usize) -> Arc<str> {
         Arc::clone(&self.identities[identity].principal.tenant)
     }
 
     /// Whether a stream waits for keys.
-    pub fn waits_for_keys(&self) -> bool {
+    pub(crate) fn waits_for_keys(&self) -> bool {
         self.streams.values().any(|s| matches!(s.phase, Phase::WaitingKeys { .. }))
     }
 

@@ -41,7 +41,7 @@ const _: () = assert!(WINDOW_BATCHES as usize <= BUNDLE_BATCHES_MAX, "a window m
 
 /// The bundled batches of a stream that have not been answered.
 #[derive(Debug, Default)]
-pub struct BundleAcks {
+pub(crate) struct BundleAcks {
     outstanding: usize,
     /// Those of them that have no outcome yet.
     unsettled: usize,
@@ -51,18 +51,18 @@ pub struct BundleAcks {
 
 impl BundleAcks {
     /// Batches that have no outcome yet.
-    pub fn unsettled(&self) -> usize {
+    pub(crate) fn unsettled(&self) -> usize {
         self.unsettled
     }
 
     /// Whether every batch has been answered.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.outstanding == 0
     }
 
     /// Whether the client has exceeded the largest window.
     #[inline]
-    pub fn is_over_window(&self) -> bool {
+    pub(crate) fn is_over_window(&self) -> bool {
         self.outstanding > WINDOW_BATCHES as usize
     }
 

@@ -87,14 +87,14 @@ pub enum ReplyFormat {
 
 impl ReplyFormat {
     /// Whether the request is a long poll.
-    pub fn is_poll(&self) -> bool {
+    pub(crate) fn is_poll(&self) -> bool {
         matches!(self, ReplyFormat::Polled { .. } | ReplyFormat::Lease { .. })
     }
 }
 
 /// The response features that the client supports.
 #[derive(Clone, Copy, Debug)]
-pub struct Wording {
+pub(crate) struct Wording {
     /// Errors include their codes.
     pub codes: bool,
     pub form: Form,
@@ -333,7 +333,7 @@ pub(super) fn write_refusal(format: &ReplyFormat, refusal: &Refusal, wording: Wo
 }
 
 /// Writes the reply of a request.
-pub fn write_response(format: &ReplyFormat, reply: &Reply, wording: Wording, out: &mut BytesMut) {
+pub(crate) fn write_response(format: &ReplyFormat, reply: &Reply, wording: Wording, out: &mut BytesMut) {
     let message = match (format, reply) {
         (_, Reply::Refused(why)) => return write_refusal(format, &Refusal::of_request(why), wording, out),
         (

@@ -33,7 +33,7 @@ impl Session {
     }
 
     /// Enforces deadlines. Returns the identities whose subscriptions and watches must end.
-    pub fn handle_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
+    pub(crate) fn handle_timeout(&mut self, cx: &mut Cx<'_>) -> Vec<usize> {
         if self.turned_away_until.take_if(|at| *at <= cx.now).is_some() && !self.is_authenticated() {
             self.close(CLOSE_AUTH, "the tenant has too many connections", cx);
         }

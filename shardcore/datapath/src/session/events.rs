@@ -9,7 +9,7 @@ use super::{Cx, Session};
 impl Session {
     /// Confirms a subscription or watch whose offsets belong to `incarnation`, and prepares the connection for a reader
     /// that pauses.
-    pub fn start_events(
+    pub(crate) fn start_events(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
         message: &Message<'_>,

@@ -102,7 +102,7 @@ pub(super) fn subscriptions_list(
 
 impl Session {
     /// Writes the response to a subscription listing. Flush the stream afterwards.
-    pub fn reply_to_list(
+    pub(crate) fn reply_to_list(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
         reply: Result<&Message<'_>, &Refusal>,

@@ -101,29 +101,29 @@ pub(super) struct Turn {
 
 impl ClientMemory {
     /// The part of the read budget that is granted. The rest is for results that are larger than expected.
-    pub fn read_capacity(env: &Env) -> Capacity {
+    pub(crate) fn read_capacity(env: &Env) -> Capacity {
         env.capacity(env.limits.read_bytes_max / 4 * 3)
     }
 
     /// What is left of the write budget for frames.
-    pub fn write_capacity(&self, env: &Env) -> Capacity {
+    pub(crate) fn write_capacity(&self, env: &Env) -> Capacity {
         env.capacity(env.limits.write_bytes_max.saturating_sub(self.unsettled_bytes))
     }
 
     /// The size of the next page that a client gets.
-    pub fn page_bytes(&self, env: &Env) -> usize {
+    pub(crate) fn page_bytes(&self, env: &Env) -> usize {
         (self.reads.share(Self::read_capacity(env)) / 2).max(PAGE_BYTES_MIN)
     }
 
     /// Whether a result of `bytes` may be kept, if `reserved_bytes` were granted for it.
-    pub fn keeps(&self, bytes: usize, reserved_bytes: usize, env: &Env) -> bool {
+    pub(crate) fn keeps(&self, bytes: usize, reserved_bytes: usize, env: &Env) -> bool {
         let others = self.reads.held() - reserved_bytes;
         bytes <= reserved_bytes + LARGE_BYTES || others == 0 || others + bytes <= env.limits.read_bytes_max
     }
 
     /// Whether clients that do not read should give up their read memory.
     #[inline]
-    pub fn is_short_for_reads(&self, env: &Env) -> bool {
+    pub(crate) fn is_short_for_reads(&self, env: &Env) -> bool {
         self.reads.waiting() > 0 || self.reads.held() >= env.limits.read_bytes_max / 4 * 3
     }
 
@@ -135,7 +135,7 @@ impl ClientMemory {
 
     /// Whether a stream must first wait for its own publishes. Those to a stalled shard thus leave room for other shards.
     #[inline]
-    pub fn holds_back(&self, stream: &Stream, env: &Env) -> bool {
+    pub(crate) fn holds_back(&self, stream: &Stream, env: &Env) -> bool {
         let max = env.limits.write_bytes_max;
         stream.unsettled_bytes >= LARGE_BYTES
             && self.unsettled_bytes >= if stream.is_light { max / 4 * 3 } else { max / 2 }
@@ -143,24 +143,24 @@ impl ClientMemory {
 }
 
 impl Reservation {
-    pub fn new(mut charge: Charge, bytes: usize, now: Tick) -> Reservation {
+    pub(crate) fn new(mut charge: Charge, bytes: usize, now: Tick) -> Reservation {
         charge.resize(bytes);
         Reservation { charge, until: now + RESERVED_FOR }
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.charge.bytes()
     }
 
     /// Frees the memory if the result is late.
-    pub fn expire(&mut self, now: Tick) {
+    pub(crate) fn expire(&mut self, now: Tick) {
         if now >= self.until {
             self.charge.resize(0);
         }
     }
 
     /// The result has arrived, and takes `bytes`.
-    pub fn into_charge(mut self, bytes: usize) -> Charge {
+    pub(crate) fn into_charge(mut self, bytes: usize) -> Charge {
         self.charge.resize(bytes);
         self.charge
     }
@@ -169,7 +169,7 @@ impl Reservation {
 impl Intake {
     /// Whether a frame's buffer may be allocated before its bytes have arrived.
     #[inline]
-    pub fn allocates_ahead(&self, cx: &Cx<'_>) -> bool {
+    pub(crate) fn allocates_ahead(&self, cx: &Cx<'_>) -> bool {
         matches!(self, Intake::Turn(_)) || cx.memory.has_room_for_frames(cx.env)
     }
 }

@@ -26,7 +26,7 @@ const DELAYS_NEED_GROUPS: &str = "delays need a durable stream, because only con
 const NO_DELAYS: &str =
     "a compacted stream takes no delays, because compaction could remove a record before it is due";
 
-pub const NEEDS_KEYS: &str = "a compacted stream takes only records with a stored key";
+pub(crate) const NEEDS_KEYS: &str = "a compacted stream takes only records with a stored key";
 
 /// Whether some record has no key.
 fn lacks_keys(records: &Records) -> bool {
@@ -58,7 +58,7 @@ pub(super) fn with_key(records: &Records, key: &[u8]) -> Result<Records, Refusal
 /// # Errors
 /// The records have metadata that is not allowed, or are too large. They are unchanged.
 #[inline]
-pub fn admit(
+pub(crate) fn admit(
     records: &mut Records,
     subject: &str,
     route: &StreamRoute,
@@ -82,7 +82,7 @@ pub fn admit(
 ///
 /// # Errors
 /// An id or delay is invalid, or would have no effect.
-pub fn check_directives(
+pub(crate) fn check_directives(
     records: &Records,
     route: &StreamRoute,
     negotiated: bool,
@@ -106,7 +106,7 @@ pub fn check_directives(
 ///
 /// # Errors
 /// As for [`check_directives`].
-pub fn check_directive(
+pub(crate) fn check_directive(
     entry: &Entry<'_>,
     route: &StreamRoute,
     age_ms: Option<u64>,
@@ -135,7 +135,7 @@ pub(super) fn retention_age_ms(route: &StreamRoute, cluster: &Cluster, logs: Opt
 }
 
 /// Like `retention_age_ms`, given the broker's default.
-pub fn age_limit_ms(route: &StreamRoute, cluster: &Cluster, default_ms: Option<u64>) -> Option<u64> {
+pub(crate) fn age_limit_ms(route: &StreamRoute, cluster: &Cluster, default_ms: Option<u64>) -> Option<u64> {
     if let Some(tiered) = cluster.tiers.get(&route.uid) {
         let limits = tiered.tier.retention.effective(Retention::default());
         return Some(limits.max_age_seconds?.saturating_mul(1_000));
@@ -156,7 +156,11 @@ pub(super) fn check_id(id: &[u8]) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// The records would be too large.
-pub fn admit_forwarded(records: Records, subject: &str, cluster: &Cluster) -> Result<Records, Refusal> {
+pub(crate) fn admit_forwarded(
+    records: Records,
+    subject: &str,
+    cluster: &Cluster,
+) -> Result<Records, Refusal> {
     let lacks = cluster.record_publishers && records.entries().any(|entry| entry.publisher.is_none());
     if lacks { with_publisher(&records, subject) } else { Ok(records) }
 }

@@ -3,7 +3,7 @@
 //! Invariants: an unauthenticated stream is served only `auth`; backpressure on one stream never blocks another.
 //! Not here: where requests go (`turn`), subscriptions (`projection::stream`).
 
-pub mod acks;
+pub(crate) mod acks;
 mod auth;
 mod bundle;
 pub mod cache;
@@ -12,21 +12,21 @@ mod events;
 mod frames;
 mod group;
 mod identities;
-pub mod inspect;
+pub(crate) mod inspect;
 mod keys;
 mod lease;
 mod log;
 pub(crate) mod memory;
-pub mod metadata;
+pub(crate) mod metadata;
 mod partial;
 mod publish;
 pub mod refusal;
-pub mod replies;
+pub(crate) mod replies;
 mod request;
 pub mod stream;
 #[cfg(test)]
 mod tests;
-pub mod topology;
+pub(crate) mod topology;
 mod watch;
 
 use std::collections::HashMap;
@@ -58,7 +58,7 @@ use crate::shard::request::{Reply, Request};
 use acks::{AckSlot, Outcome};
 use cache::{ReplyFormat, Wording, write_refusal, write_response};
 use identities::Identity;
-pub use identities::Reading;
+pub(crate) use identities::Reading;
 use inspect::ListQuery;
 use memory::{ClientMemory, Intake};
 use refusal::Refusal;
@@ -311,7 +311,7 @@ impl Session {
     }
 
     /// Whether any stream has authenticated.
-    pub fn is_authenticated(&self) -> bool {
+    fn is_authenticated(&self) -> bool {
         !self.identities.is_empty()
     }
 
@@ -321,7 +321,7 @@ impl Session {
     }
 
     /// The tenant of a stream, for fair scheduling. `None` before authentication.
-    pub fn tenant_of(&self, stream: StreamId) -> Option<&Arc<str>> {
+    pub(crate) fn tenant_of(&self, stream: StreamId) -> Option<&Arc<str>> {
         match self.streams.get(&stream)?.phase {
             Phase::Open { identity } => self.identities.get(identity).map(|i| &i.principal.tenant),
             _ => None,
@@ -334,17 +334,17 @@ impl Session {
     }
 
     /// Who a stream has authenticated as.
-    pub fn principal_of(&self, stream: StreamId) -> Option<&Arc<Principal>> {
+    pub(crate) fn principal_of(&self, stream: StreamId) -> Option<&Arc<Principal>> {
         Some(&self.identities.get(self.streams.get(&stream)?.identity?)?.principal)
     }
 
     /// The metrics slot of the identity's tenant.
-    pub fn tenant_slot(&self, identity: usize) -> TenantSlot {
+    pub(crate) fn tenant_slot(&self, identity: usize) -> TenantSlot {
         self.identities.get(identity).map_or(TenantSlot::SHARED, |i| i.tenant)
     }
 
     /// Whether all of the identity's tokens have expired.
-    pub fn is_expired(&self, identity: usize) -> bool {
+    pub(crate) fn is_expired(&self, identity: usize) -> bool {
         self.identities.get(identity).is_none_or(|i| i.expired)
     }
 
@@ -376,7 +376,7 @@ impl Session {
     }
 
     /// Reads about `budget` bytes from a stream, and at most `limit`, frame by frame, unless backpressure stops it earlier.
-    pub fn pump(&mut self, id: StreamId, budget: usize, limit: usize, cx: &mut Cx<'_>) -> Pumped {
+    pub(crate) fn pump(&mut self, id: StreamId, budget: usize, limit: usize, cx: &mut Cx<'_>) -> Pumped {
         let mut bytes = 0;
         let again = loop {
             if !self.take_frames(id, cx) {
@@ -426,7 +426,12 @@ impl Session {
     }
 
     /// Writes the response to a subscribe or watch request.
-    pub fn reply(&mut self, ReplyTo { stream: id, slot }: ReplyTo, message: &Message<'_>, cx: &mut Cx<'_>) {
+    pub(crate) fn reply(
+        &mut self,
+        ReplyTo { stream: id, slot }: ReplyTo,
+        message: &Message<'_>,
+        cx: &mut Cx<'_>,
+    ) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.awaiting = stream.awaiting.saturating_sub(1);
             stream.reply(slot, |out| {
@@ -437,7 +442,7 @@ impl Session {
     }
 
     /// Refuses a subscribe or watch request with an error code.
-    pub fn reply_with_refusal(
+    pub(crate) fn reply_with_refusal(
         &mut self,
         ReplyTo { stream: id, slot }: ReplyTo,
         refusal: &Refusal,
@@ -449,12 +454,12 @@ impl Session {
     }
 
     /// Whether the records or value in `reply` can be queued for the client.
-    pub fn has_room_for(&self, reply: &Reply) -> bool {
+    pub(crate) fn has_room_for(&self, reply: &Reply) -> bool {
         reply.read_bytes().is_none_or(|bytes| bytes <= UNREAD_VALUES_MAX.saturating_sub(self.unread_bytes))
     }
 
     /// Writes the response to a request that a shard carried out. Flush the stream afterwards.
-    pub fn reply_to_request(
+    pub(crate) fn reply_to_request(
         &mut self,
         id: StreamId,
         slot: ReplySlot,
@@ -485,7 +490,7 @@ impl Session {
     }
 
     /// Handles the client stopping our sending half. Returns whether the stream has outstanding requests.
-    pub fn stopped(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
+    pub(crate) fn stopped(&mut self, id: StreamId, cx: &mut Cx<'_>) -> bool {
         let mut outstanding = false;
         if let Some(stream) = self.streams.get_mut(&id) {
             outstanding = !stream.replies.is_empty();

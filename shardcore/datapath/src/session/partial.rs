@@ -28,7 +28,7 @@ const READ_CHUNKS_MAX: usize = 32;
 
 impl Session {
     /// Takes the streams that can retry after waiting on a connection-wide limit: partial frames or unread responses.
-    pub fn take_waiting(&mut self, limits: &CoreLimits, now: Tick) -> Vec<StreamId> {
+    pub(crate) fn take_waiting(&mut self, limits: &CoreLimits, now: Tick) -> Vec<StreamId> {
         let mut ready = Vec::new();
         let has_room = self.partial_owner.is_none() || self.partial_bytes < self.partial_bytes_max(limits);
         if has_room && !matches!(self.intake, Intake::Waiting) {
@@ -139,12 +139,12 @@ impl Session {
     }
 
     /// Bytes buffered in partial frames.
-    pub fn partial_bytes(&self) -> usize {
+    pub(crate) fn partial_bytes(&self) -> usize {
         self.partial_bytes
     }
 
     /// The partial frames that are worth dropping: start time, stream and buffered bytes.
-    pub fn partials(&self) -> impl Iterator<Item = (Tick, StreamId, usize)> {
+    pub(crate) fn partials(&self) -> impl Iterator<Item = (Tick, StreamId, usize)> {
         let held = self.streams.values().map(|s| (s.frame_since, s.id, s.reader.buffered_bytes()));
         held.filter_map(|(since, id, bytes)| Some((since?, id, bytes))).filter(|p| p.2 >= READ_BYTES_MAX)
     }

@@ -138,7 +138,7 @@ impl Session {
     }
 
     /// Lets paused streams continue if their tenant is out of debt, and returns them.
-    pub fn unpause(&mut self, quotas: &mut Quotas) -> Vec<StreamId> {
+    pub(crate) fn unpause(&mut self, quotas: &mut Quotas) -> Vec<StreamId> {
         let mut resumed = Vec::new();
         for stream in self.streams.values_mut().filter(|stream| stream.paused) {
             stream.paused =

@@ -58,19 +58,19 @@ impl Refusal {
     }
 
     /// The same message for every invalid token.
-    pub fn unauthenticated() -> Refusal {
+    pub(crate) fn unauthenticated() -> Refusal {
         Refusal::new(ErrorCode::Unauthenticated, "authentication failed")
     }
 
     /// The token is genuine and unexpired, so its holder may learn why it is void.
-    pub fn revoked() -> Refusal {
+    pub(crate) fn revoked() -> Refusal {
         let refusal =
             Refusal::new(ErrorCode::Unauthenticated, "authentication failed: the token was revoked");
         Refusal { reason: Some(TOKEN_REVOKED), ..refusal }
     }
 
     /// The token cannot be checked now.
-    pub fn no_keys() -> Refusal {
+    pub(crate) fn no_keys() -> Refusal {
         let retry = RetryClass::Retry;
         Refusal {
             retry,
@@ -79,7 +79,7 @@ impl Refusal {
     }
 
     /// A permission is missing. Clients that read no codes recognize this error by the word `permission`.
-    pub fn forbidden(missing: Forbidden<'_>) -> Refusal {
+    pub(crate) fn forbidden(missing: Forbidden<'_>) -> Refusal {
         let shown = |letter: char| if letter.is_control() { '?' } else { letter };
         let missing: String = missing.to_string().chars().take(FORBIDDEN_LETTERS_MAX).map(shown).collect();
         let message = Cow::Owned(format!("permission denied: the token lacks {missing}"));
@@ -87,40 +87,40 @@ impl Refusal {
     }
 
     /// The stream is not in this node's catalog.
-    pub fn unknown_stream() -> Refusal {
+    pub(crate) fn unknown_stream() -> Refusal {
         let mut refusal = Refusal::new(ErrorCode::NotFound, "unknown stream");
         refusal.retry_after_ms = Some(200);
         refusal
     }
 
     /// The stream is unknown, or the catalog has not been read yet and it may soon appear.
-    pub fn no_stream(routes: &Routes) -> Refusal {
+    pub(crate) fn no_stream(routes: &Routes) -> Refusal {
         if routes.is_known() { Refusal::unknown_stream() } else { Refusal::unavailable("not_ready") }
     }
 
     /// The cache is not in this node's catalog.
-    pub fn unknown_cache() -> Refusal {
+    pub(crate) fn unknown_cache() -> Refusal {
         Refusal { message: Cow::Borrowed("unknown cache"), ..Refusal::unknown_stream() }
     }
 
     /// The cache is unknown, or the catalog has not been read yet and it may soon appear.
-    pub fn no_cache(routes: &Routes) -> Refusal {
+    pub(crate) fn no_cache(routes: &Routes) -> Refusal {
         if routes.is_known() { Refusal::unknown_cache() } else { Refusal::unavailable("not_ready") }
     }
 
     /// An internal error. The request is not known to have had any effect.
-    pub fn internal() -> Refusal {
+    pub(crate) fn internal() -> Refusal {
         Refusal::new(ErrorCode::Internal, "the request failed")
     }
 
     /// Too many requests are in flight. This request had no effect.
-    pub fn too_many_requests() -> Refusal {
+    pub(crate) fn too_many_requests() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "too many requests in flight; retry later");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
 
     /// A read was refused because unread responses take too much memory.
-    pub fn unread_responses() -> Refusal {
+    pub(crate) fn unread_responses() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "the client has too many unread responses");
         Refusal { retry_after_ms: Some(100), ..refusal }
     }
@@ -132,7 +132,7 @@ impl Refusal {
     }
 
     /// Converts a shard's refusal of a request.
-    pub fn of_request(why: &RequestRefused) -> Refusal {
+    pub(crate) fn of_request(why: &RequestRefused) -> Refusal {
         let said = |code, text: &Arc<str>| Refusal {
             message: Cow::Owned(text.as_ref().to_owned()),
             ..Refusal::new(code, "")
@@ -199,13 +199,13 @@ impl Refusal {
     }
 
     /// The key is too long. This applies to every kind of key, for reads and writes.
-    pub fn key_too_long() -> Refusal {
+    pub(crate) fn key_too_long() -> Refusal {
         const { assert!(KEY_BYTES_MAX == 65_535) };
         Refusal::invalid("a key must be at most 65535 bytes")
     }
 
     /// A request of the protocol that this broker does not serve yet.
-    pub fn not_served(request: &str) -> Refusal {
+    pub(crate) fn not_served(request: &str) -> Refusal {
         let message = Cow::Owned(format!("this broker does not support {request}"));
         Refusal { message, ..Refusal::invalid("") }
     }
@@ -216,7 +216,7 @@ impl Refusal {
     }
 
     /// The request timed out waiting for room; no offsets were claimed.
-    pub fn overloaded(retry_after_ms: u64) -> Refusal {
+    pub(crate) fn overloaded(retry_after_ms: u64) -> Refusal {
         let mut refusal = Refusal::new(ErrorCode::Overloaded, "the shard's queue is full; retry later");
         refusal.reason = Some("publish_queue_full");
         refusal.retry_after_ms = Some(retry_after_ms);
@@ -277,7 +277,7 @@ impl Refusal {
     }
 
     /// Like `not_written`, and names the broker and the volume that are at fault.
-    pub fn not_written_here(why: NotWritten, env: &Env) -> Refusal {
+    pub(crate) fn not_written_here(why: NotWritten, env: &Env) -> Refusal {
         let mut refusal = Refusal::not_written(why);
         if let Some(path) = why.volume().and_then(|volume| env.limits.volume_paths.get(usize::from(volume))) {
             let node = env.routes.cluster.node.as_ref().map_or("", NodeId::as_str);
@@ -322,13 +322,13 @@ impl Refusal {
     }
 
     /// The requested part of the log is damaged, so a retry will fail too.
-    pub fn unreadable() -> Refusal {
+    pub(crate) fn unreadable() -> Refusal {
         let retry = RetryClass::Fatal;
         Refusal { retry, ..Refusal::new(ErrorCode::Storage, "cannot read the log at this offset") }
     }
 
     /// The records are in an object store that cannot be read now.
-    pub fn offline() -> Refusal {
+    pub(crate) fn offline() -> Refusal {
         let message = "the stream's object store is unavailable; retry later, or see `felix cluster health` for the cause";
         let refusal = Refusal::new(ErrorCode::Storage, message);
         Refusal {
@@ -340,21 +340,21 @@ impl Refusal {
     }
 
     /// The records are damaged on this broker, and the replicas that may have them have not responded.
-    pub fn repairing() -> Refusal {
+    pub(crate) fn repairing() -> Refusal {
         let message = "the records are damaged on this broker, and no replica with a sound copy is reachable; retry later, \
                        or see `felix cluster health`";
         Refusal { message: message.into(), reason: Some("repair_pending"), ..Refusal::offline() }
     }
 
     /// The broker has no log for the shard. `why` is meant for the operator, and retrying does not help.
-    pub fn no_log(why: &str) -> Refusal {
+    pub(crate) fn no_log(why: &str) -> Refusal {
         let message = format!("the shard is not served, because its broker cannot use its log: {why}");
         let retry = RetryClass::Fatal;
         Refusal { retry, message: Cow::Owned(message), ..Refusal::new(ErrorCode::Storage, "") }
     }
 
     /// Like [`Refusal::unreadable`], with the damaged range and where to resume.
-    pub fn damaged(from: Offset, next: Offset) -> Refusal {
+    pub(crate) fn damaged(from: Offset, next: Offset) -> Refusal {
         let message = format!(
             "the records from offset {from} up to {next} are damaged and cannot be read; those from offset {next} on can; \
              `felix-broker repair log` turns local damage into a gap, and `felix cluster health` names damaged objects"
@@ -372,18 +372,18 @@ impl Refusal {
     }
 
     /// Other streams need the memory for partial frames.
-    pub fn no_room() -> Refusal {
+    pub(crate) fn no_room() -> Refusal {
         let refusal = Refusal::new(ErrorCode::Overloaded, "no memory to buffer the frame; retry later");
         Refusal { retry_after_ms: Some(1_000), ..refusal }
     }
 
     /// The broker is shutting down.
-    pub fn draining() -> Refusal {
+    pub(crate) fn draining() -> Refusal {
         Refusal::new(ErrorCode::Draining, "the broker is shutting down")
     }
 
     /// The shard belongs to this broker, which does not serve it yet.
-    pub fn not_ready(routes: &Routes, shard: ShardId) -> Refusal {
+    pub(crate) fn not_ready(routes: &Routes, shard: ShardId) -> Refusal {
         let growth = routes.route(shard.stream).and_then(|route| route.growth.as_ref());
         let message = match routes.cluster.tiers.get(&shard.stream) {
             _ if growth.is_some_and(|growth| growth.gate(shard.shard).closed) => {
@@ -399,7 +399,7 @@ impl Refusal {
     }
 
     /// Ends the subscription of a client that would not notice a stream's new shards.
-    pub fn shards_added() -> Refusal {
+    pub(crate) fn shards_added() -> Refusal {
         let message = "the stream has more shards now; subscribe again to read them all";
         Refusal {
             retry: RetryClass::Fatal,
@@ -422,24 +422,24 @@ impl Refusal {
     }
 
     /// Another node serves the shard; nothing was written.
-    pub fn other_node() -> Refusal {
+    pub(crate) fn other_node() -> Refusal {
         Refusal::new(ErrorCode::NotLeader, "another node serves the shard")
     }
 
-    /// As [`Refusal::other_node`], naming the node.
+    /// As `Refusal::other_node`, naming the node.
     pub fn redirect(node: &NodeId, addr: Option<&str>, generation: Generation) -> Refusal {
         let (node_id, addr) = (node.to_string().into(), addr.map(|addr| addr.to_owned().into()));
         Refusal { leader: Some(Box::new(NotLeader { node_id, addr, generation })), ..Refusal::other_node() }
     }
 
     /// The link to the shard's owner failed while a forward was in flight.
-    pub fn link_failed() -> Refusal {
+    pub(crate) fn link_failed() -> Refusal {
         let message = "the link to the shard's owner failed; the outcome of this request is unknown";
         Refusal { reason: Some("owner_unavailable"), ..Refusal::new(ErrorCode::Unacknowledged, message) }
     }
 
     /// The refusal of an idempotent publish that cannot be routed. Such publishes are never forwarded.
-    pub fn of_idempotent(error: &RouteError<'_>) -> Refusal {
+    pub(crate) fn of_idempotent(error: &RouteError<'_>) -> Refusal {
         let mut refusal = Refusal::from_route(error);
         if let RouteError::OtherNode { node, addr, .. } = error {
             let (node_id, addr) = (Cow::Owned((*node).to_owned()), addr.map(|a| Cow::Owned(a.to_owned())));
@@ -449,7 +449,7 @@ impl Refusal {
     }
 
     /// The refusal of a request that cannot be routed.
-    pub fn from_route(error: &RouteError<'_>) -> Refusal {
+    pub(crate) fn from_route(error: &RouteError<'_>) -> Refusal {
         match error {
             RouteError::NoSuchShard { .. } => Refusal::invalid("the stream has no such shard"),
             RouteError::StaleWidth => {
@@ -462,7 +462,7 @@ impl Refusal {
     }
 
     /// The error message, with codes for clients that read them.
-    pub fn to_message(&self, codes: bool) -> Message<'_> {
+    pub(crate) fn to_message(&self, codes: bool) -> Message<'_> {
         Message::Error(Error {
             message: self.message.as_ref().into(),
             code: codes.then(|| self.code.clone()),
@@ -472,12 +472,12 @@ impl Refusal {
     }
 
     /// The reason to send in `publish_refused`. A client that does not know `sequence_reused` gets an error instead.
-    pub fn sequence_reason(&self, reads_reused: bool) -> Option<&RefusalReason<'static>> {
+    pub(crate) fn sequence_reason(&self, reads_reused: bool) -> Option<&RefusalReason<'static>> {
         self.number.as_deref().filter(|reason| reads_reused || **reason != RefusalReason::SequenceReused)
     }
 
     /// The structured part, when there is one.
-    pub fn detail(&self) -> Option<ErrorDetail> {
+    pub(crate) fn detail(&self) -> Option<ErrorDetail> {
         let reason = self
             .reason
             .map(Cow::Borrowed)

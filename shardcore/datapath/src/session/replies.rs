@@ -20,7 +20,7 @@ pub struct ReplySlot {
 
 /// Where a response goes.
 #[derive(Clone, Copy, Debug)]
-pub struct ReplyTo {
+pub(crate) struct ReplyTo {
     pub stream: StreamId,
     pub slot: ReplySlot,
 }
@@ -65,7 +65,7 @@ impl ReplyRing {
     }
 
     /// Encodes a response with `write`. It is appended to `out` once all earlier responses have been.
-    pub fn reply(&mut self, slot: ReplySlot, out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
+    pub(crate) fn reply(&mut self, slot: ReplySlot, out: &mut BytesMut, write: impl FnOnce(&mut BytesMut)) {
         let at = usize::try_from(slot.number.wrapping_sub(self.first)).unwrap_or(usize::MAX);
         let Some(entry) = self.slots.get_mut(at) else { return };
         debug_assert!(entry.is_none(), "a request is answered once");

@@ -28,7 +28,7 @@ use crate::budgets::pool::{Charge, attach};
 use crate::route::Place;
 
 /// The most response bytes per stream that may wait for the client to read them.
-pub const OUT_BYTES_MAX: usize = 256 << 10;
+pub(crate) const OUT_BYTES_MAX: usize = 256 << 10;
 
 /// The buffer capacity that an idle stream keeps. Acks fit in it; the buffer of a large response is released.
 pub(super) const KEPT_BYTES: usize = 4 << 10;
@@ -85,7 +85,7 @@ pub struct Memo {
 
 impl Memo {
     /// Whether a lookup for `principal` would give the same result.
-    pub fn holds(&self, principal: &Arc<Principal>, routes_version: u64) -> bool {
+    pub(crate) fn holds(&self, principal: &Arc<Principal>, routes_version: u64) -> bool {
         self.routes_version == routes_version && Arc::ptr_eq(&self.principal, principal)
     }
 }
@@ -106,12 +106,12 @@ pub struct CacheMemo {
 
 impl CacheMemo {
     /// Whether a lookup for `principal` would give the same result.
-    pub fn holds(&self, principal: &Arc<Principal>, routes_version: u64) -> bool {
+    pub(crate) fn holds(&self, principal: &Arc<Principal>, routes_version: u64) -> bool {
         self.routes_version == routes_version && Arc::ptr_eq(&self.principal, principal)
     }
 
     /// Whether a request is about this cache.
-    pub fn is_named(&self, request: &KeyRequest<'_>) -> bool {
+    pub(crate) fn is_named(&self, request: &KeyRequest<'_>) -> bool {
         let name = &self.route.name;
         (&*name.stream, &*name.namespace, &*name.tenant) == (request.cache, request.namespace, request.tenant)
     }
@@ -234,14 +234,14 @@ impl Stream {
     }
 
     /// The shard count that the client declared for the memoized stream, if any.
-    pub fn declared_width(&self, memo: &Memo) -> Option<(u32, KeyMapping)> {
+    pub(crate) fn declared_width(&self, memo: &Memo) -> Option<(u32, KeyMapping)> {
         let name = &memo.granted.get().name;
         let declared = self.declared.as_ref();
         declared.filter(|d| *d.namespace == *name.namespace && *d.stream == *name.stream).map(|d| d.width)
     }
 
     /// Counts a publish against the stream's window until `Session::settle`.
-    pub fn begin_publish(&mut self, bytes: usize) {
+    pub(crate) fn begin_publish(&mut self, bytes: usize) {
         self.unsettled += 1;
         self.unsettled_bytes += bytes;
     }
@@ -275,7 +275,7 @@ impl Stream {
     }
 
     /// Starts the timer of an incomplete frame, unless it is already running.
-    pub fn begin_frame(&mut self, now: Tick) {
+    pub(crate) fn begin_frame(&mut self, now: Tick) {
         if self.frame_since.is_none() {
             self.frame_since = Some(now);
             self.frame_bytes = 0;
@@ -283,24 +283,24 @@ impl Stream {
     }
 
     /// Restarts the timer of an incomplete frame, because the delay so far was not the client's fault.
-    pub fn restart_frame(&mut self, now: Tick) {
+    pub(crate) fn restart_frame(&mut self, now: Tick) {
         if self.frame_since.take().is_some() {
             self.begin_frame(now);
         }
     }
 
     /// The buffer for responses, which `flush` sends. They are dropped if the client cannot read them.
-    pub fn responses(&mut self) -> &mut BytesMut {
+    pub(crate) fn responses(&mut self) -> &mut BytesMut {
         &mut self.out
     }
 
     /// Whether a reply can still reach the client.
-    pub fn can_reply(&self) -> bool {
+    pub(crate) fn can_reply(&self) -> bool {
         self.sending == Sending::Open
     }
 
     /// Bytes of replies not taken by QUIC yet.
-    pub fn out_bytes(&self) -> usize {
+    pub(crate) fn out_bytes(&self) -> usize {
         self.queued_bytes() + self.front.len()
     }
 
@@ -315,7 +315,7 @@ impl Stream {
     }
 
     /// Writes the reply of a request that was carried out elsewhere.
-    pub fn reply(&mut self, slot: ReplySlot, write: impl FnOnce(&mut BytesMut)) {
+    pub(crate) fn reply(&mut self, slot: ReplySlot, write: impl FnOnce(&mut BytesMut)) {
         if !self.can_reply() {
             return self.replies.clear();
         }
@@ -324,7 +324,7 @@ impl Stream {
     }
 
     /// The buffer for an immediate response to the newest request. Call it only when no request is unanswered.
-    pub fn reply_at_once(&mut self) -> &mut BytesMut {
+    pub(crate) fn reply_at_once(&mut self) -> &mut BytesMut {
         debug_assert!(self.replies.is_empty(), "answers leave in the order of their requests");
         self.make_room();
         &mut self.out
@@ -342,7 +342,7 @@ impl Stream {
     }
 
     /// Queues the bytes from `from` on, which answer the newest request, behind the responses to earlier requests.
-    pub fn keep_order(&mut self, from: usize) {
+    pub(crate) fn keep_order(&mut self, from: usize) {
         if !self.replies.is_empty() && self.out.len() > from {
             let reply = self.out.split_off(from);
             self.replies.push(reply);
@@ -355,7 +355,7 @@ impl Stream {
     }
 
     /// The client does not want replies any more.
-    pub fn stopped(&mut self) {
+    pub(crate) fn stopped(&mut self) {
         self.sending = Sending::Closed;
         self.drop_responses();
         self.front = Bytes::new();

@@ -25,7 +25,7 @@ use crate::id::ShardId;
 
 impl Session {
     /// Queues a `watch_leaders` notice if the client requested them, and returns the stream to flush.
-    pub fn announce_leaders(&mut self) -> Option<StreamId> {
+    pub(crate) fn announce_leaders(&mut self) -> Option<StreamId> {
         let stream = self.streams.get_mut(&self.leader_watch?)?;
         // Notices are all alike, so a client with unread ones misses nothing.
         if stream.can_reply() && stream.unread_counted < OUT_BYTES_MAX / 2 {
@@ -36,7 +36,7 @@ impl Session {
 }
 
 /// Whether clients should look their shards up again. Creating or deleting a stream does not count.
-pub fn leaders_changed(old: &Routes, new: &Routes) -> bool {
+pub(crate) fn leaders_changed(old: &Routes, new: &Routes) -> bool {
     let placed = |owner: &Owner| !matches!(owner, Owner::Nobody { reason: "not_assigned" | "not_ready" });
     let differs = |(old, new)| old != new && placed(old);
     old.cluster.brokers != new.cluster.brokers

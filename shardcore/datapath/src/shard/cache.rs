@@ -40,7 +40,7 @@ use crate::projection::producer::Verdict;
 use replay::Replay;
 use watch::Watchers;
 
-pub use now::{KeyReply, Seen};
+pub(crate) use now::{KeyReply, Seen};
 
 /// How often a lookup is retried when the value's record leaves the log during the read.
 const LOOKS_MAX: u8 = 4;
@@ -81,14 +81,19 @@ pub struct CacheShard {
 impl CacheShard {
     /// An in-memory shard of at most `bytes_max`. `start` must be above the offsets of earlier incarnations, so that a
     /// resumed watch or a version condition cannot mistake this incarnation for one of them.
-    pub fn in_memory(id: ShardId, generation: Generation, bytes_max: usize, start: Offset) -> CacheShard {
+    pub(crate) fn in_memory(
+        id: ShardId,
+        generation: Generation,
+        bytes_max: usize,
+        start: Offset,
+    ) -> CacheShard {
         let (cache, counters) = (Keeping::Memory { bytes_max }, counter::Keeping::Memory { bytes_max });
         let (cache, counters) = (CacheCore::new(cache, start), CounterCore::new(counters, Offset(0)));
         CacheShard::new(Instance { id, generation, number: 0 }, cache, counters, None)
     }
 
     /// A durable shard. Call `load` next.
-    pub fn over_logs(
+    pub(crate) fn over_logs(
         cache_log: ShardLog,
         counter_log: ShardLog,
         logs: &Logs,
@@ -100,7 +105,7 @@ impl CacheShard {
     }
 
     /// Takes over from a standby, before `load`.
-    pub fn adopt(&mut self, projection: Projection) {
+    pub(crate) fn adopt(&mut self, projection: Projection) {
         match (projection, &mut self.logs) {
             (Projection::Cache(cache), Some([log, _])) => {
                 self.cache = *cache;
@@ -138,7 +143,7 @@ impl CacheShard {
     }
 
     /// Identifies the shard and this opening of it.
-    pub fn instance(&self) -> &Instance {
+    pub(crate) fn instance(&self) -> &Instance {
         &self.instance
     }
 
@@ -164,22 +169,22 @@ impl CacheShard {
 
     /// What counts toward that limit.
     #[inline]
-    pub fn value_bytes(&self) -> usize {
+    pub(crate) fn value_bytes(&self) -> usize {
         self.cache.evictable_bytes()
     }
 
     /// Evicts the least-read values until they take at most `bytes`.
-    pub fn evict_to(&mut self, bytes: usize) {
+    pub(crate) fn evict_to(&mut self, bytes: usize) {
         self.cache.evict_to(bytes);
     }
 
     /// Memory used by the counters of a shard without logs, which cannot be evicted.
-    pub fn counter_bytes(&self) -> usize {
+    pub(crate) fn counter_bytes(&self) -> usize {
         if self.logs.is_some() { 0 } else { self.counters.memory_bytes() }
     }
 
     /// Sets the limit beyond which a shard without logs refuses new counters.
-    pub fn set_counter_memory(&mut self, bytes_max: usize) {
+    pub(crate) fn set_counter_memory(&mut self, bytes_max: usize) {
         self.counters.set_bytes_max(bytes_max);
     }
 
@@ -189,18 +194,18 @@ impl CacheShard {
     }
 
     /// Memory used by the keys of a logged shard, which the limit on values does not cover.
-    pub fn keys_memory_bytes(&self) -> usize {
+    pub(crate) fn keys_memory_bytes(&self) -> usize {
         let logged = self.logs.is_some();
         if logged { self.cache.keys_memory_bytes() + self.counters.memory_bytes() } else { 0 }
     }
 
     /// The bytes that its logs need for the current keys and counters.
-    pub fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.cache.live_bytes() + self.counters.live_bytes()
     }
 
     /// Sets whether new keys are refused, and whether puts and new counters are. Keys in the logs are still loaded.
-    pub fn set_limits(&mut self, keys_full: bool, over_quota: bool) {
+    pub(crate) fn set_limits(&mut self, keys_full: bool, over_quota: bool) {
         self.cache.set_keys_full(keys_full && self.logs.is_some());
         self.counters.set_keys_full((keys_full || over_quota) && self.logs.is_some());
         self.over_quota = over_quota;
@@ -239,7 +244,7 @@ impl CacheShard {
     }
 
     /// Whether the shard is unavailable because a log cannot be read.
-    pub fn is_unread(&self) -> bool {
+    pub(crate) fn is_unread(&self) -> bool {
         self.logs.iter().flatten().any(ShardLog::is_unread)
     }
 
@@ -581,7 +586,12 @@ impl CacheShard {
     }
 
     /// Completes the read of a value. `read` is an error if the log no longer has the page or cannot read it.
-    pub fn value_page(&mut self, slot: usize, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn value_page(
+        &mut self,
+        slot: usize,
+        read: Result<&[Batch], &PageLoss>,
+        cx: &mut ShardCx<'_>,
+    ) {
         let Some(Reading { requester, request, at, version, looks }) = self.reads.try_remove(slot) else {
             return;
         };
@@ -654,7 +664,7 @@ impl CacheShard {
     }
 
     /// Resumes the requests that were waiting for room in a log.
-    pub fn log_has_room(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
+    pub(crate) fn log_has_room(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
         if let Some(log) = self.log_mut(role) {
             log.set_full(false);
         }
@@ -668,7 +678,7 @@ impl CacheShard {
     }
 
     /// Handles a log that accepts no more writes.
-    pub fn log_stopped(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
+    pub(crate) fn log_stopped(&mut self, role: LogRole, cx: &mut ShardCx<'_>) {
         match role {
             LogRole::Counters => self.counters.stop(),
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.stop(),
@@ -679,7 +689,7 @@ impl CacheShard {
     }
 
     /// Fails requests that have waited too long, and removes expired values.
-    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+    pub(crate) fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         self.logs.iter_mut().flatten().for_each(|log| log.handle_timeout(timeouts, cx));
         if !self.is_replaying() {
             self.cache.receipts.sweep(cx.unix_ms);

@@ -33,7 +33,7 @@ const UNMERGED_BYTES_MIN: usize = 24 << 10;
 
 /// A batch to write.
 #[derive(Debug, Clone)]
-pub struct Write {
+pub(crate) struct Write {
     /// What readers see.
     pub records: Records,
     /// The record of an atomic commit, which is stored in place of its event in `records`.
@@ -43,7 +43,7 @@ pub struct Write {
 
 /// A batch that is appended but not committed.
 #[derive(Debug)]
-pub struct Claimed {
+pub(crate) struct Claimed {
     offsets: Range<Offset>,
     appended_ms: u64,
     kept: Kept,
@@ -72,7 +72,12 @@ pub(super) struct Gap {
 
 impl Shard {
     /// The shard of a durable stream. Call `load` next.
-    pub fn open_logged(log: ShardLog, logs: &Logs, limits: RingLimits, own_ids: OwnIds) -> Option<Shard> {
+    pub(crate) fn open_logged(
+        log: ShardLog,
+        logs: &Logs,
+        limits: RingLimits,
+        own_ids: OwnIds,
+    ) -> Option<Shard> {
         let (instance, stored, next) = (log.instance(), logs.log(log.at())?, log.next(logs));
         Some(Shard {
             instance,
@@ -90,7 +95,7 @@ impl Shard {
     }
 
     /// Takes over from a standby, which leaves `load` nothing to do.
-    pub fn adopt(&mut self, projection: Projection) {
+    pub(crate) fn adopt(&mut self, projection: Projection) {
         if let (Projection::Producers { producers, ids, records_end, plain }, Some(gap)) =
             (projection, &mut self.gap)
         {
@@ -121,7 +126,7 @@ impl Shard {
     }
 
     /// Where reading continues if `from` lies in the gap.
-    pub fn after_gap(&self, from: Offset) -> Option<Offset> {
+    pub(crate) fn after_gap(&self, from: Offset) -> Option<Offset> {
         self.gap.as_ref().filter(|gap| gap.offsets.contains(&from)).map(|gap| gap.offsets.end)
     }
 
@@ -211,7 +216,7 @@ impl Shard {
 
     /// Learns where the records end from the object store, if the local log has none or has lost its last ones. Readers
     /// would otherwise wait for records at the unused offsets that a history can end with, or stop too early.
-    pub fn follow_history(&mut self, remote: Summary, local_start: Offset) {
+    pub(crate) fn follow_history(&mut self, remote: Summary, local_start: Offset) {
         if let Some(Gap { offsets, .. }) = &mut self.gap {
             offsets.start = offsets.start.max(remote.records_end).min(offsets.end);
         }
@@ -322,7 +327,7 @@ impl Shard {
 
 /// Converts batches to a page that ends where the last batch does, or at `from` if there are none. Adjacent small batches
 /// share a slot, so that they do not become small frames.
-pub fn page_of(batches: &[Batch], from: Offset) -> Page {
+pub(crate) fn page_of(batches: &[Batch], from: Offset) -> Page {
     let has_records = |head: &BatchHead| matches!(head.kind, BatchKind::Data | BatchKind::Commit);
     let is_dense = |head: &BatchHead| has_records(head) && head.kept.is_none();
     let stands_alone = |batch: &Batch| {

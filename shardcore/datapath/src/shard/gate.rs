@@ -13,7 +13,7 @@ use crate::logs::{Logs, NotWritten};
 
 impl Shard {
     /// Applies to every later write.
-    pub fn set_gate(&mut self, mut gate: Gate) {
+    pub(crate) fn set_gate(&mut self, mut gate: Gate) {
         gate.closed &= !planted::is(Defect::NewShardOpensEarly);
         if self.gate != gate {
             (self.gate, self.gated_at) = (gate, self.appended_end());
@@ -22,7 +22,7 @@ impl Shard {
 
     /// An offset above every record that was routed by an older shard count, once those are all committed. A log that
     /// has failed may hold more than it knows, until it is recovered.
-    pub fn boundary(&self) -> Option<Offset> {
+    pub(crate) fn boundary(&self) -> Option<Offset> {
         let drained = self.ring.end() >= self.gated_at || planted::is(Defect::BoundaryBeforeCommit);
         let failed =
             self.log.as_ref().is_some_and(ShardLog::is_stopped) && !planted::is(Defect::FailedLogBoundary);
@@ -30,13 +30,13 @@ impl Shard {
     }
 
     /// Whether the log is known to have commit state, which would stay here when an entity moves to a new shard.
-    pub fn has_commits(&self, logs: Option<&Logs>) -> bool {
+    pub(crate) fn has_commits(&self, logs: Option<&Logs>) -> bool {
         let log = self.log().zip(logs).and_then(|(at, logs)| logs.log(at));
         self.has_commits || log.is_some_and(|log| log.has_snapshot(Kind::State))
     }
 
     /// Refuses a publish in its turn. Without a `refusal`, its sender retries shortly.
-    pub fn turn_away(
+    pub(crate) fn turn_away(
         &mut self,
         from: CoreId,
         at: QueuePosition,

@@ -1,5 +1,5 @@
 //! The consumer groups of one shard of a durable stream, with their log. Sans-io.
-//! Scope: one per shard whose groups have had a request, next to its [`super::Shard`] on the same core. Owns: the
+//! Scope: one per shard whose groups have had a request, next to its `super::Shard` on the same core. Owns: the
 //! groups' state machine, its log, the waiting polls and the records being read for them.
 //! Invariants: a response is sent only when every change that it reveals is settled in the group log; every delivered
 //! record is settled in the stream's log.
@@ -124,17 +124,17 @@ impl GroupShard {
     }
 
     /// Takes the time. Call it before anything that may change a group.
-    pub fn set_clock(&mut self, env: &Env) {
+    pub(crate) fn set_clock(&mut self, env: &Env) {
         set_clock(&mut self.groups, env);
     }
 
     /// See [`GroupsCore::stalled_at`].
-    pub fn stalled_at(&self) -> Option<usize> {
+    pub(crate) fn stalled_at(&self) -> Option<usize> {
         self.groups.stalled_at()
     }
 
     /// Takes over from a standby, before `read_on`.
-    pub fn adopt(&mut self, projection: Projection) {
+    pub(crate) fn adopt(&mut self, projection: Projection) {
         if let Projection::Groups(groups) = projection {
             self.groups.adopt(*groups);
             self.log.skip_replay();
@@ -142,7 +142,7 @@ impl GroupShard {
     }
 
     /// Identifies the shard and this opening of it.
-    pub fn instance(&self) -> &Instance {
+    pub(crate) fn instance(&self) -> &Instance {
         &self.instance
     }
 
@@ -162,17 +162,17 @@ impl GroupShard {
     }
 
     /// See [`GroupsCore::memory_bytes`].
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.groups.memory_bytes()
     }
 
     /// The bytes that its log needs for the current state.
-    pub fn live_bytes(&self) -> u64 {
+    pub(crate) fn live_bytes(&self) -> u64 {
         self.groups.live_bytes()
     }
 
     /// See [`GroupsCore::set_full`].
-    pub fn set_full(&mut self, full: bool) {
+    pub(crate) fn set_full(&mut self, full: bool) {
         self.groups.set_full(full);
     }
 
@@ -188,17 +188,17 @@ impl GroupShard {
     }
 
     /// Losses and rewinds since the last call, by group.
-    pub fn take_notices(&mut self) -> BTreeMap<Box<str>, Notice> {
+    pub(crate) fn take_notices(&mut self) -> BTreeMap<Box<str>, Notice> {
         self.groups.take_notices()
     }
 
     /// Whether the groups are unavailable because their log cannot be read or written.
-    pub fn is_unread(&self) -> bool {
+    pub(crate) fn is_unread(&self) -> bool {
         self.log.is_unread()
     }
 
     /// Whether its log is still being read.
-    pub fn is_replaying(&self) -> bool {
+    pub(crate) fn is_replaying(&self) -> bool {
         self.log.is_replaying()
     }
 
@@ -209,7 +209,7 @@ impl GroupShard {
     }
 
     /// Starts reading the first page of its log.
-    pub fn read_on(&self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn read_on(&self, cx: &mut ShardCx<'_>) {
         self.log.read_on(cx);
     }
 
@@ -338,7 +338,7 @@ impl GroupShard {
     }
 
     /// Cancels a poll: it claims no records and gets an empty response.
-    pub fn cancel(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
+    pub(crate) fn cancel(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
         let Some(poll) = self.poll_of.get(&(requester.core, requester.token)).copied() else {
             if self.log.take_parked_of(requester).is_some() {
                 self.instance.reply(requester, Reply::Polled(Vec::new()), cx.out);
@@ -351,7 +351,7 @@ impl GroupShard {
     }
 
     /// Replies to all polls with no records.
-    pub fn cancel_all(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn cancel_all(&mut self, cx: &mut ShardCx<'_>) {
         let polls: Vec<PollId> = self.polls.keys().copied().collect();
         for poll in polls {
             self.groups.cancel(poll, cx.now, &mut self.outputs);
@@ -395,7 +395,7 @@ impl GroupShard {
     }
 
     /// Applies a page of the replay.
-    pub fn replay_page(&mut self, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn replay_page(&mut self, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
         if let Err(error) = read.unwrap_or_default().iter().try_for_each(|batch| self.groups.replay(batch)) {
             return self.log.break_down(error.to_string());
         }
@@ -415,7 +415,7 @@ impl GroupShard {
     }
 
     /// Resumes work when the log has room again.
-    pub fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
         self.log.set_full(false);
         self.go_on(cx);
     }
@@ -433,13 +433,13 @@ impl GroupShard {
     }
 
     /// Takes the groups out of service until the next start.
-    pub fn log_stopped(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn log_stopped(&mut self, cx: &mut ShardCx<'_>) {
         self.stop(Failure::Stopped, cx);
         self.log.break_down("the group log is read-only after a failed write; restart the broker".into());
     }
 
     /// Records up to `end` can be read.
-    pub fn shard_ends(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
+    pub(crate) fn shard_ends(&mut self, end: Offset, cx: &mut ShardCx<'_>) {
         if !self.log.is_replaying() && !self.unsaved.holds_up() {
             self.groups.shard_ends(end, cx.now, &mut self.outputs);
             self.flush(cx);
@@ -447,7 +447,7 @@ impl GroupShard {
     }
 
     /// Records that the stream's records now start at `start`.
-    pub fn shard_starts(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
+    pub(crate) fn shard_starts(&mut self, start: Offset, cx: &mut ShardCx<'_>) {
         self.update_holes(cx);
         if self.log.is_replaying() {
             return self.groups.starts_during_replay(start);
@@ -461,12 +461,12 @@ impl GroupShard {
     }
 
     /// When `handle_deadline` is next due.
-    pub fn next_deadline(&self) -> Option<Tick> {
+    pub(crate) fn next_deadline(&self) -> Option<Tick> {
         self.groups.next_deadline().filter(|_| !self.log.is_replaying() && !self.unsaved.holds_up())
     }
 
     /// Ends the claims, delays and waits that are due.
-    pub fn handle_deadline(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn handle_deadline(&mut self, cx: &mut ShardCx<'_>) {
         if self.next_deadline().is_some_and(|due| due <= cx.now) {
             // Acks are refused on a full volume, so an expired claim says nothing about its record.
             self.groups.spare_last_attempts(self.has_no_space(cx));
@@ -476,7 +476,7 @@ impl GroupShard {
     }
 
     /// Fails requests that have waited too long and retries unsaved changes. The stream's records end at `end`.
-    pub fn handle_timeout(&mut self, timeouts: Timeouts, end: Offset, cx: &mut ShardCx<'_>) {
+    pub(crate) fn handle_timeout(&mut self, timeouts: Timeouts, end: Offset, cx: &mut ShardCx<'_>) {
         self.ahead.rest();
         self.blocked.age();
         self.failed_reads.expire(cx.now);

@@ -24,12 +24,12 @@ impl Instance {
     }
 
     /// Completes a request.
-    pub fn reply(&self, to: Requester, reply: Reply, out: &mut Outputs) {
+    pub(crate) fn reply(&self, to: Requester, reply: Reply, out: &mut Outputs) {
         self.send(to.core, ShardOutput::Replied { token: to.token, reply }, out);
     }
 
     /// Fails a request.
-    pub fn refuse(&self, to: Requester, why: RequestRefused, out: &mut Outputs) {
+    pub(crate) fn refuse(&self, to: Requester, why: RequestRefused, out: &mut Outputs) {
         self.reply(to, Reply::Refused(why), out);
     }
 

@@ -6,7 +6,7 @@ use felix_wire::id::Offset;
 use crate::projection::snapshot::Keyed;
 
 /// A loaded projection of which a snapshot can be taken.
-pub struct Savable<'a> {
+pub(crate) struct Savable<'a> {
     pub projection: &'a mut dyn Keyed,
     /// A snapshot is kept only once all that it reflects is committed, because a replica may truncate the rest.
     pub committed_end: Offset,

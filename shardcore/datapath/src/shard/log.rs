@@ -3,7 +3,7 @@
 //! Invariants: a reply leaves only after a [`Committed`] covers everything that it reports.
 //! Not here: what counts as committed (`logs::commit`), what records mean (`projection`), the bytes (`felix_logstore`).
 
-pub mod compact;
+pub(crate) mod compact;
 mod pending;
 mod replay;
 
@@ -26,8 +26,9 @@ use crate::logs::{LogAt, Logs, NotWritten, PageReader};
 use crate::projection::producer::{Digest, IdempotentBatch};
 use pending::Pending;
 
-pub use crate::logs::commit::Committed;
-pub use pending::{Failure, Timeouts, Writer};
+pub(crate) use crate::logs::commit::Committed;
+pub(crate) use pending::Failure;
+pub(crate) use pending::{Timeouts, Writer};
 
 /// Why an append claimed no offsets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,7 +42,7 @@ pub enum NoClaim {
 
 /// Describes a batch to append.
 #[derive(Debug, Clone, Copy)]
-pub struct BatchInfo {
+pub(crate) struct BatchInfo {
     pub kind: BatchKind,
     pub count: usize,
     pub payload_bytes: usize,
@@ -89,7 +90,7 @@ impl ShardLog {
     }
 
     /// The machine that the log belongs to.
-    pub fn instance(&self) -> Instance {
+    pub(crate) fn instance(&self) -> Instance {
         self.shard
     }
 
@@ -114,7 +115,7 @@ impl ShardLog {
     }
 
     /// One past the last committed offset.
-    pub fn committed_end(&self) -> Offset {
+    pub(crate) fn committed_end(&self) -> Offset {
         self.committed_end
     }
 
@@ -124,22 +125,22 @@ impl ShardLog {
     }
 
     /// Whether the log is read-only until the next start.
-    pub fn is_stopped(&self) -> bool {
+    pub(crate) fn is_stopped(&self) -> bool {
         self.stopped
     }
 
     /// Whether writes must wait.
-    pub fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.full
     }
 
     /// Holds writes back, or lets them continue.
-    pub fn set_full(&mut self, full: bool) {
+    pub(crate) fn set_full(&mut self, full: bool) {
         self.full = full;
     }
 
     /// Bytes appended since the last call.
-    pub fn take_appended_bytes(&mut self) -> u64 {
+    pub(crate) fn take_appended_bytes(&mut self) -> u64 {
         std::mem::take(&mut self.appended_bytes)
     }
 
@@ -170,7 +171,7 @@ impl ShardLog {
     ///
     /// # Errors
     /// Nothing was appended.
-    pub fn append_annotated(
+    pub(crate) fn append_annotated(
         &mut self,
         producer: Option<(ProducerId, Sequence)>,
         entry: &[u8],
@@ -196,7 +197,7 @@ impl ShardLog {
     ///
     /// # Errors
     /// Nothing was appended.
-    pub fn append_batch<'r>(
+    pub(crate) fn append_batch<'r>(
         &mut self,
         batch: BatchInfo,
         records: impl Iterator<Item = &'r [u8]>,
@@ -221,7 +222,7 @@ impl ShardLog {
     ///
     /// # Errors
     /// Nothing was appended, and the records are unchanged.
-    pub fn append_packed(
+    pub(crate) fn append_packed(
         &mut self,
         producer: Option<(ProducerId, Sequence)>,
         records: &mut Records,

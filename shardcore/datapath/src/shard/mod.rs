@@ -7,12 +7,12 @@
 
 pub mod cache;
 mod dedup;
-pub mod durable;
+mod durable;
 mod gate;
 pub mod group;
-pub mod instance;
-pub mod keyed;
-pub mod log;
+pub(crate) mod instance;
+pub(crate) mod keyed;
+pub(crate) mod log;
 pub mod mail;
 pub mod membership;
 mod older_ids;
@@ -22,7 +22,7 @@ pub mod request;
 mod saved_ids;
 pub(crate) mod snapshots;
 mod split;
-pub mod standby;
+pub(crate) mod standby;
 #[cfg(test)]
 mod tests;
 
@@ -200,12 +200,12 @@ impl Shard {
     }
 
     /// When the oldest write that a commit covers was appended.
-    pub fn waiting_since(&self, committed: Committed) -> Option<Tick> {
+    pub(crate) fn waiting_since(&self, committed: Committed) -> Option<Tick> {
         self.log.as_ref()?.waiting_since(committed)
     }
 
     /// Identifies the shard and this opening of it.
-    pub fn instance(&self) -> &Instance {
+    pub(crate) fn instance(&self) -> &Instance {
         &self.instance
     }
 
@@ -233,7 +233,7 @@ impl Shard {
     }
 
     /// The number of available records at or after `from`. It reads nothing, and is too high inside a compacted segment.
-    pub fn count_from(&self, from: Offset, logs: Option<&Logs>) -> u64 {
+    pub(crate) fn count_from(&self, from: Offset, logs: Option<&Logs>) -> u64 {
         let holes = self.log().zip(logs).map(|(at, logs)| logs.holes(at)).unwrap_or_default();
         let from = from.max(self.start(logs));
         let removed =
@@ -283,7 +283,7 @@ impl Shard {
     }
 
     /// Appends the records of the plain publishes at the publish queue positions `run`, if the shard is in memory and has room.
-    pub fn append_now(
+    pub(crate) fn append_now(
         &mut self,
         from: CoreId,
         run: Range<QueuePosition>,
@@ -319,7 +319,7 @@ impl Shard {
     ///
     /// # Errors
     /// There is no room.
-    pub fn append_records(&mut self, records: Records, free_bytes: usize) -> Result<Offset, Records> {
+    fn append_records(&mut self, records: Records, free_bytes: usize) -> Result<Offset, Records> {
         assert!(self.log.is_none(), "only a commit makes the records of a durable shard readable");
         let pin = self.pin();
         let needed = records.encoded_len();
@@ -407,7 +407,7 @@ impl Shard {
     }
 
     /// Retention or a trim moved the start of its log, or of the local part.
-    pub fn log_start_moved(&mut self, logs: Option<&Logs>) {
+    pub(crate) fn log_start_moved(&mut self, logs: Option<&Logs>) {
         let start = self.start(logs);
         self.producers.log_starts(self.local_start(logs));
         if let Some(requests) = &mut self.requests {
@@ -416,7 +416,7 @@ impl Shard {
     }
 
     /// The first offset that can be read without an object store.
-    pub fn local_start(&self, logs: Option<&Logs>) -> Offset {
+    pub(crate) fn local_start(&self, logs: Option<&Logs>) -> Offset {
         self.log().zip(logs).map_or_else(|| self.start(None), |(at, logs)| logs.local_start(at))
     }
 
@@ -565,7 +565,7 @@ impl Shard {
 
     /// The most bytes that any sender is waiting for. While this is `Some`, `flush` must run whenever the core's rings
     /// free memory.
-    pub fn starved_bytes(&self) -> Option<usize> {
+    pub(crate) fn starved_bytes(&self) -> Option<usize> {
         self.senders.iter().filter_map(|s| s.starved_bytes).max()
     }
 

@@ -110,7 +110,7 @@ impl OlderIds {
 
 impl Shard {
     /// Takes where the shard's keys came from. `None` if it was not added, or cannot reach the older shards.
-    pub fn set_lineage(&mut self, lineage: Option<&Arc<Lineage>>, now: Tick) {
+    pub(crate) fn set_lineage(&mut self, lineage: Option<&Arc<Lineage>>, now: Tick) {
         if self.lineage() != lineage {
             self.older_ids = lineage.map(|lineage| {
                 Box::new(OlderIds {
@@ -131,13 +131,13 @@ impl Shard {
     }
 
     /// Where the shard's keys came from.
-    pub fn lineage(&self) -> Option<&Arc<Lineage>> {
+    pub(crate) fn lineage(&self) -> Option<&Arc<Lineage>> {
         self.older_ids.as_ref().map(|older| &older.lineage)
     }
 
     /// The questions for older shards since the last call.
     #[inline]
-    pub fn inquiries(&mut self) -> Option<&mut Vec<Inquiry>> {
+    pub(crate) fn inquiries(&mut self) -> Option<&mut Vec<Inquiry>> {
         self.older_ids.as_mut().map(|older| &mut older.unsent)
     }
 
@@ -155,7 +155,7 @@ impl Shard {
     }
 
     /// Drops unused replies, and ends the lookups once the older shards' ids have left the `window`. Call it periodically.
-    pub fn expire_older_ids(&mut self, window: impl FnOnce() -> Duration, now: Tick) {
+    pub(crate) fn expire_older_ids(&mut self, window: impl FnOnce() -> Duration, now: Tick) {
         let Some(older) = &mut self.older_ids else { return };
         if older.in_flight == 0 && now >= older.replied + KEPT_FOR {
             older.lookups = Map::default();

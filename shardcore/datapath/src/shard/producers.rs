@@ -50,7 +50,7 @@ impl LogOrigin {
 
 /// The content that a sequence number covers.
 #[derive(Debug, Clone, Copy)]
-pub enum Content<'a> {
+pub(crate) enum Content<'a> {
     Records(&'a Records),
     /// The record of a commit.
     Commit(&'a Bytes),
@@ -74,14 +74,14 @@ impl Content<'_> {
 
 /// A write, and its producer if it is idempotent.
 #[derive(Debug, Clone, Copy)]
-pub struct Sent<'a> {
+pub(crate) struct Sent<'a> {
     pub producer: Option<(ProducerId, Sequence)>,
     pub content: Content<'a>,
 }
 
 /// What to do with a publish.
 #[derive(Debug)]
-pub enum Decision {
+pub(crate) enum Decision {
     /// Append it as the next batch of its producer.
     Append,
     /// The log has to be read first, starting with its snapshot.
@@ -97,7 +97,7 @@ pub enum Decision {
 
 /// Checks a shard's idempotent writes against its producer state.
 #[derive(Debug)]
-pub struct Producers {
+pub(crate) struct Producers {
     loader: Loader<Box<ProducerCore>>,
     /// `Some` for a shard with a log.
     origin: Option<LogOrigin>,
@@ -111,7 +111,7 @@ pub struct Producers {
 
 impl Producers {
     /// For an in-memory shard, which has no earlier publishes.
-    pub fn in_memory() -> Producers {
+    pub(crate) fn in_memory() -> Producers {
         let mut producers = Producers::unloaded(None);
         producers.loader.adopt(Box::default());
         producers
@@ -119,7 +119,7 @@ impl Producers {
 
     /// For a shard with a log, which must be loaded. Offsets below `found_end` predate this process's first producer
     /// id.
-    pub fn in_log(found_end: Offset, own_ids: OwnIds) -> Producers {
+    pub(crate) fn in_log(found_end: Offset, own_ids: OwnIds) -> Producers {
         if planted::is(Defect::ProducersForgotten) {
             return Producers::in_memory();
         }
@@ -138,7 +138,7 @@ impl Producers {
     }
 
     /// Takes the producers that a standby kept current.
-    pub fn adopt(&mut self, core: Box<ProducerCore>, ids: IdWindow) {
+    pub(crate) fn adopt(&mut self, core: Box<ProducerCore>, ids: IdWindow) {
         if !self.is_loaded() {
             self.loader.adopt(core);
             self.ids = ids;
@@ -146,7 +146,7 @@ impl Producers {
     }
 
     /// Decides an idempotent write. `readable` runs from the start of the shard to its committed end.
-    pub fn check(&mut self, now: Tick, write: Sent<'_>, readable: Range<Offset>) -> Decision {
+    pub(crate) fn check(&mut self, now: Tick, write: Sent<'_>, readable: Range<Offset>) -> Decision {
         let (Some((producer, sequence)), Some(count)) = (write.producer, write.content.count()) else {
             return Decision::Refused(NotWritten::Number(NumberRefusal::Unknown));
         };
@@ -193,7 +193,7 @@ impl Producers {
     }
 
     /// Why a write that needs the producers or ids cannot be decided yet. Starts loading them if necessary.
-    pub fn load(&mut self, now: Tick, readable: Range<Offset>) -> Option<Decision> {
+    pub(crate) fn load(&mut self, now: Tick, readable: Range<Offset>) -> Option<Decision> {
         match self.loader.status(now) {
             Status::Ready => None,
             Status::Loading => Some(Decision::Wait),
@@ -207,28 +207,28 @@ impl Producers {
     }
 
     /// The producers, once they are loaded.
-    pub fn core(&self) -> Option<&ProducerCore> {
+    pub(crate) fn core(&self) -> Option<&ProducerCore> {
         self.loader.ready().map(Box::as_ref)
     }
 
     /// Whether idempotent publishes are waiting for the log to be read.
-    pub fn is_loading(&self) -> bool {
+    pub(crate) fn is_loading(&self) -> bool {
         self.loader.is_loading()
     }
 
     /// Whether the producers are known, so that a snapshot can be taken.
-    pub fn is_loaded(&self) -> bool {
+    pub(crate) fn is_loaded(&self) -> bool {
         self.loader.is_ready()
     }
 
     /// A snapshot at `end`, the end of all claims, if the producers are loaded from a log.
-    pub fn snapshot(&self, end: Offset) -> Option<Snapshot> {
+    pub(crate) fn snapshot(&self, end: Offset) -> Option<Snapshot> {
         let core = self.core().filter(|_| self.origin.is_some())?;
         Some(encode_snapshot(core, &self.ids, self.loader.damage().unwrap_or_default().end, end))
     }
 
     /// Skips the part of the log that a snapshot covers, if it can be decoded. The log begins at `start`.
-    pub fn restore(&mut self, snapshot: Option<&Snapshot>, start: Offset) {
+    pub(crate) fn restore(&mut self, snapshot: Option<&Snapshot>, start: Offset) {
         if !self.loader.is_restoring() {
             return;
         }
@@ -247,12 +247,12 @@ impl Producers {
     }
 
     /// The offsets to read next, if the log is being replayed.
-    pub fn next_page(&self) -> Option<Range<Offset>> {
+    pub(crate) fn next_page(&self) -> Option<Range<Offset>> {
         self.loader.next_page()
     }
 
     /// Takes the result of reading [`Producers::next_page`].
-    pub fn take_page(&mut self, read: Result<&[Batch], PageLoss>, now: Tick) {
+    pub(crate) fn take_page(&mut self, read: Result<&[Batch], PageLoss>, now: Tick) {
         let from = self.loader.position();
         match (self.loader.take_page(read, now), self.loader.projection_mut()) {
             (Some(Page::Batches(batches)), Some(core)) => {
@@ -267,7 +267,7 @@ impl Producers {
     }
 
     /// Records that a producer's batch of `count` records was claimed at `base`.
-    pub fn claimed(
+    pub(crate) fn claimed(
         &mut self,
         producer: (ProducerId, Sequence),
         base: Offset,
@@ -286,7 +286,7 @@ impl Producers {
     }
 
     /// Notes that a load begins or continues at `start`. What it has of earlier batches may be stale, and is forgotten.
-    pub fn skip_to(&mut self, start: Offset) {
+    pub(crate) fn skip_to(&mut self, start: Offset) {
         self.removed.missed_below(start);
         self.loader.forget_damage_below(start);
         if let Some(core) = self.loader.projection_mut() {
@@ -296,7 +296,7 @@ impl Producers {
 }
 
 /// Applies a batch of the log to its producer and to the ids.
-pub fn replay(core: &mut ProducerCore, ids: &mut IdWindow, batch: &Batch) {
+pub(crate) fn replay(core: &mut ProducerCore, ids: &mut IdWindow, batch: &Batch) {
     ids.replay(batch);
     if let Some((idempotent, base)) = IdempotentBatch::from_log(batch) {
         core.replay(&idempotent, base);
@@ -304,7 +304,7 @@ pub fn replay(core: &mut ProducerCore, ids: &mut IdWindow, batch: &Batch) {
 }
 
 /// A snapshot at `end`: the end of the damaged ranges (8 bytes), the ids if there are any, then the producers.
-pub fn encode_snapshot(
+pub(crate) fn encode_snapshot(
     producers: &ProducerCore,
     ids: &IdWindow,
     damage_end: Offset,
@@ -322,7 +322,10 @@ pub fn encode_snapshot(
 }
 
 /// The producers of a snapshot, and the end of the damaged ranges. Its ids replace `ids`.
-pub fn decode_snapshot(snapshot: &Snapshot, ids: &mut IdWindow) -> Option<(Box<ProducerCore>, Offset)> {
+pub(crate) fn decode_snapshot(
+    snapshot: &Snapshot,
+    ids: &mut IdWindow,
+) -> Option<(Box<ProducerCore>, Offset)> {
     let (damage_end, body) = snapshot.body.split_first_chunk()?;
     let (stored, body) = match body.strip_prefix(IDS_MAGIC).and_then(<[u8]>::split_first_chunk) {
         Some((count, rest)) => {

@@ -286,7 +286,7 @@ impl Shard {
     }
 
     /// The state, if a snapshot of it can be taken.
-    pub fn savable_state(&mut self) -> Option<Savable<'_>> {
+    pub(crate) fn savable_state(&mut self) -> Option<Savable<'_>> {
         let committed_end = self.log.as_ref().filter(|log| !log.is_stopped())?.committed_end();
         let projection = self.requests.as_mut()?.state.savable()?;
         projection.reach(committed_end);
@@ -294,26 +294,26 @@ impl Shard {
     }
 
     /// Whether the state takes memory although no client has read it recently.
-    pub fn has_unread_state(&self, now: Tick) -> bool {
+    pub(crate) fn has_unread_state(&self, now: Tick) -> bool {
         self.requests
             .as_ref()
             .is_some_and(|requests| requests.state.memory_bytes() > 0 && !requests.state.is_read(now))
     }
 
     /// Bytes of memory that the commit state uses.
-    pub fn state_memory_bytes(&self) -> usize {
+    pub(crate) fn state_memory_bytes(&self) -> usize {
         self.requests.as_ref().map_or(0, |requests| requests.state.memory_bytes())
     }
 
     /// Unloads the commit state for lack of memory. Reads of it are refused for a while.
-    pub fn give_up_state(&mut self, now: Tick) {
+    pub(crate) fn give_up_state(&mut self, now: Tick) {
         if let Some(requests) = &mut self.requests {
             requests.state.give_up(now);
         }
     }
 
     /// Retries the writes that waited for room, in order.
-    pub fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn log_has_room(&mut self, cx: &mut ShardCx<'_>) {
         if let Some(log) = &mut self.log {
             log.set_full(false);
         }
@@ -326,7 +326,7 @@ impl Shard {
     }
 
     /// Fails writes that have waited too long, keeps the state that a removal waits for, and unloads unused state.
-    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+    pub(crate) fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         if let Some(log) = &mut self.log {
             log.handle_timeout(timeouts, cx);
         }
@@ -400,7 +400,12 @@ impl Shard {
     }
 
     /// Takes the result of a page read for a request. Afterwards `flush` must run.
-    pub fn request_page(&mut self, page: PageFor, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn request_page(
+        &mut self,
+        page: PageFor,
+        read: Result<&[Batch], PageLoss>,
+        cx: &mut ShardCx<'_>,
+    ) {
         let end = self.ring.end();
         let Some(requests) = self.requests.as_mut() else {
             return;

@@ -188,7 +188,7 @@ impl Chunk {
     }
 
     /// When its first record was appended.
-    pub fn appended_ms(&self) -> u64 {
+    pub(crate) fn appended_ms(&self) -> u64 {
         match self {
             Chunk::Run(slot) => slot.appended_ms,
             Chunk::Stored(batch) => batch.head().timestamp_ms,
@@ -196,7 +196,7 @@ impl Chunk {
     }
 
     /// About the size of its records when they are uncompressed.
-    pub fn plain_len(&self) -> usize {
+    pub(crate) fn plain_len(&self) -> usize {
         match self {
             Chunk::Run(slot) => slot.records.encoded_len(),
             Chunk::Stored(batch) => batch.uncompressed_len(),
@@ -204,7 +204,7 @@ impl Chunk {
     }
 
     /// Its records as a Kafka producer compressed them.
-    pub fn kafka_batch(&self) -> Option<KeptBatch> {
+    pub(crate) fn kafka_batch(&self) -> Option<KeptBatch> {
         KeptBatch::new(match self {
             Chunk::Run(slot) => slot.records.compressed()?.clone(),
             Chunk::Stored(batch) => batch.compressed()?,
@@ -380,12 +380,12 @@ impl Request {
     }
 
     /// Whether it is addressed to a stream rather than a cache.
-    pub fn is_of_stream(&self) -> bool {
+    pub(crate) fn is_of_stream(&self) -> bool {
         matches!(self, Request::Group(_) | Request::Lease(_) | Request::Stream(_))
     }
 
     /// Whether another leader may run it again although its outcome here is unknown. Memberships end with a term.
-    pub fn is_repeatable(&self) -> bool {
+    pub(crate) fn is_repeatable(&self) -> bool {
         match self {
             Request::CacheGet { .. } | Request::CounterGet { .. } | Request::Keys(_) | Request::Lease(_) => {
                 true
@@ -462,7 +462,7 @@ pub struct ExclusiveWriter {
 
 impl StreamRequest {
     /// Bytes of memory that the request holds.
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         match self {
             StreamRequest::Commit { record, .. } => record.len(),
             StreamRequest::PublishIf { records, .. } => records.encoded_len(),
@@ -570,7 +570,7 @@ pub enum Reply {
 impl Reply {
     /// The size of the data, if this replies to a read. Such a reply can be dropped, because the read can simply be
     /// repeated.
-    pub fn read_bytes(&self) -> Option<usize> {
+    pub(crate) fn read_bytes(&self) -> Option<usize> {
         match self {
             // The value of a delete has no version.
             Reply::Value { value: Some(value), version: Some(_) } => Some(value.len()),
@@ -619,7 +619,7 @@ pub enum RequestRefused {
 
 /// A request that waits at the owner.
 #[derive(Debug)]
-pub struct Parked {
+pub(crate) struct Parked {
     pub requester: Requester,
     pub request: Request,
     pub since: Tick,

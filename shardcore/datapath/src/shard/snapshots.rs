@@ -21,7 +21,7 @@ use crate::logs::loader::PAGE_BYTES;
 use crate::logs::{Logs, PageFor, PageLoss, PageReader};
 
 /// A smaller backlog is replayed about as fast as a snapshot is loaded.
-pub const BACKLOG_BYTES_MIN: u64 = 128 << 10;
+pub(crate) const BACKLOG_BYTES_MIN: u64 = 128 << 10;
 /// A backlog is saved when it reaches this size, or after [`BACKLOG_AGE_MAX`].
 const BACKLOG_BYTES_MAX: u64 = 32 << 20;
 const BACKLOG_AGE_MAX: Duration = Duration::from_secs(2);
@@ -45,18 +45,18 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub fn after(snapshot: Option<&Snapshot>) -> Backlog {
+    pub(crate) fn after(snapshot: Option<&Snapshot>) -> Backlog {
         Backlog {
             snapshot_bytes: snapshot.map_or(0, |snapshot| snapshot.body.len() as u64),
             ..Backlog::default()
         }
     }
 
-    pub fn replayed(&mut self, batches: &[Batch]) {
+    pub(crate) fn replayed(&mut self, batches: &[Batch]) {
         self.bytes += batches.iter().map(|batch| batch.bytes().len() as u64).sum::<u64>();
     }
 
-    pub fn is_due(&mut self, now: Option<Tick>) -> bool {
+    pub(crate) fn is_due(&mut self, now: Option<Tick>) -> bool {
         let Some(now) = now else { return self.bytes >= BACKLOG_BYTES_MIN.max(self.snapshot_bytes) };
         self.bytes >= BACKLOG_BYTES_MIN.max(self.snapshot_bytes * BACKLOG_PER_SNAPSHOT_BYTE)
             && (self.bytes >= BACKLOG_BYTES_MAX || now >= *self.since.get_or_insert(now) + BACKLOG_AGE_MAX)
@@ -73,7 +73,7 @@ impl Shard {
     }
 
     /// Whether idempotent publishes would have to wait.
-    pub fn is_loading(&self) -> bool {
+    pub(crate) fn is_loading(&self) -> bool {
         self.producers.is_loading()
     }
 
@@ -95,7 +95,12 @@ impl Shard {
     }
 
     /// Takes a requested snapshot, or `None` if there is no usable one. Afterwards `flush` must run.
-    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn snapshot_loaded(
+        &mut self,
+        page: PageFor,
+        snapshot: Option<&Snapshot>,
+        cx: &mut ShardCx<'_>,
+    ) {
         if matches!(page.reader, PageReader::State) {
             return self.restore_state(page, snapshot, cx);
         }
@@ -106,7 +111,12 @@ impl Shard {
     }
 
     /// Takes a page that was read to load the producers. Afterwards `flush` must run.
-    pub fn producers_page(&mut self, from: Offset, read: Result<&[Batch], PageLoss>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn producers_page(
+        &mut self,
+        from: Offset,
+        read: Result<&[Batch], PageLoss>,
+        cx: &mut ShardCx<'_>,
+    ) {
         let batches = read.unwrap_or_default();
         self.snapshots.backlog.replayed(batches);
         self.plain.replayed(from, batches);
@@ -127,7 +137,7 @@ impl Shard {
     }
 
     /// The backlog in bytes, if a snapshot of the producers is due at `now`. `None` for `now` means at shutdown.
-    pub fn snapshot_due(&mut self, now: Option<Tick>, logs: &mut Logs) -> Option<u64> {
+    pub(crate) fn snapshot_due(&mut self, now: Option<Tick>, logs: &mut Logs) -> Option<u64> {
         let log = self.log.as_mut().filter(|log| !log.is_stopped())?;
         let (at, backlog) = (log.at(), &mut self.snapshots.backlog);
         backlog.bytes += log.take_appended_bytes();
@@ -139,7 +149,7 @@ impl Shard {
     }
 
     /// Hands a snapshot of the producers to the log, which writes it in the background.
-    pub fn save_snapshot(&mut self, logs: &mut Logs) {
+    pub(crate) fn save_snapshot(&mut self, logs: &mut Logs) {
         let Some((at, log)) = self.log().and_then(|at| Some((at, logs.log(at)?))) else { return };
         let snapshot = if log.is_replicated() {
             // Ending at the last record tells a standby where the records end.

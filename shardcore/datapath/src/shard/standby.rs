@@ -42,7 +42,7 @@ const TAIL_BYTES_MAX: usize = 16 << 20;
 
 /// State derived from one log. Values stay in the log.
 #[derive(Debug)]
-pub enum Projection {
+pub(crate) enum Projection {
     Producers {
         producers: Box<ProducerCore>,
         ids: Box<IdWindow>,
@@ -58,7 +58,7 @@ pub enum Projection {
 
 impl Projection {
     /// The main projection of a log that begins at `start`.
-    pub fn new(role: LogRole, start: Offset, groups: GroupSettings) -> Projection {
+    pub(crate) fn new(role: LogRole, start: Offset, groups: GroupSettings) -> Projection {
         match role {
             LogRole::Records => Projection::Producers {
                 producers: Box::default(),
@@ -77,7 +77,7 @@ impl Projection {
     }
 
     /// The state of atomic commits in a log that begins at `start`.
-    pub fn state(start: Offset) -> Projection {
+    pub(crate) fn state(start: Offset) -> Projection {
         Projection::State(Box::new(StateCore::new(0, start)))
     }
 
@@ -154,7 +154,7 @@ impl Projection {
 
 /// A follower's copy of one projection, updated as batches commit.
 #[derive(Debug)]
-pub struct Standby {
+pub(crate) struct Standby {
     instance: Instance,
     at: LogAt,
     /// It is loading exactly while a read is in flight, and unloaded when the standby is cold.
@@ -175,7 +175,7 @@ pub struct Standby {
 
 impl Standby {
     /// Starts at the beginning of a log, or at its snapshot.
-    pub fn open(
+    pub(crate) fn open(
         instance: Instance,
         at: LogAt,
         projection: impl FnOnce(Offset) -> Projection,
@@ -207,34 +207,34 @@ impl Standby {
     }
 
     /// Identifies its reads.
-    pub fn instance(&self) -> &Instance {
+    pub(crate) fn instance(&self) -> &Instance {
         &self.instance
     }
 
     /// Follows its log to another engine.
-    pub fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
+    pub(crate) fn relocate(&mut self, to: &impl Fn(LogAt) -> LogAt) {
         self.at = to(self.at);
     }
 
     /// Whether it may reflect records from `end` on.
-    pub fn depends_on(&self, end: Offset) -> bool {
+    pub(crate) fn depends_on(&self, end: Offset) -> bool {
         self.loader.is_restoring() || self.applied().max(self.reach) > end
     }
 
     /// Lets a standby of commit state skip the offsets in which the standby of the producers found no commit.
-    pub fn skip_plain_spans(&mut self, of: &Standby) {
+    pub(crate) fn skip_plain_spans(&mut self, of: &Standby) {
         if let Some(Projection::Producers { plain, .. }) = of.loader.projection() {
             self.skipped.restore(&plain.encode(of.applied()));
         }
     }
 
     /// Its log.
-    pub fn at(&self) -> LogAt {
+    pub(crate) fn at(&self) -> LogAt {
         self.at
     }
 
     /// Its projection, if that has keys of which a snapshot can be taken.
-    pub fn savable(&mut self) -> Option<Savable<'_>> {
+    pub(crate) fn savable(&mut self) -> Option<Savable<'_>> {
         let applied = self.applied();
         let is_consistent = !self.loader.is_restoring() && applied >= self.reach;
         let projection = self.loader.projection_mut().filter(|_| is_consistent)?;
@@ -247,18 +247,18 @@ impl Standby {
     }
 
     /// Whether it has applied everything below `end`, or never will.
-    pub fn has_reached(&self, end: Offset) -> bool {
+    pub(crate) fn has_reached(&self, end: Offset) -> bool {
         self.loader.is_unloaded() || self.applied() >= end
     }
 
     /// Whether it is reading its log.
-    pub fn is_reading(&self) -> bool {
+    pub(crate) fn is_reading(&self) -> bool {
         self.loader.is_loading()
     }
 
     /// Whether it has loaded what its log held at first. Reading recent batches back, as it does under heavy load, does
     /// not count as loading.
-    pub fn readiness(&self) -> Readiness {
+    pub(crate) fn readiness(&self) -> Readiness {
         match self.loader.projection() {
             None if self.dropped_bytes > 0 => Readiness::NoMemory,
             None => Readiness::Failed,
@@ -268,24 +268,24 @@ impl Standby {
     }
 
     /// Goes cold to free key memory.
-    pub fn drop_keys(&mut self) {
+    pub(crate) fn drop_keys(&mut self) {
         self.dropped_bytes = self.key_bytes();
         self.take();
     }
 
     /// What [`Standby::drop_keys`] has freed.
-    pub fn dropped_bytes(&self) -> usize {
+    pub(crate) fn dropped_bytes(&self) -> usize {
         self.dropped_bytes
     }
 
     /// Takes the projection, which leaves the standby cold.
-    pub fn take(&mut self) -> Option<Projection> {
+    pub(crate) fn take(&mut self) -> Option<Projection> {
         (self.tail, self.tail_bytes) = Default::default();
         self.loader.unload()
     }
 
     /// The deduplication ids, if its projection has any.
-    pub fn ids(&mut self) -> Option<&mut IdWindow> {
+    pub(crate) fn ids(&mut self) -> Option<&mut IdWindow> {
         match self.loader.projection_mut()? {
             Projection::Producers { ids, .. } => Some(ids),
             Projection::Counters(counters) => Some(&mut counters.ids),
@@ -295,7 +295,7 @@ impl Standby {
     }
 
     /// Lets a standby of the producers drop the ids that the standby of the groups has too.
-    pub fn forget_saved_ids(&mut self, of: &Standby) {
+    pub(crate) fn forget_saved_ids(&mut self, of: &Standby) {
         if let (Some(Projection::Producers { ids, .. }), Some(Projection::Groups(groups))) =
             (self.loader.projection_mut(), of.loader.projection())
         {
@@ -304,7 +304,7 @@ impl Standby {
     }
 
     /// Bytes of the keys that it holds.
-    pub fn key_bytes(&self) -> usize {
+    pub(crate) fn key_bytes(&self) -> usize {
         match self.loader.projection() {
             Some(Projection::State(state)) => state.memory_bytes(),
             Some(Projection::Cache(cache)) => cache.keys_memory_bytes(),
@@ -314,7 +314,7 @@ impl Standby {
     }
 
     /// Keeps a batch that was just appended.
-    pub fn appended(&mut self, batch: &Batch) {
+    pub(crate) fn appended(&mut self, batch: &Batch) {
         if !self.loader.is_unloaded() {
             while self.tail_bytes > TAIL_BYTES_MAX && self.pop_tail(|_| true).is_some() {}
             debug_assert!(
@@ -327,14 +327,14 @@ impl Standby {
     }
 
     /// Forgets the batches that it has not applied, because the log was truncated at `end`.
-    pub fn truncated(&mut self, end: Offset) {
+    pub(crate) fn truncated(&mut self, end: Offset) {
         self.found_end = self.found_end.min(end);
         (self.tail, self.tail_bytes) = Default::default();
     }
 
     /// Applies what is committed, and reads what it does not have. Returns false if the log's start has overtaken it.
     #[must_use]
-    pub fn advance(&mut self, committed: Committed, logs: &mut Logs) -> bool {
+    pub(crate) fn advance(&mut self, committed: Committed, logs: &mut Logs) -> bool {
         if !self.loader.is_ready() {
             return true;
         }
@@ -361,7 +361,7 @@ impl Standby {
     }
 
     /// Takes the page that `advance` requested.
-    pub fn page_read(&mut self, read: Result<&[Batch], &PageLoss>) {
+    pub(crate) fn page_read(&mut self, read: Result<&[Batch], &PageLoss>) {
         // A follower's loader schedules no retry, so it needs no time.
         if let Some(Page::Batches(batches)) = self.loader.take_page(read.map_err(|loss| *loss), Tick::ZERO) {
             batches.iter().for_each(|batch| self.apply(batch));
@@ -374,7 +374,7 @@ impl Standby {
     }
 
     /// Takes the snapshot that `open` requested, or a part of it.
-    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, logs: &mut Logs) {
+    pub(crate) fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, logs: &mut Logs) {
         let Some(projection) = self.loader.projection_mut() else { return };
         let restored = if let Some(keyed) = projection.keyed() {
             Part { at: self.at, page, snapshot }.restore(keyed, self.start, logs)
@@ -398,7 +398,7 @@ impl Standby {
     }
 
     /// Saves a snapshot of the producers if one is due, and returns whether it did. `None` for `now` means at shutdown.
-    pub fn save_snapshot(&mut self, now: Option<Tick>, logs: &mut Logs) -> bool {
+    pub(crate) fn save_snapshot(&mut self, now: Option<Tick>, logs: &mut Logs) -> bool {
         let Some(Projection::Producers { producers, ids, records_end, plain }) = self.loader.projection()
         else {
             return false;

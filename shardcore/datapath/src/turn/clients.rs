@@ -25,7 +25,7 @@ use crate::session::{Action, CLOSE_SHUTDOWN, Cx, Pumped, Session};
 use crate::spans::Spans;
 
 /// The QUIC endpoint of a core, and the sessions of its connections.
-pub struct Clients {
+pub(crate) struct Clients {
     quic: Quic,
     sessions: Map<ConnKey, Session>,
     /// Connections ever accepted.
@@ -49,7 +49,7 @@ pub struct Clients {
 }
 
 /// One read of a stream.
-pub struct Read {
+pub(crate) struct Read {
     pub conn: ConnKey,
     stream: StreamId,
     pub pumped: Pumped,
@@ -57,7 +57,7 @@ pub struct Read {
 }
 
 impl Clients {
-    pub fn new(quic: Quic, env: &Env) -> Clients {
+    pub(crate) fn new(quic: Quic, env: &Env) -> Clients {
         Clients {
             quic,
             sessions: Map::default(),
@@ -78,41 +78,41 @@ impl Clients {
         }
     }
 
-    pub fn quic(&mut self) -> &mut Quic {
+    pub(crate) fn quic(&mut self) -> &mut Quic {
         &mut self.quic
     }
 
-    pub fn tenants(&mut self) -> &mut Tenants {
+    pub(crate) fn tenants(&mut self) -> &mut Tenants {
         &mut self.tenants
     }
 
-    pub fn get(&mut self, conn: ConnKey) -> Option<&mut Session> {
+    pub(crate) fn get(&mut self, conn: ConnKey) -> Option<&mut Session> {
         self.sessions.get_mut(&conn)
     }
 
-    pub fn sessions(&self) -> impl ExactSizeIterator<Item = &Session> {
+    pub(crate) fn sessions(&self) -> impl ExactSizeIterator<Item = &Session> {
         self.sessions.values()
     }
 
     /// Whether a stream waits to be read or flushed.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.ready.is_empty() || !self.touched.is_empty()
     }
 
     /// The next message for the admin thread.
-    pub fn poll_admin(&mut self, env: &Env) -> Option<FromCore> {
+    pub(crate) fn poll_admin(&mut self, env: &Env) -> Option<FromCore> {
         self.admin.pop_front().or_else(|| self.tenants.poll_report(env.core).map(FromCore::Tenants))
     }
 
     /// Starts the session of a new connection.
-    pub fn connected(&mut self, conn: ConnKey, env: &Env) {
+    pub(crate) fn connected(&mut self, conn: ConnKey, env: &Env) {
         self.accepted += 1;
         let number = ConnectionId(u64::from(env.core.0) << 48 | self.accepted);
         self.sessions.insert(conn, Session::new(conn, number, env.now));
     }
 
     /// Forgets a closed connection. Returns whether it had a session.
-    pub fn closed(&mut self, conn: ConnKey) -> bool {
+    pub(crate) fn closed(&mut self, conn: ConnKey) -> bool {
         let Some(session) = self.sessions.remove(&conn) else { return false };
         self.windows_bytes -= session.window_bytes;
         session.tenants().into_iter().for_each(|tenant| self.tenants.quotas.connections.remove(tenant, 1));
@@ -120,21 +120,21 @@ impl Clients {
     }
 
     /// Queues a stream for reading.
-    pub fn make_ready(&mut self, conn: ConnKey, stream: StreamId) {
+    pub(crate) fn make_ready(&mut self, conn: ConnKey, stream: StreamId) {
         if let Some(session) = self.sessions.get(&conn) {
             self.ready.push(session.tenant_of(stream), (conn, stream));
         }
     }
 
     /// Queues a stream for flushing.
-    pub fn touch(&mut self, conn: ConnKey, stream: StreamId) {
+    pub(crate) fn touch(&mut self, conn: ConnKey, stream: StreamId) {
         if self.touched.last() != Some(&(conn, stream)) {
             self.touched.push((conn, stream));
         }
     }
 
     /// Reads up to `limit` bytes of the next ready stream. Carry out the actions, then call `finish_read`.
-    pub fn read(&mut self, limit: usize, hosts: &mut Hosts, env: &Env) -> Option<Read> {
+    pub(crate) fn read(&mut self, limit: usize, hosts: &mut Hosts, env: &Env) -> Option<Read> {
         loop {
             let ((conn, stream), budget) = self.ready.pop()?;
             let Some(pumped) = self.enter(conn, hosts, env, |s, cx| s.pump(stream, budget, limit, cx)) else {
@@ -146,7 +146,7 @@ impl Clients {
     }
 
     /// Writes the replies that a read produced, and queues the streams that can continue.
-    pub fn finish_read(&mut self, read: Read, hosts: &mut Hosts, env: &Env) {
+    pub(crate) fn finish_read(&mut self, read: Read, hosts: &mut Hosts, env: &Env) {
         self.actions = read.actions;
         self.flush_stream(read.conn, read.stream, hosts, env);
         if read.pumped.again {
@@ -156,12 +156,12 @@ impl Clients {
     }
 
     /// Leaves the ready streams unread.
-    pub fn skip_reads(&mut self) {
+    pub(crate) fn skip_reads(&mut self) {
         self.ready = Ready::default();
     }
 
     /// Writes the replies of all touched streams. Only this writes bundle acks, so a stream gets one in a turn.
-    pub fn flush(&mut self, hosts: &mut Hosts, env: &Env) {
+    pub(crate) fn flush(&mut self, hosts: &mut Hosts, env: &Env) {
         let mut touched = std::mem::take(&mut self.touched);
         for (conn, stream) in touched.drain(..) {
             if let Some(session) = self.sessions.get_mut(&conn) {
@@ -191,7 +191,7 @@ impl Clients {
     }
 
     /// Calls a session for anything but a read.
-    pub fn call<R>(
+    pub(crate) fn call<R>(
         &mut self,
         conn: ConnKey,
         hosts: &mut Hosts,
@@ -206,7 +206,7 @@ impl Clients {
     }
 
     /// Carries out an action that concerns the connection itself.
-    pub fn control(&mut self, conn: ConnKey, action: Action, env: &Env) {
+    pub(crate) fn control(&mut self, conn: ConnKey, action: Action, env: &Env) {
         match action {
             Action::NeedKeys { tenant, kid } => self.request_keys(tenant, kid),
             Action::Close { code, reason } => {
@@ -217,45 +217,45 @@ impl Clients {
     }
 
     /// Checks a token that another broker has relayed. That broker had its key, so a missing one is worth waiting for.
-    pub fn verify(&mut self, tenant: &str, token: &str, env: &Env) -> Verdict {
+    pub(crate) fn verify(&mut self, tenant: &str, token: &str, env: &Env) -> Verdict {
         let clock = TokenClock { now_s: env.unix_ms / 1_000, leeway_s: env.limits.token_leeway.as_secs() };
         self.access.verify(tenant, token, clock, &self.keys, false)
     }
 
     /// Requests a tenant's keys from the admin thread.
-    pub fn request_keys(&mut self, tenant: Arc<str>, kid: Arc<str>) {
+    pub(crate) fn request_keys(&mut self, tenant: Arc<str>, kid: Arc<str>) {
         self.admin.push_back(FromCore::NeedKeys { tenant, kid });
     }
 
     /// Queues a message for the admin thread.
-    pub fn notify_admin(&mut self, message: FromCore) {
+    pub(crate) fn notify_admin(&mut self, message: FromCore) {
         self.admin.push_back(message);
     }
 
     /// What the Kafka listener shares with the sessions.
-    pub fn services<'a>(&'a mut self, env: &'a Env) -> Services<'a> {
+    pub(crate) fn services<'a>(&'a mut self, env: &'a Env) -> Services<'a> {
         let Clients { access, keys, tenants, producer_ids, scratch, spans, .. } = self;
         Services { env, access, keys, tenants, producer_ids, scratch, spans: spans.as_deref_mut() }
     }
 
-    pub fn keys(&self) -> &Keys {
+    pub(crate) fn keys(&self) -> &Keys {
         &self.keys
     }
 
     /// Replaces the verification keys. Call `retry_auth` next.
-    pub fn set_keys(&mut self, keys: Arc<Keys>) {
+    pub(crate) fn set_keys(&mut self, keys: Arc<Keys>) {
         self.sessions.values_mut().for_each(|session| session.apply_revocations(&keys));
         self.keys = keys;
         self.access.forget_all();
     }
 
     /// Whether the next `sweep` will end a revoked identity.
-    pub fn has_pending_revocation(&self) -> bool {
+    pub(crate) fn has_pending_revocation(&self) -> bool {
         self.sessions.values().any(Session::has_pending_revocation)
     }
 
     /// Authenticates the streams that waited for keys or routes.
-    pub fn retry_auth(&mut self, hosts: &mut Hosts, env: &Env) {
+    pub(crate) fn retry_auth(&mut self, hosts: &mut Hosts, env: &Env) {
         let waiting: Vec<ConnKey> =
             self.sessions.iter().filter(|(_, s)| s.waits_for_keys()).map(|(conn, _)| *conn).collect();
         for conn in waiting {
@@ -266,7 +266,7 @@ impl Clients {
     }
 
     /// Notifies the clients that watch for failovers, if the new routes contain one.
-    pub fn announce_leaders(&mut self, old: &Routes, new: &Routes) {
+    pub(crate) fn announce_leaders(&mut self, old: &Routes, new: &Routes) {
         if leaders_changed(old, new) {
             let watching =
                 self.sessions.iter_mut().filter_map(|(conn, s)| Some((*conn, s.announce_leaders()?)));
@@ -275,7 +275,7 @@ impl Clients {
     }
 
     /// Enforces deadlines and budgets. Returns the identities whose tokens have expired.
-    pub fn sweep(&mut self, hosts: &mut Hosts, env: &Env) -> Vec<(ConnKey, usize)> {
+    pub(crate) fn sweep(&mut self, hosts: &mut Hosts, env: &Env) -> Vec<(ConnKey, usize)> {
         let mut expired = Vec::new();
         for conn in self.sessions.keys().copied().collect::<Vec<_>>() {
             let due = self.sessions[&conn].next_timeout(&env.limits, env.unix_ms / 1_000, env.now);
@@ -294,18 +294,18 @@ impl Clients {
     }
 
     /// Refuses new connections and streams.
-    pub fn drain(&mut self) {
+    pub(crate) fn drain(&mut self) {
         self.draining = true;
         self.quic.refuse_new(true);
     }
 
     /// Closes every connection, including those that are still handshaking and have no session yet.
-    pub fn close_all(&mut self, env: &Env) {
+    pub(crate) fn close_all(&mut self, env: &Env) {
         self.quic.close_all(env.now, VarInt::from_u32(CLOSE_SHUTDOWN), &Bytes::from_static(b"shutting down"));
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 6] {
+    pub(crate) fn held(&self) -> [(&'static str, usize); 6] {
         [
             ("read memory", self.memory.reads.held()),
             ("write memory", self.memory.writes.held() + self.memory.unsettled_bytes),

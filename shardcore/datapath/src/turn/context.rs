@@ -68,7 +68,7 @@ pub enum MoveMail {
 }
 
 /// The messages for a shard that is moving. The limits on requests and readers bound them; publishes wait in their publish queues.
-pub struct Hold {
+pub(crate) struct Hold {
     pub serial: u64,
     pub queue: Vec<(CoreId, ToShard)>,
     /// Set once the shard has arrived.
@@ -77,7 +77,7 @@ pub struct Hold {
 
 /// Who waits for the outcome of a publish or request.
 #[derive(Clone, Copy, Debug)]
-pub enum Origin {
+pub(crate) enum Origin {
     Client {
         conn: ConnKey,
         stream: StreamId,
@@ -88,7 +88,7 @@ pub enum Origin {
 }
 
 /// What publishes, pending requests and readers act on.
-pub struct Context {
+pub(crate) struct Context {
     pub env: Env,
     pub clients: Clients,
     pub hosts: Hosts,
@@ -106,7 +106,7 @@ pub struct Context {
 
 impl Context {
     /// Sends to a shard. Its reply is always delivered later, even if the shard is local.
-    pub fn send(&mut self, place: &Place, what: ShardInput) {
+    pub(crate) fn send(&mut self, place: &Place, what: ShardInput) {
         let to = ToShard { shard: place.shard, generation: place.generation, what };
         let mut core = place.core;
         if self.has_moved {
@@ -123,12 +123,12 @@ impl Context {
     }
 
     /// Queues mail for another core.
-    pub fn post(&mut self, to: CoreId, mail: Mail) {
+    pub(crate) fn post(&mut self, to: CoreId, mail: Mail) {
         self.outbox.push(to, mail);
     }
 
     /// Calls a session, if its connection is still open.
-    pub fn session<R>(
+    pub(crate) fn session<R>(
         &mut self,
         conn: ConnKey,
         call: impl FnOnce(&mut Session, &mut Cx<'_>) -> R,
@@ -137,7 +137,7 @@ impl Context {
     }
 
     /// Calls the Kafka listener, if there is one.
-    pub fn kafka(&mut self, call: impl FnOnce(&mut Listener)) {
+    pub(crate) fn kafka(&mut self, call: impl FnOnce(&mut Listener)) {
         if let Some(kafka) = &mut self.kafka {
             call(kafka);
         }
@@ -145,7 +145,7 @@ impl Context {
 
     /// Whether a publish that waits in its publish queue should still be stored.
     #[inline]
-    pub fn interest(&self, origin: Origin) -> Interest {
+    pub(crate) fn interest(&self, origin: Origin) -> Interest {
         match (origin, &self.kafka) {
             (Origin::Kafka(call), Some(listener)) => listener.interest(call),
             _ => Interest::Optional,
@@ -153,7 +153,7 @@ impl Context {
     }
 
     /// Whether the connection or link is still open.
-    pub fn is_open(&mut self, origin: Origin) -> bool {
+    pub(crate) fn is_open(&mut self, origin: Origin) -> bool {
         match origin {
             Origin::Client { conn, .. } => self.clients.get(conn).is_some(),
             Origin::Peer(ticket) => self.inbound.has_link(ticket.conn),
@@ -163,13 +163,13 @@ impl Context {
 
     /// The credential to forward a request with. There is none without peers.
     #[inline]
-    pub fn credential(&mut self, origin: Origin) -> Option<Arc<Principal>> {
+    pub(crate) fn credential(&mut self, origin: Origin) -> Option<Arc<Principal>> {
         let (Some(_), Origin::Client { conn, stream }) = (&self.peers, origin) else { return None };
         self.clients.get(conn)?.principal_of(stream).cloned()
     }
 
     /// The place of a shard whose owner takes forwards from this broker.
-    pub fn forward_place(&self, shard: ShardId) -> Option<Place> {
+    pub(crate) fn forward_place(&self, shard: ShardId) -> Option<Place> {
         let Owner::Node { node, generation, .. } = self.env.routes.owner(shard)? else { return None };
         let cluster = &self.env.routes.cluster;
         (can_forward(cluster, node) && !cluster.is_barred(shard.stream, node)).then_some(Place::new(
@@ -183,7 +183,12 @@ impl Context {
     ///
     /// # Errors
     /// It has `expired`, or this broker no longer serves the shard.
-    pub fn retry_place(&self, shard: ShardId, resource: Resource, expired: bool) -> Result<Place, Refusal> {
+    pub(crate) fn retry_place(
+        &self,
+        shard: ShardId,
+        resource: Resource,
+        expired: bool,
+    ) -> Result<Place, Refusal> {
         Err(match self.env.routes.owner(shard) {
             Some(&Owner::Here { core, generation }) if !expired => {
                 return Ok(Place::new(shard, core, generation));

@@ -115,7 +115,7 @@ impl Core {
     }
 
     /// Creates spans for sampled records from now on. Call it before the first turn.
-    pub fn enable_spans(&mut self, queue: SpanQueue) {
+    pub(crate) fn enable_spans(&mut self, queue: SpanQueue) {
         self.cx.clients.spans = Some(Box::new(Spans::new(queue)));
     }
 

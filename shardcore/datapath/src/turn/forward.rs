@@ -14,9 +14,9 @@ mod tests;
 
 use felix_runtime::mailbox::Credit;
 
-pub use self::frame::{Response, Work};
-pub use self::inbound::{Admitted, Forwarder, Inbound, Ticket};
-pub use self::outbound::{Finished, Outbound, Token};
+pub(crate) use self::frame::{Response, Work};
+pub(crate) use self::inbound::{Admitted, Forwarder, Inbound, Ticket};
+pub(crate) use self::outbound::{Finished, Outbound, Token};
 
 /// Forwards, and their bytes, in flight on one link. Both ends enforce them.
 const FORWARDS_MAX: u32 = 4_096;

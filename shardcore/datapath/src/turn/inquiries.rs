@@ -31,7 +31,7 @@ const READ_BYTES: usize = 512 << 10;
 
 /// The questions that a core has sent or is serving.
 #[derive(Default)]
-pub struct Inquiries {
+pub(crate) struct Inquiries {
     in_flight: Slab<InFlight>,
     per_shard: BTreeMap<ShardId, usize>,
     /// With the shards that asked.
@@ -51,16 +51,16 @@ enum Inquirer {
 impl Inquiries {
     /// Whether a shard's reply is for one of these.
     #[inline]
-    pub fn owns(token: RequestToken) -> bool {
+    pub(crate) fn owns(token: RequestToken) -> bool {
         token.0 & INQUIRY_BIT != 0
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.in_flight.len() + self.failed.len()
     }
 
     /// Sends the question of a local shard.
-    pub fn send(&mut self, from: ShardId, inquiry: Inquiry, cx: &mut Context) {
+    pub(crate) fn send(&mut self, from: ShardId, inquiry: Inquiry, cx: &mut Context) {
         let to = ShardId { shard: ShardIndex(inquiry.to), ..from };
         let place = cx.forward_place(to).or_else(|| cx.retry_place(to, Resource::Stream, false).ok());
         let question = inquiry.question.clone();
@@ -68,7 +68,7 @@ impl Inquiries {
     }
 
     /// Serves the question of a shard on another broker.
-    pub fn serve_forward(
+    pub(crate) fn serve_forward(
         &mut self,
         ticket: Ticket,
         place: &Granted<Place>,
@@ -80,7 +80,7 @@ impl Inquiries {
     }
 
     /// Takes the older shard's reply, or `None` if it gave none.
-    pub fn complete(&mut self, token: RequestToken, reply: Option<Reply>, cx: &mut Context) {
+    pub(crate) fn complete(&mut self, token: RequestToken, reply: Option<Reply>, cx: &mut Context) {
         let Some(InFlight { to, inquirer }) = self.in_flight.try_remove((token.0 & !INQUIRY_BIT) as usize)
         else {
             return;
@@ -94,7 +94,7 @@ impl Inquiries {
     }
 
     /// Reports the failures.
-    pub fn sweep(&mut self, cx: &mut Context) {
+    pub(crate) fn sweep(&mut self, cx: &mut Context) {
         self.failed.drain(..).for_each(|(from, inquiry)| deliver(from, inquiry, None, cx));
     }
 

@@ -48,7 +48,7 @@ pub enum ListMail {
 
 /// A listing request in progress.
 #[derive(Debug)]
-pub struct Listing {
+pub(crate) struct Listing {
     conn: ConnKey,
     stream: StreamId,
     slot: ReplySlot,
@@ -61,7 +61,7 @@ pub struct Listing {
 
 /// The listings that wait for other cores.
 #[derive(Default)]
-pub struct Listings {
+pub(crate) struct Listings {
     listings: Slab<Listing>,
 }
 

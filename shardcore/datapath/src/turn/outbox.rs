@@ -9,18 +9,18 @@ use felix_wire::id::CoreId;
 use super::context::Mail;
 
 /// One queue for each destination.
-pub struct Outbox {
+pub(crate) struct Outbox {
     queues: Vec<VecDeque<Mail>>,
     waiting: CoreSet,
 }
 
 impl Outbox {
-    pub fn new(cores: u16) -> Outbox {
+    pub(crate) fn new(cores: u16) -> Outbox {
         Outbox { queues: (0..cores).map(|_| VecDeque::new()).collect(), waiting: CoreSet::default() }
     }
 
     #[inline]
-    pub fn push(&mut self, to: CoreId, mail: Mail) {
+    pub(crate) fn push(&mut self, to: CoreId, mail: Mail) {
         if let Some(queue) = self.queues.get_mut(usize::from(to.0)) {
             queue.push_back(mail);
             self.waiting.insert(to.0);
@@ -28,18 +28,18 @@ impl Outbox {
     }
 
     /// Queues mail that no credit bounds. Returns false if the queue is full, and drops it as the network would.
-    pub fn offer(&mut self, to: CoreId, mail: Mail) -> bool {
+    pub(crate) fn offer(&mut self, to: CoreId, mail: Mail) -> bool {
         let has_room =
             self.queues.get(usize::from(to.0)).is_some_and(|queue| queue.len() < MAILBOX_SLOTS as usize);
         has_room.then(|| self.push(to, mail)).is_some()
     }
 
     /// The newest mail for a core.
-    pub fn last(&self, to: CoreId) -> Option<&Mail> {
+    pub(crate) fn last(&self, to: CoreId) -> Option<&Mail> {
         self.queues.get(usize::from(to.0))?.back()
     }
 
-    pub fn pop(&mut self, to: CoreId) -> Option<Mail> {
+    pub(crate) fn pop(&mut self, to: CoreId) -> Option<Mail> {
         let queue = self.queues.get_mut(usize::from(to.0))?;
         if queue.len() <= 1 {
             self.waiting.remove(to.0);
@@ -49,7 +49,7 @@ impl Outbox {
 
     /// Like `pop`, but joins consecutive messages to and from shards. Datagrams stay apart, because only the number of
     /// mailbox slots bounds them.
-    pub fn pop_batch(&mut self, to: CoreId) -> Option<Mail> {
+    pub(crate) fn pop_batch(&mut self, to: CoreId) -> Option<Mail> {
         let queue = self.queues.get_mut(usize::from(to.0))?;
         let len =
             queue.iter().take_while(|mail| matches!(mail, Mail::ToShard(_) | Mail::FromShard(_))).count();
@@ -65,18 +65,18 @@ impl Outbox {
     }
 
     /// Undoes `pop` or `pop_batch`.
-    pub fn put_back(&mut self, to: CoreId, mail: Mail) {
+    pub(crate) fn put_back(&mut self, to: CoreId, mail: Mail) {
         self.queues[usize::from(to.0)].push_front(mail);
         self.waiting.insert(to.0);
     }
 
     /// The cores that it has mail for.
-    pub fn waiting(&self) -> CoreSet {
+    pub(crate) fn waiting(&self) -> CoreSet {
         self.waiting.clone()
     }
 
     /// The number of messages, counting each of a batch.
-    pub fn depth(&self) -> usize {
+    pub(crate) fn depth(&self) -> usize {
         self.waiting().map(|to| self.queues[usize::from(to)].iter().map(Mail::count).sum::<usize>()).sum()
     }
 }

@@ -33,7 +33,7 @@ use reads::{LargeRead, ReplyFate};
 
 /// The requests that a core has sent to shards and that await replies.
 #[derive(Default)]
-pub struct PendingRequests {
+pub(crate) struct PendingRequests {
     in_flight: Slab<InFlight>,
     bytes: usize,
     /// Requests to send with the next sweep or routes.
@@ -122,12 +122,12 @@ fn relay(ticket: Ticket, response: Result<&Reply, &Refusal>, cx: &mut Context) {
 }
 
 impl PendingRequests {
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.in_flight.len()
     }
 
     /// Sends a granted request to its shard.
-    pub fn send(&mut self, conn: ConnKey, action: RequestAction, cx: &mut Context) {
+    pub(crate) fn send(&mut self, conn: ConnKey, action: RequestAction, cx: &mut Context) {
         let RequestAction { stream, place, slot, request, format } = action;
         cx.env.counters.add(Counter::Requests, 1);
         let polled = match &request {
@@ -149,7 +149,7 @@ impl PendingRequests {
     }
 
     /// Sends a request that another broker has forwarded to its shard.
-    pub fn serve_forward(
+    pub(crate) fn serve_forward(
         &mut self,
         from: Forwarder,
         place: &Granted<Place>,
@@ -161,14 +161,14 @@ impl PendingRequests {
     }
 
     /// Fails a request.
-    pub fn refuse(&mut self, token: RequestToken, refusal: &Refusal, cx: &mut Context) {
+    pub(crate) fn refuse(&mut self, token: RequestToken, refusal: &Refusal, cx: &mut Context) {
         if let Some(entry) = self.remove(token) {
             entry.respond(Err(refusal), cx);
         }
     }
 
     /// Passes a shard's reply to the client. Polled records that cannot be delivered are released, without costing an attempt.
-    pub fn complete(&mut self, token: RequestToken, reply: &Reply, cx: &mut Context) {
+    pub(crate) fn complete(&mut self, token: RequestToken, reply: &Reply, cx: &mut Context) {
         if let Reply::Refused(RequestRefused::NotWritten(why)) = reply
             && why.volume().is_some()
         {
@@ -203,7 +203,7 @@ impl PendingRequests {
     }
 
     /// Takes back a request that had no effect.
-    pub fn returned(&mut self, token: RequestToken, request: Request) {
+    pub(crate) fn returned(&mut self, token: RequestToken, request: Request) {
         if self.in_flight.get(token.0 as usize).is_some_and(InFlight::is_release) {
             // The shard has closed or is moving. The claims to release end with it, or expire.
             self.remove(token);
@@ -213,7 +213,7 @@ impl PendingRequests {
     }
 
     /// Cancels the polls of a stream or of a whole connection. Other requests finish soon anyway.
-    pub fn cancel(&mut self, conn: ConnKey, stream: Option<StreamId>, cx: &mut Context) {
+    pub(crate) fn cancel(&mut self, conn: ConnKey, stream: Option<StreamId>, cx: &mut Context) {
         let mut unsent = Vec::new();
         for (token, entry) in &mut self.in_flight {
             let Origin::Client { conn: from, stream: on } = entry.origin else { continue };
@@ -231,7 +231,7 @@ impl PendingRequests {
     }
 
     /// Resends the returned requests, or refuses them after their deadline.
-    pub fn retry(&mut self, cx: &mut Context) {
+    pub(crate) fn retry(&mut self, cx: &mut Context) {
         self.held.clear();
         for (token, request) in std::mem::take(&mut self.retries) {
             self.resend(token, request, cx);
@@ -258,7 +258,7 @@ impl PendingRequests {
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 2] {
+    pub(crate) fn held(&self) -> [(&'static str, usize); 2] {
         [("asks", self.len() + self.retries.len()), ("ask bytes", self.bytes)]
     }
 

@@ -37,7 +37,7 @@ enum State {
 
 /// The ordered queue of one core's publishes to one shard.
 #[derive(Debug)]
-pub struct PublishQueue {
+pub(crate) struct PublishQueue {
     pub owner: CoreId,
     pub generation: Generation,
     /// The position of the next publish to send.
@@ -60,7 +60,7 @@ pub struct PublishQueue {
 
 impl PublishQueue {
     /// An open queue to `owner`.
-    pub fn new(owner: CoreId, generation: Generation) -> PublishQueue {
+    pub(crate) fn new(owner: CoreId, generation: Generation) -> PublishQueue {
         PublishQueue {
             owner,
             generation,
@@ -78,43 +78,43 @@ impl PublishQueue {
     }
 
     /// Queues a publish behind all earlier ones.
-    pub fn submit(&mut self, job: Job) {
+    pub(crate) fn submit(&mut self, job: Job) {
         self.unsent.push_back(job);
     }
 
     /// Whether a publish submitted now would be sent at once, credit allowing.
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.state == State::Open && self.unsent.is_empty()
     }
 
     /// The starting position for a run of publishes that are answered synchronously, if nothing is ahead of them. They
     /// never become outstanding. Call `passed` if they were appended.
-    pub fn at_once(&self) -> Option<QueuePosition> {
+    pub(crate) fn at_once(&self) -> Option<QueuePosition> {
         self.is_open().then_some(self.at)
     }
 
     /// Records that `publishes` publishes were appended at the position that `at_once` returned.
-    pub fn passed(&mut self, publishes: u32) {
+    pub(crate) fn passed(&mut self, publishes: u32) {
         self.at = self.at.behind(publishes);
     }
 
     /// Bytes of the publish that would be sent next, if one may be sent.
-    pub fn next_bytes(&self) -> Option<usize> {
+    pub(crate) fn next_bytes(&self) -> Option<usize> {
         self.peek().map(|job| job.records.encoded_len())
     }
 
     /// The publish that `send` would return.
-    pub fn peek(&self) -> Option<&Job> {
+    pub(crate) fn peek(&self) -> Option<&Job> {
         self.unsent.front().filter(|_| self.state == State::Open)
     }
 
     /// Removes the next publish if it is `unwanted`, without using up a position.
-    pub fn take_next_if(&mut self, unwanted: impl FnOnce(&Job) -> bool) -> Option<Job> {
+    pub(crate) fn take_next_if(&mut self, unwanted: impl FnOnce(&Job) -> bool) -> Option<Job> {
         self.unsent.pop_front_if(|job| unwanted(job))
     }
 
     /// Whether the last bounce was because the shard is not served, rather than full.
-    pub fn is_unserved(&self) -> bool {
+    pub(crate) fn is_unserved(&self) -> bool {
         matches!(
             self.state,
             State::Returning { why: Bounce::Moved, .. } | State::Waiting { why: Bounce::Moved, .. }
@@ -122,7 +122,7 @@ impl PublishQueue {
     }
 
     /// The next publish to send, with its position. Afterwards it is outstanding.
-    pub fn send(&mut self) -> Option<(QueuePosition, Job)> {
+    pub(crate) fn send(&mut self) -> Option<(QueuePosition, Job)> {
         if self.state != State::Open {
             return None;
         }
@@ -134,19 +134,19 @@ impl PublishQueue {
     }
 
     /// One outstanding publish was appended.
-    pub fn published(&mut self, now: Tick) {
+    pub(crate) fn published(&mut self, now: Tick) {
         self.outstanding = self.outstanding.saturating_sub(1);
         self.settle_epoch(now);
     }
 
     /// Like `send`, but keeps the publish until `finish_forward`.
-    pub fn forward(&mut self) {
+    pub(crate) fn forward(&mut self) {
         let job = self.send().map(|(_, job)| job);
         self.forwarded.extend(job);
     }
 
     /// A forwarded publish was answered. If its shard has `moved`, it is sent again.
-    pub fn finish_forward(&mut self, token: JobToken, moved: bool, now: Tick) {
+    pub(crate) fn finish_forward(&mut self, token: JobToken, moved: bool, now: Tick) {
         if moved {
             return self.close(Bounce::Moved, now);
         }
@@ -157,7 +157,7 @@ impl PublishQueue {
     }
 
     /// One outstanding publish came back.
-    pub fn bounced(&mut self, job: Job, why: Bounce, now: Tick) {
+    pub(crate) fn bounced(&mut self, job: Job, why: Bounce, now: Tick) {
         self.returned.push_back(job);
         self.close(why, now);
     }
@@ -171,7 +171,7 @@ impl PublishQueue {
     }
 
     /// The owner has room again.
-    pub fn room(&mut self) {
+    pub(crate) fn room(&mut self) {
         match self.state {
             State::Returning { why: Bounce::Full, .. } => {
                 self.state = State::Returning { why: Bounce::Full, room: true };
@@ -182,7 +182,7 @@ impl PublishQueue {
     }
 
     /// Switches to the owner that newer routes name. Publishes outstanding at the old owner bounce or settle there.
-    pub fn reroute(&mut self, owner: CoreId, generation: Generation) {
+    pub(crate) fn reroute(&mut self, owner: CoreId, generation: Generation) {
         if (owner, generation) == (self.owner, self.generation) {
             return;
         }
@@ -200,7 +200,7 @@ impl PublishQueue {
     }
 
     /// When to call `handle_timeout` next.
-    pub fn next_timeout(&self) -> Option<Tick> {
+    pub(crate) fn next_timeout(&self) -> Option<Tick> {
         match self.state {
             State::Waiting { why: Bounce::Moved, retry_at } => Some(retry_at),
             _ => None,
@@ -208,29 +208,29 @@ impl PublishQueue {
     }
 
     /// Reopens a queue whose wait for a new route has timed out.
-    pub fn handle_timeout(&mut self, now: Tick) {
+    pub(crate) fn handle_timeout(&mut self, now: Tick) {
         if self.next_timeout().is_some_and(|at| at <= now) {
             self.state = State::Open;
         }
     }
 
     /// Nothing queued, returned or outstanding.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.unsent.is_empty() && self.returned.is_empty() && self.outstanding == 0
     }
 
     /// The publishes in the jobs that [`PublishQueue::queued`] counts. Visits each job.
-    pub fn queued_publishes(&self) -> u64 {
+    pub(crate) fn queued_publishes(&self) -> u64 {
         self.unsent.iter().chain(&self.returned).map(|job| u64::from(job.publishes)).sum()
     }
 
     /// Jobs not sent (returned ones included once the epoch has settled).
-    pub fn queued(&self) -> usize {
+    pub(crate) fn queued(&self) -> usize {
         self.unsent.len() + self.returned.len()
     }
 
     /// Removes the queued publishes for which `expired` is true. No offsets were claimed for them.
-    pub fn expire(&mut self, mut expired: impl FnMut(JobToken) -> bool) -> Vec<Job> {
+    pub(crate) fn expire(&mut self, mut expired: impl FnMut(JobToken) -> bool) -> Vec<Job> {
         let mut out = Vec::new();
         for jobs in [&mut self.returned, &mut self.unsent] {
             let mut keep = VecDeque::with_capacity(jobs.len());

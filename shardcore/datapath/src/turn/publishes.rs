@@ -41,7 +41,7 @@ use crate::session::refusal::Refusal;
 use crate::session::{Part, Publish, PublishRun};
 use crate::shard::mail::{FromShard, Ids, Job, Served, ShardInput, ShardOutput, ToShard};
 use crate::spans::Commit;
-pub use forwarding::Forwarded;
+pub(crate) use forwarding::Forwarded;
 
 /// Each queue's own credit is this fraction (1/n) of a pair's.
 const OWN_CREDIT_PART: u32 = 8;
@@ -49,7 +49,7 @@ const OWN_CREDIT_PART: u32 = 8;
 const SLOW_AFTER: Duration = Duration::from_millis(50);
 
 /// The publishes that a core has accepted and not yet completed.
-pub struct Publishes {
+pub(crate) struct Publishes {
     in_flight: Slab<InFlight>,
     queues: Map<ShardId, PublishQueue>,
     /// The latest generation at which a shard was elsewhere when a forward for it was handed back.
@@ -142,7 +142,7 @@ impl Receipt {
 }
 
 impl Publishes {
-    pub fn new(env: &Env) -> Publishes {
+    pub(crate) fn new(env: &Env) -> Publishes {
         let credit = |_| Credit::new(env.limits.pair_credit_items, env.limits.pair_credit_bytes as u64);
         let own_items = env.limits.pair_credit_items / OWN_CREDIT_PART;
         let own_bytes = env.limits.pair_credit_bytes as u64 / u64::from(OWN_CREDIT_PART);
@@ -158,12 +158,12 @@ impl Publishes {
         }
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.in_flight.len()
     }
 
     /// Takes a granted publish.
-    pub fn publish(&mut self, conn: ConnKey, mut publish: Publish, cx: &mut Context) {
+    pub(crate) fn publish(&mut self, conn: ConnKey, mut publish: Publish, cx: &mut Context) {
         let mut commit = None;
         if cx.clients.spans.is_some() {
             let origin = Origin::Client { conn, stream: publish.stream };
@@ -183,7 +183,7 @@ impl Publishes {
     }
 
     /// Takes a Kafka client's batch, which is never forwarded.
-    pub fn publish_kafka(&mut self, publish: kafka::Publish, cx: &mut Context) {
+    pub(crate) fn publish_kafka(&mut self, publish: kafka::Publish, cx: &mut Context) {
         let kafka::Publish { call, tenant, place, records, producer, has_directives, split } = publish;
         let token = self.track(Receipt::of(Origin::Kafka(call), tenant, &records), Acks::Remote, false, cx);
         if cx.clients.spans.is_some() {
@@ -204,7 +204,7 @@ impl Publishes {
     }
 
     /// Takes consecutive publishes to one shard.
-    pub fn publish_run(&mut self, conn: ConnKey, run: PublishRun, cx: &mut Context) {
+    pub(crate) fn publish_run(&mut self, conn: ConnKey, run: PublishRun, cx: &mut Context) {
         let PublishRun { stream, tenant, place, records, parts } = run;
         let receipt = Receipt { publishes: parts.len(), ..Receipt::new(conn, stream, tenant, &records) };
         let Served::Later(mut rest) = self.append_now(receipt, place.get(), records, &parts, cx) else {
@@ -234,7 +234,7 @@ impl Publishes {
     }
 
     /// Takes a shard's reply to a publish, or its notice of room, and resumes the queue.
-    pub fn handle(&mut self, reply: FromShard, cx: &mut Context) {
+    pub(crate) fn handle(&mut self, reply: FromShard, cx: &mut Context) {
         let shard = reply.shard;
         if self.take_reply(reply, cx) {
             self.run_queue(shard, cx);
@@ -242,7 +242,7 @@ impl Publishes {
     }
 
     /// Gives returned credit to the waiting queues, one publish each in turn.
-    pub fn serve_credit(&mut self, cx: &mut Context) {
+    pub(crate) fn serve_credit(&mut self, cx: &mut Context) {
         for owner in std::mem::take(&mut self.queued_for).map(usize::from) {
             while let Some(shard) = self.credit_queues[owner].pop_front() {
                 let Some(queue) = self.queues.get_mut(&shard) else { continue };
@@ -261,7 +261,7 @@ impl Publishes {
     }
 
     /// Points every queue at its shard's current owner.
-    pub fn reroute(&mut self, cx: &mut Context) {
+    pub(crate) fn reroute(&mut self, cx: &mut Context) {
         self.moved_at.retain(|shard, _| cx.env.routes.owner(*shard).is_some());
         for shard in self.queues.keys().copied().collect::<Vec<_>>() {
             self.reroute_queue(shard, cx);
@@ -269,7 +269,7 @@ impl Publishes {
     }
 
     /// Expires and retries what the queues hold back.
-    pub fn sweep(&mut self, cx: &mut Context) {
+    pub(crate) fn sweep(&mut self, cx: &mut Context) {
         let mut parked = 0;
         for shard in std::mem::take(&mut self.blocked) {
             let Some(queue) = self.queues.get_mut(&shard) else { continue };
@@ -288,12 +288,12 @@ impl Publishes {
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn queues(&self) -> &Map<ShardId, PublishQueue> {
+    pub(crate) fn queues(&self) -> &Map<ShardId, PublishQueue> {
         &self.queues
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn credits(&self) -> &[Credit] {
+    pub(crate) fn credits(&self) -> &[Credit] {
         &self.credits
     }
 

@@ -69,7 +69,7 @@ const OVER_BYTES: &str =
 
 /// All subscriptions and watches of a core's connections.
 #[derive(Default)]
-pub struct Readers {
+pub(crate) struct Readers {
     subs: Table<Sub>,
     feeds: Map<FeedKey, Feed>,
     watches: Table<Watch>,
@@ -126,31 +126,31 @@ enum Wrote {
 }
 
 impl Readers {
-    pub fn subscription_count(&self) -> usize {
+    pub(crate) fn subscription_count(&self) -> usize {
         self.subs.0.len()
     }
 
-    pub fn watch_count(&self) -> usize {
+    pub(crate) fn watch_count(&self) -> usize {
         self.watches.0.len()
     }
 
     /// Whether a reader has something to write.
-    pub fn has_work(&self) -> bool {
+    pub(crate) fn has_work(&self) -> bool {
         !self.active.is_empty() || !self.scanning.is_empty()
     }
 
     /// The reader that writes to a stream, if it is an event stream.
-    pub fn of_stream(&self, conn: ConnKey, stream: StreamId) -> Option<SubToken> {
+    pub(crate) fn of_stream(&self, conn: ConnKey, stream: StreamId) -> Option<SubToken> {
         self.by_stream.get(&(conn, stream)).copied()
     }
 
     /// Queues a reader for writing.
-    pub fn wake(&mut self, token: SubToken) {
+    pub(crate) fn wake(&mut self, token: SubToken) {
         self.active.push_back(token);
     }
 
     /// Gives every active reader one turn to write.
-    pub fn write(&mut self, cx: &mut Context) {
+    pub(crate) fn write(&mut self, cx: &mut Context) {
         for _ in 0..self.active.len() {
             match self.active.pop_front() {
                 Some(token) if is_watch(token) => self.write_watch(token, cx),
@@ -164,7 +164,7 @@ impl Readers {
     }
 
     /// Ends a reader without notifying its client.
-    pub fn end(&mut self, token: SubToken, cx: &mut Context) {
+    pub(crate) fn end(&mut self, token: SubToken, cx: &mut Context) {
         let outlet =
             if is_watch(token) { self.remove_watch(token, cx) } else { self.remove_subscription(token, cx) };
         let Some(Outlet { conn, identity, stream, tenant, watched_bytes, .. }) = outlet else { return };
@@ -181,14 +181,14 @@ impl Readers {
     }
 
     /// Ends the readers of a closed connection.
-    pub fn end_connection(&mut self, conn: ConnKey, cx: &mut Context) {
+    pub(crate) fn end_connection(&mut self, conn: ConnKey, cx: &mut Context) {
         for token in self.select(|outlet| outlet.conn == conn) {
             self.end(token, cx);
         }
     }
 
     /// Ends the readers of an expired identity, and sends each the position to resume from with a new token.
-    pub fn expire(&mut self, conn: ConnKey, identity: usize, cx: &mut Context) {
+    pub(crate) fn expire(&mut self, conn: ConnKey, identity: usize, cx: &mut Context) {
         for token in self.select(|outlet| outlet.conn == conn && outlet.identity == identity) {
             match self.outlet(token).and_then(|outlet| outlet.stream) {
                 None => self.refuse(token, &Refusal::unauthenticated(), cx),
@@ -199,7 +199,7 @@ impl Readers {
     }
 
     /// Retries watches and enforces the memory budgets.
-    pub fn sweep(&mut self, cx: &mut Context) {
+    pub(crate) fn sweep(&mut self, cx: &mut Context) {
         let are_full = self.bound_queues(&cx.env);
         self.park_stalled(are_full, cx);
         self.report_positions(&cx.env);
@@ -209,7 +209,7 @@ impl Readers {
     }
 
     #[cfg(any(test, feature = "sim"))]
-    pub fn held(&self) -> [(&'static str, usize); 4] {
+    pub(crate) fn held(&self) -> [(&'static str, usize); 4] {
         [
             ("subscriptions", self.subscription_count()),
             ("watches", self.watch_count()),
@@ -229,7 +229,7 @@ impl Readers {
     }
 
     /// The pools that refuse their largest holder.
-    pub fn exhausted_pools(&self, env: &Env) -> [Option<PoolUse>; 2] {
+    pub(crate) fn exhausted_pools(&self, env: &Env) -> [Option<PoolUse>; 2] {
         [
             self.counts.exhausted(Pool::Readers, env.capacity(self.limit(env))),
             self.watched_bytes.exhausted(Pool::WatchedKeys, env.capacity(WATCHED_BYTES_MAX)),
@@ -237,7 +237,7 @@ impl Readers {
     }
 
     /// How many subscriptions and watches this core may hold, given those of the others.
-    pub fn limit(&self, env: &Env) -> usize {
+    pub(crate) fn limit(&self, env: &Env) -> usize {
         env.claim(Budget::Readers, self.subscription_count() + self.watch_count()).min(1 << KEY_BITS)
     }
 

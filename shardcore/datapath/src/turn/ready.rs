@@ -14,7 +14,7 @@ use felix_runtime::quic::{ConnKey, StreamId};
 use crate::projection::hash::HashState;
 
 /// Bytes a tenant may read per round.
-pub const QUANTUM_BYTES: usize = 256 << 10;
+pub(crate) const QUANTUM_BYTES: usize = 256 << 10;
 
 type Entry = (ConnKey, StreamId);
 
@@ -27,7 +27,7 @@ struct Lineup {
 
 /// The streams that wait to be read, queued by tenant. The empty tenant stands for unauthenticated streams.
 #[derive(Debug, Default)]
-pub struct Ready {
+pub(crate) struct Ready {
     tenants: HashMap<Arc<str>, Lineup, HashState>,
     round: VecDeque<Arc<str>>,
     waiting: HashSet<Entry, HashState>,
@@ -36,7 +36,7 @@ pub struct Ready {
 
 impl Ready {
     /// Queues a stream, unless it is queued already.
-    pub fn push(&mut self, tenant: Option<&Arc<str>>, entry: Entry) {
+    pub(crate) fn push(&mut self, tenant: Option<&Arc<str>>, entry: Entry) {
         if !self.waiting.insert(entry) {
             return;
         }
@@ -53,7 +53,7 @@ impl Ready {
     }
 
     /// The next stream to read and how many bytes of it.
-    pub fn pop(&mut self) -> Option<(Entry, usize)> {
+    pub(crate) fn pop(&mut self) -> Option<(Entry, usize)> {
         loop {
             let tenant = self.round.front().map(Arc::clone)?;
             let lineup = self.tenants.get_mut(&tenant)?;
@@ -75,7 +75,7 @@ impl Ready {
     }
 
     /// Charges `tenant` for the bytes that one of its streams read.
-    pub fn charge(&mut self, tenant: Option<&Arc<str>>, bytes: usize) {
+    pub(crate) fn charge(&mut self, tenant: Option<&Arc<str>>, bytes: usize) {
         let key = tenant.map_or("", |t| t);
         if let Some(lineup) = self.tenants.get_mut(key) {
             lineup.deficit -= isize::try_from(bytes).unwrap_or(isize::MAX);
@@ -83,7 +83,7 @@ impl Ready {
     }
 
     /// Whether no stream waits to be read.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 }

@@ -16,7 +16,7 @@ use crate::shard::request::{Reply, Request, StreamRequest};
 use crate::spans::{Commit, Operation, Stored};
 
 #[inline(never)]
-pub fn begin_publish(
+pub(crate) fn begin_publish(
     origin: Origin,
     shard: ShardId,
     records: &Records,
@@ -30,7 +30,7 @@ pub fn begin_publish(
 }
 
 #[cold]
-pub fn end_publish(commit: &Commit, outcome: &Outcome, cx: &Context) {
+pub(crate) fn end_publish(commit: &Commit, outcome: &Outcome, cx: &Context) {
     let outcome = match outcome {
         Outcome::Written { base, .. } | Outcome::Forwarded { base, .. } => Ok((Some(*base), &[][..])),
         Outcome::Deduplicated(duplicates) => Ok((duplicates.base, &duplicates.records[..])),
@@ -41,7 +41,7 @@ pub fn end_publish(commit: &Commit, outcome: &Outcome, cx: &Context) {
 
 /// Begins the spans of a conditional publish.
 #[inline(never)]
-pub fn begin_request(
+pub(crate) fn begin_request(
     origin: Origin,
     shard: ShardId,
     request: &Request,
@@ -53,7 +53,7 @@ pub fn begin_request(
 }
 
 #[cold]
-pub fn end_request(commit: &Commit, response: Result<&Reply, &Refusal>, cx: &Context) {
+pub(crate) fn end_request(commit: &Commit, response: Result<&Reply, &Refusal>, cx: &Context) {
     match response {
         Ok(Reply::Placed(base) | Reply::PlacedBefore(base)) => end(commit, Ok((Some(*base), &[])), cx),
         Ok(Reply::Refused(why)) => end(commit, Err(&Refusal::of_request(why).code), cx),
@@ -64,7 +64,7 @@ pub fn end_request(commit: &Commit, response: Result<&Reply, &Refusal>, cx: &Con
 
 /// The reply to a poll of `group` is being sent.
 #[inline(never)]
-pub fn polled(origin: Origin, shard: ShardId, group: &str, reply: &Reply, cx: &mut Context) {
+pub(crate) fn polled(origin: Origin, shard: ShardId, group: &str, reply: &Reply, cx: &mut Context) {
     let Reply::Polled(records) = reply else { return };
     for records in records.chunk_by(|one, next| one.handed.attempts == next.handed.attempts) {
         let entries = records.iter().filter_map(|r| Some((r.handed.offset.0, r.entry.as_deref()?)));
@@ -83,7 +83,7 @@ pub fn polled(origin: Origin, shard: ShardId, group: &str, reply: &Reply, cx: &m
 
 /// A subscription has begun to write these records.
 #[cold]
-pub fn sent(sampled: Vec<Sampled>, shard: ShardId, conn: ConnKey, identity: usize, cx: &mut Context) {
+pub(crate) fn sent(sampled: Vec<Sampled>, shard: ShardId, conn: ConnKey, identity: usize, cx: &mut Context) {
     let client = cx.clients.get(conn).map(|session| session.names(identity).1);
     if let Some(spans) = &mut cx.clients.spans {
         spans.delivered(sampled, shard, client, || Operation::Deliver, &cx.env);

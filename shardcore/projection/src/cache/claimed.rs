@@ -15,7 +15,7 @@ use crate::hash::HashState;
 
 /// A write with its offset.
 #[derive(Debug)]
-pub struct Pending {
+pub(crate) struct Pending {
     pub at: Offset,
     pub draft: Draft,
 }
@@ -35,12 +35,12 @@ pub struct Newest {
 
 impl Newest {
     /// The state of a key without a value.
-    pub fn absent(after: Offset) -> Newest {
+    pub(crate) fn absent(after: Offset) -> Newest {
         Newest { version: None, value: None, at: Offset(0), after }
     }
 
     /// Returns `Some` if this state fails `condition`.
-    pub fn unmet(&self, condition: Condition) -> Option<Unmet> {
+    pub(crate) fn unmet(&self, condition: Condition) -> Option<Unmet> {
         let met = match condition {
             Condition::Always => true,
             Condition::Absent => self.version.is_none(),
@@ -53,7 +53,7 @@ impl Newest {
 
 /// The queue of writes that are claimed but not yet settled.
 #[derive(Debug)]
-pub struct Claimed {
+pub(crate) struct Claimed {
     queue: VecDeque<Pending>,
     /// The running number of the first write in the queue: how many writes have left it.
     first: u64,
@@ -66,7 +66,7 @@ pub struct Claimed {
 
 impl Claimed {
     /// An empty queue whose next claim is at or above `end`.
-    pub fn new(end: Offset) -> Claimed {
+    pub(crate) fn new(end: Offset) -> Claimed {
         Claimed {
             queue: VecDeque::new(),
             first: 0,
@@ -77,17 +77,17 @@ impl Claimed {
     }
 
     /// One past the last offset claimed.
-    pub fn end(&self) -> Offset {
+    pub(crate) fn end(&self) -> Offset {
         self.end
     }
 
     /// The number of queued writes.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.queue.len()
     }
 
     /// Records that every offset below `end` has been claimed, here or elsewhere.
-    pub fn reach(&mut self, end: Offset) {
+    pub(crate) fn reach(&mut self, end: Offset) {
         self.end = self.end.max(end);
     }
 
@@ -95,7 +95,7 @@ impl Claimed {
     ///
     /// # Panics
     /// When `at` is below the end.
-    pub fn push(&mut self, draft: Draft, at: Offset) {
+    pub(crate) fn push(&mut self, draft: Draft, at: Offset) {
         assert!(at >= self.end, "writes are claimed in offset order");
         self.end = Offset(at.0 + 1);
         let number = self.first + self.queue.len() as u64;
@@ -116,7 +116,7 @@ impl Claimed {
     }
 
     /// Removes the oldest write if its offset is below `end`.
-    pub fn pop_below(&mut self, end: Offset) -> Option<Pending> {
+    pub(crate) fn pop_below(&mut self, end: Offset) -> Option<Pending> {
         let oldest = self.queue.front().filter(|pending| pending.at < end)?;
         let hash = self.hasher.hash_one(&*oldest.draft.key);
         if let Ok(entry) = self.newest.find_entry(hash, |number| *number == self.first) {
@@ -127,7 +127,7 @@ impl Claimed {
     }
 
     /// The state left by the key's newest in-flight write, if it has one.
-    pub fn newest(&self, key: &[u8], now_ms: u64) -> Option<Newest> {
+    pub(crate) fn newest(&self, key: &[u8], now_ms: u64) -> Option<Newest> {
         let pending = self.find(key)?;
         let after = Offset(pending.at.0 + 1);
         Some(match &pending.draft.change {
@@ -139,18 +139,18 @@ impl Claimed {
     }
 
     /// The offset of the newest queued write or copy of the key. It searches the whole queue.
-    pub fn last_of(&self, key: &[u8]) -> Option<Offset> {
+    pub(crate) fn last_of(&self, key: &[u8]) -> Option<Offset> {
         let is_of_key = |draft: &Draft| *draft.key == *key && !matches!(draft.change, Change::Receipt { .. });
         self.queue.iter().rfind(|pending| is_of_key(&pending.draft)).map(|pending| pending.at)
     }
 
     /// Whether a write of the key is in flight.
-    pub fn has(&self, key: &[u8]) -> bool {
+    pub(crate) fn has(&self, key: &[u8]) -> bool {
         self.find(key).is_some()
     }
 
     /// Drops all writes and returns how many there were.
-    pub fn clear(&mut self) -> usize {
+    pub(crate) fn clear(&mut self) -> usize {
         let count = self.queue.len();
         self.first += count as u64;
         self.queue.clear();

@@ -69,7 +69,7 @@ pub enum CompactStep {
 
 /// Decides whether a log is too long. Scope: one per compacted log.
 #[derive(Debug, Default)]
-pub struct Threshold {
+pub(crate) struct Threshold {
     pass: Option<Pass>,
     /// No pass starts below this log size. Set when a pass gained almost nothing, because the data is live or small
     /// batches take more space than estimated.
@@ -88,7 +88,7 @@ struct Pass {
 impl Threshold {
     /// Whether to remove sealed segments from a log with `live_bytes` in use. A log shorter than `log_bytes_min` is
     /// left alone.
-    pub fn exceeded(&mut self, shape: LogShape, live_bytes: u64, log_bytes_min: u64) -> bool {
+    pub(crate) fn exceeded(&mut self, shape: LogShape, live_bytes: u64, log_bytes_min: u64) -> bool {
         if shape.bytes <= may_have(live_bytes, log_bytes_min) {
             *self = Threshold::default();
             return false;
@@ -108,7 +108,7 @@ impl Threshold {
     }
 
     /// Records that `bytes` of existing data were copied to the end of the log.
-    pub fn copied(&mut self, bytes: u64) {
+    pub(crate) fn copied(&mut self, bytes: u64) {
         if let Some(pass) = &mut self.pass {
             pass.copied_bytes += bytes;
         }

@@ -12,7 +12,7 @@ use super::expiry::Expiry;
 use super::versions::Versions;
 
 /// Bytes that an event and its frame cost in a queue, in addition to the key and value.
-pub const EVENT_OVERHEAD_BYTES: usize = 192;
+const EVENT_OVERHEAD_BYTES: usize = 192;
 
 /// One change, or a current value.
 #[derive(Debug, PartialEq, Eq)]
@@ -43,13 +43,8 @@ impl KeyEvent {
         self.frame.get_or_init(|| self.encode(0, Versions::default())).clone()
     }
 
-    /// Encodes the frame with its expiry in wall time, which is `skew_ms` behind steady time.
-    pub fn prepare_frame(&self, skew_ms: i64) {
-        self.prepare_frame_with(skew_ms, Versions::default());
-    }
-
-    /// Like [`Self::prepare_frame`], for a cache whose versions may differ from its offsets.
-    pub fn prepare_frame_with(&self, skew_ms: i64, versions: Versions) {
+    /// Encodes the frame with its expiry in wall time, which is `skew_ms` behind steady time, and with its version.
+    pub fn prepare_frame(&self, skew_ms: i64, versions: Versions) {
         if skew_ms != 0 && self.expiry != Expiry::NEVER || versions != Versions::default() {
             self.frame.get_or_init(|| self.encode(skew_ms, versions));
         }
@@ -72,7 +67,7 @@ impl KeyEvent {
 
 /// The cost in bytes of an event with these key and value lengths, including its frame, which holds the value as
 /// base64.
-pub fn event_cost(key: usize, value: usize) -> usize {
+pub(crate) fn event_cost(key: usize, value: usize) -> usize {
     2 * key + value + value / 3 * 4 + EVENT_OVERHEAD_BYTES
 }
 

@@ -9,9 +9,6 @@ pub struct Expiry(u64);
 /// A TTL that cannot be converted to an expiry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TtlError {
-    /// The TTL is negative.
-    #[error("a TTL of {ttl_ms} ms is negative")]
-    Negative { ttl_ms: i64 },
     /// The current time plus the TTL overflows 64 bits of milliseconds.
     #[error("a TTL of {ttl_ms} ms is too long")]
     TooLong { ttl_ms: u64 },
@@ -27,7 +24,7 @@ impl Expiry {
     }
 
     /// Milliseconds since 1970; 0 is never.
-    pub fn millis(self) -> u64 {
+    pub(crate) fn millis(self) -> u64 {
         self.0
     }
 
@@ -40,15 +37,6 @@ impl Expiry {
         let end = now_ms.checked_add(ttl_ms).ok_or(TtlError::TooLong { ttl_ms })?;
         // 0 would mean never.
         Ok(Expiry(end.max(1)))
-    }
-
-    /// Like `after`, for a TTL that may be negative.
-    ///
-    /// # Errors
-    /// `Negative`, `TooLong`.
-    pub fn after_signed(now_ms: u64, ttl_ms: Option<i64>) -> Result<Expiry, TtlError> {
-        let unsigned = ttl_ms.map(|ttl_ms| u64::try_from(ttl_ms).map_err(|_| TtlError::Negative { ttl_ms }));
-        Expiry::after(now_ms, unsigned.transpose()?)
     }
 
     /// Whether the expiry has passed at `now_ms`.
@@ -96,9 +84,6 @@ mod tests {
             "it does not wrap around to one that is over"
         );
         assert_eq!(Expiry::after(0, Some(u64::MAX)), Ok(Expiry(u64::MAX)));
-        assert_eq!(Expiry::after_signed(9, Some(-1)), Err(TtlError::Negative { ttl_ms: -1 }));
-        assert_eq!(Expiry::after_signed(9, Some(i64::MAX)), Ok(Expiry(9 + i64::MAX as u64)));
-        assert_eq!(Expiry::after_signed(9, None), Ok(Expiry::NEVER));
     }
 
     #[test]

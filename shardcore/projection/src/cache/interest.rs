@@ -19,7 +19,7 @@ pub enum Interest {
 
 impl Interest {
     /// Whether `key` matches.
-    pub fn covers(&self, key: &[u8]) -> bool {
+    pub(crate) fn covers(&self, key: &[u8]) -> bool {
         match self {
             Interest::Key(wanted) => **wanted == *key,
             Interest::Prefix(prefix) => key.starts_with(prefix),
@@ -46,7 +46,7 @@ struct Prefix {
 
 /// The watches of a shard, indexed by key and by prefix.
 #[derive(Debug, Default)]
-pub struct Interests {
+pub(crate) struct Interests {
     keys: KeyTable<Ids>,
     /// Sorted. The last prefix at or before a key is either the longest that matches the key or nested in it, so
     /// following `within` reaches every match.
@@ -55,7 +55,7 @@ pub struct Interests {
 
 impl Interests {
     /// Adds a watch. O(prefixes) for a prefix watch.
-    pub fn add(&mut self, interest: &Interest, id: WatchId) {
+    pub(crate) fn add(&mut self, interest: &Interest, id: WatchId) {
         match interest {
             Interest::Key(key) => match self.keys.find(key) {
                 Some(slot) => self.keys.value_mut(slot).push(id),
@@ -77,7 +77,7 @@ impl Interests {
     }
 
     /// Removes a watch. O(prefixes) for a prefix watch.
-    pub fn remove(&mut self, interest: &Interest, id: WatchId) {
+    pub(crate) fn remove(&mut self, interest: &Interest, id: WatchId) {
         match interest {
             Interest::Key(key) => {
                 let Some(slot) = self.keys.find(key) else { return };
@@ -100,13 +100,8 @@ impl Interests {
         }
     }
 
-    /// Whether there are no watches.
-    pub fn is_empty(&self) -> bool {
-        self.keys.is_empty() && self.prefixes.is_empty()
-    }
-
     /// Calls `each` for every watch that follows `key`.
-    pub fn of(&self, key: &[u8], mut each: impl FnMut(WatchId)) {
+    pub(crate) fn of(&self, key: &[u8], mut each: impl FnMut(WatchId)) {
         if let Some(slot) = self.keys.find(key) {
             self.keys.value(slot).iter().copied().for_each(&mut each);
         }
@@ -178,6 +173,6 @@ mod tests {
         for (interest, id) in &all {
             interests.remove(interest, *id);
         }
-        assert!(interests.is_empty());
+        assert!(interests.keys.is_empty() && interests.prefixes.is_empty());
     }
 }

@@ -16,30 +16,30 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.chunks.is_empty()
     }
 
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.chunks.values().flatten().map(|word| u64::from(word.count_ones())).sum()
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.chunks.len() * CHUNK_BYTES
     }
 
-    pub fn first(&self) -> Option<u64> {
+    pub(crate) fn first(&self) -> Option<u64> {
         let (chunk, words) = self.chunks.first_key_value()?;
         let word = words.iter().position(|word| *word != 0)?;
         Some(chunk * CHUNK_BITS + word as u64 * 64 + u64::from(words[word].trailing_zeros()))
     }
 
-    pub fn insert(&mut self, number: u64) {
+    pub(crate) fn insert(&mut self, number: u64) {
         self.chunks.entry(number / CHUNK_BITS).or_default()[word_of(number)] |= 1 << (number % 64);
     }
 
     /// Returns whether the number was in the set.
-    pub fn remove(&mut self, number: u64) -> bool {
+    pub(crate) fn remove(&mut self, number: u64) -> bool {
         let Entry::Occupied(mut chunk) = self.chunks.entry(number / CHUNK_BITS) else { return false };
         let (word, bit) = (&mut chunk.get_mut()[word_of(number)], 1 << (number % 64));
         let found = *word & bit != 0;

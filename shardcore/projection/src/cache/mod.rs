@@ -19,7 +19,7 @@ mod retain;
 mod snapshot;
 #[cfg(test)]
 mod tests;
-pub mod values;
+pub(crate) mod values;
 pub mod versions;
 pub mod watch;
 
@@ -46,7 +46,7 @@ use watch::{WatchId, Watches};
 pub const VALUE_BYTES_MAX: usize = 11 << 20;
 const _: () = assert!(VALUE_BYTES_MAX / 3 * 4 + 6 * KEY_BYTES_MAX + 65_536 < 16 << 20);
 
-/// Memory per key in addition to its bytes: [`KEY_OVERHEAD_BYTES`] and its entry.
+/// Memory per key in addition to its bytes: `KEY_OVERHEAD_BYTES` and its entry.
 pub const ENTRY_BYTES: usize = KEY_OVERHEAD_BYTES + size_of::<Entry>();
 /// Log bytes per record in addition to its payload.
 const RECORD_OVERHEAD_BYTES: u64 = 12;
@@ -250,6 +250,7 @@ pub struct CacheCore {
     sweep_at: u32,
     swept_ms: u64,
     /// The number of values evicted to free memory.
+    #[cfg(test)]
     evicted: u64,
     /// There is no memory for another key.
     keys_full: bool,
@@ -275,6 +276,7 @@ impl CacheCore {
             expiring: 0,
             sweep_at: 0,
             swept_ms: 0,
+            #[cfg(test)]
             evicted: 0,
             keys_full: false,
         }
@@ -326,11 +328,6 @@ impl CacheCore {
     /// Memory used by keys and values, excluding in-flight writes and watches.
     pub fn memory_bytes(&self) -> usize {
         self.keys_memory_bytes() + self.values.bytes()
-    }
-
-    /// The number of values evicted so far from an in-memory cache.
-    pub fn evicted(&self) -> u64 {
-        self.evicted
     }
 
     /// The number of key slots, including free ones; [`Self::key_at`] reads them.
@@ -754,7 +751,10 @@ impl CacheCore {
             } else {
                 let Some(out) = self.values.least_read() else { break };
                 self.forget(out);
-                self.evicted += 1;
+                #[cfg(test)]
+                {
+                    self.evicted += 1;
+                }
             }
         }
     }

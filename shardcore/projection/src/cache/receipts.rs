@@ -18,7 +18,7 @@ use crate::hash::Map;
 /// The most writers per shard. At the limit, the older half is evicted.
 pub const WRITERS_MAX: usize = 14_000;
 /// How long a receipt is kept at least. Clients retry for a minute, and the clocks of two leaders may differ.
-pub const KEPT_MS: u64 = 5 * 60_000;
+const KEPT_MS: u64 = 5 * 60_000;
 /// No client is this writer. Its receipt stands for all that were evicted.
 const EVICTED: u64 = 0;
 /// How many deleted values a cache without a log keeps, and the size of the largest.
@@ -52,7 +52,7 @@ impl Receipt {
     }
 
     /// Whether it is for a delete that removed a value.
-    pub fn has_removed(&self) -> bool {
+    pub(crate) fn has_removed(&self) -> bool {
         self.applied && self.version.is_none()
     }
 }

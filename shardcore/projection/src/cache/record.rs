@@ -133,7 +133,7 @@ impl<'a> CacheRecord<'a> {
 }
 
 /// The encoded length of a put with these key and value lengths.
-pub fn put_len(key: usize, value: usize) -> usize {
+pub(crate) fn put_len(key: usize, value: usize) -> usize {
     12 + key + value
 }
 

@@ -331,7 +331,7 @@ fn a_cache_in_memory_keeps_its_bound_and_lets_go_what_is_not_read() {
         assert!(matches!(core.get(&number.to_le_bytes(), 0), Found::Here { .. }), "the newest stays");
         assert!(number < 1 || matches!(core.get(&1_u64.to_le_bytes(), 0), Found::Here { .. }), "it is read");
     }
-    assert!(core.evicted() > 700 && core.len() > 100, "{} {}", core.evicted(), core.len());
+    assert!(core.evicted > 700 && core.len() > 100, "{} {}", core.evicted, core.len());
     assert!(matches!(core.get(&2_u64.to_le_bytes(), 0), Found::Absent));
 }
 
@@ -666,10 +666,10 @@ fn a_put_at_once_does_what_a_put_does_that_is_decided_first() {
         }
         assert_eq!(at_once.get(key, now_ms), decided.get(key, now_ms));
         let state =
-            |cache: &CacheCore| (cache.len(), cache.memory_bytes(), cache.settled_end(), cache.evicted());
+            |cache: &CacheCore| (cache.len(), cache.memory_bytes(), cache.settled_end(), cache.evicted);
         assert_eq!(state(&at_once), state(&decided));
     }
-    assert!(at_once.evicted() > 100, "{}", at_once.evicted());
+    assert!(at_once.evicted > 100, "{}", at_once.evicted);
     let long = vec![0; KEY_BYTES_MAX + 1];
     assert!(
         !at_once.put_at_once(&long, (0, Bytes::new), Expiry::NEVER, 9_000),

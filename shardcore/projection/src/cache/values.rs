@@ -9,17 +9,17 @@ use slab::Slab;
 use crate::keys::Slot;
 
 /// Memory per value in addition to its bytes: its list entry, handle and allocation.
-pub const VALUE_OVERHEAD_BYTES: usize = 96;
+pub(crate) const VALUE_OVERHEAD_BYTES: usize = 96;
 /// How many recently read values one eviction may skip; the next value is evicted even if it was read.
 const EVICT_STEPS_MAX: usize = 64;
 
 /// The handle of a value in memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ValueId(u32);
+pub(crate) struct ValueId(u32);
 
 impl ValueId {
     /// No value.
-    pub const NONE: ValueId = ValueId(u32::MAX);
+    pub(crate) const NONE: ValueId = ValueId(u32::MAX);
 }
 
 #[derive(Debug)]
@@ -35,7 +35,7 @@ const END: u32 = u32::MAX;
 
 /// The values that a shard holds in memory, in eviction order.
 #[derive(Debug)]
-pub struct Values {
+pub(crate) struct Values {
     held: Slab<Held>,
     newest: u32,
     oldest: u32,
@@ -52,22 +52,12 @@ impl Default for Values {
 
 impl Values {
     /// The memory that the values use, including overhead.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The number of values.
-    pub fn len(&self) -> usize {
-        self.held.len()
-    }
-
-    /// Whether there are no values.
-    pub fn is_empty(&self) -> bool {
-        self.held.is_empty()
-    }
-
     /// Adds a value. It must have its own allocation, so that it pins no more than its length.
-    pub fn insert(&mut self, owner: Slot, bytes: Bytes) -> ValueId {
+    pub(crate) fn insert(&mut self, owner: Slot, bytes: Bytes) -> ValueId {
         self.bytes += bytes.len() + VALUE_OVERHEAD_BYTES;
         let id = self.held.insert(Held { bytes, owner, read: false, newer: END, older: self.newest }) as u32;
         match self.newest {
@@ -79,19 +69,19 @@ impl Values {
     }
 
     /// Returns a value and marks it as read.
-    pub fn read(&mut self, id: ValueId) -> Option<&Bytes> {
+    pub(crate) fn read(&mut self, id: ValueId) -> Option<&Bytes> {
         let held = self.held.get_mut(id.0 as usize)?;
         held.read = true;
         Some(&held.bytes)
     }
 
     /// Returns a value without marking it as read.
-    pub fn peek(&self, id: ValueId) -> Option<&Bytes> {
+    pub(crate) fn peek(&self, id: ValueId) -> Option<&Bytes> {
         self.held.get(id.0 as usize).map(|held| &held.bytes)
     }
 
     /// Replaces a value with another of the same length and marks it as read. Does nothing if `id` has no value.
-    pub fn replace(&mut self, id: ValueId, bytes: Bytes) {
+    pub(crate) fn replace(&mut self, id: ValueId, bytes: Bytes) {
         if let Some(held) = self.held.get_mut(id.0 as usize) {
             debug_assert_eq!(held.bytes.len(), bytes.len());
             held.bytes = bytes;
@@ -100,7 +90,7 @@ impl Values {
     }
 
     /// Removes a value, if present.
-    pub fn remove(&mut self, id: ValueId) {
+    pub(crate) fn remove(&mut self, id: ValueId) {
         if id == ValueId::NONE || !self.held.contains(id.0 as usize) {
             return;
         }
@@ -120,14 +110,14 @@ impl Values {
     }
 
     /// Evicts one value and returns the slot of its key.
-    pub fn evict(&mut self) -> Option<Slot> {
+    pub(crate) fn evict(&mut self) -> Option<Slot> {
         let owner = self.least_read()?;
         self.remove(ValueId(self.hand));
         Some(owner)
     }
 
     /// The key whose value is to be evicted next.
-    pub fn least_read(&mut self) -> Option<Slot> {
+    pub(crate) fn least_read(&mut self) -> Option<Slot> {
         let mut at = if self.hand == END { self.oldest } else { self.hand };
         for _ in 0..EVICT_STEPS_MAX {
             let held = self.held.get_mut(at as usize)?;
@@ -163,7 +153,7 @@ mod tests {
         values.read(ids[2]);
         let order: Vec<Slot> = std::iter::from_fn(|| values.evict()).collect();
         assert_eq!(order, [owners[1], owners[3], owners[0], owners[2]]);
-        assert_eq!((values.bytes(), values.len()), (0, 0));
+        assert_eq!((values.bytes(), values.held.len()), (0, 0));
     }
 
     #[test]
@@ -176,7 +166,7 @@ mod tests {
         assert_eq!((values.peek(first), values.bytes()), (Some(&Bytes::from_static(b"six")), bytes));
         assert_eq!((values.evict(), values.evict()), (Some(owners[1]), Some(owners[0])));
         values.replace(first, Bytes::new());
-        assert!(values.is_empty(), "there is none to replace");
+        assert!(values.held.is_empty(), "there is none to replace");
     }
 
     #[test]
@@ -195,6 +185,6 @@ mod tests {
         assert_eq!(std::iter::from_fn(|| values.evict()).count(), 194);
         assert_eq!(values.evict(), None);
         values.remove(ValueId::NONE);
-        assert!(values.is_empty());
+        assert!(values.held.is_empty());
     }
 }

@@ -1,5 +1,5 @@
 //! The watches of a cache shard: the progress and pending events of each. Sans-io.
-//! Scope: one [`Watches`] per cache shard. Owns: the event queues, and recent events for watches that are catching up.
+//! Scope: one `Watches` per cache shard. Owns: the event queues, and recent events for watches that are catching up.
 //! Invariants: a watch gets every change to its keys from its start, once and in offset order, or learns where it
 //! ended; current values come before changes; a queue exceeds its limit by at most one log page or the recent events.
 //! Not here: current values (`retain`, `current`), reading the log (`shard`), how events are written (`session`).
@@ -20,13 +20,13 @@ use super::interest::{Interest, Interests};
 use super::marks::Marks;
 use super::record::CacheRecord;
 use crate::record::BadRecord;
-pub use current::Current;
+pub(crate) use current::Current;
 
 /// The most watches that one shard may have.
-pub const WATCHES_MAX: usize = 16_384;
+const WATCHES_MAX: usize = 16_384;
 /// Bytes of recent events kept while a watch is catching up. An in-memory cache has no log, so it keeps them while it
 /// has any watch.
-pub const RECENT_BYTES_MAX: usize = 1 << 20;
+const RECENT_BYTES_MAX: usize = 1 << 20;
 
 /// Identifies a watch within a shard; never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -153,7 +153,7 @@ impl Watch {
 
 /// All watches of one cache shard, with their event queues.
 #[derive(Debug)]
-pub struct Watches {
+pub(crate) struct Watches {
     in_memory: bool,
     watches: BTreeMap<WatchId, Watch>,
     next_id: u64,
@@ -173,7 +173,7 @@ pub struct Watches {
 
 impl Watches {
     /// An empty set of watches for a shard that ends at `end`.
-    pub fn new(in_memory: bool, end: Offset) -> Watches {
+    pub(crate) fn new(in_memory: bool, end: Offset) -> Watches {
         Watches {
             in_memory,
             watches: BTreeMap::new(),
@@ -190,23 +190,23 @@ impl Watches {
     }
 
     /// The number of watches.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.watches.len()
     }
 
     /// Whether there are no watches.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.watches.is_empty()
     }
 
     /// The lowest offset from which changes can be sent without reading the log.
-    pub fn recent_start(&self) -> Offset {
+    pub(crate) fn recent_start(&self) -> Offset {
         self.recent_start
     }
 
     /// Adds a watch whose changes begin at `resume`. With `counted`, it first waits for its current values to be
     /// collected.
-    pub fn add(
+    pub(crate) fn add(
         &mut self,
         interest: Interest,
         limits: WatchLimits,
@@ -239,22 +239,22 @@ impl Watches {
     }
 
     /// Changes the limits of all queues. Events already over the limit stay queued.
-    pub fn set_limits(&mut self, limits: WatchLimits) {
+    pub(crate) fn set_limits(&mut self, limits: WatchLimits) {
         self.watches.values_mut().for_each(|watch| watch.limits = limits);
     }
 
     /// Bytes in all queues; watches of one shard share events.
-    pub fn queued_bytes(&self) -> usize {
+    pub(crate) fn queued_bytes(&self) -> usize {
         self.queued_bytes
     }
 
     /// Returns, once, the reply that precedes a watch's first event.
-    pub fn take_started(&mut self, id: WatchId) -> Option<Result<Started, WatchRefused>> {
+    pub(crate) fn take_started(&mut self, id: WatchId) -> Option<Result<Started, WatchRefused>> {
         self.watches.get_mut(&id)?.started.take()
     }
 
     /// Ends a watch.
-    pub fn remove(&mut self, id: WatchId) {
+    pub(crate) fn remove(&mut self, id: WatchId) {
         if let Some(watch) = self.watches.remove(&id) {
             self.queued_bytes -= watch.bytes;
             self.interests.remove(&watch.interest, id);
@@ -264,17 +264,17 @@ impl Watches {
     }
 
     /// Whether [`Self::take_ready`] would return any watch.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
     /// The watches that have become ready since the last call.
-    pub fn take_ready(&mut self) -> BTreeSet<WatchId> {
+    pub(crate) fn take_ready(&mut self) -> BTreeSet<WatchId> {
         std::mem::take(&mut self.ready)
     }
 
     /// Notifies the matching watches of a settled change.
-    pub fn notify(&mut self, key: &[u8], value: Option<&Bytes>, at: Offset, expiry: Expiry) {
+    pub(crate) fn notify(&mut self, key: &[u8], value: Option<&Bytes>, at: Offset, expiry: Expiry) {
         if self.watches.is_empty() {
             return;
         }
@@ -312,13 +312,13 @@ impl Watches {
     }
 
     /// Records that every change below `end` is settled and has been passed to the watches.
-    pub fn settled(&mut self, end: Offset) {
+    pub(crate) fn settled(&mut self, end: Offset) {
         self.settled_end = self.settled_end.max(end);
         self.let_go();
     }
 
     /// Takes a watch's next event, or returns its end.
-    pub fn next(&mut self, id: WatchId) -> Next {
+    pub(crate) fn next(&mut self, id: WatchId) -> Next {
         let watch =
             self.watches.get_mut(&id).filter(|watch| !matches!(watch.phase, Phase::Collecting { .. }));
         let Some(watch) = watch else { return Next::Nothing };
@@ -336,7 +336,7 @@ impl Watches {
     }
 
     /// Whether [`Self::wants_page`] would return an offset.
-    pub fn needs_page(&self, id: WatchId) -> bool {
+    pub(crate) fn needs_page(&self, id: WatchId) -> bool {
         let Some(watch) = self.watches.get(&id).filter(|watch| watch.has_room()) else { return false };
         match &watch.phase {
             Phase::Values { requested, .. } | Phase::Behind { requested, .. } => {
@@ -347,7 +347,7 @@ impl Watches {
     }
 
     /// The offset from which a watch needs the log read, if any. Reply with [`Self::take_page`] or [`Self::no_page`].
-    pub fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
+    pub(crate) fn wants_page(&mut self, id: WatchId) -> Option<Offset> {
         let watch = self.watches.get_mut(&id)?;
         let room = watch.has_room() && !self.in_memory;
         match &mut watch.phase {
@@ -364,7 +364,7 @@ impl Watches {
     }
 
     /// Gives a watch the page it requested, read up to `end`.
-    pub fn take_page(&mut self, id: WatchId, batches: &[Batch], end: Offset) {
+    pub(crate) fn take_page(&mut self, id: WatchId, batches: &[Batch], end: Offset) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         self.queued_bytes -= watch.bytes;
         if let Err(bad) = watch.read(batches, end) {
@@ -380,7 +380,7 @@ impl Watches {
 
     /// Reports that the log starts at `start`, past the offset that a watch requested. The watch ends, unless compaction
     /// has moved all the current values that it needs.
-    pub fn no_page(&mut self, id: WatchId, start: Offset) {
+    pub(crate) fn no_page(&mut self, id: WatchId, start: Offset) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         let resume_from = match &mut watch.phase {
             Phase::Values { left, requested } => {
@@ -399,7 +399,7 @@ impl Watches {
 
     /// Ends a watch to free its memory for others. A new watch that starts at the resume offset misses nothing that
     /// this watch had not taken.
-    pub fn lag(&mut self, id: WatchId) {
+    pub(crate) fn lag(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| !watch.has_ended()) else { return };
         let resume_from = match (&watch.phase, watch.queue.front()) {
             (Phase::Collecting { .. }, _) => return,
@@ -418,7 +418,7 @@ impl Watches {
     }
 
     /// The bytes queued for each watch.
-    pub fn sizes(&self) -> impl Iterator<Item = (WatchId, usize)> {
+    pub(crate) fn sizes(&self) -> impl Iterator<Item = (WatchId, usize)> {
         self.watches.iter().map(|(id, watch)| (*id, watch.bytes))
     }
 

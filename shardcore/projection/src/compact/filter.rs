@@ -35,7 +35,7 @@ pub(super) struct Filter {
 }
 
 impl Filter {
-    pub fn new(survey: Survey, plan: Plan) -> Filter {
+    pub(crate) fn new(survey: Survey, plan: Plan) -> Filter {
         let Survey { end, latest, producers, last_record, .. } = survey;
         let retried =
             producers.bases().filter(|_| !planted::is(Defect::CompactionForgetsProducers)).collect();
@@ -51,16 +51,16 @@ impl Filter {
     }
 
     /// Forgets the batches of a segment that was abandoned.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         self.merged = None;
     }
 
     /// Whether [`Filter::take`] would remove one of the batch's records.
-    pub fn removes_from(&mut self, batch: &Batch) -> bool {
+    pub(crate) fn removes_from(&mut self, batch: &Batch) -> bool {
         self.applies_to(batch.head()) && !batch.record_refs().all(|record| self.keeps(batch, &record))
     }
 
-    pub fn take(&mut self, batch: &Batch, out: &mut Rewriter) {
+    pub(crate) fn take(&mut self, batch: &Batch, out: &mut Rewriter) {
         let head = batch.head();
         self.trace = Trace::default();
         // The log may start inside the segment.
@@ -102,7 +102,7 @@ impl Filter {
     }
 
     /// Writes the batch that is being merged.
-    pub fn flush(&mut self, out: &mut Rewriter) {
+    pub(crate) fn flush(&mut self, out: &mut Rewriter) {
         if let Some(mut merged) = self.merged.take() {
             // Another replica takes a purge for proof that it is outdated if its own log ends earlier.
             merged.trace.purged_end = merged.trace.purged_end.min(merged.head().end());

@@ -48,7 +48,7 @@ struct Seen {
 }
 
 impl Latest {
-    pub fn get(&self, key: &[u8]) -> Option<Offset> {
+    pub(crate) fn get(&self, key: &[u8]) -> Option<Offset> {
         let Hash128 { h1, h2 } = self.hasher.hash(key);
         self.tables[(h2 % TABLES) as usize].find(h1, |seen| seen.hash == [h1, h2]).map(|seen| seen.offset)
     }
@@ -75,7 +75,7 @@ pub(super) struct Survey {
 }
 
 impl Survey {
-    pub fn new(dirty_start: Offset, plan: Plan, seed: Epoch, earlier: Surveyed) -> Survey {
+    pub(crate) fn new(dirty_start: Offset, plan: Plan, seed: Epoch, earlier: Surveyed) -> Survey {
         let Surveyed { producers, last_record, .. } = earlier;
         let tables = (0..TABLES).map(|_| HashTable::new()).collect();
         let latest = Latest { hasher: SipHasher13::new_with_keys(seed.0, !seed.0), tables, count: 0 };
@@ -83,7 +83,7 @@ impl Survey {
     }
 
     /// Whether a restart would still need one of the batch's records, to remember its deduplication id.
-    pub fn has_young_id(&self, batch: &Batch) -> bool {
+    pub(crate) fn has_young_id(&self, batch: &Batch) -> bool {
         let head = batch.head();
         let young = || batch.record_refs().filter(|record| record.timestamp_ms > self.plan.ids_from_ms);
         batch.may_have_ids()
@@ -91,7 +91,7 @@ impl Survey {
             && young().any(|record| Entry::has_headers(record.payload) && batch.entry(&record).id().is_some())
     }
 
-    pub fn take(&mut self, batch: &Batch) {
+    pub(crate) fn take(&mut self, batch: &Batch) {
         let head = batch.head();
         if self.latest.count >= self.plan.keys_max {
             self.end = self.end.min(head.base);

@@ -66,7 +66,7 @@ impl Run {
 
 /// The compaction state of one counter log.
 #[derive(Debug, Default)]
-pub struct Checkpointing {
+pub(crate) struct Checkpointing {
     run: Option<Run>,
     threshold: Threshold,
 }

@@ -29,7 +29,7 @@ const ADD_ONCE: u8 = 6;
 const IDS: u8 = 7;
 
 /// Bytes of one reply.
-pub const REPLY_BYTES: usize = 16;
+pub(crate) const REPLY_BYTES: usize = 16;
 /// A reply as it is stored: the offset of its add, and the sum.
 pub type ReplyBytes = [u8; REPLY_BYTES];
 
@@ -145,23 +145,23 @@ fn head(out: &mut Vec<u8>, kind: u8, key: &[u8]) {
 }
 
 /// Encodes a reply.
-pub fn reply_bytes(at: Offset, sum: i64) -> ReplyBytes {
+pub(crate) fn reply_bytes(at: Offset, sum: i64) -> ReplyBytes {
     (u128::from(at.0) | u128::from(sum.cast_unsigned()) << u64::BITS).to_le_bytes()
 }
 
 /// Decodes a reply into the offset of its add and the sum.
-pub fn reply_of(bytes: &ReplyBytes) -> (Offset, i64) {
+pub(crate) fn reply_of(bytes: &ReplyBytes) -> (Offset, i64) {
     let both = u128::from_le_bytes(*bytes);
     (Offset(both as u64), (both >> u64::BITS) as i64)
 }
 
 /// The encoded length of an add with this key length.
-pub fn add_len(key: usize) -> usize {
+pub(crate) fn add_len(key: usize) -> usize {
     20 + key
 }
 
 /// Distinguishes a retry from a different add. Covers the key and delta but not the sum, which the sender does not
 /// know.
-pub fn digest(key: &[u8], delta: i64) -> Digest {
+pub(crate) fn digest(key: &[u8], delta: i64) -> Digest {
     Digest::of([key, &delta.to_le_bytes()])
 }

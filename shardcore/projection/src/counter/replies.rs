@@ -19,18 +19,18 @@ pub(super) struct Replies {
 
 impl Replies {
     /// The number of replies.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.sums.len()
     }
 
     /// The sum returned for the add at `base`. `None` if the log lacks it, because a version that wrote no replies
     /// checkpointed the producers.
-    pub fn get(&self, base: Offset) -> Option<i64> {
+    pub(crate) fn get(&self, base: Offset) -> Option<i64> {
         self.sums.get(&base).copied()
     }
 
     /// Records an add claimed at `at` that resulted in `sum`.
-    pub fn claimed(
+    pub(crate) fn claimed(
         &mut self,
         producers: &mut ProducerCore,
         number: &IdempotentBatch,
@@ -44,7 +44,7 @@ impl Replies {
     }
 
     /// Replays an add at `at` that resulted in `sum`.
-    pub fn replay(
+    pub(crate) fn replay(
         &mut self,
         producers: &mut ProducerCore,
         number: &IdempotentBatch,
@@ -60,18 +60,18 @@ impl Replies {
     }
 
     /// Replays a producer snapshot: keeps only the replies of adds that `producers` remembers.
-    pub fn replay_producers(&mut self, producers: &ProducerCore) {
+    pub(crate) fn replay_producers(&mut self, producers: &ProducerCore) {
         let mut before = std::mem::take(&mut self.sums);
         self.sums = producers.bases().filter_map(|base| Some((base, before.remove(&base)?))).collect();
     }
 
     /// Replays stored replies, whose adds may have left the log.
-    pub fn replay_replies(&mut self, replies: &[ReplyBytes]) {
+    pub(crate) fn replay_replies(&mut self, replies: &[ReplyBytes]) {
         self.sums.extend(replies.iter().map(reply_of));
     }
 
     /// Encodes up to `count_max` answers of adds in `from..end`, and returns them with the offset of the next page.
-    pub fn page(&self, from: Offset, end: Offset, count_max: usize) -> (Vec<ReplyBytes>, Offset) {
+    pub(crate) fn page(&self, from: Offset, end: Offset, count_max: usize) -> (Vec<ReplyBytes>, Offset) {
         let page: Vec<ReplyBytes> = self
             .sums
             .range(from..end.max(from))

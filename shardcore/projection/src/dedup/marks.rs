@@ -28,7 +28,7 @@ pub(super) struct Marks {
 }
 
 impl Marks {
-    pub fn expire(&mut self, oldest_ms: u64) {
+    pub(crate) fn expire(&mut self, oldest_ms: u64) {
         self.evicted_ms.take_if(|at_ms| *at_ms < oldest_ms);
         self.lost_ms.take_if(|at_ms| *at_ms < oldest_ms);
         self.gap.take_if(|gap| gap.newest_ms < oldest_ms);
@@ -36,19 +36,19 @@ impl Marks {
 
     /// Takes the time of a batch after the gap. Batches without records may have none.
     #[inline]
-    pub fn date_gap(&mut self, at_ms: u64) {
+    pub(crate) fn date_gap(&mut self, at_ms: u64) {
         if let Some(gap) = self.gap.as_mut().filter(|gap| gap.newest_ms == UNDATED && at_ms > 0) {
             gap.newest_ms = at_ms;
         }
     }
 
-    pub fn widen_gap(&mut self, gap: Gap) {
+    pub(crate) fn widen_gap(&mut self, gap: Gap) {
         let known = self.gap.unwrap_or(gap);
         self.gap = Some(Gap { end: known.end.max(gap.end), newest_ms: known.newest_ms.max(gap.newest_ms) });
     }
 
     /// Takes a stored id if it is a mark, and returns whether it is.
-    pub fn restore(&mut self, stored: &Seen) -> bool {
+    pub(crate) fn restore(&mut self, stored: &Seen) -> bool {
         match stored.id {
             EVICTED => self.evicted_ms = self.evicted_ms.max(Some(stored.at_ms)),
             LOST => self.lost_ms = self.lost_ms.max(Some(stored.at_ms)),
@@ -59,12 +59,12 @@ impl Marks {
     }
 
     /// The marks of ids that no log has.
-    pub fn losses(&self) -> impl Iterator<Item = Seen> {
+    pub(crate) fn losses(&self) -> impl Iterator<Item = Seen> {
         let marks = [(EVICTED, self.evicted_ms), (LOST, self.lost_ms)].into_iter();
         marks.filter_map(|(id, at_ms)| Some(Seen { id, result: 0, at_ms: at_ms?, previous: 0 }))
     }
 
-    pub fn all(&self) -> impl Iterator<Item = Seen> {
+    pub(crate) fn all(&self) -> impl Iterator<Item = Seen> {
         let gap = self.gap.map(|gap| Seen { id: GAP, result: gap.end.0, at_ms: gap.newest_ms, previous: 0 });
         self.losses().chain(gap)
     }

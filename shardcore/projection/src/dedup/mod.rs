@@ -28,7 +28,7 @@ use std::ops::Range;
 use siphasher::sip128::{Hasher128, SipHasher13};
 
 use crate::hash::HashState;
-pub use marks::Gap;
+use marks::Gap;
 use marks::Marks;
 pub use records::Sifted;
 pub use saved::SavedIds;
@@ -178,7 +178,7 @@ impl IdWindow {
     }
 
     /// The positions of the ids. An id keeps its position unless [`Self::restore`] is called.
-    pub fn positions(&mut self) -> Range<u64> {
+    pub(crate) fn positions(&mut self) -> Range<u64> {
         self.sort();
         self.first..self.first + self.len() as u64
     }

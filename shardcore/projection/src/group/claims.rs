@@ -67,7 +67,7 @@ pub struct Slot {
 
 impl Slot {
     /// The worker that holds the record.
-    pub fn holder(&self) -> Option<HolderId> {
+    pub(crate) fn holder(&self) -> Option<HolderId> {
         match self.state {
             State::Claimed { holding, .. } => holding.map(|holding| holding.holder),
             _ => None,
@@ -138,7 +138,7 @@ impl Claims {
     }
 
     /// How many runs the slots are stored in.
-    pub fn runs(&self) -> usize {
+    pub(crate) fn runs(&self) -> usize {
         self.runs.len()
     }
 
@@ -159,7 +159,7 @@ impl Claims {
     }
 
     /// The run that contains a record.
-    pub fn run_of(&self, at: u64) -> Option<Run> {
+    pub(crate) fn run_of(&self, at: u64) -> Option<Run> {
         // Most lookups name the start of a run, and an exact search is much cheaper than a range.
         if let Some(exact) = self.runs.get_key_value(&at) {
             return Some(run(exact));
@@ -169,7 +169,7 @@ impl Claims {
     }
 
     /// The first run that begins above a record.
-    pub fn run_above(&self, at: u64) -> Option<Run> {
+    pub(crate) fn run_above(&self, at: u64) -> Option<Run> {
         self.runs.range(at.checked_add(1)?..).next().map(run)
     }
 
@@ -180,12 +180,12 @@ impl Claims {
     }
 
     /// The first part of a run in `start..end`.
-    pub fn first_within(&self, start: u64, end: u64) -> Option<Run> {
+    pub(crate) fn first_within(&self, start: u64, end: u64) -> Option<Run> {
         self.run_of(start).or_else(|| self.run_above(start))?.within(start, end)
     }
 
     /// When the next claim ends.
-    pub fn next_timer(&self) -> Option<Tick> {
+    pub(crate) fn next_timer(&self) -> Option<Tick> {
         self.timers.first().map(|(at, _)| *at)
     }
 
@@ -195,17 +195,17 @@ impl Claims {
     }
 
     /// The next run to redeliver.
-    pub fn first_ready(&self) -> Option<Run> {
+    pub(crate) fn first_ready(&self) -> Option<Run> {
         self.ready.first().and_then(|(_, at)| self.run_of(*at))
     }
 
     /// The lowest record that waits for an attempt to itself.
-    pub fn first_suspect(&self) -> Option<u64> {
+    pub(crate) fn first_suspect(&self) -> Option<u64> {
         self.suspects.first().copied()
     }
 
     /// The lowest record that waits for room in the dead-letter list.
-    pub fn first_exhausted(&self) -> Option<u64> {
+    pub(crate) fn first_exhausted(&self) -> Option<u64> {
         self.exhausted.first().copied()
     }
 
@@ -215,7 +215,7 @@ impl Claims {
     }
 
     /// Sets the slot of every record in a non-empty run.
-    pub fn set_run(&mut self, run: Run) {
+    pub(crate) fn set_run(&mut self, run: Run) {
         // Pin the member, so that removing its old claim does not forget it before the new one is linked.
         let member = member_of(&run.slot);
         self.count_held(member, 1, true);
@@ -230,7 +230,7 @@ impl Claims {
     }
 
     /// Removes every slot in `start..end`.
-    pub fn remove_run(&mut self, start: u64, end: u64) {
+    pub(crate) fn remove_run(&mut self, start: u64, end: u64) {
         let mut below = end;
         while start < below
             && let Some(whole) = self.runs.range(..below).next_back().map(run).filter(|last| last.end > start)
@@ -336,14 +336,14 @@ impl Claims {
     }
 
     /// The runs claimed under a lease other than `than`, lowest first.
-    pub fn under_other_leases(&self, than: LeaseId) -> Vec<Run> {
+    pub(crate) fn under_other_leases(&self, than: LeaseId) -> Vec<Run> {
         let other =
             |run: &Run| matches!(run.slot.state, State::Claimed { lease: Some(lease), .. } if lease != than);
         self.runs.iter().map(run).filter(other).collect()
     }
 
     /// Removes every slot below `at`.
-    pub fn remove_below(&mut self, at: u64) {
+    pub(crate) fn remove_below(&mut self, at: u64) {
         self.remove_run(0, at);
     }
 
@@ -374,7 +374,7 @@ impl Claims {
     }
 
     /// The runs that a member holds through other connections, lowest first.
-    pub fn held_elsewhere(&self, name: &[u8], connection: ConnectionId) -> Vec<Run> {
+    pub(crate) fn held_elsewhere(&self, name: &[u8], connection: ConnectionId) -> Vec<Run> {
         let Some(member) = self.members.get(name) else { return Vec::new() };
         let member = MemberId(member.id);
         let held = self.held_by.range((member, 0)..=(member, u64::MAX));

@@ -46,7 +46,7 @@ impl Run {
 
 /// The compaction state of one group log.
 #[derive(Debug, Default)]
-pub struct Compacting {
+pub(crate) struct Compacting {
     run: Option<Run>,
     threshold: Threshold,
     /// The size of the unexpired deduplication ids in the log.

@@ -88,27 +88,27 @@ impl Durable {
     }
 
     /// The workers that may hold claims, with their grace periods in milliseconds.
-    pub fn holders(&self) -> &BTreeMap<HolderId, u64> {
+    pub(crate) fn holders(&self) -> &BTreeMap<HolderId, u64> {
         &self.holders
     }
 
     /// The number of acknowledged records above the position.
-    pub fn done_ahead(&self) -> u64 {
+    pub(crate) fn done_ahead(&self) -> u64 {
         self.done.len()
     }
 
     /// The part of `done_ahead` that lies in `start..end`.
-    pub fn done_within(&self, start: u64, end: u64) -> u64 {
+    pub(crate) fn done_within(&self, start: u64, end: u64) -> u64 {
         self.done.within(start, end).map(|(start, end)| end - start).sum()
     }
 
     /// The number of records that await another attempt.
-    pub fn retries(&self) -> usize {
+    pub(crate) fn retries(&self) -> usize {
         self.attempts.len()
     }
 
     /// One past the last record that awaits another attempt.
-    pub fn retries_end(&self) -> u64 {
+    pub(crate) fn retries_end(&self) -> u64 {
         self.attempts.last_key_value().map_or(0, |(at, _)| at.saturating_add(1))
     }
 
@@ -118,17 +118,17 @@ impl Durable {
     }
 
     /// The due times of the retries from `at` on.
-    pub fn due_times_from(&self, at: u64) -> impl Iterator<Item = u64> {
+    pub(crate) fn due_times_from(&self, at: u64) -> impl Iterator<Item = u64> {
         self.attempts.range(at..).map(|(_, retry)| retry.due_ms)
     }
 
     /// Whether the record holds back later ones with its key in an ordered group.
-    pub fn needs_key(&self, at: u64) -> bool {
+    pub(crate) fn needs_key(&self, at: u64) -> bool {
         !self.is_finished(at) || self.options.block_on_dead_letter && self.dead.contains(at)
     }
 
     /// The dead letters.
-    pub fn dead(&self) -> &Ranges {
+    pub(crate) fn dead(&self) -> &Ranges {
         &self.dead
     }
 
@@ -138,28 +138,28 @@ impl Durable {
     }
 
     /// The claims that the next leader adopts.
-    pub fn saved_claims(&self) -> &[Arc<SavedClaims>] {
+    pub(crate) fn saved_claims(&self) -> &[Arc<SavedClaims>] {
         &self.saved_claims
     }
 
     /// The size of its failures and saved claims.
-    pub fn extra_bytes(&self) -> usize {
+    pub(crate) fn extra_bytes(&self) -> usize {
         self.failures.bytes() + self.saved_claims.iter().map(|claims| claims.bytes()).sum::<usize>()
     }
 
     /// Records below the position that are to be redelivered.
-    pub fn redriven(&self) -> &BTreeSet<u64> {
+    pub(crate) fn redriven(&self) -> &BTreeSet<u64> {
         &self.redriven
     }
 
     /// The number of failed deliveries of a record, according to the log.
-    pub fn attempts(&self, at: u64) -> u32 {
+    pub(crate) fn attempts(&self, at: u64) -> u32 {
         self.attempts.get(&at).map_or(0, |retry| retry.attempts)
     }
 
     /// The end of a run of finished records that starts at `at`, not necessarily the longest. `None` if `at` is
     /// unfinished.
-    pub fn finished_until(&self, at: u64) -> Option<u64> {
+    pub(crate) fn finished_until(&self, at: u64) -> Option<u64> {
         match self.position {
             Some(position) if at < position => {
                 let redriven = self.redriven.range(at..position).next().copied();
@@ -176,7 +176,7 @@ impl Durable {
 
     /// The end, at most `end`, of a run of unfinished records with the same attempt count as `at`. `at` must be
     /// unfinished and at or above the position.
-    pub fn alike_until(&self, at: u64, end: u64) -> u64 {
+    pub(crate) fn alike_until(&self, at: u64, end: u64) -> u64 {
         if self.attempts.contains_key(&at) {
             return end.min(at + 1);
         }
@@ -186,7 +186,7 @@ impl Durable {
     }
 
     /// The first unfinished record at or above `at`, which is at or above the position.
-    pub fn unfinished_from(&self, mut at: u64) -> u64 {
+    pub(crate) fn unfinished_from(&self, mut at: u64) -> u64 {
         while let Some(end) = self.done.end_of(at).or_else(|| self.dead.end_of(at)) {
             at = end;
         }
@@ -205,7 +205,7 @@ impl Durable {
     }
 
     /// What the group loses if the records below `start` are removed.
-    pub fn lost_below(&self, start: u64) -> Lost {
+    pub(crate) fn lost_below(&self, start: u64) -> Lost {
         let count = |ranges: &Ranges, from: u64| -> u64 {
             if from < start { ranges.within(from, start).map(|(base, end)| end - base).sum() } else { 0 }
         };

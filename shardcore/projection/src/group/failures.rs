@@ -7,31 +7,31 @@ use std::sync::Arc;
 use felix_wire::client::group::jobs::Failure;
 
 /// A snapshot with this many bytes of failures still fits one batch.
-pub const FAILURE_BYTES_MAX: usize = 2 << 20;
+pub(crate) const FAILURE_BYTES_MAX: usize = 2 << 20;
 /// The memory of an entry without its reason. The log needs less.
 const ENTRY_BYTES: usize = 80;
 
 /// The failures of dead letters, by offset.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Failures {
+pub(crate) struct Failures {
     entries: BTreeMap<u64, Arc<Failure>>,
     bytes: usize,
 }
 
 impl Failures {
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub fn get(&self, at: u64) -> Option<&Failure> {
+    pub(crate) fn get(&self, at: u64) -> Option<&Failure> {
         self.entries.get(&at).map(Arc::as_ref)
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (u64, &Arc<Failure>)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, &Arc<Failure>)> {
         self.entries.iter().map(|(at, failure)| (*at, failure))
     }
 
-    pub fn insert(&mut self, at: u64, failure: Arc<Failure>) {
+    pub(crate) fn insert(&mut self, at: u64, failure: Arc<Failure>) {
         self.bytes += bytes_of(&failure);
         self.bytes -= self.entries.insert(at, failure).map_or(0, |replaced| bytes_of(&replaced));
         while self.bytes > FAILURE_BYTES_MAX
@@ -42,7 +42,7 @@ impl Failures {
     }
 
     /// Removes the entries in `start..end`.
-    pub fn remove(&mut self, start: u64, end: u64) {
+    pub(crate) fn remove(&mut self, start: u64, end: u64) {
         if !self.entries.is_empty() && start < end {
             let removed = self.entries.extract_if(start..end, |_, _| true);
             self.bytes -= removed.map(|(_, failure)| bytes_of(&failure)).sum::<usize>();

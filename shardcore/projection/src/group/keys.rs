@@ -26,7 +26,7 @@ struct Blocked {
 
 /// The keys that unsettled records hold.
 #[derive(Debug, Default)]
-pub struct Keys {
+pub(crate) struct Keys {
     /// Offsets by key hash, and the reverse.
     holder_of: Map<u64, u64>,
     held_by: Map<u64, u64>,
@@ -36,22 +36,22 @@ pub struct Keys {
 
 impl Keys {
     /// The number of keys that are held.
-    pub fn held(&self) -> usize {
+    pub(crate) fn held(&self) -> usize {
         self.held_by.len()
     }
 
     /// The number of waiting records.
-    pub fn blocked(&self) -> usize {
+    pub(crate) fn blocked(&self) -> usize {
         self.blocked
     }
 
     /// Roughly its memory.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         40 * self.held_by.capacity() + 200 * self.queues.len() + 12 * self.blocked
     }
 
     /// Gives the key to the record, or queues the record. Returns whether it holds the key. A repeat changes nothing.
-    pub fn acquire(&mut self, at: u64, key: &[u8]) -> bool {
+    pub(crate) fn acquire(&mut self, at: u64, key: &[u8]) -> bool {
         let hash = self.holder_of.hasher().hash_one(key);
         if *self.holder_of.entry(hash).or_insert(at) == at {
             self.held_by.insert(at, hash);
@@ -68,7 +68,7 @@ impl Keys {
     }
 
     /// Frees the key that the record holds, if any. Returns its new holder: the first waiting record that `needs_key`.
-    pub fn release(&mut self, at: u64, needs_key: impl Fn(u64) -> bool) -> Option<u64> {
+    pub(crate) fn release(&mut self, at: u64, needs_key: impl Fn(u64) -> bool) -> Option<u64> {
         let hash = self.held_by.remove(&at)?;
         debug_assert_eq!(self.holder_of.get(&hash), Some(&at), "only its holder releases a key");
         let mut next = None;
@@ -93,12 +93,12 @@ impl Keys {
     }
 
     /// Whether another record holds the key.
-    pub fn is_taken(&self, at: u64, key: &[u8]) -> bool {
+    pub(crate) fn is_taken(&self, at: u64, key: &[u8]) -> bool {
         self.holder_of.get(&self.holder_of.hasher().hash_one(key)).is_some_and(|holder| *holder != at)
     }
 
     /// Removes a record that may wait for a key. It visits every key that has waiting records.
-    pub fn forget(&mut self, at: u64) {
+    pub(crate) fn forget(&mut self, at: u64) {
         if self.held_by.contains_key(&at) {
             return;
         }
@@ -112,19 +112,19 @@ impl Keys {
     }
 
     /// The records below `end` that hold a key.
-    pub fn holders_below(&self, end: u64) -> Vec<u64> {
+    pub(crate) fn holders_below(&self, end: u64) -> Vec<u64> {
         self.held_by.keys().copied().filter(|at| *at < end).collect()
     }
 
     /// Frees the memory that a burst has left unused.
-    pub fn shrink(&mut self, least: usize) {
+    pub(crate) fn shrink(&mut self, least: usize) {
         self.holder_of.shrink_to(least.max(4 * self.held()));
         self.held_by.shrink_to(least.max(4 * self.held()));
         self.queues.shrink_to(least.max(4 * self.queues.len()));
     }
 
     /// The keys with the most waiting records.
-    pub fn most_blocking(&self) -> Vec<BlockingKey> {
+    pub(crate) fn most_blocking(&self) -> Vec<BlockingKey> {
         let mut longest = BinaryHeap::new();
         for (hash, queue) in &self.queues {
             longest.push((Reverse(queue.offsets.len()), *hash));

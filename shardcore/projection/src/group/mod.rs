@@ -9,7 +9,7 @@
 mod bounds;
 pub mod claims;
 mod compact;
-pub mod durable;
+mod durable;
 mod failures;
 mod growth;
 mod idle;
@@ -17,7 +17,7 @@ mod jobs;
 mod keys;
 mod progress;
 mod queues;
-pub mod ranges;
+mod ranges;
 pub mod record;
 mod refusal;
 mod scout;
@@ -42,7 +42,8 @@ use crate::dedup::SavedIds;
 use crate::lineage::{Inquiry, Lineage};
 use crate::producer::SavedProducers;
 use crate::record::BadRecord;
-pub use bounds::{Notice, Rewind};
+pub use bounds::Notice;
+use bounds::Rewind;
 pub use claims::{ConnectionId, PollId};
 use compact::Compacting;
 pub use compact::GroupStep;
@@ -55,19 +56,19 @@ pub use state::{Clock, Fence, Nack, Report, STALLED_AFTER, Seen, Stall};
 use state::{Extent, Group, Outcome};
 
 /// The most groups that one shard may have.
-pub const GROUPS_MAX: usize = felix_wire::limits::SHARD_GROUPS_MAX;
+const GROUPS_MAX: usize = felix_wire::limits::SHARD_GROUPS_MAX;
 /// The most polls per group that may be waiting or reading.
-pub const POLLS_MAX: usize = 4_096;
+const POLLS_MAX: usize = 4_096;
 /// The most dead-letter ranges per group. Records that would need more stay unfinished.
-pub const DEAD_RANGES_MAX: usize = 65_536;
+const DEAD_RANGES_MAX: usize = 65_536;
 /// The most (connection, member) pairs that a group remembers as having reclaimed. Beyond this, reclaims are ignored.
-pub const RECLAIMS_MAX: usize = 16_384;
+const RECLAIMS_MAX: usize = 16_384;
 /// The records per group in flight while its tenant has no memory left. It keeps working, and that frees memory.
-pub const IN_FLIGHT_WHEN_FULL: usize = 64;
+const IN_FLIGHT_WHEN_FULL: usize = 64;
 /// The most delayed and blocked records per group, and the most that await another attempt. At either limit the group reads
 /// no further. A packed snapshot of both fits one batch.
-pub const BACKLOG_MAX: usize = 1 << 20;
-pub const RETRIES_MAX: usize = 1 << 18;
+const BACKLOG_MAX: usize = 1 << 20;
+const RETRIES_MAX: usize = 1 << 18;
 /// A new leader waits for a worker for its visibility timeout, within these bounds. The shorter is four heartbeats. The
 /// longer is what a client needs to notice a dead connection and reconnect.
 pub const GRACE_MIN: Duration = Duration::from_secs(2);
@@ -219,9 +220,9 @@ impl Draft {
 
 /// All consumer groups of one shard.
 ///
-/// Memory: a group has at most twice `in_flight_max` unfinished records of about 200 bytes, [`DEAD_RANGES_MAX`]
-/// dead-letter ranges, [`POLLS_MAX`] polls and [`RECLAIMS_MAX`] names. Records finished out of order take one range
-/// between each two unfinished records. Up to [`BACKLOG_MAX`] delayed records take 16 bytes each.
+/// Memory: a group has at most twice `in_flight_max` unfinished records of about 200 bytes, `DEAD_RANGES_MAX`
+/// dead-letter ranges, `POLLS_MAX` polls and `RECLAIMS_MAX` names. Records finished out of order take one range
+/// between each two unfinished records. Up to `BACKLOG_MAX` delayed records take 16 bytes each.
 #[derive(Debug)]
 pub struct GroupsCore {
     settings: GroupSettings,
@@ -304,7 +305,7 @@ impl GroupsCore {
         self.groups.iter().map(|(_, (name, group))| 2 * name.len() + group.memory_bytes()).sum()
     }
 
-    /// Sets whether new groups are refused, and the others limited to [`IN_FLIGHT_WHEN_FULL`] records.
+    /// Sets whether new groups are refused, and the others limited to `IN_FLIGHT_WHEN_FULL` records.
     pub fn set_full(&mut self, full: bool) {
         self.full = full;
     }
@@ -510,7 +511,8 @@ impl GroupsCore {
     }
 
     /// Cancels the polls of a closed connection. Its claims last until they expire.
-    pub fn connection_gone(&mut self, connection: ConnectionId, now: Tick, out: &mut Vec<GroupOutput>) {
+    #[cfg(test)]
+    fn connection_gone(&mut self, connection: ConnectionId, now: Tick, out: &mut Vec<GroupOutput>) {
         let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
         for at in all {
             let gone = self.with(at, now, out, |group, _, _, _| group.connection_gone(connection));

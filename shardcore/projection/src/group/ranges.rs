@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 /// A set of offsets, stored as disjoint ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Ranges {
+pub(crate) struct Ranges {
     /// Maps the start of each range to its end.
     ranges: BTreeMap<u64, u64>,
     len: u64,
@@ -14,56 +14,56 @@ pub struct Ranges {
 
 impl Ranges {
     /// The number of offsets.
-    pub fn len(&self) -> u64 {
+    pub(crate) fn len(&self) -> u64 {
         self.len
     }
 
     /// Whether the set is empty.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.ranges.is_empty()
     }
 
     /// The number of ranges.
-    pub fn ranges(&self) -> usize {
+    pub(crate) fn ranges(&self) -> usize {
         self.ranges.len()
     }
 
     /// The ranges, lowest first, each with its end.
-    pub fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (u64, u64)> + '_ {
         self.ranges.iter().map(|(start, end)| (*start, *end))
     }
 
     /// The offsets, lowest first.
-    pub fn offsets(&self) -> impl Iterator<Item = u64> + '_ {
+    pub(crate) fn offsets(&self) -> impl Iterator<Item = u64> + '_ {
         self.iter().flat_map(|(start, end)| start..end)
     }
 
     /// The parts of ranges that lie in `start..end`, lowest first.
-    pub fn within(&self, start: u64, end: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
+    pub(crate) fn within(&self, start: u64, end: u64) -> impl Iterator<Item = (u64, u64)> + '_ {
         let first = self.ranges.range(..=start).next_back().map_or(start, |(first, _)| *first);
         let ranges = self.ranges.range(first..end.max(first));
         ranges.map(move |(at, stop)| (start.max(*at), end.min(*stop))).filter(|(at, stop)| at < stop)
     }
 
     /// Whether the set contains `offset`.
-    pub fn contains(&self, offset: u64) -> bool {
+    pub(crate) fn contains(&self, offset: u64) -> bool {
         self.end_of(offset).is_some()
     }
 
     /// The end of the range that contains `offset`.
-    pub fn end_of(&self, offset: u64) -> Option<u64> {
+    pub(crate) fn end_of(&self, offset: u64) -> Option<u64> {
         let (_, end) = self.ranges.range(..=offset).next_back()?;
         (offset < *end).then_some(*end)
     }
 
     /// Whether adding `offset` would need a new range.
-    pub fn needs_range(&self, offset: u64) -> bool {
+    pub(crate) fn needs_range(&self, offset: u64) -> bool {
         let before = offset.checked_sub(1).is_some_and(|before| self.contains(before));
         !(before || self.contains(offset) || self.ranges.contains_key(&offset.saturating_add(1)))
     }
 
     /// Adds `start..end`.
-    pub fn insert(&mut self, start: u64, mut end: u64) {
+    pub(crate) fn insert(&mut self, start: u64, mut end: u64) {
         if start >= end {
             return;
         }
@@ -83,7 +83,7 @@ impl Ranges {
     }
 
     /// Removes `start..end`.
-    pub fn remove(&mut self, start: u64, end: u64) {
+    pub(crate) fn remove(&mut self, start: u64, end: u64) {
         if start >= end {
             return;
         }
@@ -102,11 +102,6 @@ impl Ranges {
                 return;
             }
         }
-    }
-
-    /// Removes all offsets.
-    pub fn clear(&mut self) {
-        *self = Ranges::default();
     }
 }
 

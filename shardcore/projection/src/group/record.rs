@@ -48,9 +48,9 @@ pub(crate) const PRODUCERS: u8 = 4;
 /// The value of a setting that uses the default.
 const UNSET: u64 = u64::MAX;
 /// The maximum length of a group name, in bytes.
-pub const NAME_BYTES_MAX: usize = 255;
+pub(crate) const NAME_BYTES_MAX: usize = 255;
 /// Bytes of one change, without further fields.
-pub const CHANGE_BYTES: usize = 17;
+pub(crate) const CHANGE_BYTES: usize = 17;
 
 /// One change to a group's durable state. Offsets refer to the shard's records.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -284,7 +284,7 @@ pub fn decode(payload: &[u8]) -> Result<(&str, Vec<Change>), RecordFault> {
 /// Appends a record to `out`.
 ///
 /// # Panics
-/// When the name is longer than [`NAME_BYTES_MAX`].
+/// When the name is longer than `NAME_BYTES_MAX`.
 pub fn encode(name: &str, changes: &[Change], out: &mut Vec<u8>) {
     out.reserve(3 + name.len() + changes.len() * CHANGE_BYTES);
     put_header(CHANGES, name, out);

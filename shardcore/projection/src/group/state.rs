@@ -50,14 +50,14 @@ const RUN_BYTES: usize = 200;
 
 /// The shard's records that can be read.
 #[derive(Debug, Clone, Copy)]
-pub struct Extent {
+pub(crate) struct Extent {
     pub start: u64,
     pub end: u64,
 }
 
 impl Extent {
     /// Records below `start` were removed.
-    pub fn raise_start(&mut self, start: u64) {
+    pub(crate) fn raise_start(&mut self, start: u64) {
         self.start = self.start.max(start);
         self.end = self.end.max(start);
     }
@@ -115,14 +115,14 @@ impl Nack {
 
 /// The next action for a poll.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     Fetch(Fetch),
     Empty(PollId),
 }
 
 /// One consumer group's durable state, claims and polls.
 #[derive(Debug, Default)]
-pub struct Group {
+pub(crate) struct Group {
     pub durable: Durable,
     /// Set when this process found the group past the end of the log.
     pub rewound_to: Option<u64>,
@@ -158,19 +158,19 @@ pub struct Group {
 
 impl Group {
     /// A group loaded from its log, or a new one. Records below `found_end` predate this process.
-    pub fn new(durable: Durable, extent: Extent, found_end: u64) -> Group {
+    pub(crate) fn new(durable: Durable, extent: Extent, found_end: u64) -> Group {
         let mut group = Group { durable, handed_end: found_end, ..Group::default() };
         group.rescan(extent);
         group
     }
 
     /// When the group was last used, or `None` if it holds state that the log lacks.
-    pub fn idle_since(&self) -> Option<Tick> {
+    pub(crate) fn idle_since(&self) -> Option<Tick> {
         self.unused_since().filter(|_| self.backlog.len() == 0 && self.changes.is_empty())
     }
 
     /// When the group was last used, or `None` while a consumer polls it or may hold a record.
-    pub fn unused_since(&self) -> Option<Tick> {
+    pub(crate) fn unused_since(&self) -> Option<Tick> {
         let is_used = self.claims.counts().in_flight > 0
             || self.holders.next_deadline().is_some()
             || !self.waiting.is_empty()
@@ -179,12 +179,12 @@ impl Group {
     }
 
     /// Counts `now` as a use.
-    pub fn note_use(&mut self, now: Tick) {
+    pub(crate) fn note_use(&mut self, now: Tick) {
         self.used = self.used.max(now);
     }
 
     /// Roughly its memory. A delivered record counts with the attempt that is stored if its claim expires.
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let entries = self.durable.entries().max(self.claims.len()).max(IN_FLIGHT_WHEN_FULL);
         let polls = self.waiting.len() + self.reading.len() + self.reclaims.len();
         size_of::<Group>()
@@ -195,7 +195,7 @@ impl Group {
     }
 
     /// Drops the non-durable state.
-    pub fn rest(&mut self, extent: Extent) {
+    pub(crate) fn rest(&mut self, extent: Extent) {
         let durable = std::mem::take(&mut self.durable);
         *self = Group {
             used: self.used,
@@ -207,7 +207,7 @@ impl Group {
     }
 
     /// When the next claim, delay or wait ends.
-    pub fn next_deadline(&self, settings: &GroupSettings) -> Option<Tick> {
+    pub(crate) fn next_deadline(&self, settings: &GroupSettings) -> Option<Tick> {
         let earlier = |a: Option<Tick>, b: Option<Tick>| a.or(b).min(b.or(a));
         let claims = earlier(self.claims.next_timer(), self.holders.next_deadline());
         let claims = earlier(claims, self.next_question_at());
@@ -215,17 +215,17 @@ impl Group {
     }
 
     /// The number of waiting polls.
-    pub fn waiting(&self) -> usize {
+    pub(crate) fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
     /// Takes the changes since the last call.
-    pub fn take_changes(&mut self) -> Vec<Change> {
+    pub(crate) fn take_changes(&mut self) -> Vec<Change> {
         std::mem::take(&mut self.changes)
     }
 
     /// Whether there are unlogged changes.
-    pub fn has_changes(&self) -> bool {
+    pub(crate) fn has_changes(&self) -> bool {
         !self.changes.is_empty()
     }
 
@@ -236,7 +236,7 @@ impl Group {
 
     /// Ends claims whose time has come, `budget` records at most, and returns how many. With `spare`, none is
     /// dead-lettered.
-    pub fn lapse(
+    pub(crate) fn lapse(
         &mut self,
         now: Tick,
         settings: &GroupSettings,
@@ -350,7 +350,13 @@ impl Group {
     ///
     /// # Errors
     /// `NeverHandedOut` or `StaleClaim`, for the first record that is neither.
-    pub fn ack(&mut self, from: u64, count: u32, now: Tick, extent: Extent) -> Result<(), GroupRefused> {
+    pub(crate) fn ack(
+        &mut self,
+        from: u64,
+        count: u32,
+        now: Tick,
+        extent: Extent,
+    ) -> Result<(), GroupRefused> {
         self.used = now;
         let Some(end) = from.checked_add(u64::from(count)) else { return Err(GroupRefused::NeverHandedOut) };
         let mut at = from;
@@ -381,7 +387,7 @@ impl Group {
     }
 
     /// Whether each of these records has the claim that `fence` names, or was acknowledged, or was never delivered.
-    pub fn passes(&self, records: Range<u64>, fence: Fence) -> bool {
+    pub(crate) fn passes(&self, records: Range<u64>, fence: Fence) -> bool {
         let mut at = records.start;
         while at < records.end {
             at = match self.claims.run_of(at) {
@@ -402,7 +408,7 @@ impl Group {
 
     /// Whether someone other than `client` evidently holds one of these records. Another connection of the same principal
     /// counts only for a redelivery, because the client may have reconnected.
-    pub fn is_held_by_other(&self, records: Range<u64>, client: Tokenless) -> bool {
+    pub(crate) fn is_held_by_other(&self, records: Range<u64>, client: Tokenless) -> bool {
         self.claims.within(records.start, records.end).any(|Run { slot, .. }| {
             let State::Claimed { connection, holding, token, .. } = slot.state else { return false };
             let is_other = |poller| ![poller, handover::EARLIER_LEADER].contains(&connection);
@@ -429,7 +435,7 @@ impl Group {
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
-    pub fn nack(
+    pub(crate) fn nack(
         &mut self,
         nack: &Nack,
         now: Tick,
@@ -466,7 +472,7 @@ impl Group {
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim`.
-    pub fn extend(
+    pub(crate) fn extend(
         &mut self,
         (at, attempts): (u64, u32),
         by: Duration,
@@ -487,7 +493,7 @@ impl Group {
     ///
     /// # Errors
     /// `NeverHandedOut`, `StaleClaim` when it is finished, `TooManyDeadLetters`.
-    pub fn dead_letter(
+    pub(crate) fn dead_letter(
         &mut self,
         at: u64,
         reason: &str,
@@ -517,7 +523,7 @@ impl Group {
     ///
     /// # Errors
     /// `AwaitingWorkers`, or there is no room to remember the record.
-    pub fn cancel_record(&mut self, at: u64, extent: Extent) -> Result<CancelOutcome, GroupRefused> {
+    pub(crate) fn cancel_record(&mut self, at: u64, extent: Extent) -> Result<CancelOutcome, GroupRefused> {
         if at < extent.start || self.durable.is_finished(at) {
             return Ok(CancelOutcome::Finished);
         }
@@ -541,7 +547,7 @@ impl Group {
     ///
     /// # Errors
     /// `NotListed`.
-    pub fn discard(&mut self, at: u64, now: Tick, extent: Extent) -> Result<(), GroupRefused> {
+    pub(crate) fn discard(&mut self, at: u64, now: Tick, extent: Extent) -> Result<(), GroupRefused> {
         self.used = now;
         if !self.durable.dead().contains(at) {
             return Err(GroupRefused::NotListed);
@@ -556,7 +562,7 @@ impl Group {
     ///
     /// # Errors
     /// `NotListed`, or `TooManyUnfinished` if twice `in_flight_max` records are unfinished.
-    pub fn redrive(
+    pub(crate) fn redrive(
         &mut self,
         at: u64,
         (now, extent): (Tick, Extent),
@@ -588,7 +594,7 @@ impl Group {
     }
 
     /// Moves the position and voids all claims; dead letters stay. Returns the position and whether it moved.
-    pub fn seek(&mut self, to: u64, if_new: bool, (now, extent): (Tick, Extent)) -> (u64, bool) {
+    pub(crate) fn seek(&mut self, to: u64, if_new: bool, (now, extent): (Tick, Extent)) -> (u64, bool) {
         self.used = now;
         if if_new && !self.claims.is_empty() {
             // Moving a group that is in use would skip or repeat its records.
@@ -604,7 +610,7 @@ impl Group {
     }
 
     /// Applies changes that come from a copy of the group, and voids all claims.
-    pub fn import(&mut self, changes: Vec<Change>, now: Tick, extent: Extent) {
+    pub(crate) fn import(&mut self, changes: Vec<Change>, now: Tick, extent: Extent) {
         self.used = now;
         self.void_claims();
         changes.into_iter().for_each(|change| self.change(change, extent));
@@ -620,7 +626,7 @@ impl Group {
     }
 
     /// Resets the group and answers its polls with no records. Returns whether it existed.
-    pub fn delete(&mut self, extent: Extent, out: &mut Vec<Outcome>) -> bool {
+    pub(crate) fn delete(&mut self, extent: Extent, out: &mut Vec<Outcome>) -> bool {
         let existed = self.durable != Durable::default() || !self.claims.is_empty() || self.backlog.len() > 0;
         self.void_claims();
         if self.durable != Durable::default() {
@@ -637,7 +643,7 @@ impl Group {
 
     /// Finishes the rest of a range without records, if the next new offset lies in it. It stops at the first slot, because
     /// a consumer may still hold a record that compaction has removed.
-    pub fn pass_hole(&mut self, hole: &Range<u64>, extent: Extent) {
+    pub(crate) fn pass_hole(&mut self, hole: &Range<u64>, extent: Extent) {
         let end = hole.end.min(extent.end);
         let end = self.claims.first_within(self.next, end).map_or(end, |run| run.start);
         if (hole.start..end).contains(&self.next) {
@@ -653,7 +659,7 @@ impl Group {
     }
 
     /// Drops all state at or past `end`, where a truncated log will put new records. For a group that was just replayed.
-    pub fn rewind(&mut self, end: u64, extent: Extent) -> Option<Rewind> {
+    pub(crate) fn rewind(&mut self, end: u64, extent: Extent) -> Option<Rewind> {
         let from = self.durable.reach();
         if from <= end {
             return None;
@@ -666,7 +672,7 @@ impl Group {
     }
 
     /// The shard's start moved from `before` to `extent.start`. Returns what the group lost.
-    pub fn shard_starts(&mut self, before: u64, extent: Extent, holes: &Holes) -> Lost {
+    pub(crate) fn shard_starts(&mut self, before: u64, extent: Extent, holes: &Holes) -> Lost {
         let start = extent.start;
         if self.durable.position().is_none() {
             // The group has polled but finished nothing.
@@ -692,7 +698,7 @@ impl Group {
     }
 
     /// Describes the group.
-    pub fn info(&self, extent: Extent, holes: &Holes) -> GroupInfo {
+    pub(crate) fn info(&self, extent: Extent, holes: &Holes) -> GroupInfo {
         let counts = self.claims.counts();
         let position = self.durable.position().unwrap_or(0).max(extent.start);
         let mut lag = holes.count_records(Offset(position)..Offset(extent.end));

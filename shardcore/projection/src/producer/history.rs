@@ -12,7 +12,7 @@ use super::{BATCHES_PER_PRODUCER_MAX, Digest};
 
 /// One batch of a producer. Its place in the history gives its sequence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Remembered {
+pub(crate) struct Remembered {
     pub base: Offset,
     pub digest: Digest,
     pub count: NonZeroU32,
@@ -22,7 +22,7 @@ const _: () = assert!(size_of::<Remembered>() <= 40, "a batch is cheap to rememb
 
 impl Remembered {
     /// One past its last offset.
-    pub fn end(&self) -> Offset {
+    pub(crate) fn end(&self) -> Offset {
         // The caller that created the batch checked that this does not saturate.
         Offset(self.base.0.saturating_add(u64::from(self.count.get())))
     }
@@ -30,7 +30,7 @@ impl Remembered {
 
 /// The most recent batches of one producer, in sequence order.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct History {
+pub(crate) struct History {
     last: Sequence,
     newest: Remembered,
     /// The batches before `newest`, oldest first.
@@ -39,44 +39,44 @@ pub struct History {
 
 impl History {
     /// A history with one batch, which has `sequence`.
-    pub fn new(sequence: Sequence, batch: Remembered) -> History {
+    pub(crate) fn new(sequence: Sequence, batch: Remembered) -> History {
         History { last: sequence, newest: batch, older: VecDeque::new() }
     }
 
     /// Builds a history from `batches`, oldest first, whose newest has the sequence `last`. `None` if there are no
     /// batches, or sequences would start below 0.
-    pub fn from_batches(last: Sequence, mut batches: VecDeque<Remembered>) -> Option<History> {
+    pub(crate) fn from_batches(last: Sequence, mut batches: VecDeque<Remembered>) -> Option<History> {
         let newest = batches.pop_back()?;
         (last.0 >= batches.len() as u64).then_some(History { last, newest, older: batches })
     }
 
     /// Sequence of the newest batch.
-    pub fn last(&self) -> Sequence {
+    pub(crate) fn last(&self) -> Sequence {
         self.last
     }
 
     /// The batch with the sequence `last`.
-    pub fn newest(&self) -> Remembered {
+    pub(crate) fn newest(&self) -> Remembered {
         self.newest
     }
 
     /// The number of batches.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.older.len() + 1
     }
 
     /// All batches, oldest first.
-    pub fn iter(&self) -> impl DoubleEndedIterator<Item = &Remembered> {
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = &Remembered> {
         self.older.iter().chain(std::iter::once(&self.newest))
     }
 
     /// Whether `sequence` follows the newest batch.
-    pub fn is_next(&self, sequence: Sequence) -> bool {
+    pub(crate) fn is_next(&self, sequence: Sequence) -> bool {
         self.next() == sequence && sequence != self.last
     }
 
     /// The sequence that follows the newest batch.
-    pub fn next(&self) -> Sequence {
+    pub(crate) fn next(&self) -> Sequence {
         if is_kafka(self.last) {
             advance(self.last, self.newest.count.get().into())
         } else {
@@ -85,7 +85,7 @@ impl History {
     }
 
     /// The batch with this sequence.
-    pub fn find(&self, sequence: Sequence) -> Option<Remembered> {
+    pub(crate) fn find(&self, sequence: Sequence) -> Option<Remembered> {
         if is_kafka(self.last) {
             let mut at = self.next();
             return self.iter().rev().copied().find(|batch| {
@@ -102,7 +102,12 @@ impl History {
 
     /// Adds a batch. One that does not follow the newest restarts the history. Returns true if older batches were
     /// dropped, and calls `forgets` with the first offset of each.
-    pub fn push(&mut self, sequence: Sequence, batch: Remembered, mut forgets: impl FnMut(Offset)) -> bool {
+    pub(crate) fn push(
+        &mut self,
+        sequence: Sequence,
+        batch: Remembered,
+        mut forgets: impl FnMut(Offset),
+    ) -> bool {
         if !self.is_next(sequence) {
             self.iter().for_each(|old| forgets(old.base));
             *self = History::new(sequence, batch);
@@ -119,7 +124,7 @@ impl History {
     }
 
     /// Forgets batches that lie wholly below `start`, except the newest.
-    pub fn forget_below(&mut self, start: Offset) {
+    pub(crate) fn forget_below(&mut self, start: Offset) {
         while self.older.front().is_some_and(|oldest| oldest.end() <= start) {
             self.older.pop_front();
         }
@@ -127,7 +132,7 @@ impl History {
 
     /// Forgets batches that extend past `end`. Returns false if none would be left; the caller must then drop the
     /// history.
-    pub fn cut(&mut self, end: Offset) -> bool {
+    pub(crate) fn cut(&mut self, end: Offset) -> bool {
         while self.newest.end() > end {
             let Some(before) = self.older.pop_back() else { return false };
             self.newest = before;

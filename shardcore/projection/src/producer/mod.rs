@@ -26,12 +26,12 @@ use history::{History, Remembered};
 pub use kafka::{Strangers, advance as advance_kafka_sequence, kafka_sequence, native_sequence};
 use kafka::{epoch_start, is_kafka};
 pub use saved::SavedProducers;
-pub use snapshot::{PRODUCER_BYTES_MAX, SnapshotError};
+pub(crate) use snapshot::PRODUCER_BYTES_MAX;
 
 /// The most producers that a shard remembers.
-pub const PRODUCERS_MAX: usize = 4_096;
+const PRODUCERS_MAX: usize = 4_096;
 /// The most batches that a shard remembers per producer.
-pub const BATCHES_PER_PRODUCER_MAX: usize = 64;
+pub(crate) const BATCHES_PER_PRODUCER_MAX: usize = 64;
 
 /// Generates producer ids. Scope: one per core.
 #[derive(Debug)]
@@ -193,7 +193,7 @@ pub enum Cut {
 /// The recent batches of a shard's recent producers, used to detect duplicates and gaps.
 ///
 /// Memory: O(producers + batches): 24 bytes a batch, in buffers of 4 to 64 of them, and up to 190 a producer; less than
-/// 7 MiB for [`PRODUCERS_MAX`] producers of [`BATCHES_PER_PRODUCER_MAX`] batches (`shardcore/tests/producer.rs`). A
+/// 7 MiB for `PRODUCERS_MAX` producers of `BATCHES_PER_PRODUCER_MAX` batches (`tests/producer.rs`). A
 /// check takes O(log producers) and allocates nothing.
 ///
 /// Two values are equal if they remember the same batches.
@@ -309,7 +309,7 @@ impl ProducerCore {
     ///
     /// # Panics
     /// As [`Self::claimed`].
-    pub fn claimed_for(&mut self, sent: &IdempotentBatch, base: Offset, forgets: impl FnMut(Offset)) {
+    pub(crate) fn claimed_for(&mut self, sent: &IdempotentBatch, base: Offset, forgets: impl FnMut(Offset)) {
         let next = match self.producers.get(&sent.producer) {
             Some(history) => history.is_next(sent.sequence),
             None => sent.sequence == Sequence(0),
@@ -330,7 +330,12 @@ impl ProducerCore {
 
     /// Like `replay`, and calls `forgets` with the first offset of each evicted batch. Returns false if the batch was
     /// ignored.
-    pub fn replay_for(&mut self, sent: &IdempotentBatch, base: Offset, forgets: impl FnMut(Offset)) -> bool {
+    pub(crate) fn replay_for(
+        &mut self,
+        sent: &IdempotentBatch,
+        base: Offset,
+        forgets: impl FnMut(Offset),
+    ) -> bool {
         let fits = base.0.checked_add(u64::from(sent.count.get())).is_some();
         let new = fits && base >= self.end();
         if new {
@@ -340,7 +345,7 @@ impl ProducerCore {
     }
 
     /// The first offsets of all remembered batches, in no particular order.
-    pub fn bases(&self) -> impl Iterator<Item = Offset> {
+    pub(crate) fn bases(&self) -> impl Iterator<Item = Offset> {
         self.producers.values().flat_map(|history| history.iter().map(|batch| batch.base))
     }
 

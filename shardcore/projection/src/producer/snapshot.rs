@@ -24,7 +24,7 @@ const PRODUCER_BYTES: usize = 20;
 const BATCH_BYTES: usize = 20;
 const CHECKSUM_BYTES: usize = 4;
 /// The most bytes that one producer takes in a snapshot.
-pub const PRODUCER_BYTES_MAX: u64 = (PRODUCER_BYTES + BATCHES_PER_PRODUCER_MAX * BATCH_BYTES) as u64;
+pub(crate) const PRODUCER_BYTES_MAX: u64 = (PRODUCER_BYTES + BATCHES_PER_PRODUCER_MAX * BATCH_BYTES) as u64;
 
 /// Why a snapshot is invalid. The log still has everything: replay it from its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

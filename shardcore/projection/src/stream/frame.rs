@@ -97,7 +97,7 @@ impl Frame {
     }
 
     /// Its sampled records. A compressed frame has none, unless `find_sampled` was given its plain records.
-    pub fn sampled(&self) -> &[Sampled] {
+    pub(crate) fn sampled(&self) -> &[Sampled] {
         self.find_sampled(&self.run)
     }
 
@@ -107,7 +107,7 @@ impl Frame {
 
     /// The batch of a compressed frame.
     #[inline]
-    pub fn compressed_slot(&self) -> Option<&CompressedSlot> {
+    pub(crate) fn compressed_slot(&self) -> Option<&CompressedSlot> {
         self.compressed.as_deref()
     }
 
@@ -221,7 +221,7 @@ impl Frame {
     }
 
     /// The same frame, preceded by `skipped` offsets that hold no record.
-    pub fn behind_gap(&self, skipped: u64) -> Frame {
+    pub(crate) fn behind_gap(&self, skipped: u64) -> Frame {
         match self.compressed_slot() {
             Some(slot) => Frame { sampled: self.sampled.clone(), ..Frame::compressed(slot.clone(), skipped) },
             None => Frame::new(self.base, self.run.clone(), skipped, self.times.clone()),
@@ -229,7 +229,7 @@ impl Frame {
     }
 
     /// The part of a plain frame from `offset` on. `offset` must lie inside the frame.
-    pub fn from_offset(&self, offset: Offset) -> Frame {
+    pub(crate) fn starting_at(&self, offset: Offset) -> Frame {
         let skip = u32::try_from(offset.0 - self.base.0).unwrap_or(self.count);
         let (_, rest) = self.run.split_at_record(skip);
         Frame::new(offset, rest, 0, self.times.clone())
@@ -237,7 +237,7 @@ impl Frame {
 
     /// One record of a plain frame, as a frame of its own.
     pub(super) fn record_at(&self, offset: Offset) -> Frame {
-        Frame::new(offset, self.from_offset(offset).run.split_at_record(1).0, 0, self.times.clone())
+        Frame::new(offset, self.starting_at(offset).run.split_at_record(1).0, 0, self.times.clone())
     }
 
     /// The place and time of one record.
@@ -248,7 +248,7 @@ impl Frame {
 }
 
 /// Cuts a slot into frames, beginning at `from` if the slot begins below it.
-pub fn cut(slot: &Slot, from: Offset, limits: FrameLimits, mut each: impl FnMut(Arc<Frame>)) {
+pub(crate) fn cut(slot: &Slot, from: Offset, limits: FrameLimits, mut each: impl FnMut(Arc<Frame>)) {
     let mut rest = slot.records.clone();
     let mut base = slot.base;
     // A live frame's limit is a setting.

@@ -34,7 +34,7 @@ pub(super) struct Tail {
 
 impl Span {
     #[inline]
-    pub fn of(frame: &Frame) -> Span {
+    pub(crate) fn of(frame: &Frame) -> Span {
         let is_compressed = frame.compressed_slot().is_some();
         Span { base: frame.base, count: frame.count, is_compressed, cost: frame.cost() }
     }
@@ -59,17 +59,17 @@ impl Span {
 
 impl Tail {
     /// `bytes` must not include the frame's header.
-    pub fn new(span: Span, bytes: &[u8]) -> Tail {
+    pub(crate) fn new(span: Span, bytes: &[u8]) -> Tail {
         Tail { span, bytes: bytes.len(), checksum: crc::extend(0, bytes), attempts: 0 }
     }
 
     /// The size of a page that should hold the frame.
-    pub fn page_bytes(&self) -> usize {
+    pub(crate) fn page_bytes(&self) -> usize {
         if self.attempts == 0 { self.span.cost + self.span.cost / 4 } else { RETRY_BYTES }
     }
 
     /// Finds the bytes in a page that starts at the frame.
-    pub fn rebuild(&mut self, page: &Page, view: View, offsets: bool) -> Option<Bytes> {
+    pub(crate) fn rebuild(&mut self, page: &Page, view: View, offsets: bool) -> Option<Bytes> {
         self.attempts = self.attempts.saturating_add(1);
         let (head, body) = self.span.frame_in(page)?.chunks(view, offsets);
         let last = if body.is_empty() { head } else { body };
@@ -78,12 +78,12 @@ impl Tail {
     }
 
     /// Gives up, because the log no longer has the records.
-    pub fn lose(&mut self) {
+    pub(crate) fn lose(&mut self) {
         self.attempts = ATTEMPTS_MAX;
     }
 
     /// Whether it cannot be rebuilt, as after retention or compaction.
-    pub fn is_lost(&self) -> bool {
+    pub(crate) fn is_lost(&self) -> bool {
         self.attempts >= ATTEMPTS_MAX
     }
 }

@@ -225,12 +225,6 @@ impl Ring {
         }
     }
 
-    /// Bytes at or above `pin`, which `make_room` cannot free.
-    pub fn pinned_bytes(&self, pin: Offset) -> usize {
-        let first = self.slots.partition_point(|s| s.end() <= pin);
-        self.slots.iter().skip(first).map(Slot::cost).sum()
-    }
-
     /// Slots from the one that holds `from` (or the oldest, when `from` is gone) up to `bytes_max` bytes, at least one.
     pub fn page(&self, from: Offset, bytes_max: usize) -> Page {
         let first = self.slots.partition_point(|s| s.end() <= from);

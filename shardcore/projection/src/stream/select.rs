@@ -60,7 +60,7 @@ pub(super) struct Selection {
 }
 
 impl Selector {
-    pub fn new(filter: Arc<Filter>, start: Offset) -> Selector {
+    pub(crate) fn new(filter: Arc<Filter>, start: Offset) -> Selector {
         Selector {
             record_work: COMPARISON_WORK * filter.value_count(),
             filter,
@@ -76,44 +76,44 @@ impl Selector {
         }
     }
 
-    pub fn limited_to(self, permitted: Arc<[Filter]>) -> Selector {
+    pub(crate) fn limited_to(self, permitted: Arc<[Filter]>) -> Selector {
         let record_work = self.record_work + COMPARISON_WORK * permitted.len();
         Selector { permitted: Some(permitted), record_work, ..self }
     }
 
     /// Replaces the work that it may do.
-    pub fn allow(&mut self, work: usize) {
+    pub(crate) fn allow(&mut self, work: usize) {
         (self.allowance, self.work) = (work, 0);
     }
 
     /// Resets the allowance of a subscription whose queue is empty.
-    pub fn rest(&mut self, is_live: bool) {
+    pub(crate) fn rest(&mut self, is_live: bool) {
         self.allowance = if is_live { FREE_WORK } else { 0 };
     }
 
     /// The work since the last `allow`.
-    pub fn work(&self) -> usize {
+    pub(crate) fn work(&self) -> usize {
         self.work
     }
 
-    pub fn scanned(&self) -> Offset {
+    pub(crate) fn scanned(&self) -> Offset {
         self.scanned
     }
 
     /// Whether the client lacks the position of a scan that started below `offset`.
-    pub fn owes_report_below(&self, offset: Offset) -> bool {
+    pub(crate) fn owes_report_below(&self, offset: Offset) -> bool {
         self.unreported < self.scanned.min(offset)
     }
 
     /// Has the next `finish` send the position, if that has advanced. Returns whether it has.
-    pub fn request_report(&mut self) -> bool {
+    pub(crate) fn request_report(&mut self) -> bool {
         self.must_report |= self.unreported < self.scanned;
         self.must_report
     }
 
     /// Scans the first records of `frame`, and returns how many. It scans none if its allowance is spent, or if `finish` must
     /// be called first. `was_read` means that the frame was read for this subscription alone.
-    pub fn scan(&mut self, frame: &Frame, was_read: bool) -> u32 {
+    pub(crate) fn scan(&mut self, frame: &Frame, was_read: bool) -> u32 {
         if self.allowance == 0 || self.is_full() {
             return 0;
         }
@@ -138,7 +138,7 @@ impl Selector {
 
     /// The frame of the records that were picked, or of the position alone if it is due. Adds its sampled records to
     /// `sampled`.
-    pub fn finish(&mut self, sampled: Option<&mut Vec<Sampled>>) -> Option<Selection> {
+    pub(crate) fn finish(&mut self, sampled: Option<&mut Vec<Sampled>>) -> Option<Selection> {
         if self.runs.is_empty() && !self.must_report {
             return None;
         }

@@ -508,7 +508,7 @@ impl Subscription {
             self.lose(frame.base.0 - self.next.0);
         }
         let partial = frame.base < self.next;
-        let frame = if partial { Arc::new(frame.from_offset(self.next)) } else { Arc::clone(frame) };
+        let frame = if partial { Arc::new(frame.starting_at(self.next)) } else { Arc::clone(frame) };
         self.next = frame.end();
         match self.kind.policy {
             SlowSubscriber::Block => {}
@@ -537,7 +537,7 @@ impl Subscription {
             return gap;
         }
         let partial = frame.base < self.next;
-        let frame = if partial { Arc::new(frame.from_offset(self.next)) } else { Arc::clone(frame) };
+        let frame = if partial { Arc::new(frame.starting_at(self.next)) } else { Arc::clone(frame) };
         self.next = frame.end();
         self.push(frame);
         true
@@ -629,7 +629,7 @@ impl Subscription {
             self.undelivered = selector.scanned();
             self.queue_bytes -= frame.cost();
             if count < frame.count {
-                *frame = Arc::new(frame.from_offset(self.undelivered));
+                *frame = Arc::new(frame.starting_at(self.undelivered));
                 self.queue_bytes += frame.cost();
                 break;
             }

@@ -100,7 +100,7 @@ fn cutting_begins_inside_a_slot_at_the_requested_offset() {
     let frames = frames_of(&slot(100, 10, 10), 107, LIVE);
     assert_eq!((frames.len(), frames[0].base, frames[0].count), (1, Offset(107), 3));
     assert!(frames_of(&slot(100, 10, 10), 110, LIVE).is_empty());
-    assert_eq!(frames[0].from_offset(Offset(109)).count, 1);
+    assert_eq!(frames[0].starting_at(Offset(109)).count, 1);
 }
 
 #[test]

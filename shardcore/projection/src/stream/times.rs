@@ -58,7 +58,7 @@ impl TimeChangesBuilder {
 
 impl Times {
     /// Divides `offsets` into runs of one time. `skipped` unused offsets precede them.
-    pub fn runs(&self, offsets: Range<Offset>, mut skipped: u64) -> impl Iterator<Item = Run> {
+    pub(crate) fn runs(&self, offsets: Range<Offset>, mut skipped: u64) -> impl Iterator<Item = Run> {
         let (mut appended_ms, later) = self.split(offsets.start);
         let mut base = offsets.start;
         let ends = later.iter().copied().take_while(move |(offset, _)| *offset < offsets.end);
@@ -71,7 +71,7 @@ impl Times {
     }
 
     /// The time of one record.
-    pub fn at(&self, offset: Offset) -> u64 {
+    pub(crate) fn at(&self, offset: Offset) -> u64 {
         self.split(offset).0
     }
 

@@ -19,7 +19,7 @@ use felix_datapath::id::{LogRole, Resource};
 
 impl Broker {
     /// Changes the catalog and sends new routes. Returns false if the change does not apply.
-    pub fn change(&mut self, now: Tick, resource: Resource, index: usize, change: Change) -> bool {
+    pub(crate) fn change(&mut self, now: Tick, resource: Resource, index: usize, change: Change) -> bool {
         let changed = self.catalog.apply(resource, index, change, &mut self.rng);
         if changed {
             self.send_routes(now);
@@ -102,7 +102,7 @@ impl Broker {
     }
 
     /// Sends routes that the cores are allowed to disagree about.
-    pub fn send_pins(&mut self, now: Tick) {
+    pub(crate) fn send_pins(&mut self, now: Tick) {
         let agreed = self.routes_version;
         self.send_routes(now);
         self.routes_version = agreed;
@@ -115,7 +115,7 @@ impl Broker {
         }
     }
 
-    pub fn send_routes(&mut self, now: Tick) {
+    pub(crate) fn send_routes(&mut self, now: Tick) {
         self.version += 1;
         self.routes_version = self.version;
         let mut streams: Vec<_> = self.catalog.routes().collect();

@@ -32,13 +32,13 @@ const CLOSE_MAX: Duration = Duration::from_secs(10);
 const TURNS_MAX: u32 = 20_000;
 
 /// A queued message. It arrives at `at`, but never before those ahead of it.
-pub struct Delayed<T> {
+pub(crate) struct Delayed<T> {
     pub at: Tick,
     pub message: T,
 }
 
 /// A core and its pending input.
-pub struct CoreThread {
+pub(crate) struct CoreThread {
     pub core: Core,
     pub admin: VecDeque<Delayed<ToCore>>,
     /// Indexed by sending core.
@@ -59,7 +59,7 @@ pub struct CoreThread {
 }
 
 impl CoreThread {
-    pub fn new(id: u16, plan: &Plan, machine: Machine, restarts: u64, rng: &mut SimRng) -> CoreThread {
+    pub(crate) fn new(id: u16, plan: &Plan, machine: Machine, restarts: u64, rng: &mut SimRng) -> CoreThread {
         let settings = QuicSettings {
             core: id,
             cores: plan.cores,
@@ -110,14 +110,14 @@ impl CoreThread {
     }
 
     /// Whether its logs are closed, or closing them has timed out.
-    pub fn is_closed(&self, now: Tick) -> bool {
+    pub(crate) fn is_closed(&self, now: Tick) -> bool {
         self.ending.is_some_and(|since| self.core.is_store_closed() || now >= since + CLOSE_MAX)
     }
 }
 
 impl Broker {
     /// Takes a datagram, at the core that the socket program would pick or, as a stray, at another.
-    pub fn receive(&mut self, delivery: Delivery) {
+    pub(crate) fn receive(&mut self, delivery: Delivery) {
         let cores = self.plan.cores;
         let mut core = Quic::core_of_datagram(&delivery.bytes, cores).unwrap_or(0);
         if self.rng.chance(self.plan.stray_ppm) {

@@ -52,7 +52,7 @@ impl Broker {
     }
 
     /// Reports its boundaries and takes the growing stream's row, if it can. A new term must never arrive before the row.
-    pub fn exchange_growth(&mut self, index: usize, grower: &mut Grower, now: Tick) {
+    pub(crate) fn exchange_growth(&mut self, index: usize, grower: &mut Grower, now: Tick) {
         if !self.reaches_control(now) {
             return;
         }
@@ -91,7 +91,7 @@ impl Broker {
     }
 
     /// Starts measuring its cores, unless it is doing so.
-    pub fn measure(&mut self, now: Tick) {
+    pub(crate) fn measure(&mut self, now: Tick) {
         if self.is_up() && self.member.samples.is_none() {
             self.member.samples = Some(Vec::new());
             for thread in &mut self.threads {
@@ -101,12 +101,12 @@ impl Broker {
     }
 
     /// The measurement, once every core has contributed.
-    pub fn take_samples(&mut self) -> Option<Vec<CoreSample>> {
+    pub(crate) fn take_samples(&mut self) -> Option<Vec<CoreSample>> {
         self.member.samples.take_if(|samples| samples.len() >= self.threads.len())
     }
 
     /// Whether any of its cores is suspended.
-    pub fn is_paused(&self, now: Tick) -> bool {
+    pub(crate) fn is_paused(&self, now: Tick) -> bool {
         self.threads.iter().any(|thread| thread.paused_until > now)
     }
 
@@ -116,12 +116,12 @@ impl Broker {
     }
 
     /// Whether its ports are closed.
-    pub fn is_down(&self) -> bool {
+    pub(crate) fn is_down(&self) -> bool {
         self.threads.is_empty()
     }
 
     /// Takes the ICMP error for a datagram that it sent to a closed port.
-    pub fn unreachable(&mut self, addr: SocketAddr) {
+    pub(crate) fn unreachable(&mut self, addr: SocketAddr) {
         if let Some(thread) = self.threads.first_mut() {
             thread.core.handle_peer_unreachable(addr);
             thread.wake = Some(Tick::ZERO);
@@ -129,7 +129,7 @@ impl Broker {
     }
 
     /// Restarts it with empty volumes, or with an old copy of them.
-    pub fn replace_disks(&mut self, now: Tick, image: Option<DiskImage>) {
+    pub(crate) fn replace_disks(&mut self, now: Tick, image: Option<DiskImage>) {
         self.end(now, End::Kill, Duration::ZERO);
         self.storage = self.storage.take().map(|old| old.replacement(image));
         self.member.reports.stored.clear();
@@ -137,7 +137,7 @@ impl Broker {
     }
 
     /// Becomes a second machine that starts from `image`. Returns the original, which loses the control plane.
-    pub fn clone_from_image(&mut self, image: DiskImage) -> Broker {
+    pub(crate) fn clone_from_image(&mut self, image: DiskImage) -> Broker {
         let mut clone = Broker {
             catalog: self.catalog.clone(),
             storage: self.storage.as_ref().map(|storage| storage.replacement(Some(image))),

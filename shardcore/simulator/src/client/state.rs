@@ -21,17 +21,17 @@ impl State {
     }
 
     /// Ids are unique only within one broker.
-    pub fn is_called(self, conn: ConnKey, id: u64) -> bool {
+    pub(crate) fn is_called(self, conn: ConnKey, id: u64) -> bool {
         self == State::Live { id, conn }
     }
 
     /// Whether it waits for a reply on that stream.
-    pub fn is_requesting(self, key: WireKey) -> bool {
+    pub(crate) fn is_requesting(self, key: WireKey) -> bool {
         matches!(self, State::Requesting { on, .. } if on == key)
     }
 
     /// Whether it depends on that connection.
-    pub fn is_of(self, key: ConnKey) -> bool {
+    pub(crate) fn is_of(self, key: ConnKey) -> bool {
         match self {
             State::Requesting { on, .. } => on.0 == key,
             State::Live { conn, .. } => conn == key,
@@ -40,7 +40,7 @@ impl State {
     }
 
     /// Whether it is neither live nor over.
-    pub fn is_pending(self) -> bool {
+    pub(crate) fn is_pending(self) -> bool {
         !matches!(self, State::Live { .. } | State::Over)
     }
 
@@ -52,12 +52,12 @@ impl State {
     }
 
     /// Whether it wants a stream for its request.
-    pub fn wants_stream(self, now: Tick) -> bool {
+    pub(crate) fn wants_stream(self, now: Tick) -> bool {
         matches!(self, State::Idle { until } if until <= now)
     }
 
     /// Records the stream that will carry the request.
-    pub fn requesting(&mut self, on: WireKey) {
+    pub(crate) fn requesting(&mut self, on: WireKey) {
         *self = State::Requesting { on, epoch: None };
     }
 }

@@ -10,7 +10,7 @@ use super::Control;
 
 impl Control {
     /// Whether `node` follows, and every member has a working replica that votes.
-    pub fn can_shrink(&self, shard: ShardId, node: &NodeId) -> bool {
+    pub(crate) fn can_shrink(&self, shard: ShardId, node: &NodeId) -> bool {
         let Some(assignment) = self.view.assignments.get(&shard) else { return false };
         let votes = |member: &Member| {
             let report = self
@@ -26,12 +26,12 @@ impl Control {
             && assignment.members.iter().all(votes)
     }
 
-    pub fn is_shrinking(&self, shard: ShardId) -> bool {
+    pub(crate) fn is_shrinking(&self, shard: ShardId) -> bool {
         self.shrinks.contains_key(&shard)
     }
 
     /// Orders the verification that lets `node` leave.
-    pub fn shrink(&mut self, shard: ShardId, node: &NodeId) -> Option<()> {
+    pub(crate) fn shrink(&mut self, shard: ShardId, node: &NodeId) -> Option<()> {
         let assignment = self.view.assignments.get_mut(&shard)?;
         assignment.revision += 1;
         self.shrinks.insert(shard, assignment.member(node)?.clone());

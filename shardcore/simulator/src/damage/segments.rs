@@ -14,7 +14,7 @@ use felix_runtime::sim::DiskImage;
 use felix_wire::id::Offset;
 
 /// One file of a log.
-pub struct Segment {
+pub(crate) struct Segment {
     pub path: DiskPath,
     pub bytes: Vec<u8>,
     pub epoch: Epoch,
@@ -24,13 +24,13 @@ pub struct Segment {
 }
 
 /// A sound batch, and its place in its segment.
-pub struct StoredBatch {
+pub(crate) struct StoredBatch {
     pub head: BatchHead,
     pub bytes: Range<u64>,
 }
 
 /// The segments of a log, newest first. There are none while a move leaves the log on two volumes.
-pub fn read(image: &DiskImage, key: ShardKey) -> Vec<Segment> {
+pub(crate) fn read(image: &DiskImage, key: ShardKey) -> Vec<Segment> {
     let open = |path: DiskPath| {
         let seq =
             names::segment_of(path.name()).filter(|_| names::shard_of(path.parent().name()) == Some(key))?;

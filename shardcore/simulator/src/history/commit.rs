@@ -10,7 +10,7 @@ use felix_runtime::clock::Tick;
 use crate::check::{RecordId, ShardKey};
 
 /// The keys that a commit changes, each with whether it puts a value.
-pub type Changes = Vec<(u32, bool)>;
+pub(crate) type Changes = Vec<(u32, bool)>;
 
 #[derive(Debug)]
 struct Commit {
@@ -21,7 +21,7 @@ struct Commit {
 
 /// The response to a read of a key.
 #[derive(Clone, Copy, Debug)]
-pub struct StateRead {
+pub(crate) struct StateRead {
     pub shard: ShardKey,
     pub key: u32,
     pub call: Tick,
@@ -45,19 +45,19 @@ impl CommitHistory {
     }
 
     /// Notes that a commit was acked at `offset`.
-    pub fn committed(&mut self, shard: ShardKey, record: RecordId, offset: u64, now: Tick) {
+    pub(crate) fn committed(&mut self, shard: ShardKey, record: RecordId, offset: u64, now: Tick) {
         if let Some(submitted) = self.submitted.get_mut(&(shard, record)) {
             submitted.done = Some((now, offset));
         }
     }
 
     /// Records the response to a read of a key.
-    pub fn observe(&mut self, read: StateRead) {
+    pub(crate) fn observe(&mut self, read: StateRead) {
         self.reads.push(read);
     }
 
     /// The numbers of acked commits, of reads, and of reads that returned a value.
-    pub fn counts(&self) -> (u64, u64, u64) {
+    pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let done = self.submitted.values().filter(|submitted| submitted.done.is_some()).count();
         let values = self.reads.iter().filter(|read| read.value.is_some()).count();
         (done as u64, self.reads.len() as u64, values as u64)

@@ -15,7 +15,7 @@ const LOOKS_MAX: usize = 2_000_000;
 
 /// When an operation was in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Span {
+pub(crate) struct Span {
     pub call: Tick,
     /// None when its outcome is not known.
     pub ret: Option<Tick>,
@@ -25,7 +25,7 @@ pub struct Span {
 
 /// The result of a search.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Verdict {
+pub(crate) enum Verdict {
     /// A valid order exists.
     Orderly,
     /// No valid order exists. A prefix can be ordered, but none of the `stuck` operations can come next.
@@ -63,7 +63,7 @@ impl Placed {
 /// Searches for a valid order, starting from the state `start`. `steps` returns the states that an operation can lead
 /// to from a given state, or none if its response is impossible in that state. States that `is_dead_end` rejects,
 /// given which operations are placed, are skipped.
-pub fn search<S: Clone + Eq + Hash>(
+pub(crate) fn search<S: Clone + Eq + Hash>(
     spans: &[Span],
     start: S,
     is_dead_end: impl Fn(&S, &dyn Fn(usize) -> bool) -> bool,

@@ -3,11 +3,11 @@
 //! Invariants: an operation is recorded before it is sent, and has at most one outcome.
 //! Not here: the clients (`requests`), records of streams (`check`).
 
-pub mod commit;
-pub mod linear;
-pub mod queue;
+pub(crate) mod commit;
+mod linear;
+pub(crate) mod queue;
 pub mod register;
-pub mod watch;
+pub(crate) mod watch;
 
 use std::collections::BTreeMap;
 
@@ -21,9 +21,9 @@ use super::check::{Model, Reader, ShardKey};
 use super::request_plan::shard_of;
 
 /// A key of a cache, or the counter with the same name.
-pub type KeyOf = (usize, u32);
+pub(crate) type KeyOf = (usize, u32);
 /// A group of a shard.
-pub type GroupOf = (ShardKey, u32);
+pub(crate) type GroupOf = (ShardKey, u32);
 
 /// All request histories of a simulation.
 #[derive(Debug, Default)]
@@ -49,13 +49,13 @@ impl Histories {
     }
 
     /// Notes that a cache is being deleted. All of its keys and counters are gone once every core knows.
-    pub fn cache_deleted(&mut self, cache: usize, now: Tick) {
+    pub(crate) fn cache_deleted(&mut self, cache: usize, now: Tick) {
         self.wiping.push((cache, now));
         *self.wiped.entry(cache).or_default() += 1;
     }
 
     /// Notes that every core has the current catalog.
-    pub fn agreed(&mut self, now: Tick) {
+    pub(crate) fn agreed(&mut self, now: Tick) {
         for (cache, call) in std::mem::take(&mut self.wiping) {
             for key in (0..self.keys_max).map(|key| (cache, key)) {
                 let op = self.call_key(key, call, KeyOp::Wipe);
@@ -67,40 +67,40 @@ impl Histories {
     }
 
     /// Records a request for a key, and returns its number.
-    pub fn call_key(&mut self, key: KeyOf, call: Tick, what: KeyOp) -> usize {
+    pub(crate) fn call_key(&mut self, key: KeyOf, call: Tick, what: KeyOp) -> usize {
         let history = self.keys.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
     }
 
     /// Records the outcome of a key request.
-    pub fn key_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<KeyOpReply>) {
+    pub(crate) fn key_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<KeyOpReply>) {
         if let Some(entry) = self.keys.get_mut(&key).and_then(|history| history.get_mut(op)) {
             entry.outcome = outcome;
         }
     }
 
     /// Records a request for a counter, and returns its number.
-    pub fn call_sum(&mut self, key: KeyOf, call: Tick, what: SumOp) -> usize {
+    pub(crate) fn call_sum(&mut self, key: KeyOf, call: Tick, what: SumOp) -> usize {
         let history = self.sums.entry(key).or_default();
         history.push(Entry { call, what, outcome: Outcome::Open });
         history.len() - 1
     }
 
     /// Records the outcome of a counter request.
-    pub fn sum_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<SumOpReply>) {
+    pub(crate) fn sum_done(&mut self, key: KeyOf, op: usize, outcome: Outcome<SumOpReply>) {
         if let Some(entry) = self.sums.get_mut(&key).and_then(|history| history.get_mut(op)) {
             entry.outcome = outcome;
         }
     }
 
     /// A group's history, and the rules that apply to all groups.
-    pub fn queue(&mut self, group: GroupOf) -> (&mut QueueHistory, &Rules) {
+    pub(crate) fn queue(&mut self, group: GroupOf) -> (&mut QueueHistory, &Rules) {
         (self.queues.entry(group).or_default(), &self.rules)
     }
 
     /// Voids all claims up to `now`.
-    pub fn void_claims(&mut self, now: Tick) {
+    pub(crate) fn void_claims(&mut self, now: Tick) {
         self.rules.void_until = now;
     }
 
@@ -126,7 +126,7 @@ impl Histories {
     ///
     /// # Errors
     /// The first inconsistent history.
-    pub fn check_caches(&mut self) -> Result<(), String> {
+    pub(crate) fn check_caches(&mut self) -> Result<(), String> {
         self.check_watches()?;
         for (key, history) in &self.keys {
             register::check_key(history).map_err(|why| format!("key {key:?}: {why}"))?;
@@ -162,7 +162,7 @@ impl Histories {
     }
 
     /// Named counts of what the histories contain.
-    pub fn met(&self) -> Vec<(&'static str, u64)> {
+    pub(crate) fn met(&self) -> Vec<(&'static str, u64)> {
         let count_replies = |history: &KeyHistory| {
             history.iter().filter(|entry| matches!(entry.outcome, Outcome::Replied(..))).count() as u64
         };

@@ -16,7 +16,7 @@ use crate::check::RecordId;
 
 /// One delivery of a record in a poll response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Handed {
+pub(crate) struct Handed {
     pub record: RecordId,
     pub attempts: u32,
     /// When the poll was sent and answered. The record was claimed in between, for the duration `holds`.
@@ -176,7 +176,7 @@ impl Item {
 
 /// The history of one group on one shard.
 #[derive(Debug, Default)]
-pub struct QueueHistory {
+pub(crate) struct QueueHistory {
     items: BTreeMap<u64, Item>,
     moves: Moves,
     /// Polls that may have claimed records without delivering them.
@@ -190,7 +190,7 @@ impl QueueHistory {
     ///
     /// # Errors
     /// The rule that the delivery violates.
-    pub fn handed(&mut self, offset: u64, now: Handed, rules: &Rules) -> Result<(), String> {
+    pub(crate) fn handed(&mut self, offset: u64, now: Handed, rules: &Rules) -> Result<(), String> {
         let item = self.items.entry(offset).or_default();
         if let Some(fault) = item.fault(offset, &now, (rules, &self.moves)) {
             let moves = &self.moves;
@@ -203,19 +203,19 @@ impl QueueHistory {
     }
 
     /// A record is about to be acknowledged.
-    pub fn acking(&mut self, offset: u64) {
+    pub(crate) fn acking(&mut self, offset: u64) {
         let item = self.items.entry(offset).or_default();
         item.maybe_acked = true;
         item.acks_open += 1;
     }
 
     /// Notes that an ack was refused.
-    pub fn not_acked(&mut self, offset: u64) {
+    pub(crate) fn not_acked(&mut self, offset: u64) {
         self.items.entry(offset).or_default().acks_open -= 1;
     }
 
     /// Notes that an ack was confirmed.
-    pub fn acked(&mut self, offset: u64, now: Tick) {
+    pub(crate) fn acked(&mut self, offset: u64, now: Tick) {
         let item = self.items.entry(offset).or_default();
         item.acked.get_or_insert(now);
         item.acked_last = Some(now);
@@ -227,7 +227,7 @@ impl QueueHistory {
     }
 
     /// Registers a seek that is about to be sent, and returns its number.
-    pub fn seeking(&mut self, to: u64, now: Tick) -> usize {
+    pub(crate) fn seeking(&mut self, to: u64, now: Tick) -> usize {
         self.moves.seeks.push(Seek { to, span: RequestSpan::at(now), refused: false });
         self.moves.seeks.len() - 1
     }
@@ -236,44 +236,49 @@ impl QueueHistory {
     ///
     /// # Errors
     /// The group did not move, or moved to a different offset.
-    pub fn sought(&mut self, number: usize, (to, moved): (u64, bool), now: Tick) -> Result<(), String> {
+    pub(crate) fn sought(
+        &mut self,
+        number: usize,
+        (to, moved): (u64, bool),
+        now: Tick,
+    ) -> Result<(), String> {
         let Some(seek) = self.moves.seeks.get_mut(number) else { return Ok(()) };
         seek.span.ret = Some(now);
         if moved && to == seek.to { Ok(()) } else { Err(format!("moved to {to} ({moved}): {seek:?}")) }
     }
 
     /// Notes that a seek was refused.
-    pub fn not_sought(&mut self, number: usize) {
+    pub(crate) fn not_sought(&mut self, number: usize) {
         if let Some(seek) = self.moves.seeks.get_mut(number) {
             seek.refused = true;
         }
     }
 
     /// Registers a member's reclaim that is about to be sent, and returns its number.
-    pub fn reclaiming(&mut self, member: u32, now: Tick) -> usize {
+    pub(crate) fn reclaiming(&mut self, member: u32, now: Tick) -> usize {
         self.moves.reclaims.push((member, RequestSpan::at(now)));
         self.moves.reclaims.len() - 1
     }
 
     /// Notes that a reclaim succeeded.
-    pub fn reclaimed(&mut self, number: usize, now: Tick) {
+    pub(crate) fn reclaimed(&mut self, number: usize, now: Tick) {
         if let Some((_, span)) = self.moves.reclaims.get_mut(number) {
             span.ret = Some(now);
         }
     }
 
     /// The numbers of seeks and of reclaims.
-    pub fn moves(&self) -> (u64, u64) {
+    pub(crate) fn moves(&self) -> (u64, u64) {
         (self.moves.seeks().count() as u64, self.moves.reclaims.len() as u64)
     }
 
     /// A record is about to be nacked.
-    pub fn nacking(&mut self, offset: u64, now: Tick) {
+    pub(crate) fn nacking(&mut self, offset: u64, now: Tick) {
         self.items.entry(offset).or_default().nacked.get_or_insert(now);
     }
 
     /// The numbers of deliveries and of acked records.
-    pub fn counts(&self) -> (u64, u64) {
+    pub(crate) fn counts(&self) -> (u64, u64) {
         let handed = self.items.values().map(|item| item.handed.len() as u64).sum();
         (handed, self.items.values().filter(|item| item.acked.is_some()).count() as u64)
     }
@@ -282,7 +287,7 @@ impl QueueHistory {
     ///
     /// # Errors
     /// The first violation.
-    pub fn check(&self, records: &BTreeMap<u64, RecordId>, rules: &Rules) -> Result<(), String> {
+    pub(crate) fn check(&self, records: &BTreeMap<u64, RecordId>, rules: &Rules) -> Result<(), String> {
         let Some(dead) = &self.dead else { return Err("nobody has asked for its dead letters".to_owned()) };
         for (offset, record) in records {
             let item = self.items.get(offset);

@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A cache, its incarnation, and one of its shards.
-pub type CacheShardOf = (usize, u64, u32);
+pub(crate) type CacheShardOf = (usize, u64, u32);
 
 /// A write to a key: the number of a put, or `None` for a delete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +81,7 @@ impl WatchHistory {
     ///
     /// # Errors
     /// A different change was seen at that offset.
-    pub fn learn(&mut self, of: CacheShardOf, offset: u64, change: Change) -> Result<(), String> {
+    pub(crate) fn learn(&mut self, of: CacheShardOf, offset: u64, change: Change) -> Result<(), String> {
         let known = *self.changes.entry(of).or_default().entry(offset).or_insert(change);
         if known == change { Ok(()) } else { Err(format!("{of:?} has {known:?} and {change:?} at {offset}")) }
     }
@@ -120,7 +120,7 @@ impl WatchHistory {
     ///
     /// # Errors
     /// The watch has already passed `next`, or its current values are incomplete.
-    pub fn ended_at(&mut self, run: usize, next: u64) -> Result<bool, String> {
+    pub(crate) fn ended_at(&mut self, run: usize, next: u64) -> Result<bool, String> {
         let Some(watch) = self.runs.get_mut(run) else { return Ok(false) };
         watch.live = false;
         if next == 0 && watch.expects != Values::None && watch.received.is_empty() {
@@ -143,7 +143,7 @@ impl WatchHistory {
     }
 
     /// Notes that a watch has resumed.
-    pub fn goes_on(&mut self, run: usize) {
+    pub(crate) fn goes_on(&mut self, run: usize) {
         if let Some(watch) = self.runs.get_mut(run) {
             watch.live = true;
             self.went_on += 1;
@@ -151,12 +151,12 @@ impl WatchHistory {
     }
 
     /// Whether it has got all of the current values.
-    pub fn has_all_values(&self, run: usize) -> bool {
+    pub(crate) fn has_all_values(&self, run: usize) -> bool {
         self.runs.get(run).is_some_and(Run::has_all_values)
     }
 
     /// The numbers of watches, of changes received and of current values received.
-    pub fn counts(&self) -> (u64, u64, u64) {
+    pub(crate) fn counts(&self) -> (u64, u64, u64) {
         let received = self.runs.iter().map(|run| run.received.len()).sum::<usize>();
         let values = self.runs.iter().map(|run| run.values.len()).sum::<usize>();
         (self.runs.len() as u64, received as u64, values as u64)

@@ -91,7 +91,7 @@ impl Jobs {
     ///
     /// # Errors
     /// Another claim on its record or key is protected too.
-    pub fn protect(&mut self, index: usize, sent_at: Tick, now: Tick) -> Result<(), String> {
+    pub(crate) fn protect(&mut self, index: usize, sent_at: Tick, now: Tick) -> Result<(), String> {
         let QueuePlan { visibility, reclaims, .. } = self.plan;
         self.claims[index].protected_until =
             sent_at + if reclaims { visibility.min(GRACE_MIN) } else { visibility };
@@ -107,7 +107,7 @@ impl Jobs {
     }
 
     /// Notes that a worker is sending an update.
-    pub fn updating(&mut self, index: usize, action: ClaimAction, now: Tick) {
+    pub(crate) fn updating(&mut self, index: usize, action: ClaimAction, now: Tick) {
         let claim = &mut self.claims[index];
         claim.isolated |= action == ClaimAction::Isolate;
         if !matches!(action, ClaimAction::Hold | ClaimAction::Isolate) {
@@ -120,7 +120,7 @@ impl Jobs {
     ///
     /// # Errors
     /// A protected claim was lost, or overlaps with another.
-    pub fn updated(
+    pub(crate) fn updated(
         &mut self,
         index: usize,
         outcome: ClaimOutcome,
@@ -139,7 +139,7 @@ impl Jobs {
     }
 
     /// The stored jobs that no worker has acked.
-    pub fn unfinished(&self) -> Vec<Job> {
+    pub(crate) fn unfinished(&self) -> Vec<Job> {
         let is_acked =
             |job: &Job| self.claims.iter().any(|claim| claim.job.id == job.id && claim.ack().is_some());
         self.stored.iter().map(|id| self.published[id]).filter(|job| !is_acked(job)).collect()
@@ -209,7 +209,7 @@ impl Jobs {
     }
 
     /// Named counts of what the run exercised.
-    pub fn met(&self) -> [(&'static str, u64); 5] {
+    pub(crate) fn met(&self) -> [(&'static str, u64); 5] {
         let count = |pick: fn(&&Claim) -> bool| self.claims.iter().filter(pick).count() as u64;
         [
             ("jobs acked", count(|claim| claim.ack().is_some())),

@@ -28,13 +28,13 @@ const POLL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Polls have their own stream, so that they do not delay heartbeats.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Channel {
+pub(crate) enum Channel {
     Requests,
     Polls,
 }
 
 /// A successful response.
-pub struct Response {
+pub(crate) struct Response {
     pub frame: Frame,
     /// When its request was sent.
     pub sent_at: Tick,
@@ -49,7 +49,7 @@ struct Stream {
     sent_at: Option<Tick>,
 }
 
-pub struct Link {
+pub(crate) struct Link {
     pub addr: SocketAddr,
     quic: Quic,
     batch: Transmits,
@@ -65,7 +65,7 @@ pub struct Link {
 }
 
 impl Link {
-    pub fn new(index: u16, plan: &Plan, machine: Machine, rng: &mut SimRng) -> Link {
+    pub(crate) fn new(index: u16, plan: &Plan, machine: Machine, rng: &mut SimRng) -> Link {
         let settings = QuicSettings {
             idle_timeout: Duration::from_secs(5),
             seed: Some(rng.seed_bytes()),
@@ -92,12 +92,12 @@ impl Link {
         }
     }
 
-    pub fn receive(&mut self, now: Tick, Delivery { from, to, bytes, .. }: Delivery) {
+    pub(crate) fn receive(&mut self, now: Tick, Delivery { from, to, bytes, .. }: Delivery) {
         self.quic.handle_datagram(now, from, Some(to.ip()), None, bytes);
     }
 
     /// Connects and authenticates, if necessary.
-    pub fn maintain(&mut self, now: Tick) {
+    pub(crate) fn maintain(&mut self, now: Tick) {
         self.quic.handle_timeouts(now);
         while let Some((conn, event)) = self.quic.poll_event() {
             match event {
@@ -128,17 +128,17 @@ impl Link {
         }
     }
 
-    pub fn is_connected(&self) -> bool {
+    pub(crate) fn is_connected(&self) -> bool {
         self.conn.is_some()
     }
 
     /// Whether the channel can take a request.
-    pub fn is_idle(&self, channel: Channel) -> bool {
+    pub(crate) fn is_idle(&self, channel: Channel) -> bool {
         self.streams.get(channel as usize).is_some_and(|stream| stream.sent_at.is_none())
     }
 
     /// Sends a request on an idle channel.
-    pub fn send(&mut self, channel: Channel, request: Bytes, now: Tick) {
+    pub(crate) fn send(&mut self, channel: Channel, request: Bytes, now: Tick) {
         let stream = &mut self.streams[channel as usize];
         (stream.unwritten, stream.sent_at) = (request, Some(now));
     }
@@ -147,7 +147,7 @@ impl Link {
     ///
     /// # Errors
     /// It is malformed, or is a refusal that no fault explains.
-    pub fn response(&mut self, channel: Channel, now: Tick) -> Result<Option<Response>, String> {
+    pub(crate) fn response(&mut self, channel: Channel, now: Tick) -> Result<Option<Response>, String> {
         let Some((conn, stream)) = self.conn.zip(self.streams.get_mut(channel as usize)) else {
             return Ok(None);
         };
@@ -169,7 +169,7 @@ impl Link {
     }
 
     /// Abandons the requests in flight, and stays disconnected until `dial_at`.
-    pub fn disconnect(&mut self, now: Tick, dial_at: Tick) {
+    pub(crate) fn disconnect(&mut self, now: Tick, dial_at: Tick) {
         if let Some(conn) = self.conn.take() {
             self.quic.close(now, conn, VarInt::from_u32(0), Bytes::new());
         }
@@ -177,7 +177,7 @@ impl Link {
         self.dial_at = dial_at;
     }
 
-    pub fn transmit(&mut self, now: Tick, net: &mut SimNet) {
+    pub(crate) fn transmit(&mut self, now: Tick, net: &mut SimNet) {
         for stream in &mut self.streams {
             if let Some(conn) = self.conn.filter(|_| !stream.unwritten.is_empty()) {
                 _ = self.quic.write(conn, stream.id, &mut stream.unwritten);
@@ -196,7 +196,7 @@ impl Link {
     }
 }
 
-pub fn encode(message: &Message<'_>) -> Bytes {
+pub(crate) fn encode(message: &Message<'_>) -> Bytes {
     let mut out = BytesMut::new();
     message.encode_frame(&mut out);
     out.freeze()

@@ -25,7 +25,7 @@ const BATCHES: u32 = 16;
 const KEYS: u64 = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Stage {
+pub(crate) enum Stage {
     Configuring,
     Publishing,
     Draining,
@@ -33,7 +33,7 @@ pub enum Stage {
     Done,
 }
 
-pub struct Producer {
+pub(crate) struct Producer {
     pub link: Link,
     pub stage: Stage,
     plan: QueuePlan,
@@ -43,11 +43,11 @@ pub struct Producer {
 }
 
 impl Producer {
-    pub fn new(plan: QueuePlan, link: Link) -> Producer {
+    pub(crate) fn new(plan: QueuePlan, link: Link) -> Producer {
         Producer { link, stage: Stage::Configuring, plan, next_at: Tick::ZERO, batch: Vec::new() }
     }
 
-    pub fn step(&mut self, jobs: &mut Jobs, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn step(&mut self, jobs: &mut Jobs, around: &mut Surroundings<'_>) -> Result<(), String> {
         let now = around.now;
         self.link.maintain(now);
         if let Some(response) = self.link.response(Channel::Requests, now)? {

@@ -39,7 +39,7 @@ enum Task {
     Finished(ClaimAction),
 }
 
-pub struct Worker {
+pub(crate) struct Worker {
     pub link: Link,
     plan: QueuePlan,
     process: Process,
@@ -77,13 +77,13 @@ impl Process {
 }
 
 impl Worker {
-    pub fn new(plan: QueuePlan, link: Link, rng: &mut SimRng) -> Worker {
+    pub(crate) fn new(plan: QueuePlan, link: Link, rng: &mut SimRng) -> Worker {
         let paused_at = Tick::ZERO + rng.duration(MS * 8_000);
         let pause = paused_at..paused_at + rng.duration(plan.visibility * 3);
         Worker { link, plan, pause, process: Process::new(Tick::ZERO, rng) }
     }
 
-    pub fn step(&mut self, jobs: &mut Jobs, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn step(&mut self, jobs: &mut Jobs, around: &mut Surroundings<'_>) -> Result<(), String> {
         let now = around.now;
         if self.pause.contains(&now) {
             return Ok(());

@@ -22,7 +22,7 @@ const VALUE_HEAD: usize = 12;
 
 /// The key workload of one request stream.
 #[derive(Debug)]
-pub struct CacheWorkload {
+pub(crate) struct CacheWorkload {
     plan: CachePlan,
     versions: BTreeMap<u32, u64>,
     /// The next key, for a workload that reads every key.
@@ -32,12 +32,12 @@ pub struct CacheWorkload {
 
 impl CacheWorkload {
     /// A workload that knows no versions yet.
-    pub fn new(plan: CachePlan) -> CacheWorkload {
+    pub(crate) fn new(plan: CachePlan) -> CacheWorkload {
         CacheWorkload { plan, versions: BTreeMap::new(), next_key: 0, again: Vec::new() }
     }
 
     /// The next request.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         request_id: RequestId,
         around: &mut Surroundings<'_>,
@@ -117,7 +117,7 @@ impl CacheWorkload {
     ///
     /// # Errors
     /// It is not a valid response, or has a value that was never written.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -147,7 +147,7 @@ impl CacheWorkload {
     }
 
     /// Handles a request that was refused or whose response was lost.
-    pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
+    pub(crate) fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         if let Ticket::Key(key, op) = ticket {
             around.histories.key_done((self.plan.cache, key), op, refused.outcome());
             if self.plan.reads_all {
@@ -166,7 +166,7 @@ fn value(key: u32, op: usize, pad: usize) -> Bytes {
 }
 
 /// Which put wrote a value.
-pub fn put_of(key: u32, value: &[u8]) -> Result<usize, String> {
+pub(crate) fn put_of(key: u32, value: &[u8]) -> Result<usize, String> {
     let read = || {
         let named = u32::from_be_bytes(value.get(..4)?.try_into().ok()?);
         let op = u64::from_be_bytes(value.get(4..VALUE_HEAD)?.try_into().ok()?);

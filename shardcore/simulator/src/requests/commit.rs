@@ -22,7 +22,7 @@ use felix_datapath::fixtures::credentials::{NAMESPACE, TENANT};
 
 /// The commit workload of one request stream.
 #[derive(Debug)]
-pub struct CommitWorkload {
+pub(crate) struct CommitWorkload {
     plan: CommitPlan,
     /// The next key, for a workload that reads every key.
     next_key: u32,
@@ -33,7 +33,7 @@ pub struct CommitWorkload {
 
 impl CommitWorkload {
     /// A workload that has committed nothing yet.
-    pub fn new(plan: CommitPlan) -> CommitWorkload {
+    pub(crate) fn new(plan: CommitPlan) -> CommitWorkload {
         CommitWorkload { plan, next_key: 0, again: Vec::new(), published: None }
     }
 
@@ -42,7 +42,7 @@ impl CommitWorkload {
     }
 
     /// The next request.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         request_id: RequestId,
         around: &mut Surroundings<'_>,
@@ -73,7 +73,7 @@ impl CommitWorkload {
     }
 
     /// Publishes a batch with ids: the previous record again, then a new record twice.
-    pub fn publish(
+    pub(crate) fn publish(
         &mut self,
         request_id: RequestId,
         around: &mut Surroundings<'_>,
@@ -134,7 +134,7 @@ impl CommitWorkload {
     ///
     /// # Errors
     /// It is not a valid response, or has a value that was never committed.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -171,7 +171,7 @@ impl CommitWorkload {
     }
 
     /// Handles a request that was refused or whose response was lost.
-    pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
+    pub(crate) fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         match ticket {
             Ticket::Commit(commit_id) if !refused.unknown => {
                 around.model.settle(around.now, (self.shard(), commit_id, 1), Fate::Refused, None);

@@ -42,7 +42,7 @@ impl Open {
 
 /// The counter workload of one request stream.
 #[derive(Debug)]
-pub struct CounterWorkload {
+pub(crate) struct CounterWorkload {
     plan: CounterPlan,
     producer: Option<ProducerId>,
     requested_producer: bool,
@@ -55,7 +55,7 @@ pub struct CounterWorkload {
 
 impl CounterWorkload {
     /// A workload that has added nothing yet.
-    pub fn new(plan: CounterPlan) -> CounterWorkload {
+    pub(crate) fn new(plan: CounterPlan) -> CounterWorkload {
         CounterWorkload {
             plan,
             producer: None,
@@ -68,12 +68,12 @@ impl CounterWorkload {
     }
 
     /// Whether an add has no outcome yet and will be resent.
-    pub fn owes(&self) -> bool {
+    pub(crate) fn owes(&self) -> bool {
         self.open.is_some()
     }
 
     /// Whether it has a request to send now. `new`: it may start a new operation.
-    pub fn may_request(&self, new: bool) -> bool {
+    pub(crate) fn may_request(&self, new: bool) -> bool {
         match self.open {
             Some(open) => !open.sent,
             None => new && !self.requested_producer,
@@ -81,7 +81,7 @@ impl CounterWorkload {
     }
 
     /// The next request.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         request_id: RequestId,
         around: &mut Surroundings<'_>,
@@ -157,7 +157,7 @@ impl CounterWorkload {
     ///
     /// # Errors
     /// It is not a valid response to this request.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -210,7 +210,7 @@ impl CounterWorkload {
     }
 
     /// Handles a request that was refused or whose response was lost.
-    pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
+    pub(crate) fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         let (key, op) = match ticket {
             Ticket::Sum(key, op) => (key, op),
             Ticket::Producer => return self.requested_producer = false,

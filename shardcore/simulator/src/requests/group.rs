@@ -33,7 +33,7 @@ enum Stage {
 
 /// The consumer workload of one request stream.
 #[derive(Debug)]
-pub struct GroupWorkload {
+pub(crate) struct GroupWorkload {
     plan: GroupPlan,
     held: VecDeque<(u64, u32)>,
     stage: Stage,
@@ -45,13 +45,13 @@ pub struct GroupWorkload {
 
 impl GroupWorkload {
     /// A consumer that holds no records.
-    pub fn new(plan: GroupPlan) -> GroupWorkload {
+    pub(crate) fn new(plan: GroupPlan) -> GroupWorkload {
         let (held, stage) = (VecDeque::new(), Stage::Polling);
         GroupWorkload { plan, held, stage, reclaimed: false, seen: None }
     }
 
     /// Notes that it has opened a new stream.
-    pub fn opened(&mut self) {
+    pub(crate) fn opened(&mut self) {
         self.reclaimed = false;
     }
 
@@ -60,7 +60,7 @@ impl GroupWorkload {
     }
 
     /// The next request.
-    pub fn request(
+    pub(crate) fn request(
         &mut self,
         request_id: RequestId,
         around: &mut Surroundings<'_>,
@@ -223,7 +223,7 @@ impl GroupWorkload {
     ///
     /// # Errors
     /// It is not a valid response, or its contents are impossible.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         ticket: Ticket,
         message: &Message<'_>,
@@ -285,7 +285,7 @@ impl GroupWorkload {
     }
 
     /// Handles a request that was refused or whose response was lost.
-    pub fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
+    pub(crate) fn refused(&mut self, ticket: Ticket, refused: &Refused, around: &mut Surroundings<'_>) {
         let queue = around.histories.queue(self.group()).0;
         match ticket {
             Ticket::Poll { .. } if refused.unknown => queue.lost_polls += 1,

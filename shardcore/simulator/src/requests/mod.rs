@@ -5,10 +5,10 @@
 //! Not here: the requests and the meaning of their responses (`cache`, `counter`, `group`, `commit`), checking them
 //! (`history`).
 
-pub mod cache;
-pub mod commit;
-pub mod counter;
-pub mod group;
+pub(crate) mod cache;
+pub(crate) mod commit;
+mod counter;
+pub(crate) mod group;
 pub mod repeats;
 
 use std::collections::VecDeque;
@@ -37,7 +37,7 @@ const RETRY: Duration = Duration::from_millis(100);
 
 /// Identifies the operation that a response belongs to.
 #[derive(Clone, Copy, Debug)]
-pub enum Ticket {
+pub(crate) enum Ticket {
     /// The operation with that number on that key.
     Key(u32, usize),
     Sum(u32, usize),
@@ -73,7 +73,7 @@ struct Due {
 
 /// What a refusal implies about a request.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Refused {
+pub(crate) struct Refused {
     pub code: ErrorCode,
     /// The outcome is unknown. Otherwise the request had no effect.
     pub unknown: bool,
@@ -81,7 +81,7 @@ pub struct Refused {
 
 impl Refused {
     /// The operation's outcome for the history.
-    pub fn outcome<T>(&self) -> Outcome<T> {
+    pub(crate) fn outcome<T>(&self) -> Outcome<T> {
         if self.unknown { Outcome::Open } else { Outcome::Refused }
     }
 }
@@ -139,17 +139,17 @@ impl Requester {
     }
 
     /// Whether it can be served only after a broker restart.
-    pub fn is_stuck(&self) -> bool {
+    pub(crate) fn is_stuck(&self) -> bool {
         self.stuck.is_some() && self.wire.is_some() && self.is_busy()
     }
 
     /// Clears the stuck state, because a new broker process has started.
-    pub fn unstick(&mut self) {
+    pub(crate) fn unstick(&mut self) {
         self.stuck = None;
     }
 
     /// Whether it has work left, now or later.
-    pub fn is_busy(&self) -> bool {
+    pub(crate) fn is_busy(&self) -> bool {
         self.left > 0 || !self.due.is_empty() || self.owes()
     }
 
@@ -171,7 +171,7 @@ impl Requester {
     }
 
     /// Whether it wants a stream.
-    pub fn wants_stream(&self, now: Tick) -> bool {
+    pub(crate) fn wants_stream(&self, now: Tick) -> bool {
         self.wire.is_none() && (self.left > 0 || self.owes()) && now >= self.retry_at
     }
 
@@ -184,7 +184,7 @@ impl Requester {
     }
 
     /// The stream to finish, if nothing is left to send or to wait for.
-    pub fn wants_end(&mut self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
+    pub(crate) fn wants_end(&mut self, around: &Surroundings<'_>) -> Option<(ConnKey, StreamId)> {
         if around.now >= around.heal_at {
             self.left = 0;
         }
@@ -192,7 +192,7 @@ impl Requester {
     }
 
     /// The stream to send on, if it wants to send a request now.
-    pub fn wants_request(&self, now: Tick) -> Option<(ConnKey, StreamId)> {
+    pub(crate) fn wants_request(&self, now: Tick) -> Option<(ConnKey, StreamId)> {
         let room = self.due.len() < self.plan.depth && now >= self.next_at;
         let wants = match &self.errand {
             _ if self.repeater.is_open() => true,
@@ -203,7 +203,7 @@ impl Requester {
     }
 
     /// The next request.
-    pub fn request(&mut self, around: &mut Surroundings<'_>) -> BytesMut {
+    pub(crate) fn request(&mut self, around: &mut Surroundings<'_>) -> BytesMut {
         if let Some((due, attempt)) = self.repeater.again() {
             self.due.push_back(due);
             return attempt;
@@ -234,7 +234,11 @@ impl Requester {
     ///
     /// # Errors
     /// It is out of order, or is not a valid response to this request.
-    pub fn handle_reply(&mut self, frame: &Frame, around: &mut Surroundings<'_>) -> Result<(), String> {
+    pub(crate) fn handle_reply(
+        &mut self,
+        frame: &Frame,
+        around: &mut Surroundings<'_>,
+    ) -> Result<(), String> {
         let message = repeats::decode(frame)?;
         let Some(due) = self.due.pop_front() else {
             return Err(format!("an answer to nothing: {}", message.type_name()));
@@ -366,7 +370,7 @@ impl Requester {
     ///
     /// # Errors
     /// The client had not finished its own half, or requests are still unanswered.
-    pub fn finished(&mut self, end_requested: bool) -> Result<(), String> {
+    pub(crate) fn finished(&mut self, end_requested: bool) -> Result<(), String> {
         (self.wire, self.is_ready) = (None, false);
         if !end_requested || !self.due.is_empty() {
             return Err(format!("a stream of requests was ended with {:?} unanswered", self.due));

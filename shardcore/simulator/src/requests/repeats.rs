@@ -67,12 +67,12 @@ pub(super) struct Repeater {
 }
 
 impl Repeater {
-    pub fn is_open(&self) -> bool {
+    pub(crate) fn is_open(&self) -> bool {
         self.open.is_some()
     }
 
     /// The first attempt of a request. Reads are left as they are.
-    pub fn begin(&mut self, due: Due, frame: BytesMut, around: &mut Surroundings<'_>) -> BytesMut {
+    pub(crate) fn begin(&mut self, due: Due, frame: BytesMut, around: &mut Surroundings<'_>) -> BytesMut {
         let new = || WriteTag {
             writer: NonZeroU64::MIN | around.rng.below(u64::MAX),
             sequence: 0,
@@ -86,14 +86,14 @@ impl Repeater {
     }
 
     /// The next attempt of the open write.
-    pub fn again(&mut self) -> Option<(Due, BytesMut)> {
+    pub(crate) fn again(&mut self) -> Option<(Due, BytesMut)> {
         let open = self.open.as_mut()?;
         open.tag.is_retry = true;
         Some((open.due, identify(&open.frame, open.tag)?))
     }
 
     /// Gives up the open write.
-    pub fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         self.open = None;
     }
 
@@ -101,7 +101,7 @@ impl Repeater {
     ///
     /// # Errors
     /// It contradicts an earlier response.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         message: &Message<'_>,
         around: &mut Surroundings<'_>,

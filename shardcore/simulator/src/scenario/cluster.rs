@@ -90,18 +90,18 @@ impl Scenario {
     }
 
     /// Whether double faults have left a shard that only an operator could bring back.
-    pub fn needs_operator(&self) -> bool {
+    pub(crate) fn needs_operator(&self) -> bool {
         self.no_majority_since.is_some_and(|since| self.now > since + AGREE_WITHIN)
     }
 
     /// Checks what the clients saw, in a run that cannot go on to read the logs.
-    pub fn check_safety(&mut self) -> Result<(), String> {
+    pub(crate) fn check_safety(&mut self) -> Result<(), String> {
         self.check_gaps()?;
         self.shared.histories.check_caches()
     }
 
     /// Starts checking the files that were damaged.
-    pub fn await_repairs(&mut self) -> bool {
+    pub(crate) fn await_repairs(&mut self) -> bool {
         self.awaits_repairs = self.damage.is_some();
         self.awaits_repairs
     }

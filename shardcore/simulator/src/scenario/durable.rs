@@ -27,7 +27,7 @@ const RESTARTS_MAX: u32 = 4;
 /// Publishes sent to every shard at the end of the run.
 const PROBES: u32 = 2;
 /// Downtime of a restart after healing.
-pub const DOWN: Duration = Duration::from_millis(5);
+pub(crate) const DOWN: Duration = Duration::from_millis(5);
 
 /// The faults so far that explain refusals and losses.
 #[derive(Clone, Copy, Debug, Default)]
@@ -56,7 +56,7 @@ pub struct Excuses {
 
 /// Progress through a storage plan.
 #[derive(Debug, Default)]
-pub struct Durable {
+pub(crate) struct Durable {
     next: usize,
     /// Every incarnation of every stream.
     pub incarnations: Vec<Vec<StreamIncarnation>>,
@@ -77,7 +77,7 @@ struct Replies {
 
 impl Durable {
     /// Before anything has happened.
-    pub fn new(plan: &Plan) -> Durable {
+    pub(crate) fn new(plan: &Plan) -> Durable {
         let first = StreamIncarnation { number: 1, created: Tick::ZERO, agreed: None };
         Durable { incarnations: vec![vec![first]; plan.shards.len()], ..Durable::default() }
     }
@@ -85,7 +85,7 @@ impl Durable {
 
 impl Excuses {
     /// Whether the error asks for a retry, because the sound copy of a damaged batch is out of reach.
-    pub fn awaits_repair(&self, error: &Error<'_>) -> bool {
+    pub(crate) fn awaits_repair(&self, error: &Error<'_>) -> bool {
         let reason = error.detail.as_ref().and_then(|detail| detail.reason.as_deref());
         self.damage && reason == Some("repair_pending") && error.retry == Some(RetryClass::RetryAfter)
     }
@@ -213,14 +213,14 @@ impl Scenario {
     }
 
     /// Performs the plan's final restart, if it has one.
-    pub fn restart_last(&mut self) -> bool {
+    pub(crate) fn restart_last(&mut self) -> bool {
         let last = self.plan.storage.as_ref().and_then(|storage| storage.last);
         let victim = self.victim();
         last.inspect(|how| self.restart(victim, *how, DOWN)).is_some()
     }
 
     /// Restarts a broker whose log has failed, as an operator would.
-    pub fn restart_if_stuck(&mut self) -> Result<(), String> {
+    pub(crate) fn restart_if_stuck(&mut self) -> Result<(), String> {
         let stuck = self.shared.excuses.unreadable && self.clients.iter().any(Client::is_stuck);
         let failed: Vec<_> =
             (0..self.brokers.len()).filter(|index| stuck || self.brokers[*index].has_stopped_log()).collect();
@@ -251,7 +251,7 @@ impl Scenario {
     }
 
     /// Starts a client that publishes to every shard.
-    pub fn write_to_all(&mut self) -> bool {
+    pub(crate) fn write_to_all(&mut self) -> bool {
         let publisher =
             |(stream, shard)| PublisherPlan { stream, only: Some(shard), ..PublisherPlan::plain(PROBES) };
         let publishers = self.there().into_iter().map(publisher).collect();
@@ -262,7 +262,7 @@ impl Scenario {
     }
 
     /// If `write_to_all` has just run, checks that all its publishes were acked.
-    pub fn check_probe_writes(&mut self) -> Result<(), String> {
+    pub(crate) fn check_probe_writes(&mut self) -> Result<(), String> {
         let Some(before) = self.durable.before_probes.take() else { return Ok(()) };
         let acked = self.shared.model.acked - before.acked;
         let refused = self.shared.model.refused - before.refused;
@@ -276,7 +276,7 @@ impl Scenario {
     }
 
     /// Starts a client that reads every key and counter and drains every group.
-    pub fn request_all(&mut self) -> bool {
+    pub(crate) fn request_all(&mut self) -> bool {
         let Some(request_plan) = &self.plan.requests else { return false };
         let requesters =
             last_requesters(request_plan, &self.brokers[0].catalog.caches, &self.there(), self.now);

@@ -12,20 +12,20 @@ use felix_wire::id::Offset;
 
 /// A record. Without a value it deletes its key.
 #[derive(Clone, Debug)]
-pub struct Update {
+pub(crate) struct Update {
     pub key: Bytes,
     pub value: Option<Bytes>,
 }
 
 impl Update {
-    pub fn entry(&self) -> Bytes {
+    pub(crate) fn entry(&self) -> Bytes {
         Entry { key: Some(&self.key), value: self.value.as_deref(), ..Entry::default() }.to_bytes()
     }
 }
 
 /// One read of the log, from its start to its end.
 #[derive(Default)]
-pub struct Scan {
+pub(crate) struct Scan {
     began: Option<Tick>,
     duration: Duration,
     records: BTreeMap<Offset, Bytes>,
@@ -34,7 +34,7 @@ pub struct Scan {
 
 impl Scan {
     /// Adds a page, and returns whether it is the last.
-    pub fn add(&mut self, page: &StreamRecords<'_>, sent_at: Tick, now: Tick) -> Result<bool, String> {
+    pub(crate) fn add(&mut self, page: &StreamRecords<'_>, sent_at: Tick, now: Tick) -> Result<bool, String> {
         self.duration = now.saturating_since(*self.began.get_or_insert(sent_at));
         let from = self.end;
         for record in &page.records {
@@ -50,7 +50,7 @@ impl Scan {
 }
 
 #[derive(Default)]
-pub struct History {
+pub(crate) struct History {
     updates: BTreeMap<Offset, Update>,
     /// The records of the last scan that compaction should remove in time.
     pub obsolete: Vec<u64>,
@@ -60,13 +60,13 @@ pub struct History {
 }
 
 impl History {
-    pub fn add(&mut self, base: Offset, updates: &[Update]) {
+    pub(crate) fn add(&mut self, base: Offset, updates: &[Update]) {
         self.updates.extend((base.0..).map(Offset).zip(updates.iter().cloned()));
     }
 
     /// # Errors
     /// The guarantee that the scan violates.
-    pub fn check(&mut self, scan: &Scan, tombstone_retention: Duration) -> Result<(), String> {
+    pub(crate) fn check(&mut self, scan: &Scan, tombstone_retention: Duration) -> Result<(), String> {
         let mut found = BTreeMap::new();
         for (offset, payload) in &scan.records {
             let is_read = |update: &&Update| {
@@ -103,7 +103,7 @@ impl History {
         Ok(())
     }
 
-    pub fn met(&self) -> [(&'static str, u64); 3] {
+    pub(crate) fn met(&self) -> [(&'static str, u64); 3] {
         [
             ("table scans", self.scans),
             ("records compacted", self.removed),

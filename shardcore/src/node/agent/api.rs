@@ -76,14 +76,14 @@ impl ApiError {
 }
 
 /// An accepted registration.
-pub struct Admission {
+pub(crate) struct Admission {
     pub reply: Box<RegisterAnswer>,
     pub cluster: String,
 }
 
 /// What the control plane's responses say about the broker's certificates.
 #[derive(Default)]
-pub struct Renewal {
+pub(crate) struct Renewal {
     rejected: bool,
     /// The broker has registered with an address that they do not name.
     moved: bool,
@@ -93,7 +93,7 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    pub fn is_due(&self, held: &Enrollment) -> bool {
+    pub(crate) fn is_due(&self, held: &Enrollment) -> bool {
         self.rejected
             || self.moved
             || self.ca_version > 0
@@ -131,7 +131,7 @@ impl Call {
 
 /// The control plane.
 #[derive(Clone)]
-pub struct ControlPlane {
+pub(crate) struct ControlPlane {
     endpoints: Endpoints,
     credential: Arc<Credential>,
     pub renewal: watch::Sender<Renewal>,
@@ -145,12 +145,16 @@ impl ControlPlane {
     ///
     /// # Errors
     /// A certificate authority that does not parse, or no usable TLS setup.
-    pub fn new(urls: &str, ca_pem: Option<&[u8]>, credential: Credential) -> Result<ControlPlane, ApiError> {
+    pub(crate) fn new(
+        urls: &str,
+        ca_pem: Option<&[u8]>,
+        credential: Credential,
+    ) -> Result<ControlPlane, ApiError> {
         let route = Route::new(urls.split(',').map(|url| url.trim().to_owned()).collect(), ca_pem, None)?;
         Ok(ControlPlane::over(Endpoints::new(route), credential))
     }
 
-    pub fn over(endpoints: Endpoints, credential: Credential) -> ControlPlane {
+    pub(crate) fn over(endpoints: Endpoints, credential: Credential) -> ControlPlane {
         ControlPlane {
             endpoints,
             credential: Arc::new(credential),
@@ -161,12 +165,12 @@ impl ControlPlane {
     }
 
     /// The instance in use.
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         self.endpoints.url()
     }
 
     /// Uses a new client certificate.
-    pub fn renewed(&self, route: Route, expires_at: u64) {
+    pub(crate) fn renewed(&self, route: Route, expires_at: u64) {
         self.endpoints.replace(route);
         self.renewal.send_modify(|renewal| (renewal.rejected, renewal.moved) = (false, false));
         if let Credential::Certificate(end) = &*self.credential {
@@ -178,7 +182,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn join(&self, request: &JoinRequest) -> Result<Enrollment, ApiError> {
+    pub(crate) async fn join(&self, request: &JoinRequest) -> Result<Enrollment, ApiError> {
         read(self.send(&Call::post("/v1/join".to_owned(), request)).await?).await
     }
 
@@ -186,7 +190,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn auth(&self, node_id: &str, since: u64) -> Result<AuthSnapshot, ApiError> {
+    pub(crate) async fn auth(&self, node_id: &str, since: u64) -> Result<AuthSnapshot, ApiError> {
         let call = Call::poll(&format!("/v1/auth/snapshot?node_id={node_id}&since={since}"), LONG_POLL);
         let snapshot: AuthSnapshot = self.call(call).await?;
         let (ca_version, instances) = (snapshot.ca_version, snapshot.instances.clone());
@@ -200,12 +204,16 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn usage(&self, node_id: &str, usage: &PerCore<Usage>) -> Result<PerCore<Allowance>, ApiError> {
+    pub(crate) async fn usage(
+        &self,
+        node_id: &str,
+        usage: &PerCore<Usage>,
+    ) -> Result<PerCore<Allowance>, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/usage"), usage)).await
     }
 
     /// The credential's expiry in seconds since 1970, if it states one.
-    pub fn credential_expires_at(&self) -> Option<u64> {
+    pub(crate) fn credential_expires_at(&self) -> Option<u64> {
         self.credential.expires_at()
     }
 
@@ -213,7 +221,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As for every call here: the control plane is unreachable, refuses the call, or sends an invalid response.
-    pub async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
+    pub(crate) async fn register(&self, body: &Registration) -> Result<Admission, ApiError> {
         let (configured, mut body) = (&body.node.spec, body.clone());
         let is_enrolled = matches!(*self.credential, Credential::Certificate(_));
         identity::resolve(&mut body.node.spec, &self.endpoints.urls(), is_enrolled)
@@ -242,7 +250,7 @@ impl ControlPlane {
     }
 
     /// Whether the machine has lost an address that the broker discovered and advertises.
-    pub fn has_lost_address(&self) -> bool {
+    pub(crate) fn has_lost_address(&self) -> bool {
         self.discovered.borrow().iter().copied().any(identity::is_lost)
     }
 
@@ -262,7 +270,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn report_orphans(
+    pub(crate) async fn report_orphans(
         &self,
         node_id: &str,
         report: &OrphanReport,
@@ -274,7 +282,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn report(&self, node_id: &str, report: &BrokerReport) -> Result<ReportAck, ApiError> {
+    pub(crate) async fn report(&self, node_id: &str, report: &BrokerReport) -> Result<ReportAck, ApiError> {
         let path = format!("/v1/nodes/{node_id}/replicas");
         self.call(Call::post(path, report)).await
     }
@@ -283,7 +291,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn sync_status(&self, node_id: &str) -> Result<SyncStatus, ApiError> {
+    pub(crate) async fn sync_status(&self, node_id: &str) -> Result<SyncStatus, ApiError> {
         self.call(Call::get(format!("/v1/nodes/{node_id}/sync"), CALL)).await
     }
 
@@ -291,7 +299,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `report`.
-    pub async fn report_load(&self, node_id: &str, report: &LoadReport) -> Result<LoadAck, ApiError> {
+    pub(crate) async fn report_load(&self, node_id: &str, report: &LoadReport) -> Result<LoadAck, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/load"), report)).await
     }
 
@@ -299,7 +307,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `report`.
-    pub async fn report_routes(
+    pub(crate) async fn report_routes(
         &self,
         node_id: &str,
         report: &RoutesReport,
@@ -311,7 +319,11 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn report_tiers(&self, node_id: &str, report: &TierReport) -> Result<TierOrders, ApiError> {
+    pub(crate) async fn report_tiers(
+        &self,
+        node_id: &str,
+        report: &TierReport,
+    ) -> Result<TierOrders, ApiError> {
         let call = Call::post(format!("/v1/nodes/{node_id}/tiers"), report);
         self.call(Call { long_poll: true, deadline: POLL_SLACK, ..call }).await
     }
@@ -320,7 +332,11 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn report_task(&self, node_id: &str, result: &StoreTaskResult) -> Result<IgnoredAny, ApiError> {
+    pub(crate) async fn report_task(
+        &self,
+        node_id: &str,
+        result: &StoreTaskResult,
+    ) -> Result<IgnoredAny, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/tiers/results"), result)).await
     }
 
@@ -328,20 +344,24 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`; 404 and 409 mean that this registration is over.
-    pub async fn heartbeat(&self, node_id: &str, heartbeat: &Heartbeat) -> Result<HeartbeatAnswer, ApiError> {
+    pub(crate) async fn heartbeat(
+        &self,
+        node_id: &str,
+        heartbeat: &Heartbeat,
+    ) -> Result<HeartbeatAnswer, ApiError> {
         // A node id needs no escaping in a path.
         let path = format!("/v1/nodes/{node_id}/heartbeat");
         self.call(Call::post(path, heartbeat)).await
     }
 
     /// `POST /v1/nodes/{id}/kafka/groups`.
-    pub async fn create_kafka_groups(&self, node_id: &str, tenant: &str) -> Result<Cache, ApiError> {
+    pub(crate) async fn create_kafka_groups(&self, node_id: &str, tenant: &str) -> Result<Cache, ApiError> {
         let body = KafkaGroupsRequest { tenant_id: tenant.to_owned() };
         self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/groups"), &body)).await
     }
 
     /// `POST /v1/nodes/{id}/partitioners`.
-    pub async fn claim_partitioners(
+    pub(crate) async fn claim_partitioners(
         &self,
         node_id: &str,
         claim: &PartitionerClaim,
@@ -350,7 +370,7 @@ impl ControlPlane {
     }
 
     /// `POST /v1/nodes/{id}/kafka/topics`.
-    pub async fn change_topic(
+    pub(crate) async fn change_topic(
         &self,
         node_id: &str,
         request: &TopicRequest,
@@ -362,7 +382,7 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn trade_key(&self, node_id: &str, login: &KeyLogin) -> Result<IssuedToken, ApiError> {
+    pub(crate) async fn trade_key(&self, node_id: &str, login: &KeyLogin) -> Result<IssuedToken, ApiError> {
         self.call(Call::post(format!("/v1/nodes/{node_id}/kafka/logins"), login)).await
     }
 
@@ -370,13 +390,13 @@ impl ControlPlane {
     ///
     /// # Errors
     /// As `register`.
-    pub async fn jwks(&self, tenant: &str) -> Result<Jwks, ApiError> {
+    pub(crate) async fn jwks(&self, tenant: &str) -> Result<Jwks, ApiError> {
         self.call(Call::get(format!("/v1/tenants/{}/.well-known/jwks.json", percent_encode(tenant)), CALL))
             .await
     }
 
     /// Performs a fetch for the catalog.
-    pub async fn fetch(&self, fetch: Fetch) -> Result<Reply, ApiError> {
+    pub(crate) async fn fetch(&self, fetch: Fetch) -> Result<Reply, ApiError> {
         Ok(match fetch.kind() {
             Kind::Tenants => Reply::Tenants(self.feed("tenants", fetch).await?),
             Kind::Namespaces => Reply::Namespaces(self.feed("namespaces", fetch).await?),

@@ -19,7 +19,7 @@ const RETRY_MAX: Duration = Duration::from_secs(1);
 const USAGE_GAP: Duration = Duration::from_secs(1);
 
 /// The auth feed's latest snapshot and polling schedule, and the cores' quota usage and shares.
-pub struct AuthFeed {
+pub(crate) struct AuthFeed {
     /// `None` until the control plane has answered.
     snapshot: Option<Arc<AuthSnapshot>>,
     /// `None` while a request is in flight.
@@ -34,7 +34,7 @@ pub struct AuthFeed {
 }
 
 impl AuthFeed {
-    pub fn new(cores: u16) -> AuthFeed {
+    pub(crate) fn new(cores: u16) -> AuthFeed {
         AuthFeed {
             snapshot: None,
             due: Some(Tick::ZERO),
@@ -47,34 +47,34 @@ impl AuthFeed {
     }
 
     /// Until then no token may be accepted, because it could be revoked.
-    pub fn is_loaded(&self) -> bool {
+    pub(crate) fn is_loaded(&self) -> bool {
         self.snapshot.is_some()
     }
 
     /// The version to wait past, if a request is due.
-    pub fn next_poll(&mut self, now: Tick) -> Option<u64> {
+    pub(crate) fn next_poll(&mut self, now: Tick) -> Option<u64> {
         self.due.take_if(|due| *due <= now)?;
         Some(self.snapshot.as_ref().map_or(0, |snapshot| snapshot.version))
     }
 
     /// Takes a response, and returns the snapshot if it is new.
-    pub fn polled(&mut self, snapshot: AuthSnapshot, now: Tick) -> Option<Arc<AuthSnapshot>> {
+    pub(crate) fn polled(&mut self, snapshot: AuthSnapshot, now: Tick) -> Option<Arc<AuthSnapshot>> {
         self.backoff.succeeded();
         self.due = Some(now + POLL_GAP);
         let is_new = self.snapshot.as_deref() != Some(&snapshot);
         is_new.then(|| Arc::clone(self.snapshot.insert(Arc::new(snapshot))))
     }
 
-    pub fn poll_failed(&mut self, now: Tick) {
+    pub(crate) fn poll_failed(&mut self, now: Tick) {
         self.due = Some(now + self.backoff.failed().min(RETRY_MAX));
     }
 
-    pub fn take_usage(&mut self, core: CoreId, usage: BTreeMap<String, Usage>) {
+    pub(crate) fn take_usage(&mut self, core: CoreId, usage: BTreeMap<String, Usage>) {
         self.usage[usize::from(core.0)] = usage;
     }
 
     /// The usage to report, if that is due.
-    pub fn next_usage(&mut self, now: Tick) -> Option<PerCore<Usage>> {
+    pub(crate) fn next_usage(&mut self, now: Tick) -> Option<PerCore<Usage>> {
         self.usage_due().filter(|due| *due <= now)?;
         self.usage_due = None;
         let of = |tenant: &String| {
@@ -84,18 +84,18 @@ impl AuthFeed {
     }
 
     /// Takes the response to a usage report, or `None` after a failure.
-    pub fn usage_reported(&mut self, shares: Option<PerCore<Allowance>>, now: Tick) {
+    pub(crate) fn usage_reported(&mut self, shares: Option<PerCore<Allowance>>, now: Tick) {
         self.usage_due = Some(now + USAGE_GAP);
         self.has_shares = shares.as_ref().map_or(self.has_shares, |shares| !shares.tenants.is_empty());
         self.shares = shares.or(self.shares.take());
     }
 
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         self.due.into_iter().chain(self.usage_due()).min()
     }
 
     /// Forgets the requests in flight, which were cancelled.
-    pub fn restart(&mut self) {
+    pub(crate) fn restart(&mut self) {
         (self.snapshot, self.due, self.usage_due) = (None, Some(Tick::ZERO), Some(Tick::ZERO));
     }
 

@@ -24,13 +24,13 @@ use super::gate::holds_gate;
 use super::routed::Position;
 
 /// How long a long poll for assignment changes may wait.
-pub const LONG_POLL: Duration = Duration::from_secs(20);
+pub(crate) const LONG_POLL: Duration = Duration::from_secs(20);
 /// The minimum time between two assignment polls if the first returned empty at once.
 const EMPTY_POLL_GAP: Duration = Duration::from_millis(250);
 
 /// What can be fetched, in the order of the initial fetches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub(crate) enum Kind {
     Tenants,
     Namespaces,
     Caches,
@@ -44,7 +44,7 @@ const KINDS: [Kind; 6] =
 
 /// A request to the control plane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fetch {
+pub(crate) enum Fetch {
     Snapshot(Kind),
     /// The changes starting at `since`. The server may wait up to `wait` for the first change.
     Changes {
@@ -60,7 +60,7 @@ pub enum Fetch {
 
 impl Fetch {
     /// The kind of item that it fetches.
-    pub fn kind(&self) -> Kind {
+    pub(crate) fn kind(&self) -> Kind {
         match self {
             Fetch::Snapshot(kind) | Fetch::Changes { kind, .. } => *kind,
             Fetch::Nodes { .. } => Kind::Nodes,
@@ -69,7 +69,7 @@ impl Fetch {
 }
 
 /// A response from one feed.
-pub enum FeedReply<T: FeedItem> {
+pub(crate) enum FeedReply<T: FeedItem> {
     Snapshot(Snapshot<T>),
     /// `since` is copied from the request.
     Changes {
@@ -79,7 +79,7 @@ pub enum FeedReply<T: FeedItem> {
 }
 
 /// The response to a `Fetch`.
-pub enum Reply {
+pub(crate) enum Reply {
     Tenants(FeedReply<Tenant>),
     Namespaces(FeedReply<Namespace>),
     Caches(FeedReply<Cache>),
@@ -104,7 +104,7 @@ struct Pace {
 }
 
 /// Everything that this node has learned from the control plane.
-pub struct Catalog {
+pub(crate) struct Catalog {
     sync_interval: Duration,
     tenants: Feed<Tenant>,
     namespaces: Feed<Namespace>,
@@ -128,7 +128,7 @@ pub struct Catalog {
 
 impl Catalog {
     /// An empty catalog. `sync_interval` is the time between two catalog reads.
-    pub fn new(sync_interval: Duration) -> Catalog {
+    pub(crate) fn new(sync_interval: Duration) -> Catalog {
         Catalog {
             sync_interval,
             tenants: Feed::default(),
@@ -150,7 +150,7 @@ impl Catalog {
     }
 
     /// The next request that is due, if any. It is in flight until `handle_reply`.
-    pub fn next_fetch(&mut self, now: Tick) -> Option<Fetch> {
+    pub(crate) fn next_fetch(&mut self, now: Tick) -> Option<Fetch> {
         for kind in KINDS {
             let fetch = self.fetch_of(kind);
             let pace = &mut self.paces[kind as usize];
@@ -167,13 +167,13 @@ impl Catalog {
     }
 
     /// When `next_fetch` may next return a request, unless a response arrives first.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         let first_unread = KINDS.iter().position(|kind| !self.has_snapshot(*kind)).unwrap_or(KINDS.len() - 1);
         self.paces.iter().take(first_unread + 1).filter(|pace| !pace.in_flight).map(|pace| pace.due).min()
     }
 
     /// Takes the response to a request from `next_fetch`.
-    pub fn handle_reply(&mut self, reply: Reply, now: Tick) {
+    pub(crate) fn handle_reply(&mut self, reply: Reply, now: Tick) {
         let was_synced = self.is_synced();
         // A later snapshot may come from a restored catalog, whose streams and caches must be compared together.
         match reply {
@@ -226,20 +226,20 @@ impl Catalog {
     }
 
     /// Whether every feed has been read once: from then on the node may serve.
-    pub fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         KINDS.iter().all(|kind| self.has_snapshot(*kind))
     }
 
     /// Whether anything changed since the last call. Assignment changes count only after streams and caches have been
     /// reread, or that has failed. Deleting a stream or cache removes its assignments, which looks like a move until
     /// the deletion is known.
-    pub fn take_changed(&mut self) -> bool {
+    pub(crate) fn take_changed(&mut self) -> bool {
         let older = self.streams_may_be_older || self.caches_may_be_older;
         !older && self.paces[Kind::Nodes as usize].tried && std::mem::take(&mut self.changed)
     }
 
     /// Whether the last reads of streams and of caches succeeded, showed the same catalog, and have been acted on.
-    pub fn is_current(&self) -> bool {
+    pub(crate) fn is_current(&self) -> bool {
         let failing = |kind: Kind| self.paces[kind as usize].backoff.is_failing();
         let behind = self.streams.since().is_none() || self.caches.since().is_none();
         let older = self.streams_may_be_older || self.caches_may_be_older;
@@ -247,7 +247,7 @@ impl Catalog {
     }
 
     /// How far the feeds have been read, if the routes have all of that and what it refers to.
-    pub fn routed_position(&self) -> Option<Position> {
+    pub(crate) fn routed_position(&self) -> Option<Position> {
         let has_tenants = !self.paces[Kind::Tenants as usize].in_flight;
         let position = Position {
             assignments: self.assignments.since()?,
@@ -258,17 +258,17 @@ impl Catalog {
     }
 
     /// Makes `take_changed` true, so that the routes are rebuilt.
-    pub fn touch(&mut self) {
+    pub(crate) fn touch(&mut self) {
         self.changed = true;
     }
 
     /// Whether the cores' routes lack a change.
-    pub fn has_changed(&self) -> bool {
+    pub(crate) fn has_changed(&self) -> bool {
         self.changed
     }
 
     /// Tenants in the order of their ids.
-    pub fn tenants(&self) -> impl Iterator<Item = &Tenant> {
+    pub(crate) fn tenants(&self) -> impl Iterator<Item = &Tenant> {
         self.tenants.items()
     }
 
@@ -277,43 +277,46 @@ impl Catalog {
     }
 
     /// Tenants that were deleted since the last call, even if they exist again.
-    pub fn take_ended_tenants(&mut self) -> Vec<Tenant> {
+    pub(crate) fn take_ended_tenants(&mut self) -> Vec<Tenant> {
         self.tenants.take_ended()
     }
 
     /// Whether the tenant exists.
-    pub fn has_tenant(&self, tenant: &str) -> bool {
+    pub(crate) fn has_tenant(&self, tenant: &str) -> bool {
         self.tenants.get(&tenant.to_owned()).is_some()
     }
 
     /// Streams in the order of their names.
-    pub fn streams(&self) -> impl Iterator<Item = &Stream> {
+    pub(crate) fn streams(&self) -> impl Iterator<Item = &Stream> {
         self.streams.items()
     }
 
     /// What `take_ended_streams` would return.
-    pub fn ended_streams(&self) -> &[Stream] {
+    pub(crate) fn ended_streams(&self) -> &[Stream] {
         self.streams.ended()
     }
 
     /// Streams that were deleted since the last call.
-    pub fn take_ended_streams(&mut self) -> Vec<Stream> {
+    pub(crate) fn take_ended_streams(&mut self) -> Vec<Stream> {
         self.streams.take_ended()
     }
 
     /// Caches in the order of their names.
-    pub fn caches(&self) -> impl Iterator<Item = &Cache> {
+    pub(crate) fn caches(&self) -> impl Iterator<Item = &Cache> {
         self.caches.items()
     }
 
     /// Caches that were deleted since the last call.
-    pub fn take_ended_caches(&mut self) -> Vec<Cache> {
+    pub(crate) fn take_ended_caches(&mut self) -> Vec<Cache> {
         self.caches.take_ended()
     }
 
     /// Returns the `stored` settings that are newer than the catalog's. They take the place of the catalog's, marked as
     /// unconfirmed, so an outdated catalog can neither delete records nor hide a history.
-    pub fn prefer_newer<'a>(&mut self, stored: impl Iterator<Item = &'a Definition>) -> Vec<Definition> {
+    pub(crate) fn prefer_newer<'a>(
+        &mut self,
+        stored: impl Iterator<Item = &'a Definition>,
+    ) -> Vec<Definition> {
         let mut newer = Vec::new();
         for definition in stored {
             let is_older = |incarnation, revision: Revision| {
@@ -342,7 +345,7 @@ impl Catalog {
     }
 
     /// The incarnations whose settings may be outdated.
-    pub fn unconfirmed(&self) -> BTreeSet<u64> {
+    pub(crate) fn unconfirmed(&self) -> BTreeSet<u64> {
         let streams =
             self.streams().filter(|stream| stream.revision.unconfirmed).map(|stream| stream.incarnation);
         streams
@@ -351,7 +354,7 @@ impl Catalog {
     }
 
     /// How far this broker had read the feeds that have gone back, by name.
-    pub fn lost_sequences(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn lost_sequences(&self) -> BTreeMap<String, u64> {
         let feeds = [
             ("tenants", self.tenants.lost_sequence()),
             ("namespaces", self.namespaces.lost_sequence()),
@@ -363,7 +366,7 @@ impl Catalog {
     }
 
     /// The assignment of one shard of a stream or cache.
-    pub fn assignment(&self, resource: Resource, key: &StreamKey, shard: u32) -> Option<&Assignment> {
+    pub(crate) fn assignment(&self, resource: Resource, key: &StreamKey, shard: u32) -> Option<&Assignment> {
         self.assignments.get(&AssignmentKey {
             tenant_id: key.tenant_id.clone(),
             namespace: key.namespace.clone(),
@@ -377,54 +380,54 @@ impl Catalog {
     }
 
     /// Every assignment.
-    pub fn assignments(&self) -> impl Iterator<Item = &Assignment> {
+    pub(crate) fn assignments(&self) -> impl Iterator<Item = &Assignment> {
         self.assignments.items()
     }
 
     /// Which regions may hold data from which other regions.
-    pub fn bridges(&self) -> &RegionBridges {
+    pub(crate) fn bridges(&self) -> &RegionBridges {
         &self.bridges
     }
 
     /// The brokers that must not have the data of the region `home`.
-    pub fn barred_from(&self, home: &str) -> Arc<[NodeId]> {
+    pub(crate) fn barred_from(&self, home: &str) -> Arc<[NodeId]> {
         let outside = self.regions.iter().filter(|(_, region)| !self.bridges.allows(Some(home), region));
         outside.map(|(node, _)| node.clone()).collect()
     }
 
     /// Where clients reach a node.
-    pub fn address(&self, node: &NodeId) -> Option<Arc<str>> {
+    pub(crate) fn address(&self, node: &NodeId) -> Option<Arc<str>> {
         self.brokers.get(node)?.client_addr.clone()
     }
 
     /// Every registered broker.
-    pub fn brokers(&self) -> &BTreeMap<NodeId, Broker> {
+    pub(crate) fn brokers(&self) -> &BTreeMap<NodeId, Broker> {
         &self.brokers
     }
 
     /// Notes fleet features that the control plane reports as enabled.
-    pub fn add_features(&mut self, names: &[String]) {
+    pub(crate) fn add_features(&mut self, names: &[String]) {
         for name in names {
             self.changed |= self.features.insert(name.clone());
         }
     }
 
-    pub fn has_feature(&self, name: &str) -> bool {
+    pub(crate) fn has_feature(&self, name: &str) -> bool {
         self.features.contains(name)
     }
 
     /// The serving brokers that lack a feature which this one requires.
-    pub fn outdated_brokers(&self) -> &[String] {
+    pub(crate) fn outdated_brokers(&self) -> &[String] {
         &self.outdated_brokers
     }
 
     /// Ends all backoffs, because the control plane is reachable again.
-    pub fn retry_now(&mut self) {
+    pub(crate) fn retry_now(&mut self) {
         self.paces.iter_mut().for_each(|pace| pace.due = Tick::ZERO);
     }
 
     /// Nodes with a client address.
-    pub fn node_count(&self) -> usize {
+    pub(crate) fn node_count(&self) -> usize {
         self.brokers.values().filter(|broker| broker.client_addr.is_some()).count()
     }
 
@@ -456,7 +459,7 @@ impl Catalog {
     }
 
     /// A new assignment usually belongs to a stream or cache that was just created, and a restarted node has other ports.
-    pub fn hurry_catalog(&mut self, now: Tick) {
+    pub(crate) fn hurry_catalog(&mut self, now: Tick) {
         for kind in [Kind::Tenants, Kind::Namespaces, Kind::Caches, Kind::Streams, Kind::Nodes] {
             self.hurry(kind, now);
         }

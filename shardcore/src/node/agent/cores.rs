@@ -12,14 +12,14 @@ use felix_wire::id::{CoreId, ShardIndex};
 use felix_wire::routing::{core_seed, key_hash};
 
 /// The shards of one stream that are led here.
-pub struct Led<'a> {
+pub(crate) struct Led<'a> {
     pub uid: StreamUid,
     pub name: &'a StreamName,
     pub shards: Vec<ShardIndex>,
 }
 
 /// Assigns shards to cores by rendezvous hashing, with a cap per core and an even spread of each stream.
-pub struct CorePlan {
+pub(crate) struct CorePlan {
     cores: u16,
     /// The most shards on one core while others have room. 0 means an even share.
     cap: u32,
@@ -28,27 +28,27 @@ pub struct CorePlan {
 
 impl CorePlan {
     /// A plan for `cores` cores, at least one. `cap` 0 spreads evenly.
-    pub fn new(cores: u16, cap: u32) -> CorePlan {
+    pub(crate) fn new(cores: u16, cap: u32) -> CorePlan {
         CorePlan { cores: cores.max(1), cap, held: BTreeMap::new() }
     }
 
     /// The number of cores.
-    pub fn cores(&self) -> u16 {
+    pub(crate) fn cores(&self) -> u16 {
         self.cores
     }
 
     /// The core of a shard, if it is led here.
-    pub fn core_of(&self, shard: ShardId) -> Option<CoreId> {
+    pub(crate) fn core_of(&self, shard: ShardId) -> Option<CoreId> {
         self.held.get(&shard).copied()
     }
 
     /// Puts a shard on a core, whatever the cap.
-    pub fn pin(&mut self, shard: ShardId, core: CoreId) {
+    pub(crate) fn pin(&mut self, shard: ShardId, core: CoreId) {
         self.held.insert(shard, core);
     }
 
     /// Replaces the set of shards that are led here. Shards that were already in it keep their core.
-    pub fn lead(&mut self, led: &[Led<'_>]) {
+    pub(crate) fn lead(&mut self, led: &[Led<'_>]) {
         let wanted: BTreeSet<ShardId> = led
             .iter()
             .flat_map(|l| l.shards.iter().map(|shard| ShardId { stream: l.uid, shard: *shard }))
@@ -94,7 +94,7 @@ impl CorePlan {
 }
 
 /// Names are hashed, not uids, so that a restart finds the same cores.
-pub fn name_hash(name: &StreamName) -> u64 {
+pub(crate) fn name_hash(name: &StreamName) -> u64 {
     core_seed(&name.tenant, &name.namespace, &name.stream)
 }
 

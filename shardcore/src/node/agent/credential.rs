@@ -12,7 +12,7 @@ use felix_wire::text::read_token;
 use jsonwebtoken::dangerous;
 
 /// A bearer token, the file that holds one, or the expiry time of a client certificate.
-pub enum Credential {
+pub(crate) enum Credential {
     Fixed(String),
     File(PathBuf),
     Certificate(AtomicU64),
@@ -23,7 +23,7 @@ impl Credential {
     ///
     /// # Errors
     /// A file that cannot be read, is too large or is empty.
-    pub fn bearer(&self) -> io::Result<String> {
+    pub(crate) fn bearer(&self) -> io::Result<String> {
         match self {
             Credential::Fixed(token) => Ok(token.clone()),
             Credential::File(path) => read_token(path),
@@ -32,7 +32,7 @@ impl Credential {
     }
 
     /// How the operator replaces the token.
-    pub fn remedy(&self) -> String {
+    pub(crate) fn remedy(&self) -> String {
         match self {
             Credential::Fixed(_) => "restart the broker with a new --node-token".to_owned(),
             Credential::File(path) => format!("write a new one to {}", path.display()),
@@ -43,7 +43,7 @@ impl Credential {
     }
 
     /// The token's expiry in seconds since 1970, if it states one. For display only: nothing is verified.
-    pub fn expires_at(&self) -> Option<u64> {
+    pub(crate) fn expires_at(&self) -> Option<u64> {
         #[derive(serde::Deserialize)]
         struct Expiry {
             exp: u64,

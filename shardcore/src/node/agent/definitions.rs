@@ -20,14 +20,14 @@ const FILE_BYTES_MAX: u64 = 64 << 20;
 const WRITE_RETRY: Duration = Duration::from_secs(10);
 
 /// Entries by id.
-pub struct Definitions {
+pub(crate) struct Definitions {
     entries: BTreeMap<String, Definition>,
     text: watch::Sender<String>,
 }
 
 impl Definitions {
     /// Reads the copies on `roots` and starts a writer for each.
-    pub fn open(roots: &[PathBuf]) -> Definitions {
+    pub(crate) fn open(roots: &[PathBuf]) -> Definitions {
         let text = watch::Sender::default();
         for root in roots {
             tokio::spawn(keep_written(root.join(FILE), text.subscribe()));
@@ -38,12 +38,12 @@ impl Definitions {
         Definitions { entries: entries.into_iter().map(|entry| (entry.id(), entry)).collect(), text }
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = &Definition> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &Definition> {
         self.entries.values()
     }
 
     /// Keeps the latest entries of the `held` incarnations.
-    pub fn update(&mut self, catalog: &Catalog, held: &BTreeSet<u64>) {
+    pub(crate) fn update(&mut self, catalog: &Catalog, held: &BTreeSet<u64>) {
         let streams = catalog.streams().filter(|stream| stream.durable && held.contains(&stream.incarnation));
         let caches = catalog.caches().filter(|cache| held.contains(&cache.incarnation));
         let current = streams.cloned().map(Definition::Stream).chain(caches.cloned().map(Definition::Cache));

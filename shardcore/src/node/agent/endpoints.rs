@@ -16,7 +16,7 @@ const CONNECT: Duration = Duration::from_secs(5);
 
 /// The addresses of the control plane and a client for them.
 #[derive(Clone)]
-pub struct Route {
+pub(crate) struct Route {
     http: Client,
     urls: Vec<String>,
     at: usize,
@@ -27,7 +27,7 @@ impl Route {
     ///
     /// # Errors
     /// A certificate that does not parse, or no usable TLS setup.
-    pub fn new(
+    pub(crate) fn new(
         urls: Vec<String>,
         ca_pem: Option<&[u8]>,
         identity_pem: Option<&[u8]>,
@@ -92,31 +92,31 @@ impl Route {
 
 /// The route in use, shared by all calls.
 #[derive(Clone)]
-pub struct Endpoints(watch::Sender<Route>);
+pub(crate) struct Endpoints(watch::Sender<Route>);
 
 impl Endpoints {
-    pub fn new(route: Route) -> Endpoints {
+    pub(crate) fn new(route: Route) -> Endpoints {
         Endpoints(watch::Sender::new(route))
     }
 
     /// The instance in use.
-    pub fn url(&self) -> String {
+    pub(crate) fn url(&self) -> String {
         self.0.borrow().url().to_owned()
     }
 
     /// Every instance, in an order that does not depend on which one is in use.
-    pub fn urls(&self) -> Vec<String> {
+    pub(crate) fn urls(&self) -> Vec<String> {
         self.0.borrow().urls.clone()
     }
 
     /// Takes a new client and new addresses, and stays with the instance in use if it is among them.
-    pub fn replace(&self, route: Route) {
+    pub(crate) fn replace(&self, route: Route) {
         let at = route.urls.iter().position(|url| *url == self.url()).unwrap_or(0);
         self.0.send_replace(Route { at, ..route });
     }
 
     /// Sends a request that `build` creates for a base URL. A `long_poll` is abandoned when other calls move on.
-    pub async fn send(
+    pub(crate) async fn send(
         &self,
         long_poll: bool,
         build: impl Fn(&Client, &str) -> RequestBuilder,

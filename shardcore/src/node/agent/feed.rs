@@ -14,7 +14,7 @@ use felix_control::{
 };
 
 /// An item that comes through a feed.
-pub trait FeedItem: Clone + PartialEq {
+pub(crate) trait FeedItem: Clone + PartialEq {
     type Key: Ord + Clone;
     type Change;
 
@@ -36,7 +36,7 @@ pub trait FeedItem: Clone + PartialEq {
 }
 
 /// One entry of a change feed.
-pub struct Edit<T: FeedItem> {
+pub(crate) struct Edit<T: FeedItem> {
     pub seq: u64,
     pub key: T::Key,
     /// The version that the change applies to, or 0 if the control plane does not report it.
@@ -45,7 +45,7 @@ pub struct Edit<T: FeedItem> {
 }
 
 /// What was done to an item.
-pub enum Written<T> {
+pub(crate) enum Written<T> {
     Put(T),
     Removed,
     /// Neither: the entry contradicts itself.
@@ -64,7 +64,7 @@ impl<T> Written<T> {
 
 /// The effect of a response.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Taken {
+pub(crate) struct Taken {
     /// Some item was added, replaced or removed.
     pub changed: bool,
     /// More changes are available now.
@@ -72,7 +72,7 @@ pub struct Taken {
 }
 
 /// The items of one kind, as of the last response from the feed.
-pub struct Feed<T: FeedItem> {
+pub(crate) struct Feed<T: FeedItem> {
     items: BTreeMap<T::Key, T>,
     /// The sequence to resume from, or `None` if a snapshot is needed.
     since: Option<u64>,
@@ -100,48 +100,48 @@ impl<T: FeedItem> Default for Feed<T> {
 
 impl<T: FeedItem> Feed<T> {
     /// The sequence to request changes from, or `None` if a snapshot must come first.
-    pub fn since(&self) -> Option<u64> {
+    pub(crate) fn since(&self) -> Option<u64> {
         self.since
     }
 
     /// Whether a snapshot was ever taken.
-    pub fn is_synced(&self) -> bool {
+    pub(crate) fn is_synced(&self) -> bool {
         self.synced
     }
 
     /// The item of that key.
-    pub fn get(&self, key: &T::Key) -> Option<&T> {
+    pub(crate) fn get(&self, key: &T::Key) -> Option<&T> {
         self.items.get(key)
     }
 
     /// All items in key order.
-    pub fn items(&self) -> impl Iterator<Item = &T> {
+    pub(crate) fn items(&self) -> impl Iterator<Item = &T> {
         self.items.values()
     }
 
     /// Lets the caller replace an item until the feed next sends it.
-    pub fn get_mut(&mut self, key: &T::Key) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, key: &T::Key) -> Option<&mut T> {
         self.items.get_mut(key)
     }
 
     /// The highest sequence ever read, if the feed has gone back since.
-    pub fn lost_sequence(&self) -> Option<u64> {
+    pub(crate) fn lost_sequence(&self) -> Option<u64> {
         self.since.filter(|since| *since < self.highest).map(|_| self.highest)
     }
 
     /// What `take_ended` would return.
-    pub fn ended(&self) -> &[T] {
+    pub(crate) fn ended(&self) -> &[T] {
         &self.ended
     }
 
     /// The items that were deleted since the last call.
-    pub fn take_ended(&mut self) -> Vec<T> {
+    pub(crate) fn take_ended(&mut self) -> Vec<T> {
         std::mem::take(&mut self.ended)
     }
 
     /// Takes a snapshot. At or below the highest sequence ever seen, it only adds items: the control plane was reset or
     /// an old instance responded, so the items that it omits may still be valid.
-    pub fn take_snapshot(&mut self, snapshot: Snapshot<T>) -> Taken {
+    pub(crate) fn take_snapshot(&mut self, snapshot: Snapshot<T>) -> Taken {
         let mut changed = false;
         let complete = !self.synced || snapshot.next_seq > self.highest;
         if complete {
@@ -165,7 +165,7 @@ impl<T: FeedItem> Feed<T> {
 
     /// Takes the changes starting at `since`. A response to an older request is ignored. A response with a gap changes
     /// nothing and triggers a snapshot.
-    pub fn take_changes(&mut self, since: u64, changes: Changes<T::Change>) -> Taken {
+    pub(crate) fn take_changes(&mut self, since: u64, changes: Changes<T::Change>) -> Taken {
         if self.since != Some(since) {
             return Taken::default();
         }

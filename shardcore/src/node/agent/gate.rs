@@ -22,7 +22,7 @@ pub(super) fn holds_gate(node: &Node) -> bool {
 
 impl Agent {
     /// Whether the cores may open their stores and shards.
-    pub fn is_gate_open(&self) -> bool {
+    pub(crate) fn is_gate_open(&self) -> bool {
         required_features().all(|name| self.catalog.has_feature(name))
     }
 

@@ -35,13 +35,13 @@ const LOGIN_DEADLINE: Duration = Duration::from_secs(3);
 const KNOWN_KEYS_MAX: usize = 1_024;
 
 /// The outcome of a topic change or login, for the core that requested it.
-pub struct TopicReply {
+pub(crate) struct TopicReply {
     pub core: CoreId,
     pub reply: ToCore,
 }
 
 /// The control-plane calls in flight for Kafka clients.
-pub struct KafkaCalls {
+pub(crate) struct KafkaCalls {
     node: NodeId,
     topics: JoinSet<TopicReply>,
     permits: Arc<Semaphore>,
@@ -59,7 +59,7 @@ pub struct KafkaCalls {
 }
 
 impl KafkaCalls {
-    pub fn new(node: NodeId) -> KafkaCalls {
+    pub(crate) fn new(node: NodeId) -> KafkaCalls {
         KafkaCalls {
             node,
             topics: JoinSet::new(),
@@ -75,7 +75,7 @@ impl KafkaCalls {
     }
 
     /// Starts a topic change. Its reply comes from [`KafkaCalls::next_reply`].
-    pub fn change_topic(
+    pub(crate) fn change_topic(
         &mut self,
         api: Arc<ControlPlane>,
         core: CoreId,
@@ -103,7 +103,7 @@ impl KafkaCalls {
     }
 
     /// Starts to trade a service key. Its reply comes from [`KafkaCalls::next_reply`].
-    pub fn log_in(&mut self, api: Arc<ControlPlane>, core: CoreId, token: u64, login: Box<KeyLogin>) {
+    pub(crate) fn log_in(&mut self, api: Arc<ControlPlane>, core: CoreId, token: u64, login: Box<KeyLogin>) {
         let (node, permits, known) =
             (self.node.clone(), Arc::clone(&self.login_permits), Arc::clone(&self.known_keys));
         let deadline = if self.topics.len() < LOGINS_MAX { LOGIN_DEADLINE } else { Duration::ZERO };
@@ -131,7 +131,7 @@ impl KafkaCalls {
     }
 
     /// Requests the tenant's groups cache, unless that was done a moment ago.
-    pub fn create_groups_cache(&mut self, api: Arc<ControlPlane>, tenant: Arc<str>) {
+    pub(crate) fn create_groups_cache(&mut self, api: Arc<ControlPlane>, tenant: Arc<str>) {
         while let Some(Ok(done)) = self.groups.try_join_next() {
             self.tenants.remove(&done);
         }
@@ -150,7 +150,11 @@ impl KafkaCalls {
 
     /// Narrows a stream's partitioners, unless that was requested a moment ago. A core repeats its claim until the routes
     /// change, so this also returns whether the catalog should be read now.
-    pub fn claim_partitioners(&mut self, api: Arc<ControlPlane>, claim: Box<PartitionerClaim>) -> bool {
+    pub(crate) fn claim_partitioners(
+        &mut self,
+        api: Arc<ControlPlane>,
+        claim: Box<PartitionerClaim>,
+    ) -> bool {
         while let Some(Ok(done)) = self.claims.try_join_next() {
             self.claimed.remove(&done);
         }
@@ -174,7 +178,7 @@ impl KafkaCalls {
     }
 
     /// Waits for a topic change or login to end. Dropping the future loses nothing.
-    pub async fn next_reply(&mut self) -> TopicReply {
+    pub(crate) async fn next_reply(&mut self) -> TopicReply {
         match self.topics.join_next().await {
             Some(Ok(reply)) => reply,
             // No task is aborted.

@@ -19,7 +19,7 @@ const FRESH_FOR: Duration = Duration::from_secs(3_600);
 /// After a fetch succeeds or fails, how long until an unknown key id can trigger another.
 const RETRY_AFTER: Duration = KEYS_STAND_FOR;
 /// The most fetches in flight.
-pub const FETCHES_MAX: usize = 8;
+pub(crate) const FETCHES_MAX: usize = 8;
 /// The most tenants that may wait for a fetch. Further requests are answered with the cached keys.
 const WAITING_MAX: usize = 1_024;
 /// The most keys taken from one set, current and verify-only together. No rotation needs more.
@@ -46,7 +46,7 @@ impl Entry {
 
 /// How a core's key request is handled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request {
+pub(crate) enum Request {
     /// Send the cores a snapshot now, because no newer keys will come soon.
     Reply,
     /// A fetch is in flight or queued, and its outcome will answer the request.
@@ -55,7 +55,7 @@ pub enum Request {
 
 /// Key sets by tenant.
 #[derive(Default)]
-pub struct KeyCache {
+pub(crate) struct KeyCache {
     tenants: BTreeMap<Arc<str>, Entry>,
     queue: VecDeque<Arc<str>>,
     in_flight: usize,
@@ -67,7 +67,7 @@ pub struct KeyCache {
 impl KeyCache {
     /// Handles a token of `tenant` with the unknown key `kid`. `known` is whether the catalog has the tenant; nothing
     /// is fetched for unknown tenants.
-    pub fn request(&mut self, tenant: &Arc<str>, kid: &str, known: bool, now: Tick) -> Request {
+    pub(crate) fn request(&mut self, tenant: &Arc<str>, kid: &str, known: bool, now: Tick) -> Request {
         if !known {
             return Request::Reply;
         }
@@ -86,7 +86,7 @@ impl KeyCache {
     }
 
     /// The next tenant whose keys to fetch. The fetch is in flight until `fetched`.
-    pub fn next_fetch(&mut self, now: Tick) -> Option<Arc<str>> {
+    pub(crate) fn next_fetch(&mut self, now: Tick) -> Option<Arc<str>> {
         if self.in_flight >= FETCHES_MAX {
             return None;
         }
@@ -102,7 +102,7 @@ impl KeyCache {
     }
 
     /// When the next key set becomes stale.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         let due = |entry: &Entry| {
             if entry.in_flight || entry.waiting {
                 return None;
@@ -114,7 +114,7 @@ impl KeyCache {
     }
 
     /// Takes the outcome of a fetch, or `None` if it failed. Cores get a snapshot either way.
-    pub fn fetched(&mut self, tenant: &Arc<str>, jwks: Option<&Jwks>, now: Tick) {
+    pub(crate) fn fetched(&mut self, tenant: &Arc<str>, jwks: Option<&Jwks>, now: Tick) {
         self.changed = true;
         let Some(entry) = self.tenants.get_mut(tenant) else { return };
         if std::mem::take(&mut entry.in_flight) {
@@ -132,7 +132,7 @@ impl KeyCache {
     }
 
     /// Takes new revocations, and the current keys of the tenants that are in use.
-    pub fn set_auth(&mut self, auth: Arc<AuthSnapshot>) {
+    pub(crate) fn set_auth(&mut self, auth: Arc<AuthSnapshot>) {
         for (tenant, entry) in self.tenants.iter_mut().filter(|(_, entry)| entry.keys.is_some()) {
             entry.keys = auth
                 .tenants
@@ -144,14 +144,14 @@ impl KeyCache {
     }
 
     /// Forgets tenants that the catalog no longer holds.
-    pub fn retain(&mut self, known: impl Fn(&str) -> bool) {
+    pub(crate) fn retain(&mut self, known: impl Fn(&str) -> bool) {
         let before = self.tenants.len();
         self.tenants.retain(|tenant, entry| entry.in_flight || entry.waiting || known(tenant));
         self.changed |= self.tenants.len() != before;
     }
 
     /// Drops the keys of tenants that may have been recreated, and fetches them again.
-    pub fn invalidate(&mut self, selected: impl Fn(&str) -> bool) {
+    pub(crate) fn invalidate(&mut self, selected: impl Fn(&str) -> bool) {
         for (tenant, entry) in self.tenants.iter_mut().filter(|(tenant, _)| selected(tenant)) {
             let in_flight = entry.in_flight;
             if !in_flight && !entry.waiting {
@@ -163,13 +163,13 @@ impl KeyCache {
     }
 
     /// Whether a new snapshot is due since the last call.
-    pub fn take_changed(&mut self) -> bool {
+    pub(crate) fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.changed)
     }
 
     /// A snapshot of all keys, with a higher version than any before. A requested tenant without keys gets an empty
     /// entry.
-    pub fn snapshot(&mut self) -> Keys {
+    pub(crate) fn snapshot(&mut self) -> Keys {
         self.version += 1;
         let tenants = self
             .tenants

@@ -19,14 +19,14 @@ const LEASE_MAX: Duration = Duration::from_secs(86_400);
 
 /// The next call to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Say {
+pub(crate) enum Say {
     Register,
     Heartbeat { incarnation: u64 },
 }
 
 /// The outcome of a call.
 #[derive(Debug)]
-pub enum Said {
+pub(crate) enum Said {
     Registered(Box<RegisterAnswer>),
     Heard(HeartbeatAnswer),
     /// The control plane rejected the heartbeat: the node is unknown, or its name has a newer registration.
@@ -41,7 +41,7 @@ pub enum Said {
 
 /// The registration.
 #[derive(Debug, Default)]
-pub struct Membership {
+pub(crate) struct Membership {
     /// Incarnation of the registration, once there is one.
     incarnation: Option<u64>,
     in_flight: bool,
@@ -57,7 +57,7 @@ pub struct Membership {
 
 impl Membership {
     /// The call that is due, if any. It is in flight until `handle_reply`.
-    pub fn next(&mut self, now: Tick) -> Option<Say> {
+    pub(crate) fn next(&mut self, now: Tick) -> Option<Say> {
         if self.in_flight || self.left || self.due > now {
             return None;
         }
@@ -70,12 +70,12 @@ impl Membership {
     }
 
     /// When `next` may next return a call, unless a response arrives first.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         (!self.in_flight && !self.left).then_some(self.due)
     }
 
     /// Takes the outcome of the last `Say`.
-    pub fn handle_reply(&mut self, said: Said, now: Tick) {
+    pub(crate) fn handle_reply(&mut self, said: Said, now: Tick) {
         self.in_flight = false;
         let (interval_ms, lease_ms) = match said {
             Said::Registered(reply) => {
@@ -114,29 +114,29 @@ impl Membership {
     }
 
     /// Makes the next heartbeat due at once.
-    pub fn hurry(&mut self) {
+    pub(crate) fn hurry(&mut self) {
         self.due = Tick::ZERO;
     }
 
     /// Stops the heartbeats, because the node is shutting down.
-    pub fn leave(&mut self) {
+    pub(crate) fn leave(&mut self) {
         self.left = true;
     }
 
     /// Whether the control plane counts this node as serving.
-    pub fn is_live(&self, now: Tick) -> bool {
+    pub(crate) fn is_live(&self, now: Tick) -> bool {
         now < self.lease_end
             && self.incarnation.is_some()
             && matches!(self.lifecycle, Some(Lifecycle::Live | Lifecycle::Draining))
     }
 
     /// The lease that the last answered heartbeat earned.
-    pub fn lease(&self) -> Option<Range<Tick>> {
+    pub(crate) fn lease(&self) -> Option<Range<Tick>> {
         self.heard_at.map(|start| start..self.lease_end)
     }
 
     /// When the last answered heartbeat was sent.
-    pub fn heard_at(&self) -> Option<Tick> {
+    pub(crate) fn heard_at(&self) -> Option<Tick> {
         self.heard_at
     }
 }

@@ -28,7 +28,7 @@ struct Entry {
 
 /// The orphans of this broker.
 #[derive(Default)]
-pub struct Orphans {
+pub(crate) struct Orphans {
     interval: Duration,
     /// Every orphaned log; `None` before the first routes.
     keys: Option<BTreeSet<ShardKey>>,
@@ -47,12 +47,12 @@ pub struct Orphans {
 
 impl Orphans {
     /// A report is repeated every `interval` while it is not empty.
-    pub fn new(interval: Duration) -> Orphans {
+    pub(crate) fn new(interval: Duration) -> Orphans {
         Orphans { interval, ..Orphans::default() }
     }
 
     /// Compares the `held` logs with new routes.
-    pub fn update<'a>(
+    pub(crate) fn update<'a>(
         &mut self,
         logs: &LogRegistry,
         routes: &Routes,
@@ -116,7 +116,7 @@ impl Orphans {
     }
 
     /// Takes the settings that are newer than the catalog's, and whether any are unconfirmed.
-    pub fn set_newer(&mut self, mut newer: Vec<Definition>, unconfirmed: bool) {
+    pub(crate) fn set_newer(&mut self, mut newer: Vec<Definition>, unconfirmed: bool) {
         newer.truncate(ORPHANS_MAX);
         if self.newer.is_empty() && !newer.is_empty() {
             tracing::warn!(
@@ -130,7 +130,7 @@ impl Orphans {
     }
 
     /// Takes the feeds that have gone back.
-    pub fn set_lost_sequences(&mut self, read_to: BTreeMap<String, u64>) {
+    pub(crate) fn set_lost_sequences(&mut self, read_to: BTreeMap<String, u64>) {
         if self.read_to.is_empty() && !read_to.is_empty() {
             self.due = Some(Tick::ZERO);
         }
@@ -176,12 +176,12 @@ impl Orphans {
     }
 
     /// Whether the log is an orphan.
-    pub fn contains(&self, key: &ShardKey) -> bool {
+    pub(crate) fn contains(&self, key: &ShardKey) -> bool {
         self.keys.as_ref().is_some_and(|keys| keys.contains(key))
     }
 
     /// The report that is due, if any. It is in flight until `handle_reply`.
-    pub fn next(&mut self, now: Tick) -> Option<OrphanReport> {
+    pub(crate) fn next(&mut self, now: Tick) -> Option<OrphanReport> {
         self.next_due().filter(|due| *due <= now)?;
         (self.in_flight, self.due) = (true, None);
         let items = self.entries.values().take(ORPHANS_MAX).map(|entry| entry.orphan.clone());
@@ -194,12 +194,12 @@ impl Orphans {
     }
 
     /// When `next` returns a report.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         self.due.filter(|_| !self.in_flight)
     }
 
     /// Takes the response to a report, `None` if it failed. Returns the logs to delete.
-    pub fn handle_reply(&mut self, orders: Option<OrphanOrders>, now: Tick) -> Vec<ShardKey> {
+    pub(crate) fn handle_reply(&mut self, orders: Option<OrphanOrders>, now: Tick) -> Vec<ShardKey> {
         self.in_flight = false;
         let mut doomed = Vec::new();
         for id in orders.iter().flat_map(|orders| &orders.delete) {

@@ -25,7 +25,7 @@ const LEAVING_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The replica and peer states to report, and the reporting schedule.
 #[derive(Default)]
-pub struct Reporter {
+pub(crate) struct Reporter {
     process: RandomId,
     routes: Arc<Routes>,
     replicas: BTreeMap<ShardId, ReplicaReport>,
@@ -51,12 +51,12 @@ pub struct Reporter {
 }
 
 impl Reporter {
-    pub fn new(process: u64) -> Reporter {
+    pub(crate) fn new(process: u64) -> Reporter {
         Reporter { process: RandomId(process), ..Reporter::default() }
     }
 
     /// Takes the routes that the cores are about to get, and forgets the replicas and peers that they lack.
-    pub fn set_routes(&mut self, routes: &Arc<Routes>) {
+    pub(crate) fn set_routes(&mut self, routes: &Arc<Routes>) {
         let cluster = &routes.cluster;
         self.replicas.retain(|shard, _| cluster.replicas.contains_key(shard));
         self.urgent.retain(|shard| cluster.replicas.contains_key(shard));
@@ -67,7 +67,7 @@ impl Reporter {
     }
 
     /// Takes a core's report about its replicas.
-    pub fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
+    pub(crate) fn replicas_changed(&mut self, reports: Vec<ReplicaReport>) {
         let in_sync = |report: &ReplicaReport| report.followers.iter().filter(|f| f.in_sync).count();
         let role = |report: &ReplicaReport| {
             let damage = (report.damaged, report.repairing, report.lost_records, report.verified);
@@ -87,7 +87,7 @@ impl Reporter {
     }
 
     /// Takes a core's report about a peer.
-    pub fn peer_changed(&mut self, report: PeerReport) {
+    pub(crate) fn peer_changed(&mut self, report: PeerReport) {
         let before = self.suspects();
         self.peers.entry(report.node.clone()).or_default().insert(report.core, report);
         if self.suspects() != before {
@@ -96,7 +96,7 @@ impl Reporter {
     }
 
     /// The brokers that answer pings.
-    pub fn peers_up(&self) -> BTreeSet<NodeId> {
+    pub(crate) fn peers_up(&self) -> BTreeSet<NodeId> {
         let is_up = |cores: &BTreeMap<CoreId, PeerReport>| {
             cores.values().any(|core| core.health == Some(PeerHealth::Up))
         };
@@ -104,7 +104,7 @@ impl Reporter {
     }
 
     /// Takes the memberships that the control plane is waiting for. Every report repeats them.
-    pub fn set_memberships(&mut self, memberships: Vec<Membership>) {
+    pub(crate) fn set_memberships(&mut self, memberships: Vec<Membership>) {
         if self.memberships != memberships {
             self.due = if memberships.is_empty() || self.failing { self.due } else { Tick::ZERO };
             self.memberships = memberships;
@@ -112,7 +112,7 @@ impl Reporter {
     }
 
     /// Requests that the control plane hand this broker's leaderships over.
-    pub fn leave(&mut self) {
+    pub(crate) fn leave(&mut self) {
         if self.leaving_after.is_none() {
             self.handing_over =
                 !self.failing && self.replicas.values().any(|report| !report.followers.is_empty());
@@ -121,24 +121,24 @@ impl Reporter {
     }
 
     /// Whether a shutdown should wait for handovers.
-    pub fn is_handing_over(&self) -> bool {
+    pub(crate) fn is_handing_over(&self) -> bool {
         self.handing_over
     }
 
     /// The broker is shutting down. Returns a report that says so, to send even if another is in flight.
-    pub fn stop(&mut self) -> BrokerReport {
+    pub(crate) fn stop(&mut self) -> BrokerReport {
         self.stopping = true;
         self.report(&[])
     }
 
     /// When `next` returns a report.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         let at_once = !self.urgent.is_empty() && !self.failing;
         self.in_flight.is_none().then_some(if at_once { Tick::ZERO } else { self.due })
     }
 
     /// The report that is due, if any. It is in flight until `handle_reply`.
-    pub fn next(&mut self, now: Tick) -> Option<BrokerReport> {
+    pub(crate) fn next(&mut self, now: Tick) -> Option<BrokerReport> {
         self.next_due().filter(|due| *due <= now)?;
         if now >= self.progress_at + INTERVAL {
             self.urgent.append(&mut self.progress);
@@ -153,7 +153,7 @@ impl Reporter {
     }
 
     /// Takes the response, `None` if the call failed. Returns true if the control plane is back after an outage.
-    pub fn handle_reply(&mut self, ack: Option<ReportAck>, now: Tick) -> bool {
+    pub(crate) fn handle_reply(&mut self, ack: Option<ReportAck>, now: Tick) -> bool {
         let sent = self.in_flight.take().unwrap_or_default();
         if self.leaving_after.is_some_and(|seq| seq < self.seq) {
             self.handing_over &= ack.is_some_and(|ack| ack.handing_over);
@@ -170,7 +170,7 @@ impl Reporter {
     }
 
     /// Updates the metrics.
-    pub fn publish(&mut self, gauges: &ReplicaGauges) {
+    pub(crate) fn publish(&mut self, gauges: &ReplicaGauges) {
         gauges.suspects.store(self.suspects().len() as u64, Relaxed);
         if std::mem::replace(&mut self.published, true) {
             return;

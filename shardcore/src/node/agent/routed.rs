@@ -7,7 +7,7 @@ use felix_wire::id::CoreId;
 
 /// The next sequence number of each feed that routes are made from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Position {
+pub(crate) struct Position {
     pub assignments: u64,
     pub streams: u64,
     pub caches: u64,
@@ -20,7 +20,7 @@ struct Sent {
     position: Position,
 }
 
-pub struct Routed {
+pub(crate) struct Routed {
     /// The version of each core's routes.
     versions: Vec<u64>,
     awaited: Option<Sent>,
@@ -30,7 +30,7 @@ pub struct Routed {
 }
 
 impl Routed {
-    pub fn new(cores: u16) -> Routed {
+    pub(crate) fn new(cores: u16) -> Routed {
         Routed {
             versions: vec![0; cores.into()],
             awaited: None,
@@ -42,33 +42,33 @@ impl Routed {
 
     /// The routes of `version` have every change below `position`. Earlier routes are confirmed first, so that
     /// constant changes cannot postpone every report.
-    pub fn sent(&mut self, version: u64, position: Position) {
+    pub(crate) fn sent(&mut self, version: u64, position: Position) {
         self.awaited.get_or_insert(Sent { version, position });
         self.confirm();
     }
 
-    pub fn applied(&mut self, core: CoreId, version: u64) {
+    pub(crate) fn applied(&mut self, core: CoreId, version: u64) {
         self.versions[usize::from(core.0)] = version;
         self.confirm();
     }
 
     /// Reports again, because the last report may have failed, and a new control plane knows none.
-    pub fn repeat(&mut self) {
+    pub(crate) fn repeat(&mut self) {
         self.reported = None;
     }
 
-    pub fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         !self.in_flight && self.confirmed != self.reported
     }
 
     /// The position to report, if any. It is in flight until `completed`.
-    pub fn next_report(&mut self) -> Option<Position> {
+    pub(crate) fn next_report(&mut self) -> Option<Position> {
         let position = self.confirmed.filter(|_| self.is_due())?;
         (self.reported, self.in_flight) = (Some(position), true);
         Some(position)
     }
 
-    pub fn completed(&mut self) {
+    pub(crate) fn completed(&mut self) {
         self.in_flight = false;
     }
 

@@ -30,7 +30,7 @@ use super::tenure::{Tenure, is_in_memory};
 use super::voters::Memberships;
 
 /// The most shards of a served stream or cache. More would be a control-plane error, and gets no route.
-pub const SHARDS_MAX: u32 = 65_536;
+pub(crate) const SHARDS_MAX: u32 = 65_536;
 /// The deleted streams that the cores know of, so that Kafka groups can drop their offsets.
 const DELETIONS_MAX: usize = 4_096;
 /// Stands for a voter that has no replica yet. No replica has this id.
@@ -123,7 +123,7 @@ struct IncarnationState {
 }
 
 /// Turns the catalog into snapshots.
-pub struct RouteMaker {
+pub(crate) struct RouteMaker {
     node: NodeId,
     plan: CorePlan,
     incarnations: BTreeMap<IncarnationKey, IncarnationState>,
@@ -146,7 +146,7 @@ pub struct RouteMaker {
 
 impl RouteMaker {
     /// For this node, with `cores` cores. `shards_per_core` is the cap of `CorePlan`.
-    pub fn new(node: NodeId, cores: u16, shards_per_core: u32) -> RouteMaker {
+    pub(crate) fn new(node: NodeId, cores: u16, shards_per_core: u32) -> RouteMaker {
         RouteMaker {
             node,
             plan: CorePlan::new(cores, shards_per_core),
@@ -166,7 +166,7 @@ impl RouteMaker {
     }
 
     /// A snapshot of what the catalog holds now. Parts that did not change are shared with the one before.
-    pub fn make(&mut self, catalog: &Catalog, logs: &LogRegistry) -> Arc<Routes> {
+    pub(crate) fn make(&mut self, catalog: &Catalog, logs: &LogRegistry) -> Arc<Routes> {
         let streams = catalog.streams().map(Spec::of_stream);
         let caches = catalog.caches().map(|cache| Spec::of_cache(cache, logs));
         let specs: Vec<Spec> =
@@ -245,7 +245,7 @@ impl RouteMaker {
     }
 
     /// Renumbers the in-memory streams after a lapse, so that subscribers notice that their shards start empty.
-    pub fn restart_in_memory(&mut self) {
+    pub(crate) fn restart_in_memory(&mut self) {
         self.incarnations.retain(|_, known| !known.route.as_deref().is_some_and(is_in_memory));
     }
 
@@ -464,7 +464,7 @@ fn current<'a>(catalog: &'a Catalog, spec: &Spec, shard: u32) -> Option<&'a Assi
 }
 
 /// A member's view of a row, unless the shard is unreplicated or frozen.
-pub fn replica_route(
+fn replica_route(
     row: &Assignment,
     node: &NodeId,
     logs: [ShardKey; LOGS],

@@ -29,7 +29,7 @@ enum State {
 
 /// Tracks the lease under which this broker leads its in-memory streams.
 #[derive(Default)]
-pub struct Tenure {
+pub(crate) struct Tenure {
     state: State,
     until: Tick,
     due: Option<Tick>,
@@ -41,13 +41,13 @@ pub struct Tenure {
 }
 
 /// Whether the control plane gives a stream's shards to other brokers when their leader is down.
-pub fn is_in_memory(route: &StreamRoute) -> bool {
+pub(crate) fn is_in_memory(route: &StreamRoute) -> bool {
     route.resource == Resource::Stream && !route.is_durable()
 }
 
 impl Tenure {
     /// Takes the routes that the cores are about to get, and adds the brokers to keep a link to.
-    pub fn set_routes(&mut self, routes: &mut Routes) {
+    pub(crate) fn set_routes(&mut self, routes: &mut Routes) {
         let cluster = &routes.cluster;
         let is_here = |owner: &Owner| matches!(owner, Owner::Here { .. });
         let leads = routes.iter().any(|route| is_in_memory(route) && route.owners.iter().any(is_here));
@@ -63,7 +63,7 @@ impl Tenure {
     }
 
     /// Takes the brokers that answer pings. Returns whether one is new, which the control plane must hear soon.
-    pub fn set_peers(&mut self, up: BTreeSet<NodeId>, now: Tick) -> bool {
+    pub(crate) fn set_peers(&mut self, up: BTreeSet<NodeId>, now: Tick) -> bool {
         self.heard.extend(self.up.union(&up).map(|node| (node.clone(), now)));
         let has_new = !up.is_subset(&self.up);
         self.up = up;
@@ -71,7 +71,7 @@ impl Tenure {
     }
 
     /// Takes the lease of the last heartbeat. Returns whether the routes must change.
-    pub fn update(&mut self, lease: Range<Tick>, now: Tick) -> bool {
+    pub(crate) fn update(&mut self, lease: Range<Tick>, now: Tick) -> bool {
         let (length, before) = (lease.end.saturating_since(lease.start), self.state);
         self.heard.retain(|_, at| now < *at + length);
         self.until = self.until.max(lease.end);
@@ -100,23 +100,23 @@ impl Tenure {
     }
 
     /// When `update` is due.
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         self.due
     }
 
     /// Whether another broker may lead its in-memory shards by now.
-    pub fn has_lapsed(&self) -> bool {
+    pub(crate) fn has_lapsed(&self) -> bool {
         matches!(self.state, State::Lapsed | State::Checking { .. })
     }
 
     /// For a heartbeat: the milliseconds since each broker last answered.
-    pub fn heard(&self, now: Tick) -> BTreeMap<String, u64> {
+    pub(crate) fn heard(&self, now: Tick) -> BTreeMap<String, u64> {
         let age_ms = |at: &Tick| u64::try_from(now.saturating_since(*at).as_millis()).unwrap_or(u64::MAX);
         self.heard.iter().map(|(node, at)| (node.to_string(), age_ms(at))).collect()
     }
 
     /// After a lapse, a request for assignments must not wait for a change.
-    pub fn request(&mut self, mut fetch: Fetch) -> Fetch {
+    pub(crate) fn request(&mut self, mut fetch: Fetch) -> Fetch {
         if fetch.kind() == Kind::Assignments && self.has_lapsed() {
             if let Fetch::Changes { wait, .. } = &mut fetch {
                 *wait = Duration::ZERO;
@@ -129,7 +129,7 @@ impl Tenure {
     }
 
     /// Takes a response about the catalog. Returns whether it ends a lapse.
-    pub fn handle_reply(&mut self, reply: &Reply) -> bool {
+    pub(crate) fn handle_reply(&mut self, reply: &Reply) -> bool {
         let is_current = match reply {
             Reply::Assignments(FeedReply::Snapshot(_)) => true,
             Reply::Assignments(FeedReply::Changes { since, changes }) => changes.next_seq == *since,

@@ -5,17 +5,17 @@ use std::mem::{Discriminant, discriminant};
 use super::ApiError;
 
 /// Logs when a series of failures begins, changes its cause or ends.
-pub struct Trouble {
+pub(crate) struct Trouble {
     what: &'static str,
     cause: Option<Discriminant<ApiError>>,
 }
 
 impl Trouble {
-    pub fn new(what: &'static str) -> Trouble {
+    pub(crate) fn new(what: &'static str) -> Trouble {
         Trouble { what, cause: None }
     }
 
-    pub fn note(&mut self, error: &ApiError) {
+    pub(crate) fn note(&mut self, error: &ApiError) {
         if self.cause.replace(discriminant(error)) == Some(discriminant(error)) {
             tracing::debug!(%error, "{} failed again", self.what);
         } else {
@@ -23,7 +23,7 @@ impl Trouble {
         }
     }
 
-    pub fn over(&mut self) {
+    pub(crate) fn over(&mut self) {
         if self.cause.take().is_some() {
             tracing::info!("{} works again", self.what);
         }

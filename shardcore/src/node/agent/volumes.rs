@@ -17,7 +17,7 @@ use crate::node::volumes::Volumes;
 
 impl Agent {
     /// Gives the agent the broker's storage, and the directories that it starts without. Call it before `start_calls`.
-    pub fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf], skipped: Vec<VolumeSample>) {
+    pub(crate) fn use_volumes(&mut self, volumes: Volumes, roots: &[PathBuf], skipped: Vec<VolumeSample>) {
         self.load.use_volumes(roots, volumes.ids(), skipped);
         self.volumes = volumes;
         self.process.storage = !roots.is_empty();
@@ -27,7 +27,7 @@ impl Agent {
     }
 
     /// Takes a core's progress with a log's move between volumes.
-    pub fn take_transfer(&mut self, key: ShardKey, report: TransferReport, logs: &mut LogRegistry) {
+    pub(crate) fn take_transfer(&mut self, key: ShardKey, report: TransferReport, logs: &mut LogRegistry) {
         self.volume_moves.report(key, report, logs, self.clock.now());
     }
 

@@ -28,7 +28,7 @@ type Generations = BTreeMap<ShardRef, u64>;
 
 /// The latest known voters of this broker's shards, and how much of that is on disk.
 #[derive(Default)]
-pub struct Memberships {
+pub(crate) struct Memberships {
     /// The file on each volume. A write that hangs keeps its lock, so later writes skip that volume. No core uses it.
     files: Vec<Arc<Mutex<PathBuf>>>,
     latest: BTreeMap<ShardRef, Quorum>,
@@ -42,7 +42,7 @@ pub struct Memberships {
 }
 
 impl Memberships {
-    pub fn open(roots: &[PathBuf]) -> Memberships {
+    pub(crate) fn open(roots: &[PathBuf]) -> Memberships {
         let files = roots.iter().map(|root| Arc::new(Mutex::new(root.join(FILE)))).collect();
         let mut all = Memberships { files, ..Memberships::default() };
         for Membership { shard, stored, .. } in roots.iter().flat_map(|root| read_lines(&root.join(FILE))) {
@@ -53,13 +53,13 @@ impl Memberships {
     }
 
     /// Whether this broker has seen a later membership than the row's.
-    pub fn is_outdated(&self, row: &Assignment) -> bool {
+    pub(crate) fn is_outdated(&self, row: &Assignment) -> bool {
         let generation = row.quorum.as_ref().map_or(0, |quorum| quorum.voters_generation);
         self.latest.get(&row.shard_ref()).is_some_and(|latest| latest.voters_generation > generation)
     }
 
     /// Takes the current rows. `kept` are the incarnations that exist or have logs here.
-    pub fn update<'a>(
+    pub(crate) fn update<'a>(
         &mut self,
         node: &NodeId,
         rows: impl Iterator<Item = &'a Assignment>,
@@ -79,7 +79,7 @@ impl Memberships {
     }
 
     /// Starts the deletions that `rows` order, and returns what the control plane is waiting to hear.
-    pub fn obey<'a>(
+    pub(crate) fn obey<'a>(
         &self,
         node: &NodeId,
         rows: impl Iterator<Item = &'a Assignment>,
@@ -108,12 +108,12 @@ impl Memberships {
         reports
     }
 
-    pub fn next_due(&self) -> Option<Tick> {
+    pub(crate) fn next_due(&self) -> Option<Tick> {
         self.due.filter(|_| self.writing.is_none() && !self.files.is_empty())
     }
 
     /// The write that is due, to run on a blocking thread. Pass its result to `written`.
-    pub fn next_write(&mut self, now: Tick) -> Option<impl FnOnce() -> std::io::Result<()> + use<>> {
+    pub(crate) fn next_write(&mut self, now: Tick) -> Option<impl FnOnce() -> std::io::Result<()> + use<>> {
         self.next_due().filter(|due| *due <= now)?;
         (self.writing, self.due) = (Some(self.generations()), None);
         let (files, latest) = (self.files.clone(), self.latest.clone());
@@ -130,7 +130,7 @@ impl Memberships {
         })
     }
 
-    pub fn written(&mut self, result: std::io::Result<()>, now: Tick) {
+    pub(crate) fn written(&mut self, result: std::io::Result<()>, now: Tick) {
         let was_failing = std::mem::replace(&mut self.failing, result.is_err());
         match (result, self.writing.take()) {
             (Ok(()), Some(written)) => self.durable = written,

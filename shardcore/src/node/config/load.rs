@@ -14,14 +14,14 @@ use super::settings::{SETTINGS, Setting, Settings};
 use super::{Config, ConfigError, Origin};
 
 /// The file that was read, if any.
-pub struct FileText<'a> {
+pub(crate) struct FileText<'a> {
     pub path: &'a str,
     pub text: &'a str,
 }
 
 /// Where `load` takes values from.
 #[derive(Default)]
-pub struct Sources<'a> {
+pub(crate) struct Sources<'a> {
     pub file: Option<FileText<'a>>,
     /// Variables of the process; only `HOME` and `FELIX_*` are used.
     pub environment: Vec<(String, String)>,
@@ -65,7 +65,7 @@ const FLAGS: &str = "flag";
 ///
 /// # Errors
 /// A file that is not TOML, has an unknown key, or any value of the wrong type.
-pub fn load(sources: Sources<'_>) -> Result<Config, ConfigError> {
+pub(crate) fn load(sources: Sources<'_>) -> Result<Config, ConfigError> {
     let home = sources.environment.iter().find(|(name, _)| name == "HOME");
     let mut parser = Parser { home: home.map(|(_, path)| path.as_str()), warnings: Vec::new() };
     let mut figment = Figment::from(Layer {
@@ -198,7 +198,7 @@ fn wrong_value(error: &figment::Error) -> ConfigError {
 
 impl Setting {
     /// Its flag, with the dashes.
-    pub fn flag(&self) -> String {
+    pub(crate) fn flag(&self) -> String {
         format!("--{}", self.key.replace('_', "-"))
     }
 }

@@ -14,7 +14,7 @@ use super::values::{CoreList, FsyncMode, Kind, LogFormat, QueuePolicy, SettingTy
 
 /// One row of the table.
 #[derive(Clone, Copy, Debug)]
-pub struct Setting {
+pub(crate) struct Setting {
     /// The name in the file. The flag is the same with `-` for `_`.
     pub key: &'static str,
     /// Name in the environment.
@@ -41,7 +41,7 @@ macro_rules! settings {
         }
 
         /// The table, in the order in which `config print` shows it.
-        pub const SETTINGS: &[Setting] = &[
+        pub(crate) const SETTINGS: &[Setting] = &[
             $( Setting {
                 key: stringify!($key),
                 env: $env,

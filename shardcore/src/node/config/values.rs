@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use felix_logstore::id::Fsync;
 use felix_process::input;
-pub use felix_process::input::settings::Kind;
+pub(crate) use felix_process::input::settings::Kind;
 use felix_wire::quic::CongestionControl;
 use felix_wire::text::excerpt;
 use serde::de::{self, Deserializer, Visitor};
@@ -14,10 +14,10 @@ use serde::{Deserialize, Serialize, Serializer};
 
 use felix_datapath::projection::stream::subscription::SlowSubscriber;
 
-pub use felix_runtime::mailbox::CORES_MAX;
+pub(crate) use felix_runtime::mailbox::CORES_MAX;
 
 /// A type that a setting may have.
-pub trait SettingType {
+pub(crate) trait SettingType {
     const KIND: Kind;
 }
 

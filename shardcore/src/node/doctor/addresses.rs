@@ -9,7 +9,7 @@ use crate::node::config::Settings;
 
 const CHECK: &str = "address";
 
-pub fn check(settings: &Settings) -> Vec<Row> {
+pub(crate) fn check(settings: &Settings) -> Vec<Row> {
     let Ok(interfaces) = if_addrs::get_if_addrs() else {
         return vec![Row::new(CHECK, Status::Skipped, "cannot list this machine's addresses")];
     };

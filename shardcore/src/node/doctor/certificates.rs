@@ -29,7 +29,7 @@ const RENEW: &str =
 
 type Chain = Vec<CertificateDer<'static>>;
 
-pub fn check(configured: &Settings, ca_file: Option<&Path>) -> Vec<Row> {
+pub(crate) fn check(configured: &Settings, ca_file: Option<&Path>) -> Vec<Row> {
     let (mut rows, mut settings, mut joined) = (Vec::new(), configured.clone(), None);
     if let Some(directory) = enrollment::directory(configured) {
         let row = |status, message| Row::new("identity", status, message);
@@ -194,7 +194,7 @@ fn expiry(check: &'static str, path: &str, validity: Option<(i64, i64)>, remedy:
     }
 }
 
-pub fn exposed(key: &Path) -> Option<Row> {
+pub(crate) fn exposed(key: &Path) -> Option<Row> {
     key.metadata().ok().filter(|metadata| metadata.mode() & 0o004 != 0)?;
     let row = Row::new("private_key", Status::Warning, format!("{} is world-readable", key.display()));
     Some(Row {

@@ -18,7 +18,7 @@ struct Location {
 }
 
 /// Finds the volumes that lie on the root file system, as after a forgotten mount, and those that share a drive.
-pub fn check(volumes: &[&Path]) -> Vec<Row> {
+pub(crate) fn check(volumes: &[&Path]) -> Vec<Row> {
     findings(volumes, |directory| {
         let file_system = nearest(directory).metadata().ok()?.dev();
         Some(Location { file_system, drive: drive(Path::new("/sys"), file_system) })

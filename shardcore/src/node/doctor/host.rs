@@ -16,7 +16,7 @@ use crate::node::mounts::Mounts;
 use crate::node::start::{Machine, buffers};
 
 /// Without a configuration, the host is checked for a broker with durable storage.
-pub fn check(settings: &Settings, configured: bool) -> Vec<Row> {
+pub(crate) fn check(settings: &Settings, configured: bool) -> Vec<Row> {
     let (_, facts, needs) = Machine::plan(settings);
     let needs = Needs { logs: needs.logs || !configured, ..needs };
     let facts = unprivileged(facts, settings);
@@ -115,16 +115,16 @@ fn limits(facts: &Facts, needs: &Needs) -> Vec<Row> {
     probe::CHECKS.iter().map(|(name, check)| Row::of(name, check(facts, needs), fine(name))).collect()
 }
 
-pub fn number(path: &str) -> Option<u64> {
+pub(crate) fn number(path: &str) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
 /// The directory, or before the first start the ancestor in which the broker will create it.
-pub fn nearest(directory: &Path) -> &Path {
+pub(crate) fn nearest(directory: &Path) -> &Path {
     directory.ancestors().find(|path| path.exists() || path.is_symlink()).unwrap_or(Path::new("."))
 }
 
-pub fn unwritable(directory: &Path) -> Option<Row> {
+pub(crate) fn unwritable(directory: &Path) -> Option<Row> {
     use rustix::fs::Access;
     let (existing, shown) = (nearest(directory), directory.display());
     let row = |text: String| Row::new("storage", Status::Error, format!("cannot write to {shown}: {text}"));

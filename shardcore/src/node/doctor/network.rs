@@ -18,7 +18,7 @@ const HEADER_BYTES: u64 = 48;
 const CORES_PER_QUEUE: usize = 8;
 
 /// Checks the interfaces that have routes. The path beyond them may be narrower; QUIC discovers that by itself.
-pub fn check(settings: &Settings, cores: u16, pinned: &[Cpu]) -> Vec<Row> {
+pub(crate) fn check(settings: &Settings, cores: u16, pinned: &[Cpu]) -> Vec<Row> {
     let [v4, v6] = ["route", "ipv6_route"]
         .map(|name| fs::read_to_string(format!("/proc/net/{name}")).unwrap_or_default());
     let v4 = v4.lines().skip(1).filter_map(|line| line.split_whitespace().next());

@@ -9,7 +9,7 @@ use super::{Row, Status};
 use crate::node::config::Settings;
 use crate::node::storage::sandbox_remedy;
 
-pub fn check(settings: &Settings) -> Vec<Row> {
+pub(crate) fn check(settings: &Settings) -> Vec<Row> {
     let query = ["show", "felix-broker", "--property=ProtectSystem,ReadWritePaths,StateDirectory"];
     let shown = Command::new("systemctl").args(query).output().ok();
     let Some(writable) = shown.and_then(|output| writable(&String::from_utf8_lossy(&output.stdout))) else {

@@ -7,7 +7,7 @@ use rustix::process::{getegid, geteuid};
 
 use super::Row;
 
-pub fn render(rows: &[Row]) -> String {
+pub(crate) fn render(rows: &[Row]) -> String {
     let mut script =
         "#!/bin/sh\n# Written by `felix doctor --fix-script`. Review it, then run it as root.\nset -eu\n"
             .to_owned();

@@ -10,7 +10,7 @@ use crate::tier::config::StoreConfig;
 
 const CHECK: &str = "store";
 
-pub fn check(settings: &Settings) -> Vec<Row> {
+pub(crate) fn check(settings: &Settings) -> Vec<Row> {
     let stores = match settings.stores() {
         Ok(stores) => stores,
         Err(why) => {
@@ -54,7 +54,7 @@ fn row(store: &StoreConfig, settings: &Settings) -> Row {
 }
 
 /// Follows the links and `..` in the part of an absolute path that exists.
-pub fn resolved(path: &Path) -> PathBuf {
+pub(crate) fn resolved(path: &Path) -> PathBuf {
     let existing = nearest(path);
     let real = existing.canonicalize().ok().zip(path.strip_prefix(existing).ok());
     real.map_or_else(|| path.to_owned(), |(real, rest)| real.join(rest))

@@ -76,7 +76,7 @@ const VOLUME_FAMILIES: [VolumeFamily; 6] = [
 ];
 
 #[derive(Debug)]
-pub struct LoadCollector {
+pub(crate) struct LoadCollector {
     pub totals: SharedTotals,
 }
 

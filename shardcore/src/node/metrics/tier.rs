@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use crate::tier::Overview;
 
 #[derive(Debug)]
-pub struct TierCollector {
+pub(crate) struct TierCollector {
     pub overview: watch::Receiver<Overview>,
 }
 

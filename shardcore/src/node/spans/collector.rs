@@ -18,7 +18,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 const RESPONSE_HEAD_BYTES: usize = 32;
 const TRACES_PATH: &str = "/v1/traces";
 
-pub struct Collector {
+pub(crate) struct Collector {
     url: Url,
     client: Client,
     /// The attributes of this broker.
@@ -27,7 +27,7 @@ pub struct Collector {
 
 impl Collector {
     /// Returns `None` if spans are not to be exported.
-    pub fn of(
+    pub(crate) fn of(
         settings: &Settings,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Option<Collector>, String> {
@@ -75,7 +75,7 @@ impl Collector {
     }
 
     /// Sends an encoded `ExportTraceServiceRequest`. Returns how many of its spans the collector has rejected.
-    pub async fn post(&self, body: Vec<u8>) -> Result<u64, String> {
+    pub(crate) async fn post(&self, body: Vec<u8>) -> Result<u64, String> {
         let request = self.client.post(self.url.clone()).header(CONTENT_TYPE, "application/x-protobuf");
         let mut response = request.body(body).send().await.map_err(describe)?;
         // The connection is reused only if the body has been read.
@@ -96,7 +96,7 @@ impl Collector {
 ///
 /// # Errors
 /// The endpoint is not an HTTP URL.
-pub fn traces_url(endpoint: &str) -> Result<Url, String> {
+pub(crate) fn traces_url(endpoint: &str) -> Result<Url, String> {
     let mut url = parse(endpoint)?;
     let base = url.path().trim_end_matches('/').trim_end_matches(TRACES_PATH);
     url.set_path(&format!("{base}{TRACES_PATH}"));

@@ -22,7 +22,7 @@ const REMOTE_PARENT: u32 = 0x300;
 const SPAN_ATTRIBUTES: u64 = 9;
 
 /// Returns the request and its number of spans. `zero_unix_ns` is the wall time at the broker's tick zero.
-pub fn request(
+pub(crate) fn request(
     resource: &BTreeMap<String, String>,
     spans: impl Iterator<Item = Span>,
     zero_unix_ns: u64,
@@ -44,7 +44,7 @@ pub fn request(
 
 /// Reads `partial_success.rejected_spans` from the start of an `ExportTraceServiceResponse`. Both are the first field of their
 /// message.
-pub fn rejected_spans(response: &[u8]) -> Option<u64> {
+pub(crate) fn rejected_spans(response: &[u8]) -> Option<u64> {
     let mut bytes = response.iter();
     let mut varint = || {
         let mut value = 0;

@@ -23,7 +23,7 @@ const SAVE_EVERY_MS: u64 = 5_000;
 const FLOOR_AHEAD_MS: u64 = SAVE_EVERY_MS + 1_000;
 
 /// The process's timeline and its copies on disk.
-pub struct ClockFile {
+pub(crate) struct ClockFile {
     paths: Vec<PathBuf>,
     boot_id: u128,
     clock: Clock,
@@ -35,7 +35,7 @@ pub struct ClockFile {
 
 impl ClockFile {
     /// Resumes the timeline saved in `directories`, and keeps saving it there until the process exits.
-    pub fn start(
+    pub(crate) fn start(
         directories: &[PathBuf],
         boot_id: [u8; 16],
         clock: Clock,

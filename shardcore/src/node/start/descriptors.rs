@@ -14,20 +14,20 @@ const PER_CORE: u64 = 8;
 const SEGMENTS_MIN: u64 = 8;
 
 /// The descriptors a broker needs, in addition to those of its cores' executors.
-pub fn needed(cores: usize, volumes: usize) -> u64 {
+pub(crate) fn needed(cores: usize, volumes: usize) -> u64 {
     let storage = if volumes == 0 { 0 } else { PER_CORE + SEGMENTS_MIN + volumes as u64 * PER_ENGINE };
     PER_PROCESS + cores as u64 * storage + volumes as u64 * FILES_PER_EXECUTOR
 }
 
 /// The descriptors that each core may use.
 #[derive(Clone, Copy, Debug)]
-pub struct Shares {
+pub(crate) struct Shares {
     pub segments: usize,
     pub kafka_connections: u32,
 }
 
 /// Divides `limit`. Each core gets up to `kafka_wanted` connections, but at most half of what is spare.
-pub fn shares(limit: u64, cores: usize, volumes: usize, kafka_wanted: u32) -> Shares {
+pub(crate) fn shares(limit: u64, cores: usize, volumes: usize, kafka_wanted: u32) -> Shares {
     let spare = limit.saturating_sub(needed(cores, volumes) + cores as u64 * FILES_PER_EXECUTOR);
     let spare = spare / cores.max(1) as u64;
     let kafka_connections = kafka_wanted.min(u32::try_from(spare / 2).unwrap_or(u32::MAX).max(1));

@@ -12,14 +12,14 @@ const MAILBOX_SLOTS_MIN: u64 = 16;
 const SLOT_BYTES: u64 = (size_of::<Mail>() + size_of::<usize>()) as u64;
 
 /// The most cores that `cores = auto` starts; at least one.
-pub fn cores_max(settings: &Settings, cpu_quota: Option<f64>, memory_bytes: u64) -> usize {
+pub(crate) fn cores_max(settings: &Settings, cpu_quota: Option<f64>, memory_bytes: u64) -> usize {
     // Rounded down, because a throttled core stalls all its shards.
     let by_quota = cpu_quota.map_or(u64::MAX, |quota| quota as u64);
     usize::try_from(settings.cores_that_fit(memory_bytes).min(by_quota).max(1)).unwrap_or(usize::MAX)
 }
 
 /// Slots for each ordered pair of cores. Mail that finds its ring full waits in the sender's outbox.
-pub fn mailbox_slots(cores: u16, budget_bytes: u64) -> u32 {
+pub(crate) fn mailbox_slots(cores: u16, budget_bytes: u64) -> u32 {
     let affordable = budget_bytes / MAILBOX_SHARE / u64::from(cores).pow(2) / SLOT_BYTES;
     affordable.clamp(MAILBOX_SLOTS_MIN, MAILBOX_SLOTS.into()) as u32
 }

@@ -22,7 +22,7 @@ pub enum LeafError {
 }
 
 /// Returns when `leaf` expires, in seconds since 1970.
-pub fn check(leaf: &CertificateDer<'_>, now_s: u64) -> Result<u64, LeafError> {
+pub(crate) fn check(leaf: &CertificateDer<'_>, now_s: u64) -> Result<u64, LeafError> {
     let leaf = ParsedCertificate::try_from(leaf).map_err(LeafError::Usage)?;
     let verify = |at_s| {
         let at = UnixTime::since_unix_epoch(Duration::from_secs(at_s));

@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_secs(30);
 const SETTLE: Duration = Duration::from_millis(100);
 
 /// Watches directories for changes.
-pub struct FileWatch {
+pub(crate) struct FileWatch {
     changed: Arc<Notify>,
     hangup: Option<Signal>,
     /// When to poll next, regardless of notifications.
@@ -29,7 +29,7 @@ pub struct FileWatch {
 
 impl FileWatch {
     /// Starts watching. A directory that cannot be watched is polled.
-    pub fn start(folders: &[PathBuf]) -> FileWatch {
+    pub(crate) fn start(folders: &[PathBuf]) -> FileWatch {
         let changed = Arc::new(Notify::new());
         let notifier = Arc::clone(&changed);
         let watcher = notify::recommended_watcher(move |event: notify::Result<notify::Event>| {
@@ -56,7 +56,7 @@ impl FileWatch {
     }
 
     /// Returns when the files should be checked again. Cancelling it loses nothing.
-    pub async fn wait(&mut self) {
+    pub(crate) async fn wait(&mut self) {
         loop {
             let hangup = async {
                 match &mut self.hangup {

@@ -15,7 +15,12 @@ use crate::tier::manifest::{Extent, number_of, replacing_version, sortable};
 
 impl Archive {
     /// The start that `limits` call for, if the shard has `lag_bytes` beyond the archive.
-    pub async fn retention_start(&self, limits: Retention, lag_bytes: u64, now_ms: u64) -> Result<u64> {
+    pub(crate) async fn retention_start(
+        &self,
+        limits: Retention,
+        lag_bytes: u64,
+        now_ms: u64,
+    ) -> Result<u64> {
         let (manifest, limits) = (self.manifest(), limits.effective(Retention::default()));
         let total = manifest.summary().bytes.saturating_add(lag_bytes);
         let mut excess = limits.max_size_bytes.map_or(0, |limit| total.saturating_sub(limit));
@@ -35,7 +40,7 @@ impl Archive {
     }
 
     /// Deletes what the manifest has dropped, and what interrupted writers have left behind.
-    pub async fn clean(&self) -> Result<()> {
+    pub(crate) async fn clean(&self) -> Result<()> {
         let manifest = self.manifest();
         if self.collected.get() < manifest.version {
             self.delete_trees(&manifest.garbage).await?;

@@ -22,7 +22,7 @@ use crate::tier::manifest::{Extent, Manifest, replacement_name};
 const OBJECTS_AT_ONCE: usize = if cfg!(test) { 3 } else { 32 };
 
 /// The progress of a pass through the objects.
-pub struct Rewrite {
+pub(crate) struct Rewrite {
     pub filter: HistoryFilter,
     /// The objects that end here or earlier are done.
     pub at: u64,
@@ -40,7 +40,7 @@ struct Output {
 
 impl Archive {
     /// The batches of the object that has `offset`, and its end. Records that were lost before their upload have no batches.
-    pub async fn object_at(&self, offset: u64) -> Result<Option<(Vec<Batch>, u64)>> {
+    pub(crate) async fn object_at(&self, offset: u64) -> Result<Option<(Vec<Batch>, u64)>> {
         let Some(extent) = self.find(&self.manifest().extents, offset, &mut |_| true).await? else {
             return Ok(None);
         };
@@ -48,7 +48,7 @@ impl Archive {
     }
 
     /// Rewrites the next few objects. Returns false if none was left. Call [`Archive::clean`] afterwards.
-    pub async fn compact(&self, rewrite: &mut Rewrite) -> Result<bool> {
+    pub(crate) async fn compact(&self, rewrite: &mut Rewrite) -> Result<bool> {
         let mut next = (*self.manifest()).clone();
         if rewrite.at.max(next.start) >= next.end.min(rewrite.filter.end().0) {
             return Ok(false);
@@ -67,7 +67,7 @@ impl Archive {
     }
 
     /// Records the end of a pass.
-    pub async fn set_cleaned(&self, cleaned: HistoryCleaned) -> Result<()> {
+    pub(crate) async fn set_cleaned(&self, cleaned: HistoryCleaned) -> Result<()> {
         self.commit(Manifest { cleaned: Some(cleaned.into()), ..(*self.manifest()).clone() }).await
     }
 

@@ -29,7 +29,7 @@ type Select<'a> = &'a mut dyn FnMut(&Extent) -> bool;
 
 impl Archive {
     /// The first batches of `offsets` that pass the filter, about `bytes_max` of them.
-    pub async fn read(
+    pub(crate) async fn read(
         self: &Rc<Self>,
         offsets: Range<u64>,
         bytes_max: usize,

@@ -20,7 +20,7 @@ use crate::tier::uploads::CONCURRENCY_MAX;
 const PROGRESS_FILE: &str = "copied.json";
 
 /// One shard's directory in the new store.
-pub struct Destination<'a> {
+pub(crate) struct Destination<'a> {
     pub bucket: &'a Bucket,
     pub dir: Path,
     /// Counts the listed bytes that it has, for all shards.
@@ -28,7 +28,7 @@ pub struct Destination<'a> {
 }
 
 impl Destination<'_> {
-    pub async fn is_complete(&self) -> Result<bool> {
+    pub(crate) async fn is_complete(&self) -> Result<bool> {
         Ok(!versions(self.bucket, &self.dir, 0).await?.is_empty())
     }
 
@@ -43,7 +43,7 @@ impl Destination<'_> {
 
 impl Archive {
     /// Copies the objects that `to` lacks.
-    pub async fn copy_objects(&self, to: &Destination<'_>) -> Result<()> {
+    pub(crate) async fn copy_objects(&self, to: &Destination<'_>) -> Result<()> {
         let copied = match to.bucket.get_document(&to.progress_path(&self.manifest())).await {
             Err(Error::Corrupt(_)) => None,
             found => found?,
@@ -61,7 +61,7 @@ impl Archive {
     }
 
     /// Stops the shard's leader from changing the archive during the move with this number.
-    pub async fn seal(&self, number: u64) -> Result<()> {
+    pub(crate) async fn seal(&self, number: u64) -> Result<()> {
         match self.manifest() {
             manifest if manifest.sealed >= number => Ok(()),
             // A commit would give it a start.
@@ -73,7 +73,7 @@ impl Archive {
     }
 
     /// Completes the copy of a sealed archive, as the history with the id `source`.
-    pub async fn finish_copy(&self, to: &Destination<'_>, source: &str) -> Result<()> {
+    pub(crate) async fn finish_copy(&self, to: &Destination<'_>, source: &str) -> Result<()> {
         self.copy_objects(to).await?;
         let states = self.dir.clone().join("state");
         if let Some(name) = self.bucket.list(&states, "").await?.pop()

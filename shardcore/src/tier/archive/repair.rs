@@ -23,7 +23,7 @@ use crate::tier::error::{Error, Result};
 use crate::tier::manifest::{Extent, Manifest, fingerprint, has_records, number_of, sortable};
 
 /// An archive whose newest manifest may be unusable.
-pub struct Salvaged {
+pub(crate) struct Salvaged {
     pub archive: Rc<Archive>,
     /// Why its manifest had to be rebuilt. The store does not have the rebuilt one.
     pub fault: Option<String>,
@@ -32,7 +32,7 @@ pub struct Salvaged {
 impl Salvaged {
     /// Opens an archive that should reach `until`. If its newest manifest is corrupt or gone, the one before it and the objects
     /// that follow take its place. `None` if there is no manifest.
-    pub async fn open(
+    pub(crate) async fn open(
         bucket: &Rc<Bucket>,
         cache: &Rc<Cache>,
         dir: Path,
@@ -61,12 +61,12 @@ impl Salvaged {
     }
 
     /// Reads `offsets` for a few seconds.
-    pub async fn verify(&self, offsets: Range<u64>) -> Result<VerifyProgress> {
+    pub(crate) async fn verify(&self, offsets: Range<u64>) -> Result<VerifyProgress> {
         self.scan(offsets, false, async |_| Ok(None)).await
     }
 
     /// Also copies what is damaged from `source`, which must have the same records.
-    pub async fn repair(&self, offsets: Range<u64>, source: &impl Source) -> Result<VerifyProgress> {
+    pub(crate) async fn repair(&self, offsets: Range<u64>, source: &impl Source) -> Result<VerifyProgress> {
         if self.fault.is_some() {
             self.archive.commit((*self.archive.manifest()).clone()).await?;
         }
@@ -191,7 +191,7 @@ async fn add_unlisted(bucket: &Bucket, dir: &Path, manifest: &mut Manifest, unti
 }
 
 /// A batch without records for the first of `offsets`, like those that a repair leaves in a log.
-pub fn gap(offsets: Range<u64>) -> Batch {
+pub(crate) fn gap(offsets: Range<u64>) -> Batch {
     let head = BatchHead {
         kind: BatchKind::Skip,
         base: Offset(offsets.start),

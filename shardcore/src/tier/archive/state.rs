@@ -14,12 +14,12 @@ use crate::tier::manifest::{Extent, number_of, sortable};
 
 impl Archive {
     /// Builds the state. `None` if it is too large, or some commits are damaged.
-    pub async fn state(&self) -> Result<Option<Snapshot>> {
+    pub(crate) async fn state(&self) -> Result<Option<Snapshot>> {
         self.build_state(false).await
     }
 
     /// Also stores the state, if building it took a replay.
-    pub async fn save_state(&self) -> Result<Option<Snapshot>> {
+    pub(crate) async fn save_state(&self) -> Result<Option<Snapshot>> {
         self.build_state(true).await
     }
 

@@ -21,7 +21,7 @@ const STEP_OBJECTS: usize = 100;
 /// Shards in a step. The next attempt pays a listing for each shard that has lost only its manifests.
 const STEP_SHARDS: usize = 25;
 
-pub async fn delete(
+pub(crate) async fn delete(
     tier: &Tier,
     bucket: &Rc<Bucket>,
     key: &StreamKey,

@@ -16,7 +16,7 @@ use crate::tier::error::{Error, Result};
 use crate::tier::manifest::Extent;
 use crate::tier::{Tier, layout};
 
-pub async fn list(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey) -> Result<Vec<Backup>> {
+pub(crate) async fn list(tier: &Tier, bucket: &Rc<Bucket>, key: &StreamKey) -> Result<Vec<Backup>> {
     let histories = bucket.directories(&layout::histories(key)?).await?;
     let mut names = bucket.directories(&layout::backups(key)?).await?;
     names.extend(histories.iter().map(|id| format!("{OFFLOAD_BACKUP_PREFIX}{id}")));

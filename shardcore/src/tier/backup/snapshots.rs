@@ -12,7 +12,7 @@ use crate::tier::layout;
 /// Names in one response.
 const NAMES_MAX: usize = 50_000;
 
-pub async fn run(bucket: &Bucket, action: SnapshotAction) -> Result<StoreOutcome> {
+pub(crate) async fn run(bucket: &Bucket, action: SnapshotAction) -> Result<StoreOutcome> {
     Ok(match action {
         SnapshotAction::Clusters => StoreOutcome::Names(bucket.directories(&layout::snapshots(&[])?).await?),
         SnapshotAction::Histories => StoreOutcome::Names(histories(bucket).await?),

@@ -67,37 +67,37 @@ pub(super) struct Commits {
 }
 
 impl Commits {
-    pub fn restore(value: &[u8]) -> serde_json::Result<Commits> {
+    pub(crate) fn restore(value: &[u8]) -> serde_json::Result<Commits> {
         let mut commits = Commits { stored: serde_json::from_slice(value)?, ..Commits::default() };
         commits.measure();
         Ok(commits)
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// The namespaces and names of the streams with offsets.
-    pub fn streams(&self) -> impl Iterator<Item = (&str, &str)> {
+    pub(crate) fn streams(&self) -> impl Iterator<Item = (&str, &str)> {
         self.stored.streams.keys().filter_map(|key| key.split_once('/'))
     }
 
-    pub fn renew(&mut self) {
+    pub(crate) fn renew(&mut self) {
         self.has_changed = true;
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Commits { has_changed: true, ..Commits::default() };
     }
 
     /// The new value to store, if there is a change. `Some(None)` deletes it.
-    pub fn take_change(&mut self) -> Option<Option<Bytes>> {
+    pub(crate) fn take_change(&mut self) -> Option<Option<Bytes>> {
         let encode =
             || serde_json::to_vec(&self.stored).expect("maps of strings and numbers are JSON").into();
         std::mem::take(&mut self.has_changed).then(|| (!self.stored.streams.is_empty()).then(encode))
     }
 
-    pub fn commit(
+    pub(crate) fn commit(
         &mut self,
         request: &OffsetCommitRequest,
         group_access: &GroupAccess<'_>,
@@ -123,7 +123,7 @@ impl Commits {
         response
     }
 
-    pub fn fetch(
+    pub(crate) fn fetch(
         &mut self,
         request: &OffsetFetchRequest,
         group_access: &GroupAccess<'_>,
@@ -171,7 +171,7 @@ impl Commits {
     }
 
     /// Deletes offsets, except in the streams that members have `subscribed` to.
-    pub fn delete(
+    pub(crate) fn delete(
         &mut self,
         request: &OffsetDeleteRequest,
         group_access: &GroupAccess<'_>,

@@ -73,11 +73,11 @@ struct Slot {
 }
 
 impl Coordinators {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.shards.is_empty()
     }
 
-    pub fn handle(&mut self, request: GroupRequest, cx: &mut Cx<'_>) {
+    pub(crate) fn handle(&mut self, request: GroupRequest, cx: &mut Cx<'_>) {
         let place = request.place;
         if place.core != cx.core.env.core || !cx.is_current(&place) {
             return fail(request.from, ResponseError::NotCoordinator, cx);
@@ -112,7 +112,7 @@ impl Coordinators {
     }
 
     /// Takes the outcome of a group's call.
-    pub fn take(
+    pub(crate) fn take(
         &mut self,
         shard: ShardId,
         key: &Name,
@@ -134,7 +134,7 @@ impl Coordinators {
     }
 
     /// Expires members, and drops the groups that are idle or whose shard has left this core.
-    pub fn sweep(&mut self, cx: &mut Cx<'_>) {
+    pub(crate) fn sweep(&mut self, cx: &mut Cx<'_>) {
         let now = cx.core.env.now;
         if now < self.next_sweep {
             return;

@@ -43,13 +43,13 @@ pub(super) struct GroupAccess<'a> {
 }
 
 impl GroupAccess<'_> {
-    pub fn may(&self, right: Right, namespace: &str, stream: &str) -> bool {
+    pub(crate) fn may(&self, right: Right, namespace: &str, stream: &str) -> bool {
         let principal = &self.client.principal;
         principal.group(right, (&principal.tenant, namespace, stream), self.group, ()).is_ok()
     }
 
     /// Either permission allows looking at a group and setting its offsets.
-    pub fn may_use(&self, namespace: &str, stream: &str) -> bool {
+    pub(crate) fn may_use(&self, namespace: &str, stream: &str) -> bool {
         self.may(Right::GroupConsume, namespace, stream) || self.may(Right::GroupManage, namespace, stream)
     }
 
@@ -66,7 +66,7 @@ impl GroupAccess<'_> {
 
 impl Group {
     /// Adds the responses that the request leads to, which may be to earlier requests.
-    pub fn handle(&mut self, request: GroupRequest, out: &mut Responses, cx: &mut Cx<'_>) {
+    pub(crate) fn handle(&mut self, request: GroupRequest, out: &mut Responses, cx: &mut Cx<'_>) {
         let had_members = self.has_members();
         if let Some(response) = self.serve(&request, out, cx).transpose() {
             out.push((request.from, response));
@@ -76,7 +76,7 @@ impl Group {
         }
     }
 
-    pub fn handle_timeout(&mut self, now: Tick, out: &mut Responses) {
+    pub(crate) fn handle_timeout(&mut self, now: Tick, out: &mut Responses) {
         let had_members = self.has_members();
         self.membership.handle_timeout(now, out);
         if had_members && !self.has_members() {
@@ -84,30 +84,30 @@ impl Group {
         }
     }
 
-    pub fn has_members(&self) -> bool {
+    pub(crate) fn has_members(&self) -> bool {
         self.membership.len() > 0
     }
 
-    pub fn is_unused(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.membership.is_unused()
     }
 
     /// The requests that wait for a rebalance.
-    pub fn waiters(&self) -> impl Iterator<Item = Waiter> {
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = Waiter> {
         self.membership.waiters()
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.membership.bytes() + self.commits.bytes()
     }
 
     /// Has both documents written again, which restarts their TTL.
-    pub fn renew(&mut self) {
+    pub(crate) fn renew(&mut self) {
         self.membership.renew();
         self.commits.renew();
     }
 
-    pub fn restore(&mut self, document: Document, value: &[u8], now: Tick) -> serde_json::Result<()> {
+    pub(crate) fn restore(&mut self, document: Document, value: &[u8], now: Tick) -> serde_json::Result<()> {
         match document {
             Document::Offsets => self.commits = Commits::restore(value)?,
             Document::Members => self.membership = Membership::restore(value, now)?,
@@ -116,7 +116,7 @@ impl Group {
     }
 
     /// A document's new value if it has changed. `Some(None)` deletes it.
-    pub fn take_change(&mut self, document: Document) -> Option<Option<Bytes>> {
+    pub(crate) fn take_change(&mut self, document: Document) -> Option<Option<Bytes>> {
         match document {
             Document::Offsets => self.commits.take_change(),
             Document::Members => {

@@ -96,7 +96,7 @@ pub(super) struct Membership {
 }
 
 impl Membership {
-    pub fn restore(value: &[u8], now: Tick) -> serde_json::Result<Membership> {
+    pub(crate) fn restore(value: &[u8], now: Tick) -> serde_json::Result<Membership> {
         let mut group =
             Membership { snapshot: Bytes::copy_from_slice(value), ..serde_json::from_slice(value)? };
         group.members.values_mut().for_each(|member| member.touch(now));
@@ -104,41 +104,41 @@ impl Membership {
         Ok(group)
     }
 
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.members.len()
     }
 
-    pub fn exists(&self) -> bool {
+    pub(crate) fn exists(&self) -> bool {
         self.generation > 0 || !self.members.is_empty()
     }
 
-    pub fn is_unused(&self) -> bool {
+    pub(crate) fn is_unused(&self) -> bool {
         self.members.is_empty() && self.invited.is_empty()
     }
 
-    pub fn topics(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &str> {
         self.topics.iter().map(String::as_str)
     }
 
-    pub fn waiters(&self) -> impl Iterator<Item = Waiter> {
+    pub(crate) fn waiters(&self) -> impl Iterator<Item = Waiter> {
         self.members.values().filter_map(|member| member.waiter)
     }
 
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         self.member_bytes() + self.snapshot.len() + self.invited.len() * member::OVERHEAD_BYTES
     }
 
-    pub fn renew(&mut self) {
+    pub(crate) fn renew(&mut self) {
         self.has_changed = !self.snapshot.is_empty();
     }
 
     /// The new value to store, if there is one.
-    pub fn take_change(&mut self) -> Option<Bytes> {
+    pub(crate) fn take_change(&mut self) -> Option<Bytes> {
         std::mem::take(&mut self.has_changed).then(|| self.snapshot.clone())
     }
 
     /// Responds through `out`, now or when the rebalance allows.
-    pub fn join(
+    pub(crate) fn join(
         &mut self,
         request: &JoinGroupRequest,
         joining: &Joining<'_>,
@@ -219,7 +219,7 @@ impl Membership {
     }
 
     /// Responds through `out`, once the leader has sent the assignments.
-    pub fn sync(
+    pub(crate) fn sync(
         &mut self,
         request: &SyncGroupRequest,
         from: Waiter,
@@ -259,7 +259,7 @@ impl Membership {
         Ok(())
     }
 
-    pub fn heartbeat(
+    pub(crate) fn heartbeat(
         &mut self,
         identity: Identity<'_>,
         generation: i32,
@@ -270,7 +270,7 @@ impl Membership {
     }
 
     /// Members may commit until they have joined the next generation. Others may commit while the group is empty.
-    pub fn check_commit(
+    pub(crate) fn check_commit(
         &mut self,
         identity: Identity<'_>,
         generation: i32,
@@ -283,7 +283,7 @@ impl Membership {
         if let Phase::Completing(_) = self.phase { Err(ResponseError::RebalanceInProgress) } else { Ok(()) }
     }
 
-    pub fn leave(
+    pub(crate) fn leave(
         &mut self,
         request: &LeaveGroupRequest,
         version: i16,
@@ -316,7 +316,7 @@ impl Membership {
     }
 
     /// Removes the members whose session has expired or who hold up a rebalance.
-    pub fn handle_timeout(&mut self, now: Tick, out: &mut Responses) {
+    pub(crate) fn handle_timeout(&mut self, now: Tick, out: &mut Responses) {
         self.invited.retain(|_, deadline| now < *deadline);
         let (before, phase) = (self.members.len(), self.phase);
         self.members.retain(|_, member| {
@@ -332,7 +332,7 @@ impl Membership {
         }
     }
 
-    pub fn describe(&self) -> DescribedGroup {
+    pub(crate) fn describe(&self) -> DescribedGroup {
         let (state, protocol) = match self.phase {
             Phase::Stable if self.members.is_empty() => ("Empty", None),
             Phase::Stable => ("Stable", Some(self.protocol.as_str())),
@@ -347,7 +347,7 @@ impl Membership {
     }
 
     /// Whether it is a consumer group, so that `topics` knows what its members read.
-    pub fn has_subscriptions(&self) -> bool {
+    pub(crate) fn has_subscriptions(&self) -> bool {
         self.kind.is_none()
     }
 

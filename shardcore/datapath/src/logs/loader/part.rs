@@ -10,7 +10,7 @@ use crate::projection::snapshot::{Keyed, Restoring};
 
 /// A part of a snapshot, or `None` if that could not be read. `page.from` counts the parts.
 #[derive(Clone, Copy)]
-pub struct Part<'a> {
+pub(crate) struct Part<'a> {
     pub at: LogAt,
     pub page: PageFor,
     pub snapshot: Option<&'a Snapshot>,
@@ -18,7 +18,7 @@ pub struct Part<'a> {
 
 /// The result of [`Part::restore`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Restored {
+pub(crate) enum Restored {
     /// The next part has been requested.
     Partly,
     /// Replay from `from`. The projection is consistent once replay has reached `reach`.
@@ -29,7 +29,7 @@ pub enum Restored {
 
 impl Part<'_> {
     /// Applies the part to the projection of a log that begins at `start`.
-    pub fn restore(self, projection: &mut dyn Keyed, start: Offset, logs: &mut Logs) -> Restored {
+    pub(crate) fn restore(self, projection: &mut dyn Keyed, start: Offset, logs: &mut Logs) -> Restored {
         let usable = self.snapshot.filter(|snapshot| snapshot.end > start);
         let Some((snapshot, stored)) = usable.zip(logs.log(self.at)) else { return Restored::Unusable };
         let restoring = Restoring { start, reflected: snapshot.end..snapshot.reach, holes: stored.holes() };

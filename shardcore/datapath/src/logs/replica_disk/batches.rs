@@ -13,7 +13,7 @@ const SKIP_PART_MAX: u64 = u32::MAX as u64;
 const SKIP_MAX: u64 = 1 << 44;
 
 /// Roughly the bytes that a batch takes in a log or a message.
-pub fn size(batch: &Batch) -> usize {
+pub(crate) fn size(batch: &Batch) -> usize {
     match &batch.content {
         Content::Records(bytes) => bytes.len(),
         Content::Start | Content::Skip => BATCH_HEAD_BYTES,
@@ -26,7 +26,7 @@ pub(super) fn term_of(head: &BatchHead, first_term: Generation) -> Generation {
 }
 
 /// A stored batch as the protocol sends it.
-pub fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
+pub(crate) fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
     let head = batch.head();
     let content = match head.kind {
         BatchKind::Data | BatchKind::Commit | BatchKind::State => Content::Records(batch.bytes().clone()),
@@ -37,7 +37,7 @@ pub fn to_replica(batch: &record::Batch, first_term: Generation) -> Batch {
 }
 
 /// Verifies a batch of records, or encodes a start record or a skip.
-pub fn to_stored(batch: &Batch, first_term: Generation) -> Result<record::Batch, BatchFault> {
+pub(crate) fn to_stored(batch: &Batch, first_term: Generation) -> Result<record::Batch, BatchFault> {
     let mismatch = BatchFault::Malformed("its kind, term or offsets differ from the message's");
     let (term, base) = (batch.term, batch.offsets.start);
     let count = u32::try_from(offset_count(batch)).map_err(|_| mismatch)?;

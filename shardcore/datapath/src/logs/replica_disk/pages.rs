@@ -17,7 +17,7 @@ use crate::logs::{LogAt, Logs};
 
 /// Bytes of a page that come from the engine, unless its only batch is larger. A follower fetches one page per round
 /// trip, so a page must exceed what publishers have in flight.
-pub const PAGE_BYTES: usize = 4 << 20;
+pub(crate) const PAGE_BYTES: usize = 4 << 20;
 /// A page that reaches the tail may grow to this size, so that a follower catches up with a busy leader.
 const LAST_PAGE_BYTES: usize = 8 << 20;
 
@@ -74,7 +74,7 @@ pub(super) struct Pages {
 }
 
 impl Pages {
-    pub fn new(at: LogAt, first_term: Generation, logs: &Logs) -> Pages {
+    pub(crate) fn new(at: LogAt, first_term: Generation, logs: &Logs) -> Pages {
         let offsets = logs.log(at).map(|log| log.start()..log.durable_end()).unwrap_or_default();
         let end = offsets.end;
         Pages {
@@ -90,14 +90,18 @@ impl Pages {
         }
     }
 
-    pub fn append(&mut self, batch: Batch) {
+    pub(crate) fn append(&mut self, batch: Batch) {
         self.offsets.end = batch.offsets.end;
         self.tail_bytes += size(&batch);
         self.tail.push_back(batch);
     }
 
     /// Releases a received batch, so that `convert` can take over its memory, and keeps the stored batch in its place.
-    pub fn replace(&mut self, received: Batch, convert: impl FnOnce() -> record::Batch) -> record::Batch {
+    pub(crate) fn replace(
+        &mut self,
+        received: Batch,
+        convert: impl FnOnce() -> record::Batch,
+    ) -> record::Batch {
         let at = self.tail.partition_point(|batch| batch.offsets.start < received.offsets.start);
         // A queued cut may have removed it already, or put another term's batch there.
         let is_same = |kept: &&mut Batch| kept.term == received.term && kept.offsets == received.offsets;
@@ -111,7 +115,7 @@ impl Pages {
         stored
     }
 
-    pub fn cut(&mut self, end: Offset) {
+    pub(crate) fn cut(&mut self, end: Offset) {
         while let Some(batch) = self.tail.pop_back_if(|batch| batch.offsets.end > end) {
             self.tail_bytes -= size(&batch);
         }
@@ -120,32 +124,32 @@ impl Pages {
         self.reading.iter_mut().for_each(Page::abandon);
     }
 
-    pub fn reset(&mut self, start: Offset) {
+    pub(crate) fn reset(&mut self, start: Offset) {
         self.cut(Offset(0));
         self.offsets = start..start;
     }
 
-    pub fn cut_done(&mut self, end: Offset) {
+    pub(crate) fn cut_done(&mut self, end: Offset) {
         debug_assert!(self.cuts > 0, "a cut completes once, and only after it was queued");
         self.cuts = self.cuts.saturating_sub(1);
         (self.settled, self.reported) = (end, end);
     }
 
-    pub fn trim(&mut self, start: Offset) {
+    pub(crate) fn trim(&mut self, start: Offset) {
         self.offsets.start = start;
         self.reading.iter_mut().filter(|page| page.read.from < start).for_each(Page::abandon);
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         (self.tail, self.tail_bytes, self.reading) = (VecDeque::new(), 0, Vec::new());
     }
 
-    pub fn settled(&mut self, end: Offset) {
+    pub(crate) fn settled(&mut self, end: Offset) {
         self.settled = end;
     }
 
     /// Releases settled batches, and returns the settled end if it has moved.
-    pub fn poll_settled(&mut self) -> Option<Offset> {
+    pub(crate) fn poll_settled(&mut self) -> Option<Offset> {
         if self.cuts > 0 {
             return None;
         }
@@ -167,7 +171,7 @@ impl Pages {
         (std::mem::replace(&mut self.reported, end) < end).then_some(end)
     }
 
-    pub fn request(&mut self, read: Read) {
+    pub(crate) fn request(&mut self, read: Read) {
         let closed = read.from < self.offsets.start;
         match self.reading.iter_mut().find(|page| page.ahead && page.read == read) {
             Some(page) => page.ahead = false,
@@ -176,22 +180,22 @@ impl Pages {
     }
 
     /// Starts on a page before its request, unless its batches are in the tail.
-    pub fn read_ahead(&mut self, read: Read) {
+    pub(crate) fn read_ahead(&mut self, read: Read) {
         if (self.offsets.start..self.tail_start()).contains(&read.from) {
             self.reading.push(Page::new(read, false, true));
         }
     }
 
-    pub fn forget_ahead(&mut self) {
+    pub(crate) fn forget_ahead(&mut self) {
         self.reading.retain(|page| !page.ahead);
     }
 
     /// Whether an engine read is in flight.
-    pub fn is_reading(&self) -> bool {
+    pub(crate) fn is_reading(&self) -> bool {
         self.reading.iter().any(|page| page.attempt.id.is_some())
     }
 
-    pub fn page_read(&mut self, id: ReadId, batches: &[record::Batch]) {
+    pub(crate) fn page_read(&mut self, id: ReadId, batches: &[record::Batch]) {
         for page in &mut self.reading {
             if page.attempt.succeeded(id) {
                 page.closed = batches.is_empty();
@@ -200,17 +204,17 @@ impl Pages {
         }
     }
 
-    pub fn reads_from(&self, id: ReadId) -> Option<Offset> {
+    pub(crate) fn reads_from(&self, id: ReadId) -> Option<Offset> {
         self.reading.iter().find(|page| page.attempt.id == Some(id)).map(Page::end)
     }
 
     /// Returns whether a page cannot be read even after retries.
-    pub fn read_failed(&mut self, id: ReadId) -> bool {
+    pub(crate) fn read_failed(&mut self, id: ReadId) -> bool {
         self.reading.iter_mut().any(|page| page.attempt.failed(id))
     }
 
     /// Continues the reads, and returns a finished page.
-    pub fn poll_page(&mut self, logs: &mut Logs) -> Option<DiskEvent> {
+    pub(crate) fn poll_page(&mut self, logs: &mut Logs) -> Option<DiskEvent> {
         let tail_start = self.tail_start();
         for (index, page) in self.reading.iter_mut().enumerate().filter(|(_, page)| page.attempt.id.is_none())
         {

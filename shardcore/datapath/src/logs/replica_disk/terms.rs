@@ -25,7 +25,7 @@ use crate::logs::{LogAt, Logs};
 const PROBE_BYTES: usize = 64 << 10;
 
 /// The search in one log.
-pub struct TermSearch {
+pub(crate) struct TermSearch {
     pub(super) at: LogAt,
     identity: Identity,
     /// No batch may be newer.
@@ -146,19 +146,19 @@ impl TermSearch {
     }
 
     /// The damaged offsets at which the search has stopped.
-    pub fn hidden(&self) -> Option<Range<Offset>> {
+    pub(crate) fn hidden(&self) -> Option<Range<Offset>> {
         Some(self.unknown()).filter(|unknown| !unknown.is_empty() && self.readable().is_none())
     }
 
     /// The terms found so far, for a member that has stopped at `from`. `None` while the search may still get there.
-    pub fn spans_for(&self, from: Offset) -> Option<Vec<Span>> {
+    pub(crate) fn spans_for(&self, from: Offset) -> Option<Vec<Span>> {
         let is_final =
             self.known.end >= self.offsets.end || self.hidden().is_some() && from <= self.known.end;
         is_final.then(|| self.history.spans().chain(self.ahead.iter().rev().cloned()).collect())
     }
 
     /// Takes another member's terms and commit offset. Returns whether they reveal the term of a hidden offset.
-    pub fn learn(&mut self, spans: &[Span], committed: Offset) -> bool {
+    pub(crate) fn learn(&mut self, spans: &[Span], committed: Offset) -> bool {
         let Some(hidden) = self.hidden() else { return true };
         let Some(first) = spans.iter().find(|span| span.offsets.contains(&hidden.start)) else {
             return false;
@@ -202,7 +202,7 @@ impl TermSearch {
     }
 
     /// Continues although no member has proved the hidden terms. Fails instead if this log may have diverged from another.
-    pub fn assume_hidden(&mut self) {
+    pub(crate) fn assume_hidden(&mut self) {
         match self.hidden() {
             Some(_) if self.is_disputed && !self.identity.alone => self.failure = Some(Failure::Damaged),
             Some(hidden) => {

@@ -60,16 +60,16 @@ impl Order {
 }
 
 impl Checks {
-    pub fn due(&self) -> Option<Tick> {
+    pub(crate) fn due(&self) -> Option<Tick> {
         self.running.map(|running| running.due).or(self.queue.first().map(|(due, _)| *due))
     }
 
-    pub fn suspect(&mut self, at: LogAt, cx: &mut JobCx<'_>) {
+    pub(crate) fn suspect(&mut self, at: LogAt, cx: &mut JobCx<'_>) {
         cx.commons.suspect.insert(at);
         self.need(at, cx.env.now);
     }
 
-    pub fn order(&mut self, at: LogAt, cx: &JobCx<'_>) {
+    pub(crate) fn order(&mut self, at: LogAt, cx: &JobCx<'_>) {
         let Some(replica) = sound_view(at, cx).and_then(|view| view.replica) else { return };
         let order = self.need(at, cx.env.now);
         order.take_if(|old| old.number != replica.verification);
@@ -77,7 +77,7 @@ impl Checks {
     }
 
     /// Starts, continues or ends the check that is due.
-    pub fn advance(&mut self, cx: &mut JobCx<'_>) -> State {
+    pub(crate) fn advance(&mut self, cx: &mut JobCx<'_>) -> State {
         assert_eq!(
             self.needs.len(),
             self.queue.len() + usize::from(self.running.is_some()),
@@ -105,7 +105,7 @@ impl Checks {
     }
 
     /// Delays the next step after one that has read `bytes`, and returns its scan.
-    pub fn end_step(&mut self, bytes: u64) -> Option<&mut Scan> {
+    pub(crate) fn end_step(&mut self, bytes: u64) -> Option<&mut Scan> {
         let running = self.running.as_mut()?;
         running.due += time_for(bytes, running.bytes_per_sec);
         Some(&mut running.scan)

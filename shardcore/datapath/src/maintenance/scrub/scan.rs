@@ -33,20 +33,20 @@ pub(super) fn sound_view(at: LogAt, cx: &JobCx<'_>) -> Option<LogView> {
 
 impl Scan {
     /// Covers what is committed now, from `from` on.
-    pub fn new(at: LogAt, from: Offset, view: &LogView, recheck: Option<Offset>) -> Scan {
+    pub(crate) fn new(at: LogAt, from: Offset, view: &LogView, recheck: Option<Offset>) -> Scan {
         let (checkpoint, end) = (Checkpoint::at(from), view.committed_end);
         Scan { at, checkpoint, end, suspect_end: Offset(0), recheck, damaged: None, is_incomplete: false }
     }
 
     /// Leaves out what the log has dropped. Returns whether anything is left.
-    pub fn narrow(&mut self, view: &LogView) -> bool {
+    pub(crate) fn narrow(&mut self, view: &LogView) -> bool {
         if self.checkpoint.next < view.start {
             self.checkpoint = Checkpoint::at(view.start);
         }
         self.checkpoint.next < self.end.min(view.committed_end)
     }
 
-    pub fn start_step(&self, view: &LogView, bytes_per_sec: u64, logs: &mut Logs) {
+    pub(crate) fn start_step(&self, view: &LogView, bytes_per_sec: u64, logs: &mut Logs) {
         let (at, from, end) = (self.at, self.checkpoint.next, self.end.min(view.committed_end));
         if let Some(from) = self.recheck.or((from < self.suspect_end).then_some(from)) {
             let reader = PageReader::Scrub { volume: at.volume };
@@ -62,7 +62,7 @@ impl Scan {
         }
     }
 
-    pub fn take_page(&mut self, read: Result<&[Batch], &PageLoss>) {
+    pub(crate) fn take_page(&mut self, read: Result<&[Batch], &PageLoss>) {
         if let Err(&PageLoss::Damaged { from, .. }) = read {
             self.damaged.get_or_insert(from);
         }
@@ -79,24 +79,24 @@ impl Scan {
     }
 
     /// `bad_header` is the first offset of a segment whose header is damaged.
-    pub fn take_verified(&mut self, verified: &Verified, bad_header: Option<Offset>) {
+    pub(crate) fn take_verified(&mut self, verified: &Verified, bad_header: Option<Offset>) {
         self.checkpoint = verified.checkpoint;
         self.suspect_end = verified.suspect_end.unwrap_or_default();
         self.damaged = self.damaged.or(bad_header);
     }
 
     /// Whether everything that it has covered is readable.
-    pub fn is_sound(&self) -> bool {
+    pub(crate) fn is_sound(&self) -> bool {
         !self.is_incomplete && self.damaged.is_none()
     }
 
     /// The mark from which a restart continues.
-    pub fn mark(&self, before: ScrubMark) -> ScrubMark {
+    pub(crate) fn mark(&self, before: ScrubMark) -> ScrubMark {
         ScrubMark { next: self.checkpoint.next, damaged: self.damaged.or(self.recheck), ..before }
     }
 
     /// The mark of a scan that has ended.
-    pub fn final_mark(&self, before: ScrubMark, now_ms: u64) -> ScrubMark {
+    pub(crate) fn final_mark(&self, before: ScrubMark, now_ms: u64) -> ScrubMark {
         let verified_ms = if self.is_incomplete { before.verified_ms } else { now_ms };
         ScrubMark { verified_ms, next: Offset(0), damaged: self.damaged }
     }

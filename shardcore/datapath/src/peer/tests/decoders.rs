@@ -8,7 +8,7 @@ use felix_wire::peer::{FRAME_BYTES_MAX, Reader, Writer, decode};
 
 use super::*;
 
-pub fn chunks<T: Field>(frames: &[T]) -> Vec<Bytes> {
+pub(crate) fn chunks<T: Field>(frames: &[T]) -> Vec<Bytes> {
     let mut writer = Writer::default();
     frames.iter().for_each(|frame| writer.frame(frame));
     flushed(&mut writer)
@@ -37,7 +37,7 @@ fn read<T: Field>(stream: Vec<u8>, rng: &mut SimRng) -> Result<Vec<T>, Malformed
 }
 
 /// The samples survive a round trip, their prefixes are rejected, and any mutation that decodes survives one too.
-pub fn fuzz<T: Field + PartialEq + Debug>(samples: &[T]) {
+pub(crate) fn fuzz<T: Field + PartialEq + Debug>(samples: &[T]) {
     let rng = &mut SimRng::new(17);
     assert_eq!(read::<T>(chunks(samples).concat(), rng).unwrap(), samples);
     for sample in samples.chunks(1) {

@@ -69,7 +69,7 @@ impl Need {
 
 impl Repairs {
     /// Whether a read of the log waits for another member.
-    pub fn is_borrowing(&self, at: LogAt) -> bool {
+    pub(crate) fn is_borrowing(&self, at: LogAt) -> bool {
         self.needs.iter().any(|need| need.at == at)
     }
 
@@ -84,7 +84,7 @@ impl Repairs {
 
 impl Replicas {
     /// Makes a failed read wait for the `damaged` offsets. Returns false if the read is not one that can wait.
-    pub fn borrow(
+    pub(crate) fn borrow(
         &mut self,
         at: LogAt,
         read: ReadId,
@@ -116,7 +116,7 @@ impl Replicas {
     }
 
     /// Requests the terms that damage hides from a replica that is opening.
-    pub fn borrow_terms(&mut self, slot: usize, env: &Env) {
+    pub(crate) fn borrow_terms(&mut self, slot: usize, env: &Env) {
         let replica = &mut *self.all[slot];
         let Some(files) = replica.files.as_mut().filter(|_| !replica.leaving) else { return };
         for log in 0..LOGS {
@@ -138,7 +138,7 @@ impl Replicas {
     }
 
     /// Ends the searches that are late, and advances the others.
-    pub fn run_searches(&mut self, logs: &mut Logs, env: &Env) {
+    pub(crate) fn run_searches(&mut self, logs: &mut Logs, env: &Env) {
         // A replica that changes cores gets no responses until it has arrived, and its move waits for these reads.
         let is_leaving = |at| self.by_log.get(&at).is_none_or(|log| self.all[log.slot].leaving);
         let is_over = |need: &mut Need| need.deadline <= env.now || is_leaving(need.at);

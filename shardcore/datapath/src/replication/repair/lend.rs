@@ -67,7 +67,13 @@ impl Replicas {
     }
 
     /// Sends the page that was read for a member.
-    pub fn loan_read(&mut self, slot: usize, read: Result<&[Batch], &PageLoss>, logs: &mut Logs, env: &Env) {
+    pub(crate) fn loan_read(
+        &mut self,
+        slot: usize,
+        read: Result<&[Batch], &PageLoss>,
+        logs: &mut Logs,
+        env: &Env,
+    ) {
         let Some(Loan { exchange, cleaned, .. }) = self.repairs.loans.try_remove(slot) else { return };
         let Some(replica) = self.owner(exchange.at) else { return };
         // An offline repair replaces damaged records with skips, and its replica never runs again.

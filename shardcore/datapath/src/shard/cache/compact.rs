@@ -19,7 +19,7 @@ const RECORD_OVERHEAD_BYTES: u64 = 12;
 
 impl CacheShard {
     /// Returns the logs that may need compaction. Call it periodically.
-    pub fn look_at_logs(&mut self, cx: &mut ShardCx<'_>) -> [Option<LogRole>; 2] {
+    pub(crate) fn look_at_logs(&mut self, cx: &mut ShardCx<'_>) -> [Option<LogRole>; 2] {
         let (cache_bytes, counter_bytes) = (self.cache.live_bytes(), self.counters.live_bytes());
         let serves = self.broken().is_none() && !self.is_replaying();
         let Some([cache, counters]) = self.logs.as_mut().filter(|_| serves) else {
@@ -73,7 +73,12 @@ impl CacheShard {
     }
 
     /// Takes the result of compaction's read at `from`, and appends the copies.
-    pub fn compact_page(&mut self, from: Offset, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn compact_page(
+        &mut self,
+        from: Offset,
+        read: Result<&[Batch], &PageLoss>,
+        cx: &mut ShardCx<'_>,
+    ) {
         let batches = match read {
             Ok(batches) => batches,
             Err(PageLoss::TooOld(start)) => return self.cache.copies_put_off(*start),
@@ -156,7 +161,7 @@ impl CacheShard {
     }
 
     /// Records that one of the logs now starts at `start`.
-    pub fn log_starts(&mut self, role: LogRole, start: Offset) {
+    pub(crate) fn log_starts(&mut self, role: LogRole, start: Offset) {
         match role {
             LogRole::Counters => self.counters.log_starts(start),
             LogRole::Cache | LogRole::Records | LogRole::Groups => self.cache.log_starts(start),
@@ -167,7 +172,7 @@ impl CacheShard {
     }
 
     /// A log's compaction totals since the last call.
-    pub fn take_compaction_metrics(&mut self, role: LogRole) -> CompactionMetrics {
+    pub(crate) fn take_compaction_metrics(&mut self, role: LogRole) -> CompactionMetrics {
         self.log_mut(role).map_or_else(CompactionMetrics::default, |log| log.take_compaction_metrics())
     }
 }

@@ -57,7 +57,12 @@ impl CacheShard {
     }
 
     /// Takes a part of a snapshot, and continues with the next part or with the log.
-    pub fn snapshot_loaded(&mut self, page: PageFor, snapshot: Option<&Snapshot>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn snapshot_loaded(
+        &mut self,
+        page: PageFor,
+        snapshot: Option<&Snapshot>,
+        cx: &mut ShardCx<'_>,
+    ) {
         let (PageReader::Replay(role), Some([cache, counters])) = (page.reader, &mut self.logs) else {
             return;
         };
@@ -75,7 +80,7 @@ impl CacheShard {
     }
 
     /// The projection of one log, if a snapshot of it can be taken.
-    pub fn savable(&mut self, role: LogRole) -> Option<Savable<'_>> {
+    pub(crate) fn savable(&mut self, role: LogRole) -> Option<Savable<'_>> {
         let is_loaded = self.broken().is_none() && !self.is_role_replaying(role);
         let committed_end = self.log_mut(role).filter(|log| is_loaded && !log.is_stopped())?.committed_end();
         let projection: &mut dyn Keyed =
@@ -84,7 +89,7 @@ impl CacheShard {
     }
 
     /// Whether its logs are still being read.
-    pub fn is_replaying(&self) -> bool {
+    pub(crate) fn is_replaying(&self) -> bool {
         self.logs.as_ref().is_some_and(|logs| logs.iter().any(ShardLog::is_replaying) || self.has_pages())
     }
 
@@ -94,12 +99,17 @@ impl CacheShard {
     }
 
     /// Whether pages are waiting for [`Self::replay_on`].
-    pub fn has_pages(&self) -> bool {
+    pub(crate) fn has_pages(&self) -> bool {
         !self.replay.is_empty()
     }
 
     /// Queues a page for [`Self::replay_on`].
-    pub fn replay_page(&mut self, role: LogRole, read: Result<&[Batch], &PageLoss>, cx: &mut ShardCx<'_>) {
+    pub(crate) fn replay_page(
+        &mut self,
+        role: LogRole,
+        read: Result<&[Batch], &PageLoss>,
+        cx: &mut ShardCx<'_>,
+    ) {
         if self.broken().is_some() {
             return;
         }
@@ -117,7 +127,7 @@ impl CacheShard {
     }
 
     /// Applies one step's worth of the waiting pages.
-    pub fn replay_on(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn replay_on(&mut self, cx: &mut ShardCx<'_>) {
         for role in [LogRole::Cache, LogRole::Counters] {
             let mut left = STEP_BYTES;
             while left > 0

@@ -94,7 +94,7 @@ struct Watcher {
 
 /// A shard's state for its watches, apart from their events.
 #[derive(Debug)]
-pub struct Watchers {
+pub(crate) struct Watchers {
     all: HashMap<WatchId, Watcher, HashState>,
     by_token: HashMap<Recipient, WatchId, HashState>,
     line: VecDeque<WatchId>,
@@ -116,7 +116,7 @@ impl Default for Watchers {
 impl Watchers {
     /// Pages of the log that are being read.
     #[cfg(any(test, feature = "sim"))]
-    pub fn reads(&self) -> usize {
+    pub(crate) fn reads(&self) -> usize {
         self.reads
     }
 
@@ -161,19 +161,19 @@ impl CacheShard {
     }
 
     /// Whether `notify_watches` has something to do.
-    pub fn is_watch_ready(&self) -> bool {
+    pub(crate) fn is_watch_ready(&self) -> bool {
         self.cache.is_watch_ready()
     }
 
     /// Serves the watches that have become ready.
-    pub fn notify_watches(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn notify_watches(&mut self, cx: &mut ShardCx<'_>) {
         for watch in self.cache.take_ready() {
             self.serve_watch(watch, cx);
         }
     }
 
     /// Whether current values are being collected for watches.
-    pub fn is_collecting(&self) -> bool {
+    pub(crate) fn is_collecting(&self) -> bool {
         self.cache.is_collecting()
     }
 
@@ -188,7 +188,7 @@ impl CacheShard {
     }
 
     /// Sets the byte limit of each queue, capped by `QUEUE_LIMITS`, and the total above which log reads pause.
-    pub fn set_watch_bytes_max(&mut self, each: usize, all: usize) {
+    pub(crate) fn set_watch_bytes_max(&mut self, each: usize, all: usize) {
         self.watchers.bytes_max = all;
         let bytes_max = each.min(QUEUE_LIMITS.bytes_max);
         if self.watchers.limits.bytes_max != bytes_max {
@@ -199,7 +199,7 @@ impl CacheShard {
 
     /// Resumes log reads for watches. If undrained queues are blocking them, ends the largest watches with a resume
     /// offset. Call `notify_watches` afterwards.
-    pub fn relieve_watches(&mut self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn relieve_watches(&mut self, cx: &mut ShardCx<'_>) {
         if self.watchers.line.is_empty() {
             return;
         }
@@ -237,7 +237,7 @@ impl CacheShard {
     }
 
     /// Sets steady time minus wall time, so that watches can report expiries in wall time.
-    pub fn set_clock_skew(&mut self, skew_ms: i64) {
+    pub(crate) fn set_clock_skew(&mut self, skew_ms: i64) {
         self.watchers.skew_ms = skew_ms;
     }
 
@@ -250,7 +250,7 @@ impl CacheShard {
             match self.cache.next_event(watch) {
                 Next::Event(event) => {
                     bytes += event.cost();
-                    event.prepare_frame_with(self.watchers.skew_ms, self.versions);
+                    event.prepare_frame(self.watchers.skew_ms, self.versions);
                     events.push(event);
                     continue;
                 }
@@ -300,7 +300,7 @@ impl CacheShard {
 
     /// Takes a page that a watch requested, read up to `until` or the end of its last batch. Call `notify_watches`
     /// afterwards.
-    pub fn watch_page(
+    pub(crate) fn watch_page(
         &mut self,
         watch: WatchId,
         until: Offset,

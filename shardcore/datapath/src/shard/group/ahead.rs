@@ -52,7 +52,7 @@ pub(super) struct Ahead {
 
 impl Ahead {
     /// The kept batches, starting with the one that holds `from`.
-    pub fn batches(&mut self, from: Offset) -> Option<&[Batch]> {
+    pub(crate) fn batches(&mut self, from: Offset) -> Option<&[Batch]> {
         let place = self.batches.partition_point(|batch| batch.head().end() <= from);
         if self.has_compressed
             && self.batches.iter().map(Batch::decompressed_bytes).sum::<usize>() > KEPT_BYTES_MAX
@@ -68,7 +68,7 @@ impl Ahead {
     }
 
     /// The start and size of the next prefetch of records below `end`, if one is due.
-    pub fn next(&mut self, end: Offset) -> Option<(Offset, usize)> {
+    pub(crate) fn next(&mut self, end: Offset) -> Option<(Offset, usize)> {
         let from = self.batches.last()?.head().end();
         if !self.wants_next || self.reading.is_some() || from >= end {
             return None;
@@ -79,7 +79,7 @@ impl Ahead {
 
     /// Plans the next step of the fetch in `slot`, which needs the records `from..until`. `alone` forces a separate
     /// read that ends at `until`.
-    pub fn plan(&mut self, (from, until): (Offset, Offset), alone: bool, slot: usize) -> Plan {
+    pub(crate) fn plan(&mut self, (from, until): (Offset, Offset), alone: bool, slot: usize) -> Plan {
         let records = until.0.saturating_sub(from.0);
         let wanted = self.record_bytes.saturating_mul(usize::try_from(records).unwrap_or(usize::MAX));
         let bytes = wanted.clamp(READ_BYTES, READ_BYTES_MAX);
@@ -103,7 +103,7 @@ impl Ahead {
 
     /// Completes the read of a fetch, or a prefetch if `of` is `None`. `batches` is empty if it failed. Returns the
     /// fetches that waited for it.
-    pub fn read(&mut self, of: Option<usize>, batches: &[Batch]) -> Vec<usize> {
+    pub(crate) fn read(&mut self, of: Option<usize>, batches: &[Batch]) -> Vec<usize> {
         let Some((_, from)) = self.reading.take_if(|(reads, _)| *reads == of) else { return Vec::new() };
         let bytes: usize = batches.iter().map(|batch| batch.bytes().len()).sum();
         let records: u64 = batches.iter().map(|batch| u64::from(batch.head().count)).sum();
@@ -182,7 +182,7 @@ impl Ahead {
     }
 
     /// Drops the batches if they were not used since the last call. Call it periodically.
-    pub fn rest(&mut self) {
+    pub(crate) fn rest(&mut self) {
         if !std::mem::take(&mut self.used) {
             self.forget();
         }

@@ -28,12 +28,12 @@ pub(super) struct Blocked {
 }
 
 impl Blocked {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.young.is_empty() && self.old.is_empty()
     }
 
     /// Copies the entry, so that it does not pin its page.
-    pub fn insert(&mut self, offset: Offset, entry: &[u8], timestamp_ms: u64) {
+    pub(crate) fn insert(&mut self, offset: Offset, entry: &[u8], timestamp_ms: u64) {
         if entry.len() > ENTRY_BYTES_MAX {
             return;
         }
@@ -46,7 +46,7 @@ impl Blocked {
         }
     }
 
-    pub fn take(&mut self, offset: Offset) -> Option<Cached> {
+    pub(crate) fn take(&mut self, offset: Offset) -> Option<Cached> {
         let young = self.young.remove(&offset);
         young
             .inspect(|cached| self.young_bytes -= cached.entry.len() + OVERHEAD_BYTES)
@@ -54,7 +54,7 @@ impl Blocked {
     }
 
     /// Drops the old generation. Call it periodically.
-    pub fn age(&mut self) {
+    pub(crate) fn age(&mut self) {
         (self.old, self.young_bytes) = (std::mem::take(&mut self.young), 0);
     }
 }

@@ -11,7 +11,7 @@ use crate::shard::log::compact::{CompactionMetrics, CompactionProgress, LOG_BYTE
 
 impl GroupShard {
     /// Whether the log may need compaction. Call it periodically.
-    pub fn look_at_log(&mut self, cx: &mut ShardCx<'_>) -> bool {
+    pub(crate) fn look_at_log(&mut self, cx: &mut ShardCx<'_>) -> bool {
         self.log.broken().is_none() && self.log.look(self.groups.kept_bytes(), cx)
     }
 
@@ -57,13 +57,13 @@ impl GroupShard {
     }
 
     /// Records that the log now starts at `start`.
-    pub fn log_starts(&mut self, start: Offset) {
+    pub(crate) fn log_starts(&mut self, start: Offset) {
         self.groups.log_starts(start);
         self.log.start_moved();
     }
 
     /// The log's compaction totals since the last call.
-    pub fn take_compaction_metrics(&mut self) -> CompactionMetrics {
+    pub(crate) fn take_compaction_metrics(&mut self) -> CompactionMetrics {
         self.log.take_compaction_metrics()
     }
 }

@@ -329,7 +329,7 @@ impl GroupShard {
     }
 
     /// Takes the result of a poll's read, or of a prefetch if `slot` is `None`.
-    pub fn poll_page(
+    pub(crate) fn poll_page(
         &mut self,
         slot: Option<usize>,
         read: Result<&[Batch], &PageLoss>,

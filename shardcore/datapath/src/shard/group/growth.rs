@@ -10,13 +10,13 @@ use crate::shard::mail::InquiryResult;
 
 impl GroupShard {
     /// Takes where the shard's keys came from.
-    pub fn set_lineage(&mut self, lineage: Option<&Arc<Lineage>>) {
+    pub(crate) fn set_lineage(&mut self, lineage: Option<&Arc<Lineage>>) {
         self.groups.set_lineage(lineage);
     }
 
     /// The next question for an older shard.
     #[inline]
-    pub fn poll_inquiry(&mut self) -> Option<Inquiry> {
+    pub(crate) fn poll_inquiry(&mut self) -> Option<Inquiry> {
         self.groups.inquiries().pop()
     }
 

@@ -35,7 +35,7 @@ impl GroupShard {
 
     /// Whether the successor must wait, because the log has no room for the claims yet. It need not wait for a replay:
     /// until that ends, the log still has the claims that the previous leader saved.
-    pub fn is_saving_claims(&self) -> bool {
+    pub(crate) fn is_saving_claims(&self) -> bool {
         matches!(self.handover, Some(Handover::Due | Handover::Saved))
             && self.unsaved.waits_for_room()
             && self.broken().is_none()
@@ -75,7 +75,7 @@ impl GroupShard {
     }
 
     /// The metrics of the first groups by name, for the control plane.
-    pub fn samples(&self, most: usize) -> Vec<GroupSample> {
+    pub(crate) fn samples(&self, most: usize) -> Vec<GroupSample> {
         let samples = self.list(most).groups.into_iter().map(|(name, info)| GroupSample {
             counts: Some(self.groups.counts(&name)),
             group: name.into(),

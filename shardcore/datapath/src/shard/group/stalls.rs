@@ -19,15 +19,15 @@ const FAILURE_TTL: Duration = Duration::from_secs(30);
 pub(super) struct FailedReads(BTreeMap<Box<str>, Range<Tick>>);
 
 impl FailedReads {
-    pub fn failed(&mut self, group: &str, now: Tick) {
+    pub(crate) fn failed(&mut self, group: &str, now: Tick) {
         self.0.entry(group.into()).or_insert(now..now).end = now;
     }
 
-    pub fn succeeded(&mut self, group: &str) {
+    pub(crate) fn succeeded(&mut self, group: &str) {
         self.0.remove(group);
     }
 
-    pub fn expire(&mut self, now: Tick) {
+    pub(crate) fn expire(&mut self, now: Tick) {
         self.0.retain(|_, times| now < times.end + FAILURE_TTL);
     }
 

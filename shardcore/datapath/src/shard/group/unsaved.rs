@@ -29,16 +29,16 @@ pub(super) struct Unsaved {
 
 impl Unsaved {
     /// Whether other requests must wait.
-    pub fn holds_up(&self) -> bool {
+    pub(crate) fn holds_up(&self) -> bool {
         !(self.drafts.is_empty() || self.short && self.drafts.len() < UNSAVED_MAX)
     }
 
     /// Whether changes wait for a segment or for memory, rather than for disk space.
-    pub fn waits_for_room(&self) -> bool {
+    pub(crate) fn waits_for_room(&self) -> bool {
         !self.drafts.is_empty() && !self.short
     }
 
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.drafts.is_empty()
     }
 }

@@ -17,11 +17,11 @@ use crate::projection::cache::compact::{LogShape, may_have};
 use crate::shard::ShardCx;
 
 /// A log up to this many bytes is not compacted.
-pub const LOG_BYTES_MIN: u64 = 1 << 20;
+pub(crate) const LOG_BYTES_MIN: u64 = 1 << 20;
 /// A segment is sized to one part in this many of the log's live bytes, so that each removal is small.
 const SEGMENTS_PER_LIVE: u64 = 8;
 /// The most bytes in a batch of copies, unless one copy is larger, so that copies fit small segments.
-pub const COPY_BATCH_BYTES: usize = 64 << 10;
+pub(crate) const COPY_BATCH_BYTES: usize = 64 << 10;
 
 /// The result of a compaction step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum CompactionProgress {
 
 /// Compaction totals since they were last taken.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct CompactionMetrics {
+pub(crate) struct CompactionMetrics {
     pub copied_bytes: u64,
     pub segments: u64,
 }
@@ -54,7 +54,7 @@ pub(super) struct Compaction {
 impl ShardLog {
     /// The log's shape, or `None` if it cannot be compacted now. With `whole`, all sealed segments are removed at once;
     /// otherwise only the oldest.
-    pub fn shape(&self, whole: bool, cx: &ShardCx<'_>) -> Option<LogShape> {
+    pub(crate) fn shape(&self, whole: bool, cx: &ShardCx<'_>) -> Option<LogShape> {
         if self.stopped || self.compaction.moves_start || self.is_replaying() {
             return None;
         }
@@ -89,7 +89,7 @@ impl ShardLog {
 
     /// Appends one or more copies as a single batch and returns its first offset. Returns `None` if there is no room or
     /// requests are waiting for room.
-    pub fn append_copies(&mut self, records: &[Vec<u8>], cx: &mut ShardCx<'_>) -> Option<Offset> {
+    pub(crate) fn append_copies(&mut self, records: &[Vec<u8>], cx: &mut ShardCx<'_>) -> Option<Offset> {
         if self.is_backed_up() {
             return None;
         }
@@ -109,7 +109,7 @@ impl ShardLog {
 
     /// Appends a state batch, even if the disk is nearly full, and returns its offset. Without a time, it does not delay
     /// retention.
-    pub fn append_state(&mut self, record: &[u8], cx: &mut ShardCx<'_>) -> Option<Offset> {
+    pub(crate) fn append_state(&mut self, record: &[u8], cx: &mut ShardCx<'_>) -> Option<Offset> {
         let (log, meta) = (self.at.log, AppendMeta { timestamp_ms: 0, ..self.meta(None, cx) });
         let engine = self.engine(cx).ok()?;
         let claim = engine.claim_freeing(log, BatchKind::State, NonZeroU32::MIN, record.len()).ok()?;
@@ -144,12 +144,12 @@ impl ShardLog {
     }
 
     /// Records that the trim has completed.
-    pub fn start_moved(&mut self) {
+    pub(crate) fn start_moved(&mut self) {
         self.compaction.moves_start = false;
     }
 
     /// Compaction totals since the last call.
-    pub fn take_compaction_metrics(&mut self) -> CompactionMetrics {
+    pub(crate) fn take_compaction_metrics(&mut self) -> CompactionMetrics {
         std::mem::take(&mut self.compaction.totals)
     }
 }

@@ -25,7 +25,7 @@ const PARKED_BYTES_MAX: usize = 32 << 20;
 
 /// How long a request may wait.
 #[derive(Clone, Copy, Debug)]
-pub struct Timeouts {
+pub(crate) struct Timeouts {
     pub room: Duration,
     pub commit: Duration,
 }
@@ -40,14 +40,21 @@ pub enum Failure {
 
 /// The sender of a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Writer {
+pub(crate) enum Writer {
     Publish(CoreId, JobToken),
     Request(Requester),
 }
 
 impl Writer {
     /// Acknowledges a write at `base`.
-    pub fn ack(self, shard: &Instance, base: Offset, logged: bool, appended_ms: u64, out: &mut Outputs) {
+    pub(crate) fn ack(
+        self,
+        shard: &Instance,
+        base: Offset,
+        logged: bool,
+        appended_ms: u64,
+        out: &mut Outputs,
+    ) {
         match self {
             Writer::Publish(to, token) => {
                 shard.send(to, ShardOutput::Published { token, base, logged, appended_ms }, out)
@@ -57,7 +64,7 @@ impl Writer {
     }
 
     /// Reports that nothing was written.
-    pub fn refuse(self, shard: &Instance, why: NotWritten, out: &mut Outputs) {
+    pub(crate) fn refuse(self, shard: &Instance, why: NotWritten, out: &mut Outputs) {
         match self {
             Writer::Publish(to, token) => shard.send(to, ShardOutput::Refused { token, why }, out),
             Writer::Request(to) => shard.refuse(to, RequestRefused::NotWritten(why), out),
@@ -65,7 +72,7 @@ impl Writer {
     }
 
     /// Reports on a write that was accepted but not committed.
-    pub fn fail(self, shard: &Instance, failure: Failure, out: &mut Outputs) {
+    pub(crate) fn fail(self, shard: &Instance, failure: Failure, out: &mut Outputs) {
         let why = match failure {
             Failure::TimedOut => UnknownOutcome::Unconfirmed,
             Failure::Stopped => UnknownOutcome::LogFailed,
@@ -144,12 +151,12 @@ impl ShardLog {
     }
 
     /// Since when the oldest reply that a commit releases has waited.
-    pub fn waiting_since(&self, committed: Committed) -> Option<Tick> {
+    pub(crate) fn waiting_since(&self, committed: Committed) -> Option<Tick> {
         self.pending.held.front().filter(|held| held.end <= committed.end).map(|held| held.since)
     }
 
     /// Acknowledges the uncommitted `offsets` when they are committed.
-    pub fn ack_after(&mut self, offsets: Range<Offset>, writer: Writer, cx: &mut ShardCx<'_>) {
+    pub(crate) fn ack_after(&mut self, offsets: Range<Offset>, writer: Writer, cx: &mut ShardCx<'_>) {
         if self.stopped {
             return writer.fail(&self.shard, Failure::Stopped, cx.out);
         }
@@ -168,7 +175,7 @@ impl ShardLog {
     }
 
     /// Makes the ack that a publish waits for report `duplicates`.
-    pub fn report_duplicates(&mut self, to: CoreId, token: JobToken, duplicates: Box<Duplicates>) {
+    pub(crate) fn report_duplicates(&mut self, to: CoreId, token: JobToken, duplicates: Box<Duplicates>) {
         let writer = Writer::Publish(to, token);
         if let Some(held) = self.pending.held.iter_mut().rfind(|held| held.reply.writer() == writer) {
             held.reply = HeldReply::Duplicates(to, token, duplicates);
@@ -176,7 +183,7 @@ impl ShardLog {
     }
 
     /// Sends `reply` as soon as everything below `end` is committed.
-    pub fn reply_after(&mut self, end: Offset, to: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
+    pub(crate) fn reply_after(&mut self, end: Offset, to: Requester, reply: Reply, cx: &mut ShardCx<'_>) {
         if end <= self.committed_end || planted::is(Defect::ReplyBeforeSettled) {
             self.shard.reply(to, reply, cx.out);
         } else if self.stopped {
@@ -191,7 +198,7 @@ impl ShardLog {
     }
 
     /// Reports a failed offset condition when the uncommitted `tail` is committed.
-    pub fn mismatch_after(&mut self, tail: Offset, parked: Parked, out: &mut Outputs) {
+    pub(crate) fn mismatch_after(&mut self, tail: Offset, parked: Parked, out: &mut Outputs) {
         debug_assert!(
             self.pending.mismatches.back().is_none_or(|last| last.tail <= tail),
             "the end of a served log never goes back"
@@ -202,17 +209,17 @@ impl ShardLog {
     }
 
     /// Whether a new write has to queue.
-    pub fn is_backed_up(&self) -> bool {
+    pub(crate) fn is_backed_up(&self) -> bool {
         self.full || self.has_parked()
     }
 
     /// Whether requests wait for room.
-    pub fn has_parked(&self) -> bool {
+    pub(crate) fn has_parked(&self) -> bool {
         !self.pending.parked.is_empty()
     }
 
     /// Queues a request until there is room, or refuses it if the queue is full.
-    pub fn park(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
+    pub(crate) fn park(&mut self, requester: Requester, request: Request, cx: &mut ShardCx<'_>) {
         let parked = Parked { requester, request, since: cx.now };
         if self.reserve(&parked, cx.out) {
             self.pending.parked.push_back(parked);
@@ -220,26 +227,26 @@ impl ShardLog {
     }
 
     /// The next request to retry, if there is room.
-    pub fn unpark(&mut self) -> Option<Parked> {
+    pub(crate) fn unpark(&mut self) -> Option<Parked> {
         let parked = self.pending.parked.pop_front_if(|_| !self.full)?;
         self.pending.bytes -= parked.request.bytes();
         Some(parked)
     }
 
     /// Puts back an unparked request that found no room.
-    pub fn park_first(&mut self, parked: Parked) {
+    pub(crate) fn park_first(&mut self, parked: Parked) {
         self.pending.bytes += parked.request.bytes();
         self.pending.parked.push_front(parked);
     }
 
     /// Removes a parked request without replying.
-    pub fn take_parked_of(&mut self, requester: Requester) -> Option<Parked> {
+    pub(crate) fn take_parked_of(&mut self, requester: Requester) -> Option<Parked> {
         let at = self.pending.parked.iter().position(|parked| parked.requester == requester)?;
         self.pending.parked.remove(at).inspect(|parked| self.pending.bytes -= parked.request.bytes())
     }
 
     /// Fails what has waited too long, and retries a failed replay. A write that timed out may still commit.
-    pub fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+    pub(crate) fn handle_timeout(&mut self, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
         self.retry_read(cx);
         self.fail_older(timeouts, Failure::TimedOut, cx);
         let Pending { parked, mismatches, bytes, .. } = &self.pending;

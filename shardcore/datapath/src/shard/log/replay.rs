@@ -31,18 +31,13 @@ pub(super) fn begin(role: LogRole, log: &Log, committed: Committed) -> Loader<()
 
 impl ShardLog {
     /// Whether part of the log is still to be read.
-    pub fn is_replaying(&self) -> bool {
+    pub(crate) fn is_replaying(&self) -> bool {
         !self.loader.is_ready()
     }
 
     /// Ends the replay before it starts, because a standby has applied the whole log.
-    pub fn skip_replay(&mut self) {
+    pub(crate) fn skip_replay(&mut self) {
         self.loader.adopt(());
-    }
-
-    /// Starts the replay at `from`, because a snapshot covers the records before it.
-    pub fn replay_from(&mut self, from: Offset) {
-        self.loader.replay_from(from);
     }
 
     /// Records the result of restoring a part of the snapshot. The log begins at `start`.
@@ -56,12 +51,12 @@ impl ShardLog {
     }
 
     /// Whether the log is broken or its replay is failing.
-    pub fn is_unread(&self) -> bool {
+    pub(crate) fn is_unread(&self) -> bool {
         self.broken.is_some() || self.loader.is_retrying()
     }
 
     /// Takes the machine out of service.
-    pub fn break_down(&mut self, why: String) {
+    pub(crate) fn break_down(&mut self, why: String) {
         match self.role {
             LogRole::Groups => tracing::error!(why, "cannot serve a shard's consumer groups"),
             _ => tracing::error!(why, "cannot serve a cache shard"),
@@ -70,7 +65,7 @@ impl ShardLog {
     }
 
     /// Requests the snapshot or the next page, unless the replay has ended or is backing off.
-    pub fn read_on(&self, cx: &mut ShardCx<'_>) {
+    pub(crate) fn read_on(&self, cx: &mut ShardCx<'_>) {
         let reader = PageReader::Replay(self.role);
         if self.broken.is_some() {
             return;
@@ -83,7 +78,7 @@ impl ShardLog {
     }
 
     /// Records the page that [`Self::read_on`] requested.
-    pub fn page_read(&mut self, read: Result<&[Batch], &PageLoss>, now: Tick) {
+    pub(crate) fn page_read(&mut self, read: Result<&[Batch], &PageLoss>, now: Tick) {
         match self.loader.take_page(read.map_err(|loss| *loss), now) {
             Some(Page::Damaged { from, next }) => {
                 let log = if self.role == LogRole::Groups { "the groups' log" } else { "its log" };

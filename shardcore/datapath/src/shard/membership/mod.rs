@@ -31,11 +31,11 @@ use crate::shard::request::{Reply, RequestRefused};
 use roster::{Roster, RosterReply};
 
 /// The most members in one group.
-pub const MEMBERS_MAX: usize = 256;
+pub(crate) const MEMBERS_MAX: usize = 256;
 /// The most groups with members on one core.
-pub const ROSTERS_MAX: usize = 1_024;
+const ROSTERS_MAX: usize = 1_024;
 /// The memory limit for all of a core's groups.
-pub const BYTES_MAX: usize = 32 << 20;
+pub(crate) const BYTES_MAX: usize = 32 << 20;
 
 /// A member's identity: its chosen name and its principal, so that no client can replace another principal's member.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -90,7 +90,7 @@ pub struct LeaseRequest {
 
 impl LeaseRequest {
     /// Bytes of memory that the request holds.
-    pub fn held_bytes(&self) -> usize {
+    pub(crate) fn held_bytes(&self) -> usize {
         let held = match &self.what {
             LeaseWhat::Join(join) => join.name.bytes(),
             LeaseWhat::Heartbeat(m) => m.name.bytes() + m.released.len() * size_of::<ShardLease>(),
@@ -157,7 +157,7 @@ pub enum LeaseRefused {
 ///
 /// # Errors
 /// `MemberName`.
-pub fn check_member(name: &str) -> Result<(), LeaseRefused> {
+pub(crate) fn check_member(name: &str) -> Result<(), LeaseRefused> {
     let fits = (1..=CONSUMER_LEN_MAX).contains(&name.len()) && !name.chars().any(char::is_control);
     if fits { Ok(()) } else { Err(LeaseRefused::MemberName) }
 }
@@ -166,7 +166,7 @@ pub fn check_member(name: &str) -> Result<(), LeaseRefused> {
 ///
 /// # Errors
 /// `Term`.
-pub fn check_term(term_ms: Option<u64>) -> Result<Duration, LeaseRefused> {
+pub(crate) fn check_term(term_ms: Option<u64>) -> Result<Duration, LeaseRefused> {
     let term_ms = term_ms.unwrap_or(GROUP_TERM_MS_DEFAULT);
     let fits = (GROUP_TERM_MS_MIN..=GROUP_TERM_MS_MAX).contains(&term_ms);
     if fits { Ok(Duration::from_millis(term_ms)) } else { Err(LeaseRefused::Term) }
@@ -228,22 +228,22 @@ pub struct Leases {
 
 impl Leases {
     /// Sets whether new members are refused.
-    pub fn set_full(&mut self, full: bool) {
+    pub(crate) fn set_full(&mut self, full: bool) {
         self.full = full;
     }
 
     /// Each group's stream, and its part of [`BYTES_MAX`]. A small group counts as its part of [`ROSTERS_MAX`].
-    pub fn weights(&self) -> impl Iterator<Item = (StreamUid, usize)> {
+    pub(crate) fn weights(&self) -> impl Iterator<Item = (StreamUid, usize)> {
         self.rosters.iter().map(|(_, kept)| (kept.key.0, kept.bytes.max(BYTES_MAX / ROSTERS_MAX)))
     }
 
     /// Whether there is no room for another group.
-    pub fn is_at_limit(&self) -> bool {
+    pub(crate) fn is_at_limit(&self) -> bool {
         self.rosters.len() >= ROSTERS_MAX || self.bytes + BYTES_MAX / ROSTERS_MAX > BYTES_MAX
     }
 
     /// An upper bound on the sum of the weights.
-    pub fn weight(&self) -> usize {
+    pub(crate) fn weight(&self) -> usize {
         self.bytes + self.rosters.len() * (BYTES_MAX / ROSTERS_MAX)
     }
 
@@ -256,12 +256,12 @@ impl Leases {
     }
 
     /// Keeps new numbers above those that a previous leader issued up to `unix_ms` on its clock.
-    pub fn continue_after(&mut self, unix_ms: u64) {
+    pub(crate) fn continue_after(&mut self, unix_ms: u64) {
         self.numbers.newest = self.numbers.newest.max((unix_ms + 1).saturating_mul(1_000));
     }
 
     /// Whether any core could have issued this lease. A number from the future would fence every real lease.
-    pub fn can_exist(&self, LeaseId(number): LeaseId, now: Tick) -> bool {
+    pub(crate) fn can_exist(&self, LeaseId(number): LeaseId, now: Tick) -> bool {
         let latest = self.numbers.start_us.saturating_add((now + NUMBERS_APART).as_micros());
         number <= latest.max(self.numbers.newest())
     }
@@ -271,13 +271,13 @@ impl Leases {
         (self.rosters.len(), self.rosters.iter().map(|(_, kept)| kept.roster.len()).sum())
     }
 
-    /// The approximate memory of all groups, at most [`BYTES_MAX`].
+    /// The approximate memory of all groups, at most `BYTES_MAX`.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Handles a request about a stream's group. The reply goes to `out` at once, or later for a heartbeat that waits.
-    pub fn handle_request(
+    pub(crate) fn handle_request(
         &mut self,
         requester: Requester,
         (stream, request): (StreamUid, LeaseRequest),
@@ -390,7 +390,13 @@ impl Leases {
     }
 
     /// Replies to a waiting heartbeat at once, because its sender has cancelled it.
-    pub fn cancel(&mut self, requester: Requester, stream: StreamUid, now: Tick, out: &mut Vec<MemberReply>) {
+    pub(crate) fn cancel(
+        &mut self,
+        requester: Requester,
+        stream: StreamUid,
+        now: Tick,
+        out: &mut Vec<MemberReply>,
+    ) {
         let of_stream = self.rosters.iter().filter(|(_, kept)| kept.key.0 == stream);
         let waits = of_stream.filter_map(|(at, kept)| Some((at, kept.roster.waits(requester)?)));
         for (at, member) in waits.collect::<Vec<_>>() {
@@ -399,7 +405,7 @@ impl Leases {
     }
 
     /// Replies to all waiting heartbeats, because the broker is shutting down.
-    pub fn reply_to_all(&mut self, now: Tick, out: &mut Vec<MemberReply>) {
+    pub(crate) fn reply_to_all(&mut self, now: Tick, out: &mut Vec<MemberReply>) {
         let all: Vec<usize> = self.rosters.iter().map(|(at, _)| at).collect();
         for at in all {
             self.with(at, out, |roster, _, replies| roster.reply_to_waiting(None, now, replies));
@@ -439,7 +445,7 @@ impl Leases {
     }
 
     /// When [`Self::tick`] is next due.
-    pub fn next_deadline(&self) -> Option<Tick> {
+    pub(crate) fn next_deadline(&self) -> Option<Tick> {
         self.due.first().map(|(at, _)| *at)
     }
 

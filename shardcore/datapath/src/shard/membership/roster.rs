@@ -57,11 +57,11 @@ struct Shard {
 }
 
 /// A reply to a join or heartbeat, and its recipient.
-pub type RosterReply = (Requester, Result<LeasesView, LeaseRefused>);
+pub(crate) type RosterReply = (Requester, Result<LeasesView, LeaseRefused>);
 
 /// One group's members and their shard assignments.
 #[derive(Debug)]
-pub struct Roster {
+pub(crate) struct Roster {
     shards: Vec<Shard>,
     members: BTreeMap<MembershipId, Member>,
     names: BTreeMap<MemberName, MembershipId>,
@@ -71,46 +71,46 @@ pub struct Roster {
 
 impl Roster {
     /// An empty group for a stream with `shards` shards.
-    pub fn new(shards: u32) -> Roster {
+    pub(crate) fn new(shards: u32) -> Roster {
         let shards = vec![Shard::default(); shards as usize];
         Roster { shards, members: BTreeMap::new(), names: BTreeMap::new(), undealt: false }
     }
 
     /// Whether the group has no members.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
     }
 
     /// The number of members.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.members.len()
     }
 
     /// Approximate memory use in bytes.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         let names: usize = self.names.keys().map(|name| MEMBER_BYTES + 2 * name.bytes()).sum();
         ROSTER_BYTES + self.shards.len() * SHARD_BYTES + names
     }
 
     /// The memory that adding this member would take.
-    pub fn bytes_of_member(name: &MemberName) -> usize {
+    pub(crate) fn bytes_of_member(name: &MemberName) -> usize {
         MEMBER_BYTES + 2 * name.bytes()
     }
 
     /// Whether the group has a member with this name.
-    pub fn has(&self, name: &MemberName) -> bool {
+    pub(crate) fn has(&self, name: &MemberName) -> bool {
         self.names.contains_key(name)
     }
 
     /// Raises the shard count to `shards`; it never decreases.
-    pub fn widen(&mut self, shards: u32) {
+    pub(crate) fn widen(&mut self, shards: u32) {
         let shards = (shards as usize).max(self.shards.len());
         self.undealt |= shards > self.shards.len();
         self.shards.resize(shards, Shard::default());
     }
 
     /// When `advance` is next due.
-    pub fn next_deadline(&self) -> Option<Tick> {
+    pub(crate) fn next_deadline(&self) -> Option<Tick> {
         let members = self.members.values().map(|member| member.ends);
         let waits = self.members.values().filter_map(|member| member.waiting.map(|waiting| waiting.until));
         let recalls = self.shards.iter().filter_map(|shard| shard.lease.filter(|lease| lease.recalled));
@@ -122,7 +122,7 @@ impl Roster {
     ///
     /// # Errors
     /// `TooManyMembers`. The join then has no effect.
-    pub fn join(
+    pub(crate) fn join(
         &mut self,
         (requester, join): (Requester, Join),
         now: Tick,
@@ -185,7 +185,7 @@ impl Roster {
     ///
     /// # Errors
     /// `UnknownMember`, `MemberReplaced`, `NoSuchShard` or `NeverHeld`. The heartbeat then has no effect.
-    pub fn heartbeat(
+    pub(crate) fn heartbeat(
         &mut self,
         (requester, heartbeat): (Requester, &Heartbeat),
         now: Tick,
@@ -239,7 +239,7 @@ impl Roster {
     }
 
     /// Ends a membership and its leases. An unknown membership counts as already ended.
-    pub fn leave(
+    pub(crate) fn leave(
         &mut self,
         (name, session): (&MemberName, MembershipId),
         now: Tick,
@@ -258,7 +258,7 @@ impl Roster {
     }
 
     /// Expires members and leases, rebalances, and replies to heartbeats whose wait is over.
-    pub fn advance(&mut self, now: Tick, numbers: &mut Numbers, out: &mut Vec<RosterReply>) {
+    pub(crate) fn advance(&mut self, now: Tick, numbers: &mut Numbers, out: &mut Vec<RosterReply>) {
         self.expire(now, out);
         self.rebalance(numbers, now);
         let late = |member: &Member| member.waiting.is_some_and(|waiting| waiting.until <= now);
@@ -269,21 +269,26 @@ impl Roster {
     }
 
     /// Replies to the waiting heartbeat of the member `of`, or of all members if it is `None`.
-    pub fn reply_to_waiting(&mut self, of: Option<MembershipId>, now: Tick, out: &mut Vec<RosterReply>) {
+    pub(crate) fn reply_to_waiting(
+        &mut self,
+        of: Option<MembershipId>,
+        now: Tick,
+        out: &mut Vec<RosterReply>,
+    ) {
         let all: Vec<MembershipId> =
             self.members.keys().copied().filter(|at| of.is_none_or(|of| of == *at)).collect();
         all.into_iter().for_each(|session| self.reply(session, now, out));
     }
 
     /// Removes all members and fails their waiting heartbeats.
-    pub fn close(&mut self, out: &mut Vec<RosterReply>) {
+    pub(crate) fn close(&mut self, out: &mut Vec<RosterReply>) {
         let waiting = self.members.values().filter_map(|member| member.waiting);
         out.extend(waiting.map(|waiting| (waiting.requester, Err(LeaseRefused::UnknownMember))));
         *self = Roster::new(0);
     }
 
     /// The member whose waiting heartbeat is this request.
-    pub fn waits(&self, requester: Requester) -> Option<MembershipId> {
+    pub(crate) fn waits(&self, requester: Requester) -> Option<MembershipId> {
         let is = |member: &Member| member.waiting.is_some_and(|waiting| waiting.requester == requester);
         self.members.iter().find(|(_, member)| is(member)).map(|(at, _)| *at)
     }
@@ -456,7 +461,7 @@ impl Roster {
     }
 
     /// The members, by name.
-    pub fn members(&self, now: Tick) -> Vec<MemberView> {
+    pub(crate) fn members(&self, now: Tick) -> Vec<MemberView> {
         let member = |(name, session): (&MemberName, &MembershipId)| {
             let member = self.members.get(session)?;
             Some(MemberView {

@@ -41,7 +41,7 @@ pub(super) struct Removed {
 
 impl Removed {
     /// Notes that the load has not seen the batches below `start`.
-    pub fn missed_below(&mut self, start: Offset) {
+    pub(crate) fn missed_below(&mut self, start: Offset) {
         self.start = self.start.max(start);
         self.is_missing |= start > Offset(0);
     }
@@ -49,7 +49,7 @@ impl Removed {
 
 impl Producers {
     /// Takes the new start of the local log.
-    pub fn log_starts(&mut self, start: Offset) {
+    pub(crate) fn log_starts(&mut self, start: Offset) {
         self.loader.forget_damage_below(start);
         if start > self.removed.start {
             self.removed.start = start;
@@ -58,12 +58,12 @@ impl Producers {
     }
 
     /// Whether a write that may repeat or follow a removed batch must wait for the group log.
-    pub fn awaits_saved(&self) -> bool {
+    pub(crate) fn awaits_saved(&self) -> bool {
         self.removed.is_enabled && self.removed.is_missing
     }
 
     /// A limit for moving the log's start towards `start`, so that it passes no unsaved batch.
-    pub fn removable_end(&self, start: Offset) -> Offset {
+    pub(crate) fn removable_end(&self, start: Offset) -> Offset {
         let Removed { is_enabled, is_missing, saved_end, .. } = self.removed;
         let safe_end = saved_end.max(self.removed.start);
         match self.core() {

@@ -108,7 +108,7 @@ impl Shard {
     }
 
     /// Replies to a long poll or a read at once.
-    pub fn cancel_fetch(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
+    pub(crate) fn cancel_fetch(&mut self, requester: Requester, cx: &mut ShardCx<'_>) {
         let Some(requests) = self.requests.as_mut() else { return };
         if let Some(fetch) = requests.polls.remove(&requester) {
             return self.fetch(requester, Fetch { wait: false, ..fetch }, cx);

@@ -16,7 +16,7 @@ use crate::projection::commit::record::event_of;
 use crate::shard::request::{ReadRecord, Reply, RequestRefused};
 
 /// The most records in a response.
-pub const REPLY_RECORDS_MAX: usize = 8_192;
+const REPLY_RECORDS_MAX: usize = 8_192;
 /// Extra log bytes read beyond the requested size, to cover record and batch headers.
 const AROUND_BYTES: usize = 64 << 10;
 

@@ -34,7 +34,7 @@ const ROOM_AGAIN: Duration = Duration::from_secs(30);
 
 /// A shard's commit state and the progress of loading it.
 #[derive(Debug)]
-pub struct ShardState {
+pub(crate) struct ShardState {
     loader: Loader<Box<StateCore>, RequestRefused>,
     /// The object store has no snapshot, so this load tries the local one.
     is_fallback: bool,
@@ -196,7 +196,7 @@ impl ShardState {
     }
 
     /// Applies a settled commit. A load in progress reads it from the log instead.
-    pub fn committed(&mut self, record: &Bytes, at: Offset) {
+    pub(crate) fn committed(&mut self, record: &Bytes, at: Offset) {
         let Some(core) = self.loader.ready_mut() else { return };
         if !core.has_room(record.len()) {
             return self.refuse(too_many());
@@ -208,7 +208,7 @@ impl ShardState {
     }
 
     /// Records that the log now starts at `start`.
-    pub fn log_starts(&mut self, start: Offset) {
+    pub(crate) fn log_starts(&mut self, start: Offset) {
         self.loader.forget_damage_below(start);
         if let Some(core) = self.loader.projection_mut() {
             core.log_starts(start);

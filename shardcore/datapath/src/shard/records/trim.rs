@@ -71,18 +71,23 @@ impl Shard {
     }
 
     /// Whether [`Shard::advance_trims`] has work to do.
-    pub fn is_trimming(&self) -> bool {
+    pub(crate) fn is_trimming(&self) -> bool {
         self.requests.as_ref().is_some_and(|requests| !requests.trims.is_empty())
     }
 
     /// Whether a trim, rather than retention, put the start where it is.
-    pub fn starts_at_trim(&self, cx: &ShardCx<'_>) -> bool {
+    pub(crate) fn starts_at_trim(&self, cx: &ShardCx<'_>) -> bool {
         self.trimmed_to >= self.readable(cx).start
     }
 
     /// Replies to the trims that are complete or have timed out, and continues the others. `replicated` is the start that a
     /// majority has stored, if the shard has replicas.
-    pub fn advance_trims(&mut self, replicated: Option<Offset>, timeouts: Timeouts, cx: &mut ShardCx<'_>) {
+    pub(crate) fn advance_trims(
+        &mut self,
+        replicated: Option<Offset>,
+        timeouts: Timeouts,
+        cx: &mut ShardCx<'_>,
+    ) {
         let start = self.readable(cx).start;
         let stored = replicated.unwrap_or(start).min(self.locally_readable(cx).start);
         let tiered = self.history(cx).is_some();

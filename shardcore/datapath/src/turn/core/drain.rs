@@ -38,11 +38,11 @@ pub(super) enum Drain {
 }
 
 impl Drain {
-    pub fn is_yielding(self) -> bool {
+    pub(crate) fn is_yielding(self) -> bool {
         matches!(self, Drain::Yielding { .. })
     }
 
-    pub fn takes_requests(self) -> bool {
+    pub(crate) fn takes_requests(self) -> bool {
         matches!(self, Drain::No | Drain::Yielding { .. } | Drain::Settling(_))
     }
 }

@@ -21,23 +21,23 @@ pub(super) struct Meter {
 
 impl Core {
     /// Notes that the driver had nothing to do for this long.
-    pub fn count_wait(&mut self, waited: Duration) {
+    pub(crate) fn count_wait(&mut self, waited: Duration) {
         self.meter.waited += waited;
         self.overlap.note_wait();
     }
 
     /// Takes the kernel's total of datagrams dropped at the core's sockets.
-    pub fn set_udp_drops(&mut self, total: u64) {
+    pub(crate) fn set_udp_drops(&mut self, total: u64) {
         self.cx.env.counters.set(Counter::UdpDrops, total);
     }
 
     /// Takes the total of segmented sends that the kernel rejected at the core's sockets.
-    pub fn set_segmentation_failures(&mut self, total: u64) {
+    pub(crate) fn set_segmentation_failures(&mut self, total: u64) {
         self.cx.env.counters.set(Counter::UdpSegmentationFailures, total);
     }
 
     /// The timings, for the stages that only the driver sees.
-    pub fn timings(&mut self) -> &mut Timings {
+    pub(crate) fn timings(&mut self) -> &mut Timings {
         self.cx.hosts.timings()
     }
 

@@ -50,7 +50,7 @@ struct Arrival {
 }
 
 impl Moves {
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.departures.is_empty() && self.arrivals.is_empty()
     }
 }

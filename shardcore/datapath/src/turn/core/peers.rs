@@ -35,7 +35,7 @@ impl Core {
     }
 
     /// Notes that a datagram has reached the core's own port, so no firewall blocks the replies to it.
-    pub fn confirm_own_port(&mut self) {
+    pub(crate) fn confirm_own_port(&mut self) {
         self.cx.peers.iter_mut().for_each(|peers| peers.confirm_own_port());
     }
 

@@ -45,12 +45,12 @@ impl Core {
 
     /// The next message for the tier thread.
     #[inline]
-    pub fn poll_tier(&mut self) -> Option<ToTier> {
+    pub(crate) fn poll_tier(&mut self) -> Option<ToTier> {
         self.cx.hosts.poll_tier()
     }
 
     /// Takes a message from the tier thread. A turn is due afterwards.
-    pub fn handle_tier(&mut self, now: Tick, message: FromTier) {
+    pub(crate) fn handle_tier(&mut self, now: Tick, message: FromTier) {
         self.cx.env.now = now;
         self.cx.hosts.handle_tier(message, &self.cx.env);
         self.deliver();
@@ -58,7 +58,7 @@ impl Core {
 
     /// Bytes to receive before the next turn: about one large batch, so that the disk writes it while the next arrives, or
     /// many small ones.
-    pub fn receive_bytes(&self) -> usize {
+    pub(crate) fn receive_bytes(&self) -> usize {
         match self.cx.hosts.logs() {
             None => 1 << 20,
             Some(logs) if logs.takes_large_batches() => 256 << 10,

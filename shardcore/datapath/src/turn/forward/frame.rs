@@ -47,7 +47,7 @@ pub(super) struct Forward {
 
 /// The operation that a forward requests.
 #[derive(Debug, PartialEq)]
-pub enum Work {
+pub(crate) enum Work {
     Publish {
         acked: bool,
         records: Records,
@@ -75,7 +75,7 @@ pub(super) enum FromOwner {
 
 /// How a forward ended.
 #[derive(Debug, PartialEq)]
-pub enum Response {
+pub(crate) enum Response {
     Published {
         base: Offset,
         logged: bool,
@@ -89,7 +89,7 @@ pub enum Response {
 
 impl Binding {
     /// Its share of the limit, including a fixed overhead.
-    pub fn bytes(&self) -> usize {
+    pub(crate) fn bytes(&self) -> usize {
         256 + self.token.len() + self.name.tenant.len() + self.name.namespace.len() + self.name.stream.len()
     }
 }

@@ -32,7 +32,7 @@ use crate::turn::context::Context;
 
 /// Checks and tracks the forwards that other brokers send to this core.
 #[derive(Default)]
-pub struct Inbound {
+pub(crate) struct Inbound {
     links: BTreeMap<ConnKey, Link>,
     draining: bool,
     scratch: String,
@@ -40,14 +40,14 @@ pub struct Inbound {
 
 /// Identifies a forward that is owed a response.
 #[derive(Clone, Copy, Debug)]
-pub struct Ticket {
+pub(crate) struct Ticket {
     pub conn: ConnKey,
     id: u32,
     bytes: u32,
 }
 
 /// The sender of a forward, and the client that it acts for.
-pub struct Forwarder {
+pub(crate) struct Forwarder {
     pub ticket: Ticket,
     /// The shard's generation as the sender knows it.
     pub generation: Generation,
@@ -56,7 +56,7 @@ pub struct Forwarder {
 }
 
 /// A forward that has been checked.
-pub struct Admitted {
+pub(crate) struct Admitted {
     pub from: Forwarder,
     pub place: Result<Granted<Place>, Refusal>,
     pub work: Work,
@@ -94,7 +94,7 @@ enum Denied {
 
 impl Context {
     /// Answers a forward, if its link is still up.
-    pub fn respond(&mut self, ticket: Ticket, response: Response) {
+    pub(crate) fn respond(&mut self, ticket: Ticket, response: Response) {
         if let (Some(link), Some(peers)) = (self.inbound.links.get_mut(&ticket.conn), &mut self.peers) {
             link.credit.give(ticket.bytes.into());
             peers.write(ticket.conn, &FromOwner::Response { id: ticket.id as usize, response });
@@ -103,16 +103,16 @@ impl Context {
 }
 
 impl Inbound {
-    pub fn has_link(&self, conn: ConnKey) -> bool {
+    pub(crate) fn has_link(&self, conn: ConnKey) -> bool {
         self.links.contains_key(&conn)
     }
 
     /// Whether every forward has been answered.
-    pub fn is_idle(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.links.values().all(|link| link.credit.outstanding() == 0)
     }
 
-    pub fn link_up(&mut self, conn: ConnKey, node: NodeId, peers: &mut Peers) {
+    pub(crate) fn link_up(&mut self, conn: ConnKey, node: NodeId, peers: &mut Peers) {
         let link = Link {
             node,
             credit: link_credit(),
@@ -126,12 +126,12 @@ impl Inbound {
         }
     }
 
-    pub fn link_down(&mut self, conn: ConnKey) {
+    pub(crate) fn link_down(&mut self, conn: ConnKey) {
         self.links.remove(&conn);
     }
 
     /// Signals the other brokers to keep their forwards for the next owner.
-    pub fn drain(&mut self, peers: &mut Peers) {
+    pub(crate) fn drain(&mut self, peers: &mut Peers) {
         self.draining = true;
         self.links.keys().for_each(|conn| peers.write(*conn, &FromOwner::Draining));
     }
@@ -140,7 +140,7 @@ impl Inbound {
     ///
     /// # Errors
     /// The frame does not decode, or exceeds a limit of the link.
-    pub fn receive(
+    pub(crate) fn receive(
         &mut self,
         conn: ConnKey,
         frame: Bytes,
@@ -171,7 +171,7 @@ impl Inbound {
     }
 
     /// The waiting forwards that can now be served or refused.
-    pub fn retry(&mut self, clients: &mut Clients, env: &Env) -> Vec<Admitted> {
+    pub(crate) fn retry(&mut self, clients: &mut Clients, env: &Env) -> Vec<Admitted> {
         let mut admitted = Vec::new();
         for (conn, link) in &mut self.links {
             link.waiting.retain(|_, queue| {

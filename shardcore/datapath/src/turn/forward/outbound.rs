@@ -27,7 +27,7 @@ const SHARD_SHARE: u32 = 4;
 
 /// Tracks this core's forwards to other brokers, with each link's credit and bindings.
 #[derive(Default)]
-pub struct Outbound {
+pub(crate) struct Outbound {
     links: BTreeMap<NodeId, Link>,
     /// Something waits for a link or for credit.
     pub waiting: bool,
@@ -35,13 +35,13 @@ pub struct Outbound {
 
 /// The publish or request that a forward carries.
 #[derive(Clone, Copy, Debug)]
-pub enum Token {
+pub(crate) enum Token {
     Publish(JobToken),
     Request(RequestToken),
 }
 
 /// A forward that is no longer in flight.
-pub struct Finished {
+pub(crate) struct Finished {
     pub token: Token,
     pub shard: ShardId,
     pub response: Response,
@@ -68,7 +68,7 @@ struct Sent {
 impl Context {
     /// Sends `work` to the shard's owner. Returns false, having sent nothing, if it has to wait for a link or for credit.
     /// Without a `principal`, the work is this broker's own.
-    pub fn forward(
+    pub(crate) fn forward(
         &mut self,
         shard: ShardId,
         token: Token,
@@ -101,12 +101,12 @@ impl Context {
 
 impl Outbound {
     /// Whether another broker owns the shard and no link to it takes forwards.
-    pub fn is_cut_off(&self, shard: ShardId, env: &Env) -> bool {
+    pub(crate) fn is_cut_off(&self, shard: ShardId, env: &Env) -> bool {
         let Some(Owner::Node { node, .. }) = env.routes.owner(shard) else { return false };
         self.links.get(node).is_none_or(|link| link.draining)
     }
 
-    pub fn link_up(&mut self, conn: ConnKey, node: NodeId) {
+    pub(crate) fn link_up(&mut self, conn: ConnKey, node: NodeId) {
         let link = Link {
             conn,
             draining: false,
@@ -121,7 +121,7 @@ impl Outbound {
     }
 
     /// Fails the forwards that were in flight.
-    pub fn link_down(&mut self, conn: ConnKey) -> Vec<Finished> {
+    pub(crate) fn link_down(&mut self, conn: ConnKey) -> Vec<Finished> {
         let lost = self.links.extract_if(.., |_, link| link.conn == conn).flat_map(|(_, link)| link.sent);
         let response = || Response::Refused(Box::new(Refusal::link_failed()));
         lost.map(|(_, Sent { token, shard, .. })| Finished { token, shard, response: response() }).collect()
@@ -131,7 +131,7 @@ impl Outbound {
     ///
     /// # Errors
     /// It does not decode, or answers nothing in flight.
-    pub fn receive(&mut self, conn: ConnKey, frame: Bytes) -> Result<Option<Finished>, Malformed> {
+    pub(crate) fn receive(&mut self, conn: ConnKey, frame: Bytes) -> Result<Option<Finished>, Malformed> {
         let Some(link) = self.links.values_mut().find(|link| link.conn == conn) else { return Ok(None) };
         let FromOwner::Response { id, response } = decode(frame)? else {
             link.draining = true;

@@ -26,7 +26,7 @@ pub(super) struct LargeRead {
 impl LargeRead {
     /// Returns `None` for the requests that reserve nothing.
     #[inline]
-    pub fn of(entry: &InFlight, request: &Request, cx: &mut Context) -> Option<Box<LargeRead>> {
+    pub(crate) fn of(entry: &InFlight, request: &Request, cx: &mut Context) -> Option<Box<LargeRead>> {
         let Origin::Client { conn, .. } = entry.origin else { return None };
         let expected_bytes = match request {
             Request::Stream(request) if matches!(**request, StreamRequest::Read { .. }) => None,
@@ -38,7 +38,7 @@ impl LargeRead {
         Some(Box::new(LargeRead { request: request.clone(), expected_bytes, reservation: None }))
     }
 
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         self.reservation.is_none()
     }
 }

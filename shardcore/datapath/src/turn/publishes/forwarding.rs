@@ -21,7 +21,7 @@ use crate::turn::context::{Context, Origin};
 use crate::turn::forward::{Forwarder, Response, Token, Work};
 
 /// A publish from another broker.
-pub struct Forwarded {
+pub(crate) struct Forwarded {
     pub records: Records,
     pub acked: bool,
     /// Repeated ids are left out.
@@ -30,7 +30,7 @@ pub struct Forwarded {
 
 impl Publishes {
     /// Takes a publish that another broker has forwarded.
-    pub fn serve_forward(
+    pub(crate) fn serve_forward(
         &mut self,
         from: Forwarder,
         place: &Granted<Place>,
@@ -61,7 +61,13 @@ impl Publishes {
     }
 
     /// Takes the outcome of a forward, and resumes its queue.
-    pub fn finish_forward(&mut self, shard: ShardId, token: JobToken, response: Response, cx: &mut Context) {
+    pub(crate) fn finish_forward(
+        &mut self,
+        shard: ShardId,
+        token: JobToken,
+        response: Response,
+        cx: &mut Context,
+    ) {
         let moved = response == Response::Moved;
         match (response, cx.env.routes.owner(shard)) {
             (Response::Moved, _) => cx.env.counters.add(Counter::PublishesBounced, 1),
@@ -92,7 +98,7 @@ impl Publishes {
     }
 
     /// Runs the queues that hold publishes back, starting with a different queue each time.
-    pub fn resume(&mut self, cx: &mut Context) {
+    pub(crate) fn resume(&mut self, cx: &mut Context) {
         for at in 0..self.blocked.len() {
             self.run_queue(self.blocked[at], cx);
         }

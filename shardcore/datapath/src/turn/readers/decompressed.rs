@@ -36,7 +36,7 @@ impl<K> Default for Decompressed<K> {
 
 impl<K: Copy + Eq + std::hash::Hash> Decompressed<K> {
     /// The records of a batch of `shard`, or `None` if it is corrupt.
-    pub fn records(
+    pub(crate) fn records(
         &mut self,
         shard: K,
         slot: &CompressedSlot,
@@ -57,13 +57,13 @@ impl<K: Copy + Eq + std::hash::Hash> Decompressed<K> {
         Some(records)
     }
 
-    pub fn expire(&mut self, now: Tick) {
+    pub(crate) fn expire(&mut self, now: Tick) {
         while self.order.front().is_some_and(|(_, since)| now >= *since + KEPT_FOR) {
             self.drop_oldest();
         }
     }
 
-    pub fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self::default();
     }
 

@@ -58,13 +58,13 @@ enum NextPage {
 }
 
 impl Pages {
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.held.is_empty()
     }
 
     /// Ties a chunk to the charge of its page. `frame_end` is the end of the frame that the chunk belongs to.
     #[inline]
-    pub fn charge_chunk(&mut self, chunk: Bytes, frame_end: Offset) -> Bytes {
+    pub(crate) fn charge_chunk(&mut self, chunk: Bytes, frame_end: Offset) -> Bytes {
         self.release_below(frame_end);
         match self.held.front().filter(|_| chunk.len() >= CHARGED_BYTES_MIN) {
             Some((_, charge)) => attach(chunk, Arc::clone(charge)),
@@ -74,19 +74,19 @@ impl Pages {
 
     /// Gives up the pages that end before `offset`.
     #[inline]
-    pub fn release_below(&mut self, offset: Offset) {
+    pub(crate) fn release_below(&mut self, offset: Offset) {
         while self.held.pop_front_if(|(end, _)| *end < offset).is_some() {}
     }
 
     /// The transport has taken every frame, and holds the charges from now on.
     #[inline]
-    pub fn all_written(&mut self) {
+    pub(crate) fn all_written(&mut self) {
         self.held.clear();
         self.is_parked = false;
     }
 
     /// Ends the request in flight, and returns its reservation and size.
-    pub fn take_request(&mut self) -> Option<(Reservation, usize)> {
+    pub(crate) fn take_request(&mut self) -> Option<(Reservation, usize)> {
         match std::mem::take(&mut self.next) {
             NextPage::Reading { reservation, requested_bytes } => Some((reservation, requested_bytes)),
             other => {

@@ -80,12 +80,12 @@ pub(super) struct Returned {
 
 impl Readers {
     /// Sends a granted subscription to its shard.
-    pub fn subscribe(&mut self, conn: ConnKey, request: SubscribeAction, cx: &mut Context) {
+    pub(crate) fn subscribe(&mut self, conn: ConnKey, request: SubscribeAction, cx: &mut Context) {
         self.subscribe_since(conn, request, cx.env.now, cx);
     }
 
     /// Resends the returned subscriptions, or redirects them, or refuses them after their deadline.
-    pub fn retry_subscriptions(&mut self, cx: &mut Context) {
+    pub(crate) fn retry_subscriptions(&mut self, cx: &mut Context) {
         for Returned { conn, request, since } in std::mem::take(&mut self.returned) {
             let late = since + cx.env.limits.publish_queue_wait <= cx.env.now
                 || cx.clients.get(conn).is_none_or(|session| session.is_expired(request.identity));
@@ -156,7 +156,7 @@ impl Readers {
     }
 
     /// Takes a shard's output for a subscription or a feed.
-    pub fn handle(&mut self, output: FromShard, cx: &mut Context) {
+    pub(crate) fn handle(&mut self, output: FromShard, cx: &mut Context) {
         let key = FeedKey { shard: output.shard, generation: output.generation };
         match output.what {
             ShardOutput::Subscribed { token, start, end, live, logged } => {
@@ -192,7 +192,7 @@ impl Readers {
     }
 
     /// Describes the subscriptions to the streams that `query` selects.
-    pub fn list(&self, query: &ListQuery, cx: &mut Context) -> Vec<ListRow> {
+    pub(crate) fn list(&self, query: &ListQuery, cx: &mut Context) -> Vec<ListRow> {
         let rows = self.subs.iter().filter_map(|(outlet, sub)| {
             let ShardId { stream, shard } = outlet.place.shard;
             let route = cx.env.routes.route(stream).filter(|route| query.wants_stream(&route.name))?;
@@ -287,7 +287,7 @@ impl Readers {
     }
 
     /// Ends the subscriptions whose stream has gained shards since `old`, if their clients would miss those shards.
-    pub fn end_outgrown(&mut self, old: &Routes, cx: &mut Context) {
+    pub(crate) fn end_outgrown(&mut self, old: &Routes, cx: &mut Context) {
         let has_grown = |stream| {
             let routes =
                 cx.env.routes.route(stream).filter(|new| new.growth.is_some()).zip(old.route(stream));

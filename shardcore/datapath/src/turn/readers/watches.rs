@@ -40,7 +40,7 @@ pub(super) struct Watch {
 
 impl Readers {
     /// Sends a granted watch to its shard.
-    pub fn watch(&mut self, conn: ConnKey, action: WatchAction, cx: &mut Context) {
+    pub(crate) fn watch(&mut self, conn: ConnKey, action: WatchAction, cx: &mut Context) {
         let WatchAction { stream, slot, place, interest, from, identity, reads_moved, reads_codes } = action;
         let (place, reply_to, watched_bytes) =
             (*place.get(), ReplyTo { stream, slot }, interest.bytes().len());
@@ -74,7 +74,7 @@ impl Readers {
     }
 
     /// Takes a shard's output for a watch.
-    pub fn handle_watch(&mut self, token: SubToken, output: WatchReply, cx: &mut Context) {
+    pub(crate) fn handle_watch(&mut self, token: SubToken, output: WatchReply, cx: &mut Context) {
         let Some((_, watch)) = self.watches.get(token) else { return };
         let refusal = match output {
             WatchReply::Back(request) => return self.retries.push((token, request)),
@@ -107,7 +107,7 @@ impl Readers {
     }
 
     /// Resends the returned watches, or refuses them after their deadline.
-    pub fn retry_watches(&mut self, cx: &mut Context) {
+    pub(crate) fn retry_watches(&mut self, cx: &mut Context) {
         for (token, request) in std::mem::take(&mut self.retries) {
             let Some((outlet, watch)) = self.watches.get(token) else { continue };
             match cx.retry_place(outlet.place.shard, Resource::Cache, watch.deadline <= cx.env.now) {
@@ -121,7 +121,7 @@ impl Readers {
     }
 
     /// Bytes of events that wait for their streams.
-    pub fn watch_bytes(&self) -> usize {
+    pub(crate) fn watch_bytes(&self) -> usize {
         self.watches.iter().filter_map(|(_, watch)| watch.delivery.as_ref()).map(Delivery::held_bytes).sum()
     }
 

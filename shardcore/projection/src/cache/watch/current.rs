@@ -23,7 +23,7 @@ const MARKS_BYTES_FREE: usize = 16 << 10;
 
 /// A key's settled value.
 #[derive(Debug)]
-pub struct Current<'a> {
+pub(crate) struct Current<'a> {
     pub key: &'a [u8],
     pub slot: u32,
     pub at: Offset,
@@ -58,18 +58,18 @@ impl Watch {
 impl Watches {
     /// Whether any watch may still need current values.
     #[inline]
-    pub fn has_behind(&self) -> bool {
+    pub(crate) fn has_behind(&self) -> bool {
         !self.behind.is_empty()
     }
 
     /// The slot at which a watch's collection continues.
-    pub fn next_slot(&self, id: WatchId) -> Option<u32> {
+    pub(crate) fn next_slot(&self, id: WatchId) -> Option<u32> {
         let Phase::Collecting { next_slot, .. } = self.watches.get(&id)?.phase else { return None };
         Some(next_slot)
     }
 
     /// Offers a value to a watch that is collecting.
-    pub fn collect(&mut self, id: WatchId, current: &Current<'_>) {
+    pub(crate) fn collect(&mut self, id: WatchId, current: &Current<'_>) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         if !current.is_live || current.version >= watch.resume || !watch.interest.covers(current.key) {
             return;
@@ -84,7 +84,7 @@ impl Watches {
     }
 
     /// Records that a collection continues at `next`, or starts the watch if that is `None`.
-    pub fn collected_to(&mut self, id: WatchId, next: Option<u32>) {
+    pub(crate) fn collected_to(&mut self, id: WatchId, next: Option<u32>) {
         let bytes = |watch: &Watch| watch.marks().map_or(0, Marks::memory_bytes);
         let watch_bytes = self.watches.get(&id).map_or(0, bytes);
         if watch_bytes > MARKS_BYTES_FREE
@@ -115,7 +115,7 @@ impl Watches {
     }
 
     /// Lets the watches that still need a value keep it.
-    pub fn before_change(&mut self, current: &Current<'_>) {
+    pub(crate) fn before_change(&mut self, current: &Current<'_>) {
         let mut ids = Vec::new();
         self.interests.of(current.key, |id| ids.extend(self.behind.get(&id).copied()));
         for id in ids {
@@ -130,7 +130,7 @@ impl Watches {
     }
 
     /// Follows a value that compaction has copied.
-    pub fn moved(&mut self, key: &[u8], from: Offset, to: Offset) {
+    pub(crate) fn moved(&mut self, key: &[u8], from: Offset, to: Offset) {
         if self.has_behind() {
             self.interests.of(key, |id| {
                 if let Some(left) = self.watches.get_mut(&id).and_then(Watch::marks_mut)
@@ -143,7 +143,7 @@ impl Watches {
     }
 
     /// The slot whose value a watch of an in-memory cache needs next, if its queue is empty.
-    pub fn slot_to_send(&self, id: WatchId) -> Option<u32> {
+    pub(crate) fn slot_to_send(&self, id: WatchId) -> Option<u32> {
         let watch =
             Some(&id).filter(|_| self.in_memory && self.has_behind()).and_then(|id| self.watches.get(id))?;
         let Phase::Values { left, .. } = &watch.phase else { return None };
@@ -151,7 +151,7 @@ impl Watches {
     }
 
     /// Queues a value of an in-memory cache. Returns false if the watch has not marked it.
-    pub fn queue_value(&mut self, id: WatchId, current: &Current<'_>) -> bool {
+    pub(crate) fn queue_value(&mut self, id: WatchId, current: &Current<'_>) -> bool {
         let Some(watch) = self.watches.get_mut(&id) else { return false };
         let marked = watch.marks_mut().is_some_and(|left| left.remove(current.slot.into()));
         if marked {
@@ -161,7 +161,7 @@ impl Watches {
     }
 
     /// The lowest offset from which a watch still has to read a current value.
-    pub fn oldest_value(&self) -> Option<Offset> {
+    pub(crate) fn oldest_value(&self) -> Option<Offset> {
         self.behind.iter().filter_map(|id| self.watches.get(id)?.marks()?.first()).min().map(Offset)
     }
 }

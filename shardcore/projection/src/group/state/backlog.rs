@@ -84,12 +84,12 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    pub fn delayed(&self) -> usize {
+    pub(crate) fn delayed(&self) -> usize {
         self.delayed.len()
     }
 
     /// The number of delayed records that are not due. It visits them all if some are.
-    pub fn not_due(&self, now_ms: u64) -> usize {
+    pub(crate) fn not_due(&self, now_ms: u64) -> usize {
         match self.first_due_ms() {
             Some(due_ms) if due_ms <= now_ms => {
                 self.delayed.iter().filter(|Reverse(delayed)| delayed.due_ms > now_ms).count()
@@ -98,36 +98,36 @@ impl Backlog {
         }
     }
 
-    pub fn first_due_ms(&self) -> Option<u64> {
+    pub(crate) fn first_due_ms(&self) -> Option<u64> {
         self.delayed.peek().map(|Reverse(first)| first.due_ms)
     }
 
     /// The number of records that wait for their keys.
-    pub fn blocked(&self) -> usize {
+    pub(crate) fn blocked(&self) -> usize {
         self.keys.blocked() + self.older.blocked()
     }
 
     /// Removes a record that was finished while it may have waited for its key.
-    pub fn unblock(&mut self, at: u64) {
+    pub(crate) fn unblock(&mut self, at: u64) {
         self.keys.forget(at);
     }
 
     /// Whether the tenant has no memory left.
-    pub fn is_frozen(&self) -> bool {
+    pub(crate) fn is_frozen(&self) -> bool {
         self.frozen_max.is_some()
     }
 
     /// About the number of records that it tracks.
-    pub fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.delayed.len().max(self.keys.held()) + self.keys.blocked()
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         size_of::<Delayed>() * self.delayed.len() + self.keys.memory_bytes() + self.older.memory_bytes()
     }
 
     /// The next records whose keys must be read first.
-    pub fn unread(&self) -> Option<Vec<(u64, u64)>> {
+    pub(crate) fn unread(&self) -> Option<Vec<(u64, u64)>> {
         let unread = self.unread.iter().find(|unread| !unread.is_empty())?;
         Some(unread.offsets().take(GROUP_POLL_RECORDS_MAX as usize).map(|at| (at, at + 1)).collect())
     }
@@ -135,14 +135,14 @@ impl Backlog {
 
 impl Group {
     /// Takes the time, and whether the tenant has used up its memory.
-    pub fn set_conditions(&mut self, clock: Clock, full: bool) {
+    pub(crate) fn set_conditions(&mut self, clock: Clock, full: bool) {
         self.clock = clock;
         let frozen = || self.backlog.frozen_max.unwrap_or(self.backlog.len() + IN_FLIGHT_WHEN_FULL);
         self.backlog.frozen_max = full.then(frozen);
     }
 
     /// Replaces the settings. Claims are kept.
-    pub fn configure(&mut self, options: GroupOptions, extent: Extent) {
+    pub(crate) fn configure(&mut self, options: GroupOptions, extent: Extent) {
         let before = self.durable.options();
         Setting::changes(&before, &options).for_each(|change| self.change(change, extent));
         if (before.ordered, before.block_on_dead_letter) != (options.ordered, options.block_on_dead_letter) {
@@ -266,7 +266,7 @@ impl Group {
     }
 
     /// Frees the memory that a burst has left unused.
-    pub fn shrink_backlog(&mut self) {
+    pub(crate) fn shrink_backlog(&mut self) {
         let Backlog { delayed, keys, .. } = &mut self.backlog;
         if delayed.capacity() > 4 * delayed.len() {
             delayed.shrink_to_fit();
@@ -275,7 +275,7 @@ impl Group {
     }
 
     /// Returns the records that a poll may deliver, and sets aside those that are delayed or blocked.
-    pub fn screen<'a>(
+    pub(crate) fn screen<'a>(
         &mut self,
         id: PollId,
         seen: impl Iterator<Item = Seen<'a>>,
@@ -392,22 +392,22 @@ impl Group {
     }
 
     /// Whether records wait for their keys.
-    pub fn has_blocked(&self) -> bool {
+    pub(crate) fn has_blocked(&self) -> bool {
         self.backlog.keys.blocked() > 0
     }
 
     /// Whether the group is ordered, and has read only records without keys.
-    pub fn lacks_keys(&self) -> bool {
+    pub(crate) fn lacks_keys(&self) -> bool {
         self.backlog.saw_keys == Some(false)
     }
 
     /// The size of the backlog, if that stops the group from reading on.
-    pub fn stalled_at(&self) -> Option<usize> {
+    pub(crate) fn stalled_at(&self) -> Option<usize> {
         self.backlog.stalled.then(|| self.backlog.len())
     }
 
     /// Describes the settings and the backlog. `next_due_ms` is in steady time.
-    pub fn details(&self, now_ms: u64) -> Details {
+    pub(crate) fn details(&self, now_ms: u64) -> Details {
         let indexed = self.backlog.delayed.iter().map(|Reverse(delayed)| delayed.due_ms);
         let unreached = self.durable.due_times_from(self.next.max(self.durable.position().unwrap_or(0)));
         let mut delayed = 0;

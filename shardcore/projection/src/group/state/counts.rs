@@ -46,7 +46,7 @@ impl Group {
     }
 
     /// The record that the scout should read now, if any.
-    pub fn unscouted(&self, now: Tick, extent: Extent) -> Option<u64> {
+    pub(crate) fn unscouted(&self, now: Tick, extent: Extent) -> Option<u64> {
         let first = self.first_ready(extent)?;
         let is_due = |last: Sighting| match last.ready_ms {
             _ if last.offset != first => now >= last.seen_at + SCOUT_EVERY,
@@ -58,7 +58,7 @@ impl Group {
     }
 
     /// Takes the records that the scout has read from the offset `from`. Returns those that it should read next.
-    pub fn scouted(
+    pub(crate) fn scouted(
         &mut self,
         from: u64,
         seen: &[Seen<'_>],
@@ -90,7 +90,7 @@ impl Group {
     }
 
     /// The group's records by state.
-    pub fn counts(&self, clock: Clock, extent: Extent, holes: &Holes) -> RecordCounts {
+    pub(crate) fn counts(&self, clock: Clock, extent: Extent, holes: &Holes) -> RecordCounts {
         let position = self.durable.position().unwrap_or(0).max(extent.start);
         let unreached = self.first_unreached(extent).min(extent.end);
         let dead_ahead: u64 =

@@ -18,7 +18,7 @@ pub(super) const EARLIER_LEADER: ConnectionId = ConnectionId(u64::MAX);
 
 impl Group {
     /// Logs as many claims as fit in `bytes_left`.
-    pub fn save_claims(&mut self, bytes_left: &mut usize, now: Tick, extent: Extent) {
+    pub(crate) fn save_claims(&mut self, bytes_left: &mut usize, now: Tick, extent: Extent) {
         let saved = self.claims.within(0, u64::MAX).filter_map(|run| {
             let State::Claimed { until, member, lease, holding: None, token, single, .. } = run.slot.state
             else {
@@ -44,14 +44,14 @@ impl Group {
         }
     }
 
-    pub fn forget_saved_claims(&mut self, extent: Extent) {
+    pub(crate) fn forget_saved_claims(&mut self, extent: Extent) {
         if !self.durable.saved_claims().is_empty() {
             self.change(Change::ForgetClaims, extent);
         }
     }
 
     /// Takes the claims that the previous leader saved. For a group that was just replayed.
-    pub fn adopt_claims(&mut self, now: Tick, extent: Extent, settings: &GroupSettings) {
+    pub(crate) fn adopt_claims(&mut self, now: Tick, extent: Extent, settings: &GroupSettings) {
         for saved in self.durable.saved_claims().to_vec() {
             let SavedClaims { base, count, attempts, left_ms, token, lease, single, .. } = *saved;
             let until = now + Duration::from_millis(left_ms).min(settings.visibility_max);

@@ -45,21 +45,21 @@ pub(super) struct Holders {
 }
 
 impl Holders {
-    pub fn is_waiting(&self) -> bool {
+    pub(crate) fn is_waiting(&self) -> bool {
         !self.awaited.is_empty()
     }
 
     /// Whether an awaited holder may be running a record that has no claim here.
-    pub fn may_be_held(&self, at: u64) -> bool {
+    pub(crate) fn may_be_held(&self, at: u64) -> bool {
         self.is_waiting() && at < self.inherited_end
     }
 
-    pub fn next_deadline(&self) -> Option<Tick> {
+    pub(crate) fn next_deadline(&self) -> Option<Tick> {
         self.check_at
     }
 
     /// No earlier claim is valid any more.
-    pub fn void(&mut self) {
+    pub(crate) fn void(&mut self) {
         (self.awaited, self.inherited_end) = Default::default();
     }
 
@@ -75,7 +75,7 @@ impl Holders {
 
 impl Group {
     /// Starts the grace period of a group that was just replayed.
-    pub fn await_holders(&mut self, now: Tick, found_end: u64) {
+    pub(crate) fn await_holders(&mut self, now: Tick, found_end: u64) {
         self.holders.inherited_end = found_end;
         for (holder, grace_ms) in self.durable.holders() {
             let grace = Duration::from_millis(if planted::is(Defect::NoGrace) { 0 } else { *grace_ms });
@@ -143,7 +143,7 @@ impl Group {
     }
 
     /// Extends and settles a worker's claims.
-    pub fn report(
+    pub(crate) fn report(
         &mut self,
         from: &Report,
         now: Tick,

@@ -6,7 +6,7 @@ use crate::group::claims::State;
 
 impl Group {
     /// Panics if a record is in two states, or waits for a poll that has ended.
-    pub fn check_invariants(&self, extent: Extent) {
+    pub(crate) fn check_invariants(&self, extent: Extent) {
         self.durable.check_invariants();
         self.claims.check_invariants();
         for run in self.claims.within(0, u64::MAX).take(CHECKED_MAX) {

@@ -47,7 +47,7 @@ struct SettingsCopy {
 impl Older {
     /// Whether the group may not deliver any record yet.
     #[inline]
-    pub fn holds_polls(&self) -> bool {
+    pub(crate) fn holds_polls(&self) -> bool {
         self.lineage.as_ref().is_some_and(|lineage| {
             lineage.boundaries.is_empty()
                 || self.settings.as_ref().is_some_and(|copy| copy.holds_polls)
@@ -57,14 +57,14 @@ impl Older {
 
     /// Whether a reply that is due shortly may give records to a poll whose wait ends at `until`.
     #[inline]
-    pub fn is_undecided(&self, until: Tick) -> bool {
+    pub(crate) fn is_undecided(&self, until: Tick) -> bool {
         self.settings.as_ref().is_some_and(|copy| copy.holds_polls)
             || self.shards.iter().any(|shard| shard.is_undecided(until))
     }
 
     /// Sets a record aside if an older one holds its key, and returns whether it did.
     #[inline]
-    pub fn sets_aside(&mut self, at: u64, key: &[u8]) -> bool {
+    pub(crate) fn sets_aside(&mut self, at: u64, key: &[u8]) -> bool {
         if self.shards.is_empty() {
             return false;
         }
@@ -73,23 +73,23 @@ impl Older {
     }
 
     /// The number of records that are set aside.
-    pub fn blocked(&self) -> usize {
+    pub(crate) fn blocked(&self) -> usize {
         self.shards.iter().map(OlderShard::blocked).sum()
     }
 
     /// An older record that one of them waits for.
-    pub fn blocked_by(&self) -> Option<Earlier> {
+    pub(crate) fn blocked_by(&self) -> Option<Earlier> {
         self.shards.iter().find_map(OlderShard::blocked_by)
     }
 
     /// An older shard that has been asked for its settings or keys, and that every record waits for.
-    pub fn awaited_shard(&self) -> Option<u32> {
+    pub(crate) fn awaited_shard(&self) -> Option<u32> {
         let reading = || self.shards.iter().find(|shard| shard.is_awaited()).map(|shard| shard.index);
         self.settings_failing_since().map(|_| 0).or_else(reading)
     }
 
     /// Why records have been waiting for an older shard, unless that is only for their keys' turn.
-    pub fn stall(&self, now: Tick) -> Option<Stall> {
+    pub(crate) fn stall(&self, now: Tick) -> Option<Stall> {
         match self.settings_failing_since() {
             Some(since) if now >= since + STALLED_AFTER => {
                 Some(Stall { cause: StallCause::OlderUnavailable, awaited_shard: Some(0) })
@@ -102,7 +102,7 @@ impl Older {
         self.settings.as_ref().filter(|copy| copy.holds_polls)?.failing_since
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.shards.iter().map(OlderShard::memory_bytes).sum()
     }
 
@@ -114,7 +114,7 @@ impl Older {
 impl Group {
     /// Asks the older shards the questions that are due. `is_full`: the tenant has used up its memory.
     #[inline]
-    pub fn follow_keys(
+    pub(crate) fn follow_keys(
         &mut self,
         name: &str,
         lineage: Option<&Arc<Lineage>>,
@@ -172,7 +172,7 @@ impl Group {
     }
 
     /// Takes an older shard's reply, or `None` if it gave none.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         inquiry: &Inquiry,
         reply: Option<InquiryReply>,
@@ -202,7 +202,7 @@ impl Group {
 
     /// The first record that a consumer on `connection` must let pass before it takes later records of its key from another
     /// shard: one that can be delivered now, or that this connection or a member with a lease has claimed.
-    pub fn first_pending(&self, connection: ConnectionId, extent: Extent) -> u64 {
+    pub(crate) fn first_pending(&self, connection: ConnectionId, extent: Extent) -> u64 {
         let is_pending = |run: &Run| match run.slot.state {
             State::Claimed { lease, connection: by, .. } => lease.is_some() || by == connection,
             State::Exhausted => false,

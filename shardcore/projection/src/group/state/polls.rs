@@ -34,7 +34,7 @@ impl Group {
     ///
     /// # Errors
     /// `TooManyPolls`, `StaleLease`.
-    pub fn poll(
+    pub(crate) fn poll(
         &mut self,
         poll: Poll,
         (now, extent): (Tick, Extent),
@@ -65,7 +65,7 @@ impl Group {
 
     /// # Errors
     /// `StaleLease` if `lease` is lower than the highest that has polled.
-    pub fn check_lease(&self, lease: Option<LeaseId>) -> Result<(), GroupRefused> {
+    pub(crate) fn check_lease(&self, lease: Option<LeaseId>) -> Result<(), GroupRefused> {
         match lease.is_some() && lease < self.lease {
             true => Err(GroupRefused::StaleLease),
             false => Ok(()),
@@ -125,7 +125,13 @@ impl Group {
     }
 
     /// Assigns available records to waiting polls in arrival order, and ends expired waits.
-    pub fn pump(&mut self, now: Tick, extent: Extent, settings: &GroupSettings, out: &mut Vec<Outcome>) {
+    pub(crate) fn pump(
+        &mut self,
+        now: Tick,
+        extent: Extent,
+        settings: &GroupSettings,
+        out: &mut Vec<Outcome>,
+    ) {
         out.extend(self.fenced.drain(..).map(Outcome::Empty));
         self.check_holders(now, extent, settings);
         self.wake_due(now, settings);
@@ -249,7 +255,7 @@ impl Group {
 
     /// Completes a poll's read: `taken` are delivered, `gone` will never have a record, and the rest await redelivery.
     /// Returns `None` if the poll waits again or was cancelled.
-    pub fn fetched(
+    pub(crate) fn fetched(
         &mut self,
         id: PollId,
         (taken, gone): (&[Offset], &[Offset]),
@@ -315,7 +321,7 @@ impl Group {
     }
 
     /// Cancels a poll and releases the records that were being read for it.
-    pub fn cancel(&mut self, id: PollId) {
+    pub(crate) fn cancel(&mut self, id: PollId) {
         if let Some(place) = self.places.get(&id).copied() {
             self.stop_waiting(place);
         }
@@ -325,7 +331,8 @@ impl Group {
     }
 
     /// Cancels and returns the polls of a closed connection. Its claims last until they expire.
-    pub fn connection_gone(&mut self, connection: ConnectionId) -> Vec<PollId> {
+    #[cfg(test)]
+    pub(crate) fn connection_gone(&mut self, connection: ConnectionId) -> Vec<PollId> {
         let of = |request: &PollRequest| request.poll.connection == connection;
         let waiting = self.waiting.values().filter(|request| of(request)).map(|request| request.poll.id);
         let reading = self.reading.values().filter(|request| of(request)).map(|request| request.poll.id);

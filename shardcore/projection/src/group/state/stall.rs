@@ -27,7 +27,7 @@ impl From<StallCause> for Stall {
 
 impl Group {
     /// Why it cannot advance, if it cannot. `is_full`: the tenant has used up its memory.
-    pub fn stall(&self, now: Tick, extent: Extent, is_full: bool) -> Option<Stall> {
+    pub(crate) fn stall(&self, now: Tick, extent: Extent, is_full: bool) -> Option<Stall> {
         let has_records = || self.first_unreached(extent) < extent.end || self.backlog.blocked() > 0;
         if let Some(stall) = self.backlog.older.stall(now).filter(|_| has_records()) {
             Some(stall)

@@ -5,6 +5,7 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
 use super::*;
+use crate::producer::snapshot::SnapshotError;
 
 fn encoded(core: &ProducerCore, at: u64) -> Vec<u8> {
     let mut bytes = Vec::new();

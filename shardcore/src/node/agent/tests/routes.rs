@@ -16,7 +16,7 @@ use super::*;
 use crate::node::agent::catalog::{Catalog, FeedReply, Reply};
 use crate::node::agent::routes::RouteMaker;
 
-pub struct TestRouter {
+pub(crate) struct TestRouter {
     pub catalog: Catalog,
     pub maker: RouteMaker,
     pub logs: LogRegistry,
@@ -24,14 +24,14 @@ pub struct TestRouter {
 }
 
 impl TestRouter {
-    pub fn new(cores: u16) -> TestRouter {
+    pub(crate) fn new(cores: u16) -> TestRouter {
         let catalog = Catalog::new(Duration::from_secs(2));
         let logs = LogRegistry::for_volumes(Vec::new());
         TestRouter { catalog, maker: RouteMaker::new(NodeId::new("me").unwrap(), cores, 0), logs, seq: 0 }
     }
 
     /// Replaces the control plane's state, with complete snapshots at a later sequence.
-    pub fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Arc<Routes> {
+    pub(crate) fn say(&mut self, streams: Vec<Stream>, assignments: Vec<Assignment>) -> Arc<Routes> {
         self.seq += 1;
         let replies = [
             Reply::Tenants(FeedReply::Snapshot(snapshot(vec![tenant("t"), tenant("bare")], self.seq))),
@@ -45,11 +45,11 @@ impl TestRouter {
     }
 }
 
-pub fn route(routes: &Routes, name: &str) -> Arc<StreamRoute> {
+pub(crate) fn route(routes: &Routes, name: &str) -> Arc<StreamRoute> {
     Arc::clone(routes.stream(("t", "n", name), &mut String::new()).unwrap())
 }
 
-pub fn node(id: &str, addr: &str) -> NodeView {
+pub(crate) fn node(id: &str, addr: &str) -> NodeView {
     NodeView {
         node: Node {
             node_id: id.to_owned(),

@@ -56,7 +56,7 @@ pub(super) struct Member {
 }
 
 impl Member {
-    pub fn new(
+    pub(crate) fn new(
         request: &JoinGroupRequest,
         joining: &Joining<'_>,
         now: Tick,
@@ -88,23 +88,23 @@ impl Member {
     }
 
     /// Restarts its session.
-    pub fn touch(&mut self, now: Tick) {
+    pub(crate) fn touch(&mut self, now: Tick) {
         self.expires_at = now + millis(self.session_ms);
     }
 
-    pub fn id_prefix(&self) -> &str {
+    pub(crate) fn id_prefix(&self) -> &str {
         self.instance.as_deref().unwrap_or(&self.client_id)
     }
 
-    pub fn rebalance_timeout(&self) -> Duration {
+    pub(crate) fn rebalance_timeout(&self) -> Duration {
         millis(self.rebalance_ms)
     }
 
-    pub fn supports(&self, protocol: &str) -> bool {
+    pub(crate) fn supports(&self, protocol: &str) -> bool {
         self.protocols.iter().any(|(name, _)| name == protocol)
     }
 
-    pub fn metadata(&self, protocol: &str) -> Bytes {
+    pub(crate) fn metadata(&self, protocol: &str) -> Bytes {
         self.protocols
             .iter()
             .find(|(name, _)| name == protocol)
@@ -112,14 +112,14 @@ impl Member {
             .unwrap_or_default()
     }
 
-    pub fn metadata_bytes(&self) -> usize {
+    pub(crate) fn metadata_bytes(&self) -> usize {
         let protocols: usize =
             self.protocols.iter().map(|(name, metadata)| name.len() + metadata.0.len()).sum();
         OVERHEAD_BYTES + 2 * self.id_prefix().len() + self.kind.as_ref().map_or(0, String::len) + protocols
     }
 
     /// The topics that it subscribes to, sorted.
-    pub fn topics(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn topics(&self) -> impl Iterator<Item = &str> {
         let subscriptions = self.protocols.iter().filter(|_| self.kind.is_none());
         let topics = subscriptions
             .filter_map(|(_, metadata)| topics_of(&metadata.0))
@@ -129,7 +129,7 @@ impl Member {
     }
 
     /// Metadata and assignment are shown only for the `protocol` of a stable group.
-    pub fn describe(&self, id: &str, protocol: Option<&str>) -> DescribedGroupMember {
+    pub(crate) fn describe(&self, id: &str, protocol: Option<&str>) -> DescribedGroupMember {
         DescribedGroupMember::default()
             .with_member_id(text(id))
             .with_group_instance_id(self.instance.as_deref().map(text))
@@ -175,7 +175,7 @@ fn topics_of(metadata: &[u8]) -> Option<Vec<&str>> {
 }
 
 impl Blob {
-    pub fn copy(bytes: &[u8]) -> Blob {
+    pub(crate) fn copy(bytes: &[u8]) -> Blob {
         Blob(Bytes::copy_from_slice(bytes))
     }
 }

@@ -9,7 +9,7 @@ use super::*;
 use crate::logs::LogSource;
 use crate::logs::tests::settings;
 
-pub struct TestVolume {
+pub(crate) struct TestVolume {
     pub disk: TraceDisk<SimDisk>,
     pub logs: Logs,
     pub replicas: Vec<ReplicaDisk>,
@@ -18,23 +18,23 @@ pub struct TestVolume {
     pub recovered: Vec<LogState>,
 }
 
-pub fn key(replica: usize, log: usize) -> ShardKey {
+pub(crate) fn key(replica: usize, log: usize) -> ShardKey {
     ShardKey { name: (replica * LOGS + log) as u128, incarnation: Incarnation(1) }
 }
 
-pub fn empty() -> DiskImage {
+pub(crate) fn empty() -> DiskImage {
     DiskImage::empty(&[1 << 30; LOGS])
 }
 
 impl TestVolume {
     /// Recovers the volumes and starts the engines. Another `boot` means that the machine has restarted.
-    pub fn boot(image: DiskImage, policy: Fsync, boot: u8) -> TestVolume {
+    pub(crate) fn boot(image: DiskImage, policy: Fsync, boot: u8) -> TestVolume {
         let (disk, logs, recovered) = crate::logs::tests::boot(image, settings(policy), boot);
         TestVolume { disk, logs, replicas: Vec::new(), events: Vec::new(), snapshots: Vec::new(), recovered }
     }
 
     /// One new replica with the id 1 and a ballot of term 9.
-    pub fn new(policy: Fsync) -> TestVolume {
+    pub(crate) fn new(policy: Fsync) -> TestVolume {
         let mut rig = TestVolume::boot(empty(), policy, 1);
         assert_eq!(rig.open(1).unwrap(), State::new(ReplicaId(1)));
         rig.push(DiskOp::Sync(in_term(9)));
@@ -43,11 +43,11 @@ impl TestVolume {
         rig
     }
 
-    pub fn restart(mut self, boot: u8) -> TestVolume {
+    pub(crate) fn restart(mut self, boot: u8) -> TestVolume {
         TestVolume::boot(self.disk.inner().image(), self.logs.settings().policy, boot)
     }
 
-    pub fn bring(&mut self, log: usize) -> LogAt {
+    pub(crate) fn bring(&mut self, log: usize) -> LogAt {
         let key = key(self.replicas.len(), log);
         let found = self.recovered.extract_if(.., |state| state.key == key).next();
         let source = found.map_or(LogSource::New, |state| LogSource::Recovered(Box::new(state)));
@@ -57,7 +57,7 @@ impl TestVolume {
             .unwrap()
     }
 
-    pub fn add(&mut self, fresh: u64) {
+    pub(crate) fn add(&mut self, fresh: u64) {
         let logs = std::array::from_fn(|log| self.bring(log));
         self.replicas.push(ReplicaDisk::open(
             logs,
@@ -67,7 +67,7 @@ impl TestVolume {
         self.poll(self.replicas.len() - 1);
     }
 
-    pub fn open(&mut self, fresh: u64) -> Result<State, Arc<str>> {
+    pub(crate) fn open(&mut self, fresh: u64) -> Result<State, Arc<str>> {
         self.add(fresh);
         self.until(|rig| !rig.events.is_empty());
         match &self.events[0] {
@@ -76,32 +76,32 @@ impl TestVolume {
         }
     }
 
-    pub fn failure(&self) -> Option<Arc<str>> {
+    pub(crate) fn failure(&self) -> Option<Arc<str>> {
         if let Some(DiskEvent::Failed { why, .. }) = self.events.last() { Some(why.clone()) } else { None }
     }
 
-    pub fn log(&self, log: usize) -> &Log {
+    pub(crate) fn log(&self, log: usize) -> &Log {
         self.logs.log(self.replicas[0].logs[log]).unwrap()
     }
 
-    pub fn poll(&mut self, replica: usize) {
+    pub(crate) fn poll(&mut self, replica: usize) {
         self.events.extend(std::iter::from_fn(|| self.replicas[replica].poll(&mut self.logs)));
     }
 
     /// Gives every replica the operation.
-    pub fn push(&mut self, op: DiskOp) {
+    pub(crate) fn push(&mut self, op: DiskOp) {
         for replica in 0..self.replicas.len() {
             self.replicas[replica].push(op.clone());
             self.poll(replica);
         }
     }
 
-    pub fn append(&mut self, batch: Batch) {
+    pub(crate) fn append(&mut self, batch: Batch) {
         self.push(DiskOp::Append { log: 0, batch });
     }
 
     /// Runs the engines now if they have pending work, or else when the disk or a timer is next due.
-    pub fn step(&mut self) {
+    pub(crate) fn step(&mut self) {
         let sim = self.disk.inner();
         if !self.logs.is_due() {
             sim.advance_to(sim.next_due().into_iter().chain(self.logs.next_timeout()).min().unwrap());
@@ -129,7 +129,7 @@ impl TestVolume {
     }
 
     #[track_caller]
-    pub fn until(&mut self, done: impl Fn(&TestVolume) -> bool) {
+    pub(crate) fn until(&mut self, done: impl Fn(&TestVolume) -> bool) {
         for _ in 0..100_000 {
             if done(self) {
                 return;
@@ -139,7 +139,7 @@ impl TestVolume {
         panic!("no progress; failure: {:?}", self.failure());
     }
 
-    pub fn pass(&mut self, seconds: u64) {
+    pub(crate) fn pass(&mut self, seconds: u64) {
         let until = self.disk.inner().now() + Duration::from_secs(seconds);
         while self.disk.inner().now() < until {
             self.step();
@@ -147,20 +147,20 @@ impl TestVolume {
     }
 
     #[track_caller]
-    pub fn settle(&mut self) {
+    pub(crate) fn settle(&mut self) {
         self.until(|rig| {
             rig.replicas.iter().all(ReplicaDisk::is_idle) && (0..LOGS).all(|log| rig.log(log).is_settled())
         });
         assert_eq!(self.failure(), None);
     }
 
-    pub fn request(&mut self, log: usize, from: Offset) {
+    pub(crate) fn request(&mut self, log: usize, from: Offset) {
         let session = Session { ballot: Ballot::default(), number: 0 };
         self.replicas[0].read(Read { log, from, peer: "peer".parse().unwrap(), session });
         self.poll(0);
     }
 
-    pub fn take_page(&mut self) -> Option<Vec<Batch>> {
+    pub(crate) fn take_page(&mut self) -> Option<Vec<Batch>> {
         match self.events.extract_if(.., |event| matches!(event, DiskEvent::Page { .. })).next() {
             Some(DiskEvent::Page { batches, .. }) => Some(batches),
             _ => None,
@@ -168,7 +168,7 @@ impl TestVolume {
     }
 
     /// Everything from `from` on, encoded as [`records`] does.
-    pub fn read(&mut self, log: usize, from: Offset) -> Vec<Batch> {
+    pub(crate) fn read(&mut self, log: usize, from: Offset) -> Vec<Batch> {
         let mut all: Vec<Batch> = Vec::new();
         loop {
             self.request(log, all.last().map_or(from, |last| last.offsets.end));

@@ -47,16 +47,16 @@ impl Overflow {
         Overflow { from, filter: vec![0; bytes as usize].into(), absent: BTreeSet::new() }
     }
 
-    pub fn may_hold(&self, key: u64) -> bool {
+    pub(crate) fn may_hold(&self, key: u64) -> bool {
         self.bits(key).iter().all(|(byte, mask)| self.filter[*byte] & mask != 0)
             && !self.absent.contains(&key)
     }
 
-    pub fn filter_bytes(&self) -> usize {
+    pub(crate) fn filter_bytes(&self) -> usize {
         self.filter.len()
     }
 
-    pub fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.absent.len()
     }
 
@@ -86,20 +86,20 @@ pub(super) struct Scan {
 }
 
 impl Scan {
-    pub fn new(from: u64, boundary: u64, sought: &BTreeSet<u64>, now: Tick) -> Scan {
+    pub(crate) fn new(from: u64, boundary: u64, sought: &BTreeSet<u64>, now: Tick) -> Scan {
         let sought = sought.iter().map(|key| (*key, None)).collect();
         Scan { started: now, boundary, listed_end: from, unread: Ranges::default(), overflow: None, sought }
     }
 
-    pub fn is_complete(&self) -> bool {
+    pub(crate) fn is_complete(&self) -> bool {
         self.listed_end >= self.boundary && self.unread.is_empty()
     }
 
-    pub fn entries(&self) -> usize {
+    pub(crate) fn entries(&self) -> usize {
         self.unread.ranges() + self.sought.len()
     }
 
-    pub fn next_question(&self, group: &str, lineage: &Lineage) -> Question {
+    pub(crate) fn next_question(&self, group: &str, lineage: &Lineage) -> Question {
         let Some((start, _)) = self.unread.iter().next() else {
             return Question::Unsettled { group: group.into(), offsets: self.listed_end..self.boundary };
         };
@@ -109,7 +109,7 @@ impl Scan {
     }
 
     /// Takes the reply to its last question. Records become `holders` while there is room.
-    pub fn handle_reply(
+    pub(crate) fn handle_reply(
         &mut self,
         question: &Question,
         reply: InquiryReply,
@@ -140,7 +140,11 @@ impl Scan {
     }
 
     /// Returns what replaces the overflow `before`. The newest record of each sought key joins the `holders`.
-    pub fn finish(self, before: Option<Overflow>, holders: &mut BTreeSet<KeyedRecord>) -> Option<Overflow> {
+    pub(crate) fn finish(
+        self,
+        before: Option<Overflow>,
+        holders: &mut BTreeSet<KeyedRecord>,
+    ) -> Option<Overflow> {
         let mut overflow = self.overflow?;
         overflow.absent = before
             .map(|earlier| earlier.absent)

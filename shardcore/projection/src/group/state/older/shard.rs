@@ -55,31 +55,31 @@ pub(super) struct OlderShard {
 }
 
 impl OlderShard {
-    pub fn new(index: u32, boundary: u64) -> OlderShard {
+    pub(crate) fn new(index: u32, boundary: u64) -> OlderShard {
         OlderShard { index, boundary, ..OlderShard::default() }
     }
 
     /// Whether all keys that it holds are known.
-    pub fn is_read(&self) -> bool {
+    pub(crate) fn is_read(&self) -> bool {
         self.is_read
     }
 
-    pub fn is_done(&self) -> bool {
+    pub(crate) fn is_done(&self) -> bool {
         self.is_read && self.holders.is_empty() && self.overflow.is_none()
     }
 
     /// Whether the first scan is in progress.
-    pub fn is_awaited(&self) -> bool {
+    pub(crate) fn is_awaited(&self) -> bool {
         !self.is_read && self.scan.is_some()
     }
 
     /// Whether it has yet to confirm, as of `until`, that the group must wait.
-    pub fn is_undecided(&self, until: Tick) -> bool {
+    pub(crate) fn is_undecided(&self, until: Tick) -> bool {
         !self.is_read || !self.unconfirmed.is_empty() || !self.blocked.is_empty() && self.checked < until
     }
 
     /// Why records have been waiting for this shard, unless that is only for their keys' turn.
-    pub fn stall(&self, now: Tick) -> Option<Stall> {
+    pub(crate) fn stall(&self, now: Tick) -> Option<Stall> {
         let has_lasted = |since: Option<Tick>| since.is_some_and(|since| now >= since + STALLED_AFTER);
         let cause = if self.is_read && self.blocked.is_empty() {
             return None;
@@ -93,24 +93,24 @@ impl OlderShard {
         Some(Stall { cause, awaited_shard: Some(self.index) })
     }
 
-    pub fn holders(&self) -> usize {
+    pub(crate) fn holders(&self) -> usize {
         self.holders.len()
     }
 
-    pub fn blocked(&self) -> usize {
+    pub(crate) fn blocked(&self) -> usize {
         self.blocked.len()
     }
 
-    pub fn blocked_by(&self) -> Option<Earlier> {
+    pub(crate) fn blocked_by(&self) -> Option<Earlier> {
         let holder = self.holders.range(of_key(self.blocked.first()?.key)).next_back()?;
         Some(Earlier { shard: self.index, offset: Offset(holder.at) })
     }
 
-    pub fn into_blocked(self) -> impl Iterator<Item = u64> {
+    pub(crate) fn into_blocked(self) -> impl Iterator<Item = u64> {
         self.blocked.into_iter().map(|record| record.at)
     }
 
-    pub fn memory_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let overflows = self.overflow.iter().chain(self.scan.iter().flat_map(|scan| &scan.overflow));
         let overflow_bytes: usize =
             overflows.map(|overflow| overflow.filter_bytes() + ENTRY_BYTES * overflow.entries()).sum();
@@ -121,14 +121,14 @@ impl OlderShard {
     }
 
     /// Sets a record aside if this shard may hold its key, and returns whether it did.
-    pub fn sets_aside(&mut self, record: KeyedRecord) -> bool {
+    pub(crate) fn sets_aside(&mut self, record: KeyedRecord) -> bool {
         let is_held = self.has_holder(record.key) || self.doubts(record.key);
         self.blocked.extend(is_held.then_some(record));
         is_held
     }
 
     /// Drops the blocked records that were finished without a delivery, among those that the next check covers.
-    pub fn forget_finished(&mut self, is_finished: impl Fn(u64) -> bool) {
+    pub(crate) fn forget_finished(&mut self, is_finished: impl Fn(u64) -> bool) {
         for record in Vec::from_iter(page(&self.blocked, self.cursor).filter(|record| is_finished(record.at)))
         {
             self.blocked.remove(&record);
@@ -136,7 +136,7 @@ impl OlderShard {
     }
 
     /// When to call [`Self::next_question`]. The wait of the first poll ends at `until`, if there is a poll.
-    pub fn next_question_at(&self, until: Option<Tick>) -> Option<Tick> {
+    pub(crate) fn next_question_at(&self, until: Option<Tick>) -> Option<Tick> {
         self.next_check_at(until)
             .into_iter()
             .chain(self.next_scan_at(until))
@@ -164,7 +164,7 @@ impl OlderShard {
     }
 
     /// The next question. `until` is as in [`Self::next_question_at`].
-    pub fn next_question(
+    pub(crate) fn next_question(
         &mut self,
         group: &str,
         lineage: &Lineage,
@@ -204,7 +204,12 @@ impl OlderShard {
     }
 
     /// Takes a reply, or `None` if there was none. Returns the records that no longer wait for this shard.
-    pub fn handle_reply(&mut self, inquiry: &Inquiry, reply: Option<InquiryReply>, now: Tick) -> Vec<u64> {
+    pub(crate) fn handle_reply(
+        &mut self,
+        inquiry: &Inquiry,
+        reply: Option<InquiryReply>,
+        now: Tick,
+    ) -> Vec<u64> {
         if self.sent.take_if(|sent| *sent == inquiry.sent).is_none() {
             return Vec::new();
         }
