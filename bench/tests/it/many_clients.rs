@@ -103,7 +103,7 @@ fn count_only_idle_time() {
 async fn publishers_under_load_send_at_most_one_frame_for_twenty_records() {
     const CLIENTS: usize = 32;
     const IN_FLIGHT: usize = 384 * CLIENTS;
-    let dev = Dev::launch(4, &["--set=commit_slot_bytes=4MiB"]);
+    let dev = Dev::launch(4, &[]);
     dev.broker.create_durable_stream("log", SHARDS).unwrap();
     let open = async |_| dev.client().await.publisher("log").open().await.unwrap();
     let (publishers, mut receipts) = (join_all((0..CLIENTS).map(open)).await, VecDeque::new());

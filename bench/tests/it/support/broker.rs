@@ -22,7 +22,7 @@ const DISK_IS_SLOW: &str = "the disk is not responding";
 
 const FLAGS: [&str; 7] = [
     "--fsync=periodic",
-    // Every core fills its commit slots with zeros when it starts.
+    // Every core preallocates four commit slots when it starts.
     "--commit-slot-bytes=1MiB",
     "--cores=0,1",
     "--pin=false",

@@ -39,9 +39,7 @@ impl Dev {
     /// `servers` is a directory with stand-ins for `felix-broker` and `felix-ctrl`.
     pub fn launch_from(servers: Option<&Path>, cores: u16, extra_args: &[&str]) -> Dev {
         let directory = tempfile::tempdir().unwrap();
-        // Every core fills its commit slots with zeros when it starts.
-        let args =
-            [&["--set=pin=false", "--set=spin_us=0", "--set=commit_slot_bytes=1MiB"], extra_args].concat();
+        let args = [&["--set=pin=false", "--set=spin_us=0"], extra_args].concat();
         let broker = Cluster::start_from(servers, directory.path(), &format!("0-{}", cores - 1), &args);
         Dev { broker: broker.unwrap_or_else(|error| panic!("{error}")), directory }
     }
