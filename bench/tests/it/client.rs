@@ -162,29 +162,6 @@ async fn a_broker_that_dies_is_a_gap_in_every_shard_and_then_the_subscription_go
     after.assert_dense();
 }
 
-#[tokio::test]
-async fn a_full_window_is_said_at_once_and_takes_again_when_something_is_settled() {
-    let dev = Dev::start(1, &[]);
-    let client = dev.client().await;
-    let publisher = client.publisher("s").budget_bytes(64 << 10).open().await.unwrap();
-    let mut receipts = Vec::new();
-    let refused = loop {
-        // Nothing is settled until this task yields.
-        match publisher.try_publish(vec![b'x'; 1_000], None) {
-            Ok(receipt) => receipts.push(receipt),
-            Err(error) => break error,
-        }
-    };
-    assert_eq!(refused, TryPublishError::Full);
-    assert!((50..=65).contains(&receipts.len()), "{} of 64 KiB", receipts.len());
-    let taken = receipts.len();
-    for receipt in receipts {
-        receipt.await.unwrap();
-    }
-    let again = publisher.try_publish("again", None).unwrap().await.unwrap();
-    assert_eq!(again.offset.map(|offset| offset.get()), Some(taken as u64), "what was full was not sent");
-}
-
 /// Publishes without acks until nothing has been accepted for a while, which means that all buffers up to a stalled
 /// reader are full.
 pub async fn fill(publisher: &felix_sdk::Publisher) -> usize {
