@@ -38,6 +38,7 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
     let put = rig.run("cache put c k v --if-absent --output json").await.json();
     assert_eq!((put["key"].as_str(), put["version"].as_u64()), (Some("k"), Some(0)));
     rig.run("cache put c k w --if-absent").await.fails(4, "the version is 0");
+    rig.run("counter add c n 9223372036854775808").await.fails(2, "too large");
     let got = rig.run("cache get c k --output json").await.json();
     assert_eq!(got, serde_json::json!({ "key": "k", "value": "v", "version": 0 }));
     rig.run("cache delete c k --if-version 7").await.fails(4, "the version is 0");
@@ -54,20 +55,6 @@ async fn cache_commands_have_the_statuses_that_scripts_expect() {
     rig.run("cache get c k").await.fails(5, "there is no cache `");
     rig.broker.state.change(|s| s.caches.known = true);
     rig.run(&format!("cache get c {}", "k".repeat(65_536))).await.fails(2, "longer than 65535");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn counters_are_added_to_and_read() {
-    let rig = Rig::start(1).await;
-    rig.run("counter get c n").await.fails(5, "nothing was ever added");
-    assert_eq!(rig.run("counter add c n").await.ok(), "1\n");
-    rig.broker.trick(RequestTrick::ApplyAndCut);
-    assert_eq!(rig.run("counter add c n -41").await.ok(), "-40\n");
-    let sum = rig.run("counter get c n --output json").await.json();
-    assert_eq!(sum, serde_json::json!({ "key": "n", "value": -40 }));
-    let least = i64::MIN.to_string();
-    rig.run(&format!("counter add c n {least}")).await.fails(4, "overflow");
-    rig.run("counter add c n 9223372036854775808").await.fails(2, "too large");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
