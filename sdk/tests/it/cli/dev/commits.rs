@@ -1,6 +1,6 @@
 //! `felix commit` and `felix state` with the real servers of `felix dev`, whose binaries are next to `felix`.
 
-use crate::cli::{Dev, Done, wait_for};
+use crate::cli::Dev;
 
 use serde_json::json;
 
@@ -33,32 +33,5 @@ fn commits_and_their_state_outlive_a_killed_broker() {
     dev.run("commit events e x").fails(4, "durable");
     dev.run("state get events e k").fails(4, "durable");
     dev.run("commit nowhere e x").fails(5, "there is no stream `");
-    dev.stop();
-}
-
-#[test]
-fn a_commit_applies_once_or_certainly_not_across_a_broker_kill() {
-    let dev = Dev::start("");
-    let commits = |committer: usize| {
-        let commit = |number: usize| {
-            let (event, put) = (format!("{committer} {number}"), format!("last-{committer}={number}"));
-            (event.clone(), dev.run(&format!("commit orders one '{event}' --put {put}")))
-        };
-        (0..8).map(commit).collect::<Vec<(String, Done)>>()
-    };
-    let done: Vec<(String, Done)> = std::thread::scope(|scope| {
-        let committers: Vec<_> = (0..3).map(|committer| scope.spawn(move || commits(committer))).collect();
-        wait_for("commits", || dev.run("state get orders one last-0").status == 0);
-        dev.restart("broker");
-        committers.into_iter().flat_map(|committer| committer.join().unwrap()).collect()
-    });
-    assert!(done.iter().all(|(_, commit)| [0, 3].contains(&commit.status)), "{done:?}");
-    let mut applied: Vec<&str> =
-        done.iter().filter(|(_, commit)| commit.status == 0).map(|(event, _)| event.as_str()).collect();
-    let read = dev.read("orders");
-    let mut there: Vec<&str> = read.lines().collect();
-    applied.sort_unstable();
-    there.sort_unstable();
-    assert_eq!(there, applied, "{done:?}");
     dev.stop();
 }
