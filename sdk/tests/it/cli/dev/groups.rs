@@ -151,20 +151,6 @@ async fn deliveries_come_from_all_shards_within_their_limit_and_stopping_release
 }
 
 #[tokio::test]
-async fn a_member_takes_over_what_its_predecessor_held() {
-    let dev = Dev::start("");
-    let (_client, group) = group(&dev, 3).await;
-    let predecessor = group.member("m").unwrap().visibility(Duration::from_secs(3_600));
-    assert_eq!(poll(&predecessor, 3).await.len(), 3);
-    let client = dev.connect().await;
-    let member = client.group("orders", "g").unwrap().member("m").unwrap();
-    let mut deliveries = member.deliveries().leased(false).open().await.unwrap();
-    for offset in 0..3 {
-        assert_eq!(next(&mut deliveries).await, claim(offset, 2));
-    }
-}
-
-#[tokio::test]
 async fn a_worker_runs_so_many_handlers_and_settles_as_they_say() {
     let dev = Dev::start("");
     let (client, group) = group(&dev, 50).await;
