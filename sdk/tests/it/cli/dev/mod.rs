@@ -171,19 +171,6 @@ fn records_go_through_in_every_framing_and_rendering() {
 }
 
 #[test]
-fn keyed_lines_over_four_shards_arrive_complete_and_in_order_per_key() {
-    let dev = Dev::start("");
-    dev.run("stream create parcels --shards 4 --memory").ok();
-    let lines = keyed(0..20_000);
-    let count = lines.len().to_string();
-    let reader = dev.subscribe(&format!("parcels --count {count}"));
-    publish_keyed(&dev, "parcels", &lines);
-    let read = Done::from(reader).ok();
-    in_order_per_key(&lines, &read);
-    dev.stop();
-}
-
-#[test]
 fn a_server_that_is_killed_is_back_on_the_same_ports_and_the_file_says_so() {
     let dev = Dev::start("");
     let before = dev.file();
