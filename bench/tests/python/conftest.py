@@ -9,15 +9,14 @@ import sys
 
 import pytest
 
-from support.trio import Trio
+from support.bare import BareCluster
 from support.doctors import shim  # A fixture.
-from support.everyday import three  # A fixture.
 from support.client_forms import FACES, Scoped, connect
 from support.health_watch import health_agrees
 from support.javascript import application  # A fixture.
 from support.machines import debian, package, scratch  # Fixtures.
 from support.needs import need_root
-from support.processes import ALL_RIGHTS, Broker, Brokers
+from support.processes import ALL_RIGHTS, CACHE_RIGHTS
 
 # A test that takes longer than this has hung where nothing can interrupt it; the run ends and shows where.
 _TEST_S = 400
@@ -50,7 +49,7 @@ def pytest_collection_modifyitems(config, items):
             item.add_marker(pytest.mark.long)
 
     def applies(item):
-        return "broker_kind" in item.fixturenames and not item.get_closest_marker("single_broker")
+        return "new_broker" in item.fixturenames and not item.get_closest_marker("single_broker")
 
     if on_cluster:
         config.hook.pytest_deselected(items=[item for item in items if not applies(item)])
@@ -83,11 +82,6 @@ def pytest_runtest_setup(item):
         need_root()
 
 
-@pytest.fixture(scope="session")
-def broker_kind(pytestconfig):
-    return Trio if pytestconfig.getoption("cluster") else Broker
-
-
 @pytest.fixture(autouse=True)
 def _deadline(request):
     own = request.node.get_closest_marker("deadline")
@@ -101,12 +95,18 @@ def make_folder(tmp_path_factory):
     return tmp_path_factory.mktemp
 
 
-@pytest.fixture(scope="module")
-def make_broker(make_folder, broker_kind):
-    """Starts brokers that end with the tests of the file. What they told about themselves stays in pytest's folder."""
-    brokers = Brokers(make_folder, broker_kind)
-    yield brokers
-    brokers.end()
+@pytest.fixture(scope="session")
+def new_broker(make_folder, pytestconfig):
+    """Starts a `BareCluster` for the client's tests. It has three brokers with `--cluster`, and otherwise one."""
+    defaults = {"brokers": 3 if pytestconfig.getoption("cluster") else 1, "cores": "0,1"}
+    return lambda **options: BareCluster(make_folder("broker"), **defaults | options)
+
+
+@pytest.fixture
+def make_broker(new_broker):
+    """Like `new_broker`, for clusters that end with the test."""
+    with contextlib.ExitStack() as stack:
+        yield lambda **options: stack.enter_context(new_broker(**options))
 
 
 @pytest.fixture
@@ -121,32 +121,29 @@ def watch_health():
 
 @pytest.fixture
 def small_broker(make_folder):
-    """Starts one-core brokers with small files, which end with the test. Other keywords are the broker's settings."""
-    brokers = Brokers(make_folder)
-
-    def start(env=(), plane_env=(), relay=None, **settings):
-        return brokers(plane_env, cores=1, env=env, relay=relay, settings={"commit_slot_bytes": "1MiB", **settings})
-
-    yield start
-    brokers.end()
+    """Starts a `BareCluster` that ends with the test, whatever `--cluster` says."""
+    small = {"commit_slot_bytes": "1MiB"}
+    with contextlib.ExitStack() as stack:
+        yield lambda **options: stack.enter_context(BareCluster(make_folder("broker"), **small | options))
 
 
 @pytest.fixture(scope="module")
-def broker(make_broker):
+def broker_options():
+    """A file overrides this to configure its `broker`."""
+    return {}
+
+
+@pytest.fixture(scope="module")
+def broker(new_broker, broker_options):
     """The broker that the tests of a file share. It ends with them, because an idle broker takes a tenth of a CPU."""
-    return make_broker()
-
-
-@pytest.fixture(scope="module")
-def quiet_broker(make_broker):
-    """A broker on which only one test at a time has connections, so that its gauges can be read."""
-    return make_broker()
+    with new_broker(**broker_options) as started:
+        yield started
 
 
 @pytest.fixture(scope="module")
 def token(broker):
-    """A token with every right on the streams of the tenant."""
-    return broker.plane.mint(ALL_RIGHTS, ttl=3600)
+    """A token with every right on the streams and caches of the tenant."""
+    return broker.plane.mint(ALL_RIGHTS + CACHE_RIGHTS)
 
 
 @pytest.fixture(params=sorted(FACES))

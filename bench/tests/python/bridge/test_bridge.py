@@ -16,6 +16,7 @@ from support.kafka_clients import take, values
 from support.monitoring import FILES, prometheus_program
 from support.object_stores import Directory
 from support.ports import free_block
+from support.processes import LONG
 from support.waiting import suspend, until
 
 
@@ -242,7 +243,7 @@ def test_an_agent_that_starts_on_a_backlog_repeats_the_writes_that_overtook_othe
     with in_region(tmp_path, "eu", DEFAULT_SLOTS) as eu, in_region(tmp_path, "us", DEFAULT_SLOTS) as us:
         eu.run("stream", "create", "bulk", "--durable")
         eu.run("pub", "bulk", file)
-        for copy in (f"copy-{number}" for number in range(25)):
+        for copy in (f"copy-{number}" for number in range(25 if LONG else 4)):
             us.run("stream", "create", copy, "--durable")
             address = f"127.0.0.1:{free_block(1)}"
             with Bridge(eu, us, [["bulk", copy]], listen=address, audit_stream="audit").agent():

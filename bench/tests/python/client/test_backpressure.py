@@ -6,9 +6,8 @@ import time
 import felix
 import pytest
 
-from support.processes import ALL_RIGHTS, NAMESPACE, TENANT
+from support.processes import ALL_RIGHTS, CACHE_RIGHTS, NAMESPACE, TENANT
 from support.text import payloads
-from support.tokens import CACHE_RIGHTS
 from support.waiting import in_time, until
 
 SCOPE = (TENANT, NAMESPACE)
@@ -20,8 +19,8 @@ def mixed_records(count):
 
 
 @pytest.fixture(scope="module")
-def own_broker(make_broker):
-    return make_broker(cores=1, settings={"fsync": "none"})
+def broker_options():
+    return {"cores": "0", "fsync": "none"}
 
 
 def new_client(broker):
@@ -29,24 +28,24 @@ def new_client(broker):
     return felix.Client(broker.addr, tenant_id=TENANT, token=token, ca_file=broker.ca_file)
 
 
-def test_a_subscriber_paused_in_the_history_keeps_its_connection(own_broker):
+def test_a_subscriber_paused_in_the_history_keeps_its_connection(broker):
     # More history than the client's own queues hold.
-    stream = own_broker.create_stream("paused", durable=True)
-    writer, reader = new_client(own_broker), new_client(own_broker)
+    stream = broker.create_stream("paused", durable=True)
+    writer, reader = new_client(broker), new_client(broker)
     history, live = [b"old"] * 70_000, mixed_records(2500)
-    own_broker.run(f"pub {stream}", b"\n".join(history).decode())
-    ended = own_broker.metric("subscriber_disconnect_total")
+    broker.run(f"pub {stream}", stdin=b"\n".join(history).decode())
+    ended = broker.metric("subscriber_disconnect_total")
     subscription = reader.subscribe(*SCOPE, stream, start="earliest")
     for record in live:
         writer.publish(*SCOPE, stream, record)
-    assert own_broker.metric("subscriber_disconnect_total") == ended
+    assert broker.metric("subscriber_disconnect_total") == ended
     expected = history + live
     assert payloads(subscription, len(expected)) == expected
 
 
-def test_a_paused_watch_gets_every_change(own_broker):
-    cache = own_broker.create_cache("paused")
-    writer, reader = new_client(own_broker), new_client(own_broker)
+def test_a_paused_watch_gets_every_change(broker):
+    cache = broker.create_cache("paused")
+    writer, reader = new_client(broker), new_client(broker)
     watch = reader.watch_cache(*SCOPE, cache, felix.CacheWatchFilter.key("k"))
     values = [value[:700] for value in mixed_records(3500)]
     for value in values:

@@ -7,48 +7,30 @@ import time
 import felix
 import pytest
 
-from support.client_forms import connect
+from support.client_forms import connect, refused
 from support.client_forms import SyncFace
-from support.processes import NAMESPACE, OTHER_TENANT, TENANT
+from support.processes import CACHE_RIGHTS, NAMESPACE, OTHER_TENANT, TENANT
 from support.waiting import Job, until
 
 pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
-RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
 KILLS = 5
 
 
 @pytest.fixture(scope="module", params=["with logs", "in memory"])
-def cache_broker(request, make_broker):
-    return make_broker(cores=3, stored=request.param == "with logs")
-
-
-@pytest.fixture(scope="module")
-def cache_token(cache_broker):
-    return cache_broker.plane.mint(RIGHTS, ttl=3600)
-
-
-@pytest.fixture
-def cache_client(face, cache_broker, cache_token):
-    return connect(face, cache_broker, cache_token)
+def broker_options(request):
+    return {"stored": request.param == "with logs"}
 
 
 _NUMBERS = itertools.count()
 
 
 @pytest.fixture
-def cache(cache_broker):
-    return cache_broker.create_cache(f"c{next(_NUMBERS)}", shards=2)
+def cache(broker):
+    return broker.create_cache(f"c{next(_NUMBERS)}", shards=2)
 
 
-def refused(call):
-    with pytest.raises(felix.FelixError) as caught:
-        call()
-    return caught.value
-
-
-def test_a_value_is_read_until_it_is_replaced_or_deleted(cache_client, cache):
-    client = cache_client
+def test_a_value_is_read_until_it_is_replaced_or_deleted(client, cache):
     assert client.cache_get(*S, cache, "k") is None
     assert client.cache_delete(*S, cache, "k") is None
     for value in [b"one", b"", bytes(range(256)) * 300, b"x" * (5 << 20)]:
@@ -61,12 +43,12 @@ def test_a_value_is_read_until_it_is_replaced_or_deleted(cache_client, cache):
 @pytest.mark.single_broker
 @pytest.mark.parametrize("stored", [True, False])
 def test_neither_empty_shards_nor_a_greedy_tenant_evict_values_that_fit(make_broker, stored):
-    settings = {"memory": "1GiB", "cache_memory_percent": 1, "scrub_bytes_per_sec": 0}
-    broker, budget, value = make_broker(cores=1, stored=stored, settings=settings), (1 << 30) // 100, b"v" * 100_000
-    modest = connect(SyncFace, broker, broker.plane.mint(RIGHTS))
+    settings = {"memory": "1GiB", "cache_memory_percent": 1, "scrub_bytes_per_sec": 0, "commit_slot_bytes": "64MiB"}
+    broker, budget, value = make_broker(cores="0", stored=stored, **settings), (1 << 30) // 100, b"v" * 100_000
+    modest = connect(SyncFace, broker, broker.plane.mint(CACHE_RIGHTS))
     broker.create_cache("modest")
     broker.plane.create("caches", {"cache": "greedy", "shards": 16}, OTHER_TENANT)
-    token = broker.plane.mint([right.replace(TENANT, OTHER_TENANT) for right in RIGHTS], tenant=OTHER_TENANT)
+    token = broker.plane.mint([right.replace(TENANT, OTHER_TENANT) for right in CACHE_RIGHTS], tenant=OTHER_TENANT)
     greedy = SyncFace.connect(broker.addr, tenant_id=OTHER_TENANT, token=token, ca_file=broker.ca_file)
     for number in range(40):
         modest.cache_put(*S, "modest", f"k{number}", value)
@@ -81,19 +63,18 @@ def test_neither_empty_shards_nor_a_greedy_tenant_evict_values_that_fit(make_bro
         assert read < 3 * len(value), "values that fit were read from the disk"
 
 
-def test_keys_are_any_text(cache_client, cache):
+def test_keys_are_any_text(client, cache):
     keys = ["", " ", "a/b:c*", "\0", "\n\t\"\\", "\u00e4\U0001f600", "k" * 65_535]
     for number, key in enumerate(keys):
-        cache_client.cache_put(*S, cache, key, b"%d" % number)
+        client.cache_put(*S, cache, key, b"%d" % number)
     for number, key in enumerate(keys):
-        assert cache_client.cache_get(*S, cache, key) == b"%d" % number
-    error = refused(lambda: cache_client.cache_put(*S, cache, "k" * 65_536, b"v"))
+        assert client.cache_get(*S, cache, key) == b"%d" % number
+    error = refused(lambda: client.cache_put(*S, cache, "k" * 65_536, b"v"))
     assert error.code == "invalid_request" and "65535" in str(error).replace(",", ""), error
-    assert cache_client.cache_get(*S, cache, "") == b"0"
+    assert client.cache_get(*S, cache, "") == b"0"
 
 
-def test_a_value_lives_as_long_as_it_was_given(cache_client, cache):
-    client = cache_client
+def test_a_value_lives_as_long_as_it_was_given(client, cache):
     client.cache_put(*S, cache, "over", b"v", ttl=0.0)
     assert client.cache_get(*S, cache, "over") is None
     client.cache_put(*S, cache, "cleared", b"v", ttl=0.6)
@@ -108,8 +89,7 @@ def test_a_value_lives_as_long_as_it_was_given(cache_client, cache):
     assert client.cache_get(*S, cache, "long") == b"v"
 
 
-def test_a_counter_tells_its_sum_and_zero_from_never_written(cache_client, cache):
-    client = cache_client
+def test_a_counter_tells_its_sum_and_zero_from_never_written(client, cache):
     assert client.counter_get(*S, cache, "n") is None
     assert client.counter_add(*S, cache, "n", 5) == 5
     assert client.counter_add(*S, cache, "n", -5) == 0
@@ -122,21 +102,21 @@ def test_a_counter_tells_its_sum_and_zero_from_never_written(cache_client, cache
     assert client.counter_add(*S, cache, "m", -(1 << 63)) == -(1 << 63)
 
 
-def test_caches_and_streams_of_one_name_are_unrelated(cache_client, cache_broker, cache):
-    cache_broker.create_stream(cache, shards=1)
-    other = cache_broker.create_cache(f"{cache}-other")
-    cache_client.cache_put(*S, cache, "k", b"here")
-    assert cache_client.cache_get(*S, other, "k") is None
+def test_caches_and_streams_of_one_name_are_unrelated(client, broker, cache):
+    broker.create_stream(cache, shards=1)
+    other = broker.create_cache(f"{cache}-other")
+    client.cache_put(*S, cache, "k", b"here")
+    assert client.cache_get(*S, other, "k") is None
 
 
-def test_what_is_not_there_or_not_allowed_is_told_and_the_client_goes_on(face, cache_broker, cache_client, cache):
+def test_what_is_not_there_or_not_allowed_is_told_and_the_client_goes_on(face, broker, client, cache):
     with pytest.raises(felix.NotFoundError):
-        cache_client.cache_get(*S, "nowhere", "k")
+        client.cache_get(*S, "nowhere", "k")
     with pytest.raises(felix.NotFoundError):
-        cache_client.counter_add(*S, "nowhere", "k", 1)
-    cache_client.cache_put(*S, cache, "mine/1", b"v")
+        client.counter_add(*S, "nowhere", "k", 1)
+    client.cache_put(*S, cache, "mine/1", b"v")
     rights = [f"cache.read:cache:{TENANT}/{NAMESPACE}/{cache}/mine/*"]
-    narrow = connect(face, cache_broker, cache_broker.plane.mint(rights, ttl=3600))
+    narrow = connect(face, broker, broker.plane.mint(rights, ttl=3600))
     for _ in range(2):
         for call in [
             lambda: narrow.cache_put(*S, cache, "mine/1", b"w"),
@@ -147,14 +127,14 @@ def test_what_is_not_there_or_not_allowed_is_told_and_the_client_goes_on(face, c
             with pytest.raises(felix.AuthError):
                 call()
     assert narrow.cache_get(*S, cache, "mine/1") == b"v"
-    error = refused(lambda: cache_client.cache_put(*S, cache, "k", b"x" * (11 << 20) + b"x"))
+    error = refused(lambda: client.cache_put(*S, cache, "k", b"x" * (11 << 20) + b"x"))
     assert error.code in ("limit_exceeded", "invalid_request"), error
-    assert cache_client.cache_get(*S, cache, "mine/1") == b"v"
+    assert client.cache_get(*S, cache, "mine/1") == b"v"
 
 
-def test_many_clients_on_all_cores_count_together_and_read_what_others_wrote(face, cache_broker, cache_token):
-    cache = cache_broker.create_cache(f"wide{next(_NUMBERS)}", shards=7)
-    clients = [connect(face, cache_broker, cache_token) for _ in range(4)]
+def test_many_clients_on_all_cores_count_together_and_read_what_others_wrote(face, broker, token):
+    cache = broker.create_cache(f"wide{next(_NUMBERS)}", shards=7)
+    clients = [connect(face, broker, token) for _ in range(4)]
 
     def work(number, client):
         for round_ in range(60):
@@ -170,15 +150,15 @@ def test_many_clients_on_all_cores_count_together_and_read_what_others_wrote(fac
     assert sums == [12 * (1 + 2 + 3 + 4)] * 5
 
 
-def test_a_cache_that_is_made_again_is_empty(cache_client, cache_broker):
-    name = cache_broker.create_cache(f"again{next(_NUMBERS)}")
-    cache_client.cache_put(*S, name, "k", b"v")
-    cache_client.counter_add(*S, name, "k", 1)
-    cache_broker.delete_cache(name)
-    until("it is gone", lambda: _is_gone(cache_client, name))
-    cache_broker.create_cache(name)
-    assert cache_client.cache_get(*S, name, "k") is None
-    assert cache_client.counter_get(*S, name, "k") is None
+def test_a_cache_that_is_made_again_is_empty(client, broker):
+    name = broker.create_cache(f"again{next(_NUMBERS)}")
+    client.cache_put(*S, name, "k", b"v")
+    client.counter_add(*S, name, "k", 1)
+    broker.delete_cache(name)
+    until("it is gone", lambda: _is_gone(client, name))
+    broker.create_cache(name)
+    assert client.cache_get(*S, name, "k") is None
+    assert client.counter_get(*S, name, "k") is None
 
 
 def _is_gone(client, name):
@@ -230,8 +210,8 @@ def _refused_unwritten(error):
 @pytest.mark.long_when_async
 @pytest.mark.long_on_cluster
 def test_what_was_answered_survives_kills(make_broker, face, watch_health):
-    broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
-    token = broker.plane.mint(RIGHTS, ttl=3600)
+    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB")
+    token = broker.plane.mint(CACHE_RIGHTS, ttl=3600)
     cache = broker.create_cache("killed", shards=3)
     watch_health(broker, cache)
     writers = [Writer(connect(kind, broker, token), cache, f"w{at}") for at, kind in enumerate([SyncFace, face])]
@@ -244,7 +224,7 @@ def test_what_was_answered_survives_kills(make_broker, face, watch_health):
         writer.end()
     broker.kill()
     broker.start()
-    broker.serves_caches()
+    broker.until_served("cache_shards")
     client = connect(face, broker, token)
     for at, writer in enumerate(writers):
         count = client.counter_get(*S, cache, f"w{at}")

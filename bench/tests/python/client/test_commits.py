@@ -8,7 +8,7 @@ import felix
 import pytest
 
 from support.processes import ALL_RIGHTS
-from support.client_forms import connect
+from support.client_forms import connect, refused
 from support.client_forms import SyncFace
 from support.processes import NAMESPACE, TENANT
 from support.waiting import Job, until
@@ -26,30 +26,20 @@ publish, enqueue, put, delete = (
 )
 
 
-@pytest.fixture(scope="module")
-def commit_broker(make_broker):
-    return make_broker(cores=3)
-
-
-@pytest.fixture(scope="module")
-def commit_token(commit_broker):
-    return commit_broker.plane.mint(ALL_RIGHTS, ttl=3600)
-
-
 @pytest.fixture
-def commit_client(face, commit_broker, commit_token):
-    return connect(face, commit_broker, commit_token)
+def client(face, broker, token):
+    return connect(face, broker, token)
 
 
 _NUMBERS = itertools.count()
 
 
 @pytest.fixture
-def log(commit_broker):
+def log(broker):
     """Makes a durable stream."""
 
     def make(shards=1):
-        return commit_broker.create_stream(f"l{next(_NUMBERS)}", shards, durable=True)
+        return broker.create_stream(f"l{next(_NUMBERS)}", shards, durable=True)
 
     return make
 
@@ -59,14 +49,8 @@ def state(client, stream, entity, key):
     return found.value, found.version, found.as_of
 
 
-def refused(call, kind=felix.FelixError):
-    with pytest.raises(kind) as caught:
-        call()
-    return caught.value
-
-
-def test_a_commit_is_one_event_and_its_changes_at_one_offset(commit_client, log):
-    client, stream = commit_client, log()
+def test_a_commit_is_one_event_and_its_changes_at_one_offset(client, log):
+    stream = log()
     assert state(client, stream, b"e", "k") == (None, None, None)
     subscription = client.subscribe(*S, stream)
     assert client.publish(*S, stream, b"before") == 0
@@ -82,15 +66,15 @@ def test_a_commit_is_one_event_and_its_changes_at_one_offset(commit_client, log)
     assert [(event.offset, event.payload) for event in got] == [(0, b"before"), (1, b"event"), (2, b""), (3, b"after")]
 
 
-def test_a_commit_with_an_event_alone_is_a_record(commit_client, log):
-    client, stream = commit_client, log()
+def test_a_commit_with_an_event_alone_is_a_record(client, log):
+    stream = log()
     assert client.commit(*S, b"e", [publish(stream, b"event")]).offset == 0
     assert client.subscribe(*S, stream, start="earliest").next_event(10).payload == b"event"
     assert state(client, stream, b"e", "k") == (None, None, 0)
 
 
-def test_an_enqueued_event_is_handed_to_groups(face, commit_broker, log):
-    client = connect(face, commit_broker, commit_broker.plane.mint(ALL_RIGHTS + GROUP_RIGHTS, ttl=3600))
+def test_an_enqueued_event_is_handed_to_groups(face, broker, log):
+    client = connect(face, broker, broker.plane.mint(ALL_RIGHTS + GROUP_RIGHTS, ttl=3600))
     stream = log()
     assert client.commit(*S, b"e", [enqueue(stream, b"work"), put(stream, "k", b"v")]).offset == 0
     (record,) = client.group_poll(*S, stream, 0, "g", wait=5.0)
@@ -98,8 +82,8 @@ def test_an_enqueued_event_is_handed_to_groups(face, commit_broker, log):
     client.group_ack(*S, stream, 0, "g", 0)
 
 
-def test_state_is_kept_by_the_shard_of_its_entity(commit_client, log):
-    client, stream = commit_client, log(shards=4)
+def test_state_is_kept_by_the_shard_of_its_entity(client, log):
+    stream = log(shards=4)
     entities = [b"entity-%d" % number for number in range(20)]
     for entity in entities:
         # The event is a record of the shard that a publish with that key goes to.
@@ -112,8 +96,8 @@ def test_state_is_kept_by_the_shard_of_its_entity(commit_client, log):
     assert len(shards) > 1, "they are in more than one shard"
 
 
-def test_large_values_and_many_changes_are_read_as_they_were_put(commit_client, log):
-    client, stream = commit_client, log()
+def test_large_values_and_many_changes_are_read_as_they_were_put(client, log):
+    stream = log()
     large = bytes(range(256)) * (6 << 12)
     many = [put(stream, f"k{number}", b"%d" % number) for number in range(5_000)]
     client.commit(*S, b"e", [publish(stream, b"x"), put(stream, "large", large)])
@@ -125,8 +109,8 @@ def test_large_values_and_many_changes_are_read_as_they_were_put(commit_client, 
     assert state(client, stream, b"e", "k") == (None, None, 1)
 
 
-def test_ops_that_are_no_commit_are_refused_before_anything_is_sent(commit_client, log):
-    client, stream, other = commit_client, log(), log()
+def test_ops_that_are_no_commit_are_refused_before_anything_is_sent(client, log):
+    stream, other = log(), log()
     for ops in ([], [put(stream, "k", b"v")], [publish(stream, b"a"), enqueue(stream, b"b")]):
         refused(lambda: client.commit(*S, b"e", ops), felix.EventCountError)
     refused(lambda: client.commit(*S, b"e", [publish(stream, b"a"), put(other, "k", b"v")]), felix.NotOnOwningShardError)
@@ -134,11 +118,11 @@ def test_ops_that_are_no_commit_are_refused_before_anything_is_sent(commit_clien
     assert client.publish(*S, stream, b"first") == 0
 
 
-def test_what_is_not_there_or_not_allowed_is_told_and_the_client_goes_on(face, commit_broker, commit_client, log):
-    client, stream = commit_client, log()
-    memory = commit_broker.create_stream(f"m{next(_NUMBERS)}", 1)
-    reader = connect(face, commit_broker, commit_broker.plane.mint(ALL_RIGHTS[1:], ttl=3600))
-    writer = connect(face, commit_broker, commit_broker.plane.mint(ALL_RIGHTS[:1], ttl=3600))
+def test_what_is_not_there_or_not_allowed_is_told_and_the_client_goes_on(face, broker, client, log):
+    stream = log()
+    memory = broker.create_stream(f"m{next(_NUMBERS)}", 1)
+    reader = connect(face, broker, broker.plane.mint(ALL_RIGHTS[1:], ttl=3600))
+    writer = connect(face, broker, broker.plane.mint(ALL_RIGHTS[:1], ttl=3600))
     commit = lambda client, stream: client.commit(*S, b"e", [publish(stream, b"x"), put(stream, "k", b"v")])
     for _ in range(2):
         error = refused(lambda: commit(client, memory))
@@ -155,7 +139,7 @@ def test_what_is_not_there_or_not_allowed_is_told_and_the_client_goes_on(face, c
     assert state(reader, stream, b"e", "k") == (b"v", 0, 0)
 
 
-def test_many_clients_commit_together_and_readers_never_see_half_of_one(face, commit_broker, commit_token, log):
+def test_many_clients_commit_together_and_readers_never_see_half_of_one(face, broker, token, log):
     stream = log(shards=2)
     ends = threading.Event()
 
@@ -178,7 +162,7 @@ def test_many_clients_commit_together_and_readers_never_see_half_of_one(face, co
         assert seen
 
     entities = [b"a", b"b", b"c"]
-    connected = lambda: connect(face, commit_broker, commit_token)
+    connected = lambda: connect(face, broker, token)
     readers = [Job(lambda entity=entity, client=connected(): read(client, entity)) for entity in entities]
     writers = [Job(lambda entity=entity, client=connected(): write(client, entity)) for entity in entities]
     for writer in writers:
@@ -218,8 +202,7 @@ class Writer:
 @pytest.mark.long_when_async
 @pytest.mark.long_on_cluster
 def test_commits_that_were_answered_survive_kills_whole_and_at_their_offsets(make_broker, face, watch_health):
-    settings = {"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"}
-    broker = make_broker(cores=2, settings=settings)
+    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB")
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     stream = broker.create_stream("killed", 1, durable=True)
     watch_health(broker, stream)

@@ -8,7 +8,6 @@ import asyncio
 import collections
 import itertools
 import threading
-import urllib.request
 
 import felix
 import pytest
@@ -16,13 +15,18 @@ import pytest
 from support.processes import ALL_RIGHTS
 from support.client_forms import Scoped, connect
 from support.client_forms import SyncFace
-from support.processes import NAMESPACE, TENANT
+from support.processes import NAMESPACE, TENANT, series
 from support.waiting import Job, until
 
 pytestmark = pytest.mark.long_when_async
 THREADS = 8
 EACH = 150
 WINDOW = 128
+
+
+@pytest.fixture(scope="module")
+def broker_options():
+    return {"cores": "0-3"}
 
 
 class Window:
@@ -108,13 +112,11 @@ def test_order_per_key_holds_over_four_shards_on_four_cores(client, broker, new_
 
 @pytest.mark.single_broker
 def test_clients_that_aim_at_no_core_are_spread_evenly(make_broker):
-    broker = make_broker(cores=8, stored=False)
+    broker = make_broker(cores="0-7", stored=False)
     token, clients = broker.plane.mint(ALL_RIGHTS, ttl=3600), []
 
     def connections():
-        with urllib.request.urlopen(broker.metrics_url + "/metrics", timeout=20) as response:
-            lines = response.read().decode().splitlines()
-        return [float(line.split()[-1]) for line in lines if line.startswith("felix_connections{")]
+        return series(broker.ready["metrics_url"], "felix_connections{")
 
     for _ in range(10):
         clients += [connect(SyncFace, broker, token) for _ in range(10)]

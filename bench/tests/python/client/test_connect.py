@@ -15,6 +15,13 @@ STREAMS_OF_A_CONNECT = 41
 STREAMS_OF_AN_IDENTITY = 2
 
 
+@pytest.fixture(scope="module")
+def quiet_broker(new_broker):
+    """A broker on which only one test at a time has connections, so that its gauges can be read."""
+    with new_broker() as started:
+        yield started
+
+
 def exchange(client, stream, payload=b"there"):
     """Publishes and receives one record."""
     subscription = client.subscribe(stream)

@@ -1,15 +1,13 @@
 """`felix dev`, `felix pub` and `felix sub` with the published client beside them."""
 
 import itertools
-import os
 import pathlib
 import subprocess
-import signal
 import time
 
-import felix
 import pytest
 
+from support.client_forms import eventually
 from support.processes import LONG
 from support.text import numbers_by_key, write_text
 from support.waiting import until
@@ -43,13 +41,12 @@ def test_the_ready_file_is_all_a_client_needs(dev, face):
     assert subscription.next_event(10).payload == b"hello"
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_many_lines_of_text_published_by_key_over_four_shards_arrive_complete_and_in_order(dev, tmp_path):
     dev.run("stream", "create", "text", "--shards", "4", "--memory")
     expected = write_text(tmp_path / "lines", LINES)
     reading = subscribe_to_file(dev, "text", LINES, tmp_path / "got")
-    # The unoptimized binaries share two CPUs with six other tests.
-    dev.run("pub", "text", str(tmp_path / "lines"), "--key-column=1", "--framing=line", within=300)
+    assert dev.spawn("pub text --key-column=1 --framing=line", tmp_path / "lines").wait(300) == 0
     assert reading.wait(60) == 0
     with open(tmp_path / "got", "rb") as got:
         assert numbers_by_key(got) == expected
@@ -97,25 +94,16 @@ def test_a_broker_that_dies_comes_back_under_its_address_and_the_client_goes_on(
     client = dev.connect(face)
     client.publish(stream, b"before")
     before = dev.ready
-    os.kill(before["pids"]["broker"], signal.SIGKILL)
-    until("the ready file names another broker", lambda: dev.ready["pids"]["broker"] != before["pids"]["broker"])
+    dev.restart()
     assert dev.ready["broker_addr"] == before["broker_addr"]
-
-    def works():
-        try:
-            client.publish(stream, b"after")
-            return True
-        except felix.FelixError:
-            return False
-
-    until("a publish works again", works, within=40)
+    eventually("a publish works again", lambda: client.publish(stream, b"after"))
     subscription = client.subscribe(stream)
     client.publish(stream, b"and on")
     assert subscription.next_event(10).payload == b"and on"
 
 
 def test_felix_dev_and_a_client_that_reads_its_token_file_outlive_two_token_lifetimes(make_folder):
-    dev = Dev(make_folder("dev"), "--token-ttl=8s")
+    dev = Dev(make_folder("dev"), "--token-ttl=8s", cores="0")
     read_token = lambda: pathlib.Path(dev.ready["token_file"]).read_text().strip()
     client = dev.connect(token_provider=read_token)
     stream = dev.ready["stream"]
@@ -126,7 +114,7 @@ def test_felix_dev_and_a_client_that_reads_its_token_file_outlive_two_token_life
         assert subscription.next_event(10).payload == b"%d" % number
         tokens.add(read_token())
         number += 1
-        subscription.next_event(0.02)
+        subscription.next_event(0.1)
     assert len(tokens) >= 4
     client.publish(stream, b"last")
     assert dev.stop() == 0

@@ -28,29 +28,19 @@ KILLS = 10
 
 
 @pytest.fixture(scope="module")
-def disk_broker(make_broker):
-    return make_broker(cores=2, settings=SMALL_FILES)
-
-
-@pytest.fixture(scope="module")
-def disk_token(disk_broker):
-    return disk_broker.plane.mint(ALL_RIGHTS, ttl=3600)
+def broker_options():
+    return SMALL_FILES
 
 
 _NUMBERS = itertools.count()
 
 
 @pytest.fixture
-def new_durable(disk_broker):
+def new_durable(broker):
     def make(shards=1, **options):
-        return disk_broker.create_stream(f"d{next(_NUMBERS)}", shards, durable=True, **options)
+        return broker.create_stream(f"d{next(_NUMBERS)}", shards, durable=True, **options)
 
     return make
-
-
-@pytest.fixture
-def disk_client(face, disk_broker, disk_token):
-    return Scoped(connect(face, disk_broker, disk_token))
 
 
 def events(subscription, count, within=15.0):
@@ -73,27 +63,27 @@ def fill(client, stream, count, first=0):
 
 @pytest.mark.parametrize("ack", ["per_message", "per_batch"])
 @pytest.mark.parametrize("again", [False, True], ids=["once", "at_least_once"])
-def test_an_acked_publish_says_its_offset_and_a_reader_finds_it_there(disk_client, new_durable, ack, again):
+def test_an_acked_publish_says_its_offset_and_a_reader_finds_it_there(client, new_durable, ack, again):
     stream = new_durable()
     for number in range(20):
-        assert disk_client.publish(stream, b"%d" % number, ack=ack, at_least_once=again) == number
-    assert events(disk_client.subscribe(stream, start="earliest"), 20) == numbered(0, 20)
+        assert client.publish(stream, b"%d" % number, ack=ack, at_least_once=again) == number
+    assert events(client.subscribe(stream, start="earliest"), 20) == numbered(0, 20)
 
 
-def test_an_unacked_publish_has_no_offset_and_arrives(disk_client, new_durable):
+def test_an_unacked_publish_has_no_offset_and_arrives(client, new_durable):
     stream = new_durable()
-    subscription = disk_client.subscribe(stream)
-    assert disk_client.publish(stream, b"unacked", ack="none") is None
+    subscription = client.subscribe(stream)
+    assert client.publish(stream, b"unacked", ack="none") is None
     assert payloads(subscription, 1) == [b"unacked"]
-    assert disk_client.publish(stream, b"acked") == 1
+    assert client.publish(stream, b"acked") == 1
 
 
-def test_each_shard_counts_for_itself(disk_client, new_durable):
+def test_each_shard_counts_for_itself(client, new_durable):
     stream = new_durable(shards=4)
     told = []
     for number in range(80):
-        told.append((disk_client.publish(stream, b"%d" % number, key=b"%d" % number), b"%d" % number))
-    subscription = disk_client.subscribe_sharded(stream, start="earliest")
+        told.append((client.publish(stream, b"%d" % number, key=b"%d" % number), b"%d" % number))
+    subscription = client.subscribe_sharded(stream, start="earliest")
     by_shard = {}
     for _ in told:
         item = subscription.next_event(15)
@@ -104,46 +94,38 @@ def test_each_shard_counts_for_itself(disk_client, new_durable):
     assert sorted(sum(by_shard.values(), [])) == sorted(told)
 
 
-def test_latest_earliest_and_an_offset_start_where_they_say(disk_client, new_durable):
+def test_latest_earliest_and_an_offset_start_where_they_say(client, new_durable):
     stream = new_durable()
-    fill(disk_client, stream, 30)
-    latest, latest_too = disk_client.subscribe(stream), disk_client.subscribe(stream, start="latest")
-    assert events(disk_client.subscribe(stream, start="earliest"), 30) == numbered(0, 30)
-    assert events(disk_client.subscribe(stream, start=12), 18) == numbered(12, 30)
-    at_the_end = disk_client.subscribe(stream, start=30)
+    fill(client, stream, 30)
+    latest, latest_too = client.subscribe(stream), client.subscribe(stream, start="latest")
+    assert events(client.subscribe(stream, start="earliest"), 30) == numbered(0, 30)
+    assert events(client.subscribe(stream, start=12), 18) == numbered(12, 30)
+    at_the_end = client.subscribe(stream, start=30)
     assert at_the_end.next_event(0.2) is None
-    fill(disk_client, stream, 3, first=30)
+    fill(client, stream, 3, first=30)
     for subscription in (latest, latest_too, at_the_end):
         assert events(subscription, 3) == numbered(30, 33)
 
 
-def available(error, reason):
-    """What a cursor error says is there."""
-    assert error.code is None or isinstance(error.code, str)
-    detail = error.detail or {}
-    assert reason in f"{error} {detail}", f"{error} {detail}"
-    return detail, str(error)
-
-
-def test_an_offset_in_the_future_is_a_cursor_error_with_what_is_available(disk_client, new_durable):
+def test_an_offset_in_the_future_is_a_cursor_error_with_what_is_available(client, new_durable):
     stream = new_durable()
-    fill(disk_client, stream, 4)
+    fill(client, stream, 4)
     with pytest.raises(felix.CursorError) as caught:
-        disk_client.subscribe(stream, start=5)
+        client.subscribe(stream, start=5)
     assert "5" in str(caught.value) and "4" in str(caught.value), (str(caught.value), caught.value.detail)
-    assert disk_client.publish(stream, b"4") == 4
+    assert client.publish(stream, b"4") == 4
 
 
-def test_an_offset_below_retention_is_a_cursor_error_with_the_oldest_that_is_held(disk_client, new_durable):
+def test_an_offset_below_retention_is_a_cursor_error_with_the_oldest_that_is_held(client, new_durable):
     stream = new_durable(retention_bytes=2 * MIB)
     payload = bytes(range(256)) * 64
     count = 6 * MIB // len(payload)
     for number in range(count):
-        assert disk_client.publish(stream, b"%08d" % number + payload) == number
+        assert client.publish(stream, b"%08d" % number + payload) == number
 
     def oldest():
         try:
-            first, _ = events(disk_client.subscribe(stream, start="earliest"), 1)[0]
+            first, _ = events(client.subscribe(stream, start="earliest"), 1)[0]
         except felix.CursorError:
             return None  # Retention overtook the subscriber.
         # At most what is to be kept, and the segment that is written.
@@ -154,14 +136,14 @@ def test_an_offset_below_retention_is_a_cursor_error_with_the_oldest_that_is_hel
     subscription = None
     while subscription is None:
         with pytest.raises(felix.CursorError) as caught:
-            disk_client.subscribe(stream, start=0)
+            client.subscribe(stream, start=0)
         words = str(caught.value)
         said = [int(word) for word in "".join(c if c.isdigit() else " " for c in words).split()]
         held = [offset for offset in said if offset >= first]
         assert 0 in said and held, (words, caught.value.detail)
         first = held[0]
         try:
-            subscription = disk_client.subscribe(stream, start=first)
+            subscription = client.subscribe(stream, start=first)
         except felix.CursorError:
             # It cannot go on for ever: what is kept does not move without publishes.
             assert first < count
@@ -169,15 +151,15 @@ def test_an_offset_below_retention_is_a_cursor_error_with_the_oldest_that_is_hel
         assert offset == number and got == b"%08d" % number + payload
 
 
-def test_history_joins_what_is_live_while_a_publisher_runs(disk_broker, disk_token, disk_client, new_durable):
+def test_history_joins_what_is_live_while_a_publisher_runs(broker, token, client, new_durable):
     stream, count = new_durable(), 800
-    writer = Scoped(connect(SyncFace, disk_broker, disk_token))
+    writer = Scoped(connect(SyncFace, broker, token))
     writing = Job(lambda: fill(writer, stream, count))
     subscriptions = {}
     while len(subscriptions) < 5:
         first, written = 50 * len(subscriptions), writing.done
         try:
-            subscriptions[first] = disk_client.subscribe(stream, start=first or "earliest")
+            subscriptions[first] = client.subscribe(stream, start=first or "earliest")
         except felix.CursorError:
             # It is not there yet.
             assert not written
@@ -256,7 +238,7 @@ class Writer:
 
 
 def test_what_was_acked_survives_ten_kills_and_a_reader_resumes_without_gap_or_repeat(make_broker, face, watch_health):
-    broker = make_broker(cores=2, settings=SMALL_FILES)
+    broker = make_broker(**SMALL_FILES)
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     broker.create_stream("killed", durable=True)
     watch_health(broker, "killed")
@@ -303,7 +285,7 @@ def publish_when_served(client, stream, record):
 
 
 def test_a_sharded_reader_resumes_from_its_positions_after_a_restart(make_broker):
-    broker = make_broker(cores=2, settings=SMALL_FILES)
+    broker = make_broker(**SMALL_FILES)
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     broker.create_stream("resumed", shards=4, durable=True)
     client = Scoped(connect(SyncFace, broker, token))

@@ -27,16 +27,16 @@ def numbered_lines(path):
     return lines, keys
 
 
-@pytest.mark.slow
+@pytest.mark.long
 def test_many_lines_survive_three_kills_of_the_broker_complete_in_order_and_once(tmp_path):
-    dev = Dev(tmp_path, "--set=fsync=on_commit")
+    dev = Dev(tmp_path, "--set=fsync=on_commit", cores="0-3")
     try:
         dev.run("stream", "create", "text", "--shards", "4", "--durable")
         write_text(tmp_path / "lines", LINES)
         publishing, log = dev.command("pub", "text", str(tmp_path / "lines"), "--key-column=1", "--framing=line")
         size = (tmp_path / "lines").stat().st_size
         for kill in range(1, KILLS + 1):
-            written = lambda: sum(file.stat().st_blocks * 512 for file in stored(dev.folder))
+            written = lambda: sum(file.stat().st_blocks * 512 for file in stored(dev.directory))
             # A quarter of the text more than at the kill before; publishing must not be over by then.
             until("more is on the disk", lambda: written() > kill * size / (KILLS + 1), within=LONGEST_S)
             assert publishing.poll() is None, f"it was over before kill {kill}: {log.read_text()}"

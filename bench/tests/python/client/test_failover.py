@@ -2,10 +2,11 @@
 
 import os
 import signal
+from functools import partial
 
-import felix
 import pytest
 
+from support.client_forms import eventually
 from support.dev import Dev
 from support.health_watch import health_agrees
 from support.waiting import suspend, until
@@ -16,26 +17,9 @@ KEYS = [f"key-{n}" for n in range(12)]
 
 @pytest.fixture
 def dev(tmp_path):
-    made = Dev(tmp_path, "--nodes=3")
-    try:
-        with health_agrees({"FELIX_DEV_FILE": str(made.ready_file)}, "orders"):
-            yield made
-            made.process.send_signal(signal.SIGCONT)
-    finally:
-        assert made.stop() == 0
-
-
-def retried(call):
-    """The result of `call`, which may fail while the client still uses the dead broker."""
-
-    def attempt():
-        try:
-            return [call()]
-        except felix.FelixError as error:
-            print(repr(error))
-            return None
-
-    return until("the client follows the failover", attempt, within=120)[0]
+    with Dev(tmp_path, "--nodes=3") as made, health_agrees(made.client_env(), "orders"):
+        yield made
+        made.process.send_signal(signal.SIGCONT)
 
 
 @pytest.mark.slow
@@ -48,8 +32,8 @@ def test_the_python_client_follows_the_death_of_its_seed(dev):
     def write(phase):
         for key in KEYS:
             value = f"{key} {phase}".encode()
-            acked[value] = retried(lambda key=key, value=value: client.publish("orders", value, key=key.encode()))
-            retried(lambda value=value: client.cache_put(*S, "kept", value.decode(), value))
+            acked[value] = eventually("a publish", partial(client.publish, "orders", value, key=key.encode()), 120)
+            eventually("a put", partial(client.cache_put, *S, "kept", value.decode(), value), 120)
 
     write("before")
     # While `felix dev` is paused, it cannot restart the broker.

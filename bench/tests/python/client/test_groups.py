@@ -9,49 +9,36 @@ import felix
 import pytest
 
 from support.processes import ALL_RIGHTS
-from support.client_forms import connect
+from support.client_forms import connect, refused
 from support.client_forms import SyncFace
 from support.processes import NAMESPACE, TENANT
 from support.waiting import Job, until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long_when_async]
+pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
-SETTINGS = {
-    "fsync": "on_commit",
-    "segment_bytes": "1MiB",
-    "commit_slot_bytes": "1MiB",
-    "disk_low": "64MiB",
-    "group_visibility_timeout_ms": 5000,
-    "group_max_attempts": 3,
-}
 KILLS = 4
 
 
 @pytest.fixture(scope="module")
-def group_broker(make_broker):
-    return make_broker(cores=3, settings=SETTINGS)
-
-
-@pytest.fixture(scope="module")
-def group_token(group_broker):
-    return group_broker.plane.mint(ALL_RIGHTS, ttl=3600)
+def broker_options():
+    return {"fsync": "on_commit", "segment_bytes": "1MiB", "group_visibility_timeout_ms": 5000, "group_max_attempts": 3}
 
 
 @pytest.fixture
-def group_client(face, group_broker, group_token):
-    return connect(face, group_broker, group_token)
+def client(face, broker, token):
+    return connect(face, broker, token)
 
 
 _NUMBERS = itertools.count()
 
 
 @pytest.fixture
-def filled(group_broker, group_token):
+def filled(broker, token):
     """Makes a durable stream with records that say their offset."""
-    client = connect(SyncFace, group_broker, group_token)
+    client = connect(SyncFace, broker, token)
 
     def make(count, shards=1):
-        stream = group_broker.create_stream(f"g{next(_NUMBERS)}", shards, durable=True)
+        stream = broker.create_stream(f"g{next(_NUMBERS)}", shards, durable=True)
         for number in range(count):
             assert client.publish(*S, stream, b"%d" % number) == number
         return stream
@@ -65,14 +52,9 @@ def offsets(records):
     return [record.offset for record in records]
 
 
-def refused(call):
-    with pytest.raises(felix.FelixError) as caught:
-        call()
-    return caught.value
-
-
-def test_records_are_handed_out_in_order_and_acked_ones_do_not_come_again(group_client, filled):
-    client, stream = group_client, filled(10)
+@pytest.mark.long_when_async
+def test_records_are_handed_out_in_order_and_acked_ones_do_not_come_again(client, filled):
+    stream = filled(10)
     first = client.group_poll(*S, stream, 0, "g", max_records=4, wait=0)
     assert offsets(first) == [0, 1, 2, 3] and [record.attempts for record in first] == [1] * 4
     assert offsets(client.group_poll(*S, stream, 0, "other", max_records=2, wait=0)) == [0, 1]
@@ -87,21 +69,21 @@ def test_records_are_handed_out_in_order_and_acked_ones_do_not_come_again(group_
     assert offsets(client.group_poll(*S, stream, 0, "later", max_records=1, wait=0)) == [0]
 
 
-def test_a_waiting_poll_gets_a_record_when_it_comes_and_nothing_at_its_time(group_client, face, group_broker, group_token, filled):
+def test_a_waiting_poll_gets_a_record_when_it_comes_and_nothing_at_its_time(client, face, broker, token, filled):
     stream = filled(0)
-    poller = connect(face, group_broker, group_token)
+    poller = connect(face, broker, token)
     began = time.monotonic()
     assert poller.group_poll(*S, stream, 0, "g", wait=0.7) == []
     assert 0.6 < time.monotonic() - began < 20
     waiting = Job(lambda: poller.group_poll(*S, stream, 0, "g", wait=20))
     time.sleep(0.3)
     assert not waiting.done
-    assert group_client.publish(*S, stream, b"0") == 0
+    assert client.publish(*S, stream, b"0") == 0
     assert offsets(waiting.result(10)) == [0]
 
 
-def test_a_record_that_fails_comes_again_until_it_is_a_dead_letter(group_client, filled):
-    client, stream = group_client, filled(2)
+def test_a_record_that_fails_comes_again_until_it_is_a_dead_letter(client, filled):
+    stream = filled(2)
     for attempt in (1, 2, 3):
         records = client.group_poll(*S, stream, 0, "g", wait=5)
         by_offset = {record.offset: record for record in records}
@@ -117,13 +99,21 @@ def test_a_record_that_fails_comes_again_until_it_is_a_dead_letter(group_client,
     [record] = client.group_poll(*S, stream, 0, "g", wait=5)
     assert (record.offset, record.attempts) == (0, 1)
     assert isinstance(refused(lambda: client.group_discard(*S, stream, 0, "g", 0)), felix.NotFoundError)
-    client.group_ack(*S, stream, 0, "g", 0)
+    for _ in range(2):
+        client.group_nack(*S, stream, 0, "g", record)
+        [record] = client.group_poll(*S, stream, 0, "g", wait=5)
+    client.group_nack(*S, stream, 0, "g", record)
+    assert client.group_poll(*S, stream, 0, "g", wait=0) == []
+    client.group_discard(*S, stream, 0, "g", 0)
+    assert client.group_dead_letters(*S, stream, 0, "g") == []
+    assert client.subscribe(*S, stream, start="earliest").next_event(10).payload == b"0", "the record is still there"
 
 
-def test_a_late_ack_does_not_finish_what_another_client_holds(face, group_broker, group_token, filled):
+@pytest.mark.long_when_async
+def test_a_late_ack_does_not_finish_what_another_client_holds(face, broker, token, filled):
     stream = filled(1)
-    late, holder = (connect(face, group_broker, group_token) for _ in range(2))
-    stranger = connect(face, group_broker, group_broker.plane.mint(ALL_RIGHTS, principal="stranger"))
+    late, holder = (connect(face, broker, token) for _ in range(2))
+    stranger = connect(face, broker, broker.plane.mint(ALL_RIGHTS, principal="stranger"))
     # A nack ends the first claim sooner than its timeout would.
     late.group_nack(*S, stream, 0, "g", *late.group_poll(*S, stream, 0, "g", wait=20))
     [held] = holder.group_poll(*S, stream, 0, "g", wait=20)
@@ -136,20 +126,22 @@ def test_a_late_ack_does_not_finish_what_another_client_holds(face, group_broker
     late.group_ack(*S, stream, 0, "g", 0)
 
 
-def test_a_member_takes_over_what_it_held_on_another_connection(face, group_broker, group_token, filled):
+def test_a_member_takes_over_what_it_held_on_another_connection(face, broker, token, filled):
     stream = filled(6)
-    before, after, other = (connect(face, group_broker, group_token) for _ in range(3))
+    before, after, other = (connect(face, broker, token) for _ in range(3))
     held = before.group_poll(*S, stream, 0, "g", max_records=3, wait=0, consumer="me")
     assert offsets(held) == [0, 1, 2]
     assert offsets(other.group_poll(*S, stream, 0, "g", max_records=1, wait=0, consumer="you")) == [3]
     taken = after.group_poll(*S, stream, 0, "g", max_records=9, wait=0, consumer="me", reclaim=True)
     assert offsets(taken)[:3] == [0, 1, 2] and set(offsets(taken)) == {0, 1, 2, 4, 5}
+    assert after.group_poll(*S, stream, 0, "g", wait=0, consumer="me", reclaim=True) == [], "it keeps its own claims"
     assert refused(lambda: after.group_poll(*S, stream, 0, "g", wait=0, consumer="m" * 129)).code == "invalid_request"
 
 
-def test_what_cannot_be_is_refused_and_the_client_goes_on(face, group_broker, group_client, filled):
-    client, stream = group_client, filled(1)
-    in_memory = group_broker.create_stream(f"m{next(_NUMBERS)}")
+@pytest.mark.long_when_async
+def test_what_cannot_be_is_refused_and_the_client_goes_on(face, broker, client, filled):
+    stream = filled(1)
+    in_memory = broker.create_stream(f"m{next(_NUMBERS)}")
     for _ in range(2):
         assert isinstance(refused(lambda: client.group_poll(*S, "nowhere", 0, "g", wait=0)), felix.NotFoundError)
         for call in [
@@ -162,7 +154,7 @@ def test_what_cannot_be_is_refused_and_the_client_goes_on(face, group_broker, gr
             lambda: client.group_ack(*S, stream, 0, "g", 5),
         ]:
             assert refused(call).code == "invalid_request"
-    narrow = connect(face, group_broker, group_broker.plane.mint([f"group.consume:group:{TENANT}/{NAMESPACE}/{stream}/mine"], ttl=600))
+    narrow = connect(face, broker, broker.plane.mint([f"group.consume:group:{TENANT}/{NAMESPACE}/{stream}/mine"], ttl=600))
     with pytest.raises(felix.AuthError):
         narrow.group_poll(*S, stream, 0, "yours", wait=0)
     assert offsets(narrow.group_poll(*S, stream, 0, "mine", wait=0)) == [0]
@@ -171,22 +163,23 @@ def test_what_cannot_be_is_refused_and_the_client_goes_on(face, group_broker, gr
     client.group_ack(*S, stream, 0, odd, 0)
 
 
+@pytest.mark.long_when_async
 def test_large_records_come_in_answers_that_can_be_read(face, small_broker):
     broker = small_broker(group_visibility_timeout_ms=300_000)
-    group_client = connect(face, broker, broker.plane.mint(ALL_RIGHTS))
+    client = connect(face, broker, broker.plane.mint(ALL_RIGHTS))
     stream = broker.create_stream("large", durable=True)
     sizes = [3 << 20, 3 << 20, 10, 8 << 20, 10]
     for size in sizes:
-        group_client.publish(*S, stream, b"x" * size)
+        client.publish(*S, stream, b"x" * size)
     got = []
     while len(got) < len(sizes):
-        records = group_client.group_poll(*S, stream, 0, "g", wait=5)
+        records = client.group_poll(*S, stream, 0, "g", wait=5)
         assert records and sum(len(record.payload) for record in records) <= 8 << 20
         for record in records:
             if record.offset not in got:
                 assert len(record.payload) == sizes[record.offset]
                 got.append(record.offset)
-            group_client.group_ack(*S, stream, 0, "g", record.offset)
+            client.group_ack(*S, stream, 0, "g", record.offset)
     assert sorted(got) == [0, 1, 2, 3, 4]
 
 
@@ -219,9 +212,10 @@ class Worker:
         self._job.result(60)
 
 
+@pytest.mark.long_when_async
 @pytest.mark.long_on_cluster
 def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_broker, face, watch_health):
-    broker = make_broker(cores=2, settings={**SETTINGS, "group_max_attempts": 1000, "group_visibility_timeout_ms": 1500})
+    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB", group_max_attempts=1000, group_visibility_timeout_ms=1500)
     token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
     stream = broker.create_stream("killed", durable=True)
     watch_health(broker, stream)
@@ -267,8 +261,8 @@ def _rests(client, stream):
     return _polls(client, stream) == []
 
 
-def test_a_record_too_large_for_json_is_reported_and_smaller_ones_arrive(group_broker, group_token, filled):
-    client = connect(SyncFace, group_broker, group_token)
+def test_a_record_too_large_for_json_is_reported_and_smaller_ones_arrive(broker, token, filled):
+    client = connect(SyncFace, broker, token)
     stream = filled(0)
     largest = (12 << 20) - 768
     for size in (largest + 1, largest):

@@ -1,21 +1,18 @@
-"""Clients and brokers that die, stop, stall, end and come back."""
+"""Clients and brokers that die, stop, stall, end and come back. Each test leaves the shared broker serving."""
 
-import contextlib
 import pathlib
-import signal
 import subprocess
 import sys
 import threading
-import time
 
 import felix
 import pytest
 
 from support.processes import ALL_RIGHTS
-from support.client_forms import Scoped, connect
+from support.client_forms import Scoped, connect, eventually
 from support.client_forms import SyncFace
 from support.processes import NAMESPACE, TENANT, end, start
-from support.waiting import Job, suspend, until
+from support.waiting import Job, paused, until
 
 SUBSCRIBER = pathlib.Path(__file__).with_name("subscriber.py")
 # The idle timeout of both sides.
@@ -24,18 +21,12 @@ IDLE_S = 6.0
 PUBLISH_S = 40.0
 
 
-@pytest.fixture(scope="module")
-def fragile(make_broker):
-    """A broker that these tests kill and stop; each leaves it serving."""
-    return make_broker()
-
-
 class Subscriber:
     """`subscriber.py` as a process."""
 
     def __init__(self, broker, stream):
         arguments = [broker.addr, TENANT, broker.plane.mint(ALL_RIGHTS), broker.ca_file, NAMESPACE, stream]
-        log = broker.folder / "subscriber.log"
+        log = broker.directory / "subscriber.log"
         self.process = start([sys.executable, str(SUBSCRIBER), *arguments], log, stdout=subprocess.PIPE, text=True)
         self.lines = []
         threading.Thread(target=self._read, daemon=True).start()
@@ -44,14 +35,6 @@ class Subscriber:
 
     def _read(self):
         self.lines.extend(line.strip() for line in self.process.stdout)
-
-    @contextlib.contextmanager
-    def stopped(self):
-        suspend(self.process.pid)
-        try:
-            yield
-        finally:
-            self.process.send_signal(signal.SIGCONT)
 
 
 @pytest.fixture
@@ -72,35 +55,23 @@ def new_client(broker, face=SyncFace):
     return Scoped(connect(face, broker, broker.plane.mint(ALL_RIGHTS)))
 
 
-def publish_until_it_works(client, stream, payload, within=30.0):
-    """Publishes until an ack comes; refusals on the way are the client's errors, never hangs."""
-    finish = time.monotonic() + within
-    while True:
-        began = time.monotonic()
-        try:
-            return client.publish(stream, payload)
-        except felix.FelixError as error:
-            assert time.monotonic() < finish, error
-            time.sleep(max(0.0, 0.05 - (time.monotonic() - began)))
-
-
-def test_a_client_killed_without_a_word_leaves_nothing_after_the_idle_timeout(fragile, subscriber):
-    stream = fragile.create_stream("killed", shards=4)
-    until("no connection is left of other tests", lambda: fragile.metric("connections") == 0)
-    one = subscriber(fragile, stream)
-    until("its subscriptions are counted", lambda: fragile.metric("sub_active") == 5)
+def test_a_client_killed_without_a_word_leaves_nothing_after_the_idle_timeout(broker, subscriber):
+    stream = broker.create_stream("killed", shards=4)
+    until("no connection is left of other tests", lambda: broker.metric("connections") == 0)
+    one = subscriber(broker, stream)
+    until("its subscriptions are counted", lambda: broker.metric("sub_active") == 5)
     one.process.kill()
-    until("its connection is gone", lambda: fragile.metric("connections") == 0, within=IDLE_S + 20)
-    assert fragile.metric("sub_active") == 0
-    assert fragile.metric("broker_ingress_queue_depth") == 0
+    until("its connection is gone", lambda: broker.metric("connections") == 0, within=IDLE_S + 20)
+    assert broker.metric("sub_active") == 0
+    assert broker.metric("broker_ingress_queue_depth") == 0
 
 
-def test_a_stopped_subscriber_does_not_hold_up_the_one_beside_it(fragile, subscriber):
-    stream = fragile.create_stream("stopped")
-    frozen, good = subscriber(fragile, stream), new_client(fragile).subscribe(stream)
-    writer = new_client(fragile)
+def test_a_stopped_subscriber_does_not_hold_up_the_one_beside_it(broker, subscriber):
+    stream = broker.create_stream("stopped")
+    frozen, good = subscriber(broker, stream), new_client(broker).subscribe(stream)
+    writer = new_client(broker)
     payload = bytes(64 << 10)
-    with frozen.stopped():
+    with paused(frozen.process.pid):
         # More than the windows and queues of the stopped subscriber hold. A broker that waited for it would reject a publish.
         for count in range(1_500):
             writer.publish(stream, b"%08d" % count + payload)
@@ -109,10 +80,10 @@ def test_a_stopped_subscriber_does_not_hold_up_the_one_beside_it(fragile, subscr
     assert good.next_event(10).payload == b"afterwards"
 
 
-def test_a_stopped_subscriber_that_comes_back_in_time_gets_what_comes_then(fragile, subscriber):
-    stream = fragile.create_stream("paused")
-    one, writer = subscriber(fragile, stream), new_client(fragile)
-    with one.stopped():
+def test_a_stopped_subscriber_that_comes_back_in_time_gets_what_comes_then(broker, subscriber):
+    stream = broker.create_stream("paused")
+    one, writer = subscriber(broker, stream), new_client(broker)
+    with paused(one.process.pid):
         for number in range(100):
             writer.publish(stream, b"while stopped %d" % number)
 
@@ -128,12 +99,12 @@ def test_a_stopped_subscriber_that_comes_back_in_time_gets_what_comes_then(fragi
 def test_with_the_policy_block_a_stopped_subscriber_makes_publishes_fail_in_time_and_then_work_again(
     make_broker, subscriber
 ):
-    broker = make_broker(settings={"sub_queue_policy": "block", "replay_ring_max_bytes": "1MiB"})
+    broker = make_broker(sub_queue_policy="block", replay_ring_max_bytes="1MiB")
     stalled, other = broker.create_stream("stalled"), broker.create_stream("other")
     one, client = subscriber(broker, stalled), new_client(broker)
     # The ring must fill before the stopped subscriber's connection times out, so this takes few round trips.
     payload = bytes(256 << 10)
-    with one.stopped():
+    with paused(one.process.pid):
 
         def stall():
             for _ in range(750):
@@ -148,19 +119,19 @@ def test_with_the_policy_block_a_stopped_subscriber_makes_publishes_fail_in_time
         assert (refused.code, refused.retry) == ("overloaded", "retry_after")
         assert refused.detail["reason"] == "publish_queue_full"
         client.publish(other, b"x")
-    until("the stalled stream moves again", lambda: publish_until_it_works(client, stalled, b"y") is None)
+    eventually("the stalled stream moves again", lambda: client.publish(stalled, b"y"), 30)
 
 
-def test_a_client_goes_on_after_its_broker_was_killed_and_came_back(fragile, face):
-    stream = fragile.create_stream(f"restarted-{face.name}", shards=4)
-    client = new_client(fragile, face)
+def test_a_client_goes_on_after_its_broker_was_killed_and_came_back(broker, face):
+    stream = broker.create_stream(f"restarted-{face.name}", shards=4)
+    client = new_client(broker, face)
     plain, sharded = client.subscribe(stream), client.subscribe_sharded(stream)
     client.publish(stream, b"before", key=b"k")
     assert sharded.next_event(10).event.payload == b"before"
-    fragile.kill()
-    fragile.start()
-    fragile.serves_all()
-    publish_until_it_works(client, stream, b"back")
+    broker.kill()
+    broker.start()
+    broker.until_served("shards")
+    eventually("a publish works", lambda: client.publish(stream, b"back"), 30)
     # Without offsets there is no place to resume at, so the client says that the plain subscription is over.
     with pytest.raises(felix.ConnectionError):
         while plain.next_event(10) is not None:
@@ -185,15 +156,12 @@ def test_a_publish_to_a_stopped_broker_ends_with_an_error_in_time(make_broker):
     stream = broker.create_stream("frozen")
     client = new_client(broker)
     client.publish(stream, b"before")
-    suspend(broker.process.pid)
-    try:
+    with paused(broker.process.pid):
         publishing = [Job(lambda: client.publish(stream, b"x")) for _ in range(4)]
         for job in publishing:
             with pytest.raises(felix.FelixError):
                 job.result(PUBLISH_S)
-    finally:
-        broker.process.send_signal(signal.SIGCONT)
-    publish_until_it_works(client, stream, b"after")
+    eventually("a publish works", lambda: client.publish(stream, b"after"), 30)
 
 
 def test_a_drain_under_load_loses_no_acked_record_of_a_connected_subscriber(make_broker):

@@ -62,32 +62,15 @@ def test_an_offset_in_the_future_is_a_cursor_error(client, stream):
     client.publish(stream, b"after")
 
 
-def test_an_offset_that_is_no_longer_held_is_a_cursor_error(face, small_ring):
-    broker, stream, client = small_ring(face)
+def test_an_offset_that_is_no_longer_held_is_a_cursor_error(face, make_broker):
+    broker = make_broker(replay_ring_max_records=16)
+    stream, client = broker.create_stream("ring"), Scoped(connect(face, broker, broker.token))
+    publish_numbers(client, stream, 36)
     with pytest.raises(felix.CursorError) as caught:
         client.subscribe(stream, start=3)
     assert "3" in str(caught.value) and "20" in str(caught.value)
     assert payloads(client.subscribe(stream, start=20), 16) == numbers(20, 36)
     assert payloads(client.subscribe(stream, start="earliest"), 16) == numbers(20, 36)
-
-
-@pytest.fixture(scope="module")
-def small_ring_broker(make_broker):
-    return make_broker(settings={"replay_ring_max_records": 16})
-
-
-@pytest.fixture
-def small_ring(small_ring_broker):
-    """A stream that holds 16 records and got 36."""
-    broker = small_ring_broker
-
-    def make(face):
-        stream = broker.create_stream(f"ring-{face.name}")
-        client = Scoped(connect(face, broker, broker.plane.mint(ALL_RIGHTS)))
-        publish_numbers(client, stream, 36)
-        return broker, stream, client
-
-    return make
 
 
 def test_an_event_names_where_it_came_from(client, stream):
@@ -127,15 +110,16 @@ def test_every_subscriber_gets_every_record(client, stream):
         assert payloads(subscription, 40) == numbers(0, 40)
 
 
-def test_a_closed_subscription_ends_at_the_broker_once_records_flow(face, quiet_broker):
-    broker = quiet_broker
+def test_a_closed_subscription_ends_at_the_broker_once_records_flow(face, make_broker):
+    broker = make_broker()
     stream = broker.create_stream(f"closed-{face.name}")
     client = Scoped(connect(face, broker, broker.plane.mint(ALL_RIGHTS)))
-    until("no subscription is left of other tests", lambda: broker.metric("sub_active") == 0)
     subscription = client.subscribe(stream)
     until("it is counted", lambda: broker.metric("sub_active") == 1)
-    subscription.close()
-    assert subscription.closed
+    assert subscription.next_event(0.1) is None and not subscription.closed
+    for _ in range(2):
+        subscription.close()
+    assert subscription.next_event(5) is None and subscription.closed
 
     def gone():
         client.publish(stream, b"x")

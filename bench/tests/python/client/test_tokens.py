@@ -25,7 +25,7 @@ class Forge:
 
 
 @pytest.fixture(scope="module")
-def forge(make_broker):
+def forge(new_broker):
     key = tokens.SigningKey("key-of-the-test")
     relays = []
 
@@ -33,9 +33,9 @@ def forge(make_broker):
         relays.append(tokens.KeyAddingPlane(plane.url, key))
         return relays[0].url
 
-    broker = make_broker(relay=behind_relay)
-    broker.create_stream("s")
-    yield Forge(broker, key)
+    with new_broker(relay=behind_relay) as broker:
+        broker.create_stream("s")
+        yield Forge(broker, key)
     relays[0].stop()
 
 
@@ -170,6 +170,7 @@ def test_a_fixed_token_that_runs_out_publishes_nothing_after_its_grace(face, for
     with pytest.raises((felix.AuthError, felix.ConnectionError)):
         while time.time() < over:
             client.publish("s", b"x")
+            time.sleep(0.05)
         client.publish("s", b"too late")
     with pytest.raises(felix.AuthError):
         connect(face, forge.broker, token)

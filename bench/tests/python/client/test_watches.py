@@ -8,10 +8,9 @@ import time
 import felix
 import pytest
 
-from support.client_forms import connect
+from support.client_forms import connect, eventually
 from support.processes import NAMESPACE, TENANT
 from support.waiting import until
-from support.tokens import CACHE_RIGHTS
 
 pytestmark = pytest.mark.long_when_async
 S = (TENANT, NAMESPACE)
@@ -24,26 +23,16 @@ def kept(request):
 
 
 @pytest.fixture(scope="module")
-def watch_broker(kept, make_broker):
-    return make_broker(cores=3, stored=kept == "with logs")
-
-
-@pytest.fixture(scope="module")
-def watch_token(watch_broker):
-    return watch_broker.plane.mint(CACHE_RIGHTS, ttl=3600)
-
-
-@pytest.fixture
-def client(face, watch_broker, watch_token):
-    return connect(face, watch_broker, watch_token)
+def broker_options(kept):
+    return {"stored": kept == "with logs"}
 
 
 _NUMBERS = itertools.count()
 
 
 @pytest.fixture
-def cache(watch_broker):
-    return watch_broker.create_cache(f"w{next(_NUMBERS)}")
+def cache(broker):
+    return broker.create_cache(f"w{next(_NUMBERS)}")
 
 
 def shown(item):
@@ -127,12 +116,12 @@ def test_the_current_values_come_first_with_their_number(client, cache):
     assert take(one, 1)[0][:2] == ("k499", b"499")
 
 
-def test_what_makes_no_sense_is_not_there_or_is_not_allowed_is_told(face, client, watch_broker, cache):
+def test_what_makes_no_sense_is_not_there_or_is_not_allowed_is_told(face, client, broker, cache):
     with pytest.raises((ValueError, felix.FelixError)):
         client.watch_cache(*S, cache, KEY("k"), start=0, retained=True)
     with pytest.raises(felix.NotFoundError):
         client.watch_cache(*S, "nowhere", KEY("k"))
-    wide = watch_broker.create_cache(f"{cache}-wide", shards=3)
+    wide = broker.create_cache(f"{cache}-wide", shards=3)
     with pytest.raises(felix.FelixError) as caught:
         client.watch_cache(*S, wide, PREFIX("k"))
     assert caught.value.code == "invalid_request", caught.value
@@ -149,7 +138,7 @@ def test_what_makes_no_sense_is_not_there_or_is_not_allowed_is_told(face, client
         client.cache_put(*S, cache, key, b"v")
         assert take(watch, 1)[0][:2] == (key, b"v")
     rights = [f"cache.read:cache:{TENANT}/{NAMESPACE}/{cache}/mine/*"]
-    narrow = connect(face, watch_broker, watch_broker.plane.mint(rights, ttl=3600))
+    narrow = connect(face, broker, broker.plane.mint(rights, ttl=3600))
     for filter_ in [KEY("yours"), PREFIX("mine"), PREFIX("")]:
         with pytest.raises(felix.AuthError):
             narrow.watch_cache(*S, cache, filter_)
@@ -159,21 +148,21 @@ def test_what_makes_no_sense_is_not_there_or_is_not_allowed_is_told(face, client
     assert take(mine, 1)[0][0] == "mine/1"
 
 
-def test_a_closed_watch_is_gone_from_the_broker_and_the_others_go_on(client, watch_broker, cache):
+def test_a_closed_watch_is_gone_from_the_broker_and_the_others_go_on(client, broker, cache):
     gc.collect()
-    until("those of other tests are gone", lambda: watch_broker.metric("cache_watches") == 0)
+    until("those of other tests are gone", lambda: broker.metric("cache_watches") == 0)
     watches = [client.watch_cache(*S, cache, KEY("k")) for _ in range(40)]
-    until("they are there", lambda: watch_broker.metric("cache_watches") == 40)
+    until("they are there", lambda: broker.metric("cache_watches") == 40)
     for watch in watches[1:]:
         watch.close()
-    until("one is left", lambda: watch_broker.metric("cache_watches") == 1)
+    until("one is left", lambda: broker.metric("cache_watches") == 1)
     client.cache_put(*S, cache, "k", b"v")
     assert take(watches[0], 1)[0][:2] == ("k", b"v")
     watches[0].close()
 
 
-def test_one_that_does_not_read_holds_nobody_up(face, client, watch_broker, watch_token, cache, kept):
-    slow_client = connect(face, watch_broker, watch_token)
+def test_one_that_does_not_read_holds_nobody_up(face, client, broker, token, cache, kept):
+    slow_client = connect(face, broker, token)
     slow = slow_client.watch_cache(*S, cache, PREFIX(""))
     quick = client.watch_cache(*S, cache, PREFIX(""))
     # More than the client takes unread (64 MiB and 256 events), the queues and what a shard in memory keeps.
@@ -200,27 +189,35 @@ def test_one_that_does_not_read_holds_nobody_up(face, client, watch_broker, watc
     assert seen == offsets
 
 
-def test_a_deleted_cache_ends_its_watches(client, watch_broker, cache):
+def test_a_deleted_cache_ends_its_watches(client, broker, cache):
     watch = client.watch_cache(*S, cache, KEY("k"))
     client.cache_put(*S, cache, "k", b"v")
-    watch_broker.delete_cache(cache)
+    broker.delete_cache(cache)
     assert take(watch, 1)[0][:2] == ("k", b"v")
     assert watch.recv(20) is None
 
 
 @pytest.mark.slow
 def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broker, face, watch_health):
-    broker = make_broker(cores=2, settings={"fsync": "on_commit", "segment_bytes": "1MiB", "commit_slot_bytes": "1MiB", "disk_low": "64MiB"})
-    token = broker.plane.mint(CACHE_RIGHTS, ttl=3600)
+    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB")
+    token = broker.token
     cache = broker.create_cache("killed")
     watch_health(broker, cache)
     client = connect(face, broker, token)
     seen, next_ = [], 0
+
+    def resume():
+        return eventually("it is served again", lambda: client.watch_cache(*S, cache, PREFIX(""), start=next_))
+
+    def put(key):
+        """A write that was made twice is two changes."""
+        eventually("it is written", lambda: client.cache_put(*S, cache, key, b"v"))
+
     for round_ in range(4):
-        watch = until("it is served again", lambda: _watch(client, cache, next_))
+        watch = resume()
         assert (watch.resume_offset, watch.resnapshot) == (next_, False)
         for number in range(100):
-            _put(client, cache, f"{round_}-{number}")
+            put(f"{round_}-{number}")
         for _ in range(60):
             key, _value, offset = shown(watch.recv(20))
             seen.append((offset, key))
@@ -231,9 +228,9 @@ def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broke
         while isinstance(item := watch.recv(20), felix.CacheChange):
             seen.append((item.offset, item.key))
             next_ = item.offset + 1
-        broker.serves_caches()
-    watch = until("it is served again", lambda: _watch(client, cache, next_))
-    _put(client, cache, "end")
+        broker.until_served("cache_shards")
+    watch = resume()
+    put("end")
     while seen[-1][1] != "end":
         seen.append((lambda item: (item.offset, item.key))(watch.recv(20)))
     offsets = [offset for offset, _ in seen]
@@ -245,37 +242,17 @@ def test_a_watch_is_taken_up_again_after_each_kill_and_misses_nothing(make_broke
     assert [(offset, key) for key, _, offset in take(everything, len(seen))] == seen
 
 
-def _watch(client, cache, start):
-    try:
-        return client.watch_cache(*S, cache, PREFIX(""), start=start)
-    except felix.FelixError:
-        return None
-
-
-def _put(client, cache, key):
-    """Writes it until it is answered: a write that was made twice is two changes."""
-
-    def put():
-        try:
-            client.cache_put(*S, cache, key, b"v")
-        except felix.FelixError:
-            return False
-        return True
-
-    until("it is written", put, within=40)
-
-
-def test_both_forms_of_the_client_read_a_watch_with_for_and_with(watch_broker, watch_token):
-    cache = watch_broker.create_cache(f"w{next(_NUMBERS)}")
-    options = {"tenant_id": TENANT, "token": watch_token, "ca_file": watch_broker.ca_file}
-    plain = felix.Client(watch_broker.addr, **options)
+def test_both_forms_of_the_client_read_a_watch_with_for_and_with(broker, token):
+    cache = broker.create_cache(f"w{next(_NUMBERS)}")
+    options = {"tenant_id": TENANT, "token": token, "ca_file": broker.ca_file}
+    plain = felix.Client(broker.addr, **options)
     with plain.watch_cache(*S, cache, PREFIX("")) as watch:
         for number in range(3):
             plain.cache_put(*S, cache, f"k{number}", b"v")
         assert [item.key for item in itertools.islice(watch, 3)] == ["k0", "k1", "k2"]
 
     async def run():
-        client = await felix.AsyncClient.connect(watch_broker.addr, **options)
+        client = await felix.AsyncClient.connect(broker.addr, **options)
         async with await client.watch_cache(*S, cache, PREFIX(""), retained=True) as watch:
             keys = []
             async for item in watch:

@@ -52,7 +52,7 @@ def cluster(directory, *options, stored=None):
             archive = PREVIEW / f"{stored}.tar.xz"
             subprocess.run(["tar", "-xf", archive, "--no-same-owner", "-C", directory], check=True)
             stack.enter_context(clock_of(archive))
-        dev = Dev(directory, *SMALL_FILES, *options)
+        dev = Dev(directory, *SMALL_FILES, *options, cores="0,1,2,3")
         stack.callback(end, dev.process)
         yield dev
 
@@ -128,7 +128,7 @@ def observe_flags():
 def observe_admin(script, directory):
     with cluster(directory) as dev:
         found = play(dev, script)
-        ctrl = json.loads((dev.folder / "data/run/ctrl.json").read_text())
+        ctrl = json.loads((dev.directory / "data/run/ctrl.json").read_text())
         return found | metrics(ctrl["metrics_url"]) | {"ready files": [dev.ready, ctrl]}
 
 

@@ -107,7 +107,7 @@ def test_the_comparison_allows_only_additions():
 def save(dev, name):
     with tarfile.open(PREVIEW / f"{name}.tar.xz", "w:xz", preset=1) as archive:
         for part in ["data/broker", "data/ctrl"]:
-            archive.add(dev.folder / part, part)
+            archive.add(dev.directory / part, part)
 
 
 def record(scratch):

@@ -43,7 +43,7 @@ from support.gateways import Gateway
 from support.kafka_clients import take
 from support.ports import free_block
 from support.processes import ROOT, end, program
-from support.waiting import in_time, move_leader, until
+from support.waiting import in_time, until
 
 # A Raft member keeps its address, so each stored cluster has one that no other test uses.
 HOSTS = {"cb1a8af": "127.0.18.1", "304fdf1e": "127.0.18.2", "2d0b7c67": "127.0.18.3", "e888d5c4": "127.0.18.4"}
@@ -136,7 +136,7 @@ def is_settled(cluster):
 
 def change_leader(cluster, stream):
     leader = cluster.json("shard", "ls", "--name", stream)[0]["leader"]
-    move_leader(cluster, stream, min(set(cluster.nodes) - {leader}))
+    cluster.move_leader(stream, min(set(cluster.nodes) - {leader}))
     return True
 
 

@@ -2,16 +2,15 @@
 
 import contextlib
 import itertools
-import signal
 import socket
 import threading
 import time
 
 import felix
 
-from support.processes import ALL_RIGHTS, NAMESPACE, TENANT, Brokers
-from support.trio import NODES, Trio
-from support.waiting import suspend, until
+from support.bare import NODES, BareCluster
+from support.processes import ALL_RIGHTS, NAMESPACE, TENANT
+from support.waiting import paused, until
 
 LEASE_S = 3
 STREAM = (TENANT, NAMESPACE, "s")
@@ -72,32 +71,31 @@ def publish_for(seconds, clients):
     return outcomes
 
 
-def test_a_broker_that_is_cut_off_never_acknowledges_beside_a_new_leader(make_folder):
-    relays, brokers = [], Brokers(make_folder, Trio)
+def test_a_broker_that_is_cut_off_never_acknowledges_beside_a_new_leader(tmp_path):
+    relays = []
 
     def relay(plane):
         relays.append(Relay(plane))
         return relays[-1].url
 
     def leader():
-        return NODES.index(cluster.plane.operate("GET", "shard-assignments")["items"][0]["leader"])
+        return NODES.index(cluster.leader("s"))
 
     def lifecycle(index):
         return cluster.plane.node(NODES[index])["status"]["lifecycle"]
 
     def delivers(outcomes, index):
-        stored = cluster.members[index].run("sub s --from=earliest --until-end").stdout
+        stored = cluster.replay("s", f"--brokers={cluster.brokers[index].addr}")
         return set(outcomes) <= set(stored.encode().split())
 
     timers = {"HEARTBEAT_INTERVAL_MS": 300, "EXPIRY_TIMEOUT_MS": LEASE_S * 1_000, "EXPIRY_SWEEP_INTERVAL_MS": 100}
     with contextlib.ExitStack() as stack:
         stack.callback(lambda: [own.close() for own in relays])
-        stack.callback(brokers.end)
         env = {f"FELIX_NODE_{name}": str(value) for name, value in timers.items()}
-        cluster = brokers(env, cores=1, stored=False, relay=relay)
+        cluster = stack.enter_context(BareCluster(tmp_path, brokers=3, stored=False, plane_env=env, relay=relay))
         cluster.create_stream("s")
         options = {"tenant_id": TENANT, "token": cluster.plane.mint(ALL_RIGHTS), "ca_file": cluster.ca_file}
-        clients = [felix.Client(member.addr, **options) for member in cluster.members]
+        clients = [felix.Client(member.addr, **options) for member in cluster.brokers]
         until("every broker takes publishes", lambda: all(map(publish, clients)))
         old = leader()
         others = [index for index in range(3) if index != old]
@@ -116,12 +114,8 @@ def test_a_broker_that_is_cut_off_never_acknowledges_beside_a_new_leader(make_fo
         assert all(outcomes) and delivers(outcomes, others[0])
 
         # It loses the other brokers too, and they come back without it.
-        for index in others:
-            suspend(cluster.members[index].process.pid)
-            stack.callback(cluster.members[index].process.send_signal, signal.SIGCONT)
-        until("the old leader stops", lambda: not publish(clients[old]))
-        for index in others:
-            cluster.members[index].process.send_signal(signal.SIGCONT)
+        with paused(*(cluster.brokers[index].process.pid for index in others)):
+            until("the old leader stops", lambda: not publish(clients[old]))
         until("the shard fails over", lambda: leader() != old)
         until("the new leader serves", lambda: publish(clients[leader()]))
         relays[old].is_cut = False

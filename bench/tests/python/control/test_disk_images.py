@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import shutil
-import signal
 import ssl
 import time
 
@@ -11,15 +10,14 @@ import pytest
 
 from support.cluster import WAIT_S, Cluster, url_of
 from support.instances import NAMESPACES, create_namespace, namespaces
-from support.waiting import suspend, until
+from support.waiting import paused, until
 
 TIMERS = {"FELIX_NODE_HEARTBEAT_INTERVAL_MS": "300", "FELIX_NODE_EXPIRY_TIMEOUT_MS": "6000"}
 
 
 def copy_while_running(server, source, target):
-    suspend(server.process.pid)
-    shutil.copytree(source, target)
-    server.process.send_signal(signal.SIGCONT)
+    with paused(server.process.pid):
+        shutil.copytree(source, target)
 
 
 @pytest.mark.slow
@@ -92,4 +90,5 @@ def test_an_image_of_the_raft_leader_does_not_lead(tmp_path):
         end = time.monotonic() + 3
         while time.monotonic() < end:
             assert status() == 503, "the image serves its outdated catalog"
+            time.sleep(0.05)
         assert "after-the-image" in namespaces(cluster)

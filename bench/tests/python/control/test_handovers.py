@@ -2,8 +2,7 @@
 
 import pytest
 
-from support.cluster import NAMES, Cluster
-from support.waiting import move_leader
+from support.cluster import Cluster
 
 
 @pytest.mark.slow
@@ -15,8 +14,7 @@ def test_a_handover_waits_for_a_slow_disk_to_store_the_claims(shim, tmp_path):
         # Nothing has been written to the group log, so the claims need its first segment.
         assert "claimed" in site.run("group", "poll", "jobs", "workers", "--max=1", "--wait=60s").stdout
         (tmp_path / "slow-fallocate").touch()
-        leader = site.json("shard", "ls", "--name=jobs")[0]["leader"]
-        move_leader(site, "jobs", min(set(NAMES) - {leader}))
+        site.move_leader("jobs", site.followers("jobs")[0])
         site.run("pub", "jobs", stdin="next\n")
         polled = site.run("group", "poll", "jobs", "workers", "--max=1", "--wait=60s").stdout
         assert "next" in polled, "the claimed job was delivered again"

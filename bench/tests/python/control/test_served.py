@@ -1,15 +1,14 @@
 """`wait_ms` delays the response to a create or a change until every broker serves the stream or cache that way."""
 
-import signal
 
 import felix
 import pytest
 from confluent_kafka.admin import AdminClient, ConfigResource
 
-from support.cluster import NAMES, Cluster
+from support.cluster import Cluster
 from support.kafka_clients import result
 from support.processes import stream_definition
-from support.waiting import suspend
+from support.waiting import paused
 
 PATH = "/v1/tenants/main/namespaces/default"
 
@@ -37,12 +36,8 @@ def test_a_client_that_never_retries_can_use_every_broker_at_once(cluster):
 def test_a_wait_that_runs_out_still_creates_the_stream_and_a_mistyped_one_does_not(cluster):
     admin, body = cluster.admin_token(), stream_definition("late", shards=3)
     assert cluster.http("POST", f"{PATH}/streams?wait_ms=5s", body, admin)[0] == 400
-    paused = [cluster.nodes[name].process for name in NAMES]
-    for process in paused:
-        suspend(process.pid)
-    status, stream = cluster.http("POST", f"{PATH}/streams?wait_ms=100", body, admin)
-    for process in paused:
-        process.send_signal(signal.SIGCONT)
+    with paused(*(node.process.pid for node in cluster.brokers)):
+        status, stream = cluster.http("POST", f"{PATH}/streams?wait_ms=100", body, admin)
     assert (status, stream["served"]) == (201, False)
     assert cluster.http("GET", f"{PATH}/streams/late?wait_ms=15000", token=admin)[1]["served"]
     assert "served" not in cluster.http("GET", f"{PATH}/streams/late", token=admin)[1]
@@ -63,9 +58,7 @@ def test_a_change_is_not_reported_as_served_while_one_broker_lacks_it(cluster, k
     admin, path, change = cluster.admin_token(), f"{PATH}/{kind}s/paused-{kind}", {"dedup_window_seconds": 60}
     assert cluster.http("PATCH", f"{path}?wait_ms=5s", change, admin)[0] == 400
     assert cluster.http("GET", path, token=admin)[1].get("dedup_window_seconds") != 60
-    paused = cluster.nodes[NAMES[0]].process
-    suspend(paused.pid)
-    status, changed = cluster.http("PATCH", f"{path}?wait_ms=100", change, admin)
-    paused.send_signal(signal.SIGCONT)
+    with paused(cluster.brokers[0].process.pid):
+        status, changed = cluster.http("PATCH", f"{path}?wait_ms=100", change, admin)
     assert (status, changed["served"], changed["dedup_window_seconds"]) == (200, False, 60)
     assert cluster.http("PATCH", f"{path}?wait_ms=15000", change, admin)[1]["served"]

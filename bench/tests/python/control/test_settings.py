@@ -5,7 +5,7 @@ import re
 
 import pytest
 
-from deploy.test_machines import HEALTHY, JOIN, until_three_vote
+from deploy.test_machines import HEALTHY, JOIN, QUICK_EXPIRY, until_three_vote
 from support.clouds import MockS3
 from support.cluster import Cluster
 from support.fleet import Fleet
@@ -18,7 +18,7 @@ from support.waiting import until
 DATA = "/var/lib/data"
 MOUNT = f"mkdir -p {DATA}/0 {DATA}/1; mount -t tmpfs -o size=512m drive {DATA}/"
 SMALL = {"FELIX_DISK_LOW": "16MiB", "FELIX_COMMIT_SLOT_BYTES": "4MiB", "FELIX_OFFLOAD_AFTER_MS": "100"}
-SMALL |= {"FELIX_NODE_HEARTBEAT_INTERVAL_MS": "1000", "FELIX_NODE_EXPIRY_TIMEOUT_MS": "5000"}
+SMALL |= QUICK_EXPIRY
 BROKERS = ["broker-1", "broker-2", "broker-3"]
 
 
@@ -89,20 +89,14 @@ def test_settings_reach_every_machine_and_a_replacement_inherits_its_drives():
         replace_a_machine_whose_drive_and_store_are_not_mounted(fleet)
 
 
-def refused(cluster, status, cause, *arguments):
-    done = cluster.run(*arguments, check=False)
-    assert done.returncode == status and cause in done.stderr, done.stderr
-    return done
-
-
 @pytest.mark.slow
 def test_a_store_is_checked_when_it_is_set_and_keeps_its_place_while_it_has_a_history(tmp_path):
     with Cluster(tmp_path, "--offload-after-ms=100") as cluster:
         first, second = tmp_path / "first", tmp_path / "second"
-        refused(cluster, 2, "did you mean `backup_dir`", "cluster", "set", f"bakup_dir={first}")
-        refused(cluster, 2, "did you mean `backup_dir`", "init", tmp_path / "other", "--set", f"bakup_dir={first}")
-        refused(cluster, 2, "SOURCE>DESTINATION", "cluster", "set", "region_bridges=eu")
-        refused(cluster, 1, "the directory does not exist", "cluster", "set", f"offload_dir={tmp_path}/typo")
+        for command in ["cluster", "set"], ["init", tmp_path / "other", "--set"]:
+            cluster.refused("did you mean `backup_dir`", *command, f"bakup_dir={first}", status=2)
+        cluster.refused("SOURCE>DESTINATION", "cluster", "set", "region_bridges=eu", status=2)
+        cluster.refused("the directory does not exist", "cluster", "set", f"offload_dir={tmp_path}/typo", status=1)
         assert not (tmp_path / "typo").exists()
         for directory in [second, first]:
             directory.mkdir()
@@ -113,8 +107,8 @@ def test_a_store_is_checked_when_it_is_set_and_keeps_its_place_while_it_has_a_hi
         cluster.run("pub", "pii", stdin="kept\n")
         until("it is uploaded", lambda: cluster.json("stream", "stats", "pii")["total"].get("remote_bytes"), 60)
         assert list(first.rglob("pii")) and not list(second.rglob("pii"))
-        refused(cluster, 4, "move-history", "cluster", "set", f"offload_dir={second}")
-        refused(cluster, 4, "cannot be removed", "cluster", "unset", "offload_dir")
+        cluster.refused("move-history", "cluster", "set", f"offload_dir={second}", status=4)
+        cluster.refused("cannot be removed", "cluster", "unset", "offload_dir", status=4)
 
         cluster.run("cluster", "set", f"backup_dir={second}")
         cluster.run("stream", "backup", "pii")
@@ -143,7 +137,7 @@ def test_the_keys_of_a_bucket_in_use_change_without_a_restart(tmp_path):
         cluster.broker("--offload-after-ms=100")
         cluster.run("stream", "create", "clicks", "--durable", "--tier=far")
         upload("with the old key")
-        refused(cluster, 1, "broker-1: store `far`", "cluster", "set", define("new"))
+        cluster.refused("broker-1: store `far`", "cluster", "set", define("new"), status=1)
         bucket.key_id = "new"
         upload("with the new key")
         files = [path for path in cluster.files.rglob("*") if path.is_file() and "log" not in path.parts]

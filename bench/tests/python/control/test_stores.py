@@ -55,10 +55,6 @@ def offline(cluster, *arguments):
     return done.stdout
 
 
-def records(cluster, stream):
-    return cluster.run("sub", stream, "--from=earliest", "--until-end").stdout.split()
-
-
 class Writer:
     """Creates and deletes streams through random instances, and remembers what was acknowledged."""
 
@@ -172,7 +168,7 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
     publisher, first = cluster.spawn("pub", "orders", "--linger=0"), cluster.active()
     publisher.stdin.write("before\n")
     publisher.stdin.flush()
-    until("the record is stored", lambda: records(cluster, "orders") == ["before"], WAIT_S)
+    until("the record is stored", lambda: cluster.records("orders") == ["before"], WAIT_S)
     first.kill()
     publisher.communicate("during\n", WAIT_S)
     assert publisher.returncode == 0
@@ -190,7 +186,7 @@ def test_brokers_outlive_the_active_instance_and_shards_outlive_it_and_a_broker(
     cluster.broker_addresses = [broker.ready["broker_addr"] for broker in brokers]
     create_namespace(cluster, "after-both")
     cluster.run("pub", "orders", stdin="after\n")
-    assert records(cluster, "orders") == ["before", "during", "after"]
+    assert cluster.records("orders") == ["before", "during", "after"]
     for server in killed:
         server.start()
 
@@ -204,7 +200,7 @@ def test_a_broker_leaves_an_instance_that_hangs(cluster):
     create_namespace(cluster, "after-takeover")
     cluster.run("stream", "create", "later", "--durable")
     cluster.run("pub", "later", stdin="followed\n")
-    assert records(cluster, "later") == ["followed"]
+    assert cluster.records("later") == ["followed"]
 
 
 def test_a_rolling_restart_keeps_the_catalog(cluster):
@@ -287,7 +283,7 @@ def test_one_member_recovers_the_cluster_after_the_majority_is_lost(cluster):
     cluster.run("stream", "create", "later", "--durable")
     cluster.run("pub", "later", stdin="followed\n")
     cluster.run("pub", "orders", stdin="after\n")
-    assert records(cluster, "orders") == ["before", "after"]
+    assert cluster.records("orders") == ["before", "after"]
 
 
 @pytest.mark.long
@@ -391,8 +387,8 @@ def test_a_backup_moves_a_running_cluster_through_every_store(tmp_path, postgres
             cluster.run("stream", "create", name, "--durable")
             for stream in (name, "orders"):
                 cluster.run("pub", stream, stdin=f"{name}\n")
-        assert records(cluster, "orders") == list(stores)
-        assert [records(cluster, name) for name in stores] == [[name] for name in stores]
+        assert cluster.records("orders") == list(stores)
+        assert [cluster.records(name) for name in stores] == [[name] for name in stores]
 
 
 def test_a_standalone_store_becomes_a_raft_group_in_place(tmp_path):

@@ -13,9 +13,10 @@ from support.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 (SETUP,) = commands("cluster", "Three machines")
-HEALTHY = "until felix cluster health; do sleep 0.3; done"
+HEALTHY = "until felix cluster health; do sleep 1; done"
 JOIN = "felix join /etc/felix --token-file /mnt/token --start"
 TOKEN_TTL_S = 4
+QUICK_EXPIRY = {"FELIX_NODE_HEARTBEAT_INTERVAL_MS": "1000", "FELIX_NODE_EXPIRY_TIMEOUT_MS": "5000"}
 
 
 def set_up(fleet, flags="", lines=None):
@@ -90,7 +91,7 @@ def test_the_catalog_moves_into_raft_without_failing_a_request():
 
 
 def test_the_runbooks_run_on_those_machines():
-    with Fleet(4) as fleet:
+    with Fleet(4, **QUICK_EXPIRY, FELIX_BALANCE_DELAY_MS="1000") as fleet:
         set_up(fleet)
         until_three_vote(fleet)
         for block in commands("runbooks"):

@@ -13,7 +13,7 @@ from support.gateways import ROOT, WAIT_S, Gateway
 from support.needs import find_tool
 from support.processes import LONG, end, program, start
 from support.processes import ROOT as REPOSITORY
-from support.waiting import Job, move_leader, until
+from support.waiting import Job, until
 
 KEYS, DAY_MS, DELAY_MS = 12, 24 * 3_600_000, 700
 # These keys wait for a day. There are several, so that some move to an added shard.
@@ -112,9 +112,6 @@ class Workload(contextlib.ExitStack):
 def faults(cluster, gateways):
     """Causes the next fault at each step."""
 
-    def leader(shard):
-        return cluster.json("shard", "ls", "--name=jobs")[shard]["leader"]
-
     def kill(*victims):
         for victim in victims:
             victim.kill()
@@ -127,11 +124,11 @@ def faults(cluster, gateways):
 
     yield cluster.run("stream", "set", "jobs", "--shards=3")
     yield from kill(*gateways)
-    yield move_leader(cluster, "jobs", min(set(cluster.nodes) - {leader(0)}))
-    yield from kill(cluster.nodes[leader(0)])
+    yield cluster.move_leader("jobs", cluster.followers("jobs")[0])
+    yield from kill(cluster.nodes[cluster.leader("jobs", 0)])
     yield cluster.run("stream", "set", "jobs", "--shards=6")
     for turn in range(12 if LONG else 1):
-        yield from kill(cluster.nodes[leader((turn + 4) % 6)], *gateways)
+        yield from kill(cluster.nodes[cluster.leader("jobs", (turn + 4) % 6)], *gateways)
 
 
 @pytest.mark.slow

@@ -5,8 +5,9 @@ import pathlib
 
 import pytest
 
+from support.bare import BareCluster
 from support.needs import need, need_root
-from support.processes import Broker, end, start
+from support.processes import end, start
 from support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -21,25 +22,24 @@ DENIALS = {
 }
 
 
-def scrub_a_segment(broker: Broker) -> None:
+def scrub_a_segment(broker: BareCluster) -> None:
     def is_scrubbed() -> bool:
         assert broker.process.poll() is None, broker.log.read_text()
         return broker.metric("log_scrubbed_bytes_total") >= 5 * RECORD_BYTES
 
-    broker.run(f"pub {broker.create_stream('s', durable=True)} --batch 1", f"{'x' * RECORD_BYTES}\n" * 15)
+    broker.run(f"pub {broker.create_stream('s', durable=True)} --batch 1", stdin=f"{'x' * RECORD_BYTES}\n" * 15)
     until("the scrub has verified a segment", is_scrubbed, within=60)
     assert "panicked" not in broker.log.read_text()
 
 
 @pytest.mark.parametrize("denial", DENIALS)
-def test_a_broker_starts_and_scrubs_although_a_call_is_denied(denial, small_broker, monkeypatch, tmp_path):
+def test_a_broker_starts_and_scrubs_although_a_call_is_denied(denial, small_broker, tmp_path):
     need("strace")
     calls, error, path = DENIALS[denial]
     # -D keeps the broker our own child.
     strace = ["strace", "-Df", "--seccomp-bpf", f"--output={tmp_path / 'trace'}", f"--trace={calls}"]
     strace += [f"--inject={calls}:error={error}", *([f"--trace-path={path}"] if path else [])]
-    monkeypatch.setattr(Broker, "launcher", strace)
-    scrub_a_segment(small_broker(segment_bytes="1MiB", pin="true", cores=min(os.sched_getaffinity(0))))
+    scrub_a_segment(small_broker(launcher=strace, segment_bytes="1MiB", pin="true", cores=min(os.sched_getaffinity(0))))
 
 
 @pytest.mark.root

@@ -86,7 +86,7 @@ def test_a_risky_file_system_gets_a_warning(small_broker, host, magic, warning):
 
 def test_log_files_on_btrfs_are_not_copied_on_write(small_broker, host, tmp_path):
     broker = small_broker(env=host({"file-system": BTRFS}))
-    broker.run(f"pub {broker.create_stream('s', durable=True)}", "record")
+    broker.run(f"pub {broker.create_stream('s', durable=True)}", stdin="record")
     assert {"seg", "slot"} <= set(re.findall(r"^nocow .*\.(\w+)$", (tmp_path / "calls").read_text(), re.M))
 
 
@@ -118,12 +118,12 @@ def test_the_cli_verifies_the_host_that_it_dials(small_broker, host):
     broker = small_broker()
     command = f"pub {broker.create_stream('s')} --brokers broker.test:{broker.port}"
     env = host({"broker.test": "127.0.0.1"})
-    refused = broker.run(command, "record", env=env, check=False)
+    refused = broker.run(command, stdin="record", env=env, check=False)
     assert refused.returncode != 0 and "--server-name" in refused.stderr
     broker.stop()
-    write_authority_and_leaf(broker.folder, hosts=["broker.test"])
+    write_authority_and_leaf(broker.directory, hosts=["broker.test"])
     broker.start()
-    broker.run(command, "record", env=env)
+    broker.run(command, stdin="record", env=env)
 
 
 def test_a_mistyped_control_plane_is_not_reported_as_an_unknown_outcome(small_broker, host):

@@ -52,7 +52,7 @@ def test_ids_are_remembered_but_never_drop_a_kafka_record_and_bad_directives_are
     topic = dev.topic()
     record = {"value": b"v", "headers": [("felix-id", b"a"), ("felix-delay", b"5")]}
     assert dev.produce(topic, [record, record], {"enable.idempotence": True}) == [0, 1]
-    assert json.loads(dev.out(f"pub {topic} --id a -o json", "v"))["duplicates"] == 1
+    assert json.loads(dev.out(f"pub {topic} --id a -o json", stdin="v"))["duplicates"] == 1
     for header in [("felix-id", b"a" * 129), ("felix-delay", b"soon")]:
         with fails_with(KafkaError.INVALID_RECORD):
             dev.produce(topic, [{"value": b"v", "headers": [header]}])
@@ -84,9 +84,9 @@ def test_keys_headers_timestamps_and_nulls_survive_a_restart_after_which_kcat_st
 
 def test_native_and_kafka_clients_read_each_others_records(dev):
     topic = dev.topic()
-    dev.out(f"pub {topic}", "native\n")
+    dev.out(f"pub {topic}", stdin="native\n")
     dev.kcat("-P", "-t", topic, "-K:", "-H", "h=1", stdin="key:kafka\n")
-    assert dev.out(f"sub {topic} --from earliest --until-end") == "native\nkafka\n"
+    assert dev.replay(topic) == "native\nkafka\n"
     native, _ = messages = dev.read(topic, 2)
     assert values(messages) == [b"native", b"kafka"]
     assert abs(native.timestamp()[1] / 1000 - time.time()) < 60
@@ -119,7 +119,7 @@ def test_a_wrong_login_is_reported_as_an_authentication_failure(dev, wrong):
 
 def test_a_token_allows_only_what_it_grants(dev):
     mine, other = dev.topic(), dev.topic()
-    token = dev.out(f"token create --permission stream.publish:stream:demo/default/{mine}").strip()
+    token = dev.out(f"token create --permission stream.publish:stream:demo/default/{mine}")
     login = {"sasl.password": token}
     admin = AdminClient(dev.config(login))
     dev.produce(mine, [b"v"], login)
@@ -136,7 +136,7 @@ def test_a_token_allows_only_what_it_grants(dev):
 
 def test_an_anonymous_plaintext_listener_needs_only_its_address_and_changes_no_topics(small_broker):
     settings = {"kafka_tls": "false", "kafka_anonymous_tenant": TENANT, "kafka_default_namespace": NAMESPACE}
-    broker = small_broker(kafka_listen="127.0.0.1:0", **settings)
+    broker = small_broker(kafka=True, **settings)
     topic = broker.create_stream("shop.orders", durable=True)
     kcat = [find_tool("kcat"), "-b", broker.kafka_addr]
     subprocess.run([*kcat, "-P", "-t", topic], input=b"v\n", check=True, timeout=DEADLINE_S)

@@ -11,13 +11,13 @@ from support.bridged import in_region
 from support.cluster import granting
 from support.dev import kafka_dev  # noqa: F401
 from support.kafka_clients import fails_with, result, values
-from support.kafka_frames import call, connect, frame
+from support.kafka_frames import call, connect, frame, log_in
 from support.secured import PUBLISH
 from support.waiting import DEADLINE_S, until
 
 
 def test_a_topic_is_created_on_first_use_only_by_those_who_may_and_want_to(dev):
-    token = dev.out("token create --permission stream.publish:stream:demo/default/*").strip()
+    token = dev.out("token create --permission stream.publish:stream:demo/default/*")
     for settings in [{"sasl.password": token}, {"allow.auto.create.topics": False}]:
         topic = Producer(dev.config(settings)).list_topics("fresh", DEADLINE_S).topics["fresh"]
         assert topic.error.code() == KafkaError.UNKNOWN_TOPIC_OR_PART
@@ -49,7 +49,7 @@ def test_harmless_configs_are_accepted_and_promises_that_would_be_broken_are_not
 def test_every_legal_topic_name_works(dev, name):
     dev.produce(name, [b"v"])
     assert values(dev.read(name, 1)) == [b"v"]
-    assert dev.out(f"sub --from earliest --until-end -- {name}") == "v\n"
+    assert dev.run("sub --from earliest --until-end --", name).stdout == "v\n"
 
 
 def test_topics_have_ids_gain_partitions_and_lose_records(dev):
@@ -64,7 +64,7 @@ def test_topics_have_ids_gain_partitions_and_lose_records(dev):
     with fails_with(KafkaError.OFFSET_OUT_OF_RANGE):
         result(admin.delete_records([TopicPartition(topic, 2, offsets[2] + 2)]))
     assert result(admin.delete_records([TopicPartition(topic, 2, offsets[2])])).low_watermark == offsets[2]
-    assert dev.out(f"sub {topic} --from earliest --until-end") == "2\n"
+    assert dev.replay(topic) == "2\n"
     assert result(admin.delete_records([TopicPartition(topic, 2, -1)])).low_watermark == offsets[2] + 1
 
 
@@ -108,14 +108,11 @@ def deliver(producer, topic):
     assert (producer.flush(DEADLINE_S), reports) == (0, [None])
 
 
-def test_a_service_key_can_be_the_first_login_of_its_tenant(region):
+def test_a_service_key_is_a_password_from_its_tenants_first_login_until_it_is_deleted(region):
     key = region.out("key", "create", "shipper", *granting(PUBLISH))
-    assert AdminClient(region.config({"sasl.password": key})).list_topics(timeout=DEADLINE_S).topics == {}
-
-
-def test_a_service_key_is_a_password_until_it_is_deleted(region):
-    topic, key = region.stream(), region.out("key", "create", "shipper", *granting(PUBLISH))
     config = region.config({"sasl.password": key})
+    assert AdminClient(config).list_topics(timeout=DEADLINE_S).topics == {}
+    topic = region.stream()
     deliver(Producer(config), topic)
     region.plane.stop()
     deliver(Producer(config), topic)
@@ -138,14 +135,12 @@ def test_a_service_key_is_a_password_until_it_is_deleted(region):
 
 
 def test_a_full_connection_quota_closes_the_connection_without_blaming_the_password(dev):
-    plain = f"\0demo/default\0{dev.token}".encode()
     dev.out("tenant quota --connections 1")
     held = []
 
     def is_closed():
         held.append(connect(dev))
-        call(held[-1], frame(17, 1, b"\0\5PLAIN"))
-        reply = call(held[-1], frame(36, 0, struct.pack(">i", len(plain)) + plain))
+        reply = log_in(held[-1], dev.user, dev.token)
         assert reply is None or reply[:2] == b"\0\0"
         del held[:-20]
         return reply is None

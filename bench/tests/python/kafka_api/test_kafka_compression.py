@@ -11,18 +11,17 @@ import subprocess
 
 import pytest
 from confluent_kafka import KafkaError, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigResource, NewTopic
 
 from compat.releases import RELEASED
-from support.client_forms import Scoped, SyncFace, connect
+from support.bare import BareCluster
+from support.client_forms import Scoped, SyncFace
 from support.dev import kafka_dev  # noqa: F401
 from support.kafka_clients import fails_with, result, take, values
 from support.object_stores import Directory
-from support.processes import Broker, program
+from support.processes import TENANT, program
 from support.text import payloads
-from support.tier_checks import running
-from support.tiered import MIB, RECOVERY_S, Stream, TieredCluster
-from support.trio import NODES
+from support.tiered import MIB, RECOVERY_S, Stream
 from support.waiting import DEADLINE_S, until
 
 
@@ -114,10 +113,6 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
     def setting():
         return json.loads(dev.out("stream info typed -o json")).get("compression")
 
-    def alter(value, operation=AlterConfigOpType.SET):
-        entry = ConfigEntry("compression.type", value, incremental_operation=operation)
-        result(admin.incremental_alter_configs([ConfigResource("topic", "typed", incremental_configs=[entry])]))
-
     def is_stored_compressed():
         before = stored_bytes(dev, "typed")
         dev.produce("typed", some, {"compression.type": "gzip", "linger.ms": 1000})
@@ -125,7 +120,7 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
 
     result(admin.create_topics([NewTopic("typed", 1, config={"compression.type": "zstd"})]))
     assert (described(), setting(), is_stored_compressed()) == ("zstd", "zstd", True)
-    alter("uncompressed")
+    dev.alter_topic("typed", {"compression.type": "uncompressed"})
     assert (described(), setting(), is_stored_compressed()) == ("uncompressed", None, False)
 
     traffic = Traffic()
@@ -136,15 +131,14 @@ def test_compression_type_decides_what_is_stored_and_follows_the_streams_setting
 
     dev.out("stream set typed --compression lz4")
     until("Kafka clients see the setting", lambda: described() == "lz4")
-    alter(None, AlterConfigOpType.DELETE)
+    dev.alter_topic("typed", {"compression.type": None}, AlterConfigOpType.DELETE)
     assert (described(), setting(), is_stored_compressed()) == ("producer", None, True)
 
 
 @pytest.mark.parametrize("codec", ["gzip", "snappy", "lz4", "zstd"])
 def test_a_topic_converts_batches_to_its_codec(dev, lines, codec):
     topic, some, traffic = f"only-{codec}", lines[:500], Traffic()
-    admin = AdminClient(dev.config())
-    result(admin.create_topics([NewTopic(topic, 1, config={"compression.type": codec})]))
+    dev.create_topic(topic, {"compression.type": codec})
     for sent in "none", "lz4" if codec == "snappy" else "snappy":
         dev.produce(topic, some, {"compression.type": sent, "linger.ms": 1000})
     with dev.consumer("unused", {"enable.auto.commit": False, "check.crcs": True} | traffic.settings) as consumer:
@@ -167,7 +161,7 @@ def test_one_batch_may_exceed_the_limits_of_a_log(dev, count, size):
 
 def publish_in_every_way(stream, lines):
     """Publishes consecutive parts with the CLI and a Kafka producer, half of them compressed."""
-    cluster, file = stream.broker, stream.broker.folder / "part.jsonl"
+    cluster, file = stream.broker, stream.broker.directory / "part.jsonl"
     ways = [(client, codec) for client in ["felix", "kafka"] for codec in ["zstd", "none", "lz4", "none"]]
     for number, (client, codec) in enumerate(ways):
         part = lines[len(lines) * number // len(ways) : len(lines) * (number + 1) // len(ways)]
@@ -183,19 +177,18 @@ def publish_in_every_way(stream, lines):
 
 def read_back(stream, lines, survivors, programs):
     cluster = stream.broker
-    env = cluster.client_env() | {"FELIX_CONTEXT_DIR": str(cluster.folder)}
+    env = cluster.client_env()
     for felix in programs:
         command = [felix, "sub", stream.name, "--from=earliest", f"--count={len(lines)}"]
         printed = subprocess.run(command, env=env, stdout=subprocess.PIPE, timeout=RECOVERY_S, check=True).stdout
         assert printed.split(b"\n") == [*lines, b""], felix
-    client = Scoped(connect(SyncFace, survivors[0], cluster.token))
+    client = Scoped(SyncFace.connect(survivors[0].addr, tenant_id=TENANT, token=cluster.token, ca_file=cluster.ca_file))
     assert payloads(client.subscribe(stream.name, start="earliest"), len(lines)) == lines
-    cluster.servers = ",".join(survivor.kafka_addr for survivor in survivors)
     assert values(cluster.read(stream.name, len(lines), {"check.crcs": True})) == lines
 
 
 def inspect_log(broker):
-    command = [program("felix-broker"), "inspect", "log", broker.folder / "data/log"]
+    command = [program("felix-broker"), "inspect", "log", broker.directory / "data/log"]
     done = subprocess.run(command, capture_output=True, text=True, timeout=RECOVERY_S)
     assert done.returncode == 0, done.stdout + done.stderr
 
@@ -207,17 +200,17 @@ def inspect_log(broker):
         pytest.param(True, id="released", marks=[pytest.mark.long, pytest.mark.upgrade]),
     ],
 )
-def test_a_half_compressed_file_reads_back_after_a_failover_and_from_a_tier(make_folder, lines, with_release):
+def test_a_half_compressed_file_reads_back_after_a_failover_and_from_a_tier(tmp_path, lines, with_release):
     programs = [program("felix"), *([pathlib.Path(RELEASED) / "felix"] if with_release else [])]
-    with running(make_folder, TieredCluster, Directory(make_folder("store") / "archive")) as cluster:
+    with BareCluster(tmp_path, brokers=3, store=Directory(tmp_path / "archive")) as cluster:
         flags = "--tier archive --replication-factor 3 --consistency quorum --compression zstd"
         stream = Stream.create(cluster, "mixed", flags)
-        until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
+        cluster.until_replicated()
         publish_in_every_way(stream, lines)
 
-        leader = cluster.members[NODES.index(cluster.json("shard ls --name mixed")[0]["leader"])]
-        survivors = [member for member in cluster.members if member is not leader]
-        Broker.kill(leader)
+        leader = cluster.nodes[cluster.leader("mixed")]
+        survivors = [member for member in cluster.brokers if member is not leader]
+        leader.kill()
         inspect_log(leader)
         until("another broker leads", stream.stats, RECOVERY_S)
         read_back(stream, lines, survivors, programs)

@@ -1,9 +1,6 @@
 """Three brokers lose partition leaders and group coordinators while Kafka clients produce, consume and commit."""
 
-import contextlib
 import faulthandler
-import socket
-import ssl
 import struct
 import threading
 import time
@@ -12,11 +9,10 @@ import pytest
 from confluent_kafka import KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from support.health_watch import health_agrees
-from support.kafka_clients import Clients, result, take
-from support.kafka_frames import call, frame
-from support.processes import ALL_RIGHTS, LONG, NAMESPACE, TENANT, Broker, Brokers
-from support.trio import Trio
+from support.bare import BareCluster
+from support.kafka_clients import result, take
+from support.kafka_frames import call, crc32c, dial, frame, log_in
+from support.processes import LONG
 from support.waiting import DEADLINE_S, Job, until
 
 KILLS = 50 if LONG else 3
@@ -24,27 +20,15 @@ PARTITIONS = 3
 RECOVERY_S = 60
 
 
-class KafkaCluster(Trio, Clients):
-    user = f"{TENANT}/{NAMESPACE}"
-
-    def __init__(self, plane, folder):
-        super().__init__(plane, folder, {"kafka_listen": "127.0.0.1:0", "fsync": "on_commit"}, cores=2)
-        self.brokers = {broker.kafka_addr: broker for broker in self.members}
-        self.servers, self.token = ",".join(self.brokers), plane.mint(ALL_RIGHTS, ttl=3600)
-
-    def start(self):
-        """Starts only the first broker."""
-        Broker.start(self)
-
-    def victim(self, topic, kill):
-        """The group's coordinator for odd kills, and a partition's leader for even ones."""
-        admin = AdminClient(self.config())
-        if kill % 2:
-            found = result(admin.describe_consumer_groups([topic])).coordinator
-        else:
-            metadata = admin.list_topics(topic, DEADLINE_S)
-            found = metadata.brokers[metadata.topics[topic].partitions[kill % PARTITIONS].leader]
-        return self.brokers[f"{found.host}:{found.port}"]
+def victim(cluster, topic, kill):
+    """The group's coordinator for odd kills, and a partition's leader for even ones."""
+    admin = AdminClient(cluster.config())
+    if kill % 2:
+        found = result(admin.describe_consumer_groups([topic])).coordinator
+    else:
+        metadata = admin.list_topics(topic, DEADLINE_S)
+        found = metadata.brokers[metadata.topics[topic].partitions[kill % PARTITIONS].leader]
+    return next(broker for broker in cluster.brokers if broker.kafka_addr == f"{found.host}:{found.port}")
 
 
 class Load:
@@ -125,17 +109,18 @@ class Load:
 
 
 @pytest.fixture
-def load(make_folder):
-    brokers = Brokers(make_folder, KafkaCluster)
-    cluster = brokers()
+def cluster(tmp_path):
+    with BareCluster(tmp_path, brokers=3, kafka=True, cores="0,1", fsync="on_commit") as started:
+        yield started
+
+
+@pytest.fixture
+def load(cluster, watch_health):
     load = Load(cluster, cluster.create_stream("topic", PARTITIONS, durable=True))
-    try:
-        with health_agrees(cluster.client_env(), load.topic):
-            yield load
-    finally:
-        load.stop_producing.set()
-        load.stop_consuming.set()
-        brokers.end()
+    watch_health(cluster, load.topic)
+    yield load
+    load.stop_producing.set()
+    load.stop_consuming.set()
 
 
 @pytest.mark.slow
@@ -145,9 +130,9 @@ def test_failover_loses_no_write_and_no_committed_offset(load):
     for kill in range(KILLS):
         # Renews the deadline for hung tests, which 50 rounds would exceed.
         faulthandler.dump_traceback_later(4 * RECOVERY_S, exit=True)
-        until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
-        broker, began = cluster.victim(load.topic, kill), time.monotonic()
-        Broker.kill(broker)
+        cluster.until_replicated(RECOVERY_S)
+        broker, began = victim(cluster, load.topic, kill), time.monotonic()
+        broker.kill()
         load.until_progress()
         pauses.append(time.monotonic() - began)
         broker.start()
@@ -167,32 +152,20 @@ def test_failover_loses_no_write_and_no_committed_offset(load):
     print(f"{load.sent * PARTITIONS} records; seconds until commits resumed:", *(f"{s:.1f}" for s in sorted(pauses)))
 
 
-def crc32c(data):
-    crc = 0xFFFFFFFF
-    for byte in data:
-        crc ^= byte
-        for _ in range(8):
-            crc = crc >> 1 ^ 0x82F63B78 * (crc & 1)
-    return crc ^ 0xFFFFFFFF
-
-
 def send_numbered(cluster, broker, topic, sequence):
     """Sends one record of a fixed idempotent producer. Returns its offset, or `None` if the broker refuses it."""
     covered = struct.pack(">hiqqqhii", 0, 0, 1, 1, 7, 0, sequence, 1) + b"\x0e\0\0\0\1\2v\0"
     batch = struct.pack(">qiibI", 0, len(covered) + 9, -1, 2, crc32c(covered)) + covered
     name = struct.pack(">h", len(topic)) + topic.encode()
     request = struct.pack(">hhii", -1, -1, 5000, 1) + name + struct.pack(">iii", 1, 0, len(batch)) + batch
-    host, port = broker.kafka_addr.split(":")
-    context, plain = ssl.create_default_context(cafile=cluster.ca_file), f"\0{cluster.user}\0{cluster.token}".encode()
-    with context.wrap_socket(socket.create_connection((host, int(port)), DEADLINE_S), server_hostname=host) as tls:
-        call(tls, frame(17, 1, b"\0\5PLAIN"))
-        call(tls, frame(36, 0, struct.pack(">i", len(plain)) + plain))
+    with dial(broker.kafka_addr, cluster.ca_file) as tls:
+        log_in(tls, cluster.user, cluster.token)
         error, offset = struct.unpack_from(">hq", call(tls, frame(0, 3, request)), 12 + len(name))
     return None if error else offset
 
 
 @pytest.mark.slow
-def test_a_new_leader_recognizes_the_retry_of_a_deleted_batch(make_folder):
+def test_a_new_leader_recognizes_the_retry_of_a_deleted_batch(cluster):
     def offset_of(sequence, brokers):
         def acks():
             offsets = [send_numbered(cluster, broker, topic, sequence) for broker in brokers]
@@ -200,16 +173,11 @@ def test_a_new_leader_recognizes_the_retry_of_a_deleted_batch(make_folder):
 
         return until("a leader acknowledges the batch", acks, RECOVERY_S)[0]
 
-    with contextlib.ExitStack() as stack:
-        brokers = Brokers(make_folder, KafkaCluster)
-        stack.callback(brokers.end)
-        cluster = brokers()
-        topic = cluster.create_stream("topic", durable=True)
-        offsets = [offset_of(sequence, cluster.members) for sequence in range(2)]
-        manager = cluster.plane.mint([f"stream.manage:stream:{TENANT}/{NAMESPACE}/{topic}"])
-        admin = AdminClient(cluster.config({"sasl.password": manager}))
-        result(admin.delete_records([TopicPartition(topic, 0, -1)]))
-        leader = cluster.victim(topic, 0)
-        Broker.kill(leader)
-        survivors = [broker for broker in cluster.members if broker is not leader]
-        assert [offset_of(sequence, survivors) for sequence in range(2)] == offsets
+    topic = cluster.create_stream("topic", durable=True)
+    offsets = [offset_of(sequence, cluster.brokers) for sequence in range(2)]
+    admin = AdminClient(cluster.config())
+    result(admin.delete_records([TopicPartition(topic, 0, -1)]))
+    leader = victim(cluster, topic, 0)
+    leader.kill()
+    survivors = [broker for broker in cluster.brokers if broker is not leader]
+    assert [offset_of(sequence, survivors) for sequence in range(2)] == offsets

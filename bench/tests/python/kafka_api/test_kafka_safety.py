@@ -7,7 +7,7 @@ import time
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigResource, NewTopic
 
 from support.cluster import WAIT_S, Cluster
 from support.dev import QUICK_KAFKA, Dev, kafka_dev  # noqa: F401
@@ -29,30 +29,21 @@ def min_insync(admin, topic):
     return None
 
 
-def alter(admin, topic, name, value, operation=AlterConfigOpType.SET):
-    entry = ConfigEntry(name, value, incremental_operation=operation)
-    result(admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=[entry])]))
-
-
 def test_unlimited_retention_overrides_a_default_that_is_added_later(tmp_path):
     dev, kept = Dev(tmp_path, *QUICK_KAFKA), ["native", "created", "altered"]
     try:
-        admin = AdminClient(dev.config())
-        dev.out("stream create native --durable --retention-age unlimited")
-        result(admin.create_topics([NewTopic("created", 1, config={"retention.ms": -1})]))
-        alter(admin, dev.topic(name="altered"), "retention.ms", "-1")
+        dev.run("stream create native --durable --retention-age unlimited")
+        dev.create_topic("created", {"retention.ms": -1})
+        dev.alter_topic(dev.topic(name="altered"), {"retention.ms": "-1"})
         for topic in [*kept, dev.topic(name="plain")]:
             dev.produce(topic, [b"v"])
     finally:
         assert end(dev.process, within=30) == 0
-    dev = Dev(tmp_path, *QUICK_KAFKA, "--set=retention_seconds=1", "--set=retention_check_ms=300")
-    try:
+    with Dev(tmp_path, *QUICK_KAFKA, "--set=retention_seconds=1", "--set=retention_check_ms=300") as dev:
         # A read would fail if the record expired while it ran.
-        until("the default applies", lambda: not json.loads(dev.out("stream stats plain -ojson"))["total"]["records"])
-        assert dev.out("sub plain --from earliest --until-end") == ""
-        assert [dev.out(f"sub {topic} --from earliest --until-end") for topic in kept] == ["v\n"] * 3
-    finally:
-        assert dev.stop() == 0
+        until("the default applies", lambda: not dev.json("stream stats plain")["total"]["records"])
+        assert dev.replay("plain") == ""
+        assert [dev.replay(topic) for topic in kept] == ["v\n"] * 3
 
 
 def test_configs_are_described_as_they_were_set_until_they_change(dev):
@@ -64,8 +55,8 @@ def test_configs_are_described_as_they_were_set_until_they_change(dev):
     }.items():
         result(admin.create_topics([NewTopic(topic, 1, config=config)]))
         assert explicit_configs(admin, topic) == config
-    alter(admin, "rounded", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
-    alter(admin, "rounded", "retention.bytes", None, AlterConfigOpType.DELETE)
+    dev.alter_topic("rounded", {"cleanup.policy": "delete"}, AlterConfigOpType.APPEND)
+    dev.alter_topic("rounded", {"retention.bytes": None}, AlterConfigOpType.DELETE)
     stream = json.loads(dev.out("stream set rounded --retention-age 1h --yes -o json"))
     assert stream["kafka_configs"] == {"cleanup.policy": "delete,compact"}
     changed = {"cleanup.policy": "delete,compact", "retention.ms": "3600000"}
@@ -79,7 +70,7 @@ def test_records_are_deleted_only_if_the_cleanup_policy_includes_delete(dev):
     with fails_with(KafkaError.POLICY_VIOLATION):
         result(admin.delete_records([TopicPartition("changelog", 0, -1)]))
     assert values(dev.read("changelog", 1)) == [b"v"]
-    alter(admin, "changelog", "cleanup.policy", "delete", AlterConfigOpType.APPEND)
+    dev.alter_topic("changelog", {"cleanup.policy": "delete"}, AlterConfigOpType.APPEND)
     assert result(admin.delete_records([TopicPartition("changelog", 0, -1)])).low_watermark == offset + 1
 
 
@@ -110,7 +101,7 @@ def test_a_cluster_promises_no_more_replicas_than_it_has(tmp_path):
         result(admin.create_topics([NewTopic("lax", 1, 3, config={"min.insync.replicas": 1})]))
         until("the majority is described", lambda: min_insync(admin, "lax") == "2")
         cluster.run("stream", "set", "lax", "--consistency=leader")
-        alter(admin, "lax", "min.insync.replicas", None, AlterConfigOpType.DELETE)
+        cluster.alter_topic("lax", {"min.insync.replicas": None}, AlterConfigOpType.DELETE)
         until("the leader alone is described", lambda: min_insync(admin, "lax") == "1")
         for change, error in [
             ("--consistency=leader", KafkaError.NOT_ENOUGH_REPLICAS),

@@ -4,10 +4,9 @@ import re
 
 import pytest
 from confluent_kafka import KafkaError
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from support.cluster import WAIT_S, Cluster
-from support.kafka_clients import fails_with, result
+from support.kafka_clients import fails_with
 from support.waiting import until
 
 DAY_S = 86_400
@@ -29,20 +28,12 @@ def cluster(tmp_path_factory):
 
 
 def create(cluster, topic, config):
-    admin = AdminClient(cluster.config())
-    result(admin.create_topics([NewTopic(topic, 1, config=config)]))
+    cluster.create_topic(topic, config)
     cluster.produce(topic, [{"value": "record"}] * 100, {})
 
 
-def alter(cluster, topic, config):
-    admin = AdminClient(cluster.config())
-    entries = [ConfigEntry(*own, incremental_operation=AlterConfigOpType.SET) for own in config.items()]
-    result(admin.incremental_alter_configs([ConfigResource("topic", topic, incremental_configs=entries)]))
-
-
 def describe(cluster, topic):
-    admin = AdminClient(cluster.config())
-    configs = result(admin.describe_configs([ConfigResource("topic", topic)]))
+    configs = cluster.topic_configs(topic)
     return [configs[name].value for name in ["retention.ms", "local.retention.ms", "remote.storage.enable"]]
 
 
@@ -93,21 +84,21 @@ def test_each_config_changes_its_own_limit(cluster):
     create(cluster, "altered", {})
     cluster.until_uploaded("altered")
     assert describe(cluster, "altered") == ["-1", "-2", "true"]
-    alter(cluster, "altered", DAY | {"retention.bytes": "9000000", "local.retention.bytes": "2000000"})
+    cluster.alter_topic("altered", DAY | {"retention.bytes": "9000000", "local.retention.bytes": "2000000"})
     assert limits(cluster, "altered") == (DAY_S, DAY_S)
     assert limits(cluster, "altered", "max_size_bytes") == (2_000_000, 9_000_000)
     cluster.run("stream", "set", "altered", "--local-retention-age=1h")
-    alter(cluster, "altered", {"retention.ms": "7200000"})
+    cluster.alter_topic("altered", {"retention.ms": "7200000"})
     assert describe(cluster, "altered") == ["7200000", "3600000", "true"]
 
     for refused in [OFF, {"remote.log.copy.disable": "true"}, {"local.retention.ms": "-3"}]:
         with fails_with(KafkaError.INVALID_CONFIG):
-            alter(cluster, "altered", refused)
-    alter(cluster, "altered", OFF | {"remote.log.delete.on.disable": "true"})
+            cluster.alter_topic("altered", refused)
+    cluster.alter_topic("altered", OFF | {"remote.log.delete.on.disable": "true"})
     assert limits(cluster, "altered") == (7_200, "stopped")
     assert limits(cluster, "altered", "max_size_bytes") == (9_000_000, "stopped")
     until("the history is deleted", lambda: not stored(cluster, "altered"), WAIT_S)
-    alter(cluster, "altered", {"remote.storage.enable": "true"})
+    cluster.alter_topic("altered", {"remote.storage.enable": "true"})
     assert limits(cluster, "altered", "max_size_bytes") == (2_000_000, 9_000_000)
     cluster.until_uploaded("altered")
     assert len(cluster.records("altered")) == 100
@@ -120,7 +111,7 @@ def test_a_limit_from_before_the_upgrade_deletes_nothing_until_the_command_from_
     old = {"retention": {"max_age_seconds": 1, "max_size_bytes": 5_000_000}}
     old["kafka_configs"] = {"retention.ms": "1000", "retention.bytes": "5000000"} | OFF
     cluster.call("PATCH", "/v1/tenants/main/namespaces/default/streams/old", old)
-    alter(cluster, "old", {"segment.ms": "1000"} | OFF)
+    cluster.alter_topic("old", {"segment.ms": "1000"} | OFF)
     cluster.run("stream", "set", "old", "--dedup-window=1m")
     assert describe(cluster, "old") == ["-1", "1000", "true"]
     findings = cluster.until_findings("retention_not_applied", "uploads_not_stopped")

@@ -23,11 +23,6 @@ def dev(tmp_path_factory):
         yield dev
 
 
-def create(dev, topic, config):
-    admin = AdminClient(dev.config())
-    result(admin.create_topics([NewTopic(topic, 1, config=config)]))
-
-
 def reports(dev, topic, records, settings=None):
     """Sends the records in one batch, and returns each one's error and message."""
     producer, found = Producer(dev.config({"linger.ms": 10_000} | (settings or {}))), []
@@ -51,14 +46,15 @@ def test_a_topic_without_a_partition_count_gets_the_default(dev):
 @pytest.mark.parametrize("name", ["__consumer_offsets", "__transaction_state"])
 def test_the_names_of_internal_topics_are_reserved(dev, name):
     with fails_with(KafkaError.TOPIC_EXCEPTION) as raised:
-        create(dev, name, {})
+        dev.create_topic(name, {})
     assert "reserved" in str(raised.value)
     assert Producer(dev.config()).list_topics(name, DEADLINE_S).topics[name].error.code() == KafkaError.TOPIC_EXCEPTION
 
 
 def test_a_production_topic_has_append_times_and_refuses_only_what_does_not_fit(dev):
     config = {"message.timestamp.type": "LogAppendTime", "max.message.bytes": 50_000_000, "compression.type": "lz4"}
-    create(dev, "ingest", config | {"message.timestamp.after.max.ms": 3_600_000, "remote.log.copy.disable": "false"})
+    config |= {"message.timestamp.after.max.ms": 3_600_000, "remote.log.copy.disable": "false"}
+    dev.create_topic("ingest", config)
     acks = reports(dev, "ingest", [{"value": b"v" * 100, "timestamp": 1}] * 20, {"compression.type": "lz4"})
     ((kind, appended_ms),) = {message.timestamp() for _, message in acks}
     assert kind == TIMESTAMP_LOG_APPEND_TIME and abs(appended_ms / 1000 - time.time()) < 60
@@ -68,7 +64,7 @@ def test_a_production_topic_has_append_times_and_refuses_only_what_does_not_fit(
 
 
 def test_a_topic_enforces_its_limits_and_names_the_records_that_break_them(dev):
-    create(dev, "strict", {"cleanup.policy": "compact", "max.message.bytes": 1000})
+    dev.create_topic("strict", {"cleanup.policy": "compact", "max.message.bytes": 1000})
     with fails_with(KafkaError.MSG_SIZE_TOO_LARGE):
         dev.produce("strict", [{"key": b"k", "value": b"x" * 1000}])
     # librdkafka tells the records apart only if more than one is invalid.

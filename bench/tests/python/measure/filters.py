@@ -43,7 +43,7 @@ def keyed(line: str) -> tuple[int, str]:
 
 
 def replay(dev: Dev, records: list[tuple[int, str]]) -> None:
-    file = dev.folder / "records"
+    file = dev.directory / "records"
     file.write_text("".join(line for _, line in records))
     dev.run("stream", "create", "replay", "--durable", "--shards=4")
     dev.run("pub", "replay", *[str(file)] * REPLAY_COPIES, "--key-field=key")
@@ -52,7 +52,11 @@ def replay(dev: Dev, records: list[tuple[int, str]]) -> None:
 
     def read(*flags: str) -> tuple[float, float]:
         command = ["sub", "replay", "--from=earliest", "--until-end", *flags]
-        return spent(dev, lambda: dev.run(*command, stdout=subprocess.DEVNULL))
+
+        def run() -> None:
+            assert dev.spawn(*command, stdout=subprocess.DEVNULL).wait() == 0
+
+        return spent(dev, run)
 
     rounds = [(read(), read("--key-prefix=07/")) for _ in range(ROUNDS)]
     plain, filtered = (statistics.median(pair[side][0] for pair in rounds) / count * 1e6 for side in (0, 1))

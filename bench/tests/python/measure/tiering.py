@@ -17,9 +17,10 @@ import tempfile
 import threading
 import time
 
+from support.bare import BareCluster
 from support.object_stores import KEY, SECRET, Bucket, Directory, SeaweedFS
-from support.processes import NAMESPACE, TENANT, ControlPlane, program
-from support.tiered import MIB, Stream, TieredBroker
+from support.processes import NAMESPACE, TENANT, program
+from support.tiered import MIB, Stream
 from support.waiting import until
 
 ROUNDS = 21
@@ -41,7 +42,7 @@ SETTINGS = {
 
 def load(broker, stream, batch, rate, seconds):
     """Starts an open-loop publisher of 4 KiB records."""
-    command = f"load --addr {broker.addr} --ca {broker.ca_file} --token-file {broker.folder / 'load.token'}"
+    command = f"load --addr {broker.addr} --ca {broker.ca_file} --token-file {broker.directory / 'load.token'}"
     command += f" --tenant {TENANT} --namespace {NAMESPACE} --stream {stream} --size 4096 --batch {batch}"
     command += f" --rate {rate // batch} --warmup 0s --duration {seconds}s --json"
     return subprocess.Popen([program("felix-bench"), *command.split()], stdout=subprocess.PIPE)
@@ -139,15 +140,10 @@ def compare(label, arms):
 @contextlib.contextmanager
 def started(folder, store, **settings):
     folder.mkdir()
-    plane = ControlPlane(folder)
-    broker = TieredBroker(plane, folder, store, **SETTINGS | settings)
-    (folder / "load.token").write_text(broker.token)
-    try:
+    with BareCluster(folder, store=store, **SETTINGS | settings) as broker:
+        (folder / "load.token").write_text(broker.token)
         yield broker
-    finally:
-        broker.discard()
-        plane.discard()
-        shutil.rmtree(folder)
+    shutil.rmtree(folder)
 
 
 def measure_traffic(broker, mib):
@@ -195,7 +191,7 @@ def measure_memory(broker, mib):
     broker.run("sub history --last 1 --count 1 -o json")
     proc = pathlib.Path(f"/proc/{broker.process.pid}")
     (proc / "clear_refs").write_text("5")
-    before = broker.resident_bytes()
+    before = int((proc / "status").read_text().split("VmRSS:")[1].split()[0]) * 1024
     commands = [f"sub history --from {shard['tail'] // 4 * part} --until-end" for part in range(4)]
     readers = [broker.spawn(command, stdout=subprocess.DEVNULL) for command in commands]
     assert [reader.wait() for reader in readers] == [0] * 4

@@ -1,16 +1,15 @@
 """Ordinary incidents around real processes: expired credentials, pauses, lost brokers, a full disk, a gateway."""
 
-import contextlib
 import http.server
 import pathlib
 import re
-import signal
 
 import pytest
 
+from support.bare import ControlPlane
 from support.certificates import write_authority_and_leaf
-from support.processes import ALL_RIGHTS, NAMESPACE, ControlPlane, stream_definition
-from support.waiting import Job, in_time, suspend, until
+from support.processes import ALL_RIGHTS, NAMESPACE, stream_definition
+from support.waiting import Job, in_time, paused, until
 
 SHORT_LEASE = {
     "FELIX_NODE_HEARTBEAT_INTERVAL_MS": "300",
@@ -18,15 +17,6 @@ SHORT_LEASE = {
     "FELIX_NODE_EXPIRY_SWEEP_INTERVAL_MS": "100",
 }
 STREAMS = f"namespaces/{NAMESPACE}/streams"
-
-
-@contextlib.contextmanager
-def paused(process):
-    suspend(process.pid)
-    try:
-        yield
-    finally:
-        process.send_signal(signal.SIGCONT)
 
 
 @pytest.fixture
@@ -60,14 +50,14 @@ def test_a_quiet_publisher_outlives_its_records(small_broker):
 
 def test_a_suspended_subscriber_reports_that_its_stream_was_recreated(small_broker):
     broker = small_broker()
-    broker.run(f"pub {broker.create_stream('s', durable=True)}", "old")
+    broker.run(f"pub {broker.create_stream('s', durable=True)}", stdin="old")
     subscriber = broker.spawn("sub s --from earliest --count 2")
     assert in_time(subscriber.stdout.readline) == "old\n"
     until("its connection is counted", lambda: broker.metric("connections") > 0)
-    with paused(subscriber):
+    with paused(subscriber.pid):
         until("its connection times out", lambda: broker.metric("connections") == 0)
         broker.delete_stream("s")
-        broker.run(f"pub {broker.create_stream('s', durable=True)}", "first\nsecond")
+        broker.run(f"pub {broker.create_stream('s', durable=True)}", stdin="first\nsecond")
     printed, errors = subscriber.communicate(timeout=60)
     assert printed == "" and "deleted" in errors
 
@@ -75,10 +65,10 @@ def test_a_suspended_subscriber_reports_that_its_stream_was_recreated(small_brok
 def test_a_restart_and_a_publish_do_not_read_the_whole_log(small_broker):
     broker = small_broker(segment_bytes="1MiB")
     records = ("x" * 100_000 + "\n") * 400
-    broker.run(f"pub {broker.create_stream('s', durable=True)}", records)
+    broker.run(f"pub {broker.create_stream('s', durable=True)}", stdin=records)
     assert broker.stop() == 0
     broker.start()
-    broker.run("pub s", "record")
+    broker.run("pub s", stdin="record")
     counters = pathlib.Path(f"/proc/{broker.process.pid}/io").read_text()
     assert int(re.search(r"read_bytes: (\d+)", counters)[1]) < len(records) / 2
 
@@ -108,9 +98,9 @@ def test_an_expired_certificate_does_not_replace_a_valid_one(small_broker, tmp_p
     logged = len(broker.log.read_text())
     write_authority_and_leaf(tmp_path, valid_minutes=-1)
     for name in ["leaf.key", "leaf.pem"]:
-        (tmp_path / name).replace(broker.folder / name)
+        (tmp_path / name).replace(broker.directory / name)
     until("the broker reacts", lambda: "certificate" in broker.log.read_text()[logged:])
-    broker.run(f"pub {stream}", "record")
+    broker.run(f"pub {stream}", stdin="record")
     until("the cause is logged", lambda: "expired" in broker.log.read_text()[logged:])
 
 
@@ -135,7 +125,7 @@ def test_a_gateway_response_is_not_taken_for_the_control_planes(small_broker, re
 def test_the_control_plane_starts_after_a_kill_during_its_own_start(plane):
     created = plane.call("POST", STREAMS, stream_definition("s"))
     plane.stop()
-    (plane.folder / "ctrl/snap.FFFFFFFFFFFFFFFF.generating").touch()
+    (plane.directory / "ctrl/snap.FFFFFFFFFFFFFFFF.generating").touch()
     plane.start()
     assert plane.call("GET", f"{STREAMS}/s") == created
 
@@ -167,7 +157,7 @@ def test_a_draining_broker_still_drains_after_a_long_pause(small_broker):
         return broker.plane.node("node-1")["status"]["lifecycle"]
 
     broker.plane.operate("POST", "nodes/node-1/drain")
-    with paused(broker.process):
+    with paused(broker.process.pid):
         until("its lease expires", lambda: lifecycle() == "down")
     until("it registers again", lambda: lifecycle() != "down")
     assert lifecycle() == "draining"

@@ -142,10 +142,12 @@ def test_every_dashboard_query_returns_a_number(cluster, query):
     pending += [variable[1] for variable in variables if variable]
 
     def has_number(expression):
+        found = query(expression.replace("$broker", ".*").replace("$__rate_interval", "1m"))
+        if any(series["value"][1] != "NaN" for series in found):
+            return True
         # The latency histograms need traffic between two scrapes.
         cluster.run("pub", "local", stdin="x\n")
-        found = query(expression.replace("$broker", ".*").replace("$__rate_interval", "1m"))
-        return any(series["value"][1] != "NaN" for series in found)
+        return False
 
     for expression in pending:
         until(expression, lambda own=expression: has_number(own), WAIT_S)

@@ -6,44 +6,36 @@ import urllib.request
 
 import pytest
 
+from support.bare import BareCluster
 from support.client_forms import SyncFace, connect
 from support.cluster import NAMES, WAIT_S, Cluster
-from support.processes import NAMESPACE, TENANT, Brokers
-from support.trio import Trio
+from support.processes import NAMESPACE, TENANT
 from support.waiting import until
 
 
 @pytest.fixture
-def cluster(make_folder):
+def cluster(tmp_path):
     """Broker 3 has 655 KiB of key memory. The others have enough."""
-    brokers = Brokers(make_folder, Trio)
-    yield brokers(cores=1, settings={"memory": "64MiB", "key_memory_percent": [20, 20, 1]})
-    brokers.end()
+    with BareCluster(tmp_path, brokers=3, memory="64MiB", key_memory_percent=[20, 20, 1]) as started:
+        yield started
 
 
 def test_health_fails_while_a_follower_lacks_key_memory_and_passes_once_it_has_loaded_again(cluster):
-    def codes():
-        return {finding["code"] for finding in cluster.plane.operate("GET", "cluster/health")["findings"]}
-
-    def leader(cache):
-        shards = cluster.plane.operate("GET", "shard-assignments/snapshot")["items"]
-        return next(shard["leader"] for shard in shards if shard["stream"] == cache)
-
     def fill(cache, keys):
         for key in keys:
             client.cache_put(TENANT, NAMESPACE, cache, f"{key:01000}", b"value")
 
     caches = [cluster.create_cache(name) for name in "abc"]
-    small, large = [cache for cache in caches if leader(cache) != "node-3"][:2]
+    small, large = [cache for cache in caches if cluster.leader(cache) != "node-3"][:2]
     client = connect(SyncFace, cluster, cluster.plane.mint([f"cache.write:cache:{TENANT}/*/*"]))
     fill(small, range(300))
     fill(large, range(400))
-    until("the follower has dropped the larger cache", lambda: "replica_unloaded" in codes())
-    assert not cluster.plane.operate("GET", "cluster/health")["healthy"]
+    until("the follower has dropped the larger cache", lambda: "replica_unloaded" in cluster.findings())
+    assert not cluster.health()["healthy"]
     cluster.delete_cache(small)
-    until("it has loaded the larger cache again", lambda: cluster.plane.operate("GET", "cluster/health")["healthy"])
+    until("it has loaded the larger cache again", lambda: cluster.health()["healthy"])
     fill(large, range(400, 700))
-    until("it could not lead that cache", lambda: "no_room_to_lead" in codes())
+    until("it could not lead that cache", lambda: "no_room_to_lead" in cluster.findings())
 
 
 def probe(server, path):
@@ -67,7 +59,7 @@ def test_the_probes_hold_up_restarts_while_a_broker_rebuilds_or_the_control_plan
         site.run("pub", "big", stdin=("x" * 500_000 + "\n") * 60)
         until_all_pass()
 
-        leader = site.get("/v1/shard-assignments")["items"][0]["leader"]
+        leader = site.leader("big")
         wiped = next(name for name in NAMES[1:] if name != leader)
         site.nodes[wiped].stop()
         shutil.rmtree(site.files / wiped / "log")

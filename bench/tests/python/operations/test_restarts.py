@@ -15,9 +15,10 @@ import time
 
 import pytest
 
-from support import processes
+from support import bare, processes
+from support.bare import OPERATOR_RIGHTS, BareCluster, ControlPlane
 from support.certificates import write_authority_and_leaf
-from support.processes import LONG, NAMESPACE, ROOT, TENANT, Broker, ControlPlane, end, start
+from support.processes import LONG, NAMESPACE, ROOT, TENANT, end, start
 from support.waiting import Job, until
 
 RESTARTS = 20 if LONG else 8
@@ -39,7 +40,7 @@ def home(monkeypatch):
         write_authority_and_leaf(path)
         (path / "leaf.key").chmod(0o644)
 
-    monkeypatch.setattr(processes, "write_authority_and_leaf", write_readable_certificates)
+    monkeypatch.setattr(bare, "write_authority_and_leaf", write_readable_certificates)
     monkeypatch.setattr(processes, "BIN_DIR", directory)
     yield directory
     os.umask(mask)
@@ -63,7 +64,7 @@ def start_against_another_cluster(broker, directory):
     try:
         streams = f"namespaces/{NAMESPACE}/streams"
         wrong.call("POST", streams, processes.stream_definition("lines", SHARDS, True, None))
-        (directory / "node.token").write_text(wrong.node_credential())
+        (directory / "node.token").write_text(wrong.api_token(OPERATOR_RIGHTS))
         arguments = [word for word in broker.process.args if not word.startswith(("--controlplane-url", "--node-tok"))]
         arguments += [f"--controlplane-url={wrong.url}", f"--node-token-file={directory / 'node.token'}"]
         return subprocess.run(arguments, capture_output=True, text=True, timeout=60, check=False)
@@ -75,14 +76,12 @@ def start_against_another_cluster(broker, directory):
 def test_a_file_survives_a_slow_consumer_restarts_and_the_wrong_control_plane(home, request):
     # When the tests run as root, this is a volume that the control plane can write but does not own.
     (home / "ctrl").mkdir()
-    plane = ControlPlane(home)
-    request.addfinalizer(plane.stop)
     # Clients notice a kill after 2 s instead of 6, and claims expire while records wait for the consumer.
     settings = {"max_idle_timeout_ms": 2000, "keepalive_ms": 500, "group_visibility_timeout_ms": 2000}
-    broker = Broker(plane, home, cores=2, settings={} if LONG else settings)
-    request.addfinalizer(broker.stop)
+    broker = BareCluster(home, cores="0,1", commit_slot_bytes="64MiB", **({} if LONG else settings))
+    request.addfinalizer(broker.__exit__)
     broker.create_stream("lines", shards=SHARDS, durable=True)
-    token = plane.mint([f"stream.{action}:stream:{TENANT}/*/*" for action in ["publish", "subscribe", "manage"]])
+    token = broker.plane.mint([f"stream.{action}:stream:{TENANT}/*/*" for action in ["publish", "subscribe", "manage"]])
 
     def felix(command):
         target = [f"--brokers={broker.addr}", f"--tenant={TENANT}", f"--ca-file={broker.ca_file}", f"--token={token}"]

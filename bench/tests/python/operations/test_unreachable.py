@@ -7,35 +7,29 @@ import subprocess
 from support.cluster import Cluster, url_of
 from support.instances import namespaces
 from support.ports import free_block
-from support.processes import TENANT, Brokers, program
-from support.trio import Trio
+from support.processes import program
 from support.waiting import suspend, until
 
 UNREACHABLE = 3
 
 
-def test_requests_are_forwarded_when_only_the_path_to_a_leader_is_cut(make_folder):
-    brokers, port = Brokers(make_folder, Trio), free_block(3)
+def test_requests_are_forwarded_when_only_the_path_to_a_leader_is_cut(small_broker):
     with socket.socket(type=socket.SOCK_DGRAM) as silent:
         silent.bind(("127.0.0.1", 0))
-        cut, binds = f"127.0.0.1:{silent.getsockname()[1]}", [f"127.0.0.1:{port + at}" for at in range(3)]
-        try:
-            cluster = brokers(settings={"quic_bind": binds, "client_advertise_addr": [*binds[:2], cut]}, cores=1)
-            cluster.create_stream("s", 3, durable=True)
-            cluster.create_cache("c", 3)
-            env = {"FELIX_AUTH_TOKEN": cluster.plane.mint([f"tenant.manage:tenant:{TENANT}"])}
-            assignments = cluster.plane.operate("GET", "shard-assignments")["items"]
-            assert {own["stream"] for own in assignments if own["leader"] == "node-3"} == {"s", "c"}
-            keys = "".join(f"{number}\n" for number in range(30))
+        cut, binds = f"127.0.0.1:{silent.getsockname()[1]}", [f"127.0.0.1:{free_block(1)}" for _ in range(3)]
+        cluster = small_broker(brokers=3, quic_bind=binds, client_advertise_addr=[*binds[:2], cut])
+        cluster.client_env()["FELIX_BROKERS"] = cluster.addr
+        cluster.create_stream("s", 3, durable=True)
+        cluster.create_cache("c", 3)
+        assert {own["stream"] for own in cluster.assignments() if own["leader"] == "node-3"} == {"s", "c"}
+        keys = "".join(f"{number}\n" for number in range(30))
 
-            cluster.run("pub s --key-column 1 --no-idempotent --retry-for 4s", stdin=keys)
-            for key in "abcdef":
-                cluster.run(f"cache put c {key} value", env=env)
-            failed = cluster.run("pub s --key-column 1 --retry-for 2s", stdin=keys, check=False)
-            assert failed.returncode != 0
-            assert f"{cut} from this client" in failed.stderr and "network path" in failed.stderr, failed.stderr
-        finally:
-            brokers.end()
+        cluster.run("pub s --key-column 1 --no-idempotent --retry-for 4s", stdin=keys)
+        for key in "abcdef":
+            cluster.run(f"cache put c {key} value")
+        failed = cluster.run("pub s --key-column 1 --retry-for 2s", stdin=keys, check=False)
+        assert failed.returncode != 0
+        assert f"{cut} from this client" in failed.stderr and "network path" in failed.stderr, failed.stderr
 
 
 def test_clients_pass_over_an_instance_without_a_majority(tmp_path):

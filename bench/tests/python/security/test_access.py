@@ -3,7 +3,6 @@
 import contextlib
 import itertools
 import re
-import socket
 import struct
 import urllib.request
 
@@ -13,7 +12,7 @@ from confluent_kafka import Consumer, TopicPartition
 
 from support.certificates import write_authority_and_leaf
 from support.cluster import Cluster, granting
-from support.kafka_frames import call, frame
+from support.kafka_frames import call, dial, frame, log_in
 from support.processes import stream_definition
 from support.secured import subscribed
 from support.waiting import DEADLINE_S, Job, until
@@ -60,11 +59,8 @@ class Tenant:
         return f"--tenant={self.name}", f"--token-file={self.d.file(token)}"
 
     def kafka_login(self, token):
-        host, port = self.d.first["kafka_addr"].split(":")
-        connection = socket.create_connection((host, int(port)), timeout=DEADLINE_S)
-        plain = f"\0{self.name}/default\0{token}".encode()
-        assert call(connection, frame(17, 1, b"\0\5PLAIN"))[:2] == b"\0\0"
-        assert call(connection, frame(36, 0, struct.pack(">i", len(plain)) + plain))[:2] == b"\0\0"
+        connection = dial(self.d.first["kafka_addr"])
+        assert log_in(connection, f"{self.name}/default", token)[:2] == b"\0\0"
         return connection
 
 

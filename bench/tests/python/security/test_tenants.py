@@ -1,39 +1,36 @@
 """One tenant fills each pool of a broker, and another is not refused."""
 
 import json
-import socket
-import ssl
-import struct
 
 import felix
 import pytest
 
-from support.kafka_frames import call, frame
-from support.processes import Brokers
-from support.tenants import POOLS, Shared
+from support.kafka_frames import dial, log_in
+from support.processes import OTHER_TENANT, TENANT
+from support.tenants import POOLS, Tenant, shared_broker
 from support.tiered import MIB, Stream
 from support.waiting import until
 
 
-@pytest.fixture
-def brokers(make_folder):
-    brokers = Brokers(make_folder, Shared)
-    yield brokers
-    brokers.end()
+def problems(shared, code="pool_full"):
+    return [finding["problem"] for finding in shared.health()["findings"] if finding["code"] == code]
 
 
 @pytest.fixture
-def shared(brokers):
-    return brokers()
+def shared(request, tmp_path):
+    """Its parameter changes the broker's settings."""
+    with shared_broker(tmp_path, **getattr(request, "param", {})) as shared:
+        shared.greedy, shared.small = Tenant(shared, OTHER_TENANT), Tenant(shared, TENANT)
+        yield shared
 
 
 def as_operator(shared, command):
-    token = shared.plane.mint(["tenant.manage:cluster:*"], audience="felix-controlplane")
+    token = shared.plane.api_token(["tenant.manage:cluster:*"])
     shared.run(command, env={"FELIX_CONTROLPLANE_TOKEN": token})
 
 
 def is_named(shared, pool):
-    return any(found.startswith(f"tenant `{shared.greedy.name}` gets no more {pool};") for found in shared.full_pools())
+    return any(found.startswith(f"tenant `{shared.greedy.name}` gets no more {pool};") for found in problems(shared))
 
 
 def until_named(shared, pool):
@@ -42,7 +39,7 @@ def until_named(shared, pool):
 
 @pytest.mark.parametrize("pool", POOLS)
 def test_a_small_tenant_keeps_its_share_of_a_pool_that_another_has_filled(shared, pool):
-    assert shared.full_pools() == []
+    assert problems(shared) == []
     refusal = shared.greedy.fill(pool)
     if pool == "disk":
         # The first refusal need not last, and health is right to pass while the tenant has room again.
@@ -59,22 +56,18 @@ def test_a_small_tenant_keeps_its_ids_when_another_has_filled_their_memory(share
         lines = "".join(f'{{"n": {number}}}\n' for number in range(count))
         return json.loads(tenant.run("pub jobs --id-field n -o json", lines).stdout)["duplicates"]
 
-    def shortened():
-        findings = shared.plane.operate("GET", "cluster/health")["findings"]
-        return [finding["problem"] for finding in findings if finding["code"] == "dedup_window_shortened"]
-
     assert [duplicates(shared.small, 1_000), duplicates(shared.greedy, 30_000)] == [0, 0]
-    [problem] = until("health reports the shortened window", shortened)
+    [problem] = until("health reports the shortened window", lambda: problems(shared, "dedup_window_shortened"))
     assert f"`{shared.greedy.name}`" in problem
     assert [duplicates(shared.small, 1_000), duplicates(shared.greedy, 1_000)] == [1_000, 0]
 
 
-def test_a_small_tenant_can_watch_when_another_has_filled_the_memory_for_watched_keys(brokers):
+@pytest.mark.parametrize("shared", [{"max_subscriptions_total": 5_000}], indirect=True)
+def test_a_small_tenant_can_watch_when_another_has_filled_the_memory_for_watched_keys(shared):
     def watch(tenant, client, number):
         key = felix.CacheWatchFilter.key(f"{number}".ljust(60_000, "k"))
         tenant.held.append(client.watch_cache(*tenant.scope, "keys", key))
 
-    shared = brokers(max_subscriptions_total=5_000)
     with pytest.raises(felix.FelixError):
         # Each connection has a limit of its own.
         for client in (shared.greedy.connect() for _ in range(20)):
@@ -84,21 +77,17 @@ def test_a_small_tenant_can_watch_when_another_has_filled_the_memory_for_watched
     watch(shared.small, shared.small.client, 0)
 
 
-def test_a_small_tenant_can_log_in_to_kafka_when_another_holds_its_share_of_the_connections(brokers):
-    def log_in(tenant):
-        context = ssl.create_default_context(cafile=shared.ca_file)
-        host, port = shared.kafka_addr.split(":")
-        tenant.held.append(context.wrap_socket(socket.create_connection((host, int(port))), server_hostname=host))
-        plain = f"\0{tenant.name}/default\0{tenant.env['FELIX_AUTH_TOKEN']}".encode()
-        call(tenant.held[-1], frame(17, 1, b"\0\5PLAIN"))
-        reply = call(tenant.held[-1], frame(36, 0, struct.pack(">i", len(plain)) + plain))
+@pytest.mark.parametrize("shared", [{"kafka_max_connections": 45}], indirect=True)
+def test_a_small_tenant_can_log_in_to_kafka_when_another_holds_its_share_of_the_connections(shared):
+    def logs_in(tenant):
+        tenant.held.append(dial(shared.kafka_addr, shared.ca_file))
+        reply = log_in(tenant.held[-1], f"{tenant.name}/default", tenant.env["FELIX_AUTH_TOKEN"])
         assert reply is None or reply[:2] == b"\0\0", "a refusal closes the connection, so that the client retries"
         return reply is not None
 
-    shared = brokers(kafka_max_connections=45)
-    assert [log_in(shared.greedy) for _ in range(42)] == [True] * 40 + [False] * 2
+    assert [logs_in(shared.greedy) for _ in range(42)] == [True] * 40 + [False] * 2
     until_named(shared, "Kafka connections")
-    assert log_in(shared.small)
+    assert logs_in(shared.small)
 
 
 def test_refused_connections_give_up_their_slots(shared):
@@ -114,7 +103,7 @@ def test_deleting_counters_gives_their_memory_back(shared):
     assert "no memory for new keys" in greedy.fill("keys")
     assert [greedy.run(f"counter delete keys {key}").stdout for key in keys] == ["3\n"] * len(keys)
     assert greedy.run(f"counter delete keys {keys[0]}", check=False).returncode == 5
-    until("the pool has room", lambda: not shared.full_pools())
+    until("the pool has room", lambda: not problems(shared))
     assert greedy.run(f"counter add keys {keys[0]}").stdout == "1\n"
 
 
@@ -136,7 +125,7 @@ def test_a_stream_that_cannot_upload_is_refused_before_the_others(shared):
     Stream.create(shared, "tiered").offload(MIB // 4)
     records = ("x" * 99_999 + "\n") * 100
     with shared.store.outage():
-        attempts = (shared.run("pub tiered --retry-for 15s", records, check=False) for _ in range(30))
+        attempts = (shared.run("pub tiered --retry-for 15s", stdin=records, check=False) for _ in range(30))
         assert "streams that can upload" in next(done.stderr for done in attempts if done.returncode)
-        shared.run("pub plain", records)
-    until("uploads have made room", lambda: shared.run("pub tiered", records, check=False).returncode == 0, 120)
+        shared.run("pub plain", stdin=records)
+    until("uploads have made room", lambda: shared.run("pub tiered", stdin=records, check=False).returncode == 0, 120)

@@ -6,12 +6,12 @@ import shutil
 
 import pytest
 
+from support.bare import BareCluster
 from support.clouds import ACCOUNT_KEY, TOKEN, Azurite, MockAzure, MockGoogle, MockS3
 from support.cluster import Cluster
-from support.object_stores import SECRET, Bucket, SeaweedFS
+from support.object_stores import SECRET, Bucket, SeaweedFS, define
 from support.processes import ROOT
-from support.tier_checks import running, until_problem
-from support.tiered import MIB, RECOVERY_S, Stream, TieredBroker, define
+from support.tiered import MIB, RECOVERY_S, Stream
 from support.waiting import until
 
 pytestmark = pytest.mark.stores
@@ -83,7 +83,7 @@ def test_the_identity_of_a_machine_or_a_workload_reaches_the_store(make_folder, 
         identities = store.identities(make_folder("identity"))
         store.definition = store.place | {"credentials": "environment"}
         for environment in identities:
-            with running(make_folder, TieredBroker, store, env=environment) as broker:
+            with BareCluster(make_folder("broker"), store=store, env=environment) as broker:
                 stream = Stream.create(broker, "clicks")
                 stream.offload(1000)
                 assert stream.objects() and TOKEN not in broker.log.read_text()
@@ -93,7 +93,7 @@ def test_the_identity_of_a_machine_or_a_workload_reaches_the_store(make_folder, 
 @pytest.mark.slow
 def test_a_throttled_store_gets_each_byte_about_once(make_folder):
     small = {"offload_object_bytes": "1MiB"}
-    with MockS3(throttled_in_ten=3) as store, running(make_folder, TieredBroker, store, **small) as broker:
+    with MockS3(throttled_in_ten=3) as store, BareCluster(make_folder("broker"), store=store, **small) as broker:
         stream = Stream.create(broker, "clicks", "")
         stream.publish(96 * MIB)
         broker.run("stream set clicks --tier archive")
@@ -105,7 +105,7 @@ def test_a_throttled_store_gets_each_byte_about_once(make_folder):
 
 @pytest.mark.slow
 def test_tiering_and_a_backup_share_a_link_of_four_megabits(make_folder):
-    with MockS3(bytes_per_s=500_000) as store, running(make_folder, TieredBroker, store) as broker:
+    with MockS3(bytes_per_s=500_000) as store, BareCluster(make_folder("broker"), store=store) as broker:
         stream, commits = Stream.create(broker, "clicks", ""), {0}
         stream.publish(16 * MIB)
         broker.run("stream set clicks --tier archive")
@@ -124,10 +124,10 @@ def test_tiering_and_a_backup_share_a_link_of_four_megabits(make_folder):
 
 @pytest.mark.slow
 def test_idle_shards_cost_no_listing_and_an_unchanged_backup_one(make_folder):
-    with MockS3() as store, running(make_folder, TieredBroker, store) as broker:
+    with MockS3() as store, BareCluster(make_folder("broker"), store=store) as broker:
         shards = 8
         broker.run(f"stream create clicks --durable --shards {shards} --tier archive")
-        stream, records = Stream(broker, "clicks", [[]] * shards), broker.folder / "records"
+        stream, records = Stream(broker, "clicks", [[]] * shards), broker.directory / "records"
         records.write_text("".join(f"{number}\n" for number in range(200)))
         for shard in range(shards - 1):
             broker.run(f"pub clicks {records} --shard {shard}")
@@ -152,13 +152,13 @@ def test_idle_shards_cost_no_listing_and_an_unchanged_backup_one(make_folder):
         lost = [path for path in store.objects("streams") if "/3/manifest/" in path]
         for path in lost:
             del store.stored[path]
-        assert "shard 3" in until_problem(stream, "tier_lost")
+        assert "shard 3" in stream.until_problem("tier_lost")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("cloud", ["s3", pytest.param("google", marks=pytest.mark.long)])
 def test_a_backup_of_4096_shards_is_deleted(make_folder, cloud):
-    with MOCKS[cloud]() as store, running(make_folder, TieredBroker, store) as broker:
+    with MOCKS[cloud]() as store, BareCluster(make_folder("broker"), store=store) as broker:
         stream = Stream.create(broker, "clicks", "")
         stream.publish(1000)
         broker.run("stream backup clicks --store archive")

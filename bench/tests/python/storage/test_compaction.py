@@ -7,11 +7,11 @@ import random
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewPartitions, NewTopic
+from confluent_kafka.admin import AdminClient, ConfigResource, NewPartitions, NewTopic
 
 from support.cluster import WAIT_S, Cluster
 from support.kafka_clients import fails_with, result, take
-from support.waiting import DEADLINE_S, move_leader, until
+from support.waiting import DEADLINE_S, until
 
 SOON = ["--compact", "--compact-max-lag=200ms", "--tombstone-retention=200ms"]
 
@@ -56,10 +56,6 @@ def manifests(cluster, stream):
                 yield pathlib.Path(path).read_bytes()
 
 
-def leader(cluster, stream):
-    return next(own for own in cluster.get("/v1/shard-assignments")["items"] if own["stream"] == stream)["leader"]
-
-
 def test_a_topic_keeps_the_latest_record_of_each_key_and_then_drops_its_tombstones(cluster):
     admin, rng = AdminClient(cluster.config()), random.Random(1)
     config = {"cleanup.policy": "compact", "max.compaction.lag.ms": 200, "retention.ms": 1}
@@ -68,8 +64,7 @@ def test_a_topic_keeps_the_latest_record_of_each_key_and_then_drops_its_tombston
     written = write(cluster, "prices", [*updates, ("last", "v")])
     until("only the latest records remain", lambda: records(cluster, "prices") == latest(written), WAIT_S)
 
-    change = ConfigEntry("delete.retention.ms", "1", incremental_operation=AlterConfigOpType.SET)
-    result(admin.incremental_alter_configs([ConfigResource("topic", "prices", incremental_configs=[change])]))
+    cluster.alter_topic("prices", {"delete.retention.ms": "1"})
     live = until_compacted(cluster, "prices", written)
     configs = result(admin.describe_configs([ConfigResource("topic", "prices")]))
     assert (configs["cleanup.policy"].value, configs["delete.retention.ms"].value) == ("compact", "1")
@@ -179,8 +174,7 @@ def test_turning_compaction_on_warns_and_keeps_the_retention_limit(cluster):
 def test_turning_compaction_off_sets_no_retention_limit(cluster):
     cluster.run("stream", "create", "former", "--compact")
     cluster.run("stream", "set", "former", "--no-compact")
-    admin = AdminClient(cluster.config())
-    found = result(admin.describe_configs([ConfigResource("topic", "former")]))
+    found = cluster.topic_configs("former")
     configs = [found[name].value for name in ("cleanup.policy", "retention.bytes", "retention.ms")]
     assert configs == ["delete", "-1", "-1"]
 
@@ -190,23 +184,20 @@ def test_a_replica_that_was_down_brings_no_deleted_key_back(cluster):
     cluster.run("stream", "create", "users", *SOON)
     written = write(cluster, "users", [(f"k{number}", "old") for number in range(100)])
     until_compacted(cluster, "users", written)
-    name = next(name for name in cluster.nodes if name != leader(cluster, "users"))
+    name = cluster.followers("users")[0]
     cluster.nodes[name].kill()
     deletes = [(f"k{number}", None) for number in range(50)]
     written += write(cluster, "users", deletes + [(f"k{50 + n % 50}", f"{n:01000}") for n in range(5_000)])
     until("the tombstones wait for the replica", lambda: records(cluster, "users") == latest(written), WAIT_S)
     cluster.nodes[name].spawn().wait()
     live = until_compacted(cluster, "users", written)
-    until("every replica is in sync", lambda: cluster.run("cluster", "health", check=False).returncode == 0, WAIT_S)
-    move_leader(cluster, "users", name)
+    until("every replica is in sync", lambda: cluster.health()["healthy"], WAIT_S)
+    cluster.move_leader("users", name)
     assert until_compacted(cluster, "users", written) == live
 
 
 @pytest.mark.slow
 def test_health_reports_a_compaction_that_keeps_failing(cluster):
-    def codes():
-        return {own["code"] for own in cluster.json("cluster", "health", check=False)["findings"]}
-
     cluster.run("stream", "create", "stuck", "--compact")
     written = write(cluster, "stuck", [(f"k{number % 5}", str(number)) for number in range(100)])
     obstacles = [log / "compacting.tmp" for log in cluster.files.glob("*/log/shards/*")]
@@ -214,13 +205,13 @@ def test_health_reports_a_compaction_that_keeps_failing(cluster):
         until("no pass is writing", lambda path=path: not path.exists())
         path.mkdir()
     cluster.run("stream", "set", "stuck", *SOON, "--yes")
-    until("health reports it", lambda: "compaction_failing" in codes(), WAIT_S)
+    until("health reports it", lambda: "compaction_failing" in cluster.findings(), WAIT_S)
     assert "failed" not in cluster.run("shard", "ls", "--name=stuck").stdout
     written += write(cluster, "stuck", [("k0", "still writable")])
     for path in obstacles:
         path.rmdir()
     until_compacted(cluster, "stuck", written)
-    until("the finding ends", lambda: "compaction_failing" not in codes(), WAIT_S)
+    until("the finding ends", lambda: "compaction_failing" not in cluster.findings(), WAIT_S)
 
 
 def test_a_backup_of_a_compacted_stream_restores_its_table(cluster):
@@ -253,7 +244,7 @@ def test_a_restored_stream_is_compacted_and_its_deleted_keys_stay_deleted(cluste
     assert objects and not any(b"secret" in pathlib.Path(path).read_bytes() for path in objects)
     assert {path: pathlib.Path(path).read_bytes() for path in backup} == backup
     assert any(b"secret" in body for body in backup.values())
-    node = cluster.nodes[leader(cluster, "restored")]
+    node = cluster.nodes[cluster.leader("restored")]
     node.kill()
     assert until("a failover", lambda: records(cluster, "restored"), WAIT_S) == expected
     node.start()
@@ -276,7 +267,7 @@ def test_tombstones_stay_on_every_replica_while_the_store_has_the_deleted_values
     (stored,) = (pathlib.Path(own) for own in cluster.paths() if "/guarded-copy/" in own and own.endswith(".batches"))
     hidden = stored.rename(cluster.files / "hidden")
     # The next leader has not cached the object.
-    node = cluster.nodes[leader(cluster, "guarded-copy")]
+    node = cluster.nodes[cluster.leader("guarded-copy")]
     node.kill()
     node.start()
     updates = [("deleted", None), ("last", "old"), ("last", "new")]

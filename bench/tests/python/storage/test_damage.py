@@ -11,7 +11,7 @@ from support.cluster import NAMES, WAIT_S
 from support.damage import Site, overwrite
 from support.ports import free_block
 from support.processes import program
-from support.waiting import in_time, move_leader, until
+from support.waiting import in_time, until
 
 pytestmark = pytest.mark.slow
 # No batch holds two of these records.
@@ -212,7 +212,7 @@ def test_a_shard_whose_logs_are_all_refused_is_promoted_after_an_offline_repair(
 def test_a_rebuild_that_loses_its_sources_gives_the_last_copy_back(site, lines):
     site.fill("file", lines, "--replication-factor=3")
     survivor, *wiped = NAMES
-    move_leader(site, "file", wiped[0])
+    site.move_leader("file", wiped[0])
     site.until_findings()
     site.nodes[survivor].stop()
     site.ruin_log(survivor, lines[10])

@@ -2,8 +2,8 @@
 
 import pytest
 
-from support.cluster import NAMES, WAIT_S, Cluster
-from support.waiting import move_leader, until
+from support.cluster import WAIT_S, Cluster
+from support.waiting import until
 
 
 def until_expired(cluster, stream):
@@ -17,10 +17,6 @@ def until_expired(cluster, stream):
 def balance(cluster, stream):
     found = cluster.json("state", "get", stream, "acct", "acct/balance")
     return found["value"], found["version"]
-
-
-def leader(cluster, stream):
-    return cluster.json("shard", "ls", f"--name={stream}")[0]["leader"]
 
 
 @pytest.mark.slow
@@ -40,9 +36,9 @@ def test_records_expire_but_commit_state_stays_until_a_purge(tmp_path, offloads)
         cluster.run("stream", "set", "cm", "--replication-factor=3", "--consistency=quorum")
         until("it has three replicas", lambda: cluster.json("stream", "info", "cm").get("copies") == 3, WAIT_S)
         cluster.until_findings()
-        first = leader(cluster, "cm")
+        first = cluster.leader("cm")
         cluster.nodes[first].kill()
-        until("another broker leads", lambda: leader(cluster, "cm") != first, WAIT_S)
+        until("another broker leads", lambda: cluster.leader("cm") != first, WAIT_S)
         assert (balance(cluster, "cm"), cluster.replay("cm")) == (expected, "")
         cluster.nodes[first].start()
         cluster.run("pub", "cm", stdin="later\n")
@@ -52,7 +48,7 @@ def test_records_expire_but_commit_state_stays_until_a_purge(tmp_path, offloads)
         for node in [node.spawn() for node in cluster.nodes.values()]:
             node.wait()
         cluster.until_findings()
-        move_leader(cluster, "cm", next(name for name in NAMES if name != leader(cluster, "cm")))
+        cluster.move_leader("cm", cluster.followers("cm")[0])
         assert (balance(cluster, "cm"), cluster.replay("cm")) == (expected, "")
 
         # The old limit deletes nothing of this backup, so it applies again.
@@ -71,5 +67,5 @@ def test_records_expire_but_commit_state_stays_until_a_purge(tmp_path, offloads)
         assert balance(cluster, "early") == expected
 
         cluster.run("stream", "purge", "cm", "--yes")
-        move_leader(cluster, "cm", next(name for name in NAMES if name != leader(cluster, "cm")))
+        cluster.move_leader("cm", cluster.followers("cm")[0])
         assert cluster.run("state", "get", "cm", "acct", "acct/balance", check=False).returncode == 5

@@ -7,21 +7,26 @@ import subprocess
 
 import pytest
 
+from support.bare import BareCluster
 from support.catalogs import NUMBERS, beside
 from support.clouds import MockS3
 from support.cluster import NAMES, Cluster
+from support.kafka_frames import crc32c
 from support.object_stores import Directory
 from support.processes import program
-from support.tier_checks import CONFLICT, check_follower, first_warning, running, until_no_problem, until_problem
-from support.tiered import MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster
+from support.tiered import CONFLICT, MIB, RECOVERY_S, Stream, first_warning
 from support.waiting import until
 
 USAGE = 2
 
 
+def with_store(make_folder, **options):
+    return BareCluster(make_folder("broker"), store=Directory(make_folder("store") / "store"), **options)
+
+
 @pytest.fixture(scope="module")
 def broker(make_folder):
-    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as started:
+    with with_store(make_folder) as started:
         yield started
 
 
@@ -29,15 +34,6 @@ def flip(store, path):
     body = bytearray(store.get(path))
     body[len(body) // 2] ^= 1
     store.put(path, body)
-
-
-def crc32c(data):
-    crc = 0xFFFFFFFF
-    for byte in data:
-        crc ^= byte
-        for _ in range(8):
-            crc = crc >> 1 ^ 0x82F63B78 * (crc & 1)
-    return crc ^ 0xFFFFFFFF
 
 
 def commit_as_another_cluster(stream, manifest):
@@ -51,12 +47,12 @@ def commit_as_another_cluster(stream, manifest):
 
 def abandon_as_advised(stream, code):
     """Runs the command that health names. The stream must keep its local records, and offload again."""
-    command = re.search(r"`felix (stream abandon-history [^`]+)`", until_problem(stream, code))[1]
+    command = re.search(r"`felix (stream abandon-history [^`]+)`", stream.until_problem(code))[1]
     assert stream.broker.run(command, check=False).returncode == USAGE
     done = stream.broker.run(f"{command} --yes -o json")
     assert re.search(r"about \d+ of \d+ record|number unknown: ", done.stderr)
     abandoned = json.loads(done.stdout)["abandoned"]
-    until_no_problem(stream)
+    stream.until_no_problem()
     stream.until_uploaded()
     (records,) = stream.read()
     assert records == list(enumerate(stream.sent[0]))[records[0][0] :]
@@ -77,7 +73,7 @@ def test_a_history_that_another_cluster_has_extended_replaces_no_record(broker):
     shared = len(stream.sent[0])
 
     stream.publish(3 * MIB)
-    assert "other records" in until_problem(stream, "tier_conflict")
+    assert "other records" in stream.until_problem("tier_conflict")
     stored = stream.objects(suffix="")
     stream.check()
     broker.restart()
@@ -97,10 +93,10 @@ def test_a_purge_by_another_cluster_removes_no_local_record(broker):
     (known,) = stream.manifests()
     commit_as_another_cluster(stream, known | {"start": known["end"], "extents": [], "last": None})
     stream.publish(100)
-    assert f"--before {known['end']}" in until_problem(stream, "tier_conflict")
+    assert f"--before {known['end']}" in stream.until_problem("tier_conflict")
     stream.check()
     broker.run(f"stream trim purged --before {known['end']} --yes")
-    until_no_problem(stream)
+    stream.until_no_problem()
 
 
 def test_a_read_only_history_stays_as_it_was_found_until_the_catalog_is_confirmed(tmp_path):
@@ -144,7 +140,7 @@ def test_a_stream_that_abandons_a_lost_history_offloads_trims_and_backs_up_again
     uploaded = len(stream.sent[0])
     shutil.rmtree(broker.store.root / f"streams/{broker.user}/lost")
     # The stream is idle, and nobody reads it.
-    until_problem(stream, "tier_lost")
+    stream.until_problem("tier_lost")
     assert str(broker.store.root) not in broker.json("stream show lost")["tier_problem"]["message"]
     stream.publish(2 * MIB)
 
@@ -225,7 +221,7 @@ def test_a_cluster_does_not_silently_restore_extend_or_delete_the_backup_of_anot
     first.publish(100)
     maker = broker.json("stream backup shared --store archive").get("cluster")
     stored = first.objects("backups", "")
-    with running(make_folder, TieredBroker, broker.store) as second:
+    with BareCluster(make_folder("broker"), store=broker.store) as second:
         backup = "stream backup shared --store archive"
         refused = second.run(f"{backup} --delete --yes", check=False)
         assert refused.returncode == CONFLICT and f"--made-by {maker}" in refused.stderr
@@ -243,27 +239,27 @@ def test_a_cluster_does_not_silently_restore_extend_or_delete_the_backup_of_anot
 
 
 def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(broker):
-    before = set(broker.folder.glob("data/log/shards/*"))
+    before = set(broker.directory.glob("data/log/shards/*"))
     stream = Stream.create(broker, "rotten", "")
     stream.publish(3 * MIB)
     broker.stop()
-    logs = set(broker.folder.glob("data/log/shards/*")) - before
+    logs = set(broker.directory.glob("data/log/shards/*")) - before
     segment = max((sorted(log.glob("*.seg")) for log in logs), key=len)[0]
     flip(Directory(segment.parent), segment.name)
     broker.start()
     broker.run("stream set rotten --tier archive --local-retention-bytes 1MiB")
-    finding = until_problem(stream, "offload_blocked")
+    finding = stream.until_problem("offload_blocked")
     assert f"{segment.parent.name}/{segment.name}" in finding and "felix-broker repair log" in finding
 
     broker.stop()
-    repair = [program("felix-broker"), "repair", "log", broker.folder / "data/log", "--json"]
+    repair = [program("felix-broker"), "repair", "log", broker.directory / "data/log", "--json"]
     repaired = subprocess.run(repair, check=True, capture_output=True, text=True)
     (lost,) = json.loads(repaired.stdout)["logs"][0]["lost"]
     assert f"at most {lost['end'] - lost['start']} record(s)" in repaired.stderr
     broker.start()
     stream.until_uploaded()
     stream.until_evicted()
-    until_no_problem(stream)
+    stream.until_no_problem()
     broker.run("stream backup rotten")
     (records,) = stream.read()
     assert set(records) < set(enumerate(stream.sent[0])) and records[-1][0] == len(stream.sent[0]) - 1
@@ -271,18 +267,18 @@ def test_health_names_the_segment_and_the_repair_that_let_offloading_continue(br
 
 def stop_and_lose_records(broker, name, fault):
     """Returns a new stream whose log lacks some uploaded records."""
-    before = set(broker.folder.glob("data/log/shards/*"))
+    before = set(broker.directory.glob("data/log/shards/*"))
     stream = Stream.create(broker, name, "--tier archive")
     stream.offload(3 * MIB)
     broker.stop()
-    logs = set(broker.folder.glob("data/log/shards/*")) - before
+    logs = set(broker.directory.glob("data/log/shards/*")) - before
     segments = max((sorted(log.glob("*.seg")) for log in logs), key=len)
     flip(Directory(segments[0].parent), segments[0].name)
     if fault == "truncated":
         for segment in segments[len(segments) // 2 :]:
             segment.unlink()
     if fault != "damaged":
-        subprocess.run([program("felix-broker"), "repair", "log", broker.folder / "data/log"], check=True)
+        subprocess.run([program("felix-broker"), "repair", "log", broker.directory / "data/log"], check=True)
     return stream
 
 
@@ -307,7 +303,7 @@ def test_uploaded_records_that_the_log_has_lost_are_read_from_the_store(broker, 
 @pytest.mark.slow
 @pytest.mark.parametrize("restarts, fsync", [(0, "on_commit"), (1, "periodic"), (0, "periodic")])
 def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, restarts, fsync):
-    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store"), fsync=fsync) as broker:
+    with with_store(make_folder, fsync=fsync) as broker:
         stream = stop_and_lose_records(broker, "tail", "truncated")
         with broker.store.outage():
             broker.start()
@@ -315,22 +311,22 @@ def test_no_reader_stops_at_a_lost_tail_while_the_store_is_down(make_folder, res
             for _ in range(restarts):
                 broker.stop()
                 broker.start()
-            until_problem(stream, "store_unavailable")
+            stream.until_problem("store_unavailable")
             reader = broker.spawn("sub tail --from earliest --until-end --show-offsets")
             first_warning(reader)
-        check_follower(stream, reader)
+        stream.check_follower(reader)
         stream.offload(100)
         stream.check()
 
 
 @pytest.mark.slow
 def test_no_reader_passes_the_gap_of_a_forced_promotion_while_the_store_is_down(make_folder):
-    with running(make_folder, TieredCluster, Directory(make_folder("store") / "store")) as cluster:
+    with with_store(make_folder, brokers=3) as cluster:
         stream = Stream.create(cluster, "salvaged", "--tier archive")
         stream.offload(3 * MIB)
         offset, payload = stream.read()[0][-1]
         cluster.stop()
-        for log in (member.folder / "data/log" for member in cluster.members):
+        for log in (member.directory / "data/log" for member in cluster.brokers):
             segments = max((sorted(own.glob("*.seg")) for own in log.glob("shards/*")), key=len)
             for segment in segments[len(segments) // 2 :]:
                 segment.unlink()
@@ -340,11 +336,11 @@ def test_no_reader_passes_the_gap_of_a_forced_promotion_while_the_store_is_down(
         until("it is offered", lambda: "repaired log" in cluster.run(f"{promote} --dry-run", check=False).stderr)
         cluster.run(f"{promote} --yes")
         stream.offload(100)
-        until("every replica has the gap", cluster.is_replicated, RECOVERY_S)
+        cluster.until_replicated()
         cluster.stop()
         with cluster.store.outage():
             cluster.start()
-            until_problem(stream, "store_unavailable")
+            stream.until_problem("store_unavailable")
             reader = cluster.spawn(f"sub salvaged --from {offset} --count 1")
             assert re.search("store_unavailable|not_ready", first_warning(reader))
         assert reader.communicate(timeout=RECOVERY_S)[0] == f"{payload}\n"
@@ -352,21 +348,21 @@ def test_no_reader_passes_the_gap_of_a_forced_promotion_while_the_store_is_down(
 
 @pytest.mark.slow
 def test_damaged_records_are_not_given_up_before_the_manifest_is_read(make_folder):
-    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as broker:
+    with with_store(make_folder) as broker:
         stream = stop_and_lose_records(broker, "early", "damaged")
         with broker.store.outage():
             broker.start()
-            until_problem(stream, "store_unavailable")
+            stream.until_problem("store_unavailable")
             reader = broker.spawn("sub early --from earliest --until-end --show-offsets")
             assert "damaged" not in first_warning(reader)
             assert broker.run("group poll early workers --wait 100ms", check=False).stdout == ""
-        check_follower(stream, reader)
+        stream.check_follower(reader)
         assert stream.consume("workers", len(stream.sent[0])) == stream.sent[0]
 
 
 @pytest.mark.slow
 def test_an_added_shard_starts_no_history_in_an_empty_mount_point(make_folder):
-    with running(make_folder, TieredBroker, Directory(make_folder("store") / "store")) as broker:
+    with with_store(make_folder) as broker:
         stream, root = Stream.create(broker, "growing"), broker.store.root
         stream.offload(100)
         mounted = root.rename(f"{root}-mounted")
@@ -388,11 +384,11 @@ def test_an_added_shard_starts_no_history_in_an_empty_mount_point(make_folder):
 
 
 def test_a_store_is_used_only_once_it_can_fence_and_delete(make_folder):
-    with MockS3(fences=False, bulk_deletes=False) as store, running(make_folder, TieredBroker, store) as broker:
+    with MockS3(fences=False, bulk_deletes=False) as store, BareCluster(make_folder("broker"), store=store) as broker:
         stream = Stream.create(broker, "probed")
         stream.publish(100)
         for fault in ["ignores conditional writes", "bulk_delete = false"]:
-            until(f"health reports {fault}", lambda fault=fault: fault in str(broker.problem(stream)))
+            until(f"health reports {fault}", lambda fault=fault: fault in str(stream.problem()))
             assert not stream.objects(suffix="")
             store.fences = True
         broker.restart(store.definition | {"bulk_delete": False})

@@ -11,22 +11,12 @@ import time
 import pytest
 from confluent_kafka import TopicPartition
 
+from support.bare import BareCluster
 from support.health_watch import health_agrees
 from support.kafka_clients import take
-from support.object_stores import Bucket, Directory, SeaweedFS
-from support.processes import LONG, NAMESPACE, OTHER_TENANT, Broker, stream_definition
-from support.tier_checks import (
-    CONFLICT,
-    NOT_FOUND,
-    UNREACHABLE,
-    check_follower,
-    first_warning,
-    running,
-    until_no_problem,
-    until_problem,
-)
-from support.tiered import KEYS, MIB, RECOVERY_S, Stream, TieredBroker, TieredCluster, define
-from support.trio import NODES
+from support.object_stores import Bucket, Directory, SeaweedFS, define
+from support.processes import LONG, NAMESPACE, OTHER_TENANT, stream_definition
+from support.tiered import CONFLICT, KEYS, MIB, NOT_FOUND, RECOVERY_S, UNREACHABLE, Stream, first_warning
 from support.waiting import DEADLINE_S, Job, until
 
 pytestmark = pytest.mark.stores
@@ -48,22 +38,22 @@ def new_store(request, make_folder):
 @pytest.fixture(scope="module")
 def broker(make_folder, new_store):
     """Tests that share it leave it running, with its store defined and reachable."""
-    with running(make_folder, TieredBroker, new_store(), cores=2) as started:
+    with BareCluster(make_folder("broker"), store=new_store(), cores="0,1") as started:
         yield started
 
 
 @pytest.fixture
 def spare(make_folder, broker):
     """An empty cluster with the same store."""
-    with running(make_folder, TieredBroker, broker.store) as started:
+    with BareCluster(make_folder("broker"), store=broker.store) as started:
         yield started
 
 
 @pytest.fixture
 def cluster(make_folder, new_store):
-    with running(make_folder, TieredCluster, new_store(), segment_bytes=["1MiB", "1536KiB", "2MiB"]) as started:
+    sizes = ["1MiB", "1536KiB", "2MiB"]
+    with BareCluster(make_folder("cluster"), brokers=3, store=new_store(), segment_bytes=sizes) as started:
         yield started
-        started.kill()
 
 
 @pytest.fixture(scope="module")
@@ -85,7 +75,7 @@ def history(broker):
 def segment_bytes(broker):
     while True:
         with contextlib.suppress(FileNotFoundError):
-            return sum(path.stat().st_size for path in broker.folder.glob("data/log/shards/*/*.seg"))
+            return sum(path.stat().st_size for path in broker.directory.glob("data/log/shards/*/*.seg"))
 
 
 def follow(stream):
@@ -211,7 +201,7 @@ def test_an_outage_deletes_nothing_and_readers_resume(broker):
     until("the manifest is loaded", lambda: broker.metric("tier_remote_bytes"))
     with broker.store.outage():
         stream.publish(4 * MIB)
-        assert "store `archive`" in until_problem(stream, "store_unavailable")
+        assert "store `archive`" in stream.until_problem("store_unavailable")
         until("the lag is reported", lambda: broker.metric("tier_lag_bytes") > 4 * MIB)
         follower = follow(stream)
         assert "(store_unavailable)" in first_warning(follower)
@@ -222,11 +212,11 @@ def test_an_outage_deletes_nothing_and_readers_resume(broker):
         witness.publish(4 * MIB)
         until("retention has run", lambda: (witness.stats() or [{}])[0].get("start"), RECOVERY_S)
         assert [payload for _, payload in stream.read(f"--from {uploaded}")[0]] == stream.sent[0][uploaded:]
-        until_problem(stream, "store_unavailable")
-    check_follower(stream, follower)
+        stream.until_problem("store_unavailable")
+    stream.check_follower(follower)
     stream.until_uploaded()
     until("local retention resumes", lambda: stream.stats()[0]["bytes"] < 3 * MIB)
-    until_no_problem(stream)
+    stream.until_no_problem()
 
 
 @pytest.mark.long
@@ -243,14 +233,14 @@ def test_a_misconfigured_store_is_not_an_empty_history(broker, mistake, hint):
     try:
         broker.restart(getattr(broker.store, mistake))
         stream.publish(MIB)
-        assert hint in until_problem(stream, "store_unavailable")
+        assert hint in stream.until_problem("store_unavailable")
         follower = follow(stream)
         assert "(store_unavailable)" in first_warning(follower)
     finally:
         broker.restart()
-    check_follower(stream, follower)
+    stream.check_follower(follower)
     stream.until_uploaded()
-    until_no_problem(stream)
+    stream.until_no_problem()
 
 
 @pytest.mark.long
@@ -258,7 +248,7 @@ def test_a_bucket_works_over_tls_and_with_credentials_from_the_environment(make_
     store = new_store()
     if isinstance(store, Directory):
         pytest.skip("needs an S3 server")
-    with running(make_folder, TieredBroker, store, env=store.environment) as broker:
+    with BareCluster(make_folder("broker"), store=store, env=store.environment) as broker:
         stream = Stream.create(broker, "reached")
         for definition in [store.encrypted, {"url": store.definition["url"], "credentials": "environment"}]:
             broker.restart(definition)
@@ -277,8 +267,8 @@ def test_requests_that_wait_for_the_store_name_it(spare):
         source = {"store": "archive", "namespace": NAMESPACE, "stream": "waiting", "backup": "latest", "ends": [1]}
         body = stream_definition("copy", 1, True, None) | {"tier": {"store": "archive", "restore": source}}
         spare.plane.call("POST", f"namespaces/{NAMESPACE}/streams", body)
-        (spare.folder / "record").write_text("record")
-        for command in [f"pub copy {spare.folder / 'record'}", "sub copy"]:
+        (spare.directory / "record").write_text("record")
+        for command in [f"pub copy {spare.directory / 'record'}", "sub copy"]:
             waiting = spare.spawn(command)
             assert "still being restored" in first_warning(waiting)
             waiting.kill()
@@ -297,12 +287,12 @@ def test_a_store_that_hangs_is_reported(spare):
     os.mkfifo(marker)
     listing = spare.spawn("stream backups hanging")
     try:
-        assert "not responding" in until_problem(stream, "store_unavailable")
+        assert "not responding" in stream.until_problem("store_unavailable")
     finally:
         listing.kill()
         os.close(os.open(marker, os.O_RDWR))
         kept.rename(marker)
-    until_no_problem(stream)
+    stream.until_no_problem()
 
 
 @pytest.mark.long
@@ -315,7 +305,7 @@ def test_uploads_stop_when_the_store_leaves_the_region_of_the_stream(spare):
     stream.publish(2 * MIB)
     until("an upload is overdue", lambda: spare.metric("tier_lag_seconds") or stream.objects() != uploaded)
     assert stream.objects() == uploaded
-    assert "is in region `elsewhere`" in until_problem(stream, "store_unavailable")
+    assert "is in region `elsewhere`" in stream.until_problem("store_unavailable")
     spare.restart()
     stream.until_uploaded()
     stream.check()
@@ -323,7 +313,7 @@ def test_uploads_stop_when_the_store_leaves_the_region_of_the_stream(spare):
 
 @pytest.mark.long
 def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder, new_store):
-    with running(make_folder, TieredBroker, new_store()) as broker:
+    with BareCluster(make_folder("broker"), store=new_store()) as broker:
         deleted = Stream.create(broker, "deleted")
         deleted.offload(MIB // 8)
         broker.restart(broker.store.empty)
@@ -331,7 +321,7 @@ def test_a_store_with_another_id_gets_no_history_backup_or_deletion(make_folder,
         stream = Stream.create(broker, "fresh")
         stream.publish(4 * MIB)
         for affected in [stream, deleted]:
-            assert "not the store that the cluster uses" in until_problem(affected, "store_unavailable")
+            assert "not the store that the cluster uses" in affected.until_problem("store_unavailable")
         failed = broker.run("stream backup fresh --retry-for 1s", check=False)
         assert failed.returncode == UNREACHABLE and "felix-store-id" in failed.stderr
         broker.restart()
@@ -355,19 +345,19 @@ def test_a_disk_that_was_rolled_back_does_not_extend_the_history(spare):
     stream = Stream.create(spare, "rewound")
     stream.offload(MIB // 8)
     spare.stop()
-    shutil.copytree(spare.folder / "data", spare.folder / "copy")
+    shutil.copytree(spare.directory / "data", spare.directory / "copy")
     spare.start()
     stream.offload(MIB // 8)
     spare.stop()
     manifests = stream.manifests()
-    shutil.rmtree(spare.folder / "data")
-    (spare.folder / "copy").rename(spare.folder / "data")
+    shutil.rmtree(spare.directory / "data")
+    (spare.directory / "copy").rename(spare.directory / "data")
     spare.start()
-    until_problem(stream, "tier_conflict")
+    stream.until_problem("tier_conflict")
     # Reusing the offsets must not hide the conflict.
     spare.run("pub rewound", stdin="other\n" * 1_000)
     spare.restart()
-    until_problem(stream, "tier_conflict")
+    stream.until_problem("tier_conflict")
     assert stream.manifests() == manifests
 
 
@@ -392,14 +382,14 @@ def test_a_damaged_object_is_reported_and_can_be_put_back(broker, damage):
     done = broker.run(f"sub {damage} --from earliest --until-end --show-offsets", check=False)
     assert done.returncode != 0 and "damaged" in done.stderr
     assert stream.parse(done.stdout)[0] == list(enumerate(before))
-    assert path in until_problem(stream, "tier_damaged")
+    assert path in stream.until_problem("tier_damaged")
     failed = broker.run(f"stream backup {damage}", check=False)
     assert failed.returncode == CONFLICT and "cannot be read" in failed.stderr
     assert stream.consume("workers", len(before + after)) == before + after
     assert broker.json(f"group describe {damage} workers")[0]["dead_letters"] == len(lost)
 
     broker.store.put(path, body)
-    until_no_problem(stream)
+    stream.until_no_problem()
     broker.run(f"group dead redrive {damage} workers --all")
     assert sorted(stream.consume("workers", len(lost))) == sorted(lost)
     stream.check()
@@ -410,7 +400,7 @@ def test_a_shard_that_lost_its_volume_continues_after_its_history(spare):
     stream = Stream.create(spare, "lost")
     stream.offload(MIB // 4)
     spare.kill()
-    shutil.rmtree(spare.folder / "data/log")
+    shutil.rmtree(spare.directory / "data/log")
     with pytest.raises(AssertionError, match="--accept-lost-volume") as refusal:
         spare.start()
     spare.env["FELIX_ACCEPT_LOST_VOLUME"] = re.search(r"--accept-lost-volume ([\w-]+)", str(refusal.value))[1]
@@ -434,8 +424,8 @@ def test_a_new_replica_copies_only_the_local_range(cluster):
     # Without a limit, the replicas keep whatever they copy.
     cluster.run("stream set grown --local-retention-bytes none --replication-factor 3 --consistency quorum")
     until("three replicas are in sync", is_copied, RECOVERY_S)
-    assert all(0 < segment_bytes(member) < 6 * MIB for member in cluster.members)
-    Broker.kill(cluster.members[NODES.index(shard()["leader"])])
+    assert all(0 < segment_bytes(member) < 6 * MIB for member in cluster.brokers)
+    cluster.nodes[shard()["leader"]].kill()
     stream.publish(MIB)
     stream.check()
 
@@ -444,21 +434,21 @@ def test_a_new_replica_copies_only_the_local_range(cluster):
 def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster):
     stream = Stream.create(cluster, "unshared")
     stream.offload(8 * MIB)
-    until("every replica has applied retention", lambda: max(map(segment_bytes, cluster.members)) < 7 * MIB)
+    until("every replica has applied retention", lambda: max(map(segment_bytes, cluster.brokers)) < 7 * MIB)
     node = cluster.json("shard ls --name unshared")[0]["replicas"][0]
-    stray = cluster.members[NODES.index(node)]
-    Broker.kill(stray)
-    define(cluster.folder, cluster.store.empty)
-    Broker.start(stray)
-    assert node in until_problem(stream, "store_unavailable")
+    stray = cluster.nodes[node]
+    stray.kill()
+    define(cluster.directory, cluster.store.empty)
+    stray.start()
+    assert node in stream.until_problem("store_unavailable")
 
     def move():
         return cluster.run(f"shard move unshared 0 --to {node}", check=False).stderr
 
     def restart_the_others():
-        for member in [member for member in cluster.members if member is not stray]:
-            Broker.kill(member)
-            Broker.start(member)
+        for member in [member for member in cluster.brokers if member is not stray]:
+            member.kill()
+            member.start()
 
     until(f"{node} may not lead", lambda: "cannot use the store" in move(), RECOVERY_S)
     # It leads only once no other broker has the store either.
@@ -466,9 +456,9 @@ def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster)
     until(f"{node} leads", lambda: "already leads" in move(), RECOVERY_S)
     follower = follow(stream)
     assert "(store_unavailable)" in first_warning(follower)
-    define(cluster.folder, cluster.store.definition)
+    define(cluster.directory, cluster.store.definition)
     restart_the_others()
-    check_follower(stream, follower)
+    stream.check_follower(follower)
 
 
 @pytest.mark.slow
@@ -476,22 +466,18 @@ def test_a_broker_that_does_not_share_the_store_serves_no_empty_history(cluster)
 def test_a_leader_that_loses_the_store_hands_over_or_health_names_the_move(cluster):
     stream = Stream.create(cluster, "cut")
     single = Stream.create(cluster, "single", "--tier archive --replication-factor 1")
-
-    def leader(name):
-        return cluster.json(f"shard ls --name {name}")[0]["leader"]
-
     stream.offload(4 * MIB)
     single.offload(100)
     cluster.run("placement pause")
     # This broker sees the store through links, which stand for its mount.
-    node, mount = leader("single"), cluster.folder / "mount"
+    node, mount = cluster.leader("single"), cluster.directory / "mount"
     mount.mkdir()
     for entry in ["felix-store-id", "streams"]:
         (mount / entry).symlink_to(cluster.store.root / entry)
-    member = cluster.members[NODES.index(node)]
-    Broker.kill(member)
-    define(cluster.folder, {"directory": str(mount)})
-    Broker.start(member)
+    member = cluster.nodes[node]
+    member.kill()
+    define(cluster.directory, {"directory": str(mount)})
+    member.start()
     move = f"shard move cut 0 --to {node}"
     until(f"{node} leads", lambda: "already leads" in cluster.run(move, check=False).stderr)
     for own in [stream, single]:
@@ -499,12 +485,12 @@ def test_a_leader_that_loses_the_store_hands_over_or_health_names_the_move(clust
 
     for link in list(mount.iterdir()):
         link.unlink()
-    until(f"{node} hands over", lambda: leader("cut") != node, RECOVERY_S)
+    until(f"{node} hands over", lambda: cluster.leader("cut") != node, RECOVERY_S)
     stream.check()
-    move = until("health names a move", lambda: re.search("`felix (shard move [^`]+)`", str(cluster.problem(single))))
+    move = until("health names a move", lambda: re.search("`felix (shard move [^`]+)`", str(single.problem())))
     assert "store_unusable" in cluster.run("cluster health", check=False).stdout
     cluster.run(move[1])
-    until_no_problem(single)
+    single.until_no_problem()
     single.check()
 
 
@@ -514,18 +500,18 @@ def survive(cluster, failpoint, action, stream):
     A dead broker stays down until the next one dies, so the action can only finish after a failover.
     """
     cluster.kill()
-    for member in cluster.members:
+    for member in cluster.brokers:
         member.env["FELIX_FAILPOINT"] = f"run.tier.{failpoint}"
     cluster.start()
     job, dead = Job(action), []
 
     def is_done():
-        for member in cluster.members:
+        for member in cluster.brokers:
             if "FELIX_FAILPOINT" in member.env and member.process.poll() is not None:
                 assert member.process.returncode == -signal.SIGKILL, member.log.read_text()
                 del member.env["FELIX_FAILPOINT"]
                 if dead:
-                    Broker.start(dead[-1])
+                    dead[-1].start()
                 dead.append(member)
         if job.done:
             job.result()
@@ -533,11 +519,11 @@ def survive(cluster, failpoint, action, stream):
 
     with health_agrees(cluster.client_env(), stream.name):
         until(f"the action ends, and a broker has died at {failpoint}", is_done, 3 * RECOVERY_S)
-        for member in cluster.members:
+        for member in cluster.brokers:
             # One that has not reached the failpoint still could.
             if member.env.pop("FELIX_FAILPOINT", None) or member is dead[-1]:
-                Broker.kill(member)
-                Broker.start(member)
+                member.kill()
+                member.start()
 
 
 def kills(quick, *others):
@@ -567,7 +553,7 @@ def test_kills_during_uploads_lose_and_repeat_nothing(cluster, failpoint):
 @kills("sealed", "copied")
 def test_a_history_moves_to_another_store_under_load_and_despite_kills(make_folder, new_store, failpoint):
     annex = new_store()
-    with running(make_folder, TieredCluster, new_store(), annex=annex) as cluster:
+    with BareCluster(make_folder("cluster"), brokers=3, store=new_store(), annex=annex) as cluster:
         stream = Stream.create(cluster, "moved", shards=2)
         stream.offload(3 * MIB, steps=3)
         stream.until_evicted()
@@ -589,12 +575,11 @@ def test_a_history_moves_to_another_store_under_load_and_despite_kills(make_fold
         stream.until_evicted()
         stream.check()
         stream.until_tidy()
-        cluster.kill()
 
 
 def test_a_stream_cancels_a_move_stops_tiering_and_starts_again(make_folder, new_store):
     annex = Directory(make_folder("annex") / "store")
-    with running(make_folder, TieredBroker, new_store(), annex=annex) as broker:
+    with BareCluster(make_folder("broker"), store=new_store(), annex=annex) as broker:
         stream = Stream.create(broker, "undecided")
         stream.offload(4 * MIB)
         stream.until_evicted()
@@ -602,7 +587,7 @@ def test_a_stream_cancels_a_move_stops_tiering_and_starts_again(make_folder, new
         with annex.outage():
             stuck = broker.run("stream move-history undecided --tier annex --retry-for 2s", check=False)
             assert stuck.returncode == UNREACHABLE and "moving to annex" in broker.run("stream ls").stdout
-            until("health reports the move", lambda: broker.problem(stream))
+            until("health reports the move", lambda: stream.problem())
             stuck = broker.run("stream move-history undecided --tier annex --retry-for 2s", check=False)
             assert stuck.stderr.startswith("the move is waiting: ")
             stream.offload(MIB)
@@ -617,7 +602,7 @@ def test_a_stream_cancels_a_move_stops_tiering_and_starts_again(make_folder, new
         broker.run("stream set undecided --retention-bytes 1MiB --yes")
         stream.publish(4 * MIB)
         until("retention applies without uploads", lambda: stream.stats()[0]["start"] > records[-1][0])
-        until("health forgets the move", lambda: broker.problem(stream) is None)
+        until("health forgets the move", lambda: stream.problem() is None)
         assert stream.objects() == objects
 
         broker.run("stream set undecided --tier annex")
@@ -672,7 +657,7 @@ def test_kills_while_a_stream_is_deleted_leave_no_object(cluster):
 
     def delete():
         cluster.run("stream rm doomed --yes")
-        logs = [member.log for member in cluster.members]
+        logs = [member.log for member in cluster.brokers]
         until("a broker finishes", lambda: any("deleted the history" in log.read_text() for log in logs), RECOVERY_S)
         assert not stream.objects(suffix="")
 
@@ -691,7 +676,7 @@ def test_kills_during_a_backup_lose_and_repeat_nothing(cluster, failpoint):
         stream.until_tidy("backups")
 
     survive(cluster, failpoint, back_up, stream)
-    for member in cluster.members:
+    for member in cluster.brokers:
         member.env.clear()
     cluster.restart()
     cluster.run("stream restore saved --store archive --as copy")

@@ -24,30 +24,26 @@ def add_tenant(cluster, *flags):
     return login
 
 
-def test_a_shard_can_be_moved_before_its_broker_has_reported_it(tmp_path):
+def test_moves_and_drains_do_not_wait_for_a_brokers_next_report(tmp_path):
+    def move(stream, volume, *flags):
+        cluster.run("volume", "move", stream, "0", "--node=broker-2", f"--to=broker-2-{volume}", *flags)
+
     with Drives(tmp_path) as cluster:
         for stream in ["one", "two", "three"]:
             cluster.run("stream", "create", stream, "--durable")
-            cluster.run("volume", "move", stream, "0", "--node=broker-2", "--to=broker-2-a")
+            move(stream, "a")
+        until("the moves have ended", lambda: not cluster.json("volume", "moves"), WAIT_S)
 
-
-def test_a_volume_can_take_shards_as_soon_as_it_is_undrained(tmp_path):
-    with Drives(tmp_path) as cluster:
-        cluster.run("stream", "create", "one", "--durable")
         cluster.run("volume", "drain", "broker-2", "broker-2-a", "--wait")
         cluster.run("volume", "undrain", "broker-2", "broker-2-a")
-        cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-a", "--wait")
+        move("one", "a", "--wait")
 
-
-def test_a_drain_can_be_ended_before_its_broker_reports_again(tmp_path):
-    with Drives(tmp_path) as cluster:
-        cluster.run("stream", "create", "one", "--durable")
         cluster.publish("one")
-        cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-b", "--wait")
+        move("one", "b", "--wait")
         cluster.run("volume", "drain", "broker-2", "broker-2-a", "--wait")
         cluster.nodes["broker-2"].kill()
         cluster.run("volume", "undrain", "broker-2", "broker-2-a")
-        cluster.run("volume", "move", "one", "0", "--node=broker-2", "--to=broker-2-a")
+        move("one", "a")
         assert [os.path.basename(own["to"]) for own in cluster.json("volume", "moves")] == ["broker-2-a"]
 
 

@@ -2,16 +2,12 @@
 
 import contextlib
 import json
-import os
 import select
-import signal
 import socket
-import subprocess
 import time
 
 from support.dev import Dev
 from support.processes import end
-from support.waiting import until
 
 
 def relay(front, broker, is_done):
@@ -40,10 +36,7 @@ def relay(front, broker, is_done):
 
 def test_a_commit_that_is_retried_after_its_entity_has_moved_is_stored_once(tmp_path):
     def stored():
-        process, log = dev.command("sub", "s", "--from=earliest", "--until-end", "-ojson", stdout=subprocess.PIPE)
-        lines = process.communicate(timeout=60)[0].splitlines()
-        assert process.returncode == 0, log.read_text()
-        return [json.loads(line)["shard"] for line in lines]
+        return [json.loads(line)["shard"] for line in dev.records("s", "-ojson")]
 
     dev = Dev(tmp_path)
     with contextlib.ExitStack() as cleanup:
@@ -59,9 +52,7 @@ def test_a_commit_that_is_retried_after_its_entity_has_moved_is_stored_once(tmp_
         dev.run("stream", "set", "s", "--shards=8", "--accept-state-loss")
         assert commit.poll() is None, log.read_text()
         # A live broker would send the response again.
-        killed = dev.ready["pids"]["broker"]
-        os.kill(killed, signal.SIGKILL)
-        until("the broker has restarted", lambda: dev.ready["pids"]["broker"] != killed)
+        dev.restart()
         relay(front, broker, lambda: commit.poll() is not None)
         assert commit.returncode == 0, log.read_text()
         assert stored() == [0]

@@ -87,7 +87,7 @@ def publish(cluster, stream, seed, size):
 
 @contextlib.contextmanager
 def without_leader(cluster, stream):
-    leader = cluster.nodes[cluster.json("shard", "ls", f"--name={stream}")[0]["leader"]]
+    leader = cluster.nodes[cluster.leader(stream)]
     leader.kill()
     yield
     leader.start()

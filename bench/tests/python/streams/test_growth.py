@@ -152,7 +152,7 @@ def grow_with_kills(cluster, programs, victims, pause):
     with Load(cluster, programs) as load:
         load.until_progress()
         for shards, victim in zip([5, 16], victims, strict=True):
-            leader = cluster.json("shard", "ls", "--name=orders")[0]["leader"]
+            leader = cluster.leader("orders")
             server = cluster.nodes[leader] if victim == "leader" else cluster.instances[0]
             cluster.run("stream", "set", "orders", f"--shards={shards}", "--no-wait")
             pause()

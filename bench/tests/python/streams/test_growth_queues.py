@@ -100,7 +100,7 @@ def test_an_unsettled_record_holds_back_only_its_own_key_for_every_consumer(clus
     assert cluster.run("group", "poll", "jobs", "g", "--wait=1ms").stdout == ""
 
     # New leaders find the same keys held. The claims on shard 0 end with its leader.
-    leader = cluster.nodes[cluster.json("shard", "ls", "--name=jobs")[0]["leader"]]
+    leader = cluster.nodes[cluster.leader("jobs")]
     leader.kill()
     publish(cluster, "jobs", KEYS, 4)
     released = [job_id for step in range(5) for job_id in ids(HELD[4:8], step)]
@@ -135,7 +135,7 @@ def test_ids_hold_across_added_shards(cluster, gateway):
     for racer in racers:
         racer.result(WAIT_S)
     grow(cluster, "once", 7)
-    leader = cluster.nodes[cluster.json("shard", "ls", "--name=once")[0]["leader"]]
+    leader = cluster.nodes[cluster.leader("once")]
     leader.kill()
     assert [result["duplicates"] for result in race()] == [100] * 3
     leader.start()

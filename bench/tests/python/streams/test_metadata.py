@@ -13,7 +13,7 @@ from support.waiting import until
 
 @pytest.fixture(scope="module")
 def dev(tmp_path_factory):
-    with Dev(tmp_path_factory.mktemp("dev"), "--nodes=3", "--set=record_publishers=true") as made:
+    with Dev(tmp_path_factory.mktemp("dev"), "--nodes=3", "--set=record_publishers=true", cores="0") as made:
         yield made
 
 
@@ -30,8 +30,8 @@ def records(dev, command):
 def test_the_cli_shows_metadata_and_the_old_client_sees_only_values(dev, options):
     name = "memory" if options == "--memory" else "log"
     dev.out(f"stream create {name} --shards=1 {options}")
-    dev.out(f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", "one\n")
-    dev.out(f"pub {name} --key-column 1 --null", "gone\tignored\n")
+    dev.out(f"pub {name} --key k --header a=1 --header b= --header a=x=y --event-time 2030-01-01", stdin="one\n")
+    dev.out(f"pub {name} --key-column 1 --null", stdin="gone\tignored\n")
     client = dev.connect()
     client.publish(name, b"old", key=b"routes")
 

@@ -1,15 +1,13 @@
 """A mistyped name, or a version from a deleted cache, is refused by every client."""
 
 import json
-import socket
 import struct
 
 import pytest
 
 from support.cluster import Cluster
 from support.gateways import Gateway
-from support.kafka_frames import call, frame
-from support.waiting import DEADLINE_S
+from support.kafka_frames import dial, log_in
 
 
 @pytest.fixture(scope="module")
@@ -71,18 +69,15 @@ def test_a_version_from_a_deleted_cache_matches_nothing(d, gateway):
 
 
 def test_a_kafka_login_needs_a_namespace_that_exists(d):
-    def log_in(namespace):
-        host, port = d.kafka_addr.split(":")
-        plain = f"\0main/{namespace}\0{token}".encode()
-        with socket.create_connection((host, int(port)), timeout=DEADLINE_S) as connection:
-            call(connection, frame(17, 1, b"\0\5PLAIN"))
-            return call(connection, frame(36, 0, struct.pack(">i", len(plain)) + plain))
+    def response(namespace):
+        with dial(d.kafka_addr) as connection:
+            return log_in(connection, f"main/{namespace}", token)
 
     token = d.admin_token("felix-broker")
-    refusal = log_in("defualt")
+    refusal = response("defualt")
     assert refusal[:2] == struct.pack(">h", 58) and b"namespace does not exist" in refusal
     d.run("namespace", "create", "empty")
-    assert log_in("empty")[:2] == b"\0\0"
+    assert response("empty")[:2] == b"\0\0"
 
 
 def test_a_role_cannot_be_assigned_to_a_role(d):

@@ -5,21 +5,18 @@ import os
 import pytest
 from confluent_kafka import TopicPartition
 
+from support.bare import NODES, BareCluster
 from support.kafka_clients import take, values
 from support.object_stores import Directory
-from support.processes import Broker, Brokers
-from support.tiered import MIB, RECOVERY_S, Stream, TieredCluster
-from support.trio import NODES
+from support.tiered import MIB, RECOVERY_S, Stream
 from support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture(scope="module")
 def cluster(make_folder):
-    brokers = Brokers(make_folder, TieredCluster)
-    started = brokers(store=Directory(make_folder("store")))
-    started.run("placement pause")
-    yield started
-    brokers.end()
+    with BareCluster(make_folder("cluster"), brokers=3, store=Directory(make_folder("store"))) as started:
+        started.run("placement pause")
+        yield started
 
 
 def publish(cluster, stream, count):
@@ -30,26 +27,18 @@ def stats(cluster, stream):
     return cluster.json(f"stream stats {stream}")["shards"][0]
 
 
-def leader(cluster, stream):
-    assignments = cluster.plane.operate("GET", "shard-assignments")["items"]
-    return next(own["leader"] for own in assignments if own["stream"] == stream)
-
-
 def change_leader(cluster, stream):
     """The new leader takes one offset."""
-    until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
-    target = NODES[NODES.index(leader(cluster, stream)) - 1]
-    move = f"shard move {stream} 0 --to {target}"
-    # Health counts a follower that lacks nothing at once. A move also needs its leader's report, up to a second later.
-    until(f"{target} can lead", lambda: cluster.run(f"{move} --dry-run", check=False).returncode == 0, RECOVERY_S)
-    cluster.run(move)
-    until(f"{target} leads", lambda: leader(cluster, stream) == target and cluster.is_replicated(), RECOVERY_S)
+    cluster.until_replicated()
+    target = NODES[NODES.index(cluster.leader(stream)) - 1]
+    cluster.move_leader(stream, target)
+    cluster.until_replicated()
 
 
 def restart(cluster):
     assert cluster.stop() == 0
     cluster.start()
-    until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
+    cluster.until_replicated()
 
 
 def consumed(cluster, stream, flags=""):
@@ -92,7 +81,7 @@ def test_positions_survive_retention_and_trims_across_leader_changes(cluster):
     # Brokers apply the old limits until they next read the catalog, which they must do to hold a newer stream.
     cluster.run("stream create newer --durable --replication-factor 3")
     publish(cluster, "newer", 1)
-    until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
+    cluster.until_replicated()
     for stream in streams:
         publish(cluster, stream, 5)
     for stream in ["cut", "cut-tier"]:
@@ -114,11 +103,11 @@ def test_lag_and_losses_count_records(cluster):
     # With this consistency, a leader that replaces a dead one skips about a million offsets.
     stream = consumed(cluster, "lagging", "--consistency leader")
     publish(cluster, stream, 3)
-    until("every replica is in sync", cluster.is_replicated, RECOVERY_S)
-    old = cluster.members[NODES.index(leader(cluster, stream))]
-    Broker.kill(old)
+    cluster.until_replicated()
+    old = cluster.nodes[cluster.leader(stream)]
+    old.kill()
     publish(cluster, stream, 4)
-    Broker.start(old)
+    old.start()
     assert stats(cluster, stream)["tail"] > 100_000
 
     def top():
@@ -145,7 +134,7 @@ def test_a_hanging_store_does_not_delay_other_partitions(cluster):
     os.mkfifo(first)
     # One broker leads both, so that they share a fetch.
     cluster.run("stream create hot --durable --replication-factor 3")
-    while leader(cluster, "hot") != leader(cluster, "cold"):
+    while cluster.leader("hot") != cluster.leader("cold"):
         change_leader(cluster, "hot")
     # A client that gives up on a request sooner than the broker gives up on the store.
     settings = {"enable.auto.commit": False, "socket.timeout.ms": 4_000, "error_cb": (errors := []).append}

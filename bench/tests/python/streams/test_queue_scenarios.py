@@ -10,7 +10,7 @@ from support.cluster import Cluster
 from support.gateways import WAIT_S, Gateway
 from support.processes import end, program, start
 from support.queue_clients import GROUP, CliClient, HttpClient, PythonClient, Refused, SdkClient
-from support.waiting import move_leader, until
+from support.waiting import until
 
 CLIENTS = {"sdk": SdkClient, "cli": CliClient, "http": HttpClient, "python": PythonClient}
 HOUR_MS = 3_600_000
@@ -132,13 +132,10 @@ def a_crashing_job_is_the_only_dead_letter(queue, client):
 
 @scenario()
 def a_claim_survives_a_planned_move(queue, client):
-    def leader():
-        return queue.cluster.json("shard", "ls", f"--name={queue.stream}")[0]["leader"]
-
     queue.publish("before")
     job = queue.take("before")
-    (other,) = {"broker-1", "broker-2"} - {leader()}
-    move_leader(queue.cluster, queue.stream, other)
+    (other,) = queue.cluster.followers(queue.stream)
+    queue.cluster.move_leader(queue.stream, other)
     queue.publish("after")
     assert [job.payload for job in queue.claim(10)] == ["after"]
     if "extend" not in client.lacks:

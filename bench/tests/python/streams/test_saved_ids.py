@@ -6,7 +6,7 @@ import pytest
 
 from support.cluster import NAMES, WAIT_S, Cluster
 from support.instances import STREAMS
-from support.waiting import move_leader, until
+from support.waiting import until
 
 RECORDS = 4_000
 LINES = "".join(json.dumps({"id": number, "text": "x" * 1_000}) + "\n" for number in range(RECORDS))
@@ -23,12 +23,8 @@ def publish(cluster, name):
     return json.loads(cluster.run("pub", name, "--id-field=id", "-o", "json", stdin=LINES).stdout).get("duplicates", 0)
 
 
-def leader(cluster, name, shard=0):
-    return cluster.json("shard", "ls", f"--name={name}")[shard]["leader"]
-
-
 def move(cluster, name, node, shard=0):
-    move_leader(cluster, name, node, shard)
+    cluster.move_leader(name, node, shard)
     cluster.until_findings()
 
 
@@ -48,7 +44,7 @@ def create(cluster, name, replicas, *flags):
 @pytest.mark.slow
 def test_a_follower_that_missed_the_records_has_their_ids(cluster):
     create(cluster, "tiered", 3, "--tier=default")
-    follower = next(name for name in NAMES if name != leader(cluster, "tiered"))
+    follower = cluster.followers("tiered")[0]
     cluster.nodes[follower].stop()
     assert publish(cluster, "tiered") == 0
     until_removed(cluster, "tiered")
@@ -69,7 +65,7 @@ def test_an_unreplicated_shard_moves_with_the_ids_of_removed_records(cluster):
     create(cluster, "single", 1)
     assert publish(cluster, "single") == 0
     until_removed(cluster, "single")
-    move(cluster, "single", next(name for name in NAMES if name != leader(cluster, "single")))
+    move(cluster, "single", cluster.followers("single")[0])
     assert publish(cluster, "single") == RECORDS
     cluster.until_findings()
 
@@ -124,7 +120,7 @@ def test_health_names_a_group_that_waits_for_an_older_shard(cluster):
         return cluster.run("group", "poll", "jobs", "g", "--shard=1", "--wait=1s", check=False).stdout
 
     grow_backlogged(cluster, "jobs", 1, 2)
-    older = leader(cluster, "jobs")
+    older = cluster.leader("jobs")
     move(cluster, "jobs", next(name for name in NAMES if name != older), shard=1)
     publish_keys(cluster, "jobs", range(20))
     cluster.nodes[older].kill()

@@ -158,7 +158,9 @@ def test_dead_letters_beyond_one_response_are_covered(d, q):
     d.run("pub", q, stdin=lines(range(total)))
 
     def expire_some():
-        d.run("group", "poll", q, "g", "--max=1000", "--visibility=1ms", "--wait=1ms")
+        # Counting lists every dead letter so far, so it costs more than these polls.
+        for _ in range(22):
+            d.run("group", "poll", q, "g", "--max=1000", "--visibility=1ms", "--wait=1ms")
         return counts(d, q)[2] == total
 
     until("every record is a dead letter", expire_some, 300)

@@ -5,12 +5,14 @@ The asyncio form runs on an event loop of its own thread. Every call has a deadl
 
 import asyncio
 import concurrent.futures
+import contextlib
 import threading
 
 import felix
+import pytest
 
 from support.processes import NAMESPACE, TENANT
-from support.waiting import in_time
+from support.waiting import in_time, until
 
 CALL_S = 45.0
 
@@ -145,6 +147,23 @@ FACES = {face.name: face for face in (SyncFace, AsyncFace)}
 
 def connect(face, broker, token, **options):
     return face.connect(broker.addr, tenant_id=TENANT, token=token, ca_file=broker.ca_file, **options)
+
+
+def refused(call, kind=felix.FelixError):
+    """Returns the error that `call` must raise."""
+    with pytest.raises(kind) as caught:
+        call()
+    return caught.value
+
+
+def eventually(what, call, within=40):
+    """Repeats a call that may fail while a broker is down, and returns its result."""
+
+    def attempt():
+        with contextlib.suppress(felix.FelixError):
+            return [call()]
+
+    return until(what, attempt, within)[0]
 
 
 class Scoped:

@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import itertools
-import json
 import os
 import pathlib
 import shutil
@@ -14,15 +13,13 @@ import uuid
 import felix
 
 from support import processes
-from support.health_watch import RISKS
-from support.kafka_clients import Clients
+from support.deployment import WAIT_S, Deployment
 from support.needs import need_namespaces
 from support.ports import free_block
 from support.processes import QUICK_GROUPS, Server, program, start
 from support.waiting import until
 
 NAMES = ["broker-1", "broker-2", "broker-3"]
-WAIT_S = 60
 # Small files and short timers, so that a few megabytes are offloaded and evicted within seconds.
 SMALL_FILES = ["--segment-bytes=1MiB", "--retention-check-ms=100", "--offload-after-ms=100", "--offload-cache=32MiB"]
 # A cluster has small commit slots unless it is given this flag.
@@ -43,7 +40,7 @@ def overridden(*flags):
     return list({flag.partition("=")[0]: flag for flag in flags}.values())
 
 
-class Cluster(contextlib.AbstractContextManager, Clients):
+class Cluster(Deployment):
     """Tenant `main` with an admin context, and its running servers.
 
     - `flags` go to every broker, `ctrl_flags` to the first control-plane instance, and `init` to `felix init`.
@@ -71,7 +68,8 @@ class Cluster(contextlib.AbstractContextManager, Clients):
         ctrl_flags=(),
         env=(),
     ):
-        self.directory, self.files = directory, directory / "cluster"
+        super().__init__(directory)
+        self.files = directory / "cluster"
         self.history, self.ca_file = self.files / "history", str(self.files / "ca.pem")
         self.flags = [f"--cores={cores}", *SMALL_FILES * (small or store), *flags]
         self.catalog, self.has_kafka, self.offloads = catalog, kafka, store
@@ -88,7 +86,8 @@ class Cluster(contextlib.AbstractContextManager, Clients):
                 self.start(instances, *ctrl_flags).start_brokers(brokers)
             on_failure.pop_all()
 
-    def __exit__(self, *_):
+    def __exit__(self, *error):
+        super().__exit__(*error)
         for server in reversed(self.servers):
             server.kill()
         shutil.rmtree(self.files)
@@ -211,6 +210,10 @@ class Cluster(contextlib.AbstractContextManager, Clients):
         self.until_live(count)
         return self
 
+    def followers(self, name):
+        """The names of the brokers that do not lead the first shard."""
+        return sorted(set(self.nodes) - {self.leader(name)})
+
     def until_live(self, count):
         def live():
             return sum(own["node"]["status"]["lifecycle"] == "live" for own in self.get("/v1/nodes")["items"])
@@ -229,33 +232,7 @@ class Cluster(contextlib.AbstractContextManager, Clients):
     # `felix` commands
 
     def client_env(self):
-        """The environment of a `felix` command that the administrator runs."""
         return ({"FELIX_BROKERS": ",".join(self.broker_addresses)} if self.broker_addresses else {}) | self.env
-
-    def spawn(self, *arguments, env=()):
-        """Starts a command with text pipes."""
-        pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
-        command = [program("felix"), *map(str, arguments)]
-        return start(command, os.devnull, env=self.client_env() | dict(env), cwd=self.directory, text=True, **pipes)
-
-    def run(self, *arguments, stdin="", env=(), check=True):
-        process = self.spawn(*arguments, env=env)
-        stdout, stderr = process.communicate(stdin, 120)
-        assert not check or process.returncode == 0, (arguments, stderr, stdout[-2000:])
-        return subprocess.CompletedProcess(arguments, process.returncode, stdout, stderr)
-
-    def json(self, *arguments, **more):
-        return json.loads(self.run(*arguments, "--output=json", **more).stdout)
-
-    def out(self, *arguments, **more):
-        return self.run(*arguments, **more).stdout.strip()
-
-    def works(self, *arguments, **more):
-        return self.run(*arguments, check=False, **more).returncode == 0
-
-    def refused(self, why, *arguments, **more):
-        done = self.run(*arguments, check=False, **more)
-        assert done.returncode != 0 and why in done.stderr, done
 
     def stream(self, *flags):
         """Creates a durable stream whose first record is `first`."""
@@ -263,12 +240,6 @@ class Cluster(contextlib.AbstractContextManager, Clients):
         self.run("stream", "create", name, "--durable", *flags)
         self.run("pub", name, *flags, stdin="first\n")
         return name
-
-    def replay(self, stream, *flags):
-        return self.run("sub", stream, "--from=earliest", "--until-end", *flags).stdout
-
-    def records(self, stream, *flags):
-        return self.replay(stream, *flags).splitlines()
 
     # Credentials and clients
 
@@ -339,42 +310,7 @@ class Cluster(contextlib.AbstractContextManager, Clients):
         """The sum of the series that start with `prefix`, over all brokers."""
         return sum(sum(processes.series(own.ready["metrics_url"], prefix)) for own in servers or self.brokers)
 
-    def healthy(self, shards):
-        def look():
-            health = self.get("/v1/cluster/health")
-            return health["healthy"] and health["shards"] == shards
-
-        until(f"{shards} shards are healthy", look, WAIT_S)
-
-    def findings(self):
-        """One finding of each code, apart from the risks that these clusters are set up with."""
-        findings = self.get("/v1/cluster/health")["findings"]
-        return {own["code"]: own for own in findings if own["code"] not in RISKS}
-
-    def until_findings(self, *codes):
-        """Waits until health has exactly these codes."""
-        found = {}
-
-        def match():
-            found.clear()
-            found.update(self.findings())
-            return set(found) == set(codes)
-
-        try:
-            until(f"health reports {codes}", match, WAIT_S)
-        except AssertionError as error:
-            raise AssertionError(found) from error
-        return found
-
     # The store
-
-    def until_uploaded(self, stream):
-        def is_uploaded():
-            done = self.run("stream", "stats", stream, "--output=json", check=False)
-            total = done.returncode == 0 and json.loads(done.stdout)["total"]
-            return total and total.get("remote_bytes") and total.get("upload_lag_bytes") == 0
-
-        until(f"{stream} is uploaded", is_uploaded, WAIT_S)
 
     def paths(self):
         """The files in the store. Unlike `rglob`, this tolerates a directory that is being deleted."""

@@ -20,15 +20,9 @@ class Site(Cluster):
     def findings(self):
         return {code: finding for code, finding in super().findings().items() if code != "placement_paused"}
 
-    def assignments(self):
-        return self.get("/v1/shard-assignments")["items"]
-
-    def shard(self, name):
-        return next(row for row in self.assignments() if row["stream"] == name)
-
     def roles(self, name):
         """The leader, and then the other brokers."""
-        leader = self.shard(name)["leader"]
+        leader = self.leader(name)
         return sorted(NAMES, key=lambda node: node != leader)
 
     def data_dir(self, node):

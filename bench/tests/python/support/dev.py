@@ -1,20 +1,18 @@
 """A running `felix dev`."""
 
-import contextlib
 import itertools
 import json
 import os
 import pathlib
 import shutil
 import signal
-import subprocess
 
 import pytest
 
 from support.client_forms import Scoped, SyncFace
+from support.deployment import Deployment
 from support.health_watch import RISKS
-from support.kafka_clients import Clients
-from support.processes import Server, end, program, series, start
+from support.processes import Server, end, http, program, series, start
 from support.waiting import until
 
 KAFKA = ["--kafka", "--token-ttl=1h"]
@@ -22,26 +20,27 @@ KAFKA = ["--kafka", "--token-ttl=1h"]
 QUICK_KAFKA = [*KAFKA, "--set=kafka_initial_rebalance_delay_ms=0"]
 
 
-class Dev(contextlib.AbstractContextManager, Clients):
-    """A running `felix dev`, and the `felix` commands against it. As a context manager, it must stop with status 0."""
+class Dev(Deployment):
+    """As a context manager, it must stop with status 0."""
 
     user = "demo/default"
 
-    def __init__(self, folder, *options, cores="0,1,2,3"):
-        self.folder = pathlib.Path(folder)
-        self.output, self._commands = self.folder / "dev.out", itertools.count()
+    def __init__(self, directory, *options, cores="0,1"):
+        super().__init__(pathlib.Path(directory))
+        self.output, self._numbers = self.directory / "dev.out", itertools.count()
         self.environment = {
-            "FELIX_CONTEXT_DIR": str(self.folder / "context"),
+            "FELIX_CONTEXT_DIR": str(self.directory / "context"),
             "FELIX_BIN_DIR": os.path.dirname(program("felix")),
         }
-        arguments = [program("felix"), "dev", f"--data-dir={self.folder / 'data'}", f"--cores={cores}", "--port=0"]
+        arguments = [program("felix"), "dev", f"--data-dir={self.directory / 'data'}", f"--cores={cores}", "--port=0"]
         arguments += ["--set=pin=false", "--set=spin_us=0", *options]
         with self.output.open("wb") as output:
-            server = Server(self.folder, "dev", arguments, self.environment).spawn(stdout=output).wait()
+            server = Server(self.directory, "dev", arguments, self.environment).spawn(stdout=output).wait()
         self.process, self.log, self.ready_file = server.process, server.log, server.ready_file
         self.ca_file = self.ready["ca_file"]
 
     def __exit__(self, error, *_):
+        super().__exit__()
         assert self.stop() == 0 or error
 
     @property
@@ -54,29 +53,23 @@ class Dev(contextlib.AbstractContextManager, Clients):
 
     def command(self, *arguments, **more):
         """Starts `felix` with these arguments. Returns the process, and the file with its standard error."""
-        log = self.folder / f"command-{next(self._commands)}.log"
+        log = self.directory / f"command-{next(self._numbers)}.log"
         arguments = [program("felix"), f"--dev={self.ready_file}", *arguments]
         return start(arguments, log, env=self.environment, **more), log
-
-    def run(self, *arguments, within=60.0, **more):
-        process, log = self.command(*arguments, **more)
-        assert process.wait(within) == 0, log.read_text()
-
-    def felix(self, line, check=True, stdin=""):
-        process, log = self.command(*line.split(), stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-        stdout, _ = process.communicate(stdin, 60)
-        assert not check or process.returncode == 0, log.read_text()
-        return subprocess.CompletedProcess(line, process.returncode, stdout, log.read_text())
-
-    def out(self, line, stdin=""):
-        return self.felix(line, stdin=stdin).stdout
 
     def table(self, line):
         header, *rows = (row.split() for row in self.out(line).splitlines())
         return [dict(zip(header, row, strict=True)) for row in rows]
 
     def client_env(self):
-        return {"FELIX_DEV_FILE": str(self.ready_file)}
+        return self.environment | {"FELIX_DEV_FILE": str(self.ready_file)}
+
+    def get(self, path):
+        ready = self.ready
+        headers = {"authorization": f"Bearer {pathlib.Path(ready['controlplane_token_file']).read_text().strip()}"}
+        status, response = http("GET", ready["controlplane_url"].rstrip("/") + path, headers=headers)
+        assert status == 200, (path, status, response)
+        return response
 
     def connect(self, face=SyncFace, **options):
         ready, options = self.ready, options or {"token": self.token}
@@ -90,11 +83,8 @@ class Dev(contextlib.AbstractContextManager, Clients):
         return sum(series(self.ready["metrics_url"], f"felix_{name}{{"))
 
     def codes(self, subject):
-        """The codes of health's findings about the subject, or `None` if there is no response."""
-        health = self.felix("cluster health -o json", check=False).stdout
-        if not health:
-            return None
-        findings = [found for found in json.loads(health)["findings"] if found["code"] not in RISKS]
+        """The codes of health's findings about the subject."""
+        findings = [found for found in self.health()["findings"] if found["code"] not in RISKS]
         return tuple(found["code"] for found in findings if found["subject"].endswith(subject))
 
     def wait_for(self, subject, *codes):
@@ -103,9 +93,6 @@ class Dev(contextlib.AbstractContextManager, Clients):
 
     def pid_of(self, node_id):
         return next(node["pid"] for node in self.ready["nodes"] if node["node_id"] == node_id)
-
-    def signal(self, node_id, number):
-        os.kill(self.pid_of(node_id), number)
 
     def restart(self):
         """Kills the broker and waits until `felix dev` has started it again."""
@@ -116,7 +103,7 @@ class Dev(contextlib.AbstractContextManager, Clients):
     def stop(self):
         """Stops it, removes its data, and returns its status."""
         status = end(self.process, within=30)
-        shutil.rmtree(self.folder / "data", ignore_errors=True)
+        shutil.rmtree(self.directory / "data", ignore_errors=True)
         return status
 
 

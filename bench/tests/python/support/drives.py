@@ -1,17 +1,53 @@
-"""Three brokers with two small volumes each."""
+"""A drive that can lose power, and three brokers with two small volumes each."""
 
 import contextlib
 import fcntl
 import os
+import pathlib
 import subprocess
 import sys
 
 from support.cluster import NAMES, WAIT_S, Cluster
-from support.needs import need_namespaces, need_root
+from support.machines import sh
+from support.needs import missing, need, need_namespaces, need_root
 from support.waiting import until
 
+FS_IOC_SHUTDOWN, NO_LOG_FLUSH = 0x8004587D, (2).to_bytes(4, sys.byteorder)
 VOLUMES = ["a", "b"]
 KEYED = "".join(f"{number}\n" for number in range(200))
+
+
+class Drive(contextlib.AbstractContextManager):
+    """A file system on a loop device."""
+
+    def __init__(self, mount: pathlib.Path, file_system: str = "ext4") -> None:
+        need_root()
+        need(f"mkfs.{file_system}")
+        self.image, self.mount = mount.with_suffix(".img"), mount
+        sh("truncate", "--size=8G", self.image)
+        sh(f"mkfs.{file_system}", "-q", self.image)
+        self.attach()
+
+    def __exit__(self, *_: object) -> None:
+        subprocess.run(["umount", "--lazy", self.mount], check=False)
+        self.image.unlink()
+
+    def attach(self) -> None:
+        self.mount.mkdir()
+        if subprocess.run(["mount", "-o", "loop", self.image, self.mount], check=False).returncode != 0:
+            missing("a loop device", "run `modprobe loop`")
+
+    def cut_power(self) -> None:
+        """Stops the file system without writing its journal or its cached pages."""
+        with open(self.mount / "log/felix.lock") as file:
+            fcntl.ioctl(file, FS_IOC_SHUTDOWN, NO_LOG_FLUSH)
+
+    def remount(self) -> None:
+        until("the drive is unmounted", lambda: subprocess.run(["umount", self.mount], check=False).returncode == 0)
+        # Mount namespaces that were created meanwhile keep the file system alive until its mount point is gone.
+        self.mount.rmdir()
+        until("the loop device is free", lambda: not sh("losetup", "--associated", self.image))
+        self.attach()
 
 
 class Drives(Cluster):
@@ -58,14 +94,6 @@ class Drives(Cluster):
             yield
         finally:
             subprocess.run(["fsfreeze", "--unfreeze", self.mounted(node, volume)], check=True)
-
-    @contextlib.contextmanager
-    def failed(self, node, volume):
-        """`EXT4_IOC_SHUTDOWN` without a flush. Every later operation fails with `EIO`."""
-        root = os.open(self.mounted(node, volume), os.O_RDONLY)
-        fcntl.ioctl(root, 0x8004587D, (2).to_bytes(4, sys.byteorder))
-        os.close(root)
-        yield
 
     def busiest(self, node):
         """The volume that leads most shards, once all of the 12 have leaders."""

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewTopic
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 from support.needs import find_tool
 from support.waiting import DEADLINE_S, until
@@ -21,7 +21,7 @@ class Clients:
 
     def kafka_login(self):
         """The brokers' addresses and the password."""
-        return self.servers, self.token
+        raise NotImplementedError
 
     def config(self, settings=None):
         """A setting with the value `None` is left out."""
@@ -56,6 +56,20 @@ class Clients:
 
         until(f"{name} has leaders", is_led)
         return name
+
+    def create_topic(self, name, config):
+        """Creates a topic of one partition."""
+        admin = AdminClient(self.config())
+        result(admin.create_topics([NewTopic(name, 1, config=config)]))
+
+    def alter_topic(self, name, config, operation=AlterConfigOpType.SET):
+        admin = AdminClient(self.config())
+        entries = [ConfigEntry(*own, incremental_operation=operation) for own in config.items()]
+        result(admin.incremental_alter_configs([ConfigResource("topic", name, incremental_configs=entries)]))
+
+    def topic_configs(self, name):
+        admin = AdminClient(self.config())
+        return result(admin.describe_configs([ConfigResource("topic", name)]))
 
     def produce(self, topic, records, settings=None):
         """Sends values, or dictionaries of arguments for `produce`. Returns their offsets."""

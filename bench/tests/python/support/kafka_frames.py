@@ -21,16 +21,35 @@ def call(connection, request):
         return None
 
 
+def dial(address, ca_file=None, timeout=60, verify_flags=0):
+    """Without `ca_file`, the connection is plaintext."""
+    host, port = address.split(":")
+    connection = socket.create_connection((host, int(port)), timeout)
+    if not ca_file:
+        return connection
+    context = ssl.create_default_context(cafile=ca_file)
+    context.verify_flags |= verify_flags
+    return context.wrap_socket(connection, server_hostname=host)
+
+
+def log_in(connection, user, password):
+    """The response to a PLAIN login, which starts with its error code, or `None` if the connection is closed."""
+    plain, handshake = f"\0{user}\0{password}".encode(), call(connection, frame(17, 1, b"\0\5PLAIN"))
+    assert handshake is None or handshake[:2] == b"\0\0"
+    return call(connection, frame(36, 0, struct.pack(">i", len(plain)) + plain))
+
+
 def connect(dev, tls=True, login=False):
-    host, port = dev.ready["kafka_addr"].split(":")
     # Shorter than the login timeout, which would close the connection too.
-    connection = socket.create_connection((host, int(port)), timeout=8)
-    if tls:
-        context = ssl.create_default_context(cafile=dev.ready["ca_file"])
-        context.verify_flags |= ssl.VERIFY_X509_STRICT
-        connection = context.wrap_socket(connection, server_hostname=host)
-    if login:
-        plain = f"\0demo/default\0{dev.token}".encode()
-        assert call(connection, frame(17, 1, b"\0\5PLAIN"))[:2] == b"\0\0"
-        assert call(connection, frame(36, 0, struct.pack(">i", len(plain)) + plain))[:2] == b"\0\0"
+    connection = dial(dev.ready["kafka_addr"], tls and dev.ca_file, timeout=8, verify_flags=ssl.VERIFY_X509_STRICT)
+    assert not login or log_in(connection, dev.user, dev.token)[:2] == b"\0\0"
     return connection
+
+
+def crc32c(data):
+    crc = 0xFFFFFFFF
+    for byte in data:
+        crc ^= byte
+        for _ in range(8):
+            crc = crc >> 1 ^ 0x82F63B78 * (crc & 1)
+    return crc ^ 0xFFFFFFFF

@@ -18,6 +18,16 @@ from support.waiting import until
 KEY, SECRET = "felix-test", "secret-of-a-test-run"
 
 
+def define(folder, definition, annex=None):
+    """Writes the file for `offload_stores`."""
+    lines = []
+    for name, own in [("archive", definition), *([("annex", annex.definition)] if annex else [])]:
+        lines += [f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in own.items())]
+    (folder / "stores.toml").touch(0o600)
+    (folder / "stores.toml").write_text("\n".join(lines))
+    return folder / "stores.toml"
+
+
 class Directory:
     def __init__(self, root):
         self.root = root

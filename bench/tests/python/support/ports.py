@@ -27,9 +27,3 @@ def free_block(size: int = 3) -> int:
                     held.enter_context(socket.socket(type=kind)).bind(("127.0.0.1", port))
             return _BASE + start
     raise OSError(f"no {size} consecutive ports are free from {_BASE} on")
-
-
-def fixed(address: str) -> str:
-    """The address, with a free port instead of port 0."""
-    host, _, port = address.rpartition(":")
-    return f"{host}:{free_block(1)}" if port == "0" else address

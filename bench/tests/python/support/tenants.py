@@ -7,10 +7,10 @@ from typing import Any
 
 import felix
 
+from support.bare import BareCluster
 from support.needs import need_namespaces
 from support.object_stores import Directory
-from support.processes import NAMESPACE, OTHER_TENANT, TENANT, ControlPlane
-from support.tiered import TieredBroker
+from support.processes import NAMESPACE
 from support.waiting import until
 
 SETTINGS = {
@@ -37,7 +37,7 @@ POOLS = {
 class Tenant:
     """A client, with the stream `jobs` and the cache `keys`. It keeps what it opens."""
 
-    def __init__(self, broker: "Shared", name: str) -> None:
+    def __init__(self, broker: BareCluster, name: str) -> None:
         self.broker, self.name, self.env = broker, name, broker.login(name)
         self.run("stream create jobs --durable")
         self.run("cache create keys")
@@ -45,7 +45,7 @@ class Tenant:
         self.client, self.scope, self.held, self._numbers = self.connect(), (name, NAMESPACE), [], itertools.count()
 
     def run(self, command: str, stdin: str = "", check: bool = True) -> Any:
-        return self.broker.run(command, stdin, self.env, check)
+        return self.broker.run(command, stdin=stdin, env=self.env, check=check)
 
     def connect(self) -> felix.Client:
         token = self.env["FELIX_AUTH_TOKEN"]
@@ -78,16 +78,9 @@ class Tenant:
         return until(f"{pool} is full", refusal, 120)
 
 
-class Shared(TieredBroker):
+def shared_broker(directory: pathlib.Path, **settings: object) -> BareCluster:
     """Its volume is a tmpfs that ends with it."""
-
-    def __init__(self, plane: ControlPlane, folder: pathlib.Path, **settings: object) -> None:
-        need_namespaces()
-        mount = f'mkdir {folder}/data && mount -t tmpfs -o size=256m felix-test {folder}/data && exec "$@"'
-        self.launcher = ["unshare", "-rm", "sh", "-c", mount, "sh"]
-        super().__init__(plane, folder, Directory(folder / "store"), **SETTINGS | settings)
-        self.greedy, self.small = Tenant(self, OTHER_TENANT), Tenant(self, TENANT)
-
-    def full_pools(self) -> list[str]:
-        findings = self.plane.operate("GET", "cluster/health")["findings"]
-        return [finding["problem"] for finding in findings if finding["code"] == "pool_full"]
+    need_namespaces()
+    mount = f'mkdir {directory}/data && mount -t tmpfs -o size=256m felix-test {directory}/data && exec "$@"'
+    launcher = ["unshare", "-rm", "sh", "-c", mount, "sh"]
+    return BareCluster(directory, store=Directory(directory / "store"), launcher=launcher, **SETTINGS | settings)

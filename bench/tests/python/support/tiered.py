@@ -1,81 +1,16 @@
-"""Brokers with the store `archive`, and streams that remember what was published to them."""
+"""Streams of a `BareCluster` with a store, which remember what was published to them."""
 
 import contextlib
 import json
 import random
 
-from support.kafka_clients import Clients
-from support.processes import NAMESPACE, TENANT, Broker
-from support.trio import Trio
-from support.waiting import until
+from support.waiting import in_time, until
 
 MIB = 1 << 20
 RECOVERY_S = 90
+UNREACHABLE, CONFLICT, NOT_FOUND = 3, 4, 5
 # The key that routes to each shard of a stream with two.
 KEYS = ["b", "a"]
-SETTINGS = {
-    "commit_slot_bytes": "4MiB",
-    "segment_bytes": "1MiB",
-    "fsync": "on_commit",
-    "retention_check_ms": 100,
-    "offload_after_ms": 100,
-    "offload_cache": "32MiB",
-    "kafka_listen": "127.0.0.1:0",
-}
-
-
-def define(folder, definition, annex=None):
-    """Writes the file for `offload_stores`."""
-    lines = []
-    for name, own in [("archive", definition), *([("annex", annex.definition)] if annex else [])]:
-        lines += [f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in own.items())]
-    (folder / "stores.toml").touch(0o600)
-    (folder / "stores.toml").write_text("\n".join(lines))
-    return folder / "stores.toml"
-
-
-class TieredBroker(Broker, Clients):
-    user = f"{TENANT}/{NAMESPACE}"
-
-    def __init__(self, plane, folder, store, cores=1, env=(), annex=None, **settings):
-        self.store = store
-        settings = SETTINGS | settings | {"offload_stores": define(folder, store.definition, annex)}
-        super().__init__(plane, folder, settings=settings, cores=cores, env=env)
-        self._admin = self.login(TENANT)
-        self.servers, self.token = self.kafka_addr, self._admin["FELIX_AUTH_TOKEN"]
-        until("the store is known", lambda: self.plane.operate("GET", "stores")["items"])
-
-    def login(self, tenant):
-        """The environment of the tenant's administrator, who may also operate the cluster."""
-        rights = [f"tenant.manage:tenant:{tenant}", "node.manage:cluster:*", "node.view:cluster:*"]
-        return {
-            "FELIX_BROKERS": ",".join(member.addr for member in getattr(self, "members", [self])),
-            "FELIX_CONTROLPLANE_URL": self.plane.url,
-            "FELIX_AUTH_TENANT": tenant,
-            "FELIX_AUTH_TOKEN": self.plane.mint(rights[:1], tenant, ttl=3600),
-            "FELIX_CONTROLPLANE_TOKEN": self.plane.mint(rights, tenant, audience="felix-controlplane", ttl=3600),
-        }
-
-    def spawn(self, command, env=(), **options):
-        return super().spawn(command, self._admin | dict(env), **options)
-
-    def json(self, command, **options):
-        return json.loads(self.run(f"{command} -o json", **options).stdout)
-
-    def restart(self, definition=None):
-        self.kill()
-        define(self.folder, definition or self.store.definition)
-        self.start()
-
-    def problem(self, stream, code=None):
-        """The first finding of `felix cluster health` about the stream, or the one with `code`, if there is one."""
-        findings = self.plane.operate("GET", "cluster/health")["findings"]
-        own = (found for found in findings if found["subject"] == f"stream:{self.user}/{stream.name}")
-        return next((found for found in own if code in (None, found["code"])), None)
-
-
-class TieredCluster(TieredBroker, Trio):
-    pass
 
 
 class Stream:
@@ -96,7 +31,7 @@ class Stream:
             while left > 0:
                 payloads.append(seeded.randbytes(seeded.randrange(seeded.choice([2, 50, 2_500, 50_000]))).hex())
                 left -= len(payloads[-1])
-            file = self.broker.folder / f"{self.name}.records"
+            file = self.broker.directory / f"{self.name}.records"
             file.write_text("\n".join(payloads) + "\n")
             self.broker.run(f"pub {self.name} {file} --key {key} --batch 16")
             sent += payloads
@@ -186,3 +121,25 @@ class Stream:
             return listed == {path.rpartition("/")[2] for path in self.objects(kind)}
 
         until(f"{self.name} has no stray object", is_tidy, RECOVERY_S)
+
+    def problem(self, code=None):
+        """Health's first finding about the stream, or the one with `code`, if there is one."""
+        subject = f"stream:{self.broker.user}/{self.name}"
+        own = (found for found in self.broker.health()["findings"] if found["subject"] == subject)
+        return next((found for found in own if code in (None, found["code"])), None)
+
+    def until_problem(self, code):
+        """Returns the text of the finding."""
+        return str(until(f"health reports {code}", lambda: self.problem(code), RECOVERY_S))
+
+    def until_no_problem(self):
+        until("health reports no problem", lambda: not self.problem(), RECOVERY_S)
+
+    def check_follower(self, follower):
+        output, errors = follower.communicate(timeout=RECOVERY_S)
+        assert follower.returncode == 0, errors
+        self.check(self.parse(output))
+
+
+def first_warning(follower):
+    return in_time(lambda: next(line for line in follower.stderr if not line.startswith("reading")), RECOVERY_S)

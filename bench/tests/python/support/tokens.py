@@ -18,7 +18,6 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from support.processes import TENANT
 
-CACHE_RIGHTS = [f"cache.read:cache:{TENANT}/*/*", f"cache.write:cache:{TENANT}/*/*"]
 ISSUER = "felix-auth"
 CLUSTER_HEADER = "x-felix-cluster-id"
 

@@ -32,28 +32,10 @@ def until(what, look, within=DEADLINE_S, progress=lambda: 0):
         if count > highest:
             highest, advanced = count, now
         assert now < min(advanced + within, began + 10 * within), f"not within {within} s: {what}"
-        # A probe that runs `felix` costs 30 ms of CPU. In a long wait, probes get about 5% of a CPU.
-        longest = min(max(20 * (_cpu_s() - cpu_before), 0.1), 0.6)
-        time.sleep(min(max((now - began) / 5, 0.01), longest))
-
-
-def move_leader(cluster, stream, target, shard=0, within=60):
-    """Moves a shard to the broker `target`, and waits until that broker leads it.
-
-    The control plane refuses the move while the leader's last report shows `target` as behind, even if health passes.
-    """
-
-    def is_accepted():
-        done = cluster.run("shard", "move", stream, str(shard), f"--to={target}", check=False)
-        assert done.returncode == 0 or "not in sync yet" in done.stderr, done.stderr
-        return done.returncode == 0
-
-    def leader():
-        return cluster.json("shard", "ls", f"--name={stream}")[shard]["leader"]
-
-    if leader() != target:
-        until("the move is accepted", is_accepted, within)
-    until(f"{target} leads", lambda: leader() == target, within)
+        # A probe that runs `felix` costs 30 ms of CPU. Probes get a quarter of a CPU at first, and later about 4%.
+        cost = _cpu_s() - cpu_before
+        longest = min(max(25 * cost, 0.1), 1.0)
+        time.sleep(min(max((now - began) / 4, 3 * cost, 0.01), longest))
 
 
 def suspend(pid):
@@ -66,6 +48,17 @@ def suspend(pid):
 
     os.kill(pid, signal.SIGSTOP)
     until(f"every thread of process {pid} has stopped", has_stopped)
+
+
+@contextlib.contextmanager
+def paused(*pids):
+    for pid in pids:
+        suspend(pid)
+    try:
+        yield
+    finally:
+        for pid in pids:
+            os.kill(pid, signal.SIGCONT)
 
 
 def in_time(call, within=DEADLINE_S):
