@@ -45,7 +45,7 @@ def pytest_collection_modifyitems(config, items):
     for item in items:
         is_async = hasattr(item, "callspec") and item.callspec.params.get("face") == "async"
         long_when_async = on_cluster or item.get_closest_marker("long_when_async")
-        if (is_async and long_when_async) or (on_cluster and item.get_closest_marker("long_on_cluster")):
+        if is_async and long_when_async:
             item.add_marker(pytest.mark.long)
 
     def applies(item):

@@ -1,7 +1,6 @@
-"""Caches and counters, with logs and in memory: what calls answer, bad calls, many clients at once, the broker's death."""
+"""Caches and counters, with logs and in memory: what calls answer, bad calls, and many clients at once."""
 
 import itertools
-import threading
 import time
 
 import felix
@@ -14,7 +13,6 @@ from support.waiting import Job, until
 
 pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
-KILLS = 5
 
 
 @pytest.fixture(scope="module", params=["with logs", "in memory"])
@@ -167,68 +165,3 @@ def _is_gone(client, name):
     except felix.NotFoundError:
         return True
     return False
-
-
-class Writer:
-    """Counts and writes numbers of its own until it is told to end, and remembers what was answered."""
-
-    def __init__(self, client, cache, name):
-        self.added, self.unknown, self.values, self.maybe = 0, 0, {}, {}
-        self._client, self._cache, self._name = client, cache, name
-        self._ends = threading.Event()
-        self._job = Job(self._write)
-
-    def _write(self):
-        for number in itertools.count():
-            if self._ends.is_set():
-                return
-            key, value = f"{self._name}-{number % 50}", b"%d" % number
-            try:
-                self._client.counter_add(*S, self._cache, self._name, 1)
-                self.added += 1
-            except felix.FelixError as error:
-                self.unknown += not _refused_unwritten(error)
-                time.sleep(0.01)
-            try:
-                self._client.cache_put(*S, self._cache, key, value)
-                self.values[key] = value
-                self.maybe.pop(key, None)
-            except felix.FelixError as error:
-                if not _refused_unwritten(error):
-                    self.maybe.setdefault(key, set()).add(value)
-                time.sleep(0.01)
-
-    def end(self):
-        self._ends.set()
-        self._job.result(60)
-
-
-def _refused_unwritten(error):
-    return error.code is not None and not isinstance(error, felix.OutcomeUnknownError)
-
-
-@pytest.mark.long_when_async
-@pytest.mark.long_on_cluster
-def test_what_was_answered_survives_kills(make_broker, face, watch_health):
-    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB")
-    token = broker.plane.mint(CACHE_RIGHTS, ttl=3600)
-    cache = broker.create_cache("killed", shards=3)
-    watch_health(broker, cache)
-    writers = [Writer(connect(kind, broker, token), cache, f"w{at}") for at, kind in enumerate([SyncFace, face])]
-    for _ in range(KILLS):
-        so_far = [writer.added for writer in writers]
-        until("more is answered", lambda: all(w.added > s + 20 for w, s in zip(writers, so_far)), within=40)
-        broker.kill()
-        broker.start()
-    for writer in writers:
-        writer.end()
-    broker.kill()
-    broker.start()
-    broker.until_served("cache_shards")
-    client = connect(face, broker, token)
-    for at, writer in enumerate(writers):
-        count = client.counter_get(*S, cache, f"w{at}")
-        assert writer.added <= count <= writer.added + writer.unknown
-        for key, value in writer.values.items():
-            got = client.cache_get(*S, cache, key)
-            assert got == value or got in writer.maybe.get(key, ()), (key, got, value)

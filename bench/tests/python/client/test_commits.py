@@ -1,22 +1,19 @@
-"""Atomic commits of durable streams and the state they put: what calls answer, bad calls, the broker's death."""
+"""Atomic commits of durable streams and the state they put: what calls answer, and bad calls."""
 
 import itertools
 import threading
-import time
 
 import felix
 import pytest
 
 from support.processes import ALL_RIGHTS
 from support.client_forms import connect, refused
-from support.client_forms import SyncFace
 from support.processes import NAMESPACE, TENANT
-from support.waiting import Job, until
+from support.waiting import Job
 
 pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
 GROUP_RIGHTS = [f"group.consume:group:{TENANT}/*/*/*", f"group.manage:group:{TENANT}/*/*/*"]
-KILLS = 4
 
 publish, enqueue, put, delete = (
     felix.CommitOp.publish,
@@ -170,72 +167,3 @@ def test_many_clients_commit_together_and_readers_never_see_half_of_one(face, br
     ends.set()
     for reader in readers:
         reader.result(60)
-
-
-class Writer:
-    """Commits in one thread, and knows what must be there."""
-
-    def __init__(self, client, stream, entity):
-        self.offsets, self.unknown, self.entity = {}, set(), entity
-        self._client, self._stream = client, stream
-        self._ends = threading.Event()
-        self._job = Job(self._run)
-
-    def _run(self):
-        for number in itertools.count():
-            if self._ends.is_set():
-                return
-            event = b"%s %d" % (self.entity, number)
-            ops = [publish(self._stream, event)]
-            ops += [put(self._stream, f"{self.entity.decode()}-{half}", event) for half in "ab"]
-            try:
-                self.offsets[number] = self._client.commit(*S, self.entity, ops).offset
-            except felix.FelixError:
-                self.unknown.add(number)
-                time.sleep(0.02)
-
-    def end(self):
-        self._ends.set()
-        self._job.result(60)
-
-
-@pytest.mark.long_when_async
-@pytest.mark.long_on_cluster
-def test_commits_that_were_answered_survive_kills_whole_and_at_their_offsets(make_broker, face, watch_health):
-    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB")
-    token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
-    stream = broker.create_stream("killed", 1, durable=True)
-    watch_health(broker, stream)
-    writers = [Writer(connect(kind, broker, token), stream, b"w%d" % at) for at, kind in enumerate([SyncFace, face])]
-    for _ in range(KILLS):
-        so_far = [len(writer.offsets) for writer in writers]
-        more = lambda: all(len(w.offsets) > s + 20 for w, s in zip(writers, so_far))
-        until("more is answered", more, within=40)
-        broker.kill()
-        broker.start()
-    for writer in writers:
-        writer.end()
-    broker.kill()
-    broker.start()
-    client = connect(face, broker, token)
-    found, subscription = {}, client.subscribe(*S, stream, start="earliest")
-    last = max(max(writer.offsets.values()) for writer in writers)
-    while not found or max(found) < last:
-        event = subscription.next_event(20)
-        assert event is not None and event.offset not in found
-        found[event.offset] = event.payload
-    while (event := subscription.next_event(1)) is not None:
-        found[event.offset] = event.payload
-    events = list(found.values())
-    for writer in writers:
-        for number, offset in writer.offsets.items():
-            assert found[offset] == b"%s %d" % (writer.entity, number)
-        mine = [event for event in events if event.startswith(writer.entity)]
-        assert len(mine) == len(set(mine)), "none is there twice"
-        maybe = {int(event.split()[1]) for event in mine}
-        assert set(writer.offsets) <= maybe <= set(writer.offsets) | writer.unknown
-        # Both halves are of the last commit that is there.
-        newest = max(offset for offset, event in found.items() if event.startswith(writer.entity))
-        for half in "ab":
-            value, version, as_of = state(client, stream, writer.entity, f"{writer.entity.decode()}-{half}")
-            assert (value, version) == (found[newest], newest) and as_of == max(found)

@@ -1,5 +1,6 @@
 """Connecting: certificates, ALPN, names, addresses, endpoints, identities."""
 
+import pathlib
 import socket
 
 import felix
@@ -152,3 +153,12 @@ def test_a_token_provider_is_asked_for_the_first_token(face, broker, stream):
     client = face.connect(broker.addr, tenant_id=TENANT, token_provider=provider, ca_file=broker.ca_file)
     exchange(Scoped(client), stream)
     assert len(calls) == 1
+
+
+def test_every_call_of_the_client_is_made_by_some_test():
+    sources = "".join(path.read_text() for path in pathlib.Path(__file__).parent.glob("test_*.py"))
+    kinds = [felix.Client, felix.AsyncClient, felix.CacheWatchHandle, felix.AsyncCacheWatch, felix.CommitOp]
+    kinds += [felix.SubscriptionHandle, felix.AsyncSubscription]
+    kinds += [felix.ShardedSubscriptionHandle, felix.AsyncShardedSubscription]
+    calls = {name for kind in kinds for name in dir(kind) if not name.startswith("_")}
+    assert {name for name in calls if f".{name}" not in sources} == set()

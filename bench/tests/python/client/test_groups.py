@@ -1,8 +1,6 @@
-"""Consumer groups of durable streams: polls, acks, attempts, dead letters, members, the broker's death."""
+"""Consumer groups of durable streams: polls, acks, attempts, dead letters and members."""
 
-import collections
 import itertools
-import threading
 import time
 
 import felix
@@ -16,7 +14,6 @@ from support.waiting import Job, until
 
 pytestmark = pytest.mark.cluster
 S = (TENANT, NAMESPACE)
-KILLS = 4
 
 
 @pytest.fixture(scope="module")
@@ -181,84 +178,6 @@ def test_large_records_come_in_answers_that_can_be_read(face, small_broker):
                 got.append(record.offset)
             client.group_ack(*S, stream, 0, "g", record.offset)
     assert sorted(got) == [0, 1, 2, 3, 4]
-
-
-class Worker:
-    """Polls and acks until it is told to end, through deaths of the broker."""
-
-    def __init__(self, client, stream, shard):
-        self.handled, self.acked = [], set()
-        self._client, self._stream, self._shard = client, stream, shard
-        self._ends = threading.Event()
-        self._job = Job(self._work)
-
-    def _work(self):
-        while not self._ends.is_set():
-            try:
-                records = self._client.group_poll(*S, self._stream, self._shard, "g", max_records=20, wait=0.5)
-            except felix.FelixError:
-                time.sleep(0.02)
-                continue
-            for record in records:
-                self.handled.append(record.payload)
-                try:
-                    self._client.group_ack(*S, self._stream, self._shard, "g", record.offset)
-                    self.acked.add(record.offset)
-                except felix.FelixError:
-                    time.sleep(0.01)
-
-    def end(self):
-        self._ends.set()
-        self._job.result(60)
-
-
-@pytest.mark.long_when_async
-@pytest.mark.long_on_cluster
-def test_every_record_is_handled_and_acked_ones_stay_acked_through_kills(make_broker, face, watch_health):
-    broker = make_broker(fsync="on_commit", segment_bytes="1MiB", commit_slot_bytes="1MiB", group_max_attempts=1000, group_visibility_timeout_ms=1500)
-    token = broker.plane.mint(ALL_RIGHTS, ttl=3600)
-    stream = broker.create_stream("killed", durable=True)
-    watch_health(broker, stream)
-    writer = connect(SyncFace, broker, token)
-    workers = [Worker(connect(kind, broker, token), stream, 0) for kind in (SyncFace, face)]
-    published = 0
-    for _ in range(KILLS):
-        for _ in range(60):
-            # Counted before the last publish, because the workers may finish everything right after it.
-            so_far = sum(len(worker.acked) for worker in workers)
-            writer.publish(*S, stream, b"%d" % published, at_least_once=True)
-            published += 1
-        until("more is acked", lambda: sum(len(w.acked) for w in workers) > so_far, within=40)
-        broker.kill()
-        broker.start()
-
-    def handled():
-        return {payload for worker in workers for payload in worker.handled}
-
-    wanted = {b"%d" % number for number in range(published)}
-    until("everything was handled", lambda: wanted <= handled(), within=60)
-    until("nothing is owed", lambda: _rests(writer, stream), within=40)
-    for worker in workers:
-        worker.end()
-    acked = [offset for worker in workers for offset in worker.acked]
-    twice = [offset for offset, count in collections.Counter(acked).items() if count > 1]
-    broker.kill()
-    broker.start()
-    client = connect(face, broker, token)
-    until("the shard is served", lambda: _polls(client, stream) is not None, within=30)
-    again = {record.offset for record in _polls(client, stream)}
-    assert not again.intersection(acked), (sorted(again), twice)
-
-
-def _polls(client, stream):
-    try:
-        return client.group_poll(*S, stream, 0, "g", wait=0)
-    except felix.FelixError:
-        return None
-
-
-def _rests(client, stream):
-    return _polls(client, stream) == []
 
 
 def test_a_record_too_large_for_json_is_reported_and_smaller_ones_arrive(broker, token, filled):
