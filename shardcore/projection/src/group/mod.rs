@@ -61,7 +61,7 @@ const GROUPS_MAX: usize = felix_wire::limits::SHARD_GROUPS_MAX;
 const POLLS_MAX: usize = 4_096;
 /// The most dead-letter ranges per group. Records that would need more stay unfinished.
 const DEAD_RANGES_MAX: usize = 65_536;
-/// The most (connection, member) pairs that a group remembers as having reclaimed. Beyond this, reclaims are ignored.
+/// The most (connection, member) pairs that a group remembers as having reclaimed.
 const RECLAIMS_MAX: usize = 16_384;
 /// The records per group in flight while its tenant has no memory left. It keeps working, and that frees memory.
 const IN_FLIGHT_WHEN_FULL: usize = 64;
@@ -507,18 +507,6 @@ impl GroupsCore {
             self.scouted(&[], now, out);
         } else if let Some(at) = self.polls.remove(&poll) {
             self.with(at, now, out, |group, _, _, _| group.cancel(poll));
-        }
-    }
-
-    /// Cancels the polls of a closed connection. Its claims last until they expire.
-    #[cfg(test)]
-    fn connection_gone(&mut self, connection: ConnectionId, now: Tick, out: &mut Vec<GroupOutput>) {
-        let all: Vec<usize> = self.groups.iter().map(|(at, _)| at).collect();
-        for at in all {
-            let gone = self.with(at, now, out, |group, _, _, _| group.connection_gone(connection));
-            gone.iter().for_each(|poll| {
-                self.polls.remove(poll);
-            });
         }
     }
 

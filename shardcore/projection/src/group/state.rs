@@ -16,6 +16,7 @@ mod invariants;
 mod isolation;
 mod older;
 mod polls;
+mod reclaims;
 mod stall;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +34,7 @@ use super::claims::{Claims, ConnectionId, PollId, Run, Slot, State};
 use super::durable::{Durable, Lost};
 use super::record::Change;
 use super::{
-    BACKLOG_MAX, DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, IN_FLIGHT_WHEN_FULL,
-    RECLAIMS_MAX, Rewind,
+    BACKLOG_MAX, DEAD_RANGES_MAX, Fetch, GroupInfo, GroupRefused, GroupSettings, IN_FLIGHT_WHEN_FULL, Rewind,
 };
 use backlog::Backlog;
 pub use backlog::{Clock, Seen};
@@ -145,7 +145,7 @@ pub(crate) struct Group {
     places: BTreeMap<PollId, i64>,
     reading: BTreeMap<PollId, PollRequest>,
     /// The members that have reclaimed their predecessors' records, by connection.
-    reclaims: BTreeSet<(ConnectionId, Box<[u8]>)>,
+    reclaims: reclaims::Reclaims,
     changes: Vec<Change>,
     used: Tick,
     /// The highest lease that has polled; `fenced` holds polls under lower leases that still need a reply.
@@ -583,7 +583,7 @@ impl Group {
 
     /// Releases the records that a member holds through other connections. Acts once per connection of the member.
     fn reclaim(&mut self, member: &[u8], connection: ConnectionId, extent: Extent, settings: &GroupSettings) {
-        if self.reclaims.len() >= RECLAIMS_MAX || !self.reclaims.insert((connection, member.into())) {
+        if !self.reclaims.is_first(connection, member) {
             return;
         }
         for run in self.claims.held_elsewhere(member, connection) {

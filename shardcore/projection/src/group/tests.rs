@@ -470,9 +470,15 @@ fn a_member_reclaims_what_it_holds_from_other_connections_once() {
     assert_eq!(member(&mut shard, 2, b"a", 1, true), [(3, 1)], "not what it holds itself");
     assert_eq!(member(&mut shard, 3, b"a", 1, false), [(4, 1)]);
     assert_eq!(member(&mut shard, 2, b"a", 1, true), [(5, 1)], "once for a connection");
-    shard.core.connection_gone(ConnectionId(2), shard.now, &mut shard.out);
-    assert_eq!(offsets(&member(&mut shard, 2, b"a", 9, true)), [4, 6, 7, 8], "another connection");
-    assert_eq!(shard.info().in_flight, 9, "what it held goes on being held");
+    assert_eq!(offsets(&member(&mut shard, 3, b"b", 9, false)), [6, 7, 8]);
+
+    for connection in 0..2 * RECLAIMS_MAX as u64 {
+        assert_eq!(member(&mut shard, 10 + connection, b"short-lived", 1, true), []);
+        if connection % 1_000 == 0 {
+            assert_eq!(member(&mut shard, 2, b"a", 1, true), [], "a connection in use is remembered");
+        }
+    }
+    assert_eq!(offsets(&member(&mut shard, 4, b"b", 9, true)), [6, 7, 8], "however many came before");
 }
 
 #[test]
@@ -489,7 +495,6 @@ fn a_consumer_that_dies_with_all_claims_gives_them_back_in_bounded_steps() {
         claimed += found.len();
     }
     assert_eq!((claimed, shard.info().in_flight), (10_000, 10_000), "no more than may be in flight");
-    shard.core.connection_gone(ConnectionId(1), shard.now, &mut shard.out);
     shard.now += 30 * SECOND;
     let mut steps = 0;
     while shard.core.next_deadline().is_some_and(|at| at <= shard.now) {

@@ -330,23 +330,6 @@ impl Group {
         }
     }
 
-    /// Cancels and returns the polls of a closed connection. Its claims last until they expire.
-    #[cfg(test)]
-    pub(crate) fn connection_gone(&mut self, connection: ConnectionId) -> Vec<PollId> {
-        let of = |request: &PollRequest| request.poll.connection == connection;
-        let waiting = self.waiting.values().filter(|request| of(request)).map(|request| request.poll.id);
-        let reading = self.reading.values().filter(|request| of(request)).map(|request| request.poll.id);
-        let polls: Vec<PollId> = waiting.chain(reading).collect();
-        polls.iter().for_each(|id| self.cancel(*id));
-        let theirs =
-            (connection, Box::default())..(ConnectionId(connection.0.saturating_add(1)), Box::default());
-        let names: Vec<_> = self.reclaims.range(theirs).cloned().collect();
-        names.iter().for_each(|name| {
-            self.reclaims.remove(name);
-        });
-        polls
-    }
-
     /// The first run in `start..end` that is reserved for a poll.
     fn reserved(&self, start: u64, end: u64, id: PollId) -> Option<Run> {
         let theirs = |run: &Run| matches!(run.slot.state, State::Reserved { poll } if poll == id);
