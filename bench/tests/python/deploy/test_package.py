@@ -80,7 +80,9 @@ def test_the_package_has_the_whole_manual_without_dead_links(package, scratch):
 
 def test_the_package_passes_lintian(package):
     need("lintian")
-    lintian = subprocess.run(["lintian", "--no-override", "--fail-on=error", package], capture_output=True, text=True)
+    # The spelling check reads every string of the binaries, and reports nothing that counts as an error.
+    command = ["lintian", "--no-override", "--fail-on=error", "--dont-check-part=binaries/spelling", package]
+    lintian = subprocess.run(command, capture_output=True, text=True)
     print(lintian.stdout, lintian.stderr)
     assert lintian.returncode == 0
 

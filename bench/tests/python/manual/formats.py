@@ -48,10 +48,11 @@ def header(path: str) -> str:
 def struct_fields(text: str, name: str) -> list[Field]:
     declaration = rf"^( *)pub(?:\(crate\))? struct {name}(?:<'a>)? (?:\[([\w, ]+)\] )?{{\n(.*?)^\1}}"
     ((_, names, body),) = re.findall(declaration, text, re.M | re.S)
+    member = COMMENT + r"((?: *#\[[^]]*\]\n)*) *pub(?:\(crate\))? (\w+): (.*),"
     # `with_names!` declares the members in brackets.
     return [Field(field, "Cow<'a, str>", False, "") for field in re.findall(r"\w+", names)] + [
         Field(field, kind, "default" in attributes or kind.startswith("Option<"), sentence(comment))
-        for comment, attributes, field, kind in re.findall(COMMENT + r"((?: *#\[[^]]*\]\n)*) *pub(?:\(crate\))? (\w+): (.*),", body)
+        for comment, attributes, field, kind in re.findall(member, body)
         if "serde(skip)" not in attributes
     ]
 
