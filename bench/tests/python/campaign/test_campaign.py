@@ -61,11 +61,12 @@ def interrupt_and_resume(hosts, command, after):
 
 @pytest.mark.slow
 @pytest.mark.exclusive
-def test_a_cluster_cell_and_a_nats_pair_run_on_five_hosts():
+def test_a_cluster_cell_and_nats_pairs_run_on_five_hosts():
     cells = ["cluster.quorum-r256-b1", "nats.latency-memory-r256"]
+    cells += [f"nats.{pair}-r256-nats" for pair in ["synced-batch", "periodic", "unacked"]]
     with SshHosts(5) as hosts:
         command = f"{ALL} --cell {' --cell '.join(cells)}"
-        found = interrupt_and_resume(hosts, command, after=1)
+        found = interrupt_and_resume(hosts, command, after=2)
         assert "Felix and NATS" in saved(hosts, "report.html")
     quorum, cpus = found[cells[0]], len(os.sched_getaffinity(0))
     assert quorum["ledger"]["accepted"] == quorum["ledger"]["sent"] and quorum["law"]["allowed"] == 64 * 64
@@ -132,7 +133,7 @@ def test_application_cells_run_on_felix_a_baseline_and_jetstream(tmp_path):
         *({"kind": kind} for kind in ["replay", "queue"]),
         {"kind": "worker", "compression": "zstd"},
     ]
-    text = "name = 'x'\ntrials = 1\nwarmup_s = 0\nduration_s = 0.5\n"
+    text = "name = 'x'\ntrials = 1\nwarmup_s = 0\nduration_s = 1\n"
     for cell in cells:
         keys = {"name": cell["kind"], "shards": 2, "with_nats": cell["kind"] != "worker"} | cell
         text += "[[cells]]\n" + "".join(f"{key} = {json.dumps(value)}\n" for key, value in keys.items())
