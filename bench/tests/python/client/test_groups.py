@@ -103,6 +103,7 @@ def test_a_record_that_fails_comes_again_until_it_is_a_dead_letter(client, fille
     assert client.group_poll(*S, stream, 0, "g", wait=0) == []
     client.group_discard(*S, stream, 0, "g", 0)
     assert client.group_dead_letters(*S, stream, 0, "g") == []
+    assert client.group_poll(*S, stream, 0, "g", wait=0) == [], "a discarded record is not delivered again"
     assert client.subscribe(*S, stream, start="earliest").next_event(10).payload == b"0", "the record is still there"
 
 
