@@ -49,7 +49,6 @@ def offsets(records):
     return [record.offset for record in records]
 
 
-@pytest.mark.long_when_async
 def test_records_are_handed_out_in_order_and_acked_ones_do_not_come_again(client, filled):
     stream = filled(10)
     first = client.group_poll(*S, stream, 0, "g", max_records=4, wait=0)
@@ -136,7 +135,6 @@ def test_a_member_takes_over_what_it_held_on_another_connection(face, broker, to
     assert refused(lambda: after.group_poll(*S, stream, 0, "g", wait=0, consumer="m" * 129)).code == "invalid_request"
 
 
-@pytest.mark.long_when_async
 def test_what_cannot_be_is_refused_and_the_client_goes_on(face, broker, client, filled):
     stream = filled(1)
     in_memory = broker.create_stream(f"m{next(_NUMBERS)}")
