@@ -184,13 +184,20 @@ def test_top_follows_keys_and_restores_the_terminal(cluster, ending):
         top.resize(100, 40)
         top.shows("CONNECTIONS")
         if ending == "SIGTERM":
-            shell = top.tmux("display", "-p", "#{pane_pid}").strip()
-            with open(f"/proc/{shell}/task/{shell}/children") as children:
-                os.kill(int(children.read()), signal.SIGTERM)
+            os.kill(top.pid(), signal.SIGTERM)
         else:
             top.tmux("send-keys", ending)
         assert "status 0" in top.shows(" icanon")
         assert top.tmux("display", "-p", "#{alternate_on} #{cursor_flag}") == "0 1\n"
+
+
+def test_top_handles_a_key_that_arrives_together_with_a_resize(cluster):
+    with Top(cluster) as top:
+        top.shows(MARKUP)
+        with top.blocked():
+            top.resize(80, 24)
+            top.type_unread("q")
+        top.shows("status 0")
 
 
 def test_top_fits_hundreds_of_cores_into_any_terminal_and_escapes_names(cluster):

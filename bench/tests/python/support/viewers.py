@@ -2,8 +2,11 @@
 
 import contextlib
 import os
+import pathlib
+import select
 import shlex
 import subprocess
+import termios
 
 from playwright.sync_api import expect, sync_playwright
 
@@ -79,8 +82,32 @@ class Top(contextlib.AbstractContextManager):
     def shows(self, text):
         return until(f"top shows {text}", lambda: text in (screen := self.screen()) and screen, WAIT_S)
 
+    def pid(self):
+        shell = self.tmux("display", "-p", "#{pane_pid}").strip()
+        return int(pathlib.Path(f"/proc/{shell}/task/{shell}/children").read_text())
+
+    def _tty(self):
+        path = self.tmux("display", "-p", "#{pane_tty}").strip()
+        return open(os.open(path, os.O_RDONLY | os.O_NOCTTY))
+
+    @contextlib.contextmanager
+    def blocked(self):
+        """Suspends the terminal's output, so that the program stays in the middle of drawing a frame."""
+        waiting_in = pathlib.Path(f"/proc/{self.pid()}/wchan")
+        with self._tty() as tty:
+            termios.tcflow(tty, termios.TCOOFF)
+            until("top waits to write", lambda: waiting_in.read_text() in ("wait_woken", "n_tty_write"), WAIT_S)
+            yield
+            termios.tcflow(tty, termios.TCOON)
+
+    def type_unread(self, key):
+        """Waits until the key is in the input queue of a blocked program."""
+        self.tmux("send-keys", key)
+        with self._tty() as tty:
+            assert select.select([tty], [], [], WAIT_S)[0]
+
     def resize(self, width, height):
         """Waits until the program's terminal has the new size, because tmux delays resizes."""
         self.tmux("resize-window", "-x", str(width), "-y", str(height))
-        command = ["stty", "-F", self.tmux("display", "-p", "#{pane_tty}").strip(), "size"]
-        until("the size changes", lambda: subprocess.check_output(command, text=True) == f"{height} {width}\n")
+        with self._tty() as tty:
+            until("the size changes", lambda: os.get_terminal_size(tty.fileno()) == (width, height))
