@@ -117,7 +117,7 @@ def unpack(cluster, release, *parts):
 
 def start(cluster):
     # The scripts count claims many commands after their poll, which takes over 30 s on a busy machine.
-    cluster.start(1).start_brokers(3, "--fsync=on_commit", "--set=group_visibility_timeout_ms=3600000")
+    cluster.start(1).start_brokers(3, "--fsync=on_commit", "--group-visibility-timeout-ms=3600000")
     until("the store is known", lambda: cluster.get("/v1/stores")["items"], WAIT_S)
     return cluster
 
