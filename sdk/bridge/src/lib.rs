@@ -111,7 +111,7 @@ struct Bridge {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
+    fn output(&self) -> OutputArgs {
         match self {
             Verb::Run { .. } => OutputArgs::default(),
             Verb::Status(selection)

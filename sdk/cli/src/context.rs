@@ -43,10 +43,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        if let Verb::Ls(output) = self { *output } else { OutputArgs::default() }
-    }
-
     pub fn run(self, flags: TargetArgs) -> Outcome {
         match self {
             Verb::Add { name, id_token_file } => add(&name, flags, id_token_file.as_deref()),

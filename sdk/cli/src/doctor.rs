@@ -21,7 +21,7 @@ pub struct DoctorArgs {
     #[arg(long)]
     fix_script: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
     /// Flags of felix-broker, such as `--data-dir DIR`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     broker_flags: Vec<OsString>,

@@ -5,6 +5,7 @@
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Command, CommandFactory, FromArgMatches, ValueEnum};
 use felix_process::input::command::lenient;
+use felix_sdk_tools::output::Format;
 
 use super::Line;
 
@@ -20,35 +21,53 @@ pub enum AnyFormat {
     Raw,
 }
 
-/// Parses a command line. `output` remains set only for a command that lacks the flag.
+/// A command line, and the formats that it selects.
+#[derive(Debug)]
+pub(super) struct Parsed {
+    pub(super) line: Line,
+    /// The format of the results.
+    pub(super) format: Format,
+    /// Also true for `-o json` in front of a command that has no result.
+    pub(super) fails_in_json: bool,
+}
+
+/// Parses a command line.
 ///
 /// # Errors
 /// Wrong usage, help and version.
-pub fn parse(words: &[std::ffi::OsString]) -> Result<Line, clap::Error> {
+pub(super) fn parse(words: &[std::ffi::OsString]) -> Result<Parsed, clap::Error> {
     let mut matches = lenient(Line::command()).try_get_matches_from(words)?;
-    let Some(format) = matches.get_one::<AnyFormat>(FLAG).copied() else {
-        return Line::from_arg_matches_mut(&mut matches);
-    };
-    let value = format.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default();
-    let (command, has_flag) = with_default(lenient(Line::command()), &matches, &value)?;
-    let line = Line::from_arg_matches_mut(&mut command.try_get_matches_from(words)?)?;
-    Ok(Line { output: line.output.filter(|_| !has_flag), ..line })
+    if let Some(format) = matches.get_one::<AnyFormat>(FLAG).and_then(ValueEnum::to_possible_value) {
+        let command = with_default(lenient(Line::command()), &matches, format.get_name())?;
+        matches = command.try_get_matches_from(words)?;
+    }
+    let is_json = selects_json(&matches);
+    let line = Line::from_arg_matches_mut(&mut matches)?;
+    Ok(Parsed {
+        format: if is_json == Some(true) { Format::Json } else { Format::Table },
+        fails_in_json: is_json.unwrap_or(line.output == Some(AnyFormat::Json)),
+        line,
+    })
 }
 
-/// Sets the flag's default in the chosen subcommand, and returns whether that has the flag. A subcommand without it has
-/// no result to show.
-fn with_default(
-    mut command: Command,
-    chosen: &ArgMatches,
-    value: &str,
-) -> Result<(Command, bool), clap::Error> {
+/// Whether the flag of the innermost subcommand is `json`. `None` if that subcommand lacks the flag.
+/// It reads the text, because the flag's type differs between commands.
+fn selects_json(matches: &ArgMatches) -> Option<bool> {
+    match matches.subcommand() {
+        Some((_, inner)) => selects_json(inner),
+        None => Some(matches.try_get_raw(FLAG).ok()??.any(|value| value.eq_ignore_ascii_case("json"))),
+    }
+}
+
+/// Sets the flag's default in the chosen subcommand. A subcommand without the flag has no result to show.
+fn with_default(mut command: Command, chosen: &ArgMatches, value: &str) -> Result<Command, clap::Error> {
     if let Some((name, inner)) = chosen.subcommand() {
-        let Some(found) = command.find_subcommand(name).cloned() else { return Ok((command, false)) };
-        let (changed, has_flag) = with_default(found, inner, value)?;
-        return Ok((command.mut_subcommand(name, |_| changed), has_flag));
+        let Some(found) = command.find_subcommand(name).cloned() else { return Ok(command) };
+        let changed = with_default(found, inner, value)?;
+        return Ok(command.mut_subcommand(name, |_| changed));
     }
     let Some(flag) = command.get_arguments().find(|flag| flag.get_id() == FLAG) else {
-        return Ok((command, false));
+        return Ok(command);
     };
     let possible = flag.get_possible_values();
     if !possible.iter().any(|possible| possible.matches(value, false)) {
@@ -56,24 +75,23 @@ fn with_default(
         let message = format!("the output of this command is one of {}, not {value}", names.join(", "));
         return Err(command.error(ErrorKind::InvalidValue, message));
     }
-    Ok((command.mut_arg(FLAG, |flag| flag.default_value(value.to_owned())), true))
+    Ok(command.mut_arg(FLAG, |flag| flag.default_value(value.to_owned())))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::Command as Noun;
-    use felix_sdk_tools::output::Format;
 
-    fn line(text: &str) -> Result<Line, ErrorKind> {
+    fn parsed(text: &str) -> Result<Parsed, ErrorKind> {
         let words: Vec<std::ffi::OsString> = text.split(' ').map(Into::into).collect();
         parse(&words).map_err(|error| error.kind())
     }
 
     /// The result format, and whether failures are JSON.
     fn formats(text: &str) -> (Format, bool) {
-        let line = line(text).unwrap();
-        (line.command.format(), line.fails_in_json())
+        let Parsed { format, fails_in_json, .. } = parsed(text).unwrap();
+        (format, fails_in_json)
     }
 
     #[test]
@@ -86,6 +104,7 @@ mod tests {
         let json = (Format::Json, true);
         for text in [
             "felix stream ls -o json",
+            "felix stream ls -o JSON",
             "felix -o json stream ls",
             "felix --output=json stream ls -n other",
             "felix -o table stream ls -o json",
@@ -98,9 +117,9 @@ mod tests {
         assert_eq!(formats("felix stream ls"), (Format::Table, false));
         assert_eq!(formats("felix -o json stream ls -o table"), (Format::Table, false));
         assert_eq!(formats("felix -o json stream rm s --yes"), (Format::Table, true), "it has no result");
-        assert!(matches!(line("felix -o raw sub s").unwrap().command, Noun::Sub(_)));
+        assert!(matches!(parsed("felix -o raw sub s").unwrap().line.command, Noun::Sub(_)));
         for text in ["felix -o raw stream ls", "felix -o table sub s", "felix -o text stream info s"] {
-            assert_eq!(line(text).unwrap_err(), ErrorKind::InvalidValue, "{text}");
+            assert_eq!(parsed(text).unwrap_err(), ErrorKind::InvalidValue, "{text}");
         }
     }
 }

@@ -36,7 +36,7 @@ pub struct InitArgs {
     #[arg(long, value_name = "FILE", requires = "postgres_url")]
     postgres_ca: Option<PathBuf>,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl InitArgs {

@@ -12,7 +12,7 @@ pub struct InviteMachineArgs {
     /// Name for the machine's broker, such as broker-2. A lost machine's name may be used again
     name: String,
     #[command(flatten)]
-    pub args: InviteArgs,
+    args: InviteArgs,
 }
 
 impl InviteMachineArgs {

@@ -42,7 +42,7 @@ pub struct JoinArgs {
     #[command(flatten)]
     machine: MachineArgs,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl JoinArgs {

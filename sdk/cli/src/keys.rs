@@ -26,7 +26,7 @@ pub struct KeysArgs {
     limit: Option<u64>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    pub output: Rendering,
+    output: Rendering,
 }
 
 /// An item that prints as one line of a listing.

@@ -43,8 +43,7 @@ use self::commands::{
     Context, cache, cluster, commit, counter, group, idp, key, live, namespace, node, placement, rbac, shard,
     signing_key, store, stream, tenant, token, volume,
 };
-use self::front::AnyFormat;
-use self::subscribe::Rendering;
+use self::front::{AnyFormat, Parsed};
 
 /// Run Felix locally, and use and manage its streams, queues, caches and counters.
 #[derive(Debug, Parser)]
@@ -181,25 +180,17 @@ pub fn run() -> ExitCode {
 pub fn run_as(commit: &str) -> ExitCode {
     // A usage error exits here with status 2; help and version exit with 0.
     let words: Vec<_> = std::env::args_os().collect();
-    let line =
+    let Parsed { line, format, fails_in_json } =
         front::parse(&words).unwrap_or_else(|error| felix_process::input::command::exit(&error, commit));
-    let json = line.fails_in_json();
-    felix_sdk_tools::retries::set_json(json);
-    match line.command.run(line.target) {
+    felix_sdk_tools::retries::set_json(fails_in_json);
+    match line.command.run(line.target, format) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => failure.report(json),
-    }
-}
-
-impl Line {
-    fn fails_in_json(&self) -> bool {
-        self.command.fails_in_json() || self.output == Some(AnyFormat::Json)
+        Err(failure) => failure.report(fails_in_json),
     }
 }
 
 impl Command {
-    fn run(self, target: TargetArgs) -> Outcome {
-        let format = self.format();
+    fn run(self, target: TargetArgs, format: Format) -> Outcome {
         let settings = || Settings::resolve(target.clone(), &variable);
         let context = |settings: Settings| Context { settings, format };
         match self {
@@ -229,14 +220,8 @@ impl Command {
             Command::NeedsLinux { .. } => Err(Failure::usage(
                 "the servers and this command need Linux; run them in a VM or container, and connect with `felix context add`",
             )),
-            Command::Pub(args) => {
-                let settings = settings()?;
-                on_runtime(async move { args.run(&settings).await })
-            }
-            Command::Sub(args) => {
-                let settings = settings()?;
-                on_runtime(async move { args.run(&settings).await })
-            }
+            Command::Pub(args) => on_runtime(args.run(&settings()?)),
+            Command::Sub(args) => on_runtime(args.run(&settings()?)),
             Command::Top(args) => args.run(&context(settings()?)),
             Command::Tenant(verb) => verb.run(&context(settings()?)),
             Command::Namespace(verb) => verb.run(&context(settings()?)),
@@ -258,56 +243,6 @@ impl Command {
             Command::Idp(verb) => verb.run(&context(settings()?)),
             Command::Rbac(verb) => verb.run(&context(settings()?)),
             Command::SigningKey(verb) => verb.run(&context(settings()?)),
-        }
-    }
-
-    fn format(&self) -> Format {
-        match self {
-            Command::Pub(args) => args.output.output,
-            Command::Top(args) => args.output.output,
-            Command::Tenant(verb) => verb.output().output,
-            Command::Namespace(verb) => verb.output().output,
-            Command::Stream(verb) => verb.output().output,
-            Command::Store(verb) => verb.output().output,
-            Command::Cache(verb) => verb.output().output,
-            Command::Counter(verb) => verb.output().output,
-            Command::Group(verb) => verb.output().output,
-            Command::Subscription(verb) => verb.output().output,
-            Command::Commit(args) => args.output.output,
-            Command::State(verb) => verb.output().output,
-            Command::Shard(verb) => verb.output().output,
-            Command::Placement(verb) => verb.output().output,
-            Command::Node(verb) => verb.output().output,
-            Command::Volume(verb) => verb.output().output,
-            Command::Cluster(verb) => verb.output().output,
-            Command::Bridge(verb) => verb.output().output,
-            #[cfg(target_os = "linux")]
-            Command::Doctor(args) => args.output.output,
-            #[cfg(target_os = "linux")]
-            Command::Init(args) => args.output.output,
-            Command::Invite(invite) => invite.args.output.output,
-            #[cfg(target_os = "linux")]
-            Command::Join(args) => args.output.output,
-            #[cfg(target_os = "linux")]
-            Command::Renumber(args) => args.output.output,
-            Command::Token(verb) => verb.output().output,
-            Command::Context(verb) => verb.output().output,
-            Command::Key(verb) => verb.output().output,
-            Command::Idp(verb) => verb.output().output,
-            Command::Rbac(verb) => verb.output().output,
-            Command::SigningKey(verb) => verb.output().output,
-            Command::Manual(_) | Command::Sub(_) => Format::Table,
-            #[cfg(target_os = "linux")]
-            Command::Dev(_) | Command::Gateway(_) | Command::Tied(_) | Command::Inspect(_) => Format::Table,
-            #[cfg(not(target_os = "linux"))]
-            Command::NeedsLinux { .. } => Format::Table,
-        }
-    }
-
-    fn fails_in_json(&self) -> bool {
-        match self {
-            Command::Sub(args) => args.output == Rendering::Json,
-            other => other.format() == Format::Json,
         }
     }
 }

@@ -97,7 +97,7 @@ pub struct PubArgs {
     #[arg(long, value_name = "NAME", default_value = "cubic", value_parser = congestion_control)]
     congestion_control: CongestionControl,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 /// How to read the input, where to show progress through it, and when to stop early.

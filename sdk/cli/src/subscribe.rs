@@ -23,7 +23,7 @@ use felix_sdk_tools::{interrupt, moment};
 use felix_wire::id::Offset;
 
 use self::remarks::Remarks;
-pub use self::render::Rendering;
+use self::render::Rendering;
 use super::named::Named;
 use super::publish::metadata::header;
 
@@ -69,7 +69,7 @@ pub struct SubArgs {
     show_offsets: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    pub output: Rendering,
+    output: Rendering,
 }
 
 fn start(text: &str) -> Result<Start, String> {

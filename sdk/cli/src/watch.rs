@@ -51,7 +51,7 @@ pub struct WatchArgs {
     count: Option<u64>,
     /// Output format
     #[arg(short, long, value_enum, default_value_t, value_name = "FORMAT")]
-    pub output: Rendering,
+    output: Rendering,
 }
 
 fn start(text: &str) -> Result<WatchStart, String> {

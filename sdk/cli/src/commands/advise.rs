@@ -37,7 +37,7 @@ pub struct AdviseArgs {
     /// Only this stream [default: every stream of the namespace]
     stream: Option<String>,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 /// What to do about one stream.

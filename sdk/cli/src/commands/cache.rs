@@ -17,7 +17,7 @@ use super::{Api, Context, Failure, Format, Kind, Outcome, OutputArgs, Reply, rem
 use crate::argument;
 use crate::keys::KeysArgs;
 use crate::named::{Named, absent, absent_in};
-use crate::watch::{Rendering, WatchArgs};
+use crate::watch::WatchArgs;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -157,21 +157,6 @@ struct Written<'a> {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls(output)
-            | Verb::Info { output, .. }
-            | Verb::Set { output, .. }
-            | Verb::Get { output, .. }
-            | Verb::Delete { output, .. } => *output,
-            Verb::Create(args) => args.output,
-            Verb::Put(args) => args.output,
-            Verb::Watch(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
-            Verb::Keys(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
-            Verb::Rm { .. } | Verb::Keys(_) | Verb::Watch(_) => OutputArgs::default(),
-        }
-    }
-
     /// # Errors The error of the control plane or the brokers; `NotFound` for a key without a value; `Conflict` for a
     /// failed condition.
     pub fn run(self, context: &Context) -> Outcome {

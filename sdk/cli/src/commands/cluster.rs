@@ -98,29 +98,6 @@ pub enum UpgradeStep {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Orphans(output)
-            | Verb::Health(output)
-            | Verb::Audit(output)
-            | Verb::Members(output)
-            | Verb::Settings(output)
-            | Verb::Unset { output, .. }
-            | Verb::Events { output, .. }
-            | Verb::Upgrade { output, .. }
-            | Verb::Adopt { output, .. }
-            | Verb::Discard { output, .. } => *output,
-            Verb::Backup(args) => args.output,
-            Verb::Backups(args) => args.output,
-            Verb::Set(args) => args.output,
-            Verb::Restore(args) => args.output,
-            Verb::Invite(args) => args.output,
-            Verb::Ca(verb) => verb.output(),
-            Verb::Recovery(args) => args.output(),
-            Verb::Member(_) => OutputArgs::default(),
-        }
-    }
-
     /// # Errors
     /// The control plane's error, or a failure to write the backup.
     pub fn run(self, context: &Context) -> Outcome {

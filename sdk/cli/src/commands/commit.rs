@@ -45,7 +45,7 @@ pub struct CommitArgs {
     #[arg(long, value_parser = argument::id)]
     id: Option<bytes::Bytes>,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Serialize)]
@@ -151,11 +151,6 @@ struct Value<'a> {
 }
 
 impl StateVerb {
-    pub fn output(&self) -> OutputArgs {
-        let StateVerb::Get { output, .. } = self;
-        *output
-    }
-
     /// # Errors The brokers' error; `NotFound` for a key without a value.
     pub fn run(self, context: &Context) -> Outcome {
         let StateVerb::Get { stream, entity, key, .. } = self;

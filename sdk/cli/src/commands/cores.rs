@@ -34,7 +34,7 @@ pub struct BalanceArgs {
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl BalanceArgs {

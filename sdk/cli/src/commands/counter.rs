@@ -11,7 +11,6 @@ use super::{Context, Failure, Format, Kind, Outcome, OutputArgs};
 use crate::argument;
 use crate::keys::KeysArgs;
 use crate::named::Named;
-use crate::watch::Rendering;
 
 #[derive(Clone, Debug, Subcommand)]
 pub enum Verb {
@@ -62,14 +61,6 @@ struct Sum<'a> {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Add { output, .. } | Verb::Get { output, .. } | Verb::Delete { output, .. } => *output,
-            Verb::Ls(args) if args.output == Rendering::Json => OutputArgs { output: Format::Json },
-            Verb::Ls(_) => OutputArgs::default(),
-        }
-    }
-
     /// # Errors The brokers' error; `NotFound` for a counter that nothing was ever added to.
     pub fn run(self, context: &Context) -> Outcome {
         match self {

@@ -211,25 +211,6 @@ struct Position {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls { output, .. }
-            | Verb::Create { output, .. }
-            | Verb::Set { output, .. }
-            | Verb::Seek { output, .. }
-            | Verb::Describe { output, .. } => *output,
-            Verb::Dead(verb) => verb.output(),
-            Verb::Poll(args) if args.is_json() => OutputArgs { output: Format::Json },
-            Verb::Poll(_)
-            | Verb::Ack { .. }
-            | Verb::Nack { .. }
-            | Verb::Release { .. }
-            | Verb::Cancel { .. }
-            | Verb::Extend { .. }
-            | Verb::Delete { .. } => OutputArgs::default(),
-        }
-    }
-
     /// # Errors The brokers' error.
     pub fn run(self, context: &Context) -> Outcome {
         match self {

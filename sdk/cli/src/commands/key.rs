@@ -39,13 +39,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Create { output, .. } | Verb::Ls(output) => *output,
-            Verb::Rm { .. } => OutputArgs::default(),
-        }
-    }
-
     pub fn run(self, context: &Context) -> Outcome {
         let (api, all) =
             (Api::of(&context.settings)?, ["v1", "tenants", context.settings.tenant()?, "service-keys"]);

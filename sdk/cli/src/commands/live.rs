@@ -39,7 +39,7 @@ pub struct InspectArgs {
     #[arg(long)]
     cache: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -134,11 +134,6 @@ impl InspectArgs {
 }
 
 impl SubscriptionVerb {
-    pub fn output(&self) -> OutputArgs {
-        let SubscriptionVerb::Ls(args) = self;
-        args.output
-    }
-
     /// # Errors
     /// `Unreachable`, after the output, if a broker did not respond.
     pub fn run(self, context: &Context) -> Outcome {

@@ -39,13 +39,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls(output) | Verb::Info { output, .. } | Verb::Create { output, .. } => *output,
-            Verb::Rm { .. } => OutputArgs::default(),
-        }
-    }
-
     /// # Errors The control plane's error.
     pub fn run(self, context: &Context) -> Outcome {
         let api = Api::of(&context.settings)?;

@@ -67,18 +67,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls(output)
-            | Verb::Info { output, .. }
-            | Verb::Undrain { output, .. }
-            | Verb::Deregister { output, .. } => *output,
-            Verb::Drain(args) => args.output,
-            Verb::Invite { args, .. } => args.output,
-            Verb::Rm { .. } | Verb::Evict { .. } => OutputArgs::default(),
-        }
-    }
-
     /// # Errors The control plane's error.
     pub fn run(self, context: &Context) -> Outcome {
         let api = Api::of(&context.settings)?;

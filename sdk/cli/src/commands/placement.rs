@@ -88,7 +88,7 @@ pub struct ShardArgs {
     #[arg(long)]
     pub dry_run: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -142,7 +142,7 @@ pub struct PromoteArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Debug, Subcommand)]
@@ -152,17 +152,6 @@ enum MoveVerb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Plan(output)
-            | Verb::Pause(output)
-            | Verb::Resume(output)
-            | Verb::AutoBalance { output, .. } => *output,
-            Verb::Limits(args) => args.output,
-            Verb::Abandon { shard, .. } => shard.output,
-        }
-    }
-
     /// # Errors
     /// The control plane's error.
     pub fn run(self, context: &Context) -> Outcome {
@@ -216,10 +205,6 @@ impl LimitsArgs {
 }
 
 impl MoveArgs {
-    pub fn output(&self) -> OutputArgs {
-        self.cancel.as_ref().map_or(self.output, |MoveVerb::Cancel(shard)| shard.output)
-    }
-
     pub(super) fn run(self, context: &Context, api: &Api) -> Outcome {
         if let Some(MoveVerb::Cancel(shard)) = self.cancel {
             let response =

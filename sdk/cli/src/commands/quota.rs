@@ -32,7 +32,7 @@ pub struct QuotaArgs {
     #[arg(long, value_name = "SIZE", value_parser = size)]
     publish_rate: Option<Limit>,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl QuotaArgs {

@@ -45,13 +45,6 @@ pub struct Grouping {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Policy(Rules::Ls(output)) | Verb::Grouping(Rules::Ls(output)) => *output,
-            _ => OutputArgs::default(),
-        }
-    }
-
     pub fn run(self, context: &Context) -> Outcome {
         let (api, tenant) = (Api::of(&context.settings)?, context.settings.tenant()?);
         let [policies, groupings] =

@@ -79,18 +79,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls { output, .. } | Verb::Info { output, .. } => *output,
-            Verb::Inspect(args) => args.output,
-            Verb::Move(args) => args.output(),
-            Verb::Promote(args) => args.output,
-            Verb::Discard { shard, .. } | Verb::Pin { shard, .. } | Verb::Unpin(shard) => shard.output,
-            Verb::Balance(args) => args.output,
-            Verb::Advise(args) => args.output,
-        }
-    }
-
     /// # Errors The control plane's error; `NotFound` for a shard that is not assigned.
     pub fn run(self, context: &Context) -> Outcome {
         let api = match self {

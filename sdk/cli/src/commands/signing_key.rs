@@ -27,10 +27,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        if let Verb::Ls(output) | Verb::Stage(output) = self { *output } else { OutputArgs::default() }
-    }
-
     pub fn run(self, context: &Context) -> Outcome {
         let (api, all) =
             (Api::of(&context.settings)?, ["v1", "tenants", context.settings.tenant()?, "signing-keys"]);

@@ -12,11 +12,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        let Verb::Ls(output) = self;
-        *output
-    }
-
     /// # Errors
     /// The control plane's error.
     pub fn run(self, context: &Context) -> Outcome {

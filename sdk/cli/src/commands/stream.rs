@@ -249,23 +249,6 @@ impl MutableArgs {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls(output) | Verb::Info { output, .. } => *output,
-            Verb::Create(args) => args.output,
-            Verb::Set(args) => args.output,
-            Verb::Stats(args) => args.output,
-            Verb::Trim(args) => args.target.output,
-            Verb::Purge(args) => args.output,
-            Verb::Backup(args) => args.target.output,
-            Verb::Backups(args) => args.output,
-            Verb::Restore(args) => args.output,
-            Verb::AbandonHistory(args) => args.output,
-            Verb::MoveHistory(args) => args.output,
-            Verb::Rm { .. } => OutputArgs::default(),
-        }
-    }
-
     /// # Errors
     /// The error of the control plane or the brokers.
     pub fn run(self, context: &Context) -> Outcome {

@@ -144,18 +144,6 @@ pub enum Verb {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Create { output, .. }
-            | Verb::Info { output, .. }
-            | Verb::Exchange { output, .. }
-            | Verb::Refresh { output, .. }
-            | Verb::Delegate { output, .. }
-            | Verb::Revoke { output, .. } => *output,
-            Verb::Certificate(_) => OutputArgs::default(),
-        }
-    }
-
     /// # Errors `Usage` for a malformed token, or the control plane's error.
     pub fn run(self, context: &Context) -> Outcome {
         let settings = &context.settings;

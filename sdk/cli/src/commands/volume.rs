@@ -99,16 +99,6 @@ pub struct Options {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls(brokers) | Verb::Moves(brokers) | Verb::Cancel(brokers) => brokers.output,
-            Verb::Drain { options, .. } | Verb::Balance { options, .. } | Verb::Move { options, .. } => {
-                options.output
-            }
-            Verb::Undrain { output, .. } => *output,
-        }
-    }
-
     /// # Errors
     /// The control plane's error, or moves that do not finish.
     pub fn run(self, context: &Context) -> Outcome {

@@ -52,7 +52,7 @@ pub struct RenumberArgs {
     #[arg(long, conflicts_with = "stop")]
     recover: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 fn host(text: &str) -> Result<Host, &'static str> {

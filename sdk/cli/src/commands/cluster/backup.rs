@@ -67,7 +67,7 @@ pub struct BackupArgs {
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -78,7 +78,7 @@ pub struct ListArgs {
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 fn interval(text: &str) -> Result<Duration, String> {

@@ -19,7 +19,7 @@ pub struct InviteArgs {
     #[arg(long, default_value = "1h", value_name = "TIME", value_parser = input::seconds)]
     ttl: Duration,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl InviteArgs {
@@ -101,10 +101,6 @@ pub enum CaVerb {
 }
 
 impl CaVerb {
-    pub fn output(&self) -> OutputArgs {
-        if let CaVerb::Rotate { output, .. } = self { *output } else { OutputArgs::default() }
-    }
-
     /// `trusted` is this client's CA file for the control plane.
     pub fn run(self, api: &Api, trusted: Option<&Path>) -> Outcome {
         match self {

@@ -46,10 +46,6 @@ enum SourceArg {
 }
 
 impl RecoveryArgs {
-    pub fn output(&self) -> OutputArgs {
-        self.step.map_or(self.output, |Step::Confirm { output, .. }| output)
-    }
-
     pub fn run(self, format: Format, api: &Api) -> Outcome {
         let view = read(api)?;
         let Some(Step::Confirm { settings, yes, .. }) = self.step.filter(|_| view.recovery.is_some()) else {

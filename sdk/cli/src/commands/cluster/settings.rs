@@ -36,7 +36,7 @@ pub struct SetArgs {
     #[arg(long)]
     force: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl SetArgs {

@@ -85,13 +85,6 @@ impl<'a> From<&'a DeadLetter> for Letter<'a> {
 }
 
 impl Verb {
-    pub fn output(&self) -> OutputArgs {
-        match self {
-            Verb::Ls { output, .. } => *output,
-            Verb::Add { .. } | Verb::Discard { .. } | Verb::Redrive(_) => OutputArgs::default(),
-        }
-    }
-
     /// # Errors The brokers' error; `NotFound` for a record that is not on the list.
     pub fn run(self, context: &Context) -> Outcome {
         match self {

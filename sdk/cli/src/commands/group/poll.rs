@@ -142,10 +142,6 @@ impl Rendering {
 }
 
 impl PollArgs {
-    pub fn is_json(&self) -> bool {
-        self.output == Rendering::Json
-    }
-
     /// # Errors The brokers' error; `Other` when the output cannot be written.
     pub async fn run(self, settings: &Settings) -> Outcome {
         let shell = match &self.exec {

@@ -36,7 +36,7 @@ pub struct DrainArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 /// Lists the in-memory shards that lose their records when they leave a broker.

@@ -34,7 +34,7 @@ pub struct AbandonArgs {
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl AbandonArgs {

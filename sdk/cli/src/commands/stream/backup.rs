@@ -44,13 +44,13 @@ pub struct ListArgs {
     #[arg(long)]
     store: Option<String>,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Debug, Args)]
 pub struct BackupArgs {
     #[command(flatten)]
-    pub target: ListArgs,
+    target: ListArgs,
     /// Backup name. Repeating a name adds the newer records to that backup
     #[arg(long, default_value = DEFAULT_NAME, value_parser = backup_name)]
     name: String,

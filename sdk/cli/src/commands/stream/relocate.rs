@@ -29,7 +29,7 @@ pub struct MoveArgs {
     #[command(flatten)]
     patience: Patience,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 impl MoveArgs {

@@ -71,7 +71,7 @@ pub struct RestoreArgs {
     #[command(flatten)]
     options: RestoreOptions,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 /// The flags that `felix cluster restore` has too.

@@ -32,7 +32,7 @@ pub struct StatsArgs {
     #[arg(long)]
     count: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 #[derive(Clone, Copy, Serialize)]

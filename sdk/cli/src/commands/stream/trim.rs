@@ -25,7 +25,7 @@ pub struct TrimArgs {
     #[arg(long, group = "limit", value_name = "RECORDS", value_parser = input::number)]
     keep: Option<u64>,
     #[command(flatten)]
-    pub target: PurgeArgs,
+    target: PurgeArgs,
 }
 
 #[derive(Clone, Debug, Args)]
@@ -42,7 +42,7 @@ pub struct PurgeArgs {
     #[arg(long)]
     yes: bool,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 /// Which records stay.

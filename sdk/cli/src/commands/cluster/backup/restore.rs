@@ -53,7 +53,7 @@ pub struct RestoreArgs {
     #[command(flatten)]
     options: RestoreOptions,
     #[command(flatten)]
-    pub output: OutputArgs,
+    output: OutputArgs,
 }
 
 /// The finished parts, which the control plane keeps for the next run.
