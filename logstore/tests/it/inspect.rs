@@ -1,12 +1,12 @@
 //! Inspects intact, damaged and arbitrary volumes, and compares the verdicts with those of recovery on the same bytes.
 
 mod repair;
-mod written;
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
+use crate::machine::{Dir, on_core};
 use crate::support::*;
 use felix_logstore::checksum::Epoch;
 use felix_logstore::commit::slot::{RECOVERY_CORE, ROUNDS_AT};
@@ -21,7 +21,29 @@ use felix_logstore::segment::format::{EventTimes, SegmentEnd, SegmentHead};
 use felix_runtime::file::DiskPath;
 use felix_runtime::sim::{DiskImage, SimRng};
 use felix_wire::id::{CoreId, Offset};
-use written::{Dir, Publishing, publish};
+
+/// The batches to write to one log, each as a record count and a record size.
+struct Publishing {
+    key: ShardKey,
+    batches: Vec<(u32, usize)>,
+}
+
+/// Writes with the real engine on the real disk, one batch at a time, then shuts the engine down gracefully.
+fn publish(dir: &Dir, logs: Vec<Publishing>) {
+    on_core(dir, move |core| {
+        let config = log_config(Fsync::OnCommit);
+        let mut engine = core.engine_with(|config| config.slot_bytes = 1 << 20, &config);
+        for Publishing { key, batches } in logs {
+            let log = engine.find(key).unwrap_or_else(|| core.create_as(&mut engine, key, config.clone()));
+            for (number, (count, bytes)) in batches.into_iter().enumerate() {
+                let records: Vec<_> =
+                    (0..count).map(|record| vec![(number as u8) ^ (record as u8); bytes]).collect();
+                core.publish_batch(&mut engine, log, &records);
+            }
+        }
+        core.close(&mut engine);
+    });
+}
 
 fn look(dir: &Dir) -> Report {
     inspect(&dir.0, &Options::default()).expect("a readable directory")
@@ -43,7 +65,7 @@ fn batches(count: usize) -> Vec<(u32, usize)> {
 /// One log that the real engine wrote, with several segments.
 fn real(name: u128) -> Dir {
     let dir = Dir::new();
-    publish(&dir.0, vec![Publishing { key: key(name, 1), batches: batches(40) }]);
+    publish(&dir, vec![Publishing { key: key(name, 1), batches: batches(40) }]);
     dir
 }
 
@@ -80,8 +102,8 @@ fn a_sound_log_is_sound_and_counted_right() {
         let more = |name| Publishing { key: key(name, 1), batches: batches(30 + round) };
         vec![more(1), more(2)]
     };
-    publish(&dir.0, logs(0));
-    publish(&dir.0, logs(1));
+    publish(&dir, logs(0));
+    publish(&dir, logs(1));
     let before = dir.contents();
     let report = look(&dir);
     assert_eq!(report.damage, 0, "{:?}", damage(&report));
@@ -105,7 +127,7 @@ fn a_sound_log_is_sound_and_counted_right() {
 fn batches_are_listed_from_an_offset_on_and_of_the_shard_that_was_named() {
     let dir = Dir::new();
     let of = |name| Publishing { key: key(name, 1), batches: vec![(5, 100); 20] };
-    publish(&dir.0, vec![of(1), of(2)]);
+    publish(&dir, vec![of(1), of(2)]);
     let options = Options {
         shard_prefix: key(2, 1).to_string(),
         batches: Some(BatchRange { from: Offset(52), limit: 4 }),

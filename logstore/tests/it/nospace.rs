@@ -4,16 +4,16 @@
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::mpsc::Sender;
 use std::time::Duration;
 
 use crate::machine::*;
+use crate::support::meta;
 use felix_logstore::engine::{Engine, EngineConfig, Event, LogId};
 use felix_logstore::id::ShardKey;
-use felix_logstore::log::{AppendMeta, ClaimError, LogConfig};
+use felix_logstore::log::{ClaimError, LogConfig};
 use felix_logstore::record::BatchKind;
 use felix_logstore::retention::Retention;
-use felix_wire::id::{Generation, Incarnation, Offset};
+use felix_wire::id::{Incarnation, Offset};
 
 const VOLUME_BYTES: u64 = 64 << 20;
 const LOW_BYTES: u64 = 6 << 20;
@@ -44,29 +44,18 @@ fn record(name: u128, offset: u64) -> Vec<u8> {
 }
 
 /// Publishes to `logs` round-robin until a claim is refused for lack of space.
-async fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
+fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     for step in 0.. {
         assert!(step < 20_000, "the volume is never full");
         let (name, log) = logs[step % logs.len()];
         match engine.claim(log, BatchKind::Data, NonZeroU32::MIN, RECORD_BYTES) {
             Ok(claim) => {
                 let bytes = record(name, claim.base().0);
-                let meta = AppendMeta {
-                    generation: Generation(1),
-                    timestamp_ms: 1,
-                    producer: None,
-                    annotated: false,
-                };
-                engine.append(log, claim, meta, std::iter::once((1, bytes.as_slice()))).expect("there");
+                engine.append(log, claim, meta(1), std::iter::once((1, bytes.as_slice()))).expect("there");
                 core.turn(engine);
             }
-            Err(ClaimError::NoRoom) => {
-                core.until(engine, |_, events| {
-                    // `Room` is also sent when the claim will now fail with another error.
-                    events.iter().any(|event| matches!(event, Event::Room { .. }))
-                })
-                .await;
-            }
+            // `Room` is also sent when the claim will now fail with another error.
+            Err(ClaimError::NoRoom) => core.wait_for(engine, |event| matches!(event, Event::Room { .. })),
             Err(ClaimError::NoSpace) => return,
             Err(error) => panic!("{error}"),
         }
@@ -74,18 +63,17 @@ async fn fill(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     }
 }
 
-async fn settled(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
+fn settled(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     core.until(engine, |engine, _| {
         logs.iter().all(|(_, log)| engine.log(*log).is_some_and(|log| log.is_settled()))
-    })
-    .await;
+    });
 }
 
 /// Checks every record from the start of each log, byte for byte.
-async fn check(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
+fn check(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     for (name, log) in logs {
         let start = engine.log(*log).expect("there").start().0;
-        let records = core.read_all(engine, *log).await;
+        let records = core.read_all(engine, *log);
         assert!(!records.is_empty());
         for (at, found) in records.iter().enumerate() {
             assert!(*found == record(*name, start + at as u64), "log {name} at {}", start + at as u64);
@@ -93,16 +81,15 @@ async fn check(core: &mut Core, engine: &mut Engine, logs: &[(u128, LogId)]) {
     }
 }
 
-async fn free_bytes(core: &mut Core, engine: &mut Engine) -> u64 {
+fn free_bytes(core: &mut Core, engine: &mut Engine) -> u64 {
     let before = engine.counts().space_requested;
-    core.until(engine, |engine, _| engine.counts().space_requested > before + 1).await;
+    core.until(engine, |engine, _| engine.counts().space_requested > before + 1);
     engine.counts().free_bytes
 }
 
 /// Waits until writes resume automatically.
-async fn resumed(core: &mut Core, engine: &mut Engine) {
-    core.until(engine, |_, events| events.iter().any(|event| matches!(event, Event::Space { writes: true })))
-        .await;
+fn resumed(core: &mut Core, engine: &mut Engine) {
+    core.wait_for(engine, |event| matches!(event, Event::Space { writes: true }));
     core.events.clear();
 }
 
@@ -113,47 +100,46 @@ fn small(config: &mut EngineConfig) {
     config.space_every = Duration::from_millis(20);
 }
 
-async fn become_full(mut core: Core, sender: Sender<Vec<(Offset, Offset)>>) -> Core {
-    let (mut engine, _) = core.engine_with(small, &logs_config()).await;
+/// Fills the volume three times. Returns the start and the settled end of each remaining log.
+fn become_full(core: &mut Core) -> Vec<(Offset, Offset)> {
+    let mut engine = core.engine_with(small, &logs_config());
     let mut logs = Vec::new();
     for name in 1..=3 {
-        logs.push((name, core.create_as(&mut engine, key(name), logs_config()).await));
+        logs.push((name, core.create_as(&mut engine, key(name), logs_config())));
     }
     // `Core::turn` panics on any failed disk operation, so claims must be refused before the disk is full.
-    fill(&mut core, &mut engine, &logs).await;
-    settled(&mut core, &mut engine, &logs).await;
-    let free = free_bytes(&mut core, &mut engine).await;
+    fill(core, &mut engine, &logs);
+    settled(core, &mut engine, &logs);
+    let free = free_bytes(core, &mut engine);
     assert!(free > LOW_BYTES / 2 && free < HIGH_BYTES, "{free} bytes are left");
-    check(&mut core, &mut engine, &logs).await;
+    check(core, &mut engine, &logs);
 
     // Retention still works, and writes resume after it.
     core.events.clear();
     assert!(engine.retain(logs[0].1, 0, Offset(u64::MAX)));
     assert!(engine.retain(logs[1].1, 0, Offset(u64::MAX)));
-    resumed(&mut core, &mut engine).await;
-    fill(&mut core, &mut engine, &logs).await;
-    settled(&mut core, &mut engine, &logs).await;
-    check(&mut core, &mut engine, &logs).await;
+    resumed(core, &mut engine);
+    fill(core, &mut engine, &logs);
+    settled(core, &mut engine, &logs);
+    check(core, &mut engine, &logs);
 
     // So does deletion.
     core.events.clear();
     let (_, gone) = logs.remove(2);
     engine.delete(gone);
-    resumed(&mut core, &mut engine).await;
-    fill(&mut core, &mut engine, &logs).await;
-    settled(&mut core, &mut engine, &logs).await;
+    resumed(core, &mut engine);
+    fill(core, &mut engine, &logs);
+    settled(core, &mut engine, &logs);
     let bounds = logs.iter().map(|(_, log)| {
         let machine = engine.log(*log).expect("there");
         (machine.start(), machine.settled_end())
     });
-    sender.send(bounds.collect()).expect("the test is waiting");
-    core
+    bounds.collect()
 }
 
 /// The next process recovers everything from the full disk, although the previous one did not shut down gracefully.
-async fn find_again(mut core: Core, bounds: Vec<(Offset, Offset)>) -> Core {
-    let (mut engine, recovered) = core.engine_with(small, &logs_config()).await;
-    assert!(recovered.refused.is_empty(), "{:?}", recovered.refused);
+fn find_again(core: &mut Core, bounds: Vec<(Offset, Offset)>) {
+    let mut engine = core.engine_with(small, &logs_config());
     assert!(engine.find(key(3)).is_none());
     let mut logs = Vec::new();
     for (name, bounds) in (1..).zip(bounds) {
@@ -162,14 +148,11 @@ async fn find_again(mut core: Core, bounds: Vec<(Offset, Offset)>) -> Core {
         assert_eq!((machine.start(), machine.settled_end()), bounds, "log {name}");
         logs.push((name, log));
     }
-    check(&mut core, &mut engine, &logs).await;
-    core
+    check(core, &mut engine, &logs);
 }
 
 fn whole_story(root: &Path, quota_bytes: Option<u64>) {
-    let (sender, received) = std::sync::mpsc::channel();
-    on_volume(root, quota_bytes, move |core| become_full(core, sender));
-    let bounds = received.recv().expect("it came to its end");
+    let bounds = on_volume(root, quota_bytes, become_full);
     on_volume(root, None, move |core| find_again(core, bounds));
 }
 
@@ -186,7 +169,7 @@ fn on_tmpfs(dir: &Path) -> std::process::Output {
 /// A quota stands in for the tmpfs, so this test needs no privileges.
 #[test]
 fn a_quota_that_is_used_up_refuses_writes_first_and_loses_nothing() {
-    let dir = Dir::new("quota");
+    let dir = Dir::new();
     whole_story(&dir.0, Some(VOLUME_BYTES));
 }
 
@@ -200,7 +183,7 @@ mod privileged {
             println!("no space: ran on a tmpfs of 64 MiB");
             return;
         }
-        let dir = Dir::new("nospace");
+        let dir = Dir::new();
         let output = on_tmpfs(&dir.0);
         let received = String::from_utf8_lossy(&output.stdout);
         print!("{received}{}", String::from_utf8_lossy(&output.stderr));

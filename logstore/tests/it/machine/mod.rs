@@ -1,50 +1,32 @@
 //! An engine on the real disk of the machine that runs the tests.
 
 use std::collections::{HashSet, VecDeque};
-use std::num::NonZeroU32;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use felix_logstore::driver::Driver;
 use felix_logstore::engine::{Engine, EngineConfig, Event, LogId, ReadId};
 use felix_logstore::id::{Fsync, ShardKey};
-use felix_logstore::log::{AppendMeta, ClaimError, Log, LogConfig};
-use felix_logstore::record::BatchKind;
+use felix_logstore::log::{ClaimError, Log, LogConfig};
 use felix_logstore::recovery::{LOCK_WAIT, Recovered, Recovery, RecoveryConfig};
 use felix_runtime::clock::Clock;
 use felix_runtime::executor::{CoreIo, CoreSpec, spawn_core};
 use felix_runtime::file::{Disk, Done, FileId, Files, FilesSettings, Full, Op, Outcome, Token, VolumeId};
 use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
 use felix_runtime::waker::CoreWaker;
-use felix_wire::id::{CoreId, Generation, Incarnation};
+use felix_wire::id::{CoreId, Incarnation};
 
+use crate::support::try_append;
+pub use dir::Dir;
 use quota::Quota;
 
+mod dir;
 pub mod quota;
 
 /// How long a test waits for one thing before it fails.
 pub const LONG: Duration = Duration::from_secs(60);
 const SETTINGS: FilesSettings = FilesSettings { ops_max: 128, pool_bytes: 48 << 20 };
 pub const KEY: ShardKey = ShardKey { name: 0xfe11, incarnation: Incarnation(1) };
-
-/// A directory that is removed on drop.
-pub struct Dir(pub PathBuf);
-
-impl Dir {
-    pub fn new(test: &str) -> Dir {
-        let name = format!("felix-log-{}-{test}", std::process::id());
-        let path = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
-        std::fs::create_dir_all(&path).expect("a directory for the test");
-        Dir(path)
-    }
-}
-
-impl Drop for Dir {
-    fn drop(&mut self) {
-        // If this fails, the leftovers are only in the target directory.
-        let _ = std::fs::remove_dir_all(&self.0);
-    }
-}
 
 /// The real disk, optionally limited by a quota.
 pub struct RealDisk {
@@ -112,7 +94,7 @@ pub struct Core {
 }
 
 impl Core {
-    pub async fn recover(&mut self) -> Recovered {
+    pub fn recover(&mut self) -> Recovered {
         let config = RecoveryConfig {
             volume: self.volume,
             boot: [1; 16],
@@ -133,16 +115,12 @@ impl Core {
         }
     }
 
-    pub async fn engine(&mut self) -> (Engine, Recovered) {
-        self.engine_with(|_| {}, &log_config()).await
+    pub fn engine(&mut self) -> Engine {
+        self.engine_with(|_| {}, &log_config())
     }
 
-    pub async fn engine_with(
-        &mut self,
-        change: impl FnOnce(&mut EngineConfig),
-        logs: &LogConfig,
-    ) -> (Engine, Recovered) {
-        let mut recovered = self.recover().await;
+    pub fn engine_with(&mut self, change: impl FnOnce(&mut EngineConfig), logs: &LogConfig) -> Engine {
+        let recovered = self.recover();
         assert!(recovered.refused.is_empty(), "{:?}", recovered.refused);
         let mut config =
             EngineConfig::new(self.volume, CoreId(0), recovered.run, [1; 16], 7 * recovered.run.0);
@@ -153,26 +131,26 @@ impl Core {
         let now = self.io.now();
         let mut engine =
             Engine::new(config, self.disk.files.pool().clone(), now).expect("a sound configuration");
-        for state in std::mem::take(&mut recovered.logs) {
+        for state in recovered.logs {
             engine.adopt(Log::from_state(state, logs.clone())).expect("room");
         }
-        (engine, recovered)
+        engine
     }
 
     pub fn turn(&mut self, engine: &mut Engine) {
         let others = self.driver.turn(&mut self.disk, engine, self.io.now());
         assert!(others.is_empty(), "only the engine requests operations");
         while let Some(event) = engine.poll_event() {
-            assert!(!matches!(event, Event::DiskTrouble { .. } | Event::Stopped { .. }), "{event:?}");
+            let failed = matches!(
+                event,
+                Event::DiskTrouble { .. } | Event::Stopped { .. } | Event::CreateFailed { .. }
+            );
+            assert!(!failed, "{event:?}");
             self.events.push_back(event);
         }
     }
 
-    pub async fn until(
-        &mut self,
-        engine: &mut Engine,
-        mut done: impl FnMut(&Engine, &VecDeque<Event>) -> bool,
-    ) {
+    pub fn until(&mut self, engine: &mut Engine, mut done: impl FnMut(&Engine, &VecDeque<Event>) -> bool) {
         let until = self.io.now() + LONG;
         loop {
             self.turn(engine);
@@ -186,19 +164,33 @@ impl Core {
         }
     }
 
-    pub async fn create(&mut self, engine: &mut Engine) -> LogId {
-        self.create_as(engine, KEY, log_config()).await
+    /// Runs until `events` has an event that `is_wanted` accepts.
+    pub fn wait_for(&mut self, engine: &mut Engine, is_wanted: impl Fn(&Event) -> bool) {
+        self.until(engine, |_, events| events.iter().any(&is_wanted));
     }
 
-    pub async fn create_as(&mut self, engine: &mut Engine, key: ShardKey, config: LogConfig) -> LogId {
+    pub fn settle(&mut self, engine: &mut Engine, log: LogId) {
+        self.until(engine, |engine, _| engine.log(log).expect("there").is_settled());
+    }
+
+    /// Shuts the engine down gracefully.
+    pub fn close(&mut self, engine: &mut Engine) {
+        engine.close();
+        self.wait_for(engine, |event| matches!(event, Event::Closed));
+    }
+
+    pub fn create(&mut self, engine: &mut Engine) -> LogId {
+        self.create_as(engine, KEY, log_config())
+    }
+
+    pub fn create_as(&mut self, engine: &mut Engine, key: ShardKey, config: LogConfig) -> LogId {
         let log = engine.create(key, config).expect("a new key");
-        let created = |event: &Event| matches!(event, Event::Created { log: created } if *created == log);
-        self.until(engine, |_, events| events.iter().any(created)).await;
+        self.wait_for(engine, |event| matches!(event, Event::Created { log: created } if *created == log));
         log
     }
 
     /// Publishes batches of one record, as many as fit in `in_flight`, and waits until all are durable.
-    pub async fn publish(&mut self, engine: &mut Engine, log: LogId, records: &[Vec<u8>], in_flight: u64) {
+    pub fn publish(&mut self, engine: &mut Engine, log: LogId, records: &[Vec<u8>], in_flight: u64) {
         let first = engine.log(log).expect("there").claimed_end().0;
         let mut next = 0;
         while next < records.len() {
@@ -206,16 +198,8 @@ impl Core {
             let record = &records[next];
             let room = first + next as u64 - settled < in_flight;
             if room {
-                match engine.claim(log, BatchKind::Data, NonZeroU32::MIN, record.len()) {
-                    Ok(claim) => {
-                        let meta = AppendMeta {
-                            generation: Generation(1),
-                            timestamp_ms: 1,
-                            producer: None,
-                            annotated: false,
-                        };
-                        let one = std::iter::once((1, record.as_slice()));
-                        engine.append(log, claim, meta, one).expect("there");
+                match try_append(engine, log, &[record]) {
+                    Ok(()) => {
                         next += 1;
                         continue;
                     }
@@ -226,21 +210,30 @@ impl Core {
             self.until(engine, |engine, events| {
                 let moved = engine.log(log).expect("there").settled_end().0 > settled;
                 moved || events.iter().any(|event| matches!(event, Event::Room { .. }))
-            })
-            .await;
+            });
             self.events.clear();
         }
-        self.until(engine, |engine, _| engine.log(log).expect("there").is_settled()).await;
+        self.settle(engine, log);
     }
 
-    pub async fn read_all(&mut self, engine: &mut Engine, log: LogId) -> Vec<Vec<u8>> {
+    /// Publishes `records` as one batch, and waits until it has settled.
+    pub fn publish_batch(&mut self, engine: &mut Engine, log: LogId, records: &[Vec<u8>]) {
+        while let Err(error) = try_append(engine, log, records) {
+            assert_eq!(error, ClaimError::NoRoom);
+            self.events.clear();
+            self.wait_for(engine, |event| matches!(event, Event::Room { .. }));
+        }
+        self.settle(engine, log);
+    }
+
+    pub fn read_all(&mut self, engine: &mut Engine, log: LogId) -> Vec<Vec<u8>> {
         let end = engine.log(log).expect("there").settled_end();
         let mut at = engine.log(log).expect("there").start();
         let mut records = Vec::new();
         while at < end {
             engine.read(ReadId(at.0), log, at, end, 1 << 20);
             let page = |event: &Event| matches!(event, Event::Page { .. } | Event::ReadFailed { .. });
-            self.until(engine, |_, events| events.iter().any(page)).await;
+            self.wait_for(engine, page);
             let found = self.events.iter().position(page).expect("a page");
             match self.events.remove(found) {
                 Some(Event::Page { batches, .. }) => {
@@ -260,20 +253,16 @@ pub fn log_config() -> LogConfig {
     LogConfig { policy: Fsync::OnCommit, segment_bytes_max: 16 << 20, ..LogConfig::default() }
 }
 
-pub fn on_core<F, Fut>(dir: &Dir, test: F)
-where
-    F: FnOnce(Core) -> Fut + Send + 'static,
-    Fut: Future<Output = Core> + 'static,
-{
+pub fn on_core(dir: &Dir, test: impl FnOnce(&mut Core) + Send + 'static) {
     on_volume(&dir.0, None, test);
 }
 
 /// Runs `test` on a core with the volume in `root`, optionally limited to `quota_bytes`.
-pub fn on_volume<F, Fut>(root: &Path, quota_bytes: Option<u64>, test: F)
-where
-    F: FnOnce(Core) -> Fut + Send + 'static,
-    Fut: Future<Output = Core> + 'static,
-{
+pub fn on_volume<T: Send + 'static>(
+    root: &Path,
+    quota_bytes: Option<u64>,
+    test: impl FnOnce(&mut Core) -> T + Send + 'static,
+) -> T {
     let group =
         ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).expect("a free port");
     let spec = CoreSpec {
@@ -292,9 +281,10 @@ where
         let volume = files.open_volume(&root).expect("a usable volume");
         let disk =
             RealDisk { files, quota: quota_bytes.map(Quota::new), segment_reads: SegmentReads::default() };
-        let core = Core { io, disk, volume, driver: Driver::default(), events: VecDeque::new() };
-        let core = test(core).await;
+        let mut core = Core { io, disk, volume, driver: Driver::default(), events: VecDeque::new() };
+        let result = test(&mut core);
         core.disk.files.close();
+        result
     });
-    join.expect("the core starts").join().expect("the core ends");
+    join.expect("the core starts").join().expect("the core ends")
 }

@@ -117,6 +117,21 @@ pub fn log_config(policy: Fsync) -> LogConfig {
     LogConfig { policy, segment_bytes_max: 256 << 10, ..LogConfig::default() }
 }
 
+/// The header fields of a plain batch of generation 1.
+pub fn meta(timestamp_ms: u64) -> AppendMeta {
+    AppendMeta { generation: Generation(1), timestamp_ms, producer: None, annotated: false }
+}
+
+/// Claims and appends one batch, without running a turn.
+pub fn try_append(engine: &mut Engine, log: LogId, payloads: &[impl AsRef<[u8]>]) -> Result<(), ClaimError> {
+    let count = NonZeroU32::new(payloads.len() as u32).expect("records");
+    let bytes = payloads.iter().map(|payload| payload.as_ref().len()).sum();
+    let claim = engine.claim(log, BatchKind::Data, count, bytes)?;
+    let records = payloads.iter().map(|payload| (1, payload.as_ref()));
+    engine.append(log, claim, meta(1), records).expect("the log is there");
+    Ok(())
+}
+
 /// Payloads by offset; `None` for an offset without a record.
 pub type Records = BTreeMap<u64, Option<Vec<u8>>>;
 
