@@ -154,7 +154,7 @@ impl Run {
         for (key, log) in live.clone() {
             // The recovered contents are this run's baseline.
             let bytes = volume.read_log(log).expect("what recovery accepts can be read");
-            let machine = volume.engine.log(log).expect("there");
+            let machine = volume.log(log);
             let (start, policy) = (machine.start().0, machine.config().policy);
             promises.policies.insert(key, policy);
             let mut note = |fact| promises.facts.push((position, key, fact));
@@ -264,15 +264,9 @@ impl Run {
             return;
         };
         let base = claim.base().0;
-        let meta = felix_logstore::log::AppendMeta {
-            generation: felix_wire::id::Generation(1),
-            timestamp_ms: base,
-            producer: None,
-            annotated: false,
-        };
         self.note(key, Fact::Appended { base, payloads: payloads.clone() });
         let records = payloads.iter().map(|payload| (base, payload.as_ref()));
-        self.volume.engine.append(log, claim, meta, records).expect("the log is there");
+        self.volume.engine.append(log, claim, meta(base), records).expect("the log is there");
     }
 
     /// Writes one record, which may join the previous batch.
@@ -281,13 +275,7 @@ impl Run {
         let payload = Bytes::from(payload(&mut self.rng, len as usize));
         let position = self.volume.disk.position();
         let next = self.volume.engine.log(log).map_or(0, |log| log.claimed_end().0);
-        let meta = felix_logstore::log::AppendMeta {
-            generation: felix_wire::id::Generation(1),
-            timestamp_ms: next,
-            producer: None,
-            annotated: false,
-        };
-        let Ok(base) = self.volume.engine.write(log, meta, &payload) else {
+        let Ok(base) = self.volume.engine.write(log, meta(next), &payload) else {
             self.volume.turn();
             return;
         };
@@ -435,7 +423,7 @@ fn check(
             assert!(may_be_gone, "{what}: log {key} is gone: {promised:?}");
             continue;
         };
-        let machine = volume.engine.log(log).expect("there");
+        let machine = volume.log(log);
         let (start, end) = (machine.start().0, machine.settled_end().0);
         let next = machine.skips_to().map_or(machine.claimed_end().0, |next| next.0);
         assert!(start >= promised.start, "{what}: {key} start {start} went back behind {}", promised.start);
@@ -552,8 +540,7 @@ fn check_twice(mut volume: TestVolume, rng: &mut SimRng, loss: Loss, what: &str)
         .filter_map(|key| volume.engine.find(key))
         .collect();
     for log in logs {
-        volume.publish(log, &[vec![7; 100]]);
-        volume.settle(log);
+        volume.store(log, &[vec![7; 100]]);
         let records = volume.read_log(log).expect("readable");
         assert_eq!(
             records.last_key_value().and_then(|(_, record)| record.clone()),

@@ -12,8 +12,7 @@ use crate::support::*;
 
 #[test]
 fn a_cut_does_not_cancel_a_later_deletion() {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
     volume.publish(log, &[vec![1]]);
     volume.publish(log, &[vec![2]]);
     volume.pass(Duration::from_secs(1));
@@ -36,12 +35,11 @@ fn dropping_a_segment_that_is_being_copied_to_does_not_stop_the_log() {
     });
     // These fill one slot, which takes two writes to copy.
     for _ in 0..260 {
-        volume.publish(log, &[vec![1; 3_500]]);
-        volume.settle(log);
+        volume.store(log, &[vec![1; 3_500]]);
     }
     volume.engine.reset(log, Offset(500), Generation(1));
     volume.pass(Duration::from_secs(3));
-    assert!(!volume.events.iter().any(|event| matches!(event, Event::Stopped { .. })));
+    assert!(!volume.has_event(|event| matches!(event, Event::Stopped { .. })));
     assert_eq!(volume.publish(log, &[vec![2]]), Offset(500));
 }
 
@@ -53,16 +51,13 @@ fn a_flush_that_is_due_during_a_cut_does_not_restore_the_old_end() {
     let log = volume.create(key(1, 1), Fsync::Periodic);
     volume.publish(log, &[vec![1]]);
     volume.pass(Duration::from_secs(5));
-    volume.publish(log, &[vec![2]]);
-    volume.settle(log);
+    volume.store(log, &[vec![2]]);
     volume.pass(Duration::from_millis(20));
     // This leaves the log durable but due for the next periodic flush, which has a slot to sync.
-    volume.publish(log, &[vec![3]]);
-    volume.settle(log);
+    volume.store(log, &[vec![3]]);
     volume.engine.make_durable(log);
-    volume.run_until(|volume| volume.engine.log(log).unwrap().durable_end() == Offset(3));
-    volume.publish(other, &[vec![2]]);
-    volume.settle(other);
+    volume.run_until(|volume| volume.log(log).durable_end() == Offset(3));
+    volume.store(other, &[vec![2]]);
     volume.disk.sim().choose_faults(|op| match op.kind {
         OpKind::Write => Some(Fault::Stall(Duration::from_secs(2))),
         OpKind::Sync => Some(Fault::Stall(Duration::from_secs(4))),
@@ -70,5 +65,5 @@ fn a_flush_that_is_due_during_a_cut_does_not_restore_the_old_end() {
     });
     volume.engine.cut(log, Offset(1));
     volume.pass(Duration::from_secs(10));
-    assert_eq!(volume.engine.log(log).unwrap().durable_end(), Offset(1));
+    assert_eq!(volume.log(log).durable_end(), Offset(1));
 }

@@ -26,9 +26,9 @@ impl Held {
     fn of(volume: &mut TestVolume) -> Held {
         let mut held = Held { contents: Contents::new(), durable: BTreeMap::new() };
         for key in keys() {
-            let log = volume.engine.find(key).expect("there");
+            let log = volume.find(key);
             held.contents.insert(key, volume.read_log(log).expect("readable"));
-            held.durable.insert(key, volume.engine.log(log).expect("there").durable_end().0);
+            held.durable.insert(key, volume.log(log).durable_end().0);
         }
         held
     }
@@ -62,7 +62,7 @@ fn written(seed: u64) -> TestVolume {
             volume.publish(log, &[payload]);
             if round == 20 {
                 volume.settle(log);
-                let start = Offset(volume.engine.log(log).expect("there").durable_end().0.min(12));
+                let start = Offset(volume.log(log).durable_end().0.min(12));
                 volume.engine.move_start(log, start);
                 volume.publish(gone, &[vec![1; 300]]);
             }
@@ -70,7 +70,7 @@ fn written(seed: u64) -> TestVolume {
         volume.settle(log);
     }
     volume.engine.delete(gone);
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Deleted { .. })));
+    volume.wait_for(|event| matches!(event, Event::Deleted { .. }));
     volume
 }
 
@@ -109,7 +109,7 @@ fn is_reported(image: DiskImage, seed: u64, held: &Held, what: &str) -> bool {
         let (records, holes) = volume.read_around(log);
         reported |= !holes.is_empty();
         let whole = &held.contents[&key];
-        let end = volume.engine.log(log).expect("there").settled_end().0;
+        let end = volume.log(log).settled_end().0;
         assert!(end >= held.durable[&key], "{what}: log {key} ends at {end}");
         assert_only_holes_are_missing(whole, end, &records, &holes, &format!("{what}: log {key}"));
     }
@@ -205,8 +205,7 @@ fn damage_in_the_middle_of_a_log_leaves_the_rest_readable_and_writable() {
     let last = *held.contents[&key].keys().next_back().expect("records");
     let tail = volume.read(log, Offset(last), 1 << 20).expect("other offsets go on");
     assert_eq!(tail[0].records().next().map(|record| record.payload.to_vec()), held.contents[&key][&last]);
-    volume.publish(log, &[vec![1]]);
-    volume.settle(log);
+    volume.store(log, &[vec![1]]);
 }
 
 /// The image after a kill, with each log's settled records and how many of them are provably durable.
@@ -228,7 +227,7 @@ fn killed(seed: u64) -> Killed {
         for (key, log) in &logs {
             for _ in 0..rng.below(5) {
                 // The next batch records the current durable end.
-                proven.insert(*key, volume.engine.log(*log).expect("there").durable_end().0);
+                proven.insert(*key, volume.log(*log).durable_end().0);
                 let len = [200, 3_000, 80_000][rng.below(3) as usize];
                 volume.publish(*log, &[payload(&mut rng, len)]);
             }
@@ -266,7 +265,7 @@ fn the_window_after_a_kill_is_what_was_in_flight_last_and_no_more() {
                 reported += u64::from(!holes.is_empty());
                 let before = &killed.settled[&key];
                 let proven = killed.proven.get(&key).copied().unwrap_or(0);
-                let end = volume.engine.log(log).expect("there").settled_end().0;
+                let end = volume.log(log).settled_end().0;
                 let what = format!("seed {seed}: {what}: log {key}");
                 assert!(end >= proven, "{what} ends at {end}, but {proven} was proven durable");
                 assert_only_holes_are_missing(before, end, &records, &holes, &what);
@@ -291,8 +290,7 @@ fn small_batches() -> (DiskImage, Records, Vec<u64>) {
             Some(quoted) => [vec![0; 4], quoted].concat(),
             None => vec![number; 60 + usize::from(number) % 50],
         };
-        volume.publish(log, &[payload]);
-        volume.settle(log);
+        volume.store(log, &[payload]);
     }
     let records = volume.read_log(log).expect("readable");
     let mut disk = volume.close();
@@ -389,11 +387,10 @@ fn a_log_can_be_cut_behind_damaged_batches_but_not_between_them() {
         let mut volume = TestVolume::start(from_image(4, image), 1);
         let log = volume.engine.find(keys()[0]).expect("served");
         volume.engine.cut(log, Offset(50));
-        volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::CutFailed { .. })));
+        volume.wait_for(|event| matches!(event, Event::CutFailed { .. }));
         volume.engine.cut(log, Offset(end));
-        volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Cut { .. })));
-        volume.publish(log, &[vec![9; 20]]);
-        volume.settle(log);
+        volume.wait_for(|event| matches!(event, Event::Cut { .. }));
+        volume.store(log, &[vec![9; 20]]);
         let (found, holes) = volume.read_around(log);
         assert_eq!(holes, [(49, 51)]);
         assert_eq!(found[&end], Some(vec![9; 20]));
@@ -428,7 +425,7 @@ fn a_log_that_was_refused_after_a_power_loss_does_not_give_its_offsets_again_lat
     }
     let mut volume = TestVolume::start(from_image(9, image), 2);
     assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
-    let log = volume.engine.find(key).expect("it is there");
+    let log = volume.find(key);
     let next = volume.publish(log, &[vec![1]]);
     assert!(next >= Offset(20), "offset {next} was given before the power was lost");
 }

@@ -1,21 +1,25 @@
 //! The guarantees of one engine, on a disk whose only fault is delay.
 
+use std::cell::Cell;
 use std::num::NonZeroU32;
+use std::rc::Rc;
+use std::time::Duration;
 
 use crate::support::*;
-use felix_logstore::engine::{EngineConfig, Event};
+use felix_logstore::engine::{EngineConfig, Event, ReadError, ReadId};
 use felix_logstore::id::Fsync;
 use felix_logstore::limits::GROWN_BYTES_MAX;
-use felix_logstore::log::{AppendMeta, ClaimError, ReadPlan};
+use felix_logstore::log::{AppendMeta, ClaimError, LogConfig, ReadPlan};
 use felix_logstore::record::{Batch, BatchKind};
-use felix_runtime::sim::SimRng;
+use felix_logstore::recovery::RecoveryError;
+use felix_logstore::retention::Retention;
+use felix_runtime::sim::{DiskFaults, Fault, OpKind, SimRng};
 use felix_wire::id::{Generation, Offset, ProducerId, Sequence};
 
 #[test]
 fn what_was_published_is_read_back_from_memory_and_from_segments() {
-    let mut volume = TestVolume::empty(1);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
     let mut rng = SimRng::new(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
     let mut model = Vec::new();
     for round in 0..300 {
         let len = [100, 3_000, 70_000][round % 3];
@@ -30,10 +34,8 @@ fn what_was_published_is_read_back_from_memory_and_from_segments() {
     for (offset, record) in read {
         assert!(record.as_ref() == Some(&model[offset as usize]), "offset {offset}");
     }
-    assert!(volume.engine.log(log).expect("there").sealed().count() > 10, "it rolled");
-    assert!(
-        !volume.events.iter().any(|event| matches!(event, Event::DiskTrouble { .. } | Event::Stopped { .. }))
-    );
+    assert!(volume.log(log).sealed().count() > 10, "it rolled");
+    assert!(!volume.has_event(|event| matches!(event, Event::DiskTrouble { .. } | Event::Stopped { .. })));
 }
 
 #[test]
@@ -55,8 +57,7 @@ fn the_largest_batch_finds_room_behind_a_small_one_that_nothing_follows() {
 /// If a new segment were slightly too small for such a batch, the engine would create segments forever.
 #[test]
 fn a_batch_of_any_length_about_the_size_of_a_segment_finds_room() {
-    let mut volume = TestVolume::empty(8);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(8, Fsync::OnCommit);
     let size = log_config(Fsync::OnCommit).segment_bytes_max as usize;
     for (offset, less) in (0..24).map(|step| step * 1_024).enumerate() {
         assert_eq!(volume.publish(log, &[vec![3; size - less]]), Offset(offset as u64), "{less} bytes less");
@@ -83,8 +84,8 @@ fn a_clean_stop_and_start_gives_the_same_log() {
     let mut volume = TestVolume::start(disk, 2);
     assert!(volume.recovered.refused.is_empty() && volume.recovered.torn.is_empty());
     for (key, before) in logs {
-        let log = volume.engine.find(key).expect("it is there");
-        assert_eq!(volume.engine.log(log).expect("there").claimed_end(), Offset(100));
+        let log = volume.find(key);
+        assert_eq!(volume.log(log).claimed_end(), Offset(100));
         assert!(volume.read_log(log).expect("readable") == before);
         assert_eq!(volume.publish(log, &[vec![1]]), Offset(100));
         volume.settle(log);
@@ -93,9 +94,8 @@ fn a_clean_stop_and_start_gives_the_same_log() {
 
 #[test]
 fn a_released_log_goes_on_with_another_engine() {
-    let mut volume = TestVolume::empty(4);
+    let (mut volume, log) = TestVolume::with_log(4, Fsync::OnCommit);
     let mut rng = SimRng::new(4);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
     let mut model = Vec::new();
     for len in [100, 5_000, 90_000, 300] {
         let bytes = payload(&mut rng, len);
@@ -104,7 +104,7 @@ fn a_released_log_goes_on_with_another_engine() {
     }
     volume.engine.release(log);
     let mut machine = None;
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Released { .. })));
+    volume.wait_for(|event| matches!(event, Event::Released { .. }));
     while let Some(event) = volume.events.pop_front() {
         if let Event::Released { machine: moved, .. } = event {
             machine = Some(*moved);
@@ -119,10 +119,9 @@ fn a_released_log_goes_on_with_another_engine() {
     assert_eq!(volume.publish(log, std::slice::from_ref(&bytes)), Offset(4));
     model.push(bytes);
     volume.settle(log);
-    volume.disk.sim().crash(&mut SimRng::new(1));
-    let mut volume = TestVolume::start(volume.disk, 1);
+    let mut volume = volume.restart_after_power_loss(1, 1);
     assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
-    let log = volume.engine.find(key(1, 1)).expect("there");
+    let log = volume.find(key(1, 1));
     let read: Vec<_> = volume.read_log(log).expect("readable").into_values().flatten().collect();
     assert!(read == model);
 }
@@ -139,14 +138,12 @@ fn a_released_log_keeps_its_state_while_no_engine_has_it() {
     volume.engine.move_start(log, Offset(3));
     volume.run_until(|volume| volume.engine.log(log).is_some_and(|log| log.start() == Offset(3)));
     volume.engine.release(log);
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Released { .. })));
+    volume.wait_for(|event| matches!(event, Event::Released { .. }));
     // This recycles every slot that was written before the release.
     for _ in 0..500 {
-        volume.publish(other, &[payload(&mut rng, 3_000)]);
-        volume.settle(other);
+        volume.store(other, &[payload(&mut rng, 3_000)]);
     }
-    volume.disk.sim().crash(&mut SimRng::new(1));
-    let volume = TestVolume::start(volume.disk, 1);
+    let volume = volume.restart_after_power_loss(1, 1);
     let log = volume.engine.find(key(1, 1)).and_then(|log| volume.engine.log(log)).expect("recovered");
     assert_eq!((log.start(), log.claimed_end()), (Offset(3), Offset(4)));
 }
@@ -157,80 +154,68 @@ fn retention_removes_whole_segments_recycles_them_and_keeps_the_end() {
     let key = key(1, 1);
     let log = volume.create(key, Fsync::OnCommit);
     for number in 0..60u64 {
-        volume.publish(log, &[vec![number as u8; 20_000]]);
-        volume.settle(log);
+        volume.store(log, &[vec![number as u8; 20_000]]);
     }
-    let retention = felix_logstore::retention::Retention { bytes: Some(300_000), age_ms: None };
-    volume.engine.configure(log, felix_logstore::log::LogConfig { retention, ..log_config(Fsync::OnCommit) });
+    let retention = Retention { bytes: Some(300_000), age_ms: None };
+    volume.engine.configure(log, LogConfig { retention, ..log_config(Fsync::OnCommit) });
     assert!(volume.engine.retain(log, 0, Offset(u64::MAX)));
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::StartMoved { .. })));
-    let start = volume.engine.log(log).expect("there").start();
+    volume.wait_for(|event| matches!(event, Event::StartMoved { .. }));
+    let start = volume.log(log).start();
     assert!(start > Offset(20) && start < Offset(60), "{start}");
     assert_eq!(volume.read_log(log).expect("readable").len() as u64, 60 - start.0);
     let too_old = volume.read(log, Offset(0), 1_000);
-    assert!(
-        matches!(too_old, Err(felix_logstore::engine::ReadError::TooOld { start: reported }) if reported == start)
-    );
+    assert!(matches!(too_old, Err(ReadError::TooOld { start: reported }) if reported == start));
     for _ in 0..40 {
-        volume.publish(log, &[vec![9; 20_000]]);
-        volume.settle(log);
+        volume.store(log, &[vec![9; 20_000]]);
     }
-    volume.disk.sim().crash(&mut SimRng::new(3));
-    let mut volume = TestVolume::start(volume.disk, 1);
-    let log = volume.engine.find(key).expect("there");
-    assert_eq!(volume.engine.log(log).expect("there").start(), start);
+    let mut volume = volume.restart_after_power_loss(3, 1);
+    let log = volume.find(key);
+    assert_eq!(volume.log(log).start(), start);
     assert_eq!(volume.read_log(log).expect("readable").len() as u64, 100 - start.0);
 }
 
 #[test]
 fn an_idle_log_rolls_by_time_so_that_it_expires() {
-    let mut volume = TestVolume::empty(6);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    let roll_after = Some(std::time::Duration::from_secs(2));
-    let retention = felix_logstore::retention::Retention { bytes: None, age_ms: Some(500) };
-    let config = felix_logstore::log::LogConfig { roll_after, retention, ..log_config(Fsync::OnCommit) };
+    let (mut volume, log) = TestVolume::with_log(6, Fsync::OnCommit);
+    let roll_after = Some(Duration::from_secs(2));
+    let retention = Retention { bytes: None, age_ms: Some(500) };
+    let config = LogConfig { roll_after, retention, ..log_config(Fsync::OnCommit) };
     volume.engine.configure(log, config);
-    volume.publish(log, &[vec![1; 100]]);
-    volume.settle(log);
+    volume.store(log, &[vec![1; 100]]);
     assert!(!volume.engine.retain(log, 10_000, Offset(u64::MAX)), "the active segment does not expire");
     volume.run_until(|volume| volume.engine.log(log).is_some_and(|log| log.sealed().count() == 1));
     assert!(volume.engine.retain(log, 10_000, Offset(u64::MAX)));
     volume.run_until(|volume| volume.engine.log(log).is_some_and(|log| log.start() == Offset(1)));
-    volume.pass(std::time::Duration::from_secs(3));
-    let machine = volume.engine.log(log).expect("there");
+    volume.pass(Duration::from_secs(3));
+    let machine = volume.log(log);
     assert_eq!((machine.sealed().count(), machine.claimed_end()), (0, Offset(1)));
 }
 
 #[test]
 fn a_thousand_sealed_segments_open_without_being_scanned() {
-    let mut volume = TestVolume::empty(7);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    let small = felix_logstore::log::LogConfig { segment_bytes_max: 64 << 10, ..log_config(Fsync::OnCommit) };
+    let (mut volume, log) = TestVolume::with_log(7, Fsync::OnCommit);
+    let small = LogConfig { segment_bytes_max: 64 << 10, ..log_config(Fsync::OnCommit) };
     volume.engine.configure(log, small);
     for _ in 0..1_000 {
         volume.publish(log, &[vec![1; 50_000]]);
     }
     volume.settle(log);
-    let disk = volume.close();
-    let AnyDisk::Plain(mut disk) = disk else { panic!("not traced") };
-    let before = disk.counts().completed;
-    let mut any = AnyDisk::Plain({
-        disk.set_ops_max(256);
-        disk
-    });
-    let recovered = recover(&mut any, 1);
+    let mut disk = volume.close();
+    let before = disk.sim().counts().completed;
+    disk.sim().set_ops_max(256);
+    let recovered = recover(&mut disk, 1);
     assert!(recovered.logs[0].segments.len() > 990);
-    let op = any.sim().counts().completed - before;
+    let op = disk.sim().counts().completed - before;
     assert!(op < 10 * 1_000, "{op} operations");
 }
 
 /// Counts writes to slots and to segments from here on.
-fn count_writes(volume: &mut TestVolume) -> std::rc::Rc<std::cell::Cell<(u32, u32)>> {
-    let counts = std::rc::Rc::new(std::cell::Cell::new((0, 0)));
+fn count_writes(volume: &mut TestVolume) -> Rc<Cell<(u32, u32)>> {
+    let counts = Rc::new(Cell::new((0, 0)));
     let shared = counts.clone();
     volume.disk.sim().choose_faults(move |op| {
         let to = |part: &str| op.path.is_some_and(|path| path.as_str().starts_with(part));
-        if op.kind == felix_runtime::sim::OpKind::Write {
+        if op.kind == OpKind::Write {
             let (slots, segments) = shared.get();
             shared.set((slots + u32::from(to("slots/")), segments + u32::from(to("shards/"))));
         }
@@ -249,24 +234,14 @@ fn small_pieces_of_many_logs_share_one_write_and_large_ones_go_straight_to_their
     for log in &logs {
         volume.settle(*log);
     }
-    volume.pass(std::time::Duration::from_millis(300));
+    volume.pass(Duration::from_millis(300));
     let counts = count_writes(&mut volume);
-    let meta = |at| felix_logstore::log::AppendMeta {
-        generation: felix_wire::id::Generation(1),
-        timestamp_ms: at,
-        producer: None,
-        annotated: false,
-    };
     for (index, log) in logs.iter().enumerate() {
         let bytes = vec![1; if index < 2 { 100_000 } else { 1_000 }];
-        let kind = felix_logstore::record::BatchKind::Data;
-        let claim = volume.engine.claim(*log, kind, std::num::NonZeroU32::MIN, bytes.len());
-        let Ok(claim) = claim else {
-            // A large batch may find its segment too small at first.
+        // A large batch may find its segment too small at first.
+        if try_append(&mut volume.engine, *log, &[&bytes]).is_err() {
             volume.publish(*log, &[bytes]);
-            continue;
-        };
-        volume.engine.append(*log, claim, meta(1), std::iter::once((1, bytes.as_slice()))).expect("there");
+        }
     }
     counts.set((0, 0));
     volume.turn();
@@ -275,16 +250,14 @@ fn small_pieces_of_many_logs_share_one_write_and_large_ones_go_straight_to_their
         volume.settle(*log);
     }
     counts.set((0, 0));
-    volume.publish(logs[5], &[vec![2; 5_000]]);
-    volume.settle(logs[5]);
+    volume.store(logs[5], &[vec![2; 5_000]]);
     assert_eq!(counts.get(), (0, 1), "a lone log with a whole block goes straight");
 }
 
 #[test]
 fn records_that_are_written_one_by_one_share_batches_until_they_are_submitted() {
-    let mut volume = TestVolume::empty(11);
+    let (mut volume, log) = TestVolume::with_log(11, Fsync::OnCommit);
     let mut rng = SimRng::new(11);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
     let mut model = Vec::new();
     let mut write = |volume: &mut TestVolume, len: usize, generation: u64, producer: Option<u64>| {
         let bytes = payload(&mut rng, len);
@@ -298,7 +271,7 @@ fn records_that_are_written_one_by_one_share_batches_until_they_are_submitted() 
             volume.step();
         }
         model.push(bytes);
-        assert_eq!(volume.engine.log(log).expect("there").claimed_end(), Offset(model.len() as u64));
+        assert_eq!(volume.log(log).claimed_end(), Offset(model.len() as u64));
     };
     for _ in 0..10 {
         write(&mut volume, 300, 1, None);
@@ -334,26 +307,20 @@ fn records_that_are_written_one_by_one_share_batches_until_they_are_submitted() 
         batches.iter().flat_map(Batch::records).map(|r| (r.payload.to_vec(), r.timestamp_ms)).collect();
     let wanted: Vec<(Vec<u8>, u64)> = model.into_iter().zip(1_000..).collect();
     assert!(read == wanted, "every record with its time");
-    assert_eq!(volume.engine.log(log).expect("there").memory_bytes(), volume.engine.memory_bytes());
+    assert_eq!(volume.log(log).memory_bytes(), volume.engine.memory_bytes());
 }
 
 #[test]
 fn an_offset_that_a_reader_may_have_seen_is_not_used_again_after_a_power_loss() {
     for (policy, seed) in [(Fsync::Periodic, 1), (Fsync::None, 2)] {
-        let mut volume = TestVolume::empty(seed);
-        let log = volume.create(key(1, 1), policy);
+        let (mut volume, log) = TestVolume::with_log(seed, policy);
         for _ in 0..20 {
-            volume.publish(log, &[vec![1; 500]]);
-            volume.settle(log);
+            volume.store(log, &[vec![1; 500]]);
         }
-        assert!(
-            volume.engine.log(log).expect("there").durable_end() < Offset(20),
-            "not all of it is synced yet"
-        );
-        volume.disk.sim().crash(&mut SimRng::new(seed));
-        let mut volume = TestVolume::start(volume.disk, 2);
-        let log = volume.engine.find(key(1, 1)).expect("there");
-        let skipping = volume.engine.log(log).expect("there");
+        assert!(volume.log(log).durable_end() < Offset(20), "not all of it is synced yet");
+        let mut volume = volume.restart_after_power_loss(seed, 2);
+        let log = volume.find(key(1, 1));
+        let skipping = volume.log(log);
         assert!(skipping.settled_end() < Offset(19), "the skip is not written yet");
         assert!(matches!(skipping.plan_read(Offset(19), Offset(20), 1), ReadPlan::AtEnd));
         let base = volume.publish(log, &[vec![2; 10]]);
@@ -367,16 +334,13 @@ fn an_offset_that_a_reader_may_have_seen_is_not_used_again_after_a_power_loss() 
 
 #[test]
 fn a_process_that_died_loses_nothing_that_was_written_without_a_sync() {
-    let mut volume = TestVolume::empty(9);
-    let log = volume.create(key(1, 1), Fsync::None);
+    let (mut volume, log) = TestVolume::with_log(9, Fsync::None);
     for _ in 0..20 {
-        volume.publish(log, &[vec![1; 500]]);
-        volume.settle(log);
+        volume.store(log, &[vec![1; 500]]);
     }
-    volume.disk.sim().kill();
-    let mut volume = TestVolume::start(volume.disk, 1);
-    let log = volume.engine.find(key(1, 1)).expect("there");
-    assert_eq!(volume.engine.log(log).expect("there").claimed_end(), Offset(20));
+    let mut volume = volume.restart_after_kill();
+    let log = volume.find(key(1, 1));
+    assert_eq!(volume.log(log).claimed_end(), Offset(20));
     assert_eq!(volume.read_log(log).expect("readable").len(), 20);
 }
 
@@ -384,7 +348,7 @@ fn a_process_that_died_loses_nothing_that_was_written_without_a_sync() {
 fn a_second_process_is_refused_while_the_first_lives() {
     let mut volume = TestVolume::empty(10);
     let result = recover_some(&mut volume.disk, 1, None);
-    assert!(matches!(result, Some(Err(felix_logstore::recovery::RecoveryError::Locked { .. }))));
+    assert!(matches!(result, Some(Err(RecoveryError::Locked { .. }))));
 }
 
 /// A directly written batch can lie between batches that are only in the commit file. A read of the segment must stay
@@ -420,11 +384,9 @@ fn a_read_between_bytes_that_are_only_in_the_commit_file_finds_its_batch() {
 /// the beginning.
 #[test]
 fn an_offset_deep_in_a_large_sealed_segment_is_found_with_a_few_reads() {
-    use std::{cell::Cell, rc::Rc};
-    let mut volume = TestVolume::empty(50);
+    let (mut volume, log) = TestVolume::with_log(50, Fsync::OnCommit);
     let mut rng = SimRng::new(50);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    let config = felix_logstore::log::LogConfig {
+    let config = LogConfig {
         segment_bytes_first: 64 << 20,
         segment_bytes_max: 64 << 20,
         ..log_config(Fsync::OnCommit)
@@ -439,16 +401,11 @@ fn an_offset_deep_in_a_large_sealed_segment_is_found_with_a_few_reads() {
     volume.settle(log);
     let disk = volume.close();
     let mut volume = TestVolume::start(disk, 1);
-    let log = volume.engine.find(key(1, 1)).expect("there");
-    let largest = volume.engine.log(log).expect("there").sealed().map(|sealed| sealed.end.byte).max();
+    let log = volume.find(key(1, 1));
+    let largest = volume.log(log).sealed().map(|sealed| sealed.end.byte).max();
     assert!(largest > Some(40 << 20), "{largest:?}");
-    let reads = Rc::new(Cell::new(0));
-    let counted = reads.clone();
-    volume.disk.sim().choose_faults(move |op| {
-        counted.set(counted.get() + u32::from(op.kind == felix_runtime::sim::OpKind::Read));
-        None
-    });
-    volume.disk.sim().set_faults(felix_runtime::sim::DiskFaults::none(std::time::Duration::from_micros(100)));
+    let reads = volume.disk.count_ops(|op| op.kind == OpKind::Read);
+    volume.disk.sim().set_faults(DiskFaults::none(Duration::from_micros(100)));
     let mut worst = 0;
     for at in [880, 3, 450, 451, 700, 1, 899, 452] {
         let (base, bytes) = &first[at];
@@ -485,7 +442,7 @@ fn the_metrics_of_an_engine_count_what_it_did() {
     for log in logs {
         volume.settle(log);
     }
-    volume.pass(std::time::Duration::from_millis(600));
+    volume.pass(Duration::from_millis(600));
     let (latencies, counts, gauges) =
         (*volume.engine.latencies(), volume.engine.counts(), volume.engine.gauges());
     assert_eq!(latencies.settle_us.count, 400, "each batch settles once");
@@ -500,9 +457,9 @@ fn the_metrics_of_an_engine_count_what_it_did() {
         gauges.commit_used_bytes >= gauges.slot_used_bytes && gauges.commit_used_bytes <= gauges.commit_bytes
     );
     assert!(counts.free_bytes > 0 && counts.retired_bytes == 0);
-    let end = volume.engine.log(logs[0]).expect("there").settled_end();
+    let end = volume.log(logs[0]).settled_end();
     volume.engine.move_start(logs[0], end);
-    volume.pass(std::time::Duration::from_millis(600));
+    volume.pass(Duration::from_millis(600));
     let counts = volume.engine.counts();
     assert!(counts.retired > 0 && counts.retired_bytes >= counts.retired * (64 << 10), "{counts:?}");
 }
@@ -510,39 +467,30 @@ fn the_metrics_of_an_engine_count_what_it_did() {
 /// The segment is sealed while a page that takes several reads is using its write handle.
 #[test]
 fn a_segment_that_is_sealed_under_a_read_is_read_to_its_end() {
-    use felix_runtime::sim::{Fault, OpKind};
-    let mut volume = TestVolume::empty(70);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    let config = felix_logstore::log::LogConfig { segment_bytes_max: 2 << 20, ..log_config(Fsync::OnCommit) };
+    let (mut volume, log) = TestVolume::with_log(70, Fsync::OnCommit);
+    let config = LogConfig { segment_bytes_max: 2 << 20, ..log_config(Fsync::OnCommit) };
     volume.engine.configure(log, config);
     let mut rng = SimRng::new(70);
     // Fill the active segment with more than one read returns.
     let serving = loop {
-        volume.publish(log, &[payload(&mut rng, 50_000)]);
-        volume.settle(log);
-        let machine = volume.engine.log(log).expect("there");
+        volume.store(log, &[payload(&mut rng, 50_000)]);
+        let machine = volume.log(log);
         let open = machine.open().next().expect("one");
         if open.size_bytes == 2 << 20 && machine.settled_end().0 > open.base.0 + 15 {
             break open.base;
         }
     };
     volume.disk.sim().choose_faults(|op| {
-        let slow = std::time::Duration::from_millis(50);
+        let slow = Duration::from_millis(50);
         (op.kind == OpKind::Read).then_some(Fault::Stall(slow))
     });
-    let read = felix_logstore::engine::ReadId(1 << 40);
+    let read = ReadId(1 << 40);
     volume.engine.read(read, log, serving, Offset(u64::MAX), 1 << 20);
     for _ in 0..50 {
-        volume.publish(log, &[payload(&mut rng, 50_000)]);
-        volume.settle(log);
+        volume.store(log, &[payload(&mut rng, 50_000)]);
     }
-    assert!(
-        volume.engine.log(log).expect("there").sealed().any(|sealed| sealed.base == serving),
-        "it is sealed"
-    );
-    volume.run_until(|volume| {
-        volume.events.iter().any(|event| matches!(event, Event::Page { .. } | Event::ReadFailed { .. }))
-    });
+    assert!(volume.log(log).sealed().any(|sealed| sealed.base == serving), "it is sealed");
+    volume.wait_for(|event| matches!(event, Event::Page { .. } | Event::ReadFailed { .. }));
     let failed = volume.events.iter().find(|event| matches!(event, Event::ReadFailed { .. }));
     assert!(failed.is_none(), "{failed:?}");
 }

@@ -6,55 +6,27 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::support::*;
-use felix_logstore::engine::Event;
+use felix_logstore::engine::{Event, LogId};
 use felix_logstore::id::Fsync;
 use felix_logstore::log::{ClaimError, StopReason};
 use felix_logstore::record::BatchKind;
-use felix_runtime::file::DiskError;
 use felix_runtime::sim::{DiskFaults, Fault, OpKind, SimRng};
 use felix_wire::id::Offset;
 
-const EIO: Fault = Fault::Error(DiskError::Io { errno: 5 });
-
-/// Fails operations of `kind` on paths that contain `part`, while the returned switch is on.
-fn fail_when(volume: &mut TestVolume, kind: OpKind, part: &'static str) -> Rc<Cell<bool>> {
-    let on = Rc::new(Cell::new(false));
+/// Gives `fault` to operations of `kind` on paths that contain `part`, while the returned switch is on. It starts on.
+fn fault_when(volume: &mut TestVolume, kind: OpKind, part: &'static str, fault: Fault) -> Rc<Cell<bool>> {
+    let on = Rc::new(Cell::new(true));
     let switch = on.clone();
     volume.disk.sim().choose_faults(move |op| {
         let hit = op.kind == kind && op.path.is_some_and(|path| path.as_str().contains(part));
-        (hit && switch.get()).then_some(EIO)
+        (hit && switch.get()).then_some(fault)
     });
     on
 }
 
-fn stopped(volume: &TestVolume) -> Vec<(felix_logstore::engine::LogId, StopReason)> {
-    let stops = volume.events.iter().filter_map(|event| match event {
-        Event::Stopped { log, reason, .. } => Some((*log, *reason)),
-        _ => None,
-    });
-    stops.collect()
-}
-
-/// Publishes one batch if there is room now.
-fn try_publish(volume: &mut TestVolume, log: felix_logstore::engine::LogId, bytes: &[u8]) -> bool {
-    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
-        return false;
-    };
-    let meta = felix_logstore::log::AppendMeta {
-        generation: felix_wire::id::Generation(1),
-        timestamp_ms: 1,
-        producer: None,
-        annotated: false,
-    };
-    volume.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
-    volume.turn();
-    true
-}
-
 fn restart(mut volume: TestVolume) -> TestVolume {
     volume.disk.sim().choose_faults(|_| None);
-    volume.disk.sim().crash(&mut SimRng::new(9));
-    TestVolume::start(volume.disk, 1)
+    volume.restart_after_power_loss(9, 1)
 }
 
 #[test]
@@ -62,16 +34,13 @@ fn a_failed_write_to_a_segment_stops_its_log_and_no_other() {
     let mut volume = TestVolume::empty(1);
     let (bad, good) = (volume.create(key(1, 1), Fsync::OnCommit), volume.create(key(2, 1), Fsync::OnCommit));
     for log in [bad, good] {
-        volume.publish(log, &[vec![1; 100_000]]);
-        volume.settle(log);
+        volume.store(log, &[vec![1; 100_000]]);
     }
-    let on = fail_when(&mut volume, OpKind::Write, "0000000000000001-0000000000000001/");
-    on.set(true);
+    let on = fault_when(&mut volume, OpKind::Write, "0000000000000001-0000000000000001/", EIO);
     volume.publish(bad, &[vec![2; 100_000]]);
-    volume.publish(good, &[vec![2; 100_000]]);
-    volume.settle(good);
-    volume.run_until(|volume| !stopped(volume).is_empty());
-    assert_eq!(stopped(&volume), [(bad, StopReason::SegmentFailed)]);
+    volume.store(good, &[vec![2; 100_000]]);
+    volume.run_until(|volume| !volume.stopped().is_empty());
+    assert_eq!(volume.stopped(), [(bad, StopReason::SegmentFailed)]);
     on.set(false);
     let refused = volume.engine.claim(bad, BatchKind::Data, NonZeroU32::MIN, 1);
     assert_eq!(
@@ -79,14 +48,12 @@ fn a_failed_write_to_a_segment_stops_its_log_and_no_other() {
         Some(ClaimError::Stopped(StopReason::SegmentFailed)),
         "also when the disk is well again"
     );
-    volume.publish(good, &[vec![3; 10]]);
-    volume.settle(good);
+    volume.store(good, &[vec![3; 10]]);
 
     let mut volume = restart(volume);
-    let bad = volume.engine.find(key(1, 1)).expect("there");
+    let bad = volume.find(key(1, 1));
     assert_eq!(volume.read_log(bad).expect("readable").get(&0), Some(&Some(vec![1; 100_000])));
-    volume.publish(bad, &[vec![4]]);
-    volume.settle(bad);
+    volume.store(bad, &[vec![4]]);
 }
 
 #[test]
@@ -100,14 +67,13 @@ fn a_failed_round_stops_exactly_the_logs_in_it_and_the_core_goes_on_in_another_s
         volume.settle(*log);
     }
     volume.pass(Duration::from_millis(300));
-    let on = fail_when(&mut volume, OpKind::Write, "slots/");
-    on.set(true);
+    let on = fault_when(&mut volume, OpKind::Write, "slots/", EIO);
     volume.publish(logs[0], &[vec![2; 300]]);
     volume.publish(logs[1], &[vec![2; 300]]);
-    volume.run_until(|volume| !stopped(volume).is_empty());
+    volume.run_until(|volume| !volume.stopped().is_empty());
     on.set(false);
     volume.pass(Duration::from_millis(100));
-    let stops = stopped(&volume);
+    let stops = volume.stopped();
     assert!(
         stops.iter().all(|(log, reason)| *reason == StopReason::RoundFailed && logs[..2].contains(log)),
         "{stops:?}"
@@ -117,12 +83,12 @@ fn a_failed_round_stops_exactly_the_logs_in_it_and_the_core_goes_on_in_another_s
             volume.publish(*log, &[vec![3; 300]]);
         }
         volume.settle(*log);
-        assert_eq!(volume.engine.log(*log).expect("there").settled_end(), Offset(21));
+        assert_eq!(volume.log(*log).settled_end(), Offset(21));
     }
     let mut volume = restart(volume);
     assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
     for (name, least) in [(0, 1), (1, 1), (2, 21), (3, 21)] {
-        let log = volume.engine.find(key(name, 1)).expect("there");
+        let log = volume.find(key(name, 1));
         let records = volume.read_log(log).expect("readable");
         assert!(records.len() >= least, "log {name}: {}", records.len());
         assert_eq!(records.get(&0), Some(&Some(vec![1; 300])));
@@ -133,13 +99,12 @@ fn a_failed_round_stops_exactly_the_logs_in_it_and_the_core_goes_on_in_another_s
 fn pieces_that_cannot_be_spilled_pin_their_slot_and_the_others_go_on() {
     let mut volume = TestVolume::empty(3);
     let (bad, good) = (volume.create(key(1, 1), Fsync::OnCommit), volume.create(key(2, 1), Fsync::OnCommit));
-    let on = fail_when(&mut volume, OpKind::Sync, "0000000000000001-0000000000000001/");
-    on.set(true);
+    fault_when(&mut volume, OpKind::Sync, "0000000000000001-0000000000000001/", EIO);
     let mut written = 0;
     let mut rng = SimRng::new(1);
-    while stopped(&volume).is_empty() {
+    while volume.stopped().is_empty() {
         // The log may stop while it waits for room.
-        while stopped(&volume).is_empty() && !try_publish(&mut volume, bad, &payload(&mut rng, 3_000)) {
+        while volume.stopped().is_empty() && !volume.try_publish(bad, &payload(&mut rng, 3_000)) {
             volume.step();
         }
         volume.publish(good, &[payload(&mut rng, 3_000)]);
@@ -149,17 +114,17 @@ fn pieces_that_cannot_be_spilled_pin_their_slot_and_the_others_go_on() {
         }
         assert!(written < 10_000, "a slot is closed some time");
     }
-    assert_eq!(stopped(&volume), [(bad, StopReason::SegmentFailed)]);
-    let settled = volume.engine.log(bad).expect("there").settled_end();
+    assert_eq!(volume.stopped(), [(bad, StopReason::SegmentFailed)]);
+    let settled = volume.log(bad).settled_end();
     for _ in 0..2_000 {
         volume.publish(good, &[payload(&mut rng, 3_000)]);
     }
     volume.settle(good);
-    let end = volume.engine.log(good).expect("there").settled_end();
+    let end = volume.log(good).settled_end();
     let mut volume = restart(volume);
     for (name, end) in [(1, settled), (2, end)] {
-        let log = volume.engine.find(key(name, 1)).expect("there");
-        assert!(volume.engine.log(log).expect("there").settled_end() >= end);
+        let log = volume.find(key(name, 1));
+        assert!(volume.log(log).settled_end() >= end);
         volume.read_log(log).expect("readable");
     }
 }
@@ -173,8 +138,7 @@ fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
     let mut volume = TestVolume::empty(12);
     let [bad, slow, good] = [1, 2, 3].map(|name| volume.create(key(name, 1), Fsync::OnCommit));
     for log in [bad, slow, good] {
-        volume.publish(log, &[vec![0; 100]]);
-        volume.settle(log);
+        volume.store(log, &[vec![0; 100]]);
     }
     let fails = Rc::new(Cell::new(1));
     let (left, slows) = (fails.clone(), Rc::new(Cell::new(true)));
@@ -198,55 +162,46 @@ fn a_slot_stays_when_a_sync_of_a_segment_failed_though_a_later_one_did_not() {
             volume.settle(bad);
         }
         for _ in 0..400 {
-            volume.publish(good, &[payload(&mut rng, 3_000)]);
-            volume.settle(good);
+            volume.store(good, &[payload(&mut rng, 3_000)]);
         }
     }
-    volume.run_until(|volume| !stopped(volume).is_empty());
-    assert_eq!((stopped(&volume), fails.get()), (vec![(bad, StopReason::SegmentFailed)], 0));
-    let settled = volume.engine.log(bad).expect("there").settled_end();
+    volume.run_until(|volume| !volume.stopped().is_empty());
+    assert_eq!((volume.stopped(), fails.get()), (vec![(bad, StopReason::SegmentFailed)], 0));
+    let settled = volume.log(bad).settled_end();
     assert_eq!(settled, Offset(21), "all of it was acknowledged");
     slows.set(false);
     volume.pass(Duration::from_secs(6));
     // This recycles every slot that can be reused.
     for _ in 0..4_000 {
-        volume.publish(good, &[payload(&mut rng, 3_000)]);
-        volume.settle(good);
+        volume.store(good, &[payload(&mut rng, 3_000)]);
     }
     let mut volume = restart(volume);
     assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
-    let bad = volume.engine.find(key(1, 1)).expect("there");
-    assert!(volume.engine.log(bad).expect("there").settled_end() >= settled);
+    let bad = volume.find(key(1, 1));
+    assert!(volume.log(bad).settled_end() >= settled);
     assert_eq!(volume.read_log(bad).expect("readable").len(), 21);
 }
 
 #[test]
 fn a_nearly_full_volume_refuses_writes_and_takes_them_again_by_itself() {
-    let mut volume = TestVolume::empty(4);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    volume.publish(log, &[vec![1; 100]]);
-    volume.settle(log);
+    let (mut volume, log) = TestVolume::with_log(4, Fsync::OnCommit);
+    volume.store(log, &[vec![1; 100]]);
     volume.disk.sim().set_volume_bytes(VOLUME, 4 << 20);
-    volume.run_until(|volume| {
-        volume.events.iter().any(|event| matches!(event, Event::Space { writes: false }))
-    });
+    volume.wait_for(|event| matches!(event, Event::Space { writes: false }));
     let refused = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 1);
     assert_eq!(refused.err(), Some(ClaimError::NoSpace));
     assert_eq!(volume.read_log(log).expect("reads go on").len(), 1);
     volume.engine.move_start(log, Offset(1));
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::StartMoved { .. })));
+    volume.wait_for(|event| matches!(event, Event::StartMoved { .. }));
     volume.disk.sim().set_volume_bytes(VOLUME, VOLUME_BYTES);
-    volume
-        .run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Space { writes: true })));
-    volume.publish(log, &[vec![2; 100]]);
-    volume.settle(log);
-    assert!(stopped(&volume).is_empty());
+    volume.wait_for(|event| matches!(event, Event::Space { writes: true }));
+    volume.store(log, &[vec![2; 100]]);
+    assert!(volume.stopped().is_empty());
 }
 
 #[test]
 fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
-    let mut volume = TestVolume::empty(5);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(5, Fsync::OnCommit);
     let mut taken = 0;
     let mut rng = SimRng::new(5);
     volume.disk.sim().set_volume_bytes(VOLUME, 6 << 20);
@@ -254,15 +209,9 @@ fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
         match volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 5_000) {
             Ok(claim) => {
                 let bytes = payload(&mut rng, 5_000);
-                let meta = felix_logstore::log::AppendMeta {
-                    generation: felix_wire::id::Generation(1),
-                    timestamp_ms: 1,
-                    producer: None,
-                    annotated: false,
-                };
                 volume
                     .engine
-                    .append(log, claim, meta, std::iter::once((1, bytes.as_slice())))
+                    .append(log, claim, meta(1), std::iter::once((1, bytes.as_slice())))
                     .expect("there");
                 taken += 1;
                 volume.turn();
@@ -274,10 +223,10 @@ fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
     }
     assert!(taken > 10, "{taken}");
     volume.settle(log);
-    assert!(stopped(&volume).is_empty(), "disk full never meets acknowledged bytes");
-    assert_eq!(volume.engine.log(log).expect("there").settled_end(), Offset(taken));
+    assert!(volume.stopped().is_empty(), "disk full never meets acknowledged bytes");
+    assert_eq!(volume.log(log).settled_end(), Offset(taken));
     let mut volume = restart(volume);
-    let log = volume.engine.find(key(1, 1)).expect("there");
+    let log = volume.find(key(1, 1));
     assert_eq!(volume.read_log(log).expect("readable").len() as u64, taken);
 }
 
@@ -285,43 +234,21 @@ fn a_volume_that_is_full_at_once_loses_nothing_that_was_claimed() {
 fn claims_wait_while_memory_is_full_and_go_on_when_it_is_not() {
     let mut volume = TestVolume::start_with(fresh_disk(6), 1, |config| config.memory_bytes_max = 32 << 20);
     let log = volume.create(key(1, 1), Fsync::OnCommit);
-    let stall = Rc::new(Cell::new(true));
-    let switch = stall.clone();
-    volume.disk.sim().choose_faults(move |op| {
-        let hit = op.kind == OpKind::Write && op.path.is_some_and(|path| path.as_str().contains("shards/"));
-        (hit && switch.get()).then_some(Fault::Stall(Duration::from_secs(30)))
-    });
+    let stall = fault_when(&mut volume, OpKind::Write, "shards/", Fault::Stall(Duration::from_secs(30)));
     let mut refused = 0;
     for _ in 0..400 {
-        match volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 200_000) {
-            Ok(claim) => {
-                let bytes = vec![1; 200_000];
-                let meta = felix_logstore::log::AppendMeta {
-                    generation: felix_wire::id::Generation(1),
-                    timestamp_ms: 1,
-                    producer: None,
-                    annotated: false,
-                };
-                volume
-                    .engine
-                    .append(log, claim, meta, std::iter::once((1, bytes.as_slice())))
-                    .expect("there");
-                volume.turn();
-            }
-            Err(error) => {
-                assert_eq!(error, ClaimError::NoRoom);
-                refused += 1;
-                volume.turn();
-            }
+        if let Err(error) = try_append(&mut volume.engine, log, &[vec![1; 200_000]]) {
+            assert_eq!(error, ClaimError::NoRoom);
+            refused += 1;
         }
+        volume.turn();
         assert!(volume.engine.memory_bytes() <= 32 << 20);
     }
     assert!(refused > 0);
     stall.set(false);
     volume.events.clear();
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Room { .. })));
-    volume.publish(log, &[vec![2; 200_000]]);
-    volume.settle(log);
+    volume.wait_for(|event| matches!(event, Event::Room { .. }));
+    volume.store(log, &[vec![2; 200_000]]);
 }
 
 /// Settled records survive random errors of every kind on three logs, followed by a power loss.
@@ -342,25 +269,18 @@ fn no_error_of_the_disk_loses_what_was_settled() {
             let len = [50, 2_000, 90_000][rng.below(3) as usize];
             if let Ok(claim) = volume.engine.claim(logs[pick], BatchKind::Data, NonZeroU32::MIN, len) {
                 let payload = payload(&mut rng, len);
-                let meta = felix_logstore::log::AppendMeta {
-                    generation: felix_wire::id::Generation(1),
-                    timestamp_ms: 1,
-                    producer: None,
-                    annotated: false,
-                };
                 let records = std::iter::once((1, payload.as_slice()));
-                volume.engine.append(logs[pick], claim, meta, records).expect("there");
+                volume.engine.append(logs[pick], claim, meta(1), records).expect("there");
                 bytes[pick].push(payload.clone());
             }
             volume.step();
         }
-        let settled: Vec<u64> =
-            logs.iter().map(|log| volume.engine.log(*log).expect("there").settled_end().0).collect();
+        let settled: Vec<u64> = logs.iter().map(|log| volume.log(*log).settled_end().0).collect();
         volume.disk.sim().set_faults(faults());
         let mut volume = restart(volume);
         assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
         for (at, key) in keys.iter().enumerate() {
-            let log = volume.engine.find(*key).expect("there");
+            let log = volume.find(*key);
             let records = volume.read_log(log).expect("readable");
             assert!(records.len() as u64 >= settled[at], "seed {seed}: {} of {}", records.len(), settled[at]);
             for (offset, record) in records {
@@ -373,37 +293,32 @@ fn no_error_of_the_disk_loses_what_was_settled() {
 /// Kills the process and starts another, which adopts the recovered logs. Then cuts the power and starts a third.
 fn restart_and_lose_power(mut volume: TestVolume, seed: u64) -> TestVolume {
     volume.disk.sim().choose_faults(|_| None);
-    volume.disk.sim().kill();
-    let mut volume = TestVolume::start(volume.disk, 1);
+    let mut volume = volume.restart_after_kill();
     assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
     volume.pass(Duration::from_millis(10));
-    volume.disk.sim().crash(&mut SimRng::new(seed));
-    TestVolume::start(volume.disk, 2)
+    volume.restart_after_power_loss(seed, 2)
 }
 
 /// After a failed write, the header is readable for about half of the seeds, and durable for fewer.
 #[test]
 fn a_head_whose_write_failed_is_made_durable_before_it_is_relied_on() {
     for seed in 0..32 {
-        let mut volume = TestVolume::empty(seed);
-        let log = volume.create(key(1, 1), Fsync::OnCommit);
-        volume.publish(log, &[vec![1; 100]]);
-        volume.settle(log);
-        let on = fail_when(&mut volume, OpKind::Write, "0000000000000002.seg");
-        on.set(true);
+        let (mut volume, log) = TestVolume::with_log(seed, Fsync::OnCommit);
+        volume.store(log, &[vec![1; 100]]);
+        fault_when(&mut volume, OpKind::Write, "0000000000000002.seg", EIO);
         for _ in 0..3_000 {
-            if !stopped(&volume).is_empty() {
+            if !volume.stopped().is_empty() {
                 break;
             }
-            if !try_publish(&mut volume, log, &[2; 3_000]) {
+            if !volume.try_publish(log, &[2; 3_000]) {
                 volume.step();
             }
         }
-        assert_eq!(stopped(&volume), [(log, StopReason::SegmentFailed)], "seed {seed}");
-        let settled = volume.engine.log(log).expect("there").settled_end();
+        assert_eq!(volume.stopped(), [(log, StopReason::SegmentFailed)], "seed {seed}");
+        let settled = volume.log(log).settled_end();
         let mut volume = restart_and_lose_power(volume, seed);
         assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
-        let log = volume.engine.find(key(1, 1)).expect("there");
+        let log = volume.find(key(1, 1));
         assert!(volume.read_log(log).expect("readable").len() as u64 >= settled.0, "seed {seed}");
     }
 }
@@ -413,26 +328,22 @@ fn a_head_whose_write_failed_is_made_durable_before_it_is_relied_on() {
 fn bytes_whose_sync_failed_are_made_durable_before_they_are_relied_on() {
     let mut found_some = 0;
     for seed in 0..32 {
-        let mut volume = TestVolume::empty(seed);
-        let log = volume.create(key(1, 1), Fsync::Periodic);
-        volume.publish(log, &[vec![1; 90_000]]);
-        volume.settle(log);
+        let (mut volume, log) = TestVolume::with_log(seed, Fsync::Periodic);
+        volume.store(log, &[vec![1; 90_000]]);
         volume.pass(Duration::from_secs(2));
-        let on = fail_when(&mut volume, OpKind::Sync, "0000000000000001-0000000000000001/");
-        on.set(true);
-        while stopped(&volume).is_empty() {
-            try_publish(&mut volume, log, &[2; 90_000]);
+        fault_when(&mut volume, OpKind::Sync, "0000000000000001-0000000000000001/", EIO);
+        while volume.stopped().is_empty() {
+            volume.try_publish(log, &[2; 90_000]);
             volume.step();
         }
         volume.disk.sim().choose_faults(|_| None);
-        volume.disk.sim().kill();
-        let volume = TestVolume::start(volume.disk, 1);
-        let log = volume.engine.find(key(1, 1)).expect("there");
-        let end = volume.engine.log(log).expect("there").settled_end();
+        let volume = volume.restart_after_kill();
+        let log = volume.find(key(1, 1));
+        let end = volume.log(log).settled_end();
         found_some += u64::from(end > Offset(1));
         let mut volume = restart_and_lose_power(volume, seed);
         assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
-        let log = volume.engine.find(key(1, 1)).expect("there");
+        let log = volume.find(key(1, 1));
         // Skipped offsets follow the records, because the failed sync might have lost some.
         let records = volume.read_log(log).expect("readable");
         let offsets = records.iter().filter(|(_, payload)| payload.is_some()).map(|(offset, _)| *offset);
@@ -456,39 +367,29 @@ fn the_directory_of_a_log_is_durable_before_it_is_relied_on_also_after_a_failed_
                 let fails = matches!(op.kind, OpKind::SyncDir | OpKind::RemoveDir);
                 (here && fails && failed.get()).then_some(EIO)
             });
-            let create_failed = |volume: &TestVolume| {
-                volume.events.iter().any(|event| matches!(event, Event::CreateFailed { .. }))
-            };
             volume.engine.create(key(1, 1), log_config(Fsync::OnCommit)).expect("a new key");
-            volume.run_until(create_failed);
+            volume.wait_for(|event| matches!(event, Event::CreateFailed { .. }));
             on.set(false);
             // The same failed sync lost the names of slots, so wait until they are recreated.
             volume.pass(Duration::from_secs(3));
             if killed {
-                volume.disk.sim().kill();
-                volume = TestVolume::start(volume.disk, 1);
+                volume = volume.restart_after_kill();
             }
-            let log = match volume.engine.find(key(1, 1)) {
-                Some(log) => log,
-                None => volume.create(key(1, 1), Fsync::OnCommit),
-            };
-            volume.publish(log, &[vec![1; 100]]);
-            volume.settle(log);
-            volume.disk.sim().crash(&mut SimRng::new(seed));
-            let mut volume = TestVolume::start(volume.disk, 2);
+            let log =
+                volume.engine.find(key(1, 1)).unwrap_or_else(|| volume.create(key(1, 1), Fsync::OnCommit));
+            volume.store(log, &[vec![1; 100]]);
+            let mut volume = volume.restart_after_power_loss(seed, 2);
             assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
-            let log = volume.engine.find(key(1, 1)).expect("there");
+            let log = volume.find(key(1, 1));
             assert_eq!(volume.read_log(log).expect("readable").len(), 1, "seed {seed}");
         }
     }
 }
 
 /// A log with one settled, unsynced record at offset 0, on a drive that fails every write and sync from now on.
-fn unsynced_on_a_failing_drive(record_bytes: usize) -> (TestVolume, felix_logstore::engine::LogId) {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::None);
-    volume.publish(log, &[vec![1; record_bytes]]);
-    volume.settle(log);
+fn unsynced_on_a_failing_drive(record_bytes: usize) -> (TestVolume, LogId) {
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::None);
+    volume.store(log, &[vec![1; record_bytes]]);
     volume.disk.sim().choose_faults(|op| matches!(op.kind, OpKind::Write | OpKind::Sync).then_some(EIO));
     (volume, log)
 }
@@ -499,7 +400,7 @@ fn assert_lost_offset_is_skipped(mut disk: AnyDisk) {
     disk.sim().choose_faults(|_| None);
     disk.sim().drop_failed_writes();
     let mut volume = TestVolume::start(disk, 1);
-    let log = volume.engine.find(key(1, 1)).expect("there");
+    let log = volume.find(key(1, 1));
     let offset = volume.publish(log, &[vec![2]]);
     volume.settle(log);
     assert_eq!(volume.read_log(log).expect("readable").get(&0), Some(&None), "offset 0 is a hole");
@@ -529,21 +430,17 @@ fn a_failed_sync_is_remembered_although_its_recovery_fails() {
 
 #[test]
 fn a_slot_whose_sync_fails_after_it_was_freed_is_set_aside() {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
     let unsynced = volume.create(key(2, 1), Fsync::None);
-    volume.publish(unsynced, &[vec![1]]);
-    volume.settle(unsynced);
+    volume.store(unsynced, &[vec![1]]);
     let fill_slot = |volume: &mut TestVolume| {
         for _ in 0..260 {
-            volume.publish(log, &[vec![1]]);
-            volume.settle(log);
+            volume.store(log, &[vec![1]]);
         }
         volume.pass(Duration::from_secs(1));
     };
     fill_slot(&mut volume);
-    let on = fail_when(&mut volume, OpKind::Sync, ".slot");
-    on.set(true);
+    let on = fault_when(&mut volume, OpKind::Sync, ".slot", EIO);
     volume.engine.make_durable(unsynced);
     volume.turn();
     on.set(false);

@@ -28,8 +28,7 @@ fn open(volume: &mut TestVolume, config: LogConfig) -> LogId {
 }
 
 fn write(volume: &mut TestVolume, log: LogId, bytes: u64) {
-    volume.publish(log, &[vec![7; bytes as usize]]);
-    volume.settle(log);
+    volume.store(log, &[vec![7; bytes as usize]]);
 }
 
 /// Checks the bound against the readable payload, whose size it returns.
@@ -63,8 +62,7 @@ fn fragmented() -> (DiskImage, Records) {
     for number in 0..70 {
         volume.engine.roll(log);
         // The first segment is too full to be merged.
-        volume.publish(log, &[vec![number; if number == 0 { 7_000 } else { 4 }]]);
-        volume.settle(log);
+        volume.store(log, &[vec![number; if number == 0 { 7_000 } else { 4 }]]);
     }
     let records = volume.read_log(log).expect("readable");
     let mut disk = volume.close();
@@ -111,7 +109,7 @@ fn merging_survives_the_failure_of_any_step() {
         let mut steps = 0;
         disk.sim().choose_faults(move |op| {
             steps += u64::from(steps > 0 || op.path.is_some_and(|path| path.name() == "partial.tmp"));
-            (steps == step).then_some(Fault::Error(DiskError::Io { errno: 5 }))
+            (steps == step).then_some(EIO)
         });
         recover_some(&mut disk, 1, None);
         disk.sim().kill();
@@ -146,7 +144,7 @@ fn rolling_by_age_does_not_inflate_a_log() {
         volume.pass(Duration::from_secs(2));
         assert!(bytes_in(&mut volume, "shards/") <= MIB);
     }
-    assert!(volume.engine.log(log).expect("open").sealed().count() > 30, "it rolled");
+    assert!(volume.log(log).sealed().count() > 30, "it rolled");
     assert_eq!(assert_bounded(&mut volume, log), 1_500);
 }
 
@@ -163,10 +161,7 @@ fn a_growing_log_stays_within_the_bound_at_every_step() {
         let disk = volume.engine.disk_use().1;
         assert!(disk <= 2 * payload + MIB, "{disk} bytes on disk for {payload}");
     }
-    assert!(
-        volume.engine.log(log).expect("open").open().any(|open| open.size_bytes >= 4 * MIB),
-        "segments grow"
-    );
+    assert!(volume.log(log).open().any(|open| open.size_bytes >= 4 * MIB), "segments grow");
 }
 
 #[test]
@@ -174,7 +169,7 @@ fn segments_grow_under_batches_that_fill_only_half_of_one() {
     let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.pool_fill = 0);
     let log = open(&mut volume, LogConfig::default());
     (0..64).for_each(|_| write(&mut volume, log, 260 << 10));
-    let segments = volume.engine.log(log).expect("open").sealed().count();
+    let segments = volume.log(log).sealed().count();
     assert!(segments <= 16, "{segments} segments for 16 MiB");
 }
 
@@ -202,24 +197,21 @@ fn a_log_that_shrinks_returns_its_prepared_segments_and_an_idle_pool_empties() {
     for rolls in [false, true] {
         let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.pool_fill_bytes = MIB);
         let log = open(&mut volume, LogConfig { segment_bytes_max: 2 * MIB, ..LogConfig::default() });
-        while volume.engine.log(log).expect("open").open().filter(|open| open.size_bytes == 2 * MIB).count()
-            < 2
-        {
+        while volume.log(log).open().filter(|open| open.size_bytes == 2 * MIB).count() < 2 {
             write(&mut volume, log, 100_000);
         }
         if rolls {
             volume.engine.roll(log);
             volume.pass(Duration::from_millis(10));
         }
-        let start = volume.engine.log(log).expect("open").open().next().expect("a segment").base;
+        let start = volume.log(log).open().next().expect("a segment").base;
         volume.engine.move_start(log, start);
         volume.pass(REST);
         let payload = assert_bounded(&mut volume, log);
         volume.pass(Duration::from_secs(40));
         assert_eq!(bytes_in(&mut volume, "pool/"), 0);
         write(&mut volume, log, 5);
-        volume.disk.sim().crash(&mut SimRng::new(2));
-        let mut volume = TestVolume::start(volume.disk, 2);
+        let mut volume = volume.restart_after_power_loss(2, 2);
         let log = open(&mut volume, LogConfig::default());
         assert_eq!(assert_bounded(&mut volume, log), payload + 5);
     }
@@ -280,10 +272,9 @@ fn a_refused_log_does_not_add_a_commit_file_at_each_restart() {
 #[test]
 fn a_disk_that_fails_every_write_is_not_filled_with_commit_slots() {
     let mut volume = TestVolume::empty(1);
-    let fails = Fault::Error(DiskError::Io { errno: 5 });
-    volume.disk.sim().choose_faults(move |op| (op.kind == OpKind::Write).then_some(fails));
+    volume.disk.sim().choose_faults(|op| (op.kind == OpKind::Write).then_some(EIO));
     volume.pass(Duration::from_millis(200));
-    assert!(volume.events.iter().any(|event| matches!(event, Event::DiskTrouble { .. })));
+    assert!(volume.has_event(|event| matches!(event, Event::DiskTrouble { .. })));
     assert!(bytes_in(&mut volume, "slots/") < 33 * MIB);
     assert!(!volume.engine.has_space());
 }
@@ -302,7 +293,7 @@ fn idle_logs_are_swept_in_rotation_and_busy_ones_every_time() {
         }
     }
     let rolled = |volume: &TestVolume, logs: &[LogId]| {
-        logs.iter().filter(|log| volume.engine.log(**log).expect("open").sealed().count() == 1).count()
+        logs.iter().filter(|log| volume.log(**log).sealed().count() == 1).count()
     };
     volume.pass(Duration::from_millis(3_500));
     assert_eq!((rolled(&volume, busy), rolled(&volume, idle)), (4, 0));

@@ -300,19 +300,14 @@ fn example_volume() -> felix_runtime::sim::DiskImage {
     let mut volume = TestVolume::empty(77);
     let (one, two) = (volume.create(key(1, 1), Fsync::OnCommit), volume.create(key(2, 1), Fsync::OnCommit));
     for number in 0..12u8 {
-        volume.publish(one, &[vec![number; 9_000]]);
-        volume.settle(one);
+        volume.store(one, &[vec![number; 9_000]]);
     }
     for number in 0..5u8 {
-        volume.publish(two, &[vec![number; 20], vec![number; 30]]);
-        volume.settle(two);
+        volume.store(two, &[vec![number; 20], vec![number; 30]]);
     }
     volume.engine.cut(two, Offset(8));
-    volume.run_until(|volume| {
-        volume.events.iter().any(|event| matches!(event, felix_logstore::engine::Event::Cut { .. }))
-    });
-    volume.publish(two, &[vec![9; 40]]);
-    volume.settle(two);
+    volume.wait_for(|event| matches!(event, felix_logstore::engine::Event::Cut { .. }));
+    volume.store(two, &[vec![9; 40]]);
     volume.disk.sim().kill();
     volume.disk.sim().image()
 }
@@ -322,11 +317,11 @@ fn a_volume_of_version_1_opens_with_everything_in_it() {
     let disk = load_volume(&golden("v1-volume.txt"));
     let mut volume = TestVolume::start(disk, 1);
     assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
-    let one = volume.engine.find(key(1, 1)).expect("there");
+    let one = volume.find(key(1, 1));
     let records = volume.read_log(one).expect("readable");
     assert_eq!(records.len(), 12);
     assert!(records.iter().all(|(offset, record)| record.as_ref() == Some(&vec![*offset as u8; 9_000])));
-    let two = volume.engine.find(key(2, 1)).expect("there");
+    let two = volume.find(key(2, 1));
     let records = volume.read_log(two).expect("readable");
     assert_eq!(records.len(), 9);
     assert_eq!(records.get(&8), Some(&Some(vec![9; 40])));

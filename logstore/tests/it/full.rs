@@ -52,8 +52,8 @@ fn a_volume_without_a_free_byte_is_read_deleted_from_and_written_again_when_ther
             config.space_every = Duration::from_millis(50);
         });
         assert!(volume.recovered.refused.is_empty(), "seed {seed}: {:?}", volume.recovered.refused);
-        volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Space { .. })));
-        let logs: Vec<_> = (1..=3).map(|name| volume.engine.find(key(name, 1)).expect("there")).collect();
+        volume.wait_for(|event| matches!(event, Event::Space { .. }));
+        let logs: Vec<_> = (1..=3).map(|name| volume.find(key(name, 1))).collect();
         for (log, records) in logs.iter().zip(&records) {
             assert_eq!(volume.read_log(*log).expect("readable"), *records, "seed {seed}");
             let claim = volume.engine.claim(*log, BatchKind::Data, NonZeroU32::MIN, 10);
@@ -62,13 +62,9 @@ fn a_volume_without_a_free_byte_is_read_deleted_from_and_written_again_when_ther
         assert!(!volume.engine.has_space());
         let start = Offset(records[1].len() as u64 / 2);
         volume.engine.move_start(logs[1], start);
-        let moved =
-            |volume: &TestVolume| volume.events.iter().any(|event| matches!(event, Event::StartMoved { .. }));
-        volume.run_until(moved);
+        volume.wait_for(|event| matches!(event, Event::StartMoved { .. }));
         volume.engine.delete(logs[2]);
-        let deleted =
-            |volume: &TestVolume| volume.events.iter().any(|event| matches!(event, Event::Deleted { .. }));
-        volume.run_until(deleted);
+        volume.wait_for(|event| matches!(event, Event::Deleted { .. }));
         volume.disk.sim().set_volume_bytes(VOLUME, 64 << 20);
         volume.run_until(|volume| volume.engine.has_space());
         for (log, records) in logs.iter().zip(&records).take(2) {
@@ -76,13 +72,12 @@ fn a_volume_without_a_free_byte_is_read_deleted_from_and_written_again_when_ther
             volume.settle(*log);
         }
         // The changes survive another kill.
-        volume.disk.sim().kill();
-        let mut volume = TestVolume::start(volume.disk, 1);
-        let log = volume.engine.find(key(2, 1)).expect("there");
+        let mut volume = volume.restart_after_kill();
+        let log = volume.find(key(2, 1));
         let mut due: Records =
             records[1].range(start.0..).map(|(at, record)| (*at, record.clone())).collect();
         due.insert(records[1].len() as u64, Some(vec![7; 100]));
-        assert_eq!(volume.engine.log(log).expect("there").start(), start, "seed {seed}");
+        assert_eq!(volume.log(log).start(), start, "seed {seed}");
         assert_eq!(volume.read_log(log).expect("readable"), due, "seed {seed}");
         assert!(volume.engine.find(key(3, 1)).is_none() && volume.engine.find(key(9, 1)).is_none());
     }

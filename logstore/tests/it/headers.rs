@@ -24,8 +24,7 @@ fn log(volume: &TestVolume) -> LogId {
 fn append(volume: &mut TestVolume, count: usize, rng: &mut SimRng) {
     for _ in 0..count {
         let len = [200, 2_500, 70_000][rng.below(3) as usize];
-        volume.publish(log(volume), &[payload(rng, len)]);
-        volume.settle(log(volume));
+        volume.store(log(volume), &[payload(rng, len)]);
     }
 }
 
@@ -40,9 +39,9 @@ fn replica(seed: u64, rng: &mut SimRng) -> TestVolume {
 /// Replaces a sealed segment with a copy, as a repair does.
 fn rewrite(volume: &mut TestVolume, index: usize) {
     let (id, epoch) = (log(volume), volume.engine.new_epoch());
-    let mut copy = SegmentCopy::new(volume.engine.log(id).unwrap().sealed().nth(index).unwrap(), epoch);
+    let mut copy = SegmentCopy::new(volume.log(id).sealed().nth(index).unwrap(), epoch);
     loop {
-        let step = match copy.step(volume.engine.log(id).unwrap()) {
+        let step = match copy.step(volume.log(id)) {
             CopyStep::Read(offsets) => {
                 copy.take_page(&volume.read(id, offsets.start, 64 << 10).unwrap());
                 continue;
@@ -53,7 +52,7 @@ fn rewrite(volume: &mut TestVolume, index: usize) {
         volume.events.clear();
         volume.engine.rewrite(id, step);
         volume.run_until(|volume| !volume.engine.is_rewriting());
-        assert!(volume.events.iter().any(|event| matches!(event, Event::Rewritten { result: Ok(()), .. })));
+        assert!(volume.has_event(|event| matches!(event, Event::Rewritten { result: Ok(()), .. })));
         if is_last {
             return;
         }
@@ -66,7 +65,7 @@ fn history(seed: u64) -> (DiskImage, Records) {
     let mut volume = replica(seed, rng);
     volume.engine.move_start(log(&volume), Offset(seed % 3 * 8));
     volume.engine.cut(log(&volume), Offset(22 + rng.below(6)));
-    volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Cut { .. })));
+    volume.wait_for(|event| matches!(event, Event::Cut { .. }));
     append(&mut volume, 20, rng);
     if seed % 4 > 1 {
         volume = TestVolume::start(volume.close(), 1);
@@ -147,13 +146,12 @@ fn a_running_log_replaces_a_segment_whose_header_is_destroyed() {
             volume = TestVolume::start(volume.close(), 1);
         }
         let records = volume.read_log(log(&volume)).unwrap();
-        let sealed = volume.engine.log(log(&volume)).unwrap().sealed().count();
+        let sealed = volume.log(log(&volume)).sealed().count();
         for (index, path) in segments(&volume.disk.sim().image()).iter().enumerate().take(sealed) {
             volume.disk.sim().damage(path, 0, &[0; 512]).unwrap();
             rewrite(&mut volume, index);
         }
-        volume.disk.sim().kill();
-        let mut volume = TestVolume::start(volume.disk, 1);
+        let mut volume = volume.restart_after_kill();
         assert_eq!(volume.recovered.corrected, []);
         assert!(volume.read_log(log(&volume)).unwrap() == records);
     }

@@ -425,7 +425,7 @@ fn what_a_power_loss_leaves_is_no_damage() {
             match act % 40 {
                 13 => volume.settle(log),
                 27 => {
-                    let settled = volume.engine.log(log).expect("there").settled_end();
+                    let settled = volume.log(log).settled_end();
                     volume.engine.move_start(log, Offset(settled.0 / 2));
                 }
                 39 => volume.pass(std::time::Duration::from_millis(200)),
@@ -472,13 +472,11 @@ fn mutate(rng: &mut SimRng, bytes: &mut Vec<u8>) {
 
 #[test]
 fn arbitrary_bytes_never_panic() {
-    let mut volume = TestVolume::empty(31);
+    let (mut volume, log) = TestVolume::with_log(31, Fsync::OnCommit);
     let mut rng = SimRng::new(31);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
     for len in [10, 3_000, 70_000, 300, 60_000, 20] {
         let payload = payload(&mut rng, len);
-        volume.publish(log, &[payload]);
-        volume.settle(log);
+        volume.store(log, &[payload]);
     }
     volume.disk.sim().kill();
     let dir = Dir::of(&volume.disk.sim().image());

@@ -10,12 +10,12 @@ use std::time::Duration;
 use crate::support::*;
 use felix_logstore::engine::{EngineConfig, Event, LogId};
 use felix_logstore::id::Fsync;
-use felix_logstore::log::{AppendMeta, ClaimError, LogConfig};
+use felix_logstore::log::{ClaimError, LogConfig};
 use felix_logstore::record::BatchKind;
-use felix_runtime::file::{DiskError, DiskPath};
+use felix_runtime::file::DiskPath;
 use felix_runtime::planted::{Defect, plant};
 use felix_runtime::sim::{DiskFaults, DiskImage, Fault, OpKind, SimDisk, SimRng};
-use felix_wire::id::{Generation, Offset};
+use felix_wire::id::Offset;
 
 const MIB: u64 = 1 << 20;
 
@@ -77,17 +77,13 @@ impl Load {
             match self.volume.engine.claim(id, BatchKind::Data, NonZeroU32::MIN, len) {
                 Err(ClaimError::NoRoom) => {
                     self.volume.events.clear();
-                    self.volume.run_until(|volume| {
-                        volume.events.iter().any(|event| matches!(event, Event::Room { log } if *log == id))
-                    });
+                    self.volume.wait_for(|event| matches!(event, Event::Room { log } if *log == id));
                 }
                 claim => break claim.expect("the log takes records"),
             }
         };
-        let meta =
-            AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
         let bytes = record(log, claim.base().0, len);
-        self.volume.engine.append(id, claim, meta, std::iter::once((1, &bytes[..]))).expect("there");
+        self.volume.engine.append(id, claim, meta(1), std::iter::once((1, &bytes[..]))).expect("there");
     }
 
     /// Appends `count` records, each to a random one of `logs`.
@@ -115,7 +111,7 @@ impl Load {
             return Err(refused.to_string());
         }
         for (log, id) in self.logs.iter().enumerate() {
-            let durable = self.volume.engine.log(*id).expect("there").durable_end().0;
+            let durable = self.volume.log(*id).durable_end().0;
             let found = volume.engine.find(key(log as u128, 1)).ok_or("a log is gone")?;
             let records = volume.read_log(found).map_err(|error| format!("log {log}: {error}"))?;
             let stored = || records.iter().filter_map(|(offset, bytes)| Some((*offset, bytes.as_ref()?)));
@@ -183,7 +179,7 @@ fn a_failed_sync_keeps_every_slot_that_it_was_to_cover() {
     let mut load = Load::postponed(1_500);
     // Log 0 now has data in the first and the third slot.
     load.write(0..1, 1);
-    let hit = load.fail_first_sync(Fault::Error(DiskError::Io { errno: 5 }));
+    let hit = load.fail_first_sync(EIO);
     load.write_and_crash(300, 16, 10);
     assert!(hit.get() && load.volume.engine.stopped_logs() == 1);
     assert_eq!(load.volume.engine.gauges().slots_aside, 2);
@@ -250,19 +246,19 @@ fn a_nearly_full_volume_postpones_no_syncs() {
 fn postponed_syncs_delay_neither_retention_nor_a_move_nor_a_shutdown() {
     let mut load = Load::postponed(1_500);
     let log = load.logs[1];
-    let first_end = load.volume.engine.log(log).unwrap().sealed().next().expect("it has rolled").end.offset;
+    let first_end = load.volume.log(log).sealed().next().expect("it has rolled").end.offset;
     load.volume.engine.move_start(log, first_end);
     load.volume.pass(Duration::from_secs(1));
     assert_eq!(load.volume.engine.counts().retired, 1);
 
     load.volume.engine.release(load.logs[0]);
     load.volume.pass(Duration::from_secs(1));
-    assert!(load.volume.events.iter().any(|event| matches!(event, Event::Released { .. })));
+    assert!(load.volume.has_event(|event| matches!(event, Event::Released { .. })));
     assert_eq!(load.closed_bytes(), 0);
 
     let mut load = Load::postponed(1_500);
     load.volume.engine.close();
-    load.volume.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Closed)));
+    load.volume.wait_for(|event| matches!(event, Event::Closed));
     assert_eq!(load.closed_bytes(), 0);
 }
 
@@ -272,12 +268,7 @@ fn recovery_reads_a_spilled_run_at_once() {
     let pieces = load.volume.engine.counts().round_pieces;
     let mut disk = load.volume.disk;
     disk.sim().kill();
-    let reads = Rc::new(Cell::new(0));
-    let counted = reads.clone();
-    disk.sim().choose_faults(move |op| {
-        counted.set(counted.get() + u64::from(op.kind == OpKind::Read));
-        None
-    });
+    let reads = disk.count_ops(|op| op.kind == OpKind::Read);
     assert!(recover(&mut disk, 1).refused.is_empty());
     assert!(reads.get() < pieces / 3, "{} reads for {pieces} pieces", reads.get());
 }

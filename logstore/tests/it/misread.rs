@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use crate::support::*;
 use felix_logstore::id::Fsync;
-use felix_runtime::file::DiskError;
 use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
 
 const NAMES: u128 = 4;
@@ -58,7 +57,7 @@ fn start(image: &DiskImage, seed: u64, nth: u64, fault: Fault) -> (Vec<Records>,
     volume.disk.sim().choose_faults(|_| None);
     assert!(volume.recovered.refused.is_empty(), "read {nth}: {:?}", volume.recovered.refused);
     let read = (0..NAMES).map(|name| {
-        let log = volume.engine.find(key(name, 1)).expect("there");
+        let log = volume.find(key(name, 1));
         volume.read_log(log).expect("readable")
     });
     (read.collect(), reads)
@@ -85,7 +84,7 @@ fn every_read_of_a_start(fault: Fault, starts: u64) {
 
 #[test]
 fn one_read_that_fails_in_a_start_changes_nothing() {
-    every_read_of_a_start(Fault::Error(DiskError::Io { errno: 5 }), 2);
+    every_read_of_a_start(EIO, 2);
 }
 
 mod slow {

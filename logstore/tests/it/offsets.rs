@@ -5,7 +5,6 @@ use std::time::Duration;
 use crate::support::*;
 use felix_logstore::id::Fsync;
 use felix_logstore::log::{Log, LogConfig};
-use felix_runtime::file::DiskError;
 use felix_runtime::sim::{Fault, OpKind, SimRng};
 use felix_wire::id::Offset;
 
@@ -25,7 +24,7 @@ fn a_skip_longer_than_one_batch_can_hold_is_kept() {
         let log = volume.engine.adopt(Log::from_state(state, log_config(policy))).expect("room for the log");
         assert_eq!(volume.publish(log, &[b"after".to_vec()]), Offset(next));
         let mut volume = TestVolume::start(volume.close(), 1);
-        let records = volume.read_log(volume.engine.find(key(1, 1)).expect("recovered")).expect("readable");
+        let records = volume.read_log(volume.find(key(1, 1))).expect("readable");
         let records: Vec<_> = records.into_iter().filter(|(_, payload)| payload.is_some()).collect();
         assert_eq!(records, [(next, Some(b"after".to_vec()))]);
     }
@@ -35,8 +34,7 @@ fn a_skip_longer_than_one_batch_can_hold_is_kept() {
 fn skipped_offsets_are_known_after_a_restart_without_reading_the_log() {
     // The segment after the skip is small, or so large that its size does not give the skip away.
     for (next, payload_bytes) in [(1 << 32, 10), (100_000, 2 << 20)] {
-        let mut volume = TestVolume::empty(1);
-        let log = volume.create(key(1, 1), Fsync::Periodic);
+        let (mut volume, log) = TestVolume::with_log(1, Fsync::Periodic);
         volume.publish(log, &[b"before".to_vec()]);
         let mut disk = volume.close();
         let mut recovered = recover(&mut disk, 1);
@@ -51,7 +49,7 @@ fn skipped_offsets_are_known_after_a_restart_without_reading_the_log() {
         let log = volume.engine.adopt(Log::from_state(state, config)).expect("room for the log");
         volume.publish(log, &[vec![1; payload_bytes]]);
         let all = Offset(0)..Offset(next + 1);
-        assert_eq!(volume.engine.log(log).expect("open").holes().count_records(all.clone()), 2);
+        assert_eq!(volume.log(log).holes().count_records(all.clone()), 2);
         let holes = recover(&mut volume.close(), 1).logs.remove(0).holes;
         assert_eq!((holes.count_records(all), holes.records_end(Offset(next))), (2, Offset(1)));
     }
@@ -59,8 +57,7 @@ fn skipped_offsets_are_known_after_a_restart_without_reading_the_log() {
 
 #[test]
 fn a_spare_that_a_large_batch_passes_over_does_not_break_recovery() {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::None);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::None);
     volume.publish(log, &[vec![1; 40_000]]);
     volume.pass(Duration::from_millis(10));
     // The slow sync keeps the first segment open while the batch finds the spare too small.
@@ -72,7 +69,7 @@ fn a_spare_that_a_large_batch_passes_over_does_not_break_recovery() {
     disk.sim().crash(&mut SimRng::new(1));
     let mut volume = TestVolume::start(disk, 2);
     assert_eq!(volume.recovered.refused, []);
-    let log = volume.engine.find(key(1, 1)).expect("recovered");
+    let log = volume.find(key(1, 1));
     assert_eq!(volume.read_log(log).expect("readable").len(), 2);
 }
 
@@ -81,14 +78,13 @@ fn offsets_are_skipped_if_the_page_cache_cannot_be_written_back_after_a_kill() {
     for fails in [false, true] {
         let mut volume = TestVolume::start_with(fresh_disk(1), 1, |config| config.buffered = true);
         let log = volume.create(key(1, 1), Fsync::Periodic);
-        volume.publish(log, &[b"acked".to_vec()]);
-        volume.settle(log);
+        volume.store(log, &[b"acked".to_vec()]);
         let mut disk = volume.disk;
         disk.sim().kill();
         let mut failures = usize::from(fails);
         disk.sim().choose_faults(move |op| {
             let fail = op.kind == OpKind::Sync && std::mem::take(&mut failures) > 0;
-            fail.then_some(Fault::Error(DiskError::Io { errno: 5 }))
+            fail.then_some(EIO)
         });
         let state = recover(&mut disk, 1).logs.remove(0);
         assert_eq!((state.end, state.next > state.end), (Offset(1), fails));

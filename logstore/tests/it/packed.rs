@@ -53,17 +53,16 @@ fn write(volume: &mut TestVolume, log: LogId, records: &Records) -> Batch {
 
 /// The examples, and then every other record of the third as compaction keeps them.
 fn example_batches() -> Vec<Batch> {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
     let mut batches = Vec::from(examples().map(|records| write(&mut volume, log, &records)));
     volume.settle(log);
     volume.engine.roll(log);
-    volume.run_until(|volume| volume.engine.log(log).unwrap().sealed().count() == 1);
+    volume.run_until(|volume| volume.log(log).sealed().count() == 1);
     let mut sparse = SparseBatch::timed(Offset(0), batches[2].head());
     for (offset, record) in (0..).zip(batches[2].record_refs()).step_by(2) {
         sparse.push(RecordRef { offset: Offset(offset), ..record });
     }
-    let mut rewriter = Rewriter::new(volume.engine.log(log).unwrap().sealed().next().unwrap(), EPOCH);
+    let mut rewriter = Rewriter::new(volume.log(log).sealed().next().unwrap(), EPOCH);
     rewriter.compress_like(&batches[2]);
     (0..20).for_each(|_| rewriter.add(&rebased(&sparse, rewriter.end().offset)));
     batches.push(Batch::from_bytes(&rewriter.take_blocks(1).unwrap().bytes.into(), EPOCH).unwrap());
@@ -146,8 +145,7 @@ fn a_follower_stores_a_compressed_batch_without_decompressing_it() {
     let batch = golden_batches().remove(2);
     let batch =
         batch.encoded_again(BatchHead { base: Offset(0), durable_end: Offset(0), ..*batch.head() }, EPOCH);
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
     assert!(volume.engine.replicate(log));
     let copy = loop {
         match volume.engine.append_copy(log, &batch) {
@@ -166,12 +164,11 @@ fn a_follower_stores_a_compressed_batch_without_decompressing_it() {
 
 #[test]
 fn packed_batches_survive_a_kill_and_report_their_size() {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
     let batches = examples().map(|records| write(&mut volume, log, &records));
     volume.settle(log);
     let saved_bytes = |volume: &TestVolume, log| {
-        let log = volume.engine.log(log).unwrap();
+        let log = volume.log(log);
         Some(log.uncompressed_bytes()? as f64 - log.used_bytes() as f64)
     };
     let saved: f64 =
@@ -181,7 +178,7 @@ fn packed_batches_survive_a_kill_and_report_their_size() {
     let image = volume.disk.sim().image();
 
     let mut volume = TestVolume::start(from_image(1, image), 1);
-    let log = volume.engine.find(key(1, 1)).unwrap();
+    let log = volume.find(key(1, 1));
     assert_eq!(saved_bytes(&volume, log), None);
     let payloads = volume.read_log(log).unwrap().into_values().map(Option::unwrap);
     assert!(payloads.eq(examples().iter().flat_map(|records| records.iter().map(<[u8]>::to_vec))));

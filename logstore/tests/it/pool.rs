@@ -9,7 +9,7 @@ use felix_logstore::engine::LogId;
 use felix_logstore::id::Fsync;
 use felix_logstore::log::LogConfig;
 use felix_logstore::retention::Retention;
-use felix_runtime::sim::{Fault, OpKind, SimRng};
+use felix_runtime::sim::{Fault, OpKind};
 use felix_wire::id::Offset;
 
 const FILE_BYTES: u64 = 4 << 20;
@@ -36,9 +36,17 @@ fn make_large(volume: &mut TestVolume, log: LogId) {
 
 /// Writes until the log has a segment of at least `bytes`.
 fn grow(volume: &mut TestVolume, log: LogId, bytes: u64) {
-    while volume.engine.log(log).expect("there").open().all(|open| open.size_bytes < bytes) {
-        volume.publish(log, &[vec![1; 60_000]]);
-        volume.settle(log);
+    while volume.log(log).open().all(|open| open.size_bytes < bytes) {
+        volume.store(log, &[vec![1; 60_000]]);
+    }
+}
+
+/// Writes as much as six full-size segments hold, and applies retention after each batch.
+fn cycle(volume: &mut TestVolume, log: LogId) {
+    for _ in 0..6 * FILE_BYTES / 60_000 {
+        volume.store(log, &[vec![1; 60_000]]);
+        volume.engine.retain(log, 0, Offset(u64::MAX));
+        volume.pass(Duration::from_millis(1));
     }
 }
 
@@ -46,8 +54,7 @@ fn grow(volume: &mut TestVolume, log: LogId, bytes: u64) {
 fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
     let mut volume = new_volume();
     let log = create(&mut volume, 1);
-    volume.publish(log, &[vec![1; 60_000]]);
-    volume.settle(log);
+    volume.store(log, &[vec![1; 60_000]]);
     volume.pass(Duration::from_secs(3));
     assert_eq!(volume.engine.gauges().pooled, 0, "a small log needs none");
     make_large(&mut volume, log);
@@ -72,8 +79,7 @@ fn nothing_is_filled_for_small_logs_and_two_files_once_a_log_is_large() {
         .collect();
     assert!(paths.len() == 2 && paths.iter().all(|(_, len)| *len == FILE_BYTES), "{paths:?}");
     for _ in 0..FILE_BYTES / 60_000 {
-        volume.publish(log, &[vec![1; 60_000]]);
-        volume.settle(log);
+        volume.store(log, &[vec![1; 60_000]]);
     }
     assert!(taken.borrow().iter().any(|path| path.as_str().starts_with("pool/")), "{:?}", taken.borrow());
     volume.pass(Duration::from_secs(3));
@@ -143,25 +149,13 @@ fn what_a_growing_log_leaves_behind_does_not_keep_its_large_files_out_of_the_poo
     volume.engine.configure(log, LogConfig { retention, ..large() });
     // The log outgrows more small segments than the pool can hold.
     grow(&mut volume, log, FILE_BYTES);
-    let publish = |volume: &mut TestVolume, bytes: u64| {
-        for _ in 0..bytes / 60_000 {
-            volume.publish(log, &[vec![1; 60_000]]);
-            volume.settle(log);
-            volume.engine.retain(log, 0, Offset(u64::MAX));
-            volume.pass(Duration::from_millis(1));
-        }
-    };
-    publish(&mut volume, 6 * FILE_BYTES);
-    let new = Rc::new(Cell::new(0));
-    let counted = new.clone();
-    volume.disk.sim().choose_faults(move |op| {
+    cycle(&mut volume, log);
+    let new = volume.disk.count_ops(|op| {
         let segment = op.path.is_some_and(|path| path.name().ends_with(".seg"));
-        counted
-            .set(counted.get() + u32::from(segment && matches!(op.kind, OpKind::Presize | OpKind::Unlink)));
-        None
+        segment && matches!(op.kind, OpKind::Presize | OpKind::Unlink)
     });
     let retired = volume.engine.counts().retired;
-    publish(&mut volume, 6 * FILE_BYTES);
+    cycle(&mut volume, log);
     assert!(volume.engine.counts().retired >= retired + 4, "it rolls and retires");
     assert_eq!(new.get(), 0, "every segment was one before");
 }
@@ -173,16 +167,8 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
     let log = volume.create(name, Fsync::OnCommit);
     let retention = Retention { bytes: Some(2 * FILE_BYTES), ..Retention::default() };
     volume.engine.configure(log, LogConfig { retention, ..large() });
-    let publish = |volume: &mut TestVolume, log: LogId| {
-        for _ in 0..6 * FILE_BYTES / 60_000 {
-            volume.publish(log, &[vec![1; 60_000]]);
-            volume.settle(log);
-            volume.engine.retain(log, 0, Offset(u64::MAX));
-            volume.pass(Duration::from_millis(1));
-        }
-    };
     grow(&mut volume, log, FILE_BYTES);
-    publish(&mut volume, log);
+    cycle(&mut volume, log);
     let (names, syncs) = (Rc::new(RefCell::new(Vec::new())), Rc::new(Cell::new(0)));
     let (seen, counted) = (names.clone(), syncs.clone());
     volume.disk.sim().choose_faults(move |op| {
@@ -196,19 +182,18 @@ fn a_log_of_full_size_writes_into_what_it_gave_up_with_one_change_of_name() {
         None
     });
     let before = volume.engine.counts().retired;
-    publish(&mut volume, log);
+    cycle(&mut volume, log);
     let retired = (volume.engine.counts().retired - before) as usize;
     let renamed = names.borrow().clone();
     assert!(retired >= 4 && renamed.len().abs_diff(retired) <= 1, "{retired} and {renamed:?}");
     assert!(renamed.iter().all(|path| path.contains("shards/")), "{renamed:?}");
     assert!(syncs.get() <= retired + 1, "{} syncs of directories for {retired} segments", syncs.get());
     // The kept file stays below the start after a restart, and is deleted with the log.
-    let start = volume.engine.log(log).expect("there").start();
+    let start = volume.log(log).start();
     let records = volume.read_log(log).expect("readable").len();
-    volume.disk.sim().crash(&mut SimRng::new(4));
-    let mut volume = TestVolume::start(volume.disk, 1);
-    let log = volume.engine.find(name).expect("there");
-    assert_eq!(volume.engine.log(log).expect("there").start(), start);
+    let mut volume = volume.restart_after_power_loss(4, 1);
+    let log = volume.find(name);
+    assert_eq!(volume.log(log).start(), start);
     assert_eq!(volume.read_log(log).expect("readable").len(), records);
     volume.pass(Duration::from_secs(1));
     volume.engine.delete(log);
@@ -224,17 +209,12 @@ fn fills_for(batch_bytes: usize, total: u64) -> u64 {
     volume
         .engine
         .configure(log, LogConfig { segment_bytes_first: 1 << 20, segment_bytes_max: 1 << 20, ..large() });
-    let fills = Rc::new(Cell::new(0));
-    let counted = fills.clone();
-    volume.disk.sim().choose_faults(move |op| {
-        let is_pooled = op.path.is_some_and(|path| path.as_str().starts_with("pool/"));
-        counted.set(counted.get() + u64::from(is_pooled && op.kind == OpKind::Presize));
-        None
+    let fills = volume.disk.count_ops(|op| {
+        op.kind == OpKind::Presize && op.path.is_some_and(|path| path.as_str().starts_with("pool/"))
     });
     for _ in 0..total / batch_bytes as u64 {
         let next = volume.now() + Duration::from_nanos(50 * batch_bytes as u64);
-        volume.publish(log, &[vec![1; batch_bytes]]);
-        volume.settle(log);
+        volume.store(log, &[vec![1; batch_bytes]]);
         while let Some(due) = volume.disk.sim().next_due().filter(|due| *due < next) {
             volume.disk.sim().advance_to(due);
             volume.turn();

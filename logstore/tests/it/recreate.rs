@@ -1,15 +1,11 @@
 //! Deletes and recreates a stream under the same name while other logs write. No record of an earlier incarnation may
 //! appear.
 
-use std::num::NonZeroU32;
-
 use crate::support::*;
 use felix_logstore::engine::{Event, LogId};
 use felix_logstore::id::Fsync;
-use felix_logstore::log::AppendMeta;
-use felix_logstore::record::BatchKind;
 use felix_runtime::sim::SimRng;
-use felix_wire::id::{Generation, Offset};
+use felix_wire::id::Offset;
 
 const INCARNATIONS: u64 = 100;
 /// One in this many incarnations ends with a power loss.
@@ -35,7 +31,7 @@ impl Others {
         let pick = rng.below(self.logs.len() as u64) as usize;
         let len = [300, 4_000, 90_000][rng.below(3) as usize];
         let bytes = payload(rng, len);
-        if try_publish(volume, self.logs[pick].1, std::slice::from_ref(&bytes)) {
+        if publish_or_step(volume, self.logs[pick].1, &bytes) {
             self.written[pick].push(bytes);
         }
     }
@@ -43,22 +39,22 @@ impl Others {
     /// Retires old segments, so that their files are recycled, also by the next incarnation.
     fn retire(&mut self, volume: &mut TestVolume) {
         for (_, log) in &self.logs {
-            let end = volume.engine.log(*log).expect("there").settled_end();
+            let end = volume.log(*log).settled_end();
             volume.engine.move_start(*log, Offset(end.0.saturating_sub(10)));
         }
     }
 
     fn note(&mut self, volume: &TestVolume) {
         for (at, (_, log)) in self.logs.iter().enumerate() {
-            self.settled[at] = volume.engine.log(*log).expect("there").settled_end().0;
+            self.settled[at] = volume.log(*log).settled_end().0;
         }
     }
 
     /// After a restart, looks up the logs' new ids and checks every settled record byte for byte.
     fn check(&mut self, volume: &mut TestVolume) {
         for (at, (name, log)) in self.logs.iter_mut().enumerate() {
-            *log = volume.engine.find(key(*name, 1)).expect("there");
-            let end = volume.engine.log(*log).expect("there").settled_end().0;
+            *log = volume.find(key(*name, 1));
+            let end = volume.log(*log).settled_end().0;
             assert!(end >= self.settled[at], "log {name} ends at {end}, {} were settled", self.settled[at]);
             let records = volume.read_log(*log).expect("readable");
             for (offset, record) in &records {
@@ -69,18 +65,13 @@ impl Others {
     }
 }
 
-fn try_publish(volume: &mut TestVolume, log: LogId, payloads: &[Vec<u8>]) -> bool {
-    let count = NonZeroU32::new(payloads.len() as u32).expect("records");
-    let bytes = payloads.iter().map(Vec::len).sum();
-    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, count, bytes) else {
+/// Publishes one record if there is room now. Otherwise advances time, so that there is room later.
+fn publish_or_step(volume: &mut TestVolume, log: LogId, bytes: &[u8]) -> bool {
+    let published = volume.try_publish(log, bytes);
+    if !published {
         volume.step();
-        return false;
-    };
-    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
-    let records = payloads.iter().map(|payload| (1, payload.as_slice()));
-    volume.engine.append(log, claim, meta, records).expect("the log is there");
-    volume.turn();
-    true
+    }
+    published
 }
 
 /// A record that starts with its incarnation and its number.
@@ -112,21 +103,17 @@ fn policy_of(incarnation: u64) -> Fsync {
 }
 
 fn is_deleted(volume: &TestVolume, log: LogId) -> bool {
-    volume.events.iter().any(|event| matches!(event, Event::Deleted { log: gone, .. } if *gone == log))
+    volume.has_event(|event| matches!(event, Event::Deleted { log: gone, .. } if *gone == log))
 }
 
 /// Creates and writes one incarnation, reading in between. Returns the log and its settled end.
 fn live(volume: &mut TestVolume, others: &mut Others, rng: &mut SimRng, incarnation: u64) -> (LogId, u64) {
     let log = volume.create(key(1, incarnation), policy_of(incarnation));
-    assert_eq!(
-        volume.engine.log(log).expect("there").claimed_end(),
-        Offset(0),
-        "incarnation {incarnation} starts empty"
-    );
+    assert_eq!(volume.log(log).claimed_end(), Offset(0), "incarnation {incarnation} starts empty");
     let mut number = 0;
     for _ in 0..5 + rng.below(20) {
         let len = [20, 2_000, 70_000][rng.below(3) as usize];
-        if try_publish(volume, log, &[record_of(incarnation, number, len)]) {
+        if publish_or_step(volume, log, &record_of(incarnation, number, len)) {
             number += 1;
         }
         others.write(volume, rng);
@@ -141,7 +128,7 @@ fn live(volume: &mut TestVolume, others: &mut Others, rng: &mut SimRng, incarnat
         volume.settle(log);
         assert_eq!(assert_only_incarnation(volume, log, incarnation), number);
     }
-    let settled = volume.engine.log(log).expect("there").settled_end().0;
+    let settled = volume.log(log).settled_end().0;
     (log, settled)
 }
 

@@ -36,7 +36,7 @@ fn filled(policy: Fsync, count: usize) -> (TestVolume, LogId) {
 
 fn start(image: DiskImage) -> (TestVolume, LogId) {
     let volume = TestVolume::start(from_image(2, image), 1);
-    let log = volume.engine.find(key(1, 1)).unwrap();
+    let log = volume.find(key(1, 1));
     (volume, log)
 }
 
@@ -55,7 +55,7 @@ fn read_cost(volume: &mut TestVolume, log: LogId, offset: u64) -> u64 {
 }
 
 fn save(volume: &mut TestVolume, log: LogId) -> Snapshot {
-    let end = volume.engine.log(log).unwrap().claimed_end();
+    let end = volume.log(log).claimed_end();
     let snapshot =
         Snapshot { trailer: "more".into(), ..Snapshot::new(end, format!("state at {end}").into()) };
     volume.engine.save_snapshot(log, Kind::Producers, snapshot.clone());
@@ -149,13 +149,12 @@ fn an_index_file_replaces_the_search_and_a_bad_or_missing_one_is_rebuilt() {
 
 /// A restarted engine with a log of 40 segments, which are too small for index files.
 fn small_segments(change: impl FnOnce(&mut EngineConfig)) -> (TestVolume, LogId) {
-    let mut volume = TestVolume::empty(1);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    while volume.engine.log(log).unwrap().sealed().count() < 39 {
+    let (mut volume, log) = TestVolume::with_log(1, Fsync::OnCommit);
+    while volume.log(log).sealed().count() < 39 {
         fill(&mut volume, log, 1);
     }
     let volume = TestVolume::start_with(volume.close(), 1, change);
-    let log = volume.engine.find(key(1, 1)).unwrap();
+    let log = volume.find(key(1, 1));
     (volume, log)
 }
 
@@ -164,11 +163,11 @@ fn reading_everything_keeps_indexes_within_their_limit() {
     let peak = |limit: u64| {
         let (mut volume, log) = small_segments(|config| config.index_bytes_max = limit);
         let mut peak = 0;
-        for offset in 0..volume.engine.log(log).unwrap().settled_end().0 {
+        for offset in 0..volume.log(log).settled_end().0 {
             assert_eq!(volume.read(log, Offset(offset), 1).unwrap()[0].head().base, Offset(offset));
             peak = peak.max(volume.engine.gauges().index_bytes);
         }
-        assert!(volume.engine.log(log).unwrap().sealed().all(|sealed| sealed.index.is_empty()));
+        assert!(volume.log(log).sealed().all(|sealed| sealed.index.is_empty()));
         peak
     };
     assert!(peak(4_096) <= 4_096 && peak(1 << 20) > 3 * 4_096);
@@ -177,7 +176,7 @@ fn reading_everything_keeps_indexes_within_their_limit() {
 #[test]
 fn after_a_restart_a_search_by_event_time_scans_only_the_last_segment_and_only_once() {
     let (mut volume, log) = small_segments(|_| {});
-    let machine = volume.engine.log(log).unwrap();
+    let machine = volume.log(log);
     let (last, end) = (machine.sealed().next_back().unwrap().base, machine.settled_end());
     // Every record has the time 1,000.
     let skip =
@@ -234,7 +233,7 @@ fn a_power_loss_never_leaves_a_snapshot_ahead_of_its_log() {
         volume.pass(PAUSE);
         volume.disk.sim().crash(&mut SimRng::new(seed));
         let (mut volume, log) = start(volume.disk.sim().image());
-        let end = volume.engine.log(log).unwrap().found_end();
+        let end = volume.log(log).found_end();
         assert!(
             load(&mut volume, log).is_none_or(|loaded| loaded == snapshot && loaded.end <= end),
             "seed {seed}"

@@ -9,11 +9,11 @@ use crate::support::*;
 use felix_logstore::commit::slot::SlotHead;
 use felix_logstore::engine::{Event, LogId};
 use felix_logstore::id::Fsync;
-use felix_logstore::log::{AppendMeta, ClaimError};
+use felix_logstore::log::ClaimError;
 use felix_logstore::record::BatchKind;
 use felix_runtime::file::{DiskError, DiskPath};
 use felix_runtime::sim::{DiskImage, Fault, OpKind, SimRng};
-use felix_wire::id::{Generation, Offset};
+use felix_wire::id::Offset;
 
 /// Switches that inject disk faults.
 #[derive(Clone, Default)]
@@ -40,8 +40,7 @@ impl Switches {
                     opened.push(path.clone());
                     return None;
                 };
-                return (shared.failing.get() == Some(at))
-                    .then_some(Fault::Error(DiskError::Io { errno: 5 }));
+                return (shared.failing.get() == Some(at)).then_some(EIO);
             }
             if shared.full.get() && in_slots && op.kind == OpKind::Presize {
                 return Some(Fault::Error(DiskError::NoSpace));
@@ -60,8 +59,7 @@ fn new_volume(seed: u64) -> (TestVolume, Vec<LogId>, Switches) {
     let mut volume = TestVolume::start(disk, 1);
     let logs: Vec<LogId> = (1..=8).map(|name| volume.create(key(name, 1), Fsync::OnCommit)).collect();
     for log in &logs {
-        volume.publish(*log, &[vec![1; 100]]);
-        volume.settle(*log);
+        volume.store(*log, &[vec![1; 100]]);
     }
     (volume, logs, switches)
 }
@@ -87,7 +85,7 @@ fn fill(volume: &mut TestVolume, logs: [LogId; 2], mut until: impl FnMut(&TestVo
         }
         let bytes = payload(&mut rng, 3_000);
         for log in logs {
-            try_publish(volume, log, &bytes);
+            volume.try_publish(log, &bytes);
         }
         if step % 4 == 0 {
             volume.step();
@@ -111,9 +109,9 @@ fn fail_open(volume: &mut TestVolume, switches: &Switches, number: usize, log: L
 fn write_on(volume: &mut TestVolume, logs: &[LogId]) {
     let until = volume.now() + Duration::from_secs(60);
     let mut left: Vec<LogId> = logs.iter().copied().cycle().take(600 * logs.len()).collect();
-    while !left.is_empty() || logs.iter().any(|log| !volume.engine.log(*log).expect("there").is_settled()) {
+    while !left.is_empty() || logs.iter().any(|log| !volume.log(*log).is_settled()) {
         let taken = left.pop().is_some_and(|log| {
-            let taken = try_publish(volume, log, &[2; 3_000]);
+            let taken = volume.try_publish(log, &[2; 3_000]);
             left.extend((!taken).then_some(log));
             taken
         });
@@ -125,31 +123,15 @@ fn write_on(volume: &mut TestVolume, logs: &[LogId]) {
     }
 }
 
-fn try_publish(volume: &mut TestVolume, log: LogId, bytes: &[u8]) -> bool {
-    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
-        return false;
-    };
-    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
-    volume.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
-    volume.turn();
-    true
-}
-
-fn settled_end(volume: &TestVolume, log: LogId) -> Offset {
-    volume.engine.log(log).expect("there").settled_end()
-}
-
 /// Checks that everything below `end` survives a power loss.
 fn check_after_power_loss(mut volume: TestVolume, name: u128, end: Offset) {
     volume.disk.sim().choose_faults(|_| None);
-    volume.disk.sim().crash(&mut SimRng::new(5));
-    let mut volume = TestVolume::start(volume.disk, 2);
+    let mut volume = volume.restart_after_power_loss(5, 2);
     assert!(volume.recovered.refused.is_empty(), "{:?}", volume.recovered.refused);
-    let log = volume.engine.find(key(name, 1)).expect("there");
-    assert!(settled_end(&volume, log) >= end);
+    let log = volume.find(key(name, 1));
+    assert!(volume.log(log).settled_end() >= end);
     volume.read_log(log).expect("readable");
-    volume.publish(log, &[vec![1; 100]]);
-    volume.settle(log);
+    volume.store(log, &[vec![1; 100]]);
 }
 
 #[test]
@@ -166,7 +148,7 @@ fn claims_are_refused_until_a_slot_can_be_created() {
     volume.pass(Duration::from_secs(3));
 
     let good = logs[7];
-    let before = settled_end(&volume, good);
+    let before = volume.log(good).settled_end();
     let refused = volume.engine.claim(good, BatchKind::Data, NonZeroU32::MIN, 100);
     assert_eq!(refused.err(), Some(ClaimError::NoSpace));
     assert!(!volume.engine.has_space());
@@ -181,7 +163,7 @@ fn claims_are_refused_until_a_slot_can_be_created() {
     switches.full.set(false);
     volume.run_until(|volume| volume.engine.has_space());
     write_on(&mut volume, &logs[6..]);
-    let end = settled_end(&volume, good);
+    let end = volume.log(good).settled_end();
     assert_eq!(end.0, before.0 + 600);
     check_after_power_loss(volume, 8, end);
 }
@@ -201,7 +183,7 @@ fn a_slot_that_another_has_followed_is_used_again_also_when_the_open_one_fails_a
     assert!(volume.engine.has_space(), "a slot comes back");
     write_on(&mut volume, &logs[6..]);
     assert!(switches.full.get(), "no other slot was made");
-    let end = settled_end(&volume, good);
+    let end = volume.log(good).settled_end();
     check_after_power_loss(volume, 8, end);
 }
 
@@ -216,10 +198,8 @@ fn a_claim_before_the_first_slot_exists_gets_a_room_event() {
     let log = volume.create(key(1, 1), Fsync::OnCommit);
     let refused = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, 100);
     assert_eq!(refused.err(), Some(ClaimError::NoRoom));
-    volume.run_until(|volume| {
-        volume.events.iter().any(|event| matches!(event, Event::Room { log: notified } if *notified == log))
-    });
-    assert!(try_publish(&mut volume, log, &[1; 100]));
+    volume.wait_for(|event| matches!(event, Event::Room { log: notified } if *notified == log));
+    assert!(volume.try_publish(log, &[1; 100]));
     volume.settle(log);
 }
 
@@ -229,7 +209,7 @@ fn writes_resume_although_failed_attempts_left_their_slot_files_behind() {
     let recovered = recover(&mut disk, 1);
     disk.sim().choose_faults(|op| {
         let fails = matches!(op.kind, OpKind::Presize | OpKind::Unlink);
-        fails.then_some(Fault::Error(DiskError::Io { errno: 5 }))
+        fails.then_some(EIO)
     });
     let mut volume = TestVolume::over(disk, recovered, 1, |_| {});
     volume.pass(Duration::from_secs(5));

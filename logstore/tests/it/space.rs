@@ -1,17 +1,15 @@
 //! The engines of several cores share one volume, and together preserve its free-space reserve.
 
 use std::collections::VecDeque;
-use std::num::NonZeroU32;
 use std::time::Duration;
 
 use crate::support::*;
 use felix_logstore::engine::{Engine, Event, LogId, Reservations};
 use felix_logstore::id::Fsync;
-use felix_logstore::log::{AppendMeta, ClaimError, LogConfig};
-use felix_logstore::record::BatchKind;
+use felix_logstore::log::{ClaimError, LogConfig};
 use felix_runtime::file::Disk;
 use felix_runtime::sim::{DiskFaults, SimDisk, SimRng};
-use felix_wire::id::{CoreId, Generation};
+use felix_wire::id::CoreId;
 
 const MIB: u64 = 1 << 20;
 const CORES: u16 = 3;
@@ -103,17 +101,8 @@ impl Cores {
         let mut refused = vec![false; self.engines.len()];
         for _ in 0..200_000 {
             let (core, log) = self.logs[rng.below(self.logs.len() as u64) as usize];
-            match self.engines[core].claim(log, BatchKind::Data, NonZeroU32::MIN, payload.len()) {
-                Ok(claim) => {
-                    let meta = AppendMeta {
-                        generation: Generation(1),
-                        timestamp_ms: 1,
-                        producer: None,
-                        annotated: false,
-                    };
-                    let one = std::iter::once((1, payload.as_slice()));
-                    self.engines[core].append(log, claim, meta, one).expect("there");
-                }
+            match try_append(&mut self.engines[core], log, &[&payload]) {
+                Ok(()) => {}
                 Err(ClaimError::NoRoom) => self.step(),
                 Err(ClaimError::NoSpace) => {
                     refused[core] |= !self.engines[core].has_space();

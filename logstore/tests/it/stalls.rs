@@ -1,33 +1,18 @@
 //! One file fails once or stalls for 30 s. Logs with no data in that file continue.
 
 use std::cell::Cell;
-use std::num::NonZeroU32;
 use std::rc::Rc;
 use std::time::Duration;
 
 use crate::support::*;
 use felix_logstore::engine::{Event, LogId};
 use felix_logstore::id::Fsync;
-use felix_logstore::log::{AppendMeta, LogConfig};
-use felix_logstore::record::BatchKind;
-use felix_runtime::file::DiskError;
+use felix_logstore::log::LogConfig;
 use felix_runtime::sim::{Fault, OpKind, SimRng};
-use felix_wire::id::Generation;
 
 const STALL: Duration = Duration::from_secs(30);
 /// The longest that another log may wait, on a disk whose operations complete within 50 ms.
 const PATIENCE: Duration = Duration::from_secs(1);
-
-/// Publishes one batch if there is room now.
-fn try_publish(volume: &mut TestVolume, log: LogId, bytes: &[u8]) -> bool {
-    let Ok(claim) = volume.engine.claim(log, BatchKind::Data, NonZeroU32::MIN, bytes.len()) else {
-        return false;
-    };
-    let meta = AppendMeta { generation: Generation(1), timestamp_ms: 1, producer: None, annotated: false };
-    volume.engine.append(log, claim, meta, std::iter::once((1, bytes))).expect("there");
-    volume.turn();
-    true
-}
 
 /// Which operation of the bad log stalls, and that log's workload.
 #[derive(Debug, Clone, Copy)]
@@ -47,8 +32,7 @@ fn stand(slow: Slow) -> (Duration, Duration) {
     let others: Vec<LogId> =
         (2..5).zip(policies).map(|(name, policy)| volume.create(key(name, 1), policy)).collect();
     for log in std::iter::once(bad).chain(others.clone()) {
-        volume.publish(log, &[vec![1; 100]]);
-        volume.settle(log);
+        volume.store(log, &[vec![1; 100]]);
     }
     let hits = Rc::new(Cell::new(0));
     let counted = hits.clone();
@@ -64,19 +48,19 @@ fn stand(slow: Slow) -> (Duration, Duration) {
     let mut step = 0;
     while stood < STALL + Duration::from_secs(2) {
         let bytes = payload(&mut rng, slow.len);
-        try_publish(&mut volume, bad, &bytes);
+        volume.try_publish(bad, &bytes);
         // The other logs use every write path: shared rounds, lone rounds and direct writes.
         let len = [3_000, 3_000, 20_000, 90_000][step % 4];
         let bytes = vec![step as u8; len];
         let before = volume.now();
         for log in &others {
-            while !try_publish(&mut volume, *log, &bytes) {
+            while !volume.try_publish(*log, &bytes) {
                 volume.step();
                 assert!(volume.now().saturating_since(before) < PATIENCE, "{slow:?}: {log:?} finds no room");
             }
         }
         for log in &others {
-            while !volume.engine.log(*log).expect("there").is_settled() {
+            while !volume.log(*log).is_settled() {
                 volume.step();
                 assert!(volume.now().saturating_since(before) < PATIENCE, "{slow:?}: {log:?} waits");
             }
@@ -95,8 +79,7 @@ fn stand(slow: Slow) -> (Duration, Duration) {
         assert!(hits.get() > 0 || step < 20_000, "{slow:?}: no such operation was requested");
     }
     // The bad log resumes automatically.
-    volume.publish(bad, &[vec![9; 100]]);
-    volume.settle(bad);
+    volume.store(bad, &[vec![9; 100]]);
     volume.read_log(bad).expect("readable");
     (longest, stood)
 }
@@ -149,14 +132,14 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         if hit {
             reported.set(op.path.cloned());
         }
-        hit.then_some(Fault::Error(DiskError::Io { errno: 5 }))
+        hit.then_some(EIO)
     });
     let mut rng = SimRng::new(nth);
     for step in 0..400 {
         for log in &logs {
             let len = [300, 3_000, 70_000][(step + log.0 as usize) % 3];
             let bytes = payload(&mut rng, len);
-            try_publish(&mut volume, *log, &bytes);
+            volume.try_publish(*log, &bytes);
         }
         volume.step();
         if step % 40 == 0 {
@@ -165,14 +148,7 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
     }
     volume.pass(Duration::from_millis(600));
     let hit = failed.take();
-    let stopped: Vec<LogId> = volume
-        .events
-        .iter()
-        .filter_map(|event| match event {
-            Event::Stopped { log, .. } => Some(*log),
-            _ => None,
-        })
-        .collect();
+    let stopped: Vec<LogId> = volume.stopped().into_iter().map(|(log, _)| log).collect();
     let Some(path) = hit else {
         assert!(stopped.is_empty());
         return false;
@@ -185,19 +161,16 @@ fn one_failed_sync(kind: OpKind, nth: u64) -> bool {
         let stops = stopped.contains(log);
         assert!(!stops || in_log || in_slot, "sync {nth} of {path} stopped {log:?} with {policy:?}");
         if !stops {
-            volume.publish(*log, &[vec![7; 100]]);
-            volume.settle(*log);
+            volume.store(*log, &[vec![7; 100]]);
         }
     }
-    let ends: Vec<u64> =
-        logs.iter().map(|log| volume.engine.log(*log).expect("there").durable_end().0).collect();
+    let ends: Vec<u64> = logs.iter().map(|log| volume.log(*log).durable_end().0).collect();
     volume.disk.sim().choose_faults(|_| None);
-    volume.disk.sim().crash(&mut SimRng::new(nth));
-    let mut volume = TestVolume::start(volume.disk, 2);
+    let mut volume = volume.restart_after_power_loss(nth, 2);
     assert!(volume.recovered.refused.is_empty(), "sync {nth} of {path}: {:?}", volume.recovered.refused);
     for (name, end) in (1..).zip(ends) {
-        let log = volume.engine.find(key(name, 1)).expect("there");
-        let found = volume.engine.log(log).expect("there").settled_end().0;
+        let log = volume.find(key(name, 1));
+        let found = volume.log(log).settled_end().0;
         assert!(found >= end, "sync {nth} of {path}: log {name} ends at {found}, durable to {end}");
         volume.read_log(log).expect("readable");
     }
@@ -240,10 +213,8 @@ fn an_engine_is_not_due_while_the_volume_does_not_say_how_much_space_it_has() {
 /// An operation that never completes must not go unnoticed.
 #[test]
 fn overdue_operations_are_counted_and_reported_after_5_s_then_every_30_s() {
-    let mut volume = TestVolume::empty(11);
-    let log = volume.create(key(1, 1), Fsync::OnCommit);
-    volume.publish(log, &[vec![1; 100]]);
-    volume.settle(log);
+    let (mut volume, log) = TestVolume::with_log(11, Fsync::OnCommit);
+    volume.store(log, &[vec![1; 100]]);
     volume.pass(Duration::from_secs(2));
     let (stall, counted) = (Duration::from_secs(70), Rc::new(Cell::new(0)));
     let writes = counted.clone();
@@ -285,12 +256,11 @@ fn logs_that_wait_for_a_slow_disk_cost_nothing_per_turn() {
             volume
                 .engine
                 .configure(*log, LogConfig { segment_bytes_first: 256 << 10, ..log_config(Fsync::OnCommit) });
-            volume.publish(*log, &[vec![1; 100]]);
-            volume.settle(*log);
+            volume.store(*log, &[vec![1; 100]]);
         }
         // No time passes, so nothing completes.
         let before = volume.engine.counts().routed;
-        logs.iter().for_each(|log| assert!(try_publish(&mut volume, *log, &vec![2; len])));
+        logs.iter().for_each(|log| assert!(volume.try_publish(*log, &vec![2; len])));
         let routed = volume.engine.counts().routed - before;
         assert!(routed <= 3 * count as u64, "{routed} looks at {count} logs");
         logs.iter().for_each(|log| volume.settle(*log));

@@ -110,7 +110,7 @@ fn an_older_backup_is_accepted_whole_even_if_the_start_has_moved_since() {
     for moved_to in [0, 20, 55] {
         let mut volume = TestVolume::start(from_image(1, backup.clone()), 1);
         append(&mut volume, LOG, 50..60);
-        volume.engine.move_start(volume.engine.find(LOG).unwrap(), Offset(moved_to));
+        volume.engine.move_start(volume.find(LOG), Offset(moved_to));
         let dir = Dir::of(&volume.close().sim().image());
         restore(&dir, &backup);
         let refusing = start(&dir);
@@ -135,8 +135,7 @@ fn a_repaired_replica_stays_marked_as_damaged() {
     fs::remove_file(find(&dir, 1).0).unwrap();
     assert!(run(&dir, false).unwrap().logs[0].replica.unwrap().damaged);
     let volume = TestVolume::start(start(&dir).close(), 1);
-    let [repaired, other] = [LOG, OTHER]
-        .map(|key| volume.engine.log(volume.engine.find(key).unwrap()).unwrap().replica().unwrap());
+    let [repaired, other] = [LOG, OTHER].map(|key| volume.log(volume.find(key)).replica().unwrap());
     assert!(repaired.damaged && !repaired.voter.intact);
     assert!(!other.damaged && other.voter == voter);
 }
@@ -246,8 +245,7 @@ fn a_backup_with_a_merged_segment_and_its_originals_loses_nothing() {
     let log = volume.create(LOG, Fsync::OnCommit);
     for number in 0..70 {
         volume.engine.roll(log);
-        volume.publish(log, &[vec![number]]);
-        volume.settle(log);
+        volume.store(log, &[vec![number]]);
     }
     let records = volume.read_log(log).unwrap();
     let mut disk = volume.close();
@@ -263,7 +261,7 @@ fn a_backup_with_a_merged_segment_and_its_originals_loses_nothing() {
     }
     assert_eq!(run(&dir, false).unwrap().logs[0].lost, [Offset(70)..Offset(71)]);
     let mut volume = start(&dir);
-    let restored = volume.read_log(volume.engine.find(LOG).unwrap()).unwrap();
+    let restored = volume.read_log(volume.find(LOG)).unwrap();
     assert!(restored.iter().take(70).eq(&records));
 }
 
@@ -295,7 +293,7 @@ fn record_metadata_survives_replay_merging_and_repair_and_is_counted() {
     flip(&segment, byte);
     assert_eq!(run(&dir, false).unwrap().logs[0].lost, [Offset(11)..Offset(12)]);
     let mut volume = start(&dir);
-    let log = volume.engine.find(LOG).unwrap();
+    let log = volume.find(LOG);
     for offset in (0..70).filter(|offset| *offset != 11) {
         let batch = &volume.read(log, Offset(offset), 1).unwrap()[0];
         let expected = if offset % 2 == 1 { entry } else { Entry::plain(&encoded) };

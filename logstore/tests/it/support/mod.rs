@@ -1,22 +1,25 @@
 //! An engine over a simulated disk, with a model of what it promised.
 
+use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
 use std::num::NonZeroU32;
+use std::rc::Rc;
 use std::time::Duration;
 
 use felix_logstore::driver::Driver;
 use felix_logstore::engine::{Engine, EngineConfig, Event, LogId, ReadError, ReadId, Reservations};
 use felix_logstore::id::{Fsync, ShardKey};
-use felix_logstore::log::{AppendMeta, ClaimError, Log, LogConfig};
+use felix_logstore::log::{AppendMeta, ClaimError, Log, LogConfig, StopReason};
 use felix_logstore::record::{Batch, BatchKind};
 use felix_logstore::recovery::{LOCK_WAIT, Recovered, Recovery, RecoveryConfig, RecoveryError};
 use felix_runtime::clock::Tick;
-use felix_runtime::file::{BufPool, Disk, Done, Full, Op, Token, VolumeId};
-use felix_runtime::sim::{DiskFaults, DiskImage, SimDisk, SimRng, TraceDisk};
+use felix_runtime::file::{BufPool, Disk, DiskError, Done, Full, Op, Token, VolumeId};
+use felix_runtime::sim::{DiskFaults, DiskImage, Fault, OpRequest, SimDisk, SimRng, TraceDisk};
 use felix_wire::id::{CoreId, Generation, Incarnation, Offset};
 
 pub const VOLUME: VolumeId = VolumeId(0);
 pub const VOLUME_BYTES: u64 = 1 << 30;
+pub const EIO: Fault = Fault::Error(DiskError::Io { errno: 5 });
 
 /// A simulated disk, with or without a trace.
 #[allow(clippy::large_enum_variant, reason = "there is one per volume")]
@@ -31,6 +34,17 @@ impl AnyDisk {
             AnyDisk::Plain(disk) => disk,
             AnyDisk::Traced(disk) => disk.inner(),
         }
+    }
+
+    /// Counts the later operations that `is_counted` accepts. Replaces any chosen faults.
+    pub fn count_ops(&mut self, is_counted: impl Fn(OpRequest<'_>) -> bool + 'static) -> Rc<Cell<u64>> {
+        let count = Rc::new(Cell::new(0));
+        let shared = count.clone();
+        self.sim().choose_faults(move |op| {
+            shared.set(shared.get() + u64::from(is_counted(op)));
+            None
+        });
+        count
     }
 
     pub fn position(&self) -> usize {
@@ -201,6 +215,48 @@ impl TestVolume {
         TestVolume::start(fresh_disk(seed), 1)
     }
 
+    /// An empty volume with one log, whose key is `key(1, 1)`.
+    pub fn with_log(seed: u64, policy: Fsync) -> (TestVolume, LogId) {
+        let mut volume = TestVolume::empty(seed);
+        let log = volume.create(key(1, 1), policy);
+        (volume, log)
+    }
+
+    /// Kills the process, and starts another with boot id 1.
+    pub fn restart_after_kill(mut self) -> TestVolume {
+        self.disk.sim().kill();
+        TestVolume::start(self.disk, 1)
+    }
+
+    /// Cuts the power and starts again. `seed` chooses which unsynced writes survive.
+    pub fn restart_after_power_loss(mut self, seed: u64, boot: u8) -> TestVolume {
+        self.disk.sim().crash(&mut SimRng::new(seed));
+        TestVolume::start(self.disk, boot)
+    }
+
+    #[track_caller]
+    pub fn find(&self, key: ShardKey) -> LogId {
+        self.engine.find(key).expect("the log is there")
+    }
+
+    #[track_caller]
+    pub fn log(&self, log: LogId) -> &Log {
+        self.engine.log(log).expect("the log is there")
+    }
+
+    pub fn has_event(&self, is_wanted: impl Fn(&Event) -> bool) -> bool {
+        self.events.iter().any(is_wanted)
+    }
+
+    /// The logs that `events` reports as stopped.
+    pub fn stopped(&self) -> Vec<(LogId, StopReason)> {
+        let stops = self.events.iter().filter_map(|event| match event {
+            Event::Stopped { log, reason, .. } => Some((*log, *reason)),
+            _ => None,
+        });
+        stops.collect()
+    }
+
     pub fn now(&mut self) -> Tick {
         self.disk.sim().now()
     }
@@ -236,6 +292,11 @@ impl TestVolume {
         panic!("nothing came of it; last events {:?}", self.events.iter().rev().take(5).collect::<Vec<_>>());
     }
 
+    /// Steps until `events` has an event that `is_wanted` accepts.
+    pub fn wait_for(&mut self, is_wanted: impl Fn(&Event) -> bool) {
+        self.run_until(|volume| volume.has_event(&is_wanted));
+    }
+
     pub fn pass(&mut self, time: Duration) {
         let until = self.now() + time;
         while self.now() < until {
@@ -245,12 +306,7 @@ impl TestVolume {
 
     pub fn create(&mut self, key: ShardKey, policy: Fsync) -> LogId {
         let log = self.engine.create(key, log_config(policy)).expect("a new key");
-        self.run_until(|volume| {
-            volume
-                .events
-                .iter()
-                .any(|event| matches!(event, Event::Created { log: created } if *created == log))
-        });
+        self.wait_for(|event| matches!(event, Event::Created { log: created } if *created == log));
         log
     }
 
@@ -267,12 +323,7 @@ impl TestVolume {
             match self.engine.claim(log, BatchKind::Data, count, bytes) {
                 Ok(claim) => {
                     let base = claim.base();
-                    let meta = AppendMeta {
-                        generation: Generation(1),
-                        timestamp_ms: 1_000,
-                        producer: None,
-                        annotated,
-                    };
+                    let meta = AppendMeta { annotated, ..meta(1_000) };
                     let records = payloads.iter().map(|payload| (1_000, payload.as_slice()));
                     self.engine.append(log, claim, meta, records).expect("the log is there");
                     self.turn();
@@ -283,6 +334,21 @@ impl TestVolume {
             }
         }
         panic!("there was never room");
+    }
+
+    /// Publishes one record if the log accepts it now.
+    pub fn try_publish(&mut self, log: LogId, payload: &[u8]) -> bool {
+        let accepted = try_append(&mut self.engine, log, &[payload]).is_ok();
+        if accepted {
+            self.turn();
+        }
+        accepted
+    }
+
+    /// Publishes one batch, and waits until it has settled.
+    pub fn store(&mut self, log: LogId, payloads: &[Vec<u8>]) {
+        self.publish(log, payloads);
+        self.settle(log);
     }
 
     pub fn settle(&mut self, log: LogId) {
@@ -310,7 +376,7 @@ impl TestVolume {
     /// Every record from the start of the log. A skipped range appears as its first and last offset, without payloads.
     pub fn read_log(&mut self, log: LogId) -> Result<Records, ReadError> {
         let mut records = Records::new();
-        let machine = self.engine.log(log).expect("the log is there");
+        let machine = self.log(log);
         let (mut at, end) = (machine.start(), machine.settled_end());
         while at < end {
             let batches = self.read(log, at, 64 << 10)?;
@@ -325,7 +391,7 @@ impl TestVolume {
     /// Like [`TestVolume::read_log`], but continues past damage. Also returns the ranges that were reported as damaged.
     pub fn read_around(&mut self, log: LogId) -> (Records, Vec<(u64, u64)>) {
         let (mut records, mut holes) = (Records::new(), Vec::new());
-        let machine = self.engine.log(log).expect("the log is there");
+        let machine = self.log(log);
         let (mut at, end) = (machine.start(), machine.settled_end());
         while at < end {
             let batches = match self.read(log, at, 64 << 10) {
@@ -348,7 +414,7 @@ impl TestVolume {
 
     pub fn close(mut self) -> AnyDisk {
         self.engine.close();
-        self.run_until(|volume| volume.events.iter().any(|event| matches!(event, Event::Closed)));
+        self.wait_for(|event| matches!(event, Event::Closed));
         // The process exits, which releases the volume's lock.
         self.disk.sim().kill();
         self.disk
