@@ -30,7 +30,7 @@ fn sockets(cores: u16) -> (Vec<PortSocket>, SocketAddr) {
     (group.sockets, group.local_addr)
 }
 
-fn one_core<F, Fut, T>(spin: Duration, task: F) -> (CoreJoin<T>, SocketAddr, CoreWaker)
+pub fn one_core<F, Fut, T>(spin: Duration, task: F) -> (CoreJoin<T>, SocketAddr, CoreWaker)
 where
     F: FnOnce(CoreIo) -> Fut + Send + 'static,
     Fut: Future<Output = T> + 'static,

@@ -1,18 +1,16 @@
 //! File I/O on real file systems: below the target directory, and on tmpfs.
 
 use std::fs;
-use std::future::Future;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use felix_runtime::clock::Clock;
-use felix_runtime::executor::{CoreIo, CoreSpec, Wake, spawn_core};
+use felix_runtime::executor::{CoreIo, Wake};
 use felix_runtime::file::{
     BLOCK_BYTES, Disk, DiskError, DiskPath, Done, EntryKind, FileId, Files, FilesSettings, LockKind, Op,
     OpenFlags, OpenMode, Outcome, SharedBuf, Token, VolumeId,
 };
-use felix_runtime::udp::{BufferSizes, DEFAULT_PINNED_BYTES, ReusePortGroup};
-use felix_runtime::waker::CoreWaker;
+
+use crate::cores::one_core;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
 /// How long a test waits for one completion before it fails.
@@ -54,7 +52,7 @@ impl TestCore {
         self.files.submit(Token(token), op).expect("room for an operation");
     }
 
-    async fn next(&mut self) -> Done {
+    fn next(&mut self) -> Done {
         let until = self.io.now() + LONG;
         loop {
             if let Some(done) = self.files.poll_done() {
@@ -66,21 +64,21 @@ impl TestCore {
         }
     }
 
-    async fn run(&mut self, op: Op) -> Result<Outcome, DiskError> {
+    fn run(&mut self, op: Op) -> Result<Outcome, DiskError> {
         self.start(u64::MAX, op);
-        let done = self.next().await;
+        let done = self.next();
         assert_eq!(done.token, Token(u64::MAX));
         done.result
     }
 
-    async fn ok(&mut self, op: Op) -> Outcome {
+    fn ok(&mut self, op: Op) -> Outcome {
         let text = format!("{op:?}");
-        self.run(op).await.unwrap_or_else(|error| panic!("{text}: {error}"))
+        self.run(op).unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
-    async fn fails(&mut self, op: Op) -> DiskError {
+    fn fails(&mut self, op: Op) -> DiskError {
         let text = format!("{op:?}");
-        self.run(op).await.expect_err(&text)
+        self.run(op).expect_err(&text)
     }
 
     fn path(&self, name: &str) -> DiskPath {
@@ -91,15 +89,15 @@ impl TestCore {
         DiskPath::root(self.volume)
     }
 
-    async fn open(&mut self, name: &str, flags: OpenFlags) -> (FileId, u64) {
-        match self.ok(Op::Open { path: self.path(name), flags }).await {
+    fn open(&mut self, name: &str, flags: OpenFlags) -> (FileId, u64) {
+        match self.ok(Op::Open { path: self.path(name), flags }) {
             Outcome::Opened { file, len } => (file, len),
             other => panic!("{other:?}"),
         }
     }
 
-    async fn create(&mut self, name: &str) -> FileId {
-        self.open(name, OpenFlags::plain(OpenMode::Create)).await.0
+    fn create(&mut self, name: &str) -> FileId {
+        self.open(name, OpenFlags::plain(OpenMode::Create)).0
     }
 
     fn blocks(&self, fill: u8, count: usize) -> SharedBuf {
@@ -108,16 +106,16 @@ impl TestCore {
         buf.freeze()
     }
 
-    async fn read(&mut self, file: FileId, at: u64, max: usize) -> Vec<u8> {
+    fn read(&mut self, file: FileId, at: u64, max: usize) -> Vec<u8> {
         let room = self.files.pool().read_room(max).expect("room in the pool");
-        match self.ok(Op::Read { file, at, room }).await {
+        match self.ok(Op::Read { file, at, room }) {
             Outcome::Read(bytes) => bytes.to_vec(),
             other => panic!("{other:?}"),
         }
     }
 
-    async fn len(&mut self, file: FileId) -> u64 {
-        match self.ok(Op::Len { file }).await {
+    fn len(&mut self, file: FileId) -> u64 {
+        match self.ok(Op::Len { file }) {
             Outcome::Len(len) => len,
             other => panic!("{other:?}"),
         }
@@ -125,33 +123,21 @@ impl TestCore {
 }
 
 /// Runs `test` on a core of its own with a volume in `dir`, then closes the files.
-fn on_core<F, Fut, T>(dir: &Dir, settings: FilesSettings, test: F) -> T
-where
-    F: FnOnce(TestCore) -> Fut + Send + 'static,
-    Fut: Future<Output = (TestCore, T)> + 'static,
-    T: Send + 'static,
-{
-    let group =
-        ReusePortGroup::bind(([127, 0, 0, 1], 0).into(), 1, BufferSizes::default()).expect("a free port");
-    let spec = CoreSpec {
-        index: 0,
-        cpu: None,
-        spin: Duration::ZERO,
-        name: "test-files".to_owned(),
-        pinned_bytes: DEFAULT_PINNED_BYTES,
-        clock: Clock::start(),
-        waker: CoreWaker::new(),
-    };
+fn on_core<T: Send + 'static>(
+    dir: &Dir,
+    settings: FilesSettings,
+    test: impl FnOnce(&mut TestCore) -> T + Send + 'static,
+) -> T {
     let root = dir.0.clone();
-    let socket = group.sockets.into_iter().next().expect("one socket");
-    let join = spawn_core(spec, socket, move |mut io| async move {
+    let (join, _, _) = one_core(Duration::ZERO, move |mut io| async move {
         let mut files = Files::with_fallback(&mut io, settings);
         let volume = files.open_volume(&root).expect("a usable volume");
-        let (test_core, result) = test(TestCore { io, files, volume }).await;
-        test_core.files.close();
+        let mut core = TestCore { io, files, volume };
+        let result = test(&mut core);
+        core.files.close();
         result
     });
-    join.expect("the core starts").join().expect("the core ends")
+    join.join().expect("the core ends")
 }
 
 fn plain(mode: OpenMode) -> OpenFlags {
@@ -161,51 +147,42 @@ fn plain(mode: OpenMode) -> OpenFlags {
 #[test]
 fn a_direct_read_sees_a_buffered_write_that_was_never_synced() {
     let dir = Dir::on_disk("buffered");
-    on_core(&dir, SETTINGS, |mut core| async move {
-        let direct = core.create("a").await;
-        let (file, _) = core.open("a", OpenFlags { buffered: true, ..plain(OpenMode::Write) }).await;
+    on_core(&dir, SETTINGS, |core| {
+        let direct = core.create("a");
+        let (file, _) = core.open("a", OpenFlags { buffered: true, ..plain(OpenMode::Write) });
         let data = core.blocks(7, 2);
-        core.ok(Op::Write { file, at: 0, data }).await;
-        assert_eq!(core.read(direct, 0, 2 * BLOCK_BYTES).await, vec![7; 2 * BLOCK_BYTES]);
-        (core, ())
+        core.ok(Op::Write { file, at: 0, data });
+        assert_eq!(core.read(direct, 0, 2 * BLOCK_BYTES), vec![7; 2 * BLOCK_BYTES]);
     });
 }
 
 #[test]
 fn what_was_written_through_either_handle_is_read_back() {
     let dir = Dir::on_disk("read-back");
-    on_core(&dir, SETTINGS, |mut core| async move {
-        let file = core.create("a").await;
-        let (dsync, _) = core.open("a", OpenFlags::dsync(OpenMode::Write)).await;
-        core.ok(Op::Presize { file, len: 16 * BLOCK }).await;
-        assert_eq!(core.len(file).await, 16 * BLOCK);
+    on_core(&dir, SETTINGS, |core| {
+        let file = core.create("a");
+        let (dsync, _) = core.open("a", OpenFlags::dsync(OpenMode::Write));
+        core.ok(Op::Presize { file, len: 16 * BLOCK });
+        assert_eq!(core.len(file), 16 * BLOCK);
         let mut numbered = core.files.pool().take(4 * BLOCK_BYTES).expect("room in the pool");
         (0..4 * BLOCK_BYTES / 8).for_each(|at| numbered.push(&(at as u64).to_le_bytes()));
         let numbered = numbered.freeze();
-        core.ok(Op::Write { file, at: 0, data: numbered.clone() }).await;
-        core.ok(Op::Sync { file }).await;
+        core.ok(Op::Write { file, at: 0, data: numbered.clone() });
+        core.ok(Op::Sync { file });
         let data = core.blocks(7, 64);
-        core.ok(Op::Write { file: dsync, at: 16 * BLOCK, data }).await;
-        assert_eq!(core.len(file).await, 80 * BLOCK);
-        assert_eq!(core.read(dsync, 0, 4 * BLOCK_BYTES).await, &numbered[..]);
-        assert_eq!(core.read(file, 4 * BLOCK, BLOCK_BYTES).await, vec![0; BLOCK_BYTES]);
-        assert_eq!(
-            core.read(file, 79 * BLOCK, 4 * BLOCK_BYTES).await,
-            vec![7; BLOCK_BYTES],
-            "the file ends there"
-        );
-        assert!(core.read(file, 80 * BLOCK, 1).await.is_empty());
-        core.ok(Op::SetLen { file, len: BLOCK + 1 }).await;
-        assert_eq!(core.read(file, BLOCK, 1).await, &numbered[BLOCK_BYTES..=BLOCK_BYTES]);
+        core.ok(Op::Write { file: dsync, at: 16 * BLOCK, data });
+        assert_eq!(core.len(file), 80 * BLOCK);
+        assert_eq!(core.read(dsync, 0, 4 * BLOCK_BYTES), &numbered[..]);
+        assert_eq!(core.read(file, 4 * BLOCK, BLOCK_BYTES), vec![0; BLOCK_BYTES]);
+        assert_eq!(core.read(file, 79 * BLOCK, 4 * BLOCK_BYTES), vec![7; BLOCK_BYTES], "the file ends there");
+        assert!(core.read(file, 80 * BLOCK, 1).is_empty());
+        core.ok(Op::SetLen { file, len: BLOCK + 1 });
+        assert_eq!(core.read(file, BLOCK, 1), &numbered[BLOCK_BYTES..=BLOCK_BYTES]);
         drop(numbered);
-        core.ok(Op::Close { file }).await;
-        let (file, len) = core.open("a", plain(OpenMode::Read)).await;
+        core.ok(Op::Close { file });
+        let (file, len) = core.open("a", plain(OpenMode::Read));
         assert_eq!(len, BLOCK + 1);
-        assert_eq!(
-            core.fails(Op::Write { file, at: 0, data: core.blocks(0, 1) }).await,
-            DiskError::WrongMode
-        );
-        (core, ())
+        assert_eq!(core.fails(Op::Write { file, at: 0, data: core.blocks(0, 1) }), DiskError::WrongMode);
     });
     assert_eq!(fs::metadata(dir.0.join("a")).expect("the file is there").len(), BLOCK + 1);
 }
@@ -220,26 +197,25 @@ fn thread_cpu() -> Duration {
 #[test]
 fn directories_and_names_are_created_listed_renamed_and_removed() {
     let dir = Dir::on_disk("names");
-    on_core(&dir, SETTINGS, |mut core| async move {
+    on_core(&dir, SETTINGS, |core| {
         let (sub, inner) = (core.path("sub"), core.path("sub/x"));
-        core.ok(Op::MakeDir { path: sub.clone() }).await;
-        core.create("a").await;
-        let moved = core.create("sub/x").await;
-        core.ok(Op::SyncDir { dir: sub.clone() }).await;
-        assert_eq!(core.fails(Op::RemoveDir { path: sub.clone() }).await, DiskError::NotEmpty);
-        core.ok(Op::Rename { from: inner.clone(), to: core.path("b") }).await;
-        core.ok(Op::SyncDir { dir: core.root() }).await;
+        core.ok(Op::MakeDir { path: sub.clone() });
+        core.create("a");
+        let moved = core.create("sub/x");
+        core.ok(Op::SyncDir { dir: sub.clone() });
+        assert_eq!(core.fails(Op::RemoveDir { path: sub.clone() }), DiskError::NotEmpty);
+        core.ok(Op::Rename { from: inner.clone(), to: core.path("b") });
+        core.ok(Op::SyncDir { dir: core.root() });
         let data = core.blocks(9, 1);
-        core.ok(Op::Write { file: moved, at: 0, data }).await;
-        assert_eq!(core.len(moved).await, BLOCK, "an open file does not mind its name");
-        core.ok(Op::RemoveDir { path: sub.clone() }).await;
-        core.ok(Op::Unlink { path: core.path("a") }).await;
-        let Outcome::Listed(entries) = core.ok(Op::List { dir: core.root() }).await else { panic!() };
+        core.ok(Op::Write { file: moved, at: 0, data });
+        assert_eq!(core.len(moved), BLOCK, "an open file does not mind its name");
+        core.ok(Op::RemoveDir { path: sub.clone() });
+        core.ok(Op::Unlink { path: core.path("a") });
+        let Outcome::Listed(entries) = core.ok(Op::List { dir: core.root() }) else { panic!() };
         let entries: Vec<_> = entries.iter().map(|entry| (entry.name.as_str(), entry.kind)).collect();
         assert_eq!(entries, [("b", EntryKind::File)]);
-        let Outcome::Space(space) = core.ok(Op::Space { volume: core.volume }).await else { panic!() };
+        let Outcome::Space(space) = core.ok(Op::Space { volume: core.volume }) else { panic!() };
         assert!(space.free_bytes > 0 && space.free_bytes < space.total_bytes, "{space:?}");
-        (core, ())
     });
     assert_eq!(fs::read(dir.0.join("b")).expect("the file is there"), vec![9; BLOCK_BYTES]);
 }
@@ -248,9 +224,9 @@ fn directories_and_names_are_created_listed_renamed_and_removed() {
 fn errors_name_what_is_wrong() {
     let dir = Dir::on_disk("errors");
     std::os::unix::fs::symlink("/etc/passwd", dir.0.join("link")).expect("a link");
-    on_core(&dir, SETTINGS, |mut core| async move {
-        let file = core.create("a").await;
-        core.ok(Op::MakeDir { path: core.path("d") }).await;
+    on_core(&dir, SETTINGS, |core| {
+        let file = core.create("a");
+        core.ok(Op::MakeDir { path: core.path("d") });
         let open = |path, mode| Op::Open { path, flags: plain(mode) };
         let other_volume = DiskPath::new(VolumeId(9), "a").expect("a path");
         let wrong = [
@@ -269,19 +245,18 @@ fn errors_name_what_is_wrong() {
         ];
         for (op, error) in wrong {
             let text = format!("{op:?}");
-            assert_eq!(core.fails(op).await, error, "{text}");
+            assert_eq!(core.fails(op), error, "{text}");
         }
-        core.ok(Op::Close { file }).await;
-        assert_eq!(core.fails(Op::Close { file }).await, DiskError::StaleFile);
-        (core, ())
+        core.ok(Op::Close { file });
+        assert_eq!(core.fails(Op::Close { file }), DiskError::StaleFile);
     });
 }
 
 #[test]
 fn operations_beyond_the_bound_are_given_back_and_a_close_waits_for_those_before() {
     let dir = Dir::on_disk("bound");
-    on_core(&dir, FilesSettings { ops_max: 4, ..SETTINGS }, |mut core| async move {
-        let file = core.create("a").await;
+    on_core(&dir, FilesSettings { ops_max: 4, ..SETTINGS }, |core| {
+        let file = core.create("a");
         for token in 0..3 {
             let data = core.blocks(token as u8, 1);
             core.start(token, Op::Write { file, at: token * BLOCK, data });
@@ -291,13 +266,12 @@ fn operations_beyond_the_bound_are_given_back_and_a_close_waits_for_those_before
         assert!(full.token == Token(4) && matches!(full.op, Op::Len { .. }));
         let mut order = Vec::new();
         while core.files.in_flight() > 0 {
-            let done = core.next().await;
+            let done = core.next();
             done.result.expect("it works");
             order.push(done.token.0);
         }
         assert_eq!(order.pop(), Some(3), "the close came before {order:?}");
         assert_eq!(core.files.pool().used_bytes(), 0, "buffers came back");
-        (core, ())
     });
 }
 
@@ -312,25 +286,24 @@ fn locks_exclude_other_holders_and_are_waited_for() {
         wait_for_release.recv().expect("told to");
         other.unlock().expect("held");
     });
-    on_core(&dir, SETTINGS, |mut core| async move {
+    on_core(&dir, SETTINGS, |core| {
         let lock = |file, kind, wait| Op::Lock { file, kind, wait };
-        let (one, _) = core.open("a", plain(OpenMode::Write)).await;
-        let (two, _) = core.open("a", OpenFlags::dsync(OpenMode::Write)).await;
+        let (one, _) = core.open("a", plain(OpenMode::Write));
+        let (two, _) = core.open("a", OpenFlags::dsync(OpenMode::Write));
         let started = core.io.now();
         let wait = Duration::from_millis(20);
-        assert_eq!(core.fails(lock(one, LockKind::Exclusive, wait)).await, DiskError::Locked);
+        assert_eq!(core.fails(lock(one, LockKind::Exclusive, wait)), DiskError::Locked);
         assert!(core.io.now().saturating_since(started) >= wait);
         core.start(1, lock(one, LockKind::Exclusive, LONG));
         release.send(()).expect("somebody waits");
-        core.next().await.result.expect("the lock came free");
-        assert_eq!(core.fails(lock(two, LockKind::Shared, Duration::ZERO)).await, DiskError::Locked);
-        core.ok(lock(one, LockKind::Shared, Duration::ZERO)).await;
-        core.ok(lock(two, LockKind::Shared, Duration::ZERO)).await;
+        core.next().result.expect("the lock came free");
+        assert_eq!(core.fails(lock(two, LockKind::Shared, Duration::ZERO)), DiskError::Locked);
+        core.ok(lock(one, LockKind::Shared, Duration::ZERO));
+        core.ok(lock(two, LockKind::Shared, Duration::ZERO));
         let directory = Op::Open { path: core.root(), flags: plain(OpenMode::Directory) };
-        let Outcome::Opened { file: directory, .. } = core.ok(directory).await else { panic!() };
-        core.ok(lock(directory, LockKind::Exclusive, Duration::ZERO)).await;
-        assert_eq!(core.fails(Op::Sync { file: directory }).await, DiskError::WrongMode);
-        (core, ())
+        let Outcome::Opened { file: directory, .. } = core.ok(directory) else { panic!() };
+        core.ok(lock(directory, LockKind::Exclusive, Duration::ZERO));
+        assert_eq!(core.fails(Op::Sync { file: directory }), DiskError::WrongMode);
     });
     holder.join().expect("the holder ends");
     let after = fs::OpenOptions::new().write(true).open(dir.0.join("a")).expect("opened");
@@ -340,22 +313,21 @@ fn locks_exclude_other_holders_and_are_waited_for() {
 #[test]
 fn no_space_is_named_and_does_not_end_the_file() {
     let dir = Dir::new(Path::new("/dev/shm"), "no-space");
-    on_core(&dir, SETTINGS, |mut core| async move {
-        let file = core.create("a").await;
-        assert_eq!(core.fails(Op::Presize { file, len: 1 << 50 }).await, DiskError::NoSpace);
+    on_core(&dir, SETTINGS, |core| {
+        let file = core.create("a");
+        assert_eq!(core.fails(Op::Presize { file, len: 1 << 50 }), DiskError::NoSpace);
         let data = core.blocks(3, 2);
-        core.ok(Op::Write { file, at: 0, data }).await;
-        core.ok(Op::Sync { file }).await;
-        assert_eq!(core.read(file, 0, 2 * BLOCK_BYTES).await, vec![3; 2 * BLOCK_BYTES]);
-        (core, ())
+        core.ok(Op::Write { file, at: 0, data });
+        core.ok(Op::Sync { file });
+        assert_eq!(core.read(file, 0, 2 * BLOCK_BYTES), vec![3; 2 * BLOCK_BYTES]);
     });
 }
 
 #[test]
 fn an_immediate_completion_ends_the_wait() {
     let dir = Dir::on_disk("at-once");
-    on_core(&dir, SETTINGS, |mut core| async move {
-        let file = core.create("a").await;
+    on_core(&dir, SETTINGS, |core| {
+        let file = core.create("a");
         let submitted = [Op::Len { file }, Op::Sync { file: FileId(999) }];
         for (token, op) in (1..).zip(submitted) {
             let began = core.io.now();
@@ -368,20 +340,18 @@ fn an_immediate_completion_ends_the_wait() {
             let until = core.io.now() + Duration::from_millis(20);
             assert_eq!(core.io.wait(Some(until)), Wake::Deadline);
         }
-        (core, ())
     });
 }
 
 #[test]
 fn closing_waits_for_everything_in_flight() {
     let dir = Dir::on_disk("close");
-    on_core(&dir, SETTINGS, |mut core| async move {
-        let file = core.create("a").await;
+    on_core(&dir, SETTINGS, |core| {
+        let file = core.create("a");
         for token in 0..16 {
             let data = core.blocks(token as u8 + 1, 4);
             core.start(token, Op::Write { file, at: token * 4 * BLOCK, data });
         }
-        (core, ())
     });
     let bytes = fs::read(dir.0.join("a")).expect("the file is there");
     assert_eq!(bytes.len(), 64 * BLOCK_BYTES);
@@ -403,11 +373,11 @@ fn many_open_files_share_a_few_descriptors() {
     let dir = Dir::on_disk("parking");
     let many = fs::canonicalize(&dir.0).unwrap().join("many");
     fs::create_dir(&many).unwrap();
-    on_core(&dir, SETTINGS, |mut core| async move {
+    on_core(&dir, SETTINGS, |core| {
         core.files.limit_descriptors("many", 3);
         let mut files = Vec::new();
         for name in 0..20 {
-            files.push(core.open(&format!("many/{name}"), plain(OpenMode::CreateNew)).await.0);
+            files.push(core.open(&format!("many/{name}"), plain(OpenMode::CreateNew)).0);
         }
         // All at once, so that operations queue for a descriptor, and a close queues behind them.
         for (fill, &file) in (0..).zip(&files) {
@@ -416,22 +386,21 @@ fn many_open_files_share_a_few_descriptors() {
         }
         core.start(0, Op::Close { file: files.remove(0) });
         for _ in 0..41 {
-            core.next().await.result.expect("it succeeds");
+            core.next().result.expect("it succeeds");
         }
         assert_eq!(fs::read(many.join("0")).unwrap().len(), 2 * BLOCK_BYTES);
-        core.ok(Op::Lock { file: files[0], kind: LockKind::Shared, wait: LONG }).await;
+        core.ok(Op::Lock { file: files[0], kind: LockKind::Shared, wait: LONG });
         for (fill, &file) in (1..).zip(&files) {
-            assert_eq!(core.read(file, 0, 2 * BLOCK_BYTES).await, [fill; 2 * BLOCK_BYTES]);
+            assert_eq!(core.read(file, 0, 2 * BLOCK_BYTES), [fill; 2 * BLOCK_BYTES]);
             assert!(descriptors_below(&many) <= 3);
         }
-        core.ok(Op::Sync { file: files[0] }).await;
+        core.ok(Op::Sync { file: files[0] });
         let other = fs::File::open(many.join("1")).unwrap();
         assert!(other.try_lock().is_err(), "the lock returns with the descriptor");
         // Another file under the same name is never written by mistake.
         fs::rename(many.join("0"), many.join("2")).unwrap();
         let write = Op::Write { file: files[1], at: 0, data: core.blocks(9, 1) };
-        assert_eq!(core.fails(write).await, DiskError::Missing);
-        (core, ())
+        assert_eq!(core.fails(write), DiskError::Missing);
     });
 }
 
@@ -441,12 +410,12 @@ mod exclusive {
     #[test]
     fn a_core_that_never_pauses_sees_completions_in_time() {
         let dir = Dir::on_disk("busy");
-        let mut waits = on_core(&dir, SETTINGS, |mut core| async move {
-            let file = core.create("a").await;
+        let mut waits = on_core(&dir, SETTINGS, |core| {
+            let file = core.create("a");
             // Write the blocks first, so that the timed writes are plain overwrites.
             for at in 0..25 {
                 let data = core.blocks(0, 16);
-                core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;
+                core.ok(Op::Write { file, at: at * 16 * BLOCK, data });
             }
             let mut waits = Vec::new();
             for at in 0..400 {
@@ -464,7 +433,7 @@ mod exclusive {
                 }
                 waits.push(submitted.elapsed());
             }
-            (core, waits)
+            waits
         });
         waits.sort_unstable();
         let median = waits[waits.len() / 2];
@@ -476,15 +445,15 @@ mod exclusive {
     #[test]
     fn a_first_file_that_is_empty_does_not_switch_to_polling() {
         let dir = Dir::on_disk("empty-first");
-        let (wall, busy) = on_core(&dir, SETTINGS, |mut core| async move {
-            let (file, len) = core.open("empty", OpenFlags::dsync(OpenMode::CreateNew)).await;
+        let (wall, busy) = on_core(&dir, SETTINGS, |core| {
+            let (file, len) = core.open("empty", OpenFlags::dsync(OpenMode::CreateNew));
             assert_eq!(len, 0);
             let (started, cpu) = (Instant::now(), thread_cpu());
             for at in 0..200 {
                 let data = core.blocks(1, 16);
-                core.ok(Op::Write { file, at: at * 16 * BLOCK, data }).await;
+                core.ok(Op::Write { file, at: at * 16 * BLOCK, data });
             }
-            (core, (started.elapsed(), thread_cpu() - cpu))
+            (started.elapsed(), thread_cpu() - cpu)
         });
         // A busy-polling ring would use the whole CPU while a write is in flight.
         assert!(busy < wall / 2, "the core was busy for {busy:?} of {wall:?} while it waited for its disk");
